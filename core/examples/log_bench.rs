@@ -13,7 +13,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::raft::{Content, Entry, Half, Limits, Membership, Payload, Raft, Settings};
+use quorate_core::raft::{
+    Entry, Limits, Membership, Payload, Raft, RaftSettings, SnapshotData, VoterSet,
+};
 use quorate_core::{ConfigVersion, HardState, Index, LogId, NodeId, RecoveredLog, Term, Time};
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
@@ -29,17 +31,17 @@ const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 fn replica(node: NodeId) -> Raft {
     let voters = BTreeSet::from(NODES);
-    let incoming = Half { voters, tie_breaker: Some(NODES[0]) };
+    let incoming = VoterSet { voters, tie_breaker: Some(NODES[0]) };
     let version = ConfigVersion(1);
     let membership = Membership { incoming, outgoing: None, learners: BTreeSet::new(), version };
     let (index, term) = (Index(1), Term(1));
     let first = Entry { index, term, payload: Payload::Membership(membership) };
     let hard_state = HardState { term, vote: None, commit: index };
     let recovered = RecoveredLog { hard_state, entries: vec![first], ..RecoveredLog::default() };
-    let settings = Settings {
+    let settings = RaftSettings {
         node,
         log: LogId(1),
-        content: Content::Apart,
+        snapshot_data: SnapshotData::External,
         heartbeat: Duration::from_millis(100),
         election_min: Duration::from_millis(300),
         election_max: Duration::from_millis(600),
@@ -50,20 +52,20 @@ fn replica(node: NodeId) -> Raft {
 }
 
 /// Persists batches and delivers messages at `now` until no node has anything left to send.
-fn settle(replicas: &mut [Raft; 3], now: Time) {
+fn run_until_idle(replicas: &mut [Raft; 3], now: Time) {
     loop {
         let mut quiet = true;
-        for at in 0..replicas.len() {
-            let replica = &mut replicas[at];
+        for from in 0..replicas.len() {
+            let replica = &mut replicas[from];
             replica.flush(now);
             while let Some((ticket, _)) = replica.take_batch(now) {
                 replica.persisted(now, ticket);
             }
-            let _ = replica.pass_committed();
-            while let Some((to, message)) = replicas[at].next_message() {
+            let _ = replica.skip_committed();
+            while let Some((to, message)) = replicas[from].next_message() {
                 quiet = false;
-                if let Some(there) = NODES.iter().position(|node| *node == to) {
-                    replicas[there].receive(now, NODES[at], message);
+                if let Some(target) = NODES.iter().position(|node| *node == to) {
+                    replicas[target].receive(now, NODES[from], message);
                 }
             }
         }
@@ -74,13 +76,13 @@ fn settle(replicas: &mut [Raft; 3], now: Time) {
 }
 
 fn main() {
-    let asked = std::env::args().nth(1).and_then(|count| count.parse().ok());
-    let entries: u64 = asked.unwrap_or(ENTRIES);
+    let requested = std::env::args().nth(1).and_then(|count| count.parse().ok());
+    let entries: u64 = requested.unwrap_or(ENTRIES);
     let mut replicas = NODES.map(replica);
     let mut now = Time::ZERO + Duration::from_secs(1);
     replicas[0].tick(now);
-    settle(&mut replicas, now);
-    assert!(replicas[0].is_settled_leader(), "node 1 must win the uncontested election");
+    run_until_idle(&mut replicas, now);
+    assert!(replicas[0].is_established_leader(), "node 1 must win the uncontested election");
     let data = Bytes::from(vec![7; ENTRY_BYTES]);
     for _ in 0..entries {
         now = now + STEP;
@@ -88,7 +90,7 @@ fn main() {
             replica.tick(now);
         }
         assert!(replicas[0].propose(data.clone()).is_ok(), "the leader must accept the proposal");
-        settle(&mut replicas, now);
+        run_until_idle(&mut replicas, now);
     }
     assert!(replicas[0].commit().0 >= entries, "all entries must be committed");
     println!("committed {entries} entries on three nodes");

@@ -83,8 +83,8 @@ impl Statement {
     pub fn first_word(sql: &str) -> &str {
         let mut rest = sql;
         loop {
-            let passed = |c: char| c.is_whitespace() || c == ';' || c == '\u{feff}';
-            rest = rest.trim_start_matches(passed);
+            let is_skipped = |c: char| c.is_whitespace() || c == ';' || c == '\u{feff}';
+            rest = rest.trim_start_matches(is_skipped);
             if let Some(comment) = rest.strip_prefix("--") {
                 rest = comment.split_once('\n').map_or("", |(_, after)| after);
             } else if let Some(comment) = rest.strip_prefix("/*") {
@@ -181,7 +181,7 @@ pub enum SqlErrorKind {
     ReadOnly,
     /// The engine failed (disk full, I/O error). The copy may need to be reopened.
     Engine,
-    /// An insert while the static owner is unavailable: see [`Rights::Caretaker`].
+    /// An insert while the static owner is unavailable: see [`WriteRights::Caretaker`].
     OwnerOnly,
 }
 
@@ -204,7 +204,7 @@ pub type Outcome = Result<Vec<Rows>, SqlError>;
 
 /// The kinds of write that the shard's current leader may execute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Rights {
+pub enum WriteRights {
     /// Any statement that can be replicated.
     #[default]
     Owner,
@@ -218,7 +218,7 @@ pub enum Rights {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SqlLimits {
     /// The kinds of write that are allowed.
-    pub rights: Rights,
+    pub rights: WriteRights,
     /// Time limit of one transaction, in milliseconds. For an interactive transaction it runs from
     /// begin to finish.
     pub time_ms: u64,
@@ -239,7 +239,7 @@ pub struct SqlLimits {
 impl Default for SqlLimits {
     fn default() -> Self {
         Self {
-            rights: Rights::Owner,
+            rights: WriteRights::Owner,
             time_ms: 10_000,
             batch_ms: 10_000,
             memory_bytes: 256 * 1024 * 1024,
@@ -252,7 +252,7 @@ impl Default for SqlLimits {
 
 /// The result of [`Engine::execute`].
 #[derive(Clone, PartialEq, Debug)]
-pub struct Executed {
+pub struct ExecuteResult {
     /// The outcomes of a prefix of the batch, in order. Failed transactions were rolled back. Empty
     /// only if the engine had to do preparatory work first: `effects` then holds that work, and the
     /// batch must be resubmitted.
@@ -264,7 +264,7 @@ pub struct Executed {
 
 /// The result of [`Engine::step`].
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Stepped {
+pub struct StepResult {
     /// The results of the statements that succeeded, in order.
     pub rows: Vec<Rows>,
     /// The error of the next statement, which was rolled back. Later statements did not run.
@@ -286,7 +286,7 @@ pub struct Effect {
 
 /// A key-value record that the shard commits atomically with the data. Not visible to SQL.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Note {
+pub struct MetadataRecord {
     /// The key.
     pub key: u64,
     /// The value. An empty value deletes the record.
@@ -375,7 +375,7 @@ pub trait Engine {
     ///
     /// # Errors
     /// A [`Fault`] if the engine fails.
-    fn notes(&mut self) -> Result<Vec<Note>, Fault>;
+    fn metadata(&mut self) -> Result<Vec<MetadataRecord>, Fault>;
 
     /// Runs a batch of transactions in order, inside one engine transaction that stays open if
     /// anything was written. Each sees the changes of the earlier ones. A failed transaction is
@@ -384,7 +384,11 @@ pub trait Engine {
     ///
     /// # Errors
     /// [`Fault::Misuse`] if a transaction is open, or another [`Fault`] if the engine fails.
-    fn execute(&mut self, batch: &[Transaction], limits: &SqlLimits) -> Result<Executed, Fault>;
+    fn execute(
+        &mut self,
+        batch: &[Transaction],
+        limits: &SqlLimits,
+    ) -> Result<ExecuteResult, Fault>;
 
     /// Begins an interactive transaction. `limits` apply to the transaction as a whole.
     ///
@@ -393,12 +397,12 @@ pub trait Engine {
     fn begin(&mut self, limits: &SqlLimits) -> Result<(), Fault>;
 
     /// Runs statements in the interactive transaction, stopping at the first failure. Only the
-    /// failed statement is rolled back, unless [`Stepped::lost`] is set.
+    /// failed statement is rolled back, unless [`StepResult::lost`] is set.
     ///
     /// # Errors
     /// [`Fault::Misuse`] if no interactive transaction is open, or another [`Fault`] if the engine
     /// fails.
-    fn step(&mut self, statements: &Transaction) -> Result<Stepped, Fault>;
+    fn step(&mut self, statements: &Transaction) -> Result<StepResult, Fault>;
 
     /// Ends the interactive transaction. The result is as if its successful statements had been
     /// passed to [`Engine::execute`] as one transaction, but without their rows. If the final
@@ -407,7 +411,7 @@ pub trait Engine {
     /// # Errors
     /// [`Fault::Misuse`] if no interactive transaction is open, or another [`Fault`] if the engine
     /// fails.
-    fn finish(&mut self) -> Result<Executed, Fault>;
+    fn finish(&mut self) -> Result<ExecuteResult, Fault>;
 
     /// Commits the transaction that [`Engine::execute`] left open as the entry at `at`, together
     /// with the metadata records.
@@ -416,7 +420,7 @@ pub trait Engine {
     /// [`Fault::Misuse`] if no transaction is open or `at` is not after the current position. After
     /// any other [`Fault`], reopen the copy and apply the entry again, unless the position shows
     /// that it was committed.
-    fn commit(&mut self, at: Position, notes: &[Note]) -> Result<(), Fault>;
+    fn commit(&mut self, at: Position, metadata: &[MetadataRecord]) -> Result<(), Fault>;
 
     /// Rolls back the open transaction, interactive or not. Does nothing if none is open.
     ///
@@ -431,7 +435,7 @@ pub trait Engine {
     /// # Errors
     /// [`Fault::Misuse`] if a transaction is open, or another [`Fault`] if applying fails. No entry
     /// is applied in either case.
-    fn apply(&mut self, entries: &[Effect], notes: &[Note]) -> Result<(), Fault>;
+    fn apply(&mut self, entries: &[Effect], metadata: &[MetadataRecord]) -> Result<(), Fault>;
 
     /// Makes all commits durable and returns the durable position.
     ///

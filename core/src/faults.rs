@@ -17,7 +17,7 @@ pub enum Fault {
     /// The tie-breaker also gets extra weight when the number of voters is odd.
     TieBreakAtOddSizes,
     /// The tie-breaker is taken from the cluster configuration instead of the log.
-    TieBreakerFromDocument,
+    TieBreakerFromConfig,
     /// Learners count towards quorums.
     LearnerCounted,
     /// The vote is not restored after a restart.
@@ -27,22 +27,22 @@ pub enum Fault {
     /// A leader removes a server before the removal is committed.
     RemovalWithoutQuorum,
     /// A node announces a new cluster before the bootstrap is durable.
-    FounderDoesNotPersist,
+    BootstrapNotPersisted,
     /// A copy goes online before it has caught up.
     OnlineBeforeCaughtUp,
     /// An owner acknowledges a write when it is appended, before it is committed.
-    AnswerBeforeCommit,
+    ReplyBeforeCommit,
     /// An open transaction survives the end of the term in which it ran.
-    OpenOverATerm,
+    OpenBatchSurvivesTerm,
     /// An owner executes transactions before it has applied all entries, including one of its own
     /// term.
     ExecuteBeforeOwnTerm,
     /// The write quorum is computed over the live voters only.
-    WriteQuorumOfTheLiving,
+    WriteQuorumOfLiveVoters,
     /// A voter whose copy is not online loses its vote.
-    StatusDecidesTheVote,
+    OfflineCopyLosesVote,
     /// A shard's log is bootstrapped again although it exists in the log store.
-    ShardFoundedTwice,
+    ShardBootstrappedTwice,
     /// An unavailable static owner is replaced in the cluster configuration.
     StaticOwnerReassigned,
     /// Replicas count towards the write quorum.
@@ -50,15 +50,15 @@ pub enum Fault {
     /// A shard's log is compacted past the copy's durable position.
     CompactedPastSynced,
     /// The live copy is archived before the record of its replacement is durable.
-    OldCopyPutAsideFirst,
+    OldCopyArchivedFirst,
     /// A follower accepts entries although the preceding entry has a different term.
     DeltaFromDivergedHistory,
     /// A single-server cluster dissolves without sealing the shards to be imported.
-    BroughtUnsealed,
+    ImportUnsealed,
     /// An import is repeated at every restart, although the shard's log has started.
-    BroughtTwice,
+    ImportRepeated,
     /// A snapshot omits the session table.
-    SessionsLostInCopy,
+    SessionsLostInSnapshot,
     /// A request in an expired session is executed.
     ExpiredSessionExecuted,
     /// A duplicate of a request in the open batch is executed again.
@@ -70,9 +70,9 @@ pub enum Fault {
     /// A client retries a request with a new sequence number.
     RetryWithNewSequence,
     /// A node serves a read from a position below its read watermark.
-    ShownIgnored,
+    ReadWatermarkIgnored,
     /// An interactive transaction survives the end of the term in which it began.
-    InteractiveOverATerm,
+    InteractiveSurvivesTerm,
     /// An interactive transaction never times out while it receives statements.
     InteractiveWithoutLimit,
     /// A client accepts a layout with an older configuration version.
@@ -94,34 +94,34 @@ impl Fault {
         (Self::CommitOldTerm, "commit-old-term"),
         (Self::SingleStepChange, "single-step-change"),
         (Self::TieBreakAtOddSizes, "tie-break-at-odd-sizes"),
-        (Self::TieBreakerFromDocument, "tie-breaker-from-config"),
+        (Self::TieBreakerFromConfig, "tie-breaker-from-config"),
         (Self::LearnerCounted, "learner-counted"),
         (Self::VoteForgotten, "vote-forgotten"),
         (Self::MembershipNotReverted, "membership-not-reverted"),
         (Self::RemovalWithoutQuorum, "removal-without-quorum"),
-        (Self::FounderDoesNotPersist, "bootstrap-not-persisted"),
+        (Self::BootstrapNotPersisted, "bootstrap-not-persisted"),
         (Self::OnlineBeforeCaughtUp, "online-before-caught-up"),
-        (Self::AnswerBeforeCommit, "reply-before-commit"),
-        (Self::OpenOverATerm, "open-batch-survives-term"),
+        (Self::ReplyBeforeCommit, "reply-before-commit"),
+        (Self::OpenBatchSurvivesTerm, "open-batch-survives-term"),
         (Self::ExecuteBeforeOwnTerm, "execute-before-own-term"),
-        (Self::WriteQuorumOfTheLiving, "write-quorum-of-live-voters"),
-        (Self::StatusDecidesTheVote, "offline-copy-loses-vote"),
-        (Self::ShardFoundedTwice, "shard-bootstrapped-twice"),
+        (Self::WriteQuorumOfLiveVoters, "write-quorum-of-live-voters"),
+        (Self::OfflineCopyLosesVote, "offline-copy-loses-vote"),
+        (Self::ShardBootstrappedTwice, "shard-bootstrapped-twice"),
         (Self::StaticOwnerReassigned, "static-owner-reassigned"),
         (Self::ReplicaCounted, "replica-counted"),
         (Self::CompactedPastSynced, "compacted-past-synced"),
-        (Self::OldCopyPutAsideFirst, "old-copy-archived-first"),
+        (Self::OldCopyArchivedFirst, "old-copy-archived-first"),
         (Self::DeltaFromDivergedHistory, "delta-from-diverged-history"),
-        (Self::BroughtUnsealed, "import-unsealed"),
-        (Self::BroughtTwice, "import-repeated"),
-        (Self::SessionsLostInCopy, "sessions-lost-in-snapshot"),
+        (Self::ImportUnsealed, "import-unsealed"),
+        (Self::ImportRepeated, "import-repeated"),
+        (Self::SessionsLostInSnapshot, "sessions-lost-in-snapshot"),
         (Self::ExpiredSessionExecuted, "expired-session-executed"),
         (Self::OpenDuplicateExecuted, "duplicate-in-the-open-batch"),
         (Self::SessionsLostInDelta, "sessions-lost-in-delta"),
         (Self::SessionOfAnotherCluster, "session-of-another-cluster"),
         (Self::RetryWithNewSequence, "retry-with-a-new-sequence"),
-        (Self::ShownIgnored, "read-watermark-ignored"),
-        (Self::InteractiveOverATerm, "interactive-survives-term"),
+        (Self::ReadWatermarkIgnored, "read-watermark-ignored"),
+        (Self::InteractiveSurvivesTerm, "interactive-survives-term"),
         (Self::InteractiveWithoutLimit, "interactive-without-a-limit"),
         (Self::OlderLayoutAccepted, "older-layout-accepted"),
         (Self::ReadIndexSkipped, "read-index-skipped"),

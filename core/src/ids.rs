@@ -135,7 +135,7 @@ impl LogId {
 /// remembers an incarnation that the data directory does not, the directory was restored from a
 /// backup or cloned.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct Start {
+pub struct Incarnation {
     /// Counts the incarnations of this data directory, from 1.
     pub number: u64,
     /// A random value that distinguishes clones of a directory, whose counters would otherwise
@@ -145,7 +145,7 @@ pub struct Start {
     pub protocol: Protocol,
 }
 
-impl Start {
+impl Incarnation {
     /// An incarnation of the current release.
     #[must_use]
     pub const fn new(number: u64, nonce: u64) -> Self {

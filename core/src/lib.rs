@@ -73,17 +73,19 @@ pub mod wire;
 
 pub use faults::Fault;
 pub use ids::{
-    ClusterId, CommandId, ConfigVersion, DatabaseId, Generation, Index, LinkId, LogId, NodeId,
-    PersistId, Start, Term,
+    ClusterId, CommandId, ConfigVersion, DatabaseId, Generation, Incarnation, Index, LinkId, LogId,
+    NodeId, PersistId, Term,
 };
 pub use node::{
     Command, CommandError, Counters, DialError, Event, Input, NoQuorum, Node, NodeConfig, Output,
-    Reply, State, Status, StopReason, SyncStart, Timings,
+    Reply, State, Status, StopReason, SyncMethod, Timings,
 };
 pub use protocol::{Protocol, SqliteVersion};
 pub use raft::Limits;
 pub use recover::{RecoverError, Recovery, recover_unsafe};
-pub use storage::{HardState, Identity, OnDisk, Recovered, RecoveredLog, StorageOp, Window};
+pub use storage::{
+    HardState, Identity, Recovered, RecoveredLog, StorageOp, UnloadedEntries, Window,
+};
 pub use time::Time;
 
 #[cfg(quorate_faults)]

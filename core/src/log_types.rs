@@ -9,7 +9,7 @@ use crate::ids::{ConfigVersion, Index, NodeId, Term};
 
 /// A set of voters and its tie-breaker.
 #[derive(Clone, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Half {
+pub struct VoterSet {
     /// The voting nodes.
     pub voters: BTreeSet<NodeId>,
     /// The voter whose agreement makes exactly half of an even-sized set a quorum. Always recorded
@@ -21,9 +21,9 @@ pub struct Half {
 #[derive(Clone, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Membership {
     /// The voters; during joint consensus, the new ones.
-    pub incoming: Half,
+    pub incoming: VoterSet,
     /// The old voters during joint consensus. Decisions then need a quorum of both sets.
-    pub outgoing: Option<Half>,
+    pub outgoing: Option<VoterSet>,
     /// Members that receive the log but do not vote.
     pub learners: BTreeSet<NodeId>,
     /// The cluster configuration version that this membership implements.
@@ -33,9 +33,9 @@ pub struct Membership {
 impl Membership {
     /// A membership with `node` as its only voter and tie-breaker.
     #[must_use]
-    pub fn founder(node: NodeId, version: ConfigVersion) -> Self {
+    pub fn single_voter(node: NodeId, version: ConfigVersion) -> Self {
         Self {
-            incoming: Half { voters: BTreeSet::from([node]), tie_breaker: Some(node) },
+            incoming: VoterSet { voters: BTreeSet::from([node]), tie_breaker: Some(node) },
             outgoing: None,
             learners: BTreeSet::new(),
             version,
@@ -52,7 +52,7 @@ impl Membership {
     #[must_use]
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.incoming.voters.contains(&node)
-            || self.outgoing.as_ref().is_some_and(|half| half.voters.contains(&node))
+            || self.outgoing.as_ref().is_some_and(|set| set.voters.contains(&node))
     }
 
     /// Whether `node` is a voter or a learner.
@@ -65,8 +65,8 @@ impl Membership {
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let mut all = self.incoming.voters.clone();
-        if let Some(half) = &self.outgoing {
-            all.extend(half.voters.iter().copied());
+        if let Some(set) = &self.outgoing {
+            all.extend(set.voters.iter().copied());
         }
         all
     }

@@ -35,19 +35,19 @@ marks! {
     /// The election timeout fires while the candidate is still persisting its own vote.
     OwnVoteSlow = "own-vote-slower-than-an-election",
     /// A quorum has stored an entry from an earlier term, which does not commit it.
-    EarlierTermHeld = "earlier-term-on-quorum",
+    EarlierTermOnQuorum = "earlier-term-on-quorum",
     /// Entries that conflict with the leader's are truncated.
-    LogCut = "log-truncated",
+    LogTruncated = "log-truncated",
     /// The truncated entries include the current membership.
-    MembershipCut = "membership-truncated",
+    MembershipTruncated = "membership-truncated",
     /// A leader steps down because it has lost its quorum.
     LeaderWithoutQuorum = "leader-without-a-quorum",
     /// A leader transfers leadership because its own disk is slow.
     SlowLeader = "leader-with-a-slow-disk",
     /// A leadership transfer times out.
-    TransferGivenUp = "transfer-timed-out",
+    TransferTimedOut = "transfer-timed-out",
     /// A leader commits a membership in which it is not a voter.
-    LeaderLeftOut = "leader-no-longer-voter",
+    LeaderNoLongerVoter = "leader-no-longer-voter",
     /// A voter with a corrupt log does not campaign.
     VoterAbstains = "voter-abstains",
     /// A follower receives entries that would leave a gap in its log.
@@ -57,15 +57,15 @@ marks! {
     /// An unreadable entry is reconstructed from the log's metadata.
     EntryRebuilt = "unreadable-entry-rebuilt",
     /// An idle owner advances the copies past an unreadable entry, so that a snapshot can cover it.
-    UnreadableSteppedOver = "unreadable-entry-skipped",
+    UnreadableEntrySkipped = "unreadable-entry-skipped",
     /// A follower needs entries that the leader has compacted, and therefore a snapshot.
-    DeltaRefused = "snapshot-required",
+    SnapshotRequired = "snapshot-required",
 
     // Shards.
     /// A retried request is served from its session's result cache.
     SessionReplayed = "session-replayed",
     /// A retried request was applied, but its result was too large to cache.
-    AnswerNotKept = "result-not-cached",
+    ResultNotCached = "result-not-cached",
     /// A retry arrives while the first attempt is still queued.
     DuplicateInBatch = "duplicate-in-the-batch",
     /// A request arrives for an expired session.
@@ -73,35 +73,35 @@ marks! {
     /// A retry arrives after the client has acknowledged the result.
     Superseded = "request-superseded",
     /// An owner rolls back a batch that it has already executed and appended.
-    OpenUndone = "open-batch-rolled-back",
+    OpenBatchRolledBack = "open-batch-rolled-back",
     /// An owner loses leadership while its engine executes a batch, which is then not appended.
     DeposedWhileRunning = "deposed-while-running",
     /// An owner's engine is unresponsive for longer than the transaction time limit.
-    EngineSilent = "engine-stalled",
+    EngineStalled = "engine-stalled",
     /// An entry whose outcome the owner did not know was replaced by another.
-    AppendedInVain = "in-doubt-entry-replaced",
+    InDoubtEntryReplaced = "in-doubt-entry-replaced",
     /// An entry whose outcome the owner did not know was committed.
-    CommittedAfterAll = "in-doubt-entry-committed",
+    InDoubtEntryCommitted = "in-doubt-entry-committed",
     /// An entry is committed on fewer copies than the write quorum requires, and reported as such.
     BelowQuorum = "committed-below-quorum",
     /// A copy belongs to another shard or has diverged from the log.
     CopyDiverged = "copy-diverged",
     /// A request to retain the log for a snapshot transfer is refused.
-    HoldRefused = "retention-refused",
+    RetentionRefused = "retention-refused",
     /// A received snapshot no longer matches the log when it is about to be installed.
     InstallRefused = "install-refused",
     /// An interactive transaction is rolled back because its owner's term has ended.
-    InteractiveCut = "interactive-aborted-by-term",
+    InteractiveAbortedByTerm = "interactive-aborted-by-term",
 
     // Snapshot transfers.
     /// A transfer reuses chunks from an earlier attempt.
     CopyResumed = "copy-resumed",
     /// A donor stops responding during a transfer.
-    DonorSilent = "donor-timed-out",
+    DonorTimedOut = "donor-timed-out",
     /// A donor refuses a transfer.
     DonorRefused = "donor-refused",
     /// A new, empty copy replays the log instead of waiting for a snapshot.
-    BlankTakesLog = "empty-copy-replays-log",
+    EmptyCopyReplaysLog = "empty-copy-replays-log",
 
     // Clusters.
     /// A node stops because its data directory contradicts what its peers remember.
@@ -109,7 +109,7 @@ marks! {
     /// Two clusters each offer to absorb the other.
     OffersCrossed = "offers-crossed",
     /// A dissolved cluster confirms its dissolution again, because the first response was lost.
-    DissolvedUnheard = "dissolve-response-lost",
+    DissolveResponseLost = "dissolve-response-lost",
     /// An offer to absorb another cluster is withdrawn.
     OfferWithdrawn = "offer-withdrawn",
     /// A member learns from another cluster that its own has dissolved.
@@ -117,9 +117,9 @@ marks! {
     /// Two clusters that both hold databases meet, and neither can dissolve.
     SplitSeen = "split-seen",
     /// A packet is withheld from a server whose older release could not decode it.
-    OlderReleaseSpared = "packet-withheld-from-older-release",
+    PacketWithheldFromOlderRelease = "packet-withheld-from-older-release",
     /// A node fails a request immediately because too few servers are reachable.
-    NobodyInReach = "quorum-unreachable",
+    QuorumUnreachable = "quorum-unreachable",
 
     // Clients.
     /// A client loses a connection with a write in flight, and retries it.
@@ -129,7 +129,7 @@ marks! {
     /// A client loses a transaction together with its connection.
     TransactionLost = "transaction-lost-with-its-connection",
     /// A transaction begins after its request was abandoned, and is rolled back.
-    OrphanUndone = "orphan-transaction-rolled-back",
+    OrphanRolledBack = "orphan-transaction-rolled-back",
     /// A client's session expires, and its unapplied requests move to a new one.
     SessionReplaced = "client-session-replaced",
     /// A client receives a layout that is older than its own.

@@ -14,22 +14,22 @@ use crate::shard::ShardError;
 
 /// The statistics of one node.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Measures {
+pub struct NodeStats {
     /// The shards that the node owns; at most [`Configuration::LOGS_MAX`].
-    pub owned: Vec<Owned>,
+    pub owned: Vec<OwnedShard>,
     /// Replication latency of each follower, over all shards that the node leads; at most
-    /// [`Measures::PEERS_MAX`].
+    /// [`NodeStats::PEERS_MAX`].
     pub followers: Vec<(NodeId, Latency)>,
-    /// Traffic per peer; at most [`Measures::PEERS_MAX`].
+    /// Traffic per peer; at most [`NodeStats::PEERS_MAX`].
     pub traffic: Vec<(NodeId, Traffic)>,
 }
 
-impl Measures {
+impl NodeStats {
     /// Maximum number of peers in a report.
     pub const PEERS_MAX: usize = Configuration::SERVERS_MAX;
 
     /// Whether all lists are within their limits.
-    pub(crate) fn fits(&self) -> bool {
+    pub(crate) fn is_within_bounds(&self) -> bool {
         self.owned.len() <= Configuration::LOGS_MAX
             && self.followers.len() <= Self::PEERS_MAX
             && self.traffic.len() <= Self::PEERS_MAX
@@ -39,7 +39,7 @@ impl Measures {
 /// Why a server's statistics are unavailable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum NoMeasures {
+pub enum StatsUnavailable {
     /// There is no link to the server.
     #[error("unreachable")]
     OutOfReach,
@@ -50,40 +50,40 @@ pub enum NoMeasures {
 
 /// The status of a shard, as reported by its owner.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Owned {
+pub struct OwnedShard {
     /// The shard's log.
     pub log: LogId,
     /// The owner's term.
     pub term: Term,
-    /// The error that a write would get now; `None` if the shard accepts writes.
-    pub refuses: Option<ShardError>,
+    /// The error that a write would get now; `NotNeeded` if the shard accepts writes.
+    pub write_error: Option<ShardError>,
 }
 
 /// Traffic between two nodes, as counted by one of them since its process started.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Traffic {
     /// Packets written to the socket, indexed by [`PacketKind`].
-    pub sent: [Tally; PacketKind::COUNT],
+    pub sent: [PacketCount; PacketKind::COUNT],
     /// Complete, authenticated packets read from the socket, indexed by [`PacketKind`].
-    pub received: [Tally; PacketKind::COUNT],
+    pub received: [PacketCount; PacketKind::COUNT],
     /// Packets that are currently waiting to be written.
-    pub queued: Tally,
+    pub queued: PacketCount,
     /// Packets that were still queued when their link closed.
-    pub dropped: Tally,
+    pub dropped: PacketCount,
     /// Number of links opened. Two nodes that dial each other simultaneously open an extra one.
     pub links: u64,
 }
 
 /// A count of packets and their size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Tally {
+pub struct PacketCount {
     /// Number of packets.
     pub messages: u64,
     /// Total size before encryption.
     pub bytes: u64,
 }
 
-impl std::ops::Add for Tally {
+impl std::ops::Add for PacketCount {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -91,7 +91,7 @@ impl std::ops::Add for Tally {
     }
 }
 
-impl std::iter::Sum for Tally {
+impl std::iter::Sum for PacketCount {
     fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
         all.fold(Self::default(), |sum, one| sum + one)
     }

@@ -79,7 +79,7 @@ impl PacketKind {
     /// large, and a peer that received no heartbeats in the meantime would consider the sender
     /// dead.
     #[must_use]
-    pub fn may_wait(self) -> bool {
+    pub fn is_low_priority(self) -> bool {
         self == Self::Sql
     }
 }

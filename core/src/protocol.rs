@@ -6,7 +6,7 @@
 //! * A released encoding is frozen: no field is added, removed or changed. A new feature is a new
 //!   variant at the end of its enum, and requires the next [`Protocol`].
 //! * A peer is sent only packets that it understands. It announces its protocol version in its
-//!   [`crate::Start`].
+//!   [`crate::Incarnation`].
 //! * A new kind of entry may be appended only when all servers in the configuration understand it.
 //!   A server that still meets an unknown entry, after a downgrade, stops: skipping the entry would
 //!   make its configuration diverge from the others'.
@@ -23,11 +23,11 @@ impl Protocol {
     /// The initial version.
     pub const FIRST: Self = Self(1);
     /// The configuration is relayed to removed servers that shards still need:
-    /// [`crate::wire::Packet::Document`].
-    pub const DOCUMENT: Self = Self(2);
+    /// [`crate::wire::Packet::RelayedConfig`].
+    pub const CONFIG_RELAY: Self = Self(2);
     /// A reconnecting node is sent the log positions that it has acknowledged:
-    /// [`crate::wire::Packet::Promised`].
-    pub const PROMISED: Self = Self(3);
+    /// [`crate::wire::Packet::AckWatermarks`].
+    pub const ACK_WATERMARKS: Self = Self(3);
     /// Adds [`crate::configuration::Rejection::DefaultPassword`] and
     /// [`crate::wire::Packet::LocalPeers`].
     pub const SAFE_DEFAULTS: Self = Self(4);

@@ -18,7 +18,7 @@ use crate::storage::{HardState, Recovered, RecoveredLog, StorageOp};
 /// The gap between the survivor's last term and the new cluster's first. The abandoned servers may
 /// have reached later terms, and no new entry may share an index and term with one of theirs,
 /// because consistency tokens and sessions are identified that way.
-const TERMS_APART: u64 = 1 << 32;
+const TERM_GAP: u64 = 1 << 32;
 
 /// The writes that perform a recovery, and a summary for the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -83,7 +83,7 @@ pub fn recover_unsafe(
     if log.damaged {
         return Err(RecoverError::Damaged);
     }
-    let mut document: Option<Configuration> = if log.snapshot.index > Index::ZERO {
+    let mut config: Option<Configuration> = if log.snapshot.index > Index::ZERO {
         postcard::from_bytes(&log.snapshot.data).map_err(|_| RecoverError::Damaged)?
     } else {
         None
@@ -93,30 +93,30 @@ pub fn recover_unsafe(
             && let Some(command) = crate::node::decode_command(data)
         {
             // A command that was rejected originally is rejected again, so errors are expected.
-            let _ = configuration::apply(&mut document, &command);
+            let _ = configuration::apply(&mut config, &command);
         }
     }
     let survivor = recovered.identity.node;
-    if let Some(held) = &mut document {
-        held.dissolved_into = None;
+    if let Some(stored) = &mut config {
+        stored.dissolved_into = None;
     }
-    let before = document.clone().ok_or(RecoverError::NoConfiguration)?;
-    configuration::apply(&mut document, &ConfigCommand::Recover { cluster: into, survivor })?;
+    let before = config.clone().ok_or(RecoverError::NoConfiguration)?;
+    configuration::apply(&mut config, &ConfigCommand::Recover { cluster: into, survivor })?;
     // Reclaim shards that were being moved to abandoned servers.
     let voting = recovered.logs.iter().filter(|(_, log)| membership(log).is_voter(survivor));
-    voting.for_each(|(log, _)| configuration::take_over(&mut document, *log, survivor));
-    let configuration = document.clone().ok_or(RecoverError::NoConfiguration)?;
+    voting.for_each(|(log, _)| configuration::take_over(&mut config, *log, survivor));
+    let configuration = config.clone().ok_or(RecoverError::NoConfiguration)?;
     let ahead =
         |id: &LogId, log: &RecoveredLog| copies.get(id).filter(|copy| copy.index > log.end().0);
     // The last surviving position of a log, which may exist only in the copy.
-    let reached = |id: &LogId, log: &RecoveredLog| {
+    let surviving_end = |id: &LogId, log: &RecoveredLog| {
         ahead(id, log).map_or(log.end(), |copy| (copy.index, copy.term))
     };
     let (index, term) = log.end();
-    let term = apart(log.hard_state.term.max(term));
+    let term = first_new_term(log.hard_state.term.max(term));
     let index = index.next();
-    let membership = Membership::founder(survivor, configuration.version);
-    let data = postcard::to_allocvec(&document);
+    let membership = Membership::single_voter(survivor, configuration.version);
+    let data = postcard::to_allocvec(&config);
     let data = data.unwrap_or_else(|e| unreachable!("a configuration always encodes: {e}")).into();
     let mut identity = recovered.identity.clone();
     identity.cluster = Some(into);
@@ -125,37 +125,38 @@ pub fn recover_unsafe(
     // cluster but cannot commit yet. In the opposite order it could commit alone in the old
     // cluster.
     let mut ops = vec![StorageOp::Identity(identity)];
-    for (log, held) in &recovered.logs {
+    for (log, stored) in &recovered.logs {
         let kept = configuration.shard_of(*log);
-        let unbegun = held.entries.is_empty() && held.snapshot.index == Index::ZERO;
-        let brought = |founding: &configuration::Founding| founding.origin.is_some();
-        if unbegun && kept.is_some_and(|s| s.shard.founding.as_ref().is_some_and(brought)) {
+        let uninitialized = stored.entries.is_empty() && stored.snapshot.index == Index::ZERO;
+        let is_import = |founding: &configuration::ShardBootstrap| founding.origin.is_some();
+        if uninitialized && kept.is_some_and(|s| s.shard.bootstrap.as_ref().is_some_and(is_import))
+        {
             continue; // The import is still pending, and will initialize the log.
         }
         if !kept.is_some_and(|shard| shard.shard.copies.contains_key(&survivor)) {
             continue;
         }
-        let (index, term) = if held.damaged {
+        let (index, term) = if stored.damaged {
             // Restart the corrupt log from the copy, keeping only the readable entries that
             // directly follow.
-            let Some((copy, generation)) = copies.get(log).zip(held.copy) else { continue };
+            let Some((copy, generation)) = copies.get(log).zip(stored.copy) else { continue };
             ops.extend([
                 StorageOp::DropLog { log: *log },
                 StorageOp::Copy { log: *log, generation },
-                behind(*log, *copy, survivor, &configuration),
+                reset_to_copy(*log, *copy, survivor, &configuration),
             ]);
-            let entries = following(held, *copy);
+            let entries = readable_suffix(stored, *copy);
             let last = entries.last().map_or((copy.index, copy.term), |e| (e.index, e.term));
             ops.extend((!entries.is_empty()).then_some(StorageOp::Append { log: *log, entries }));
             last
         } else {
-            if let Some(copy) = ahead(log, held) {
-                ops.push(behind(*log, *copy, survivor, &configuration));
+            if let Some(copy) = ahead(log, stored) {
+                ops.push(reset_to_copy(*log, *copy, survivor, &configuration));
             }
-            reached(log, held)
+            surviving_end(log, stored)
         };
-        let term = term.max(held.end().1).max(held.hard_state.term);
-        ops.extend(alone(*log, survivor, (index, term), &configuration));
+        let term = term.max(stored.end().1).max(stored.hard_state.term);
+        ops.extend(make_sole_voter(*log, survivor, (index, term), &configuration));
     }
     ops.push(StorageOp::Snapshot {
         log: id,
@@ -165,7 +166,7 @@ pub fn recover_unsafe(
     let state = HardState { term, vote: None, commit: index };
     ops.push(StorageOp::HardState { log: id, state });
     let kept = |(id, log): (&LogId, &RecoveredLog)| {
-        let (index, term) = reached(id, log);
+        let (index, term) = surviving_end(id, log);
         (*id, index, term)
     };
     let last = recovered.logs.iter().map(kept).collect();
@@ -184,12 +185,12 @@ fn membership(log: &RecoveredLog) -> &Membership {
 }
 
 /// The new cluster's first term, given the survivor's last.
-fn apart(known: Term) -> Term {
-    Term(known.0.saturating_add(TERMS_APART))
+fn first_new_term(known: Term) -> Term {
+    Term(known.0.saturating_add(TERM_GAP))
 }
 
 /// The entries of a corrupt log that follow the copy's position, up to the first gap.
-fn following(log: &RecoveredLog, copy: Position) -> Vec<Entry> {
+fn readable_suffix(log: &RecoveredLog, copy: Position) -> Vec<Entry> {
     let readable = log.entries.iter().skip_while(|entry| entry.index <= copy.index);
     let next = (copy.index.next().0..).map(Index);
     readable
@@ -200,13 +201,13 @@ fn following(log: &RecoveredLog, copy: Position) -> Vec<Entry> {
 }
 
 /// Resets a log to the copy's position.
-fn behind(
+fn reset_to_copy(
     log: LogId,
     copy: Position,
     survivor: NodeId,
     configuration: &Configuration,
 ) -> StorageOp {
-    let membership = Membership::founder(survivor, configuration.version);
+    let membership = Membership::single_voter(survivor, configuration.version);
     let Position { index, term } = copy;
     let snapshot = Snapshot { index, term, membership, data: bytes::Bytes::new() };
     StorageOp::Snapshot { log, snapshot, reset: true }
@@ -214,14 +215,14 @@ fn behind(
 
 /// Makes the survivor the sole voter of a shard's log, by appending a membership entry in a new
 /// term and committing it with all earlier entries.
-fn alone(
+fn make_sole_voter(
     log: LogId,
     survivor: NodeId,
     (last, term): (Index, Term),
     configuration: &Configuration,
 ) -> [StorageOp; 2] {
-    let (index, term) = (last.next(), apart(term));
-    let membership = Membership::founder(survivor, configuration.version);
+    let (index, term) = (last.next(), first_new_term(term));
+    let membership = Membership::single_voter(survivor, configuration.version);
     let entries = vec![Entry { index, term, payload: Payload::Membership(membership) }];
     let state = HardState { term, vote: None, commit: index };
     [StorageOp::Append { log, entries }, StorageOp::HardState { log, state }]

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClusterId, Generation, Index, LogId, NodeId, Start, Term};
+use crate::ids::{ClusterId, Generation, Incarnation, Index, LogId, NodeId, Term};
 use crate::log_types::{Entry, LogRead, Membership, Payload, Snapshot, size_of_entry};
 
 /// A node's identity and history. Always written as a whole.
@@ -17,7 +17,7 @@ use crate::log_types::{Entry, LogRead, Membership, Payload, Snapshot, size_of_en
 pub struct Identity {
     /// The node ID, generated with the data directory.
     pub node: NodeId,
-    /// The server name; `None` until one is chosen.
+    /// The server name; `NotNeeded` until one is chosen.
     pub name: Option<String>,
     /// The node's cluster. A node that has one never bootstraps another.
     pub cluster: Option<ClusterId>,
@@ -26,14 +26,14 @@ pub struct Identity {
     pub dissolved_from: Option<ClusterId>,
     /// The machine's node ID in the dissolved cluster, if it has databases to import and has not
     /// yet joined the cluster that reserved their names.
-    pub brings: Option<NodeId>,
-    /// The latest incarnations, oldest first; at most [`Identity::STARTS_MAX`].
-    pub starts: Vec<Start>,
+    pub imports_from: Option<NodeId>,
+    /// The latest incarnations, oldest first; at most [`Identity::INCARNATIONS_MAX`].
+    pub incarnations: Vec<Incarnation>,
 }
 
 impl Identity {
     /// The number of incarnations to remember.
-    pub const STARTS_MAX: usize = 4096;
+    pub const INCARNATIONS_MAX: usize = 4096;
 
     /// The identity of a new directory.
     #[must_use]
@@ -43,18 +43,18 @@ impl Identity {
             name: None,
             cluster: None,
             dissolved_from: None,
-            brings: None,
-            starts: Vec::new(),
+            imports_from: None,
+            incarnations: Vec::new(),
         }
     }
 
-    /// Whether `start` is an incarnation of this directory. One that is older than all remembered
+    /// Whether `incarnation` is an incarnation of this directory. One that is older than all remembered
     /// incarnations is assumed to be.
     #[must_use]
-    pub fn knows_start(&self, start: Start) -> bool {
-        match self.starts.first() {
-            Some(oldest) if start.number < oldest.number => true,
-            _ => self.starts.contains(&start),
+    pub fn knows_incarnation(&self, incarnation: Incarnation) -> bool {
+        match self.incarnations.first() {
+            Some(oldest) if incarnation.number < oldest.number => true,
+            _ => self.incarnations.contains(&incarnation),
         }
     }
 }
@@ -76,11 +76,11 @@ pub enum StorageOp {
     /// Replaces the identity.
     Identity(Identity),
     /// Records the latest incarnation of a peer that this node has acknowledged.
-    PeerStart {
+    PeerIncarnation {
         /// The peer.
         peer: NodeId,
         /// Its incarnation.
-        start: Start,
+        incarnation: Incarnation,
     },
     /// Replaces a log's hard state.
     HardState {
@@ -129,11 +129,11 @@ pub enum StorageOp {
 }
 
 impl StorageOp {
-    /// The log that the operation affects; `None` for node-level state.
+    /// The log that the operation affects; `NotNeeded` for node-level state.
     #[must_use]
     pub fn log(&self) -> Option<LogId> {
         match self {
-            Self::Identity(_) | Self::PeerStart { .. } => None,
+            Self::Identity(_) | Self::PeerIncarnation { .. } => None,
             Self::HardState { log, .. }
             | Self::Append { log, .. }
             | Self::Truncate { log, .. }
@@ -152,10 +152,10 @@ pub struct RecoveredLog {
     /// The snapshot at which the log starts; its index is 0 if there is none.
     pub snapshot: Snapshot,
     /// Metadata of the entries between the snapshot and `entries`, which were not loaded.
-    pub on_disk: OnDisk,
+    pub on_disk: UnloadedEntries,
     /// The most recent entries, consecutive. Includes at least the last entry, if there is one.
     pub entries: Vec<Entry>,
-    /// The live copy; `None` if none was ever completed or the log has no copy.
+    /// The live copy; `NotNeeded` if none was ever completed or the log has no copy.
     pub copy: Option<Generation>,
     /// Whether durable entries are known or suspected to be corrupt, as shown by a checksum failure
     /// that is not a torn final write. The node must then abstain, because it may have acknowledged
@@ -165,7 +165,7 @@ pub struct RecoveredLog {
 
 /// Metadata of entries whose payloads are only on disk.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct OnDisk {
+pub struct UnloadedEntries {
     /// The first index of each run of entries with the same term, oldest first. The last run may
     /// continue into the entries in memory.
     pub runs: Vec<(Index, Term)>,
@@ -176,7 +176,7 @@ pub struct OnDisk {
 }
 
 /// Up to this many logs on a node each get a full window.
-const WINDOWS: usize = 64;
+const FULL_WINDOWS_MAX: usize = 64;
 
 /// Limits on the recent entries that a log keeps in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -195,12 +195,12 @@ impl Default for Window {
 
 impl Window {
     /// Keeps all entries in memory.
-    pub const WHOLE: Self = Self { entries_max: usize::MAX, bytes_max: usize::MAX };
+    pub const UNLIMITED: Self = Self { entries_max: usize::MAX, bytes_max: usize::MAX };
 
     /// The window of each of `logs` logs on one node. The total never exceeds 64 full windows.
     #[must_use]
     pub fn shared_by(self, logs: usize) -> Self {
-        let parts = logs.div_ceil(WINDOWS).max(1);
+        let parts = logs.div_ceil(FULL_WINDOWS_MAX).max(1);
         Self { entries_max: (self.entries_max / parts).max(1), bytes_max: self.bytes_max / parts }
     }
 }
@@ -217,9 +217,9 @@ impl RecoveredLog {
     /// the simulator's disk and by tests.
     #[must_use]
     pub fn read(&self, read: LogRead) -> Vec<Entry> {
-        let asked = self.entries.iter().filter(|e| (read.from..read.to).contains(&e.index));
+        let requested = self.entries.iter().filter(|e| (read.from..read.to).contains(&e.index));
         let mut bytes = 0;
-        let fit = asked.take_while(|entry| {
+        let fit = requested.take_while(|entry| {
             let first = bytes == 0;
             bytes += size_of_entry(entry);
             first || bytes <= read.bytes_max
@@ -240,15 +240,15 @@ impl RecoveredLog {
         });
         let gone = self.entries.len() - stay.count();
         for entry in self.entries.drain(..gone) {
-            self.on_disk.note(&entry);
+            self.on_disk.record(&entry);
         }
         self
     }
 }
 
-impl OnDisk {
+impl UnloadedEntries {
     /// Adds the metadata of an unloaded entry.
-    fn note(&mut self, entry: &Entry) {
+    fn record(&mut self, entry: &Entry) {
         if self.runs.last().is_none_or(|(_, term)| *term != entry.term) {
             self.runs.push((entry.index, entry.term));
         }
@@ -265,7 +265,7 @@ pub struct Recovered {
     /// The node's identity.
     pub identity: Identity,
     /// The latest acknowledged incarnation of each peer.
-    pub peer_starts: BTreeMap<NodeId, Start>,
+    pub peer_incarnations: BTreeMap<NodeId, Incarnation>,
     /// The state of each log.
     pub logs: BTreeMap<LogId, RecoveredLog>,
 }
@@ -274,7 +274,11 @@ impl Recovered {
     /// The state of a new data directory.
     #[must_use]
     pub fn fresh(node: NodeId) -> Self {
-        Self { identity: Identity::new(node), peer_starts: BTreeMap::new(), logs: BTreeMap::new() }
+        Self {
+            identity: Identity::new(node),
+            peer_incarnations: BTreeMap::new(),
+            logs: BTreeMap::new(),
+        }
     }
 
     /// The state of a new data directory that replaces one of the dissolved cluster `from`.
@@ -285,10 +289,10 @@ impl Recovered {
         recovered
     }
 
-    /// Marks the databases of the former node `was` for import.
+    /// Marks the databases of the former node `former_node` for import.
     #[must_use]
-    pub fn bringing(mut self, was: NodeId) -> Self {
-        self.identity.brings = Some(was);
+    pub fn importing_from(mut self, former_node: NodeId) -> Self {
+        self.identity.imports_from = Some(former_node);
         self
     }
 
@@ -297,26 +301,26 @@ impl Recovered {
     pub fn apply(&mut self, op: &StorageOp) {
         match op {
             StorageOp::Identity(identity) => self.identity = identity.clone(),
-            StorageOp::PeerStart { peer, start } => {
-                self.peer_starts.insert(*peer, *start);
+            StorageOp::PeerIncarnation { peer, incarnation } => {
+                self.peer_incarnations.insert(*peer, *incarnation);
             }
             StorageOp::HardState { log, state } => {
                 self.logs.entry(*log).or_default().hard_state = *state;
             }
             StorageOp::Append { log, entries } => {
-                let held = &mut self.logs.entry(*log).or_default().entries;
+                let stored = &mut self.logs.entry(*log).or_default().entries;
                 if let Some(first) = entries.first() {
-                    held.retain(|e| e.index < first.index);
+                    stored.retain(|e| e.index < first.index);
                 }
-                held.extend(entries.iter().cloned());
+                stored.extend(entries.iter().cloned());
             }
             StorageOp::Truncate { log, from } => {
                 self.logs.entry(*log).or_default().entries.retain(|e| e.index < *from);
             }
             StorageOp::Snapshot { log, snapshot, reset } => {
-                let held = self.logs.entry(*log).or_default();
-                held.entries.retain(|e| !*reset && e.index > snapshot.index);
-                held.snapshot = snapshot.clone();
+                let stored = self.logs.entry(*log).or_default();
+                stored.entries.retain(|e| !*reset && e.index > snapshot.index);
+                stored.snapshot = snapshot.clone();
             }
             StorageOp::Copy { log, generation } => {
                 self.logs.entry(*log).or_default().copy = Some(*generation);

@@ -14,31 +14,32 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::configuration::{
-    Absorption, Addresses, Attempt, Bringing, ConfigCommand, Configuration, Rejection,
+    Absorption, Addresses, ConfigCommand, Configuration, ImportAttempt, ImportReservation,
+    Rejection,
 };
 use crate::copies::{CopyMessage, CopyReport};
 use crate::engine::Transaction;
-use crate::ids::{ClusterId, ConfigVersion, Index, LogId, NodeId, Start, Term};
-use crate::measures::Measures;
+use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
+use crate::measures::NodeStats;
 use crate::node::LocalPeers;
 pub use crate::packet_kind::PacketKind;
 use crate::protocol::SqliteVersion;
-use crate::raft::{Body, Message, Promise, size_of_entry};
-use crate::shard::{Hashed, Mark, Reply, SqlKind};
+use crate::raft::{AckWatermark, Body, Message, size_of_entry};
+use crate::shard::{HashResult, Reply, SqlKind, VerifyMark};
 pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
 
 /// Maximum packet size, in bytes.
 pub const PACKET_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Initial encoding buffer size. Enough for nearly all packets, not counting log entries.
-const PACKET_BYTES_USUAL: usize = 256;
+const PACKET_BYTES_TYPICAL: usize = 256;
 /// Maximum datagram size, in bytes. Fits in one Ethernet frame.
 pub const DATAGRAM_BYTES_MAX: usize = 1200;
 /// The prefix of every datagram. The last byte is the format version.
 pub const DATAGRAM_MAGIC: [u8; 4] = *b"QRT\x01";
-/// Maximum number of [`Heard`] records in one packet.
+/// Maximum number of [`LastHeard`] records in one packet.
 pub const HEARD_MAX: usize = 256;
 
-/// Maximum number of messages in a [`Packet::Logs`], and of logs in a [`Packet::Promised`].
+/// Maximum number of messages in a [`Packet::Logs`], and of logs in a [`Packet::AckWatermarks`].
 pub const LOGS_MAX: usize = 256;
 
 /// Maximum number of reports in a [`Packet::Copies`].
@@ -55,13 +56,13 @@ pub enum Packet {
     /// The sender has durably recorded the receiver's incarnation, and now accepts its packets.
     Welcome {
         /// The recorded incarnation.
-        start: Start,
+        incarnation: Incarnation,
     },
     /// The sender has found, from the receiver's records, that its own data directory was restored
     /// or cloned. It stops after this packet.
     Stale(StaleReason),
     /// The sender's status. Sent after the hello and on every change.
-    Info(Info),
+    PeerInfo(PeerInfo),
     /// A Raft message.
     Raft {
         /// The sender's cluster. The packet is dropped if the receiver's differs.
@@ -74,7 +75,7 @@ pub enum Packet {
     /// A keepalive, which also reports the nodes that the sender has heard from.
     Alive {
         /// At most [`HEARD_MAX`] records.
-        heard: Vec<Heard>,
+        heard: Vec<LastHeard>,
     },
     /// A request to the coordinator. Gets one response, unless the link is lost.
     Request {
@@ -140,7 +141,7 @@ pub enum Packet {
         /// The shard's log.
         log: LogId,
         /// The verification mark.
-        mark: Mark,
+        mark: VerifyMark,
         /// How long the sender waits for the response, in milliseconds.
         timeout_ms: u32,
     },
@@ -149,32 +150,32 @@ pub enum Packet {
         /// The shard's log.
         log: LogId,
         /// The verification mark.
-        mark: Mark,
+        mark: VerifyMark,
         /// The hash of the sender's copy at the mark, or why there is none.
-        hashed: Hashed,
+        hashed: HashResult,
     },
     /// Requests the receiver's statistics. Gets at most one response.
-    Measure {
+    StatsRequest {
         /// Echoed in the response.
         id: u64,
     },
-    /// The response to a [`Packet::Measure`].
-    Measured {
+    /// The response to a [`Packet::StatsRequest`].
+    StatsResponse {
         /// The request's ID.
         id: u64,
         /// The sender's statistics.
-        measures: Box<Measures>,
+        stats: Box<NodeStats>,
     },
     /// The sender's cluster configuration, relayed to a removed server that shards may still need.
-    Document(Box<Configuration>),
+    RelayedConfig(Box<Configuration>),
     /// The committed positions that the receiver has acknowledged, in logs that the sender has led
     /// since it started. Precedes [`Packet::Welcome`]. A receiver whose logs end earlier has lost
     /// data.
-    Promised {
+    AckWatermarks {
         /// The sender's cluster.
         cluster: ClusterId,
         /// By log; at most [`LOGS_MAX`].
-        logs: Vec<(LogId, Promise)>,
+        logs: Vec<(LogId, AckWatermark)>,
     },
     /// The members that run on the same host as both sender and receiver.
     LocalPeers(LocalPeers),
@@ -221,15 +222,15 @@ pub enum BarrierScope {
 pub struct VersionReport {
     /// The server.
     pub node: NodeId,
-    /// The [`Start::number`] of the process, which orders reports about one server.
-    pub start: u64,
+    /// The [`Incarnation::number`] of the process, which orders reports about one server.
+    pub incarnation: u64,
     /// Its SQLite version.
     pub version: SqliteVersion,
 }
 
 /// When the sender last heard from a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Heard {
+pub struct LastHeard {
     /// The node.
     pub node: NodeId,
     /// Time since the last contact, in milliseconds.
@@ -242,15 +243,15 @@ pub struct Hello {
     /// The sender's name.
     pub name: String,
     /// The sender's current incarnation, which is already durable.
-    pub start: Start,
+    pub incarnation: Incarnation,
     /// The sender's latest incarnations, oldest first and including the current one; at most
     /// [`Hello::RECENT_MAX`]. If the receiver remembers a conflicting one, the sender's data
     /// directory was restored or cloned.
-    pub recent: Vec<Start>,
+    pub recent: Vec<Incarnation>,
     /// The latest incarnation of the *receiver* that the sender knows, or one that the receiver's
     /// hello contradicts. If the receiver does not recognize it, its data directory was restored or
     /// cloned.
-    pub remembered: Option<Start>,
+    pub remembered: Option<Incarnation>,
     /// The last index of the sender's configuration log.
     pub last_index: Index,
     /// The sender's term in the configuration log.
@@ -266,12 +267,12 @@ impl Hello {
     /// Maximum number of incarnations in a hello. Only the sender itself can check older ones.
     pub const RECENT_MAX: usize = 32;
 
-    /// Whether the sender's history rules out `start`: it falls in or after the listed range, but
+    /// Whether the sender's history rules out `incarnation`: it falls in or after the listed range, but
     /// is not listed.
     #[must_use]
-    pub fn contradicts(&self, start: Start) -> bool {
-        let oldest = self.recent.first().unwrap_or(&self.start);
-        start.number >= oldest.number && !self.recent.contains(&start)
+    pub fn contradicts(&self, incarnation: Incarnation) -> bool {
+        let oldest = self.recent.first().unwrap_or(&self.incarnation);
+        incarnation.number >= oldest.number && !self.recent.contains(&incarnation)
     }
 }
 
@@ -292,23 +293,23 @@ pub struct Acknowledged {
 pub enum StaleReason {
     /// A peer remembers an incarnation that the directory does not.
     #[error("a peer remembers incarnation {} of this node, but the data directory has no record of it", .0.number)]
-    UnknownStart(Start),
+    UnknownIncarnation(Incarnation),
     /// The log ends before an index that the node has acknowledged.
     #[error(
         "this node acknowledged log entries up to {acknowledged}, but the log in its data \
-         directory ends at {held}"
+         directory ends at {last_index}"
     )]
     LogShrank {
         /// The acknowledged index.
         acknowledged: Index,
         /// The log's last index.
-        held: Index,
+        last_index: Index,
     },
 }
 
 /// A node's status, as sent to one peer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Info {
+pub struct PeerInfo {
     /// The sender's cluster, once that is durable.
     pub cluster: Option<ClusterId>,
     /// Whether the sender is looking for a cluster to join or bootstrap.
@@ -336,7 +337,7 @@ pub struct Info {
     /// Whether the sender abstains because its log is corrupt.
     pub damaged: bool,
     /// Why the receiver's cluster refuses to import the sender's databases.
-    pub clash: Option<Rejection>,
+    pub import_conflict: Option<Rejection>,
 }
 
 /// A request to the coordinator.
@@ -351,21 +352,21 @@ pub enum Request {
         /// The cluster that the sender left through a committed `Dissolve`.
         dissolved_from: Option<ClusterId>,
         /// The sender's node ID in that cluster, if it has databases to import.
-        brings: Option<NodeId>,
+        imports_from: Option<NodeId>,
     },
     /// Asks to reserve database names for an import from the sender's single-server cluster.
-    Bring {
+    ReserveImport {
         /// The sender's cluster.
         cluster: ClusterId,
         /// The databases to import; at most [`Configuration::DATABASES_MAX`].
-        bringing: Box<Bringing>,
+        reservation: Box<ImportReservation>,
     },
     /// Cancels an import reservation.
-    Unbring {
+    CancelImport {
         /// The sender's cluster.
         cluster: ClusterId,
         /// The attempt number, which orders reservations and cancellations.
-        attempt: Attempt,
+        attempt: ImportAttempt,
     },
     /// The sender is shutting down.
     Leave,
@@ -378,12 +379,12 @@ pub enum Request {
         /// Addresses of that cluster's servers; at most 16.
         addresses: Vec<SocketAddr>,
     },
-    /// Like `Bring`, but from a server that yields regardless of cluster sizes and IDs.
-    GiveWay {
+    /// Like `ReserveImport`, but from a server that yields regardless of cluster sizes and IDs.
+    Yield {
         /// The sender's cluster.
         cluster: ClusterId,
         /// The databases to import, possibly none. The sender archives the rest.
-        bringing: Box<Bringing>,
+        reservation: Box<ImportReservation>,
     },
 }
 
@@ -437,7 +438,7 @@ pub enum WireError {
     Malformed,
     /// A list in the message exceeds its limit.
     #[error("a list in the message exceeds its length limit")]
-    Bound,
+    ListTooLong,
 }
 
 /// Encodes a packet.
@@ -453,7 +454,7 @@ pub fn encode_packet(packet: &Packet) -> Vec<u8> {
         }
         _ => 0,
     };
-    postcard::to_extend(packet, Vec::with_capacity(PACKET_BYTES_USUAL + entries))
+    postcard::to_extend(packet, Vec::with_capacity(PACKET_BYTES_TYPICAL + entries))
         .unwrap_or_else(|e| unreachable!("a packet always encodes: {e}"))
 }
 
@@ -470,25 +471,25 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
     if !rest.is_empty() {
         return Err(WireError::Malformed);
     }
-    let fits = match &packet {
+    let within_bounds = match &packet {
         Packet::Alive { heard } => heard.len() <= HEARD_MAX,
         Packet::Logs { messages, .. } => messages.len() <= LOGS_MAX,
         Packet::Copies { copies, .. } => copies.len() <= COPIES_MAX,
-        Packet::Promised { logs, .. } => logs.len() <= LOGS_MAX,
+        Packet::AckWatermarks { logs, .. } => logs.len() <= LOGS_MAX,
         Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
         Packet::Merge(message) => message.is_within_bounds(),
         Packet::Hello(hello) => hello.name.len() <= 64,
-        Packet::Measured { measures, .. } => measures.fits(),
+        Packet::StatsResponse { stats, .. } => stats.is_within_bounds(),
         Packet::Request { request: Request::Dissolve { addresses, .. }, .. } => {
             addresses.len() <= 16
         }
         Packet::Request {
-            request: Request::Bring { bringing, .. } | Request::GiveWay { bringing, .. },
+            request: Request::ReserveImport { reservation, .. } | Request::Yield { reservation, .. },
             ..
-        } => bringing.databases.len() <= Configuration::DATABASES_MAX,
+        } => reservation.databases.len() <= Configuration::DATABASES_MAX,
         _ => true,
     };
-    if fits { Ok(packet) } else { Err(WireError::Bound) }
+    if within_bounds { Ok(packet) } else { Err(WireError::ListTooLong) }
 }
 
 /// Encodes an announcement, prefixed with [`DATAGRAM_MAGIC`].

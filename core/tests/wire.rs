@@ -7,15 +7,15 @@ use proptest::prelude::*;
 use quorate_core::configuration::{self, Addresses, ConfigCommand, Configuration};
 use quorate_core::copies::CopyMessage;
 use quorate_core::engine::Transaction;
-use quorate_core::measures::{Measures, Owned, Tally, Traffic};
-use quorate_core::raft::{Body, Entry, Latency, Message, Payload, Promise, Snapshot};
-use quorate_core::shard::{Mark, NoHash, Reply, ShardError, SqlKind};
+use quorate_core::measures::{NodeStats, OwnedShard, PacketCount, Traffic};
+use quorate_core::raft::{AckWatermark, Body, Entry, Latency, Message, Payload, Snapshot};
+use quorate_core::shard::{HashUnavailable, Reply, ShardError, SqlKind, VerifyMark};
 use quorate_core::wire::{
-    Announce, DATAGRAM_BYTES_MAX, Heard, Hello, PACKET_BYTES_MAX, Packet, PacketKind, Request,
+    Announce, DATAGRAM_BYTES_MAX, Hello, LastHeard, PACKET_BYTES_MAX, Packet, PacketKind, Request,
     Response, StaleReason, WireError, decode_announce, decode_packet, encode_announce,
     encode_packet, group_hash,
 };
-use quorate_core::{ClusterId, Index, LogId, NodeId, Start, Term};
+use quorate_core::{ClusterId, Incarnation, Index, LogId, NodeId, Term};
 
 fn address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 2434))
@@ -25,9 +25,9 @@ fn samples() -> Vec<Packet> {
     let addresses = Addresses { node: address(), client: Some(address()), http: None };
     let hello = Hello {
         name: "n1".to_owned(),
-        start: Start::new(3, 99),
-        recent: vec![Start::new(1, 8), Start::new(3, 9)],
-        remembered: Some(Start::new(2, 1)),
+        incarnation: Incarnation::new(3, 99),
+        recent: vec![Incarnation::new(1, 8), Incarnation::new(3, 9)],
+        remembered: Some(Incarnation::new(2, 1)),
         last_index: Index(7),
         term: Term(2),
         acknowledged: None,
@@ -46,28 +46,28 @@ fn samples() -> Vec<Packet> {
     };
     vec![
         Packet::Hello(hello),
-        Packet::Welcome { start: Start::new(1, 2) },
+        Packet::Welcome { incarnation: Incarnation::new(1, 2) },
         Packet::Raft {
             cluster: ClusterId(5),
             log: LogId(0),
             message: Message { term: Term(2), body: append },
         },
-        Packet::Alive { heard: vec![Heard { node: NodeId(3), age_ms: 12 }] },
+        Packet::Alive { heard: vec![LastHeard { node: NodeId(3), age_ms: 12 }] },
         Packet::Request {
             id: 4,
             request: Request::Join {
                 name: "n2".to_owned(),
                 addresses,
                 dissolved_from: None,
-                brings: None,
+                imports_from: None,
             },
         },
-        Packet::Measure { id: 300 },
-        Packet::Measured { id: 300, measures: Box::new(measures()) },
+        Packet::StatsRequest { id: 300 },
+        Packet::StatsResponse { id: 300, stats: Box::new(stats()) },
     ]
 }
 
-fn measures() -> Measures {
+fn stats() -> NodeStats {
     let latency = Latency {
         acknowledged: 900,
         total_us: 1 << 40,
@@ -75,19 +75,19 @@ fn measures() -> Measures {
         waiting_us: 3,
         behind: 5,
     };
-    let tally = Tally { messages: 1 << 33, bytes: 1 << 50 };
+    let tally = PacketCount { messages: 1 << 33, bytes: 1 << 50 };
     let traffic = Traffic {
         sent: [tally; PacketKind::COUNT],
-        queued: Tally { messages: 1, bytes: 100 },
+        queued: PacketCount { messages: 1, bytes: 100 },
         links: 2,
         ..Traffic::default()
     };
     let missing = vec![NodeId(u128::MAX)];
     let no_quorum = ShardError::NoQuorum { missing, needed: 2, voters: 3 };
-    Measures {
+    NodeStats {
         owned: vec![
-            Owned { log: LogId(1), term: Term(9), refuses: None },
-            Owned { log: LogId(2), term: Term(9), refuses: Some(no_quorum) },
+            OwnedShard { log: LogId(1), term: Term(9), write_error: None },
+            OwnedShard { log: LogId(2), term: Term(9), write_error: Some(no_quorum) },
         ],
         followers: vec![(NodeId(7), latency)],
         traffic: vec![(NodeId(7), traffic)],
@@ -113,31 +113,31 @@ fn bodies() -> Vec<Body> {
     ]
 }
 
-fn document() -> Configuration {
-    let found = ConfigCommand::Found {
+fn config() -> Configuration {
+    let found = ConfigCommand::Bootstrap {
         cluster: ClusterId(5),
         group: "default".to_owned(),
         node: NodeId(1),
         name: "n1".to_owned(),
         addresses: Addresses { node: address(), client: None, http: None },
-        start: Start::new(1, 2),
+        incarnation: Incarnation::new(1, 2),
         defaults: Box::default(),
     };
-    let mut document = None;
-    configuration::apply(&mut document, &found).expect("the bootstrap command is valid");
-    document.expect("the cluster is bootstrapped")
+    let mut config = None;
+    configuration::apply(&mut config, &found).expect("the bootstrap command is valid");
+    config.expect("the cluster is bootstrapped")
 }
 
 /// One packet of each type that `samples` does not cover.
 fn others() -> Vec<Packet> {
     let (cluster, log, id) = (ClusterId(u128::MAX), LogId(u64::MAX), 1 << 50);
-    let mark = Mark { term: Term(1), number: 1 };
+    let mark = VerifyMark { term: Term(1), number: 1 };
     let error = ShardError::Busy;
     let message = |body| Message { term: Term(1 << 20), body };
     let raft = |body| Packet::Raft { cluster, log, message: message(body) };
     let mut all: Vec<Packet> = bodies().into_iter().map(raft).collect();
     all.extend([
-        Packet::Stale(StaleReason::UnknownStart(Start::new(1, 2))),
+        Packet::Stale(StaleReason::UnknownIncarnation(Incarnation::new(1, 2))),
         Packet::Response { id, response: Response::Unknown },
         Packet::Logs { cluster, messages: vec![(log, message(Body::TimeoutNow))] },
         Packet::Sql {
@@ -151,9 +151,9 @@ fn others() -> Vec<Packet> {
         Packet::Copies { cluster, copies: vec![] },
         Packet::SqlReply { id, reply: Reply::Failed(error) },
         Packet::Verify { log, mark, timeout_ms: 5 },
-        Packet::Verified { log, mark, hashed: Err(NoHash::NotNow) },
-        Packet::Document(Box::new(document())),
-        Packet::Promised { cluster, logs: vec![(log, Promise::default())] },
+        Packet::Verified { log, mark, hashed: Err(HashUnavailable::Busy) },
+        Packet::RelayedConfig(Box::new(config())),
+        Packet::AckWatermarks { cluster, logs: vec![(log, AckWatermark::default())] },
         Packet::LocalPeers(Default::default()),
         Packet::SqliteVersions(Vec::new()),
         Packet::Barrier {
@@ -189,23 +189,23 @@ fn packet_kind_is_derived_from_the_first_bytes() {
 
 #[test]
 fn oversized_statistics_are_rejected() {
-    let refused = |measures: Measures| {
-        let bytes = encode_packet(&Packet::Measured { id: 1, measures: Box::new(measures) });
-        decode_packet(&bytes) == Err(WireError::Bound)
+    let refused = |stats: NodeStats| {
+        let bytes = encode_packet(&Packet::StatsResponse { id: 1, stats: Box::new(stats) });
+        decode_packet(&bytes) == Err(WireError::ListTooLong)
     };
-    let Measures { owned, followers, traffic } = measures();
-    let much = || Measures {
+    let NodeStats { owned, followers, traffic } = stats();
+    let at_limit = || NodeStats {
         owned: owned.iter().cycle().take(4096).cloned().collect(),
         followers: followers.iter().cycle().take(64).copied().collect(),
         traffic: traffic.iter().cycle().take(64).cloned().collect(),
     };
-    assert!(!refused(much()));
-    assert!(refused(Measures {
+    assert!(!refused(at_limit()));
+    assert!(refused(NodeStats {
         owned: owned.iter().cycle().take(4097).cloned().collect(),
-        ..much()
+        ..at_limit()
     }));
-    assert!(refused(Measures { followers: vec![followers[0]; 65], ..much() }));
-    assert!(refused(Measures { traffic: vec![traffic[0].clone(); 65], ..much() }));
+    assert!(refused(NodeStats { followers: vec![followers[0]; 65], ..at_limit() }));
+    assert!(refused(NodeStats { traffic: vec![traffic[0].clone(); 65], ..at_limit() }));
 }
 
 #[test]
@@ -240,8 +240,11 @@ fn oversized_input_is_rejected() {
 
 #[test]
 fn oversized_lists_are_rejected() {
-    let heard = vec![Heard { node: NodeId(3), age_ms: 12 }; 257];
-    assert_eq!(decode_packet(&encode_packet(&Packet::Alive { heard })), Err(WireError::Bound));
+    let heard = vec![LastHeard { node: NodeId(3), age_ms: 12 }; 257];
+    assert_eq!(
+        decode_packet(&encode_packet(&Packet::Alive { heard })),
+        Err(WireError::ListTooLong)
+    );
 }
 
 #[test]

@@ -5,10 +5,10 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use quorate_core::copies::{ChunkData, FileShape};
+use quorate_core::copies::{ChunkData, ChunkLayout};
 use quorate_core::engine::{Engine as _, Position, SqlLimits, Statement, Transaction};
 use quorate_core::{Generation, Index, LogId, Term};
-use quorate_io::copies::{Files, Given, Incoming, Spares};
+use quorate_io::copies::{CopyFiles, EvictionPolicy, IncomingFile, SnapshotSource};
 
 const LOG: LogId = LogId(1);
 
@@ -16,10 +16,10 @@ fn main() {
     let mut args = std::env::args().skip(1);
     let dir = PathBuf::from(args.next().expect("usage: copy_bench DIR [MEGABYTES]"));
     let megabytes: u64 = args.next().and_then(|a| a.parse().ok()).unwrap_or(300);
-    let donor = Files::new(&dir.join("donor"));
-    let taker = Files::new(&dir.join("taker"));
+    let donor = CopyFiles::new(&dir.join("donor"));
+    let receiver = CopyFiles::new(&dir.join("taker"));
     let mut engine = donor.create(LOG, Generation(1)).expect("create the donor's copy");
-    drop(taker.create(LOG, Generation(1)).expect("create the receiver's copy"));
+    drop(receiver.create(LOG, Generation(1)).expect("create the receiver's copy"));
     let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000)
                 INSERT INTO t (v) SELECT randomblob(2000) FROM n";
     let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, v BLOB)";
@@ -33,29 +33,31 @@ fn main() {
     }
     engine.sync().expect("sync the database");
     for _ in 0..3 {
-        let began = Instant::now();
-        let given = Given::hold(&donor, LOG, Generation(1), 1, Spares::Go, || true)
-            .expect("take a snapshot");
-        let snapshot = began.elapsed();
-        let shape = FileShape { bytes: given.bytes(), chunk: 256 * 1024 };
-        let began = Instant::now();
+        let started = Instant::now();
+        let source =
+            SnapshotSource::pin(&donor, LOG, Generation(1), 1, EvictionPolicy::Evict, || true)
+                .expect("take a snapshot");
+        let snapshot = started.elapsed();
+        let shape = ChunkLayout { bytes: source.bytes(), chunk: 256 * 1024 };
+        let started = Instant::now();
         let mut chunks = Vec::new();
         for chunk in 0..shape.chunks() {
-            let (from, len) = shape.place(chunk);
-            let (hash, data) = given.read(from, len, None, false).expect("read a chunk");
+            let (from, len) = shape.chunk_range(chunk);
+            let (hash, data) = source.read(from, len, None, false).expect("read a chunk");
             chunks.push((from, len, hash, data));
         }
-        let read = began.elapsed();
-        let began = Instant::now();
-        let (mut taken, _) = Incoming::begin(&taker, LOG, shape).expect("begin receiving");
+        let read = started.elapsed();
+        let started = Instant::now();
+        let (mut incoming, _) =
+            IncomingFile::begin(&receiver, LOG, shape).expect("begin receiving");
         for (from, len, hash, data) in &chunks {
-            assert!(!matches!(data, ChunkData::Same));
-            taken.write(*from, *len, *hash, data).expect("write a chunk");
+            assert!(!matches!(data, ChunkData::Unchanged));
+            incoming.write(*from, *len, *hash, data).expect("write a chunk");
         }
-        let written = began.elapsed();
-        let began = Instant::now();
-        taken.finish(shape.bytes, at, Generation(2)).expect("finish receiving");
-        let finished = began.elapsed();
+        let written = started.elapsed();
+        let started = Instant::now();
+        incoming.finish(shape.bytes, at, Generation(2)).expect("finish receiving");
+        let finished = started.elapsed();
         println!(
             "{} MB: snapshot {snapshot:.1?}, read and hash {read:.0?}, hash and write \
              {written:.0?}, sync and install {finished:.0?}",

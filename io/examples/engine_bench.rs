@@ -18,9 +18,9 @@ use quorate_core::engine::{
 use quorate_core::{Index, Term};
 use quorate_io::engine::SqliteEngine;
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type BenchResult<T> = Result<T, Box<dyn Error>>;
 
-fn main() -> Outcome<()> {
+fn main() -> BenchResult<()> {
     let mut args = std::env::args_os().skip(1);
     let parent = args.next().map_or_else(|| PathBuf::from("."), PathBuf::from);
     let seconds: f64 = match args.next() {
@@ -35,32 +35,32 @@ fn main() -> Outcome<()> {
     result
 }
 
-fn measure(scratch: &Path, time: Duration) -> Outcome<()> {
+fn measure(scratch: &Path, time: Duration) -> BenchResult<()> {
     for batch in [1, 16, 64] {
         let (owner, log, writes, took) = write(&scratch.join(format!("w{batch}.db")), batch, time)?;
         report(&format!("execute and commit, batches of {batch}"), writes, took);
         let bytes: usize = log.iter().map(|entry| entry.effects.len()).sum();
         println!("{:>48} {} bytes of effects per write", "", bytes / writes.max(1));
-        for together in [1, 64] {
-            let name = scratch.join(format!("a{batch}-{together}.db"));
-            let (entries, took) = apply(&name, &log, together)?;
-            report(&format!("  apply entries, {together} per commit"), entries, took);
+        for per_commit in [1, 64] {
+            let name = scratch.join(format!("a{batch}-{per_commit}.db"));
+            let (entries, took) = apply(&name, &log, per_commit)?;
+            report(&format!("  apply entries, {per_commit} per commit"), entries, took);
         }
         if batch == 64 {
             let (reads, took) = read(&owner, writes, time)?;
             report("read one row by key", reads, took);
         }
     }
-    updates(&scratch.join("u.db"), time)
+    bench_updates(&scratch.join("u.db"), time)
 }
 
 /// Measures wall-clock and CPU time. On a busy machine only CPU time reflects the cost of the work.
-struct Watch {
+struct Stopwatch {
     start: Instant,
     cpu: Duration,
 }
 
-impl Watch {
+impl Stopwatch {
     fn start() -> Self {
         Self { start: Instant::now(), cpu: cpu() }
     }
@@ -77,9 +77,9 @@ fn cpu() -> Duration {
     Duration::from_nanos(nanos.unwrap_or(0))
 }
 
-fn report(what: &str, count: usize, [took, cpu]: [Duration; 2]) {
+fn report(label: &str, count: usize, [took, cpu]: [Duration; 2]) {
     println!(
-        "{what:<44} {:>9.0} ops/s, {:>7.2} µs/op, {:>6.2} µs CPU/op",
+        "{label:<44} {:>9.0} ops/s, {:>7.2} µs/op, {:>6.2} µs CPU/op",
         count as f64 / took.as_secs_f64(),
         took.as_secs_f64() * 1e6 / count as f64,
         cpu.as_secs_f64() * 1e6 / count as f64
@@ -90,13 +90,13 @@ fn at(index: usize) -> Position {
     Position { index: Index(index as u64), term: Term(1) }
 }
 
-fn one(sql: &str, args: Vec<Value>) -> Transaction {
+fn single_statement(sql: &str, args: Vec<Value>) -> Transaction {
     Transaction { statements: vec![Statement::with(sql, args)] }
 }
 
-fn create(path: &Path) -> Outcome<(SqliteEngine, Vec<Effect>)> {
+fn create(path: &Path) -> BenchResult<(SqliteEngine, Vec<Effect>)> {
     let mut engine = SqliteEngine::create(path)?;
-    let create = one("CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)", Vec::new());
+    let create = single_statement("CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)", Vec::new());
     let effects = engine.execute(&[create], &SqlLimits::default())?.effects;
     engine.commit(at(1), &[])?;
     Ok((engine, vec![Effect { at: at(1), effects }]))
@@ -106,13 +106,13 @@ fn write(
     path: &Path,
     batch: usize,
     time: Duration,
-) -> Outcome<(SqliteEngine, Vec<Effect>, usize, [Duration; 2])> {
+) -> BenchResult<(SqliteEngine, Vec<Effect>, usize, [Duration; 2])> {
     let (mut engine, mut log) = create(path)?;
     let limits = SqlLimits::default();
-    let insert = one("INSERT INTO t(v) VALUES(?)", vec![Value::Text("x".repeat(100))]);
+    let insert = single_statement("INSERT INTO t(v) VALUES(?)", vec![Value::Text("x".repeat(100))]);
     let transactions = vec![insert; batch];
     let mut writes = 0;
-    let watch = Watch::start();
+    let watch = Stopwatch::start();
     while watch.start.elapsed() < time {
         let executed = engine.execute(&transactions, &limits)?;
         let at = at(log.len() + 1);
@@ -126,10 +126,10 @@ fn write(
     Ok((engine, log, writes, watch.stop()))
 }
 
-fn apply(path: &Path, log: &[Effect], together: usize) -> Outcome<(usize, [Duration; 2])> {
+fn apply(path: &Path, log: &[Effect], per_commit: usize) -> BenchResult<(usize, [Duration; 2])> {
     let mut engine = SqliteEngine::create(path)?;
-    let watch = Watch::start();
-    for (nth, entries) in log.chunks(together).enumerate() {
+    let watch = Stopwatch::start();
+    for (nth, entries) in log.chunks(per_commit).enumerate() {
         engine.apply(entries, &[])?;
         if nth % 256 == 255 {
             engine.sync()?;
@@ -138,14 +138,14 @@ fn apply(path: &Path, log: &[Effect], together: usize) -> Outcome<(usize, [Durat
     Ok((log.len(), watch.stop()))
 }
 
-fn read(engine: &SqliteEngine, rows: usize, time: Duration) -> Outcome<(usize, [Duration; 2])> {
+fn read(engine: &SqliteEngine, rows: usize, time: Duration) -> BenchResult<(usize, [Duration; 2])> {
     let mut reader = engine.reader()?;
     let limits = SqlLimits::default();
     let mut reads = 0_usize;
-    let watch = Watch::start();
+    let watch = Stopwatch::start();
     while watch.start.elapsed() < time {
         let id = (reads.wrapping_mul(7_919) % rows.max(1)) as i64 + 1;
-        let select = one("SELECT v FROM t WHERE id = ?", vec![Value::Integer(id)]);
+        let select = single_statement("SELECT v FROM t WHERE id = ?", vec![Value::Integer(id)]);
         let (_, outcome) = reader.query(&select, &limits)?;
         assert_eq!(outcome?[0].rows.len(), 1);
         reads += 1;
@@ -154,23 +154,23 @@ fn read(engine: &SqliteEngine, rows: usize, time: Duration) -> Outcome<(usize, [
 }
 
 /// Benchmarks executing and applying updates by key. Applying an update verifies the old row first.
-fn updates(path: &Path, time: Duration) -> Outcome<()> {
+fn bench_updates(path: &Path, time: Duration) -> BenchResult<()> {
     let (mut engine, mut log) = create(path)?;
     let limits = SqlLimits::default();
     let fill: Vec<Transaction> = (0..10_000)
-        .map(|_| one("INSERT INTO t(v) VALUES(?)", vec![Value::Text("x".repeat(100))]))
+        .map(|_| single_statement("INSERT INTO t(v) VALUES(?)", vec![Value::Text("x".repeat(100))]))
         .collect();
     let effects = engine.execute(&fill, &limits)?.effects;
     engine.commit(at(2), &[])?;
     log.push(Effect { at: at(2), effects });
     let mut writes = 0;
-    let watch = Watch::start();
+    let watch = Stopwatch::start();
     while watch.start.elapsed() < time {
         let batch: Vec<Transaction> = (0..64)
             .map(|nth| {
                 let id = ((writes + nth) * 7_919 % 10_000) as i64 + 1;
                 let value = Value::Text(format!("{:0100}", writes));
-                one("UPDATE t SET v = ? WHERE id = ?", vec![value, Value::Integer(id)])
+                single_statement("UPDATE t SET v = ? WHERE id = ?", vec![value, Value::Integer(id)])
             })
             .collect();
         let effects = engine.execute(&batch, &limits)?.effects;

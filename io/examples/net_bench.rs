@@ -11,7 +11,7 @@ use quorate_core::{LinkId, NodeId};
 use quorate_io::net::{Credentials, NetConfig, NetEvent, NetLimits, Transport};
 use tokio::sync::mpsc;
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type BenchResult<T> = Result<T, Box<dyn Error>>;
 
 const HANDSHAKES: u32 = 500;
 const ROUND_TRIPS: usize = 20_000;
@@ -28,7 +28,7 @@ struct Peer {
 }
 
 impl Peer {
-    fn start(credentials: &Credentials, node: u128) -> Outcome<Self> {
+    fn start(credentials: &Credentials, node: u128) -> BenchResult<Self> {
         let config = NetConfig {
             bind: IpAddr::V4(Ipv4Addr::LOCALHOST),
             port: 0,
@@ -40,7 +40,7 @@ impl Peer {
         Ok(Self { net: Transport::start(config, NodeId(node), sender)?, events })
     }
 
-    async fn link(&mut self) -> Outcome<LinkId> {
+    async fn link(&mut self) -> BenchResult<LinkId> {
         match self.event().await {
             Some(NetEvent::LinkUp { link, .. }) => Ok(link),
             other => Err(format!("expected a link, got {other:?}").into()),
@@ -52,13 +52,13 @@ impl Peer {
     async fn event(&mut self) -> Option<NetEvent> {
         loop {
             let event = self.events.recv().await?;
-            if self.net.admits(&event) {
+            if self.net.is_current(&event) {
                 return Some(event);
             }
         }
     }
 
-    async fn packet(&mut self) -> Outcome<Bytes> {
+    async fn packet(&mut self) -> BenchResult<Bytes> {
         match self.event().await {
             Some(NetEvent::Packet { bytes, .. }) => Ok(bytes),
             other => Err(format!("expected a packet, got {other:?}").into()),
@@ -67,7 +67,7 @@ impl Peer {
 }
 
 #[tokio::main]
-async fn main() -> Outcome<()> {
+async fn main() -> BenchResult<()> {
     let before = Instant::now();
     let credentials = Credentials::derive("group", "password", None);
     println!("key derivation (once per process): {:.1} ms", ms(before.elapsed()));
@@ -75,23 +75,23 @@ async fn main() -> Outcome<()> {
     let mut b = Peer::start(&credentials, 2)?;
     handshakes(&mut a, &mut b).await?;
     a.net.dial(b.net.local_addr());
-    let (at_a, at_b) = (a.link().await?, b.link().await?);
-    round_trips(&mut a, at_a, &mut b, at_b).await?;
-    stream("1 MiB packets", &a, at_a, &mut b, BULK_PACKETS, BULK_PACKET_BYTES).await?;
-    stream("100 B packets", &a, at_a, &mut b, SMALL_PACKETS, SMALL_PACKET_BYTES).await?;
+    let (link_a, link_b) = (a.link().await?, b.link().await?);
+    round_trips(&mut a, link_a, &mut b, link_b).await?;
+    stream("1 MiB packets", &a, link_a, &mut b, BULK_PACKETS, BULK_PACKET_BYTES).await?;
+    stream("100 B packets", &a, link_a, &mut b, SMALL_PACKETS, SMALL_PACKET_BYTES).await?;
     a.net.shutdown().await;
     b.net.shutdown().await;
     Ok(())
 }
 
 /// Both sides of each handshake run in this process, so the result covers the work of two nodes.
-async fn handshakes(a: &mut Peer, b: &mut Peer) -> Outcome<()> {
+async fn handshakes(a: &mut Peer, b: &mut Peer) -> BenchResult<()> {
     let before = Instant::now();
     for _ in 0..HANDSHAKES {
         a.net.dial(b.net.local_addr());
-        let (at_a, at_b) = (a.link().await?, b.link().await?);
-        b.net.close(at_b);
-        a.net.close(at_a);
+        let (link_a, link_b) = (a.link().await?, b.link().await?);
+        b.net.close(link_b);
+        a.net.close(link_a);
     }
     let spent = before.elapsed();
     let each = ms(spent) / f64::from(HANDSHAKES);
@@ -99,49 +99,54 @@ async fn handshakes(a: &mut Peer, b: &mut Peer) -> Outcome<()> {
     Ok(())
 }
 
-async fn round_trips(a: &mut Peer, at_a: LinkId, b: &mut Peer, at_b: LinkId) -> Outcome<()> {
+async fn round_trips(
+    a: &mut Peer,
+    link_a: LinkId,
+    b: &mut Peer,
+    link_b: LinkId,
+) -> BenchResult<()> {
     let ping = Bytes::from_static(&[7; SMALL_PACKET_BYTES]);
     let mut spent = Vec::with_capacity(ROUND_TRIPS);
     for _ in 0..ROUND_TRIPS {
         let before = Instant::now();
-        a.net.send(at_a, ping.clone());
+        a.net.send(link_a, ping.clone());
         let got = b.packet().await?;
-        b.net.send(at_b, got);
+        b.net.send(link_b, got);
         a.packet().await?;
         spent.push(before.elapsed());
     }
     spent.sort();
-    let us = |of_hundred: usize| ms(spent[ROUND_TRIPS * of_hundred / 100]) * 1e3;
+    let us = |percentile: usize| ms(spent[ROUND_TRIPS * percentile / 100]) * 1e3;
     println!("round trip of 100 B: p50 {:.0} µs, p99 {:.0} µs", us(50), us(99));
     Ok(())
 }
 
 async fn stream(
-    what: &str,
+    label: &str,
     a: &Peer,
-    at_a: LinkId,
+    link_a: LinkId,
     b: &mut Peer,
     packets: usize,
     packet_bytes: usize,
-) -> Outcome<()> {
+) -> BenchResult<()> {
     let packet = Bytes::from(vec![7; packet_bytes]);
     let ahead = (WINDOW_BYTES / packet_bytes).max(1).min(packets);
     let before = Instant::now();
     for _ in 0..ahead {
-        a.net.send(at_a, packet.clone());
+        a.net.send(link_a, packet.clone());
     }
     for n in 0..packets {
         let got = b.packet().await?;
         assert_eq!(got.len(), packet_bytes);
         if n + ahead < packets {
-            a.net.send(at_a, packet.clone());
+            a.net.send(link_a, packet.clone());
         }
     }
     let seconds = before.elapsed().as_secs_f64();
     #[expect(clippy::cast_precision_loss, reason = "approximate figures for display")]
     let (count, bytes) = (packets as f64, (packets * packet_bytes) as f64);
     println!(
-        "{what}, one way: {:.0} MB/s, {:.0} packets/s",
+        "{label}, one way: {:.0} MB/s, {:.0} packets/s",
         bytes / seconds / 1e6,
         count / seconds
     );

@@ -42,23 +42,28 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn measure(scratch: &Path, time: Duration) -> Result<(), Box<dyn Error>> {
     println!("{:<44} {:>9} {:>9} {:>9} {:>11}", "", "p50 us", "p99 us", "max us", "batches/s");
-    bare(scratch, "raw write+fdatasync, growing file", 0, time)?;
-    bare(scratch, "raw write+fdatasync, pre-zeroed file", 64 << 20, time)?;
+    raw_writes(scratch, "raw write+fdatasync, growing file", 0, time)?;
+    raw_writes(scratch, "raw write+fdatasync, pre-zeroed file", 64 << 20, time)?;
     for outstanding in [1, 16, 64] {
         store(scratch, outstanding, DATA_BYTES, time)?;
     }
     for outstanding in [64, 1024] {
         store(scratch, outstanding, 100, time)?;
     }
-    bare(scratch, "raw again, pre-zeroed file", 64 << 20, time)?;
+    raw_writes(scratch, "raw again, pre-zeroed file", 64 << 20, time)?;
     Ok(())
 }
 
 /// Baseline: writes blocks sequentially and syncs after each one.
-fn bare(scratch: &Path, what: &str, ahead: usize, time: Duration) -> Result<(), Box<dyn Error>> {
+fn raw_writes(
+    scratch: &Path,
+    label: &str,
+    zeroed_bytes: usize,
+    time: Duration,
+) -> Result<(), Box<dyn Error>> {
     let path = scratch.join("bare");
     let file = OpenOptions::new().write(true).create(true).truncate(true).open(&path)?;
-    file.write_all_at(&vec![0; ahead], 0)?;
+    file.write_all_at(&vec![0; zeroed_bytes], 0)?;
     file.sync_all()?;
     let block = [7; BLOCK];
     let mut latencies = Vec::new();
@@ -70,11 +75,11 @@ fn bare(scratch: &Path, what: &str, ahead: usize, time: Duration) -> Result<(), 
         file.sync_data()?;
         latencies.push(begun.elapsed());
         offset += BLOCK as u64;
-        if ahead > 0 && offset >= ahead as u64 {
+        if zeroed_bytes > 0 && offset >= zeroed_bytes as u64 {
             offset = 0;
         }
     }
-    report(what, &mut latencies, start.elapsed());
+    report(label, &mut latencies, start.elapsed());
     std::fs::remove_file(path)?;
     Ok(())
 }
@@ -95,8 +100,8 @@ fn store(
     let (store, _) = open(&dir, Options::default(), complete)?;
     let start = Instant::now();
     let mut latencies = run(&store, &done, outstanding, bytes, time)?;
-    let what = format!("store, {outstanding} outstanding, {bytes} B of data");
-    report(&what, &mut latencies, start.elapsed());
+    let label = format!("store, {outstanding} outstanding, {bytes} B of data");
+    report(&label, &mut latencies, start.elapsed());
     drop(store);
     std::fs::remove_dir_all(dir)?;
     Ok(())
@@ -148,7 +153,7 @@ fn batch(index: u64, data: &Bytes) -> Vec<StorageOp> {
     ops
 }
 
-fn report(what: &str, latencies: &mut [Duration], elapsed: Duration) {
+fn report(label: &str, latencies: &mut [Duration], elapsed: Duration) {
     latencies.sort_unstable();
     let at = |share: usize| {
         let found =
@@ -156,5 +161,5 @@ fn report(what: &str, latencies: &mut [Duration], elapsed: Duration) {
         found.map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e6)
     };
     let rate = latencies.len() as f64 / elapsed.as_secs_f64();
-    println!("{what:<44} {:>9.1} {:>9.1} {:>9.1} {rate:>11.0}", at(500), at(990), at(1000));
+    println!("{label:<44} {:>9.1} {:>9.1} {:>9.1} {rate:>11.0}", at(500), at(990), at(1000));
 }

@@ -9,48 +9,52 @@
 use std::time::{Duration, Instant};
 
 /// Waits below this duration count as short.
-const SHORT: Duration = Duration::from_millis(1);
+const SHORT_WAIT: Duration = Duration::from_millis(1);
 /// How long to spin. This covers a response from another thread, but not disk I/O.
-const LOOKED_FOR: Duration = Duration::from_micros(100);
+const SPIN_DURATION: Duration = Duration::from_micros(100);
 /// The number of consecutive short waits after which the thread spins.
-const SHORT_IN_A_ROW: u8 = 3;
+const SHORT_WAITS_TO_SPIN: u8 = 3;
 
 /// The recent wait history of one thread.
 #[derive(Debug, Default)]
-pub(crate) struct Lull {
-    /// Saturates at `SHORT_IN_A_ROW`.
-    short_in_a_row: u8,
+pub(crate) struct SpinWait {
+    /// Saturates at `SHORT_WAITS_TO_SPIN`.
+    consecutive_short_waits: u8,
 }
 
-impl Lull {
-    /// Returns how long to spin before parking, or `None` to park immediately.
-    pub(crate) fn patience(&self) -> Option<Duration> {
-        (self.short_in_a_row >= SHORT_IN_A_ROW).then_some(LOOKED_FOR)
+impl SpinWait {
+    /// Returns how long to spin before parking, or `NotNeeded` to park immediately.
+    pub(crate) fn spin_duration(&self) -> Option<Duration> {
+        (self.consecutive_short_waits >= SHORT_WAITS_TO_SPIN).then_some(SPIN_DURATION)
     }
 
-    /// Polls until a value is available or the spin time, measured from `began`, is used up.
-    /// Returns `None` without polling if recent waits were long.
-    pub(crate) fn look<T>(&self, began: Instant, mut look: impl FnMut() -> Option<T>) -> Option<T> {
-        let patience = self.patience()?;
+    /// Polls until a value is available or the spin time, measured from `started`, is used up.
+    /// Returns `NotNeeded` without polling if recent waits were long.
+    pub(crate) fn spin<T>(
+        &self,
+        started: Instant,
+        mut poll: impl FnMut() -> Option<T>,
+    ) -> Option<T> {
+        let spin_duration = self.spin_duration()?;
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = poll() {
                 return Some(found);
             }
-            if began.elapsed() >= patience {
+            if started.elapsed() >= spin_duration {
                 return None;
             }
             std::thread::yield_now();
         }
     }
 
-    /// Records the end of the wait that started at `began`.
-    pub(crate) fn ended(&mut self, began: Instant) {
-        self.note(began.elapsed());
+    /// Records the end of the wait that started at `started`.
+    pub(crate) fn finish_wait(&mut self, started: Instant) {
+        self.record_wait(started.elapsed());
     }
 
-    fn note(&mut self, waited: Duration) {
-        let counted = (self.short_in_a_row + 1).min(SHORT_IN_A_ROW);
-        self.short_in_a_row = if waited < SHORT { counted } else { 0 };
+    fn record_wait(&mut self, waited: Duration) {
+        let counted = (self.consecutive_short_waits + 1).min(SHORT_WAITS_TO_SPIN);
+        self.consecutive_short_waits = if waited < SHORT_WAIT { counted } else { 0 };
     }
 }
 
@@ -60,35 +64,35 @@ mod tests {
 
     #[test]
     fn spins_only_after_consecutive_short_waits() {
-        let mut lull = Lull::default();
+        let mut spin_wait = SpinWait::default();
         for _ in 0..2 {
-            for _ in 0..SHORT_IN_A_ROW {
-                assert_eq!(lull.patience(), None);
-                let mut looks = 0;
-                let found = lull.look(Instant::now(), || {
-                    looks += 1;
+            for _ in 0..SHORT_WAITS_TO_SPIN {
+                assert_eq!(spin_wait.spin_duration(), None);
+                let mut polls = 0;
+                let found = spin_wait.spin(Instant::now(), || {
+                    polls += 1;
                     Some(())
                 });
-                assert_eq!((found, looks), (None, 0), "must not spin yet");
-                lull.note(SHORT / 2);
+                assert_eq!((found, polls), (None, 0), "must not spin yet");
+                spin_wait.record_wait(SHORT_WAIT / 2);
             }
-            assert_eq!(lull.patience(), Some(LOOKED_FOR));
-            lull.note(SHORT);
+            assert_eq!(spin_wait.spin_duration(), Some(SPIN_DURATION));
+            spin_wait.record_wait(SHORT_WAIT);
         }
     }
 
     #[test]
     fn spinning_stops_on_a_value_or_a_timeout() {
-        let lull = Lull { short_in_a_row: SHORT_IN_A_ROW };
-        let mut looks = 0;
-        let third = lull.look(Instant::now(), || {
-            looks += 1;
-            (looks == 3).then_some(looks)
+        let spin_wait = SpinWait { consecutive_short_waits: SHORT_WAITS_TO_SPIN };
+        let mut polls = 0;
+        let third = spin_wait.spin(Instant::now(), || {
+            polls += 1;
+            (polls == 3).then_some(polls)
         });
         // On a busy machine the spin time may expire first.
-        assert!(third == Some(3) || looks < 3);
-        let began = Instant::now();
-        assert_eq!(lull.look(began, || None::<()>), None);
-        assert!(began.elapsed() >= LOOKED_FOR);
+        assert!(third == Some(3) || polls < 3);
+        let started = Instant::now();
+        assert_eq!(spin_wait.spin(started, || None::<()>), None);
+        assert!(started.elapsed() >= SPIN_DURATION);
     }
 }

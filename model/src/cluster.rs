@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::raft::{
-    Body, Content, Entry, Index, Lapse, NodeId, Payload, Raft, Settings, Term,
+    Body, Entry, Index, NodeId, Payload, Raft, RaftSettings, SnapshotData, Term, TimerEvent,
 };
 use quorate_core::{Limits, Recovered};
 use rand_chacha::ChaCha8Rng;
@@ -16,22 +16,22 @@ use rand_core::SeedableRng as _;
 use stateright::{Model, Property};
 
 use crate::history::{Committed, History};
-use crate::idle::Idle;
-use crate::laws::{Broken, Law, Mark, Marks, state_law};
-use crate::network::{Letter, Network};
+use crate::idle::NoOpCache;
+use crate::laws::{Invariant, Mark, Marks, Violation, check_state};
+use crate::network::{Envelope, Network};
 use crate::state::{Host, LOG, State, digest};
-use crate::steps::{Doing, NOW, founded};
+use crate::steps::{NOW, NodeStep, initial_disk};
 use crate::world::World;
 
 /// One transition of the model.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Step {
+pub enum Transition {
     /// A message is delivered.
     Deliver {
         /// The message.
-        letter: Arc<Letter>,
+        envelope: Arc<Envelope>,
         /// Whether the lease of the receiver's leader has expired by then.
-        late: bool,
+        lease_expired: bool,
     },
     /// A node's oldest pending write becomes durable.
     Sync(NodeId),
@@ -40,9 +40,9 @@ pub enum Step {
     /// A leader's heartbeats are due.
     Heartbeat(NodeId),
     /// A leader's check-quorum timer fires without any responses.
-    Silence(NodeId),
+    QuorumTimeout(NodeId),
     /// A leadership transfer times out.
-    GiveUpTransfer(NodeId),
+    TransferTimeout(NodeId),
     /// A client proposes an entry to a leader.
     Propose(NodeId),
     /// A leader is asked to change the membership.
@@ -53,17 +53,17 @@ pub enum Step {
     Crash(NodeId, usize),
 }
 
-impl Step {
+impl Transition {
     /// The node that the transition acts on.
     #[must_use]
     pub fn node(&self) -> NodeId {
         match self {
-            Self::Deliver { letter, .. } => letter.to,
+            Self::Deliver { envelope, .. } => envelope.to,
             Self::Sync(node)
             | Self::Timeout(node)
             | Self::Heartbeat(node)
-            | Self::Silence(node)
-            | Self::GiveUpTransfer(node)
+            | Self::QuorumTimeout(node)
+            | Self::TransferTimeout(node)
             | Self::Propose(node)
             | Self::Change(node)
             | Self::Transfer(node, _)
@@ -79,18 +79,24 @@ pub struct Cluster {
     pub(crate) marks: Marks,
     /// Whether each invariant's violation has been reported. Reporting only the first keeps the
     /// shortest path.
-    told: [AtomicBool; Law::ALL.len()],
+    reported: [AtomicBool; Invariant::ALL.len()],
     /// Whether a crash loses writes that were reported as durable.
     lying_disks: bool,
-    idle: Idle,
+    idle: NoOpCache,
 }
 
 impl Cluster {
     /// Creates the model of `world`.
     #[must_use]
     pub fn new(world: &World) -> Self {
-        let (marks, told) = (Marks::default(), Default::default());
-        Self { world: world.clone(), marks, told, lying_disks: false, idle: Idle::default() }
+        let (marks, reported) = (Marks::default(), Default::default());
+        Self {
+            world: world.clone(),
+            marks,
+            reported,
+            lying_disks: false,
+            idle: NoOpCache::default(),
+        }
     }
 
     /// Creates a model in which a crash loses writes that were reported as durable. Raft cannot
@@ -114,11 +120,11 @@ impl Cluster {
     }
 
     fn start(&self, node: NodeId, disk: Recovered) -> Host {
-        let append_count_max = if self.world.one_by_one { 1 } else { 1024 };
-        let settings = Settings {
+        let append_count_max = if self.world.single_entry_appends { 1 } else { 1024 };
+        let settings = RaftSettings {
             node,
             log: LOG,
-            content: Content::InSnapshots,
+            snapshot_data: SnapshotData::Inline,
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(300),
             election_max: Duration::from_millis(600),
@@ -127,192 +133,212 @@ impl Cluster {
         let rng = ChaCha8Rng::seed_from_u64(0);
         let recovered = disk.logs.get(&LOG).cloned().unwrap_or_default();
         let mut raft = Raft::new(settings, recovered, rng, NOW);
-        raft.pass_committed();
+        raft.skip_committed();
         let mut host = Host { raft, disk, writes: VecDeque::new(), digest: 0 };
         host.disk.logs.entry(LOG).or_default();
-        host.seal();
+        host.rehash();
         host
     }
 
     /// The state in which all nodes have just started, and the voters have the first entry.
-    fn founded(&self) -> State {
+    fn initial_state(&self) -> State {
         let membership = self.world.membership();
         let mut history = History::default();
         let payload = Payload::Membership(membership.clone());
         let entry = Entry { index: Index(1), term: Term(1), payload };
         let memberships = [membership.clone(), membership.clone()];
-        history.committed.insert(Index(1), Committed { entry, by: Term(1), memberships });
+        history.committed.insert(Index(1), Committed { entry, leader_term: Term(1), memberships });
         let host = |node: NodeId| {
             let place = self.world.voters.iter().position(|voter| NodeId(*voter) == node);
             let disk = place.map_or_else(
                 || Recovered::fresh(node),
-                |place| founded(node, membership.clone(), self.world.disks.get(place)),
+                |place| initial_disk(node, membership.clone(), self.world.disks.get(place)),
             );
             (node, Arc::new(self.start(node, disk)))
         };
         let hosts = self.world.nodes().into_iter().map(host).collect();
         let history = Arc::new(history);
         let history_digest = digest(&history);
-        let (network, left) = (Network::default(), self.world.budget);
-        State { hosts, network, history, history_digest, left, broken: None }
+        let (network, budget) = (Network::default(), self.world.budget);
+        State { hosts, network, history, history_digest, budget, violation: None }
     }
 
     /// The state in which the first voter leads and all messages have been delivered.
-    fn led(&self) -> State {
-        let mut state = self.founded();
+    fn initial_state_with_leader(&self) -> State {
+        let mut state = self.initial_state();
         let first = NodeId(self.world.voters.first().copied().unwrap_or_default());
-        state.left.timeouts = 1;
-        let take = |state: &mut State, step: Step| {
+        state.budget.timeouts = 1;
+        let take = |state: &mut State, step: Transition| {
             if let Some(next) = self.next_state(state, step) {
                 *state = next;
             }
         };
-        take(&mut state, Step::Timeout(first));
+        take(&mut state, Transition::Timeout(first));
         // If this setup already violates an invariant, the search starts from that state.
-        while state.broken.is_none() {
+        while state.violation.is_none() {
             let writing = state.hosts.iter().find(|(_, host)| !host.writes.is_empty());
             // During setup each message is delivered once and removed, so that the network starts
             // empty.
             match (writing.map(|(node, _)| *node), state.network.take_first()) {
-                (Some(node), letter) => {
-                    if let Some(letter) = letter {
-                        state.network.send(&letter);
+                (Some(node), envelope) => {
+                    if let Some(envelope) = envelope {
+                        state.network.send(&envelope);
                     }
-                    take(&mut state, Step::Sync(node));
+                    take(&mut state, Transition::Sync(node));
                 }
-                (None, Some(letter)) => take(&mut state, Step::Deliver { letter, late: false }),
+                (None, Some(envelope)) => {
+                    take(&mut state, Transition::Deliver { envelope, lease_expired: false })
+                }
                 (None, None) => break,
             }
         }
-        State { left: self.world.budget, ..state }
+        State { budget: self.world.budget, ..state }
     }
 
-    fn node_steps(&self, state: &State, node: NodeId, host: &Host, steps: &mut Vec<Step>) {
-        let (raft, left) = (&host.raft, state.left);
+    fn node_steps(&self, state: &State, node: NodeId, host: &Host, steps: &mut Vec<Transition>) {
+        let (raft, left) = (&host.raft, state.budget);
         if !host.writes.is_empty() {
-            steps.push(Step::Sync(node));
+            steps.push(Transition::Sync(node));
         }
         if left.crashes > 0 {
-            steps.extend((0..=host.unsynced()).map(|survive| Step::Crash(node, survive)));
+            steps.extend((0..=host.unsynced()).map(|survive| Transition::Crash(node, survive)));
         }
         if !raft.is_leader() {
             if left.timeouts > 0 && raft.term().0 < self.world.terms_max {
-                steps.push(Step::Timeout(node));
+                steps.push(Transition::Timeout(node));
             }
             return;
         }
         if left.heartbeats > 0 {
-            steps.push(Step::Heartbeat(node));
+            steps.push(Transition::Heartbeat(node));
         }
-        if left.silences > 0 {
-            steps.push(Step::Silence(node));
+        if left.quorum_timeouts > 0 {
+            steps.push(Transition::QuorumTimeout(node));
         }
         if raft.is_transferring() {
-            steps.push(Step::GiveUpTransfer(node));
+            steps.push(Transition::TransferTimeout(node));
         }
         if left.proposals > 0 {
-            steps.push(Step::Propose(node));
+            steps.push(Transition::Propose(node));
         }
         if left.changes > 0 {
-            steps.push(Step::Change(node));
+            steps.push(Transition::Change(node));
         }
         if left.transfers > 0 {
             let others = state.hosts.iter().filter(|(other, _)| *other != node);
-            steps.extend(others.map(|(other, _)| Step::Transfer(node, *other)));
+            steps.extend(others.map(|(other, _)| Transition::Transfer(node, *other)));
         }
     }
 
     /// Deducts a transition from the budget.
-    fn pay(state: &mut State, step: &Step) {
-        let left = &mut state.left;
+    fn charge_budget(state: &mut State, step: &Transition) {
+        let left = &mut state.budget;
         let used = match step {
-            Step::Timeout(_) => &mut left.timeouts,
-            Step::Heartbeat(_) => &mut left.heartbeats,
-            Step::Silence(_) => &mut left.silences,
-            Step::Propose(_) => &mut left.proposals,
-            Step::Change(_) => &mut left.changes,
-            Step::Transfer(..) => &mut left.transfers,
-            Step::Crash(..) => &mut left.crashes,
-            Step::Deliver { .. } | Step::Sync(_) | Step::GiveUpTransfer(_) => return,
+            Transition::Timeout(_) => &mut left.timeouts,
+            Transition::Heartbeat(_) => &mut left.heartbeats,
+            Transition::QuorumTimeout(_) => &mut left.quorum_timeouts,
+            Transition::Propose(_) => &mut left.proposals,
+            Transition::Change(_) => &mut left.changes,
+            Transition::Transfer(..) => &mut left.transfers,
+            Transition::Crash(..) => &mut left.crashes,
+            Transition::Deliver { .. } | Transition::Sync(_) | Transition::TransferTimeout(_) => {
+                return;
+            }
         };
         *used = used.saturating_sub(1);
     }
 
     /// Applies a transition. Returns whether the state changed.
-    fn take(&self, state: &mut State, step: &Step) -> Result<bool, Broken> {
+    fn apply_transition(&self, state: &mut State, step: &Transition) -> Result<bool, Violation> {
         let slow = self.world.slow_disks;
-        let proposed = self.world.budget.proposals - state.left.proposals;
+        let proposed = self.world.budget.proposals - state.budget.proposals;
         let change = self.world.change();
         let mut on = |node: NodeId, act: &mut dyn FnMut(&mut Raft)| {
-            Doing::new(state, &self.marks, node, slow).with(act)
+            NodeStep::new(state, &self.marks, node, slow).with(act)
         };
         match step {
-            Step::Deliver { letter, late } => {
-                let Letter { from, to, message } = &**letter;
-                let mut doing = Doing::new(state, &self.marks, *to, slow);
-                let changed = doing.with(|raft| {
-                    raft.lapse(NOW, if *late { Lapse::Lease } else { Lapse::Heard });
-                    let answer = matches!(message.body, Body::HeartbeatReply { .. });
-                    let behind = raft.matched(*from).is_some_and(|held| held < raft.last_index());
-                    if raft.is_leader() && answer && behind {
+            Transition::Deliver { envelope, lease_expired } => {
+                let Envelope { from, to, message } = &**envelope;
+                let mut node_step = NodeStep::new(state, &self.marks, *to, slow);
+                let changed = node_step.with(|raft| {
+                    raft.trigger_timer(
+                        NOW,
+                        if *lease_expired {
+                            TimerEvent::LeaseExpired
+                        } else {
+                            TimerEvent::LeaderHeard
+                        },
+                    );
+                    let is_heartbeat_reply = matches!(message.body, Body::HeartbeatReply { .. });
+                    let behind =
+                        raft.matched(*from).is_some_and(|matched| matched < raft.last_index());
+                    if raft.is_leader() && is_heartbeat_reply && behind {
                         // Treat unacknowledged entries as lost, as after a broken link.
                         raft.link_lost(NOW, *from);
                     }
                     raft.receive(NOW, *from, message.clone());
                 })?;
-                if let Some(answers) = doing.only_answers() {
-                    self.idle.note(state.host(*to), letter, *late, answers);
+                if let Some(responses) = node_step.responses_if_unchanged() {
+                    self.idle.record(state.host(*to), envelope, *lease_expired, responses);
                 }
                 Ok(changed)
             }
-            Step::Sync(node) => Doing::new(state, &self.marks, *node, slow).complete_write(),
-            Step::Timeout(node) => on(*node, &mut |raft| due(raft, Lapse::Election)),
-            Step::Heartbeat(node) => on(*node, &mut |raft| due(raft, Lapse::Heartbeat)),
-            Step::GiveUpTransfer(node) => on(*node, &mut |raft| due(raft, Lapse::Transfer)),
-            Step::Silence(node) => {
+            Transition::Sync(node) => {
+                NodeStep::new(state, &self.marks, *node, slow).complete_write()
+            }
+            Transition::Timeout(node) => {
+                on(*node, &mut |raft| fire_timer(raft, TimerEvent::ElectionTimeout))
+            }
+            Transition::Heartbeat(node) => {
+                on(*node, &mut |raft| fire_timer(raft, TimerEvent::HeartbeatDue))
+            }
+            Transition::TransferTimeout(node) => {
+                on(*node, &mut |raft| fire_timer(raft, TimerEvent::TransferTimeout))
+            }
+            Transition::QuorumTimeout(node) => {
                 let mut resigned = false;
                 let changed = on(*node, &mut |raft| {
-                    due(raft, Lapse::Silence);
+                    fire_timer(raft, TimerEvent::QuorumTimeout);
                     resigned = !raft.is_leader();
                 })?;
                 if resigned {
-                    self.marks.set(Mark::Resigned);
+                    self.marks.set(Mark::SteppedDown);
                 }
                 // A leader that is a quorum alone does not step down, so the transition has no
                 // effect.
                 Ok(changed && resigned)
             }
-            Step::Propose(node) => on(*node, &mut |raft| {
+            Transition::Propose(node) => on(*node, &mut |raft| {
                 raft.propose(Bytes::copy_from_slice(&[proposed])).ok();
             }),
-            Step::Change(node) => on(*node, &mut |raft| {
+            Transition::Change(node) => on(*node, &mut |raft| {
                 change.clone().map(|change| raft.change(NOW, change).ok());
             }),
-            Step::Transfer(node, to) => on(*node, &mut |raft| {
+            Transition::Transfer(node, to) => on(*node, &mut |raft| {
                 raft.transfer(NOW, *to).ok();
             }),
-            Step::Crash(node, survive) => {
-                let mut host = Doing::new(state, &self.marks, *node, slow).crash(*survive)?;
+            Transition::Crash(node, survive) => {
+                let mut host = NodeStep::new(state, &self.marks, *node, slow).crash(*survive)?;
                 if self.lying_disks {
                     let log = host.disk.logs.entry(LOG).or_default();
                     log.entries.truncate(1);
                     log.hard_state.commit = Index(1);
                 }
-                state.place(*node, self.start(*node, host.disk));
-                Doing::new(state, &self.marks, *node, slow).with(|_| ())?;
+                state.set_host(*node, self.start(*node, host.disk));
+                NodeStep::new(state, &self.marks, *node, slow).with(|_| ())?;
                 Ok(true)
             }
         }
     }
 }
 
-fn due(raft: &mut Raft, lapse: Lapse) {
-    raft.lapse(NOW, lapse);
+fn fire_timer(raft: &mut Raft, event: TimerEvent) {
+    raft.trigger_timer(NOW, event);
     raft.tick(NOW);
 }
 
 /// Extracts the message from a panic payload.
-fn said(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&'static str>().copied())
         .unwrap_or("unknown panic")
@@ -321,52 +347,61 @@ fn said(panic: &(dyn std::any::Any + Send)) -> String {
 
 impl Model for Cluster {
     type State = State;
-    type Action = Step;
+    type Action = Transition;
 
     fn init_states(&self) -> Vec<State> {
-        vec![if self.world.led { self.led() } else { self.founded() }]
+        vec![if self.world.starts_with_leader {
+            self.initial_state_with_leader()
+        } else {
+            self.initial_state()
+        }]
     }
 
-    fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        if state.broken.is_some() {
+    fn actions(&self, state: &State, steps: &mut Vec<Transition>) {
+        if state.violation.is_some() {
             return;
         }
         for (node, host) in &state.hosts {
             self.node_steps(state, *node, host, steps);
         }
-        for letter in state.network.letters() {
-            let Some((_, host)) = state.hosts.iter().find(|(id, _)| *id == letter.to) else {
+        for envelope in state.network.envelopes() {
+            let Some((_, host)) = state.hosts.iter().find(|(id, _)| *id == envelope.to) else {
                 continue;
             };
             let raft = &host.raft;
-            let campaigns = matches!(letter.message.body, Body::TimeoutNow);
+            let campaigns = matches!(envelope.message.body, Body::TimeoutNow);
             if campaigns && raft.term().0 >= self.world.terms_max {
                 continue;
             }
-            steps.push(Step::Deliver { letter: Arc::clone(letter), late: false });
-            let asks = matches!(letter.message.body, Body::PreVote { .. } | Body::Vote { .. });
-            if asks && raft.leader().is_some() && !raft.is_leader() {
-                steps.push(Step::Deliver { letter: Arc::clone(letter), late: true });
+            steps
+                .push(Transition::Deliver { envelope: Arc::clone(envelope), lease_expired: false });
+            let is_vote_request =
+                matches!(envelope.message.body, Body::PreVote { .. } | Body::Vote { .. });
+            if is_vote_request && raft.leader().is_some() && !raft.is_leader() {
+                steps.push(Transition::Deliver {
+                    envelope: Arc::clone(envelope),
+                    lease_expired: true,
+                });
             }
         }
     }
 
-    fn next_state(&self, state: &State, step: Step) -> Option<State> {
-        if let Step::Deliver { letter, late } = &step
-            && self.idle.is_known(state, letter, *late)
+    fn next_state(&self, state: &State, step: Transition) -> Option<State> {
+        if let Transition::Deliver { envelope, lease_expired } = &step
+            && self.idle.is_no_op(state, envelope, *lease_expired)
         {
             return None;
         }
         let mut next = state.clone();
-        Self::pay(&mut next, &step);
-        let taken = catch_unwind(AssertUnwindSafe(|| self.take(&mut next, &step)));
-        let broken = match taken {
+        Self::charge_budget(&mut next, &step);
+        let taken = catch_unwind(AssertUnwindSafe(|| self.apply_transition(&mut next, &step)));
+        let violation = match taken {
             Ok(Ok(false)) => return None,
-            Ok(Ok(true)) => state_law(&next, step.node()),
-            Ok(Err(broken)) => Some(broken),
-            Err(panic) => Some(Law::Assertions.broken(said(&*panic))),
+            Ok(Ok(true)) => check_state(&next, step.node()),
+            Ok(Err(violation)) => Some(violation),
+            Err(panic) => Some(Invariant::Assertions.violated(panic_message(&*panic))),
         };
-        next.broken = broken.map(Arc::new);
+        next.violation = violation.map(Arc::new);
         if !Arc::ptr_eq(&next.history, &state.history) {
             next.history_digest = digest(&next.history);
         }
@@ -375,18 +410,18 @@ impl Model for Cluster {
 
     fn properties(&self) -> Vec<Property<Self>> {
         let mut all = vec![
-            law::<0>(),
-            law::<1>(),
-            law::<2>(),
-            law::<3>(),
-            law::<4>(),
-            law::<5>(),
-            law::<6>(),
-            law::<7>(),
-            law::<8>(),
-            law::<9>(),
-            law::<10>(),
-            law::<11>(),
+            invariant::<0>(),
+            invariant::<1>(),
+            invariant::<2>(),
+            invariant::<3>(),
+            invariant::<4>(),
+            invariant::<5>(),
+            invariant::<6>(),
+            invariant::<7>(),
+            invariant::<8>(),
+            invariant::<9>(),
+            invariant::<10>(),
+            invariant::<11>(),
         ];
         let marks = [
             mark::<0>(),
@@ -409,15 +444,18 @@ impl Model for Cluster {
 }
 
 /// The property for the invariant at index `N`.
-fn law<const N: usize>() -> Property<Cluster> {
-    Property::always(Law::ALL[N].1, |cluster: &Cluster, state: &State| {
-        let (law, _) = Law::ALL[N];
-        let broken = state.broken.as_ref().is_some_and(|broken| broken.law == law);
-        !broken || cluster.told[N].swap(true, Ordering::Relaxed)
+fn invariant<const N: usize>() -> Property<Cluster> {
+    Property::always(Invariant::ALL[N].1, |cluster: &Cluster, state: &State| {
+        let (invariant, _) = Invariant::ALL[N];
+        let violation =
+            state.violation.as_ref().is_some_and(|violation| violation.invariant == invariant);
+        !violation || cluster.reported[N].swap(true, Ordering::Relaxed)
     })
 }
 
 /// The property for the coverage mark at index `N`.
 fn mark<const N: usize>() -> Property<Cluster> {
-    Property::sometimes(Mark::ALL[N].1, |cluster: &Cluster, _| cluster.marks.tell(Mark::ALL[N].0))
+    Property::sometimes(Mark::ALL[N].1, |cluster: &Cluster, _| {
+        cluster.marks.report_once(Mark::ALL[N].0)
+    })
 }

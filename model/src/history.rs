@@ -10,7 +10,7 @@ pub struct Committed {
     /// The entry.
     pub entry: Entry,
     /// The term of the leader that committed it first.
-    pub by: Term,
+    pub leader_term: Term,
     /// The committing leader's membership before and after the transition. The commit used a quorum
     /// of one of them.
     pub memberships: [Membership; 2],

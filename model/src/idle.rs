@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::network::{Letter, is_dead};
+use crate::network::{Envelope, is_obsolete};
 use crate::state::{Host, State, digest};
 
 /// A thread clears its cache when it reaches this size.
@@ -15,7 +15,7 @@ const KNOWN_MAX: usize = 1 << 20;
 
 thread_local! {
     /// The responses to each no-op delivery, keyed by a hash of search, receiver and message.
-    static KNOWN: RefCell<HashMap<u64, Vec<Letter>>> = RefCell::default();
+    static KNOWN: RefCell<HashMap<u64, Vec<Envelope>>> = RefCell::default();
 }
 
 /// Source of unique search IDs.
@@ -23,40 +23,48 @@ static SEARCHES: AtomicU64 = AtomicU64::new(0);
 
 /// One search's handle to the cache.
 #[derive(Debug)]
-pub(crate) struct Idle {
+pub(crate) struct NoOpCache {
     search: u64,
 }
 
-impl Default for Idle {
+impl Default for NoOpCache {
     fn default() -> Self {
         Self { search: SEARCHES.fetch_add(1, Ordering::Relaxed) }
     }
 }
 
-impl Idle {
-    fn key(&self, host: &Host, letter: &Letter, late: bool) -> u64 {
-        digest(&(self.search, host.digest, letter, late))
+impl NoOpCache {
+    fn key(&self, host: &Host, envelope: &Envelope, lease_expired: bool) -> u64 {
+        digest(&(self.search, host.digest, envelope, lease_expired))
     }
 
-    /// Records that a delivery left the receiver unchanged and produced `answers`.
-    pub(crate) fn note(&self, host: &Host, letter: &Letter, late: bool, answers: Vec<Letter>) {
+    /// Records that a delivery left the receiver unchanged and produced `responses`.
+    pub(crate) fn record(
+        &self,
+        host: &Host,
+        envelope: &Envelope,
+        lease_expired: bool,
+        responses: Vec<Envelope>,
+    ) {
         KNOWN.with_borrow_mut(|known| {
             if known.len() >= KNOWN_MAX {
                 known.clear();
             }
-            known.insert(self.key(host, letter, late), answers);
+            known.insert(self.key(host, envelope, lease_expired), responses);
         });
     }
 
     /// Whether a delivery is known to change nothing: the receiver is unaffected, and its responses
     /// are already in flight or would be ignored.
-    pub(crate) fn is_known(&self, state: &State, letter: &Letter, late: bool) -> bool {
-        let key = self.key(state.host(letter.to), letter, late);
-        let there = |answer: &Letter| {
-            let receiver = state.hosts.iter().find(|(id, _)| *id == answer.to);
-            receiver.is_none_or(|(_, peer)| is_dead(&answer.message, peer))
-                || state.network.has(answer)
+    pub(crate) fn is_no_op(&self, state: &State, envelope: &Envelope, lease_expired: bool) -> bool {
+        let key = self.key(state.host(envelope.to), envelope, lease_expired);
+        let is_redundant = |response: &Envelope| {
+            let receiver = state.hosts.iter().find(|(id, _)| *id == response.to);
+            receiver.is_none_or(|(_, peer)| is_obsolete(&response.message, peer))
+                || state.network.has(response)
         };
-        KNOWN.with_borrow(|known| known.get(&key).is_some_and(|answers| answers.iter().all(there)))
+        KNOWN.with_borrow(|known| {
+            known.get(&key).is_some_and(|responses| responses.iter().all(is_redundant))
+        })
     }
 }

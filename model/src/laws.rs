@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use quorate_core::raft::{Body, Entry, Index, Message, NodeId, Payload, Term};
 use quorate_core::{HardState, RecoveredLog, StorageOp};
 
-use crate::quorums::{intersect, is_enough};
+use crate::quorums::{intersect, is_quorum};
 use crate::state::{Host, State, entry_in};
 
 /// A safety invariant.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
-pub enum Law {
+pub enum Invariant {
     /// Each term has at most one leader.
     OneLeader,
     /// Two logs with the same term at an index are identical up to it.
@@ -40,7 +40,7 @@ pub enum Law {
     Assertions,
 }
 
-impl Law {
+impl Invariant {
     /// Every invariant with its name.
     pub const ALL: [(Self, &'static str); 12] = [
         (Self::OneLeader, "at most one leader per term"),
@@ -60,22 +60,22 @@ impl Law {
     /// The invariant's name.
     #[must_use]
     pub fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(law, _)| *law == self).map_or("", |(_, name)| name)
+        Self::ALL.iter().find(|(invariant, _)| *invariant == self).map_or("", |(_, name)| name)
     }
 
     /// Builds a violation of this invariant.
-    pub(crate) fn broken(self, what: impl Into<String>) -> Broken {
-        Broken { law: self, what: what.into() }
+    pub(crate) fn violated(self, detail: impl Into<String>) -> Violation {
+        Violation { invariant: self, detail: detail.into() }
     }
 }
 
 /// A violation of an invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Broken {
+pub struct Violation {
     /// The invariant.
-    pub law: Law,
+    pub invariant: Invariant,
     /// A description of the violation.
-    pub what: String,
+    pub detail: String,
 }
 
 /// A coverage mark: an event that a search is expected to reach.
@@ -99,9 +99,9 @@ pub enum Mark {
     /// A crash lost operations that were not durable.
     CrashBeforeSync,
     /// A leader stepped down because it lost its quorum.
-    Resigned,
+    SteppedDown,
     /// A leader was elected through a leadership transfer.
-    HandedOver,
+    LeadershipTransferred,
 }
 
 impl Mark {
@@ -115,8 +115,8 @@ impl Mark {
         (Self::Truncated, "a log truncated"),
         (Self::ChangeTruncated, "a joint membership truncated"),
         (Self::CrashBeforeSync, "a crash between write and sync"),
-        (Self::Resigned, "a leader stepped down"),
-        (Self::HandedOver, "a leadership transfer"),
+        (Self::SteppedDown, "a leader stepped down"),
+        (Self::LeadershipTransferred, "a leadership transfer"),
     ];
 
     /// The mark's name.
@@ -131,7 +131,7 @@ impl Mark {
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     reached: AtomicU32,
-    told: AtomicU32,
+    reported: AtomicU32,
 }
 
 impl Marks {
@@ -148,28 +148,28 @@ impl Marks {
     }
 
     /// Returns true once, on the first call after the mark is reached.
-    pub(crate) fn tell(&self, mark: Mark) -> bool {
+    pub(crate) fn report_once(&self, mark: Mark) -> bool {
         let bit = 1 << mark as u8;
-        let told = self.told.load(Ordering::Relaxed) & bit != 0;
-        !told && self.has(mark) && self.told.fetch_or(bit, Ordering::Relaxed) & bit == 0
+        let reported = self.reported.load(Ordering::Relaxed) & bit != 0;
+        !reported && self.has(mark) && self.reported.fetch_or(bit, Ordering::Relaxed) & bit == 0
     }
 }
 
 /// Checks the state invariants after a transition on node `changed`. Transition invariants are
 /// checked in [`crate::steps`].
-pub(crate) fn state_law(state: &State, changed: NodeId) -> Option<Broken> {
-    let broken = leader_completeness(state).or_else(|| committed_stays(state));
-    let broken = broken.or_else(|| log_matching(state, changed));
-    broken.or_else(|| membership_of_log(state.host(changed)))
+pub(crate) fn check_state(state: &State, changed: NodeId) -> Option<Violation> {
+    let violation = leader_completeness(state).or_else(|| committed_stays(state));
+    let violation = violation.or_else(|| log_matching(state, changed));
+    violation.or_else(|| membership_of_log(state.host(changed)))
 }
 
-fn membership_of_log(host: &Host) -> Option<Broken> {
+fn membership_of_log(host: &Host) -> Option<Violation> {
     let last = entries(host).filter(|entry| matches!(entry.payload, Payload::Membership(_))).last();
     let Some(Entry { payload: Payload::Membership(membership), .. }) = last else { return None };
     let wrong = host.raft.membership() != membership;
-    let what =
+    let detail =
         || format!("{:?} is in effect, but the log has {membership:?}", host.raft.membership());
-    wrong.then(|| Law::MembershipOfLog.broken(what()))
+    wrong.then(|| Invariant::MembershipOfLog.violated(detail()))
 }
 
 /// All entries of a node's log.
@@ -178,20 +178,20 @@ fn entries(host: &Host) -> impl Iterator<Item = &Entry> {
 }
 
 /// Checks log matching between `one` and every other node. No other pair has changed.
-fn log_matching(state: &State, one: NodeId) -> Option<Broken> {
+fn log_matching(state: &State, one: NodeId) -> Option<Violation> {
     let host = state.host(one);
     let mut others = state.hosts.iter().filter(|(other, _)| *other != one);
     others.find_map(|(other, peer)| {
-        let in_memory = match_up(entries(host), entries(peer));
-        let on_disk = match_up(host.durable().entries.iter(), peer.durable().entries.iter());
+        let in_memory = find_mismatch(entries(host), entries(peer));
+        let on_disk = find_mismatch(host.durable().entries.iter(), peer.durable().entries.iter());
         let index = in_memory.or(on_disk)?;
-        let what = format!("{one:?} and {other:?} differ at or before {index}");
-        Some(Law::LogMatching.broken(what))
+        let detail = format!("{one:?} and {other:?} differ at or before {index}");
+        Some(Invariant::LogMatching.violated(detail))
     })
 }
 
 /// The first index at which two logs have the same term although they differ at or before it.
-fn match_up<'a>(
+fn find_mismatch<'a>(
     one: impl Iterator<Item = &'a Entry>,
     other: impl Iterator<Item = &'a Entry>,
 ) -> Option<Index> {
@@ -202,56 +202,62 @@ fn match_up<'a>(
     })
 }
 
-fn leader_completeness(state: &State) -> Option<Broken> {
+fn leader_completeness(state: &State) -> Option<Violation> {
     let leaders = state.hosts.iter().filter(|(_, host)| host.raft.is_leader());
     for (leader, host) in leaders {
         let term = host.raft.term();
-        let due = state.history.committed.values().filter(|committed| committed.by <= term);
+        let due =
+            state.history.committed.values().filter(|committed| committed.leader_term <= term);
         for committed in due {
             let index = committed.entry.index;
             if host.raft.entry(index) != Some(&committed.entry) {
-                let what = format!("{leader:?} leads term {term} without {:?}", committed.entry);
-                return Some(Law::LeaderCompleteness.broken(what));
+                let detail = format!("{leader:?} leads term {term} without {:?}", committed.entry);
+                return Some(Invariant::LeaderCompleteness.violated(detail));
             }
         }
     }
     None
 }
 
-fn committed_stays(state: &State) -> Option<Broken> {
+fn committed_stays(state: &State) -> Option<Violation> {
     state.history.committed.values().find_map(|committed| {
         let (index, term) = (committed.entry.index, committed.entry.term);
         let holds = |node: NodeId| {
             state.hosts.iter().any(|(id, host)| *id == node && host.holds(index, term))
         };
-        let held = committed.memberships.iter().any(|membership| is_enough(membership, holds));
-        let what = || format!("entry {index} of term {term} is not on the disks of a quorum");
-        (!held).then(|| Law::CommittedStays.broken(what()))
+        let on_quorum = committed.memberships.iter().any(|membership| is_quorum(membership, holds));
+        let detail = || format!("entry {index} of term {term} is not on the disks of a quorum");
+        (!on_quorum).then(|| Invariant::CommittedStays.violated(detail()))
     })
 }
 
 /// Checks an operation that is about to become durable.
-pub(crate) fn disk_law(log: &RecoveredLog, op: &StorageOp) -> Option<Broken> {
-    let broken = |what: String| Some(Law::DiskNeverRegresses.broken(what));
+pub(crate) fn check_disk_write(log: &RecoveredLog, op: &StorageOp) -> Option<Violation> {
+    let violation = |detail: String| Some(Invariant::DiskNeverRegresses.violated(detail));
     match op {
         StorageOp::HardState { state, .. } => {
-            let held = log.hard_state;
-            if state.term < held.term {
-                return broken(format!("the term decreases from {} to {}", held.term, state.term));
+            let stored = log.hard_state;
+            if state.term < stored.term {
+                return violation(format!(
+                    "the term decreases from {} to {}",
+                    stored.term, state.term
+                ));
             }
-            if state.term == held.term && held.vote.is_some() && state.vote != held.vote {
-                let (term, from, to) = (held.term, held.vote, state.vote);
-                return broken(format!("the vote in term {term} changes from {from:?} to {to:?}"));
+            if state.term == stored.term && stored.vote.is_some() && state.vote != stored.vote {
+                let (term, from, to) = (stored.term, stored.vote, state.vote);
+                return violation(format!(
+                    "the vote in term {term} changes from {from:?} to {to:?}"
+                ));
             }
-            if state.commit < held.commit {
-                return broken(format!(
+            if state.commit < stored.commit {
+                return violation(format!(
                     "the commit index decreases from {} to {}",
-                    held.commit, state.commit
+                    stored.commit, state.commit
                 ));
             }
             let last = log.entries.last().map_or(Index::ZERO, |entry| entry.index);
             if state.commit > last {
-                return broken(format!(
+                return violation(format!(
                     "commit index {} is durable before its entries",
                     state.commit
                 ));
@@ -259,15 +265,15 @@ pub(crate) fn disk_law(log: &RecoveredLog, op: &StorageOp) -> Option<Broken> {
         }
         StorageOp::Append { entries, .. } => {
             if entries.iter().any(|entry| entry.term > log.hard_state.term) {
-                return broken(format!("{entries:?} are durable before their term"));
+                return violation(format!("{entries:?} are durable before their term"));
             }
             let first = entries.first().map_or(Index::ZERO, |entry| entry.index);
             if entry_in(&log.entries, first.previous()).is_none() && first > Index(1) {
-                return broken(format!("entry {first} follows a gap"));
+                return violation(format!("entry {first} follows a gap"));
             }
             let kept = log.entries.iter().take_while(|entry| entry.index < first);
             if kept.last().is_some_and(|last| entries.iter().any(|entry| entry.term < last.term)) {
-                return broken(format!("terms decrease with {entries:?}"));
+                return violation(format!("terms decrease with {entries:?}"));
             }
         }
         _ => {}
@@ -276,7 +282,12 @@ pub(crate) fn disk_law(log: &RecoveredLog, op: &StorageOp) -> Option<Broken> {
 }
 
 /// Checks a message that `host`, whose ID is `from`, is about to send.
-pub(crate) fn sent_law(host: &Host, from: NodeId, to: NodeId, message: &Message) -> Option<Broken> {
+pub(crate) fn check_send(
+    host: &Host,
+    from: NodeId,
+    to: NodeId,
+    message: &Message,
+) -> Option<Violation> {
     let HardState { term, vote, .. } = host.durable().hard_state;
     let body = &message.body;
     let voted = |whom: NodeId| (term, vote) == (message.term, Some(whom));
@@ -290,33 +301,34 @@ pub(crate) fn sent_law(host: &Host, from: NodeId, to: NodeId, message: &Message)
             }
             _ => true,
         };
-    let what = || format!("{from:?} sends {body:?} with term {term} and vote {vote:?} on disk");
-    (!durable).then(|| Law::SentIsDurable.broken(what()))
+    let detail = || format!("{from:?} sends {body:?} with term {term} and vote {vote:?} on disk");
+    (!durable).then(|| Invariant::SentIsDurable.violated(detail()))
 }
 
 /// Checks the memberships among entries that `host` is about to write.
-pub(crate) fn membership_law(host: &Host, entries: &[Entry]) -> Option<Broken> {
+pub(crate) fn check_memberships(host: &Host, entries: &[Entry]) -> Option<Violation> {
     entries.iter().find_map(|entry| {
         let Payload::Membership(membership) = &entry.payload else {
             return None;
         };
         let before = host.raft.membership_at(entry.index.previous());
-        let what = || format!("{before:?} and {membership:?} have disjoint quorums");
-        let apart = entry.index > Index(1) && !intersect(before, membership);
-        apart.then(|| Law::MembershipsIntersect.broken(what()))
+        let detail = || format!("{before:?} and {membership:?} have disjoint quorums");
+        let disjoint = entry.index > Index(1) && !intersect(before, membership);
+        disjoint.then(|| Invariant::MembershipsIntersect.violated(detail()))
     })
 }
 
 /// Checks that a new leader is the only one in its term and has a quorum of durable votes.
-pub(crate) fn elected_law(state: &State, host: &Host, leader: NodeId) -> Option<Broken> {
+pub(crate) fn check_election(state: &State, host: &Host, leader: NodeId) -> Option<Violation> {
     let term: Term = host.raft.term();
-    if let Some(held) = state.history.leaders.get(&term).filter(|held| **held != leader) {
-        let what = format!("{held:?} and {leader:?} both lead in term {term}");
-        return Some(Law::OneLeader.broken(what));
+    if let Some(previous) = state.history.leaders.get(&term).filter(|previous| **previous != leader)
+    {
+        let detail = format!("{previous:?} and {leader:?} both lead in term {term}");
+        return Some(Invariant::OneLeader.violated(detail));
     }
     let votes = &state.history.votes;
-    let for_it = |voter: NodeId| votes.get(&(term, voter)) == Some(&leader);
-    let what = || format!("{leader:?} leads term {term} without a quorum of votes: {votes:?}");
-    let enough = is_enough(host.raft.membership(), for_it);
-    (!enough).then(|| Law::ElectedByQuorum.broken(what()))
+    let voted_for_leader = |voter: NodeId| votes.get(&(term, voter)) == Some(&leader);
+    let detail = || format!("{leader:?} leads term {term} without a quorum of votes: {votes:?}");
+    let enough = is_quorum(host.raft.membership(), voted_for_leader);
+    (!enough).then(|| Invariant::ElectedByQuorum.violated(detail()))
 }

@@ -2,7 +2,7 @@
 //!
 //! The simulator samples a few paths through large clusters; this crate explores every path through
 //! small ones. A [`World`] bounds how often each kind of event may occur. Within those bounds
-//! events happen in any order, and every [`Law`] must hold after each transition.
+//! events happen in any order, and every [`Invariant`] must hold after each transition.
 //!
 //! # Assumptions
 //!
@@ -38,8 +38,8 @@ mod steps;
 mod world;
 mod worlds;
 
-pub use cluster::{Cluster, Step};
-pub use laws::{Broken, Law, Mark};
-pub use search::{Outcome, Search, search};
+pub use cluster::{Cluster, Transition};
+pub use laws::{Invariant, Mark, Violation};
+pub use search::{SearchOptions, SearchReport, search};
 pub use state::{Host, State};
 pub use world::{Budget, Disk, World};

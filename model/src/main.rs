@@ -8,7 +8,7 @@ use std::num::NonZeroUsize;
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use quorate_model::{Cluster, Outcome, Search, World, search};
+use quorate_model::{Cluster, SearchOptions, SearchReport, World, search};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -39,7 +39,7 @@ struct Check {
     world: Vec<String>,
     /// Search order.
     #[arg(long, value_enum, default_value = "depth-first")]
-    search: Order,
+    search: SearchOrder,
     /// Number of search threads.
     #[arg(long, default_value = "1")]
     threads: NonZeroUsize,
@@ -49,7 +49,7 @@ struct Check {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-enum Order {
+enum SearchOrder {
     /// Uses the least memory.
     DepthFirst,
     /// Finds the shortest path to a violation, if run with one thread.
@@ -65,31 +65,31 @@ impl Check {
             eprintln!("unknown world '{name}'; run `quorate-model worlds` to list them");
             return ExitCode::from(2);
         }
-        let mut good = true;
-        println!("{}", Outcome::HEAD);
+        let mut passed = true;
+        println!("{}", SearchReport::HEADER);
         for world in World::all() {
             let wanted = |name: &String| {
                 name == "all" || name == world.name || (name == "small" && world.is_small())
             };
             if self.world.iter().any(wanted) {
-                good &= self.one(world);
+                passed &= self.check_world(world);
             }
         }
-        if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 
-    fn one(&self, world: &'static World) -> bool {
-        let how = Search {
-            breadth_first: self.search == Order::BreadthFirst,
+    fn check_world(&self, world: &'static World) -> bool {
+        let options = SearchOptions {
+            breadth_first: self.search == SearchOrder::BreadthFirst,
             threads: self.threads,
             states_max: self.states_max,
         };
-        let outcome = search(Cluster::new(world), how, |generated, unique| {
+        let outcome = search(Cluster::new(world), options, |generated, unique| {
             eprintln!("{}: {generated} states generated, {unique} unique", world.name);
         });
         println!("{}", outcome.line(world));
-        print!("{}", outcome.trouble());
-        outcome.is_good()
+        print!("{}", outcome.problems());
+        outcome.passed()
     }
 }
 

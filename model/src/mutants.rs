@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use quorate_core::{Fault, set_fault};
-use quorate_model::{Cluster, Outcome, Search, World, search};
+use quorate_model::{Cluster, SearchOptions, SearchReport, World, search};
 
 /// Enable each deliberate Raft bug in turn and search a world that exposes it.
 #[derive(Debug, Args)]
@@ -40,11 +40,11 @@ impl Mutants {
         std::panic::set_hook(Box::new(|_| {}));
         if let Some(only) = self.fault.filter(|only| FAULTS.iter().all(|(fault, _)| fault != only))
         {
-            let shown: Vec<&str> = FAULTS.iter().map(|(fault, _)| fault.name()).collect();
+            let supported: Vec<&str> = FAULTS.iter().map(|(fault, _)| fault.name()).collect();
             eprintln!(
                 "fault '{}' is outside the model's scope; expected one of: {}",
                 only.name(),
-                shown.join(", ")
+                supported.join(", ")
             );
             return ExitCode::from(2);
         }
@@ -59,27 +59,31 @@ impl Mutants {
             }
             let Some(world) = World::named(world) else { continue };
             set_fault(Some(fault));
-            let how = Search { states_max: Some(self.states_max), ..Search::default() };
-            let outcome = search(Cluster::new(world), how, |_, _| {});
+            let options =
+                SearchOptions { states_max: Some(self.states_max), ..SearchOptions::default() };
+            let outcome = search(Cluster::new(world), options, |_, _| {});
             // The search replays paths to report them, so the fault must stay enabled until it
             // returns.
             set_fault(None);
-            missed += u32::from(outcome.broken.is_none());
-            self.tell(fault.name(), world, &outcome);
+            missed += u32::from(outcome.violation.is_none());
+            self.print_result(fault.name(), world, &outcome);
         }
         if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 
-    fn tell(&self, name: &str, world: &World, outcome: &Outcome) {
-        let seconds = outcome.took.as_secs_f64();
-        let (law, steps) = match &outcome.broken {
-            Some((broken, steps)) => (broken.law.name(), steps.len()),
+    fn print_result(&self, name: &str, world: &World, outcome: &SearchReport) {
+        let seconds = outcome.elapsed.as_secs_f64();
+        let (invariant, steps) = match &outcome.violation {
+            Some((broken, steps)) => (broken.invariant.name(), steps.len()),
             None => ("NOT FOUND", 0),
         };
         let unique = outcome.unique;
-        println!("{name:<28} {:<14} {unique:>9} {steps:>6} {seconds:>8.1}  {law}", world.name);
+        println!(
+            "{name:<28} {:<14} {unique:>9} {steps:>6} {seconds:>8.1}  {invariant}",
+            world.name
+        );
         if self.paths {
-            print!("{}", outcome.trouble());
+            print!("{}", outcome.problems());
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::state::{Host, digest};
 
 /// A message with its sender and receiver.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Letter {
+pub struct Envelope {
     /// The sender.
     pub from: NodeId,
     /// The receiver.
@@ -18,7 +18,7 @@ pub struct Letter {
     pub message: Message,
 }
 
-impl Letter {
+impl Envelope {
     /// Zeroes the heartbeat round, so that equal heartbeats merge. Rounds matter only for reads,
     /// which are not modelled.
     pub(crate) fn without_round(mut self) -> Self {
@@ -35,50 +35,51 @@ impl Letter {
 #[derive(Clone, Default, Debug)]
 pub struct Network {
     /// Sorted by hash, so that the order is independent of the send order.
-    letters: Arc<Vec<(u64, Arc<Letter>)>>,
+    envelopes: Arc<Vec<(u64, Arc<Envelope>)>>,
 }
 
 impl Network {
     /// Adds a message. Returns `false` if it was already present.
-    pub fn send(&mut self, letter: &Letter) -> bool {
-        let key = digest(letter);
-        let place = self.letters.binary_search_by_key(&key, |(digest, _)| *digest);
+    pub fn send(&mut self, envelope: &Envelope) -> bool {
+        let key = digest(envelope);
+        let place = self.envelopes.binary_search_by_key(&key, |(digest, _)| *digest);
         let Err(place) = place else { return false };
-        Arc::make_mut(&mut self.letters).insert(place, (key, Arc::new(letter.clone())));
+        Arc::make_mut(&mut self.envelopes).insert(place, (key, Arc::new(envelope.clone())));
         true
     }
 
     /// Removes and returns the first message.
-    pub(crate) fn take_first(&mut self) -> Option<Arc<Letter>> {
-        if self.letters.is_empty() {
+    pub(crate) fn take_first(&mut self) -> Option<Arc<Envelope>> {
+        if self.envelopes.is_empty() {
             return None;
         }
-        Some(Arc::make_mut(&mut self.letters).remove(0).1)
+        Some(Arc::make_mut(&mut self.envelopes).remove(0).1)
     }
 
     /// Whether the message is present.
     #[must_use]
-    pub fn has(&self, letter: &Letter) -> bool {
-        let key = digest(letter);
-        self.letters.binary_search_by_key(&key, |(digest, _)| *digest).is_ok()
+    pub fn has(&self, envelope: &Envelope) -> bool {
+        let key = digest(envelope);
+        self.envelopes.binary_search_by_key(&key, |(digest, _)| *digest).is_ok()
     }
 
     /// Removes the messages that `node` will always ignore.
-    pub fn forget_dead(&mut self, node: NodeId, host: &Host) {
-        let dead = |letter: &Letter| letter.to == node && is_dead(&letter.message, host);
-        if self.letters().any(|letter| dead(letter)) {
-            Arc::make_mut(&mut self.letters).retain(|(_, letter)| !dead(letter));
+    pub fn remove_obsolete(&mut self, node: NodeId, host: &Host) {
+        let obsolete =
+            |envelope: &Envelope| envelope.to == node && is_obsolete(&envelope.message, host);
+        if self.envelopes().any(|envelope| obsolete(envelope)) {
+            Arc::make_mut(&mut self.envelopes).retain(|(_, envelope)| !obsolete(envelope));
         }
     }
 
     /// All deliverable messages.
-    pub fn letters(&self) -> impl Iterator<Item = &Arc<Letter>> {
-        self.letters.iter().map(|(_, letter)| letter)
+    pub fn envelopes(&self) -> impl Iterator<Item = &Arc<Envelope>> {
+        self.envelopes.iter().map(|(_, envelope)| envelope)
     }
 
     /// The hashes of all deliverable messages, in order.
     pub(crate) fn digests(&self) -> impl Iterator<Item = u64> {
-        self.letters.iter().map(|(digest, _)| *digest)
+        self.envelopes.iter().map(|(digest, _)| *digest)
     }
 }
 
@@ -89,7 +90,7 @@ impl Network {
 /// * a response to a candidate or leader of the persisted term, if the host no longer has that
 ///   role. It never campaigns in a persisted term again.
 #[must_use]
-pub fn is_dead(message: &Message, host: &Host) -> bool {
+pub fn is_obsolete(message: &Message, host: &Host) -> bool {
     let term = host.durable().hard_state.term;
     let open = |roles: &[Role]| {
         message.term > term

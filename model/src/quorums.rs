@@ -3,17 +3,17 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::raft::{Half, Membership, NodeId};
+use quorate_core::raft::{Membership, NodeId, VoterSet};
 
 /// Whether the agreeing voters are a majority, or exactly half including the tie-breaker, in each
 /// voter set.
-pub(crate) fn is_enough(membership: &Membership, agrees: impl Fn(NodeId) -> bool) -> bool {
-    let half_agrees = |half: &Half| {
-        let yes = half.voters.iter().filter(|voter| agrees(**voter)).count();
-        let no = half.voters.len() - yes;
-        yes > no || (yes == no && yes > 0 && half.tie_breaker.is_some_and(&agrees))
+pub(crate) fn is_quorum(membership: &Membership, agrees: impl Fn(NodeId) -> bool) -> bool {
+    let set_agrees = |set: &VoterSet| {
+        let yes = set.voters.iter().filter(|voter| agrees(**voter)).count();
+        let no = set.voters.len() - yes;
+        yes > no || (yes == no && yes > 0 && set.tie_breaker.is_some_and(&agrees))
     };
-    half_agrees(&membership.incoming) && membership.outgoing.as_ref().is_none_or(half_agrees)
+    set_agrees(&membership.incoming) && membership.outgoing.as_ref().is_none_or(set_agrees)
 }
 
 /// Whether every quorum of `one` intersects every quorum of `other`.
@@ -24,8 +24,8 @@ pub(crate) fn intersect(one: &Membership, other: &Membership) -> bool {
     (0_u32..1 << voters.len()).all(|subset| {
         let chosen = voters.iter().enumerate().filter(|(place, _)| subset >> place & 1 == 1);
         let chosen: BTreeSet<NodeId> = chosen.map(|(_, voter)| *voter).collect();
-        !is_enough(one, |node| chosen.contains(&node))
-            || !is_enough(other, |node| !chosen.contains(&node))
+        !is_quorum(one, |node| chosen.contains(&node))
+            || !is_quorum(other, |node| !chosen.contains(&node))
     })
 }
 
@@ -38,7 +38,7 @@ mod tests {
     fn of(voters: &[u128]) -> Membership {
         let voters: BTreeSet<NodeId> = voters.iter().copied().map(NodeId).collect();
         let tie_breaker = voters.first().copied();
-        let incoming = Half { voters, tie_breaker };
+        let incoming = VoterSet { voters, tie_breaker };
         let (outgoing, learners) = (None, BTreeSet::new());
         Membership { incoming, outgoing, learners, version: ConfigVersion(1) }
     }
@@ -46,10 +46,10 @@ mod tests {
     #[test]
     fn half_is_a_quorum_only_with_the_tie_breaker() {
         let two = of(&[1, 2]);
-        assert!(is_enough(&two, |node| node == NodeId(1)));
-        assert!(!is_enough(&two, |node| node == NodeId(2)));
-        assert!(!is_enough(&of(&[1, 2, 3]), |node| node == NodeId(1)));
-        assert!(!is_enough(&of(&[]), |_| true));
+        assert!(is_quorum(&two, |node| node == NodeId(1)));
+        assert!(!is_quorum(&two, |node| node == NodeId(2)));
+        assert!(!is_quorum(&of(&[1, 2, 3]), |node| node == NodeId(1)));
+        assert!(!is_quorum(&of(&[]), |_| true));
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use crate::cluster::Step;
-use crate::search::Outcome;
+use crate::cluster::Transition;
+use crate::search::SearchReport;
 use crate::world::World;
 
 impl World {
@@ -15,7 +15,7 @@ impl World {
             (self.learners.len(), "learner", "learners"),
             (self.budget.timeouts.into(), "election timeout", "election timeouts"),
             (self.budget.heartbeats.into(), "round of heartbeats", "rounds of heartbeats"),
-            (self.budget.silences.into(), "quorum timeout", "quorum timeouts"),
+            (self.budget.quorum_timeouts.into(), "quorum timeout", "quorum timeouts"),
             (self.budget.proposals.into(), "entry", "entries"),
             (self.budget.changes.into(), "change", "changes"),
             (self.budget.transfers.into(), "leadership transfer", "leadership transfers"),
@@ -24,16 +24,17 @@ impl World {
         for (count, one, several) in counted.into_iter().filter(|(count, ..)| *count > 0) {
             write!(text, ", {count} {}", if count == 1 { one } else { several }).ok();
         }
-        let first = if self.led { "node 1 leads in term 2" } else { "no initial leader" };
+        let first =
+            if self.starts_with_leader { "node 1 leads in term 2" } else { "no initial leader" };
         let disks = if self.slow_disks { ", slow disks" } else { "" };
         write!(text, ", terms up to {}, {first}{disks}", self.terms_max).ok();
         text
     }
 }
 
-impl Outcome {
-    /// The table header for [`Outcome::line`].
-    pub const HEAD: &'static str =
+impl SearchReport {
+    /// The table header for [`SearchReport::line`].
+    pub const HEADER: &'static str =
         "world            generated       unique  depth  seconds  complete  bound";
 
     /// Formats the result as a table row.
@@ -46,20 +47,20 @@ impl Outcome {
             self.generated,
             self.unique,
             self.depth,
-            self.took.as_secs_f64(),
+            self.elapsed.as_secs_f64(),
             world.bound(),
         )
     }
 
     /// Describes the violation and the missed marks; empty if the search passed.
     #[must_use]
-    pub fn trouble(&self) -> String {
+    pub fn problems(&self) -> String {
         let mut text = String::new();
-        if let Some((broken, steps)) = &self.broken {
-            let name = broken.law.name();
-            writeln!(text, "VIOLATED: {name}: {}", broken.what).ok();
+        if let Some((violation, steps)) = &self.violation {
+            let name = violation.invariant.name();
+            writeln!(text, "VIOLATED: {name}: {}", violation.detail).ok();
             for (number, step) in steps.iter().enumerate() {
-                writeln!(text, "{:>4}. {}", number + 1, told(step)).ok();
+                writeln!(text, "{:>4}. {}", number + 1, describe(step)).ok();
             }
         }
         for mark in &self.missed {
@@ -69,24 +70,28 @@ impl Outcome {
     }
 }
 
-fn told(step: &Step) -> String {
+fn describe(step: &Transition) -> String {
     match step {
-        Step::Deliver { letter, late } => {
-            let lease = if *late { " (lease expired)" } else { "" };
-            let (from, to, message) = (letter.from.0, letter.to.0, &letter.message);
+        Transition::Deliver { envelope, lease_expired } => {
+            let lease = if *lease_expired { " (lease expired)" } else { "" };
+            let (from, to, message) = (envelope.from.0, envelope.to.0, &envelope.message);
             format!("{to}{lease} receives from {from}, term {}: {:?}", message.term, message.body)
         }
-        Step::Sync(node) => format!("{} persists its oldest write", node.0),
-        Step::Timeout(node) => format!("{} reaches its election timeout", node.0),
-        Step::Heartbeat(node) => format!("{} sends heartbeats", node.0),
-        Step::Silence(node) => format!("{} checks its quorum and has had no responses", node.0),
-        Step::GiveUpTransfer(node) => format!("{} times out its leadership transfer", node.0),
-        Step::Propose(node) => format!("a client proposes an entry to {}", node.0),
-        Step::Change(node) => format!("{} is asked to change the membership", node.0),
-        Step::Transfer(node, to) => {
+        Transition::Sync(node) => format!("{} persists its oldest write", node.0),
+        Transition::Timeout(node) => format!("{} reaches its election timeout", node.0),
+        Transition::Heartbeat(node) => format!("{} sends heartbeats", node.0),
+        Transition::QuorumTimeout(node) => {
+            format!("{} checks its quorum and has had no responses", node.0)
+        }
+        Transition::TransferTimeout(node) => {
+            format!("{} times out its leadership transfer", node.0)
+        }
+        Transition::Propose(node) => format!("a client proposes an entry to {}", node.0),
+        Transition::Change(node) => format!("{} is asked to change the membership", node.0),
+        Transition::Transfer(node, to) => {
             format!("{} is asked to transfer leadership to {}", node.0, to.0)
         }
-        Step::Crash(node, kept) => {
+        Transition::Crash(node, kept) => {
             format!("{} crashes and restarts with {kept} of its pending operations on disk", node.0)
         }
     }

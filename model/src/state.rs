@@ -8,7 +8,7 @@ use quorate_core::raft::{Entry, Index, NodeId, Raft, Term, Ticket};
 use quorate_core::{LogId, Recovered, RecoveredLog, StorageOp};
 
 use crate::history::History;
-use crate::laws::Broken;
+use crate::laws::Violation;
 use crate::network::Network;
 use crate::world::Budget;
 
@@ -56,7 +56,7 @@ impl Host {
     }
 
     /// Recomputes the cached hash.
-    pub(crate) fn seal(&mut self) {
+    pub(crate) fn rehash(&mut self) {
         let mut hasher = DefaultHasher::new();
         self.raft.hash_state(&mut hasher);
         let log = self.durable();
@@ -85,9 +85,9 @@ pub struct State {
     /// The cached hash of `history`.
     pub(crate) history_digest: u64,
     /// The remaining event budget.
-    pub left: Budget,
+    pub budget: Budget,
     /// The violation caused by the transition into this state, if any.
-    pub broken: Option<Arc<Broken>>,
+    pub violation: Option<Arc<Violation>>,
 }
 
 impl State {
@@ -101,10 +101,10 @@ impl State {
         &found.unwrap_or_else(|| panic!("node {node:?} does not exist in this world")).1
     }
 
-    pub(crate) fn place(&mut self, node: NodeId, host: Host) {
-        for (id, held) in &mut self.hosts {
+    pub(crate) fn set_host(&mut self, node: NodeId, host: Host) {
+        for (id, slot) in &mut self.hosts {
             if *id == node {
-                *held = Arc::new(host);
+                *slot = Arc::new(host);
                 return;
             }
         }
@@ -112,12 +112,12 @@ impl State {
     }
 
     /// The hashes that identify this state.
-    fn essence(&self) -> impl Iterator<Item = u64> {
+    fn fingerprint(&self) -> impl Iterator<Item = u64> {
         let hosts = self.hosts.iter().map(|(_, host)| host.digest);
         let rest = [
             self.history_digest,
-            digest(&self.left),
-            digest(&self.broken.as_ref().map(|broken| broken.law)),
+            digest(&self.budget),
+            digest(&self.violation.as_ref().map(|violation| violation.invariant)),
         ];
         hosts.chain(self.network.digests()).chain(rest)
     }
@@ -125,12 +125,12 @@ impl State {
 
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.essence().for_each(|part| part.hash(hasher));
+        self.fingerprint().for_each(|part| part.hash(hasher));
     }
 }
 
 impl PartialEq for State {
     fn eq(&self, other: &Self) -> bool {
-        self.essence().eq(other.essence())
+        self.fingerprint().eq(other.fingerprint())
     }
 }

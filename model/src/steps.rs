@@ -8,9 +8,12 @@ use quorate_core::raft::{Body, Entry, Index, Membership, NodeId, Payload, Raft, 
 use quorate_core::{HardState, Recovered, StorageOp, Time};
 
 use crate::history::Committed;
-use crate::laws::{Broken, Law, Mark, Marks, disk_law, elected_law, membership_law, sent_law};
-use crate::network::{Letter, is_dead};
-use crate::quorums::is_enough;
+use crate::laws::{
+    Invariant, Mark, Marks, Violation, check_disk_write, check_election, check_memberships,
+    check_send,
+};
+use crate::network::{Envelope, is_obsolete};
+use crate::quorums::is_quorum;
 use crate::state::{Host, LOG, State};
 use crate::world::Disk;
 
@@ -37,7 +40,7 @@ impl Before {
 }
 
 /// A transition in progress on one node.
-pub(crate) struct Doing<'a> {
+pub(crate) struct NodeStep<'a> {
     pub(crate) state: &'a mut State,
     pub(crate) marks: &'a Marks,
     pub(crate) node: NodeId,
@@ -45,12 +48,12 @@ pub(crate) struct Doing<'a> {
     /// Whether a new message was added to the network.
     sent: bool,
     /// All messages sent.
-    letters: Vec<Letter>,
+    sent_envelopes: Vec<Envelope>,
     /// Whether the node's state changed.
     changed: bool,
 }
 
-impl<'a> Doing<'a> {
+impl<'a> NodeStep<'a> {
     pub(crate) fn new(state: &'a mut State, marks: &'a Marks, node: NodeId, slow: bool) -> Self {
         Self {
             state,
@@ -58,20 +61,20 @@ impl<'a> Doing<'a> {
             node,
             slow_disks: slow,
             sent: false,
-            letters: Vec::new(),
+            sent_envelopes: Vec::new(),
             changed: false,
         }
     }
 
     /// Runs `act` on the node and processes its outputs. Returns whether the model's state changed.
-    pub(crate) fn with(&mut self, act: impl FnOnce(&mut Raft)) -> Result<bool, Broken> {
+    pub(crate) fn with(&mut self, act: impl FnOnce(&mut Raft)) -> Result<bool, Violation> {
         let mut host = Host::clone(self.state.host(self.node));
         let digest = host.digest;
         let mut before = Before::of(&host.raft);
         act(&mut host.raft);
         loop {
             self.drain(&mut host, &before)?;
-            self.look(&host, &before)?;
+            self.check_progress(&host, &before)?;
             if self.slow_disks {
                 break;
             }
@@ -80,42 +83,42 @@ impl<'a> Doing<'a> {
                 break;
             }
         }
-        host.seal();
+        host.rehash();
         self.changed = host.digest != digest;
         if self.changed {
-            self.settle(host);
+            self.store_host(host);
         }
         Ok(self.changed || self.sent)
     }
 
     /// The messages sent, if the node itself is unchanged.
-    pub(crate) fn only_answers(self) -> Option<Vec<Letter>> {
-        (!self.changed).then_some(self.letters)
+    pub(crate) fn responses_if_unchanged(self) -> Option<Vec<Envelope>> {
+        (!self.changed).then_some(self.sent_envelopes)
     }
 
     /// Persists the node's oldest batch.
-    pub(crate) fn complete_write(&mut self) -> Result<bool, Broken> {
+    pub(crate) fn complete_write(&mut self) -> Result<bool, Violation> {
         let mut host = Host::clone(self.state.host(self.node));
         let before = Before::of(&host.raft);
         if !self.sync(&mut host)? {
             return Ok(false);
         }
         self.drain(&mut host, &before)?;
-        self.look(&host, &before)?;
-        host.seal();
-        self.settle(host);
+        self.check_progress(&host, &before)?;
+        host.rehash();
+        self.store_host(host);
         Ok(true)
     }
 
     /// Stores the updated node, and drops the messages and votes that have become irrelevant.
-    fn settle(&mut self, host: Host) {
-        self.state.network.forget_dead(self.node, &host);
-        self.state.place(self.node, host);
+    fn store_host(&mut self, host: Host) {
+        self.state.network.remove_obsolete(self.node, &host);
+        self.state.set_host(self.node, host);
         self.forget_votes();
     }
 
     /// Crashes the node. The first `survive` of its pending operations reach the disk.
-    pub(crate) fn crash(&mut self, survive: usize) -> Result<Host, Broken> {
+    pub(crate) fn crash(&mut self, survive: usize) -> Result<Host, Violation> {
         let mut host = Host::clone(self.state.host(self.node));
         if survive < host.unsynced() {
             self.marks.set(Mark::CrashBeforeSync);
@@ -127,7 +130,7 @@ impl<'a> Doing<'a> {
         Ok(host)
     }
 
-    fn sync(&mut self, host: &mut Host) -> Result<bool, Broken> {
+    fn sync(&mut self, host: &mut Host) -> Result<bool, Violation> {
         let Some((ticket, ops)) = host.writes.pop_front() else { return Ok(false) };
         for op in &ops {
             self.write(host, op)?;
@@ -136,17 +139,17 @@ impl<'a> Doing<'a> {
         Ok(true)
     }
 
-    fn write(&mut self, host: &mut Host, op: &StorageOp) -> Result<(), Broken> {
-        refuse(disk_law(host.durable(), op))?;
+    fn write(&mut self, host: &mut Host, op: &StorageOp) -> Result<(), Violation> {
+        fail_on(check_disk_write(host.durable(), op))?;
         host.disk.apply(op);
         if let StorageOp::HardState { state, .. } = op
             && let Some(whom) = state.vote
         {
             let key = (state.term, self.node);
-            if let Some(held) = self.state.history.votes.get(&key) {
-                if *held != whom {
-                    let what = format!("{:?} votes for {held:?} and {whom:?}", self.node);
-                    return Err(Law::DiskNeverRegresses.broken(what));
+            if let Some(known) = self.state.history.votes.get(&key) {
+                if *known != whom {
+                    let detail = format!("{:?} votes for {known:?} and {whom:?}", self.node);
+                    return Err(Invariant::DiskNeverRegresses.violated(detail));
                 }
             } else {
                 Arc::make_mut(&mut self.state.history).votes.insert(key, whom);
@@ -155,12 +158,12 @@ impl<'a> Doing<'a> {
         Ok(())
     }
 
-    fn drain(&mut self, host: &mut Host, before: &Before) -> Result<(), Broken> {
+    fn drain(&mut self, host: &mut Host, before: &Before) -> Result<(), Violation> {
         host.raft.flush(NOW);
         if let Some((ticket, ops)) = host.raft.take_batch(NOW) {
             for op in &ops {
                 let StorageOp::Append { entries, .. } = op else { continue };
-                refuse(membership_law(host, entries))?;
+                fail_on(check_memberships(host, entries))?;
                 if entries.first().is_some_and(|entry| entry.index <= before.last) {
                     self.marks.set(Mark::Truncated);
                     if before.membership.is_joint() && !host.raft.membership().is_joint() {
@@ -171,33 +174,33 @@ impl<'a> Doing<'a> {
             host.writes.push_back((ticket, ops));
         }
         while let Some((to, message)) = host.raft.next_message() {
-            refuse(sent_law(host, self.node, to, &message))?;
+            fail_on(check_send(host, self.node, to, &message))?;
             let receiver = self.state.hosts.iter().find(|(id, _)| *id == to);
-            let letter = Letter { from: self.node, to, message }.without_round();
-            if receiver.is_some_and(|(_, peer)| !is_dead(&letter.message, peer)) {
-                self.sent |= self.state.network.send(&letter);
+            let envelope = Envelope { from: self.node, to, message }.without_round();
+            if receiver.is_some_and(|(_, peer)| !is_obsolete(&envelope.message, peer)) {
+                self.sent |= self.state.network.send(&envelope);
             }
-            self.letters.push(letter);
+            self.sent_envelopes.push(envelope);
         }
         // Commits are checked through the commit index. The model has no state machine to apply
         // them to.
         host.raft.take_restored();
-        host.raft.pass_committed();
+        host.raft.skip_committed();
         Ok(())
     }
 
     /// Checks and records a new leadership or an advanced commit index.
-    fn look(&mut self, host: &Host, before: &Before) -> Result<(), Broken> {
+    fn check_progress(&mut self, host: &Host, before: &Before) -> Result<(), Violation> {
         let raft = &host.raft;
         let leads = raft.is_leader().then(|| raft.term());
         if let Some(term) = leads.filter(|_| before.leads != leads) {
-            refuse(elected_law(self.state, host, self.node))?;
+            fail_on(check_election(self.state, host, self.node))?;
             self.marks.set(Mark::Elected);
             if raft.membership().is_joint() {
                 self.marks.set(Mark::JointLeader);
             }
-            if self.asked_to_lead(term) {
-                self.marks.set(Mark::HandedOver);
+            if self.was_transfer_target(term) {
+                self.marks.set(Mark::LeadershipTransferred);
             }
             Arc::make_mut(&mut self.state.history).leaders.insert(term, self.node);
         }
@@ -206,37 +209,39 @@ impl<'a> Doing<'a> {
         }
         let commit = raft.commit();
         if leads.is_some() && commit > before.commit && raft.term_at(commit) != leads {
-            let what = format!(
+            let detail = format!(
                 "{:?} commits entry {commit} from an earlier term by counting acknowledgements",
                 self.node
             );
-            return Err(Law::CommittedByQuorum.broken(what));
+            return Err(Invariant::CommittedByQuorum.violated(detail));
         }
         Ok(())
     }
 
     /// Whether this node campaigned for `term` because of a leadership transfer.
-    fn asked_to_lead(&self, term: Term) -> bool {
-        self.state.network.letters().any(|letter| {
-            let asks = matches!(letter.message.body, Body::Vote { transfer: true, .. });
-            asks && letter.from == self.node && letter.message.term == term
+    fn was_transfer_target(&self, term: Term) -> bool {
+        self.state.network.envelopes().any(|envelope| {
+            let asks = matches!(envelope.message.body, Body::Vote { transfer: true, .. });
+            asks && envelope.from == self.node && envelope.message.term == term
         })
     }
 
-    fn committed(&mut self, host: &Host, before: &Before, index: Index) -> Result<(), Broken> {
+    fn committed(&mut self, host: &Host, before: &Before, index: Index) -> Result<(), Violation> {
         let raft = &host.raft;
         let Some(entry) = raft.entry(index).cloned() else {
-            let what = format!("{:?} commits entry {index}, which is not in its log", self.node);
-            return Err(Law::CommittedOnce.broken(what));
+            let detail = format!("{:?} commits entry {index}, which is not in its log", self.node);
+            return Err(Invariant::CommittedOnce.violated(detail));
         };
-        if let Some(held) = self.state.history.committed.get(&index) {
-            let what = || {
+        if let Some(known) = self.state.history.committed.get(&index) {
+            let detail = || {
                 format!(
                     "{:?} is already committed, but {:?} commits {entry:?}",
-                    held.entry, self.node
+                    known.entry, self.node
                 )
             };
-            return refuse((held.entry != entry).then(|| Law::CommittedOnce.broken(what())));
+            return fail_on(
+                (known.entry != entry).then(|| Invariant::CommittedOnce.violated(detail())),
+            );
         }
         let memberships = [before.membership.clone(), raft.membership().clone()];
         let term = entry.term;
@@ -247,13 +252,13 @@ impl<'a> Doing<'a> {
                 peer.is_some_and(|(_, peer)| peer.holds(index, term))
             }
         };
-        if !raft.is_leader() || !memberships.iter().any(|m| is_enough(m, holds)) {
-            let what =
+        if !raft.is_leader() || !memberships.iter().any(|m| is_quorum(m, holds)) {
+            let detail =
                 format!("{:?} commits {entry:?}, which is not durable on a quorum", self.node);
-            return Err(Law::CommittedByQuorum.broken(what));
+            return Err(Invariant::CommittedByQuorum.violated(detail));
         }
         self.mark_committed(&entry.payload, raft.term());
-        let committed = Committed { entry, by: raft.term(), memberships };
+        let committed = Committed { entry, leader_term: raft.term(), memberships };
         Arc::make_mut(&mut self.state.history).committed.insert(index, committed);
         Ok(())
     }
@@ -286,22 +291,22 @@ impl<'a> Doing<'a> {
     }
 }
 
-fn refuse(broken: Option<Broken>) -> Result<(), Broken> {
-    broken.map_or(Ok(()), Err)
+fn fail_on(violation: Option<Violation>) -> Result<(), Violation> {
+    violation.map_or(Ok(()), Err)
 }
 
 /// An initial disk with the first entry, plus the state that `more` specifies.
-pub(crate) fn founded(node: NodeId, membership: Membership, more: Option<&Disk>) -> Recovered {
+pub(crate) fn initial_disk(node: NodeId, membership: Membership, more: Option<&Disk>) -> Recovered {
     let first = Entry { index: Index(1), term: Term(1), payload: Payload::Membership(membership) };
     let (term, vote) = more.map_or((1, None), |more| (more.term, Some(NodeId(more.vote))));
     let state = HardState { term: Term(term), vote, commit: Index(1) };
-    let behind = more.map_or(&[][..], |more| more.entries).iter().zip(2..);
-    let behind = behind.map(|(term, index)| Entry {
+    let later = more.map_or(&[][..], |more| more.entries).iter().zip(2..);
+    let later = later.map(|(term, index)| Entry {
         index: Index(index),
         term: Term(*term),
         payload: Payload::Empty,
     });
-    let entries = std::iter::once(first).chain(behind).collect();
+    let entries = std::iter::once(first).chain(later).collect();
     let mut disk = Recovered::fresh(node);
     disk.apply(&StorageOp::HardState { log: LOG, state });
     disk.apply(&StorageOp::Append { log: LOG, entries });

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::raft::{Change, ConfigVersion, Half, Membership, NodeId};
+use quorate_core::raft::{ConfigVersion, Membership, MembershipChange, NodeId, VoterSet};
 
 use crate::laws::Mark;
 use crate::worlds::WORLDS;
@@ -15,7 +15,7 @@ pub struct Budget {
     /// Rounds of heartbeats.
     pub heartbeats: u8,
     /// Check-quorum failures.
-    pub silences: u8,
+    pub quorum_timeouts: u8,
     /// Entries that clients propose.
     pub proposals: u8,
     /// Membership changes.
@@ -49,11 +49,11 @@ pub struct World {
     /// The initial learners, which start with empty disks.
     pub learners: &'static [u128],
     /// Whether the first voter starts as leader, with its first entry committed everywhere.
-    pub led: bool,
+    pub starts_with_leader: bool,
     /// Each voter's initial disk, if it holds uncommitted entries beyond the first.
     pub disks: &'static [Disk],
     /// Whether each append carries at most one entry.
-    pub one_by_one: bool,
+    pub single_entry_appends: bool,
     /// The highest term in which a node may campaign.
     pub terms_max: u64,
     /// Whether writes complete in separate transitions.
@@ -66,8 +66,8 @@ pub struct World {
     pub expected: &'static [Mark],
 }
 
-fn half(voters: &[u128]) -> Half {
-    Half {
+fn half(voters: &[u128]) -> VoterSet {
+    VoterSet {
         voters: voters.iter().copied().map(NodeId).collect(),
         tie_breaker: voters.first().copied().map(NodeId),
     }
@@ -113,9 +113,9 @@ impl World {
 
     /// The world's membership change, if any. It removes every node that is not a new voter.
     #[must_use]
-    pub fn change(&self) -> Option<Change> {
-        let (half, learners) = (half(self.change_to), BTreeSet::new());
+    pub fn change(&self) -> Option<MembershipChange> {
+        let (voter_set, learners) = (half(self.change_to), BTreeSet::new());
         let version = ConfigVersion(2);
-        (!self.change_to.is_empty()).then_some(Change { half, learners, version })
+        (!self.change_to.is_empty()).then_some(MembershipChange { voter_set, learners, version })
     }
 }

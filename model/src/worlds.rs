@@ -6,7 +6,7 @@ use crate::world::{Budget, Disk, World};
 const NONE: Budget = Budget {
     timeouts: 0,
     heartbeats: 0,
-    silences: 0,
+    quorum_timeouts: 0,
     proposals: 0,
     changes: 0,
     transfers: 0,
@@ -19,9 +19,9 @@ const THREE: World = World {
     about: "",
     voters: &[1, 2, 3],
     learners: &[],
-    led: true,
+    starts_with_leader: true,
     disks: &[],
-    one_by_one: false,
+    single_entry_appends: false,
     terms_max: 4,
     slow_disks: false,
     change_to: &[],
@@ -31,13 +31,13 @@ const THREE: World = World {
 
 /// Nodes 1 and 3 each led a term and have an entry that no other node has. Node 2 voted for node 3.
 const DIVERGED: World = World {
-    led: false,
+    starts_with_leader: false,
     disks: &[
         Disk { term: 2, vote: 1, entries: &[2] },
         Disk { term: 3, vote: 3, entries: &[] },
         Disk { term: 3, vote: 3, entries: &[3] },
     ],
-    one_by_one: true,
+    single_entry_appends: true,
     ..THREE
 };
 
@@ -45,7 +45,7 @@ pub(crate) static WORLDS: [World; 18] = [
     World {
         name: "contention",
         about: "three voters, two campaigns for the same term",
-        led: false,
+        starts_with_leader: false,
         terms_max: 2,
         budget: Budget { timeouts: 2, ..NONE },
         expected: &[Mark::Elected],
@@ -57,7 +57,7 @@ pub(crate) static WORLDS: [World; 18] = [
         voters: &[1, 2],
         change_to: &[2],
         terms_max: 3,
-        budget: Budget { timeouts: 1, silences: 1, changes: 1, ..NONE },
+        budget: Budget { timeouts: 1, quorum_timeouts: 1, changes: 1, ..NONE },
         expected: &[Mark::Elected, Mark::ChangeDone, Mark::JointLeader],
         ..THREE
     },
@@ -87,7 +87,7 @@ pub(crate) static WORLDS: [World; 18] = [
     World {
         name: "vote",
         about: "two voters, slow disks, two campaigns for the same term, a crash",
-        led: false,
+        starts_with_leader: false,
         voters: &[1, 2],
         terms_max: 2,
         slow_disks: true,
@@ -117,15 +117,15 @@ pub(crate) static WORLDS: [World; 18] = [
         about: "an entry, a leadership transfer",
         terms_max: 3,
         budget: Budget { transfers: 1, proposals: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::Committed, Mark::HandedOver],
+        expected: &[Mark::Elected, Mark::Committed, Mark::LeadershipTransferred],
         ..THREE
     },
     World {
         name: "resignation",
         about: "an entry, a leader that steps down, one election",
         terms_max: 3,
-        budget: Budget { timeouts: 1, silences: 1, proposals: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::Committed, Mark::Resigned],
+        budget: Budget { timeouts: 1, quorum_timeouts: 1, proposals: 1, ..NONE },
+        expected: &[Mark::Elected, Mark::Committed, Mark::SteppedDown],
         ..THREE
     },
     World {
@@ -157,7 +157,7 @@ pub(crate) static WORLDS: [World; 18] = [
     World {
         name: "election",
         about: "three voters, two elections",
-        led: false,
+        starts_with_leader: false,
         terms_max: 3,
         budget: Budget { timeouts: 2, ..NONE },
         expected: &[Mark::Elected],
@@ -166,7 +166,7 @@ pub(crate) static WORLDS: [World; 18] = [
     World {
         name: "crash-vote",
         about: "slow disks, no initial leader, two campaigns for the same term, a crash",
-        led: false,
+        starts_with_leader: false,
         terms_max: 2,
         slow_disks: true,
         budget: Budget { timeouts: 2, crashes: 1, ..NONE },
@@ -217,7 +217,7 @@ pub(crate) static WORLDS: [World; 18] = [
         budget: Budget {
             timeouts: 2,
             heartbeats: 1,
-            silences: 1,
+            quorum_timeouts: 1,
             proposals: 2,
             changes: 1,
             transfers: 1,

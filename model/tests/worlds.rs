@@ -1,12 +1,12 @@
 //! Searches the small worlds exhaustively, and verifies that the checker reports failures.
 
-use quorate_model::{Cluster, Law, Search, World, search};
+use quorate_model::{Cluster, Invariant, SearchOptions, World, search};
 
 fn check(name: &str) {
     let world = World::named(name).expect("the world exists");
-    let outcome = search(Cluster::new(world), Search::default(), |_, _| {});
+    let outcome = search(Cluster::new(world), SearchOptions::default(), |_, _| {});
     println!("{}", outcome.line(world));
-    assert!(outcome.is_good() && outcome.complete, "{}", outcome.trouble());
+    assert!(outcome.passed() && outcome.complete, "{}", outcome.problems());
     assert!(outcome.unique > 10, "world {name} has suspiciously few states");
 }
 
@@ -50,9 +50,9 @@ fn entry_survives_a_leader_change() {
 #[test]
 fn lying_disks_are_detected() {
     let world = World::named("two-crash").unwrap();
-    let outcome = search(Cluster::with_lying_disks(world), Search::default(), |_, _| {});
-    let (broken, steps) = outcome.broken.expect("a committed entry is lost");
-    assert_eq!(broken.law, Law::CommittedStays, "{}", broken.what);
+    let outcome = search(Cluster::with_lying_disks(world), SearchOptions::default(), |_, _| {});
+    let (violation, steps) = outcome.violation.expect("a committed entry is lost");
+    assert_eq!(violation.invariant, Invariant::CommittedStays, "{}", violation.detail);
     assert!(!outcome.complete && steps.len() < 20, "{} steps", steps.len());
 }
 
@@ -61,7 +61,7 @@ fn lying_disks_are_detected() {
 fn missed_mark_is_reported() {
     let mut world = World::named("contention").unwrap().clone();
     world.expected = &[quorate_model::Mark::ChangeDone];
-    let outcome = search(Cluster::new(&world), Search::default(), |_, _| {});
-    assert!(outcome.complete && !outcome.is_good());
-    assert!(outcome.trouble().contains("NOT REACHED: a change of membership done"));
+    let outcome = search(Cluster::new(&world), SearchOptions::default(), |_, _| {});
+    assert!(outcome.complete && !outcome.passed());
+    assert!(outcome.problems().contains("NOT REACHED: a change of membership done"));
 }

@@ -31,14 +31,14 @@ pub(crate) const DATA_DEFAULT: &str = "./quorate-data";
     after_help = "Start three nodes on one machine; they discover each other and form a cluster:\n  \
         quorate start --data a\n  quorate start --data b\n  quorate start --data c\n  \
         quorate status --data a",
-    after_long_help = concat_codes()
+    after_long_help = long_help_footer()
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-fn concat_codes() -> String {
+fn long_help_footer() -> String {
     format!(
         "Start three nodes on one machine; they discover each other and form a cluster:\n  \
          quorate start --data a\n  quorate start --data b\n  quorate start --data c\n  \
@@ -258,7 +258,7 @@ pub(crate) struct Target {
 
 impl Target {
     /// Targets the node running on `data`, using its admin token.
-    pub(crate) fn of(data: &std::path::Path) -> Self {
+    pub(crate) fn for_data_dir(data: &std::path::Path) -> Self {
         Self {
             data: data.to_owned(),
             http: None,
@@ -321,7 +321,7 @@ pub(crate) struct Status {
 
 impl Status {
     /// Whether to show the server table.
-    pub(crate) fn with_servers(&self) -> bool {
+    pub(crate) fn shows_servers(&self) -> bool {
         let other = self.db.is_some() || self.latency || self.messages;
         self.servers || self.all || !other
     }
@@ -330,15 +330,15 @@ impl Status {
     pub(crate) fn path(&self) -> String {
         let database = self.db.as_deref().or(self.all.then_some(""));
         let name = |name| percent_encoding::utf8_percent_encode(name, NON_ALPHANUMERIC);
-        let asked = [
+        let params = [
             database.map(|database| format!("db={}", name(database))),
             (self.latency || self.all).then(|| "latency=true".to_owned()),
             (self.messages || self.all).then(|| "messages=true".to_owned()),
         ];
-        let asked: Vec<String> = asked.into_iter().flatten().collect();
-        match asked.is_empty() {
+        let params: Vec<String> = params.into_iter().flatten().collect();
+        match params.is_empty() {
             true => "/status".to_owned(),
-            false => format!("/status?{}", asked.join("&")),
+            false => format!("/status?{}", params.join("&")),
         }
     }
 }

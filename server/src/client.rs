@@ -18,27 +18,27 @@ use crate::cli::Target;
 use crate::exit::Failure;
 use crate::http::OWNER_AWAY;
 use credentials::Authorization;
-pub(crate) use credentials::{asked, token_of};
+pub(crate) use credentials::{prompt_for_password, resolve_token};
 pub(crate) use local::local_node_options;
-use socket::Connected;
-use way::Way;
-pub(crate) use way::{reached, running};
+use socket::ConnectedFlag;
+use way::Endpoint;
+pub(crate) use way::{connect_address, running_node};
 
 /// Default response timeout.
-const ANSWER_MAX_WAIT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a graceful shutdown or a change that must be committed.
-const COMMAND_MAX_WAIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-type Sent = Result<Response<ureq::Body>, ureq::Error>;
+type HttpResult = Result<Response<ureq::Body>, ureq::Error>;
 
 /// An HTTP client for one running node.
 pub(crate) struct Client {
     url: String,
     authorization: Authorization,
     agent: Agent,
-    connected: Connected,
+    connected: ConnectedFlag,
     /// The address or data directory as the user specified it, for messages.
-    pub(crate) at: String,
+    pub(crate) label: String,
 }
 
 /// A backup download in progress.
@@ -58,21 +58,21 @@ impl Client {
     /// [`Failure::NoNode`] if no node is running there; [`Failure::Usage`] for an unusable file or
     /// address.
     pub(crate) fn find(target: &Target) -> Result<Self, Failure> {
-        let way = match &target.http {
-            Some(address) => Way::to(address, target)?,
-            None => Way::in_directory(&target.data)?,
+        let endpoint = match &target.http {
+            Some(address) => Endpoint::from_address(address, target)?,
+            None => Endpoint::for_data_dir(&target.data)?,
         };
-        let authorization = credentials::authorization(target, way.local)?;
+        let authorization = credentials::authorization(target, endpoint.local)?;
         let config = Agent::config_builder()
             .timeout_connect(Some(Duration::from_secs(3)))
             .http_status_as_error(false)
             .proxy(None)
             // Nodes never redirect, and following a redirect could leak the credentials.
             .max_redirects(0)
-            .tls_config(way.tls(target)?)
+            .tls_config(endpoint.tls(target)?)
             .build();
         let (agent, connected) = socket::agent(config);
-        Ok(Self { url: way.url, authorization, agent, connected, at: way.at })
+        Ok(Self { url: endpoint.url, authorization, agent, connected, label: endpoint.label })
     }
 
     /// Sends a GET request and parses the JSON response.
@@ -80,7 +80,7 @@ impl Client {
     /// # Errors
     /// [`Failure::NoNode`] if the node is unreachable, [`Failure::Refused`] for an error response.
     pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        self.get_within(path, ANSWER_MAX_WAIT)
+        self.get_with_timeout(path, RESPONSE_TIMEOUT)
     }
 
     /// Probes `/readyz`.
@@ -89,21 +89,26 @@ impl Client {
     /// [`Failure::NoNode`] if the node does not respond, [`Failure::NoQuorum`] if it is not ready.
     pub(crate) fn check_ready(&self) -> Result<(), Failure> {
         let request = self.agent.get(format!("{}/readyz", self.url));
-        let request = request.config().timeout_global(Some(ANSWER_MAX_WAIT)).build();
-        let mut response =
-            request.call().map_err(|error| Failure::NoNode(self.unreached(&error).to_string()))?;
+        let request = request.config().timeout_global(Some(RESPONSE_TIMEOUT)).build();
+        let mut response = request
+            .call()
+            .map_err(|error| Failure::NoNode(self.transport_failure(&error).to_string()))?;
         if response.status().is_success() {
             return Ok(());
         }
         let reason = response.body_mut().read_to_string().unwrap_or_default();
-        Err(Failure::NoQuorum(format!("the node at {} is not ready: {}", self.at, reason.trim())))
+        Err(Failure::NoQuorum(format!(
+            "the node at {} is not ready: {}",
+            self.label,
+            reason.trim()
+        )))
     }
 
     /// Like [`Client::get`], with a custom timeout.
     ///
     /// # Errors
     /// See [`Client::get`].
-    pub(crate) fn get_within<T: DeserializeOwned>(
+    pub(crate) fn get_with_timeout<T: DeserializeOwned>(
         &self,
         path: &str,
         wait: Duration,
@@ -113,7 +118,7 @@ impl Client {
             request = request.header("authorization", authorization);
         }
         let request = request.config().timeout_global(Some(wait)).build();
-        self.read(request.call())
+        self.parse_response(request.call())
     }
 
     /// Sends an authenticated POST request and parses the JSON response.
@@ -125,7 +130,7 @@ impl Client {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, Failure> {
-        self.read(self.send("making changes", path, body, COMMAND_MAX_WAIT)?)
+        self.parse_response(self.send("making changes", path, body, COMMAND_TIMEOUT)?)
     }
 
     /// Starts downloading a backup.
@@ -133,15 +138,15 @@ impl Client {
     /// # Errors
     /// See [`Client::get`].
     pub(crate) fn download(&self, path: &str) -> Result<Download<impl io::Read + use<>>, Failure> {
-        let authorization = self.authorized("a backup")?;
+        let authorization = self.require_auth_header("a backup")?;
         let request = self.agent.get(format!("{}{path}", self.url));
         let request = request.header("authorization", authorization);
-        let response = request.call().map_err(|error| self.unreached(&error))?;
+        let response = request.call().map_err(|error| self.transport_failure(&error))?;
         if !response.status().is_success() {
-            self.read::<serde_json::Value>(Ok(response))?;
+            self.parse_response::<serde_json::Value>(Ok(response))?;
             return Err(Failure::Refused(format!(
                 "the node at {} did not return a backup",
-                self.at
+                self.label
             )));
         }
         let header =
@@ -161,22 +166,22 @@ impl Client {
         path: &str,
         file: &mut impl io::Read,
     ) -> Result<T, Failure> {
-        let authorization = self.authorized("a restore")?;
+        let authorization = self.require_auth_header("a restore")?;
         let request = self.agent.post(format!("{}{path}", self.url));
         let request = request.header("authorization", authorization);
         let request = request.header("content-type", "application/vnd.sqlite3");
         // A node that refuses the request closes the connection. Wait for its verdict before
         // sending the body, or a write error would hide the reason.
         let request = request.header("expect", "100-continue");
-        let request = request.config().timeout_await_100(Some(ANSWER_MAX_WAIT)).build();
-        self.outcome(request.send(ureq::SendBody::from_reader(file)))
+        let request = request.config().timeout_await_100(Some(RESPONSE_TIMEOUT)).build();
+        self.parse_outcome(request.send(ureq::SendBody::from_reader(file)))
     }
 
     /// Runs SQL with a server-side timeout of `seconds`.
     ///
     /// # Errors
     /// See [`Client::post`]. Also [`Failure::NoQuorum`] if the shard is unavailable,
-    /// [`Failure::OutcomeUnknown`] if the write may have been applied, and [`Failure::Done`] if it
+    /// [`Failure::OutcomeUnknown`] if the write may have been applied, and [`Failure::UnderReplicated`] if it
     /// was applied but on too few copies.
     pub(crate) fn sql<T: DeserializeOwned>(
         &self,
@@ -184,121 +189,125 @@ impl Client {
         body: &impl Serialize,
         seconds: u64,
     ) -> Result<T, Failure> {
-        let wait = Duration::from_secs(seconds).saturating_add(ANSWER_MAX_WAIT);
-        self.outcome(self.send("SQL", path, body, wait.max(COMMAND_MAX_WAIT))?)
+        let wait = Duration::from_secs(seconds).saturating_add(RESPONSE_TIMEOUT);
+        self.parse_outcome(self.send("SQL", path, body, wait.max(COMMAND_TIMEOUT))?)
     }
 
     /// Sends a POST request for an operation that may take up to `seconds`.
     ///
     /// # Errors
     /// See [`Client::sql`].
-    pub(crate) fn slow<T: DeserializeOwned>(
+    pub(crate) fn post_with_timeout<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
         seconds: u64,
     ) -> Result<T, Failure> {
-        let wait = Duration::from_secs(seconds).saturating_add(ANSWER_MAX_WAIT);
-        self.outcome(self.send("this operation", path, body, wait)?)
+        let wait = Duration::from_secs(seconds).saturating_add(RESPONSE_TIMEOUT);
+        self.parse_outcome(self.send("this operation", path, body, wait)?)
     }
 
-    fn outcome<T: DeserializeOwned>(&self, sent: Sent) -> Result<T, Failure> {
-        let (code, text) = self.received(sent)?;
+    fn parse_outcome<T: DeserializeOwned>(&self, sent: HttpResult) -> Result<T, Failure> {
+        let (code, text) = self.read_body(sent)?;
         if code.is_success() {
-            return self.understood(&text);
+            return self.parse_json(&text);
         }
-        let told: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        let word = |name: &str| told.get(name).and_then(|value| value.as_str()).unwrap_or_default();
-        let said = match word("error") {
-            "" => format!("the node at {} returned {code}", self.at),
-            said => said.to_owned(),
+        let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        let field =
+            |name: &str| json.get(name).and_then(|value| value.as_str()).unwrap_or_default();
+        let message = match field("error") {
+            "" => format!("the node at {} returned {code}", self.label),
+            message => message.to_owned(),
         };
-        Err(match (code.as_u16(), word("outcome")) {
-            _ if word("kind") == OWNER_AWAY => Failure::OwnerAway(said),
-            (401 | 403 | 429, "") => Failure::NotAllowed(said),
-            (503, _) => Failure::NoQuorum(said),
-            (_, "unknown") => Failure::OutcomeUnknown(said),
-            (_, "done") => Failure::Done(format!("{said}. The write was applied; do not retry it")),
-            _ => Failure::Refused(said),
+        Err(match (code.as_u16(), field("outcome")) {
+            _ if field("kind") == OWNER_AWAY => Failure::OwnerAway(message),
+            (401 | 403 | 429, "") => Failure::PermissionDenied(message),
+            (503, _) => Failure::NoQuorum(message),
+            (_, "unknown") => Failure::OutcomeUnknown(message),
+            (_, "done") => Failure::UnderReplicated(format!(
+                "{message}. The write was applied; do not retry it"
+            )),
+            _ => Failure::Refused(message),
         })
     }
 
-    fn authorized(&self, what: &str) -> Result<&str, Failure> {
-        let at = &self.at;
-        let give =
+    fn require_auth_header(&self, operation: &str) -> Result<&str, Failure> {
+        let at = &self.label;
+        let hint =
             "pass a token with QUORATE_TOKEN, --token or --token-file, or a user name with --user";
         match &self.authorization {
             Authorization::Header(header) => Ok(header),
-            Authorization::Nothing => Err(Failure::NotAllowed(format!(
-                "{what} at {at} requires authentication: {give}. On the node's host, --data is \
+            Authorization::Missing => Err(Failure::PermissionDenied(format!(
+                "{operation} at {at} requires authentication: {hint}. On the node's host, --data is \
                  sufficient"
             ))),
-            Authorization::Unread(why) => Err(Failure::NotAllowed(format!(
-                "{what} at {at} requires the node's admin token, which cannot be read: {why}. Run \
-                 the command as the node's OS user, or {give}"
+            Authorization::Unreadable(why) => Err(Failure::PermissionDenied(format!(
+                "{operation} at {at} requires the node's admin token, which cannot be read: {why}. Run \
+                 the command as the node's OS user, or {hint}"
             ))),
         }
     }
 
-    /// Sends an authenticated POST request. `what` names the operation in the error for missing
+    /// Sends an authenticated POST request. `operation` names the operation in the error for missing
     /// credentials.
     fn send(
         &self,
-        what: &str,
+        operation: &str,
         path: &str,
         body: &impl Serialize,
         wait: Duration,
-    ) -> Result<Sent, Failure> {
-        let authorization = self.authorized(what)?;
+    ) -> Result<HttpResult, Failure> {
+        let authorization = self.require_auth_header(operation)?;
         let request = self.agent.post(format!("{}{path}", self.url));
         let request = request.header("authorization", authorization);
         let request = request.config().timeout_global(Some(wait)).build();
         Ok(request.send_json(body))
     }
 
-    fn received(&self, answer: Sent) -> Result<(StatusCode, String), Failure> {
-        let mut response = answer.map_err(|error| self.unreached(&error))?;
-        let body = response.body_mut().read_to_string().map_err(|error| self.unreached(&error))?;
+    fn read_body(&self, answer: HttpResult) -> Result<(StatusCode, String), Failure> {
+        let mut response = answer.map_err(|error| self.transport_failure(&error))?;
+        let body =
+            response.body_mut().read_to_string().map_err(|error| self.transport_failure(&error))?;
         Ok((response.status(), body))
     }
 
-    fn understood<T: DeserializeOwned>(&self, body: &str) -> Result<T, Failure> {
+    fn parse_json<T: DeserializeOwned>(&self, body: &str) -> Result<T, Failure> {
         serde_json::from_str(body).map_err(|error| {
-            let at = &self.at;
+            let at = &self.label;
             Failure::Refused(format!(
                 "invalid response from {at}, which may not be a Quorate node: {error}"
             ))
         })
     }
 
-    fn read<T: DeserializeOwned>(&self, answer: Sent) -> Result<T, Failure> {
-        let (code, body) = self.received(answer)?;
+    fn parse_response<T: DeserializeOwned>(&self, answer: HttpResult) -> Result<T, Failure> {
+        let (code, body) = self.read_body(answer)?;
         if code.is_success() {
-            return self.understood(&body);
+            return self.parse_json(&body);
         }
         let error: serde_json::Value = serde_json::from_str(&body).unwrap_or_default();
-        let said = error.get("error").and_then(|e| e.as_str()).unwrap_or("no reason given");
-        let said = format!("the node at {} returned {code}: {said}", self.at);
+        let message = error.get("error").and_then(|e| e.as_str()).unwrap_or("no reason given");
+        let message = format!("the node at {} returned {code}: {message}", self.label);
         Err(match code.as_u16() {
             401 if self.authorization.header().is_none() => {
                 let unread = match &self.authorization {
-                    Authorization::Unread(why) => {
+                    Authorization::Unreadable(why) => {
                         format!("; cannot read the node's admin token: {why}")
                     }
-                    Authorization::Header(_) | Authorization::Nothing => String::new(),
+                    Authorization::Header(_) | Authorization::Missing => String::new(),
                 };
-                Failure::NotAllowed(format!(
-                    "{said} (use QUORATE_TOKEN, --token, --token-file or --user{unread})"
+                Failure::PermissionDenied(format!(
+                    "{message} (use QUORATE_TOKEN, --token, --token-file or --user{unread})"
                 ))
             }
-            401 | 403 | 429 => Failure::NotAllowed(said),
-            _ => Failure::Refused(said),
+            401 | 403 | 429 => Failure::PermissionDenied(message),
+            _ => Failure::Refused(message),
         })
     }
 
-    fn unreached(&self, error: &ureq::Error) -> Failure {
-        let at = &self.at;
-        if let Some(failure) = way::insecure(at, &self.url, error) {
+    fn transport_failure(&self, error: &ureq::Error) -> Failure {
+        let at = &self.label;
+        if let Some(failure) = way::tls_failure(at, &self.url, error) {
             return failure;
         }
         match error {
@@ -310,7 +319,7 @@ impl Client {
             )),
             // Nothing was sent. The error kind cannot show this, because the same kinds also occur
             // on established connections.
-            _ if matches!(error, ureq::Error::HostNotFound) || !self.connected.is_so() => {
+            _ if matches!(error, ureq::Error::HostNotFound) || !self.connected.is_set() => {
                 Failure::NoNode(format!("cannot connect to a node at {at}: {error}"))
             }
             _ => Failure::OutcomeUnknown(format!(

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::cli::{Cli, Role, Server, Status, Stop, Target};
 use crate::client::Client;
 use crate::exit::Failure;
-use crate::http::{ChangeAnswer, ChangeRequest, StopAnswer, ToDo};
+use crate::http::{ChangeRequest, ChangeResponse, ServerAction, StopResponse};
 use crate::table::{self, Screen};
 use crate::terminal::shell_quote;
 use crate::view::StatusView;
@@ -68,12 +68,12 @@ fn clear() {
     }
 }
 
-fn show(view: &StatusView, args: &Status, again: bool) -> Result<(), Failure> {
+fn show(view: &StatusView, args: &Status, watching: bool) -> Result<(), Failure> {
     let terminal = io::stdout().is_terminal();
     let text = if args.json {
         // With --watch, print one JSON object per line.
         let text =
-            if again { serde_json::to_string(view) } else { serde_json::to_string_pretty(view) };
+            if watching { serde_json::to_string(view) } else { serde_json::to_string_pretty(view) };
         text.map_err(|error| Failure::Refused(error.to_string()))? + "\n"
     } else {
         let colors = terminal && std::env::var_os("NO_COLOR").is_none();
@@ -81,11 +81,11 @@ fn show(view: &StatusView, args: &Status, again: bool) -> Result<(), Failure> {
         let data_dir = args.target.http.is_none().then(|| shell_quote(&args.target.data));
         table::render(
             &StatusView { data_dir, ..view.clone() },
-            args.with_servers(),
+            args.shows_servers(),
             Screen { width, colors },
         )
     };
-    if again && !args.json {
+    if watching && !args.json {
         clear();
     }
     write_stdout(text.as_bytes())
@@ -112,24 +112,26 @@ fn write_stdout(bytes: &[u8]) -> Result<(), Failure> {
 /// Runs `quorate stop`.
 pub(crate) fn stop(args: &Stop) -> Result<(), Failure> {
     let client = Client::find(&args.target)?;
-    let StopAnswer { in_good_order, reason } = client.post("/admin/stop", &json!({}))?;
+    let StopResponse { in_good_order, reason } = client.post("/admin/stop", &json!({}))?;
     if in_good_order {
-        println!("the node at {} has stopped: {reason}", client.at);
+        println!("the node at {} has stopped: {reason}", client.label);
         return Ok(());
     }
-    Err(Failure::LeftUnheard(format!("the node at {} has stopped: {reason}", client.at)))
+    Err(Failure::LeaveUnconfirmed(format!("the node at {} has stopped: {reason}", client.label)))
 }
 
 /// Runs `quorate server`.
 pub(crate) fn server(args: &Server) -> Result<(), Failure> {
     let (server, todo, target) = match args {
-        Server::Remove { server, target } => (server, ToDo::Remove, target),
-        Server::SetRole { server, role: Role::Master, target } => (server, ToDo::SetMaster, target),
-        Server::SetRole { server, role: Role::Replica, target } => {
-            (server, ToDo::SetReplica, target)
+        Server::Remove { server, target } => (server, ServerAction::Remove, target),
+        Server::SetRole { server, role: Role::Master, target } => {
+            (server, ServerAction::SetMaster, target)
         }
-        Server::SetStatic { server, target } => (server, ToDo::SetStatic, target),
-        Server::SetDynamic { server, target } => (server, ToDo::SetDynamic, target),
+        Server::SetRole { server, role: Role::Replica, target } => {
+            (server, ServerAction::SetReplica, target)
+        }
+        Server::SetStatic { server, target } => (server, ServerAction::SetStatic, target),
+        Server::SetDynamic { server, target } => (server, ServerAction::SetDynamic, target),
         Server::SetOwner { database, server, target, .. } => {
             return crate::configure::set_owner(database, server.as_deref(), target);
         }
@@ -141,13 +143,13 @@ pub(crate) fn server(args: &Server) -> Result<(), Failure> {
         }
     };
     let request = ChangeRequest { server: server.clone(), todo };
-    let version = changed(Client::find(target)?.post("/admin/server", &request)?)?;
+    let version = committed_version(Client::find(target)?.post("/admin/server", &request)?)?;
     let done = match todo {
-        ToDo::Remove => "was removed from the cluster",
-        ToDo::SetMaster => "is a master",
-        ToDo::SetReplica => "is a replica",
-        ToDo::SetStatic => "is static: it remains a member while it is down",
-        ToDo::SetDynamic => "is dynamic: it is removed when it goes down",
+        ServerAction::Remove => "was removed from the cluster",
+        ServerAction::SetMaster => "is a master",
+        ServerAction::SetReplica => "is a replica",
+        ServerAction::SetStatic => "is static: it remains a member while it is down",
+        ServerAction::SetDynamic => "is dynamic: it is removed when it goes down",
     };
     println!("{server} {done} (configuration version {version})");
     Ok(())
@@ -157,15 +159,15 @@ pub(crate) fn server(args: &Server) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The [`Failure`] that corresponds to an unsuccessful response.
-pub(crate) fn changed(answer: ChangeAnswer) -> Result<u64, Failure> {
+pub(crate) fn committed_version(answer: ChangeResponse) -> Result<u64, Failure> {
     match answer {
-        ChangeAnswer::Done { version, pending } => {
+        ChangeResponse::Done { version, pending } => {
             warn_if_pending(&pending);
             Ok(version)
         }
-        ChangeAnswer::Refused { error } => Err(Failure::Refused(error)),
-        ChangeAnswer::NoQuorum { error } => Err(Failure::NoQuorum(error)),
-        ChangeAnswer::OutcomeUnknown { error } => Err(Failure::OutcomeUnknown(error)),
+        ChangeResponse::Refused { error } => Err(Failure::Refused(error)),
+        ChangeResponse::NoQuorum { error } => Err(Failure::NoQuorum(error)),
+        ChangeResponse::OutcomeUnknown { error } => Err(Failure::OutcomeUnknown(error)),
     }
 }
 

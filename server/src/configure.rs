@@ -5,14 +5,14 @@ use std::path::Path;
 
 use crate::cli::Target;
 use crate::client::Client;
-use crate::commands::changed;
-use crate::databases::{list, named, pretty, print, text_of};
+use crate::commands::committed_version;
+use crate::databases::{format_databases, parse_database_name, pretty_json, print, read_text_file};
 use crate::exit::Failure;
-use crate::http::{DatabaseRequest, DatabaseView, Preview, WouldDo};
+use crate::http::{ChangePlan, DatabaseRequest, DatabaseView, Preview};
 use crate::terminal::confirm;
 
 /// The change requested by the flags of `quorate db config`.
-pub(crate) struct Change<'a> {
+pub(crate) struct ConfigChangeOptions<'a> {
     /// The new configuration.
     pub(crate) file: Option<&'a Path>,
     /// Shards to drop.
@@ -26,11 +26,11 @@ pub(crate) struct Change<'a> {
 /// Runs `quorate db config`.
 pub(crate) fn config(
     name: &str,
-    change: &Change<'_>,
+    change: &ConfigChangeOptions<'_>,
     json: bool,
     target: &Target,
 ) -> Result<(), Failure> {
-    let (name, None) = named(name)? else {
+    let (name, None) = parse_database_name(name)? else {
         let problem =
             format!("'{name}' names a shard, but the configuration applies to the whole database");
         return Err(Failure::Usage(problem));
@@ -39,7 +39,7 @@ pub(crate) fn config(
     if change.file.is_none() && change.drop.is_empty() {
         return show(&client, name, json);
     }
-    let config = change.file.map(text_of).transpose()?;
+    let config = change.file.map(read_text_file).transpose()?;
     let drop: BTreeSet<String> = change.drop.iter().cloned().collect();
     let request = |shown| DatabaseRequest::Configure {
         name: name.to_owned(),
@@ -47,12 +47,12 @@ pub(crate) fn config(
         drop: drop.clone(),
         shown,
     };
-    let would = look(&client, &request(None))?;
+    let plan = preview(&client, &request(None))?;
     if json && change.dry_run {
-        return print(&pretty(&would)?);
+        return print(&pretty_json(&plan)?);
     }
-    print(&told(name, &would))?;
-    if would.moves.is_nothing() || change.dry_run {
+    print(&format_plan(name, &plan))?;
+    if plan.moves.is_empty() || change.dry_run {
         return Ok(());
     }
     if !change.yes {
@@ -61,8 +61,8 @@ pub(crate) fn config(
             "pass --yes to apply the changes, or --dry-run to preview them",
         )?;
     }
-    let answer = client.post("/admin/db", &request(Some(would.moves)))?;
-    let version = changed(answer)?;
+    let answer = client.post("/admin/db", &request(Some(plan.moves)))?;
+    let version = committed_version(answer)?;
     println!("changes applied (configuration version {version})");
     Ok(())
 }
@@ -70,42 +70,42 @@ pub(crate) fn config(
 fn show(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
     let view: DatabaseView = client.get(&format!("/db/{name}"))?;
     if json {
-        return print(&pretty(&view)?);
+        return print(&pretty_json(&view)?);
     }
-    print(&pretty(&view.config)?)?;
+    print(&pretty_json(&view.config)?)?;
     // Use standard error, so that the JSON can be redirected to a file.
-    eprint!("{}", list(&[view]));
+    eprint!("{}", format_databases(&[view]));
     Ok(())
 }
 
 /// Previews the effect of `request` without applying it.
-fn look(client: &Client, request: &DatabaseRequest) -> Result<WouldDo, Failure> {
+fn preview(client: &Client, request: &DatabaseRequest) -> Result<ChangePlan, Failure> {
     match client.post("/admin/db/preview", request)? {
-        Preview::WouldDo(would) => Ok(would),
+        Preview::WouldDo(plan) => Ok(plan),
         Preview::Refused { errors } => Err(Failure::Refused(errors.join("\n"))),
     }
 }
 
-fn told(name: &str, would: &WouldDo) -> String {
+fn format_plan(name: &str, plan: &ChangePlan) -> String {
     let mut text = String::new();
-    for note in &would.notes {
+    for note in &plan.notes {
         text += &format!("note: {note}\n");
     }
-    if would.moves.is_nothing() {
+    if plan.moves.is_empty() {
         return text + &format!("{name} already has this configuration: nothing would change\n");
     }
-    for (what, lines) in
-        [("settings:", &would.moves.settings), ("shard changes:", &would.moves.shards)]
+    for (heading, lines) in
+        [("settings:", &plan.moves.settings), ("shard changes:", &plan.moves.shards)]
     {
         if !lines.is_empty() {
-            text += &format!("{what}\n");
+            text += &format!("{heading}\n");
         }
         lines.iter().for_each(|line| text += &format!("  {line}\n"));
     }
-    for line in &would.lost {
+    for line in &plan.lost {
         text += &format!("!!! {line}.\n");
     }
-    if !would.lost.is_empty() {
+    if !plan.lost.is_empty() {
         text += "This data will no longer be accessible. Each server moves the files to \
              backup/databases in its data directory; delete them there to free the disk space.\n";
     }
@@ -118,19 +118,19 @@ pub(crate) fn set_owner(
     server: Option<&str>,
     target: &Target,
 ) -> Result<(), Failure> {
-    let (name, shard) = named(database)?;
+    let (name, shard) = parse_database_name(database)?;
     let request = DatabaseRequest::SetOwner {
         name: name.to_owned(),
         shard: shard.map(str::to_owned),
         owner: server.map(str::to_owned),
     };
     let client = Client::find(target)?;
-    let would = look(&client, &request)?;
-    print(&told(database, &would))?;
-    if would.moves.is_nothing() {
+    let plan = preview(&client, &request)?;
+    print(&format_plan(database, &plan))?;
+    if plan.moves.is_empty() {
         return Ok(());
     }
-    let version = changed(client.post("/admin/db", &request)?)?;
+    let version = committed_version(client.post("/admin/db", &request)?)?;
     match server {
         Some(server) => {
             println!("{server} is the static owner of {database} (configuration version {version})")
@@ -147,14 +147,14 @@ pub(crate) fn set_offline(
     offline: bool,
     target: &Target,
 ) -> Result<(), Failure> {
-    let (name, shard) = named(database)?;
+    let (name, shard) = parse_database_name(database)?;
     let request = DatabaseRequest::SetOffline {
         name: name.to_owned(),
         shard: shard.map(str::to_owned),
         server: server.to_owned(),
         offline,
     };
-    let version = changed(Client::find(target)?.post("/admin/db", &request)?)?;
+    let version = committed_version(Client::find(target)?.post("/admin/db", &request)?)?;
     let done = match offline {
         true => "is offline until you run `quorate server set-online`",
         false => "is enabled and comes online as soon as it is up to date",

@@ -2,13 +2,13 @@
 
 use quorate_core::configuration::{Configuration, CopyStatus};
 use quorate_core::copies::{CopyReport, CopyState};
-use quorate_core::node::CopyOrder;
+use quorate_core::node::ResyncStatus;
 use quorate_core::{Generation, LogId, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// Status of one copy of a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct CopyNews {
+pub(crate) struct CopyStatusView {
     /// Database name.
     pub(crate) database: String,
     /// Shard name.
@@ -33,7 +33,7 @@ pub(crate) struct CopyNews {
     /// The last operator request for a full sync, unless it has completed. Only set for the
     /// responding node's copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) order: Option<CopyOrder>,
+    pub(crate) order: Option<ResyncStatus>,
 }
 
 /// Progress of a snapshot transfer.
@@ -54,11 +54,11 @@ pub(crate) struct Progress {
 }
 
 /// Converts copy reports to views, sorted by database, shard and server.
-pub(crate) fn news(
+pub(crate) fn copy_views(
     configuration: &Configuration,
     copies: &[(LogId, NodeId, CopyReport)],
     unreachable: &[NodeId],
-) -> Vec<CopyNews> {
+) -> Vec<CopyStatusView> {
     let mut all = Vec::new();
     let shards = configuration.shards_by_log();
     for (log, node, report) in copies {
@@ -66,12 +66,12 @@ pub(crate) fn news(
         let status = shard.and_then(|shard| shard.shard.copies.get(node));
         if let (Some(shard), Some(status)) = (shard, status) {
             let (state, lacks, progress) = match &report.state {
-                CopyState::Whole => ("whole", None, None),
+                CopyState::Healthy => ("whole", None, None),
                 CopyState::Opening => ("opening", None, None),
-                CopyState::Lacking(why) => ("lacking", Some(why.clone()), None),
+                CopyState::NeedsSnapshot(why) => ("lacking", Some(why.clone()), None),
                 CopyState::Receiving(progress) => ("receiving", None, Some(progress)),
             };
-            all.push(CopyNews {
+            all.push(CopyStatusView {
                 database: shard.database_name.to_owned(),
                 shard: shard.name.to_owned(),
                 server: configuration.name_of(*node),
@@ -85,7 +85,7 @@ pub(crate) fn news(
                     total: progress.total,
                     rate: progress.rate,
                     seconds_left: progress.seconds_left(),
-                    kept: progress.kept,
+                    kept: progress.reused,
                 }),
                 generation: None,
                 order: None,

@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use crate::cli::{Db, ForeignKeys, Sql};
 use crate::client::Client;
-use crate::commands::changed;
+use crate::commands::committed_version;
 use crate::configure;
 use crate::exit::Failure;
-use crate::http::{Args, DatabaseRequest, DatabaseView, SqlAnswer, SqlBody};
+use crate::http::{Args, DatabaseRequest, DatabaseView, SqlBody, SqlResponse};
 use crate::terminal::{self, confirm, printable};
 
 const FOREIGN_KEYS_OFF: &str = "PRAGMA foreign_keys = OFF";
@@ -21,9 +21,9 @@ const FOREIGN_KEYS_OFF: &str = "PRAGMA foreign_keys = OFF";
 pub(crate) fn db(args: &Db) -> Result<(), Failure> {
     match args {
         Db::Create { name, db_config, foreign_keys, target } => {
-            let config = db_config.as_deref().map(text_of).transpose()?;
+            let config = db_config.as_deref().map(read_text_file).transpose()?;
             let request = DatabaseRequest::Create { name: name.clone(), config };
-            let version = changed(Client::find(target)?.post("/admin/db", &request)?)?;
+            let version = committed_version(Client::find(target)?.post("/admin/db", &request)?)?;
             if *foreign_keys == ForeignKeys::Off {
                 disable_foreign_keys(&Client::find(target)?, name).inspect_err(|_| {
                     eprintln!(
@@ -36,23 +36,27 @@ pub(crate) fn db(args: &Db) -> Result<(), Failure> {
             Ok(())
         }
         Db::Drop { name, yes, target } => {
-            if !yes && terminal::is_there() {
+            if !yes && terminal::is_interactive() {
                 let question = format!("drop database {name} on all servers?");
                 confirm(&question, "pass --yes to drop it")?;
             }
             let request = DatabaseRequest::Drop { name: name.clone() };
-            let version = changed(Client::find(target)?.post("/admin/db", &request)?)?;
+            let version = committed_version(Client::find(target)?.post("/admin/db", &request)?)?;
             println!("dropped database {name} (configuration version {version})");
             Ok(())
         }
         Db::Config { name, file, drop, dry_run, yes, json, target } => {
-            let change =
-                configure::Change { file: file.as_deref(), drop, dry_run: *dry_run, yes: *yes };
+            let change = configure::ConfigChangeOptions {
+                file: file.as_deref(),
+                drop,
+                dry_run: *dry_run,
+                yes: *yes,
+            };
             configure::config(name, &change, *json, target)
         }
         Db::List { json, target } => {
             let databases: Vec<DatabaseView> = Client::find(target)?.get("/db")?;
-            let text = if *json { pretty(&databases)? } else { list(&databases) };
+            let text = if *json { pretty_json(&databases)? } else { format_databases(&databases) };
             print(&text)
         }
     }
@@ -69,7 +73,7 @@ fn disable_foreign_keys(client: &Client, database: &str) -> Result<(), Failure> 
     };
     for shard in view.shards.keys() {
         let path = format!("/db/{database}/execute?shard={shard}");
-        client.sql::<SqlAnswer>(&path, &body, TIMEOUT_SECONDS)?;
+        client.sql::<SqlResponse>(&path, &body, TIMEOUT_SECONDS)?;
     }
     Ok(())
 }
@@ -78,11 +82,11 @@ fn disable_foreign_keys(client: &Client, database: &str) -> Result<(), Failure> 
 ///
 /// # Errors
 /// [`Failure::Usage`] if it cannot be read.
-pub(crate) fn text_of(file: &Path) -> Result<String, Failure> {
+pub(crate) fn read_text_file(file: &Path) -> Result<String, Failure> {
     fs::read_to_string(file).map_err(|error| Failure::Usage(format!("{}: {error}", file.display())))
 }
 
-pub(crate) fn list(databases: &[DatabaseView]) -> String {
+pub(crate) fn format_databases(databases: &[DatabaseView]) -> String {
     if databases.is_empty() {
         return "no databases; create one with `quorate db create NAME`\n".to_owned();
     }
@@ -113,12 +117,13 @@ pub(crate) fn list(databases: &[DatabaseView]) -> String {
 
 /// Runs `quorate sql`.
 pub(crate) fn sql(args: &Sql) -> Result<(), Failure> {
-    let (database, shard) = named(&args.database)?;
+    let (database, shard) = parse_database_name(&args.database)?;
     let mut body = SqlBody { timeout_ms: Some(args.timeout * 1000), ..SqlBody::default() };
     match (args.statements.as_slice(), args.args.is_empty()) {
         ([sql], _) => {
             body.sql = Some(sql.clone());
-            body.args = Some(Args::List(args.args.iter().map(|text| parameter(text)).collect()));
+            body.args =
+                Some(Args::List(args.args.iter().map(|text| parse_parameter(text)).collect()));
         }
         (several, true) => {
             let statement =
@@ -135,11 +140,11 @@ pub(crate) fn sql(args: &Sql) -> Result<(), Failure> {
         body.consistency = Some(crate::http::ConsistencyBody::Linearizable);
     }
     body.token = args.since.clone();
-    let what = if args.query { "query" } else { "execute" };
+    let endpoint = if args.query { "query" } else { "execute" };
     let of = shard.map(|shard| format!("?shard={shard}")).unwrap_or_default();
-    let path = format!("/db/{database}/{what}{of}");
-    let answer: SqlAnswer = Client::find(&args.target)?.sql(&path, &body, args.timeout)?;
-    let text = if args.json { pretty(&answer)? } else { results(&answer) };
+    let path = format!("/db/{database}/{endpoint}{of}");
+    let answer: SqlResponse = Client::find(&args.target)?.sql(&path, &body, args.timeout)?;
+    let text = if args.json { pretty_json(&answer)? } else { format_results(&answer) };
     print(&text)
 }
 
@@ -147,16 +152,16 @@ pub(crate) fn sql(args: &Sql) -> Result<(), Failure> {
 ///
 /// # Errors
 /// [`Failure::Usage`] if a name is empty or has invalid characters.
-pub(crate) fn named(given: &str) -> Result<(&str, Option<&str>), Failure> {
+pub(crate) fn parse_database_name(given: &str) -> Result<(&str, Option<&str>), Failure> {
     let (database, shard) = match given.split_once('/') {
         Some((database, shard)) => (database, Some(shard)),
         None => (given, None),
     };
-    let fits = |text: &str| {
-        let fits = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        !text.is_empty() && text.chars().all(fits)
+    let is_valid = |text: &str| {
+        let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+        !text.is_empty() && text.chars().all(is_valid)
     };
-    if fits(database) && shard.is_none_or(fits) {
+    if is_valid(database) && shard.is_none_or(is_valid) {
         return Ok((database, shard));
     }
     Err(Failure::Usage(format!(
@@ -167,7 +172,7 @@ pub(crate) fn named(given: &str) -> Result<(&str, Option<&str>), Failure> {
 
 /// Converts an `--arg` value to `null`, a number or text. Only canonical numbers are converted, so
 /// that a TEXT column stores exactly the input: `01067`, `+49`, `1.50` and `1e3` remain text.
-fn parameter(text: &str) -> Value {
+fn parse_parameter(text: &str) -> Value {
     if text == "null" {
         return Value::Null;
     }
@@ -178,7 +183,7 @@ fn parameter(text: &str) -> Value {
     integer.map(Value::from).or(real.map(Value::from)).unwrap_or_else(|| Value::from(text))
 }
 
-fn results(answer: &SqlAnswer) -> String {
+fn format_results(answer: &SqlResponse) -> String {
     let mut text = String::new();
     for result in &answer.results {
         if result.columns.is_empty() {
@@ -213,7 +218,7 @@ pub(crate) fn table(head: &[impl AsRef<str>]) -> Table {
     table
 }
 
-pub(crate) fn pretty(value: &impl serde::Serialize) -> Result<String, Failure> {
+pub(crate) fn pretty_json(value: &impl serde::Serialize) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(value);
     text.map(|text| text + "\n").map_err(|error| Failure::Refused(error.to_string()))
 }
@@ -264,7 +269,7 @@ mod tests {
             ("", false),
             ("Ada", false),
         ] {
-            let given = parameter(text);
+            let given = parse_parameter(text);
             assert_eq!(given.is_number(), number, "{text}: {given}");
             let stored = match (given.as_i64(), given.as_f64()) {
                 (Some(integer), _) => Stored::Integer(integer),
@@ -274,9 +279,9 @@ mod tests {
             let conn = Connection::open_in_memory().unwrap();
             conn.execute_batch("CREATE TABLE t (a TEXT)").unwrap();
             conn.execute("INSERT INTO t VALUES (?)", [stored]).unwrap();
-            let held: String = conn.query_row("SELECT a FROM t", [], |row| row.get(0)).unwrap();
-            assert_eq!(held, text, "value stored in a TEXT column");
+            let actual: String = conn.query_row("SELECT a FROM t", [], |row| row.get(0)).unwrap();
+            assert_eq!(actual, text, "value stored in a TEXT column");
         }
-        assert_eq!(parameter("null"), json!(null));
+        assert_eq!(parse_parameter("null"), json!(null));
     }
 }

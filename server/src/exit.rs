@@ -27,7 +27,7 @@ pub(crate) enum Failure {
     OutcomeUnknown(String),
     /// The write was applied, but not as requested (on too few copies). It must not be retried.
     #[error("{0}")]
-    Done(String),
+    UnderReplicated(String),
     /// The data directory was restored from an older state or cloned.
     #[error("{0}")]
     StaleDisk(String),
@@ -36,7 +36,7 @@ pub(crate) enum Failure {
     Storage(String),
     /// The node stopped on request, but no quorum recorded its departure.
     #[error("{0}")]
-    LeftUnheard(String),
+    LeaveUnconfirmed(String),
     /// An operator removed the running server from the cluster.
     #[error("{0}")]
     Removed(String),
@@ -45,10 +45,10 @@ pub(crate) enum Failure {
     OwnerAway(String),
     /// Copies differ, or one did not respond. Nothing was repaired.
     #[error("{0}")]
-    Different(String),
+    VerifyFailed(String),
     /// Authentication failed or permission was denied.
     #[error("{0}")]
-    NotAllowed(String),
+    PermissionDenied(String),
     /// A second signal interrupted a graceful shutdown.
     #[error("{0}")]
     Killed(String),
@@ -80,46 +80,46 @@ impl Failure {
             Self::Usage(_) => 2,
             Self::NoNode(_) => 3,
             Self::NoQuorum(_) => 4,
-            Self::OutcomeUnknown(_) | Self::Done(_) => 5,
+            Self::OutcomeUnknown(_) | Self::UnderReplicated(_) => 5,
             Self::StaleDisk(_) => 6,
             Self::Storage(_) => 7,
-            Self::LeftUnheard(_) => 8,
+            Self::LeaveUnconfirmed(_) => 8,
             Self::Removed(_) => 9,
             Self::OwnerAway(_) => 10,
-            Self::Different(_) => 11,
-            Self::NotAllowed(_) => 12,
+            Self::VerifyFailed(_) => 11,
+            Self::PermissionDenied(_) => 12,
             Self::Killed(_) => 130,
         }
     }
 
-    /// Prefixes the message with `what`.
-    pub(crate) fn of(mut self, what: &str) -> Self {
-        let (Self::Refused(said)
-        | Self::Usage(said)
-        | Self::NoNode(said)
-        | Self::NoQuorum(said)
-        | Self::OutcomeUnknown(said)
-        | Self::Done(said)
-        | Self::StaleDisk(said)
-        | Self::Storage(said)
-        | Self::LeftUnheard(said)
-        | Self::Removed(said)
-        | Self::OwnerAway(said)
-        | Self::Different(said)
-        | Self::NotAllowed(said)
-        | Self::Killed(said)) = &mut self;
-        *said = format!("{what}: {said}");
+    /// Prefixes the message with `context`.
+    pub(crate) fn with_context(mut self, context: &str) -> Self {
+        let (Self::Refused(message)
+        | Self::Usage(message)
+        | Self::NoNode(message)
+        | Self::NoQuorum(message)
+        | Self::OutcomeUnknown(message)
+        | Self::UnderReplicated(message)
+        | Self::StaleDisk(message)
+        | Self::Storage(message)
+        | Self::LeaveUnconfirmed(message)
+        | Self::Removed(message)
+        | Self::OwnerAway(message)
+        | Self::VerifyFailed(message)
+        | Self::PermissionDenied(message)
+        | Self::Killed(message)) = &mut self;
+        *message = format!("{context}: {message}");
         self
     }
 
     /// Prints the message to standard error, ignoring write errors.
-    pub(crate) fn say(&self) {
+    pub(crate) fn print(&self) {
         let _ = writeln!(io::stderr(), "quorate: {}", printable(&self.to_string()));
     }
 
     /// Prints the message and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
-        self.say();
+        self.print();
         ExitCode::from(self.code())
     }
 }

@@ -6,18 +6,18 @@
 use std::collections::BTreeMap;
 
 use quorate_core::configuration::{Configuration, CopyStatus, QuorumRule, ServerStatus, ShardRef};
-use quorate_core::measures::{Measures, NoMeasures, Tally, Traffic};
+use quorate_core::measures::{NodeStats, PacketCount, StatsUnavailable, Traffic};
 use quorate_core::raft::Latency;
 use quorate_core::shard::ShardError;
 use quorate_core::wire::PacketKind;
 use quorate_core::{LogId, NodeId, Status, Term};
 use serde::{Deserialize, Serialize};
 
-use crate::copy_status::{CopyNews, Progress, copy_status, news};
+use crate::copy_status::{CopyStatusView, Progress, copy_status, copy_views};
 
 /// The requested sections of the cluster statistics.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Gathered {
+pub(crate) struct ClusterStats {
     /// The shards, sorted by database and name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) shards: Option<Vec<ShardRow>>,
@@ -29,12 +29,12 @@ pub(crate) struct Gathered {
     pub(crate) messages: Option<Vec<PairMessages>>,
     /// Servers that did not respond.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) unanswered: Vec<Unanswered>,
+    pub(crate) unanswered: Vec<UnresponsiveServer>,
 }
 
 /// A server that did not respond.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct Unanswered {
+pub(crate) struct UnresponsiveServer {
     /// Server name.
     pub(crate) server: String,
     /// The reason.
@@ -48,19 +48,19 @@ pub(crate) struct ShardRow {
     pub(crate) database: String,
     /// Shard name.
     pub(crate) shard: String,
-    /// The server that reports owning the shard. `None` if no responding server does.
+    /// The server that reports owning the shard. `NotNeeded` if no responding server does.
     pub(crate) owner: Option<String>,
     /// The owner's Raft term.
     pub(crate) term: Option<u64>,
     /// Whether the shard currently accepts writes.
-    pub(crate) writes: Writes,
+    pub(crate) writes: WriteAvailability,
     /// The reason, if writes are restricted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) why: Option<String>,
     /// Copies that must store a write.
-    pub(crate) write_quorum: QuorumShown,
+    pub(crate) write_quorum: QuorumView,
     /// Copies that must agree on a read.
-    pub(crate) read_quorum: QuorumShown,
+    pub(crate) read_quorum: QuorumView,
     /// The copies, sorted by server name.
     pub(crate) copies: Vec<CopyCell>,
     /// Servers that the shard is placed on but that are not cluster members.
@@ -71,7 +71,7 @@ pub(crate) struct ShardRow {
 /// Whether a shard accepts writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Writes {
+pub(crate) enum WriteAvailability {
     /// All writes are accepted.
     Yes,
     /// Inserts are rejected because the static owner is down.
@@ -84,7 +84,7 @@ pub(crate) enum Writes {
 
 /// A shard's read or write quorum.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct QuorumShown {
+pub(crate) struct QuorumView {
     /// The configured rule: `majority`, `all` or a number.
     pub(crate) rule: String,
     /// Number of copies that the rule requires.
@@ -94,7 +94,7 @@ pub(crate) struct QuorumShown {
 }
 
 /// Explanation for a shard that has no usable copy according to the cluster configuration.
-pub(crate) const NO_COPY: &str = "no owner, because no copy is currently usable. If this persists, start a server that has a \
+pub(crate) const NO_USABLE_COPY: &str = "no owner, because no copy is currently usable. If this persists, start a server that has a \
      complete copy. If none is left, drop and re-add the shard with `quorate db config`, then \
      `quorate restore` a backup";
 
@@ -103,7 +103,7 @@ pub(crate) const NO_COPY: &str = "no owner, because no copy is currently usable.
 pub(crate) struct CopyCell {
     /// Name of the server that holds the copy.
     pub(crate) server: String,
-    /// A symbol from [`MARKS`], or the percentage received of a full sync.
+    /// A symbol from [`COPY_LEGEND`], or the percentage received of a full sync.
     pub(crate) mark: String,
     /// The copy's status in the cluster configuration.
     pub(crate) status: String,
@@ -113,7 +113,7 @@ pub(crate) struct CopyCell {
 }
 
 /// Legend of the copy symbols.
-pub(crate) const MARKS: [(&str, &str); 7] = [
+pub(crate) const COPY_LEGEND: [(&str, &str); 7] = [
     ("X", "owner"),
     ("o", "copy"),
     ("s", "catching up"),
@@ -130,13 +130,13 @@ pub(crate) struct PairLatency {
     pub(crate) from: String,
     /// The follower.
     pub(crate) to: String,
-    /// The owner's measurements. `None` if it did not respond.
-    pub(crate) measured: Option<LatencyShown>,
+    /// The owner's measurements. `NotNeeded` if it did not respond.
+    pub(crate) measured: Option<LatencyView>,
 }
 
 /// A follower's acknowledgement latency over the last minute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct LatencyShown {
+pub(crate) struct LatencyView {
     /// Number of acknowledged messages that carried entries.
     pub(crate) acknowledged: u64,
     /// Average time from sending a message until it is known to be durable, in microseconds.
@@ -156,37 +156,37 @@ pub(crate) struct PairMessages {
     pub(crate) from: String,
     /// The receiver.
     pub(crate) to: String,
-    /// The sender's counters. `None` if it did not respond.
-    pub(crate) sent: Option<SentShown>,
-    /// The receiver's counters. `None` if it did not respond.
-    pub(crate) received: Option<Tallies>,
+    /// The sender's counters. `NotNeeded` if it did not respond.
+    pub(crate) sent: Option<SentTraffic>,
+    /// The receiver's counters. `NotNeeded` if it did not respond.
+    pub(crate) received: Option<MessageCounts>,
 }
 
 /// A server's outbound counters for one peer.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct SentShown {
+pub(crate) struct SentTraffic {
     /// Written to the socket.
     #[serde(flatten)]
-    pub(crate) written: Tallies,
+    pub(crate) written: MessageCounts,
     /// Waiting to be written.
-    pub(crate) queued: Tally,
+    pub(crate) queued: PacketCount,
     /// Discarded because the link closed.
-    pub(crate) dropped: Tally,
+    pub(crate) dropped: PacketCount,
     /// Number of links established between the two servers.
     pub(crate) links: u64,
 }
 
 /// Message and byte counts.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Tallies {
+pub(crate) struct MessageCounts {
     /// Sum over all kinds.
-    pub(crate) total: Tally,
+    pub(crate) total: PacketCount,
     /// Counts by message kind, omitting kinds with no messages.
-    pub(crate) kinds: BTreeMap<String, Tally>,
+    pub(crate) kinds: BTreeMap<String, PacketCount>,
 }
 
-impl Tallies {
-    pub(crate) fn of(counted: &[Tally; PacketKind::COUNT]) -> Self {
+impl MessageCounts {
+    pub(crate) fn of(counted: &[PacketCount; PacketKind::COUNT]) -> Self {
         let kinds = PacketKind::ALL.into_iter().zip(counted);
         let kinds = kinds.filter(|(_, tally)| tally.messages > 0);
         Self {
@@ -196,7 +196,7 @@ impl Tallies {
     }
 }
 
-impl From<Latency> for LatencyShown {
+impl From<Latency> for LatencyView {
     fn from(latency: Latency) -> Self {
         let average_us = latency.average_us();
         Self {
@@ -211,7 +211,7 @@ impl From<Latency> for LatencyShown {
 
 /// The sections to include.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Parts {
+pub(crate) struct StatsSections {
     /// The shard section: `Some(None)` for all databases, `Some(Some(name))` for one.
     pub(crate) shards: Option<Option<String>>,
     /// The latency section.
@@ -220,21 +220,21 @@ pub(crate) struct Parts {
     pub(crate) messages: bool,
 }
 
-/// Builds [`Gathered`] from the servers' responses and the local node's state.
-pub(crate) struct Told<'a> {
+/// Builds [`ClusterStats`] from the servers' responses and the local node's state.
+pub(crate) struct ClusterStatsBuilder<'a> {
     configuration: &'a Configuration,
     status: &'a Status,
-    servers: BTreeMap<NodeId, Result<Measures, NoMeasures>>,
+    servers: BTreeMap<NodeId, Result<NodeStats, StatsUnavailable>>,
     /// For each shard: the term, the server that reports owning it, and the error that it would
     /// return for a write. The highest term wins.
     owners: BTreeMap<LogId, (Term, NodeId, Option<ShardError>)>,
 }
 
-impl<'a> Told<'a> {
+impl<'a> ClusterStatsBuilder<'a> {
     pub(crate) fn new(
         configuration: &'a Configuration,
         status: &'a Status,
-        servers: Vec<(NodeId, Result<Measures, NoMeasures>)>,
+        servers: Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>,
     ) -> Self {
         let servers: BTreeMap<_, _> = servers.into_iter().collect();
         let mut owners: BTreeMap<LogId, (Term, NodeId, Option<ShardError>)> = BTreeMap::new();
@@ -242,7 +242,7 @@ impl<'a> Told<'a> {
             for owned in measures.iter().flat_map(|measures| &measures.owned) {
                 let later = owners.get(&owned.log).is_none_or(|(term, ..)| *term < owned.term);
                 if later {
-                    owners.insert(owned.log, (owned.term, *node, owned.refuses.clone()));
+                    owners.insert(owned.log, (owned.term, *node, owned.write_error.clone()));
                 }
             }
         }
@@ -250,8 +250,8 @@ impl<'a> Told<'a> {
     }
 
     /// Builds the sections selected by `parts`.
-    pub(crate) fn shown(&self, parts: &Parts) -> Gathered {
-        Gathered {
+    pub(crate) fn build(&self, parts: &StatsSections) -> ClusterStats {
+        ClusterStats {
             shards: parts.shards.as_ref().map(|of| self.shards(of.as_deref())),
             latency: parts.latency.then(|| self.latency()),
             messages: parts.messages.then(|| self.messages()),
@@ -263,7 +263,7 @@ impl<'a> Told<'a> {
         self.configuration.name_of(node)
     }
 
-    fn measures(&self, node: NodeId) -> Option<&Measures> {
+    fn stats_of(&self, node: NodeId) -> Option<&NodeStats> {
         self.servers.get(&node)?.as_ref().ok()
     }
 
@@ -276,24 +276,27 @@ impl<'a> Told<'a> {
         nodes.into_iter().map(|(_, node)| node).collect()
     }
 
-    fn unanswered(&self) -> Vec<Unanswered> {
-        let silent = self.nodes().into_iter().filter_map(|node| match self.servers.get(&node) {
-            Some(Ok(_)) => None,
-            Some(Err(why)) => Some((node, why.to_string())),
-            None => Some((node, "not queried: it has just joined".to_owned())),
-        });
-        silent.map(|(node, why)| Unanswered { server: self.name(node), why }).collect()
+    fn unanswered(&self) -> Vec<UnresponsiveServer> {
+        let unresponsive =
+            self.nodes().into_iter().filter_map(|node| match self.servers.get(&node) {
+                Some(Ok(_)) => None,
+                Some(Err(why)) => Some((node, why.to_string())),
+                None => Some((node, "not queried: it has just joined".to_owned())),
+            });
+        unresponsive
+            .map(|(node, why)| UnresponsiveServer { server: self.name(node), why })
+            .collect()
     }
 
     fn shards(&self, of: Option<&str>) -> Vec<ShardRow> {
-        let copies = news(self.configuration, &self.status.copies, &self.status.unreachable);
-        let mut by_shard: BTreeMap<(&str, &str), Vec<&CopyNews>> = BTreeMap::new();
+        let copies = copy_views(self.configuration, &self.status.copies, &self.status.unreachable);
+        let mut by_shard: BTreeMap<(&str, &str), Vec<&CopyStatusView>> = BTreeMap::new();
         for copy in &copies {
             by_shard.entry((&copy.database, &copy.shard)).or_default().push(copy);
         }
         let all = self.configuration.shards();
-        let asked = all.filter(|shard| of.is_none_or(|of| of == shard.database_name));
-        asked
+        let selected = all.filter(|shard| of.is_none_or(|of| of == shard.database_name));
+        selected
             .map(|shard| {
                 let news = by_shard.get(&(shard.database_name, shard.name));
                 self.shard(shard, news.map_or(&[][..], Vec::as_slice))
@@ -301,11 +304,11 @@ impl<'a> Told<'a> {
             .collect()
     }
 
-    fn shard(&self, shard: ShardRef<'_>, news: &[&CopyNews]) -> ShardRow {
+    fn shard(&self, shard: ShardRef<'_>, news: &[&CopyStatusView]) -> ShardRow {
         let owner = self.owners.get(&shard.shard.log);
         let (writes, why) = self.writes(shard);
         let masters = shard.masters().count();
-        let quorum = |rule: QuorumRule| QuorumShown {
+        let quorum = |rule: QuorumRule| QuorumView {
             rule: match rule {
                 QuorumRule::Majority => "majority".to_owned(),
                 QuorumRule::All => "all".to_owned(),
@@ -328,7 +331,7 @@ impl<'a> Told<'a> {
             write_quorum: quorum(shard.write_quorum()),
             read_quorum: quorum(shard.read_quorum()),
             copies,
-            awaited: shard.awaited().map(str::to_owned).collect(),
+            awaited: shard.missing_servers().map(str::to_owned).collect(),
         }
     }
 
@@ -337,7 +340,7 @@ impl<'a> Told<'a> {
         shard: ShardRef<'_>,
         node: NodeId,
         status: CopyStatus,
-        news: &[&CopyNews],
+        news: &[&CopyStatusView],
     ) -> CopyCell {
         let server = self.name(node);
         let owns = self.owners.get(&shard.shard.log).is_some_and(|(_, owner, _)| *owner == node);
@@ -346,7 +349,7 @@ impl<'a> Told<'a> {
         let mark = match (status, &progress) {
             _ if owns => "X".to_owned(),
             (CopyStatus::Offline, _) => "off".to_owned(),
-            _ if self.measures(node).is_none() && !self.is_away(node) => "?".to_owned(),
+            _ if self.stats_of(node).is_none() && !self.is_away(node) => "?".to_owned(),
             (CopyStatus::Online, _) => "o".to_owned(),
             (CopyStatus::Backup, _) => "b".to_owned(),
             (_, Some(progress)) => percent(progress),
@@ -364,11 +367,11 @@ impl<'a> Told<'a> {
 
     /// Returns whether a shard accepts writes and, if not, why. Uses the owner's report if there is
     /// one.
-    fn writes(&self, shard: ShardRef<'_>) -> (Writes, Option<String>) {
+    fn writes(&self, shard: ShardRef<'_>) -> (WriteAvailability, Option<String>) {
         match self.owners.get(&shard.shard.log) {
-            Some((_, _, None)) => (Writes::Yes, None),
+            Some((_, _, None)) => (WriteAvailability::Yes, None),
             Some((_, _, Some(error @ ShardError::OwnerAway { .. }))) => {
-                (Writes::NoInserts, Some(error.to_string()))
+                (WriteAvailability::NoInserts, Some(error.to_string()))
             }
             Some((_, _, Some(ShardError::NoQuorum { missing, needed, voters }))) => {
                 let missing: Vec<String> = missing.iter().map(|node| self.name(*node)).collect();
@@ -376,43 +379,47 @@ impl<'a> Told<'a> {
                 let why = format!(
                     "{needed} of its {voters} voting copies are required; missing: {missing}"
                 );
-                (Writes::No, Some(why))
+                (WriteAvailability::No, Some(why))
             }
-            Some((_, _, Some(error))) => (Writes::No, Some(error.to_string())),
+            Some((_, _, Some(error))) => (WriteAvailability::No, Some(error.to_string())),
             None => self.ownerless(shard),
         }
     }
 
     /// Write availability of a shard that no responding server owns.
-    fn ownerless(&self, shard: ShardRef<'_>) -> (Writes, Option<String>) {
+    fn ownerless(&self, shard: ShardRef<'_>) -> (WriteAvailability, Option<String>) {
         let masters: Vec<NodeId> = shard.masters().map(|(node, _)| node).collect();
-        let silent = |node: &NodeId| self.measures(*node).is_none();
+        let unresponsive = |node: &NodeId| self.stats_of(*node).is_none();
         let missing: Vec<String> =
-            masters.iter().filter(|node| silent(node)).map(|node| self.name(*node)).collect();
+            masters.iter().filter(|node| unresponsive(node)).map(|node| self.name(*node)).collect();
         let names = missing.join(", ");
         // A connected master that timed out may still be the owner.
-        let may_own = |node: &NodeId| self.servers.get(node) == Some(&Err(NoMeasures::TooLate));
+        let may_own =
+            |node: &NodeId| self.servers.get(node) == Some(&Err(StatsUnavailable::TooLate));
         if masters.iter().any(may_own) {
             let why = format!("owner unknown; no response from: {names}");
-            return (Writes::Unknown, Some(why));
+            return (WriteAvailability::Unknown, Some(why));
         }
         if missing.len() * 2 >= masters.len() && !missing.is_empty() {
             let (count, all) = (missing.len(), masters.len());
             let why =
                 format!("no owner, because {count} of its {all} masters are missing: {names}");
-            return (Writes::No, Some(why));
+            return (WriteAvailability::No, Some(why));
         }
         if shard.holders().next().is_none() {
-            return (Writes::No, Some(NO_COPY.to_owned()));
+            return (WriteAvailability::No, Some(NO_USABLE_COPY.to_owned()));
         }
-        (Writes::No, Some("no owner at the moment; an election is in progress".to_owned()))
+        (
+            WriteAvailability::No,
+            Some("no owner at the moment; an election is in progress".to_owned()),
+        )
     }
 
     fn latency(&self) -> Vec<PairLatency> {
         let nodes = self.nodes();
         let mut all = Vec::new();
         for from in &nodes {
-            let measures = self.measures(*from);
+            let measures = self.stats_of(*from);
             for to in nodes.iter().filter(|to| *to != from) {
                 let of = |(node, latency): &(NodeId, Latency)| (node == to).then_some(*latency);
                 let measured = measures.map(|all| all.followers.iter().find_map(of));
@@ -432,7 +439,7 @@ impl<'a> Told<'a> {
     fn messages(&self) -> Vec<PairMessages> {
         let nodes = self.nodes();
         let counted = |of: NodeId, other: NodeId| {
-            let traffic = &self.measures(of)?.traffic;
+            let traffic = &self.stats_of(of)?.traffic;
             let found = traffic.iter().find(|(node, _)| *node == other);
             // No counters means that there has never been a link to that server.
             Some(found.map_or_else(Traffic::default, |(_, traffic)| traffic.clone()))
@@ -443,13 +450,13 @@ impl<'a> Told<'a> {
             .map(|(from, to)| PairMessages {
                 from: self.name(from),
                 to: self.name(to),
-                sent: counted(from, to).map(|traffic| SentShown {
-                    written: Tallies::of(&traffic.sent),
+                sent: counted(from, to).map(|traffic| SentTraffic {
+                    written: MessageCounts::of(&traffic.sent),
                     queued: traffic.queued,
                     dropped: traffic.dropped,
                     links: traffic.links,
                 }),
-                received: counted(to, from).map(|traffic| Tallies::of(&traffic.received)),
+                received: counted(to, from).map(|traffic| MessageCounts::of(&traffic.received)),
             })
             .collect()
     }

@@ -14,12 +14,12 @@ use crate::cli::Listen;
 use crate::exit::Failure;
 
 /// Delay after a failed `accept`.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of consecutive ports tried when none is specified.
-const PORTS: u16 = 100;
+const PORT_SEARCH_RANGE: u16 = 100;
 
 /// Describes one of the node's listeners.
-pub(crate) struct What {
+pub(crate) struct ListenerSpec {
     /// Name for messages.
     name: &'static str,
     /// The flag that sets its address.
@@ -29,13 +29,16 @@ pub(crate) struct What {
 }
 
 /// The HTTP listener.
-pub(crate) const HTTP: What = What { name: "HTTP", flag: "--http", port: 2480 };
+pub(crate) const HTTP: ListenerSpec = ListenerSpec { name: "HTTP", flag: "--http", port: 2480 };
 /// The native-protocol listener.
-pub(crate) const CLIENTS: What =
-    What { name: "the client listener", flag: "--client", port: quorate_io::client::wire::PORT };
+pub(crate) const CLIENTS: ListenerSpec = ListenerSpec {
+    name: "the client listener",
+    flag: "--client",
+    port: quorate_io::client::wire::PORT,
+};
 
 /// A bound socket that is not accepting connections yet.
-pub(crate) struct Listening {
+pub(crate) struct BoundListener {
     listener: TcpListener,
     /// The bound address.
     pub(crate) address: SocketAddr,
@@ -47,19 +50,19 @@ pub(crate) struct Listening {
 /// # Errors
 /// [`Failure::Usage`] naming the address that cannot be bound.
 pub(crate) async fn bind(
-    what: &What,
+    spec: &ListenerSpec,
     listen: Option<Listen>,
     last: Option<u16>,
-) -> Result<Option<Listening>, Failure> {
-    let What { name, flag, port } = what;
+) -> Result<Option<BoundListener>, Failure> {
+    let ListenerSpec { name, flag, port } = spec;
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let exactly = match listen {
         Some(Listen::Off) => return Ok(None),
         Some(Listen::Port(port)) => SocketAddr::new(loopback, port),
         Some(Listen::Addr(address)) => address,
-        None => return first_free(what, loopback, last).await.map(Some),
+        None => return first_free(spec, loopback, last).await.map(Some),
     };
-    held(exactly).await.map(Some).map_err(|error| {
+    bind_exact(exactly).await.map(Some).map_err(|error| {
         Failure::Usage(format!(
             "{name} cannot listen on {exactly}: {error}. Choose another address with {flag}, or \
              omit {flag} to use the first free port from {port}"
@@ -67,12 +70,16 @@ pub(crate) async fn bind(
     })
 }
 
-async fn first_free(what: &What, ip: IpAddr, last: Option<u16>) -> Result<Listening, Failure> {
-    let What { name, flag, port } = what;
-    let range = *port..port + PORTS;
+async fn first_free(
+    spec: &ListenerSpec,
+    ip: IpAddr,
+    last: Option<u16>,
+) -> Result<BoundListener, Failure> {
+    let ListenerSpec { name, flag, port } = spec;
+    let range = *port..port + PORT_SEARCH_RANGE;
     let last = last.filter(|port| range.contains(port));
     for port in last.into_iter().chain(range) {
-        match held(SocketAddr::new(ip, port)).await {
+        match bind_exact(SocketAddr::new(ip, port)).await {
             Ok(listening) => return Ok(listening),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             Err(error) => {
@@ -82,49 +89,52 @@ async fn first_free(what: &What, ip: IpAddr, last: Option<u16>) -> Result<Listen
             }
         }
     }
-    let last = port + PORTS - 1;
+    let last = port + PORT_SEARCH_RANGE - 1;
     Err(Failure::Usage(format!(
         "{name} found no free port on {ip} from {port} to {last}; specify one with {flag}, or use \
          {flag} off"
     )))
 }
 
-impl Listening {
+impl BoundListener {
     /// Serves each connection on its own task until `ended` is set, then waits up to `grace` for
     /// them to finish.
     ///
-    /// At most `places` connections are served at once, or fewer if the open-file limit is low; the
+    /// At most `slots` connections are served at once, or fewer if the open-file limit is low; the
     /// rest wait in the listen backlog. One remote host may hold three quarters of the slots, and
     /// its further connections are closed.
     pub(crate) async fn serve_each<F: Future<Output = ()> + Send + 'static>(
         self,
-        places: u32,
+        slots: u32,
         grace: Duration,
         mut ended: watch::Receiver<bool>,
         connection: impl Fn(TcpStream, SocketAddr) -> F,
     ) {
-        let all = crate::start::places(places);
-        let places = Arc::new(Semaphore::new(usize::try_from(all).unwrap_or(usize::MAX)));
-        let guests = Arc::new(Guests { each_max: all / 4 * 3, ..Guests::default() });
+        let all = crate::start::connection_limit(slots);
+        let slots = Arc::new(Semaphore::new(usize::try_from(all).unwrap_or(usize::MAX)));
+        let limiter = Arc::new(ConnectionLimiter {
+            per_host_max: all / 4 * 3,
+            ..ConnectionLimiter::default()
+        });
         loop {
-            let place = tokio::select! {
-                place = places.clone().acquire_owned() => place,
+            let slot = tokio::select! {
+                slot = slots.clone().acquire_owned() => slot,
                 _ = ended.wait_for(|ended| *ended) => break,
             };
             // The semaphore is never closed.
-            let Ok(place) = place else { break };
+            let Ok(slot) = slot else { break };
             let accepted = tokio::select! {
                 accepted = self.listener.accept() => accepted,
                 _ = ended.wait_for(|ended| *ended) => break,
             };
             match accepted {
                 Ok((stream, from)) => {
-                    let Some(guest) = guests.enter(from.ip()) else { continue };
+                    let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
                     let _ = stream.set_nodelay(true);
                     let served = connection(stream, from);
                     tokio::spawn(async move {
                         served.await;
-                        drop((place, guest));
+                        drop((slot, permit));
                     });
                 }
                 Err(error) => {
@@ -132,53 +142,53 @@ impl Listening {
                     // transient.
                     let at = self.address;
                     tracing::warn!(%at, %error, "failed to accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
         // Close the socket now, so that new clients are refused instead of waiting.
         drop(self.listener);
         // All permits are available again once every connection has ended.
-        let _ = tokio::time::timeout(grace, places.acquire_many(all)).await;
+        let _ = tokio::time::timeout(grace, slots.acquire_many(all)).await;
     }
 }
 
 /// Limits the number of connections per remote host. Loopback clients are exempt.
 #[derive(Default)]
-struct Guests {
-    each_max: u32,
+struct ConnectionLimiter {
+    per_host_max: u32,
     open: Mutex<HashMap<Source, u32>>,
 }
 
-impl Guests {
-    /// Returns `None` if the host is at its limit.
-    fn enter(self: &Arc<Self>, from: IpAddr) -> Option<Guest> {
-        let machine = Source::from(from);
+impl ConnectionLimiter {
+    /// Returns `NotNeeded` if the host is at its limit.
+    fn try_acquire(self: &Arc<Self>, from: IpAddr) -> Option<ConnectionPermit> {
+        let host = Source::from(from);
         if !from.to_canonical().is_loopback() {
             let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-            let count = open.entry(machine).or_default();
-            if *count >= self.each_max {
+            let count = open.entry(host).or_default();
+            if *count >= self.per_host_max {
                 return None;
             }
             *count += 1;
         }
-        Some(Guest { machine, guests: Arc::clone(self) })
+        Some(ConnectionPermit { host, limiter: Arc::clone(self) })
     }
 }
 
 /// Counts one connection against its host until dropped.
-struct Guest {
-    machine: Source,
-    guests: Arc<Guests>,
+struct ConnectionPermit {
+    host: Source,
+    limiter: Arc<ConnectionLimiter>,
 }
 
-impl Drop for Guest {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut open = self.guests.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = open.get_mut(&self.machine) {
+        let mut open = self.limiter.open.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = open.get_mut(&self.host) {
             *count -= 1;
             if *count == 0 {
-                open.remove(&self.machine);
+                open.remove(&self.host);
             }
         }
     }
@@ -188,10 +198,10 @@ impl Drop for Guest {
 ///
 /// # Errors
 /// The OS error, for example if the port is in use.
-pub(crate) async fn held(address: SocketAddr) -> io::Result<Listening> {
+pub(crate) async fn bind_exact(address: SocketAddr) -> io::Result<BoundListener> {
     let listener = TcpListener::bind(address).await?;
     let address = listener.local_addr()?;
-    Ok(Listening { listener, address })
+    Ok(BoundListener { listener, address })
 }
 
 #[cfg(test)]
@@ -200,8 +210,9 @@ mod tests {
 
     #[test]
     fn connections_are_limited_per_remote_host() {
-        let guests = Arc::new(Guests { each_max: 2, ..Guests::default() });
-        let enter = |from: &str| guests.enter(from.parse().unwrap());
+        let limiter =
+            Arc::new(ConnectionLimiter { per_host_max: 2, ..ConnectionLimiter::default() });
+        let enter = |from: &str| limiter.try_acquire(from.parse().unwrap());
         let mut here = vec![enter("192.0.2.1").unwrap(), enter("::ffff:192.0.2.1").unwrap()];
         assert!(enter("192.0.2.1").is_none());
         assert!(enter("192.0.2.2").is_some());
@@ -213,6 +224,6 @@ mod tests {
         let local: Vec<_> = (0..9).map(|_| enter("127.0.0.1")).collect();
         assert!(local.iter().all(Option::is_some));
         drop((here, all, local));
-        assert!(guests.open.lock().unwrap().is_empty());
+        assert!(limiter.open.lock().unwrap().is_empty());
     }
 }

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::Target;
 use crate::client::Client;
-use crate::commands::changed;
+use crate::commands::committed_version;
 use crate::databases::print;
 use crate::exit::Failure;
-use crate::http::{ChangeAnswer, MergeRequest};
+use crate::http::{ChangeResponse, MergeRequest};
 use crate::terminal::shell_quote;
 use crate::view::{ServerHealth, StatusView};
 
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
     let before: StatusView = client.get("/status")?;
     let request = MergeRequest { into: full_id(&args.into, &before)? };
     let old_archives: Vec<ArchiveView> = client.get("/admin/archives")?;
-    changed(client.post("/admin/merge", &request)?)?;
+    committed_version(client.post("/admin/merge", &request)?)?;
     let unknown = |why: String| {
         Failure::OutcomeUnknown(format!(
             "the merge is not confirmed: {why}. No data was deleted. Check `quorate status`, and \
@@ -90,10 +90,10 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
         }
         std::thread::sleep(POLL_INTERVAL);
         let renewal = (view.node == before.node)
-            .then(|| client.post::<ChangeAnswer>("/admin/merge", &request));
+            .then(|| client.post::<ChangeResponse>("/admin/merge", &request));
         view = status()?;
         // A node that has dissolved meanwhile has a new id, and its refusal is irrelevant.
-        if let Some(Ok(ChangeAnswer::Refused { error })) = renewal
+        if let Some(Ok(ChangeResponse::Refused { error })) = renewal
             && view.node == before.node
         {
             return Err(Failure::Refused(error));
@@ -137,7 +137,7 @@ fn full_id(given: &str, view: &StatusView) -> Result<String, Failure> {
     })
 }
 
-/// Describes the step that the merge is waiting for, or returns `None` if it is complete.
+/// Describes the step that the merge is waiting for, or returns `NotNeeded` if it is complete.
 fn pending_step(before: &StatusView, now: &StatusView, into: &str) -> Option<String> {
     let has_joined = |name: &str| now.servers.iter().any(|server| server.name == name);
     if now.cluster.as_deref() != Some(into) || now.state != State::Member || !has_joined(&now.name)

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// The process ID and addresses that a running node publishes in its data directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Presence {
+pub(crate) struct NodeInfo {
     /// Process ID.
     pub(crate) pid: u32,
     /// Node-to-node listen address.
@@ -36,48 +36,48 @@ pub(crate) fn path(data: &Path) -> PathBuf {
 /// # Errors
 /// Any I/O error.
 pub(crate) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
-    let mut aside = file.as_os_str().to_owned();
-    aside.push(".new");
-    fs::write(&aside, content)?;
-    fs::rename(aside, file)
+    let mut temporary = file.as_os_str().to_owned();
+    temporary.push(".new");
+    fs::write(&temporary, content)?;
+    fs::rename(temporary, file)
 }
 
 /// This process's `node.json`. It is removed at most once, because after the directory lock is
 /// released the file may belong to the next node, which in a container can even have the same PID.
 #[derive(Debug)]
-pub(crate) struct PresenceFile {
+pub(crate) struct NodeInfoFile {
     data: PathBuf,
-    there: AtomicBool,
+    written: AtomicBool,
 }
 
-impl PresenceFile {
+impl NodeInfoFile {
     /// Creates the handle without writing the file.
     pub(crate) fn new(data: &Path) -> Self {
-        Self { data: data.to_owned(), there: AtomicBool::new(false) }
+        Self { data: data.to_owned(), written: AtomicBool::new(false) }
     }
 
     /// Writes the file atomically.
     ///
     /// # Errors
     /// Any I/O error.
-    pub(crate) fn write(&self, presence: &Presence) -> io::Result<()> {
+    pub(crate) fn write(&self, presence: &NodeInfo) -> io::Result<()> {
         replace(&path(&self.data), &serde_json::to_vec_pretty(presence)?)?;
-        self.there.store(true, Ordering::Relaxed);
+        self.written.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     /// Removes the file if this process wrote it. Must be called before the directory lock is
     /// released.
     pub(crate) fn remove(&self) {
-        if self.there.swap(false, Ordering::Relaxed) {
+        if self.written.swap(false, Ordering::Relaxed) {
             // Readers detect a stale file through the directory lock.
             let _ = fs::remove_file(path(&self.data));
         }
     }
 }
 
-impl Presence {
-    /// Reads the file, or returns `None` if it does not exist.
+impl NodeInfo {
+    /// Reads the file, or returns `NotNeeded` if it does not exist.
     ///
     /// # Errors
     /// An I/O error or invalid JSON.
@@ -93,7 +93,7 @@ impl Presence {
     /// enough: the PID and the port may have been reused by a process that would then receive the
     /// admin token.
     pub(crate) fn is_running(&self, data: &Path) -> bool {
-        store::holder(data).is_ok_and(|holder| holder == Some(self.pid))
+        store::lock_holder(data).is_ok_and(|holder| holder == Some(self.pid))
     }
 }
 
@@ -108,11 +108,11 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let address = "127.0.0.1:1".parse().unwrap();
         let pid = std::process::id();
-        let presence = Presence { pid, address, http: None, client: None, tls: false };
+        let presence = NodeInfo { pid, address, http: None, client: None, tls: false };
         assert!(!presence.is_running(data.path()), "the directory was never locked");
         let lock = DataDir::lock(data.path()).unwrap();
         assert!(presence.is_running(data.path()));
-        let earlier = Presence { pid: pid + 1, ..presence.clone() };
+        let earlier = NodeInfo { pid: pid + 1, ..presence.clone() };
         assert!(!earlier.is_running(data.path()), "the file is from a previous process");
         drop(lock);
         assert!(!presence.is_running(data.path()), "the lock is released although the PID exists");

@@ -8,22 +8,22 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::cli::{DATA_DEFAULT, Proxy as Args, Target};
-use crate::client::{local_node_options, token_of};
+use crate::client::{local_node_options, resolve_token};
 use crate::exit::Failure;
 use crate::http::{self, Proxy, Tls};
-use crate::listening::{Listening, held};
+use crate::listening::{BoundListener, bind_exact};
 use crate::signals;
 use crate::start::{logging, raise_open_files};
 
 /// A warning is logged if no server is reachable this long after startup.
-const LOOK_MAX_WAIT: Duration = Duration::from_secs(5);
+const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the proxy until it receives a signal.
 ///
 /// # Errors
 /// [`Failure::Usage`] for invalid flags or a port that is in use.
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    let (options, database) = cluster(args)?;
+    let (options, database) = client_options(args)?;
     let _logging = logging::start(&args.log, args.log_format)?;
     raise_open_files();
     // Single-threaded, because a request costs less than waking another thread.
@@ -52,7 +52,7 @@ async fn serve(args: &Args, options: Options, database: Option<String>) -> Resul
     let proxy = Proxy::new(options, database, ended).map_err(|error| {
         Failure::Refused(format!("the OS random number generator failed: {error}"))
     })?;
-    match proxy.begin().await {
+    match proxy.start_connecting().await {
         Err(error @ ConnectError::Tls { .. }) => return Err(Failure::Usage(error.to_string())),
         Err(error) => warn!(%error, "cannot connect to the cluster yet; requests will wait"),
         Ok(()) => {}
@@ -70,9 +70,9 @@ async fn serve(args: &Args, options: Options, database: Option<String>) -> Resul
     info!(listening = %at, to = %to.join(","), lends_token = lends, "proxy started");
     // Print the URL for callers that used port 0. A closed stdout is fine.
     let _ = writeln!(std::io::stdout(), "{scheme}://{at}");
-    let looked = proxy.clone();
+    let probe = proxy.clone();
     tokio::spawn(async move {
-        if let Some(reason) = looked.unreached(LOOK_MAX_WAIT).await {
+        if let Some(reason) = probe.unreachable_reason(STARTUP_CHECK_TIMEOUT).await {
             warn!(%reason, "cluster is unavailable");
         }
     });
@@ -82,12 +82,12 @@ async fn serve(args: &Args, options: Options, database: Option<String>) -> Resul
 }
 
 /// Returns the client options and the default database for libSQL drivers.
-fn cluster(args: &Args) -> Result<(Options, Option<String>), Failure> {
+fn client_options(args: &Args) -> Result<(Options, Option<String>), Failure> {
     let usage = |problem: String| Err(Failure::Usage(problem));
     let data = args.data.as_deref().unwrap_or(DATA_DEFAULT.as_ref());
     let (mut options, database, shard) = match &args.to {
-        Some(url) => Options::of_cluster(url)
-            .map_err(|error| Failure::Usage(format!("--to {}: {error}", without_keys(url))))?,
+        Some(url) => Options::parse_cluster(url)
+            .map_err(|error| Failure::Usage(format!("--to {}: {error}", without_query(url))))?,
         None => (local_node_options(data)?, None, None),
     };
     if let Some(shard) = shard {
@@ -102,9 +102,9 @@ fn cluster(args: &Args) -> Result<(Options, Option<String>), Failure> {
         );
     }
     if options.token.is_none() {
-        let mut target = Target::of(data);
+        let mut target = Target::for_data_dir(data);
         (target.token, target.token_file) = (args.token.clone(), args.token_file.clone());
-        options.token = token_of(&target, args.data.is_some())?;
+        options.token = resolve_token(&target, args.data.is_some())?;
         options.token_is_local &= args.token.is_none() && args.token_file.is_none();
     }
     if let Some(file) = &args.tls_ca {
@@ -121,12 +121,12 @@ fn cluster(args: &Args) -> Result<(Options, Option<String>), Failure> {
 }
 
 /// Strips the query string, which may contain a token.
-fn without_keys(url: &str) -> &str {
+fn without_query(url: &str) -> &str {
     url.split('?').next().unwrap_or_default()
 }
 
-async fn listen(args: &Args) -> Result<Listening, Failure> {
-    held(args.listen).await.map_err(|error| {
+async fn listen(args: &Args) -> Result<BoundListener, Failure> {
+    bind_exact(args.listen).await.map_err(|error| {
         Failure::Usage(format!(
             "the proxy cannot listen on {}: {error}. Choose another address with --listen; port 0 \
              picks a free port and prints it",
@@ -151,7 +151,7 @@ mod tests {
     }
 
     fn problem(flags: &[&str]) -> String {
-        match cluster(&args(flags)) {
+        match client_options(&args(flags)) {
             Err(Failure::Usage(problem)) => problem,
             other => panic!("{other:?}"),
         }
@@ -159,9 +159,9 @@ mod tests {
 
     #[test]
     fn url_gives_servers_and_optional_database() {
-        let (options, database) = cluster(&args(&["--to", "quorate://a,b:7"])).unwrap();
+        let (options, database) = client_options(&args(&["--to", "quorate://a,b:7"])).unwrap();
         assert_eq!((options.servers.len(), database), (2, None));
-        let (_, database) = cluster(&args(&["--to", "quorate://a/demo"])).unwrap();
+        let (_, database) = client_options(&args(&["--to", "quorate://a/demo"])).unwrap();
         assert_eq!(database.as_deref(), Some("demo"));
         assert!(problem(&["--to", "http://a"]).contains("quorate://"));
         assert!(problem(&["--to", "quorate://a/demo/usa"]).contains("?shard="));
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn remote_use_of_token_requires_lend_token() {
         let to = ["--to", "quorate://a", "--listen", "0.0.0.0:8081"];
-        let (options, _) = cluster(&args(&to)).unwrap();
+        let (options, _) = client_options(&args(&to)).unwrap();
         assert_eq!(options.token, None);
         let lent = [&to[..], &["--token", "secret"]].concat();
         assert!(problem(&lent).contains("--lend-token"));
@@ -179,16 +179,16 @@ mod tests {
             problem(&["--to", "quorate://a?token=secret", "--listen", "10.0.0.1:1"])
                 .contains("--lend-token")
         );
-        let (options, _) = cluster(&args(&[&lent[..], &["--lend-token"]].concat())).unwrap();
+        let (options, _) = client_options(&args(&[&lent[..], &["--lend-token"]].concat())).unwrap();
         assert_eq!(options.token.as_deref(), Some("secret"));
         let here = ["--to", "quorate://a", "--token", "secret", "--listen", "[::1]:1"];
-        assert_eq!(cluster(&args(&here)).unwrap().0.token.as_deref(), Some("secret"));
+        assert_eq!(client_options(&args(&here)).unwrap().0.token.as_deref(), Some("secret"));
     }
 
     #[test]
     fn errors_do_not_reveal_token_in_url() {
-        let said = problem(&["--to", "quorate://a/x/y?token=secret"]);
-        assert!(!said.contains("secret"), "{said}");
-        assert_eq!(without_keys("quorate://a?token=secret"), "quorate://a");
+        let message = problem(&["--to", "quorate://a/x/y?token=secret"]);
+        assert!(!message.contains("secret"), "{message}");
+        assert_eq!(without_query("quorate://a?token=secret"), "quorate://a");
     }
 }

@@ -8,12 +8,12 @@ use quorate_core::configuration::ServerStatus;
 use quorate_core::engine::{Engine as _, Position};
 use quorate_core::raft::Index;
 use quorate_core::{ClusterId, LogId, Recovered, Recovery, Window, recover_unsafe};
-use quorate_io::copies::Files;
-use quorate_io::store::{self, StoreError, View};
+use quorate_io::copies::CopyFiles;
+use quorate_io::store::{self, OfflineView, StoreError};
 
 use crate::cli::Recover;
 use crate::exit::Failure;
-use crate::start::directory::become_its_owner;
+use crate::start::directory::switch_to_owner;
 
 /// Prints what would be kept and lost, and performs the recovery if `--confirm` matches the cluster
 /// ID.
@@ -27,18 +27,18 @@ pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
                 .to_owned(),
         ));
     }
-    become_its_owner(data)?;
-    let View { mut recovered, findings, reader, .. } =
-        store::read_only(data, Window::default()).map_err(unusable)?;
+    switch_to_owner(data)?;
+    let OfflineView { mut recovered, findings, reader, .. } =
+        store::read_only(data, Window::default()).map_err(store_failure)?;
     for finding in &findings {
         eprintln!("unreadable: {finding}");
     }
     let into = new_cluster()?;
-    let copies = stand(&recovered, data);
-    read_past_losses(&mut recovered, &copies, &reader);
+    let copies = copy_positions(&recovered, data);
+    read_past_gaps(&mut recovered, &copies, &reader);
     let recovery = recover_unsafe(&recovered, &copies, into);
     let recovery = recovery.map_err(|e| Failure::Refused(e.to_string()))?;
-    print!("{}", shown(&recovery, data));
+    print!("{}", format_plan(&recovery, data));
     let expected = recovery.from.short();
     match args.confirm.as_deref() {
         None => Err(Failure::Usage(format!(
@@ -51,7 +51,7 @@ pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
              {expected}"
         ))),
         Some(_) => {
-            store::append_offline(data, &recovery.ops).map_err(unusable)?;
+            store::append_offline(data, &recovery.ops).map_err(store_failure)?;
             let (into, data) = (recovery.into.short(), data.display());
             println!("\nRecovered as cluster {into}. Start the node: quorate start --data {data}");
             println!(
@@ -62,9 +62,9 @@ pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
     }
 }
 
-fn unusable(error: StoreError) -> Failure {
+fn store_failure(error: StoreError) -> Failure {
     match error {
-        StoreError::Absent { .. } => {
+        StoreError::NoNode { .. } => {
             Failure::Usage(format!("{error}; specify the directory with --data"))
         }
         StoreError::Locked { .. } => Failure::Storage(format!(
@@ -77,11 +77,11 @@ fn unusable(error: StoreError) -> Failure {
 
 /// Returns the position of each shard's live copy. An unreadable copy is reported and skipped,
 /// since the node could not use it either.
-fn stand(recovered: &Recovered, data: &Path) -> BTreeMap<LogId, Position> {
-    let files = Files::new(data);
+fn copy_positions(recovered: &Recovered, data: &Path) -> BTreeMap<LogId, Position> {
+    let files = CopyFiles::new(data);
     let mut copies = BTreeMap::new();
-    for (log, held) in &recovered.logs {
-        let Some(generation) = held.copy else { continue };
+    for (log, state) in &recovered.logs {
+        let Some(generation) = state.copy else { continue };
         match files.open(*log, generation) {
             Ok(copy) => _ = copies.insert(*log, copy.position()),
             Err(fault) => eprintln!("unreadable: the copy of shard log {}: {fault}", log.0),
@@ -95,15 +95,15 @@ fn stand(recovered: &Recovered, data: &Path) -> BTreeMap<LogId, Position> {
 /// Normal startup reads a log only up to the first missing entry. Entries up to the copy's position
 /// are not needed, and after a power failure the newest writes may exist only in the log beyond
 /// such a gap. This keeps every readable entry up to the first gap after the copy's position.
-fn read_past_losses(
+fn read_past_gaps(
     recovered: &mut Recovered,
     copies: &BTreeMap<LogId, Position>,
     reader: &store::Reader,
 ) {
-    for (log, held) in recovered.logs.iter_mut().filter(|(_, held)| held.damaged) {
+    for (log, state) in recovered.logs.iter_mut().filter(|(_, state)| state.damaged) {
         let Some(copy) = copies.get(log) else { continue };
         let mut next = copy.index.next();
-        let from = held.entries.first().map_or(next, |first| first.index.min(next));
+        let from = state.entries.first().map_or(next, |first| first.index.min(next));
         match reader.read(*log, from..Index(u64::MAX), usize::MAX) {
             Ok(mut entries) => {
                 entries.retain(|entry| {
@@ -111,7 +111,7 @@ fn read_past_losses(
                     next = if follows { next.next() } else { next };
                     follows || entry.index <= copy.index
                 });
-                held.entries = entries;
+                state.entries = entries;
             }
             Err(error) => eprintln!("unreadable: {error}"),
         }
@@ -127,7 +127,7 @@ fn new_cluster() -> Result<ClusterId, Failure> {
 }
 
 /// Formats the recovery plan for the operator.
-fn shown(recovery: &Recovery, data: &Path) -> String {
+fn format_plan(recovery: &Recovery, data: &Path) -> String {
     use std::fmt::Write;
     let mut text = String::new();
     let Recovery { from, last, commit, before, configuration, survivor, .. } = recovery;

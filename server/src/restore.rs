@@ -13,16 +13,16 @@ use crate::cli::Restore;
 use crate::client::Client;
 use crate::commands::warn_if_pending;
 use crate::copies::stuck_shard;
-use crate::databases::{named, pretty, print};
+use crate::databases::{parse_database_name, pretty_json, print};
 use crate::exit::Failure;
-use crate::http::{DatabaseView, Restored};
-use crate::terminal::{confirm, style};
+use crate::http::{DatabaseView, RestoreResponse};
+use crate::terminal::{confirm, progress_style};
 
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
 /// Runs `quorate restore`.
 pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
-    let (database, in_name) = named(&args.database)?;
+    let (database, in_name) = parse_database_name(&args.database)?;
     let shard = in_name.unwrap_or(MAIN);
     let (file, bytes) = open(&args.file)?;
     let client = Client::find(&args.target)?;
@@ -46,20 +46,20 @@ pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
     let bar = bar(bytes);
     let path = format!("/db/{database}/restore?shard={shard}&timeout_ms={}", args.timeout * 1000);
     let mut body = bar.wrap_read(file);
-    let done: Result<Restored, Failure> = client.upload(&path, &mut body);
+    let done: Result<RestoreResponse, Failure> = client.upload(&path, &mut body);
     bar.finish_and_clear();
     let done = done.map_err(|failure| match failure {
-        Failure::OutcomeUnknown(said) => Failure::OutcomeUnknown(format!(
-            "{said}. Query the data to see whether it was restored; `quorate verify {database}` \
+        Failure::OutcomeUnknown(message) => Failure::OutcomeUnknown(format!(
+            "{message}. Query the data to see whether it was restored; `quorate verify {database}` \
              checks that all copies are identical"
         )),
         other => other,
     })?;
     warn_if_pending(&done.pending);
     if args.json {
-        return print(&pretty(&done)?);
+        return print(&pretty_json(&done)?);
     }
-    let Restored { shard, lsn, bytes, recovered_from, .. } = done;
+    let RestoreResponse { shard, lsn, bytes, recovered_from, .. } = done;
     let lost = recovered_from.map(|stuck| loss_report(&stuck, lsn)).unwrap_or_default();
     print(&format!(
         "restored {database}/{shard} ({bytes} bytes) from {} as of entry {lsn}. The previous \
@@ -83,30 +83,30 @@ fn loss_report(stuck: &StuckShard, lsn: u64) -> String {
 /// Opens the file, checking that it has the SQLite header and no non-empty WAL or journal.
 fn open(path: &Path) -> Result<(File, u64), Failure> {
     let shown = path.display();
-    let unread = |error: io::Error| Failure::Usage(format!("cannot read {shown}: {error}"));
+    let read_error = |error: io::Error| Failure::Usage(format!("cannot read {shown}: {error}"));
     // SQLite keeps the WAL and journal next to the real file, not next to a symlink.
-    let path = path.canonicalize().map_err(unread)?;
-    let mut file = File::open(&path).map_err(unread)?;
+    let path = path.canonicalize().map_err(read_error)?;
+    let mut file = File::open(&path).map_err(read_error)?;
     let mut head = Vec::new();
-    (&file).take(MAGIC.len() as u64).read_to_end(&mut head).map_err(unread)?;
+    (&file).take(MAGIC.len() as u64).read_to_end(&mut head).map_err(read_error)?;
     if head != MAGIC {
         return Err(Failure::Usage(format!(
             "{shown} is not a SQLite database; nothing was changed"
         )));
     }
     for suffix in ["-wal", "-journal"] {
-        let mut beside = path.clone();
-        beside.as_mut_os_string().push(suffix);
-        if beside.metadata().is_ok_and(|found| found.len() > 0) {
+        let mut sidecar = path.clone();
+        sidecar.as_mut_os_string().push(suffix);
+        if sidecar.metadata().is_ok_and(|found| found.len() > 0) {
             return Err(Failure::Usage(format!(
                 "{} holds uncheckpointed changes to {shown}: close the program that uses the \
                  database, or copy it with sqlite3's `.backup`. Nothing was changed",
-                beside.display()
+                sidecar.display()
             )));
         }
     }
-    file.rewind().map_err(unread)?;
-    let bytes = file.metadata().map_err(unread)?.len();
+    file.rewind().map_err(read_error)?;
+    let bytes = file.metadata().map_err(read_error)?.len();
     Ok((file, bytes))
 }
 
@@ -115,7 +115,7 @@ fn bar(bytes: u64) -> ProgressBar {
         return ProgressBar::hidden();
     }
     let bar = ProgressBar::new(bytes)
-        .with_style(style("[{bar:30}] {bytes}/{total_bytes} {bytes_per_sec} {msg}"))
+        .with_style(progress_style("[{bar:30}] {bytes}/{total_bytes} {bytes_per_sec} {msg}"))
         .with_message("uploading; the node then validates and distributes the file");
     bar.enable_steady_tick(Duration::from_millis(200));
     bar

@@ -23,7 +23,7 @@ pub(crate) fn listen(
         next(&mut terminate, &mut interrupt).await;
         last();
         let killed = Failure::Killed(killed.to_owned());
-        killed.say();
+        killed.print();
         std::process::exit(killed.code().into());
     });
     Ok(())
@@ -34,7 +34,7 @@ pub(crate) fn listen(
 ///
 /// # Errors
 /// [`Failure::Refused`] if the handler cannot be installed.
-pub(crate) fn pass_over_hangup() -> Result<(), Failure> {
+pub(crate) fn ignore_hangup() -> Result<(), Failure> {
     catch(SignalKind::hangup()).map(drop)
 }
 

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use quorate_core::node::{ArchivedShard, LocalAccess};
 use quorate_core::{ClusterId, Command, StopReason};
-use quorate_io::copies::Files;
-use quorate_io::runtime::{self, Ended, Handle, Inbox, Runtime, RuntimeError};
-use quorate_io::store::{DataDir, Follows};
+use quorate_io::copies::CopyFiles;
+use quorate_io::runtime::{self, Handle, Inbox, RunOutcome, Runtime, RuntimeError};
+use quorate_io::store::{DataDir, Predecessor};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -28,16 +28,16 @@ use crate::cli::Start;
 use crate::clients;
 use crate::exit::Failure;
 use crate::http::{self, App, Tls};
-use crate::listening::{self, Listening};
+use crate::listening::{self, BoundListener};
 use crate::merge::ArchiveView;
-use crate::presence::{Presence, PresenceFile};
+use crate::presence::{NodeInfo, NodeInfoFile};
 use crate::signals;
-use crate::token::Token;
-use ports::Ports;
-use setup::Prepared;
+use crate::token::AdminToken;
+use ports::SavedPorts;
+use setup::StartupConfig;
 
 /// The first signal starts a graceful shutdown, and the second exits immediately.
-fn leave_on_signals(handle: Handle, presence: Arc<PresenceFile>) -> Result<(), Failure> {
+fn shut_down_on_signals(handle: Handle, presence: Arc<NodeInfoFile>) -> Result<(), Failure> {
     let leave = move || {
         info!("shutting down gracefully; a second signal stops immediately");
         tokio::spawn(async move { handle.command(Command::Stop).await });
@@ -51,9 +51,9 @@ fn leave_on_signals(handle: Handle, presence: Arc<PresenceFile>) -> Result<(), F
 
 /// Starts a node and returns when it has stopped.
 pub(crate) fn run(args: &Start) -> Result<(), Failure> {
-    directory::become_its_owner(&args.data)?;
+    directory::switch_to_owner(&args.data)?;
     if let Some(parent) = args.ends_with {
-        end_with(parent)?;
+        exit_with_parent(parent)?;
     }
     let _logging = logging::start(&args.log, args.log_format)?;
     raise_open_files();
@@ -85,15 +85,15 @@ pub(crate) fn raise_open_files() {
     }
 }
 
-/// The connection limit of a port: `most`, or a quarter of the open-file limit if that is lower.
+/// The connection limit of a port: `max`, or a quarter of the open-file limit if that is lower.
 /// Logs and databases need descriptors too, and failing to open a log segment stops the node.
-pub(crate) fn places(most: u32) -> u32 {
+pub(crate) fn connection_limit(max: u32) -> u32 {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    u32::try_from(files / 4).map_or(most, |share| share.clamp(8, most))
+    u32::try_from(files / 4).map_or(max, |share| share.clamp(8, max))
 }
 
 /// Arranges for this process to exit when `parent` does, even if the parent is killed.
-fn end_with(parent: u32) -> Result<(), Failure> {
+fn exit_with_parent(parent: u32) -> Result<(), Failure> {
     use std::os::unix::process::parent_id;
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
@@ -122,32 +122,32 @@ async fn node(args: &Start) -> Result<(), Failure> {
     prepared.advertise.resolve(prepared.loopback_default).await?;
     let dir = directory::lock(args)?;
     let data = dir.path().to_owned();
-    let last = Ports::read(&data);
+    let last = SavedPorts::read(&data);
     prepared.prefer_port(last.node);
     let listening = listening::bind(&listening::HTTP, args.http, last.http).await?;
-    let for_clients = listening::bind(&listening::CLIENTS, args.client, last.client).await?;
+    let client_listener = listening::bind(&listening::CLIENTS, args.client, last.client).await?;
     let (handle, inbox) = runtime::channel();
-    let presence = Arc::new(PresenceFile::new(&data));
-    leave_on_signals(handle.clone(), presence.clone())?;
+    let presence = Arc::new(NodeInfoFile::new(&data));
+    shut_down_on_signals(handle.clone(), presence.clone())?;
     let (end, ended) = watch::channel(false);
     match &tls {
         Some(tls) => tls.watch()?,
-        None => signals::pass_over_hangup()?,
+        None => signals::ignore_hangup()?,
     }
     let tls = tls.map(|tls| tls.acceptor()).transpose()?;
-    let serving = Serving { handle, listening, for_clients, tls, end, ended };
-    let ending = one_after_another(prepared, dir, (&data, &presence), serving, inbox).await;
+    let listeners = Listeners { handle, listening, client_listener, tls, end, ended };
+    let exit_result = run_identities(prepared, dir, (&data, &presence), listeners, inbox).await;
     // After an error, the file may not have been removed yet.
     presence.remove();
-    ending
+    exit_result
 }
 
 /// The HTTP and client listeners. They start serving once the node's first identity is up, and stay
 /// open across identity changes.
-struct Serving {
+struct Listeners {
     handle: Handle,
-    listening: Option<Listening>,
-    for_clients: Option<Listening>,
+    listening: Option<BoundListener>,
+    client_listener: Option<BoundListener>,
     tls: Option<TlsAcceptor>,
     end: watch::Sender<bool>,
     ended: watch::Receiver<bool>,
@@ -155,18 +155,19 @@ struct Serving {
 
 /// Runs the node. If its cluster dissolves into another, moves its data aside and continues as a
 /// new node of that cluster.
-async fn one_after_another(
-    mut prepared: Prepared,
+async fn run_identities(
+    mut prepared: StartupConfig,
     mut dir: DataDir,
-    (data, file): (&Path, &PresenceFile),
-    serving: Serving,
+    (data, file): (&Path, &NodeInfoFile),
+    listeners: Listeners,
     mut inbox: Inbox,
 ) -> Result<(), Failure> {
-    let Serving { handle, mut listening, mut for_clients, tls, end, ended } = serving;
+    let Listeners { handle, mut listening, mut client_listener, tls, end, ended } = listeners;
     let http = listening.as_ref().map(|l| l.address);
-    let client = for_clients.as_ref().map(|l| l.address);
+    let client = client_listener.as_ref().map(|l| l.address);
     tokio::spawn(prepared.advertise.clone().refresh(handle.clone(), http, client));
-    let token = Token::of(data).map_err(|error| storage(data, &error))?;
+    let token =
+        AdminToken::load_or_generate(data).map_err(|error| storage_failure(data, &error))?;
     let warnings = prepared.warnings.clone();
     let (rules, database) = (prepared.rules.clone(), prepared.default_database.clone());
     let app = App::new(handle, token.clone(), warnings, rules, database);
@@ -174,26 +175,26 @@ async fn one_after_another(
         Failure::Refused(format!("the OS random number generator failed: {error}"))
     })?;
     let mut servers = JoinSet::new();
-    let mut brings_to = None;
+    let mut import_into = None;
     let reason = loop {
         let mut setup = prepared.setup(http, client);
-        setup.node.brings_to = brings_to;
+        setup.node.import_target = import_into;
         let on_loopback = client.filter(|at| at.ip().is_loopback());
         setup.node.local_access =
             Some(LocalAccess { client: on_loopback, admin_token: token.hash() });
         report_archives(data, &app);
-        let runtime = Runtime::open(setup, dir).map_err(unopened)?;
+        let runtime = Runtime::open(setup, dir).map_err(open_failure)?;
         if let Some(cluster) = runtime.configuration().filter(|_| prepared.loopback_default) {
             loopback::check_members(cluster, runtime.id())?;
         }
         let (address, local) = (runtime.address(), runtime.local_address());
-        token.write(data).map_err(|error| storage(data, &error))?;
+        token.write(data).map_err(|error| storage_failure(data, &error))?;
         let presence =
-            Presence { pid: std::process::id(), address, http, client, tls: tls.is_some() };
-        file.write(&presence).map_err(|error| storage(data, &error))?;
+            NodeInfo { pid: std::process::id(), address, http, client, tls: tls.is_some() };
+        file.write(&presence).map_err(|error| storage_failure(data, &error))?;
         let port = |at: Option<SocketAddr>| at.map(|at| at.port());
-        let ports = Ports { node: Some(local.port()), http: port(http), client: port(client) };
-        ports.write(data).map_err(|error| storage(data, &error))?;
+        let ports = SavedPorts { node: Some(local.port()), http: port(http), client: port(client) };
+        ports.write(data).map_err(|error| storage_failure(data, &error))?;
         let shown = |at: Option<SocketAddr>| at.map_or("off".to_owned(), |at| at.to_string());
         let (http, client) = (shown(http), shown(client));
         let (id, name) = (runtime.id(), runtime.name());
@@ -201,23 +202,29 @@ async fn one_after_another(
         if let Some(listening) = listening.take() {
             servers.spawn(http::serve(listening, app.clone(), tls.clone(), ended.clone()));
         }
-        if let Some(listening) = for_clients.take() {
+        if let Some(listening) = client_listener.take() {
             servers.spawn(clients::serve(listening, app.clone(), tls.clone(), ended.clone()));
         }
-        let Ended { reason, name, dir: left } = runtime.run(&mut inbox).await;
+        let RunOutcome { reason, name, dir: left } = runtime.run(&mut inbox).await;
         dir = left;
-        let StopReason::Dissolved { from, into, addresses, committed, brings, archived } = reason
+        let StopReason::Dissolved { from, into, addresses, committed, importer_id, archived } =
+            reason
         else {
             break reason;
         };
         // Before the directory is moved: after a crash the node finds the dissolution in its log
         // and arrives here again.
         archive(data, &archived);
-        let from = committed.then_some(from);
-        let follows = Follows { was: id, name: name.clone(), from, brings: brings.is_some() };
-        dir = move_on(dir, &follows, into)?;
-        brings_to = brings.map(|_| into);
-        prepared.follow(name, addresses);
+        let dissolved_cluster = committed.then_some(from);
+        let follows = Predecessor {
+            node_id: id,
+            name: name.clone(),
+            dissolved_cluster,
+            imports_databases: importer_id.is_some(),
+        };
+        dir = switch_identity(dir, &follows, into)?;
+        import_into = importer_id.map(|_| into);
+        prepared.prepare_rejoin(name, addresses);
     };
     info!(%reason, "node stopped");
     file.remove();
@@ -226,13 +233,13 @@ async fn one_after_another(
     // Let the pending stop request get its response before the process exits.
     let _ = end.send(true);
     servers.join_all().await;
-    ending(reason, data)
+    exit_result(reason, data)
 }
 
 /// Moves the copies that another cluster's databases replace to `backup/databases`.
 fn archive(data: &Path, copies: &[ArchivedShard]) {
     for copy @ ArchivedShard { database, shard, log, generation } in copies {
-        if let Err(error) = Files::new(data).archive(copy) {
+        if let Err(error) = CopyFiles::new(data).archive(copy) {
             error!(
                 database, shard, %error,
                 "cannot move the database to backup/databases; it is kept in the newest directory \
@@ -246,7 +253,7 @@ fn archive(data: &Path, copies: &[ArchivedShard]) {
 /// Logs the restore command of every permanent archive and publishes the list over HTTP.
 fn report_archives(data: &Path, app: &App) {
     let archives =
-        Files::new(data).archives().inspect_err(|error| warn!(%error, "cannot list archives"));
+        CopyFiles::new(data).archives().inspect_err(|error| warn!(%error, "cannot list archives"));
     let archives: Vec<_> =
         archives.into_iter().flatten().map(|archive| ArchiveView::new(archive, data)).collect();
     for ArchiveView { database, restore, .. } in &archives {
@@ -260,10 +267,16 @@ fn report_archives(data: &Path, app: &App) {
 }
 
 /// Moves a dissolved node's data aside and creates a new identity in the directory.
-fn move_on(dir: DataDir, follows: &Follows, into: ClusterId) -> Result<DataDir, Failure> {
-    let (id, aside) = dir.follow(follows).map_err(|error| Failure::Storage(error.to_string()))?;
+fn switch_identity(
+    dir: DataDir,
+    follows: &Predecessor,
+    into: ClusterId,
+) -> Result<DataDir, Failure> {
+    let (id, aside) = dir
+        .new_identity_after_merge(follows)
+        .map_err(|error| Failure::Storage(error.to_string()))?;
     let aside = aside.map(|a| a.display().to_string()).unwrap_or_default();
-    if follows.brings {
+    if follows.imports_databases {
         warn!(
             %into, %id, aside,
             "single-server cluster dissolved into another cluster of its group; joining it as a \
@@ -279,12 +292,12 @@ fn move_on(dir: DataDir, follows: &Follows, into: ClusterId) -> Result<DataDir, 
     Ok(dir)
 }
 
-fn storage(data: &Path, error: &std::io::Error) -> Failure {
+fn storage_failure(data: &Path, error: &std::io::Error) -> Failure {
     let data = data.display();
     Failure::Storage(format!("cannot write to the data directory {data}: {error}"))
 }
 
-fn unopened(error: RuntimeError) -> Failure {
+fn open_failure(error: RuntimeError) -> Failure {
     match error {
         RuntimeError::Store(error) => Failure::Storage(error.to_string()),
         RuntimeError::Random(_) | RuntimeError::Thread(_) => Failure::Refused(error.to_string()),
@@ -292,11 +305,11 @@ fn unopened(error: RuntimeError) -> Failure {
     }
 }
 
-fn ending(reason: StopReason, data: &Path) -> Result<(), Failure> {
+fn exit_result(reason: StopReason, data: &Path) -> Result<(), Failure> {
     let data = data.display();
     match reason {
         StopReason::Left => Ok(()),
-        StopReason::LeftUnheard => Err(Failure::LeftUnheard(reason.to_string())),
+        StopReason::LeftUnacknowledged => Err(Failure::LeaveUnconfirmed(reason.to_string())),
         StopReason::StaleDisk(_) => Err(Failure::StaleDisk(format!(
             "{reason}. The directory {data} is outdated (restored from a backup?), or another \
              node is running on a copy of it. It cannot rejoin as it is, because it may lack \
@@ -305,7 +318,7 @@ fn ending(reason: StopReason, data: &Path) -> Result<(), Failure> {
              start --new-identity --data {data} (as the directory's owner). If all servers were \
              restored from backups, do not do this; see docs/operations/recovery.md"
         ))),
-        StopReason::ForgottenByOthers { .. } => Err(Failure::StaleDisk(format!(
+        StopReason::CommittedEntryLost { .. } => Err(Failure::StaleDisk(format!(
             "{reason}. The directory {data} may be the only one that holds the newest data: do NOT start it \
              with --new-identity. Stop all servers, and see docs/operations/recovery.md"
         ))),

@@ -11,8 +11,8 @@ use quorate_core::State;
 use quorate_core::configuration::{Registration, Role};
 use quorate_core::node::{BootstrapBlocker, SeedSourceState};
 
-use crate::copy_status::CopyNews;
-use crate::view::{ServerHealth, ServerView, StatusView, Unserved};
+use crate::copy_status::CopyStatusView;
+use crate::view::{ServerHealth, ServerView, StatusView, UnservedShard};
 pub(crate) use parts::Screen;
 
 /// Maximum number of refused peer addresses shown.
@@ -21,25 +21,25 @@ const REFUSED_SHOWN: usize = 8;
 /// Renders the full status, including any cluster statistics in `view`.
 pub(crate) fn render(view: &StatusView, with_servers: bool, screen: Screen) -> String {
     let mut text = String::new();
-    head(&mut text, view);
+    write_summary(&mut text, view);
     if with_servers && !view.servers.is_empty() {
         let _ = write!(text, "\n{}\n", servers(view, screen.colors).trim_fmt());
     }
     parts::shards(&mut text, view, screen);
     parts::latency(&mut text, view, screen);
     parts::messages(&mut text, view, screen);
-    let mut reasons = reasons(view);
-    reasons.extend(parts::reasons(view));
-    if !reasons.is_empty() {
+    let mut problems = problems(view);
+    problems.extend(parts::problems(view));
+    if !problems.is_empty() {
         text.push('\n');
-        for reason in reasons {
+        for reason in problems {
             let _ = writeln!(text, "! {reason}");
         }
     }
     text
 }
 
-fn head(text: &mut String, view: &StatusView) {
+fn write_summary(text: &mut String, view: &StatusView) {
     let cluster = match &view.cluster {
         Some(cluster) => format!("cluster {}", short(cluster)),
         None => "not in a cluster yet".to_owned(),
@@ -104,7 +104,7 @@ fn servers(view: &StatusView, colors: bool) -> Table {
             status(server, colors),
             Cell::new(server.address),
             Cell::new(http),
-            Cell::new(heard(server)),
+            Cell::new(last_seen(server)),
             Cell::new(marks(server)),
         ]);
     }
@@ -141,7 +141,7 @@ fn status(server: &ServerView, colors: bool) -> Cell {
 }
 
 /// Formats the time since the last contact with a server.
-fn heard(server: &ServerView) -> String {
+fn last_seen(server: &ServerView) -> String {
     if server.answering {
         return "(self)".to_owned();
     }
@@ -169,10 +169,10 @@ fn marks(server: &ServerView) -> String {
 }
 
 /// The current problems with advice for each, most urgent first.
-fn reasons(view: &StatusView) -> Vec<String> {
-    let mut reasons = Vec::new();
+fn problems(view: &StatusView) -> Vec<String> {
+    let mut problems = Vec::new();
     if view.damaged {
-        reasons.push(
+        problems.push(
             "DAMAGED: part of this node's log is unreadable, so it does not vote. Restart it with \
              `quorate start --new-identity` to copy everything from the other servers. If no \
              other server has its databases, use `quorate recover` instead, which keeps the \
@@ -181,7 +181,7 @@ fn reasons(view: &StatusView) -> Vec<String> {
         );
     }
     if !view.needed_by.is_empty() {
-        reasons.push(format!(
+        problems.push(format!(
             "REMOVED: an operator removed this server from the cluster. It keeps voting for {}, \
              which would otherwise lose quorum, and stops by itself when other servers are back. \
              The server list is the last one it received.",
@@ -191,31 +191,31 @@ fn reasons(view: &StatusView) -> Vec<String> {
     let local = view.data_dir.as_deref().map(|data| (view.name.as_str(), data));
     if let Some(mut no_quorum) = view.no_quorum.clone() {
         let advice = no_quorum.advice.take().map(|advice| format!(" {}.", advice.render(local)));
-        reasons.push(format!(
+        problems.push(format!(
             "NoQuorum: {no_quorum}. Nothing can be changed.{}",
             advice.unwrap_or_default()
         ));
     }
     if let Some(advice) = &view.join_advice {
-        reasons
+        problems
             .push(format!("NoQuorum: this node cannot join a cluster without a quorum. {advice}."));
     }
     for other in &view.split_with {
         let clash = view.clashes.iter().find(|(cluster, _)| cluster == other);
         let why = clash.map_or("both have several servers and hold databases", |(_, why)| why);
         let (other, data) = (short(other), view.data_dir.as_deref().unwrap_or("DIR"));
-        reasons.push(format!(
+        problems.push(format!(
             "SPLIT: cluster {other} has the same group name but was not merged automatically: \
              {why}. Both keep serving. To dissolve this cluster, archiving its conflicting \
              databases and importing the rest, run `quorate merge --into {other} --data {data}`. \
              To keep this cluster's databases instead, see `quorate status` on the other cluster."
         ));
     }
-    reasons.extend(discovery_problems(view));
+    problems.extend(discovery_problems(view));
     if let Some(refused) = &view.join_refused
         && view.join_advice.is_none()
     {
-        reasons.push(format!("JOIN REFUSED: {refused}. The node keeps trying."));
+        problems.push(format!("JOIN REFUSED: {refused}. The node keeps trying."));
     }
     if !view.refused.is_empty() {
         let mut peers: Vec<String> =
@@ -223,7 +223,7 @@ fn reasons(view: &StatusView) -> Vec<String> {
         if view.refused.len() > REFUSED_SHOWN {
             peers.push(format!("and {} more", view.refused.len() - REFUSED_SHOWN));
         }
-        reasons.push(format!(
+        problems.push(format!(
             "REFUSED: the group, the password or the encryption settings of this node differ from \
              those of {}. The node keeps trying.",
             peers.join(", ")
@@ -231,13 +231,13 @@ fn reasons(view: &StatusView) -> Vec<String> {
     }
     if let Some(expect) = view.expect.filter(|e| e.missing > 0) {
         let (missing, expected) = (expect.missing, expect.expected);
-        reasons.push(format!(
+        problems.push(format!(
             "EXPECT: {missing} of the {expected} expected servers have never joined; no database \
              can be created until they do."
         ));
     }
     if view.state == State::Returning && view.no_quorum.is_none() {
-        reasons.push(
+        problems.push(
             "RETURNING: this node has restarted and is waiting for another member to accept it \
              back."
                 .to_owned(),
@@ -250,20 +250,21 @@ fn reasons(view: &StatusView) -> Vec<String> {
         .map(|s| s.name.as_str())
         .collect();
     if !away.is_empty() {
-        reasons.push(format!(
+        problems.push(format!(
             "AWAY: {}. Still counted towards the quorum; use `quorate server remove NAME` if gone \
              permanently.",
             away.join(", ")
         ));
     }
     if view.gathered.shards.is_none() {
-        let told = |of: &Unserved| format!("UNSERVED: {}/{}: {}.", of.database, of.shard, of.why);
-        reasons.extend(view.unserved.iter().map(told));
+        let line =
+            |of: &UnservedShard| format!("UNSERVED: {}/{}: {}.", of.database, of.shard, of.why);
+        problems.extend(view.unserved.iter().map(line));
     }
-    reasons.extend(view.stuck.iter().map(|stuck| format!("STUCK: {stuck}.")));
-    reasons.extend(view.copies.iter().filter_map(copy));
-    reasons.extend(view.warnings.iter().cloned());
-    reasons
+    problems.extend(view.stuck.iter().map(|stuck| format!("STUCK: {stuck}.")));
+    problems.extend(view.copies.iter().filter_map(copy_problem));
+    problems.extend(view.warnings.iter().cloned());
+    problems
 }
 
 /// One line for each discovery source that does not work, with the effect on this node.
@@ -285,10 +286,10 @@ fn discovery_problems(view: &StatusView) -> Vec<String> {
 }
 
 /// The problem line for an incomplete copy.
-fn copy(news: &CopyNews) -> Option<String> {
-    let CopyNews { database, shard, server, .. } = news;
+fn copy_problem(view: &CopyStatusView) -> Option<String> {
+    let CopyStatusView { database, shard, server, .. } = view;
     let of = format!("COPY: {database}/{shard} on {server}");
-    match (&news.progress, &news.lacks) {
+    match (&view.progress, &view.lacks) {
         (Some(progress), _) if progress.total == 0 => {
             Some(format!("{of} is waiting for {} to prepare a snapshot.", progress.donor))
         }

@@ -8,13 +8,13 @@ use tokio::runtime::Runtime;
 
 use crate::exit::Failure;
 
-/// Asks for confirmation. `otherwise` is the advice given if standard input is not a terminal.
+/// Asks for confirmation. `hint` is the advice given if standard input is not a terminal.
 ///
 /// # Errors
 /// [`Failure::Usage`] without a terminal, [`Failure::Refused`] unless the answer is yes.
-pub(crate) fn confirm(question: &str, otherwise: &str) -> Result<(), Failure> {
+pub(crate) fn confirm(question: &str, hint: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
-        return Err(Failure::Usage(format!("nothing was changed: {otherwise}")));
+        return Err(Failure::Usage(format!("nothing was changed: {hint}")));
     }
     print!("{question} [y/N] ");
     // I/O errors leave the answer empty, which counts as no.
@@ -47,7 +47,7 @@ pub(crate) fn shell_quote(path: &Path) -> String {
 }
 
 /// Whether both standard input and standard output are terminals.
-pub(crate) fn is_there() -> bool {
+pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
@@ -63,6 +63,6 @@ pub(crate) fn runtime() -> Result<Runtime, Failure> {
 }
 
 /// A progress bar style from a template.
-pub(crate) fn style(form: &str) -> ProgressStyle {
-    ProgressStyle::with_template(form).unwrap_or_else(|_| ProgressStyle::default_bar())
+pub(crate) fn progress_style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }

@@ -17,15 +17,15 @@ const DIGITS: usize = 64;
 /// clients and copies of the file remain valid across restarts. To rotate it, delete the file and
 /// restart the node.
 #[derive(Clone)]
-pub(crate) struct Token(String);
+pub(crate) struct AdminToken(String);
 
-impl Token {
+impl AdminToken {
     /// Loads the token from `data`. Generates a new one if the file is missing, invalid or
     /// accessible to other users.
     ///
     /// # Errors
     /// The OS random number generator failed.
-    pub(crate) fn of(data: &Path) -> io::Result<Self> {
+    pub(crate) fn load_or_generate(data: &Path) -> io::Result<Self> {
         match Self::read(&path(data)) {
             Some(kept) => Ok(kept),
             None => Self::new(),
@@ -49,12 +49,12 @@ impl Token {
     /// Any I/O error.
     pub(crate) fn write(&self, data: &Path) -> io::Result<()> {
         // Write and rename, so that readers never see a partial file.
-        let aside = data.join(format!("{FILE}.new"));
-        let _ = fs::remove_file(&aside);
+        let temporary = data.join(format!("{FILE}.new"));
+        let _ = fs::remove_file(&temporary);
         let mut file =
-            fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&aside)?;
+            fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
         writeln!(file, "{}", self.0)?;
-        fs::rename(&aside, path(data))
+        fs::rename(&temporary, path(data))
     }
 
     /// The hash by which other members on this host recognize the token.
@@ -63,7 +63,7 @@ impl Token {
     }
 
     /// Compares `given` with the token in constant time.
-    pub(crate) fn is(&self, given: &str) -> bool {
+    pub(crate) fn matches(&self, given: &str) -> bool {
         let (a, b) = (self.0.as_bytes(), given.as_bytes());
         a.len() == b.len() && a.iter().zip(b).fold(0, |diff, (x, y)| diff | (x ^ y)) == 0
     }
@@ -101,34 +101,34 @@ mod tests {
     #[test]
     fn token_file_is_private_and_survives_restart() {
         let data = tempfile::tempdir().unwrap();
-        let first = Token::of(data.path()).unwrap();
+        let first = AdminToken::load_or_generate(data.path()).unwrap();
         assert!(
-            !Token::of(data.path()).unwrap().is(&first.0),
+            !AdminToken::load_or_generate(data.path()).unwrap().matches(&first.0),
             "an unwritten token is not persisted"
         );
         first.write(data.path()).unwrap();
         let written = fs::read_to_string(path(data.path())).unwrap();
-        assert!(first.is(written.trim()) && !first.is(""));
+        assert!(first.matches(written.trim()) && !first.matches(""));
         let mode = fs::metadata(path(data.path())).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        let again = Token::of(data.path()).unwrap();
-        assert!(again.is(&first.0));
+        let again = AdminToken::load_or_generate(data.path()).unwrap();
+        assert!(again.matches(&first.0));
         again.write(data.path()).unwrap();
-        assert!(Token::of(data.path()).unwrap().is(&first.0));
+        assert!(AdminToken::load_or_generate(data.path()).unwrap().matches(&first.0));
     }
 
     #[test]
     fn exposed_or_malformed_token_is_replaced() {
         let data = tempfile::tempdir().unwrap();
-        let first = Token::of(data.path()).unwrap();
+        let first = AdminToken::load_or_generate(data.path()).unwrap();
         first.write(data.path()).unwrap();
         fs::set_permissions(path(data.path()), fs::Permissions::from_mode(0o644)).unwrap();
-        let second = Token::of(data.path()).unwrap();
-        assert!(!second.is(&first.0));
+        let second = AdminToken::load_or_generate(data.path()).unwrap();
+        assert!(!second.matches(&first.0));
         second.write(data.path()).unwrap();
         fs::write(path(data.path()), &second.0[1..]).unwrap();
-        assert!(!Token::of(data.path()).unwrap().is(&second.0));
+        assert!(!AdminToken::load_or_generate(data.path()).unwrap().matches(&second.0));
         fs::write(path(data.path()), "").unwrap();
-        assert_eq!(Token::of(data.path()).unwrap().0.len(), DIGITS);
+        assert_eq!(AdminToken::load_or_generate(data.path()).unwrap().0.len(), DIGITS);
     }
 }

@@ -6,11 +6,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use quorate_core::configuration::UserRole as Role;
 
 use crate::cli::{Target, User, UserRole, UserToken};
-use crate::client::{Client, asked};
-use crate::commands::changed;
-use crate::databases::{pretty, print, table};
+use crate::client::{Client, prompt_for_password};
+use crate::commands::committed_version;
+use crate::databases::{pretty_json, print, table};
 use crate::exit::Failure;
-use crate::http::{Password, TokenView, UserAnswer, UserRequest, UserView};
+use crate::http::{Password, TokenView, UserRequest, UserResponse, UserView};
 
 /// Runs `quorate user`.
 pub(crate) fn user(args: &User) -> Result<(), Failure> {
@@ -20,7 +20,7 @@ pub(crate) fn user(args: &User) -> Result<(), Failure> {
             let with_password = password.is_some();
             let role = role_of(*role);
             let request = UserRequest::Add { user: name.clone(), role, password };
-            let (_, version) = ask(target, &request)?;
+            let (_, version) = send_change(target, &request)?;
             println!("added user {name} with role {role} (configuration version {version})");
             // The first user turns authentication on.
             let users: Vec<UserView> = Client::find(target)?.get("/users").unwrap_or_default();
@@ -40,10 +40,10 @@ pub(crate) fn user(args: &User) -> Result<(), Failure> {
         }
         User::List { json, target } => {
             let users: Vec<UserView> = Client::find(target)?.get("/users")?;
-            print(&if *json { pretty(&users)? } else { list(&users, now()) })
+            print(&if *json { pretty_json(&users)? } else { list(&users, now()) })
         }
         User::Drop { name, target } => {
-            let (_, version) = ask(target, &UserRequest::Drop { user: name.clone() })?;
+            let (_, version) = send_change(target, &UserRequest::Drop { user: name.clone() })?;
             println!(
                 "dropped user {name} and all of the user's tokens (configuration version \
                  {version})"
@@ -57,7 +57,8 @@ pub(crate) fn user(args: &User) -> Result<(), Failure> {
         }
         User::Role { name, role, target } => {
             let role = role_of(*role);
-            let (_, version) = ask(target, &UserRequest::SetRole { user: name.clone(), role })?;
+            let (_, version) =
+                send_change(target, &UserRequest::SetRole { user: name.clone(), role })?;
             println!("{name} has the role {role} (configuration version {version})");
             Ok(())
         }
@@ -65,25 +66,25 @@ pub(crate) fn user(args: &User) -> Result<(), Failure> {
             let password = match (none, password_stdin) {
                 (true, _) => None,
                 (false, true) => Some(from_stdin()?),
-                (false, false) => Some(asked_twice(name)?),
+                (false, false) => Some(prompt_new_password(name)?),
             };
             let request = UserRequest::SetPassword { user: name.clone(), password };
-            let (_, version) = ask(target, &request)?;
-            let what = if *none { "password removed" } else { "password changed" };
-            println!("{what} for {name} (configuration version {version})");
+            let (_, version) = send_change(target, &request)?;
+            let action = if *none { "password removed" } else { "password changed" };
+            println!("{action} for {name} (configuration version {version})");
             Ok(())
         }
-        User::Token(token) => of_token(token),
+        User::Token(token) => token_command(token),
     }
 }
 
-fn of_token(args: &UserToken) -> Result<(), Failure> {
+fn token_command(args: &UserToken) -> Result<(), Failure> {
     match args {
         UserToken::Add { user, name, expires, target } => {
-            let expires_seconds = expires.map(|span| span.0);
+            let expires_seconds = expires.map(|lifetime| lifetime.0);
             let request =
                 UserRequest::AddToken { user: user.clone(), name: name.clone(), expires_seconds };
-            let (answer, _) = ask(target, &request)?;
+            let (answer, _) = send_change(target, &request)?;
             let (Some(token), Some(name)) = (answer.token, answer.name) else {
                 return Err(Failure::Refused("the node did not return a token".to_owned()));
             };
@@ -95,16 +96,16 @@ fn of_token(args: &UserToken) -> Result<(), Failure> {
         }
         UserToken::Drop { user, name, target } => {
             let request = UserRequest::DropToken { user: user.clone(), name: name.clone() };
-            let (_, version) = ask(target, &request)?;
+            let (_, version) = send_change(target, &request)?;
             println!("revoked token '{name}' of {user} (configuration version {version})");
             Ok(())
         }
     }
 }
 
-fn ask(target: &Target, request: &UserRequest) -> Result<(UserAnswer, u64), Failure> {
-    let answer: UserAnswer = Client::find(target)?.post("/users", request)?;
-    let version = changed(answer.change.clone())?;
+fn send_change(target: &Target, request: &UserRequest) -> Result<(UserResponse, u64), Failure> {
+    let answer: UserResponse = Client::find(target)?.post("/users", request)?;
+    let version = committed_version(answer.change.clone())?;
     Ok((answer, version))
 }
 
@@ -131,10 +132,10 @@ fn from_stdin() -> Result<Password, Failure> {
     Ok(line.to_owned().into())
 }
 
-fn asked_twice(name: &str) -> Result<Password, Failure> {
+fn prompt_new_password(name: &str) -> Result<Password, Failure> {
     let otherwise = "cannot prompt for the new password without a terminal; use --password-stdin";
-    let first = asked(&format!("New password for {name}: "), otherwise)?;
-    let second = asked("Repeat the password: ", otherwise)?;
+    let first = prompt_for_password(&format!("New password for {name}: "), otherwise)?;
+    let second = prompt_for_password("Repeat the password: ", otherwise)?;
     if first != second {
         return Err(Failure::Usage("the passwords do not match; nothing was changed".to_owned()));
     }
@@ -153,7 +154,8 @@ fn list(users: &[UserView], now: u64) -> String {
     }
     let mut table = table(&["USER", "ROLE", "PASSWORD", "TOKENS"]);
     for user in users {
-        let tokens: Vec<String> = user.tokens.iter().map(|token| told(token, now)).collect();
+        let tokens: Vec<String> =
+            user.tokens.iter().map(|token| format_token(token, now)).collect();
         let tokens = if tokens.is_empty() { "-".to_owned() } else { tokens.join("\n") };
         let password = if user.password { "yes" } else { "-" };
         table.add_row([user.user.as_str(), &user.role.to_string(), password, &tokens]);
@@ -162,18 +164,18 @@ fn list(users: &[UserView], now: u64) -> String {
 }
 
 /// Formats a token's name, age and expiry.
-fn told(token: &TokenView, now: u64) -> String {
-    let age = span(now.saturating_sub(token.made));
+fn format_token(token: &TokenView, now: u64) -> String {
+    let age = format_duration(now.saturating_sub(token.made));
     let ends = match token.expires {
         None => String::new(),
         Some(_) if token.expired => ", expired".to_owned(),
-        Some(at) => format!(", expires in {}", span(at.saturating_sub(now))),
+        Some(at) => format!(", expires in {}", format_duration(at.saturating_sub(now))),
     };
     format!("{} (created {age} ago{ends})", token.name)
 }
 
 /// Formats a duration, rounded to the largest unit that fits.
-fn span(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "min")];
     let fits = units.iter().find(|(length, _)| seconds >= *length);
     fits.map_or(format!("{seconds} s"), |(length, unit)| {

@@ -13,8 +13,8 @@ use quorate_core::{Counters, LogId, NoQuorum, NodeId, Protocol, State, Status};
 use quorate_io::runtime::Layout;
 use serde::{Deserialize, Serialize};
 
-use crate::copy_status::{CopyNews, news};
-use crate::gathered::{Gathered, NO_COPY};
+use crate::copy_status::{CopyStatusView, copy_views};
+use crate::gathered::{ClusterStats, NO_USABLE_COPY};
 
 /// The response of `/status`: a node's view of itself and the cluster.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -76,10 +76,10 @@ pub(crate) struct StatusView {
     pub(crate) log: LogView,
     /// The incomplete copies, with reason and progress.
     #[serde(default)]
-    pub(crate) copies: Vec<CopyNews>,
+    pub(crate) copies: Vec<CopyStatusView>,
     /// Shards that are unavailable because no online server has a copy.
     #[serde(default)]
-    pub(crate) unserved: Vec<Unserved>,
+    pub(crate) unserved: Vec<UnservedShard>,
     /// Shards where no reachable copy can apply the log.
     #[serde(default)]
     pub(crate) stuck: Vec<StuckShard>,
@@ -89,12 +89,12 @@ pub(crate) struct StatusView {
     pub(crate) warnings: Vec<String>,
     /// The requested cluster statistics.
     #[serde(flatten, default)]
-    pub(crate) gathered: Gathered,
+    pub(crate) gathered: ClusterStats,
 }
 
 /// A shard with no available copy.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct Unserved {
+pub(crate) struct UnservedShard {
     /// Database name.
     pub(crate) database: String,
     /// Shard name.
@@ -142,7 +142,7 @@ pub(crate) struct ServerView {
     pub(crate) tie_breaker: bool,
     /// Whether it is the responding node.
     pub(crate) answering: bool,
-    /// Milliseconds since the responding node last heard from it. `None` if it has not since
+    /// Milliseconds since the responding node last heard from it. `NotNeeded` if it has not since
     /// starting.
     pub(crate) heard_ms: Option<u64>,
     /// Whether it was last started with an older release than the responding node's.
@@ -249,20 +249,20 @@ impl StatusView {
             start: status.start.map(|s| s.number),
             log: LogView { term: status.term.0, last: status.last_index, commit: status.commit },
             copies: configuration
-                .map(|c| unwhole(c, &status.copies, &status.unreachable))
+                .map(|c| incomplete_copies(c, &status.copies, &status.unreachable))
                 .unwrap_or_default(),
             unserved,
             stuck: status.stuck.clone(),
             counters: status.counters.into(),
             warnings,
-            gathered: Gathered::default(),
+            gathered: ClusterStats::default(),
         }
     }
 }
 
 fn needed_by(status: &Status) -> Vec<String> {
     let name = |log: &LogId| {
-        let shard = status.configuration.as_deref().and_then(|held| held.shard_of(*log));
+        let shard = status.configuration.as_deref().and_then(|config| config.shard_of(*log));
         match shard {
             Some(shard) => format!("{}/{}", shard.database_name, shard.name),
             None => "the configuration".to_owned(),
@@ -271,34 +271,34 @@ fn needed_by(status: &Status) -> Vec<String> {
     status.needed_by.iter().map(name).collect()
 }
 
-fn unwhole(
+fn incomplete_copies(
     configuration: &Configuration,
     copies: &[(LogId, NodeId, CopyReport)],
     unreachable: &[NodeId],
-) -> Vec<CopyNews> {
-    let mut all = news(configuration, copies, unreachable);
+) -> Vec<CopyStatusView> {
+    let mut all = copy_views(configuration, copies, unreachable);
     all.retain(|copy| copy.state != "whole");
     all
 }
 
-fn unserved(configuration: &Configuration) -> Vec<Unserved> {
-    let is_there = |node: &NodeId| {
+fn unserved(configuration: &Configuration) -> Vec<UnservedShard> {
+    let is_online = |node: &NodeId| {
         let server = configuration.servers.get(node);
         server.is_some_and(|server| server.status == ServerStatus::Online)
     };
     let why = |shard: ShardRef<'_>| {
         let holders: Vec<NodeId> = shard.holders().collect();
         if holders.is_empty() {
-            return Some(NO_COPY.to_owned());
+            return Some(NO_USABLE_COPY.to_owned());
         }
         let names: Vec<String> = holders.iter().map(|node| configuration.name_of(*node)).collect();
         let names = names.join(", ");
-        let none = !holders.iter().any(is_there);
+        let none = !holders.iter().any(is_online);
         none.then(|| format!("all servers with a copy are down: {names}. Start one of them"))
     };
     let all = configuration.shards().filter_map(|shard| {
         let (database, shard_name) = (shard.database_name.to_owned(), shard.name.to_owned());
-        why(shard).map(|why| Unserved { database, shard: shard_name, why })
+        why(shard).map(|why| UnservedShard { database, shard: shard_name, why })
     });
     all.collect()
 }
@@ -322,7 +322,7 @@ fn servers(configuration: &Configuration, status: &Status) -> Vec<ServerView> {
         tie_breaker: status.tie_breaker == Some(*id),
         answering: status.node == *id,
         heard_ms: status.heard_ms.get(id).copied(),
-        older_release: server.start.is_some_and(|start| start.protocol < Protocol::NEWEST),
+        older_release: server.incarnation.is_some_and(|start| start.protocol < Protocol::NEWEST),
     };
     let mut all: Vec<ServerView> = configuration.servers.iter().map(one).collect();
     all.sort_by(|a, b| a.name.cmp(&b.name));
@@ -379,7 +379,7 @@ pub(crate) struct LayoutView {
     pub(crate) shards: Vec<LayoutShard>,
     /// The incomplete copies.
     #[serde(default)]
-    pub(crate) copies: Vec<CopyNews>,
+    pub(crate) copies: Vec<CopyStatusView>,
 }
 
 /// One shard of the layout.
@@ -455,7 +455,7 @@ impl LayoutView {
             servers,
             databases: configuration.databases.keys().cloned().collect(),
             shards: shards(configuration, layout),
-            copies: unwhole(configuration, &layout.copies, &[]),
+            copies: incomplete_copies(configuration, &layout.copies, &[]),
         }
     }
 }

@@ -25,7 +25,7 @@ fn run(lab: &Lab, node: &Node, args: &[&str]) -> String {
 fn cluster(lab: &Lab, count: usize) -> Vec<Node> {
     let mut nodes = lab.nodes(count);
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     run(lab, &nodes[0], &["db", "create", "demo"]);
     write(lab, &nodes[0], "CREATE TABLE t (n);");
     nodes
@@ -71,7 +71,7 @@ fn writes_are_applied_exactly_once_while_each_node_is_killed() {
         nodes[victim].kill();
         runtime.block_on(writer).unwrap();
         nodes[victim].start();
-        lab.one_cluster(&nodes);
+        lab.await_cluster(&nodes);
     }
     expect_everywhere(&lab, &nodes, "SELECT count(*), count(DISTINCT n) FROM t;", "150,150");
 }
@@ -97,7 +97,7 @@ fn a_node_that_lost_its_disk_downloads_the_database() {
     std::fs::remove_dir_all(&nodes[2].data).unwrap();
     write(&lab, &nodes[0], "INSERT INTO t VALUES (7);");
     nodes[2].start();
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     expect_everywhere(&lab, &nodes, "SELECT n FROM t;", "7");
 }
 
@@ -118,7 +118,7 @@ fn status_waits_for_the_expected_nodes() {
     let lab = Lab::unprivileged();
     let mut nodes = [1, 2].map(|number| lab.node(number).with(["--expect", "2"]));
     nodes[0].start();
-    lab.one_cluster(&nodes[..1]);
+    lab.await_cluster(&nodes[..1]);
     let error = try_run(&lab, &nodes[0], &["status", "--wait", "1"], "").unwrap_err();
     assert!(error.starts_with("exit code 4") && error.contains("not ready"), "{error}");
     nodes[1].start();

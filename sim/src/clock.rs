@@ -46,11 +46,11 @@ impl Clock {
         }
         // The inverse is rounded down, so the guess may be slightly early but never late.
         loop {
-            let shown = self.local(world);
-            if shown >= local {
+            let reading = self.local(world);
+            if reading >= local {
                 return world;
             }
-            world += (local.0 - shown.0).div_ceil(2).max(1);
+            world += (local.0 - reading.0).div_ceil(2).max(1);
         }
     }
 

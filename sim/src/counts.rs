@@ -21,7 +21,7 @@ counts! {
     /// A datagram was delivered to a host.
     Datagrams = "datagrams",
     /// A datagram was lost or corrupted in transit.
-    DatagramsHurt = "datagrams-damaged",
+    DatagramsDamaged = "datagrams-damaged",
     /// A packet was delivered to a host.
     Packets = "packets",
     /// A link came up.
@@ -73,13 +73,13 @@ counts! {
     /// A configuration log was compacted.
     Compactions = "compactions",
     /// A cluster was bootstrapped.
-    Foundings = "bootstraps",
+    Bootstraps = "bootstraps",
     /// A server was removed from the configuration.
     Removals = "removals",
     /// A node stopped because its cluster dissolved into another.
     Dissolutions = "dissolutions",
     /// A single-server cluster dissolved in order to import its databases into another.
-    Bringings = "dissolutions-for-import",
+    DissolutionsForImport = "dissolutions-for-import",
     /// An imported database file became the copy of a shard.
     Imports = "imports",
     /// A written shard was archived by a server that met another cluster during start-up.
@@ -115,7 +115,7 @@ counts! {
     /// A request failed for another reason.
     RequestsFailed = "requests-failed",
     /// A read timed out waiting for the node's read watermark and was served from older state.
-    ShownGivenUp = "read-watermarks-dropped",
+    ReadWatermarksDropped = "read-watermarks-dropped",
     /// A client opened a session.
     SessionsOpened = "sessions-opened",
     /// A request failed because its session had expired.
@@ -123,17 +123,17 @@ counts! {
     /// An operation that had not been executed was moved to a new session.
     SessionsRenewed = "sessions-renewed",
     /// A request without a final reply was retried.
-    AttemptsAgain = "session-retries",
+    Retries = "session-retries",
     /// A request was retried while an earlier attempt was in flight.
     AttemptsRaced = "attempts-raced",
     /// A duplicate of a request was sent after its final reply.
     DuplicatesLate = "duplicates-late",
     /// A duplicate request was answered from the session's stored reply.
-    AnswersAgain = "replies-repeated",
+    RepliesRepeated = "replies-repeated",
     /// A duplicate request found that its stored reply had been discarded.
     AnswersSuperseded = "answers-superseded",
     /// The outcome of an operation in a session remained unknown.
-    OnceUnknown = "session-outcomes-unknown",
+    SessionOutcomesUnknown = "session-outcomes-unknown",
     /// A full sync transferred a copy that contained sessions.
     SessionsCopied = "sessions-copied",
     /// An interactive transaction began.
@@ -177,7 +177,7 @@ counts! {
     /// A client resent a session request on another connection.
     ClientReplays = "client-replays",
     /// A client requested a session after having requested one before.
-    ClientSessionsAgain = "client-sessions-reopened",
+    ClientSessionsReopened = "client-sessions-reopened",
     /// A client adopted all or part of a layout.
     ClientLayouts = "client-layouts-merged",
     /// A client received an update on which copies are unhealthy.
@@ -205,23 +205,23 @@ counts! {
     /// A copy lost unsynced commits.
     CommitsLost = "commits-lost",
     /// The file of a copy was corrupted.
-    CopiesRotten = "copies-corrupted",
+    CopiesCorrupted = "copies-corrupted",
     /// The file of a copy was replaced by that of another shard.
     CopiesMisplaced = "copies-misplaced",
     /// Log entries were corrupted on a disk.
-    LogsRotten = "logs-corrupted",
+    LogsCorrupted = "logs-corrupted",
     /// A node with an unreadable log was replaced by a new one.
-    Renewals = "node-replacements",
+    NodeReplacements = "node-replacements",
     /// A client with an unknown user was refused.
-    StrangersRefused = "unknown-users-refused",
+    UnknownUsersRefused = "unknown-users-refused",
     /// A fault was triggered by a coverage mark.
-    Ambushes = "triggers",
+    Triggers = "triggers",
     /// Entries of a shard's log were read from a disk.
     LogReads = "log-reads",
     /// All servers answered a statistics request.
-    Measured = "stats-complete",
+    StatsComplete = "stats-complete",
     /// Only some servers answered a statistics request.
-    MeasuredInPart = "stats-partial",
+    StatsPartial = "stats-partial",
     /// The log of a shard was compacted.
     ShardCompactions = "shard-compactions",
     /// A shard's log was reset to the position of a full sync.
@@ -253,7 +253,7 @@ counts! {
     /// A process crashed while archiving the old copy.
     CrashesTidying = "swap-crashes-tidying",
     /// A crash undid the unsynced rename of archived files.
-    NamesLost = "renames-lost",
+    RenamesLost = "renames-lost",
     /// A probe write succeeded after the last fault.
     Probes = "probes",
     /// A read in a snapshot was compared with the first one.
@@ -278,13 +278,13 @@ impl Counts {
 
     /// The value of a counter.
     #[must_use]
-    pub fn of(&self, count: Count) -> u64 {
+    pub fn get(&self, count: Count) -> u64 {
         self.0[count as usize]
     }
 
     /// All counter values by name.
     #[must_use]
     pub fn by_name(&self) -> BTreeMap<String, u64> {
-        Count::ALL.iter().map(|(count, name)| ((*name).to_owned(), self.of(*count))).collect()
+        Count::ALL.iter().map(|(count, name)| ((*name).to_owned(), self.get(*count))).collect()
     }
 }

@@ -99,12 +99,12 @@ impl Fingerprint {
 mod tests {
     use super::*;
 
-    fn run(words: &[u64], mut print: Fingerprint) -> Fingerprint {
+    fn run(words: &[u64], mut fingerprint: Fingerprint) -> Fingerprint {
         for word in words {
-            print.word(*word);
-            print.end_event();
+            fingerprint.word(*word);
+            fingerprint.end_event();
         }
-        print
+        fingerprint
     }
 
     #[test]

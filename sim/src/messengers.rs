@@ -10,11 +10,13 @@ use quorate_core::{LinkId, NodeId, Time};
 
 use crate::clock::Clock;
 use crate::hash::Fingerprint;
-use crate::network::{Arrival, HOSTS_MAX, LinkRef, MS, Network, Parcel, Side, address, host_at};
+use crate::network::{
+    Arrival, HOSTS_MAX, LinkRef, MS, Network, Side, StreamPacket, address, host_at,
+};
 use crate::plan::{ClockPlan, NetworkPlan, Plan};
 use crate::queue::Queue;
-use crate::random::{Dice, Stream};
-use crate::world::{NEVER, RunRef, What, first_due};
+use crate::random::{RngStream, SimRng};
+use crate::world::{NEVER, ProcessId, SimEvent, first_due};
 
 /// The parameters of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,7 +48,7 @@ impl Job {
 
 /// The result of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Done {
+pub struct BenchResult {
     /// The number of delivered messages.
     pub arrived: u64,
     /// The simulated duration in nanoseconds.
@@ -57,7 +59,7 @@ pub struct Done {
 
 /// A host that sends and counts messages instead of running a node.
 #[derive(Debug)]
-struct Messenger {
+struct BenchHost {
     clock: Clock,
     links: Vec<LinkId>,
     /// When the next round is due, in local time and in world time.
@@ -68,9 +70,9 @@ struct Messenger {
     received: (u64, u64),
 }
 
-impl Messenger {
+impl BenchHost {
     /// Schedules the next round `ms` milliseconds after the local time `after`.
-    fn wait(&mut self, after: Time, ms: u64) {
+    fn schedule_round(&mut self, after: Time, ms: u64) {
         let next = Time(after.0 + ms * MS);
         self.next = Some((next, self.clock.world(next)));
     }
@@ -78,43 +80,43 @@ impl Messenger {
 
 /// The hosts, network and event queue of the benchmark.
 #[derive(Debug)]
-pub struct Messengers {
+pub struct MessageBench {
     job: Job,
     now: u64,
-    hosts: Vec<Messenger>,
+    hosts: Vec<BenchHost>,
     due: [u64; HOSTS_MAX],
     clocks: ClockPlan,
     network: Network,
-    queue: Queue<What>,
-    print: Fingerprint,
-    clock_dice: Dice,
+    queue: Queue<SimEvent>,
+    fingerprint: Fingerprint,
+    clock_rng: SimRng,
 }
 
-impl Messengers {
+impl MessageBench {
     /// Sets up the benchmark, with every host dialing those before it. Messages take 1 to 10 ms.
     #[must_use]
     pub fn new(seed: u64, job: Job) -> Self {
-        let calm = Plan::calm(seed, job.hosts, job.for_ms);
+        let base_plan = Plan::fault_free(seed, job.hosts, job.for_ms);
         let plan = NetworkPlan {
             delay_min_us: 1_000,
             delay_max_us: 1_000,
             jitter_percent: 900,
-            ..calm.network
+            ..base_plan.network
         };
-        let mut clock_dice = Dice::new(seed, Stream::Clocks);
-        let drift = calm.clocks.drift_ppm;
+        let mut clock_rng = SimRng::new(seed, RngStream::Clocks);
+        let drift = base_plan.clocks.drift_ppm;
         let hosts = (0..job.hosts.min(HOSTS_MAX)).map(|_| {
-            let ppm = i32::try_from(clock_dice.below(2 * u64::from(drift) + 1)).unwrap_or(0);
+            let ppm = i32::try_from(clock_rng.below(2 * u64::from(drift) + 1)).unwrap_or(0);
             let ppm = ppm - i32::try_from(drift).unwrap_or(0);
-            let clock = Clock::new(clock_dice.below(1 << 50), ppm);
-            Messenger { clock, links: Vec::new(), next: None, rounds: 0, received: (0, 0) }
+            let clock = Clock::new(clock_rng.below(1 << 50), ppm);
+            BenchHost { clock, links: Vec::new(), next: None, rounds: 0, received: (0, 0) }
         });
-        let hosts: Vec<Messenger> = hosts.collect();
+        let hosts: Vec<BenchHost> = hosts.collect();
         let mut network = Network::new(seed, plan);
         let mut queue = Queue::default();
         for host in 0..hosts.len() {
             for other in 0..host {
-                network.dial(&mut queue, 0, RunRef { host, run: 1 }, address(other), None);
+                network.dial(&mut queue, 0, ProcessId { host, run: 1 }, address(other), None);
             }
         }
         Self {
@@ -122,21 +124,21 @@ impl Messengers {
             now: 0,
             hosts,
             due: [NEVER; HOSTS_MAX],
-            clocks: calm.clocks,
+            clocks: base_plan.clocks,
             network,
             queue,
-            print: Fingerprint::default(),
-            clock_dice,
+            fingerprint: Fingerprint::default(),
+            clock_rng,
         }
     }
 
     /// Runs the benchmark to completion.
-    pub fn run(&mut self) -> Done {
+    pub fn run(&mut self) -> BenchResult {
         while self.step() {}
-        Done {
+        BenchResult {
             arrived: self.hosts.iter().map(|host| host.received.0).sum(),
             simulated_ns: self.now,
-            hash: self.print.hash(),
+            hash: self.fingerprint.hash(),
         }
     }
 
@@ -149,33 +151,33 @@ impl Messengers {
             return false;
         }
         self.now = self.now.max(at);
-        self.print.word(at);
+        self.fingerprint.word(at);
         if timer < event {
-            self.print.word(host as u64);
+            self.fingerprint.word(host as u64);
             self.timer(host);
-        } else if let Some((_, what)) = self.queue.pop() {
-            self.happens(what);
+        } else if let Some((_, payload)) = self.queue.pop() {
+            self.handle_event(payload);
         }
-        self.print.word(self.network.dice.hash().wrapping_add(self.clock_dice.hash()));
-        self.print.end_event();
+        self.fingerprint.word(self.network.rng.hash().wrapping_add(self.clock_rng.hash()));
+        self.fingerprint.end_event();
         true
     }
 
-    fn happens(&mut self, what: What) {
-        match what {
-            What::Packet { link, side, parcel } => self.packet(link, side, &parcel.bytes),
-            What::Knock { by, addr, .. } => {
+    fn handle_event(&mut self, payload: SimEvent) {
+        match payload {
+            SimEvent::Packet { link, side, packet } => self.packet(link, side, &packet.bytes),
+            SimEvent::DialArrives { by, addr, .. } => {
                 let Some(host) = host_at(addr) else { return };
-                let ends = [by, RunRef { host, run: 1 }];
+                let ends = [by, ProcessId { host, run: 1 }];
                 let nodes = ends.map(|end| NodeId(end.host as u128));
                 self.network.open(&mut self.queue, self.now, ends, nodes, addr);
             }
-            What::LinkUp { link, side } => {
-                let Some(by) = self.network.is_up(link, side) else { return };
-                let held = &mut self.hosts[by.host];
-                held.links.push(link.id(side));
-                if held.links.len() + 1 == self.job.hosts {
-                    held.wait(held.clock.local(self.now), self.job.every_ms);
+            SimEvent::LinkUp { link, side } => {
+                let Some(by) = self.network.complete_handshake(link, side) else { return };
+                let host_state = &mut self.hosts[by.host];
+                host_state.links.push(link.id(side));
+                if host_state.links.len() + 1 == self.job.hosts {
+                    host_state.schedule_round(host_state.clock.local(self.now), self.job.every_ms);
                 }
                 self.reset_timer(by.host);
             }
@@ -185,8 +187,8 @@ impl Messengers {
     }
 
     fn packet(&mut self, link: LinkRef, side: Side, bytes: &Bytes) {
-        let Arrival::Here(by) = self.network.arrives(link, side) else { return };
-        self.print.word(0x200 + by.host as u64);
+        let Arrival::Delivered(by) = self.network.arrival(link, side) else { return };
+        self.fingerprint.word(0x200 + by.host as u64);
         let (count, sum) = &mut self.hosts[by.host].received;
         *count += 1;
         let number = bytes.first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
@@ -197,17 +199,20 @@ impl Messengers {
     /// Sends one round of messages to all peers.
     fn timer(&mut self, host: usize) {
         self.due[host] = NEVER;
-        let held = &mut self.hosts[host];
-        held.rounds += 1;
-        match held.next.take() {
-            Some((at, _)) if held.rounds < self.job.rounds() => held.wait(at, self.job.every_ms),
+        let host_state = &mut self.hosts[host];
+        host_state.rounds += 1;
+        match host_state.next.take() {
+            Some((at, _)) if host_state.rounds < self.job.rounds() => {
+                host_state.schedule_round(at, self.job.every_ms)
+            }
             _ => {}
         }
-        for &link in &held.links {
+        for &link in &host_state.links {
             let mut message = vec![0; self.job.bytes.max(8)];
-            message[..8].copy_from_slice(&held.rounds.to_le_bytes());
-            self.print.bytes(&message);
-            let parcel = Parcel { pre_vote: false, mark: None, bytes: Bytes::from(message) };
+            message[..8].copy_from_slice(&host_state.rounds.to_le_bytes());
+            self.fingerprint.bytes(&message);
+            let parcel =
+                StreamPacket { pre_vote: false, trace_id: None, bytes: Bytes::from(message) };
             self.network.send(&mut self.queue, self.now, link, parcel);
         }
         self.reset_timer(host);
@@ -231,7 +236,7 @@ mod tests {
 
     #[test]
     fn every_message_arrives_once_and_in_time() {
-        let mut messengers = Messengers::new(1, JOB);
+        let mut messengers = MessageBench::new(1, JOB);
         let done = messengers.run();
         assert_eq!(done.arrived, JOB.messages());
         let sum = 4 * JOB.rounds() * (JOB.rounds() + 1) / 2;
@@ -241,7 +246,7 @@ mod tests {
 
     #[test]
     fn same_seed_gives_the_same_run() {
-        let run = |seed| Messengers::new(seed, JOB).run();
+        let run = |seed| MessageBench::new(seed, JOB).run();
         assert_eq!(run(1), run(1));
         assert_ne!(run(1).hash, run(2).hash);
     }

@@ -24,7 +24,7 @@ impl Violation {
 }
 
 /// The result of an invariant check.
-pub type Verdict = Result<(), Violation>;
+pub type CheckResult = Result<(), Violation>;
 
 /// The report of a run, which ends early at the first violation.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

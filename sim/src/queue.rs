@@ -10,7 +10,7 @@ use std::collections::BinaryHeap;
 struct Key {
     at: u64,
     sequence: u64,
-    place: u32,
+    slot: u32,
 }
 
 /// A priority queue of timed events.
@@ -34,17 +34,17 @@ impl<E> Queue<E> {
     /// # Panics
     /// Panics if more than 2^32 events are queued.
     pub fn push(&mut self, at: u64, event: E) {
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.slab[place as usize] = Some(event);
-                place
+        let slot = match self.free.pop() {
+            Some(slot) => {
+                self.slab[slot as usize] = Some(event);
+                slot
             }
             None => {
                 self.slab.push(Some(event));
                 u32::try_from(self.slab.len() - 1).expect("fewer than 2^32 events at once")
             }
         };
-        self.heap.push(Reverse(Key { at, sequence: self.sequence, place }));
+        self.heap.push(Reverse(Key { at, sequence: self.sequence, slot }));
         self.sequence += 1;
     }
 
@@ -57,8 +57,8 @@ impl<E> Queue<E> {
     /// Takes the next event.
     pub fn pop(&mut self) -> Option<(u64, E)> {
         let Reverse(key) = self.heap.pop()?;
-        self.free.push(key.place);
-        self.slab[key.place as usize].take().map(|event| (key.at, event))
+        self.free.push(key.slot);
+        self.slab[key.slot as usize].take().map(|event| (key.at, event))
     }
 
     /// The number of queued events.

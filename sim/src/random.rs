@@ -11,7 +11,7 @@ use crate::hash::mix;
 /// The part of the simulation that a random stream belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u64)]
-pub enum Stream {
+pub enum RngStream {
     /// The plan: hosts, rates and timings.
     Plan = 1,
     /// Delays, losses, resets.
@@ -42,7 +42,7 @@ pub enum Stream {
 
 /// A seeded random number generator that keeps a hash of all its draws.
 #[derive(Debug)]
-pub struct Dice {
+pub struct SimRng {
     rng: ChaCha8Rng,
     hash: u64,
 }
@@ -50,10 +50,10 @@ pub struct Dice {
 /// The denominator of probabilities, which are in parts per million.
 pub const MILLION: u32 = 1_000_000;
 
-impl Dice {
+impl SimRng {
     /// Creates the generator for one stream of `seed`.
     #[must_use]
-    pub fn new(seed: u64, stream: Stream) -> Self {
+    pub fn new(seed: u64, stream: RngStream) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(stream as u64);
         Self { rng, hash: stream as u64 }
@@ -125,7 +125,7 @@ impl Dice {
 
     /// Draws a long-tailed duration around `mean`: uniform below 1.5 times `mean`, plus up to 8
     /// times `mean` in one of 16 draws.
-    pub fn tailed(&mut self, mean: u64) -> u64 {
+    pub fn long_tailed(&mut self, mean: u64) -> u64 {
         let base = self.below(mean.saturating_mul(3) / 2);
         if self.one_in(16) { base.saturating_add(self.below(mean.saturating_mul(8))) } else { base }
     }
@@ -144,23 +144,23 @@ mod tests {
     #[test]
     fn streams_of_one_seed_differ_and_repeat() {
         let draw = |seed, stream| {
-            let mut dice = Dice::new(seed, stream);
-            [dice.bits(), dice.bits(), dice.bits()]
+            let mut generator = SimRng::new(seed, stream);
+            [generator.bits(), generator.bits(), generator.bits()]
         };
-        assert_eq!(draw(7, Stream::Network), draw(7, Stream::Network));
-        assert_ne!(draw(7, Stream::Network), draw(7, Stream::Disks));
-        assert_ne!(draw(7, Stream::Network), draw(8, Stream::Network));
+        assert_eq!(draw(7, RngStream::Network), draw(7, RngStream::Network));
+        assert_ne!(draw(7, RngStream::Network), draw(7, RngStream::Disks));
+        assert_ne!(draw(7, RngStream::Network), draw(8, RngStream::Network));
     }
 
     #[test]
     fn draws_stay_within_their_bounds() {
-        let mut dice = Dice::new(1, Stream::Plan);
+        let mut generator = SimRng::new(1, RngStream::Plan);
         for _ in 0..10_000 {
-            assert!((3..=9).contains(&dice.between(3, 9)));
-            assert!(dice.index(5) < 5);
-            assert!(dice.weighted(&[0, 2, 0, 3]) % 2 == 1);
+            assert!((3..=9).contains(&generator.between(3, 9)));
+            assert!(generator.index(5) < 5);
+            assert!(generator.weighted(&[0, 2, 0, 3]) % 2 == 1);
         }
-        assert!(!dice.chance(0));
-        assert!(dice.chance(MILLION));
+        assert!(!generator.chance(0));
+        assert!(generator.chance(MILLION));
     }
 }

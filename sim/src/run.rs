@@ -25,15 +25,15 @@ thread_local! {
 }
 
 /// Installs a hook that captures panics during a run for the report instead of printing them.
-fn keep_panics() {
+fn capture_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let usual = panic::take_hook();
+        let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             if QUIET.with(|quiet| *quiet.borrow()) {
-                PANIC.with(|kept| *kept.borrow_mut() = Some(info.to_string()));
+                PANIC.with(|captured| *captured.borrow_mut() = Some(info.to_string()));
             } else {
-                usual(info);
+                default_hook(info);
             }
         }));
     });
@@ -41,15 +41,15 @@ fn keep_panics() {
 
 /// Runs a simulation to its end. A panic, such as a failed assertion in core, is reported as a
 /// violation.
-fn run_world(plan: Plan, print: Fingerprint, trace: Trace) -> (Report, Fingerprint, Trace) {
-    keep_panics();
+fn run_world(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> (Report, Fingerprint, Trace) {
+    capture_panics();
     let _before = marks::take();
-    let mut world = World::new(plan, print, trace);
+    let mut world = World::new(plan, fingerprint, trace);
     QUIET.with(|quiet| *quiet.borrow_mut() = true);
     let outcome = panic::catch_unwind(AssertUnwindSafe(|| world.run()));
     QUIET.with(|quiet| *quiet.borrow_mut() = false);
     let mut report = outcome.unwrap_or_else(|_| {
-        let text = PANIC.with(|kept| kept.borrow_mut().take()).unwrap_or_default();
+        let text = PANIC.with(|captured| captured.borrow_mut().take()).unwrap_or_default();
         Report {
             seed: world.plan.seed,
             simulated_ms: world.now / 1_000_000,
@@ -61,14 +61,14 @@ fn run_world(plan: Plan, print: Fingerprint, trace: Trace) -> (Report, Fingerpri
     });
     report.marks =
         marks::take().into_iter().map(|(mark, count)| (mark.to_owned(), count)).collect();
-    let (print, trace) = world.into_parts();
-    (report, print, trace)
+    let (fingerprint, trace) = world.into_parts();
+    (report, fingerprint, trace)
 }
 
 /// Runs a seed once. Returns the report and the trace.
 #[must_use]
 pub fn run(seed: u64, options: Options) -> (Report, Trace) {
-    run_plan(Plan::of(seed), options)
+    run_plan(Plan::from_seed(seed), options)
 }
 
 /// Runs a plan once.
@@ -81,17 +81,19 @@ pub fn run_plan(plan: Plan, options: Options) -> (Report, Trace) {
 /// Runs a seed twice and checks that all events are identical.
 #[must_use]
 pub fn run_twice(seed: u64) -> Report {
-    run_plan_twice(Plan::of(seed))
+    run_plan_twice(Plan::from_seed(seed))
 }
 
 /// Runs a plan twice and checks that all events are identical.
 #[must_use]
 pub fn run_plan_twice(plan: Plan) -> Report {
     let seed = plan.seed;
-    let (first, print, _) = run_world(plan.clone(), Fingerprint::recording(), Trace::default());
-    let record = print.into_record();
-    let (mut second, print, _) = run_world(plan, Fingerprint::comparing(record), Trace::default());
-    if let Some(event) = print.differs_at() {
+    let (first, fingerprint, _) =
+        run_world(plan.clone(), Fingerprint::recording(), Trace::default());
+    let record = fingerprint.into_record();
+    let (mut second, fingerprint, _) =
+        run_world(plan, Fingerprint::comparing(record), Trace::default());
+    if let Some(event) = fingerprint.differs_at() {
         let detail = format!("two runs of seed {seed} first differ at event {event}");
         second.violation = Some(Violation::new("not-deterministic", detail));
     } else if first.hash != second.hash {

@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
-use crate::plan::{CHANCES, Case};
+use crate::plan::{Case, RANDOM_FAULTS};
 use crate::{Options, Violation, run_plan};
 
 /// The result of shrinking.
 #[derive(Clone, Debug)]
-pub struct Shrunk {
+pub struct ShrinkResult {
     /// The smallest failing case found.
     pub case: Case,
     /// The violation that it produces.
@@ -27,59 +27,59 @@ pub struct Shrunk {
 
 /// The time and threads available for shrinking.
 #[derive(Clone, Copy, Debug)]
-pub struct Effort {
+pub struct ShrinkBudget {
     /// The number of parallel runs.
     pub jobs: NonZeroUsize,
     /// The time after which no new run is started.
     pub time: Duration,
 }
 
-struct Shrinking<'a> {
-    effort: Effort,
+struct Shrinker<'a> {
+    budget: ShrinkBudget,
     until: Instant,
     runs: u64,
     best: Case,
     violation: Violation,
-    told: &'a mut dyn FnMut(&Case, u64),
+    on_progress: &'a mut dyn FnMut(&Case, u64),
 }
 
 fn fails(case: &Case) -> Option<Violation> {
     run_plan(case.plan(), Options::default()).0.violation
 }
 
-/// Shrinks a case. `told` is called with each smaller case and the number of runs so far.
+/// Shrinks a case. `on_progress` is called with each smaller case and the number of runs so far.
 ///
 /// # Errors
 /// Returns a message if the case does not fail.
 pub fn shrink(
     case: Case,
-    effort: Effort,
-    told: &mut dyn FnMut(&Case, u64),
-) -> Result<Shrunk, String> {
+    budget: ShrinkBudget,
+    on_progress: &mut dyn FnMut(&Case, u64),
+) -> Result<ShrinkResult, String> {
     let (report, _) = run_plan(case.plan(), Options::default());
     let Some(violation) = report.violation else {
         return Err(format!("nothing to shrink: seed {} violates no invariant", case.seed));
     };
-    let until = Instant::now() + effort.time;
-    let mut shrinking = Shrinking { effort, until, runs: 1, best: case, violation, told };
+    let until = Instant::now() + budget.time;
+    let mut shrinker = Shrinker { budget, until, runs: 1, best: case, violation, on_progress };
     // Actions after the violation cannot have caused it.
     let at = report.violated_at;
-    let mut before = shrinking.best.clone();
+    let mut before = shrinker.best.clone();
     before.schedule.retain(|due| due.at <= at);
-    shrinking.take_first(vec![before]);
+    shrinker.accept_first_failing(vec![before]);
     loop {
-        let size = size(&shrinking.best);
-        shrinking.schedule();
-        shrinking.hosts();
-        shrinking.clients();
-        shrinking.chances();
-        if size == self::size(&shrinking.best) || shrinking.is_over() {
+        let size = size(&shrinker.best);
+        shrinker.shrink_schedule();
+        shrinker.shrink_hosts();
+        shrinker.shrink_clients();
+        shrinker.shrink_random_faults();
+        if size == self::size(&shrinker.best) || shrinker.is_out_of_time() {
             break;
         }
     }
-    let stopped = shrinking.is_over();
-    let Shrinking { best, violation, runs, .. } = shrinking;
-    Ok(Shrunk { case: best, violation, runs, stopped })
+    let stopped = shrinker.is_out_of_time();
+    let Shrinker { best, violation, runs, .. } = shrinker;
+    Ok(ShrinkResult { case: best, violation, runs, stopped })
 }
 
 /// A signature of the case's size, used to detect progress.
@@ -89,15 +89,15 @@ fn size(case: &Case) -> [usize; 5] {
     [case.schedule.len(), hosts, clients, apps, case.without.len()]
 }
 
-impl Shrinking<'_> {
-    fn is_over(&self) -> bool {
+impl Shrinker<'_> {
+    fn is_out_of_time(&self) -> bool {
         Instant::now() >= self.until
     }
 
     /// Adopts the first candidate that violates the same invariant. Returns whether there was one.
-    fn take_first(&mut self, candidates: Vec<Case>) -> bool {
-        for some in candidates.chunks(self.effort.jobs.get()) {
-            if self.is_over() {
+    fn accept_first_failing(&mut self, candidates: Vec<Case>) -> bool {
+        for some in candidates.chunks(self.budget.jobs.get()) {
+            if self.is_out_of_time() {
                 return false;
             }
             self.runs += some.len() as u64;
@@ -105,13 +105,13 @@ impl Shrinking<'_> {
                 let runs: Vec<_> = some.iter().map(|case| scope.spawn(|| fails(case))).collect();
                 runs.into_iter().map(|run| run.join().unwrap_or_default()).collect()
             });
-            let same = |(place, found): (usize, Option<Violation>)| {
-                found.filter(|f| f.invariant == self.violation.invariant).map(|f| (place, f))
+            let same = |(index, found): (usize, Option<Violation>)| {
+                found.filter(|f| f.invariant == self.violation.invariant).map(|f| (index, f))
             };
-            if let Some((place, violation)) = found.into_iter().enumerate().find_map(same) {
-                self.best = some[place].clone();
+            if let Some((index, violation)) = found.into_iter().enumerate().find_map(same) {
+                self.best = some[index].clone();
                 self.violation = violation;
-                (self.told)(&self.best, self.runs);
+                (self.on_progress)(&self.best, self.runs);
                 return true;
             }
         }
@@ -119,9 +119,9 @@ impl Shrinking<'_> {
     }
 
     /// Minimizes the schedule with *ddmin*, removing ever smaller chunks.
-    fn schedule(&mut self) {
+    fn shrink_schedule(&mut self) {
         let mut parts = 2;
-        while self.best.schedule.len() > 1 && !self.is_over() {
+        while self.best.schedule.len() > 1 && !self.is_out_of_time() {
             let len = self.best.schedule.len();
             let size = len.div_ceil(parts);
             let without = |from: usize| {
@@ -130,7 +130,7 @@ impl Shrinking<'_> {
                 case
             };
             let candidates = (0..len).step_by(size).map(without).collect();
-            if self.take_first(candidates) {
+            if self.accept_first_failing(candidates) {
                 parts = (parts - 1).max(2);
             } else if size == 1 {
                 break;
@@ -139,53 +139,53 @@ impl Shrinking<'_> {
             }
         }
         if self.best.schedule.len() == 1 {
-            self.take_first(vec![Case { schedule: Vec::new(), ..self.best.clone() }]);
+            self.accept_first_failing(vec![Case { schedule: Vec::new(), ..self.best.clone() }]);
         }
     }
 
     /// Removes items one at a time for as long as the case keeps failing.
-    fn each<T>(&mut self, all: &[T], leave_out: impl Fn(&mut Case, &T) -> bool) {
+    fn shrink_one_by_one<T>(&mut self, all: &[T], leave_out: impl Fn(&mut Case, &T) -> bool) {
         loop {
             let candidates = all.iter().filter_map(|one| {
                 let mut case = self.best.clone();
                 leave_out(&mut case, one).then_some(case)
             });
             let candidates: Vec<Case> = candidates.collect();
-            if !self.take_first(candidates) {
+            if !self.accept_first_failing(candidates) {
                 return;
             }
         }
     }
 
-    fn hosts(&mut self) {
+    fn shrink_hosts(&mut self) {
         let plan = self.best.plan();
-        let places: Vec<usize> = plan.starting().map(|host| host.place).collect();
-        self.each(&places, |case, place| case.without_hosts.insert(*place));
+        let indexes: Vec<usize> = plan.starting().map(|host| host.index).collect();
+        self.shrink_one_by_one(&indexes, |case, index| case.without_hosts.insert(*index));
     }
 
-    fn clients(&mut self) {
+    fn shrink_clients(&mut self) {
         let plan = self.best.profile.plan(self.best.seed);
         let (clients, apps) = (plan.clients().len(), plan.apps().len());
         let mut none = self.best.clone();
         none.without_clients.extend(0..clients);
         none.without_apps.extend(0..apps);
-        if size(&none) == size(&self.best) || self.take_first(vec![none]) {
+        if size(&none) == size(&self.best) || self.accept_first_failing(vec![none]) {
             return;
         }
-        let places: Vec<usize> = (0..apps).collect();
-        self.each(&places, |case, place| case.without_apps.insert(*place));
-        let places: Vec<usize> = (0..clients).collect();
-        self.each(&places, |case, place| case.without_clients.insert(*place));
+        let indexes: Vec<usize> = (0..apps).collect();
+        self.shrink_one_by_one(&indexes, |case, index| case.without_apps.insert(*index));
+        let indexes: Vec<usize> = (0..clients).collect();
+        self.shrink_one_by_one(&indexes, |case, index| case.without_clients.insert(*index));
     }
 
-    fn chances(&mut self) {
-        let names = CHANCES.map(|(name, _)| name);
+    fn shrink_random_faults(&mut self) {
+        let names = RANDOM_FAULTS.map(|(name, _)| name);
         let mut none = self.best.clone();
         none.without.extend(names.map(str::to_owned));
-        if size(&none) == size(&self.best) || self.take_first(vec![none]) {
+        if size(&none) == size(&self.best) || self.accept_first_failing(vec![none]) {
             return;
         }
-        self.each(&names, |case, name| case.without.insert((*name).to_owned()));
+        self.shrink_one_by_one(&names, |case, name| case.without.insert((*name).to_owned()));
     }
 }
 
@@ -209,13 +209,15 @@ mod tests {
     use super::*;
     use crate::plan::Profile;
 
-    const EFFORT: Effort =
-        Effort { jobs: NonZeroUsize::new(2).expect("not zero"), time: Duration::from_secs(60) };
+    const BUDGET: ShrinkBudget = ShrinkBudget {
+        jobs: NonZeroUsize::new(2).expect("not zero"),
+        time: Duration::from_secs(60),
+    };
 
     #[test]
     fn passing_run_cannot_be_shrunk() {
-        let said = shrink(Case::of(3, Profile::Swarm), EFFORT, &mut |_, _| {}).unwrap_err();
-        assert!(said.contains("seed 3"), "{said}");
+        let message = shrink(Case::of(3, Profile::Swarm), BUDGET, &mut |_, _| {}).unwrap_err();
+        assert!(message.contains("seed 3"), "{message}");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_core::Node;
 use quorate_core::wire::{self, Packet};
 
-use crate::view::{Facts, Fate, Lane, Mark, Recording, Told};
+use crate::view::{DeliveryOutcome, Lane, MessageId, MessageInfo, Recording, TraceEvent};
 
 /// The destination of trace lines.
 #[derive(Debug, Default)]
@@ -67,77 +67,106 @@ impl Trace {
 
     /// Traces an event with its text. Cold because tracing is usually off.
     #[cold]
-    pub fn tell(&mut self, now: u64, told: Told<'_>, text: fmt::Arguments<'_>) {
+    pub fn record(&mut self, now: u64, event: TraceEvent<'_>, text: fmt::Arguments<'_>) {
         if let Some(recording) = &mut self.recording {
-            recording.tell(now, told, text);
+            recording.record(now, event, text);
         }
         self.line(now, text);
     }
 
-    /// Traces a packet between hosts. `cut` says whether a partition currently blocks it.
+    /// Traces a packet between hosts. `blocked` says whether a partition currently blocks it.
     #[cold]
-    pub fn packet(
+    pub fn record_packet(
         &mut self,
         now: u64,
         (from, to): (usize, usize),
-        cut: bool,
+        blocked: bool,
         (packet, bytes): (&Packet, usize),
-    ) -> Option<Mark> {
-        let facts = Facts::from(packet);
-        if !facts.is_routine() || matches!(self.lines, Lines::Print { heartbeats: true }) {
+    ) -> Option<MessageId> {
+        let info = MessageInfo::from(packet);
+        if !info.is_routine() || matches!(self.lines, Lines::Print { heartbeats: true }) {
             self.line(now, format_args!("host {from} -> {to} {packet:?}"));
         }
         let ends = (Lane::Host(from), Some(Lane::Host(to)));
-        let cut = if cut { 1 << to } else { 0 };
+        let blocked = if blocked { 1 << to } else { 0 };
         let recording = self.recording.as_mut()?;
-        recording.sends(now, ends, cut, (facts, bytes), format_args!("{packet:?}"))
+        recording.record_send(now, ends, blocked, (info, bytes), format_args!("{packet:?}"))
     }
 
-    /// Records a multicast announcement. `cut` is the bit mask of hosts that a partition keeps it
+    /// Records a multicast announcement. `blocked` is the bit mask of hosts that a partition keeps it
     /// from.
-    pub fn announces(&mut self, now: u64, host: usize, cut: u32, bytes: &Bytes) -> Option<Mark> {
+    pub fn record_announcement(
+        &mut self,
+        now: u64,
+        host: usize,
+        blocked: u32,
+        bytes: &Bytes,
+    ) -> Option<MessageId> {
         let recording = self.recording.as_mut()?;
-        let what = (Facts::announcement(), bytes.len());
-        let said = wire::decode_announce(bytes).ok();
-        recording.sends(now, (Lane::Host(host), None), cut, what, format_args!("{said:?}"))
+        let info_and_size = (MessageInfo::announcement(), bytes.len());
+        let announcement = wire::decode_announce(bytes).ok();
+        recording.record_send(
+            now,
+            (Lane::Host(host), None),
+            blocked,
+            info_and_size,
+            format_args!("{announcement:?}"),
+        )
     }
 
     /// Records a dial from one host to another.
-    pub fn dials(
+    pub fn record_dial(
         &mut self,
         now: u64,
         ends: (Lane, Option<Lane>),
         addr: SocketAddr,
-    ) -> Option<Mark> {
+    ) -> Option<MessageId> {
         let recording = self.recording.as_mut()?;
         ends.1?;
-        recording.sends(now, ends, 0, (Facts::dial(), 0), format_args!("dials {addr}"))
+        recording.record_send(now, ends, 0, (MessageInfo::dial(), 0), format_args!("dials {addr}"))
     }
 
     /// Records a message between a client and a host.
-    pub fn speaks<'a, M>(&mut self, now: u64, ends: (Lane, Lane), message: &'a M) -> Option<Mark>
+    pub fn record_client_message<'a, M>(
+        &mut self,
+        now: u64,
+        ends: (Lane, Lane),
+        message: &'a M,
+    ) -> Option<MessageId>
     where
         M: fmt::Debug,
-        Facts: From<&'a M>,
+        MessageInfo: From<&'a M>,
     {
         let recording = self.recording.as_mut()?;
         let ends = (ends.0, Some(ends.1));
-        recording.sends(now, ends, 0, (Facts::from(message), 0), format_args!("{message:?}"))
+        recording.record_send(
+            now,
+            ends,
+            0,
+            (MessageInfo::from(message), 0),
+            format_args!("{message:?}"),
+        )
     }
 
     /// Records how the delivery of a message ended.
     #[inline]
-    pub fn ends(&mut self, now: u64, mark: Option<Mark>, to: Lane, fate: Fate) {
-        if let (Some(recording), Some(mark)) = (&mut self.recording, mark) {
-            recording.ends(now, mark, to, fate);
+    pub fn record_delivery(
+        &mut self,
+        now: u64,
+        trace_id: Option<MessageId>,
+        to: Lane,
+        fate: DeliveryOutcome,
+    ) {
+        if let (Some(recording), Some(trace_id)) = (&mut self.recording, trace_id) {
+            recording.record_delivery(now, trace_id, to, fate);
         }
     }
 
     /// Records any change in the Raft roles and copy statuses of a host's node.
     #[inline]
-    pub fn watch(&mut self, now: u64, host: usize, node: Option<&Node>) {
+    pub fn record_node_state(&mut self, now: u64, host: usize, node: Option<&Node>) {
         if let (Some(recording), Some(node)) = (&mut self.recording, node) {
-            recording.watch(now, host, node);
+            recording.record_node_state(now, host, node);
         }
     }
 
@@ -167,7 +196,7 @@ impl Trace {
 }
 
 /// Traces an event of a world. The text is formatted only if tracing is on.
-macro_rules! tell {
+macro_rules! trace_event {
     ($world:expr, $event:expr, $($text:tt)*) => {
         if $world.trace.is_on() {
             let now = $world.now;
@@ -175,4 +204,4 @@ macro_rules! tell {
         }
     };
 }
-pub(crate) use tell;
+pub(crate) use trace_event;

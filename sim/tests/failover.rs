@@ -1,15 +1,15 @@
 //! End-to-end simulations of failover clients, with only scripted faults.
 
 use quorate_sim::outcome::Report;
-use quorate_sim::plan::{Action, Due, Plan};
+use quorate_sim::plan::{Action, Plan, ScheduledAction};
 use quorate_sim::{Options, run_plan};
 
-fn at(ms: u64, action: Action) -> Due {
-    Due { at: ms * 1_000_000, action }
+fn at(ms: u64, action: Action) -> ScheduledAction {
+    ScheduledAction { at: ms * 1_000_000, action }
 }
 
-fn world(seed: u64, script: Vec<Due>) -> Report {
-    let plan = Plan::calm(seed, 3, 30_000).with_database().with_failover();
+fn world(seed: u64, script: Vec<ScheduledAction>) -> Report {
+    let plan = Plan::fault_free(seed, 3, 30_000).with_database().with_failover();
     let (report, _) = run_plan(Plan { script, ..plan }, Options::default());
     assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
     assert!(report.counts["client-done"] > 1_000, "seed {seed}: {:?}", report.counts);
@@ -65,7 +65,10 @@ fn isolated_server_causes_no_client_errors() {
             let (both, datagrams, streams) = (true, true, true);
             let lasts = 3_000_000_000;
             let id = u32::try_from(turn).unwrap_or(0) + 100;
-            at(8_000 + turn * 7_000, Action::Cut { id, from, to, both, datagrams, streams, lasts })
+            at(
+                8_000 + turn * 7_000,
+                Action::Partition { id, from, to, both, datagrams, streams, lasts },
+            )
         };
         world(seed, [(0, 0), (1, 1), (2, 2)].map(cut).to_vec());
     }

@@ -1,6 +1,9 @@
 //! End-to-end simulations: determinism, small campaigns and scripted scenarios.
 
-use quorate_sim::plan::{Action, Content, DatabaseOrder, Due, Moment, Order, Plan, Step};
+use quorate_sim::plan::{
+    Action, CrashPoint, DatabaseRequest, OperatorRequest, Plan, RestoreSource, ScheduledAction,
+    SwapStep,
+};
 use quorate_sim::{Options, run, run_plan, run_twice};
 
 #[test]
@@ -20,7 +23,7 @@ fn different_seeds_give_different_runs() {
 #[test]
 fn fault_free_cluster_accepts_writes_through_every_node() {
     for nodes in [1, 2, 3, 5] {
-        let plan = Plan::calm(7, nodes, 20_000).with_database();
+        let plan = Plan::fault_free(7, nodes, 20_000).with_database();
         let (report, _) = run_plan(plan, Options::default());
         assert!(report.is_clean(), "{nodes} nodes: {:?}", report.violation);
         assert!(report.reasons.is_empty(), "{nodes} nodes: {:?}", report.reasons);
@@ -46,39 +49,39 @@ fn small_swarm_campaign_is_clean() {
 #[test]
 fn fault_free_nodes_form_one_healthy_cluster() {
     for nodes in 1..=9 {
-        let (report, _) = run_plan(Plan::calm(7, nodes, 5_000), Options::default());
+        let (report, _) = run_plan(Plan::fault_free(7, nodes, 5_000), Options::default());
         assert!(report.is_clean(), "{nodes} nodes: {:?}", report.violation);
         assert!(report.reasons.is_empty(), "{nodes} nodes: {:?}", report.reasons);
         assert_eq!(report.counts["bootstraps"], 1, "{nodes} nodes: exactly one bootstraps");
     }
 }
 
-fn at(ms: u64, action: Action) -> Due {
-    Due { at: ms * 1_000_000, action }
+fn at(ms: u64, action: Action) -> ScheduledAction {
+    ScheduledAction { at: ms * 1_000_000, action }
 }
 
 /// A plan with three nodes, one database, and only the scripted faults.
-fn scripted(seed: u64, script: Vec<Due>) -> Plan {
-    Plan { script, ..Plan::calm(seed, 3, 15_000).with_database() }
+fn scripted(seed: u64, script: Vec<ScheduledAction>) -> Plan {
+    Plan { script, ..Plan::fault_free(seed, 3, 15_000).with_database() }
 }
 
 #[test]
 fn node_recovers_from_a_crash_at_every_step_of_replacing_a_copy() {
     let names = ["receiving", "finishing", "placed", "recording", "recorded", "opening", "tidying"];
-    for (step, name) in Step::ALL.into_iter().zip(names) {
+    for (step, name) in SwapStep::ALL.into_iter().zip(names) {
         // The seed determines whether the power fails and which writes survive.
         for seed in 0..8 {
             let host = 2;
-            let (moment, down) = (Moment::Swap(step), 500_000_000);
+            let (moment, down) = (CrashPoint::Swap(step), 500_000_000);
             let script = vec![
-                at(6_000, Action::Rot { host, which: 0 }),
-                at(6_000, Action::Arm { host, moment, skip: 0, down }),
+                at(6_000, Action::CorruptCopy { host, which: 0 }),
+                at(6_000, Action::CrashAt { host, moment, skip: 0, down }),
             ];
             let (report, _) = run_plan(scripted(seed, script), Options::default());
             assert!(report.is_clean(), "{name}, seed {seed}: {:?}", report.violation);
             assert!(report.reasons.is_empty(), "{name}, seed {seed}: {:?}", report.reasons);
-            let died = report.counts[&format!("swap-crashes-{name}")];
-            assert_eq!(died, 1, "{name}, seed {seed}: {:?}", report.counts);
+            let crashes = report.counts[&format!("swap-crashes-{name}")];
+            assert_eq!(crashes, 1, "{name}, seed {seed}: {:?}", report.counts);
             assert!(report.counts["full-copies"] > 0, "{name}, seed {seed}");
         }
     }
@@ -86,14 +89,14 @@ fn node_recovers_from_a_crash_at_every_step_of_replacing_a_copy() {
 
 #[test]
 fn restore_accepts_a_backup_and_rejects_garbage() {
-    let order = |ms, order| {
-        let order = Order::Database(0, Box::new(order));
-        at(ms, Action::Order { host: 1, order })
+    let request = |ms, request| {
+        let request = OperatorRequest::Database(0, Box::new(request));
+        at(ms, Action::Request { host: 1, order: request })
     };
     let script = vec![
-        order(5_000, DatabaseOrder::BackUp("main")),
-        order(9_000, DatabaseOrder::Restore("main", Content::Backup(0))),
-        order(11_000, DatabaseOrder::Restore("main", Content::Rubbish)),
+        request(5_000, DatabaseRequest::BackUp("main")),
+        request(9_000, DatabaseRequest::Restore("main", RestoreSource::Backup(0))),
+        request(11_000, DatabaseRequest::Restore("main", RestoreSource::Garbage)),
     ];
     let (report, _) = run_plan(scripted(3, script), Options::default());
     assert!(report.is_clean(), "{:?}", report.violation);
@@ -105,8 +108,9 @@ fn restore_accepts_a_backup_and_rejects_garbage() {
 
 #[test]
 fn only_a_restore_recovers_from_an_entry_that_fails_on_every_copy() {
-    let order =
-        |ms, order| at(ms, Action::Order { host: 1, order: Order::Database(0, Box::new(order)) });
+    let request = |ms, request| {
+        at(ms, Action::Request { host: 1, order: OperatorRequest::Database(0, Box::new(request)) })
+    };
     let poison = || at(4_000, Action::PoisonEntry { host: 0 });
     let (report, _) = run_plan(scripted(0, vec![poison()]), Options::default());
     assert_eq!(report.counts["content-placed"], 0);
@@ -118,11 +122,11 @@ fn only_a_restore_recovers_from_an_entry_that_fails_on_every_copy() {
         let script = vec![
             poison(),
             crash(5_000),
-            order(8_000, DatabaseOrder::BackUp("main")),
-            order(8_500, DatabaseOrder::Restore("main", Content::Backup(0))),
+            request(8_000, DatabaseRequest::BackUp("main")),
+            request(8_500, DatabaseRequest::Restore("main", RestoreSource::Backup(0))),
             // Interrupts the first restore at a different point for each seed.
             crash(8_500 + seed * 6),
-            order(12_000, DatabaseOrder::Restore("main", Content::Backup(0))),
+            request(12_000, DatabaseRequest::Restore("main", RestoreSource::Backup(0))),
         ];
         let (report, _) = run_plan(scripted(seed, script), Options::default());
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);

@@ -14,22 +14,22 @@ use crate::net::Namespace;
 
 /// An HTTP client for one node. It rereads the node's address and admin token for every request.
 #[derive(Clone)]
-pub struct Door {
+pub struct HttpClient {
     data: PathBuf,
-    space: Arc<Namespace>,
+    namespace: Arc<Namespace>,
     agent: Agent,
 }
 
-impl Door {
+impl HttpClient {
     /// Creates a client for whichever process uses the data directory of `node`, now or later.
     #[must_use]
-    pub fn to(node: &Node) -> Self {
+    pub fn for_node(node: &Node) -> Self {
         let config = Agent::config_builder();
         let config = config.timeout_global(Some(Duration::from_secs(15)));
         let config = config.http_status_as_error(false).proxy(None).max_idle_connections(4);
         Self {
             data: node.data.clone(),
-            space: Arc::clone(&node.space),
+            namespace: Arc::clone(&node.namespace),
             agent: config.build().new_agent(),
         }
     }
@@ -39,22 +39,22 @@ impl Door {
     /// # Errors
     /// If no complete response arrives. The request may still have been applied.
     pub fn post(&self, path: &str, body: &Value) -> Result<(u16, Value), String> {
-        self.space.inside(|| self.ask(path, body))
+        self.namespace.inside(|| self.send_post(path, body))
     }
 
     /// Runs `work` on a thread in the node's network namespace.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        self.space.inside(work)
+        self.namespace.inside(work)
     }
 
-    fn ask(&self, path: &str, body: &Value) -> Result<(u16, Value), String> {
+    fn send_post(&self, path: &str, body: &Value) -> Result<(u16, Value), String> {
         let text = |name: &str| {
             fs::read_to_string(self.data.join(name)).map_err(|error| format!("{name}: {error}"))
         };
-        let presence: Value =
+        let node_info: Value =
             serde_json::from_str(&text("node.json")?).map_err(|e| e.to_string())?;
-        let at = presence["http"].as_str().ok_or("node.json has no HTTP address")?;
-        let request = self.agent.post(format!("http://{at}{path}"));
+        let address = node_info["http"].as_str().ok_or("node.json has no HTTP address")?;
+        let request = self.agent.post(format!("http://{address}{path}"));
         let request =
             request.header("authorization", format!("Bearer {}", text("admin.token")?.trim()));
         let mut response = request.send_json(body).map_err(|error| error.to_string())?;

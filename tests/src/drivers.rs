@@ -15,7 +15,7 @@ use rustix::fs::{FlockOperation, flock};
 /// The directory of the driver test scripts and their lock files.
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/hrana");
 /// The directory of the browser test scripts and their lock files.
-const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/view");
+const BROWSER_SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/view");
 
 /// The language of a driver test script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,13 +39,13 @@ pub fn script(language: Language, name: &str) -> (PathBuf, PathBuf) {
     match language {
         Language::JavaScript => {
             let dir = JAVASCRIPT.get_or_init(|| {
-                installed("javascript", SCRIPTS, &["package.json", "package-lock.json"], npm)
+                install_cached("javascript", SCRIPTS, &["package.json", "package-lock.json"], npm)
             });
-            (PathBuf::from("node"), beside(dir, SCRIPTS, name))
+            (PathBuf::from("node"), copy_script(dir, SCRIPTS, name))
         }
         Language::Python => {
             let dir = PYTHON.get_or_init(|| {
-                installed("python", SCRIPTS, &["requirements.txt"], |dir| {
+                install_cached("python", SCRIPTS, &["requirements.txt"], |dir| {
                     run(Command::new("python3").args(["-m", "venv", "venv"]).current_dir(dir));
                     let args = ["install", "--quiet", "--no-deps", "--require-hashes"];
                     let mut pip = Command::new(dir.join("venv/bin/pip"));
@@ -83,16 +83,21 @@ pub struct Browser {
 pub fn browser(name: &str) -> Browser {
     static DIR: OnceLock<PathBuf> = OnceLock::new();
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let places = |name| std::env::split_paths(&path).map(move |dir| dir.join(name));
-    let Some(chromium) = CHROMIUM.iter().flat_map(places).find(|file| file.is_file()) else {
+    let candidates = |name| std::env::split_paths(&path).map(move |dir| dir.join(name));
+    let Some(chromium) = CHROMIUM.iter().flat_map(candidates).find(|file| file.is_file()) else {
         panic!(
             "no browser found on PATH (tried {CHROMIUM:?}); install one with `apt-get install \
              chromium`"
         );
     };
-    let dir = DIR
-        .get_or_init(|| installed("browser", PAGES, &["package.json", "package-lock.json"], npm));
-    Browser { node: PathBuf::from("node"), script: beside(dir, PAGES, name), chromium }
+    let dir = DIR.get_or_init(|| {
+        install_cached("browser", BROWSER_SCRIPTS, &["package.json", "package-lock.json"], npm)
+    });
+    Browser {
+        node: PathBuf::from("node"),
+        script: copy_script(dir, BROWSER_SCRIPTS, name),
+        chromium,
+    }
 }
 
 fn npm(dir: &Path) {
@@ -102,44 +107,49 @@ fn npm(dir: &Path) {
 
 /// Copies a script into `dir`, so that Node.js finds the `node_modules` there. Returns the new
 /// path.
-fn beside(dir: &Path, scripts: &str, name: &str) -> PathBuf {
+fn copy_script(dir: &Path, scripts: &str, name: &str) -> PathBuf {
     let script = dir.join(name);
-    put(&Path::new(scripts).join(name), &script);
+    copy_atomically(&Path::new(scripts).join(name), &script);
     script
 }
 
 /// Runs `install` in a directory that holds copies of `files` from `scripts`, and returns that
 /// directory. The result is cached by the hash of the files; a file lock serializes concurrent
 /// callers.
-fn installed(name: &str, scripts: &str, files: &[&str], install: impl FnOnce(&Path)) -> PathBuf {
+fn install_cached(
+    name: &str,
+    scripts: &str,
+    files: &[&str],
+    install: impl FnOnce(&Path),
+) -> PathBuf {
     let mut hash = blake3::Hasher::new();
     for file in files {
         hash.update(
             &fs::read(Path::new(scripts).join(file)).expect("the dependency file is readable"),
         );
     }
-    let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/drivers");
-    fs::create_dir_all(&all).expect("a directory");
-    let all = all.canonicalize().expect("a path");
-    let lock = File::create(all.join(format!("{name}.lock"))).expect("a lock");
+    let cache = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/drivers");
+    fs::create_dir_all(&cache).expect("a directory");
+    let cache = cache.canonicalize().expect("a path");
+    let lock = File::create(cache.join(format!("{name}.lock"))).expect("a lock");
     flock(&lock, FlockOperation::LockExclusive).expect("locked");
-    let dir = all.join(format!("{name}-{}", &hash.finalize().to_hex()[..16]));
-    let done = dir.join("installed");
-    if !done.exists() {
+    let dir = cache.join(format!("{name}-{}", &hash.finalize().to_hex()[..16]));
+    let marker = dir.join("installed");
+    if !marker.exists() {
         // Remove the leftovers of an interrupted installation.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir(&dir).expect("a directory");
         for file in files {
-            put(&Path::new(scripts).join(file), &dir.join(file));
+            copy_atomically(&Path::new(scripts).join(file), &dir.join(file));
         }
         install(&dir);
-        File::create(done).expect("the marker file is created");
+        File::create(marker).expect("the marker file is created");
     }
     dir
 }
 
 /// Copies a file atomically, because other tests may be reading the destination.
-fn put(from: &Path, to: &Path) {
+fn copy_atomically(from: &Path, to: &Path) {
     // The temporary name must be unique across processes and threads.
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -156,8 +166,9 @@ fn run(command: &mut Command) {
              (apt-get install nodejs npm python3-venv)"
         )
     });
-    let [out, said] = [&output.stdout, &output.stderr].map(|said| String::from_utf8_lossy(said));
-    assert!(output.status.success(), "`{name}` failed ({}): {out}{said}", output.status);
+    let [out, stderr] =
+        [&output.stdout, &output.stderr].map(|stderr| String::from_utf8_lossy(stderr));
+    assert!(output.status.success(), "`{name}` failed ({}): {out}{stderr}", output.status);
 }
 
 #[cfg(test)]
@@ -170,14 +181,14 @@ mod tests {
     fn drivers_are_cached_and_scripts_compile() {
         // Check the syntax without writing a `.pyc` file into the source tree.
         let compiles = ["-c", "import sys; p = sys.argv[1]; compile(open(p).read(), p, 'exec')"];
-        for (language, name, question) in [
+        for (language, name, check_args) in [
             (Language::JavaScript, "javascript.mjs", ["--check"].as_slice()),
             (Language::Python, "python1.py", &compiles),
             (Language::Python, "python3.py", &compiles),
         ] {
             let (program, path) = script(language, name);
             assert_eq!(script(language, name), (program.clone(), path.clone()));
-            run(Command::new(program).args(question).arg(path));
+            run(Command::new(program).args(check_args).arg(path));
         }
     }
 }

@@ -12,14 +12,14 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::binary::quorate;
-use crate::limit::Limit;
+use crate::limit::Watchdog;
 use crate::net::{Namespace, free_port};
 use crate::node::Node;
 use crate::view::View;
 use crate::wait::eventually;
 
 /// The timeout for a cluster to converge, sized for a machine that is busy with other tests.
-const SETTLE: Duration = Duration::from_secs(40);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// An environment in which nodes run. Dropping it removes its namespaces and files.
 ///
@@ -28,9 +28,9 @@ const SETTLE: Duration = Duration::from_secs(40);
 pub struct Lab {
     dir: TempDir,
     hosts: Vec<Arc<Namespace>>,
-    /// The namespace that holds the bridges. `None` for a single-host lab.
-    wire: Option<Namespace>,
-    _limit: Limit,
+    /// The namespace that holds the bridges. `NotNeeded` for a single-host lab.
+    switch: Option<Namespace>,
+    _watchdog: Watchdog,
 }
 
 impl Lab {
@@ -38,7 +38,7 @@ impl Lab {
     /// and ports, so they never meet other nodes on the machine.
     #[must_use]
     pub fn unprivileged() -> Self {
-        Self::of(vec![Arc::new(Namespace::current())], None)
+        Self::from_hosts(vec![Arc::new(Namespace::current())], None)
     }
 
     /// Creates one isolated host with only a loopback interface. Its nodes differ by port and
@@ -48,7 +48,7 @@ impl Lab {
     /// If namespaces cannot be created.
     #[must_use]
     pub fn loopback() -> Self {
-        Self::of(vec![Arc::new(Namespace::new())], None)
+        Self::from_hosts(vec![Arc::new(Namespace::new())], None)
     }
 
     /// Creates `count` hosts on one bridged network, with addresses from 10.77.0.1 upwards.
@@ -56,18 +56,18 @@ impl Lab {
     /// # Panics
     /// If namespaces cannot be created.
     #[must_use]
-    pub fn wired(count: usize) -> Self {
-        Self::wired_after(count, |_| {})
+    pub fn bridged(count: usize) -> Self {
+        Self::bridged_with(count, |_| {})
     }
 
-    /// Like [`Lab::wired`], but the first interface of every host has the same unroutable address,
+    /// Like [`Lab::bridged`], but the first interface of every host has the same unroutable address,
     /// 10.0.2.15. This imitates virtual machines whose first network uses NAT.
     ///
     /// # Panics
     /// If namespaces cannot be created.
     #[must_use]
-    pub fn wired_and_translated(count: usize) -> Self {
-        Self::wired_after(count, |host| {
+    pub fn bridged_with_nat(count: usize) -> Self {
+        Self::bridged_with(count, |host| {
             host.ip(&["link", "add", "nat0", "type", "veth", "peer", "name", "nat1"]);
             host.ip(&["addr", "add", "10.0.2.15/24", "dev", "nat0"]);
             host.ip(&["link", "set", "nat0", "up"]);
@@ -76,30 +76,30 @@ impl Lab {
     }
 
     /// Calls `prepare` on each host before connecting it to the bridge.
-    fn wired_after(count: usize, prepare: impl Fn(&Namespace)) -> Self {
-        let wire = Namespace::new();
+    fn bridged_with(count: usize, prepare: impl Fn(&Namespace)) -> Self {
+        let switch = Namespace::new();
         for bridge in ["br0", "br1"] {
-            wire.ip(&["link", "add", bridge, "type", "bridge", "mcast_snooping", "0"]);
-            wire.ip(&["link", "set", bridge, "up"]);
+            switch.ip(&["link", "add", bridge, "type", "bridge", "mcast_snooping", "0"]);
+            switch.ip(&["link", "set", bridge, "up"]);
         }
         let hosts: Vec<_> = (0..count).map(|_| Arc::new(Namespace::new())).collect();
         for (number, host) in hosts.iter().enumerate() {
             prepare(host);
             let port = format!("v{number}");
             let link = ["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns"];
-            wire.ip(&[&link[..], &[host.name.as_str()]].concat());
-            wire.ip(&["link", "set", &port, "master", "br0", "up"]);
+            switch.ip(&[&link[..], &[host.name.as_str()]].concat());
+            switch.ip(&["link", "set", &port, "master", "br0", "up"]);
             host.ip(&["addr", "add", &format!("10.77.0.{}/24", number + 1), "dev", "eth0"]);
             host.ip(&["link", "set", "eth0", "up"]);
             host.ip(&["route", "add", "default", "dev", "eth0"]);
         }
-        Self::of(hosts, Some(wire))
+        Self::from_hosts(hosts, Some(switch))
     }
 
-    fn of(hosts: Vec<Arc<Namespace>>, wire: Option<Namespace>) -> Self {
+    fn from_hosts(hosts: Vec<Arc<Namespace>>, switch: Option<Namespace>) -> Self {
         let dir = TempDir::new().expect("a scratch directory");
-        let _limit = Limit::with_logs(dir.path());
-        Self { dir, hosts, wire, _limit }
+        let _watchdog = Watchdog::with_logs(dir.path());
+        Self { dir, hosts, switch, _watchdog }
     }
 
     /// Defines `count` nodes named `n1`, `n2`, … without a configuration file: all on the loopback
@@ -118,17 +118,17 @@ impl Lab {
     /// Defines a node called `name`. In a bridged lab it runs on host `number`.
     #[must_use]
     pub fn named(&self, name: &str, number: usize) -> Node {
-        let (space, mut flags) = match self.wire {
+        let (namespace, mut flags) = match self.switch {
             Some(_) => (&self.hosts[number - 1], vec!["--bind".to_owned(), "::".to_owned()]),
             None => (&self.hosts[0], vec!["--bind".to_owned(), "127.0.0.1".to_owned()]),
         };
-        if !space.isolated {
+        if !namespace.isolated {
             let group = blake3::hash(self.dir.path().as_os_str().as_encoded_bytes()).to_hex();
             flags.push(format!("--group={group:.16}"));
             flags
                 .extend(["port", "http", "client"].map(|flag| format!("--{flag}={}", free_port())));
         }
-        Node::new(name, self.dir.path(), space.clone(), flags)
+        Node::new(name, self.dir.path(), namespace.clone(), flags)
     }
 
     /// Writes a file in the scratch directory and returns its path as a string, for use in a flag.
@@ -151,7 +151,7 @@ impl Lab {
     /// Writes a database configuration that makes every joining server dynamic, and returns its
     /// path.
     #[must_use]
-    pub fn dynamic(&self) -> String {
+    pub fn dynamic_db_config(&self) -> String {
         self.file("dynamic.json", r#"{ "newNodeStrategy": "dynamic" }"#)
     }
 
@@ -159,10 +159,10 @@ impl Lab {
     ///
     /// # Panics
     /// If the lab is not bridged.
-    pub fn cut(&self, side: &[usize]) {
-        let wire = self.wire.as_ref().expect("a bridged lab");
+    pub fn partition(&self, side: &[usize]) {
+        let switch = self.switch.as_ref().expect("a bridged lab");
         for number in side {
-            wire.ip(&["link", "set", &format!("v{}", number - 1), "master", "br1"]);
+            switch.ip(&["link", "set", &format!("v{}", number - 1), "master", "br1"]);
         }
     }
 
@@ -172,7 +172,7 @@ impl Lab {
     /// If the command fails.
     pub fn ip(&self, number: usize, args: &str) {
         let args: Vec<&str> = args.split_whitespace().collect();
-        self.space(number).ip(&args);
+        self.host_namespace(number).ip(&args);
     }
 
     /// Disconnects host `number` from all other hosts.
@@ -180,8 +180,8 @@ impl Lab {
     /// # Panics
     /// If the lab is not bridged.
     pub fn unplug(&self, number: usize) {
-        let wire = self.wire.as_ref().expect("a bridged lab");
-        wire.ip(&["link", "set", &format!("v{}", number - 1), "nomaster"]);
+        let switch = self.switch.as_ref().expect("a bridged lab");
+        switch.ip(&["link", "set", &format!("v{}", number - 1), "nomaster"]);
     }
 
     /// Reconnects all hosts.
@@ -189,9 +189,9 @@ impl Lab {
     /// # Panics
     /// If the lab is not bridged.
     pub fn heal(&self) {
-        let wire = self.wire.as_ref().expect("a bridged lab");
+        let switch = self.switch.as_ref().expect("a bridged lab");
         for number in 0..self.hosts.len() {
-            wire.ip(&["link", "set", &format!("v{number}"), "master", "br0"]);
+            switch.ip(&["link", "set", &format!("v{number}"), "master", "br0"]);
         }
     }
 
@@ -200,7 +200,7 @@ impl Lab {
     ///
     /// # Panics
     /// If a datagram cannot be sent or a connection cannot be opened.
-    pub fn throw_garbage(&self, number: usize, addresses: &[String]) {
+    pub fn send_garbage(&self, number: usize, addresses: &[String]) {
         self.hosts[number - 1].inside(|| {
             let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
             for length in [0, 1, 4, 40, 1_400] {
@@ -220,8 +220,8 @@ impl Lab {
         });
     }
 
-    fn space(&self, number: usize) -> &Namespace {
-        if self.wire.is_some() { &self.hosts[number - 1] } else { &self.hosts[0] }
+    fn host_namespace(&self, number: usize) -> &Namespace {
+        if self.switch.is_some() { &self.hosts[number - 1] } else { &self.hosts[0] }
     }
 
     /// Runs `work` on a thread in the network namespace of host `number`.
@@ -229,7 +229,7 @@ impl Lab {
     /// # Panics
     /// If `work` panics.
     pub fn inside<T: Send>(&self, number: usize, work: impl FnOnce() -> T + Send) -> T {
-        self.space(number).inside(work)
+        self.host_namespace(number).inside(work)
     }
 
     /// Runs `work` on a new Tokio runtime on host `number`.
@@ -250,8 +250,8 @@ impl Lab {
     /// If the process cannot be started.
     #[must_use]
     pub fn run(&self, number: usize, args: &[&str]) -> (i32, String) {
-        let (code, said, errors) = self.run_with(number, args, &[], "");
-        (code, said + &errors)
+        let (code, output, errors) = self.run_with(number, args, &[], "");
+        (code, output + &errors)
     }
 
     /// Like [`Lab::run`], with extra environment `variables` and `input` on standard input. Returns
@@ -267,7 +267,7 @@ impl Lab {
         variables: &[(&str, &str)],
         input: &str,
     ) -> (i32, String, String) {
-        let mut command = self.space(number).command(quorate());
+        let mut command = self.host_namespace(number).command(quorate());
         command.args(args).envs(variables.iter().copied());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("quorate runs");
@@ -285,7 +285,8 @@ impl Lab {
     /// If the process cannot be started.
     #[must_use]
     pub fn run_program(&self, number: usize, program: &Path, args: &[&str]) -> (i32, String) {
-        let output = self.space(number).command(program).args(args).stdin(Stdio::null()).output();
+        let output =
+            self.host_namespace(number).command(program).args(args).stdin(Stdio::null()).output();
         let Output { status, stdout, stderr } = output.expect("the program starts");
         let said = [stdout, stderr].concat();
         (status.code().unwrap_or(-1), String::from_utf8_lossy(&said).into_owned())
@@ -294,28 +295,30 @@ impl Lab {
     /// Builds a command that runs `program` on host `number`. The spawned child's process id is
     /// that of the program itself, so signals reach it.
     #[must_use]
-    pub fn command_of(&self, number: usize, program: &Path) -> Command {
-        self.space(number).command(program)
+    pub fn program_command(&self, number: usize, program: &Path) -> Command {
+        self.host_namespace(number).command(program)
     }
 
-    /// Like [`Lab::command_of`], for `quorate` with `args`.
+    /// Like [`Lab::program_command`], for `quorate` with `args`.
     #[must_use]
     pub fn command(&self, number: usize, args: &[&str]) -> Command {
-        let mut command = self.space(number).command(quorate());
+        let mut command = self.host_namespace(number).command(quorate());
         command.args(args);
         command
     }
 
-    /// Waits until exactly these nodes form one converged cluster (see [`at_rest`]). Returns the
+    /// Waits until exactly these nodes form one converged cluster (see [`check_converged`]). Returns the
     /// status of the first node.
     ///
     /// # Panics
     /// On timeout.
     #[track_caller]
-    pub fn one_cluster<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> View {
+    pub fn await_cluster<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> View {
         let nodes: Vec<&Node> = nodes.into_iter().collect();
         let names: Vec<&str> = nodes.iter().map(|n| n.name.as_str()).collect();
-        eventually(&format!("{names:?} form one cluster"), SETTLE, || at_rest(&nodes))
+        eventually(&format!("{names:?} form one cluster"), CONVERGENCE_TIMEOUT, || {
+            check_converged(&nodes)
+        })
     }
 
     /// Waits until the status of `node` satisfies `test`, and returns that status.
@@ -323,8 +326,8 @@ impl Lab {
     /// # Panics
     /// On timeout.
     #[track_caller]
-    pub fn until(&self, node: &Node, what: &str, test: impl Fn(&View) -> bool) -> View {
-        eventually(&format!("{}: {what}", node.name), SETTLE, || {
+    pub fn wait_until(&self, node: &Node, description: &str, test: impl Fn(&View) -> bool) -> View {
+        eventually(&format!("{}: {description}", node.name), CONVERGENCE_TIMEOUT, || {
             let view = node.view()?;
             if test(&view) { Ok(view) } else { Err(format!("{view:#?}")) }
         })
@@ -340,13 +343,13 @@ impl Lab {
 ///
 /// # Panics
 /// If `nodes` is empty.
-pub fn at_rest(nodes: &[&Node]) -> Result<View, String> {
+pub fn check_converged(nodes: &[&Node]) -> Result<View, String> {
     let views = nodes.iter().map(|n| n.view()).collect::<Result<Vec<View>, String>>()?;
     let first = &views[0];
     for view in &views {
         let mut expected: Vec<&str> = nodes.iter().map(|n| n.name.as_str()).collect();
         expected.sort_unstable();
-        let fits = view.state == "member"
+        let converged = view.state == "member"
             && view.with_status("ONLINE") == expected
             && view.servers.len() == expected.len()
             && view.servers.iter().all(|s| s.voter || s.role == "replica")
@@ -356,7 +359,7 @@ pub fn at_rest(nodes: &[&Node]) -> Result<View, String> {
             && view.cluster == first.cluster
             && view.version == first.version
             && view.coordinator == first.coordinator;
-        if !fits {
+        if !converged {
             return Err(format!("{view:#?}"));
         }
     }
@@ -366,7 +369,7 @@ pub fn at_rest(nodes: &[&Node]) -> Result<View, String> {
 /// Returns a `hazelcast.xml` with multicast discovery, the given group and password, and `network`
 /// as extra children of `<network>`.
 #[must_use]
-pub fn hazelcast(group: &str, password: &str, network: &str) -> String {
+pub fn hazelcast_xml(group: &str, password: &str, network: &str) -> String {
     format!(
         r#"<?xml version="1.0" encoding="UTF-8"?>
 <hazelcast xmlns="http://www.hazelcast.com/schema/config">

@@ -29,12 +29,12 @@ mod view;
 mod wait;
 
 pub use binary::quorate;
-pub use door::Door;
-pub use lab::{Lab, at_rest, hazelcast};
-pub use limit::Limit;
+pub use door::HttpClient;
+pub use lab::{Lab, check_converged, hazelcast_xml};
+pub use limit::Watchdog;
 pub use node::Node;
 pub use proxy::{Proxy, exchange};
 pub use pty::Pty;
-pub use used::{Used, resident_kb, worked_us};
+pub use used::{ResourceUsage, resident_kb, system_busy_us};
 pub use view::{Server, View};
-pub use wait::{Over, eventually, holds_for, measure};
+pub use wait::{StopOnDrop, eventually, holds_for, measure};

@@ -11,59 +11,59 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// The default time limit, far above any test's run time on a slow, busy machine. `TEST_MINUTES`
 /// overrides it for longer runs.
-const LONGEST: Duration = Duration::from_secs(15 * 60);
+const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(15 * 60);
 /// The number of trailing lines of each log in the report.
-const LINES_MAX: usize = 40;
+const LOG_TAIL_LINES: usize = 40;
 
 /// Enforces a time limit on a test until dropped. On expiry it prints the test's name, the child
 /// processes and the log tails, kills all children, and exits the test process, because a single
 /// thread cannot be killed.
 #[derive(Debug)]
-pub struct Limit {
+pub struct Watchdog {
     /// Never used to send. Dropping it tells the watchdog thread that the test has finished.
-    _over: Sender<()>,
+    _cancel: Sender<()>,
 }
 
-impl Limit {
+impl Watchdog {
     /// Starts a watchdog for the test on the current thread.
     #[must_use]
     pub fn new() -> Self {
-        Self::of(longest(), None, end)
+        Self::spawn(time_limit(), None, abort_tests)
     }
 
-    /// Like [`Limit::new`], and includes the `*.log` files of `dir` in the report.
+    /// Like [`Watchdog::new`], and includes the `*.log` files of `dir` in the report.
     pub(crate) fn with_logs(dir: &Path) -> Self {
-        Self::of(longest(), Some(dir.to_owned()), end)
+        Self::spawn(time_limit(), Some(dir.to_owned()), abort_tests)
     }
 
-    fn of(
-        longest: Duration,
+    fn spawn(
+        time_limit: Duration,
         logs: Option<PathBuf>,
-        end: impl FnOnce(&str, &[(i32, String)]) + Send + 'static,
+        on_expiry: impl FnOnce(&str, &[(i32, String)]) + Send + 'static,
     ) -> Self {
         let test = thread::current().name().unwrap_or("a test").to_owned();
-        let (over, ended) = channel();
+        let (cancel, cancelled) = channel();
         thread::spawn(move || {
-            if ended.recv_timeout(longest) == Err(RecvTimeoutError::Timeout) {
-                let mut report = format!("\ntest {test} timed out after {longest:?}\n");
+            if cancelled.recv_timeout(time_limit) == Err(RecvTimeoutError::Timeout) {
+                let mut report = format!("\ntest {test} timed out after {time_limit:?}\n");
                 let children = children();
                 for (pid, command) in &children {
                     let _ = writeln!(report, "  process {pid} runs: {command}");
                 }
-                report.extend(logs.iter().flat_map(|dir| ends_of_logs(dir)));
-                end(&report, &children);
+                report.extend(logs.iter().flat_map(|dir| log_tails(dir)));
+                on_expiry(&report, &children);
             }
         });
-        Self { _over: over }
+        Self { _cancel: cancel }
     }
 }
 
-fn longest() -> Duration {
+fn time_limit() -> Duration {
     let minutes = std::env::var("TEST_MINUTES").ok().and_then(|text| text.parse::<u64>().ok());
-    minutes.map_or(LONGEST, |minutes| Duration::from_secs(minutes * 60))
+    minutes.map_or(DEFAULT_TIME_LIMIT, |minutes| Duration::from_secs(minutes * 60))
 }
 
-fn end(report: &str, children: &[(i32, String)]) {
+fn abort_tests(report: &str, children: &[(i32, String)]) {
     for pid in children.iter().filter_map(|(pid, _)| Pid::from_raw(*pid)) {
         let _ = kill_process(pid, Signal::KILL);
     }
@@ -72,7 +72,7 @@ fn end(report: &str, children: &[(i32, String)]) {
     std::process::exit(101);
 }
 
-impl Default for Limit {
+impl Default for Watchdog {
     fn default() -> Self {
         Self::new()
     }
@@ -94,16 +94,16 @@ fn children() -> Vec<(i32, String)> {
     all.flatten().filter_map(child).collect()
 }
 
-fn ends_of_logs(dir: &Path) -> Vec<String> {
+fn log_tails(dir: &Path) -> Vec<String> {
     let files = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let logs = files.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
-    let end = |path: PathBuf| {
+    let tail = |path: PathBuf| {
         let text = fs::read_to_string(&path).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
-        let last = lines[lines.len().saturating_sub(LINES_MAX)..].join("\n");
+        let last = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
         format!("---- tail of {} ----\n{last}\n", path.display())
     };
-    logs.map(end).collect()
+    logs.map(tail).collect()
 }
 
 #[cfg(test)]
@@ -116,17 +116,17 @@ mod tests {
     fn watchdog_reports_a_hung_test_but_not_a_finished_one() {
         let dir = tempfile::tempdir().expect("a directory");
         fs::write(dir.path().join("n1.log"), "last line of n1\n").expect("a file");
-        let (told, report) = channel();
+        let (sender, report) = channel();
         // Capture the report instead of killing children: other tests in this process have some
         // too.
-        let limit = |told: Sender<String>, longest| {
-            Limit::of(longest, Some(dir.path().to_owned()), move |report, _| {
-                let _ = told.send(report.to_owned());
+        let limit = |sender: Sender<String>, time_limit| {
+            Watchdog::spawn(time_limit, Some(dir.path().to_owned()), move |report, _| {
+                let _ = sender.send(report.to_owned());
             })
         };
         let mut sleeper = Command::new("sleep").arg("1000").spawn().expect("sleep starts");
-        drop(limit(told.clone(), Duration::from_secs(30)));
-        let limit = limit(told, Duration::from_millis(20));
+        drop(limit(sender.clone(), Duration::from_secs(30)));
+        let limit = limit(sender, Duration::from_millis(20));
         let report: String = report.recv().expect("a report");
         drop(limit);
         let name = "watchdog_reports_a_hung_test_but_not_a_finished_one";

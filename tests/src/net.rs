@@ -28,13 +28,13 @@ impl Namespace {
     pub(crate) fn new() -> Self {
         static SWEEP: Once = Once::new();
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        SWEEP.call_once(sweep);
+        SWEEP.call_once(remove_stale_namespaces);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("{PREFIX}{}-{number}", std::process::id());
         ip(&["netns", "add", &name]);
-        let space = Self { name, isolated: true };
-        space.ip(&["link", "set", "lo", "up"]);
-        space
+        let namespace = Self { name, isolated: true };
+        namespace.ip(&["link", "set", "lo", "up"]);
+        namespace
     }
 
     /// Runs `ip` in this namespace.
@@ -101,17 +101,17 @@ fn ip(args: &[&str]) {
     let output = Command::new("ip").args(args).output().unwrap_or_else(|error| {
         panic!("cannot run `ip` ({error}): these tests need iproute2 (apt-get install iproute2)")
     });
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let args = args.join(" ");
     assert!(
         output.status.success(),
-        "`ip {args}` failed: {said}\nthese tests create network namespaces: run them as root (in \
+        "`ip {args}` failed: {stderr}\nthese tests create network namespaces: run them as root (in \
          a container, with CAP_SYS_ADMIN and CAP_NET_ADMIN)"
     );
 }
 
 /// Removes namespaces left by test processes that no longer exist, and kills the processes in them.
-fn sweep() {
+fn remove_stale_namespaces() {
     let Ok(list) = Command::new("ip").args(["netns", "list"]).output() else { return };
     for line in String::from_utf8_lossy(&list.stdout).lines() {
         let name = line.split_whitespace().next().unwrap_or_default();

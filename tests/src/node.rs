@@ -17,7 +17,7 @@ use crate::view::View;
 use crate::wait::eventually;
 
 /// The timeout for process exit and event streams, sized for a busy machine.
-const LONG: Duration = Duration::from_secs(30);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node with its own data directory. Dropping it kills the process.
 #[derive(Debug)]
@@ -32,20 +32,25 @@ pub struct Node {
     pub temp: Option<PathBuf>,
     /// A command that prepares the environment and then executes its arguments, such as `env A=b`.
     pub launcher: Vec<String>,
-    pub(crate) space: Arc<Namespace>,
+    pub(crate) namespace: Arc<Namespace>,
     log: PathBuf,
     child: Option<Child>,
 }
 
 impl Node {
-    pub(crate) fn new(name: &str, dir: &Path, space: Arc<Namespace>, flags: Vec<String>) -> Self {
+    pub(crate) fn new(
+        name: &str,
+        dir: &Path,
+        namespace: Arc<Namespace>,
+        flags: Vec<String>,
+    ) -> Self {
         Self {
             name: name.to_owned(),
             data: dir.join(name),
             flags,
             temp: None,
             launcher: Vec::new(),
-            space,
+            namespace,
             log: dir.join(format!("{name}.log")),
             child: None,
         }
@@ -70,26 +75,26 @@ impl Node {
     ///
     /// # Panics
     /// If the node is already running or cannot be started.
-    pub fn start_with(&mut self, more: &[&str]) {
+    pub fn start_with(&mut self, extra_flags: &[&str]) {
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log file");
-        self.spawn(log, more);
+        self.spawn(log, extra_flags);
     }
 
     /// Like [`Node::start`], but redirects all output to `log`.
     ///
     /// # Panics
     /// If the node is already running or cannot be started.
-    pub fn start_printing_to(&mut self, log: File) {
+    pub fn start_logging_to(&mut self, log: File) {
         self.spawn(log, &[]);
     }
 
-    fn spawn(&mut self, log: File, more: &[&str]) {
+    fn spawn(&mut self, log: File, extra_flags: &[&str]) {
         assert!(self.child.is_none(), "{} is already running", self.name);
         let mut words = self.launcher.iter().map(Path::new).chain([quorate()]);
-        let mut command = self.space.command(words.next().expect("a program"));
+        let mut command = self.namespace.command(words.next().expect("a program"));
         command.args(words);
         command.args(["start", "--name", &self.name, "--data"]).arg(&self.data);
-        command.args(&self.flags).args(more);
+        command.args(&self.flags).args(extra_flags);
         command.envs(self.temp.iter().map(|temp| ("SQLITE_TMPDIR", temp)));
         let errors = log.try_clone().expect("a second handle");
         command.stdin(Stdio::null()).stdout(log).stderr(errors);
@@ -140,7 +145,7 @@ impl Node {
     ///
     /// # Panics
     /// If the node is not running.
-    pub fn hang_up(&self) {
+    pub fn send_sighup(&self) {
         kill_process(self.pid(), Signal::HUP).expect("SIGHUP is sent");
     }
 
@@ -167,7 +172,7 @@ impl Node {
     /// On timeout, or if a signal killed the process.
     #[track_caller]
     pub fn exit_code(&mut self) -> i32 {
-        let status: ExitStatus = eventually("the process exits", LONG, || {
+        let status: ExitStatus = eventually("the process exits", PROCESS_TIMEOUT, || {
             let child = self.child.as_mut().expect("the node is running");
             child.try_wait().expect("wait").ok_or_else(|| "still running".to_owned())
         });
@@ -203,13 +208,13 @@ impl Node {
     pub fn get(&self, path: &str) -> Result<(u16, Value), String> {
         let url = format!("http://{}{path}", self.http()?);
         let token = fs::read_to_string(self.data.join("admin.token")).unwrap_or_default();
-        let fetched = self.space.inside(|| fetch(&url, token.trim()));
-        let (code, body) = fetched.map_err(|e| self.failed(&e))?;
+        let fetched = self.namespace.inside(|| fetch(&url, token.trim()));
+        let (code, body) = fetched.map_err(|e| self.error_with_name(&e))?;
         let json = serde_json::from_str(&body).unwrap_or(Value::String(body));
         Ok((code, json))
     }
 
-    /// Reads the first `count` server-sent events from `/events` as (id, data) pairs. Calls `begun`
+    /// Reads the first `count` server-sent events from `/events` as (id, data) pairs. Calls `after_first`
     /// after the first event.
     ///
     /// # Errors
@@ -217,20 +222,24 @@ impl Node {
     pub fn events(
         &self,
         count: usize,
-        begun: impl FnOnce() + Send,
+        after_first: impl FnOnce() + Send,
     ) -> Result<Vec<(String, Value)>, String> {
         let url = format!("http://{}/events", self.http()?);
-        self.space.inside(|| listen(&url, count, begun)).map_err(|e| self.failed(&e))
+        self.namespace
+            .inside(|| read_events(&url, count, after_first))
+            .map_err(|e| self.error_with_name(&e))
     }
 
     /// Sends raw bytes to the HTTP port and reads until the connection closes or is idle for
-    /// `limit`.
+    /// `timeout`.
     ///
     /// # Errors
     /// If the connection cannot be opened.
-    pub fn exchange(&self, request: &[u8], limit: Duration) -> Result<String, String> {
+    pub fn exchange(&self, request: &[u8], timeout: Duration) -> Result<String, String> {
         let address = self.http()?;
-        self.space.inside(|| converse(&address, request, limit)).map_err(|e| self.failed(&e))
+        self.namespace
+            .inside(|| send_raw(&address, request, timeout))
+            .map_err(|e| self.error_with_name(&e))
     }
 
     /// Opens `count` connections to the HTTP port, sends `request` on each, and returns them open.
@@ -245,7 +254,7 @@ impl Node {
             Ok::<_, std::io::Error>(stream)
         };
         let open = || (0..count).map(|_| open()).collect::<Result<_, _>>();
-        self.space.inside(open).map_err(|e| self.failed(&e.to_string()))
+        self.namespace.inside(open).map_err(|e| self.error_with_name(&e.to_string()))
     }
 
     /// The `IP:PORT` of the native client protocol.
@@ -253,7 +262,7 @@ impl Node {
     /// # Errors
     /// If the running process has not published the address in `node.json`.
     pub fn client(&self) -> Result<String, String> {
-        self.listens("client")
+        self.listen_address("client")
     }
 
     /// The `IP:PORT` of the HTTP API.
@@ -261,25 +270,26 @@ impl Node {
     /// # Errors
     /// If the running process has not published the address in `node.json`.
     pub fn http(&self) -> Result<String, String> {
-        self.listens("http")
+        self.listen_address("http")
     }
 
-    fn listens(&self, what: &str) -> Result<String, String> {
+    fn listen_address(&self, key: &str) -> Result<String, String> {
         let file = self.data.join("node.json");
-        let text = fs::read_to_string(file).map_err(|e| self.failed(&e.to_string()))?;
-        let json: Value = serde_json::from_str(&text).map_err(|e| self.failed(&e.to_string()))?;
+        let text = fs::read_to_string(file).map_err(|e| self.error_with_name(&e.to_string()))?;
+        let json: Value =
+            serde_json::from_str(&text).map_err(|e| self.error_with_name(&e.to_string()))?;
         let pid = self.child.as_ref().map(Child::id).map(u64::from);
         if json["pid"].as_u64() != pid {
-            return Err(self.failed("node.json was written by an earlier process"));
+            return Err(self.error_with_name("node.json was written by an earlier process"));
         }
-        json[what]
+        json[key]
             .as_str()
             .map(str::to_owned)
-            .ok_or_else(|| self.failed(&format!("node.json has no {what} address")))
+            .ok_or_else(|| self.error_with_name(&format!("node.json has no {key} address")))
     }
 
-    fn failed(&self, what: &str) -> String {
-        format!("{}: {what}", self.name)
+    fn error_with_name(&self, message: &str) -> String {
+        format!("{}: {message}", self.name)
     }
 }
 
@@ -295,9 +305,9 @@ impl Drop for Node {
     }
 }
 
-fn agent(limit: Duration) -> ureq::Agent {
+fn agent(timeout: Duration) -> ureq::Agent {
     ureq::Agent::config_builder()
-        .timeout_global(Some(limit))
+        .timeout_global(Some(timeout))
         .http_status_as_error(false)
         .proxy(None)
         .build()
@@ -305,30 +315,34 @@ fn agent(limit: Duration) -> ureq::Agent {
 }
 
 fn fetch(url: &str, token: &str) -> Result<(u16, String), String> {
-    let asked = agent(Duration::from_secs(20)).get(url);
-    let asked = asked.header("authorization", format!("Bearer {token}"));
-    let mut response = asked.call().map_err(|e| format!("{url}: {e}"))?;
+    let request = agent(Duration::from_secs(20)).get(url);
+    let request = request.header("authorization", format!("Bearer {token}"));
+    let mut response = request.call().map_err(|e| format!("{url}: {e}"))?;
     let body = response.body_mut().read_to_string().map_err(|e| format!("{url}: {e}"))?;
     Ok((response.status().as_u16(), body))
 }
 
-fn converse(address: &str, request: &[u8], limit: Duration) -> Result<String, String> {
+fn send_raw(address: &str, request: &[u8], timeout: Duration) -> Result<String, String> {
     let mut stream = TcpStream::connect(address).map_err(|e| e.to_string())?;
-    stream.set_read_timeout(Some(limit)).map_err(|e| e.to_string())?;
+    stream.set_read_timeout(Some(timeout)).map_err(|e| e.to_string())?;
     // The server may reject the request and close the connection before reading all of it.
     let _ = stream.write_all(request);
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let mut part = [0; 4096];
     while let Ok(read @ 1..) = stream.read(&mut part) {
-        answer.extend_from_slice(&part[..read]);
+        response.extend_from_slice(&part[..read]);
     }
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
-fn listen(url: &str, count: usize, begun: impl FnOnce()) -> Result<Vec<(String, Value)>, String> {
+fn read_events(
+    url: &str,
+    count: usize,
+    after_first: impl FnOnce(),
+) -> Result<Vec<(String, Value)>, String> {
     use std::io::{BufRead, BufReader};
-    let response = agent(LONG).get(url).call().map_err(|e| format!("{url}: {e}"))?;
-    let (mut events, mut begun) = (Vec::new(), Some(begun));
+    let response = agent(PROCESS_TIMEOUT).get(url).call().map_err(|e| format!("{url}: {e}"))?;
+    let (mut events, mut after_first) = (Vec::new(), Some(after_first));
     let mut id = String::new();
     for line in BufReader::new(response.into_body().into_reader()).lines() {
         let line = line.map_err(|e| e.to_string())?;
@@ -337,7 +351,7 @@ fn listen(url: &str, count: usize, begun: impl FnOnce()) -> Result<Vec<(String, 
         } else if let Some(text) = line.strip_prefix("data: ") {
             let data = serde_json::from_str(text).map_err(|e| e.to_string())?;
             events.push((id.clone(), data));
-            begun.take().into_iter().for_each(|begun| begun());
+            after_first.take().into_iter().for_each(|after_first| after_first());
             if events.len() == count {
                 return Ok(events);
             }

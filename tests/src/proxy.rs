@@ -13,7 +13,7 @@ use crate::lab::Lab;
 use crate::wait::eventually;
 
 /// The read timeout for a response.
-const ANSWER: Duration = Duration::from_secs(90);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A `quorate proxy` process on host 1, listening on an ephemeral port. Dropping it kills the
 /// process.
@@ -21,7 +21,7 @@ const ANSWER: Duration = Duration::from_secs(90);
 pub struct Proxy {
     child: Child,
     /// Kept open so that the proxy's writes to standard output do not fail.
-    _said: BufReader<ChildStdout>,
+    _stdout: BufReader<ChildStdout>,
     /// The `IP:PORT` that the proxy listens on.
     pub address: String,
     log: PathBuf,
@@ -39,13 +39,13 @@ impl Proxy {
         command.args(flags).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child =
             command.stderr(File::create(&log).expect("a log")).spawn().expect("quorate runs");
-        let mut said = BufReader::new(child.stdout.take().expect("a pipe"));
+        let mut stdout = BufReader::new(child.stdout.take().expect("a pipe"));
         let mut line = String::new();
-        said.read_line(&mut line).expect("a line");
+        stdout.read_line(&mut line).expect("a line");
         let address = line.trim().rsplit('/').next().unwrap_or_default().to_owned();
         let text = || fs::read_to_string(&log).unwrap_or_default();
         assert!(!address.is_empty(), "the proxy did not start: {}", text());
-        Self { child, _said: said, address, log }
+        Self { child, _stdout: stdout, address, log }
     }
 
     /// The proxy's log output.
@@ -78,7 +78,7 @@ impl Proxy {
         kill_process(pid, Signal::TERM).expect("signalled");
     }
 
-    /// Waits for the process to exit and returns its exit code, or `None` if a signal killed it.
+    /// Waits for the process to exit and returns its exit code, or `NotNeeded` if a signal killed it.
     ///
     /// # Panics
     /// On timeout.
@@ -113,10 +113,10 @@ pub fn exchange(
 ) -> Result<(u16, String), String> {
     let failed = |error: std::io::Error| error.to_string();
     let mut stream = TcpStream::connect(address).map_err(failed)?;
-    stream.set_read_timeout(Some(ANSWER)).map_err(failed)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(failed)?;
     let authorization = match authorization {
         "" => String::new(),
-        given => format!("authorization: {given}\r\n"),
+        value => format!("authorization: {value}\r\n"),
     };
     let head = format!(
         "{method} {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n{authorization}\
@@ -126,11 +126,11 @@ pub fn exchange(
     stream.write_all(head.as_bytes()).map_err(failed)?;
     // A server that rejects a large body may close the connection before reading all of it.
     let _ = stream.write_all(body.as_bytes());
-    let mut answer = Vec::new();
-    let read = stream.read_to_end(&mut answer);
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let code = code.ok_or_else(|| format!("no response: {read:?} {answer}"))?;
-    let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+    let mut response = Vec::new();
+    let read = stream.read_to_end(&mut response);
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let code = response.split(' ').nth(1).and_then(|code| code.parse().ok());
+    let code = code.ok_or_else(|| format!("no response: {read:?} {response}"))?;
+    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     Ok((code, body.to_owned()))
 }

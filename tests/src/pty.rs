@@ -16,14 +16,14 @@ use rustix::termios::{Winsize, tcsetwinsize};
 use crate::wait::eventually;
 
 /// The timeout for every wait.
-const LONG: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A program in a terminal. Dropping it kills the program.
 #[derive(Debug)]
 pub struct Pty {
     size: (u16, u16),
     keys: File,
-    shown: Arc<Mutex<Vec<u8>>>,
+    output: Arc<Mutex<Vec<u8>>>,
     reader: JoinHandle<()>,
     child: Child,
 }
@@ -35,12 +35,12 @@ impl Pty {
     /// If no pseudo-terminal is available or the program cannot be started.
     #[must_use]
     pub fn start(mut command: Command, (columns, lines): (u16, u16)) -> Self {
-        let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
-        grantpt(&ours).and_then(|()| unlockpt(&ours)).expect("a terminal");
+        let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
+        grantpt(&master).and_then(|()| unlockpt(&master)).expect("a terminal");
         let path =
-            ptsname(&ours, Vec::new()).expect("the terminal's name").into_string().expect("text");
+            ptsname(&master, Vec::new()).expect("the terminal's name").into_string().expect("text");
         let size = Winsize { ws_row: lines, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-        tcsetwinsize(&ours, size).expect("a size");
+        tcsetwinsize(&master, size).expect("a size");
         // `O_NOCTTY` keeps it from becoming the controlling terminal of the test process.
         let flags = i32::try_from(OFlags::NOCTTY.bits()).expect("a flag");
         let mut end = OpenOptions::new();
@@ -50,16 +50,16 @@ impl Pty {
         let child = command.spawn().expect("the program starts");
         // Close our copies of the child's side, so that the reader stops when the program exits.
         drop(command);
-        let keys = File::from(ours);
-        let shown = Arc::new(Mutex::new(Vec::new()));
-        let (mut reader, sink) = (keys.try_clone().expect("a second handle"), Arc::clone(&shown));
+        let keys = File::from(master);
+        let output = Arc::new(Mutex::new(Vec::new()));
+        let (mut reader, sink) = (keys.try_clone().expect("a second handle"), Arc::clone(&output));
         let reader = std::thread::spawn(move || {
             let mut part = [0; 4096];
             while let Ok(read @ 1..) = reader.read(&mut part) {
                 sink.lock().expect("the lock is not poisoned").extend_from_slice(&part[..read]);
             }
         });
-        Self { size: (columns, lines), keys, shown, reader, child }
+        Self { size: (columns, lines), keys, output, reader, child }
     }
 
     /// Types `keys`.
@@ -75,8 +75,8 @@ impl Pty {
     /// # Panics
     /// If the reader thread has panicked.
     #[must_use]
-    pub fn shown(&self) -> String {
-        String::from_utf8_lossy(&self.shown.lock().expect("the lock is not poisoned")).into_owned()
+    pub fn output(&self) -> String {
+        String::from_utf8_lossy(&self.output.lock().expect("the lock is not poisoned")).into_owned()
     }
 
     /// Waits until `text` appears in the output at or after byte offset `from`. Returns the offset
@@ -85,11 +85,11 @@ impl Pty {
     /// # Panics
     /// On timeout.
     #[track_caller]
-    pub fn until(&self, from: usize, text: &str) -> usize {
-        eventually(&format!("the terminal shows {text:?}"), LONG, || {
-            let shown = self.shown();
-            let found = shown.get(from..).and_then(|shown| shown.find(text));
-            found.map(|at| from + at + text.len()).ok_or(shown)
+    pub fn wait_for_output(&self, from: usize, text: &str) -> usize {
+        eventually(&format!("the terminal shows {text:?}"), WAIT_TIMEOUT, || {
+            let output = self.output();
+            let found = output.get(from..).and_then(|output| output.find(text));
+            found.map(|at| from + at + text.len()).ok_or(output)
         })
     }
 
@@ -100,9 +100,9 @@ impl Pty {
     #[must_use]
     pub fn screen(&self) -> String {
         let (columns, lines) = self.size;
-        let some = |size| NonZero::new(size).expect("a terminal has columns and lines");
-        let mut parser = vt100::Parser::new(some(lines), some(columns), 0);
-        parser.process(&self.shown.lock().expect("the lock is not poisoned"));
+        let non_zero = |size| NonZero::new(size).expect("a terminal has columns and lines");
+        let mut parser = vt100::Parser::new(non_zero(lines), non_zero(columns), 0);
+        parser.process(&self.output.lock().expect("the lock is not poisoned"));
         parser.screen().contents()
     }
 
@@ -111,8 +111,8 @@ impl Pty {
     /// # Panics
     /// On timeout.
     #[track_caller]
-    pub fn until_screen(&self, text: &str) {
-        eventually(&format!("the screen shows {text:?}"), LONG, || {
+    pub fn wait_for_screen(&self, text: &str) {
+        eventually(&format!("the screen shows {text:?}"), WAIT_TIMEOUT, || {
             let screen = self.screen();
             if screen.contains(text) { Ok(()) } else { Err(screen) }
         });
@@ -123,8 +123,8 @@ impl Pty {
     /// # Panics
     /// On timeout.
     #[track_caller]
-    pub fn end(&mut self) -> ExitStatus {
-        eventually("the program exits", LONG, || {
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        eventually("the program exits", WAIT_TIMEOUT, || {
             let ended = self.child.try_wait().expect("wait").ok_or("still running")?;
             if self.reader.is_finished() {
                 Ok(ended)

@@ -8,14 +8,14 @@ const TICK_US: u64 = 10_000;
 /// Resource usage of a list of processes, since they started or over an interval. Each vector has
 /// one entry per process.
 #[derive(Debug)]
-pub struct Used {
+pub struct ResourceUsage {
     /// User and system time, in microseconds.
     pub cpu_us: Vec<u64>,
     /// Voluntary context switches, summed over all threads.
     pub sleeps: Vec<u64>,
 }
 
-impl Used {
+impl ResourceUsage {
     /// Reads the usage of `processes` since they started.
     ///
     /// # Panics
@@ -29,10 +29,11 @@ impl Used {
     /// Returns the usage between the earlier sample `before` and this one.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
-        let less = |now: &[u64], then: &[u64]| now.iter().zip(then).map(|(n, t)| n - t).collect();
+        let subtract =
+            |now: &[u64], then: &[u64]| now.iter().zip(then).map(|(n, t)| n - t).collect();
         Self {
-            cpu_us: less(&self.cpu_us, &before.cpu_us),
-            sleeps: less(&self.sleeps, &before.sleeps),
+            cpu_us: subtract(&self.cpu_us, &before.cpu_us),
+            sleeps: subtract(&self.sleeps, &before.sleeps),
         }
     }
 }
@@ -72,11 +73,11 @@ fn sleeps(process: u32) -> u64 {
 /// # Panics
 /// If `/proc/stat` cannot be read.
 #[must_use]
-pub fn worked_us() -> u64 {
+pub fn system_busy_us() -> u64 {
     let stat = fs::read_to_string("/proc/stat").expect("/proc/stat is readable");
     let line = stat.lines().next().unwrap_or_default();
     let ticks: Vec<u64> = line.split_whitespace().skip(1).map_while(|t| t.parse().ok()).collect();
     // Exclude idle (3), iowait (4) and the guest columns, which user time already includes.
-    let worked = |at: &usize| *at != 3 && *at != 4 && *at < 8;
-    (0..ticks.len()).filter(worked).map(|at| ticks[at]).sum::<u64>() * TICK_US
+    let is_busy = |at: &usize| *at != 3 && *at != 4 && *at < 8;
+    (0..ticks.len()).filter(is_busy).map(|at| ticks[at]).sum::<u64>() * TICK_US
 }

@@ -4,37 +4,39 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const PAUSE: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Retries `attempt` until it succeeds, and returns its value.
 ///
 /// # Panics
-/// After `limit`, with `what` and the last error.
+/// After `timeout`, with `description` and the last error.
 #[track_caller]
 pub fn eventually<T>(
-    what: &str,
-    limit: Duration,
+    description: &str,
+    timeout: Duration,
     mut attempt: impl FnMut() -> Result<T, String>,
 ) -> T {
     let begin = Instant::now();
     loop {
         match attempt() {
             Ok(value) => return value,
-            Err(reason) if begin.elapsed() > limit => {
-                panic!("timed out after {limit:?} waiting until: {what}\nlast seen: {reason}")
+            Err(reason) if begin.elapsed() > timeout => {
+                panic!(
+                    "timed out after {timeout:?} waiting until: {description}\nlast seen: {reason}"
+                )
             }
-            Err(_) => thread::sleep(PAUSE),
+            Err(_) => thread::sleep(POLL_INTERVAL),
         }
     }
 }
 
-/// Measures the time until `attempt` succeeds, polling every 2 ms. Returns `None` after `limit`.
+/// Measures the time until `attempt` succeeds, polling every 2 ms. Returns `NotNeeded` after `timeout`.
 pub fn measure<T>(
-    limit: Duration,
+    timeout: Duration,
     mut attempt: impl FnMut() -> Result<T, String>,
 ) -> Option<Duration> {
     let begin = Instant::now();
-    while begin.elapsed() < limit {
+    while begin.elapsed() < timeout {
         if attempt().is_ok() {
             return Some(begin.elapsed());
         }
@@ -43,18 +45,22 @@ pub fn measure<T>(
     None
 }
 
-/// Checks repeatedly, for the duration `span`, that `attempt` succeeds.
+/// Checks repeatedly, for the duration `duration`, that `attempt` succeeds.
 ///
 /// # Panics
 /// On the first failure.
 #[track_caller]
-pub fn holds_for(what: &str, span: Duration, mut attempt: impl FnMut() -> Result<(), String>) {
+pub fn holds_for(
+    description: &str,
+    duration: Duration,
+    mut attempt: impl FnMut() -> Result<(), String>,
+) {
     let begin = Instant::now();
-    while begin.elapsed() < span {
+    while begin.elapsed() < duration {
         if let Err(reason) = attempt() {
-            panic!("did not hold for {span:?}: {what}\nseen: {reason}");
+            panic!("did not hold for {duration:?}: {description}\nseen: {reason}");
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -62,9 +68,9 @@ pub fn holds_for(what: &str, span: Duration, mut attempt: impl FnMut() -> Result
 /// threads even after a panic, so without this guard a failed test would wait forever for its
 /// workers.
 #[derive(Debug)]
-pub struct Over<'a>(pub &'a AtomicBool);
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

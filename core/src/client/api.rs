@@ -10,7 +10,7 @@ use super::layout::Layout;
 use crate::copies::CopyReport;
 use crate::engine::{Position, Rows, Transaction};
 use crate::ids::{LogId, NodeId};
-use crate::shard::{Reply, ShardError, ShardId, SqlKind, Token, TransactionId};
+use crate::shard::{ConsistencyToken, Reply, ShardError, ShardId, SqlKind, TransactionId};
 
 /// Identifies a connection to a server. Assigned by the client and never reused.
 #[derive(
@@ -48,17 +48,17 @@ pub struct ClientConfig {
     /// Maximum number of queued and in-flight requests. Further requests are rejected.
     pub requests_max: usize,
     /// Interval between pings on each connection.
-    pub ping: Duration,
+    pub ping_interval: Duration,
     /// The client fails over if it receives nothing from a server for this long. Progress on a
-    /// large message counts as activity: see [`Input::Moving`].
-    pub silence: Duration,
+    /// large message counts as activity: see [`Input::Progress`].
+    pub idle_timeout: Duration,
     /// How long to wait for a connection attempt before dialling the next server in parallel.
-    pub stagger: Duration,
-    /// Initial retry delay. It doubles after each failure up to `retry_max`; jitter reduces the
+    pub dial_stagger: Duration,
+    /// Initial retry delay. It doubles after each failure up to `backoff_max`; jitter reduces the
     /// actual delay by up to half.
-    pub retry: Duration,
+    pub backoff_min: Duration,
     /// Maximum retry delay.
-    pub retry_max: Duration,
+    pub backoff_max: Duration,
 }
 
 impl ClientConfig {
@@ -70,24 +70,24 @@ impl ClientConfig {
             strategy: Strategy::default(),
             data_center: None,
             requests_max: 4096,
-            ping: Duration::from_millis(500),
-            silence: Duration::from_millis(1500),
-            stagger: Duration::from_millis(200),
-            retry: Duration::from_millis(10),
-            retry_max: Duration::from_secs(1),
+            ping_interval: Duration::from_millis(500),
+            idle_timeout: Duration::from_millis(1500),
+            dial_stagger: Duration::from_millis(200),
+            backoff_min: Duration::from_millis(10),
+            backoff_max: Duration::from_secs(1),
         }
     }
 
     /// Timeout of one attempt on one server. Without it, a server partitioned from the cluster
     /// would hold the request until its deadline.
-    pub(super) fn attempt(&self) -> Duration {
-        self.silence * 2
+    pub(super) fn attempt_timeout(&self) -> Duration {
+        self.idle_timeout * 2
     }
 }
 
 /// The consistency level of a client's read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Reading {
+pub enum ReadConsistency {
     /// Reflects this client's earlier reads and writes. If the database's `readQuorum` is above 1,
     /// the read is also linearizable.
     #[default]
@@ -98,16 +98,16 @@ pub enum Reading {
     Linearizable,
     /// Reflects this client's earlier reads and writes, and at least the position in the token.
     /// Used when the caller obtained the token through another client.
-    Since(Token),
+    Since(ConsistencyToken),
 }
 
 /// The operation that a [`Request`] performs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum RequestKind {
     /// A transaction that may write. Applied exactly once, even if it is retried.
     Write,
     /// A read-only transaction.
-    Read(Reading),
+    Read(ReadConsistency),
     /// Begins an interactive transaction on the shard's owner. Takes no statements. An open
     /// transaction blocks all other writes to the shard, so the owner aborts it if it takes too
     /// long.
@@ -123,9 +123,9 @@ pub enum Kind {
     Abandon(TransactionId),
 }
 
-impl Kind {
+impl RequestKind {
     /// Whether the request can commit data, so that its outcome matters once it has been sent.
-    pub(super) fn is_for_good(self) -> bool {
+    pub(super) fn can_commit(self) -> bool {
         match self {
             Self::Write | Self::Finish(_) => true,
             Self::Read(_) | Self::Begin | Self::Step(_) | Self::Abandon(_) => false,
@@ -138,29 +138,29 @@ impl Kind {
 pub struct Request {
     /// Database name.
     pub database: String,
-    /// Shard name; `None` for the main shard.
+    /// Shard name; `NotNeeded` for the main shard.
     pub shard: Option<String>,
     /// The statements to run.
     pub transaction: Transaction,
     /// The operation.
-    pub kind: Kind,
+    pub kind: RequestKind,
     /// Total time allowed, including retries.
     pub timeout: Duration,
 }
 
 /// The result of a [`Request`].
-pub type Answer = Result<Done, ClientError>;
+pub type ClientResult = Result<ClientResponse, ClientError>;
 
 /// The response to a successful [`Request`].
 #[derive(Clone, PartialEq, Debug)]
-pub struct Done {
+pub struct ClientResponse {
     /// The shard's log position when the request ran. Zero inside an interactive transaction.
-    pub at: Position,
+    pub position: Position,
     /// The shard that served the request, if the server could still identify it.
-    pub of: Option<ShardId>,
+    pub shard: Option<ShardId>,
     /// The result of each statement.
     pub rows: Vec<Rows>,
-    /// The new transaction, in response to [`Kind::Begin`].
+    /// The new transaction, in response to [`RequestKind::Begin`].
     pub transaction: Option<TransactionId>,
 }
 
@@ -205,7 +205,7 @@ pub enum ToServer {
         id: u64,
         /// Database name.
         database: String,
-        /// Shard name; `None` for the main shard.
+        /// Shard name; `NotNeeded` for the main shard.
         shard: Option<String>,
         /// The statements to run.
         transaction: Transaction,
@@ -231,7 +231,7 @@ pub enum ToClient {
         /// Why the client was rejected.
         reason: String,
         /// Whether other servers are expected to reject the client too.
-        final_: bool,
+        permanent: bool,
     },
     /// The current cluster layout. Sent after the welcome and on every change.
     Layout(Layout),
@@ -245,8 +245,8 @@ pub enum ToClient {
         id: u64,
         /// The result.
         reply: Reply,
-        /// The shard that served the request; `None` if it never reached one.
-        of: Option<ShardId>,
+        /// The shard that served the request; `NotNeeded` if it never reached one.
+        shard: Option<ShardId>,
     },
     /// Response to [`ToServer::Sql`] if the client lacks permission. The request was not applied.
     Denied {
@@ -264,16 +264,16 @@ pub enum ToClient {
 pub enum Input {
     /// The time returned by [`super::Client::next_timeout`] has been reached.
     Timer,
-    /// The application submits a request. It gets exactly one [`Output::Answer`].
+    /// The application submits a request. It gets exactly one [`Output::Completed`].
     Request(TicketId, Request),
     /// The application cancels a request, and gets no response. A write may still be applied.
-    Forget(TicketId),
+    Cancel(TicketId),
     /// A message arrived from a server.
     Received(ConnectionId, ToClient),
     /// Part of a large message was sent or received. This shows that the server is alive, and that
     /// messages queued behind it will be late. Reported periodically while the message is in
     /// transit.
-    Moving(ConnectionId),
+    Progress(ConnectionId),
     /// A connection attempt failed or a connection closed. No further input refers to it.
     Closed(ConnectionId),
     /// The seed host names now resolve to these addresses.
@@ -290,7 +290,7 @@ pub enum Output {
     /// Close a connection. No input confirms this.
     Close(ConnectionId),
     /// Deliver a request's result to the application.
-    Answer(TicketId, Answer),
+    Completed(TicketId, ClientResult),
     /// Notify the application.
     Event(Event),
 }
@@ -298,8 +298,8 @@ pub enum Output {
 /// A change that the application may want to observe.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Event {
-    /// The current server changed; `None` if the client is disconnected.
-    Using(Option<NodeId>),
+    /// The current server changed; `NotNeeded` if the client is disconnected.
+    ServerChanged(Option<NodeId>),
     /// The layout changed, or now describes a different cluster.
     Layout(Layout),
     /// The copies that are not healthy, by log and server, according to the current server.
@@ -309,6 +309,6 @@ pub enum Event {
         /// Why the client was rejected.
         reason: String,
         /// All known servers reject the client, so it pauses before it dials again.
-        final_: bool,
+        permanent: bool,
     },
 }

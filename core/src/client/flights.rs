@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use super::Client;
-use super::api::{ConnectionId, Kind, Output, TicketId, ToServer};
-use super::requests::{Of, Requests};
+use super::api::{ConnectionId, Output, RequestKind, TicketId, ToServer};
+use super::requests::{Requests, ShardKey};
 use crate::engine::{SqlLimits, Transaction};
 use crate::marks::sometimes;
 use crate::shard::SqlKind;
@@ -17,25 +17,25 @@ use crate::time::Time;
 
 /// The purpose of an in-flight message: an application request, or opening a session.
 #[derive(Debug)]
-pub(super) enum Flight {
+pub(super) enum InFlightKind {
     Request(TicketId),
-    Session(Of),
+    Session(ShardKey),
 }
 
 /// A message that awaits a response.
 #[derive(Debug)]
-pub(super) struct Sent {
-    pub(super) over: ConnectionId,
-    flight: Flight,
+pub(super) struct InFlight {
+    pub(super) connection: ConnectionId,
+    kind: InFlightKind,
     /// The latest time at which a healthy server responds.
-    pub(super) by: Time,
+    pub(super) deadline: Time,
 }
 
 impl Requests {
     /// Extends the response deadline of all messages in flight on `connection`.
-    pub(super) fn come_later(&mut self, connection: ConnectionId, by: Duration) {
-        for sent in self.flights.values_mut().filter(|sent| sent.over == connection) {
-            sent.by = sent.by + by;
+    pub(super) fn extend_deadlines(&mut self, connection: ConnectionId, delay: Duration) {
+        for sent in self.in_flight.values_mut().filter(|sent| sent.connection == connection) {
+            sent.deadline = sent.deadline + delay;
         }
     }
 }
@@ -45,68 +45,80 @@ impl Client {
     pub(super) fn transmit(
         &mut self,
         connection: ConnectionId,
-        flight: Flight,
-        (database, shard): Of,
+        flight: InFlightKind,
+        (database, shard): ShardKey,
         (transaction, kind, left): (Transaction, SqlKind, Duration),
     ) -> u64 {
-        let id = self.requests.number();
-        let by = self.now + left + longest_run(kind) + self.config.silence;
+        let id = self.requests.next_wire_id();
+        let deadline = self.now + left + max_overrun(kind) + self.config.idle_timeout;
         let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
         let message = ToServer::Sql { id, database, shard, transaction, kind, timeout_ms };
-        self.requests.flights.insert(id, Sent { over: connection, flight, by });
+        self.requests.in_flight.insert(id, InFlight { connection, kind: flight, deadline });
         self.out.push_back(Output::Send(connection, message));
         id
     }
 
     /// Removes and returns the in-flight message with this ID, if it was sent on `connection`.
-    pub(super) fn landed(&mut self, connection: ConnectionId, number: u64) -> Option<Flight> {
-        self.servers.has_answered(connection, number);
-        let flights = &mut self.requests.flights;
-        flights.get(&number).filter(|sent| sent.over == connection)?;
-        flights.remove(&number).map(|sent| sent.flight)
+    pub(super) fn take_in_flight(
+        &mut self,
+        connection: ConnectionId,
+        number: u64,
+    ) -> Option<InFlightKind> {
+        self.servers.clear_abandoned(connection, number);
+        let flights = &mut self.requests.in_flight;
+        flights.get(&number).filter(|sent| sent.connection == connection)?;
+        flights.remove(&number).map(|sent| sent.kind)
     }
 
     /// Whether the server has missed a response deadline.
-    pub(super) fn hangs(&self, connection: ConnectionId) -> bool {
+    pub(super) fn is_hung(&self, connection: ConnectionId) -> bool {
         let late = |by: Time| self.now >= by;
-        self.servers.owes(connection).is_some_and(late)
-            || self.requests.flights.values().any(|sent| sent.over == connection && late(sent.by))
+        self.servers.abandoned_deadline(connection).is_some_and(late)
+            || self
+                .requests
+                .in_flight
+                .values()
+                .any(|sent| sent.connection == connection && late(sent.deadline))
     }
 
     /// Whether any message on `connection` awaits a response.
-    pub(super) fn is_waited_for(&self, connection: ConnectionId) -> bool {
-        self.requests.flights.values().any(|sent| sent.over == connection)
+    pub(super) fn has_in_flight(&self, connection: ConnectionId) -> bool {
+        self.requests.in_flight.values().any(|sent| sent.connection == connection)
     }
 
     /// Moves in-flight messages off a connection that is being retired. Writes, commits, rollbacks
     /// and session requests are safe to send twice and are retried elsewhere. Reads and the other
     /// steps of interactive transactions finish where they are.
     pub(super) fn hand_over(&mut self, connection: ConnectionId) {
-        let all = &self.requests.all;
-        let stays = |flight: &Flight| match flight {
-            Flight::Request(ticket) => all.get(ticket).is_some_and(|pending| {
-                matches!(pending.request.kind, Kind::Read(_) | Kind::Begin | Kind::Step(_))
+        let all = &self.requests.pending;
+        let stays = |flight: &InFlightKind| match flight {
+            InFlightKind::Request(ticket) => all.get(ticket).is_some_and(|pending| {
+                matches!(
+                    pending.request.kind,
+                    RequestKind::Read(_) | RequestKind::Begin | RequestKind::Step(_)
+                )
             }),
-            Flight::Session(_) => false,
+            InFlightKind::Session(_) => false,
         };
-        let goes = |_: &u64, sent: &mut Sent| sent.over == connection && !stays(&sent.flight);
-        let gone: Vec<_> = self.requests.flights.extract_if(.., goes).collect();
-        self.sent_in_vain(gone);
+        let goes =
+            |_: &u64, sent: &mut InFlight| sent.connection == connection && !stays(&sent.kind);
+        let gone: Vec<_> = self.requests.in_flight.extract_if(.., goes).collect();
+        self.retry_unanswered(gone);
     }
 
     /// Handles a closed connection. Requests that were in flight on it may have been applied.
     pub(super) fn requests_lost(&mut self, connection: ConnectionId) {
         self.requests.orphans.retain(|_, (of, _)| *of != connection);
-        let gone = self.requests.flights.extract_if(.., |_, sent| sent.over == connection);
+        let gone = self.requests.in_flight.extract_if(.., |_, sent| sent.connection == connection);
         let gone = gone.collect();
-        self.sent_in_vain(gone);
+        self.retry_unanswered(gone);
     }
 
-    fn sent_in_vain(&mut self, gone: Vec<(u64, Sent)>) {
-        for (_, Sent { flight, .. }) in gone {
-            match flight {
-                Flight::Request(ticket) => self.request_lost(ticket),
-                Flight::Session(shard) => {
+    fn retry_unanswered(&mut self, gone: Vec<(u64, InFlight)>) {
+        for (_, InFlight { kind, .. }) in gone {
+            match kind {
+                InFlightKind::Request(ticket) => self.request_lost(ticket),
+                InFlightKind::Session(shard) => {
                     if let Some(session) = self.requests.sessions.get_mut(&shard) {
                         session.opening = false;
                     }
@@ -117,25 +129,25 @@ impl Client {
     }
 
     fn request_lost(&mut self, ticket: TicketId) {
-        let Some(pending) = self.requests.all.get_mut(&ticket) else { return };
-        pending.with = None;
-        if let Kind::Step(_) = pending.request.kind {
+        let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
+        pending.sent_on = None;
+        if let RequestKind::Step(_) = pending.request.kind {
             sometimes!(TransactionLost);
-            let why = "the connection to the server was lost while a statement was running";
-            self.lose_transaction(ticket, why);
+            let reason = "the connection to the server was lost while a statement was running";
+            self.lose_transaction(ticket, reason);
             return;
         }
-        sometimes!(pending.request.kind.is_for_good(), WriteInDoubt);
-        pending.doubtful |= pending.request.kind.is_for_good();
+        sometimes!(pending.request.kind.can_commit(), WriteInDoubt);
+        pending.in_doubt |= pending.request.kind.can_commit();
         self.requests.ready.push_back(ticket);
     }
 }
 
 /// How long a request may keep running after its server-side timeout: the default time limit of a
 /// statement. Statements that are allowed to run longer are interrupted at the timeout itself.
-fn longest_run(kind: SqlKind) -> Duration {
+fn max_overrun(kind: SqlKind) -> Duration {
     match kind {
-        SqlKind::OpenSession | SqlKind::Begin | SqlKind::Finish(..) | SqlKind::Abandon(_) => {
+        SqlKind::OpenSession | SqlKind::Begin | SqlKind::Finish(..) | SqlKind::Rollback(_) => {
             Duration::ZERO
         }
         _ => Duration::from_millis(SqlLimits::default().time_ms),

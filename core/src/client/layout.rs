@@ -13,7 +13,7 @@ use crate::marks::sometimes;
 /// A cluster's servers and the placement of its shards, as sent to clients. Contains no secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Layout {
-    /// The cluster's ID; `None` until a layout has been received.
+    /// The cluster's ID; `NotNeeded` until a layout has been received.
     pub cluster: Option<ClusterId>,
     /// Version of the cluster configuration that this layout was derived from.
     pub version: ConfigVersion,
@@ -64,19 +64,19 @@ impl Layout {
     ///
     /// The higher configuration version wins, and for each shard the owner with the higher term. A
     /// late message from a lagging server therefore cannot move the layout backwards.
-    pub fn merge(&mut self, told: Self) -> bool {
-        if told.cluster.is_none() {
+    pub fn merge(&mut self, received: Self) -> bool {
+        if received.cluster.is_none() {
             return false;
         }
-        if told.cluster != self.cluster {
-            *self = told;
+        if received.cluster != self.cluster {
+            *self = received;
             return true;
         }
         let before = self.clone();
-        let older = told.version < self.version && !faults::active(Fault::OlderLayoutAccepted);
+        let older = received.version < self.version && !faults::active(Fault::OlderLayoutAccepted);
         sometimes!(older, OlderLayout);
         let (mut newest, other) =
-            if older { (std::mem::take(self), told) } else { (told, std::mem::take(self)) };
+            if older { (std::mem::take(self), received) } else { (received, std::mem::take(self)) };
         for shard in &mut newest.shards {
             let known = other.shards.iter().find(|known| known.log == shard.log);
             if let Some(known) = known.filter(|known| known.term > shard.term) {
@@ -87,7 +87,7 @@ impl Layout {
         *self != before
     }
 
-    /// Looks up a shard by database and name; `None` selects the main shard.
+    /// Looks up a shard by database and name; `NotNeeded` selects the main shard.
     #[must_use]
     pub fn shard(&self, database: &str, shard: Option<&str>) -> Option<&LayoutShard> {
         let shard = shard.unwrap_or(crate::configuration::MAIN);

@@ -12,12 +12,12 @@
 //!   Otherwise the result is [`ClientError::OutcomeUnknown`].
 //! * An expired session is replaced, but a request that may have run in it is never resent in the
 //!   new one.
-//! * A read at the default level ([`Reading::Session`]) reflects this client's earlier reads and
+//! * A read at the default level ([`ReadConsistency::Session`]) reflects this client's earlier reads and
 //!   writes, on any server.
 //! * All state is bounded: requests, connections and unacknowledged sequence numbers.
 //!
 //! This module also contains the server side of a client connection ([`Service`]) and builds the
-//! layout that servers send ([`Layout::of`]).
+//! layout that servers send ([`Layout::from_config`]).
 
 mod api;
 mod flights;
@@ -34,14 +34,15 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 pub use api::{
-    Answer, ClientConfig, ClientError, ConnectionId, Done, Event, Input, Kind, Output, Reading,
-    Request, Strategy, TicketId, ToClient, ToServer,
+    ClientConfig, ClientError, ClientResponse, ClientResult, ConnectionId, Event, Input, Output,
+    ReadConsistency, Request, RequestKind, Strategy, TicketId, ToClient, ToServer,
 };
 pub use layout::{Layout, LayoutServer, LayoutShard};
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 pub use serve::{
-    FLIGHT_BYTES_MAX, FLIGHTS_MAX, NumberInUse, Rights, Served, Service, TIMEOUT_MAX, greeting,
+    AccessLevel, DuplicateRequestId, IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, Service, ServiceAction,
+    TIMEOUT_MAX, greeting,
 };
 
 use crate::copies::CopyReport;
@@ -51,11 +52,11 @@ use crate::time::Time;
 
 /// The sizes of a client's collections, all of which are bounded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Held {
+pub struct ClientUsage {
     /// Pending requests; at most [`ClientConfig::requests_max`].
     pub requests: usize,
     /// Messages that await a response; at most twice the request limit.
-    pub flights: usize,
+    pub in_flight: usize,
     /// Pending requests that will be sent as soon as a server is available.
     pub ready: usize,
     /// Connections, including those still being established.
@@ -101,7 +102,7 @@ impl Client {
             refused: None,
             out: VecDeque::new(),
         };
-        client.settle();
+        client.advance();
         client
     }
 
@@ -111,13 +112,13 @@ impl Client {
         match input {
             Input::Timer => {}
             Input::Request(ticket, request) => self.on_request(ticket, request),
-            Input::Forget(ticket) => _ = self.end(ticket),
+            Input::Cancel(ticket) => _ = self.remove_request(ticket),
             Input::Received(id, message) => self.on_received(id, message),
-            Input::Moving(id) => self.moving(id),
-            Input::Closed(id) => self.lost(id),
+            Input::Progress(id) => self.on_progress(id),
+            Input::Closed(id) => self.on_connection_lost(id),
             Input::Seeds(seeds) => self.config.seeds = seeds,
         }
-        self.settle();
+        self.advance();
     }
 
     /// Returns the next action for the driver to perform.
@@ -149,33 +150,33 @@ impl Client {
 
     /// The current sizes of the client's collections.
     #[must_use]
-    pub fn held(&self) -> Held {
-        self.count_held()
+    pub fn usage(&self) -> ClientUsage {
+        self.count_usage()
     }
 
     fn on_received(&mut self, id: ConnectionId, message: ToClient) {
-        let taken_anyhow = faults::active(Fault::ReplyOfEarlierConnection)
+        let accept_stale = faults::active(Fault::ReplyOfEarlierConnection)
             && matches!(message, ToClient::Reply { .. });
-        if !self.heard(id) && !taken_anyhow {
+        if !self.record_activity(id) && !accept_stale {
             return;
         }
         match message {
-            ToClient::Welcome { node } => self.welcomed(id, node),
-            ToClient::Refused { reason, final_ } => self.refused_by(id, reason, final_),
-            ToClient::Layout(layout) => self.told_of_layout(id, layout),
-            ToClient::Copies(copies) => self.told_of_copies(id, copies),
-            ToClient::Reply { id: number, reply, of } => self.on_reply(id, number, reply, of),
+            ToClient::Welcome { node } => self.on_welcome(id, node),
+            ToClient::Refused { reason, permanent } => self.on_refused(id, reason, permanent),
+            ToClient::Layout(layout) => self.on_layout(id, layout),
+            ToClient::Copies(copies) => self.on_copy_reports(id, copies),
+            ToClient::Reply { id: number, reply, shard } => self.on_reply(id, number, reply, shard),
             ToClient::Denied { id: number, reason } => self.on_denied(id, number, &reason),
             ToClient::Pong(_) => {}
         }
     }
 
-    fn settle(&mut self) {
-        self.tend_connections();
+    fn advance(&mut self) {
+        self.maintain_connections();
         self.drive_requests();
     }
 
-    fn below(&mut self, n: usize) -> usize {
+    fn random_below(&mut self, n: usize) -> usize {
         let n = u64::try_from(n).unwrap_or(u64::MAX).max(1);
         usize::try_from(self.rng.next_u64() % n).unwrap_or(0)
     }
@@ -183,8 +184,8 @@ impl Client {
 
 /// Returns the retry delay after `failures` consecutive failures: exponential backoff, with jitter
 /// over the upper half so that clients do not retry in lockstep.
-fn backoff((first, most): (Duration, Duration), failures: u32, rng: &mut ChaCha8Rng) -> Duration {
+fn backoff((first, max): (Duration, Duration), failures: u32, rng: &mut ChaCha8Rng) -> Duration {
     let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(20));
-    let whole = u64::try_from(doubled.min(most).as_micros()).unwrap_or(u64::MAX).max(2);
-    Duration::from_micros(whole / 2 + rng.next_u64() % (whole / 2 + 1))
+    let delay_micros = u64::try_from(doubled.min(max).as_micros()).unwrap_or(u64::MAX).max(2);
+    Duration::from_micros(delay_micros / 2 + rng.next_u64() % (delay_micros / 2 + 1))
 }

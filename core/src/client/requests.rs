@@ -4,87 +4,90 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::api::{
-    Answer, ClientError, ConnectionId, Done, Kind, Output, Reading, Request, TicketId,
+    ClientError, ClientResponse, ClientResult, ConnectionId, Output, ReadConsistency, Request,
+    RequestKind, TicketId,
 };
-use super::flights::{Flight, Sent};
+use super::flights::{InFlight, InFlightKind};
 use super::layout::Layout;
-use super::session::{Name, Seen, Session};
-use super::transactions::in_transaction;
-use super::{Client, Held, backoff};
+use super::session::{SeenPosition, Session, SessionKey};
+use super::transactions::transaction_result;
+use super::{Client, ClientUsage, backoff};
 use crate::configuration::MAIN;
 use crate::engine::{Position, Transaction};
 use crate::faults::{self, Fault};
 use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
-use crate::shard::{Consistency, Once, Reply, ShardError, ShardId, SqlKind, Token};
+use crate::shard::{
+    Consistency, ConsistencyToken, IdempotencyKey, Reply, ShardError, ShardId, SqlKind,
+};
 use crate::time::Time;
 
 /// Positions of dropped databases are forgotten only when more than this many shards are tracked.
-const SEEN_MANY: usize = 64;
+const SEEN_PRUNE_THRESHOLD: usize = 64;
 /// How long a lost quorum is retried before it is reported. A cluster needs about six seconds to
 /// continue without a failed dynamic server.
-const SHORT_FOR: Duration = Duration::from_secs(8);
+const NO_QUORUM_GRACE: Duration = Duration::from_secs(8);
 
-/// A database name and a shard name (`None` for the main shard).
-pub(super) type Of = (String, Option<String>);
+/// A database name and a shard name (`NotNeeded` for the main shard).
+pub(super) type ShardKey = (String, Option<String>);
 
 impl Request {
-    pub(super) fn of(&self) -> Of {
+    pub(super) fn shard_key(&self) -> ShardKey {
         (self.database.clone(), self.shard.clone())
     }
 }
 
 /// A request that has no result yet.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingRequest {
     pub(super) request: Request,
     deadline: Time,
     /// The connection and wire ID, while the request is in flight.
-    pub(super) with: Option<(ConnectionId, u64)>,
+    pub(super) sent_on: Option<(ConnectionId, u64)>,
     /// For a write, the session and sequence number that servers deduplicate it by.
-    once: Option<(Name, u64)>,
+    sequence: Option<(SessionKey, u64)>,
     /// Whether an earlier attempt may have been applied.
-    pub(super) doubtful: bool,
+    pub(super) in_doubt: bool,
     /// Consecutive failed attempts.
     failures: u32,
-    last: Option<ShardError>,
-    again: Option<Time>,
+    last_error: Option<ShardError>,
+    retry_at: Option<Time>,
     /// The connection on which the last attempt failed.
-    but: Option<ConnectionId>,
+    avoid: Option<ConnectionId>,
 }
 
 /// The client's pending requests, sessions and observed log positions.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    pub(super) all: BTreeMap<TicketId, Pending>,
+    pub(super) pending: BTreeMap<TicketId, PendingRequest>,
     /// Requests to send as soon as a server is available.
     pub(super) ready: VecDeque<TicketId>,
     /// Deadlines and retry times.
     due: BTreeSet<(Time, TicketId)>,
     /// When opening each shard's session may be retried.
-    sessions_due: BTreeSet<(Time, Of)>,
+    sessions_due: BTreeSet<(Time, ShardKey)>,
     /// Messages that await a response, by wire ID.
-    pub(super) flights: BTreeMap<u64, Sent>,
+    pub(super) in_flight: BTreeMap<u64, InFlight>,
     /// `Begin` requests that were cancelled or timed out in flight, by wire ID. If one succeeds,
     /// its transaction is rolled back.
-    pub(super) orphans: BTreeMap<u64, (ConnectionId, Of)>,
-    pub(super) sessions: BTreeMap<Of, Session>,
-    seen: BTreeMap<Of, Seen>,
+    pub(super) orphans: BTreeMap<u64, (ConnectionId, ShardKey)>,
+    pub(super) sessions: BTreeMap<ShardKey, Session>,
+    seen: BTreeMap<ShardKey, SeenPosition>,
     /// Shards that were recently reported to have no quorum.
-    short: BTreeMap<Of, Short>,
-    last: u64,
+    no_quorum: BTreeMap<ShardKey, NoQuorumReports>,
+    last_wire_id: u64,
 }
 
 impl Requests {
     /// Allocates a wire ID. IDs are never reused.
-    pub(super) fn number(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+    pub(super) fn next_wire_id(&mut self) -> u64 {
+        self.last_wire_id += 1;
+        self.last_wire_id
     }
 
     /// Removes a session entry that is not open and has no waiters. The shard may not even exist,
     /// so such entries would otherwise accumulate.
-    pub(super) fn forget_idle(&mut self, of: &Of) {
+    pub(super) fn forget_idle(&mut self, of: &ShardKey) {
         if let Some(session) = self.sessions.get(of).filter(|session| session.is_idle()) {
             self.sessions_due.remove(&(session.not_before, of.clone()));
             self.sessions.remove(of);
@@ -93,21 +96,21 @@ impl Requests {
 
     /// Looks up a pending request.
     pub(super) fn request(&self, ticket: TicketId) -> Option<&Request> {
-        self.all.get(&ticket).map(|pending| &pending.request)
+        self.pending.get(&ticket).map(|pending| &pending.request)
     }
 }
 
 /// How to handle an error while the request's deadline has not passed.
-enum Means {
+enum RetryDecision {
     /// Return the error to the application.
-    Answer,
+    Fail,
     /// Retry, preferably on another server.
-    Elsewhere,
+    RetryElsewhere,
     /// Retry after a backoff.
-    Later,
+    RetryLater,
 }
 
-fn means(error: &ShardError, is_short: bool, behind: bool) -> Means {
+fn retry_decision(error: &ShardError, is_quorum_lost: bool, behind: bool) -> RetryDecision {
     match error {
         // The server has an outdated configuration, so it may be wrong about which objects exist.
         ShardError::UnknownDatabase { .. }
@@ -117,7 +120,7 @@ fn means(error: &ShardError, is_short: bool, behind: bool) -> Means {
         | ShardError::SessionExpired
             if behind =>
         {
-            Means::Elsewhere
+            RetryDecision::RetryElsewhere
         }
         ShardError::Sql(_)
         | ShardError::OwnerAway { .. }
@@ -130,31 +133,31 @@ fn means(error: &ShardError, is_short: bool, behind: bool) -> Means {
         | ShardError::NotStaged(_)
         | ShardError::TransactionLost { .. }
         | ShardError::AlreadyDone { .. }
-        | ShardError::Superseded => Means::Answer,
+        | ShardError::Superseded => RetryDecision::Fail,
         // A server that is partitioned from a working majority reports this too, so it is final
         // only once confirmed.
-        ShardError::NoQuorum { .. } if is_short => Means::Answer,
+        ShardError::NoQuorum { .. } if is_quorum_lost => RetryDecision::Fail,
         ShardError::NoQuorum { .. }
         | ShardError::NotOwner { .. }
         | ShardError::Unavailable(_)
         | ShardError::OutcomeUnknown
-        | ShardError::TimedOut => Means::Elsewhere,
-        ShardError::Busy | ShardError::SessionExpired => Means::Later,
+        | ShardError::TimedOut => RetryDecision::RetryElsewhere,
+        ShardError::Busy | ShardError::SessionExpired => RetryDecision::RetryLater,
     }
 }
 
 /// Recent reports that a shard has no quorum.
 #[derive(Debug)]
-struct Short {
+struct NoQuorumReports {
     /// Times of the first and the latest report.
-    heard: (Time, Time),
-    by: BTreeSet<NodeId>,
+    reported_at: (Time, Time),
+    reporters: BTreeSet<NodeId>,
 }
 
-impl Short {
+impl NoQuorumReports {
     /// Whether the latest report is so old that the shard may have recovered in the meantime.
-    fn is_over(&self, now: Time) -> bool {
-        now.since(self.heard.1) >= SHORT_FOR
+    fn is_expired(&self, now: Time) -> bool {
+        now.since(self.reported_at.1) >= NO_QUORUM_GRACE
     }
 }
 
@@ -166,25 +169,26 @@ impl Client {
         let refused = self.refused.clone().map(ClientError::Refused);
         // In-flight messages also include session requests whose waiters have gone, hence the
         // second limit.
-        let most = self.config.requests_max;
-        let busy = self.requests.all.len() >= most || self.requests.flights.len() >= most * 2;
+        let max_requests = self.config.requests_max;
+        let busy = self.requests.pending.len() >= max_requests
+            || self.requests.in_flight.len() >= max_requests * 2;
         if let Some(error) = refused.or(busy.then_some(ClientError::Busy)) {
-            self.out.push_back(Output::Answer(ticket, Err(error)));
+            self.out.push_back(Output::Completed(ticket, Err(error)));
             return;
         }
         let deadline = self.now + request.timeout;
-        let pending = Pending {
+        let pending = PendingRequest {
             request,
             deadline,
-            with: None,
-            once: None,
-            doubtful: false,
+            sent_on: None,
+            sequence: None,
+            in_doubt: false,
             failures: 0,
-            last: None,
-            again: None,
-            but: None,
+            last_error: None,
+            retry_at: None,
+            avoid: None,
         };
-        self.requests.all.insert(ticket, pending);
+        self.requests.pending.insert(ticket, pending);
         self.requests.due.insert((deadline, ticket));
         self.requests.ready.push_back(ticket);
     }
@@ -194,10 +198,10 @@ impl Client {
         let now = self.now;
         while let Some((at, ticket)) = self.requests.due.first().copied().filter(|d| d.0 <= now) {
             self.requests.due.remove(&(at, ticket));
-            let Some(pending) = self.requests.all.get_mut(&ticket) else { continue };
+            let Some(pending) = self.requests.pending.get_mut(&ticket) else { continue };
             if now >= pending.deadline {
                 self.give_up(ticket);
-            } else if pending.again.take_if(|again| *again <= now).is_some() {
+            } else if pending.retry_at.take_if(|retry_at| *retry_at <= now).is_some() {
                 self.requests.ready.push_back(ticket);
             }
         }
@@ -220,7 +224,7 @@ impl Client {
     }
 
     /// Requeues the requests that wait for the shard's session.
-    pub(super) fn wake(&mut self, of: &Of) {
+    pub(super) fn wake(&mut self, of: &ShardKey) {
         let Some(session) = self.requests.sessions.get_mut(of) else { return };
         if session.waiting.is_empty() {
             self.requests.forget_idle(of);
@@ -231,29 +235,30 @@ impl Client {
 
     /// Sends a request or queues it on its session. Returns `false` if no server is available.
     fn send(&mut self, ticket: TicketId) -> bool {
-        let Some(pending) = self.requests.all.get(&ticket).filter(|p| p.with.is_none()) else {
+        let Some(pending) = self.requests.pending.get(&ticket).filter(|p| p.sent_on.is_none())
+        else {
             return true;
         };
-        let (but, kind) = (pending.but, pending.request.kind);
-        let Some(connection) = self.choose(but) else { return false };
+        let (avoid, kind) = (pending.avoid, pending.request.kind);
+        let Some(connection) = self.choose(avoid) else { return false };
         let kind = match kind {
-            Kind::Write => match self.once(ticket, connection) {
-                Some(once) => SqlKind::Once(once),
+            RequestKind::Write => match self.idempotency_key(ticket, connection) {
+                Some(once) => SqlKind::IdempotentWrite(once),
                 None => return true,
             },
-            Kind::Read(reading) => SqlKind::Read(self.consistency(ticket, reading)),
-            Kind::Begin if self.has_session(ticket, connection) => SqlKind::Begin,
-            Kind::Begin => return true,
-            Kind::Step(of) => SqlKind::Step(of),
-            Kind::Finish(of) => match self.once(ticket, connection) {
+            RequestKind::Read(reading) => SqlKind::Read(self.consistency(ticket, reading)),
+            RequestKind::Begin if self.has_session(ticket, connection) => SqlKind::Begin,
+            RequestKind::Begin => return true,
+            RequestKind::Step(of) => SqlKind::Step(of),
+            RequestKind::Finish(of) => match self.idempotency_key(ticket, connection) {
                 Some(once) => SqlKind::Finish(of, Some(once)),
                 None => return true,
             },
-            Kind::Abandon(of) => SqlKind::Abandon(of),
+            RequestKind::Abandon(of) => SqlKind::Rollback(of),
         };
-        let Some(pending) = self.requests.all.get(&ticket) else { return true };
+        let Some(pending) = self.requests.pending.get(&ticket) else { return true };
         let Request { database, shard, transaction, .. } = pending.request.clone();
-        let (left, attempt) = (pending.deadline.since(self.now), self.config.attempt());
+        let (left, attempt) = (pending.deadline.since(self.now), self.config.attempt_timeout());
         let left = match kind {
             // A step of a transaction cannot be retried on another server, so it gets all of the
             // remaining time.
@@ -266,47 +271,52 @@ impl Client {
             SqlKind::Begin => left.min(attempt.max(left / 2)),
             _ => left.min(attempt),
         };
-        let what = (transaction, kind, left);
-        let number = self.transmit(connection, Flight::Request(ticket), (database, shard), what);
-        if let Some(pending) = self.requests.all.get_mut(&ticket) {
-            pending.with = Some((connection, number));
+        let payload = (transaction, kind, left);
+        let number =
+            self.transmit(connection, InFlightKind::Request(ticket), (database, shard), payload);
+        if let Some(pending) = self.requests.pending.get_mut(&ticket) {
+            pending.sent_on = Some((connection, number));
         }
         true
     }
 
-    /// Returns the write's idempotency key, allocating one if needed. Returns `None` if the request
+    /// Returns the write's idempotency key, allocating one if needed. Returns `NotNeeded` if the request
     /// now waits for its session or has failed.
-    fn once(&mut self, ticket: TicketId, connection: ConnectionId) -> Option<Once> {
-        let pending = self.requests.all.get_mut(&ticket)?;
-        let of = pending.request.of();
+    fn idempotency_key(
+        &mut self,
+        ticket: TicketId,
+        connection: ConnectionId,
+    ) -> Option<IdempotencyKey> {
+        let pending = self.requests.pending.get_mut(&ticket)?;
+        let of = pending.request.shard_key();
         let session = self.requests.sessions.entry(of.clone()).or_default();
-        if faults::active(Fault::RetryWithNewSequence) && session.is().is_some() {
-            pending.once = None;
+        if faults::active(Fault::RetryWithNewSequence) && session.key().is_some() {
+            pending.sequence = None;
         }
-        if let Some((id, sequence)) = pending.once {
-            if let Some(once) = session.once(id, sequence) {
+        if let Some((id, sequence)) = pending.sequence {
+            if let Some(once) = session.idempotency_key(id, sequence) {
                 return Some(once);
             }
             // The session has expired. The write may move to a new one only if it was certainly not
             // applied.
-            if pending.doubtful {
+            if pending.in_doubt {
                 self.give_up(ticket);
                 return None;
             }
-            pending.once = None;
+            pending.sequence = None;
         }
-        let finishes = matches!(pending.request.kind, Kind::Finish(_));
-        if finishes && session.is().is_none() {
+        let finishes = matches!(pending.request.kind, RequestKind::Finish(_));
+        if finishes && session.key().is_none() {
             // Opening a session is a write, and the open transaction would block it.
             self.lose_transaction(ticket, "its session expired before the commit");
             return None;
         }
-        if let Some((id, sequence)) = session.sequence(finishes) {
-            pending.once = Some((id, sequence));
-            return session.once(id, sequence);
+        if let Some((id, sequence)) = session.next_sequence(finishes) {
+            pending.sequence = Some((id, sequence));
+            return session.idempotency_key(id, sequence);
         }
         session.waiting.push_back(ticket);
-        if session.is().is_none() {
+        if session.key().is_none() {
             self.open_session(of, connection);
         }
         None
@@ -315,8 +325,8 @@ impl Client {
     /// Whether the shard has a session that will still be open when a transaction that begins now
     /// commits. If not, queues the request and opens one.
     fn has_session(&mut self, ticket: TicketId, connection: ConnectionId) -> bool {
-        let Some(pending) = self.requests.all.get(&ticket) else { return false };
-        let of = pending.request.of();
+        let Some(pending) = self.requests.pending.get(&ticket) else { return false };
+        let of = pending.request.shard_key();
         let session = self.requests.sessions.entry(of.clone()).or_default();
         if session.will_last(self.now) {
             return true;
@@ -326,36 +336,36 @@ impl Client {
         false
     }
 
-    fn open_session(&mut self, of: Of, connection: ConnectionId) {
+    fn open_session(&mut self, of: ShardKey, connection: ConnectionId) {
         let Some(session) = self.requests.sessions.get_mut(&of) else { return };
         if session.opening || self.now < session.not_before {
             return;
         }
         session.opening = true;
-        let left = self.config.attempt();
-        let what = (Transaction::default(), SqlKind::OpenSession, left);
-        self.transmit(connection, Flight::Session(of.clone()), of, what);
+        let left = self.config.attempt_timeout();
+        let payload = (Transaction::default(), SqlKind::OpenSession, left);
+        self.transmit(connection, InFlightKind::Session(of.clone()), of, payload);
     }
 
     /// Translates the application's consistency level into the one sent to the server.
-    fn consistency(&self, ticket: TicketId, reading: Reading) -> Consistency {
-        let Some(pending) = self.requests.all.get(&ticket) else {
+    fn consistency(&self, ticket: TicketId, reading: ReadConsistency) -> Consistency {
+        let Some(pending) = self.requests.pending.get(&ticket) else {
             return Consistency::AsConfigured;
         };
         let Request { database, shard, .. } = &pending.request;
         match reading {
-            Reading::Local => Consistency::Local,
-            Reading::Linearizable => Consistency::Linearizable,
+            ReadConsistency::Local => Consistency::Local,
+            ReadConsistency::Linearizable => Consistency::Linearizable,
             // The server adds any stricter configured level itself, because the client's layout may
             // be stale.
-            Reading::Session => match self.seen(database, shard) {
+            ReadConsistency::Session => match self.seen(database, shard) {
                 Some(seen) => Consistency::Since(seen),
                 None => Consistency::AsConfigured,
             },
             // If the tokens belong to different histories, only the server knows which is current,
             // so send the caller's.
-            Reading::Since(given) => {
-                let newer = |seen: &Token| {
+            ReadConsistency::Since(given) => {
+                let newer = |seen: &ConsistencyToken| {
                     (seen.database, seen.log) == (given.database, given.log)
                         && seen.at.index > given.at.index
                 };
@@ -365,10 +375,10 @@ impl Client {
     }
 
     /// The highest position of the shard that this client has observed, as a token.
-    fn seen(&self, database: &str, shard: &Option<String>) -> Option<Token> {
+    fn seen(&self, database: &str, shard: &Option<String>) -> Option<ConsistencyToken> {
         let seen = self.requests.seen.get(&(database.to_owned(), shard.clone()))?;
-        let Seen { of: ShardId { database, log, .. }, at } = *seen;
-        Some(Token { database, log, at })
+        let SeenPosition { of: ShardId { database, log, .. }, at } = *seen;
+        Some(ConsistencyToken { database, log, at })
     }
 
     /// Handles a server's response.
@@ -379,33 +389,39 @@ impl Client {
         reply: Reply,
         of: Option<ShardId>,
     ) {
-        let (connection, number) = match self.requests.flights.first_key_value() {
+        let (connection, number) = match self.requests.in_flight.first_key_value() {
             Some((first, sent))
                 if faults::active(Fault::ReplyOfEarlierConnection)
-                    && !self.servers.all.contains_key(&connection) =>
+                    && !self.servers.connections.contains_key(&connection) =>
             {
-                (sent.over, *first)
+                (sent.connection, *first)
             }
             _ => (connection, number),
         };
-        match self.landed(connection, number) {
-            Some(Flight::Request(ticket)) => self.on_answer(ticket, connection, reply, of),
-            Some(Flight::Session(shard)) => self.on_session(shard, connection, reply, of),
+        match self.take_in_flight(connection, number) {
+            Some(InFlightKind::Request(ticket)) => {
+                self.on_request_reply(ticket, connection, reply, of)
+            }
+            Some(InFlightKind::Session(shard)) => {
+                self.on_session_reply(shard, connection, reply, of)
+            }
             None => self.on_orphan(connection, number, &reply),
         }
     }
 
     /// Handles a permission error. It is not retried, because every server would deny the request.
     pub(super) fn on_denied(&mut self, connection: ConnectionId, number: u64, reason: &str) {
-        match self.landed(connection, number) {
+        match self.take_in_flight(connection, number) {
             None => {}
-            Some(Flight::Request(ticket)) => self.not_let(ticket, reason, ClientError::Denied),
-            Some(Flight::Session(shard)) => {
+            Some(InFlightKind::Request(ticket)) => {
+                self.reject_request(ticket, reason, ClientError::Denied)
+            }
+            Some(InFlightKind::Session(shard)) => {
                 let Some(session) = self.requests.sessions.get_mut(&shard) else { return };
                 session.opening = false;
                 // None of the waiting requests is in flight, so they can be reported as denied.
                 for ticket in std::mem::take(&mut session.waiting) {
-                    self.answer(ticket, Err(ClientError::Denied(reason.to_owned())));
+                    self.complete(ticket, Err(ClientError::Denied(reason.to_owned())));
                 }
                 self.requests.forget_idle(&shard);
             }
@@ -414,21 +430,21 @@ impl Client {
 
     /// Fails a request that was denied or refused. If an earlier attempt may have been applied, the
     /// result is `OutcomeUnknown` instead.
-    fn not_let(&mut self, ticket: TicketId, reason: &str, error: fn(String) -> ClientError) {
-        let doubtful = self.requests.all.get(&ticket).is_some_and(|pending| pending.doubtful);
+    fn reject_request(&mut self, ticket: TicketId, reason: &str, error: fn(String) -> ClientError) {
+        let in_doubt = self.requests.pending.get(&ticket).is_some_and(|pending| pending.in_doubt);
         let last = reason.to_owned();
-        let error = if doubtful { ClientError::OutcomeUnknown { last } } else { error(last) };
-        self.answer(ticket, Err(error));
+        let error = if in_doubt { ClientError::OutcomeUnknown { last } } else { error(last) };
+        self.complete(ticket, Err(error));
     }
 
-    fn on_session(
+    fn on_session_reply(
         &mut self,
-        shard: Of,
+        shard: ShardKey,
         connection: ConnectionId,
         reply: Reply,
         of: Option<ShardId>,
     ) {
-        let is_short = self.is_short(&shard, connection, &reply);
+        let is_quorum_lost = self.is_quorum_lost(&shard, connection, &reply);
         let behind = self.is_behind(connection, of);
         let Some(session) = self.requests.sessions.get_mut(&shard) else { return };
         session.opening = false;
@@ -438,40 +454,40 @@ impl Client {
             if !session.will_last(self.now) {
                 session.opened(of, *id, self.now);
             }
-            self.fit(connection, true);
+            self.set_healthy(connection, true);
             self.wake(&shard);
             return;
         }
-        let (error, meaning) = match reply {
+        let (error, decision) = match reply {
             // Only the session was committed, and the error does not carry its ID. The waiting
             // requests were never sent, so they must not be reported as committed.
             Reply::Failed(ShardError::CommittedBelowQuorum { .. }) => {
-                let few =
+                let reason =
                     "the session was committed on fewer copies than the write quorum requires";
-                (ShardError::Unavailable(few.to_owned()), Means::Later)
+                (ShardError::Unavailable(reason.to_owned()), RetryDecision::RetryLater)
             }
             Reply::Failed(error) => {
-                let meaning = means(&error, is_short, behind);
-                (error, meaning)
+                let decision = retry_decision(&error, is_quorum_lost, behind);
+                (error, decision)
             }
-            _ => (ShardError::TimedOut, Means::Elsewhere),
+            _ => (ShardError::TimedOut, RetryDecision::RetryElsewhere),
         };
-        match meaning {
+        match decision {
             // Reset the backoff, so that this error does not delay later requests.
-            Means::Answer => {
+            RetryDecision::Fail => {
                 session.failures = 0;
                 for ticket in std::mem::take(&mut session.waiting) {
-                    self.answer(ticket, Err(ClientError::Shard(error.clone())));
+                    self.complete(ticket, Err(ClientError::Shard(error.clone())));
                 }
             }
-            Means::Elsewhere | Means::Later => {
+            RetryDecision::RetryElsewhere | RetryDecision::RetryLater => {
                 for ticket in &session.waiting {
-                    if let Some(pending) = self.requests.all.get_mut(ticket) {
-                        pending.last = Some(error.clone());
+                    if let Some(pending) = self.requests.pending.get_mut(ticket) {
+                        pending.last_error = Some(error.clone());
                     }
                 }
-                if matches!(meaning, Means::Elsewhere) {
-                    self.fit(connection, false);
+                if matches!(decision, RetryDecision::RetryElsewhere) {
+                    self.set_healthy(connection, false);
                 }
                 self.postpone_session(shard.clone());
             }
@@ -480,26 +496,26 @@ impl Client {
     }
 
     /// Removes the sessions of shards that no longer exist, unless they have pending requests.
-    pub(super) fn forget_gone(&mut self) {
+    pub(super) fn prune_sessions(&mut self) {
         let cluster = self.layout.cluster;
         let logs: BTreeSet<LogId> = self.layout.shards.iter().map(|shard| shard.log).collect();
-        let is_there = |of: ShardId| Some(of.cluster) == cluster && logs.contains(&of.log);
+        let exists = |of: ShardId| Some(of.cluster) == cluster && logs.contains(&of.log);
         self.requests.sessions.retain(|_, session| {
-            session.is().is_none_or(|(of, _)| is_there(of)) || !session.is_answered()
+            session.key().is_none_or(|(of, _)| exists(of)) || !session.is_drained()
         });
     }
 
     /// Whether enough positions are tracked to prune those of dropped databases. They are kept
     /// while they are few, because they expose a lagging server that still serves reads from a
     /// dropped database.
-    pub(super) fn has_seen_much(&self) -> bool {
-        self.requests.seen.len() > SEEN_MANY
+    pub(super) fn should_prune_seen(&self) -> bool {
+        self.requests.seen.len() > SEEN_PRUNE_THRESHOLD
     }
 
     /// Forgets the positions of databases that are in `before` but not in the current layout. A
     /// database in neither may have just been created. A layout of another cluster prunes nothing,
     /// because the client may return to the first.
-    pub(super) fn forget_dropped(&mut self, before: &Layout) {
+    pub(super) fn prune_seen(&mut self, before: &Layout) {
         if before.cluster == self.layout.cluster {
             let [before, now] = [before, &self.layout].map(Layout::databases);
             let is_gone = |name: &str| before.contains(name) && !now.contains(name);
@@ -509,15 +525,15 @@ impl Client {
 
     /// Backs off before opening the shard's session again. Its waiters are requeued when the delay
     /// ends.
-    fn postpone_session(&mut self, of: Of) {
+    fn postpone_session(&mut self, of: ShardKey) {
         let Some(session) = self.requests.sessions.get_mut(&of) else { return };
         session.failures = session.failures.saturating_add(1);
-        let retry = (self.config.retry, self.config.retry_max);
+        let retry = (self.config.backoff_min, self.config.backoff_max);
         session.not_before = self.now + backoff(retry, session.failures, &mut self.rng);
         self.requests.sessions_due.insert((session.not_before, of));
     }
 
-    fn on_answer(
+    fn on_request_reply(
         &mut self,
         ticket: TicketId,
         connection: ConnectionId,
@@ -525,31 +541,36 @@ impl Client {
         of: Option<ShardId>,
     ) {
         let behind = self.is_behind(connection, of);
-        let Some(shard) = self.requests.all.get(&ticket).map(|p| p.request.of()) else { return };
-        let is_short = self.is_short(&shard, connection, &reply);
-        let Some(pending) = self.requests.all.get_mut(&ticket) else { return };
-        pending.with = None;
+        let Some(shard) = self.requests.pending.get(&ticket).map(|p| p.request.shard_key()) else {
+            return;
+        };
+        let is_quorum_lost = self.is_quorum_lost(&shard, connection, &reply);
+        let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
+        pending.sent_on = None;
         let error = match reply {
-            Reply::Done { at, rows } => {
+            Reply::Done { at: position, rows } => {
                 // A retried write may have run long ago, so only a first execution refreshes the
                 // session.
-                let ran = pending.once.filter(|_| !pending.doubtful);
+                let ran = pending.sequence.filter(|_| !pending.in_doubt);
                 if let (Some((name, _)), Some(session)) =
                     (ran, self.requests.sessions.get_mut(&shard))
                 {
-                    session.ran(name, self.now);
+                    session.touch(name, self.now);
                 }
-                if pending.request.kind.is_for_good() {
-                    self.requests.short.remove(&shard);
+                if pending.request.kind.can_commit() {
+                    self.requests.no_quorum.remove(&shard);
                 }
-                self.saw(shard, of, at);
-                self.fit(connection, true);
-                self.answer(ticket, Ok(Done { at, of, rows, transaction: None }));
+                self.record_position(shard, of, position);
+                self.set_healthy(connection, true);
+                self.complete(
+                    ticket,
+                    Ok(ClientResponse { position, shard: of, rows, transaction: None }),
+                );
                 return;
             }
             Reply::Began { .. } | Reply::Stepped { .. } => {
-                self.fit(connection, true);
-                self.answer(ticket, in_transaction(reply));
+                self.set_healthy(connection, true);
+                self.complete(ticket, transaction_result(reply));
                 return;
             }
             Reply::Failed(error) => error,
@@ -557,10 +578,10 @@ impl Client {
         };
         let kind = pending.request.kind;
         let given = match kind {
-            Kind::Read(Reading::Since(given)) => Some(given.at),
+            RequestKind::Read(ReadConsistency::Since(given)) => Some(given.at),
             _ => None,
         };
-        if let (Kind::Step(_), ShardError::OutcomeUnknown) = (kind, &error) {
+        if let (RequestKind::Step(_), ShardError::OutcomeUnknown) = (kind, &error) {
             self.lose_transaction(ticket, "the server that holds the transaction did not respond");
             return;
         }
@@ -574,11 +595,11 @@ impl Client {
             return;
         }
         pending.failures = pending.failures.saturating_add(1);
-        let final_ = !pending.doubtful || error.is_final();
-        match means(&error, is_short, behind) {
-            Means::Answer if final_ => {
-                if let Some(at) = error.done_at() {
-                    self.saw(shard.clone(), of, at);
+        let is_final = !pending.in_doubt || error.is_final();
+        match retry_decision(&error, is_quorum_lost, behind) {
+            RetryDecision::Fail if is_final => {
+                if let Some(at) = error.applied_at() {
+                    self.record_position(shard.clone(), of, at);
                 }
                 // If the caller supplied a token, its rejection says nothing about the client's own
                 // position.
@@ -590,23 +611,23 @@ impl Client {
                 {
                     self.requests.seen.remove(&shard);
                 }
-                self.answer(ticket, Err(ClientError::Shard(error)));
+                self.complete(ticket, Err(ClientError::Shard(error)));
             }
-            Means::Later if matches!(error, ShardError::SessionExpired) => {
+            RetryDecision::RetryLater if matches!(error, ShardError::SessionExpired) => {
                 self.session_expired(ticket, &shard);
             }
-            meaning => {
+            decision => {
                 let unknown = matches!(error, ShardError::OutcomeUnknown);
-                sometimes!(kind.is_for_good() && unknown, OutcomeInDoubt);
-                pending.doubtful |= kind.is_for_good() && unknown;
-                pending.but = Some(connection);
-                pending.last = Some(error);
-                let retry = (self.config.retry, self.config.retry_max);
+                sometimes!(kind.can_commit() && unknown, OutcomeInDoubt);
+                pending.in_doubt |= kind.can_commit() && unknown;
+                pending.avoid = Some(connection);
+                pending.last_error = Some(error);
+                let retry = (self.config.backoff_min, self.config.backoff_max);
                 let at = self.now + backoff(retry, pending.failures, &mut self.rng);
-                pending.again = Some(at);
+                pending.retry_at = Some(at);
                 self.requests.due.insert((at, ticket));
-                if matches!(meaning, Means::Elsewhere) {
-                    self.fit(connection, false);
+                if matches!(decision, RetryDecision::RetryElsewhere) {
+                    self.set_healthy(connection, false);
                 }
             }
         }
@@ -615,25 +636,32 @@ impl Client {
     /// Records a `NoQuorum` reply and returns whether the loss is confirmed: either every server
     /// has reported it, or it has lasted longer than the cluster needs to continue without failed
     /// servers.
-    fn is_short(&mut self, shard: &Of, connection: ConnectionId, reply: &Reply) -> bool {
+    fn is_quorum_lost(
+        &mut self,
+        shard: &ShardKey,
+        connection: ConnectionId,
+        reply: &Reply,
+    ) -> bool {
         if !matches!(reply, Reply::Failed(ShardError::NoQuorum { .. })) {
             return false;
         }
         let now = self.now;
-        self.requests.short.retain(|_, short| !short.is_over(now));
-        let first = || Short { heard: (now, now), by: BTreeSet::new() };
-        let short = self.requests.short.entry(shard.clone()).or_insert_with(first);
-        short.heard.1 = now;
-        short.by.extend(self.servers.all.get(&connection).and_then(|held| held.node));
-        let all = self.layout.servers.iter().all(|server| short.by.contains(&server.node));
-        all || now.since(short.heard.0) >= SHORT_FOR
+        self.requests.no_quorum.retain(|_, short| !short.is_expired(now));
+        let first = || NoQuorumReports { reported_at: (now, now), reporters: BTreeSet::new() };
+        let short = self.requests.no_quorum.entry(shard.clone()).or_insert_with(first);
+        short.reported_at.1 = now;
+        short
+            .reporters
+            .extend(self.servers.connections.get(&connection).and_then(|held| held.node));
+        let all = self.layout.servers.iter().all(|server| short.reporters.contains(&server.node));
+        all || now.since(short.reported_at.0) >= NO_QUORUM_GRACE
     }
 
     /// Handles a reply that the request's session has expired.
-    fn session_expired(&mut self, ticket: TicketId, shard: &Of) {
-        let Some(pending) = self.requests.all.get(&ticket) else { return };
+    fn session_expired(&mut self, ticket: TicketId, shard: &ShardKey) {
+        let Some(pending) = self.requests.pending.get(&ticket) else { return };
         if let (Some((id, _)), Some(session)) =
-            (pending.once, self.requests.sessions.get_mut(shard))
+            (pending.sequence, self.requests.sessions.get_mut(shard))
             && session.expired(id)
         {
             // The session expired before any request completed in it. Back off, to avoid reopening
@@ -641,83 +669,85 @@ impl Client {
             sometimes!(SessionReplaced);
             self.postpone_session(shard.clone());
         }
-        let Some(pending) = self.requests.all.get_mut(&ticket) else { return };
-        pending.last = Some(ShardError::SessionExpired);
-        if pending.doubtful {
+        let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
+        pending.last_error = Some(ShardError::SessionExpired);
+        if pending.in_doubt {
             self.give_up(ticket);
         } else {
             self.requests.ready.push_back(ticket);
         }
     }
 
-    fn saw(&mut self, shard: Of, of: Option<ShardId>, at: Position) {
+    fn record_position(&mut self, shard: ShardKey, of: Option<ShardId>, at: Position) {
         let Some(of) = of.filter(|_| at != Position::default()) else { return };
-        let seen = self.requests.seen.entry(shard).or_insert(Seen { of, at });
+        let seen = self.requests.seen.entry(shard).or_insert(SeenPosition { of, at });
         if seen.of != of || at.index > seen.at.index {
-            *seen = Seen { of, at };
+            *seen = SeenPosition { of, at };
         }
     }
 
     /// Fails a request whose deadline has passed or whose outcome can no longer be determined.
     fn give_up(&mut self, ticket: TicketId) {
-        let Some(pending) = self.requests.all.get(&ticket) else { return };
-        let nobody = || match self.servers.all.is_empty() {
+        let Some(pending) = self.requests.pending.get(&ticket) else { return };
+        let no_response = || match self.servers.connections.is_empty() {
             true => "no server is reachable".to_owned(),
             false => "no server responded".to_owned(),
         };
-        let last = pending.last.as_ref().map_or_else(nobody, ToString::to_string);
+        let last = pending.last_error.as_ref().map_or_else(no_response, ToString::to_string);
         let kind = pending.request.kind;
-        if let (Kind::Step(_), true) = (kind, pending.with.is_some()) {
+        if let (RequestKind::Step(_), true) = (kind, pending.sent_on.is_some()) {
             self.lose_transaction(ticket, "its last statements timed out");
             return;
         }
-        let sent = pending.with.is_some() && kind.is_for_good();
+        let sent = pending.sent_on.is_some() && kind.can_commit();
         // Report a normally final error from a lagging server if no other server has contradicted
         // it.
-        let answer = |error: &&ShardError| matches!(means(error, false, false), Means::Answer);
-        let error = match pending.last.as_ref().filter(answer) {
-            _ if sent || pending.doubtful => ClientError::OutcomeUnknown { last },
+        let answer = |error: &&ShardError| {
+            matches!(retry_decision(error, false, false), RetryDecision::Fail)
+        };
+        let error = match pending.last_error.as_ref().filter(answer) {
+            _ if sent || pending.in_doubt => ClientError::OutcomeUnknown { last },
             Some(error) => ClientError::Shard(error.clone()),
             None => ClientError::TimedOut { last },
         };
-        self.answer(ticket, Err(error));
+        self.complete(ticket, Err(error));
     }
 
     /// Called when the current server changes.
-    pub(super) fn switched(&mut self) {
+    pub(super) fn on_server_changed(&mut self) {
         if faults::active(Fault::TokenIgnoredAfterSwitch) {
             self.requests.seen.clear();
         }
     }
 
     pub(super) fn refuse_all(&mut self, reason: &str) {
-        let all: Vec<TicketId> = self.requests.all.keys().copied().collect();
+        let all: Vec<TicketId> = self.requests.pending.keys().copied().collect();
         for ticket in all {
-            self.not_let(ticket, reason, ClientError::Refused);
+            self.reject_request(ticket, reason, ClientError::Refused);
         }
     }
 
-    pub(super) fn answer(&mut self, ticket: TicketId, answer: Answer) {
-        if self.end(ticket) {
-            self.out.push_back(Output::Answer(ticket, answer));
+    pub(super) fn complete(&mut self, ticket: TicketId, answer: ClientResult) {
+        if self.remove_request(ticket) {
+            self.out.push_back(Output::Completed(ticket, answer));
         }
     }
 
     /// Removes a request so that it is never resent. Returns whether it was pending.
-    pub(super) fn end(&mut self, ticket: TicketId) -> bool {
-        let Some(pending) = self.requests.all.remove(&ticket) else { return false };
+    pub(super) fn remove_request(&mut self, ticket: TicketId) -> bool {
+        let Some(pending) = self.requests.pending.remove(&ticket) else { return false };
         self.requests.due.remove(&(pending.deadline, ticket));
-        if let Some(again) = pending.again {
-            self.requests.due.remove(&(again, ticket));
+        if let Some(retry_at) = pending.retry_at {
+            self.requests.due.remove(&(retry_at, ticket));
         }
-        let of = pending.request.of();
-        if let Some((connection, number)) = pending.with {
+        let of = pending.request.shard_key();
+        if let Some((connection, number)) = pending.sent_on {
             // Keep the response deadline, which still shows whether the server is hung.
-            if let Some(sent) = self.requests.flights.remove(&number) {
-                self.servers.still_owes(connection, (number, sent.by));
+            if let Some(sent) = self.requests.in_flight.remove(&number) {
+                self.servers.track_abandoned(connection, (number, sent.deadline));
             }
-            if pending.request.kind == Kind::Begin {
-                self.requests.orphan(number, connection, &of);
+            if pending.request.kind == RequestKind::Begin {
+                self.requests.track_orphan(number, connection, &of);
             }
         } else {
             // Nothing drains the queue while no server is available, so it would grow without
@@ -726,10 +756,10 @@ impl Client {
         }
         let Some(session) = self.requests.sessions.get_mut(&of) else { return true };
         session.waiting.retain(|waiting| *waiting != ticket);
-        if let Some((id, sequence)) = pending.once {
-            session.answered(id, sequence);
+        if let Some((id, sequence)) = pending.sequence {
+            session.completed(id, sequence);
         }
-        let next = session.next(self.now);
+        let next = session.take_runnable(self.now);
         if next.is_empty() {
             self.requests.forget_idle(&of);
         }
@@ -737,12 +767,12 @@ impl Client {
         true
     }
 
-    pub(super) fn count_held(&self) -> Held {
-        Held {
-            requests: self.requests.all.len(),
-            flights: self.requests.flights.len(),
+    pub(super) fn count_usage(&self) -> ClientUsage {
+        ClientUsage {
+            requests: self.requests.pending.len(),
+            in_flight: self.requests.in_flight.len(),
             ready: self.requests.ready.len(),
-            connections: self.servers.all.len(),
+            connections: self.servers.connections.len(),
             addresses: self.servers.addresses(),
             sessions: self.requests.sessions.len(),
             seen: self.requests.seen.len(),

@@ -6,8 +6,8 @@
 //! # Invariants
 //!
 //! * Each request gets exactly one response, with its own ID.
-//! * No request exceeds the client's [`Rights`].
-//! * Requests in flight stay within [`FLIGHTS_MAX`] and [`FLIGHT_BYTES_MAX`].
+//! * No request exceeds the client's [`AccessLevel`].
+//! * Requests in flight stay within [`IN_FLIGHT_MAX`] and [`IN_FLIGHT_BYTES_MAX`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,11 +22,11 @@ use crate::node::SqlRequest;
 use crate::shard::{Reply, ShardError, ShardId, SqlKind};
 
 /// Maximum number of requests in flight per connection. Further requests get [`ShardError::Busy`].
-pub const FLIGHTS_MAX: usize = 4096;
+pub const IN_FLIGHT_MAX: usize = 4096;
 
 /// Maximum total size of the requests in flight per connection. A request that exceeds it gets
 /// [`ShardError::Busy`], unless it is the only one.
-pub const FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Upper bound on the timeout that a client can request.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -36,9 +36,9 @@ const TIMEOUT_MAX_INDIVISIBLE: Duration = Duration::from_secs(3600);
 
 /// A client's access level, evaluated for each message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Rights {
+pub enum AccessLevel {
     /// May connect and see the layout.
-    Look,
+    Observe,
     /// May also read databases.
     Read,
     /// May also write.
@@ -47,9 +47,9 @@ pub enum Rights {
 
 /// The action to take for a client message.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Served {
-    /// Submit this request to the node, and pass the result to [`Service::replied`].
-    Ask(u64, SqlRequest),
+pub enum ServiceAction {
+    /// Submit this request to the node, and pass the result to [`Service::on_reply`].
+    Execute(u64, SqlRequest),
     /// Send this message to the client.
     Send(ToClient),
 }
@@ -58,7 +58,7 @@ pub enum Served {
 /// closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("protocol violation: request ID {0} is already in flight")]
-pub struct NumberInUse(pub u64);
+pub struct DuplicateRequestId(pub u64);
 
 /// The first message on an accepted connection.
 #[must_use]
@@ -70,7 +70,7 @@ pub fn greeting(node: NodeId) -> ToClient {
 #[derive(Clone, Debug, Default)]
 pub struct Service {
     /// Size in bytes of each request in flight, by ID.
-    flights: BTreeMap<u64, usize>,
+    in_flight: BTreeMap<u64, usize>,
     bytes: usize,
 }
 
@@ -78,59 +78,64 @@ impl Service {
     /// Handles a message from the client.
     ///
     /// # Errors
-    /// [`NumberInUse`] if a request with the same ID is in flight.
-    pub fn received(&mut self, message: ToServer, rights: Rights) -> Result<Served, NumberInUse> {
+    /// [`DuplicateRequestId`] if a request with the same ID is in flight.
+    pub fn on_message(
+        &mut self,
+        message: ToServer,
+        rights: AccessLevel,
+    ) -> Result<ServiceAction, DuplicateRequestId> {
         let (id, database, shard, transaction, kind, timeout_ms) = match message {
-            ToServer::Ping(number) => return Ok(Served::Send(ToClient::Pong(number))),
+            ToServer::Ping(number) => return Ok(ServiceAction::Send(ToClient::Pong(number))),
             ToServer::Sql { id, database, shard, transaction, kind, timeout_ms } => {
                 (id, database, shard, transaction, kind, timeout_ms)
             }
         };
-        if self.flights.contains_key(&id) {
-            return Err(NumberInUse(id));
+        if self.in_flight.contains_key(&id) {
+            return Err(DuplicateRequestId(id));
         }
-        if let Some(reason) = denied(kind, rights) {
+        if let Some(reason) = denial_reason(kind, rights) {
             let reason = reason.to_owned();
-            return Ok(Served::Send(ToClient::Denied { id, reason }));
+            return Ok(ServiceAction::Send(ToClient::Denied { id, reason }));
         }
         let bytes = transaction.bytes();
-        let much = !self.flights.is_empty() && self.bytes + bytes > FLIGHT_BYTES_MAX;
-        if much || self.flights.len() >= FLIGHTS_MAX {
+        let over_byte_limit =
+            !self.in_flight.is_empty() && self.bytes + bytes > IN_FLIGHT_BYTES_MAX;
+        if over_byte_limit || self.in_flight.len() >= IN_FLIGHT_MAX {
             let reply = Reply::Failed(ShardError::Busy);
-            return Ok(Served::Send(ToClient::Reply { id, reply, of: None }));
+            return Ok(ServiceAction::Send(ToClient::Reply { id, reply, shard: None }));
         }
-        self.flights.insert(id, bytes);
+        self.in_flight.insert(id, bytes);
         self.bytes += bytes;
         let longest =
             if transaction.is_indivisible() { TIMEOUT_MAX_INDIVISIBLE } else { TIMEOUT_MAX };
         let timeout = Duration::from_millis(timeout_ms.into()).min(longest);
-        Ok(Served::Ask(id, SqlRequest { database, shard, transaction, kind, timeout }))
+        Ok(ServiceAction::Execute(id, SqlRequest { database, shard, transaction, kind, timeout }))
     }
 
-    /// Turns the node's reply into a response. Returns `None` if the request is not in flight.
-    pub fn replied(&mut self, id: u64, reply: Reply, of: Option<ShardId>) -> Option<ToClient> {
-        self.bytes -= self.flights.remove(&id)?;
-        Some(ToClient::Reply { id, reply, of })
+    /// Turns the node's reply into a response. Returns `NotNeeded` if the request is not in flight.
+    pub fn on_reply(&mut self, id: u64, reply: Reply, shard: Option<ShardId>) -> Option<ToClient> {
+        self.bytes -= self.in_flight.remove(&id)?;
+        Some(ToClient::Reply { id, reply, shard })
     }
 
     /// The number of requests in flight.
     #[must_use]
-    pub fn under_way(&self) -> usize {
-        self.flights.len()
+    pub fn in_flight_count(&self) -> usize {
+        self.in_flight.len()
     }
 }
 
 /// Returns the reason if `rights` do not permit `kind`.
-fn denied(kind: SqlKind, rights: Rights) -> Option<&'static str> {
+fn denial_reason(kind: SqlKind, rights: AccessLevel) -> Option<&'static str> {
     let needed = match kind {
-        SqlKind::Read(_) => Rights::Read,
+        SqlKind::Read(_) => AccessLevel::Read,
         SqlKind::Write
-        | SqlKind::Once(_)
+        | SqlKind::IdempotentWrite(_)
         | SqlKind::OpenSession
         | SqlKind::Begin
         | SqlKind::Step(_)
         | SqlKind::Finish(..)
-        | SqlKind::Abandon(_) => Rights::Write,
+        | SqlKind::Rollback(_) => AccessLevel::Write,
         SqlKind::Compare | SqlKind::Restore(_) => {
             return Some(
                 "use `quorate verify` and `quorate restore` to compare and restore copies",
@@ -138,8 +143,10 @@ fn denied(kind: SqlKind, rights: Rights) -> Option<&'static str> {
         }
     };
     (rights < needed).then_some(match needed {
-        Rights::Write => "this statement requires the writer role",
-        Rights::Read | Rights::Look => "this request requires a user or the node's admin token",
+        AccessLevel::Write => "this statement requires the writer role",
+        AccessLevel::Read | AccessLevel::Observe => {
+            "this request requires a user or the node's admin token"
+        }
     })
 }
 
@@ -147,10 +154,10 @@ impl Layout {
     /// Builds the layout from the node's applied cluster configuration and the known owners, each
     /// with the term in which it leads.
     #[must_use]
-    pub fn of(document: &Configuration, owners: &BTreeMap<LogId, (NodeId, Term)>) -> Self {
+    pub fn from_config(config: &Configuration, owners: &BTreeMap<LogId, (NodeId, Term)>) -> Self {
         let server = |node: NodeId| {
-            let server = &document.servers[&node];
-            let centers = document.data_centers_of(&server.name);
+            let server = &config.servers[&node];
+            let centers = config.data_centers_of(&server.name);
             LayoutServer {
                 node,
                 name: server.name.clone(),
@@ -159,7 +166,7 @@ impl Layout {
                 is_online: server.status == ServerStatus::Online,
             }
         };
-        let mut servers: Vec<LayoutServer> = document.servers.keys().copied().map(server).collect();
+        let mut servers: Vec<LayoutServer> = config.servers.keys().copied().map(server).collect();
         servers.sort_by(|a, b| a.name.cmp(&b.name));
         let shard = |shard: ShardRef<'_>| {
             let owner = owners.get(&shard.shard.log);
@@ -174,7 +181,7 @@ impl Layout {
                 copies: shard.shard.copies.iter().map(|(node, status)| (*node, *status)).collect(),
             }
         };
-        let shards = document.shards().map(shard).collect();
-        Self { cluster: Some(document.cluster), version: document.version, servers, shards }
+        let shards = config.shards().map(shard).collect();
+        Self { cluster: Some(config.cluster), version: config.version, servers, shards }
     }
 }

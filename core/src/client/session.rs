@@ -3,40 +3,40 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::api::TicketId;
-use crate::shard::{Once, SessionId, ShardId, ShardLimits};
+use crate::shard::{IdempotencyKey, SessionId, ShardId, ShardLimits};
 use crate::time::Time;
 
 /// Maximum number of unacknowledged sequence numbers per session. Servers cache a bounded number of
 /// results.
-pub(super) const UNANSWERED_MAX: usize = 256;
+pub(super) const UNACKNOWLEDGED_MAX: usize = 256;
 
 /// Identifies a session. Includes the shard, because session IDs are unique only within one.
-pub(super) type Name = (ShardId, SessionId);
+pub(super) type SessionKey = (ShardId, SessionId);
 
 /// The client's session with one shard.
 #[derive(Debug, Default)]
 pub(super) struct Session {
-    open: Option<Name>,
+    open: Option<SessionKey>,
     /// When a request last ran in the session. Servers expire idle sessions.
-    used: Time,
+    last_used: Time,
     /// Whether a request to open the session is in flight.
     pub(super) opening: bool,
     /// Earliest time of the next attempt to open the session.
     pub(super) not_before: Time,
     /// Consecutive failed attempts to open the session.
     pub(super) failures: u32,
-    last: u64,
+    last_sequence: u64,
     /// All sequence numbers up to this one have completed.
     acknowledged: u64,
     /// Completed sequence numbers above `acknowledged`.
-    answered: BTreeSet<u64>,
+    completed: BTreeSet<u64>,
     /// Requests that wait for the session to open or for a free sequence number.
     pub(super) waiting: VecDeque<TicketId>,
 }
 
 impl Session {
     /// The session's key, if it is open.
-    pub(super) fn is(&self) -> Option<Name> {
+    pub(super) fn key(&self) -> Option<SessionKey> {
         self.open
     }
 
@@ -46,88 +46,94 @@ impl Session {
     }
 
     /// Whether all requests in the session have completed and none is waiting.
-    pub(super) fn is_answered(&self) -> bool {
-        self.last == self.acknowledged && self.waiting.is_empty()
+    pub(super) fn is_drained(&self) -> bool {
+        self.last_sequence == self.acknowledged && self.waiting.is_empty()
     }
 
     /// Whether the session is open and not about to expire. Outstanding requests keep it alive.
     pub(super) fn will_last(&self, now: Time) -> bool {
-        let unused = || now.since(self.used) >= ShardLimits::default().session_time_to_live / 2;
-        self.open.is_some() && (self.last != self.acknowledged || !unused())
+        let unused =
+            || now.since(self.last_used) >= ShardLimits::default().session_time_to_live / 2;
+        self.open.is_some() && (self.last_sequence != self.acknowledged || !unused())
     }
 
     /// Records that a request ran in `session`.
-    pub(super) fn ran(&mut self, session: Name, now: Time) {
+    pub(super) fn touch(&mut self, session: SessionKey, now: Time) {
         if self.open == Some(session) {
-            self.used = now;
+            self.last_used = now;
         }
     }
 
     /// Starts using a newly opened session.
     pub(super) fn opened(&mut self, of: ShardId, session: SessionId, now: Time) {
-        (self.open, self.used) = (Some((of, session)), now);
-        (self.last, self.acknowledged) = (0, 0);
-        self.answered.clear();
+        (self.open, self.last_used) = (Some((of, session)), now);
+        (self.last_sequence, self.acknowledged) = (0, 0);
+        self.completed.clear();
         self.opening = false;
     }
 
     /// Closes `session` if it is the current one. Returns whether it was, and no request had
     /// completed in it.
-    pub(super) fn expired(&mut self, session: Name) -> bool {
+    pub(super) fn expired(&mut self, session: SessionKey) -> bool {
         let was = self.open.take_if(|known| *known == session).is_some();
-        was && self.acknowledged == 0 && self.answered.is_empty()
+        was && self.acknowledged == 0 && self.completed.is_empty()
     }
 
-    /// Allocates a sequence number. Returns `None` if the session is not open or too many are
+    /// Allocates a sequence number. Returns `NotNeeded` if the session is not open or too many are
     /// unacknowledged.
     ///
-    /// A commit (`finishes`) ignores the limit, because the outstanding writes wait for its
+    /// A commit (`is_commit`) ignores the limit, because the outstanding writes wait for its
     /// transaction and would deadlock. Servers cache four times the limit, which leaves enough
     /// headroom.
-    pub(super) fn sequence(&mut self, finishes: bool) -> Option<(Name, u64)> {
+    pub(super) fn next_sequence(&mut self, is_commit: bool) -> Option<(SessionKey, u64)> {
         let session = self.open?;
-        if self.places() == 0 && !finishes {
+        if self.free_slots() == 0 && !is_commit {
             return None;
         }
-        self.last += 1;
-        Some((session, self.last))
+        self.last_sequence += 1;
+        Some((session, self.last_sequence))
     }
 
     /// How many more sequence numbers can be allocated.
-    fn places(&self) -> usize {
-        let unanswered = usize::try_from(self.last - self.acknowledged).unwrap_or(usize::MAX);
-        UNANSWERED_MAX.saturating_sub(unanswered)
+    fn free_slots(&self) -> usize {
+        let unanswered =
+            usize::try_from(self.last_sequence - self.acknowledged).unwrap_or(usize::MAX);
+        UNACKNOWLEDGED_MAX.saturating_sub(unanswered)
     }
 
     /// Dequeues the waiters that can proceed: one per free sequence number, or all if the session
     /// is closed and may be reopened now. Waking more would only requeue them; waking fewer could
     /// strand some.
-    pub(super) fn next(&mut self, now: Time) -> Vec<TicketId> {
+    pub(super) fn take_runnable(&mut self, now: Time) -> Vec<TicketId> {
         let next = match self.open {
-            Some(_) => self.places(),
+            Some(_) => self.free_slots(),
             None if self.opening || now < self.not_before => 0,
             None => self.waiting.len(),
         };
         self.waiting.drain(..next.min(self.waiting.len())).collect()
     }
 
-    /// Builds the idempotency key for a write. Returns `None` if `session` has been closed or
+    /// Builds the idempotency key for a write. Returns `NotNeeded` if `session` has been closed or
     /// replaced.
-    pub(super) fn once(&self, session: Name, sequence: u64) -> Option<Once> {
+    pub(super) fn idempotency_key(
+        &self,
+        session: SessionKey,
+        sequence: u64,
+    ) -> Option<IdempotencyKey> {
         let (ShardId { cluster, log, .. }, session) =
             self.open.filter(|known| *known == session)?;
         let acknowledged = self.acknowledged;
-        Some(Once { cluster, log, session, sequence, acknowledged })
+        Some(IdempotencyKey { cluster, log, session, sequence, acknowledged })
     }
 
     /// Marks a sequence number as completed or abandoned. It will not be sent again.
-    pub(super) fn answered(&mut self, session: Name, sequence: u64) {
+    pub(super) fn completed(&mut self, session: SessionKey, sequence: u64) {
         if self.open.is_none_or(|known| known != session) {
             return;
         }
         self.failures = 0;
-        self.answered.insert(sequence);
-        while self.answered.remove(&(self.acknowledged + 1)) {
+        self.completed.insert(sequence);
+        while self.completed.remove(&(self.acknowledged + 1)) {
             self.acknowledged += 1;
         }
     }
@@ -135,7 +141,7 @@ impl Session {
 
 /// The highest log position of a shard that the client has observed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Seen {
+pub(super) struct SeenPosition {
     pub(super) of: ShardId,
     pub(super) at: crate::engine::Position,
 }

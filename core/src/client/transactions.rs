@@ -7,8 +7,10 @@
 //! Statements are sent only once: if a response is lost, so is the transaction. The commit can be
 //! retried, because it runs in a session that was opened before the transaction began.
 
-use super::api::{Answer, ClientError, ConnectionId, Done, Kind, TicketId, ToServer};
-use super::requests::{Of, Requests};
+use super::api::{
+    ClientError, ClientResponse, ClientResult, ConnectionId, RequestKind, TicketId, ToServer,
+};
+use super::requests::{Requests, ShardKey};
 use super::{Client, Output};
 use crate::engine::{Position, Transaction};
 use crate::marks::sometimes;
@@ -17,16 +19,21 @@ use crate::shard::{Reply, ShardError, SqlKind, TransactionId};
 /// Maximum number of abandoned `Begin` requests to track. The owner times out any others.
 const ORPHANS_MAX: usize = 64;
 /// Server-side timeout of a rollback, in milliseconds.
-const ABANDON_MS: u32 = 2_000;
+const ROLLBACK_TIMEOUT_MS: u32 = 2_000;
 
 /// Converts a `Began` or `Stepped` reply into the application's result.
-pub(super) fn in_transaction(reply: Reply) -> Answer {
-    let at = Position::default();
+pub(super) fn transaction_result(reply: Reply) -> ClientResult {
+    let position = Position::default();
     match reply {
-        Reply::Began { transaction } => {
-            Ok(Done { at, of: None, rows: Vec::new(), transaction: Some(transaction) })
+        Reply::Began { transaction } => Ok(ClientResponse {
+            position,
+            shard: None,
+            rows: Vec::new(),
+            transaction: Some(transaction),
+        }),
+        Reply::Stepped { rows, error: None } => {
+            Ok(ClientResponse { position, shard: None, rows, transaction: None })
         }
-        Reply::Stepped { rows, error: None } => Ok(Done { at, of: None, rows, transaction: None }),
         Reply::Stepped { error: Some(error), .. } => {
             Err(ClientError::Shard(ShardError::Sql(error)))
         }
@@ -36,7 +43,7 @@ pub(super) fn in_transaction(reply: Reply) -> Answer {
 
 impl Requests {
     /// Tracks a `Begin` request that was abandoned in flight.
-    pub(super) fn orphan(&mut self, number: u64, connection: ConnectionId, of: &Of) {
+    pub(super) fn track_orphan(&mut self, number: u64, connection: ConnectionId, of: &ShardKey) {
         self.orphans.insert(number, (connection, of.clone()));
         if self.orphans.len() > ORPHANS_MAX {
             self.orphans.pop_first();
@@ -50,7 +57,7 @@ impl Client {
         if let Some((of, transaction)) = self.transaction_of(ticket) {
             let reason = reason.to_owned();
             let error = ClientError::Shard(ShardError::TransactionLost { reason });
-            self.answer(ticket, Err(error));
+            self.complete(ticket, Err(error));
             self.abandon(of, transaction);
         }
     }
@@ -63,31 +70,33 @@ impl Client {
         }
         let of = self.requests.orphans.remove(&number).map(|(_, of)| of);
         if let (Some(of), Reply::Began { transaction }) = (of, reply) {
-            sometimes!(OrphanUndone);
+            sometimes!(OrphanRolledBack);
             self.abandon(of, *transaction);
         }
     }
 
     /// Sends a rollback if a server is reachable, without waiting for the response.
-    fn abandon(&mut self, (database, shard): Of, of: TransactionId) {
+    fn abandon(&mut self, (database, shard): ShardKey, of: TransactionId) {
         let Some(connection) = self.choose(None) else { return };
         let message = ToServer::Sql {
-            id: self.requests.number(),
+            id: self.requests.next_wire_id(),
             database,
             shard,
             transaction: Transaction::default(),
-            kind: SqlKind::Abandon(of),
-            timeout_ms: ABANDON_MS,
+            kind: SqlKind::Rollback(of),
+            timeout_ms: ROLLBACK_TIMEOUT_MS,
         };
         self.out.push_back(Output::Send(connection, message));
     }
 
-    fn transaction_of(&self, ticket: TicketId) -> Option<(Of, TransactionId)> {
+    fn transaction_of(&self, ticket: TicketId) -> Option<(ShardKey, TransactionId)> {
         let request = self.requests.request(ticket)?;
-        let of = request.of();
+        let of = request.shard_key();
         match request.kind {
-            Kind::Step(id) | Kind::Finish(id) | Kind::Abandon(id) => Some((of, id)),
-            Kind::Write | Kind::Read(_) | Kind::Begin => None,
+            RequestKind::Step(id) | RequestKind::Finish(id) | RequestKind::Abandon(id) => {
+                Some((of, id))
+            }
+            RequestKind::Write | RequestKind::Read(_) | RequestKind::Begin => None,
         }
     }
 }

@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::bringing::give_place;
+use super::bringing::ensure_placement;
 use super::{
-    Absorption, Applied, Brought, ConfigCommand, Configuration, Rejection, ShardRef, merging,
+    Absorption, Applied, ConfigCommand, Configuration, ImportedDatabase, Rejection, ShardRef,
+    merging,
 };
 use crate::ids::{ClusterId, DatabaseId, NodeId};
 
@@ -19,7 +20,7 @@ impl Configuration {
     #[must_use]
     pub fn never_had_other_members(&self) -> bool {
         // `turns` keeps a slot for every server that joined, except across a recovery.
-        self.turns.len() == 1 && self.departed.is_empty() && self.origin == self.cluster
+        self.owner_slots.len() == 1 && self.departed.is_empty() && self.origin == self.cluster
     }
 
     /// This configuration without the given databases.
@@ -38,9 +39,11 @@ impl Configuration {
     /// A command that makes `node` a master of every shard of the first database where it is not.
     pub(crate) fn next_placement_on(&self, node: NodeId) -> Option<ConfigCommand> {
         let shard = self.shards().find(|shard| shard.masters().all(|(id, _)| id != node))?;
-        let Brought { name, id, mut rules, logs, .. } =
-            self.to_bring().into_iter().find(|database| database.id == shard.database.id)?;
-        give_place(&mut rules, &logs, &self.name_of(node));
+        let ImportedDatabase { name, id, mut rules, logs, .. } = self
+            .databases_for_import()
+            .into_iter()
+            .find(|database| database.id == shard.database.id)?;
+        ensure_placement(&mut rules, &logs, &self.name_of(node));
         Some(ConfigCommand::Configure { name, id, rules: Box::new(rules), drop: BTreeSet::new() })
     }
 }
@@ -50,16 +53,16 @@ pub(super) fn dissolve(
     config: &mut Configuration,
     into: ClusterId,
     addresses: &[SocketAddr],
-    imported: &[Brought],
+    imported: &[ImportedDatabase],
     archived: &BTreeSet<DatabaseId>,
 ) -> Result<Applied, Rejection> {
-    if config.lone_holder().is_none() {
+    if config.sole_server().is_none() {
         return Err(Rejection::NotAlone);
     }
-    if !config.without(archived).is_all(imported) {
-        return Err(Rejection::BringsOther);
+    if !config.without(archived).matches_import(imported) {
+        return Err(Rejection::ImportMismatch);
     }
-    merging::end(config, into, addresses, !imported.is_empty())?;
+    merging::mark_dissolved(config, into, addresses, !imported.is_empty())?;
     for database in config.databases.values_mut().filter(|db| archived.contains(&db.id)) {
         for shard in Arc::make_mut(database).shards.values_mut() {
             Arc::make_mut(shard).copies.clear();
@@ -72,7 +75,7 @@ pub(super) fn dissolve(
 pub(super) fn readmit(config: &mut Configuration, cluster: ClusterId) -> Applied {
     match config.absorbed.get(&cluster) {
         Some(Absorption::Done | Absorption::Abandoned)
-            if !config.bringing.contains_key(&cluster) =>
+            if !config.reservations.contains_key(&cluster) =>
         {
             config.absorbed.remove(&cluster);
             Applied::Changed

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::database::CopyStatus;
 use super::document::{Configuration, Defaults};
 use super::rejection::Rejection;
-use super::reservation::{Attempt, Bringing, Brought};
+use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 use super::rules::{DatabaseRules, ShardRules};
 use super::server::{Addresses, Registration, Role, Server, ServerStatus};
 use super::user::UserChange;
-use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Start};
+use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
 
 /// Why a server is removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub enum OperatorChange {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ConfigCommand {
     /// Creates the cluster. Always the first command.
-    Found {
+    Bootstrap {
         /// The new cluster's id.
         cluster: ClusterId,
         /// The group name.
@@ -52,7 +52,7 @@ pub enum ConfigCommand {
         /// The first server's addresses.
         addresses: Addresses,
         /// The first server's current incarnation.
-        start: Start,
+        incarnation: Incarnation,
         /// The cluster-wide defaults, from the first server's database configuration file.
         defaults: Box<Defaults>,
     },
@@ -65,11 +65,11 @@ pub enum ConfigCommand {
         /// The server's addresses.
         addresses: Addresses,
         /// The server's current incarnation, as known to the coordinator.
-        start: Option<Start>,
+        incarnation: Option<Incarnation>,
         /// The cluster that the server left through a committed dissolution, if any.
         dissolved_from: Option<ClusterId>,
         /// The server's id in that cluster, if it imports that cluster's databases.
-        brings: Option<NodeId>,
+        importer_id: Option<NodeId>,
     },
     /// Records a server as online or away.
     SetStatus {
@@ -77,17 +77,17 @@ pub enum ConfigCommand {
         node: NodeId,
         /// The new status.
         status: ServerStatus,
-        /// The new addresses; `None` keeps the current ones.
+        /// The new addresses; `NotNeeded` keeps the current ones.
         addresses: Option<Addresses>,
         /// The current incarnation, if the server is online.
-        start: Option<Start>,
+        incarnation: Option<Incarnation>,
     },
     /// Applies an operator's change to a server. Rejected if the server no longer has the name that
     /// the operator gave.
     Operator {
         /// The server.
         node: NodeId,
-        /// The name that the operator gave; `None` if the operator gave an id.
+        /// The name that the operator gave; `NotNeeded` if the operator gave an id.
         name: Option<String>,
         /// The change.
         change: OperatorChange,
@@ -181,7 +181,7 @@ pub enum ConfigCommand {
         status: CopyStatus,
         /// The configuration version that the request is based on. It is rejected if the shard's
         /// copies have changed since, for example because the server went away.
-        judged_at: ConfigVersion,
+        observed_version: ConfigVersion,
     },
     /// An operator takes a copy `OFFLINE`, or returns it to `NOT_AVAILABLE` so that it can come
     /// online again.
@@ -195,7 +195,7 @@ pub enum ConfigCommand {
     },
     /// Records that these nodes hold a shard's log and must never initialize it again. Sent by the
     /// shard's leader after it has committed an entry of its own term.
-    Born {
+    LogInitialized {
         /// The shard's log.
         log: LogId,
         /// The nodes that hold the log, including the leader.
@@ -223,23 +223,23 @@ pub enum ConfigCommand {
         /// The source cluster.
         cluster: ClusterId,
         /// The importer and its databases.
-        bringing: Box<Bringing>,
+        reservation: Box<ImportReservation>,
     },
     /// Releases a reservation because the source cluster will not import.
     Release {
         /// The source cluster.
         cluster: ClusterId,
         /// The source's latest request. A newer reservation is not released.
-        attempt: Attempt,
+        attempt: ImportAttempt,
     },
     /// Dissolves this single-server cluster, so that its server imports the databases into another.
-    DissolveBringing {
+    DissolveImporting {
         /// The target cluster.
         into: ClusterId,
         /// The addresses of the target's servers.
         addresses: Vec<SocketAddr>,
         /// The databases that the target has reserved. They must match this cluster's exactly.
-        databases: Vec<Brought>,
+        databases: Vec<ImportedDatabase>,
     },
     /// Dissolves this empty cluster. Its servers join another with new ids.
     Dissolve {
@@ -262,7 +262,7 @@ pub enum ConfigCommand {
         /// The change.
         change: UserChange,
     },
-    /// As `DissolveBringing`, but some databases are archived instead of imported. Requires
+    /// As `DissolveImporting`, but some databases are archived instead of imported. Requires
     /// [`crate::Protocol::MERGE`].
     DissolveArchiving {
         /// The cluster to join.
@@ -270,7 +270,7 @@ pub enum ConfigCommand {
         /// The addresses of its servers.
         addresses: Vec<SocketAddr>,
         /// The databases it has reserved. They must be exactly those that are not archived.
-        databases: Vec<Brought>,
+        databases: Vec<ImportedDatabase>,
         /// The databases to archive.
         archived: BTreeSet<DatabaseId>,
     },
@@ -291,13 +291,13 @@ impl ConfigCommand {
 
     /// Whether this command is reserved for a shard's leader.
     #[must_use]
-    pub fn is_of_shard_leader(&self) -> bool {
-        matches!(self, Self::SetCopy { .. } | Self::Born { .. })
+    pub fn is_shard_leader_command(&self) -> bool {
+        matches!(self, Self::SetCopy { .. } | Self::LogInitialized { .. })
     }
 
     /// Whether an operator may submit this command, through any server.
     #[must_use]
-    pub fn is_of_operator(&self) -> bool {
+    pub fn is_operator_command(&self) -> bool {
         matches!(
             self,
             Self::Operator { .. }
@@ -315,7 +315,7 @@ impl ConfigCommand {
     /// Whether the command must not be resent while its outcome is unknown. A second application
     /// would be rejected, or would affect something created in between.
     #[must_use]
-    pub fn is_once(&self) -> bool {
+    pub fn is_unsafe_to_retry(&self) -> bool {
         match self {
             Self::CreateDatabase { .. }
             | Self::DropDatabase { .. }
@@ -328,7 +328,7 @@ impl ConfigCommand {
     }
 
     /// Whether the command can grow the encoded configuration by more than a few bytes.
-    pub(super) fn lengthens(&self) -> bool {
+    pub(super) fn may_grow_config(&self) -> bool {
         matches!(
             self,
             Self::CreateDatabase { .. }
@@ -367,6 +367,9 @@ pub(super) fn change<T: PartialEq>(place: &mut T, value: T) -> Applied {
     Applied::Changed
 }
 
-pub(super) fn server_mut(held: &mut Configuration, node: NodeId) -> Result<&mut Server, Rejection> {
-    held.servers.get_mut(&node).ok_or_else(|| Rejection::UnknownServer { server: node.short() })
+pub(super) fn server_mut(
+    config: &mut Configuration,
+    node: NodeId,
+) -> Result<&mut Server, Rejection> {
+    config.servers.get_mut(&node).ok_or_else(|| Rejection::UnknownServer { server: node.short() })
 }

@@ -13,10 +13,10 @@ use crate::raft::Membership;
 /// The shard that every database has.
 pub const MAIN: &str = "main";
 /// The name `*`. As a shard name it sets the defaults for all shards, including [`MAIN`].
-pub const EVERY: &str = "*";
+pub const WILDCARD: &str = "*";
 /// Names of OrientDB's internal clusters. Configuration files may list them, but they never become
 /// shards.
-pub const HOLLOW: [&str; 2] = ["internal", "index"];
+pub const IGNORED_SHARD_NAMES: [&str; 2] = ["internal", "index"];
 
 /// How many copies must take part in a write or a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub enum ExecutionMode {
 
 /// An entry in a shard's server list, as written by an operator.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum PlaceRule {
+pub enum PlacementRule {
     /// The server of this name, even if it is not in the cluster yet.
     Server(String),
     /// `<NEW_NODE>`: every server that is not listed by name.
@@ -81,7 +81,8 @@ pub struct Settings {
     /// always a replica here too.
     pub roles: BTreeMap<String, Role>,
     /// `servers` of `*`: the placement of shards that have none of their own.
-    pub places: Vec<PlaceRule>,
+    #[serde(rename = "places")]
+    pub placements: Vec<PlacementRule>,
     /// `owner` of `*`: the static owner of those shards.
     pub owner: Option<String>,
     /// `dataCenters`: server names by data centre. Clients prefer servers in their own.
@@ -109,8 +110,8 @@ impl Default for Settings {
             read_your_writes: true,
             execution_mode: ExecutionMode::Undefined,
             auto_deploy: true,
-            roles: BTreeMap::from([(EVERY.to_owned(), Role::Master)]),
-            places: vec![PlaceRule::NewNode],
+            roles: BTreeMap::from([(WILDCARD.to_owned(), Role::Master)]),
+            placements: vec![PlacementRule::NewNode],
             owner: None,
             data_centers: BTreeMap::new(),
         }
@@ -150,13 +151,13 @@ pub(super) fn role_in(settings: &Settings, server: &Server) -> Role {
 
 /// The role that `settings` give to a server name, ignoring its role in the cluster.
 pub(super) fn role_of_name(settings: &Settings, name: &str) -> Role {
-    let listed = settings.roles.get(name).or_else(|| settings.roles.get(EVERY));
+    let listed = settings.roles.get(name).or_else(|| settings.roles.get(WILDCARD));
     listed.copied().unwrap_or(Role::Master)
 }
 
 /// An entry in a shard's server list, as stored in the configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Place {
+pub enum PlacementEntry {
     /// A server listed by name. The entry stays while that server is away, removed or not yet
     /// joined.
     Named(String),
@@ -214,7 +215,7 @@ impl CopyStatus {
 
     /// Whether the copy is known to hold all committed entries, apart from those in flight.
     #[must_use]
-    pub fn is_whole(self) -> bool {
+    pub fn is_complete(self) -> bool {
         matches!(self, Self::Online | Self::Backup)
     }
 }
@@ -226,8 +227,8 @@ pub struct Shard {
     pub log: LogId,
     /// The servers that should hold a copy, in order. Each server and the `<NEW_NODE>` marker
     /// appear at most once.
-    pub places: Vec<Place>,
-    /// The name of the static owner, which is always in `places`. While that server is away, the
+    pub placements: Vec<PlacementEntry>,
+    /// The name of the static owner, which is always in `placements`. While that server is away, the
     /// shard has no owner.
     pub owner: Option<String>,
     /// Overrides [`Settings::write_quorum`].
@@ -236,18 +237,18 @@ pub struct Shard {
     pub read_quorum: Option<QuorumRule>,
     /// Overrides [`Settings::read_your_writes`].
     pub read_your_writes: Option<bool>,
-    /// The status of the copy on each server in `places`.
+    /// The status of the copy on each server in `placements`.
     pub copies: BTreeMap<NodeId, CopyStatus>,
     /// The configuration version that last changed `copies`. Status requests based on an earlier
     /// version are rejected.
     pub revised: ConfigVersion,
-    /// How the log is bootstrapped. `None` once no initial voter may still initialize it.
-    pub founding: Option<Founding>,
+    /// How the log is bootstrapped. `NotNeeded` once no initial voter may still initialize it.
+    pub bootstrap: Option<ShardBootstrap>,
 }
 
 /// The location of an imported shard's content in the importer's former data directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Origin {
+pub struct ImportOrigin {
     /// The dissolved source cluster.
     pub cluster: ClusterId,
     /// The importer's id in the source cluster.
@@ -258,7 +259,7 @@ pub struct Origin {
 
 /// The bootstrap state of a shard's log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Founding {
+pub struct ShardBootstrap {
     /// The membership in the log's first entry. It never changes.
     pub first: Membership,
     /// The initial voters that may still write the first entry. The set only shrinks, and the
@@ -267,7 +268,7 @@ pub struct Founding {
     /// Whether the log has had a leader, which implies that a quorum of the initial voters holds
     /// it.
     pub led: bool,
-    /// The imported content that the log starts from, held by the only initial voter. `None` for an
+    /// The imported content that the log starts from, held by the only initial voter. `NotNeeded` for an
     /// empty shard.
-    pub origin: Option<Origin>,
+    pub origin: Option<ImportOrigin>,
 }

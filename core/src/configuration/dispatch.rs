@@ -5,65 +5,73 @@ use super::document::{Absorption, Configuration, Defaults};
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
 use super::{archiving, bringing, databases, merging, servers, users};
-use crate::ids::{ClusterId, ConfigVersion, LogId, NodeId, Start};
+use crate::ids::{ClusterId, ConfigVersion, Incarnation, LogId, NodeId};
 
-/// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
+/// Applies `command` to the configuration, which is `NotNeeded` before the cluster is bootstrapped.
 ///
 /// # Errors
 /// A [`Rejection`], which is the same on every node. The configuration is then unchanged.
 pub fn apply(
-    document: &mut Option<Configuration>,
+    state: &mut Option<Configuration>,
     command: &ConfigCommand,
 ) -> Result<Applied, Rejection> {
-    if let ConfigCommand::Found { cluster, group, node, name, addresses, start, defaults } = command
+    if let ConfigCommand::Bootstrap {
+        cluster,
+        group,
+        node,
+        name,
+        addresses,
+        incarnation,
+        defaults,
+    } = command
     {
-        if document.is_some() {
-            return Err(Rejection::NotFounding);
+        if state.is_some() {
+            return Err(Rejection::InvalidBootstrapState);
         }
         check_server_name(name)?;
-        let founder = (*node, name.as_str(), *addresses, *start);
-        *document = Some(found(*cluster, group, founder, defaults));
+        let first_server = (*node, name.as_str(), *addresses, *incarnation);
+        *state = Some(initial_config(*cluster, group, first_server, defaults));
         return Ok(Applied::Changed);
     }
-    let Some(held) = document.as_mut() else { return Err(Rejection::NotFounding) };
-    if let Some(dissolved) = &held.dissolved_into {
+    let Some(config) = state.as_mut() else { return Err(Rejection::InvalidBootstrapState) };
+    if let Some(dissolved) = &config.dissolved_into {
         return Err(Rejection::Dissolved { into: dissolved.into });
     }
-    let applied = if command.lengthens() {
-        let mut trial = held.clone();
+    let applied = if command.may_grow_config() {
+        let mut trial = config.clone();
         let applied = transition(&mut trial, command)?;
-        check_length(held, &trial)?;
-        *held = trial;
+        check_size(config, &trial)?;
+        *config = trial;
         applied
     } else {
-        transition(held, command)?
+        transition(config, command)?
     };
     if applied == Applied::Changed {
-        held.version = held.version.next();
-        let online = u32::try_from(held.servers.len()).unwrap_or(u32::MAX);
-        held.expect_met = held.expect_met || online >= held.defaults.expect;
+        config.version = config.version.next();
+        let online = u32::try_from(config.servers.len()).unwrap_or(u32::MAX);
+        config.expect_met = config.expect_met || online >= config.defaults.expect;
     }
     Ok(applied)
 }
 
 /// The configuration, including all reserved imports, must fit in one snapshot packet. A
 /// configuration that is already too large may still shrink.
-fn check_length(before: &Configuration, after: &Configuration) -> Result<(), Rejection> {
-    let (bytes, max) = (after.bytes_promised(), Configuration::BYTES_MAX);
-    if bytes > max && bytes > before.bytes_promised() {
-        return Err(Rejection::DocumentFull { bytes, max });
+fn check_size(before: &Configuration, after: &Configuration) -> Result<(), Rejection> {
+    let (bytes, max) = (after.encoded_bytes_with_reserved(), Configuration::BYTES_MAX);
+    if bytes > max && bytes > before.encoded_bytes_with_reserved() {
+        return Err(Rejection::ConfigTooLarge { bytes, max });
     }
     Ok(())
 }
 
-fn found(
+fn initial_config(
     cluster: ClusterId,
     group: &str,
-    (node, name, addresses, start): (NodeId, &str, Addresses, Start),
+    (node, name, addresses, incarnation): (NodeId, &str, Addresses, Incarnation),
     defaults: &Defaults,
 ) -> Configuration {
     let version = ConfigVersion(1);
-    let founder = Server {
+    let first_server = Server {
         name: name.to_owned(),
         // The first server must vote, so it is a master whatever the defaults say.
         role: Role::Master,
@@ -71,7 +79,7 @@ fn found(
         status: ServerStatus::Online,
         addresses,
         joined: version,
-        start: Some(start),
+        incarnation: Some(incarnation),
         replaces: None,
     };
     Configuration {
@@ -79,14 +87,14 @@ fn found(
         origin: cluster,
         group: group.to_owned(),
         version,
-        servers: [(node, founder)].into(),
+        servers: [(node, first_server)].into(),
         defaults: defaults.clone(),
         expect_met: defaults.expect <= 1,
-        turns: vec![node],
+        owner_slots: vec![node],
         databases: Default::default(),
         last_log: LogId::CONFIGURATION,
         absorbed: Default::default(),
-        bringing: Default::default(),
+        reservations: Default::default(),
         expelled: Default::default(),
         departed: Default::default(),
         dissolved_into: None,
@@ -94,56 +102,60 @@ fn found(
     }
 }
 
-fn transition(held: &mut Configuration, command: &ConfigCommand) -> Result<Applied, Rejection> {
+fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<Applied, Rejection> {
     match command {
-        ConfigCommand::Found { .. } => Err(Rejection::NotFounding),
-        ConfigCommand::Join { node, name, addresses, start, dissolved_from, brings } => {
-            let from = dissolved_from.map(|cluster| (cluster, *brings));
-            servers::join(held, *node, name, (*addresses, *start), from)
+        ConfigCommand::Bootstrap { .. } => Err(Rejection::InvalidBootstrapState),
+        ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id } => {
+            let from = dissolved_from.map(|cluster| (cluster, *importer_id));
+            servers::join(config, *node, name, (*addresses, *incarnation), from)
         }
-        ConfigCommand::SetStatus { node, status, addresses, start } => {
-            servers::set_status(held, *node, (*status, *addresses), *start)
+        ConfigCommand::SetStatus { node, status, addresses, incarnation } => {
+            servers::set_status(config, *node, (*status, *addresses), *incarnation)
         }
         ConfigCommand::Operator { node, name, change } => {
-            servers::operate(held, *node, name.as_deref(), *change)
+            servers::apply_operator_change(config, *node, name.as_deref(), *change)
         }
-        ConfigCommand::Remove { node, reason } => servers::remove(held, *node, *reason),
-        ConfigCommand::SetRole { node, role } => servers::set_role(held, *node, *role),
+        ConfigCommand::Remove { node, reason } => servers::remove(config, *node, *reason),
+        ConfigCommand::SetRole { node, role } => servers::set_role(config, *node, *role),
         ConfigCommand::SetRegistration { node, registration } => {
-            Ok(change(&mut server_mut(held, *node)?.registration, *registration))
+            Ok(change(&mut server_mut(config, *node)?.registration, *registration))
         }
-        ConfigCommand::Absorb { cluster } => merging::absorb(held, *cluster),
-        ConfigCommand::WithdrawAbsorb { cluster } => match held.absorbed.get(cluster) {
+        ConfigCommand::Absorb { cluster } => merging::absorb(config, *cluster),
+        ConfigCommand::WithdrawAbsorb { cluster } => match config.absorbed.get(cluster) {
             // An offer with a reservation is released only by the source cluster or an operator.
-            Some(Absorption::Offered) if held.bringing.contains_key(cluster) => {
+            Some(Absorption::Offered) if config.reservations.contains_key(cluster) => {
                 Ok(Applied::Unchanged)
             }
             Some(Absorption::Offered) => {
-                held.absorbed.remove(cluster);
+                config.absorbed.remove(cluster);
                 Ok(Applied::Changed)
             }
             Some(Absorption::Done | Absorption::Abandoned) | None => Ok(Applied::Unchanged),
         },
-        ConfigCommand::Absorbed { cluster } => merging::absorbed(held, *cluster),
-        ConfigCommand::Dissolve { into, addresses } => merging::dissolve(held, *into, addresses),
-        ConfigCommand::Reserve { cluster, bringing: what } => {
-            bringing::reserve(held, *cluster, what)
+        ConfigCommand::Absorbed { cluster } => merging::mark_absorbed(config, *cluster),
+        ConfigCommand::Dissolve { into, addresses } => merging::dissolve(config, *into, addresses),
+        ConfigCommand::Reserve { cluster, reservation } => {
+            bringing::reserve(config, *cluster, reservation)
         }
-        ConfigCommand::Release { cluster, attempt } => bringing::release(held, *cluster, *attempt),
-        ConfigCommand::DissolveBringing { into, addresses, databases } => {
-            bringing::dissolve(held, *into, addresses, databases)
+        ConfigCommand::Release { cluster, attempt } => {
+            bringing::release(config, *cluster, *attempt)
+        }
+        ConfigCommand::DissolveImporting { into, addresses, databases } => {
+            bringing::dissolve(config, *into, addresses, databases)
         }
         ConfigCommand::DissolveArchiving { into, addresses, databases, archived } => {
-            archiving::dissolve(held, *into, addresses, databases, archived)
+            archiving::dissolve(config, *into, addresses, databases, archived)
         }
-        ConfigCommand::Readmit { cluster } => Ok(archiving::readmit(held, *cluster)),
-        ConfigCommand::Recover { cluster, survivor } => merging::recover(held, *cluster, *survivor),
-        ConfigCommand::User { name, change } => users::transition(held, name, change),
-        ConfigCommand::DropDatabase { name } => match held.databases.remove(name) {
+        ConfigCommand::Readmit { cluster } => Ok(archiving::readmit(config, *cluster)),
+        ConfigCommand::Recover { cluster, survivor } => {
+            merging::recover(config, *cluster, *survivor)
+        }
+        ConfigCommand::User { name, change } => users::transition(config, name, change),
+        ConfigCommand::DropDatabase { name } => match config.databases.remove(name) {
             Some(_) => Ok(Applied::Changed),
-            None => bringing::give_up(held, name)
+            None => bringing::drop_reserved_name(config, name)
                 .ok_or_else(|| Rejection::UnknownDatabase { name: name.clone() }),
         },
-        of_databases => databases::transition(held, of_databases),
+        database_command => databases::transition(config, database_command),
     }
 }

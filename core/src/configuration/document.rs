@@ -8,17 +8,17 @@ use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 
 use super::database::Database;
-use super::reservation::Bringing;
+use super::reservation::ImportReservation;
 use super::server::{Registration, Role, Server};
 use super::user::User;
-use crate::ids::{ClusterId, ConfigVersion, LogId, NodeId, Start};
+use crate::ids::{ClusterId, ConfigVersion, Incarnation, LogId, NodeId};
 
 /// When an unreachable dynamic server is removed (`autoRemoveOfflineServers`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum AutoRemove {
     /// As soon as it is considered unreachable (0, the default).
     #[default]
-    AtOnce,
+    Immediately,
     /// After it has been `AWAY` for this many milliseconds.
     AfterMs(u64),
     /// Never (−1), like a static server.
@@ -44,7 +44,7 @@ impl Default for Defaults {
         Self {
             new_node_strategy: Registration::Static,
             roles: BTreeMap::from([("*".to_owned(), Role::Master)]),
-            auto_remove: AutoRemove::AtOnce,
+            auto_remove: AutoRemove::Immediately,
             expect: 0,
         }
     }
@@ -101,7 +101,7 @@ pub struct Configuration {
     pub expect_met: bool,
     /// The slots used to spread shard ownership: one for each current or former server. A new
     /// server reuses the slot of a removed one. At most [`Configuration::SERVERS_MAX`].
-    pub turns: Vec<NodeId>,
+    pub owner_slots: Vec<NodeId>,
     /// The databases, by name; at most [`Configuration::DATABASES_MAX`].
     pub databases: BTreeMap<String, Arc<Database>>,
     /// The highest log id assigned to a shard. Ids are never reused.
@@ -115,10 +115,10 @@ pub struct Configuration {
     /// The removal version and last incarnation of each former server, until it rejoins. This lets
     /// any member detect an outdated copy of that server's data directory, which may lack
     /// acknowledged entries. The newest [`Configuration::DEPARTED_MAX`] are kept.
-    pub departed: BTreeMap<NodeId, (ConfigVersion, Start)>,
+    pub departed: BTreeMap<NodeId, (ConfigVersion, Incarnation)>,
     /// Import reservations by source cluster, until the importer joins. Every key is also in
     /// `absorbed`.
-    pub bringing: BTreeMap<ClusterId, Bringing>,
+    pub reservations: BTreeMap<ClusterId, ImportReservation>,
     /// Set once this cluster has dissolved. No further command is accepted.
     pub dissolved_into: Option<Dissolved>,
     /// The HTTP users by name, at most [`Configuration::USERS_MAX`]. If there are any, one is an
@@ -134,16 +134,16 @@ pub struct Dissolved {
     /// The addresses of up to 16 of its servers, at the time of the dissolution.
     pub addresses: Vec<SocketAddr>,
     /// Whether this cluster's only server imports its databases there.
-    pub brings: bool,
+    pub imports_databases: bool,
 }
 
 impl Configuration {
     /// The last recorded incarnation of a current or former server.
     #[must_use]
-    pub fn last_start(&self, node: NodeId) -> Option<Start> {
+    pub fn last_incarnation(&self, node: NodeId) -> Option<Incarnation> {
         match self.servers.get(&node) {
-            Some(server) => server.start,
-            None => self.departed.get(&node).map(|(_, start)| *start),
+            Some(server) => server.incarnation,
+            None => self.departed.get(&node).map(|(_, incarnation)| *incarnation),
         }
     }
 

@@ -11,7 +11,7 @@
 //! would be two of its three voters and elect a leader of an empty log, next to the log of `{A, D,
 //! E}`. The shard would have two histories.
 //!
-//! A voter may therefore write the first entry only while it is in [`Founding::unborn`]. It leaves
+//! A voter may therefore write the first entry only while it is in [`ShardBootstrap::unborn`]. It leaves
 //! that set permanently when the log's leader has seen it hold the log, or when it loses its
 //! placement or is removed from the cluster.
 //!
@@ -24,7 +24,7 @@
 //! which it is still pending. A node that deletes logs must also follow these rules:
 //!
 //! * It stores the configuration version through which it has initialized all its logs, atomically
-//!   with the entries from [`Configuration::logs_to_begin`], and never initializes a log from that
+//!   with the entries from [`Configuration::logs_to_initialize`], and never initializes a log from that
 //!   version or earlier again. A log already received from its leader is left unchanged.
 //! * Without the log it grants no vote. A copy created by replication votes only once its log
 //!   contains a membership from a later configuration version than the one that created the copy.
@@ -33,23 +33,23 @@
 
 use std::collections::BTreeSet;
 
-use super::database::{Founding, Shard};
+use super::database::{Shard, ShardBootstrap};
 use super::document::Configuration;
 use crate::ids::{ConfigVersion, Index, LogId, NodeId, Term};
-use crate::raft::{Entry, Half, Membership, Payload, Quorum};
+use crate::raft::{Entry, Membership, Payload, Quorum, VoterSet};
 
-impl Founding {
+impl ShardBootstrap {
     pub(super) fn new(voters: BTreeSet<NodeId>, tie_breaker: NodeId, at: ConfigVersion) -> Self {
         assert!(voters.contains(&tie_breaker), "the tie-breaker is one of the voters");
-        let unborn = voters.clone();
-        let incoming = Half { voters, tie_breaker: Some(tie_breaker) };
+        let pending_voters = voters.clone();
+        let incoming = VoterSet { voters, tie_breaker: Some(tie_breaker) };
         let first = Membership { incoming, version: at, ..Membership::default() };
-        Self { first, unborn, led: false, origin: None }
+        Self { first, unborn: pending_voters, led: false, origin: None }
     }
 
     /// Removes the pending voters that lost their placement, unless the log could not start without
     /// them.
-    fn forget(&mut self, placed: &BTreeSet<NodeId>) {
+    fn remove_unplaced(&mut self, placed: &BTreeSet<NodeId>) {
         let gone: Vec<NodeId> = self.unborn.difference(placed).copied().collect();
         for node in gone {
             let rest = |id: NodeId| id != node && self.unborn.contains(&id);
@@ -63,41 +63,49 @@ impl Founding {
 impl Configuration {
     /// The logs that `node` must initialize, each with its committed first entry.
     ///
-    /// `begun` is the stored configuration version through which the node has initialized all logs.
+    /// `initialized_through` is the stored configuration version through which the node has initialized all logs.
     /// The caller replaces it with this version in the same write, and skips logs that it already
     /// holds.
     #[must_use]
-    pub fn logs_to_begin(&self, node: NodeId, begun: ConfigVersion) -> Vec<(LogId, Entry)> {
-        let first = |shard: &Shard| Some((shard.log, shard.first_entry(node, begun)?));
+    pub fn logs_to_initialize(
+        &self,
+        node: NodeId,
+        initialized_through: ConfigVersion,
+    ) -> Vec<(LogId, Entry)> {
+        let first =
+            |shard: &Shard| Some((shard.log, shard.first_entry(node, initialized_through)?));
         self.shards().filter_map(|shard| first(shard.shard)).collect()
     }
 }
 
 impl Shard {
-    /// The log's first entry, if `node` must write it: see [`Configuration::logs_to_begin`].
+    /// The log's first entry, if `node` must write it: see [`Configuration::logs_to_initialize`].
     #[must_use]
-    pub fn first_entry(&self, node: NodeId, begun: ConfigVersion) -> Option<Entry> {
-        let founding = self.founding.as_ref()?;
-        if !founding.unborn.contains(&node) || founding.first.version <= begun {
+    pub fn first_entry(&self, node: NodeId, initialized_through: ConfigVersion) -> Option<Entry> {
+        let bootstrap = self.bootstrap.as_ref()?;
+        if !bootstrap.unborn.contains(&node) || bootstrap.first.version <= initialized_through {
             return None;
         }
-        let payload = Payload::Membership(founding.first.clone());
+        let payload = Payload::Membership(bootstrap.first.clone());
         Some(Entry { index: Index(1), term: Term(1), payload })
     }
 
     /// The bootstrap state that remains when the shard is placed only on `placed`.
-    pub(super) fn founding_among(&self, placed: &BTreeSet<NodeId>) -> Option<Founding> {
-        let mut founding = self.founding.clone()?;
-        founding.forget(placed);
-        Some(founding).filter(|f| !f.unborn.is_empty())
+    pub(super) fn bootstrap_with_placement(
+        &self,
+        placed: &BTreeSet<NodeId>,
+    ) -> Option<ShardBootstrap> {
+        let mut bootstrap = self.bootstrap.clone()?;
+        bootstrap.remove_unplaced(placed);
+        Some(bootstrap).filter(|f| !f.unborn.is_empty())
     }
 
     /// The bootstrap state that remains after a leader has seen `nodes` hold the log.
-    pub(super) fn founding_after(&self, nodes: &BTreeSet<NodeId>) -> Option<Founding> {
-        let mut founding = self.founding.clone()?;
-        founding.led = true;
-        founding.unborn.retain(|id| !nodes.contains(id));
-        founding.forget(&self.copies.keys().copied().collect());
-        Some(founding).filter(|f| !f.unborn.is_empty())
+    pub(super) fn bootstrap_without(&self, nodes: &BTreeSet<NodeId>) -> Option<ShardBootstrap> {
+        let mut bootstrap = self.bootstrap.clone()?;
+        bootstrap.led = true;
+        bootstrap.unborn.retain(|id| !nodes.contains(id));
+        bootstrap.remove_unplaced(&self.copies.keys().copied().collect());
+        Some(bootstrap).filter(|f| !f.unborn.is_empty())
     }
 }

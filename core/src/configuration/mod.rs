@@ -45,18 +45,18 @@ mod validation;
 
 pub use command::{Applied, ConfigCommand, OperatorChange, RemoveReason};
 pub use database::{
-    CopyStatus, Database, EVERY, ExecutionMode, Founding, HOLLOW, MAIN, Origin, Place, PlaceRule,
-    QuorumRule, Settings, Shard,
+    CopyStatus, Database, ExecutionMode, IGNORED_SHARD_NAMES, ImportOrigin, MAIN, PlacementEntry,
+    PlacementRule, QuorumRule, Settings, Shard, ShardBootstrap, WILDCARD,
 };
 pub use dispatch::apply;
 pub use document::{Absorption, AutoRemove, Configuration, Defaults, Dissolved};
 pub(crate) use merging::take_over;
-pub use moves::{Presence, ShardMoves, preview, what_moves};
+pub use moves::{ShardChange, ShardPresence, placement_changes, preview};
 pub use ownership::{ShardRef, preferred_owner};
-pub use plan::{Reach, plan, plan_shard};
+pub use plan::{PeerHealth, plan, plan_shard};
 pub use problems::problems;
 pub use rejection::{Rejection, check_server_name};
-pub use reservation::{Attempt, Bringing, Brought};
+pub use reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 pub use rules::{DatabaseRules, ShardRules};
 pub use server::{Addresses, Registration, Role, Server, ServerStatus};
 pub use user::{AccessToken, PasswordHash, TokenHash, User, UserChange, UserRole};

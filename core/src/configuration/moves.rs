@@ -13,7 +13,7 @@ use crate::ids::{LogId, NodeId};
 
 /// Whether a shard exists before and after a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Presence {
+pub enum ShardPresence {
     /// The shard exists before and after.
     Kept,
     /// The shard is created.
@@ -24,13 +24,13 @@ pub enum Presence {
 
 /// The effect of a change on one shard. Servers are listed by name, in placement order.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ShardMoves {
+pub struct ShardChange {
     /// The database name.
     pub database: String,
     /// The shard name.
     pub shard: String,
     /// Whether the shard is created, dropped or kept.
-    pub presence: Presence,
+    pub presence: ShardPresence,
     /// The servers that gain a copy.
     pub gains: Vec<String>,
     /// The servers that lose their copy.
@@ -43,9 +43,9 @@ pub struct ShardMoves {
     pub owner_after: Option<String>,
 }
 
-impl ShardMoves {
-    fn is_nothing(&self) -> bool {
-        self.presence == Presence::Kept
+impl ShardChange {
+    fn is_empty(&self) -> bool {
+        self.presence == ShardPresence::Kept
             && self.gains.is_empty()
             && self.loses.is_empty()
             && self.awaited.is_empty()
@@ -53,18 +53,18 @@ impl ShardMoves {
     }
 }
 
-impl fmt::Display for ShardMoves {
+impl fmt::Display for ShardChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}:", self.database, self.shard)?;
         match self.presence {
-            Presence::Kept => {}
-            Presence::Added => f.write_str(" is new;")?,
-            Presence::Dropped => f.write_str(" is dropped;")?,
+            ShardPresence::Kept => {}
+            ShardPresence::Added => f.write_str(" is new;")?,
+            ShardPresence::Dropped => f.write_str(" is dropped;")?,
         }
         let lists =
             [("on", &self.gains), ("no longer on", &self.loses), ("waiting for", &self.awaited)];
-        for (what, names) in lists.into_iter().filter(|(_, names)| !names.is_empty()) {
-            write!(f, " {what} {};", names.join(", "))?;
+        for (label, names) in lists.into_iter().filter(|(_, names)| !names.is_empty()) {
+            write!(f, " {label} {};", names.join(", "))?;
         }
         let name = |owner: &Option<String>| owner.clone().unwrap_or_else(|| "none".to_owned());
         if self.owner_before == self.owner_after {
@@ -78,21 +78,21 @@ impl fmt::Display for ShardMoves {
 /// The shards that differ between two configuration versions. A shard that was dropped and
 /// recreated appears as both dropped and added.
 #[must_use]
-pub fn what_moves(before: &Configuration, after: &Configuration) -> Vec<ShardMoves> {
-    let same = |shard: ShardRef<'_>, document: &Configuration| {
-        let other = document.shard(shard.database_name, shard.name);
+pub fn placement_changes(before: &Configuration, after: &Configuration) -> Vec<ShardChange> {
+    let same = |shard: ShardRef<'_>, config: &Configuration| {
+        let other = config.shard(shard.database_name, shard.name);
         other.is_some_and(|other| other.shard.log == shard.shard.log)
     };
     let dropped = before.shards().filter(|shard| !same(*shard, after));
-    let mut all: Vec<(LogId, ShardMoves)> =
+    let mut all: Vec<(LogId, ShardChange)> =
         dropped.map(|shard| (shard.shard.log, moves(Some(shard), None))).collect();
     for shard in after.shards() {
         let old = before.shard(shard.database_name, shard.name);
         let old = old.filter(|old| old.shard.log == shard.shard.log);
         all.push((shard.shard.log, moves(old, Some(shard))));
     }
-    all.retain(|(_, moves)| !moves.is_nothing());
-    let name = |moves: &ShardMoves| (moves.database.clone(), moves.shard.clone());
+    all.retain(|(_, moves)| !moves.is_empty());
+    let name = |moves: &ShardChange| (moves.database.clone(), moves.shard.clone());
     all.sort_by_cached_key(|(log, moves)| (name(moves), *log));
     all.into_iter().map(|(_, moves)| moves).collect()
 }
@@ -102,19 +102,19 @@ pub fn what_moves(before: &Configuration, after: &Configuration) -> Vec<ShardMov
 /// # Errors
 /// The [`Rejection`] of the command.
 pub fn preview(
-    document: &Configuration,
+    config: &Configuration,
     command: &ConfigCommand,
-) -> Result<Vec<ShardMoves>, Rejection> {
-    let mut after = Some(document.clone());
+) -> Result<Vec<ShardChange>, Rejection> {
+    let mut after = Some(config.clone());
     apply(&mut after, command)?;
-    Ok(after.map_or_else(Vec::new, |after| what_moves(document, &after)))
+    Ok(after.map_or_else(Vec::new, |after| placement_changes(config, &after)))
 }
 
-fn moves(before: Option<ShardRef<'_>>, after: Option<ShardRef<'_>>) -> ShardMoves {
+fn moves(before: Option<ShardRef<'_>>, after: Option<ShardRef<'_>>) -> ShardChange {
     let (any, presence) = match (before, after) {
-        (Some(_), Some(after)) => (after, Presence::Kept),
-        (None, Some(after)) => (after, Presence::Added),
-        (Some(before), None) => (before, Presence::Dropped),
+        (Some(_), Some(after)) => (after, ShardPresence::Kept),
+        (None, Some(after)) => (after, ShardPresence::Added),
+        (Some(before), None) => (before, ShardPresence::Dropped),
         (None, None) => unreachable!("a shard must exist before or after the change"),
     };
     let ids = |shard: Option<ShardRef<'_>>| -> BTreeSet<NodeId> {
@@ -124,14 +124,14 @@ fn moves(before: Option<ShardRef<'_>>, after: Option<ShardRef<'_>>) -> ShardMove
         let servers = shard.into_iter().flat_map(ShardRef::servers);
         servers.filter(|(id, _)| !others.contains(id)).map(|(_, s)| s.name.clone()).collect()
     };
-    let known: BTreeSet<&str> = before.into_iter().flat_map(ShardRef::awaited).collect();
+    let known: BTreeSet<&str> = before.into_iter().flat_map(ShardRef::missing_servers).collect();
     let awaited =
-        after.into_iter().flat_map(ShardRef::awaited).filter(|name| !known.contains(name));
+        after.into_iter().flat_map(ShardRef::missing_servers).filter(|name| !known.contains(name));
     let owner = |shard: Option<ShardRef<'_>>| {
         let shard = shard?;
-        shard.preferred_owner().map(|owner| shard.document.name_of(owner))
+        shard.preferred_owner().map(|owner| shard.config.name_of(owner))
     };
-    ShardMoves {
+    ShardChange {
         database: any.database_name.to_owned(),
         shard: any.name.to_owned(),
         presence,

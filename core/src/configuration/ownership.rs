@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::database::{CopyStatus, Database, Place, QuorumRule, Shard};
+use super::database::{CopyStatus, Database, PlacementEntry, QuorumRule, Shard};
 use super::document::Configuration;
 use super::rotation;
 use super::server::{Role, Server, ServerStatus};
@@ -12,7 +12,7 @@ use crate::ids::{LogId, NodeId};
 #[derive(Clone, Copy, Debug)]
 pub struct ShardRef<'a> {
     /// The cluster configuration.
-    pub document: &'a Configuration,
+    pub config: &'a Configuration,
     /// The database name.
     pub database_name: &'a str,
     /// The database.
@@ -28,8 +28,8 @@ impl Configuration {
     pub fn shards(&self) -> impl Iterator<Item = ShardRef<'_>> {
         self.databases.iter().flat_map(move |(database_name, database)| {
             database.shards.iter().map(move |(name, shard)| {
-                let document = self;
-                ShardRef { document, database_name, database, name, shard }
+                let config = self;
+                ShardRef { config, database_name, database, name, shard }
             })
         })
     }
@@ -39,7 +39,7 @@ impl Configuration {
     pub fn shard<'a>(&'a self, database: &str, shard: &str) -> Option<ShardRef<'a>> {
         let (database_name, database) = self.databases.get_key_value(database)?;
         let (name, shard) = database.shards.get_key_value(shard)?;
-        Some(ShardRef { document: self, database_name, database, name, shard })
+        Some(ShardRef { config: self, database_name, database, name, shard })
     }
 
     /// Looks up a shard by log id. Linear in the number of shards.
@@ -65,11 +65,11 @@ impl Configuration {
 impl<'a> ShardRef<'a> {
     /// The servers on which the shard is placed, in placement order.
     pub fn servers(self) -> impl Iterator<Item = (NodeId, &'a Server)> {
-        let document = self.document;
-        self.shard.places.iter().filter_map(move |place| match place {
-            Place::Named(name) => document.by_name(name),
-            Place::Joined(node) => document.servers.get(node).map(|server| (*node, server)),
-            Place::NewNode => None,
+        let config = self.config;
+        self.shard.placements.iter().filter_map(move |place| match place {
+            PlacementEntry::Named(name) => config.by_name(name),
+            PlacementEntry::Joined(node) => config.servers.get(node).map(|server| (*node, server)),
+            PlacementEntry::NewNode => None,
         })
     }
 
@@ -80,23 +80,25 @@ impl<'a> ShardRef<'a> {
 
     /// The servers whose copies are recorded as holding the data, including offline ones.
     pub fn holders(self) -> impl Iterator<Item = NodeId> {
-        let holds = |status: CopyStatus| status.is_whole() || status == CopyStatus::Offline;
+        let holds = |status: CopyStatus| status.is_complete() || status == CopyStatus::Offline;
         self.shard.copies.iter().filter(move |(_, status)| holds(**status)).map(|(node, _)| *node)
     }
 
     /// Whether `node` has an `ONLINE` copy and no other master does. Taking it offline would leave
     /// the shard without an owner.
     #[must_use]
-    pub fn rests_on(self, node: NodeId) -> bool {
+    pub fn is_last_online_master(self, node: NodeId) -> bool {
         let online = |of: NodeId| self.shard.copies.get(&of) == Some(&CopyStatus::Online);
         online(node) && !self.masters().any(|(other, _)| other != node && online(other))
     }
 
     /// The names in the placement that match no server in the cluster.
-    pub fn awaited(self) -> impl Iterator<Item = &'a str> {
-        self.shard.places.iter().filter_map(move |place| match place {
-            Place::Named(name) if self.document.by_name(name).is_none() => Some(name.as_str()),
-            Place::Named(_) | Place::Joined(_) | Place::NewNode => None,
+    pub fn missing_servers(self) -> impl Iterator<Item = &'a str> {
+        self.shard.placements.iter().filter_map(move |place| match place {
+            PlacementEntry::Named(name) if self.config.by_name(name).is_none() => {
+                Some(name.as_str())
+            }
+            PlacementEntry::Named(_) | PlacementEntry::Joined(_) | PlacementEntry::NewNode => None,
         })
     }
 
@@ -129,29 +131,31 @@ impl<'a> ShardRef<'a> {
     /// differs per log.
     ///
     /// The order is stable: when a server goes away only its own shards move, and it gets exactly
-    /// those back. The rotation uses [`Configuration::turns`], which keeps the slots of former
+    /// those back. The rotation uses [`Configuration::owner_slots`], which keeps the slots of former
     /// servers.
     #[must_use]
     pub fn candidates(self) -> Vec<NodeId> {
         let online = |id: &NodeId| self.shard.copies.get(id) == Some(&CopyStatus::Online);
-        let fit =
+        let eligible =
             |(id, server): &(NodeId, &Server)| server.status == ServerStatus::Online && online(id);
-        let mut fit: BTreeSet<NodeId> = self.masters().filter(fit).map(|(id, _)| id).collect();
-        let by_name = |name: &str| self.document.by_name(name).map(|(id, _)| id);
-        let first = match self.shard.places.first() {
-            Some(Place::Named(name)) => by_name(name),
-            Some(Place::Joined(_) | Place::NewNode) | None => None,
+        let mut eligible: BTreeSet<NodeId> =
+            self.masters().filter(eligible).map(|(id, _)| id).collect();
+        let by_name = |name: &str| self.config.by_name(name).map(|(id, _)| id);
+        let first = match self.shard.placements.first() {
+            Some(PlacementEntry::Named(name)) => by_name(name),
+            Some(PlacementEntry::Joined(_) | PlacementEntry::NewNode) | None => None,
         };
         let preferred = self.shard.owner.as_deref().and_then(by_name).into_iter().chain(first);
-        let turns = &self.document.turns;
-        let in_turn = rotation::order(self.shard.log.previous().0, turns.len());
-        let in_turn = in_turn.into_iter().filter_map(|slot| turns.get(slot).copied());
-        let order: Vec<NodeId> = preferred.chain(in_turn).filter(|id| fit.remove(id)).collect();
-        assert!(fit.is_empty(), "every server must have an owner slot");
+        let slots = &self.config.owner_slots;
+        let in_turn = rotation::order(self.shard.log.previous().0, slots.len());
+        let in_turn = in_turn.into_iter().filter_map(|slot| slots.get(slot).copied());
+        let order: Vec<NodeId> =
+            preferred.chain(in_turn).filter(|id| eligible.remove(id)).collect();
+        assert!(eligible.is_empty(), "every server must have an owner slot");
         order
     }
 
-    /// The server that should own the shard and execute its writes. `None` while the static owner
+    /// The server that should own the shard and execute its writes. `NotNeeded` while the static owner
     /// is unavailable or no copy is `ONLINE`.
     #[must_use]
     pub fn preferred_owner(self) -> Option<NodeId> {
@@ -169,7 +173,7 @@ impl<'a> ShardRef<'a> {
     /// Whether `node` would be the owner if it led the log, and not a caretaker.
     #[must_use]
     pub fn may_own(self, node: NodeId) -> bool {
-        let named = |owner: &str| self.document.by_name(owner).is_some_and(|(id, _)| id == node);
+        let named = |owner: &str| self.config.by_name(owner).is_some_and(|(id, _)| id == node);
         self.shard.owner.as_deref().is_none_or(named)
     }
 }

@@ -4,94 +4,99 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::database::{CopyStatus, Place, PlaceRule, Shard};
+use super::database::{CopyStatus, PlacementEntry, PlacementRule, Shard};
 use super::document::Configuration;
 use super::server::ServerStatus;
 use crate::ids::{ConfigVersion, NodeId};
 
 /// Server ids by name, so that resolving thousands of shards needs no repeated scans.
-pub(super) type Names = BTreeMap<String, NodeId>;
+pub(super) type ServerIndex = BTreeMap<String, NodeId>;
 
-pub(super) fn names(held: &Configuration) -> Names {
-    held.servers.iter().map(|(id, server)| (server.name.clone(), *id)).collect()
+pub(super) fn names(config: &Configuration) -> ServerIndex {
+    config.servers.iter().map(|(id, server)| (server.name.clone(), *id)).collect()
 }
 
 /// The server that a placement entry currently refers to, if any.
-pub(super) fn resolve(place: &Place, names: &Names) -> Option<NodeId> {
+pub(super) fn resolve(place: &PlacementEntry, names: &ServerIndex) -> Option<NodeId> {
     match place {
-        Place::Named(name) => names.get(name).copied(),
-        Place::Joined(node) => Some(*node),
-        Place::NewNode => None,
+        PlacementEntry::Named(name) => names.get(name).copied(),
+        PlacementEntry::Joined(node) => Some(*node),
+        PlacementEntry::NewNode => None,
     }
 }
 
 /// Expands `rules` to placement entries. The marker stands for all servers that are not named:
 /// first those in `before`, in that order, then the rest by join time.
-pub(super) fn places(held: &Configuration, rules: &[PlaceRule], before: &[Place]) -> Vec<Place> {
-    let named = |name: &str| rules.contains(&PlaceRule::Server(name.to_owned()));
-    let unnamed = held.servers.iter().filter(|(_, server)| !named(&server.name));
-    let rank = |id: &NodeId| before.iter().position(|place| *place == Place::Joined(*id));
+pub(super) fn placements(
+    config: &Configuration,
+    rules: &[PlacementRule],
+    before: &[PlacementEntry],
+) -> Vec<PlacementEntry> {
+    let named = |name: &str| rules.contains(&PlacementRule::Server(name.to_owned()));
+    let unnamed = config.servers.iter().filter(|(_, server)| !named(&server.name));
+    let rank = |id: &NodeId| before.iter().position(|place| *place == PlacementEntry::Joined(*id));
     let mut joined: Vec<_> =
         unnamed.map(|(id, server)| (rank(id).unwrap_or(usize::MAX), server.joined, *id)).collect();
     joined.sort_unstable();
-    let mut places = Vec::new();
+    let mut placements = Vec::new();
     for rule in rules {
         match rule {
-            PlaceRule::Server(name) => places.push(Place::Named(name.clone())),
-            PlaceRule::NewNode => {
-                places.extend(joined.drain(..).map(|(_, _, id)| Place::Joined(id)));
-                places.push(Place::NewNode);
+            PlacementRule::Server(name) => placements.push(PlacementEntry::Named(name.clone())),
+            PlacementRule::NewNode => {
+                placements.extend(joined.drain(..).map(|(_, _, id)| PlacementEntry::Joined(id)));
+                placements.push(PlacementEntry::NewNode);
             }
         }
     }
     let mut seen = BTreeSet::new();
-    places.retain(|place| match place {
-        Place::Named(name) => seen.insert(Some(name.clone())),
-        Place::NewNode => seen.insert(None),
-        Place::Joined(_) => true,
+    placements.retain(|place| match place {
+        PlacementEntry::Named(name) => seen.insert(Some(name.clone())),
+        PlacementEntry::NewNode => seen.insert(None),
+        PlacementEntry::Joined(_) => true,
     });
-    places
+    placements
 }
 
 /// Places a new server: it takes over its predecessor's entries and is inserted before every
 /// `<NEW_NODE>` marker.
-pub(super) fn enter(held: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
-    let name = held.name_of(node);
-    change_shards(held, |shard| {
-        let mut places = shard.places.clone();
-        for place in &mut places {
-            if replaces.is_some_and(|old| *place == Place::Joined(old)) {
-                *place = Place::Joined(node);
+pub(super) fn add_server(config: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
+    let name = config.name_of(node);
+    change_shards(config, |shard| {
+        let mut placements = shard.placements.clone();
+        for place in &mut placements {
+            if replaces.is_some_and(|old| *place == PlacementEntry::Joined(old)) {
+                *place = PlacementEntry::Joined(node);
             }
         }
-        let listed =
-            places.iter().any(|p| *p == Place::Joined(node) || *p == Place::Named(name.clone()));
-        if let Some(mark) = places.iter().position(|place| *place == Place::NewNode)
+        let listed = placements.iter().any(|p| {
+            *p == PlacementEntry::Joined(node) || *p == PlacementEntry::Named(name.clone())
+        });
+        if let Some(marker) = placements.iter().position(|place| *place == PlacementEntry::NewNode)
             && !listed
         {
-            places.insert(mark, Place::Joined(node));
+            placements.insert(marker, PlacementEntry::Joined(node));
         }
-        (places != shard.places).then(|| Shard { places, ..shard.clone() })
+        (placements != shard.placements).then(|| Shard { placements, ..shard.clone() })
     });
-    take_turn(held, node, replaces);
-    adapt(held);
+    assign_owner_slot(config, node, replaces);
+    reconcile(config);
 }
 
 /// Renames a server in all placements and settings. Its copies are unaffected.
-pub(super) fn rename(held: &mut Configuration, from: &str, to: &str) {
-    let (was, is) = (PlaceRule::Server(from.to_owned()), PlaceRule::Server(to.to_owned()));
-    for database in held.databases.values_mut() {
+pub(super) fn rename(config: &mut Configuration, from: &str, to: &str) {
+    let (was, is) = (PlacementRule::Server(from.to_owned()), PlacementRule::Server(to.to_owned()));
+    for database in config.databases.values_mut() {
         let settings = &database.settings;
-        let meant = settings.places.contains(&was)
+        let mentioned = settings.placements.contains(&was)
             || settings.owner.as_deref() == Some(from)
             || settings.roles.contains_key(from)
             || settings.roles.contains_key(to)
             || settings.data_centers.values().flatten().any(|name| name == from);
-        if meant {
+        if mentioned {
             let settings = &mut Arc::make_mut(database).settings;
-            if settings.places.contains(&was) {
-                settings.places.retain(|rule| *rule != is);
-                for rule in settings.places.iter_mut().filter(|rule| **rule == was) {
+            if settings.placements.contains(&was) {
+                settings.placements.retain(|rule| *rule != is);
+                for rule in settings.placements.iter_mut().filter(|rule| **rule == was) {
                     *rule = is.clone();
                 }
             }
@@ -105,16 +110,16 @@ pub(super) fn rename(held: &mut Configuration, from: &str, to: &str) {
             settings.rename_in_data_centers(from, to);
         }
     }
-    change_shards(held, |shard| {
-        let was = Place::Named(from.to_owned());
+    change_shards(config, |shard| {
+        let was = PlacementEntry::Named(from.to_owned());
         let owns = shard.owner.as_deref() == Some(from);
-        if !owns && !shard.places.contains(&was) {
+        if !owns && !shard.placements.contains(&was) {
             return None;
         }
         let mut renamed = shard.clone();
-        let is = Place::Named(to.to_owned());
-        renamed.places.retain(|place| *place != is);
-        for place in renamed.places.iter_mut().filter(|place| **place == was) {
+        let is = PlacementEntry::Named(to.to_owned());
+        renamed.placements.retain(|place| *place != is);
+        for place in renamed.placements.iter_mut().filter(|place| **place == was) {
             *place = is.clone();
         }
         if owns {
@@ -122,31 +127,35 @@ pub(super) fn rename(held: &mut Configuration, from: &str, to: &str) {
         }
         Some(renamed)
     });
-    adapt(held);
+    reconcile(config);
 }
 
 /// Gives a joining server an owner slot: its previous one, its predecessor's, a former server's, or
 /// a new one.
-pub(super) fn take_turn(held: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
-    if held.turns.contains(&node) {
+pub(super) fn assign_owner_slot(
+    config: &mut Configuration,
+    node: NodeId,
+    replaces: Option<NodeId>,
+) {
+    if config.owner_slots.contains(&node) {
         return;
     }
-    let of_old = held.turns.iter().position(|id| Some(*id) == replaces);
-    let free = || held.turns.iter().position(|id| !held.servers.contains_key(id));
+    let of_old = config.owner_slots.iter().position(|id| Some(*id) == replaces);
+    let free = || config.owner_slots.iter().position(|id| !config.servers.contains_key(id));
     match of_old.or_else(free) {
-        Some(slot) => held.turns[slot] = node,
-        None => held.turns.push(node),
+        Some(slot) => config.owner_slots[slot] = node,
+        None => config.owner_slots.push(node),
     }
     assert!(
-        held.turns.len() <= Configuration::SERVERS_MAX,
+        config.owner_slots.len() <= Configuration::SERVERS_MAX,
         "there must be at most one owner slot per server"
     );
 }
 
 /// Marks the copies of a server that went away as unavailable, in the same configuration version.
-pub(super) fn gone_away(held: &mut Configuration, node: NodeId) {
-    let version = held.version.next();
-    change_shards(held, |shard| {
+pub(super) fn mark_copies_unavailable(config: &mut Configuration, node: NodeId) {
+    let version = config.version.next();
+    change_shards(config, |shard| {
         let status = shard.copies.get(&node)?;
         if matches!(status, CopyStatus::NotAvailable | CopyStatus::Offline) {
             return None;
@@ -160,35 +169,35 @@ pub(super) fn gone_away(held: &mut Configuration, node: NodeId) {
 
 /// Brings every shard in line with its placement: exactly the placed servers have a copy, and
 /// unplaced ones may no longer initialize the log.
-pub(super) fn adapt(held: &mut Configuration) {
-    let names = names(held);
-    let servers: BTreeSet<NodeId> = held.servers.keys().copied().collect();
-    let version = held.version.next();
-    change_shards(held, |shard| adapted(shard, &names, &servers, version));
+pub(super) fn reconcile(config: &mut Configuration) {
+    let names = names(config);
+    let servers: BTreeSet<NodeId> = config.servers.keys().copied().collect();
+    let version = config.version.next();
+    change_shards(config, |shard| reconciled(shard, &names, &servers, version));
 }
 
-fn adapted(
+fn reconciled(
     shard: &Shard,
-    names: &Names,
+    names: &ServerIndex,
     servers: &BTreeSet<NodeId>,
     version: ConfigVersion,
 ) -> Option<Shard> {
     let named = |node: &NodeId| {
-        let mut all = shard.places.iter().filter(|p| matches!(p, Place::Named(_)));
+        let mut all = shard.placements.iter().filter(|p| matches!(p, PlacementEntry::Named(_)));
         all.any(|place| resolve(place, names) == Some(*node))
     };
-    let mut places = shard.places.clone();
-    places.retain(|place| match place {
-        Place::Joined(node) => servers.contains(node) && !named(node),
-        Place::Named(_) | Place::NewNode => true,
+    let mut placements = shard.placements.clone();
+    placements.retain(|place| match place {
+        PlacementEntry::Joined(node) => servers.contains(node) && !named(node),
+        PlacementEntry::Named(_) | PlacementEntry::NewNode => true,
     });
-    let placed: BTreeSet<NodeId> = places.iter().filter_map(|p| resolve(p, names)).collect();
-    let founding = shard.founding_among(&placed);
+    let placed: BTreeSet<NodeId> = placements.iter().filter_map(|p| resolve(p, names)).collect();
+    let bootstrap = shard.bootstrap_with_placement(&placed);
     let same_copies = shard.copies.keys().eq(placed.iter());
-    if places == shard.places && same_copies && founding == shard.founding {
+    if placements == shard.placements && same_copies && bootstrap == shard.bootstrap {
         return None;
     }
-    let mut shard = Shard { places, founding, ..shard.clone() };
+    let mut shard = Shard { placements, bootstrap, ..shard.clone() };
     if !same_copies {
         shard.copies.retain(|node, _| placed.contains(node));
         for node in placed {
@@ -202,10 +211,10 @@ fn adapted(
 /// Replaces each shard for which `change` returns a new value. Untouched databases stay shared with
 /// the previous version.
 pub(super) fn change_shards(
-    held: &mut Configuration,
+    config: &mut Configuration,
     mut change: impl FnMut(&Shard) -> Option<Shard>,
 ) {
-    for database in held.databases.values_mut() {
+    for database in config.databases.values_mut() {
         let changed: Vec<(String, Arc<Shard>)> = database
             .shards
             .iter()
@@ -218,6 +227,6 @@ pub(super) fn change_shards(
 }
 
 /// Whether a server is recorded as online.
-pub(super) fn is_online(held: &Configuration, node: NodeId) -> bool {
-    held.servers.get(&node).is_some_and(|server| server.status == ServerStatus::Online)
+pub(super) fn is_online(config: &Configuration, node: NodeId) -> bool {
+    config.servers.get(&node).is_some_and(|server| server.status == ServerStatus::Online)
 }

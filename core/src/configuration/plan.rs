@@ -10,32 +10,32 @@ use super::ownership::ShardRef;
 use super::server::{Role, ServerStatus};
 use crate::faults::{self, Fault};
 use crate::ids::NodeId;
-use crate::raft::{Change, Half, Membership, Quorum};
+use crate::raft::{Membership, MembershipChange, Quorum, VoterSet};
 
 /// The leader's view of the other members during planning.
-pub struct Reach<'a> {
+pub struct PeerHealth<'a> {
     /// Whether the leader has heard from a node recently. True for the leader itself.
     pub reachable: &'a dyn Fn(NodeId) -> bool,
     /// Whether a member holds all committed entries. True for the leader itself.
     pub caught_up: &'a dyn Fn(NodeId) -> bool,
 }
 
-impl Reach<'_> {
+impl PeerHealth<'_> {
     /// Whether the log can rely on this node. Being reachable is not enough: a node that is far
     /// behind or has a hung disk acknowledges nothing.
-    fn is_able(&self, id: NodeId) -> bool {
+    fn is_healthy(&self, id: NodeId) -> bool {
         (self.reachable)(id) && (self.caught_up)(id)
     }
 
     /// Whether the healthy nodes form a quorum of the voter set.
-    fn can_decide(&self, half: &Half) -> bool {
-        Quorum::of_half(half).is_met(|id| self.is_able(id))
+    fn has_healthy_quorum(&self, voter_set: &VoterSet) -> bool {
+        Quorum::of_voter_set(voter_set).is_met(|id| self.is_healthy(id))
     }
 }
 
 /// The members that a log should have.
-struct Wanted<'a> {
-    document: &'a Configuration,
+struct DesiredMembership<'a> {
+    config: &'a Configuration,
     /// The masters, and whether each may be promoted to voter.
     masters: BTreeMap<NodeId, bool>,
     /// The nodes that should receive the log, as learners unless they vote.
@@ -46,7 +46,7 @@ struct Wanted<'a> {
     awaited: BTreeSet<NodeId>,
 }
 
-/// The next membership change for the configuration log, or `None` if none is needed or possible.
+/// The next membership change for the configuration log, or `NotNeeded` if none is needed or possible.
 ///
 /// Masters become voters once they have caught up; all other servers are learners. The tie-breaker
 /// stays with a reachable voter, unless that voter lags and the others are no quorum without it.
@@ -59,13 +59,14 @@ struct Wanted<'a> {
 pub fn plan(
     configuration: &Configuration,
     membership: &Membership,
-    reach: &Reach<'_>,
-) -> Option<Change> {
+    health: &PeerHealth<'_>,
+) -> Option<MembershipChange> {
     let masters = configuration.masters().map(|(id, _)| (id, true)).collect();
     let admitted = configuration.servers.keys().copied().collect();
     let (lingering, awaited) = (BTreeSet::new(), BTreeSet::new());
-    let wanted = Wanted { document: configuration, masters, admitted, lingering, awaited };
-    wanted.next(membership, reach)
+    let desired =
+        DesiredMembership { config: configuration, masters, admitted, lingering, awaited };
+    desired.next_change(membership, health)
 }
 
 /// The next membership change for a shard's log, by the same rules as [`plan`].
@@ -83,19 +84,19 @@ pub fn plan(
 /// Existing members stay in both cases.
 ///
 /// Nothing is planned until the configuration records that the log has had a leader
-/// ([`ConfigCommand::Born`](super::ConfigCommand)), so no voter that may still have to initialize
+/// ([`ConfigCommand::LogInitialized`](super::ConfigCommand)), so no voter that may still have to initialize
 /// the log is removed from it.
 #[must_use]
 pub fn plan_shard(
     shard: ShardRef<'_>,
     membership: &Membership,
-    reach: &Reach<'_>,
-) -> Option<Change> {
-    if shard.shard.founding.as_ref().is_some_and(|founding| !founding.led) {
+    health: &PeerHealth<'_>,
+) -> Option<MembershipChange> {
+    if shard.shard.bootstrap.as_ref().is_some_and(|bootstrap| !bootstrap.led) {
         return None;
     }
     let status = |id: NodeId| shard.shard.copies.get(&id).copied();
-    let whole = |id: NodeId| status(id).is_some_and(CopyStatus::is_whole);
+    let complete = |id: NodeId| status(id).is_some_and(CopyStatus::is_complete);
     let admitted = |id: &NodeId| {
         membership.contains(*id)
             || match status(*id) {
@@ -104,65 +105,71 @@ pub fn plan_shard(
                 Some(CopyStatus::Synchronizing | CopyStatus::Online | CopyStatus::Backup) => true,
             }
     };
-    let by_status = faults::active(Fault::StatusDecidesTheVote);
-    let masters = shard.masters().map(|(id, _)| (id, whole(id)));
+    let by_status = faults::active(Fault::OfflineCopyLosesVote);
+    let masters = shard.masters().map(|(id, _)| (id, complete(id)));
     let masters: BTreeMap<NodeId, bool> =
-        masters.filter(|(_, whole)| *whole || !by_status).collect();
+        masters.filter(|(_, complete)| *complete || !by_status).collect();
     let admitted: BTreeSet<NodeId> = shard.servers().map(|(id, _)| id).filter(admitted).collect();
     let is_master = |id: &NodeId| {
-        let server = shard.document.servers.get(id);
+        let server = shard.config.servers.get(id);
         server.is_some_and(|server| shard.database.role_of(server) == Role::Master)
     };
     let placed: BTreeSet<NodeId> = shard.servers().map(|(id, _)| id).collect();
     let lingering = membership.incoming.voters.difference(&placed).copied().filter(is_master);
     let lingering = lingering.collect();
-    let comes = |id: &&NodeId| admitted.contains(id) && status(**id) != Some(CopyStatus::Offline);
-    let awaited = masters.keys().filter(comes).copied().collect();
-    let document = shard.document;
-    Wanted { document, masters, admitted, lingering, awaited }.next(membership, reach)
+    let is_expected =
+        |id: &&NodeId| admitted.contains(id) && status(**id) != Some(CopyStatus::Offline);
+    let awaited = masters.keys().filter(is_expected).copied().collect();
+    let config = shard.config;
+    DesiredMembership { config, masters, admitted, lingering, awaited }
+        .next_change(membership, health)
 }
 
-impl Wanted<'_> {
-    fn next(&self, membership: &Membership, reach: &Reach<'_>) -> Option<Change> {
-        if membership.is_joint() || self.document.version < membership.version {
+impl DesiredMembership<'_> {
+    fn next_change(
+        &self,
+        membership: &Membership,
+        health: &PeerHealth<'_>,
+    ) -> Option<MembershipChange> {
+        if membership.is_joint() || self.config.version < membership.version {
             // Raft leaves joint consensus by itself and allows no other change until then. A leader
             // with an older configuration must not undo a newer membership.
             return None;
         }
-        let voters = self.voters(membership, reach);
-        let tie_breaker = self.tie_breaker(membership, &voters, reach);
-        let mut half = Half { voters, tie_breaker };
-        if half != membership.incoming && !reach.can_decide(&half) {
+        let voters = self.voters(membership, health);
+        let tie_breaker = self.tie_breaker(membership, &voters, health);
+        let mut voter_set = VoterSet { voters, tie_breaker };
+        if voter_set != membership.incoming && !health.has_healthy_quorum(&voter_set) {
             // The voters cannot change yet, but add learners so that future voters can catch up.
-            half = membership.incoming.clone();
+            voter_set = membership.incoming.clone();
         }
-        let learners = self.admitted.difference(&half.voters).copied().collect();
-        if half == membership.incoming && learners == membership.learners {
+        let learners = self.admitted.difference(&voter_set.voters).copied().collect();
+        if voter_set == membership.incoming && learners == membership.learners {
             return None;
         }
-        Some(Change { half, learners, version: self.document.version })
+        Some(MembershipChange { voter_set, learners, version: self.config.version })
     }
 
-    fn voters(&self, membership: &Membership, reach: &Reach<'_>) -> BTreeSet<NodeId> {
-        let present = &membership.incoming.voters;
+    fn voters(&self, membership: &Membership, health: &PeerHealth<'_>) -> BTreeSet<NodeId> {
+        let current_voters = &membership.incoming.voters;
         let mut voters = BTreeSet::new();
         for (id, may_vote) in &self.masters {
-            let follows = membership.learners.contains(id) && reach.is_able(*id);
-            let replaces = self.document.servers.get(id).and_then(|server| server.replaces);
-            if present.contains(id) || (follows && *may_vote) {
+            let follows = membership.learners.contains(id) && health.is_healthy(*id);
+            let replaces = self.config.servers.get(id).and_then(|server| server.replaces);
+            if current_voters.contains(id) || (follows && *may_vote) {
                 voters.insert(*id);
-            } else if let Some(old) = replaces.filter(|old| present.contains(old)) {
+            } else if let Some(old) = replaces.filter(|old| current_voters.contains(old)) {
                 // A replaced server keeps its vote until its successor can take it, in one joint
                 // change.
                 voters.insert(old);
             }
         }
-        let servers = &self.document.servers;
-        let on_its_way = |id: &NodeId| {
-            !(voters.contains(id) && reach.is_able(*id))
+        let servers = &self.config.servers;
+        let is_catching_up = |id: &NodeId| {
+            !(voters.contains(id) && health.is_healthy(*id))
                 && servers.get(id).is_some_and(|s| s.status == ServerStatus::Online)
         };
-        if self.awaited.iter().any(on_its_way) {
+        if self.awaited.iter().any(is_catching_up) {
             voters.extend(&self.lingering);
         }
         voters
@@ -172,17 +179,18 @@ impl Wanted<'_> {
         &self,
         membership: &Membership,
         voters: &BTreeSet<NodeId>,
-        reach: &Reach<'_>,
+        health: &PeerHealth<'_>,
     ) -> Option<NodeId> {
-        let held = membership.incoming.tie_breaker.filter(|id| voters.contains(id));
-        let half = Half { voters: voters.clone(), tie_breaker: held };
-        if held.is_some_and(|id| (reach.reachable)(id)) && reach.can_decide(&half) {
-            return held;
+        let current = membership.incoming.tie_breaker.filter(|id| voters.contains(id));
+        let voter_set = VoterSet { voters: voters.clone(), tie_breaker: current };
+        if current.is_some_and(|id| (health.reachable)(id)) && health.has_healthy_quorum(&voter_set)
+        {
+            return current;
         }
-        let servers = &self.document.servers;
-        let fit = voters.iter().filter(|id| (reach.reachable)(**id));
-        let fit =
-            fit.filter_map(|id| servers.get(id).map(|s| (!reach.is_able(*id), s.joined, *id)));
-        fit.min().map(|(.., id)| id).or(held).or_else(|| voters.first().copied())
+        let servers = &self.config.servers;
+        let eligible = voters.iter().filter(|id| (health.reachable)(**id));
+        let eligible = eligible
+            .filter_map(|id| servers.get(id).map(|s| (!health.is_healthy(*id), s.joined, *id)));
+        eligible.min().map(|(.., id)| id).or(current).or_else(|| voters.first().copied())
     }
 }

@@ -1,30 +1,28 @@
 //! Lists every reason why a command would be rejected.
 
 use super::command::ConfigCommand;
-use super::databases::{changed_database, make, new_database};
+use super::databases::{build_database, changed_database, new_database};
 use super::document::Configuration;
 use super::moves::preview;
 use super::rejection::Rejection;
-use super::validation::Judged;
+use super::validation::Validation;
 
 /// Every reason why `command` would be rejected. Unlike applying it, this checks all shards in a
 /// database's rules instead of stopping at the first invalid one.
 #[must_use]
-pub fn problems(document: &Configuration, command: &ConfigCommand) -> Vec<Rejection> {
-    let made = match command {
-        ConfigCommand::CreateDatabase { name, id, rules } => {
-            new_database(document, name, *id, rules)
-                .map(|new| make(document, name, new, rules, Judged::Now))
-        }
+pub fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<Rejection> {
+    let built = match command {
+        ConfigCommand::CreateDatabase { name, id, rules } => new_database(config, name, *id, rules)
+            .map(|new| build_database(config, name, new, rules, Validation::Strict)),
         ConfigCommand::Configure { name, id, rules, drop } => {
-            changed_database(document, name, *id, (rules, drop))
-                .map(|changed| make(document, name, changed, rules, Judged::Now))
+            changed_database(config, name, *id, (rules, drop))
+                .map(|changed| build_database(config, name, changed, rules, Validation::Strict))
         }
         _ => Ok(Err(Vec::new())),
     };
-    match made {
+    match built {
         Ok(Err(problems)) if !problems.is_empty() => problems,
         Err(problem) => vec![problem],
-        Ok(_) => preview(document, command).err().into_iter().collect(),
+        Ok(_) => preview(config, command).err().into_iter().collect(),
     }
 }

@@ -47,7 +47,7 @@ pub enum Rejection {
         "the cluster is full: it has {max} servers, including those that are away or have a \
          pending import; remove one first"
     )]
-    Full {
+    ClusterFull {
         /// The limit.
         max: usize,
     },
@@ -86,10 +86,10 @@ pub enum Rejection {
     /// A merge is in progress. A cluster with an open offer cannot dissolve, and one that is about
     /// to dissolve admits no server.
     #[error("this cluster is merging with another; retry when the merge has finished")]
-    Absorbing,
+    MergeInProgress,
     /// The cluster to dissolve into no longer exists.
     #[error("cannot merge into cluster {into}: it has been dissolved or abandoned")]
-    IntoEnded {
+    TargetDissolved {
         /// The target cluster.
         into: ClusterId,
     },
@@ -115,7 +115,7 @@ pub enum Rejection {
         "the database '{name}' was dropped and recreated in the meantime; nothing was changed; \
          check it and retry"
     )]
-    OtherDatabase {
+    DatabaseRecreated {
         /// The name.
         name: String,
     },
@@ -126,20 +126,20 @@ pub enum Rejection {
         max: usize,
     },
     /// The per-database shard limit would be exceeded.
-    #[error("database '{database}' would have {asked} shards, but the limit is {max}")]
+    #[error("database '{database}' would have {requested} shards, but the limit is {max}")]
     TooManyShards {
         /// The database.
         database: String,
         /// The resulting number of shards.
-        asked: usize,
+        requested: usize,
         /// The limit.
         max: usize,
     },
     /// The cluster-wide shard limit would be exceeded.
-    #[error("the cluster would have {asked} shards, but the limit is {max}; drop some first")]
+    #[error("the cluster would have {requested} shards, but the limit is {max}; drop some first")]
     TooManyLogs {
         /// The resulting number of shards.
-        asked: usize,
+        requested: usize,
         /// The limit.
         max: usize,
     },
@@ -148,7 +148,7 @@ pub enum Rejection {
         "the cluster configuration would take {bytes} bytes, but the limit is {max}; drop \
          databases or shards, or list fewer servers in them"
     )]
-    DocumentFull {
+    ConfigTooLarge {
         /// The resulting size in bytes.
         bytes: usize,
         /// The limit.
@@ -192,7 +192,7 @@ pub enum Rejection {
         "the shard '{shard}' of '{database}' has an empty server list; add a server name or \
          \"<NEW_NODE>\""
     )]
-    NoPlace {
+    EmptyPlacement {
         /// The database.
         database: String,
         /// The shard.
@@ -200,15 +200,15 @@ pub enum Rejection {
     },
     /// A shard lists more servers than a cluster can have.
     #[error(
-        "the shard '{shard}' of '{database}' lists {asked} servers; a cluster has at most {max}"
+        "the shard '{shard}' of '{database}' lists {requested} servers; a cluster has at most {max}"
     )]
-    TooManyPlaces {
+    PlacementTooLarge {
         /// The database.
         database: String,
         /// The shard.
         shard: String,
         /// The number of entries in the list.
-        asked: usize,
+        requested: usize,
         /// The limit.
         max: usize,
     },
@@ -217,7 +217,7 @@ pub enum Rejection {
         "the shard '{shard}' of '{database}' lists only servers that are not in the cluster ({}); \
          start one of them first, or list another", servers.join(", ")
     )]
-    NoneThere {
+    NoListedServerExists {
         /// The database.
         database: String,
         /// The shard.
@@ -241,7 +241,7 @@ pub enum Rejection {
         "no master of the shard '{shard}' of '{database}' is online: start {} first",
         away.join(" or ")
     )]
-    NoneOnline {
+    NoMasterOnline {
         /// The database.
         database: String,
         /// The shard.
@@ -276,8 +276,8 @@ pub enum Rejection {
     },
     /// A quorum that could never be met.
     #[error(
-        "{key} {asked} of the shard '{shard}' of '{database}' can never be met: the shard is \
-         placed on at most {most} masters"
+        "{key} {requested} of the shard '{shard}' of '{database}' can never be met: the shard is \
+         placed on at most {max_masters} masters"
     )]
     QuorumTooLarge {
         /// The database.
@@ -287,9 +287,9 @@ pub enum Rejection {
         /// `writeQuorum` or `readQuorum`.
         key: String,
         /// The requested quorum.
-        asked: u32,
+        requested: u32,
         /// The largest number of masters that the shard could have.
-        most: usize,
+        max_masters: usize,
     },
     /// No other master is known to hold a complete copy of a shard on this server.
     #[error(
@@ -322,7 +322,7 @@ pub enum Rejection {
     },
     /// The change of copy status is not allowed.
     #[error("the copy of '{shard}' of '{database}' on '{server}' is {from} and cannot become {to}")]
-    CopyChange {
+    InvalidCopyTransition {
         /// The server.
         server: String,
         /// The database.
@@ -343,9 +343,9 @@ pub enum Rejection {
     /// The shard's copies changed after the request was made.
     #[error(
         "the copies of the shard '{shard}' of '{database}' changed in configuration version \
-         {revised}, but the request is based on version {asked}; retry"
+         {revised}, but the request is based on version {observed}; retry"
     )]
-    Overtaken {
+    StaleCopyStatus {
         /// The database.
         database: String,
         /// The shard.
@@ -353,7 +353,7 @@ pub enum Rejection {
         /// The version that changed them.
         revised: ConfigVersion,
         /// The version that the request is based on.
-        asked: ConfigVersion,
+        observed: ConfigVersion,
     },
     /// A shard is both dropped and named in the new rules.
     #[error(
@@ -406,7 +406,7 @@ pub enum Rejection {
          from cluster {cluster}; start that server, or release its databases with `quorate db \
          drop`"
     )]
-    AwaitsOther {
+    ImportPending {
         /// The importing server's name.
         server: String,
         /// The source cluster.
@@ -439,13 +439,13 @@ pub enum Rejection {
         "cluster {cluster} was already merged into this one or abandoned by a recovery, so its \
          databases cannot be imported"
     )]
-    BroughtBefore {
+    AlreadyMerged {
         /// The source cluster.
         cluster: ClusterId,
     },
     /// A newer request from the same cluster has been applied.
     #[error("the import request was superseded by a newer one from the same server")]
-    OldAttempt,
+    StaleAttempt,
     /// Only a single-server cluster with a copy of every shard can import its databases.
     #[error(
         "only a single-server cluster that holds every shard and is its only voter can import its \
@@ -454,7 +454,7 @@ pub enum Rejection {
     NotAlone,
     /// The databases changed after they were reserved.
     #[error("this cluster's databases no longer match the import reservation")]
-    BringsOther,
+    ImportMismatch,
     /// The user or token name is invalid.
     #[error(
         "'{name}' is not a valid user or token name: use 1 to 64 letters, digits, '-', '_', '.' \
@@ -547,14 +547,14 @@ pub enum Rejection {
         "the command is invalid in this state: the cluster is either already bootstrapped or not \
          bootstrapped yet"
     )]
-    NotFounding,
+    InvalidBootstrapState,
     /// A running cluster is recorded as dissolved by another cluster.
     #[error(
         "one of the two clusters has recorded the other as dissolved, but that cluster is still \
          running with its databases; probably an old copy of a server's data directory dissolved \
          under its cluster id"
     )]
-    EndedOnRecord,
+    RecordedAsDissolved,
     /// A node on another host asked to join a cluster that has users and the default password.
     #[error(
         "the cluster has users but still uses the public default password, so it admits no new \

@@ -8,15 +8,15 @@ use super::rules::DatabaseRules;
 use crate::ids::{DatabaseId, LogId, NodeId};
 
 /// Orders the reservation requests of one cluster: the coordinator's term, then its request id.
-pub type Attempt = (u64, u64);
+pub type ImportAttempt = (u64, u64);
 
 /// A database to be imported.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Brought {
+pub struct ImportedDatabase {
     /// The name, which is the same in both clusters.
     pub name: String,
     /// The id in the source cluster.
-    pub was: DatabaseId,
+    pub source_id: DatabaseId,
     /// The new id in the target cluster.
     pub id: DatabaseId,
     /// The settings and shard rules.
@@ -27,25 +27,25 @@ pub struct Brought {
 
 /// The database names and capacity that a cluster reserves for an importing server.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Bringing {
+pub struct ImportReservation {
     /// The importer's id in the source cluster.
-    pub holder: NodeId,
+    pub importer: NodeId,
     /// The existing database's name.
     pub name: String,
     /// The request that made this reservation.
-    pub attempt: Attempt,
+    pub attempt: ImportAttempt,
     /// The databases, sorted by name, without any that an operator has dropped since.
-    pub databases: Vec<Brought>,
+    pub databases: Vec<ImportedDatabase>,
 }
 
-impl Bringing {
+impl ImportReservation {
     /// Whether a database of this name is reserved, ignoring case.
     #[must_use]
-    pub fn has(&self, name: &str) -> bool {
+    pub fn contains_database(&self, name: &str) -> bool {
         self.databases.iter().any(|database| database.name.eq_ignore_ascii_case(name))
     }
 
-    pub(super) fn logs(&self) -> usize {
+    pub(super) fn log_count(&self) -> usize {
         self.databases.iter().map(|database| database.logs.len()).sum()
     }
 }

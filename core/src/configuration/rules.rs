@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::database::{Database, Place, PlaceRule, QuorumRule, Settings, Shard};
+use super::database::{Database, PlacementEntry, PlacementRule, QuorumRule, Settings, Shard};
 
 /// The rules for a database: the content of its JSON configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -16,12 +16,13 @@ pub struct DatabaseRules {
     pub shards: BTreeMap<String, ShardRules>,
 }
 
-/// The rules for one shard. `None` inherits the database's setting.
+/// The rules for one shard. `NotNeeded` inherits the database's setting.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ShardRules {
     /// The servers that hold a copy, in order. A shard with its own list does not inherit the owner
     /// of `*`.
-    pub places: Option<Vec<PlaceRule>>,
+    #[serde(rename = "places")]
+    pub placements: Option<Vec<PlacementRule>>,
     /// The static owner.
     pub owner: Option<String>,
     /// Overrides the database's write quorum.
@@ -41,11 +42,12 @@ impl DatabaseRules {
     pub fn of(database: &Database) -> Self {
         let settings = &database.settings;
         let rules = |shard: &Shard| {
-            let places: Vec<PlaceRule> = shard.places.iter().filter_map(rule_of).collect();
-            let as_all = places == settings.places && shard.owner == settings.owner;
+            let placements: Vec<PlacementRule> =
+                shard.placements.iter().filter_map(rule_of).collect();
+            let inherits = placements == settings.placements && shard.owner == settings.owner;
             ShardRules {
-                places: (!as_all).then_some(places),
-                owner: shard.owner.clone().filter(|_| !as_all),
+                placements: (!inherits).then_some(placements),
+                owner: shard.owner.clone().filter(|_| !inherits),
                 write_quorum: shard.write_quorum,
                 read_quorum: shard.read_quorum,
                 read_your_writes: shard.read_your_writes,
@@ -56,10 +58,10 @@ impl DatabaseRules {
     }
 }
 
-fn rule_of(place: &Place) -> Option<PlaceRule> {
+fn rule_of(place: &PlacementEntry) -> Option<PlacementRule> {
     match place {
-        Place::Named(name) => Some(PlaceRule::Server(name.clone())),
-        Place::NewNode => Some(PlaceRule::NewNode),
-        Place::Joined(_) => None,
+        PlacementEntry::Named(name) => Some(PlacementRule::Server(name.clone())),
+        PlacementEntry::NewNode => Some(PlacementRule::NewNode),
+        PlacementEntry::Joined(_) => None,
     }
 }

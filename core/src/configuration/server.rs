@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ConfigVersion, NodeId, Start};
+use crate::ids::{ConfigVersion, Incarnation, NodeId};
 
 /// A server's role.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -64,7 +64,7 @@ pub struct Server {
     pub joined: ConfigVersion,
     /// The last incarnation known to the cluster. It lets a peer that has never met this server
     /// detect an outdated copy of its data directory.
-    pub start: Option<Start>,
+    pub incarnation: Option<Incarnation>,
     /// The server whose name this one took over. Its vote moves to this server in one membership
     /// change.
     pub replaces: Option<NodeId>,

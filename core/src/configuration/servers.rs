@@ -5,31 +5,31 @@ use std::sync::Arc;
 
 use super::command::{Applied, change, server_mut};
 use super::document::Configuration;
-use super::merging::absorbed;
+use super::merging::mark_absorbed;
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
 use super::{
     ConfigCommand, OperatorChange, RemoveReason, ShardRef, bringing, placement, validation,
 };
-use crate::ids::{ClusterId, ConfigVersion, NodeId, Start};
+use crate::ids::{ClusterId, ConfigVersion, Incarnation, NodeId};
 
 /// Adds a server, or updates the name, addresses and status of an existing one.
 pub(super) fn join(
-    held: &mut Configuration,
+    config: &mut Configuration,
     node: NodeId,
     name: &str,
-    (addresses, start): (Addresses, Option<Start>),
+    (addresses, incarnation): (Addresses, Option<Incarnation>),
     from: Option<(ClusterId, Option<NodeId>)>,
 ) -> Result<Applied, Rejection> {
     check_server_name(name)?;
-    let holder = held.by_name(name).map(|(id, s)| (id, s.status, s.addresses.node));
+    let holder = config.by_name(name).map(|(id, s)| (id, s.status, s.addresses.node));
     let replaces = match holder {
         Some((id, _, _)) if id == node => None,
         Some((_, ServerStatus::Online, at)) => {
             return Err(Rejection::DuplicateName { name: name.to_owned(), holder: at });
         }
         // An existing server cannot take another's name by renaming itself.
-        Some((_, ServerStatus::Away, at)) if held.servers.contains_key(&node) => {
+        Some((_, ServerStatus::Away, at)) if config.servers.contains_key(&node) => {
             return Err(Rejection::DuplicateName { name: name.to_owned(), holder: at });
         }
         // A wiped server returns under its old name with a new id, and replaces the old entry
@@ -37,53 +37,54 @@ pub(super) fn join(
         Some((id, ServerStatus::Away, _)) => Some(id),
         None => None,
     };
-    let from = from.filter(|(other, _)| *other != held.cluster);
-    if !held.servers.contains_key(&node) && replaces.is_none() {
-        bringing::check_place(held, from)?;
+    let from = from.filter(|(other, _)| *other != config.cluster);
+    if !config.servers.contains_key(&node) && replaces.is_none() {
+        bringing::check_server_capacity(config, from)?;
     }
     if let Some((other, Some(_))) = from
-        && !held.absorbed.contains_key(&other)
+        && !config.absorbed.contains_key(&other)
     {
         // The importer reached a cluster other than the one that holds its reservation.
         return Err(Rejection::NotReserved { cluster: other });
     }
     let done = match from {
-        Some((other, brings)) => {
-            if brings.is_none() {
+        Some((other, importer_id)) => {
+            if importer_id.is_none() {
                 // The source dissolved without databases, so its reservation is obsolete.
-                held.bringing.remove(&other);
+                config.reservations.remove(&other);
             }
-            absorbed(held, other)?
+            mark_absorbed(config, other)?
         }
         None => Applied::Unchanged,
     };
-    if let Some(known) = held.servers.get_mut(&node) {
+    if let Some(known) = config.servers.get_mut(&node) {
         // The server is already a member, so update only what may have changed.
         let before = known.name.clone();
         let renamed = change(&mut known.name, name.to_owned());
         let moved = change(&mut known.addresses, addresses);
         let back = change(&mut known.status, ServerStatus::Online);
-        let back = back.or(note_start(known, start));
+        let back = back.or(record_incarnation(known, incarnation));
         if renamed == Applied::Changed {
-            placement::rename(held, &before, name);
+            placement::rename(config, &before, name);
         }
         return Ok(done.or(renamed).or(moved).or(back));
     }
-    held.expelled.remove(&node);
-    let before = held.departed.remove(&node).map(|(_, start)| start);
-    let start = newer(before, start);
-    let (role, registration) = match replaces.and_then(|old| take_out(held, old)) {
+    config.expelled.remove(&node);
+    let before = config.departed.remove(&node).map(|(_, incarnation)| incarnation);
+    let incarnation = newer(before, incarnation);
+    let (role, registration) = match replaces.and_then(|old| remove_entry(config, old)) {
         Some(old) => (old.role, old.registration),
-        None => (held.defaults.role_of(name), held.defaults.registration_of(name)),
+        None => (config.defaults.role_of(name), config.defaults.registration_of(name)),
     };
-    let joined = held.version.next();
+    let joined = config.version.next();
     let status = ServerStatus::Online;
     let name = name.to_owned();
-    let server = Server { name, role, registration, status, addresses, joined, start, replaces };
-    held.servers.insert(node, server);
-    placement::enter(held, node, replaces);
+    let server =
+        Server { name, role, registration, status, addresses, joined, incarnation, replaces };
+    config.servers.insert(node, server);
+    placement::add_server(config, node, replaces);
     if let Some((other, Some(was))) = from {
-        bringing::claim(held, other, was, node)?;
+        bringing::complete_import(config, other, was, node)?;
     }
     Ok(Applied::Changed)
 }
@@ -91,21 +92,21 @@ pub(super) fn join(
 /// Records a server's status and addresses. The copies of a server that goes away become
 /// unavailable.
 pub(super) fn set_status(
-    held: &mut Configuration,
+    config: &mut Configuration,
     node: NodeId,
     (status, addresses): (ServerStatus, Option<Addresses>),
-    start: Option<Start>,
+    incarnation: Option<Incarnation>,
 ) -> Result<Applied, Rejection> {
-    let server = server_mut(held, node)?;
+    let server = server_mut(config, node)?;
     let to = addresses.unwrap_or(server.addresses);
-    let started = note_start(server, start);
+    let started = record_incarnation(server, incarnation);
     let changed = change(&mut server.status, status);
     let moved = change(&mut server.addresses, to);
     if changed == Applied::Changed && status == ServerStatus::Away {
-        placement::gone_away(held, node);
+        placement::mark_copies_unavailable(config, node);
         if crate::faults::active(crate::faults::Fault::StaticOwnerReassigned) {
-            let name = held.servers.get(&node).map(|server| server.name.clone());
-            placement::change_shards(held, |shard| {
+            let name = config.servers.get(&node).map(|server| server.name.clone());
+            placement::change_shards(config, |shard| {
                 let mine = name.is_some() && shard.owner == name;
                 mine.then(|| super::Shard { owner: None, ..shard.clone() })
             });
@@ -114,71 +115,71 @@ pub(super) fn set_status(
     Ok(changed.or(moved).or(started))
 }
 
-fn note_start(server: &mut Server, start: Option<Start>) -> Applied {
-    let newer = newer(server.start, start);
-    change(&mut server.start, newer)
+fn record_incarnation(server: &mut Server, incarnation: Option<Incarnation>) -> Applied {
+    let newer = newer(server.incarnation, incarnation);
+    change(&mut server.incarnation, newer)
 }
 
 /// The recorded incarnation only increases: a lower one comes from an outdated data directory.
-fn newer(held: Option<Start>, told: Option<Start>) -> Option<Start> {
-    told.filter(|told| held.is_none_or(|held| told.number > held.number)).or(held)
+fn newer(known: Option<Incarnation>, reported: Option<Incarnation>) -> Option<Incarnation> {
+    reported.filter(|reported| known.is_none_or(|known| reported.number > known.number)).or(known)
 }
 
 /// Applies an operator's change, after checking that the server still has the given name.
-pub(super) fn operate(
-    held: &mut Configuration,
+pub(super) fn apply_operator_change(
+    config: &mut Configuration,
     node: NodeId,
     name: Option<&str>,
-    what: OperatorChange,
+    requested: OperatorChange,
 ) -> Result<Applied, Rejection> {
-    if let (Some(server), Some(meant)) = (held.servers.get(&node), name)
-        && server.name != meant
+    if let (Some(server), Some(expected_name)) = (config.servers.get(&node), name)
+        && server.name != expected_name
     {
-        return Err(Rejection::UnknownServer { server: meant.to_owned() });
+        return Err(Rejection::UnknownServer { server: expected_name.to_owned() });
     }
-    match what {
-        OperatorChange::Remove => remove(held, node, RemoveReason::Operator),
-        OperatorChange::Role(role) => set_role(held, node, role),
+    match requested {
+        OperatorChange::Remove => remove(config, node, RemoveReason::Operator),
+        OperatorChange::Role(role) => set_role(config, node, role),
         OperatorChange::Registration(registration) => {
-            Ok(change(&mut server_mut(held, node)?.registration, registration))
+            Ok(change(&mut server_mut(config, node)?.registration, registration))
         }
     }
 }
 
 /// Sets a server's role. A promotion also overrides replica roles in the databases' settings.
 pub(super) fn set_role(
-    held: &mut Configuration,
+    config: &mut Configuration,
     node: NodeId,
     role: Role,
 ) -> Result<Applied, Rejection> {
     if role == Role::Replica {
-        keep_a_master(held, node)?;
-        keep_copies(held, node)?;
-        keep_quorums(held, node)?;
+        check_master_remains(config, node)?;
+        check_master_copy_remains(config, node)?;
+        check_quorums_remain(config, node)?;
     }
-    let server = server_mut(held, node)?;
+    let server = server_mut(config, node)?;
     let done = change(&mut server.role, role);
     let server = server.clone();
     if role == Role::Replica {
         return Ok(done);
     }
-    let mut lifted = Applied::Unchanged;
-    for database in held.databases.values_mut() {
+    let mut promoted = Applied::Unchanged;
+    for database in config.databases.values_mut() {
         if database.role_of(&server) == Role::Replica {
             let roles = &mut Arc::make_mut(database).settings.roles;
             roles.insert(server.name.clone(), Role::Master);
-            lifted = Applied::Changed;
+            promoted = Applied::Changed;
         }
     }
-    Ok(done.or(lifted))
+    Ok(done.or(promoted))
 }
 
-fn keep_a_master(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
-    let name = match held.servers.get(&node) {
+fn check_master_remains(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
+    let name = match config.servers.get(&node) {
         Some(server) => server.name.clone(),
         None => return Err(Rejection::UnknownServer { server: node.short() }),
     };
-    if held.masters().all(|(id, _)| id == node) {
+    if config.masters().all(|(id, _)| id == node) {
         return Err(Rejection::LastMaster { name });
     }
     Ok(())
@@ -188,8 +189,8 @@ impl Configuration {
     /// Whether a dynamic server may be removed automatically: another master remains, and each of
     /// its shards has a complete copy elsewhere.
     #[must_use]
-    pub fn may_go(&self, node: NodeId) -> bool {
-        keep_a_master(self, node).is_ok() && keep_what_only_it_has(self, node).is_ok()
+    pub fn is_auto_removable(&self, node: NodeId) -> bool {
+        check_master_remains(self, node).is_ok() && check_complete_copy_remains(self, node).is_ok()
     }
 
     /// Rejects an operator command that would remove the only server known to hold a shard's data,
@@ -201,7 +202,7 @@ impl Configuration {
     ///
     /// # Errors
     /// [`Rejection::LastCopy`].
-    pub fn spare_last_copy(&self, command: &ConfigCommand) -> Result<(), Rejection> {
+    pub fn check_last_copy(&self, command: &ConfigCommand) -> Result<(), Rejection> {
         match command {
             ConfigCommand::Operator { node, change: OperatorChange::Remove, .. } => {
                 let alone = |shard: &ShardRef<'_>| {
@@ -210,7 +211,7 @@ impl Configuration {
                 self.shards().find(alone).map_or(Ok(()), |shard| Err(last_copy(shard, *node)))
             }
             ConfigCommand::SetOffline { log, node, offline: true } => {
-                let shard = self.shard_of(*log).filter(|shard| shard.rests_on(*node));
+                let shard = self.shard_of(*log).filter(|shard| shard.is_last_online_master(*node));
                 shard.map_or(Ok(()), |shard| Err(last_copy(shard, *node)))
             }
             _ => Ok(()),
@@ -220,10 +221,10 @@ impl Configuration {
 
 /// Rejects automatically removing a server that may hold the only complete copy of a shard. Once
 /// removed, it could return only as a new server without data, so it is recorded as away instead.
-fn keep_what_only_it_has(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
-    for shard in held.shards().filter(|shard| shard.shard.copies.contains_key(&node)) {
+fn check_complete_copy_remains(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
+    for shard in config.shards().filter(|shard| shard.shard.copies.contains_key(&node)) {
         let mut others = shard.shard.copies.iter().filter(|(id, _)| **id != node);
-        if !others.any(|(_, status)| status.is_whole()) {
+        if !others.any(|(_, status)| status.is_complete()) {
             return Err(last_copy(shard, node));
         }
     }
@@ -231,17 +232,17 @@ fn keep_what_only_it_has(held: &Configuration, node: NodeId) -> Result<(), Rejec
 }
 
 /// Rejects a change that would leave a shard without a master that has a complete copy.
-fn keep_copies(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
-    for shard in held.shards() {
-        if bringing::is_awaited(shard.shard, node) {
+fn check_master_copy_remains(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
+    for shard in config.shards() {
+        if bringing::is_pending_importer(shard.shard, node) {
             return Err(last_copy(shard, node));
         }
         let is_master = shard.masters().any(|(id, _)| id == node);
         let Some(own) = shard.shard.copies.get(&node).filter(|_| is_master) else { continue };
         let mut others = shard.masters().filter(|(id, _)| *id != node).peekable();
         let alone = others.peek().is_none();
-        let whole = |id: &NodeId| shard.shard.copies.get(id).is_some_and(|c| c.is_whole());
-        if (own.is_whole() || alone) && !others.any(|(id, _)| whole(&id)) {
+        let whole = |id: &NodeId| shard.shard.copies.get(id).is_some_and(|c| c.is_complete());
+        if (own.is_complete() || alone) && !others.any(|(id, _)| whole(&id)) {
             return Err(last_copy(shard, node));
         }
     }
@@ -250,15 +251,15 @@ fn keep_copies(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
 
 fn last_copy(shard: ShardRef<'_>, node: NodeId) -> Rejection {
     Rejection::LastCopy {
-        server: shard.document.name_of(node),
+        server: shard.config.name_of(node),
         database: shard.database_name.to_owned(),
         shard: shard.name.to_owned(),
     }
 }
 
 /// Rejects demoting a master that a fixed write or read quorum needs.
-fn keep_quorums(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
-    for shard in held.shards().filter(|s| s.masters().any(|(id, _)| id == node)) {
+fn check_quorums_remain(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
+    for shard in config.shards().filter(|s| s.masters().any(|(id, _)| id == node)) {
         validation::check_quorums(shard, 1)?;
     }
     Ok(())
@@ -266,43 +267,45 @@ fn keep_quorums(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
 
 /// Removes a server from the cluster.
 pub(super) fn remove(
-    held: &mut Configuration,
+    config: &mut Configuration,
     node: NodeId,
     reason: RemoveReason,
 ) -> Result<Applied, Rejection> {
-    if !held.servers.contains_key(&node) {
+    if !config.servers.contains_key(&node) {
         return Ok(Applied::Unchanged);
     }
-    keep_a_master(held, node)?;
+    check_master_remains(config, node)?;
     match reason {
-        RemoveReason::Operator => keep_copies(held, node)?,
-        RemoveReason::Unreachable | RemoveReason::Left => keep_what_only_it_has(held, node)?,
+        RemoveReason::Operator => check_master_copy_remains(config, node)?,
+        RemoveReason::Unreachable | RemoveReason::Left => {
+            check_complete_copy_remains(config, node)?
+        }
     }
-    take_out(held, node);
+    remove_entry(config, node);
     if reason == RemoveReason::Operator {
-        held.expelled.insert(node, held.version.next());
-        forget_oldest(&mut held.expelled, Configuration::EXPELLED_MAX, |at| *at);
+        config.expelled.insert(node, config.version.next());
+        forget_oldest(&mut config.expelled, Configuration::EXPELLED_MAX, |at| *at);
     }
-    for server in held.servers.values_mut().filter(|s| s.replaces == Some(node)) {
+    for server in config.servers.values_mut().filter(|s| s.replaces == Some(node)) {
         server.replaces = None;
     }
-    placement::adapt(held);
+    placement::reconcile(config);
     Ok(Applied::Changed)
 }
 
 /// Deletes a server's entry and remembers its last incarnation.
-fn take_out(held: &mut Configuration, node: NodeId) -> Option<Server> {
-    let server = held.servers.remove(&node)?;
-    if let Some(start) = server.start {
-        held.departed.insert(node, (held.version.next(), start));
-        forget_oldest(&mut held.departed, Configuration::DEPARTED_MAX, |(at, _)| *at);
+fn remove_entry(config: &mut Configuration, node: NodeId) -> Option<Server> {
+    let server = config.servers.remove(&node)?;
+    if let Some(incarnation) = server.incarnation {
+        config.departed.insert(node, (config.version.next(), incarnation));
+        forget_oldest(&mut config.departed, Configuration::DEPARTED_MAX, |(at, _)| *at);
     }
     Some(server)
 }
 
 fn forget_oldest<T>(of: &mut BTreeMap<NodeId, T>, max: usize, at: impl Fn(&T) -> ConfigVersion) {
     if of.len() > max
-        && let Some((_, oldest)) = of.iter().map(|(id, held)| (at(held), *id)).min()
+        && let Some((_, oldest)) = of.iter().map(|(id, value)| (at(value), *id)).min()
     {
         of.remove(&oldest);
     }

@@ -72,7 +72,7 @@ pub struct AccessToken {
     /// The hash of the token.
     pub hash: TokenHash,
     /// The creation time in Unix seconds, by the clock of the node that created it.
-    pub made: u64,
+    pub created: u64,
     /// The expiry time in Unix seconds, if any.
     pub expires: Option<u64>,
 }
@@ -82,7 +82,7 @@ pub struct AccessToken {
 pub struct User {
     /// The user's permissions.
     pub role: UserRole,
-    /// `None` if the user authenticates only with tokens.
+    /// `NotNeeded` if the user authenticates only with tokens.
     pub password: Option<PasswordHash>,
     /// The tokens by name; at most [`User::TOKENS_MAX`].
     pub tokens: BTreeMap<String, AccessToken>,

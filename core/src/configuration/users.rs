@@ -25,42 +25,44 @@ pub fn check_user_name(name: &str) -> Result<(), Rejection> {
 }
 
 pub(super) fn transition(
-    held: &mut Configuration,
+    config: &mut Configuration,
     name: &str,
-    asked: &UserChange,
+    requested: &UserChange,
 ) -> Result<Applied, Rejection> {
-    match asked {
-        UserChange::Add { role, password } => add(held, name, *role, password.as_ref()),
-        UserChange::Drop => drop_user(held, name),
-        UserChange::Role(role) => set_role(held, name, *role),
+    match requested {
+        UserChange::Add { role, password } => add(config, name, *role, password.as_ref()),
+        UserChange::Drop => drop_user(config, name),
+        UserChange::Role(role) => set_role(config, name, *role),
         UserChange::Password(password) => {
             check_password(name, password.as_ref())?;
-            Ok(change(&mut user_mut(held, name)?.password, password.clone()))
+            Ok(change(&mut user_mut(config, name)?.password, password.clone()))
         }
-        UserChange::AddToken { name: token, token: value } => add_token(held, name, token, *value),
-        UserChange::DropToken { name: token } => drop_token(held, name, token),
+        UserChange::AddToken { name: token, token: value } => {
+            add_token(config, name, token, *value)
+        }
+        UserChange::DropToken { name: token } => drop_token(config, name, token),
     }
 }
 
 fn add(
-    held: &mut Configuration,
+    config: &mut Configuration,
     name: &str,
     role: UserRole,
     password: Option<&PasswordHash>,
 ) -> Result<Applied, Rejection> {
     check_user_name(name)?;
     check_password(name, password)?;
-    if held.users.contains_key(name) {
+    if config.users.contains_key(name) {
         return Err(Rejection::UserExists { name: name.to_owned() });
     }
-    if held.users.is_empty() && role != UserRole::Admin {
+    if config.users.is_empty() && role != UserRole::Admin {
         return Err(Rejection::FirstUser { name: name.to_owned(), role });
     }
-    if held.users.len() >= Configuration::USERS_MAX {
+    if config.users.len() >= Configuration::USERS_MAX {
         return Err(Rejection::TooManyUsers { max: Configuration::USERS_MAX });
     }
     let user = User { role, password: password.cloned(), tokens: BTreeMap::new() };
-    held.users.insert(name.to_owned(), Arc::new(user));
+    config.users.insert(name.to_owned(), Arc::new(user));
     Ok(Applied::Changed)
 }
 
@@ -71,34 +73,34 @@ fn check_password(name: &str, password: Option<&PasswordHash>) -> Result<(), Rej
     }
 }
 
-fn drop_user(held: &mut Configuration, name: &str) -> Result<Applied, Rejection> {
-    if !held.users.contains_key(name) {
+fn drop_user(config: &mut Configuration, name: &str) -> Result<Applied, Rejection> {
+    if !config.users.contains_key(name) {
         return Err(unknown(name));
     }
     // The only remaining user may always be dropped. Access is then limited to the servers' own
     // hosts.
-    if held.users.len() > 1 {
-        check_admin_stays(held, name)?;
+    if config.users.len() > 1 {
+        check_admin_remains(config, name)?;
     }
-    held.users.remove(name);
+    config.users.remove(name);
     Ok(Applied::Changed)
 }
 
-fn set_role(held: &mut Configuration, name: &str, role: UserRole) -> Result<Applied, Rejection> {
-    let user = held.users.get(name).ok_or_else(|| unknown(name))?;
+fn set_role(config: &mut Configuration, name: &str, role: UserRole) -> Result<Applied, Rejection> {
+    let user = config.users.get(name).ok_or_else(|| unknown(name))?;
     if user.role == role {
         return Ok(Applied::Unchanged);
     }
-    check_admin_stays(held, name)?;
-    Ok(change(&mut user_mut(held, name)?.role, role))
+    check_admin_remains(config, name)?;
+    Ok(change(&mut user_mut(config, name)?.role, role))
 }
 
 /// Without an admin, users could be managed only from the servers' own hosts.
-fn check_admin_stays(held: &Configuration, name: &str) -> Result<(), Rejection> {
-    let mut others = held.users.iter().filter(|(other, _)| *other != name);
+fn check_admin_remains(config: &Configuration, name: &str) -> Result<(), Rejection> {
+    let mut others = config.users.iter().filter(|(other, _)| *other != name);
     match others.any(|(_, user)| user.role == UserRole::Admin) {
         true => Ok(()),
-        false => match held.users.get(name).is_some_and(|user| user.role == UserRole::Admin) {
+        false => match config.users.get(name).is_some_and(|user| user.role == UserRole::Admin) {
             true => Err(Rejection::LastAdmin { name: name.to_owned() }),
             false => Ok(()),
         },
@@ -106,13 +108,13 @@ fn check_admin_stays(held: &Configuration, name: &str) -> Result<(), Rejection> 
 }
 
 fn add_token(
-    held: &mut Configuration,
+    config: &mut Configuration,
     name: &str,
     token: &str,
     value: AccessToken,
 ) -> Result<Applied, Rejection> {
     check_user_name(token)?;
-    let user = user_mut(held, name)?;
+    let user = user_mut(config, name)?;
     if user.tokens.contains_key(token) {
         let (user, token) = (name.to_owned(), token.to_owned());
         return Err(Rejection::TokenExists { user, token });
@@ -124,8 +126,8 @@ fn add_token(
     Ok(Applied::Changed)
 }
 
-fn drop_token(held: &mut Configuration, name: &str, token: &str) -> Result<Applied, Rejection> {
-    match user_mut(held, name)?.tokens.remove(token) {
+fn drop_token(config: &mut Configuration, name: &str, token: &str) -> Result<Applied, Rejection> {
+    match user_mut(config, name)?.tokens.remove(token) {
         Some(_) => Ok(Applied::Changed),
         None => {
             let (user, token) = (name.to_owned(), token.chars().take(80).collect());
@@ -139,6 +141,6 @@ fn unknown(name: &str) -> Rejection {
 }
 
 /// Copy-on-write access to a user. Earlier configuration versions are unaffected.
-fn user_mut<'a>(held: &'a mut Configuration, name: &str) -> Result<&'a mut User, Rejection> {
-    held.users.get_mut(name).map(Arc::make_mut).ok_or_else(|| unknown(name))
+fn user_mut<'a>(config: &'a mut Configuration, name: &str) -> Result<&'a mut User, Rejection> {
+    config.users.get_mut(name).map(Arc::make_mut).ok_or_else(|| unknown(name))
 }

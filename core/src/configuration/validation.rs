@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::database::{
-    CopyStatus, Database, EVERY, Founding, HOLLOW, MAIN, Place, PlaceRule, QuorumRule, Settings,
-    Shard, role_of_name,
+    CopyStatus, Database, IGNORED_SHARD_NAMES, MAIN, PlacementEntry, PlacementRule, QuorumRule,
+    Settings, Shard, ShardBootstrap, WILDCARD, role_of_name,
 };
 use super::document::Configuration;
 use super::ownership::ShardRef;
@@ -16,18 +16,18 @@ use crate::ids::{LogId, NodeId};
 
 /// The names of the shards that `rules` define, always including [`MAIN`].
 pub(super) fn shard_names(rules: &DatabaseRules) -> BTreeSet<String> {
-    let named = rules.shards.keys().filter(|name| *name != EVERY && !is_hollow(name));
+    let named = rules.shards.keys().filter(|name| *name != WILDCARD && !is_ignored_name(name));
     named.cloned().chain([MAIN.to_owned()]).collect()
 }
 
-fn is_hollow(name: &str) -> bool {
-    HOLLOW.iter().any(|hollow| hollow.eq_ignore_ascii_case(name))
+fn is_ignored_name(name: &str) -> bool {
+    IGNORED_SHARD_NAMES.iter().any(|ignored| ignored.eq_ignore_ascii_case(name))
 }
 
 /// Validates a shard name, which becomes a directory name on a possibly case-insensitive file
 /// system.
 pub(super) fn check_shard_name(database: &str, name: &str) -> Result<(), Rejection> {
-    if check_server_name(name).is_ok() && !is_hollow(name) {
+    if check_server_name(name).is_ok() && !is_ignored_name(name) {
         return Ok(());
     }
     let shard = name.chars().take(80).collect();
@@ -36,40 +36,40 @@ pub(super) fn check_shard_name(database: &str, name: &str) -> Result<(), Rejecti
 
 /// Validates the server and data centre names in `settings`.
 pub(super) fn check_settings(settings: &Settings) -> Result<(), Rejection> {
-    let roles = settings.roles.keys().filter(|name| *name != EVERY);
-    let places = settings.places.iter().filter_map(|place| match place {
-        PlaceRule::Server(name) => Some(name),
-        PlaceRule::NewNode => None,
+    let roles = settings.roles.keys().filter(|name| *name != WILDCARD);
+    let placements = settings.placements.iter().filter_map(|place| match place {
+        PlacementRule::Server(name) => Some(name),
+        PlacementRule::NewNode => None,
     });
     let listed = settings.data_centers.values().flatten();
-    let names = roles.chain(places).chain(&settings.owner).chain(listed);
+    let names = roles.chain(placements).chain(&settings.owner).chain(listed);
     names.chain(settings.data_centers.keys()).try_for_each(|name| check_server_name(name))
 }
 
 /// How strictly rules are validated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Judged {
+pub(super) enum Validation {
     /// All checks apply.
-    Now,
+    Strict,
     /// The rules were accepted when an import was reserved. Role changes since then do not
     /// invalidate them, just as for an existing database.
-    Before,
+    AlreadyAccepted,
 }
 
 /// Builds and validates the shards of one database.
-pub(super) struct Site<'a> {
-    pub(super) held: &'a Configuration,
+pub(super) struct ShardBuilder<'a> {
+    pub(super) config: &'a Configuration,
     /// Name of the playground's database.
     pub(super) name: &'a str,
     /// The database, with its new settings.
     pub(super) database: &'a Database,
-    pub(super) judged: Judged,
+    pub(super) validation: Validation,
 }
 
-impl Site<'_> {
+impl ShardBuilder<'_> {
     /// Builds the shard that `rules` describe. An existing shard (`before`) keeps its copies and
     /// bootstrap state; a new one is bootstrapped.
-    pub(super) fn shard(
+    pub(super) fn build(
         &self,
         shard: &str,
         rules: &ShardRules,
@@ -77,59 +77,59 @@ impl Site<'_> {
         log: LogId,
     ) -> Result<Shard, Rejection> {
         let settings = &self.database.settings;
-        let places = rules.places.as_ref().unwrap_or(&settings.places);
-        let (asked, max) = (places.len(), Configuration::SERVERS_MAX + 1);
-        if asked > max {
+        let placements = rules.placements.as_ref().unwrap_or(&settings.placements);
+        let (requested, max) = (placements.len(), Configuration::SERVERS_MAX + 1);
+        if requested > max {
             let (database, shard) = (self.name.to_owned(), shard.to_owned());
-            return Err(Rejection::TooManyPlaces { database, shard, asked, max: max - 1 });
+            return Err(Rejection::PlacementTooLarge { database, shard, requested, max: max - 1 });
         }
-        for place in places {
-            if let PlaceRule::Server(name) = place {
+        for place in placements {
+            if let PlacementRule::Server(name) = place {
                 check_server_name(name)?;
             }
         }
-        let inherited = settings.owner.as_ref().filter(|_| rules.places.is_none());
-        let old_places = before.map(|shard| shard.places.as_slice()).unwrap_or_default();
-        let version = self.held.version.next();
-        let mut made = Shard {
+        let inherited = settings.owner.as_ref().filter(|_| rules.placements.is_none());
+        let old_placements = before.map(|shard| shard.placements.as_slice()).unwrap_or_default();
+        let version = self.config.version.next();
+        let mut built = Shard {
             log,
-            places: placement::places(self.held, places, old_places),
+            placements: placement::placements(self.config, placements, old_placements),
             owner: None,
             write_quorum: rules.write_quorum,
             read_quorum: rules.read_quorum,
             read_your_writes: rules.read_your_writes,
             copies: before.map(|shard| shard.copies.clone()).unwrap_or_default(),
             revised: before.map_or(version, |shard| shard.revised),
-            founding: before.and_then(|shard| shard.founding.clone()),
+            bootstrap: before.and_then(|shard| shard.bootstrap.clone()),
         };
-        self.check_places(self.seen(shard, &made))?;
+        self.check_placement(self.view(shard, &built))?;
         if let Some(owner) = rules.owner.as_ref().or(inherited) {
-            self.give(shard, &mut made, owner)?;
+            self.set_owner(shard, &mut built, owner)?;
         }
-        if self.judged == Judged::Now {
-            check_quorums(self.seen(shard, &made), 0)?;
+        if self.validation == Validation::Strict {
+            check_quorums(self.view(shard, &built), 0)?;
         }
         if before.is_none() {
-            self.found(shard, &mut made)?;
+            self.bootstrap_log(shard, &mut built)?;
         }
-        Ok(made)
+        Ok(built)
     }
 
-    fn seen<'s>(&'s self, name: &'s str, shard: &'s Shard) -> ShardRef<'s> {
-        let Site { held: document, name: database_name, database, .. } = *self;
-        ShardRef { document, database_name, database, name, shard }
+    fn view<'s>(&'s self, name: &'s str, shard: &'s Shard) -> ShardRef<'s> {
+        let ShardBuilder { config, name: database_name, database, .. } = *self;
+        ShardRef { config, database_name, database, name, shard }
     }
 
-    fn check_places(&self, shard: ShardRef<'_>) -> Result<(), Rejection> {
+    fn check_placement(&self, shard: ShardRef<'_>) -> Result<(), Rejection> {
         let names = || (shard.database_name.to_owned(), shard.name.to_owned());
-        if shard.shard.places.is_empty() {
+        if shard.shard.placements.is_empty() {
             let (database, shard) = names();
-            return Err(Rejection::NoPlace { database, shard });
+            return Err(Rejection::EmptyPlacement { database, shard });
         }
         if shard.servers().next().is_none() {
-            let servers = shard.awaited().map(str::to_owned).collect();
+            let servers = shard.missing_servers().map(str::to_owned).collect();
             let (database, shard) = names();
-            return Err(Rejection::NoneThere { database, shard, servers });
+            return Err(Rejection::NoListedServerExists { database, shard, servers });
         }
         if shard.masters().next().is_none() {
             let (database, shard) = names();
@@ -139,12 +139,18 @@ impl Site<'_> {
     }
 
     /// Makes `owner` the static owner, and lists it by name so that its entry survives a removal.
-    pub(super) fn give(&self, name: &str, shard: &mut Shard, owner: &str) -> Result<(), Rejection> {
+    pub(super) fn set_owner(
+        &self,
+        name: &str,
+        shard: &mut Shard,
+        owner: &str,
+    ) -> Result<(), Rejection> {
         let (database, shard_name) = (self.name.to_owned(), name.to_owned());
-        let server = self.held.by_name(owner);
-        let joined = server.map(|(id, _)| Place::Joined(id));
-        let named = Place::Named(owner.to_owned());
-        let place = shard.places.iter_mut().find(|p| **p == named || Some(&**p) == joined.as_ref());
+        let server = self.config.by_name(owner);
+        let joined = server.map(|(id, _)| PlacementEntry::Joined(id));
+        let named = PlacementEntry::Named(owner.to_owned());
+        let place =
+            shard.placements.iter_mut().find(|p| **p == named || Some(&**p) == joined.as_ref());
         let Some(place) = place else {
             let owner = owner.to_owned();
             return Err(Rejection::OwnerNotListed { database, shard: shard_name, owner });
@@ -153,7 +159,7 @@ impl Site<'_> {
             Some((_, server)) => self.database.role_of(server),
             None => role_of_name(&self.database.settings, owner),
         };
-        if role == Role::Replica && self.judged == Judged::Now {
+        if role == Role::Replica && self.validation == Validation::Strict {
             let owner = owner.to_owned();
             return Err(Rejection::OwnerIsReplica { database, shard: shard_name, owner });
         }
@@ -164,43 +170,45 @@ impl Site<'_> {
 
     /// Chooses the initial voters: the online masters. Their copies are all empty and so equal, and
     /// start as online.
-    fn found(&self, name: &str, shard: &mut Shard) -> Result<(), Rejection> {
-        let seen = self.seen(name, shard);
-        let (there, away): (Vec<_>, Vec<_>) =
-            seen.masters().partition(|(_, server)| server.status == ServerStatus::Online);
-        let voters: BTreeSet<NodeId> = there.into_iter().map(|(id, _)| id).collect();
+    fn bootstrap_log(&self, name: &str, shard: &mut Shard) -> Result<(), Rejection> {
+        let view = self.view(name, shard);
+        let (online, away): (Vec<_>, Vec<_>) =
+            view.masters().partition(|(_, server)| server.status == ServerStatus::Online);
+        let voters: BTreeSet<NodeId> = online.into_iter().map(|(id, _)| id).collect();
         let away = away.into_iter().map(|(_, server)| server.name.clone()).collect();
         let status = |id: NodeId| match voters.contains(&id) {
             true => CopyStatus::Online,
             false => CopyStatus::NotAvailable,
         };
-        shard.copies = seen.servers().map(|(id, _)| (id, status(id))).collect();
-        let Some(tie_breaker) = self.seen(name, shard).preferred_leader() else {
+        shard.copies = view.servers().map(|(id, _)| (id, status(id))).collect();
+        let Some(tie_breaker) = self.view(name, shard).preferred_leader() else {
             let (database, shard) = (self.name.to_owned(), name.to_owned());
-            return Err(Rejection::NoneOnline { database, shard, away });
+            return Err(Rejection::NoMasterOnline { database, shard, away });
         };
-        shard.founding = Some(Founding::new(voters, tie_breaker, self.held.version.next()));
+        shard.bootstrap =
+            Some(ShardBootstrap::new(voters, tie_breaker, self.config.version.next()));
         Ok(())
     }
 }
 
 /// Checks that each fixed quorum is within the number of masters the shard could have, minus
-/// `fewer`. A `<NEW_NODE>` marker allows any number.
-pub(super) fn check_quorums(shard: ShardRef<'_>, fewer: usize) -> Result<(), Rejection> {
+/// `removed_masters`. A `<NEW_NODE>` marker allows any number.
+pub(super) fn check_quorums(shard: ShardRef<'_>, removed_masters: usize) -> Result<(), Rejection> {
     let settings = &shard.database.settings;
-    let awaited = shard.awaited().filter(|name| role_of_name(settings, name) == Role::Master);
-    let most = match shard.shard.places.contains(&Place::NewNode) {
+    let awaited =
+        shard.missing_servers().filter(|name| role_of_name(settings, name) == Role::Master);
+    let max_masters = match shard.shard.placements.contains(&PlacementEntry::NewNode) {
         true => Configuration::SERVERS_MAX,
-        false => (shard.masters().count() + awaited.count()).saturating_sub(fewer),
+        false => (shard.masters().count() + awaited.count()).saturating_sub(removed_masters),
     };
     let quorums = [("writeQuorum", shard.write_quorum()), ("readQuorum", shard.read_quorum())];
     for (key, quorum) in quorums {
-        if let QuorumRule::Count(asked) = quorum
-            && quorum.copies(most) > most
+        if let QuorumRule::Count(requested) = quorum
+            && quorum.copies(max_masters) > max_masters
         {
             let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
             let key = key.to_owned();
-            return Err(Rejection::QuorumTooLarge { database, shard, key, asked, most });
+            return Err(Rejection::QuorumTooLarge { database, shard, key, requested, max_masters });
         }
     }
     Ok(())

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::configuration::Origin;
-use crate::engine::{Fault, Note, Position};
+use crate::configuration::ImportOrigin;
+use crate::engine::{Fault, MetadataRecord, Position};
 use crate::ids::{Generation, Index, LinkId, LogId, NodeId, Term};
 use crate::raft::Snapshot;
 use crate::shard::{StageId, Upload};
@@ -16,14 +16,14 @@ pub type ChunkHash = [u8; 32];
 
 /// The size of a file and of the chunks in which it is transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FileShape {
+pub struct ChunkLayout {
     /// File size in bytes.
     pub bytes: u64,
-    /// Size of every chunk except the last, from 1 to [`FileShape::CHUNK_MAX`] bytes.
+    /// Size of every chunk except the last, from 1 to [`ChunkLayout::CHUNK_MAX`] bytes.
     pub chunk: u32,
 }
 
-impl FileShape {
+impl ChunkLayout {
     /// Maximum chunk size. Small enough that a few queued chunks do not delay Raft messages on the
     /// same link for long.
     pub const CHUNK_MAX: u32 = 1024 * 1024;
@@ -31,7 +31,7 @@ impl FileShape {
     /// Whether the file is not empty, the chunk size is in range and the chunk count fits in a
     /// `u32`.
     #[must_use]
-    pub fn is_sound(self) -> bool {
+    pub fn is_valid(self) -> bool {
         let sound = self.bytes > 0 && (1..=Self::CHUNK_MAX).contains(&self.chunk);
         sound && self.bytes.div_ceil(u64::from(self.chunk)) < u64::from(u32::MAX)
     }
@@ -44,7 +44,7 @@ impl FileShape {
 
     /// The offset and length of chunk number `chunk`.
     #[must_use]
-    pub fn place(self, chunk: u32) -> (u64, u32) {
+    pub fn chunk_range(self, chunk: u32) -> (u64, u32) {
         let at = u64::from(chunk) * u64::from(self.chunk);
         let left = self.bytes.saturating_sub(at);
         (at, u32::try_from(left).unwrap_or(u32::MAX).min(self.chunk))
@@ -55,11 +55,11 @@ impl FileShape {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ChunkData {
     /// Omitted, because the receiver already has a chunk with the same hash.
-    Same,
+    Unchanged,
     /// Uncompressed.
     Plain(Bytes),
     /// Compressed with zstd.
-    Packed(Bytes),
+    Compressed(Bytes),
 }
 
 /// Why a donor refuses or aborts a transfer.
@@ -69,10 +69,10 @@ pub enum CopyRefusal {
     #[error("the donor has no usable copy")]
     NoCopy,
     /// The donor's copy is too old.
-    #[error("the donor's copy is at entry {held}, but entry {needed} is required")]
+    #[error("the donor's copy is at entry {applied}, but entry {needed} is required")]
     Behind {
         /// The index that the donor has applied.
-        held: Index,
+        applied: Index,
         /// The index that the receiver requires.
         needed: Index,
     },
@@ -92,7 +92,7 @@ pub enum CopyRefusal {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CopyMessage {
     /// Receiver to donor: requests a snapshot of the donor's copy.
-    Ask {
+    Request {
         /// Transfer ID.
         transfer: u64,
         /// The lowest acceptable snapshot index.
@@ -110,7 +110,7 @@ pub enum CopyMessage {
         /// The snapshot's log position and the membership at that position.
         base: Box<Snapshot>,
         /// File size and chunk size.
-        shape: FileShape,
+        shape: ChunkLayout,
     },
     /// Donor to receiver: the transfer is refused or aborted.
     Refused {
@@ -128,7 +128,7 @@ pub enum CopyMessage {
         /// Hash of the data that the receiver already has at that offset.
         known: Option<ChunkHash>,
         /// Whether the donor may compress the chunk. Set when the link is slower than compression.
-        pack: bool,
+        compress: bool,
     },
     /// Donor to receiver: one chunk.
     Chunk {
@@ -149,12 +149,12 @@ pub enum CopyMessage {
     /// Delays log compaction. The receiver, and the donor while it creates the snapshot, send this
     /// to the leader so that it keeps the entries after `after` for a while. The receiver also
     /// sends it to the donor to keep the snapshot at that position alive between fetches.
-    Hold {
+    RetainLog {
         /// The last entry that may be compacted.
         after: Index,
     },
     /// Receiver to donor: requests a file that was uploaded to the donor for a restore.
-    AskUpload {
+    RequestUpload {
         /// Transfer ID.
         transfer: u64,
         /// The donor's ID for the upload.
@@ -171,7 +171,7 @@ pub enum CopyMessage {
     Staged {
         /// The staged file.
         stage: StageId,
-        /// The error; `None` if the file is durably staged.
+        /// The error; `NotNeeded` if the file is durably staged.
         failed: Option<String>,
     },
     /// Leader to member: delete a staged file, because no log entry will ever refer to it.
@@ -183,14 +183,14 @@ pub enum CopyMessage {
 
 /// Selects staged files to delete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Unneeded {
+pub enum StageSelector {
     /// One file.
     One(StageId),
     /// All files staged in earlier terms.
     Before(Term),
 }
 
-impl Unneeded {
+impl StageSelector {
     /// Whether `stage` is selected.
     #[must_use]
     pub fn covers(self, stage: StageId) -> bool {
@@ -206,21 +206,21 @@ impl Unneeded {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CopyCall {
     /// Creates a snapshot of the live copy at a single position. Answered by
-    /// [`CopyAnswer::Exported`].
+    /// [`CopyResult::Exported`].
     Export {
         /// Export ID, unique within this process.
         export: u64,
         /// Generation of the live copy.
         live: Generation,
     },
-    /// Opens an uploaded file for reading. Answered by [`CopyAnswer::Exported`] with position zero.
+    /// Opens an uploaded file for reading. Answered by [`CopyResult::Exported`] with position zero.
     ExportUpload {
         /// Export ID, unique within this process and shared with snapshots.
         export: u64,
         /// Upload ID.
         upload: u64,
     },
-    /// Reads one chunk of an export. Answered by [`CopyAnswer::Read`].
+    /// Reads one chunk of an export. Answered by [`CopyResult::Read`].
     Read {
         /// Export ID.
         export: u64,
@@ -231,7 +231,7 @@ pub enum CopyCall {
         /// The data is omitted if it has this hash.
         known: Option<ChunkHash>,
         /// Whether to compress the chunk, if that makes it smaller.
-        pack: bool,
+        compress: bool,
     },
     /// Deletes an export. Not answered.
     EndExport {
@@ -239,16 +239,16 @@ pub enum CopyCall {
         export: u64,
     },
     /// Prepares to receive a file, keeping data from earlier attempts. Answered by
-    /// [`CopyAnswer::Receiving`].
+    /// [`CopyResult::Receiving`].
     Receive {
         /// Transfer ID, echoed in the answers.
         transfer: u64,
         /// File size and chunk size.
-        shape: FileShape,
-        /// The ID to stage the file under; `None` if it is to become the live copy.
+        shape: ChunkLayout,
+        /// The ID to stage the file under; `NotNeeded` if it is to become the live copy.
         stage: Option<StageId>,
     },
-    /// Verifies a chunk against its hash and writes it. Answered by [`CopyAnswer::Written`].
+    /// Verifies a chunk against its hash and writes it. Answered by [`CopyResult::Written`].
     Write {
         /// Transfer ID.
         transfer: u64,
@@ -258,11 +258,11 @@ pub enum CopyCall {
         len: u32,
         /// Expected hash.
         hash: ChunkHash,
-        /// The payload; never [`ChunkData::Same`].
+        /// The payload; never [`ChunkData::Unchanged`].
         data: ChunkData,
     },
     /// Syncs the complete file, checks that it is a copy at the expected position, and durably
-    /// installs it as `generation`. Answered by [`CopyAnswer::Finished`].
+    /// installs it as `generation`. Answered by [`CopyResult::Finished`].
     ///
     /// Existing data is left untouched, except for a leftover directory of the same generation,
     /// which the log store never recorded.
@@ -277,7 +277,7 @@ pub enum CopyCall {
         generation: Generation,
     },
     /// Syncs the complete file, checks that it can become a copy, and stages it. Answered by
-    /// [`CopyAnswer::Finished`].
+    /// [`CopyResult::Finished`].
     FinishStage {
         /// Transfer ID.
         transfer: u64,
@@ -286,46 +286,46 @@ pub enum CopyCall {
         /// The ID to stage the file under.
         stage: StageId,
     },
-    /// Durably stages a file that was uploaded to this node. Answered by [`CopyAnswer::Staged`].
-    StageOwn {
+    /// Durably stages a file that was uploaded to this node. Answered by [`CopyResult::Staged`].
+    StageUpload {
         /// The ID to stage the file under.
         stage: StageId,
         /// Upload ID.
         upload: u64,
     },
     /// Stamps a staged file with a log position and durably installs it as `generation`. Answered
-    /// by [`CopyAnswer::Placed`]. The staged file is kept, in case the node restarts before it
+    /// by [`CopyResult::Installed`]. The staged file is kept, in case the node restarts before it
     /// records the new generation.
-    Place {
+    InstallStaged {
         /// The staged file.
         stage: StageId,
         /// The log position to record in the copy.
         at: Position,
         /// The copy's complete metadata.
-        notes: Vec<Note>,
+        metadata: Vec<MetadataRecord>,
         /// The generation to install the file as.
         generation: Generation,
     },
     /// Checks whether there is disk space for a duplicate of these copies. Answered by
-    /// [`CopyAnswer::Fits`].
-    Fits {
+    /// [`CopyResult::SpaceChecked`].
+    CheckSpace {
         /// The live copy of each log.
         copies: Vec<(LogId, Generation)>,
     },
     /// Durably installs a copy that this machine held under its previous node ID, before its
     /// cluster was dissolved. Leaves the source unchanged and is idempotent. Answered by
-    /// [`CopyAnswer::Imported`].
+    /// [`CopyResult::Imported`].
     Import {
         /// Identifies the source copy in the dissolved cluster.
-        origin: Origin,
+        origin: ImportOrigin,
         /// The log position to record in the copy.
         at: Position,
         /// The copy's complete metadata.
-        notes: Vec<Note>,
+        metadata: Vec<MetadataRecord>,
         /// The generation to install the file as.
         generation: Generation,
     },
-    /// Checks whether any user table has a row: [`CopyAnswer::RowsChecked`].
+    /// Checks whether any user table has a row: [`CopyResult::RowsChecked`].
     CheckRows {
         /// The link that the request came from; repeated in the answer.
         link: LinkId,
@@ -333,12 +333,12 @@ pub enum CopyCall {
         live: Generation,
     },
     /// Deletes staged files. Not answered.
-    Unstage(Unneeded),
+    Unstage(StageSelector),
     /// Durably removes everything except the live copy. Other generations are archived, or deleted
     /// if they were never complete. Partially received data is deleted unless a transfer is in
-    /// progress. Idempotent. Answered by [`CopyAnswer::Tidied`].
-    Tidy {
-        /// The live copy; `None` if the shard was removed.
+    /// progress. Idempotent. Answered by [`CopyResult::CleanedUp`].
+    Cleanup {
+        /// The live copy; `NotNeeded` if the shard was removed.
         live: Option<Generation>,
         /// Whether a transfer is in progress.
         receiving: bool,
@@ -349,7 +349,7 @@ pub enum CopyCall {
 
 /// The result of a [`CopyCall`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum CopyAnswer {
+pub enum CopyResult {
     /// The snapshot is still being created and has grown. Reported about once a second.
     Exporting {
         /// Export ID.
@@ -400,15 +400,15 @@ pub enum CopyAnswer {
         /// Transfer ID.
         transfer: u64,
     },
-    /// The result of [`CopyCall::StageOwn`].
+    /// The result of [`CopyCall::StageUpload`].
     Staged {
         /// The staged file.
         stage: StageId,
         /// Whether staging succeeded.
         result: Result<(), Fault>,
     },
-    /// The result of [`CopyCall::Place`].
-    Placed {
+    /// The result of [`CopyCall::InstallStaged`].
+    Installed {
         /// The staged file.
         stage: StageId,
         /// [`Fault::Missing`] if no such file is staged; [`Fault::Corrupt`] if it is unusable.
@@ -421,8 +421,8 @@ pub enum CopyAnswer {
         /// Whether user tables and rows were found.
         result: Result<crate::wire::Content, Fault>,
     },
-    /// The result of [`CopyCall::Fits`].
-    Fits {
+    /// The result of [`CopyCall::CheckSpace`].
+    SpaceChecked {
         /// [`Fault::Full`] describes the shortfall.
         result: Result<(), Fault>,
     },
@@ -432,8 +432,8 @@ pub enum CopyAnswer {
         /// incomplete.
         result: Result<(), Fault>,
     },
-    /// The result of [`CopyCall::Tidy`].
-    Tidied {
+    /// The result of [`CopyCall::Cleanup`].
+    CleanedUp {
         /// The live copy, as given in the call.
         live: Option<Generation>,
         /// After an error, some of the files may remain.
@@ -460,17 +460,17 @@ pub struct CopyProgress {
     /// Recent throughput in bytes per second.
     pub rate: u64,
     /// Bytes reused from an earlier attempt.
-    pub kept: u64,
+    pub reused: u64,
 }
 
 impl CopyProgress {
     /// A transfer from `donor` that has not started.
     #[must_use]
     pub fn from(donor: NodeId) -> Self {
-        Self { donor, done: 0, total: 0, rate: 0, kept: 0 }
+        Self { donor, done: 0, total: 0, rate: 0, reused: 0 }
     }
 
-    /// Estimated seconds remaining; `None` until the size and the rate are known.
+    /// Estimated seconds remaining; `NotNeeded` until the size and the rate are known.
     #[must_use]
     pub fn seconds_left(&self) -> Option<u64> {
         (self.total > 0 && self.rate > 0).then(|| (self.total - self.done).div_ceil(self.rate))
@@ -481,11 +481,11 @@ impl CopyProgress {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CopyState {
     /// The copy is open and applies the log.
-    Whole,
+    Healthy,
     /// The copy is being opened, possibly after a failure.
     Opening,
     /// The copy cannot catch up from the log, for the given reason, and no transfer is in progress.
-    Lacking(String),
+    NeedsSnapshot(String),
     /// A snapshot transfer is in progress.
     Receiving(CopyProgress),
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::api::{
-    ChunkData, ChunkHash, CopyAnswer, CopyCall, CopyMessage, CopyProgress, CopyRefusal, FileShape,
+    ChunkData, ChunkHash, ChunkLayout, CopyCall, CopyMessage, CopyProgress, CopyRefusal, CopyResult,
 };
 use crate::engine::{Fault, Position};
 use crate::ids::{Generation, Index, NodeId};
@@ -15,23 +15,23 @@ use crate::time::Time;
 
 /// Initial number of chunks that are requested or being written at a time. Enough to keep both
 /// sides busy without delaying other traffic on the link for long.
-const WINDOW: usize = 12;
+const WINDOW_INITIAL: usize = 12;
 /// Bounds of the adaptive window. The maximum is the donor's limit, and keeps about 8 MiB in
 /// memory.
 const WINDOW_MIN: usize = 4;
 const WINDOW_MAX: usize = 32;
 /// The window is sized to the number of chunks that arrive in this time. Other traffic on the link
 /// therefore waits about this long, or 1.5 times as long while the window grows.
-const SPAN: Duration = Duration::from_millis(50);
+const WINDOW_SPAN: Duration = Duration::from_millis(50);
 /// A donor that sends nothing for this long is replaced.
-const SILENCE: Duration = Duration::from_secs(5);
-const MEASURE: Duration = Duration::from_millis(500);
+const DONOR_TIMEOUT: Duration = Duration::from_secs(5);
+const RATE_INTERVAL: Duration = Duration::from_millis(500);
 /// Below this throughput, in bytes per second, compression is faster than the link.
-const SLOW: u64 = 60_000_000;
+const COMPRESS_BELOW_RATE: u64 = 60_000_000;
 
 /// The purpose of the transferred file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Goal {
+pub(crate) enum TransferGoal {
     /// Replace the live copy.
     Copy {
         /// The generation to install the file as.
@@ -50,7 +50,7 @@ pub(crate) enum Goal {
 
 /// An action or result that the receiver hands to the node.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum ReceiverAction {
     /// Send a message to the donor.
     Send(CopyMessage),
     /// Perform a file operation.
@@ -71,95 +71,95 @@ pub(crate) enum Step {
 
 #[derive(Debug)]
 enum Phase {
-    Asking,
+    Requesting,
     /// The destination file is being prepared.
     Opening {
         base: Box<Snapshot>,
-        shape: FileShape,
+        shape: ChunkLayout,
     },
     Fetching(Fetching),
     /// The file is being synced and installed.
     Finishing {
         base: Box<Snapshot>,
     },
-    Over,
+    Ended,
 }
 
 #[derive(Debug)]
 struct Fetching {
     base: Box<Snapshot>,
-    shape: FileShape,
+    shape: ChunkLayout,
     known: Vec<ChunkHash>,
     /// The next chunk to request.
     next: u32,
-    asked: BTreeSet<u32>,
+    requested: BTreeSet<u32>,
     /// Lengths of the chunks being written, by offset.
     writing: BTreeMap<u64, u32>,
     /// Uncompressed bytes received from the donor.
-    moved: u64,
+    received_bytes: u64,
     began: Time,
-    /// The current limit on chunks in flight. `come` chunks have arrived since it was set at
+    /// The current limit on chunks in flight. `arrived` chunks have arrived since it was set at
     /// `since`.
     window: usize,
-    come: usize,
+    arrived: usize,
     since: Time,
 }
 
 impl Fetching {
     /// Counts an arrived chunk and adapts the window to the arrival rate.
-    fn fit_window(&mut self, now: Time) {
-        self.come += 1;
-        let (elapsed, full) = (now.since(self.since), self.come >= self.window);
-        if elapsed < SPAN && !full {
+    fn adapt_window(&mut self, now: Time) {
+        self.arrived += 1;
+        let (elapsed, full) = (now.since(self.since), self.arrived >= self.window);
+        if elapsed < WINDOW_SPAN && !full {
             return;
         }
         // Allow 1.5 times the chunks that arrive in one span, so that the window grows until the
         // link is saturated.
         let nanos = elapsed.as_nanos().max(1);
-        let in_span = SPAN.as_nanos().saturating_mul(self.come as u128) / nanos;
+        let in_span = WINDOW_SPAN.as_nanos().saturating_mul(self.arrived as u128) / nanos;
         let in_span = usize::try_from(in_span).unwrap_or(usize::MAX).min(WINDOW_MAX);
         self.window = (in_span + in_span / 2).clamp(WINDOW_MIN, WINDOW_MAX);
-        (self.come, self.since) = (0, now);
+        (self.arrived, self.since) = (0, now);
     }
 }
 
 /// The receiver's state machine for one transfer.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+pub(crate) struct SnapshotReceiver {
     transfer: u64,
-    goal: Goal,
+    goal: TransferGoal,
     rate_max: Option<u64>,
     phase: Phase,
     progress: CopyProgress,
     /// The last message from the donor or completed file operation.
-    heard: Time,
+    last_activity: Time,
     measured: (Time, u64),
-    pack: bool,
-    steps: VecDeque<Step>,
+    compress: bool,
+    actions: VecDeque<ReceiverAction>,
 }
 
-impl Incoming {
+impl SnapshotReceiver {
     /// Starts a transfer from `donor`, limited to `rate_max` bytes per second.
     pub(crate) fn new(
         (transfer, donor): (u64, NodeId),
-        goal: Goal,
+        goal: TransferGoal,
         rate_max: Option<u64>,
         now: Time,
     ) -> Self {
-        let ask = Step::Send(match goal {
-            Goal::Copy { at_least, .. } => CopyMessage::Ask { transfer, at_least },
-            Goal::Stage { upload, .. } => CopyMessage::AskUpload { transfer, upload },
+        let ask = ReceiverAction::Send(match goal {
+            TransferGoal::Copy { at_least, .. } => CopyMessage::Request { transfer, at_least },
+            TransferGoal::Stage { upload, .. } => CopyMessage::RequestUpload { transfer, upload },
         });
         Self {
             transfer,
             goal,
             rate_max,
-            phase: Phase::Asking,
+            phase: Phase::Requesting,
             progress: CopyProgress::from(donor),
-            heard: now,
+            last_activity: now,
             measured: (now, 0),
-            pack: false,
-            steps: VecDeque::from([ask]),
+            compress: false,
+            actions: VecDeque::from([ask]),
         }
     }
 
@@ -169,7 +169,7 @@ impl Incoming {
 
     /// Whether more data is expected from the donor.
     pub(crate) fn needs_donor(&self) -> bool {
-        !matches!(self.phase, Phase::Finishing { .. } | Phase::Over)
+        !matches!(self.phase, Phase::Finishing { .. } | Phase::Ended)
     }
 
     pub(crate) fn progress(&self) -> CopyProgress {
@@ -181,52 +181,52 @@ impl Incoming {
         match &self.phase {
             Phase::Opening { base, .. } | Phase::Finishing { base } => Some(base),
             Phase::Fetching(fetching) => Some(&fetching.base),
-            Phase::Asking | Phase::Over => None,
+            Phase::Requesting | Phase::Ended => None,
         }
     }
 
-    pub(crate) fn next_step(&mut self) -> Option<Step> {
-        self.steps.pop_front()
+    pub(crate) fn next_action(&mut self) -> Option<ReceiverAction> {
+        self.actions.pop_front()
     }
 
     /// When `tick` is next due.
-    pub(crate) fn next(&self) -> Time {
+    pub(crate) fn next_timeout(&self) -> Time {
         match &self.phase {
             Phase::Fetching(fetching) => {
-                let paced = self.paced_until(fetching).unwrap_or(self.measured.0 + MEASURE);
-                paced.min(self.measured.0 + MEASURE)
+                let paced = self.paced_until(fetching).unwrap_or(self.measured.0 + RATE_INTERVAL);
+                paced.min(self.measured.0 + RATE_INTERVAL)
             }
-            Phase::Over => Time(u64::MAX),
-            _ => self.heard + SILENCE,
+            Phase::Ended => Time(u64::MAX),
+            _ => self.last_activity + DONOR_TIMEOUT,
         }
     }
 
     /// Ends the transfer and notifies the donor.
     pub(crate) fn end(&mut self) {
-        self.steps.push_back(Step::Send(CopyMessage::End { transfer: self.transfer }));
-        self.phase = Phase::Over;
+        self.actions.push_back(ReceiverAction::Send(CopyMessage::End { transfer: self.transfer }));
+        self.phase = Phase::Ended;
     }
 
     pub(crate) fn tick(&mut self, now: Time) {
         // The donor timeout does not run while the transfer waits only for local file operations.
         let expected = match &self.phase {
-            Phase::Asking => true,
-            Phase::Fetching(fetching) => !fetching.asked.is_empty(),
-            Phase::Opening { .. } | Phase::Finishing { .. } | Phase::Over => false,
+            Phase::Requesting => true,
+            Phase::Fetching(fetching) => !fetching.requested.is_empty(),
+            Phase::Opening { .. } | Phase::Finishing { .. } | Phase::Ended => false,
         };
         if !expected {
-            self.heard = now;
-        } else if now.since(self.heard) >= SILENCE {
-            sometimes!(DonorSilent);
+            self.last_activity = now;
+        } else if now.since(self.last_activity) >= DONOR_TIMEOUT {
+            sometimes!(DonorTimedOut);
             self.give_up("the donor stopped responding", false);
             return;
         }
-        self.measure(now);
+        self.update_rate(now);
         self.fetch(now);
     }
 
     pub(crate) fn on_message(&mut self, now: Time, message: CopyMessage) {
-        self.heard = now;
+        self.last_activity = now;
         if !self.needs_donor() {
             return; // All chunks have arrived, so a late refusal is irrelevant.
         }
@@ -245,54 +245,54 @@ impl Incoming {
         }
     }
 
-    fn on_offer(&mut self, base: Box<Snapshot>, shape: FileShape) {
-        if !matches!(self.phase, Phase::Asking) {
+    fn on_offer(&mut self, base: Box<Snapshot>, shape: ChunkLayout) {
+        if !matches!(self.phase, Phase::Requesting) {
             return;
         }
         let at_least = match self.goal {
-            Goal::Copy { at_least, .. } => at_least,
-            Goal::Stage { .. } => Index::ZERO,
+            TransferGoal::Copy { at_least, .. } => at_least,
+            TransferGoal::Stage { .. } => Index::ZERO,
         };
-        if base.index < at_least || !shape.is_sound() {
+        if base.index < at_least || !shape.is_valid() {
             self.give_up("the donor offered an outdated or invalid snapshot", false);
             return;
         }
         self.progress.total = shape.bytes;
         let stage = match self.goal {
-            Goal::Copy { .. } => None,
-            Goal::Stage { stage, .. } => Some(stage),
+            TransferGoal::Copy { .. } => None,
+            TransferGoal::Stage { stage, .. } => Some(stage),
         };
         let receive = CopyCall::Receive { transfer: self.transfer, shape, stage };
-        self.steps.push_back(Step::Call(receive));
+        self.actions.push_back(ReceiverAction::Call(receive));
         self.phase = Phase::Opening { base, shape };
     }
 
-    pub(crate) fn on_answer(&mut self, now: Time, answer: CopyAnswer) {
+    pub(crate) fn on_answer(&mut self, now: Time, answer: CopyResult) {
         let of = match &answer {
-            CopyAnswer::Receiving { transfer, .. }
-            | CopyAnswer::Written { transfer, .. }
-            | CopyAnswer::Finished { transfer }
-            | CopyAnswer::ReceiveFailed { transfer, .. } => *transfer,
+            CopyResult::Receiving { transfer, .. }
+            | CopyResult::Written { transfer, .. }
+            | CopyResult::Finished { transfer }
+            | CopyResult::ReceiveFailed { transfer, .. } => *transfer,
             _ => return,
         };
-        if of != self.transfer || matches!(self.phase, Phase::Over) {
+        if of != self.transfer || matches!(self.phase, Phase::Ended) {
             return;
         }
-        self.heard = now;
+        self.last_activity = now;
         match answer {
-            CopyAnswer::Receiving { known, .. } => self.begin(now, known),
-            CopyAnswer::Written { at, .. } => self.on_written(now, at),
-            CopyAnswer::Finished { .. } => self.on_finished(),
-            CopyAnswer::ReceiveFailed { fault, .. } => {
+            CopyResult::Receiving { known, .. } => self.begin(now, known),
+            CopyResult::Written { at, .. } => self.on_written(now, at),
+            CopyResult::Finished { .. } => self.on_finished(),
+            CopyResult::ReceiveFailed { fault, .. } => {
                 self.end();
-                self.steps.push_back(Step::Failed(fault));
+                self.actions.push_back(ReceiverAction::Failed(fault));
             }
             _ => {}
         }
     }
 
     fn begin(&mut self, now: Time, known: Vec<ChunkHash>) {
-        match std::mem::replace(&mut self.phase, Phase::Over) {
+        match std::mem::replace(&mut self.phase, Phase::Ended) {
             Phase::Opening { base, shape } => {
                 self.measured = (now, 0);
                 self.phase = Phase::Fetching(Fetching {
@@ -300,12 +300,12 @@ impl Incoming {
                     shape,
                     known,
                     next: 0,
-                    asked: BTreeSet::new(),
+                    requested: BTreeSet::new(),
                     writing: BTreeMap::new(),
-                    moved: 0,
+                    received_bytes: 0,
                     began: now,
-                    window: WINDOW,
-                    come: 0,
+                    window: WINDOW_INITIAL,
+                    arrived: 0,
                     since: now,
                 });
                 self.fetch(now);
@@ -317,31 +317,35 @@ impl Incoming {
     /// Requests as many chunks as the window and the rate limit allow, and finishes the file once
     /// all are written.
     fn fetch(&mut self, now: Time) {
-        let (transfer, pack, rate_max) = (self.transfer, self.pack, self.rate_max);
+        let (transfer, compress, rate_max) = (self.transfer, self.compress, self.rate_max);
         let Phase::Fetching(fetching) = &mut self.phase else { return };
         let chunks = fetching.shape.chunks();
         while fetching.next < chunks
-            && fetching.asked.len() + fetching.writing.len() < fetching.window
-            && rate_max.is_none_or(|rate| fetching.moved <= allowed(rate, now, fetching.began))
+            && fetching.requested.len() + fetching.writing.len() < fetching.window
+            && rate_max.is_none_or(|rate| {
+                fetching.received_bytes <= allowed_bytes(rate, now, fetching.began)
+            })
         {
             let chunk = fetching.next;
             fetching.next += 1;
-            fetching.asked.insert(chunk);
+            fetching.requested.insert(chunk);
             let known = fetching.known.get(chunk as usize).copied();
-            let fetch = CopyMessage::Fetch { transfer, chunk, known, pack };
-            self.steps.push_back(Step::Send(fetch));
+            let fetch = CopyMessage::Fetch { transfer, chunk, known, compress };
+            self.actions.push_back(ReceiverAction::Send(fetch));
         }
         let all = fetching.next == chunks;
-        if all && fetching.asked.is_empty() && fetching.writing.is_empty() {
+        if all && fetching.requested.is_empty() && fetching.writing.is_empty() {
             let (base, bytes) = (fetching.base.clone(), fetching.shape.bytes);
             let finish = match self.goal {
-                Goal::Copy { generation, .. } => {
+                TransferGoal::Copy { generation, .. } => {
                     let at = Position { index: base.index, term: base.term };
                     CopyCall::Finish { transfer, bytes, at, generation }
                 }
-                Goal::Stage { stage, .. } => CopyCall::FinishStage { transfer, bytes, stage },
+                TransferGoal::Stage { stage, .. } => {
+                    CopyCall::FinishStage { transfer, bytes, stage }
+                }
             };
-            self.steps.push_back(Step::Call(finish));
+            self.actions.push_back(ReceiverAction::Call(finish));
             self.phase = Phase::Finishing { base };
         }
     }
@@ -349,8 +353,8 @@ impl Incoming {
     fn paced_until(&self, fetching: &Fetching) -> Option<Time> {
         let rate = self.rate_max?;
         let open = fetching.next < fetching.shape.chunks()
-            && fetching.asked.len() + fetching.writing.len() < fetching.window;
-        let nanos = u128::from(fetching.moved) * 1_000_000_000 / u128::from(rate.max(1));
+            && fetching.requested.len() + fetching.writing.len() < fetching.window;
+        let nanos = u128::from(fetching.received_bytes) * 1_000_000_000 / u128::from(rate.max(1));
         let nanos = u64::try_from(nanos).unwrap_or(u64::MAX);
         open.then(|| fetching.began + Duration::from_nanos(nanos))
     }
@@ -358,25 +362,25 @@ impl Incoming {
     fn on_chunk(&mut self, now: Time, chunk: u32, hash: ChunkHash, data: ChunkData) {
         let transfer = self.transfer;
         let Phase::Fetching(fetching) = &mut self.phase else { return };
-        if !fetching.asked.remove(&chunk) {
+        if !fetching.requested.remove(&chunk) {
             return;
         }
-        fetching.fit_window(now);
-        let (at, len) = fetching.shape.place(chunk);
+        fetching.adapt_window(now);
+        let (at, len) = fetching.shape.chunk_range(chunk);
         match data {
-            ChunkData::Same if fetching.known.get(chunk as usize) == Some(&hash) => {
+            ChunkData::Unchanged if fetching.known.get(chunk as usize) == Some(&hash) => {
                 self.progress.done += u64::from(len);
-                self.progress.kept += u64::from(len);
+                self.progress.reused += u64::from(len);
             }
-            ChunkData::Same => {
+            ChunkData::Unchanged => {
                 self.give_up("the donor omitted a chunk that the receiver does not have", false);
                 return;
             }
             data => {
-                fetching.moved += u64::from(len);
+                fetching.received_bytes += u64::from(len);
                 fetching.writing.insert(at, len);
                 let write = CopyCall::Write { transfer, at, len, hash, data };
-                self.steps.push_back(Step::Call(write));
+                self.actions.push_back(ReceiverAction::Call(write));
             }
         }
         self.fetch(now);
@@ -391,20 +395,20 @@ impl Incoming {
     }
 
     fn on_finished(&mut self) {
-        if let Phase::Finishing { base } = std::mem::replace(&mut self.phase, Phase::Over) {
-            sometimes!(self.progress.kept > 0, CopyResumed);
+        if let Phase::Finishing { base } = std::mem::replace(&mut self.phase, Phase::Ended) {
+            sometimes!(self.progress.reused > 0, CopyResumed);
             self.end();
-            self.steps.push_back(match self.goal {
-                Goal::Copy { generation, .. } => Step::Ready { base, generation },
-                Goal::Stage { stage, .. } => Step::Staged(stage),
+            self.actions.push_back(match self.goal {
+                TransferGoal::Copy { generation, .. } => ReceiverAction::Ready { base, generation },
+                TransferGoal::Stage { stage, .. } => ReceiverAction::Staged(stage),
             });
         }
     }
 
-    fn measure(&mut self, now: Time) {
+    fn update_rate(&mut self, now: Time) {
         let (since, done) = self.measured;
         let elapsed = now.since(since);
-        if elapsed < MEASURE || !matches!(self.phase, Phase::Fetching(_)) {
+        if elapsed < RATE_INTERVAL || !matches!(self.phase, Phase::Fetching(_)) {
             return;
         }
         let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -415,17 +419,18 @@ impl Incoming {
         self.measured = (now, self.progress.done);
         // Compression stays on once enabled. It raises the measured rate, so the choice would
         // otherwise oscillate.
-        self.pack |= self.progress.rate < SLOW && self.rate_max.is_none_or(|max| max > SLOW);
+        self.compress |= self.progress.rate < COMPRESS_BELOW_RATE
+            && self.rate_max.is_none_or(|max| max > COMPRESS_BELOW_RATE);
     }
 
     fn give_up(&mut self, reason: &str, refused: bool) {
         self.end();
-        self.steps.push_back(Step::DonorFailed { reason: reason.to_owned(), refused });
+        self.actions.push_back(ReceiverAction::DonorFailed { reason: reason.to_owned(), refused });
     }
 }
 
 /// The bytes that the rate limit permits between `began` and `now`.
-fn allowed(rate: u64, now: Time, began: Time) -> u64 {
+fn allowed_bytes(rate: u64, now: Time, began: Time) -> u64 {
     let millis = u64::try_from(now.since(began).as_millis()).unwrap_or(u64::MAX);
     u64::try_from(u128::from(rate) * u128::from(millis) / 1000).unwrap_or(u64::MAX)
 }

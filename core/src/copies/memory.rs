@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::api::{ChunkData, ChunkHash, CopyAnswer, CopyCall, FileShape};
-use crate::engine::memory::Memory;
-use crate::engine::{Engine as _, Fault, Note, Position};
+use super::api::{ChunkData, ChunkHash, ChunkLayout, CopyCall, CopyResult};
+use crate::engine::memory::MemoryEngine;
+use crate::engine::{Engine as _, Fault, MetadataRecord, Position};
 use crate::ids::Generation;
 use crate::shard::StageId;
 
@@ -14,7 +14,7 @@ use crate::shard::StageId;
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFiles {
     /// Installed copies. The log store records which generation is live.
-    pub generations: BTreeMap<Generation, Memory>,
+    pub generations: BTreeMap<Generation, MemoryEngine>,
     /// A partially received snapshot.
     pub incoming: Option<Vec<u8>>,
     /// Files uploaded to this node, by upload ID.
@@ -22,15 +22,15 @@ pub struct MemoryFiles {
     /// The transfer ID and partial content of a file being staged.
     pub staging: Option<(u64, Vec<u8>)>,
     /// Staged files that await their restore entry.
-    pub staged: BTreeMap<StageId, Memory>,
+    pub staged: BTreeMap<StageId, MemoryEngine>,
     /// Snapshots being sent to other nodes, by export ID.
     pub exports: BTreeMap<u64, Vec<u8>>,
     /// Archived copies, oldest first.
-    pub backups: Vec<((String, String), Memory)>,
+    pub backups: Vec<((String, String), MemoryEngine)>,
     /// A fault to inject into the next call, other than [`CopyCall::Unstage`] and
     /// [`CopyCall::EndExport`].
     pub fail: Option<Fault>,
-    shape: Option<FileShape>,
+    shape: Option<ChunkLayout>,
 }
 
 impl MemoryFiles {
@@ -39,16 +39,20 @@ impl MemoryFiles {
         self.exports.clear();
         self.uploads.clear();
         self.fail = None;
-        self.generations.values_mut().for_each(Memory::kill);
+        self.generations.values_mut().for_each(MemoryEngine::kill);
     }
 
-    /// Creates or opens a copy, as specified by [`crate::shard::CallKind::Open`].
+    /// Creates or opens a copy, as specified by [`crate::shard::EngineCallKind::Open`].
     ///
     /// # Errors
     /// [`Fault::Missing`] if the generation does not exist and `create` is false.
-    pub fn open(&mut self, generation: Generation, create: bool) -> Result<&mut Memory, Fault> {
+    pub fn open(
+        &mut self,
+        generation: Generation,
+        create: bool,
+    ) -> Result<&mut MemoryEngine, Fault> {
         if create {
-            self.generations.insert(generation, Memory::default());
+            self.generations.insert(generation, MemoryEngine::default());
         }
         let found = self.generations.get_mut(&generation);
         let engine = found.ok_or_else(|| Fault::Missing(format!("generation {generation}")))?;
@@ -57,11 +61,11 @@ impl MemoryFiles {
     }
 
     /// Performs a file operation and returns its result, if it has one.
-    pub fn carry_out(&mut self, call: CopyCall) -> Option<CopyAnswer> {
+    pub fn perform(&mut self, call: CopyCall) -> Option<CopyResult> {
         match call {
             CopyCall::Export { export, live } => Some(self.export(export, live)),
             CopyCall::ExportUpload { export, upload } => Some(self.export_upload(export, upload)),
-            CopyCall::Read { export, at, len, known, pack: _ } => {
+            CopyCall::Read { export, at, len, known, compress: _ } => {
                 Some(self.read(export, (at, len), known))
             }
             CopyCall::EndExport { export } => {
@@ -70,104 +74,109 @@ impl MemoryFiles {
             }
             CopyCall::Receive { transfer, shape, stage } => {
                 if let Some(fault) = self.fail.take() {
-                    return Some(CopyAnswer::ReceiveFailed { transfer, fault });
+                    return Some(CopyResult::ReceiveFailed { transfer, fault });
                 }
                 if stage.is_some() {
                     self.staging = Some((transfer, Vec::new()));
-                    return Some(CopyAnswer::Receiving { transfer, known: Vec::new() });
+                    return Some(CopyResult::Receiving { transfer, known: Vec::new() });
                 }
                 self.shape = Some(shape);
-                let held = self.incoming.get_or_insert_default();
-                held.truncate(usize::try_from(shape.bytes).unwrap_or(usize::MAX));
-                let known = held.chunks_exact(shape.chunk as usize).map(hash).collect();
-                Some(CopyAnswer::Receiving { transfer, known })
+                let file = self.incoming.get_or_insert_default();
+                file.truncate(usize::try_from(shape.bytes).unwrap_or(usize::MAX));
+                let known = file.chunks_exact(shape.chunk as usize).map(hash).collect();
+                Some(CopyResult::Receiving { transfer, known })
             }
             CopyCall::Write { transfer, at, len, hash, data } => {
                 Some(match self.write(transfer, (at, len), hash, data) {
-                    Ok(()) => CopyAnswer::Written { transfer, at },
-                    Err(fault) => CopyAnswer::ReceiveFailed { transfer, fault },
+                    Ok(()) => CopyResult::Written { transfer, at },
+                    Err(fault) => CopyResult::ReceiveFailed { transfer, fault },
                 })
             }
             CopyCall::Finish { transfer, bytes, at, generation } => {
                 Some(match self.finish(bytes, at, generation) {
-                    Ok(()) => CopyAnswer::Finished { transfer },
-                    Err(fault) => CopyAnswer::ReceiveFailed { transfer, fault },
+                    Ok(()) => CopyResult::Finished { transfer },
+                    Err(fault) => CopyResult::ReceiveFailed { transfer, fault },
                 })
             }
             CopyCall::FinishStage { transfer, bytes, stage } => {
                 Some(match self.finish_stage(transfer, bytes, stage) {
-                    Ok(()) => CopyAnswer::Finished { transfer },
-                    Err(fault) => CopyAnswer::ReceiveFailed { transfer, fault },
+                    Ok(()) => CopyResult::Finished { transfer },
+                    Err(fault) => CopyResult::ReceiveFailed { transfer, fault },
                 })
             }
-            CopyCall::StageOwn { stage, upload } => {
-                let held = self.uploads.get(&upload).cloned();
-                let held = held.ok_or_else(|| Fault::Missing(format!("upload {upload}")));
-                let result = held.and_then(|held| self.stage(stage, &held));
-                Some(CopyAnswer::Staged { stage, result })
+            CopyCall::StageUpload { stage, upload } => {
+                let file = self.uploads.get(&upload).cloned();
+                let file = file.ok_or_else(|| Fault::Missing(format!("upload {upload}")));
+                let result = file.and_then(|file| self.stage(stage, &file));
+                Some(CopyResult::Staged { stage, result })
             }
-            CopyCall::Place { stage, at, notes, generation } => {
-                let result = self.place(stage, (at, &notes), generation);
-                Some(CopyAnswer::Placed { stage, result })
+            CopyCall::InstallStaged { stage, at, metadata, generation } => {
+                let result = self.install_staged(stage, (at, &metadata), generation);
+                Some(CopyResult::Installed { stage, result })
             }
             CopyCall::CheckRows { link, live } => {
-                let found = self.generations.get(&live).map(Memory::user_content);
+                let found = self.generations.get(&live).map(MemoryEngine::user_content);
                 let found = found.ok_or_else(|| Fault::Missing(format!("generation {live}")));
-                Some(CopyAnswer::RowsChecked { link, result: self.fail.take().map_or(found, Err) })
+                Some(CopyResult::RowsChecked { link, result: self.fail.take().map_or(found, Err) })
             }
-            CopyCall::Fits { .. } => {
+            CopyCall::CheckSpace { .. } => {
                 let result = self.fail.take().map_or(Ok(()), Err);
-                Some(CopyAnswer::Fits { result })
+                Some(CopyResult::SpaceChecked { result })
             }
             // Only the test harness can reach another node's files, so it handles imports itself.
             CopyCall::Import { origin, .. } => {
                 let result =
                     Err(Fault::Missing(format!("the copy of former node {}", origin.node.short())));
-                Some(CopyAnswer::Imported { result })
+                Some(CopyResult::Imported { result })
             }
             CopyCall::Unstage(which) => {
                 self.staged.retain(|stage, _| !which.covers(*stage));
                 None
             }
-            CopyCall::Tidy { live, receiving, name } => {
-                let result = self.tidy(live, receiving, &name);
-                Some(CopyAnswer::Tidied { live, result })
+            CopyCall::Cleanup { live, receiving, name } => {
+                let result = self.cleanup(live, receiving, &name);
+                Some(CopyResult::CleanedUp { live, result })
             }
         }
     }
 
     /// Installs a former node's copy as generation `to`, with the given position and metadata.
-    pub fn import(&mut self, held: &Memory, (at, notes): (Position, &[Note]), to: Generation) {
-        self.generations.insert(to, held.placed(at, notes));
+    pub fn import(
+        &mut self,
+        source: &MemoryEngine,
+        (at, metadata): (Position, &[MetadataRecord]),
+        to: Generation,
+    ) {
+        self.generations.insert(to, source.with_position(at, metadata));
     }
 
-    fn export(&mut self, export: u64, live: Generation) -> CopyAnswer {
+    fn export(&mut self, export: u64, live: Generation) -> CopyResult {
         let fault = self.fail.take();
         match (fault, self.generations.get(&live)) {
             (None, Some(engine)) => {
                 let file = engine.to_file();
                 let (at, bytes) = (engine.position(), file.len() as u64);
                 self.exports.insert(export, file);
-                CopyAnswer::Exported { export, at, bytes }
+                CopyResult::Exported { export, at, bytes }
             }
             (fault, _) => {
                 let fault = fault.unwrap_or_else(|| Fault::Missing(format!("generation {live}")));
-                CopyAnswer::ExportFailed { export, fault }
+                CopyResult::ExportFailed { export, fault }
             }
         }
     }
 
-    fn export_upload(&mut self, export: u64, upload: u64) -> CopyAnswer {
+    fn export_upload(&mut self, export: u64, upload: u64) -> CopyResult {
         let fault = self.fail.take();
         match (fault, self.uploads.get(&upload)) {
             (None, Some(file)) => {
                 let (at, bytes) = (Position::default(), file.len() as u64);
                 self.exports.insert(export, file.clone());
-                CopyAnswer::Exported { export, at, bytes }
+                CopyResult::Exported { export, at, bytes }
             }
             (fault, _) => {
                 let fault = fault.unwrap_or_else(|| Fault::Missing(format!("upload {upload}")));
-                CopyAnswer::ExportFailed { export, fault }
+                CopyResult::ExportFailed { export, fault }
             }
         }
     }
@@ -176,24 +185,25 @@ impl MemoryFiles {
         if let Some(fault) = self.fail.take() {
             return Err(fault);
         }
-        let held =
-            self.staging.take().filter(|(of, held)| *of == transfer && held.len() as u64 == bytes);
-        let (_, held) =
-            held.ok_or_else(|| Fault::Corrupt("the staged file is incomplete".to_owned()))?;
-        self.stage(stage, &held)
+        let file =
+            self.staging.take().filter(|(of, file)| *of == transfer && file.len() as u64 == bytes);
+        let (_, file) =
+            file.ok_or_else(|| Fault::Corrupt("the staged file is incomplete".to_owned()))?;
+        self.stage(stage, &file)
     }
 
     fn stage(&mut self, stage: StageId, file: &[u8]) -> Result<(), Fault> {
-        let made = Memory::from_file(file);
-        let made = made.ok_or_else(|| Fault::Corrupt("the file is not a database".to_owned()))?;
-        self.staged.insert(stage, made);
+        let engine = MemoryEngine::from_file(file);
+        let engine =
+            engine.ok_or_else(|| Fault::Corrupt("the file is not a database".to_owned()))?;
+        self.staged.insert(stage, engine);
         Ok(())
     }
 
-    fn place(
+    fn install_staged(
         &mut self,
         stage: StageId,
-        (at, notes): (Position, &[Note]),
+        (at, metadata): (Position, &[MetadataRecord]),
         to: Generation,
     ) -> Result<(), Fault> {
         if let Some(fault) = self.fail.take() {
@@ -201,25 +211,25 @@ impl MemoryFiles {
         }
         let staged = self.staged.get(&stage);
         let staged = staged.ok_or_else(|| Fault::Missing(format!("stage {stage}")))?;
-        self.generations.insert(to, staged.placed(at, notes));
+        self.generations.insert(to, staged.with_position(at, metadata));
         Ok(())
     }
 
-    fn read(&mut self, export: u64, place: (u64, u32), known: Option<ChunkHash>) -> CopyAnswer {
+    fn read(&mut self, export: u64, place: (u64, u32), known: Option<ChunkHash>) -> CopyResult {
         let fault = self.fail.take();
         let chunk = self.exports.get(&export).and_then(|file| file.get(range(place)));
         match (fault, chunk) {
             (None, Some(chunk)) => {
                 let hash = hash(chunk);
                 let data = match known == Some(hash) {
-                    true => ChunkData::Same,
+                    true => ChunkData::Unchanged,
                     false => ChunkData::Plain(Bytes::copy_from_slice(chunk)),
                 };
-                CopyAnswer::Read { export, hash, data }
+                CopyResult::Read { export, hash, data }
             }
             (fault, _) => {
                 let fault = fault.unwrap_or_else(|| Fault::Missing("the snapshot".to_owned()));
-                CopyAnswer::ExportFailed { export, fault }
+                CopyResult::ExportFailed { export, fault }
             }
         }
     }
@@ -228,27 +238,27 @@ impl MemoryFiles {
         &mut self,
         transfer: u64,
         place: (u64, u32),
-        is: ChunkHash,
+        expected_hash: ChunkHash,
         data: ChunkData,
     ) -> Result<(), Fault> {
         if let Some(fault) = self.fail.take() {
             return Err(fault);
         }
-        let (ChunkData::Plain(bytes) | ChunkData::Packed(bytes)) = data else {
+        let (ChunkData::Plain(bytes) | ChunkData::Compressed(bytes)) = data else {
             return Err(Fault::Corrupt("the chunk has no data".to_owned()));
         };
-        if hash(&bytes) != is || bytes.len() != place.1 as usize {
+        if hash(&bytes) != expected_hash || bytes.len() != place.1 as usize {
             return Err(Fault::Corrupt("chunk hash or length mismatch".to_owned()));
         }
-        let held = match &mut self.staging {
-            Some((of, held)) if *of == transfer => held,
+        let file = match &mut self.staging {
+            Some((of, file)) if *of == transfer => file,
             _ => self.incoming.get_or_insert_default(),
         };
         let end = range(place).end;
-        if held.len() < end {
-            held.resize(end, 0);
+        if file.len() < end {
+            file.resize(end, 0);
         }
-        held[range(place)].copy_from_slice(&bytes);
+        file[range(place)].copy_from_slice(&bytes);
         Ok(())
     }
 
@@ -256,17 +266,17 @@ impl MemoryFiles {
         if let Some(fault) = self.fail.take() {
             return Err(fault);
         }
-        let held = self.incoming.take().unwrap_or_default();
-        let made = Memory::from_file(&held).filter(|_| held.len() as u64 == bytes);
-        let made = made.filter(|made| made.position() == at);
-        let made =
-            made.ok_or_else(|| Fault::Corrupt("the received file is not a valid copy".to_owned()))?;
-        self.generations.insert(to, made);
+        let file = self.incoming.take().unwrap_or_default();
+        let engine = MemoryEngine::from_file(&file).filter(|_| file.len() as u64 == bytes);
+        let engine = engine.filter(|engine| engine.position() == at);
+        let engine = engine
+            .ok_or_else(|| Fault::Corrupt("the received file is not a valid copy".to_owned()))?;
+        self.generations.insert(to, engine);
         Ok(())
     }
 
     /// Archives generations one at a time. An injected fault leaves the last one behind.
-    fn tidy(
+    fn cleanup(
         &mut self,
         live: Option<Generation>,
         receiving: bool,
@@ -274,11 +284,12 @@ impl MemoryFiles {
     ) -> Result<(), Fault> {
         let fault = self.fail.take();
         let all = self.generations.keys().copied();
-        let mut go: Vec<Generation> = all.filter(|generation| Some(*generation) != live).collect();
+        let mut obsolete: Vec<Generation> =
+            all.filter(|generation| Some(*generation) != live).collect();
         if fault.is_some() {
-            go.pop();
+            obsolete.pop();
         }
-        for generation in go {
+        for generation in obsolete {
             let gone = self.generations.remove(&generation);
             self.backups.extend(gone.map(|engine| (name.clone(), engine)));
         }

@@ -10,7 +10,7 @@
 //!
 //! * The old copy stays in place, and is the one opened after a crash, until the new one is
 //!   complete, durable and recorded. The order is [`CopyCall::Finish`], the log store record, then
-//!   [`CopyCall::Tidy`].
+//!   [`CopyCall::Cleanup`].
 //! * A chunk is accepted only if its hash matches. Chunks from an earlier attempt are reused when
 //!   their hash equals the donor's, even if the donor has changed.
 //! * A donor that fails or stops responding is replaced, and the chunks received from it are kept.
@@ -27,9 +27,9 @@ mod outgoing;
 mod plan;
 
 pub use api::{
-    ChunkData, ChunkHash, CopyAnswer, CopyCall, CopyMessage, CopyProgress, CopyRefusal, CopyReport,
-    CopyState, FileShape, Unneeded,
+    ChunkData, ChunkHash, ChunkLayout, CopyCall, CopyMessage, CopyProgress, CopyRefusal,
+    CopyReport, CopyResult, CopyState, StageSelector,
 };
-pub(crate) use incoming::{Goal, Incoming, Step as IncomingStep};
-pub(crate) use outgoing::{Outgoing, Step as OutgoingStep};
-pub use plan::{Donor, Need, SyncPlan, plan_sync};
+pub(crate) use incoming::{ReceiverAction, SnapshotReceiver, TransferGoal};
+pub(crate) use outgoing::{DonorAction, SnapshotDonor};
+pub use plan::{DonorCandidate, SyncNeed, SyncPlan, plan_sync};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::api::{CopyAnswer, CopyCall, CopyMessage, CopyRefusal, FileShape};
+use super::api::{ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult};
 use crate::engine::Position;
 use crate::ids::{Generation, Index, NodeId};
 use crate::raft::Snapshot;
@@ -12,17 +12,17 @@ use crate::time::Time;
 /// Maximum number of outstanding chunk requests per receiver. A correct receiver stays within it.
 const WINDOW_MAX: usize = 32;
 /// Interval between keepalives while the snapshot is being created.
-const BEAT: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// A snapshot is deleted after this long without a fetch or keepalive. Until then, a receiver that
 /// was disconnected can resume from it.
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Snapshot creation counts as stalled after this long without progress. Matches the stall timeout
 /// of the engine.
-const HANGS: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An action that the donor hands to the node.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum DonorAction {
     /// Send a message to a receiver.
     Send(NodeId, CopyMessage),
     /// Perform a file operation.
@@ -30,39 +30,39 @@ pub(crate) enum Step {
     /// Retain the entries after this index for a while, locally and on the owner. The snapshot will
     /// be at or after this index: the local log must still know that position, and the owner's log
     /// must be able to catch the receiver up.
-    Hold(Index),
+    RetainLog(Index),
 }
 
 /// A receiver's node ID and transfer ID.
-type User = (NodeId, u64);
+type ReceiverId = (NodeId, u64);
 
 /// The donor's state machine for one snapshot or uploaded file.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
+pub(crate) struct SnapshotDonor {
     export: u64,
-    /// The uploaded file being sent; `None` for a snapshot of the local copy.
+    /// The uploaded file being sent; `NotNeeded` for a snapshot of the local copy.
     upload: Option<u64>,
     /// The generation of the local copy, for a snapshot.
     live: Option<Generation>,
     /// The copy's applied index when the snapshot was requested.
     after: Index,
-    /// The snapshot's position and size; `None` while it is being created.
-    made: Option<(Box<Snapshot>, FileShape)>,
+    /// The snapshot's position and size; `NotNeeded` while it is being created.
+    snapshot: Option<(Box<Snapshot>, ChunkLayout)>,
     /// When snapshot creation last made progress.
-    grown: Time,
-    hangs: bool,
+    last_progress: Time,
+    stalled: bool,
     chunk: u32,
     /// The last activity of each receiver.
-    users: BTreeMap<User, Time>,
+    receivers: BTreeMap<ReceiverId, Time>,
     /// Outstanding chunk reads and their receivers, in request order.
-    reading: VecDeque<(User, u32)>,
-    next: Time,
-    used: Time,
-    over: bool,
-    steps: VecDeque<Step>,
+    reading: VecDeque<(ReceiverId, u32)>,
+    next_timeout: Time,
+    last_used: Time,
+    closed: bool,
+    actions: VecDeque<DonorAction>,
 }
 
-impl Outgoing {
+impl SnapshotDonor {
     /// Starts a snapshot of the live copy, which has applied entry `after`. `chunk` is the chunk
     /// size in bytes.
     pub(crate) fn new(
@@ -71,14 +71,14 @@ impl Outgoing {
         chunk: u32,
         now: Time,
     ) -> Self {
-        let mut begun = Self::begin(export, None, CopyCall::Export { export, live }, chunk, now);
-        (begun.live, begun.after) = (Some(live), after);
-        begun.steps.push_front(Step::Hold(after));
-        begun
+        let mut donor = Self::begin(export, None, CopyCall::Export { export, live }, chunk, now);
+        (donor.live, donor.after) = (Some(live), after);
+        donor.actions.push_front(DonorAction::RetainLog(after));
+        donor
     }
 
     /// Starts serving a file that was uploaded to this node.
-    pub(crate) fn of_upload(export: u64, upload: u64, chunk: u32, now: Time) -> Self {
+    pub(crate) fn for_upload(export: u64, upload: u64, chunk: u32, now: Time) -> Self {
         let open = CopyCall::ExportUpload { export, upload };
         Self::begin(export, Some(upload), open, chunk, now)
     }
@@ -89,46 +89,46 @@ impl Outgoing {
             upload,
             live: None,
             after: Index::ZERO,
-            made: None,
-            grown: now,
-            hangs: false,
+            snapshot: None,
+            last_progress: now,
+            stalled: false,
             chunk,
-            users: BTreeMap::new(),
+            receivers: BTreeMap::new(),
             reading: VecDeque::new(),
-            next: now + BEAT,
-            used: now,
-            over: false,
-            steps: VecDeque::from([Step::Call(make)]),
+            next_timeout: now + KEEPALIVE_INTERVAL,
+            last_used: now,
+            closed: false,
+            actions: VecDeque::from([DonorAction::Call(make)]),
         }
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        self.over && self.steps.is_empty()
+    pub(crate) fn is_finished(&self) -> bool {
+        self.closed && self.actions.is_empty()
     }
 
-    pub(crate) fn next(&self) -> Time {
-        self.next
+    pub(crate) fn next_timeout(&self) -> Time {
+        self.next_timeout
     }
 
-    pub(crate) fn next_step(&mut self) -> Option<Step> {
-        self.steps.pop_front()
+    pub(crate) fn next_action(&mut self) -> Option<DonorAction> {
+        self.actions.pop_front()
     }
 
-    pub(crate) fn serves(&self, user: User) -> bool {
-        self.users.contains_key(&user)
+    pub(crate) fn serves(&self, receiver: ReceiverId) -> bool {
+        self.receivers.contains_key(&receiver)
     }
 
     /// Whether this snapshot can serve a receiver that needs index `at_least`. True while it is
     /// still being created.
-    pub(crate) fn suits(&self, at_least: Index) -> bool {
+    pub(crate) fn satisfies(&self, at_least: Index) -> bool {
         self.upload.is_none()
-            && !self.over
-            && self.made.as_ref().is_none_or(|(base, _)| base.index >= at_least)
+            && !self.closed
+            && self.snapshot.as_ref().is_none_or(|(base, _)| base.index >= at_least)
     }
 
     /// Whether this donor serves the given upload.
-    pub(crate) fn gives(&self, upload: u64) -> bool {
-        self.upload == Some(upload) && !self.over
+    pub(crate) fn serves_upload(&self, upload: u64) -> bool {
+        self.upload == Some(upload) && !self.closed
     }
 
     /// The generation that the snapshot was taken from.
@@ -142,96 +142,102 @@ impl Outgoing {
     }
 
     /// Registers a receiver, and sends it the offer or a keepalive.
-    pub(crate) fn ask(&mut self, now: Time, user: User) {
-        if self.hangs {
-            self.refuse(user, &hanging());
+    pub(crate) fn add_receiver(&mut self, now: Time, receiver: ReceiverId) {
+        if self.stalled {
+            self.refuse(receiver, &stall_refusal());
             return;
         }
-        self.users.insert(user, now);
-        self.used = now;
-        match &self.made {
+        self.receivers.insert(receiver, now);
+        self.last_used = now;
+        match &self.snapshot {
             Some((base, shape)) => {
                 let (base, shape) = (base.clone(), *shape);
-                self.send(user.0, CopyMessage::Offer { transfer: user.1, base, shape });
+                self.send(receiver.0, CopyMessage::Offer { transfer: receiver.1, base, shape });
             }
-            None => self.send(user.0, CopyMessage::Preparing { transfer: user.1 }),
+            None => self.send(receiver.0, CopyMessage::Preparing { transfer: receiver.1 }),
         }
     }
 
     pub(crate) fn fetch(
         &mut self,
         now: Time,
-        user: User,
-        (chunk, known, pack): (u32, Option<super::ChunkHash>, bool),
+        receiver: ReceiverId,
+        (chunk, known, compress): (u32, Option<super::ChunkHash>, bool),
     ) {
-        let waiting = self.reading.iter().filter(|(of, _)| *of == user).count();
-        let Some((_, shape)) = &self.made else { return };
+        let waiting = self.reading.iter().filter(|(of, _)| *of == receiver).count();
+        let Some((_, shape)) = &self.snapshot else { return };
         if waiting >= WINDOW_MAX || chunk >= shape.chunks() {
             return;
         }
-        let (at, len) = shape.place(chunk);
-        self.users.insert(user, now);
-        self.used = now;
-        self.reading.push_back((user, chunk));
+        let (at, len) = shape.chunk_range(chunk);
+        self.receivers.insert(receiver, now);
+        self.last_used = now;
+        self.reading.push_back((receiver, chunk));
         let export = self.export;
-        self.steps.push_back(Step::Call(CopyCall::Read { export, at, len, known, pack }));
+        self.actions.push_back(DonorAction::Call(CopyCall::Read {
+            export,
+            at,
+            len,
+            known,
+            compress,
+        }));
     }
 
     /// Keeps the snapshot at index `at` alive for `node`, which is still receiving but may not be
     /// fetching right now.
-    pub(crate) fn needed(&mut self, now: Time, node: NodeId, at: Index) {
-        if self.made.as_ref().is_none_or(|(base, _)| base.index != at) {
+    pub(crate) fn keep_alive(&mut self, now: Time, node: NodeId, at: Index) {
+        if self.snapshot.as_ref().is_none_or(|(base, _)| base.index != at) {
             return;
         }
-        for (_, heard) in self.users.iter_mut().filter(|((user, _), _)| *user == node) {
+        for (_, heard) in self.receivers.iter_mut().filter(|((receiver, _), _)| *receiver == node) {
             *heard = now;
-            self.used = now;
+            self.last_used = now;
         }
     }
 
     /// Removes a receiver, and closes the snapshot after the last one. A stalled snapshot stays, so
     /// that later requests are refused immediately.
-    pub(crate) fn end(&mut self, user: User) {
-        self.users.remove(&user);
-        if self.users.is_empty() && !self.hangs {
+    pub(crate) fn remove_receiver(&mut self, receiver: ReceiverId) {
+        self.receivers.remove(&receiver);
+        if self.receivers.is_empty() && !self.stalled {
             self.close();
         }
     }
 
     /// Records progress in creating the snapshot.
-    pub(crate) fn on_growth(&mut self, now: Time) {
-        self.grown = now;
-        self.hangs = false;
+    pub(crate) fn on_progress(&mut self, now: Time) {
+        self.last_progress = now;
+        self.stalled = false;
     }
 
     /// Offers the finished snapshot to all receivers. `base` is the log's metadata for its
     /// position, if the log still has it.
-    pub(crate) fn on_made(&mut self, base: Option<Snapshot>, at: Position, bytes: u64) {
-        self.hangs = false;
+    pub(crate) fn on_snapshot_ready(&mut self, base: Option<Snapshot>, at: Position, bytes: u64) {
+        self.stalled = false;
         let Some(base) = base else {
             let reason = format!("the donor's log does not contain entry {}", at.index);
             self.fail(&CopyRefusal::Failed(reason));
             return;
         };
-        let shape = FileShape { bytes, chunk: self.chunk };
-        self.made = Some((Box::new(base.clone()), shape));
-        let users: Vec<User> = self.users.keys().copied().collect();
-        for (node, transfer) in users {
+        let shape = ChunkLayout { bytes, chunk: self.chunk };
+        self.snapshot = Some((Box::new(base.clone()), shape));
+        let receivers: Vec<ReceiverId> = self.receivers.keys().copied().collect();
+        for (node, transfer) in receivers {
             let base = Box::new(base.clone());
             self.send(node, CopyMessage::Offer { transfer, base, shape });
         }
     }
 
-    pub(crate) fn on_answer(&mut self, answer: CopyAnswer) {
+    pub(crate) fn on_answer(&mut self, answer: CopyResult) {
         match answer {
-            CopyAnswer::Read { hash, data, .. } => {
+            CopyResult::Read { hash, data, .. } => {
                 // Reads complete in request order.
                 let Some(((node, transfer), chunk)) = self.reading.pop_front() else { return };
-                if self.users.contains_key(&(node, transfer)) {
+                if self.receivers.contains_key(&(node, transfer)) {
                     self.send(node, CopyMessage::Chunk { transfer, chunk, hash, data });
                 }
             }
-            CopyAnswer::ExportFailed { fault, .. } => {
+            CopyResult::ExportFailed { fault, .. } => {
                 self.fail(&CopyRefusal::Failed(fault.to_string()));
             }
             _ => {}
@@ -239,29 +245,29 @@ impl Outgoing {
     }
 
     pub(crate) fn tick(&mut self, now: Time) {
-        if now < self.next {
+        if now < self.next_timeout {
             return;
         }
-        self.next = now + BEAT;
-        if self.made.is_none() {
-            if !self.hangs && now.since(self.grown) >= HANGS {
-                self.hangs = true;
-                self.refuse_all(&hanging());
+        self.next_timeout = now + KEEPALIVE_INTERVAL;
+        if self.snapshot.is_none() {
+            if !self.stalled && now.since(self.last_progress) >= STALL_TIMEOUT {
+                self.stalled = true;
+                self.refuse_all(&stall_refusal());
             }
-            if self.hangs {
+            if self.stalled {
                 return;
             }
             if !self.is_upload() {
-                self.steps.push_back(Step::Hold(self.after));
+                self.actions.push_back(DonorAction::RetainLog(self.after));
             }
-            let users: Vec<User> = self.users.keys().copied().collect();
-            for (node, transfer) in users {
+            let receivers: Vec<ReceiverId> = self.receivers.keys().copied().collect();
+            for (node, transfer) in receivers {
                 self.send(node, CopyMessage::Preparing { transfer });
             }
             return;
         }
-        self.users.retain(|_, heard| now.since(*heard) < IDLE);
-        if now.since(self.used) >= IDLE {
+        self.receivers.retain(|_, heard| now.since(*heard) < IDLE_TIMEOUT);
+        if now.since(self.last_used) >= IDLE_TIMEOUT {
             self.close();
         }
     }
@@ -272,27 +278,30 @@ impl Outgoing {
     }
 
     fn refuse_all(&mut self, reason: &CopyRefusal) {
-        for user in std::mem::take(&mut self.users).into_keys() {
-            self.refuse(user, reason);
+        for receiver in std::mem::take(&mut self.receivers).into_keys() {
+            self.refuse(receiver, reason);
         }
     }
 
-    fn refuse(&mut self, (node, transfer): User, reason: &CopyRefusal) {
+    fn refuse(&mut self, (node, transfer): ReceiverId, reason: &CopyRefusal) {
         self.send(node, CopyMessage::Refused { transfer, reason: reason.clone() });
     }
 
     pub(crate) fn close(&mut self) {
-        if !self.over {
-            self.over = true;
-            self.steps.push_back(Step::Call(CopyCall::EndExport { export: self.export }));
+        if !self.closed {
+            self.closed = true;
+            self.actions.push_back(DonorAction::Call(CopyCall::EndExport { export: self.export }));
         }
     }
 
     fn send(&mut self, to: NodeId, message: CopyMessage) {
-        self.steps.push_back(Step::Send(to, message));
+        self.actions.push_back(DonorAction::Send(to, message));
     }
 }
 
-fn hanging() -> CopyRefusal {
-    CopyRefusal::Failed(format!("the donor's disk has not responded for {} s", HANGS.as_secs()))
+fn stall_refusal() -> CopyRefusal {
+    CopyRefusal::Failed(format!(
+        "the donor's disk has not responded for {} s",
+        STALL_TIMEOUT.as_secs()
+    ))
 }

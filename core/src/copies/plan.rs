@@ -5,7 +5,7 @@ use crate::time::Time;
 
 /// How far the local copy is behind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Need {
+pub struct SyncNeed {
     /// The last applied index.
     pub applied: Index,
     /// The known commit index.
@@ -16,25 +16,25 @@ pub struct Need {
 
 /// Another copy of the shard, considered as a donor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Donor {
+pub struct DonorCandidate {
     /// The node that holds the copy.
     pub node: NodeId,
     /// The applied index that the node last reported, if any.
     pub applied: Option<Index>,
     /// Whether the node is reachable and its copy is believed to be healthy.
-    pub serves: bool,
+    pub usable: bool,
     /// Whether the cluster configuration marks the copy `ONLINE`.
     pub online: bool,
     /// Whether an operator has set the copy `OFFLINE`.
     pub offline: bool,
     /// Whether the node owns the shard, and is therefore already busy.
-    pub owns: bool,
+    pub is_owner: bool,
     /// Whether the node failed recently as a donor and is still in backoff.
-    pub failed: bool,
-    /// The end of the node's latest backoff; `None` if it has not failed during this sync.
-    pub rested: Option<Time>,
+    pub in_backoff: bool,
+    /// The end of the node's latest backoff; `NotNeeded` if it has not failed during this sync.
+    pub backoff_until: Option<Time>,
     /// The number of transfers in progress from that node to this one.
-    pub busy: usize,
+    pub active_transfers: usize,
 }
 
 /// How a copy catches up with the commit index.
@@ -72,7 +72,7 @@ pub enum SyncPlan {
 /// 5. fewest transfers in progress;
 /// 6. highest applied index.
 #[must_use]
-pub fn plan_sync(need: Need, donors: &[Donor]) -> SyncPlan {
+pub fn plan_sync(need: SyncNeed, donors: &[DonorCandidate]) -> SyncPlan {
     let Some(at_least) = need.full else {
         return match need.applied >= need.commit {
             true => SyncPlan::UpToDate,
@@ -81,12 +81,13 @@ pub fn plan_sync(need: Need, donors: &[Donor]) -> SyncPlan {
     };
     // A donor that last reported too low an index may have caught up. If not, it refuses the
     // request.
-    let rank = |d: &Donor| {
-        let order = (d.failed, d.rested, d.offline, !d.online, d.owns, d.busy);
+    let rank = |d: &DonorCandidate| {
+        let order =
+            (d.in_backoff, d.backoff_until, d.offline, !d.online, d.is_owner, d.active_transfers);
         (order, std::cmp::Reverse(d.applied), d.node)
     };
-    match donors.iter().filter(|donor| donor.serves).min_by_key(|donor| rank(donor)) {
-        Some(donor) if !donor.failed => SyncPlan::Full { donor: donor.node, at_least },
+    match donors.iter().filter(|donor| donor.usable).min_by_key(|donor| rank(donor)) {
+        Some(donor) if !donor.in_backoff => SyncPlan::Full { donor: donor.node, at_least },
         _ => SyncPlan::NoDonor { at_least },
     }
 }

@@ -12,15 +12,15 @@ use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
-use super::memory::Memory;
+use super::memory::MemoryEngine;
 use super::{
-    Effect, Engine, Executed, Fault, Note, Outcome, Position, Reader as _, Rights, Rows,
-    SqlErrorKind, SqlLimits, Statement, Transaction, Value,
+    Effect, Engine, ExecuteResult, Fault, MetadataRecord, Outcome, Position, Reader as _, Rows,
+    SqlErrorKind, SqlLimits, Statement, Transaction, Value, WriteRights,
 };
 use crate::ids::{Index, Term};
 
 /// Creates and restarts the engines under test.
-pub trait Bench {
+pub trait EngineHarness {
     /// The engine type.
     type Copy: Engine;
 
@@ -38,20 +38,20 @@ pub trait Bench {
 #[derive(Debug)]
 pub struct InMemory;
 
-impl Bench for InMemory {
-    type Copy = Memory;
+impl EngineHarness for InMemory {
+    type Copy = MemoryEngine;
 
-    fn fresh(&mut self) -> Memory {
-        Memory::default()
+    fn fresh(&mut self) -> MemoryEngine {
+        MemoryEngine::default()
     }
 
-    fn restart(&mut self, mut copy: Memory) -> Memory {
+    fn restart(&mut self, mut copy: MemoryEngine) -> MemoryEngine {
         copy.kill();
         copy
     }
 
-    fn query(&mut self, copy: &mut Memory, transaction: &Transaction) -> (Position, Outcome) {
-        done(copy.query(transaction, &SqlLimits::default()))
+    fn query(&mut self, copy: &mut MemoryEngine, transaction: &Transaction) -> (Position, Outcome) {
+        expect_ok(copy.query(transaction, &SqlLimits::default()))
     }
 }
 
@@ -60,25 +60,31 @@ pub type Case<B> = (&'static str, fn(&mut B));
 
 /// Returns all test cases.
 #[must_use]
-pub fn cases<B: Bench>() -> Vec<Case<B>> {
+pub fn cases<B: EngineHarness>() -> Vec<Case<B>> {
     let mut cases: Vec<Case<B>> = vec![
-        ("a failed transaction is rolled back alone", undone_alone::<B>),
-        ("uncommitted changes are invisible", open_is_unseen::<B>),
-        ("rollback leaves no trace", rolled_back::<B>),
-        ("a batch without changes leaves no transaction open", nothing_open::<B>),
-        ("commit requires an open transaction and a higher position", commits_go_on::<B>),
-        ("no call is allowed between execute and commit", nothing_between::<B>),
-        ("apply and execute produce the same content", applied_is_executed::<B>),
-        ("entries at or before the position are skipped", passed_over::<B>),
-        ("a conflict aborts the whole batch of entries", none_of_misfits::<B>),
-        ("undecodable effects are reported with their position", unreadable::<B>),
-        ("a restart keeps only committed changes", restarted::<B>),
-        ("oversized effects are deferred or rejected", bounded::<B>),
-        ("a caretaker may update but not insert", caretaker::<B>),
-        ("a reader cannot write and reports its position", readers::<B>),
-        ("the hash depends only on the content", hashes::<B>),
-        ("metadata is committed atomically with its entry", noted::<B>),
-        ("an empty transaction succeeds without effects", empty::<B>),
+        ("a failed transaction is rolled back alone", failed_transaction_rolls_back_alone::<B>),
+        ("uncommitted changes are invisible", uncommitted_changes_are_invisible::<B>),
+        ("rollback leaves no trace", rollback_leaves_no_trace::<B>),
+        ("a batch without changes leaves no transaction open", no_changes_leave_nothing_open::<B>),
+        (
+            "commit requires an open transaction and a higher position",
+            commit_advances_position::<B>,
+        ),
+        ("no call is allowed between execute and commit", no_call_between_execute_and_commit::<B>),
+        ("apply and execute produce the same content", apply_matches_execute::<B>),
+        ("entries at or before the position are skipped", old_entries_are_skipped::<B>),
+        ("a conflict aborts the whole batch of entries", conflict_aborts_batch::<B>),
+        (
+            "undecodable effects are reported with their position",
+            undecodable_effects_are_reported::<B>,
+        ),
+        ("a restart keeps only committed changes", restart_keeps_only_commits::<B>),
+        ("oversized effects are deferred or rejected", effect_size_is_limited::<B>),
+        ("a caretaker may update but not insert", caretaker_cannot_insert::<B>),
+        ("a reader cannot write and reports its position", reader_cannot_write::<B>),
+        ("the hash depends only on the content", hash_depends_only_on_content::<B>),
+        ("metadata is committed atomically with its entry", metadata_is_atomic::<B>),
+        ("an empty transaction succeeds without effects", empty_transaction_succeeds::<B>),
     ];
     cases.extend(interactive::cases());
     cases
@@ -108,7 +114,7 @@ fn all() -> Transaction {
     one("SELECT k, v FROM t ORDER BY k", &[])
 }
 
-fn done<T>(result: Result<T, Fault>) -> T {
+fn expect_ok<T>(result: Result<T, Fault>) -> T {
     match result {
         Ok(value) => value,
         Err(fault) => panic!("the engine failed: {fault}"),
@@ -123,32 +129,32 @@ fn rows(outcome: &Outcome) -> &[Rows] {
 }
 
 #[track_caller]
-fn misused<T: std::fmt::Debug>(result: Result<T, Fault>) {
+fn assert_misuse<T: std::fmt::Debug>(result: Result<T, Fault>) {
     assert!(matches!(result, Err(Fault::Misuse { .. })), "{result:?}");
 }
 
-fn execute(copy: &mut impl Engine, batch: &[Transaction]) -> Executed {
-    done(copy.execute(batch, &SqlLimits::default()))
+fn execute(copy: &mut impl Engine, batch: &[Transaction]) -> ExecuteResult {
+    expect_ok(copy.execute(batch, &SqlLimits::default()))
 }
 
 /// Executes and commits one transaction as the entry at `index`.
 fn write(copy: &mut impl Engine, index: u64, transaction: Transaction) -> Effect {
     let executed = execute(copy, &[transaction]);
     rows(&executed.outcomes[0]);
-    done(copy.commit(at(index), &[]));
+    expect_ok(copy.commit(at(index), &[]));
     Effect { at: at(index), effects: executed.effects }
 }
 
 /// Returns a copy that has one table with two rows, and the entries that built it.
-fn filled<B: Bench>(bench: &mut B) -> (B::Copy, Vec<Effect>) {
-    let mut copy = bench.fresh();
+fn filled<B: EngineHarness>(harness: &mut B) -> (B::Copy, Vec<Effect>) {
+    let mut copy = harness.fresh();
     let transactions = [create(), insert(1, 10), insert(2, 20)];
     let log = (1..).zip(transactions).map(|(index, t)| write(&mut copy, index, t)).collect();
     (copy, log)
 }
 
-fn content<B: Bench>(bench: &mut B, copy: &mut B::Copy) -> Vec<(i64, i64)> {
-    let (_, outcome) = bench.query(copy, &all());
+fn content<B: EngineHarness>(harness: &mut B, copy: &mut B::Copy) -> Vec<(i64, i64)> {
+    let (_, outcome) = harness.query(copy, &all());
     let pairs = rows(&outcome)[0].rows.iter().map(|row| match row.as_slice() {
         [Value::Integer(key), Value::Integer(value)] => (*key, *value),
         other => panic!("{other:?}"),
@@ -156,80 +162,80 @@ fn content<B: Bench>(bench: &mut B, copy: &mut B::Copy) -> Vec<(i64, i64)> {
     pairs.collect()
 }
 
-fn undone_alone<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn failed_transaction_rolls_back_alone<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     let mut twice = insert(4, 40);
     twice.statements.extend(insert(1, 0).statements);
-    let Executed { outcomes, .. } = execute(&mut copy, &[insert(3, 30), twice, add(3, 1)]);
+    let ExecuteResult { outcomes, .. } = execute(&mut copy, &[insert(3, 30), twice, add(3, 1)]);
     rows(&outcomes[0]);
     let error = outcomes[1].as_ref().err();
     assert_eq!(error.map(|e| (e.kind, e.statement)), Some((SqlErrorKind::Constraint, 1)));
     assert_eq!(rows(&outcomes[2])[0].affected, 1, "a transaction must see the earlier ones");
-    done(copy.commit(at(4), &[]));
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 31)]);
+    expect_ok(copy.commit(at(4), &[]));
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20), (3, 31)]);
 }
 
-fn open_is_unseen<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
-    let hash = done(copy.content_hash());
+fn uncommitted_changes_are_invisible<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
+    let hash = expect_ok(copy.content_hash());
     execute(&mut copy, &[insert(3, 30), add(1, 5)]);
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20)]);
-    assert_eq!(done(copy.content_hash()), hash);
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20)]);
+    assert_eq!(expect_ok(copy.content_hash()), hash);
     assert_eq!(copy.position(), at(3));
-    done(copy.commit(at(4), &[]));
-    assert_eq!(content(bench, &mut copy), [(1, 15), (2, 20), (3, 30)]);
-    assert_ne!(done(copy.content_hash()).hash, hash.hash);
+    expect_ok(copy.commit(at(4), &[]));
+    assert_eq!(content(harness, &mut copy), [(1, 15), (2, 20), (3, 30)]);
+    assert_ne!(expect_ok(copy.content_hash()).hash, hash.hash);
     assert_eq!(copy.position(), at(4));
 }
 
-fn rolled_back<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
-    let hash = done(copy.content_hash());
+fn rollback_leaves_no_trace<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
+    let hash = expect_ok(copy.content_hash());
     execute(&mut copy, &[add(1, 5), one("DROP TABLE t", &[])]);
-    done(copy.rollback());
-    assert_eq!(done(copy.content_hash()), hash);
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20)]);
-    done(copy.rollback());
-    misused(copy.commit(at(4), &[]));
+    expect_ok(copy.rollback());
+    assert_eq!(expect_ok(copy.content_hash()), hash);
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20)]);
+    expect_ok(copy.rollback());
+    assert_misuse(copy.commit(at(4), &[]));
     write(&mut copy, 4, add(1, 1));
-    assert_eq!(content(bench, &mut copy), [(1, 11), (2, 20)]);
+    assert_eq!(content(harness, &mut copy), [(1, 11), (2, 20)]);
 }
 
-fn nothing_open<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn no_changes_leave_nothing_open<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     let nothing = [all(), add(7, 1), insert(1, 1)];
     let executed = execute(&mut copy, &nothing);
     assert_eq!(executed.outcomes.len(), 3);
     assert!(executed.effects.is_empty());
-    misused(copy.commit(at(4), &[]));
-    done(copy.apply(&[], &[]));
+    assert_misuse(copy.commit(at(4), &[]));
+    expect_ok(copy.apply(&[], &[]));
     assert_eq!(copy.position(), at(3));
 }
 
-fn commits_go_on<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
-    misused(copy.commit(at(4), &[]));
+fn commit_advances_position<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
+    assert_misuse(copy.commit(at(4), &[]));
     execute(&mut copy, &[insert(3, 30)]);
     for index in [0, 2, 3] {
-        misused(copy.commit(at(index), &[]));
+        assert_misuse(copy.commit(at(index), &[]));
     }
     // Positions may skip entries that have no effects.
-    done(copy.commit(at(9), &[]));
+    expect_ok(copy.commit(at(9), &[]));
     assert_eq!(copy.position(), at(9));
-    assert_eq!(done(copy.sync()), at(9));
+    assert_eq!(expect_ok(copy.sync()), at(9));
 }
 
-fn nothing_between<B: Bench>(bench: &mut B) {
-    let (mut copy, log) = filled(bench);
+fn no_call_between_execute_and_commit<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, log) = filled(harness);
     execute(&mut copy, &[insert(3, 30)]);
-    misused(copy.execute(&[insert(4, 40)], &SqlLimits::default()));
-    misused(copy.apply(&log, &[]));
-    done(copy.commit(at(4), &[]));
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 30)]);
+    assert_misuse(copy.execute(&[insert(4, 40)], &SqlLimits::default()));
+    assert_misuse(copy.apply(&log, &[]));
+    expect_ok(copy.commit(at(4), &[]));
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20), (3, 30)]);
 }
 
-fn applied_is_executed<B: Bench>(bench: &mut B) {
-    let (mut copy, mut log) = filled(bench);
+fn apply_matches_execute<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, mut log) = filled(harness);
     let more = [
         add(1, 7),
         one("DELETE FROM t WHERE k = ?", &[Value::Integer(2)]),
@@ -245,258 +251,267 @@ fn applied_is_executed<B: Bench>(bench: &mut B) {
         create(),
         insert(1, 1),
     ];
-    let mut each = bench.fresh();
-    done(each.apply(&log, &[]));
+    let mut each = harness.fresh();
+    expect_ok(each.apply(&log, &[]));
     for (index, transaction) in (4..).zip(more) {
         let effect = write(&mut copy, index, transaction);
-        done(each.apply(std::slice::from_ref(&effect), &[]));
-        assert_eq!(done(each.content_hash()), done(copy.content_hash()), "entry {index}");
+        expect_ok(each.apply(std::slice::from_ref(&effect), &[]));
+        assert_eq!(expect_ok(each.content_hash()), expect_ok(copy.content_hash()), "entry {index}");
         log.push(effect);
     }
-    let mut together = bench.fresh();
-    done(together.apply(&log, &[]));
-    assert_eq!(done(together.content_hash()), done(copy.content_hash()));
+    let mut together = harness.fresh();
+    expect_ok(together.apply(&log, &[]));
+    assert_eq!(expect_ok(together.content_hash()), expect_ok(copy.content_hash()));
     assert_eq!(together.position(), copy.position());
     // Swap roles: the copy that applied now executes, and vice versa.
     let effect = write(&mut together, 30, insert(2, 2));
-    done(copy.apply(&[effect], &[]));
-    assert_eq!(done(together.content_hash()), done(copy.content_hash()));
+    expect_ok(copy.apply(&[effect], &[]));
+    assert_eq!(expect_ok(together.content_hash()), expect_ok(copy.content_hash()));
 }
 
-fn passed_over<B: Bench>(bench: &mut B) {
-    let (mut copy, log) = filled(bench);
-    let hash = done(copy.content_hash());
-    done(copy.apply(&log, &[]));
-    done(copy.apply(&log[1..2], &[]));
-    assert_eq!(done(copy.content_hash()), hash);
+fn old_entries_are_skipped<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, log) = filled(harness);
+    let hash = expect_ok(copy.content_hash());
+    expect_ok(copy.apply(&log, &[]));
+    expect_ok(copy.apply(&log[1..2], &[]));
+    assert_eq!(expect_ok(copy.content_hash()), hash);
 }
 
-fn none_of_misfits<B: Bench>(bench: &mut B) {
-    let (mut copy, log) = filled(bench);
-    let mut other = bench.fresh();
-    done(other.apply(&log, &[]));
+fn conflict_aborts_batch<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, log) = filled(harness);
+    let mut other = harness.fresh();
+    expect_ok(other.apply(&log, &[]));
     let first = write(&mut copy, 4, insert(3, 30));
     let second = write(&mut copy, 5, add(1, 1));
     // Make the second copy diverge at index 4.
     write(&mut other, 4, add(1, 2));
     let mut fits = first;
     fits.at = at(5);
-    let misfit = Effect { at: at(6), effects: second.effects };
-    let hash = done(other.content_hash());
-    let result = other.apply(&[fits, misfit], &[]);
+    let conflicting = Effect { at: at(6), effects: second.effects };
+    let hash = expect_ok(other.content_hash());
+    let result = other.apply(&[fits, conflicting], &[]);
     assert!(matches!(result, Err(Fault::Conflict { .. })), "{result:?}");
-    let mut other = bench.restart(other);
-    assert_eq!(done(other.content_hash()), hash);
+    let mut other = harness.restart(other);
+    assert_eq!(expect_ok(other.content_hash()), hash);
     assert_eq!(other.position(), at(4));
 }
 
-fn unreadable<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
-    let hash = done(copy.content_hash());
+fn undecodable_effects_are_reported<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
+    let hash = expect_ok(copy.content_hash());
     let effects = bytes::Bytes::from_static(&[0xff; 9]);
     let result = copy.apply(&[Effect { at: at(4), effects }], &[]);
     assert!(matches!(&result, Err(Fault::Unreadable { at: a, .. }) if *a == at(4)), "{result:?}");
-    let mut copy = bench.restart(copy);
-    assert_eq!(done(copy.content_hash()), hash);
+    let mut copy = harness.restart(copy);
+    assert_eq!(expect_ok(copy.content_hash()), hash);
 }
 
-fn restarted<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
-    let hash = done(copy.content_hash());
+fn restart_keeps_only_commits<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
+    let hash = expect_ok(copy.content_hash());
     execute(&mut copy, &[insert(3, 30)]);
-    let mut copy = bench.restart(copy);
+    let mut copy = harness.restart(copy);
     assert_eq!(copy.position(), at(3));
-    assert_eq!(done(copy.content_hash()), hash);
-    misused(copy.commit(at(4), &[]));
+    assert_eq!(expect_ok(copy.content_hash()), hash);
+    assert_misuse(copy.commit(at(4), &[]));
     write(&mut copy, 4, insert(3, 31));
-    let mut copy = bench.restart(copy);
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 31)]);
+    let mut copy = harness.restart(copy);
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20), (3, 31)]);
     assert_eq!(copy.position(), at(4));
 }
 
-fn bounded<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn effect_size_is_limited<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     let large = |key| {
         let args = [Value::Integer(key), Value::Blob(vec![7; 10_000])];
         one("INSERT INTO t (k, v) VALUES (?, ?)", &args)
     };
     let limits = SqlLimits { effect_bytes: 15_000, ..SqlLimits::default() };
-    let executed = done(copy.execute(&[large(3), large(4), large(5)], &limits));
+    let executed = expect_ok(copy.execute(&[large(3), large(4), large(5)], &limits));
     assert_eq!(executed.outcomes.len(), 1, "the rest must be left for the next call");
-    done(copy.commit(at(4), &[]));
+    expect_ok(copy.commit(at(4), &[]));
     let limits = SqlLimits { effect_bytes: 5_000, ..SqlLimits::default() };
-    let executed = done(copy.execute(&[large(4), insert(5, 5)], &limits));
+    let executed = expect_ok(copy.execute(&[large(4), insert(5, 5)], &limits));
     let kind = executed.outcomes[0].as_ref().err().map(|error| error.kind);
     assert_eq!(kind, Some(SqlErrorKind::TooLarge));
     rows(&executed.outcomes[1]);
-    done(copy.commit(at(5), &[]));
-    let (_, keys) = bench.query(&mut copy, &all());
+    expect_ok(copy.commit(at(5), &[]));
+    let (_, keys) = harness.query(&mut copy, &all());
     let keys = rows(&keys)[0].rows.iter().map(|row| row[0].clone());
     assert!(keys.eq([1, 2, 3, 5].map(Value::Integer)));
     let limits = SqlLimits { batch_ms: 0, ..SqlLimits::default() };
-    let executed = done(copy.execute(&[insert(6, 6), insert(7, 7)], &limits));
+    let executed = expect_ok(copy.execute(&[insert(6, 6), insert(7, 7)], &limits));
     assert_eq!(executed.outcomes.len(), 1, "the first transaction must always run");
     rows(&executed.outcomes[0]);
-    done(copy.rollback());
+    expect_ok(copy.rollback());
 }
 
-fn caretaker<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
-    let limits = SqlLimits { rights: Rights::Caretaker, ..SqlLimits::default() };
-    let executed = done(copy.execute(&[insert(3, 30), add(1, 1)], &limits));
+fn caretaker_cannot_insert<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
+    let limits = SqlLimits { rights: WriteRights::Caretaker, ..SqlLimits::default() };
+    let executed = expect_ok(copy.execute(&[insert(3, 30), add(1, 1)], &limits));
     let kind = executed.outcomes[0].as_ref().err().map(|error| error.kind);
     assert_eq!(kind, Some(SqlErrorKind::OwnerOnly));
     rows(&executed.outcomes[1]);
-    done(copy.commit(at(4), &[]));
-    assert_eq!(content(bench, &mut copy), [(1, 11), (2, 20)]);
+    expect_ok(copy.commit(at(4), &[]));
+    assert_eq!(content(harness, &mut copy), [(1, 11), (2, 20)]);
 }
 
-fn readers<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn reader_cannot_write<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     for write in [insert(3, 30), add(1, 1), one("DROP TABLE t", &[])] {
-        let (_, outcome) = bench.query(&mut copy, &write);
+        let (_, outcome) = harness.query(&mut copy, &write);
         let kind = outcome.as_ref().err().map(|error| error.kind);
         assert_eq!(kind, Some(SqlErrorKind::ReadOnly), "{write:?}: {outcome:?}");
     }
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20)]);
-    let (position, outcome) = bench.query(&mut copy, &one("SELECT v FROM nowhere", &[]));
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20)]);
+    let (position, outcome) = harness.query(&mut copy, &one("SELECT v FROM nowhere", &[]));
     assert_eq!(position, at(3));
     assert_eq!(outcome.err().map(|error| error.kind), Some(SqlErrorKind::Statement));
 }
 
-fn note(key: u64, value: &'static [u8]) -> Note {
-    Note { key, value: Bytes::from_static(value) }
+fn record(key: u64, value: &'static [u8]) -> MetadataRecord {
+    MetadataRecord { key, value: Bytes::from_static(value) }
 }
 
-fn noted<B: Bench>(bench: &mut B) {
-    let mut copy = bench.fresh();
-    assert_eq!(done(copy.notes()), []);
+fn metadata_is_atomic<B: EngineHarness>(harness: &mut B) {
+    let mut copy = harness.fresh();
+    assert_eq!(expect_ok(copy.metadata()), []);
     write(&mut copy, 1, create());
-    let hash = done(copy.content_hash());
+    let hash = expect_ok(copy.content_hash());
     let largest = u64::MAX >> 1;
     // Metadata can accompany an entry that has no effects.
     let nothing = |index| Effect { at: at(index), effects: Bytes::new() };
-    done(copy.apply(&[nothing(2)], &[note(7, b"a"), note(largest, b"b"), note(8, b"c")]));
-    assert_eq!(done(copy.notes()), [note(7, b"a"), note(8, b"c"), note(largest, b"b")]);
-    assert_eq!(done(copy.content_hash()).hash, hash.hash, "metadata must not affect the hash");
+    expect_ok(
+        copy.apply(&[nothing(2)], &[record(7, b"a"), record(largest, b"b"), record(8, b"c")]),
+    );
+    assert_eq!(
+        expect_ok(copy.metadata()),
+        [record(7, b"a"), record(8, b"c"), record(largest, b"b")]
+    );
+    assert_eq!(expect_ok(copy.content_hash()).hash, hash.hash, "metadata must not affect the hash");
     // Metadata is stored by a commit, but not by a skipped or failed entry.
     execute(&mut copy, &[insert(1, 1)]);
-    done(copy.rollback());
+    expect_ok(copy.rollback());
     execute(&mut copy, &[insert(1, 1)]);
-    done(copy.commit(at(3), &[note(7, b"d"), note(8, b"")]));
-    done(copy.apply(&[nothing(2), nothing(3)], &[note(7, b"e")]));
-    let held = [note(7, b"d"), note(largest, b"b")];
-    assert_eq!(done(copy.notes()), held);
-    let misfit = Effect { at: at(4), effects: Bytes::from_static(&[0xff; 9]) };
-    assert!(copy.apply(&[misfit], &[note(7, b"f")]).is_err());
-    let mut copy = bench.restart(copy);
-    assert_eq!(done(copy.notes()), held);
+    expect_ok(copy.commit(at(3), &[record(7, b"d"), record(8, b"")]));
+    expect_ok(copy.apply(&[nothing(2), nothing(3)], &[record(7, b"e")]));
+    let expected = [record(7, b"d"), record(largest, b"b")];
+    assert_eq!(expect_ok(copy.metadata()), expected);
+    let conflicting = Effect { at: at(4), effects: Bytes::from_static(&[0xff; 9]) };
+    assert!(copy.apply(&[conflicting], &[record(7, b"f")]).is_err());
+    let mut copy = harness.restart(copy);
+    assert_eq!(expect_ok(copy.metadata()), expected);
     // Deleting a missing key is allowed.
-    done(copy.apply(&[nothing(4)], &[note(99, b""), note(7, b"")]));
-    assert_eq!(done(copy.notes()), [note(largest, b"b")]);
+    expect_ok(copy.apply(&[nothing(4)], &[record(99, b""), record(7, b"")]));
+    assert_eq!(expect_ok(copy.metadata()), [record(largest, b"b")]);
 }
 
-fn empty<B: Bench>(bench: &mut B) {
-    let mut copy = bench.fresh();
+fn empty_transaction_succeeds<B: EngineHarness>(harness: &mut B) {
+    let mut copy = harness.fresh();
     let executed = execute(&mut copy, &[Transaction::default()]);
     assert_eq!(executed.outcomes, [Ok(Vec::new())]);
     assert!(executed.effects.is_empty());
     write(&mut copy, 1, create());
 }
 
-fn hashes<B: Bench>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
-    let before = done(copy.content_hash());
+fn hash_depends_only_on_content<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
+    let before = expect_ok(copy.content_hash());
     assert_eq!(before.at, at(3));
     write(&mut copy, 4, add(1, 5));
-    let changed = done(copy.content_hash());
+    let changed = expect_ok(copy.content_hash());
     write(&mut copy, 5, add(1, -5));
-    let back = done(copy.content_hash());
+    let back = expect_ok(copy.content_hash());
     assert_ne!(changed.hash, before.hash);
     assert_eq!(back.hash, before.hash);
     // The same content has the same hash, regardless of its history.
-    let mut other = bench.fresh();
+    let mut other = harness.fresh();
     write(&mut other, 1, create());
     write(&mut other, 2, insert(2, 20));
     write(&mut other, 7, insert(1, 10));
-    assert_eq!(done(other.content_hash()).hash, before.hash);
+    assert_eq!(expect_ok(other.content_hash()).hash, before.hash);
 }
 
 /// Runs `steps` random batches generated from `seed`, and returns one line of results for each.
 /// Also checks that a second copy, which applies the committed effects, has the same content.
-pub fn transcript<B: Bench>(bench: &mut B, seed: u64, steps: u64) -> Vec<String> {
-    let mut dice = ChaCha8Rng::seed_from_u64(seed);
-    let (mut copy, log) = filled(bench);
-    let mut other = bench.fresh();
-    done(other.apply(&log, &[]));
-    let (mut told, mut behind) = (Vec::new(), Vec::new());
+pub fn transcript<B: EngineHarness>(harness: &mut B, seed: u64, steps: u64) -> Vec<String> {
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let (mut copy, log) = filled(harness);
+    let mut other = harness.fresh();
+    expect_ok(other.apply(&log, &[]));
+    let (mut lines, mut unapplied) = (Vec::new(), Vec::new());
     for index in 4..4 + steps {
         let mut line = String::new();
-        let tell = |line: &mut String, what: &dyn std::fmt::Debug| {
-            if write!(line, "{what:?} ").is_err() {
+        let append = |line: &mut String, value: &dyn std::fmt::Debug| {
+            if write!(line, "{value:?} ").is_err() {
                 unreachable!("writing to a String cannot fail");
             }
         };
-        let count = usize::try_from(dice.next_u32() % 4 + 1).unwrap_or(1);
-        let batch: Vec<Transaction> = (0..count).map(|_| drawn(&mut dice)).collect();
-        let executed = if dice.next_u32() % 4 == 0 {
-            done(copy.begin(&SqlLimits::default()));
+        let count = usize::try_from(rng.next_u32() % 4 + 1).unwrap_or(1);
+        let batch: Vec<Transaction> = (0..count).map(|_| random_transaction(&mut rng)).collect();
+        let executed = if rng.next_u32() % 4 == 0 {
+            expect_ok(copy.begin(&SqlLimits::default()));
             for statements in &batch {
-                let stepped = done(copy.step(statements));
+                let stepped = expect_ok(copy.step(statements));
                 let error = stepped.error.map(|error| (error.kind, error.statement));
-                let rows: Vec<_> = stepped.rows.iter().map(brief_of).collect();
-                tell(&mut line, &(rows, error, stepped.lost));
+                let rows: Vec<_> = stepped.rows.iter().map(summarize).collect();
+                append(&mut line, &(rows, error, stepped.lost));
             }
-            done(copy.finish())
+            expect_ok(copy.finish())
         } else {
             execute(&mut copy, &batch)
         };
         for outcome in &executed.outcomes {
             let brief = outcome.as_ref().map_err(|error| (error.kind, error.statement));
-            tell(&mut line, &brief.map(|rows| rows.iter().map(brief_of).collect::<Vec<_>>()));
+            append(&mut line, &brief.map(|rows| rows.iter().map(summarize).collect::<Vec<_>>()));
         }
-        match (executed.effects.is_empty(), dice.next_u32() % 8) {
+        match (executed.effects.is_empty(), rng.next_u32() % 8) {
             (true, _) => line.push_str("nothing changed"),
-            (false, 0) => done(copy.rollback()),
-            (false, 1) => copy = bench.restart(copy),
+            (false, 0) => expect_ok(copy.rollback()),
+            (false, 1) => copy = harness.restart(copy),
             (false, _) => {
-                done(copy.commit(at(index), &[]));
-                behind.push(Effect { at: at(index), effects: executed.effects });
+                expect_ok(copy.commit(at(index), &[]));
+                unapplied.push(Effect { at: at(index), effects: executed.effects });
             }
         }
-        if dice.next_u32() % 4 == 0 {
-            done(other.apply(&std::mem::take(&mut behind), &[]));
-            assert_eq!(done(other.content_hash()), done(copy.content_hash()), "seed {seed}");
+        if rng.next_u32() % 4 == 0 {
+            expect_ok(other.apply(&std::mem::take(&mut unapplied), &[]));
+            assert_eq!(
+                expect_ok(other.content_hash()),
+                expect_ok(copy.content_hash()),
+                "seed {seed}"
+            );
         }
-        if dice.next_u32() % 16 == 0 && behind.is_empty() {
+        if rng.next_u32() % 16 == 0 && unapplied.is_empty() {
             std::mem::swap(&mut copy, &mut other);
         }
-        let (position, outcome) = bench.query(&mut copy, &all());
-        tell(&mut line, &position);
+        let (position, outcome) = harness.query(&mut copy, &all());
+        append(&mut line, &position);
         let brief = outcome.map_err(|error| error.kind);
-        tell(&mut line, &brief.map(|rows| rows.iter().map(brief_of).collect::<Vec<_>>()));
-        told.push(line);
+        append(&mut line, &brief.map(|rows| rows.iter().map(summarize).collect::<Vec<_>>()));
+        lines.push(line);
     }
-    told
+    lines
 }
 
 /// The comparable part of a result. Column types are omitted, because only SQLite reports them.
-fn brief_of(rows: &Rows) -> (Vec<Vec<Value>>, u64, Option<i64>) {
+fn summarize(rows: &Rows) -> (Vec<Vec<Value>>, u64, Option<i64>) {
     (rows.rows.clone(), rows.affected, rows.last_insert_rowid)
 }
 
 /// Generates a random transaction over a small key space.
-fn drawn(dice: &mut ChaCha8Rng) -> Transaction {
-    let count = dice.next_u32() % 3 + 1;
+fn random_transaction(rng: &mut ChaCha8Rng) -> Transaction {
+    let count = rng.next_u32() % 3 + 1;
     let statements = (0..count).flat_map(|_| {
-        let key = Value::Integer(i64::from(dice.next_u32() % 6));
-        let value = match dice.next_u32() % 5 {
+        let key = Value::Integer(i64::from(rng.next_u32() % 6));
+        let value = match rng.next_u32() % 5 {
             0 => Value::Null,
-            1 => Value::Text(format!("text {}", dice.next_u32() % 9)),
-            2 => Value::Blob(vec![u8::try_from(dice.next_u32() % 256).unwrap_or(0); 3]),
-            _ => Value::Integer(i64::from(dice.next_u32() % 100)),
+            1 => Value::Text(format!("text {}", rng.next_u32() % 9)),
+            2 => Value::Blob(vec![u8::try_from(rng.next_u32() % 256).unwrap_or(0); 3]),
+            _ => Value::Integer(i64::from(rng.next_u32() % 100)),
         };
-        let transaction = match dice.next_u32() % 16 {
+        let transaction = match rng.next_u32() % 16 {
             0..=4 => one("INSERT INTO t (k, v) VALUES (?, ?)", &[key, value]),
             5 | 6 => one("INSERT OR REPLACE INTO t (k, v) VALUES (?, ?)", &[key, value]),
             7..=9 => one("UPDATE t SET v = ? WHERE k = ?", &[value, key]),

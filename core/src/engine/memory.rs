@@ -20,8 +20,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ContentHash, Effect, Engine, Executed, Fault, Note, Outcome, Position, Reader, Rights,
-    SqlError, SqlErrorKind, SqlLimits, Stepped, Transaction, Value,
+    ContentHash, Effect, Engine, ExecuteResult, Fault, MetadataRecord, Outcome, Position, Reader,
+    SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, Value, WriteRights,
 };
 use crate::snapshot_read::SnapshotKey;
 use interactive::Interactive;
@@ -38,7 +38,7 @@ enum Change {
 }
 
 /// The shard's metadata records, by key.
-type Notes = BTreeMap<u64, Bytes>;
+type Metadata = BTreeMap<u64, Bytes>;
 
 /// Undo information for one commit.
 #[derive(Clone, Debug)]
@@ -46,34 +46,34 @@ struct Commit {
     before: Position,
     changes: Vec<Change>,
     /// The previous values of the metadata records that the commit changed.
-    notes: Vec<(u64, Option<Bytes>)>,
+    metadata: Vec<(u64, Option<Bytes>)>,
 }
 
 /// An in-memory copy of a shard.
 #[derive(Clone, Debug, Default)]
-pub struct Memory {
+pub struct MemoryEngine {
     at: Position,
     /// The tables, including uncommitted changes.
     tables: Tables,
-    notes: Notes,
+    metadata: Metadata,
     /// The sum of the digests of all committed rows and tables, so that it can be updated
     /// incrementally.
-    sum: u128,
+    checksum: u128,
     open: Option<Vec<Change>>,
     /// Set if the open transaction is interactive.
     interactive: Option<Interactive>,
     /// Committed since the last sync, oldest first.
     unsynced: Vec<Commit>,
     /// Frozen copies that serve read snapshots.
-    snapshots: BTreeMap<SnapshotKey, Memory>,
+    snapshots: BTreeMap<SnapshotKey, MemoryEngine>,
     /// A fault to inject into the next call, other than a query.
     pub fail: Option<Fault>,
 }
 
-impl Memory {
+impl MemoryEngine {
     /// Simulates a process crash, which discards the open transaction.
     pub fn kill(&mut self) {
-        self.forget_open();
+        self.discard_open();
         self.fail = None;
         self.snapshots.clear();
     }
@@ -112,8 +112,8 @@ impl Memory {
             && let Some(commit) = self.unsynced.pop()
         {
             self.undo(&commit.changes);
-            for (key, value) in commit.notes.into_iter().rev() {
-                put_note(&mut self.notes, key, value);
+            for (key, value) in commit.metadata.into_iter().rev() {
+                put_metadata(&mut self.metadata, key, value);
             }
             self.at = commit.before;
         }
@@ -144,39 +144,39 @@ impl Memory {
         for change in self.open.iter().flatten().rev() {
             revert(&mut committed, change);
         }
-        let bytes = postcard::to_allocvec(&(self.at, committed, &self.notes));
+        let bytes = postcard::to_allocvec(&(self.at, committed, &self.metadata));
         bytes.unwrap_or_else(|e| unreachable!("content always encodes: {e}"))
     }
 
-    /// Loads a durable copy from the output of [`Memory::to_file`]. Returns `None` if it is
+    /// Loads a durable copy from the output of [`MemoryEngine::to_file`]. Returns `NotNeeded` if it is
     /// invalid.
     #[must_use]
     pub fn from_file(bytes: &[u8]) -> Option<Self> {
-        let ((at, tables, notes), rest): ((Position, Tables, Notes), &[u8]) =
+        let ((at, tables, metadata), rest): ((Position, Tables, Metadata), &[u8]) =
             postcard::take_from_bytes(bytes).ok()?;
-        let mut sum: u128 = 0;
+        let mut checksum: u128 = 0;
         for (table, rows) in &tables {
-            sum = sum.wrapping_add(digest(table, None));
+            checksum = checksum.wrapping_add(digest(table, None));
             for (key, value) in rows {
-                sum = sum.wrapping_add(digest(table, Some((*key, value))));
+                checksum = checksum.wrapping_add(digest(table, Some((*key, value))));
             }
         }
-        rest.is_empty().then(|| Self { at, tables, notes, sum, ..Self::default() })
+        rest.is_empty().then(|| Self { at, tables, metadata, checksum, ..Self::default() })
     }
 
     /// The committed metadata records.
     #[must_use]
-    pub fn noted(&self) -> &BTreeMap<u64, Bytes> {
-        &self.notes
+    pub fn committed_metadata(&self) -> &BTreeMap<u64, Bytes> {
+        &self.metadata
     }
 
     /// Returns a durable copy of the committed data, with its position and metadata replaced.
     #[must_use]
-    pub fn placed(&self, at: Position, notes: &[Note]) -> Self {
+    pub fn with_position(&self, at: Position, metadata: &[MetadataRecord]) -> Self {
         let mut placed = self.clone();
         placed.kill();
         placed.unsynced.clear();
-        placed.notes = notes.iter().map(|note| (note.key, note.value.clone())).collect();
+        placed.metadata = metadata.iter().map(|note| (note.key, note.value.clone())).collect();
         placed.at = at;
         placed
     }
@@ -212,7 +212,7 @@ impl Memory {
         self.tables.get(table)?.get(&key)
     }
 
-    /// The rows of a table, including uncommitted changes; `None` if the table does not exist.
+    /// The rows of a table, including uncommitted changes; `NotNeeded` if the table does not exist.
     #[must_use]
     pub fn rows(&self, table: &str) -> Option<&BTreeMap<i64, Value>> {
         self.tables.get(table)
@@ -221,11 +221,11 @@ impl Memory {
     fn undo(&mut self, changes: &[Change]) {
         for change in changes.iter().rev() {
             revert(&mut self.tables, change);
-            self.sum = self.sum.wrapping_sub(weight(change));
+            self.checksum = self.checksum.wrapping_sub(checksum_delta(change));
         }
     }
 
-    fn forget_open(&mut self) {
+    fn discard_open(&mut self) {
         self.interactive = None;
         if let Some(changes) = self.open.take() {
             for change in changes.iter().rev() {
@@ -235,13 +235,13 @@ impl Memory {
     }
 
     /// Silently corrupts a row, as a faulty disk might.
-    pub fn spoil(&mut self, table: &str, key: i64) {
+    pub fn corrupt_row(&mut self, table: &str, key: i64) {
         let value = Value::Text("spoiled".to_owned());
         if let Some(rows) = self.tables.get_mut(table) {
             let before = rows.insert(key, value.clone());
             let (table, after) = (table.to_owned(), Some(value));
             let change = Change::Row { table, key, before, after };
-            self.sum = self.sum.wrapping_add(weight(&change));
+            self.checksum = self.checksum.wrapping_add(checksum_delta(&change));
         }
     }
 
@@ -249,21 +249,21 @@ impl Memory {
     #[must_use]
     pub fn hash(&self) -> ContentHash {
         let mut hash = [0; 32];
-        hash[..16].copy_from_slice(&self.sum.to_le_bytes());
+        hash[..16].copy_from_slice(&self.checksum.to_le_bytes());
         ContentHash { at: self.at, hash }
     }
 
     fn take_fault(&mut self) -> Result<(), Fault> {
         match self.fail.take() {
             Some(fault) => {
-                self.forget_open();
+                self.discard_open();
                 Err(fault)
             }
             None => Ok(()),
         }
     }
 
-    fn closed(&self, call: &'static str) -> Result<(), Fault> {
+    fn require_no_transaction(&self, call: &'static str) -> Result<(), Fault> {
         match self.open {
             Some(_) => Err(Fault::Misuse { call, state: "a transaction is open" }),
             None => Ok(()),
@@ -271,17 +271,17 @@ impl Memory {
     }
 
     /// Commits `changes`, which must already be applied to `tables`.
-    fn conclude(&mut self, at: Position, changes: Vec<Change>, notes: &[Note]) {
+    fn record_commit(&mut self, at: Position, changes: Vec<Change>, metadata: &[MetadataRecord]) {
         for change in &changes {
-            self.sum = self.sum.wrapping_add(weight(change));
+            self.checksum = self.checksum.wrapping_add(checksum_delta(change));
         }
-        let held = &mut self.notes;
-        let noted = notes.iter().map(|Note { key, value }| {
+        let records = &mut self.metadata;
+        let previous = metadata.iter().map(|MetadataRecord { key, value }| {
             let value = Some(value.clone()).filter(|value| !value.is_empty());
-            (*key, put_note(held, *key, value))
+            (*key, put_metadata(records, *key, value))
         });
-        let notes = noted.collect();
-        self.unsynced.push(Commit { before: self.at, changes, notes });
+        let metadata = previous.collect();
+        self.unsynced.push(Commit { before: self.at, changes, metadata });
         self.at = at;
     }
 
@@ -294,7 +294,7 @@ impl Memory {
         for Effect { at, effects } in entries.iter().filter(|entry| entry.at.index > self.at.index)
         {
             for change in decode(*at, effects)? {
-                put(&mut self.tables, *at, &change)?;
+                apply_change(&mut self.tables, *at, &change)?;
                 done.push(change);
             }
             reached = *at;
@@ -303,20 +303,25 @@ impl Memory {
     }
 }
 
-impl Engine for Memory {
+impl Engine for MemoryEngine {
     fn position(&self) -> Position {
         self.at
     }
 
-    fn notes(&mut self) -> Result<Vec<Note>, Fault> {
+    fn metadata(&mut self) -> Result<Vec<MetadataRecord>, Fault> {
         self.take_fault()?;
-        let note = |(key, value): (&u64, &Bytes)| Note { key: *key, value: value.clone() };
-        Ok(self.notes.iter().map(note).collect())
+        let note =
+            |(key, value): (&u64, &Bytes)| MetadataRecord { key: *key, value: value.clone() };
+        Ok(self.metadata.iter().map(note).collect())
     }
 
-    fn execute(&mut self, batch: &[Transaction], limits: &SqlLimits) -> Result<Executed, Fault> {
+    fn execute(
+        &mut self,
+        batch: &[Transaction],
+        limits: &SqlLimits,
+    ) -> Result<ExecuteResult, Fault> {
         self.take_fault()?;
-        self.closed("execute")?;
+        self.require_no_transaction("execute")?;
         let (mut all, mut bytes, mut outcomes) = (Vec::new(), 0, Vec::new());
         for transaction in batch {
             // Execution takes no time here, so only a zero time budget cuts the batch short.
@@ -326,17 +331,17 @@ impl Engine for Memory {
             let mut changes = Vec::new();
             let mut outcome = sql::run(&mut self.tables, transaction, limits.rights, &mut changes);
             let size = if outcome.is_ok() { encode(&changes).len() } else { 0 };
-            let later = outcome.is_ok() && !all.is_empty() && bytes + size > limits.effect_bytes;
+            let deferred = outcome.is_ok() && !all.is_empty() && bytes + size > limits.effect_bytes;
             if size > limits.effect_bytes {
                 let message = "the effects exceed the size limit of a log entry".to_owned();
                 let kind = SqlErrorKind::TooLarge;
                 let statement = transaction.statements.len();
                 outcome = Err(SqlError { kind, code: 0, message, statement });
             }
-            if outcome.is_err() || later {
+            if outcome.is_err() || deferred {
                 changes.drain(..).rev().for_each(|change| revert(&mut self.tables, &change));
             }
-            if later && outcome.is_ok() {
+            if deferred && outcome.is_ok() {
                 break;
             }
             bytes += size;
@@ -345,7 +350,7 @@ impl Engine for Memory {
         }
         let effects = if all.is_empty() { Bytes::new() } else { encode(&all) };
         self.open = (!all.is_empty()).then_some(all);
-        Ok(Executed { outcomes, effects })
+        Ok(ExecuteResult { outcomes, effects })
     }
 
     fn begin(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
@@ -353,17 +358,17 @@ impl Engine for Memory {
         self.begin_interactive(limits)
     }
 
-    fn step(&mut self, statements: &Transaction) -> Result<Stepped, Fault> {
+    fn step(&mut self, statements: &Transaction) -> Result<StepResult, Fault> {
         self.take_fault()?;
         self.step_interactive(statements)
     }
 
-    fn finish(&mut self) -> Result<Executed, Fault> {
+    fn finish(&mut self) -> Result<ExecuteResult, Fault> {
         self.take_fault()?;
         self.finish_interactive()
     }
 
-    fn commit(&mut self, at: Position, notes: &[Note]) -> Result<(), Fault> {
+    fn commit(&mut self, at: Position, metadata: &[MetadataRecord]) -> Result<(), Fault> {
         self.take_fault()?;
         if self.interactive.is_some() {
             return Err(Fault::Misuse { call: "commit", state: "a transaction is not finished" });
@@ -377,24 +382,24 @@ impl Engine for Memory {
         let open = self.open.take();
         let changes =
             open.ok_or(Fault::Misuse { call: "commit", state: "no transaction is open" })?;
-        self.conclude(at, changes, notes);
+        self.record_commit(at, changes, metadata);
         Ok(())
     }
 
     fn rollback(&mut self) -> Result<(), Fault> {
         self.take_fault()?;
-        self.forget_open();
+        self.discard_open();
         Ok(())
     }
 
-    fn apply(&mut self, entries: &[Effect], notes: &[Note]) -> Result<(), Fault> {
+    fn apply(&mut self, entries: &[Effect], metadata: &[MetadataRecord]) -> Result<(), Fault> {
         self.take_fault()?;
-        self.closed("apply")?;
+        self.require_no_transaction("apply")?;
         let mut done = Vec::new();
         match self.apply_each(entries, &mut done) {
             Ok(at) => {
-                let notes = if at == self.at { &[] } else { notes };
-                self.conclude(at, done, notes);
+                let metadata = if at == self.at { &[] } else { metadata };
+                self.record_commit(at, done, metadata);
                 Ok(())
             }
             Err(fault) => {
@@ -416,7 +421,7 @@ impl Engine for Memory {
     }
 }
 
-impl Reader for Memory {
+impl Reader for MemoryEngine {
     fn query(
         &mut self,
         transaction: &Transaction,
@@ -426,10 +431,10 @@ impl Reader for Memory {
         let open = self.open.take();
         open.iter().flatten().rev().for_each(|change| revert(&mut self.tables, change));
         let mut changes = Vec::new();
-        let outcome = sql::run(&mut self.tables, transaction, Rights::Owner, &mut changes);
+        let outcome = sql::run(&mut self.tables, transaction, WriteRights::Owner, &mut changes);
         changes.iter().rev().for_each(|change| revert(&mut self.tables, change));
         for change in open.iter().flatten() {
-            let again = put(&mut self.tables, self.at, change);
+            let again = apply_change(&mut self.tables, self.at, change);
             assert_eq!(again, Ok(()), "reapplying uncommitted changes cannot conflict");
         }
         self.open = open;
@@ -459,7 +464,7 @@ fn decode(at: Position, effects: &Bytes) -> Result<Vec<Change>, Fault> {
 }
 
 /// Applies a change from another copy, after checking that its before-image matches.
-fn put(tables: &mut Tables, at: Position, change: &Change) -> Result<(), Fault> {
+fn apply_change(tables: &mut Tables, at: Position, change: &Change) -> Result<(), Fault> {
     let conflict = |reason: String| Fault::Conflict { at, reason };
     match change {
         Change::Create(table) => match tables.get(table) {
@@ -507,10 +512,10 @@ fn revert(tables: &mut Tables, change: &Change) {
 }
 
 /// Sets or deletes a metadata record, and returns its previous value.
-fn put_note(notes: &mut Notes, key: u64, value: Option<Bytes>) -> Option<Bytes> {
+fn put_metadata(metadata: &mut Metadata, key: u64, value: Option<Bytes>) -> Option<Bytes> {
     match value {
-        Some(value) => notes.insert(key, value),
-        None => notes.remove(&key),
+        Some(value) => metadata.insert(key, value),
+        None => metadata.remove(&key),
     }
 }
 
@@ -522,7 +527,7 @@ fn set(rows: &mut BTreeMap<i64, Value>, key: i64, value: Option<Value>) {
 }
 
 /// The amount by which a change alters the content checksum.
-fn weight(change: &Change) -> u128 {
+fn checksum_delta(change: &Change) -> u128 {
     match change {
         Change::Create(table) => digest(table, None),
         Change::Drop(table) => digest(table, None).wrapping_neg(),

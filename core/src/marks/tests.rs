@@ -17,11 +17,11 @@ impl Drop for Reaches {
 }
 
 /// Collects the mark names in all `reaches!` invocations under a directory.
-fn scripted(below: &Path, found: &mut Vec<String>) {
-    for entry in fs::read_dir(below).expect("the source directory is readable").flatten() {
+fn collect_declared_marks(directory: &Path, found: &mut Vec<String>) {
+    for entry in fs::read_dir(directory).expect("the source directory is readable").flatten() {
         let path = entry.path();
         if path.is_dir() {
-            scripted(&path, found);
+            collect_declared_marks(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).expect("the source file is readable");
             for names in text.split("    reaches!(").skip(1).filter_map(|rest| rest.split_once(')'))
@@ -35,7 +35,7 @@ fn scripted(below: &Path, found: &mut Vec<String>) {
 #[test]
 fn every_mark_has_a_scripted_test() {
     let mut found = Vec::new();
-    scripted(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut found);
+    collect_declared_marks(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut found);
     let missed: Vec<String> = Mark::ALL.iter().map(|(mark, _)| format!("{mark:?}")).collect();
     let missed: Vec<&String> = missed.iter().filter(|mark| !found.contains(mark)).collect();
     assert!(missed.is_empty(), "no test declares that it reaches {missed:?}");
@@ -47,8 +47,8 @@ fn names_are_unique_and_take_resets_counts() {
     names.sort_unstable();
     names.dedup();
     assert_eq!(names.len(), Mark::ALL.len());
-    super::sometimes!(LogCut);
-    super::sometimes!(names.is_empty(), MembershipCut);
+    super::sometimes!(LogTruncated);
+    super::sometimes!(names.is_empty(), MembershipTruncated);
     let reached = |(_, count): &(&str, u64)| *count > 0;
     assert_eq!(take().into_iter().filter(reached).collect::<Vec<_>>(), [("log-truncated", 1)]);
     assert_eq!(take().into_iter().filter(reached).count(), 0);

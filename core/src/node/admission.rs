@@ -11,7 +11,7 @@ use crate::wire::Request;
 
 /// Whether `link` leads to a node that must be kept out of this cluster.
 pub(super) fn is_untrusted(cx: &View<'_>, link: LinkId) -> bool {
-    let (Some(config), Some(link)) = (cx.document, cx.links.all.get(&link)) else {
+    let (Some(config), Some(link)) = (cx.cluster_config, cx.links.all.get(&link)) else {
         return false;
     };
     if !cx.config.default_password || config.users.is_empty() || link.same_host {
@@ -31,10 +31,10 @@ pub(super) fn admits(cx: &View<'_>, link: LinkId, request: &Request) -> bool {
     match request {
         // An import that was accepted earlier must finish: its source cluster is gone.
         Request::Join { dissolved_from: Some(cluster), .. } => {
-            cx.document.is_some_and(|config| config.bringing.contains_key(cluster))
+            cx.cluster_config.is_some_and(|config| config.reservations.contains_key(cluster))
         }
-        // These requests add no member, and `may_ask` checks their sender.
-        Request::Leave | Request::Change(_) | Request::Unbring { .. } => true,
+        // These requests add no member, and `is_authorized` checks their sender.
+        Request::Leave | Request::Change(_) | Request::CancelImport { .. } => true,
         _ => false,
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::context::View;
-use super::joining::Joining;
+use super::joining::JoinState;
 use crate::configuration::Absorption;
 use crate::ids::NodeId;
 use core::fmt;
@@ -74,10 +74,10 @@ impl fmt::Display for RecoveryAdvice {
 /// Advice from a member that cannot reach the voters in `missing`.
 pub(super) fn recovery_advice(
     cx: &View<'_>,
-    joining: &Joining,
+    joining: &JoinState,
     missing: &[NodeId],
 ) -> Option<RecoveryAdvice> {
-    let config = cx.present().filter(|_| !missing.is_empty())?;
+    let config = cx.latest_config().filter(|_| !missing.is_empty())?;
     let (membership, peers) = (cx.raft?.membership(), cx.links.peers());
     let mut members = peers.values().filter(|(_, info)| info.cluster == Some(config.cluster));
     if members.any(|(_, info)| info.coordinator.is_some()) {
@@ -85,13 +85,13 @@ pub(super) fn recovery_advice(
     }
     let is_survivor = |node: &NodeId| match peers.get(node) {
         Some((_, info)) => info.cluster == Some(config.cluster) && !missing.contains(node),
-        None => *node == cx.id() && !joining.was_told_out(cx),
+        None => *node == cx.id() && !joining.is_known_removed(cx),
     };
     let mut survivors: Vec<NodeId> = config.servers.keys().copied().filter(is_survivor).collect();
     // Only replicated facts are used, so that all survivors name the same server.
     survivors.sort_by_cached_key(|node| {
         let copies = config.shards().filter_map(|shard| shard.shard.copies.get(node));
-        Reverse((copies.filter(|copy| copy.is_whole()).count(), membership.is_voter(*node)))
+        Reverse((copies.filter(|copy| copy.is_complete()).count(), membership.is_voter(*node)))
     });
     let empty_peers = || {
         let empty = peers
@@ -114,7 +114,7 @@ pub(super) fn recovery_advice(
 }
 
 /// Advice from a new node that cannot join because the cluster it found has no coordinator.
-pub(super) fn join_advice(cx: &View<'_>, joining: &Joining) -> Option<RecoveryAdvice> {
+pub(super) fn join_advice(cx: &View<'_>, joining: &JoinState) -> Option<RecoveryAdvice> {
     let peers = cx.links.peers();
     let leaderless = peers.values().all(|(_, info)| info.coordinator.is_none());
     if cx.state != State::Joining || cx.raft.is_some() || !leaderless || !joining.is_stalled() {

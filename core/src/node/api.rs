@@ -10,22 +10,24 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    BootstrapBlocker, LocalAccess, LocalPeers, MergeError, OwnCopy, RecoveryAdvice, SeedSource,
-    StuckShard,
+    BootstrapBlocker, LocalAccess, LocalCopyStatus, LocalPeers, MergeError, RecoveryAdvice,
+    SeedSource, StuckShard,
 };
 use crate::configuration::{
     Addresses, ConfigCommand, Configuration, Defaults, Registration, Rejection, Role,
 };
-use crate::copies::{CopyAnswer, CopyCall, CopyReport};
+use crate::copies::{CopyCall, CopyReport, CopyResult};
 use crate::engine::Transaction;
 use crate::ids::{
-    ClusterId, CommandId, ConfigVersion, Generation, Index, LinkId, LogId, NodeId, PersistId,
-    Start, Term,
+    ClusterId, CommandId, ConfigVersion, Generation, Incarnation, Index, LinkId, LogId, NodeId,
+    PersistId, Term,
 };
-use crate::measures::{Measures, NoMeasures, Traffic};
+use crate::measures::{NodeStats, StatsUnavailable, Traffic};
 use crate::protocol::{Protocol, SqliteVersion};
-use crate::raft::{Entry, Limits, LogRead, ReadId, Unreadable};
-use crate::shard::{Answer, Call, Reply as SqlReply, ShardId, ShardLimits, SqlKind, TransactionId};
+use crate::raft::{Entry, Limits, LogRead, ReadId, UnreadableEntry};
+use crate::shard::{
+    EngineCall, EngineResponse, Reply as SqlReply, ShardId, ShardLimits, SqlKind, TransactionId,
+};
 use crate::storage::StorageOp;
 use crate::wire::{BarrierScope, StaleReason};
 
@@ -41,7 +43,7 @@ pub struct Timings {
     /// A server that no voter has heard from for this long is considered unreachable.
     pub max_no_heartbeat: Duration,
     /// How long a new node searches for a cluster before it may bootstrap one.
-    pub found_wait: Duration,
+    pub bootstrap_wait: Duration,
     /// How long a new node waits for a peer with a smaller id to bootstrap first.
     pub defer_wait: Duration,
     /// The multicast announcement interval while searching for a cluster.
@@ -67,7 +69,7 @@ impl Default for Timings {
             election_min: Duration::from_millis(300),
             election_max: Duration::from_millis(600),
             max_no_heartbeat: Duration::from_secs(5),
-            found_wait: Duration::from_millis(500),
+            bootstrap_wait: Duration::from_millis(500),
             defer_wait: Duration::from_millis(1_500),
             announce_seeking: Duration::from_millis(100),
             announce_member: Duration::from_millis(1_000),
@@ -82,7 +84,7 @@ impl Default for Timings {
 /// The settings that a node is started with.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// The server name. `None` keeps the previous name, or uses `node-` and the short node id.
+    /// The server name. `NotNeeded` keeps the previous name, or uses `node-` and the short node id.
     pub name: Option<String>,
     /// The group name.
     pub group: String,
@@ -90,12 +92,12 @@ pub struct NodeConfig {
     pub default_password: bool,
     /// Shared with members on the same host, so that local clients can fail over to them.
     pub local_access: Option<LocalAccess>,
-    /// The advertised addresses; [`Input::Moved`] replaces them.
+    /// The advertised addresses; [`Input::AddressesChanged`] replaces them.
     pub addresses: Addresses,
     /// Whether peers should dial the source IP of this node's announcements instead of the
     /// advertised IP. The source IP is known to work between the two hosts, unlike one picked from
     /// several interfaces. `false` if an operator chose the address.
-    pub found_where_heard: bool,
+    pub use_announce_source_ip: bool,
     /// Addresses of possible peers (the TCP/IP member list); [`Input::Seeds`] replaces them.
     pub seeds: Vec<SocketAddr>,
     /// The sources of `seeds` and their state; [`Input::Seeds`] replaces them.
@@ -108,7 +110,7 @@ pub struct NodeConfig {
     pub timings: Timings,
     /// Raft limits on replication and log retention.
     pub limits: Limits,
-    /// Resource limits for local shard copies. `None` if the adapter has no SQL engine, so the node
+    /// Resource limits for local shard copies. `NotNeeded` if the adapter has no SQL engine, so the node
     /// holds no copies.
     pub shards: Option<ShardLimits>,
     /// The protocol version: [`Protocol::NEWEST`], unless the node emulates an older release.
@@ -117,8 +119,8 @@ pub struct NodeConfig {
     pub sqlite_version: SqliteVersion,
     /// The cluster into which this node imports its databases after its former cluster dissolved
     /// ([`StopReason::Dissolved`]). Another cluster may hold an outdated reservation for fewer
-    /// databases and must not be joined. `None` allows any cluster.
-    pub brings_to: Option<ClusterId>,
+    /// databases and must not be joined. `NotNeeded` allows any cluster.
+    pub import_target: Option<ClusterId>,
     /// Options for joining a cluster.
     pub join: JoinOptions,
 }
@@ -161,7 +163,7 @@ pub struct ArchivedShard {
 pub struct SqlRequest {
     /// The name of the database.
     pub database: String,
-    /// The shard name; `None` means `main`.
+    /// The shard name; `NotNeeded` means `main`.
     pub shard: Option<String>,
     /// The statements to run.
     pub transaction: Transaction,
@@ -181,7 +183,7 @@ impl SqlRequest {
         shard: Option<String>,
         timeout: Duration,
     ) -> Self {
-        let kind = SqlKind::Abandon(transaction);
+        let kind = SqlKind::Rollback(transaction);
         Self { database, shard, transaction: Transaction::default(), kind, timeout }
     }
 }
@@ -204,7 +206,7 @@ pub enum Input {
         link: LinkId,
         /// The peer's id, authenticated by the handshake.
         peer: NodeId,
-        /// The address that was dialled; `None` if the peer dialled.
+        /// The address that was dialled; `NotNeeded` if the peer dialled.
         dialed: Option<SocketAddr>,
         /// Whether the peer runs on this host, judging by the connection's two addresses.
         same_host: bool,
@@ -245,7 +247,7 @@ pub enum Input {
         reason: String,
     },
     /// The node's advertised addresses changed, for example because an interface got a new IP.
-    Moved {
+    AddressesChanged {
         /// The new addresses.
         addresses: Addresses,
     },
@@ -272,7 +274,7 @@ pub enum Input {
         /// The epoch of the call.
         epoch: u64,
         /// The result.
-        answer: Answer,
+        answer: EngineResponse,
     },
     /// The result of an [`Output::ReadLog`].
     LogRead {
@@ -282,14 +284,14 @@ pub enum Input {
         id: ReadId,
         /// The available entries, starting at the first requested index, or the entry that is
         /// unreadable.
-        result: Result<Vec<Entry>, Unreadable>,
+        result: Result<Vec<Entry>, UnreadableEntry>,
     },
     /// The result of an [`Output::Copy`] file operation.
     Copy {
         /// The shard's log.
         log: LogId,
         /// The result.
-        answer: CopyAnswer,
+        answer: CopyResult,
     },
     /// The result of [`Output::CountTraffic`].
     Traffic {
@@ -344,7 +346,7 @@ pub enum Command {
     Sync {
         /// The database.
         database: String,
-        /// A single shard, or `None` for all shards of the database.
+        /// A single shard, or `NotNeeded` for all shards of the database.
         shard: Option<String>,
         /// Use a full sync even if replaying the log would suffice.
         full: bool,
@@ -352,7 +354,7 @@ pub enum Command {
         force: bool,
     },
     /// Collect statistics from every server. Read-only.
-    Measure {
+    CollectStats {
         /// How long to wait for the servers to respond.
         timeout: Duration,
     },
@@ -379,7 +381,7 @@ pub enum Command {
 /// How a copy is being brought up to date, in reply to [`Command::Sync`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "how", rename_all = "kebab-case")]
-pub enum SyncStart {
+pub enum SyncMethod {
     /// The copy has applied every entry known to be committed.
     UpToDate,
     /// Delta sync: the copy catches up from the log.
@@ -416,13 +418,13 @@ pub enum Reply {
     /// The result of [`Command::Sync`].
     Syncing {
         /// The sync method for each shard name.
-        shards: Vec<(String, SyncStart)>,
+        shards: Vec<(String, SyncMethod)>,
     },
-    /// The result of [`Command::Measure`].
-    Measured {
+    /// The result of [`Command::CollectStats`].
+    Stats {
         /// The statistics of each server, including this node. At most
         /// [`Configuration::SERVERS_MAX`] + 1 entries.
-        servers: Vec<(NodeId, Result<Measures, NoMeasures>)>,
+        servers: Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>,
     },
     /// The result of [`Command::Barrier`].
     Barrier {
@@ -473,7 +475,7 @@ pub struct NoQuorum {
     pub tie_breaker: Option<String>,
     /// The total number of voters.
     pub voters: u32,
-    /// How to recover if the voters cannot return; `None` during an ordinary election.
+    /// How to recover if the voters cannot return; `NotNeeded` during an ordinary election.
     #[serde(default)]
     pub advice: Option<Box<RecoveryAdvice>>,
 }
@@ -555,7 +557,7 @@ pub enum Output {
         link: LinkId,
     },
     /// Send a packet. Packets must arrive in order or the link must close.
-    /// [Low-priority](crate::wire::PacketKind::may_wait) packets stay ordered among themselves, but
+    /// [Low-priority](crate::wire::PacketKind::is_low_priority) packets stay ordered among themselves, but
     /// other packets may overtake them.
     Packet {
         /// The link to send on.
@@ -576,19 +578,19 @@ pub enum Output {
         id: CommandId,
         /// The reply.
         reply: SqlReply,
-        /// The shard that the request was for. `None` if the request was rejected before routing,
+        /// The shard that the request was for. `NotNeeded` if the request was rejected before routing,
         /// or the node now belongs to another cluster.
-        of: Option<ShardId>,
+        shard: Option<ShardId>,
     },
-    /// Call a copy's SQL engine. [`CallKind`] says which calls are followed by an
+    /// Call a copy's SQL engine. [`EngineCallKind`] says which calls are followed by an
     /// [`Input::Engine`].
     ///
-    /// [`CallKind`]: crate::shard::CallKind
+    /// [`EngineCallKind`]: crate::shard::CallKind
     Engine {
         /// The shard's log.
         log: LogId,
         /// The call.
-        call: Call,
+        call: EngineCall,
     },
     /// Read log entries from storage, then always send [`Input::LogRead`].
     ReadLog {
@@ -629,7 +631,7 @@ pub enum StopReason {
         "stopped without a graceful handover because there was no quorum; the other servers will \
          detect that this one is down"
     )]
-    LeftUnheard,
+    LeftUnacknowledged,
     /// The data directory is an outdated backup or a clone. The node can rejoin only with a new id.
     #[error("StaleDisk: {0}")]
     StaleDisk(StaleReason),
@@ -641,7 +643,7 @@ pub enum StopReason {
          this data directory: it may hold the only copy of committed data",
         .index.0, .log.0
     )]
-    ForgottenByOthers {
+    CommittedEntryLost {
         /// The log.
         log: LogId,
         /// The index of the first conflicting entry.
@@ -662,8 +664,8 @@ pub enum StopReason {
         /// --unsafe`.
         committed: bool,
         /// This node's id, if the new node must import its databases
-        /// ([`crate::Recovered::bringing`]).
-        brings: Option<NodeId>,
+        /// ([`crate::Recovered::importing_from`]).
+        importer_id: Option<NodeId>,
         /// The copies to archive before the directory is moved.
         archived: Vec<ArchivedShard>,
     },
@@ -706,7 +708,7 @@ pub enum Event {
     /// set changes, and every second while a transfer makes progress.
     Copies(Vec<(LogId, NodeId, CopyReport)>),
     /// A snapshot transfer to this node started.
-    CopyBegan {
+    TransferStarted {
         /// The database name.
         database: String,
         /// The shard name.
@@ -714,10 +716,10 @@ pub enum Event {
         /// The server that sends the snapshot.
         donor: NodeId,
         /// Why a delta sync is not sufficient.
-        why: String,
+        reason: String,
     },
     /// A snapshot transfer completed and the copy is being installed.
-    CopyDone {
+    TransferCompleted {
         /// The database name.
         database: String,
         /// The shard name.
@@ -727,17 +729,17 @@ pub enum Event {
         /// The file size in bytes.
         bytes: u64,
         /// The bytes reused from an earlier attempt.
-        kept: u64,
+        resumed_bytes: u64,
         /// The duration of the final attempt, in milliseconds.
         ms: u64,
     },
     /// A snapshot transfer failed. A retry resumes from the data received so far.
-    CopyFailed {
+    TransferFailed {
         /// The database name.
         database: String,
         /// The shard name.
         shard: String,
-        /// The donor that failed; `None` for a local failure.
+        /// The donor that failed; `NotNeeded` for a local failure.
         donor: Option<NodeId>,
         /// The cause.
         reason: String,
@@ -766,23 +768,23 @@ pub enum Event {
         /// The other cluster.
         other: ClusterId,
         /// Why the single-server side cannot import its databases, or that one side has recorded
-        /// the other as dissolved. `None` if the only obstacle is that both have several servers.
-        clash: Option<Rejection>,
+        /// the other as dissolved. `NotNeeded` if the only obstacle is that both have several servers.
+        conflict: Option<Rejection>,
     },
     /// This single-server cluster is dissolving in order to import its databases into another.
-    Bringing {
+    ImportStarted {
         /// The target cluster.
         into: ClusterId,
     },
     /// A shard from this node's former cluster was imported.
-    Brought {
+    ShardImported {
         /// The database name.
         database: String,
         /// The shard name.
         shard: String,
     },
     /// Importing a shard failed and will be retried.
-    NotBrought {
+    ImportFailed {
         /// The database name.
         database: String,
         /// The shard name.
@@ -872,7 +874,7 @@ pub struct Status {
     /// Whether the configuration log or a shard's log is corrupt.
     pub damaged: bool,
     /// The node's current incarnation, once it is durable.
-    pub start: Option<Start>,
+    pub start: Option<Incarnation>,
     /// Last index of the configuration log.
     pub last_index: u64,
     /// Commit index of the configuration log.
@@ -880,7 +882,7 @@ pub struct Status {
     /// The last known state of every copy, including local ones, by log and server.
     pub copies: Vec<(LogId, NodeId, CopyReport)>,
     /// The generation and resync status of each local copy.
-    pub own_copies: BTreeMap<LogId, OwnCopy>,
+    pub own_copies: BTreeMap<LogId, LocalCopyStatus>,
     /// Shards that need an operator because no reachable copy can apply the log.
     pub stuck: Vec<StuckShard>,
     /// Event counters.
@@ -919,7 +921,7 @@ impl NodeConfig {
                 client: None,
                 http: None,
             },
-            found_where_heard: false,
+            use_announce_source_ip: false,
             seeds: Vec::new(),
             seed_sources: Vec::new(),
             multicast: true,
@@ -929,7 +931,7 @@ impl NodeConfig {
             shards: None,
             protocol: Protocol::NEWEST,
             sqlite_version: SqliteVersion::UNREPORTED,
-            brings_to: None,
+            import_target: None,
             join: JoinOptions::default(),
         }
     }

@@ -59,7 +59,7 @@ impl Barriers {
         scope: BarrierScope,
         timeout: Duration,
     ) {
-        let servers = cx.document.into_iter().flat_map(|document| document.servers.keys());
+        let servers = cx.cluster_config.into_iter().flat_map(|document| document.servers.keys());
         let (pending, now) = (servers.copied().collect(), cx.now);
         let barrier = Barrier {
             version,
@@ -123,7 +123,7 @@ impl Node {
         }
         let Some(link) = self.links.usable(node) else { return false };
         let understood =
-            self.links.all.get(&link).is_some_and(|link| link.speaks(Protocol::BARRIER));
+            self.links.all.get(&link).is_some_and(|link| link.supports(Protocol::BARRIER));
         if !understood || self.config.protocol < Protocol::BARRIER {
             // An older release only announces its configuration version.
             return self.links.info(node).is_none_or(|info| info.version < version);
@@ -145,7 +145,8 @@ impl Node {
     }
 
     fn barrier_holds(&self, version: ConfigVersion, scope: &BarrierScope) -> bool {
-        let Some(document) = self.document.as_ref().filter(|own| own.version >= version) else {
+        let Some(document) = self.cluster_config.as_ref().filter(|own| own.version >= version)
+        else {
             return false;
         };
         match scope {
@@ -202,7 +203,7 @@ impl Node {
                 (CopyStatus::Offline | CopyStatus::Backup, _) => {}
                 (CopyStatus::NotAvailable, _) if !deployed => {}
                 // A restore repairs a failed copy, but a configuration change does not.
-                (_, Some(CopyState::Lacking(_))) if entry.is_none() => {}
+                (_, Some(CopyState::NeedsSnapshot(_))) if entry.is_none() => {}
                 (CopyStatus::NotAvailable | CopyStatus::Synchronizing, _) => return false,
             }
         }

@@ -18,7 +18,7 @@ use crate::configuration::Configuration;
 use crate::copies::CopyMessage;
 use crate::ids::{CommandId, LinkId, LogId, NodeId};
 use crate::raft::Raft;
-use crate::shard::Name;
+use crate::shard::CopyIdentity;
 use crate::time::Time;
 use crate::wire::{Hello, Packet};
 
@@ -33,9 +33,9 @@ pub(super) struct View<'a> {
     /// The local replica of the configuration log.
     pub raft: Option<&'a Raft>,
     /// The applied cluster configuration.
-    pub document: Option<&'a Arc<Configuration>>,
-    /// A configuration relayed by a peer. Read it through [`View::present`].
-    pub told: Option<&'a Arc<Configuration>>,
+    pub cluster_config: Option<&'a Arc<Configuration>>,
+    /// A configuration relayed by a peer. Read it through [`View::latest_config`].
+    pub relayed_config: Option<&'a Arc<Configuration>>,
 }
 
 impl<'a> View<'a> {
@@ -43,29 +43,29 @@ impl<'a> View<'a> {
         self.identity.node
     }
 
-    /// See [`Node::present`](super::Node::present).
-    pub(super) fn present(&self) -> Option<&'a Arc<Configuration>> {
-        let own = self.document;
-        let newer = |told: &&Arc<Configuration>| {
-            Some(told.cluster) == self.identity.cluster
-                && own.is_none_or(|own| own.version < told.version)
+    /// See [`Node::latest_config`](super::Node::latest_config).
+    pub(super) fn latest_config(&self) -> Option<&'a Arc<Configuration>> {
+        let own = self.cluster_config;
+        let newer = |relayed: &&Arc<Configuration>| {
+            Some(relayed.cluster) == self.identity.cluster
+                && own.is_none_or(|own| own.version < relayed.version)
         };
-        self.told.filter(newer).or(own)
+        self.relayed_config.filter(newer).or(own)
     }
 
     /// Whether the configuration lists `node`.
     pub(super) fn is_server(&self, node: NodeId) -> bool {
-        self.present().is_some_and(|document| document.servers.contains_key(&node))
+        self.latest_config().is_some_and(|config| config.servers.contains_key(&node))
     }
 
     /// Whether the shard with this log was dropped.
     pub(super) fn is_dropped(&self, log: LogId) -> bool {
-        self.present().is_some_and(|document| document.is_dropped(log))
+        self.latest_config().is_some_and(|config| config.is_dropped(log))
     }
 
     /// Whether this node belongs to a cluster and so may serve from its copies.
-    pub(super) fn takes_requests(&self) -> bool {
-        matches!(self.state, State::Member | State::Returning) && self.document.is_some()
+    pub(super) fn accepts_requests(&self) -> bool {
+        matches!(self.state, State::Member | State::Returning) && self.cluster_config.is_some()
     }
 
     pub(super) fn is_seeking(&self) -> bool {
@@ -74,19 +74,19 @@ impl<'a> View<'a> {
 
     /// The server name.
     pub(super) fn name(&self) -> String {
-        let had = || self.identity.name.clone();
-        let made = || format!("node-{}", self.identity.node.short());
-        self.config.name.clone().or_else(had).unwrap_or_else(made)
+        let previous = || self.identity.name.clone();
+        let generated = || format!("node-{}", self.identity.node.short());
+        self.config.name.clone().or_else(previous).unwrap_or_else(generated)
     }
 
     /// The peer-independent part of this node's hello.
     pub(super) fn hello(&self) -> Hello {
-        let known = self.identity.starts.len();
+        let known = self.identity.incarnations.len();
         let raft = self.raft;
         Hello {
             name: self.name(),
-            start: self.identity.start(),
-            recent: self.identity.starts[known.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
+            incarnation: self.identity.incarnation(),
+            recent: self.identity.incarnations[known.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
             remembered: None,
             last_index: raft.map(|r| r.last_index()).unwrap_or_default(),
             term: raft.map(|r| r.term()).unwrap_or_default(),
@@ -96,8 +96,8 @@ impl<'a> View<'a> {
     }
 
     /// The identity stored inside every copy of the shard.
-    pub(super) fn shard_name(&self, log: LogId) -> Option<Name> {
-        self.present().map(|document| Name::new(document.origin, log))
+    pub(super) fn shard_name(&self, log: LogId) -> Option<CopyIdentity> {
+        self.latest_config().map(|config| CopyIdentity::new(config.origin, log))
     }
 }
 
@@ -134,7 +134,7 @@ impl Context<'_> {
     }
 
     /// A random duration between zero and `max`.
-    pub(super) fn random(&mut self, max: Duration) -> Duration {
+    pub(super) fn random_duration(&mut self, max: Duration) -> Duration {
         let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX).max(1);
         Duration::from_nanos(self.rng.next_u64() % nanos)
     }
@@ -151,8 +151,8 @@ macro_rules! view {
             state: $node.state,
             links: &$node.links,
             raft: $node.raft.as_ref(),
-            document: $node.document.as_ref(),
-            told: $node.told.as_ref(),
+            cluster_config: $node.cluster_config.as_ref(),
+            relayed_config: $node.relayed_config.as_ref(),
         }
     };
 }

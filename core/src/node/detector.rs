@@ -10,65 +10,65 @@ use super::{Output, Timings};
 use crate::configuration::ServerStatus;
 use crate::ids::NodeId;
 use crate::time::Time;
-use crate::wire::{self, HEARD_MAX, Heard, Packet};
+use crate::wire::{self, HEARD_MAX, LastHeard, Packet};
 
 /// Caps the keepalive interval, so that a dead link is redialled soon even with a long failure
 /// timeout.
-const ALIVE_MAX: Duration = Duration::from_millis(500);
+const KEEPALIVE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// The time at which each node was last heard from.
 #[derive(Default, Debug)]
-pub(super) struct Detector {
+pub(super) struct FailureDetector {
     by_me: BTreeMap<NodeId, Time>,
     /// By reporter, then by node.
     by_others: BTreeMap<NodeId, BTreeMap<NodeId, Time>>,
 }
 
-impl Detector {
-    pub(super) fn heard(&mut self, node: NodeId, now: Time) {
+impl FailureDetector {
+    pub(super) fn record_heard(&mut self, node: NodeId, now: Time) {
         self.by_me.insert(node, now);
     }
 
-    pub(super) fn last(&self, node: NodeId) -> Option<Time> {
+    pub(super) fn last_heard(&self, node: NodeId) -> Option<Time> {
         self.by_me.get(&node).copied()
     }
 
     /// When this node or any of `reporters` last heard from `node`.
-    pub(super) fn last_by_any(
+    pub(super) fn last_heard_by_any(
         &self,
         node: NodeId,
         reporters: impl Iterator<Item = NodeId>,
     ) -> Option<Time> {
-        let told = reporters.filter_map(|r| self.by_others.get(&r)?.get(&node).copied());
-        told.chain(self.last(node)).max()
+        let reported = reporters.filter_map(|r| self.by_others.get(&r)?.get(&node).copied());
+        reported.chain(self.last_heard(node)).max()
     }
 
-    pub(super) fn report(&mut self, from: NodeId, heard: &[Heard], now: Time) {
-        let told = self.by_others.entry(from).or_default();
+    pub(super) fn record_report(&mut self, from: NodeId, heard: &[LastHeard], now: Time) {
+        let reported = self.by_others.entry(from).or_default();
         for heard in heard {
             let age = Duration::from_millis(u64::from(heard.age_ms));
             let at = Time(now.0.saturating_sub(u64::try_from(age.as_nanos()).unwrap_or(u64::MAX)));
-            let known = told.entry(heard.node).or_insert(at);
+            let known = reported.entry(heard.node).or_insert(at);
             *known = (*known).max(at);
         }
     }
 
     /// Shifts last-heard times by a pause of this process instead of resetting them. Otherwise a
     /// node that pauses often would never detect a failed peer.
-    pub(super) fn absolve(&mut self, now: Time, pause: Duration) {
-        let told = self.by_others.values_mut().flat_map(BTreeMap::values_mut);
-        for at in self.by_me.values_mut().chain(told) {
+    pub(super) fn discount_pause(&mut self, now: Time, pause: Duration) {
+        let reported = self.by_others.values_mut().flat_map(BTreeMap::values_mut);
+        for at in self.by_me.values_mut().chain(reported) {
             *at = (*at + pause).min(now);
         }
     }
 
     /// Drops nodes not matched by `keep`. First-hand entries stay until they are older than
     /// `limit`.
-    pub(super) fn forget(&mut self, now: Time, limit: Duration, keep: impl Fn(NodeId) -> bool) {
+    pub(super) fn prune(&mut self, now: Time, limit: Duration, keep: impl Fn(NodeId) -> bool) {
         self.by_me.retain(|node, at| keep(*node) || now.since(*at) <= limit);
         self.by_others.retain(|node, _| keep(*node));
-        for told in self.by_others.values_mut() {
-            told.retain(|node, _| keep(*node));
+        for reported in self.by_others.values_mut() {
+            reported.retain(|node, _| keep(*node));
         }
     }
 
@@ -76,14 +76,14 @@ impl Detector {
         &self.by_me
     }
 
-    pub(super) fn send_alive(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn send_keepalives(&mut self, cx: &mut Context<'_>) {
         let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat * 4);
-        let servers = cx.document.map(|d| &d.servers);
-        self.forget(now, limit, |id| servers.is_some_and(|s| s.contains_key(&id)));
-        let heard: Vec<Heard> = self
+        let servers = cx.cluster_config.map(|d| &d.servers);
+        self.prune(now, limit, |id| servers.is_some_and(|s| s.contains_key(&id)));
+        let heard: Vec<LastHeard> = self
             .all()
             .iter()
-            .map(|(node, at)| Heard {
+            .map(|(node, at)| LastHeard {
                 node: *node,
                 age_ms: u32::try_from(now.since(*at).as_millis()).unwrap_or(u32::MAX),
             })
@@ -100,7 +100,7 @@ impl Detector {
     /// Whether `node` is this node, or is connected and was heard from recently.
     pub(super) fn is_reachable(&self, cx: &View<'_>, node: NodeId) -> bool {
         let limit = cx.config.timings.election_max * 2;
-        let recent = self.last(node).is_some_and(|at| cx.now.since(at) < limit);
+        let recent = self.last_heard(node).is_some_and(|at| cx.now.since(at) < limit);
         node == cx.id() || recent && cx.links.usable(node).is_some()
     }
 
@@ -108,7 +108,7 @@ impl Detector {
         if cx.raft.is_some_and(|raft| raft.leader().is_some()) {
             return Vec::new();
         }
-        (cx.document.into_iter().flat_map(|config| &config.servers))
+        (cx.cluster_config.into_iter().flat_map(|config| &config.servers))
             .filter(|(id, server)| {
                 server.status == ServerStatus::Online && !self.is_reachable(cx, **id)
             })
@@ -118,8 +118,8 @@ impl Detector {
 
     /// Whether a server is connected, was heard from recently, and can be expected to make progress.
     pub(super) fn is_responsive(&self, cx: &View<'_>, node: NodeId) -> bool {
-        let limit = cx.config.timings.alive_interval() * 4;
-        let heard = self.last(node).is_some_and(|at| cx.now.since(at) < limit);
+        let limit = cx.config.timings.keepalive_interval() * 4;
+        let heard = self.last_heard(node).is_some_and(|at| cx.now.since(at) < limit);
         let active = cx.links.info(node).is_some_and(|info| !info.leaving && !info.damaged);
         node == cx.id() || (heard && active)
     }
@@ -127,12 +127,12 @@ impl Detector {
 
 impl Timings {
     /// The interval between keepalives on each link.
-    pub(super) fn alive_interval(&self) -> Duration {
-        (self.max_no_heartbeat / 10).min(ALIVE_MAX).max(self.heartbeat)
+    pub(super) fn keepalive_interval(&self) -> Duration {
+        (self.max_no_heartbeat / 10).min(KEEPALIVE_INTERVAL_MAX).max(self.heartbeat)
     }
 
     /// A link that receives no packet for this long is considered dead.
-    pub(super) fn silence(&self) -> Duration {
-        (self.alive_interval() * 4).max(self.election_max * 2)
+    pub(super) fn link_timeout(&self) -> Duration {
+        (self.keepalive_interval() * 4).max(self.election_max * 2)
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::context::{Context, View, view};
 use super::dialer::Dialer;
-use super::persist::Then;
+use super::persist::AfterPersist;
 use super::{BootstrapBlocker, Node, Output, State};
 use crate::configuration::{ConfigCommand, Role};
 use crate::faults::{self, Fault};
@@ -21,14 +21,14 @@ use crate::wire::{self, Announce};
 /// The maximum number of nodes whose announcements are remembered.
 const SIGHTINGS_MAX: usize = 256;
 /// How long an announcement is remembered.
-const SIGHTING: Duration = Duration::from_secs(3);
+const SIGHTING_TTL: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
 struct Sighting {
     address: SocketAddr,
     cluster: Option<ClusterId>,
-    first: Time,
-    at: Time,
+    first_seen: Time,
+    last_seen: Time,
 }
 
 /// The state of the search for a cluster.
@@ -44,14 +44,14 @@ pub(super) struct Discovery {
     next_announce: Time,
     last_answer: Option<Time>,
     /// The address in the last announcement that carried this node's own id.
-    pub(super) twin: Option<SocketAddr>,
+    pub(super) duplicate_address: Option<SocketAddr>,
     /// The first entries of a new cluster, until they are durable.
     founding: Option<RecoveredLog>,
 }
 
 impl Discovery {
     /// The recently announced nodes that a node in `cluster` should dial.
-    pub(super) fn worth_dialing(
+    pub(super) fn dial_candidates(
         &self,
         cluster: Option<ClusterId>,
     ) -> impl Iterator<Item = (NodeId, SocketAddr)> {
@@ -71,30 +71,30 @@ impl Discovery {
     }
 
     /// The earliest time at which this node may bootstrap.
-    pub(super) fn decision(&self, found_wait: Duration) -> Time {
-        self.since + found_wait
+    pub(super) fn bootstrap_deadline(&self, bootstrap_wait: Duration) -> Time {
+        self.since + bootstrap_wait
     }
 
     pub(super) fn announce_soon(&mut self, now: Time) {
         self.next_announce = now;
     }
 
-    fn see(&mut self, now: Time, announce: &Announce, address: SocketAddr) {
-        self.sightings.retain(|_, s| now.since(s.at) <= SIGHTING);
+    fn record_sighting(&mut self, now: Time, announce: &Announce, address: SocketAddr) {
+        self.sightings.retain(|_, s| now.since(s.last_seen) <= SIGHTING_TTL);
         if self.sightings.len() >= SIGHTINGS_MAX && !self.sightings.contains_key(&announce.node) {
             return;
         }
         let cluster = announce.cluster;
         let seen = self.sightings.entry(announce.node);
-        let seen = seen.or_insert(Sighting { address, cluster, first: now, at: now });
-        (seen.address, seen.cluster, seen.at) = (address, cluster, now);
+        let seen = seen.or_insert(Sighting { address, cluster, first_seen: now, last_seen: now });
+        (seen.address, seen.cluster, seen.last_seen) = (address, cluster, now);
     }
 
     pub(super) fn announce(&mut self, cx: &mut Context<'_>) {
         let seeking = cx.is_seeking();
         let timings = &cx.config.timings;
         let every = if seeking { timings.announce_seeking } else { timings.announce_member };
-        let spread = cx.random(every / 4);
+        let spread = cx.random_duration(every / 4);
         self.next_announce = cx.now + every + spread;
         send_announce(cx);
     }
@@ -124,13 +124,13 @@ impl Discovery {
         }
         if announce.node == cx.id() {
             // Either this node's own announcement or one from a clone of its data directory.
-            let is_other = !dialer.is_myself(address);
+            let is_other = !dialer.is_own_address(address);
             if is_other {
-                self.twin = Some(address);
+                self.duplicate_address = Some(address);
             }
             return is_other;
         }
-        self.see(cx.now, &announce, address);
+        self.record_sighting(cx.now, &announce, address);
 
         let answer = announce.seeking && !cx.is_seeking();
         let due = self
@@ -155,13 +155,16 @@ impl Discovery {
         }
         let (now, timings) = (cx.now, &cx.config.timings);
         let waited = now.since(self.since);
-        if cx.state != State::Discovering || !cx.identity.started() || waited < timings.found_wait {
+        if cx.state != State::Discovering
+            || !cx.identity.incarnation_durable()
+            || waited < timings.bootstrap_wait
+        {
             return false;
         }
         if cx.config.join.role == Some(Role::Replica) {
             return false; // The first server of a cluster is necessarily a master.
         }
-        if cx.identity.brings.is_some() {
+        if cx.identity.imports_from.is_some() {
             return false; // A node with databases to import must join the cluster that reserved them.
         }
         let peers = cx.links.peers();
@@ -173,19 +176,20 @@ impl Discovery {
         }
         // An announced node that is not connected yet may be a member. The wait is bounded because
         // announcements can be forged.
-        let patience = timings.found_wait + timings.defer_wait;
-        let unmet = self.sightings.iter().any(|(node, s)| {
+        let max_wait = timings.bootstrap_wait + timings.defer_wait;
+        let awaits_link = self.sightings.iter().any(|(node, s)| {
             !peers.contains_key(node)
-                && now.since(s.at) <= timings.found_wait
-                && now.since(s.first) <= patience
+                && now.since(s.last_seen) <= timings.bootstrap_wait
+                && now.since(s.first_seen) <= max_wait
                 && !dialer.has_failed(s.address)
         });
         // A link may be open but not usable yet, because a disk at one end is slow.
         let mut links = cx.links.all.values();
-        let silent = links.any(|l| !peers.contains_key(&l.peer) && now.since(l.up) <= patience);
+        let silent =
+            links.any(|l| !peers.contains_key(&l.peer) && now.since(l.opened_at) <= max_wait);
         // The seed list may have more addresses than are dialled at once.
         let untried = dialer.has_untried_seeds(cx);
-        if (unmet || silent || untried) && waited < patience * 2 {
+        if (awaits_link || silent || untried) && waited < max_wait * 2 {
             return false;
         }
         // No peer has a cluster yet, as checked above. The smallest id bootstraps first.
@@ -204,26 +208,26 @@ impl Discovery {
 impl Node {
     /// Bootstraps a cluster if there is none to join and no peer with a smaller id is about to
     /// bootstrap one.
-    pub(super) fn maybe_found(&mut self) {
+    pub(super) fn maybe_bootstrap(&mut self) {
         if self.discovery.should_bootstrap(view!(self), &self.dialer) {
-            self.found();
+            self.bootstrap_cluster();
         }
     }
 
-    fn found(&mut self) {
+    fn bootstrap_cluster(&mut self) {
         let cluster = self.new_cluster_id();
         let name = view!(self).name();
-        let command = ConfigCommand::Found {
+        let command = ConfigCommand::Bootstrap {
             cluster,
             group: self.config.group.clone(),
             node: self.id(),
             name: name.clone(),
             addresses: self.config.addresses,
-            start: self.identity.start(),
+            incarnation: self.identity.incarnation(),
             defaults: Box::new(self.config.defaults.clone()),
         };
         let data = super::document::encode_command(&command);
-        let (state, entries) = Raft::founding(self.id(), data, ConfigVersion(1));
+        let (state, entries) = Raft::bootstrap_log(self.id(), data, ConfigVersion(1));
         self.set_state(State::Founding);
         self.identity.enter_cluster(cluster, name);
         let log = LogId::CONFIGURATION;
@@ -233,16 +237,16 @@ impl Node {
         self.persist.push(StorageOp::HardState { log, state }, None);
         // Write the identity last, so that a directory with a cluster id always has the first
         // entries.
-        self.persist.push(self.identity.storage_op(), Some(Then::Founded));
+        self.persist.push(self.identity.storage_op(), Some(AfterPersist::Bootstrapped));
         let recovered = RecoveredLog { hard_state: state, entries, ..RecoveredLog::default() };
         self.discovery.founding = Some(recovered);
-        if faults::active(Fault::FounderDoesNotPersist) {
-            self.on_founded();
+        if faults::active(Fault::BootstrapNotPersisted) {
+            self.on_bootstrapped();
         }
     }
 
     /// Completes the bootstrap once it is durable. From here on the cluster exists.
-    pub(super) fn on_founded(&mut self) {
+    pub(super) fn on_bootstrapped(&mut self) {
         let Some(recovered) = self.discovery.founding.take() else { return };
         self.identity.mark_cluster_durable();
         self.open_log(recovered);
@@ -252,11 +256,11 @@ impl Node {
 }
 
 fn send_announce(cx: &mut Context<'_>) {
-    if !cx.config.multicast || !cx.identity.started() || cx.state == State::Leaving {
+    if !cx.config.multicast || !cx.identity.incarnation_durable() || cx.state == State::Leaving {
         return;
     }
     let mut address = cx.config.addresses.node;
-    if cx.config.found_where_heard {
+    if cx.config.use_announce_source_ip {
         address.set_ip(Ipv4Addr::UNSPECIFIED.into());
     }
     let announce = Announce {
@@ -275,7 +279,8 @@ pub(super) fn bootstrap_blocker(cx: &View<'_>, dialer: &Dialer) -> Option<Bootst
     if cx.state != State::Discovering || cx.config.seed_sources.is_empty() {
         return None;
     }
-    let is_own = |seed: &SocketAddr| *seed == cx.config.addresses.node || dialer.is_myself(*seed);
+    let is_own =
+        |seed: &SocketAddr| *seed == cx.config.addresses.node || dialer.is_own_address(*seed);
     let is_listed = cx.config.seeds.iter().any(is_own);
     BootstrapBlocker::find(&cx.config.seed_sources, !cx.links.peers().is_empty(), is_listed)
 }
@@ -290,7 +295,7 @@ mod tests {
         let (mut node, mut discovery, dialer) =
             (Fixture::new(), Discovery::default(), Dialer::default());
         assert!(!discovery.should_bootstrap(&node.context(), &dialer));
-        node.now = discovery.decision(node.config.timings.found_wait);
+        node.now = discovery.bootstrap_deadline(node.config.timings.bootstrap_wait);
         assert!(discovery.should_bootstrap(&node.context(), &dialer));
         node.config.join.role = Some(Role::Replica);
         assert!(!discovery.should_bootstrap(&node.context(), &dialer));

@@ -15,29 +15,29 @@ pub(super) fn encode_command(command: &ConfigCommand) -> Bytes {
     bytes.unwrap_or_else(|e| unreachable!("encoding a command cannot fail: {e}")).into()
 }
 
-/// Decodes the command in a configuration log entry. Returns `None` if this release does not know
+/// Decodes the command in a configuration log entry. Returns `NotNeeded` if this release does not know
 /// it.
 #[must_use]
 pub fn decode_command(data: &[u8]) -> Option<ConfigCommand> {
-    decode_whole(data)
+    decode_exact(data)
 }
 
 /// Also fails on trailing bytes, which a newer release may have appended.
-fn decode_whole<T: serde::de::DeserializeOwned>(data: &[u8]) -> Option<T> {
+fn decode_exact<T: serde::de::DeserializeOwned>(data: &[u8]) -> Option<T> {
     postcard::take_from_bytes(data).ok().filter(|(_, rest)| rest.is_empty()).map(|(value, _)| value)
 }
 
 impl Node {
     /// Applies committed entries and compacts the log.
     pub(super) fn apply_committed(&mut self) {
-        let before = self.document.as_ref().map(|document| document.version);
+        let before = self.cluster_config.as_ref().map(|config| config.version);
         let Some(raft) = &mut self.raft else { return };
-        if let Some(index) = raft.contradicted() {
-            return self.stop(StopReason::ForgottenByOthers { log: LogId::CONFIGURATION, index });
+        if let Some(index) = raft.committed_conflict() {
+            return self.stop(StopReason::CommittedEntryLost { log: LogId::CONFIGURATION, index });
         }
         if let Some(snapshot) = raft.take_restored() {
-            match decode_whole::<Option<Configuration>>(&snapshot.data) {
-                Some(document) => self.replace_document(document),
+            match decode_exact::<Option<Configuration>>(&snapshot.data) {
+                Some(config) => self.restore_config(config),
                 None => return self.stop(StopReason::NewerRelease),
             }
         }
@@ -49,19 +49,19 @@ impl Node {
         }
         // Update shards only after all committed entries are applied. Replay after a restart passes
         // through versions that would initialize shards which were dropped later.
-        if let Some(document) = self.document.clone()
-            && Some(document.version) != before
+        if let Some(config) = self.cluster_config.clone()
+            && Some(config.version) != before
         {
             // Build the index once per batch: a cluster may have thousands of shards.
-            let listed = document.shards_by_log();
-            self.sql.shown.keep(document.cluster, &listed);
-            self.adopt_shards(&document, &listed);
+            let listed = config.shards_by_log();
+            self.sql.watermarks.retain_listed(config.cluster, &listed);
+            self.reconcile_shards(&config, &listed);
             self.apply_join_options();
         }
         let Some(raft) = &mut self.raft else { return };
         if raft.applied().0 >= raft.snapshot().index.0 + self.config.limits.entries_before_snapshot
         {
-            let data = postcard::to_allocvec(&self.document);
+            let data = postcard::to_allocvec(&self.cluster_config);
             raft.compact(
                 data.unwrap_or_else(|e| {
                     unreachable!("encoding the configuration cannot fail: {e}")
@@ -71,13 +71,13 @@ impl Node {
         }
     }
 
-    fn replace_document(&mut self, document: Option<Configuration>) {
-        self.document = document.map(Arc::new);
-        if let Some(document) = &self.document {
-            let event = Event::Configuration(Arc::clone(document));
+    fn restore_config(&mut self, config: Option<Configuration>) {
+        self.cluster_config = config.map(Arc::new);
+        if let Some(config) = &self.cluster_config {
+            let event = Event::Configuration(Arc::clone(config));
             self.out.push_back(Output::Event(event));
         }
-        self.after_document_changed();
+        self.on_config_changed();
     }
 
     fn apply_entry(&mut self, entry: &Entry) {
@@ -89,42 +89,42 @@ impl Node {
             Payload::Empty | Payload::Membership(_) => None,
         };
         let changed = outcome == Some(Ok(Applied::Changed));
-        self.settle_waiters(entry.index, entry.term, outcome);
+        self.resolve_waiters(entry.index, entry.term, outcome);
         if changed {
-            self.after_document_changed();
+            self.on_config_changed();
         }
     }
 
     /// Applies a command to the configuration, and emits an event if it changed.
     pub(super) fn apply_command(&mut self, command: &ConfigCommand) -> Result<Applied, Rejection> {
-        let mut document = self.document.as_deref().cloned();
-        let result = configuration::apply(&mut document, command);
+        let mut config = self.cluster_config.as_deref().cloned();
+        let result = configuration::apply(&mut config, command);
         if result == Ok(Applied::Changed) {
-            self.document = document.map(Arc::new);
-            if let Some(document) = &self.document {
-                let event = Event::Configuration(Arc::clone(document));
+            self.cluster_config = config.map(Arc::new);
+            if let Some(config) = &self.cluster_config {
+                let event = Event::Configuration(Arc::clone(config));
                 self.out.push_back(Output::Event(event));
             }
         }
         result
     }
 
-    fn after_document_changed(&mut self) {
-        let Some(document) = self.document.clone() else { return };
+    fn on_config_changed(&mut self) {
+        let Some(config) = self.cluster_config.clone() else { return };
         let me = self.id();
-        self.told.take_if(|told| told.version <= document.version);
+        self.relayed_config.take_if(|relayed| relayed.version <= config.version);
         self.schedule.dial_at(self.now);
-        self.doubt_links();
+        self.recheck_incarnations();
         #[cfg(quorate_faults)]
-        self.suggest_tie_breaker(&document);
-        if document.dissolved_into.is_some() {
+        self.suggest_tie_breaker(&config);
+        if config.dissolved_into.is_some() {
             self.on_dissolved();
             return;
         }
-        if document.servers.contains_key(&me)
+        if config.servers.contains_key(&me)
             && self.state == State::Joining
-            && document.version > self.joining.out_at
-            && self.identity.cluster == Some(document.cluster)
+            && config.version > self.joining.removed_version
+            && self.identity.cluster == Some(config.cluster)
         {
             self.set_state(State::Member);
         }
@@ -133,19 +133,19 @@ impl Node {
     /// Injected fault: derives the tie-breaker from the cluster configuration instead of the log's
     /// membership.
     #[cfg(quorate_faults)]
-    fn suggest_tie_breaker(&mut self, document: &Configuration) {
-        let online = document
+    fn suggest_tie_breaker(&mut self, config: &Configuration) {
+        let online = config
             .masters()
             .filter(|(_, s)| s.status == crate::configuration::ServerStatus::Online);
         let oldest = online.map(|(id, s)| (s.joined, id)).min().map(|(_, id)| id);
         if let Some(raft) = &mut self.raft {
-            raft.set_document_tie_breaker(oldest);
+            raft.set_config_tie_breaker(oldest);
         }
     }
 
     /// Reacts to this node's removal from the configuration. It stops if an operator removed it
     /// while it was running, and otherwise requests to join again.
-    pub(super) fn notice_removal(&mut self) {
+    pub(super) fn check_removal(&mut self) {
         if self.was_expelled() {
             // This node's votes are needed until the logs' memberships exclude it. Meanwhile it
             // hands its shards over to remaining servers, if there are any.
@@ -155,11 +155,13 @@ impl Node {
             }
             return;
         }
-        let Some((document, raft)) = self.document.as_ref().zip(self.raft.as_ref()) else { return };
+        let Some((config, raft)) = self.cluster_config.as_ref().zip(self.raft.as_ref()) else {
+            return;
+        };
         let me = self.identity.node;
-        let known = document.version >= self.joining.since;
+        let known = config.version >= self.joining.joined_version;
         let running = matches!(self.state, State::Member | State::Returning);
-        if !running || !known || document.servers.contains_key(&me) {
+        if !running || !known || config.servers.contains_key(&me) {
             return;
         }
         if raft.is_leader() && (self.state == State::Member || !self.is_coordinator()) {
@@ -167,8 +169,8 @@ impl Node {
             // removed before this start, and leads because no other node can, rejoins.
             return;
         }
-        let version = document.version;
-        self.knock_again(version);
+        let version = config.version;
+        self.rejoin(version);
     }
 
     /// Whether an operator removed this node while it was running, according to its own
@@ -180,13 +182,16 @@ impl Node {
         }
         let me = self.id();
         // A node that was removed right after joining may have no configuration yet.
-        let known = self.document.as_ref().is_some_and(|document| {
-            document.version >= self.joining.since
-                && !document.servers.contains_key(&me)
-                && document.expelled.contains_key(&me)
+        let known = self.cluster_config.as_ref().is_some_and(|config| {
+            config.version >= self.joining.joined_version
+                && !config.servers.contains_key(&me)
+                && config.expelled.contains_key(&me)
         });
         let infos = self.links.all.values().filter(|link| link.usable());
         let mut infos = infos.filter_map(|link| link.info.as_ref());
-        known || infos.any(|info| info.you_were_removed && self.joining.says_out(view!(self), info))
+        known
+            || infos.any(|info| {
+                info.you_were_removed && self.joining.peer_reports_removal(view!(self), info)
+            })
     }
 }

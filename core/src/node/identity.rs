@@ -3,16 +3,16 @@
 use std::ops::Deref;
 
 use super::NodeConfig;
-use crate::ids::{ClusterId, Start};
+use crate::ids::{ClusterId, Incarnation};
 use crate::storage::{Identity, StorageOp};
 
 /// The stored [`Identity`] and the current run of the process. Dereferences to the former.
 #[derive(Debug)]
 pub(super) struct LocalIdentity {
     identity: Identity,
-    start: Start,
+    start: Incarnation,
     /// Whether this incarnation is durable. The node contacts no peer before that.
-    started: bool,
+    incarnation_durable: bool,
     /// Whether the cluster id in the identity is durable. It is not advertised before that.
     cluster_durable: bool,
 }
@@ -20,26 +20,26 @@ pub(super) struct LocalIdentity {
 impl LocalIdentity {
     /// Adds a new start to the recovered identity.
     pub(super) fn new(mut identity: Identity, config: &NodeConfig, nonce: u64) -> Self {
-        let number = identity.starts.last().map_or(0, |s| s.number).saturating_add(1);
-        let start = Start { number, nonce, protocol: config.protocol };
-        identity.starts.push(start);
-        if identity.starts.len() > Identity::STARTS_MAX {
-            identity.starts.remove(0);
+        let number = identity.incarnations.last().map_or(0, |s| s.number).saturating_add(1);
+        let start = Incarnation { number, nonce, protocol: config.protocol };
+        identity.incarnations.push(start);
+        if identity.incarnations.len() > Identity::INCARNATIONS_MAX {
+            identity.incarnations.remove(0);
         }
         let member = identity.cluster.is_some();
         if member && config.name.is_some() {
             // Persist the name, so that a later start without one keeps it.
             identity.name.clone_from(&config.name);
         }
-        Self { identity, start, started: false, cluster_durable: member }
+        Self { identity, start, incarnation_durable: false, cluster_durable: member }
     }
 
-    pub(super) fn start(&self) -> Start {
+    pub(super) fn incarnation(&self) -> Incarnation {
         self.start
     }
 
-    pub(super) fn started(&self) -> bool {
-        self.started
+    pub(super) fn incarnation_durable(&self) -> bool {
+        self.incarnation_durable
     }
 
     /// The cluster id, once it is durable and may be advertised.
@@ -51,7 +51,7 @@ impl LocalIdentity {
     pub(super) fn enter_cluster(&mut self, cluster: ClusterId, name: String) {
         self.identity.cluster = Some(cluster);
         self.identity.name = Some(name);
-        self.identity.brings = None;
+        self.identity.imports_from = None;
     }
 
     /// The write that makes the current identity durable.
@@ -60,7 +60,7 @@ impl LocalIdentity {
     }
 
     pub(super) fn mark_start_durable(&mut self) {
-        self.started = true;
+        self.incarnation_durable = true;
     }
 
     pub(super) fn mark_cluster_durable(&mut self) {

@@ -3,44 +3,44 @@
 use std::collections::BTreeSet;
 
 use super::context::{Context, View, context, view};
-use super::persist::Then;
+use super::persist::AfterPersist;
 use super::{Event, Node, Output, State};
 use crate::configuration::{self, ConfigCommand, OperatorChange, Rejection};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId};
 use crate::storage::{RecoveredLog, StorageOp};
 use crate::time::Time;
-use crate::wire::{Info, Packet, Request, Response};
+use crate::wire::{Packet, PeerInfo, Request, Response};
 
 /// The state of this node's attempt to join a cluster.
 #[derive(Default, Debug)]
-pub(super) struct Joining {
+pub(super) struct JoinState {
     /// The join request in flight: its id, link and send time.
-    asked: Option<(u64, LinkId, Time)>,
+    in_flight: Option<(u64, LinkId, Time)>,
     /// The cluster that received the last request.
-    asked_of: Option<ClusterId>,
+    last_cluster: Option<ClusterId>,
     /// Clusters that rejected this node in the current round over all known clusters.
     refused_by: BTreeSet<ClusterId>,
     /// The earliest time for the next request.
     next: Time,
     /// The number of consecutive `NotCoordinator` responses.
-    unled: u32,
+    leaderless_responses: u32,
     pub refused: Option<Rejection>,
     /// The configuration version that admitted this node. Its absence from older versions means
     /// nothing.
-    pub since: ConfigVersion,
+    pub joined_version: ConfigVersion,
     /// The latest configuration version known to exclude this node. Its presence in older versions
     /// means nothing.
-    pub out_at: ConfigVersion,
+    pub removed_version: ConfigVersion,
     /// The `joined` version of the membership for which the join options have taken effect.
     options_applied: Option<ConfigVersion>,
     /// When the join options may be requested again.
     options_retry: Time,
 }
 
-impl Joining {
+impl JoinState {
     /// Whether join requests have found no coordinator for longer than an election takes.
     pub(super) fn is_stalled(&self) -> bool {
-        self.unled > 6
+        self.leaderless_responses > 6
     }
 
     pub(super) fn next(&self) -> Time {
@@ -48,60 +48,60 @@ impl Joining {
     }
 
     pub(super) fn link_down(&mut self, now: Time, link: LinkId) {
-        if self.asked.is_some_and(|(_, over, _)| over == link) {
-            self.asked = None;
+        if self.in_flight.is_some_and(|(_, over, _)| over == link) {
+            self.in_flight = None;
             self.next = now;
         }
     }
 
     /// Whether a peer with a sufficiently recent configuration reports that this node is not a
     /// member.
-    pub(super) fn says_out(&self, cx: &View<'_>, info: &Info) -> bool {
+    pub(super) fn peer_reports_removal(&self, cx: &View<'_>, info: &PeerInfo) -> bool {
         info.cluster.is_some()
             && info.cluster == cx.identity.cluster
             && !info.you_are_member
-            && self.tells_membership(cx, info.version)
+            && self.is_current_version(cx, info.version)
     }
 
     /// Whether `version` is at least as recent as anything this node knows about its membership.
-    fn tells_membership(&self, cx: &View<'_>, version: ConfigVersion) -> bool {
-        let held = cx.document.map(|d| d.version).unwrap_or_default();
-        version > ConfigVersion::ZERO && version >= held.max(self.since)
+    fn is_current_version(&self, cx: &View<'_>, version: ConfigVersion) -> bool {
+        let applied = cx.cluster_config.map(|d| d.version).unwrap_or_default();
+        version > ConfigVersion::ZERO && version >= applied.max(self.joined_version)
     }
 
     /// Whether the latest known configuration excludes this node, even if the peer that reported it
     /// has disconnected.
-    pub(super) fn was_told_out(&self, cx: &View<'_>) -> bool {
-        self.tells_membership(cx, self.out_at)
+    pub(super) fn is_known_removed(&self, cx: &View<'_>) -> bool {
+        self.is_current_version(cx, self.removed_version)
     }
 
     /// Chooses the cluster to join and the link to use: the coordinator's if known, otherwise any
     /// member's.
-    fn whom_to_ask(&self, cx: &View<'_>) -> Option<(LinkId, ClusterId)> {
+    fn join_target(&self, cx: &View<'_>) -> Option<(LinkId, ClusterId)> {
         let peers = cx.links.peers();
         let members = || peers.iter().filter(|(_, (_, info))| wants_to_join(cx, info.cluster));
         // Prefer a cluster that has a coordinator, then one that has not rejected this node, then
         // one that already lists it, then the smallest id, so that nodes started together choose
         // alike.
-        let rank = |info: &Info| {
+        let rank = |info: &PeerInfo| {
             let cluster = info.cluster?;
             let refused = self.refused_by.contains(&cluster);
             Some((info.coordinator.is_none(), refused, !info.you_are_member, cluster))
         };
         let (.., cluster) = members().filter_map(|(_, (_, info))| rank(info)).min()?;
-        let of_it = || members().filter(|(_, (_, info))| info.cluster == Some(cluster));
-        let coordinator = of_it()
+        let cluster_peers = || members().filter(|(_, (_, info))| info.cluster == Some(cluster));
+        let coordinator = cluster_peers()
             .filter_map(|(_, (_, info))| Some((info.version, info.coordinator?.0)))
             .max()
             .and_then(|(_, node)| Some(peers.get(&node)?.0));
         // Any other member at least responds with the coordinator's address.
-        let link = coordinator.or_else(|| of_it().map(|(_, (link, _))| *link).next())?;
+        let link = coordinator.or_else(|| cluster_peers().map(|(_, (link, _))| *link).next())?;
         Some((link, cluster))
     }
 
     /// Records a rejection, so that all other clusters are tried before this one is tried again.
-    fn note_refusal(&mut self, cx: &View<'_>) {
-        self.refused_by.extend(self.asked_of);
+    fn record_join_rejection(&mut self, cx: &View<'_>) {
+        self.refused_by.extend(self.last_cluster);
         let peers = cx.links.peers();
         let mut open = peers.values().filter_map(|(_, info)| info.cluster.zip(info.coordinator));
         if open.all(|(cluster, _)| self.refused_by.contains(&cluster)) {
@@ -109,7 +109,7 @@ impl Joining {
         }
     }
 
-    fn tell_refusal(&mut self, cx: &mut Context<'_>, rejection: &Rejection) {
+    fn report_join_rejection(&mut self, cx: &mut Context<'_>, rejection: &Rejection) {
         if self.refused.as_ref() != Some(rejection) {
             self.refused = Some(rejection.clone());
             cx.out.push_back(Output::Event(Event::JoinRefused(rejection.clone())));
@@ -122,19 +122,22 @@ impl Node {
     /// later changes are left alone.
     pub(super) fn apply_join_options(&mut self) {
         let (node, options) = (self.id(), &self.config.join);
-        let Some(config) = self.document.as_ref().filter(|_| self.state == State::Member) else {
+        let Some(config) = self.cluster_config.as_ref().filter(|_| self.state == State::Member)
+        else {
             return;
         };
         // An entry that lacks the current start is out of date.
-        let Some(server) =
-            config.servers.get(&node).filter(|s| s.start == Some(self.identity.start()))
+        let Some(server) = config
+            .servers
+            .get(&node)
+            .filter(|s| s.incarnation == Some(self.identity.incarnation()))
         else {
             return;
         };
         if self.joining.options_applied == Some(server.joined) {
             return;
         }
-        let is_new = self.joining.since > ConfigVersion::ZERO
+        let is_new = self.joining.joined_version > ConfigVersion::ZERO
             && !config.defaults.roles.contains_key(&server.name);
         let role = options.role.filter(|role| *role != server.role).map(OperatorChange::Role);
         let registration = options.registration.filter(|r| is_new && *r != server.registration);
@@ -143,7 +146,7 @@ impl Node {
         } else if self.now >= self.joining.options_retry {
             self.joining.options_retry = self.now + self.config.timings.retry;
             for change in role.into_iter().chain(registration.map(OperatorChange::Registration)) {
-                self.begin_duty(Request::Change(ConfigCommand::Operator {
+                self.submit_shard_request(Request::Change(ConfigCommand::Operator {
                     node,
                     name: None,
                     change,
@@ -152,10 +155,10 @@ impl Node {
         }
     }
 
-    /// Updates the join state from a peer's `Info`.
-    pub(super) fn on_info(&mut self, info: &Info) {
+    /// Updates the join state from a peer's `PeerInfo`.
+    pub(super) fn on_info(&mut self, info: &PeerInfo) {
         match self.state {
-            State::Joining if info.coordinator.is_some() && self.joining.asked.is_none() => {
+            State::Joining if info.coordinator.is_some() && self.joining.in_flight.is_none() => {
                 self.joining.next = self.now;
             }
             State::Returning | State::Member if info.cluster == self.identity.cluster => {
@@ -166,8 +169,8 @@ impl Node {
     }
 
     /// Starts joining if any peer reports a cluster. This is polled because, with two links to a
-    /// peer, the one about to be closed may hide the `Info` received on the other.
-    pub(super) fn notice_cluster(&mut self) {
+    /// peer, the one about to be closed may hide the `PeerInfo` received on the other.
+    pub(super) fn check_for_cluster(&mut self) {
         if self.state != State::Discovering {
             return;
         }
@@ -179,24 +182,24 @@ impl Node {
         }
     }
 
-    fn on_info_of_own_cluster(&mut self, info: &Info) {
-        // A node that an operator removed while it was running stops instead: see `notice_removal`.
+    fn on_info_of_own_cluster(&mut self, info: &PeerInfo) {
+        // A node that an operator removed while it was running stops instead: see `check_removal`.
         let by_operator = info.you_were_removed && self.state == State::Member;
-        if self.joining.says_out(view!(self), info) && !by_operator {
-            self.knock_again(info.version);
+        if self.joining.peer_reports_removal(view!(self), info) && !by_operator {
+            self.rejoin(info.version);
         }
     }
 
     /// Requests to join again, because configuration `version` excludes this node.
-    pub(super) fn knock_again(&mut self, version: ConfigVersion) {
-        self.joining.out_at = self.joining.out_at.max(version);
+    pub(super) fn rejoin(&mut self, version: ConfigVersion) {
+        self.joining.removed_version = self.joining.removed_version.max(version);
         self.joining.next = self.now;
         self.set_state(State::Joining);
     }
 
     /// Becomes a member again once the leader confirms it. Followers may not know yet that this
     /// node was removed while it was down.
-    pub(super) fn notice_return(&mut self) {
+    pub(super) fn confirm_return(&mut self) {
         if self.state != State::Returning {
             return;
         }
@@ -208,23 +211,23 @@ impl Node {
     }
 
     /// Sends a join request to the coordinator, or to a member that can name it.
-    pub(super) fn ask_to_join(&mut self) {
+    pub(super) fn request_join(&mut self) {
         let (now, retry) = (self.now, self.config.timings.retry);
         if self.state != State::Joining || now < self.joining.next {
             return;
         }
         if self.is_coordinator() {
             self.joining.next = now + retry;
-            self.let_myself_in();
+            self.propose_own_join();
             return;
         }
-        if self.joining.asked.is_some_and(|(_, _, at)| now.since(at) < retry * 4) {
+        if self.joining.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4) {
             self.joining.next = now + retry;
             return;
         }
-        let Some((link, cluster)) = self.joining.whom_to_ask(view!(self)) else {
+        let Some((link, cluster)) = self.joining.join_target(view!(self)) else {
             self.joining.next = now + retry;
-            if self.identity.cluster.is_none() && nobody_to_join(view!(self)) {
+            if self.identity.cluster.is_none() && has_no_join_target(view!(self)) {
                 self.set_state(State::Discovering);
                 self.discovery.begin(now);
             }
@@ -235,53 +238,53 @@ impl Node {
             name: view!(self).name(),
             addresses: self.config.addresses,
             dissolved_from: self.identity.dissolved_from,
-            brings: self.identity.brings,
+            imports_from: self.identity.imports_from,
         };
-        self.joining.asked = Some((id, link, now));
-        self.joining.asked_of = Some(cluster);
+        self.joining.in_flight = Some((id, link, now));
+        self.joining.last_cluster = Some(cluster);
         self.joining.next = now + retry;
         self.send_packet(link, &Packet::Request { id, request });
     }
 
     /// Proposes this node's own join. A voter that was removed from the configuration can still be
     /// elected coordinator.
-    fn let_myself_in(&mut self) {
+    fn propose_own_join(&mut self) {
         let command = ConfigCommand::Join {
             node: self.id(),
             name: view!(self).name(),
             addresses: self.config.addresses,
-            start: Some(self.identity.start()),
+            incarnation: Some(self.identity.incarnation()),
             dissolved_from: None,
-            brings: None,
+            importer_id: None,
         };
-        let mut trial = self.document.as_deref().cloned();
+        let mut trial = self.cluster_config.as_deref().cloned();
         match configuration::apply(&mut trial, &command) {
             Ok(_) => {
                 let _ = self.propose(&command);
             }
-            Err(rejection) => self.joining.tell_refusal(context!(self), &rejection),
+            Err(rejection) => self.joining.report_join_rejection(context!(self), &rejection),
         }
     }
 
     /// Handles the response to a join request. Returns false if `id` is not that request.
     pub(super) fn on_join_response(&mut self, from: NodeId, id: u64, response: &Response) -> bool {
-        if self.joining.asked.is_none_or(|(asked, _, _)| asked != id) {
+        if self.joining.in_flight.is_none_or(|(asked, _, _)| asked != id) {
             return false;
         }
-        self.joining.asked = None;
+        self.joining.in_flight = None;
         let retry = self.config.timings.retry;
         self.joining.next = self.now + retry;
-        let unled = std::mem::take(&mut self.joining.unled);
+        let leaderless_responses = std::mem::take(&mut self.joining.leaderless_responses);
         match response {
             Response::Done { cluster, version } if self.state == State::Joining => {
-                self.on_let_in(*cluster, *version);
+                self.on_join_accepted(*cluster, *version);
             }
             Response::Done { .. } => {}
             Response::NotCoordinator { coordinator } => {
                 // A new leader is ready within a few disk writes, so retry soon and then back off.
-                let soon = retry / 10 * (1 << unled.min(4));
+                let soon = retry / 10 * (1 << leaderless_responses.min(4));
                 self.joining.next = self.now + soon.min(retry);
-                self.joining.unled = unled.saturating_add(1);
+                self.joining.leaderless_responses = leaderless_responses.saturating_add(1);
                 if let Some((node, addr)) = coordinator.filter(|(node, _)| *node != from) {
                     self.want(addr, Some(node));
                     if self.links.usable(node).is_some() {
@@ -290,18 +293,18 @@ impl Node {
                 }
             }
             Response::Refused(rejection) => {
-                self.joining.note_refusal(view!(self));
-                self.joining.tell_refusal(context!(self), rejection);
+                self.joining.record_join_rejection(view!(self));
+                self.joining.report_join_rejection(context!(self), rejection);
             }
             Response::Unknown => self.joining.next = self.now,
         }
         true
     }
 
-    fn on_let_in(&mut self, cluster: ClusterId, version: ConfigVersion) {
+    fn on_join_accepted(&mut self, cluster: ClusterId, version: ConfigVersion) {
         self.joining.refused = None;
         self.joining.refused_by.clear();
-        self.joining.since = version;
+        self.joining.joined_version = version;
         if self.identity.cluster == Some(cluster) {
             self.set_state(State::Member);
             return;
@@ -313,7 +316,7 @@ impl Node {
         // Discard entries left by a bootstrap that crashed. Recovered under this cluster's
         // identity, they would let the node elect itself.
         self.persist.push(StorageOp::DropLog { log: LogId::CONFIGURATION }, None);
-        self.persist.push(self.identity.storage_op(), Some(Then::Joined));
+        self.persist.push(self.identity.storage_op(), Some(AfterPersist::Joined));
         // Open the log now, so that no message from the coordinator is missed. Outgoing messages
         // wait until the identity is durable.
         self.open_log(RecoveredLog::default());
@@ -322,13 +325,13 @@ impl Node {
 }
 
 fn wants_to_join(cx: &View<'_>, cluster: Option<ClusterId>) -> bool {
-    let awaited = cx.config.brings_to.filter(|_| cx.identity.brings.is_some());
+    let awaited = cx.config.import_target.filter(|_| cx.identity.imports_from.is_some());
     match cx.identity.cluster.or(awaited) {
         Some(only) => cluster == Some(only),
         None => cluster.is_some(),
     }
 }
 
-fn nobody_to_join(cx: &View<'_>) -> bool {
+fn has_no_join_target(cx: &View<'_>) -> bool {
     !cx.links.peers().values().any(|(_, info)| wants_to_join(cx, info.cluster))
 }

@@ -14,30 +14,30 @@ use crate::time::Time;
 
 /// The state of a graceful shutdown.
 #[derive(Default, Debug)]
-pub(super) struct Leaving {
+pub(super) struct LeaveState {
     commands: Vec<CommandId>,
     deadline: Time,
-    asked: bool,
+    requested: bool,
     /// The stop reason that follows from the coordinator's response. Shards may still need this
     /// node.
-    answered: Option<StopReason>,
+    outcome: Option<StopReason>,
     /// The configuration version that recorded the leave.
-    left_in: ConfigVersion,
+    left_version: ConfigVersion,
     /// Since when none of the shards that need this node has had another leader.
-    unled: Option<Time>,
+    leaderless_since: Option<Time>,
 }
 
 /// Whether shards need the vote of a node that is shutting down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Need {
-    None,
+enum VoteNeed {
+    NotNeeded,
     /// They do, and the node waits for a membership change.
-    Awaited,
+    Needed,
     /// They do, but the node has waited long enough without progress.
-    InVain,
+    TimedOut,
 }
 
-impl Leaving {
+impl LeaveState {
     pub(super) fn deadline(&self) -> Time {
         self.deadline
     }
@@ -53,12 +53,14 @@ impl Node {
         self.leaving.deadline = self.now + self.config.timings.leave;
         self.set_state(State::Leaving);
         self.on_peer_leaving();
-        let alone =
-            self.document.as_ref().is_none_or(|d| d.servers.keys().all(|node| *node == self.id()));
+        let alone = self
+            .cluster_config
+            .as_ref()
+            .is_none_or(|d| d.servers.keys().all(|node| *node == self.id()));
         if !in_cluster || alone {
             // There is no coordinator to notify. Shards may still need this node's vote if it was
             // removed earlier.
-            self.leaving.answered = Some(StopReason::Left);
+            self.leaving.outcome = Some(StopReason::Left);
         }
     }
 
@@ -69,28 +71,28 @@ impl Node {
         }
         let now = self.now;
         if now >= self.leaving.deadline {
-            self.finish_leaving(StopReason::LeftUnheard);
+            self.finish_leaving(StopReason::LeftUnacknowledged);
             return;
         }
-        if let Some(reason) = self.leaving.answered.clone() {
+        if let Some(reason) = self.leaving.outcome.clone() {
             // A successor that is also shutting down may have handed a shard back.
             if self.hand_over_shards() {
                 return;
             }
-            match self.shards_need_it() {
-                Need::None => self.finish_leaving(reason),
-                Need::Awaited => {}
-                Need::InVain => self.finish_leaving(StopReason::LeftUnheard),
+            match self.shard_vote_need() {
+                VoteNeed::NotNeeded => self.finish_leaving(reason),
+                VoteNeed::Needed => {}
+                VoteNeed::TimedOut => self.finish_leaving(StopReason::LeftUnacknowledged),
             }
             return;
         }
-        let hopeless =
+        let quorum_timed_out =
             self.reported.quorum_lost_for(self.now) >= self.config.timings.election_max * 3;
-        if hopeless {
-            self.finish_leaving(StopReason::LeftUnheard);
+        if quorum_timed_out {
+            self.finish_leaving(StopReason::LeftUnacknowledged);
             return;
         }
-        if !self.leaving.asked && self.hand_over_shards() {
+        if !self.leaving.requested && self.hand_over_shards() {
             return;
         }
         let successor = self.successor();
@@ -105,17 +107,17 @@ impl Node {
             }
             return;
         }
-        if !self.leaving.asked {
-            self.leaving.asked = true;
-            self.begin_leave();
+        if !self.leaving.requested {
+            self.leaving.requested = true;
+            self.submit_leave();
         }
     }
 
     /// Whether this node is a dynamic coordinator while other voters are also shutting down. If it
     /// removed itself first, it would leave the cluster to servers that are about to stop.
-    pub(super) fn sees_others_off(&self) -> bool {
-        let (Some(raft), Some(document)) = (&self.raft, &self.document) else { return false };
-        let mine = document.servers.get(&self.id()).map(|server| server.registration);
+    pub(super) fn must_leave_last(&self) -> bool {
+        let (Some(raft), Some(config)) = (&self.raft, &self.cluster_config) else { return false };
+        let mine = config.servers.get(&self.id()).map(|server| server.registration);
         let mut others = raft.membership().voters().into_iter().filter(|v| *v != self.id());
         raft.is_leader()
             && mine == Some(Registration::Dynamic)
@@ -135,19 +137,19 @@ impl Node {
         let last = CommandError::Refused(Rejection::LastMaster { name: view!(self).name() });
         let reason = match reply {
             Reply::Done { version } => {
-                self.leaving.left_in = *version;
+                self.leaving.left_version = *version;
                 StopReason::Left
             }
             Reply::Failed(error) if *error == last => StopReason::Left,
-            _ => StopReason::LeftUnheard,
+            _ => StopReason::LeftUnacknowledged,
         };
-        self.leaving.answered = Some(reason);
+        self.leaving.outcome = Some(reason);
     }
 
     /// After an operator removed this node: whether it can stop, because no log is waiting to
     /// exclude it.
     pub(super) fn is_released(&mut self) -> bool {
-        self.is_released_from(LogId::CONFIGURATION) && self.shards_need_it() != Need::Awaited
+        self.is_released_from(LogId::CONFIGURATION) && self.shard_vote_need() != VoteNeed::Needed
     }
 
     /// After an operator removed this node: the logs that still need its vote.
@@ -166,65 +168,71 @@ impl Node {
     pub(super) fn is_released_from(&self, log: LogId) -> bool {
         let peers = self.links.peers();
         peers.values().any(|(_, info)| {
-            info.released.contains(&log) && self.joining.says_out(view!(self), info)
+            info.released.contains(&log) && self.joining.peer_reports_removal(view!(self), info)
         })
     }
 
     /// Whether any shard needs this node. The wait ends after the shutdown timeout if no such shard
     /// has another leader or is being transferred from here, because those shards lack other
     /// servers too.
-    fn shards_need_it(&mut self) -> Need {
+    fn shard_vote_need(&mut self) -> VoteNeed {
         let me = self.id();
-        if !self.shards.beginning.is_empty() || self.awaits_document() {
-            self.leaving.unled = None;
-            return Need::Awaited;
+        if !self.shards.initializing.is_empty() || self.awaits_relayed_config() {
+            self.leaving.leaderless_since = None;
+            return VoteNeed::Needed;
         }
         let logs = self.shards().map(|(log, shard)| (log, shard.log()));
         let needing = logs.filter(|(log, raft)| {
             !view!(self).is_dropped(*log)
-                && (self.is_needed(*log, raft) || self.is_last_source(*log))
+                && (self.is_vote_needed(*log, raft) || self.is_last_source(*log))
         });
         let followed = |log, raft: &Raft| {
-            raft.leader().is_some_and(|leader| leader != me) || self.copies.exports.gives_copy(log)
+            raft.leader().is_some_and(|leader| leader != me)
+                || self.copies.exports.is_donor_for(log)
         };
         let followed: Vec<bool> = needing.map(|(log, raft)| followed(log, raft)).collect();
         if followed.is_empty() || followed.contains(&true) {
-            self.leaving.unled = None;
-            return if followed.is_empty() { Need::None } else { Need::Awaited };
+            self.leaving.leaderless_since = None;
+            return if followed.is_empty() { VoteNeed::NotNeeded } else { VoteNeed::Needed };
         }
-        let since = *self.leaving.unled.get_or_insert(self.now);
+        let since = *self.leaving.leaderless_since.get_or_insert(self.now);
         let lately = self.now.since(since) < self.config.timings.leave;
-        if lately { Need::Awaited } else { Need::InVain }
+        if lately { VoteNeed::Needed } else { VoteNeed::TimedOut }
     }
 
     /// Whether this removed node holds the only complete copy of a shard, and a reachable server is
     /// due to receive it. This can hold even after the shard's log has excluded this node.
     fn is_last_source(&self, log: LogId) -> bool {
-        let shard = self.present().and_then(|document| document.shard_of(log));
-        let (Some(shard), Some(held)) =
-            (shard.filter(|_| self.is_out()), self.shards.all.get(&log))
+        let shard = self.latest_config().and_then(|config| config.shard_of(log));
+        let (Some(shard), Some(local)) =
+            (shard.filter(|_| self.is_removed()), self.shards.all.get(&log))
         else {
             return false;
         };
-        let whole = held.is_open() && held.lack().is_none() && !held.awaits_copy();
+        let whole =
+            local.is_open() && local.blocked_reason().is_none() && !local.awaits_full_sync();
         whole
             && shard.holders().all(|node| node == self.id())
-            && shard.shard.copies.keys().any(|node| self.stays(*node))
+            && shard.shard.copies.keys().any(|node| self.is_staying_peer(*node))
     }
 
     /// Whether `node` is a connected peer that is not shutting down.
-    fn stays(&self, node: NodeId) -> bool {
+    fn is_staying_peer(&self, node: NodeId) -> bool {
         node != self.id() && self.links.usable(node).is_some() && !self.peer_is_leaving(node)
     }
 
     /// Whether this node is removed but has not received that configuration version yet. The
     /// version may name it as an initial voter of a new shard.
-    fn awaits_document(&self) -> bool {
-        let tells = |link: &Link| {
+    fn awaits_relayed_config(&self) -> bool {
+        let can_relay = |link: &Link| {
             let cluster = link.info.as_ref().and_then(|info| info.cluster);
-            link.usable() && link.speaks(Protocol::DOCUMENT) && cluster == self.identity.cluster
+            link.usable()
+                && link.supports(Protocol::CONFIG_RELAY)
+                && cluster == self.identity.cluster
         };
-        self.is_out() && view!(self).is_server(self.id()) && self.links.all.values().any(tells)
+        self.is_removed()
+            && view!(self).is_server(self.id())
+            && self.links.all.values().any(can_relay)
     }
 
     /// Whether a shard's log needs this node to keep running.
@@ -236,22 +244,22 @@ impl Node {
     /// A node that stays in the configuration keeps its vote. It stops once the remaining voters
     /// form a quorum, which may require moving the tie-breaker, and after any removed peer has been
     /// excluded.
-    fn is_needed(&self, log: LogId, raft: &Raft) -> bool {
+    fn is_vote_needed(&self, log: LogId, raft: &Raft) -> bool {
         let (me, membership) = (self.id(), raft.membership());
-        let stays = |node| self.stays(node);
-        if raft.is_leader() && self.heir(raft).is_some() {
+        let is_staying_peer = |node| self.is_staying_peer(node);
+        if raft.is_leader() && self.shard_successor(raft).is_some() {
             return true; // Leadership transfer is still in progress.
         }
-        if self.is_out() {
+        if self.is_removed() {
             let awaited = |node: NodeId| node != me && view!(self).is_server(node);
             // The servers on which the shard is now placed may not be members of the log yet.
-            let shard = self.present().and_then(|document| document.shard_of(log));
+            let shard = self.latest_config().and_then(|config| config.shard_of(log));
             let heirs = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
             let somebody = membership
                 .members()
                 .into_iter()
                 .chain(heirs)
-                .any(|node| stays(node) || awaited(node));
+                .any(|node| is_staying_peer(node) || awaited(node));
             return somebody && raft.may_vote() && !self.is_released_from(log);
         }
         let settled = !membership.is_joint() && raft.membership_index() <= raft.commit();
@@ -262,27 +270,29 @@ impl Node {
             return true;
         }
         let voters = &membership.incoming.voters;
-        let staying = voters.iter().filter(|voter| stays(**voter)).count();
+        let staying = voters.iter().filter(|voter| is_staying_peer(**voter)).count();
         let could = staying > 0 && staying * 2 >= voters.len();
-        could && voters.contains(&me) && !(settled && Quorum::of(membership).is_met(stays))
+        could
+            && voters.contains(&me)
+            && !(settled && Quorum::of(membership).is_met(is_staying_peer))
     }
 
     /// Whether this node is no longer in the configuration, according to its own version, to peers'
     /// reports, or to the response to its leave request (after which it may receive neither).
-    pub(super) fn is_out(&self) -> bool {
-        let document = self.document.as_ref();
-        let own = document.and_then(|document| Some((document, document.servers.get(&self.id())?)));
-        let let_go = |(document, own): (&Arc<Configuration>, &Server)| {
-            own.registration == Registration::Dynamic && document.version < self.leaving.left_in
+    pub(super) fn is_removed(&self) -> bool {
+        let config = self.cluster_config.as_ref();
+        let own = config.and_then(|config| Some((config, config.servers.get(&self.id())?)));
+        let removed_by_leave = |(config, own): (&Arc<Configuration>, &Server)| {
+            own.registration == Registration::Dynamic && config.version < self.leaving.left_version
         };
         let mut infos = self.links.all.values().filter_map(|link| link.info.as_ref());
-        own.is_none_or(let_go)
-            || self.joining.was_told_out(view!(self))
-            || infos.any(|info| self.joining.says_out(view!(self), info))
+        own.is_none_or(removed_by_leave)
+            || self.joining.is_known_removed(view!(self))
+            || infos.any(|info| self.joining.peer_reports_removal(view!(self), info))
     }
 
     pub(super) fn finish_leaving(&mut self, reason: StopReason) {
-        let version = self.document.as_ref().map(|d| d.version).unwrap_or_default();
+        let version = self.cluster_config.as_ref().map(|d| d.version).unwrap_or_default();
         for id in std::mem::take(&mut self.leaving.commands) {
             self.reply(id, Reply::Done { version });
         }

@@ -7,25 +7,25 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 use super::context::{View, context, view};
-use super::persist::Then;
-use super::shards::Shards;
+use super::persist::AfterPersist;
+use super::shards::ShardRegistry;
 use super::sql::local_shards;
 use super::{Event, Node, Output, StopReason, promises};
 use crate::configuration::Addresses;
 use crate::faults::{self, Fault};
-use crate::ids::{ConfigVersion, Index, LinkId, LogId, NodeId, Start, Term};
+use crate::ids::{ConfigVersion, Incarnation, Index, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::protocol::Protocol;
 use crate::storage::StorageOp;
 use crate::time::Time;
-use crate::wire::{self, Acknowledged, Hello, Info, Packet, StaleReason};
+use crate::wire::{self, Acknowledged, Hello, Packet, PeerInfo, StaleReason};
 
 /// The maximum number of links. Further ones are closed.
 const LINKS_MAX: usize = 512;
 /// The maximum number of links per peer: one in each direction, and a replacement for each.
 const LINKS_PER_PEER_MAX: usize = 4;
 /// The maximum number of peers whose incarnations are remembered.
-const PEER_STARTS_MAX: usize = 1024;
+const PEER_INCARNATIONS_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct Link {
@@ -37,14 +37,14 @@ pub(super) struct Link {
     pub accepted: bool,
     /// Whether the peer has durably recorded this node's incarnation.
     pub welcomed: bool,
-    pub info: Option<Info>,
-    pub info_sent: Option<Info>,
+    pub info: Option<PeerInfo>,
+    pub info_sent: Option<PeerInfo>,
     /// Whether the peer has been sent the current `LocalPeers` table.
     pub local_peers_sent: bool,
     /// The latest configuration version relayed to this peer after its removal.
-    pub document_sent: ConfigVersion,
-    pub up: Time,
-    pub heard: Time,
+    pub config_sent: ConfigVersion,
+    pub opened_at: Time,
+    pub last_heard: Time,
 }
 
 impl Link {
@@ -53,9 +53,9 @@ impl Link {
     }
 
     /// Whether the peer's release supports `protocol`.
-    pub(super) fn speaks(&self, protocol: Protocol) -> bool {
-        let theirs = self.hello.as_ref().map(|hello| hello.start.protocol);
-        theirs.is_some_and(|theirs| theirs >= protocol) || faults::active(Fault::SentToOlderRelease)
+    pub(super) fn supports(&self, protocol: Protocol) -> bool {
+        let remote = self.hello.as_ref().map(|hello| hello.incarnation.protocol);
+        remote.is_some_and(|remote| remote >= protocol) || faults::active(Fault::SentToOlderRelease)
     }
 }
 
@@ -63,23 +63,23 @@ impl Link {
 pub(super) struct Links {
     pub all: BTreeMap<LinkId, Link>,
     /// The last durably recorded incarnation of each peer.
-    pub peer_starts: BTreeMap<NodeId, Start>,
+    pub peer_incarnations: BTreeMap<NodeId, Incarnation>,
     /// Peer incarnations that are being written to disk.
-    pub remembering: BTreeMap<NodeId, Start>,
-    /// The newest usable link of each peer. Cached because every message needs it; [`Links::note`]
+    pub persisting: BTreeMap<NodeId, Incarnation>,
+    /// The newest usable link of each peer. Cached because every message needs it; [`Links::update_primary`]
     /// keeps it current.
-    speaking: BTreeMap<NodeId, LinkId>,
+    primary: BTreeMap<NodeId, LinkId>,
 }
 
 impl Links {
     /// Creates an empty link table with the peer incarnations recovered from storage.
-    pub(super) fn new(peer_starts: BTreeMap<NodeId, Start>) -> Self {
-        Self { peer_starts, ..Self::default() }
+    pub(super) fn new(peer_incarnations: BTreeMap<NodeId, Incarnation>) -> Self {
+        Self { peer_incarnations, ..Self::default() }
     }
 
     /// The primary link to `peer`: the newest usable one.
     pub(super) fn usable(&self, peer: NodeId) -> Option<LinkId> {
-        let link = self.speaking.get(&peer).copied();
+        let link = self.primary.get(&peer).copied();
         debug_assert_eq!(link, self.newest_usable(peer));
         link
     }
@@ -90,26 +90,26 @@ impl Links {
     }
 
     /// Must be called whenever a link to `peer` closes or its usability changes.
-    fn note(&mut self, peer: NodeId) {
+    fn update_primary(&mut self, peer: NodeId) {
         match self.newest_usable(peer) {
-            Some(link) => self.speaking.insert(peer, link),
-            None => self.speaking.remove(&peer),
+            Some(link) => self.primary.insert(peer, link),
+            None => self.primary.remove(&peer),
         };
     }
 
-    fn speaker(&self, peer: NodeId) -> Option<&Link> {
-        self.all.get(self.speaking.get(&peer)?)
+    fn primary_link(&self, peer: NodeId) -> Option<&Link> {
+        self.all.get(self.primary.get(&peer)?)
     }
 
     pub(super) fn any(&self, peer: NodeId) -> bool {
         self.all.values().any(|link| link.peer == peer)
     }
 
-    /// The peer's latest `Info` on a usable link.
-    pub(super) fn info(&self, peer: NodeId) -> Option<&Info> {
-        let speaker = self.speaker(peer)?;
-        // The primary link may not have received an `Info` yet.
-        speaker.info.as_ref().or_else(|| {
+    /// The peer's latest `PeerInfo` on a usable link.
+    pub(super) fn info(&self, peer: NodeId) -> Option<&PeerInfo> {
+        let primary_link = self.primary_link(peer)?;
+        // The primary link may not have received an `PeerInfo` yet.
+        primary_link.info.as_ref().or_else(|| {
             let of_peer = self.all.values().rev().filter(|l| l.peer == peer && l.usable());
             of_peer.filter_map(|l| l.info.as_ref()).next()
         })
@@ -117,11 +117,11 @@ impl Links {
 
     pub(super) fn hello(&self, peer: NodeId) -> Option<&Hello> {
         // A usable link has always received a hello.
-        self.speaker(peer)?.hello.as_ref()
+        self.primary_link(peer)?.hello.as_ref()
     }
 
-    /// The peers that have sent an `Info` on a usable link, with the newest such link.
-    pub(super) fn peers(&self) -> BTreeMap<NodeId, (LinkId, &Info)> {
+    /// The peers that have sent an `PeerInfo` on a usable link, with the newest such link.
+    pub(super) fn peers(&self) -> BTreeMap<NodeId, (LinkId, &PeerInfo)> {
         let usable = self.all.iter().filter(|(_, link)| link.usable());
         usable.filter_map(|(id, l)| l.info.as_ref().map(|info| (l.peer, (*id, info)))).collect()
     }
@@ -142,11 +142,11 @@ impl Node {
         same_host: bool,
     ) {
         if peer == self.id() {
-            self.twins.on_twin_up(context!(self), &mut self.dialer, link, dialed);
+            self.twins.on_duplicate_link_up(context!(self), &mut self.dialer, link, dialed);
             return;
         }
         if let Some(addr) = dialed {
-            self.dialer.reached(addr, peer);
+            self.dialer.on_connected(addr, peer);
         }
         let redundant = dialed.is_some()
             && self.links.all.values().any(|other| {
@@ -170,9 +170,9 @@ impl Node {
             info: None,
             info_sent: None,
             local_peers_sent: false,
-            document_sent: ConfigVersion::ZERO,
-            up: self.now,
-            heard: self.now,
+            config_sent: ConfigVersion::ZERO,
+            opened_at: self.now,
+            last_heard: self.now,
         };
         self.links.all.insert(link, state);
         self.send_hello(link);
@@ -180,24 +180,24 @@ impl Node {
 
     pub(super) fn on_link_down(&mut self, link: LinkId) {
         self.twins.link_down(link);
-        let Some(gone) = self.links.all.remove(&link) else { return };
+        let Some(closed) = self.links.all.remove(&link) else { return };
         self.schedule.mark_dirty();
-        self.links.note(gone.peer);
+        self.links.update_primary(closed.peer);
         self.requests_link_down(link);
         self.sql.sql_link_down(context!(self), local_shards!(self), link);
-        self.measuring.measuring_link_down(link);
+        self.stats_collector.stats_link_down(link);
         self.schedule.dial_at(self.now);
-        if let Some(addr) = gone.dialed {
-            self.dialer.lost(self.now, addr, gone.up, self.config.timings.redial);
+        if let Some(addr) = closed.dialed {
+            self.dialer.on_link_lost(self.now, addr, closed.opened_at, self.config.timings.redial);
         }
-        if gone.usable() && self.links.usable(gone.peer).is_none() {
+        if closed.usable() && self.links.usable(closed.peer).is_none() {
             let now = self.now;
             if let Some(raft) = &mut self.raft {
-                raft.link_lost(now, gone.peer);
+                raft.link_lost(now, closed.peer);
             }
-            self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, gone.peer));
-            self.copies.receiver.copies_lost_link(context!(self), &self.shards, gone.peer);
-            self.restores.staging_lost_link(gone.peer);
+            self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, closed.peer));
+            self.copies.receiver.copies_lost_link(context!(self), &self.shards, closed.peer);
+            self.restores.staging_lost_link(closed.peer);
         }
     }
 
@@ -220,7 +220,7 @@ impl Node {
 
     /// Advertises new addresses to peers. The coordinator then records them in the configuration,
     /// where clients find them.
-    pub(super) fn on_moved(&mut self, addresses: Addresses) {
+    pub(super) fn on_addresses_changed(&mut self, addresses: Addresses) {
         if self.config.addresses == addresses {
             return;
         }
@@ -228,106 +228,113 @@ impl Node {
         self.schedule.dial_at(self.now);
         self.send_hellos();
         self.discovery.announce_soon(self.now);
-        self.coordinator.look_again();
+        self.coordinator.schedule_now();
     }
 
     fn send_hello(&mut self, link: LinkId) {
-        if !self.identity.started() {
+        if !self.identity.incarnation_durable() {
             return; // A crash would lose this incarnation. The hello is sent once it is durable.
         }
-        let Some((peer, theirs)) = self.links.all.get(&link).map(|l| (l.peer, l.hello.as_ref()))
+        let Some((peer, remote)) = self.links.all.get(&link).map(|l| (l.peer, l.hello.as_ref()))
         else {
             return;
         };
-        let contradiction = theirs.and_then(|hello| contradiction(view!(self), peer, hello));
+        let conflicting_incarnation =
+            remote.and_then(|hello| conflicting_incarnation(view!(self), peer, hello));
         let acknowledged = acknowledged_by(view!(self), peer);
-        let remembered = contradiction.or_else(|| known_starts(view!(self), peer).max());
+        let remembered =
+            conflicting_incarnation.or_else(|| known_incarnations(view!(self), peer).max());
         let hello = Hello { remembered, acknowledged, ..view!(self).hello() };
         self.send_packet(link, &Packet::Hello(hello));
     }
 
     pub(super) fn on_hello(&mut self, id: LinkId, hello: Hello) {
-        if let Some(reason) = stale_by(view!(self), &self.shards, &hello) {
+        if let Some(reason) = detect_own_staleness(view!(self), &self.shards, &hello) {
             self.stop_as_stale(id, reason);
             return;
         }
         let Some(link) = self.links.all.get_mut(&id) else { return };
-        let (peer, start) = (link.peer, hello.start);
+        let (peer, incarnation) = (link.peer, hello.incarnation);
         link.hello = Some(hello);
-        if self.doubt(id) {
+        if self.reject_if_stale(id) {
             return;
         }
-        let durable = self.links.peer_starts.get(&peer).copied();
-        if durable == Some(start) && !self.links.remembering.contains_key(&peer) {
-            self.accept(id, peer, start);
+        let durable = self.links.peer_incarnations.get(&peer).copied();
+        if durable == Some(incarnation) && !self.links.persisting.contains_key(&peer) {
+            self.accept(id, peer, incarnation);
         } else {
-            self.remember(id, peer, start);
+            self.persist_incarnation(id, peer, incarnation);
         }
     }
 
     /// Returns whether the peer's hello contradicts its known incarnations. If so, the link is no
     /// longer accepted, and a new hello lets the peer detect that it is stale.
-    fn doubt(&mut self, id: LinkId) -> bool {
+    fn reject_if_stale(&mut self, id: LinkId) -> bool {
         let Some((peer, hello)) =
             self.links.all.get(&id).and_then(|l| Some((l.peer, l.hello.as_ref()?)))
         else {
             return false;
         };
-        if contradiction(view!(self), peer, hello).is_none() {
+        if conflicting_incarnation(view!(self), peer, hello).is_none() {
             return false;
         }
         if let Some(link) = self.links.all.get_mut(&id) {
             link.accepted = false;
         }
-        self.links.note(peer);
+        self.links.update_primary(peer);
         self.send_hello(id);
         true
     }
 
     /// Rechecks accepted links, because a new configuration version may record more incarnations.
-    pub(super) fn doubt_links(&mut self) {
+    pub(super) fn recheck_incarnations(&mut self) {
         let accepted = self.links.all.iter().filter(|(_, link)| link.accepted);
         let accepted: Vec<LinkId> = accepted.map(|(id, _)| *id).collect();
         for link in accepted {
-            self.doubt(link);
+            self.reject_if_stale(link);
         }
     }
 
-    fn remember(&mut self, link: LinkId, peer: NodeId, start: Start) {
-        if self.links.peer_starts.len() >= PEER_STARTS_MAX {
-            let servers = self.document.as_ref().map(|d| &d.servers);
+    fn persist_incarnation(&mut self, link: LinkId, peer: NodeId, incarnation: Incarnation) {
+        if self.links.peer_incarnations.len() >= PEER_INCARNATIONS_MAX {
+            let servers = self.cluster_config.as_ref().map(|d| &d.servers);
             let foreign = |id: &NodeId| servers.is_none_or(|s| !s.contains_key(id));
-            let victim = self.links.peer_starts.keys().find(|id| foreign(id)).copied();
-            victim.map(|id| self.links.peer_starts.remove(&id));
+            let victim = self.links.peer_incarnations.keys().find(|id| foreign(id)).copied();
+            victim.map(|id| self.links.peer_incarnations.remove(&id));
         }
-        self.links.remembering.insert(peer, start);
-        let then = Then::Remembered { link, peer, start };
-        self.persist.push(StorageOp::PeerStart { peer, start }, Some(then));
+        self.links.persisting.insert(peer, incarnation);
+        let then = AfterPersist::PeerIncarnationDurable { link, peer, incarnation };
+        self.persist.push(StorageOp::PeerIncarnation { peer, incarnation }, Some(then));
     }
 
     /// Accepts the peer once its incarnation is durable.
-    pub(super) fn on_incarnation_persisted(&mut self, id: LinkId, peer: NodeId, start: Start) {
-        if self.links.remembering.get(&peer) == Some(&start) {
-            self.links.remembering.remove(&peer);
+    pub(super) fn on_incarnation_persisted(
+        &mut self,
+        id: LinkId,
+        peer: NodeId,
+        incarnation: Incarnation,
+    ) {
+        if self.links.persisting.get(&peer) == Some(&incarnation) {
+            self.links.persisting.remove(&peer);
         }
-        self.links.peer_starts.insert(peer, start);
+        self.links.peer_incarnations.insert(peer, incarnation);
         self.peer_restarted(peer);
-        if !self.links.remembering.contains_key(&peer) && !self.doubt(id) {
-            self.accept(id, peer, start);
+        if !self.links.persisting.contains_key(&peer) && !self.reject_if_stale(id) {
+            self.accept(id, peer, incarnation);
         }
     }
 
     /// Accepts a link whose peer's incarnation is durable, and closes links to its other
     /// incarnations.
-    fn accept(&mut self, id: LinkId, peer: NodeId, start: Start) {
+    fn accept(&mut self, id: LinkId, peer: NodeId, incarnation: Incarnation) {
         let older: Vec<LinkId> = self
             .links
             .all
             .iter()
             .filter_map(|(other, l)| {
-                let other_start = l.hello.as_ref().map(|h| h.start);
+                let other_start = l.hello.as_ref().map(|h| h.incarnation);
                 let older =
-                    l.peer == peer && *other != id && other_start.is_some_and(|s| s != start);
+                    l.peer == peer && *other != id && other_start.is_some_and(|s| s != incarnation);
                 older.then_some(*other)
             })
             .collect();
@@ -336,21 +343,21 @@ impl Node {
         }
         let Some(link) = self.links.all.get_mut(&id) else { return };
         link.accepted = true;
-        self.links.note(peer);
-        self.send_promises(id, peer);
-        if self.sqlite_versions.exchange_sqlite_versions(context!(self), id, peer, start) {
-            self.refresh_all_terms();
+        self.links.update_primary(peer);
+        self.send_acknowledged_positions(id, peer);
+        if self.sqlite_versions.exchange_sqlite_versions(context!(self), id, peer, incarnation) {
+            self.refresh_all_policies();
         }
-        self.send_packet(id, &Packet::Welcome { start });
+        self.send_packet(id, &Packet::Welcome { incarnation });
         self.maybe_usable(id);
     }
 
-    pub(super) fn on_welcome(&mut self, id: LinkId, start: Start) {
+    pub(super) fn on_welcome(&mut self, id: LinkId, incarnation: Incarnation) {
         let Some(link) = self.links.all.get_mut(&id) else { return };
-        if start == self.identity.start() && !link.welcomed {
+        if incarnation == self.identity.incarnation() && !link.welcomed {
             link.welcomed = true;
             let peer = link.peer;
-            self.links.note(peer);
+            self.links.update_primary(peer);
             self.maybe_usable(id);
         }
     }
@@ -358,33 +365,33 @@ impl Node {
     fn maybe_usable(&mut self, id: LinkId) {
         let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
         let peer = link.peer;
-        self.close_doubles(peer);
+        self.close_redundant_links(peer);
         if !self.links.all.contains_key(&id) {
             return;
         }
-        self.detector.heard(peer, self.now);
+        self.detector.record_heard(peer, self.now);
         self.send_info(id);
         let now = self.now;
         if let Some(raft) = &mut self.raft {
             raft.link_open(now, peer);
         }
         self.shards.each_shard(self.now, |shard, now| shard.link_open(now, peer));
-        self.copies.tell_peer_of_copies(context!(self), &self.shards, peer);
+        self.copies.send_copy_reports_to(context!(self), &self.shards, peer);
     }
 
     /// Resolves simultaneous dials: the node with the smaller id keeps its first usable outbound
     /// link and closes the others.
-    fn close_doubles(&mut self, peer: NodeId) {
+    fn close_redundant_links(&mut self, peer: NodeId) {
         if self.id() > peer {
             return;
         }
         let mine = |l: &&Link| l.peer == peer && l.usable() && l.dialed.is_some();
         let kept = self.links.all.iter().find(|(_, l)| mine(l)).map(|(id, _)| *id);
         let Some(kept) = kept else { return };
-        let doubles =
+        let redundant_links =
             self.links.all.iter().filter(|(id, l)| **id != kept && l.peer == peer && l.usable());
-        let doubles: Vec<LinkId> = doubles.map(|(id, _)| *id).collect();
-        for link in doubles {
+        let redundant_links: Vec<LinkId> = redundant_links.map(|(id, _)| *id).collect();
+        for link in redundant_links {
             self.close(link);
         }
     }
@@ -404,9 +411,9 @@ impl Node {
     }
 
     /// Closes links that have been silent for too long, so that they are redialled.
-    pub(super) fn close_silent(&mut self) {
-        let (now, limit) = (self.now, self.config.timings.silence());
-        let dead = self.links.all.iter().filter(|(_, l)| now.since(l.heard) > limit);
+    pub(super) fn close_timed_out_links(&mut self) {
+        let (now, limit) = (self.now, self.config.timings.link_timeout());
+        let dead = self.links.all.iter().filter(|(_, l)| now.since(l.last_heard) > limit);
         let dead: Vec<LinkId> = dead.map(|(id, _)| *id).collect();
         for link in dead {
             self.close(link);
@@ -415,25 +422,25 @@ impl Node {
 
     /// Dials `addr`, where `node` is expected, unless it is connected or backing off.
     pub(super) fn want(&mut self, addr: SocketAddr, node: Option<NodeId>) {
-        self.dialer.want(context!(self), addr, node);
+        self.dialer.ensure_link(context!(self), addr, node);
     }
 }
 
 /// The incarnations of `peer` that this node has recorded, is recording, or finds in the
 /// configuration.
-fn known_starts(cx: &View<'_>, peer: NodeId) -> impl Iterator<Item = Start> {
+fn known_incarnations(cx: &View<'_>, peer: NodeId) -> impl Iterator<Item = Incarnation> {
     let links = &cx.links;
-    let document = cx.document;
-    let told = document.and_then(|document| document.last_start(peer));
-    let own = [links.remembering.get(&peer), links.peer_starts.get(&peer)];
-    own.into_iter().flatten().copied().chain(told)
+    let config = cx.cluster_config;
+    let recorded = config.and_then(|config| config.last_incarnation(peer));
+    let own = [links.persisting.get(&peer), links.peer_incarnations.get(&peer)];
+    own.into_iter().flatten().copied().chain(recorded)
 }
 
 /// The latest known incarnation of `peer` that cannot be in the history its `hello` claims.
 /// Checking only the latest incarnation is not enough: a restored directory may since have been
 /// started more often than the one it replaced.
-fn contradiction(cx: &View<'_>, peer: NodeId, hello: &Hello) -> Option<Start> {
-    known_starts(cx, peer).filter(|start| hello.contradicts(*start)).max()
+fn conflicting_incarnation(cx: &View<'_>, peer: NodeId, hello: &Hello) -> Option<Incarnation> {
+    known_incarnations(cx, peer).filter(|incarnation| hello.contradicts(*incarnation)).max()
 }
 
 /// The position that `peer` is known to have acknowledged in the configuration log.
@@ -450,14 +457,18 @@ fn acknowledged_by(cx: &View<'_>, peer: NodeId) -> Option<Acknowledged> {
 
 /// Whether the peer's hello proves that this node's data directory is an outdated backup or a
 /// clone.
-fn stale_by(cx: &View<'_>, shards: &Shards, hello: &Hello) -> Option<StaleReason> {
-    if let Some(start) = hello.remembered
-        && !cx.identity.knows_start(start)
+fn detect_own_staleness(
+    cx: &View<'_>,
+    shards: &ShardRegistry,
+    hello: &Hello,
+) -> Option<StaleReason> {
+    if let Some(incarnation) = hello.remembered
+        && !cx.identity.knows_incarnation(incarnation)
     {
-        return Some(StaleReason::UnknownStart(start));
+        return Some(StaleReason::UnknownIncarnation(incarnation));
     }
-    let said = hello.acknowledged?;
-    let (term, held) = promises::end_of(cx, shards, said.cluster, LogId::CONFIGURATION)?;
-    let shrank = term < said.term || (term == said.term && held < said.index);
-    shrank.then_some(StaleReason::LogShrank { acknowledged: said.index, held })
+    let claimed = hello.acknowledged?;
+    let (term, last_index) = promises::log_end(cx, shards, claimed.cluster, LogId::CONFIGURATION)?;
+    let shrank = term < claimed.term || (term == claimed.term && last_index < claimed.index);
+    shrank.then_some(StaleReason::LogShrank { acknowledged: claimed.index, last_index })
 }

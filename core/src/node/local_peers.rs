@@ -55,7 +55,7 @@ impl LocalPeers {
     pub fn accepts(&self, token: TokenHash, config: &Configuration) -> bool {
         self.entries.iter().any(|(node, (start, access))| {
             access.admin_token == token
-                && config.last_start(*node).is_some_and(|last| last.number <= *start)
+                && config.last_incarnation(*node).is_some_and(|last| last.number <= *start)
                 && !config.expelled.contains_key(node)
                 && config.servers.values().all(|server| server.replaces != Some(*node))
         })
@@ -70,7 +70,8 @@ impl LocalPeers {
             }
         }
         if self.entries.len() > PRUNE_ABOVE {
-            self.entries.retain(|node, _| config.is_some_and(|c| c.last_start(*node).is_some()));
+            self.entries
+                .retain(|node, _| config.is_some_and(|c| c.last_incarnation(*node).is_some()));
         }
         self.entries != before
     }
@@ -81,10 +82,10 @@ impl Node {
     fn local_peer(&self, id: LinkId) -> Option<NodeId> {
         let link = self.links.all.get(&id).filter(|link| link.same_host)?;
         let same_cluster = link.info.as_ref()?.cluster? == self.identity.known_cluster()?;
-        (same_cluster && link.speaks(Protocol::SAFE_DEFAULTS)).then_some(link.peer)
+        (same_cluster && link.supports(Protocol::SAFE_DEFAULTS)).then_some(link.peer)
     }
 
-    /// Sends the table if the peer does not have it. Must follow this node's `Info` on the link.
+    /// Sends the table if the peer does not have it. Must follow this node's `PeerInfo` on the link.
     pub(super) fn send_local_peers(&mut self, id: LinkId) {
         if self.local_peers.entries.is_empty()
             || !self.local_peer(id).is_some_and(|peer| view!(self).is_server(peer))
@@ -98,7 +99,8 @@ impl Node {
     }
 
     pub(super) fn on_local_peers(&mut self, id: LinkId, peers: LocalPeers) {
-        if self.local_peer(id).is_some() && self.local_peers.merge(peers, self.document.as_deref())
+        if self.local_peer(id).is_some()
+            && self.local_peers.merge(peers, self.cluster_config.as_deref())
         {
             self.out.push_back(Output::Event(Event::LocalPeers(self.local_peers.clone())));
             self.links.all.values_mut().for_each(|link| link.local_peers_sent = false);

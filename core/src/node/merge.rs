@@ -23,28 +23,34 @@ const LINGER: Duration = Duration::from_secs(2);
 
 /// An offer to absorb another cluster.
 #[derive(Clone, Copy, Debug)]
-struct Offer {
-    asked: Option<(u64, LinkId)>,
+struct AbsorbOffer {
+    in_flight: Option<(u64, LinkId)>,
     /// When the other cluster was last asked to dissolve, unless it has refused since. While set,
     /// it may have dissolved or may still do so.
-    open_since: Option<Time>,
+    dissolve_requested_at: Option<Time>,
     next: Time,
     /// When the other cluster last had a coordinator. The offer is withdrawn if that cluster
     /// disappears or loses its quorum.
-    seen: Time,
+    last_seen: Time,
     /// The log entry that withdraws the offer, once proposed.
     withdrawal: Option<(Index, Term)>,
 }
 
-impl Offer {
+impl AbsorbOffer {
     fn new(now: Time) -> Self {
-        Self { asked: None, open_since: None, next: now, seen: now, withdrawal: None }
+        Self {
+            in_flight: None,
+            dissolve_requested_at: None,
+            next: now,
+            last_seen: now,
+            withdrawal: None,
+        }
     }
 }
 
 #[derive(Default, Debug)]
-pub(super) struct Merge {
-    offers: BTreeMap<ClusterId, Offer>,
+pub(super) struct MergeState {
+    offers: BTreeMap<ClusterId, AbsorbOffer>,
     pub split_with: BTreeMap<ClusterId, Option<Rejection>>,
     /// Set once the cluster has dissolved: the deadline for this node to stop.
     pub dissolved: Option<Time>,
@@ -52,15 +58,15 @@ pub(super) struct Merge {
     pub inspections: Inspections,
 }
 
-impl Merge {
+impl MergeState {
     pub(super) fn new(now: Time, logs_at_start: BTreeSet<LogId>) -> Self {
         Self { resolver: Resolver::new(now, logs_at_start), ..Self::default() }
     }
 
     pub(super) fn link_down(&mut self, link: LinkId) {
         for offer in self.offers.values_mut() {
-            if offer.asked.is_some_and(|(_, over)| over == link) {
-                offer.asked = None;
+            if offer.in_flight.is_some_and(|(_, over)| over == link) {
+                offer.in_flight = None;
             }
         }
     }
@@ -68,7 +74,7 @@ impl Merge {
 
 /// Another cluster of the same group, as reported by its most up-to-date connected member.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Other {
+pub(super) struct RemoteCluster {
     pub cluster: ClusterId,
     pub version: ConfigVersion,
     /// The number of databases, including reserved ones.
@@ -76,7 +82,7 @@ pub(super) struct Other {
     servers: u32,
     pub coordinator: Option<(NodeId, SocketAddr)>,
     /// What the other cluster has recorded about this one.
-    pub says: Option<Absorption>,
+    pub our_status: Option<Absorption>,
 }
 
 impl Node {
@@ -84,51 +90,54 @@ impl Node {
     ///
     /// - If only one has databases, that one survives.
     /// - If both have, the one with several servers survives, because a single server can import
-    ///   its databases. `None` if both have several servers.
+    ///   its databases. `NotNeeded` if both have several servers.
     /// - If neither has, a recovered cluster survives its predecessor, whose servers follow
     ///   individually.
     /// - Otherwise the smaller id survives.
     ///
     /// Reserved databases count: a cluster cannot dissolve before the importing server arrives,
     /// which may never happen.
-    pub(super) fn survives(&self, other: &Other) -> Option<bool> {
-        let document = self.document.as_ref()?;
-        match (document.databases_promised() == 0, other.databases == 0) {
-            (false, false) => match (document.servers.len() == 1, other.servers == 1) {
+    pub(super) fn survives(&self, other: &RemoteCluster) -> Option<bool> {
+        let config = self.cluster_config.as_ref()?;
+        match (config.database_count_with_reserved() == 0, other.databases == 0) {
+            (false, false) => match (config.servers.len() == 1, other.servers == 1) {
                 (false, false) => None,
                 (false, true) => Some(true),
                 (true, false) => Some(false),
-                (true, true) => Some(document.cluster < other.cluster),
+                (true, true) => Some(config.cluster < other.cluster),
             },
             (false, true) => Some(true),
             (true, false) => Some(false),
-            (true, true) if self.has_given_up(other.cluster) => Some(true),
-            (true, true) if other.says == Some(Absorption::Abandoned) => Some(false),
-            (true, true) => Some(document.cluster < other.cluster),
+            (true, true) if self.was_recovered_from(other.cluster) => Some(true),
+            (true, true) if other.our_status == Some(Absorption::Abandoned) => Some(false),
+            (true, true) => Some(config.cluster < other.cluster),
         }
     }
 
-    fn has_on_record(&self, cluster: ClusterId) -> Option<Absorption> {
-        self.document.as_ref()?.absorbed.get(&cluster).copied()
+    fn absorption_of(&self, cluster: ClusterId) -> Option<Absorption> {
+        self.cluster_config.as_ref()?.absorbed.get(&cluster).copied()
     }
 
     /// Whether this cluster was created from `cluster` by `recover --unsafe`.
-    fn has_given_up(&self, cluster: ClusterId) -> bool {
-        self.has_on_record(cluster) == Some(Absorption::Abandoned)
+    fn was_recovered_from(&self, cluster: ClusterId) -> bool {
+        self.absorption_of(cluster) == Some(Absorption::Abandoned)
     }
 
     /// Whether this cluster expects to dissolve into one of `others`.
-    fn is_to_go(&self, others: &BTreeMap<ClusterId, Other>) -> bool {
+    fn expects_to_dissolve(&self, others: &BTreeMap<ClusterId, RemoteCluster>) -> bool {
         self.merge.resolver.plan().is_some()
             || others.values().any(|o| o.coordinator.is_some() && self.survives(o) == Some(false))
     }
 
     /// The other clusters that this one may merge with.
-    pub(super) fn others(&self) -> BTreeMap<ClusterId, Other> {
-        self.clusters_behind(|link| !admission::is_untrusted(view!(self), link))
+    pub(super) fn remote_clusters(&self) -> BTreeMap<ClusterId, RemoteCluster> {
+        self.clusters_on_links(|link| !admission::is_untrusted(view!(self), link))
     }
 
-    fn clusters_behind(&self, include: impl Fn(LinkId) -> bool) -> BTreeMap<ClusterId, Other> {
+    fn clusters_on_links(
+        &self,
+        include: impl Fn(LinkId) -> bool,
+    ) -> BTreeMap<ClusterId, RemoteCluster> {
         let mut others = BTreeMap::new();
         let mut versions = BTreeMap::new();
         for (_, info) in self.links.peers().values().filter(|(link, _)| include(*link)) {
@@ -142,16 +151,18 @@ impl Node {
             versions.insert(cluster, info.version);
             let (databases, servers, coordinator) =
                 (info.databases, info.servers, info.coordinator);
-            let (says, version) = (info.your_cluster, info.version);
-            others
-                .insert(cluster, Other { cluster, version, databases, servers, coordinator, says });
+            let (our_status, version) = (info.your_cluster, info.version);
+            others.insert(
+                cluster,
+                RemoteCluster { cluster, version, databases, servers, coordinator, our_status },
+            );
         }
         others
     }
 
     /// Makes, pursues and withdraws absorption offers. Runs on the coordinator.
     pub(super) fn drive_merge(&mut self) {
-        let others = self.others();
+        let others = self.remote_clusters();
         let now = self.now;
         for other in others.values() {
             // A cluster with databases requests a reservation on its own initiative.
@@ -162,35 +173,41 @@ impl Node {
         self.withdraw_stale_offers(now, &others);
     }
 
-    fn offer(&mut self, other: &Other, others: &BTreeMap<ClusterId, Other>) {
-        let Some(document) = self.document.clone() else { return };
-        match document.absorbed.get(&other.cluster) {
+    fn offer(&mut self, other: &RemoteCluster, others: &BTreeMap<ClusterId, RemoteCluster>) {
+        let Some(config) = self.cluster_config.clone() else { return };
+        match config.absorbed.get(&other.cluster) {
             None => {
                 // An offer to a cluster without a coordinator would only keep this one from
                 // dissolving.
                 let able = other.coordinator.is_some();
-                if able && !self.is_to_go(others) && !self.merge.offers.contains_key(&other.cluster)
+                if able
+                    && !self.expects_to_dissolve(others)
+                    && !self.merge.offers.contains_key(&other.cluster)
                 {
                     let absorb = ConfigCommand::Absorb { cluster: other.cluster };
                     if self.propose(&absorb).is_some() {
-                        self.note_offer(other.cluster);
+                        self.refresh_offer(other.cluster);
                     }
                 }
             }
-            Some(Absorption::Offered) => self.ask_to_dissolve(other, &document),
+            Some(Absorption::Offered) => self.request_dissolution(other, &config),
             Some(Absorption::Done | Absorption::Abandoned) => {}
         }
     }
 
-    fn note_offer(&mut self, cluster: ClusterId) {
+    fn refresh_offer(&mut self, cluster: ClusterId) {
         let now = self.now;
         let offer = self.merge.offers.entry(cluster);
-        offer.or_insert(Offer::new(now)).seen = now;
+        offer.or_insert(AbsorbOffer::new(now)).last_seen = now;
     }
 
-    fn ask_to_dissolve(&mut self, other: &Other, document: &crate::configuration::Configuration) {
+    fn request_dissolution(
+        &mut self,
+        other: &RemoteCluster,
+        config: &crate::configuration::Configuration,
+    ) {
         if other.coordinator.is_some() {
-            self.note_offer(other.cluster);
+            self.refresh_offer(other.cluster);
         }
         let (now, retry) = (self.now, self.config.timings.retry);
         let Some((node, addr)) = other.coordinator else { return };
@@ -203,11 +220,11 @@ impl Node {
             return;
         };
         let id = self.next_request();
-        let addresses = document.servers.values().map(|s| s.addresses.node).take(16).collect();
-        let request = Request::Dissolve { into: document.cluster, addresses };
+        let addresses = config.servers.values().map(|s| s.addresses.node).take(16).collect();
+        let request = Request::Dissolve { into: config.cluster, addresses };
         if let Some(offer) = self.merge.offers.get_mut(&other.cluster) {
-            offer.asked = Some((id, link));
-            offer.open_since = Some(now);
+            offer.in_flight = Some((id, link));
+            offer.dissolve_requested_at = Some(now);
             offer.next = now + retry * 2;
         }
         self.send_packet(link, &Packet::Request { id, request });
@@ -217,17 +234,19 @@ impl Node {
     ///
     /// If both made an offer, the larger id withdraws. A recovered cluster never dissolves into its
     /// empty predecessor: that cluster's servers move here individually, so none would be left.
-    pub(super) fn may_dissolve(&mut self, into: ClusterId) -> Result<(), Rejection> {
-        let Some(document) = &self.document else { return Err(Rejection::NotFounding) };
-        let offered = document.absorbed.get(&into) == Some(&Absorption::Offered);
-        if offered && document.cluster > into {
+    pub(super) fn check_dissolve_request(&mut self, into: ClusterId) -> Result<(), Rejection> {
+        let Some(config) = &self.cluster_config else {
+            return Err(Rejection::InvalidBootstrapState);
+        };
+        let offered = config.absorbed.get(&into) == Some(&Absorption::Offered);
+        if offered && config.cluster > into {
             sometimes!(OffersCrossed);
             self.withdraw(into);
-            return Err(Rejection::Absorbing);
+            return Err(Rejection::MergeInProgress);
         }
-        let survives = |other: &Other| self.survives(other) == Some(true);
-        if self.has_given_up(into) && self.others().get(&into).is_none_or(survives) {
-            return Err(Rejection::IntoEnded { into });
+        let survives = |other: &RemoteCluster| self.survives(other) == Some(true);
+        if self.was_recovered_from(into) && self.remote_clusters().get(&into).is_none_or(survives) {
+            return Err(Rejection::TargetDissolved { into });
         }
         Ok(())
     }
@@ -240,12 +259,12 @@ impl Node {
         response: &Response,
     ) -> bool {
         let offers = self.merge.offers.iter();
-        let asked = offers.filter(|(_, o)| o.asked.is_some_and(|(asked, _)| asked == id));
+        let asked = offers.filter(|(_, o)| o.in_flight.is_some_and(|(asked, _)| asked == id));
         let Some(cluster) = asked.map(|(c, _)| *c).next() else { return false };
         if let Some(offer) = self.merge.offers.get_mut(&cluster) {
-            offer.asked = None;
+            offer.in_flight = None;
             if matches!(response, Response::Refused(_)) {
-                offer.open_since = None;
+                offer.dissolve_requested_at = None;
             }
         }
         if !self.is_coordinator() {
@@ -254,19 +273,21 @@ impl Node {
         match response {
             Response::Done { .. } => {
                 let _ = self.propose(&ConfigCommand::Absorbed { cluster });
-                self.expect_nothing_of(cluster);
+                self.release_reservation(cluster);
             }
             Response::Refused(Rejection::Dissolved { into })
                 if Some(*into) == self.identity.cluster =>
             {
                 // The cluster had already dissolved, and the first response was lost.
-                sometimes!(DissolvedUnheard);
+                sometimes!(DissolveResponseLost);
                 let _ = self.propose(&ConfigCommand::Absorbed { cluster });
             }
             // It dissolved into a third cluster, which its servers join.
             Response::Refused(Rejection::Dissolved { .. }) => self.withdraw(cluster),
             Response::Refused(Rejection::HoldsDatabases) => self.withdraw(cluster),
-            Response::Refused(Rejection::Absorbing) if self.identity.cluster > Some(cluster) => {
+            Response::Refused(Rejection::MergeInProgress)
+                if self.identity.cluster > Some(cluster) =>
+            {
                 self.withdraw(cluster);
             }
             _ => {}
@@ -275,9 +296,10 @@ impl Node {
     }
 
     /// Releases the reservation of a cluster that will import nothing.
-    fn expect_nothing_of(&mut self, cluster: ClusterId) {
-        let awaited = self.document.as_ref().and_then(|document| document.bringing.get(&cluster));
-        if let Some(attempt) = awaited.map(|bringing| bringing.attempt) {
+    fn release_reservation(&mut self, cluster: ClusterId) {
+        let awaited =
+            self.cluster_config.as_ref().and_then(|config| config.reservations.get(&cluster));
+        if let Some(attempt) = awaited.map(|reservation| reservation.attempt) {
             let _ = self.propose(&ConfigCommand::Release { cluster, attempt });
         }
     }
@@ -291,45 +313,46 @@ impl Node {
         sometimes!(OfferWithdrawn);
         let withdrawal = self.propose(&ConfigCommand::WithdrawAbsorb { cluster });
         let now = self.now;
-        self.merge.offers.entry(cluster).or_insert(Offer::new(now)).withdrawal = withdrawal;
+        self.merge.offers.entry(cluster).or_insert(AbsorbOffer::new(now)).withdrawal = withdrawal;
     }
 
     fn is_withdrawing(&self, cluster: ClusterId) -> bool {
         let withdrawal = self.merge.offers.get(&cluster).and_then(|offer| offer.withdrawal);
-        withdrawal.is_some_and(|entry| self.is_open(entry))
+        withdrawal.is_some_and(|entry| self.is_entry_pending(entry))
     }
 
     /// Withdraws offers to clusters that have disappeared or would now survive, and all offers if
     /// this cluster expects to dissolve.
-    fn withdraw_stale_offers(&mut self, now: Time, others: &BTreeMap<ClusterId, Other>) {
-        let Some(document) = self.document.clone() else { return };
+    fn withdraw_stale_offers(&mut self, now: Time, others: &BTreeMap<ClusterId, RemoteCluster>) {
+        let Some(config) = self.cluster_config.clone() else { return };
         let limit = self.config.timings.max_no_heartbeat;
-        let to_go = self.is_to_go(others);
-        for (cluster, state) in &document.absorbed {
+        let to_go = self.expects_to_dissolve(others);
+        for (cluster, state) in &config.absorbed {
             if *state != Absorption::Offered {
                 self.merge.offers.remove(cluster);
                 continue;
             }
-            if document.bringing.get(cluster).is_some_and(|awaited| awaited.databases.is_empty()) {
+            if config.reservations.get(cluster).is_some_and(|awaited| awaited.databases.is_empty())
+            {
                 self.expire_empty_reservation(*cluster, others);
             }
-            if document.bringing.contains_key(cluster) {
+            if config.reservations.contains_key(cluster) {
                 continue; // Only the importing cluster or an operator releases a reservation.
             }
             let offer = self.merge.offers.entry(*cluster);
-            let offer = *offer.or_insert(Offer::new(now));
-            let gone = now.since(offer.seen) > limit;
+            let offer = *offer.or_insert(AbsorbOffer::new(now));
+            let gone = now.since(offer.last_seen) > limit;
             let lost = others.get(cluster).is_some_and(|o| self.survives(o) == Some(false));
             // Keep the offer while the other cluster may be dissolving, or each could dissolve into
             // the other.
-            let open = offer.open_since.is_some_and(|at| now.since(at) <= limit);
+            let open = offer.dissolve_requested_at.is_some_and(|at| now.since(at) <= limit);
             if (gone || lost || to_go) && !open {
                 self.withdraw(*cluster);
             }
         }
-        let absorbed = |cluster: &ClusterId| document.absorbed.contains_key(cluster);
+        let absorbed = |cluster: &ClusterId| config.absorbed.contains_key(cluster);
         // Forget offers whose entry was rejected or lost, so that they are made again.
-        let open = |o: &Offer| o.withdrawal.is_none() && now.since(o.seen) < limit;
+        let open = |o: &AbsorbOffer| o.withdrawal.is_none() && now.since(o.last_seen) < limit;
         self.merge.offers.retain(|c, offer| absorbed(c) || open(offer));
     }
 
@@ -338,15 +361,15 @@ impl Node {
     fn expire_empty_reservation(
         &mut self,
         cluster: ClusterId,
-        others: &BTreeMap<ClusterId, Other>,
+        others: &BTreeMap<ClusterId, RemoteCluster>,
     ) {
         let now = self.now;
-        let offer = self.merge.offers.entry(cluster).or_insert(Offer::new(now));
+        let offer = self.merge.offers.entry(cluster).or_insert(AbsorbOffer::new(now));
         if others.get(&cluster).is_some_and(|other| other.coordinator.is_some()) {
-            offer.seen = now;
-        } else if now.since(offer.seen) > self.config.timings.max_no_heartbeat {
-            offer.seen = now;
-            self.expect_nothing_of(cluster);
+            offer.last_seen = now;
+        } else if now.since(offer.last_seen) > self.config.timings.max_no_heartbeat {
+            offer.last_seen = now;
+            self.release_reservation(cluster);
         }
     }
 
@@ -354,8 +377,8 @@ impl Node {
     /// may still have databases to import.
     pub(super) fn follow_dissolutions(&mut self) {
         let peers = self.links.peers();
-        let said = peers.iter().map(|(peer, (_, info))| (*peer, info.your_cluster));
-        let ended = said.filter(|(_, it)| !matches!(it, None | Some(Absorption::Offered)));
+        let reported = peers.iter().map(|(peer, (_, info))| (*peer, info.your_cluster));
+        let ended = reported.filter(|(_, it)| !matches!(it, None | Some(Absorption::Offered)));
         for peer in ended.map(|(peer, _)| peer).collect::<Vec<_>>() {
             if !self.stopped {
                 self.follow_dissolution(peer);
@@ -365,21 +388,21 @@ impl Node {
 
     /// Emits an event for each newly detected split. Runs on every member.
     pub(super) fn watch_split(&mut self) {
-        let others = self.clusters_behind(|_| true);
+        let others = self.clusters_on_links(|_| true);
         let split = others.values().filter_map(|other| {
-            let clash = self.clash_with(other.cluster).filter(|_| other.databases > 0);
-            let clash = clash.or_else(|| self.belies(other));
-            let split = clash.is_some() || self.survives(other).is_none();
-            split.then_some((other.cluster, clash))
+            let conflict = self.merge_conflict_with(other.cluster).filter(|_| other.databases > 0);
+            let conflict = conflict.or_else(|| self.contradicts_dissolution(other));
+            let split = conflict.is_some() || self.survives(other).is_none();
+            split.then_some((other.cluster, conflict))
         });
-        let split: BTreeMap<ClusterId, Option<Rejection>> = match &self.document {
-            Some(document) if document.databases_promised() > 0 => split.collect(),
+        let split: BTreeMap<ClusterId, Option<Rejection>> = match &self.cluster_config {
+            Some(config) if config.database_count_with_reserved() > 0 => split.collect(),
             _ => BTreeMap::new(),
         };
-        for (other, clash) in &split {
-            if self.merge.split_with.get(other) != Some(clash) {
+        for (other, conflict) in &split {
+            if self.merge.split_with.get(other) != Some(conflict) {
                 sometimes!(SplitSeen);
-                let event = Event::Split { other: *other, clash: clash.clone() };
+                let event = Event::Split { other: *other, conflict: conflict.clone() };
                 self.out.push_back(Output::Event(event));
             }
         }
@@ -388,12 +411,12 @@ impl Node {
 
     /// Detects that one of the two clusters is still running although the other has recorded it as
     /// dissolved.
-    fn belies(&self, other: &Other) -> Option<Rejection> {
+    fn contradicts_dissolution(&self, other: &RemoteCluster) -> Option<Rejection> {
         let ended = Some(Absorption::Done);
-        let this = other.says == ended && self.goes_on();
+        let this = other.our_status == ended && self.is_live_with_databases();
         let goes_on = other.coordinator.is_some() && other.servers > 1 && other.databases > 0;
-        let that = self.has_on_record(other.cluster) == ended && goes_on;
-        (this || that).then_some(Rejection::EndedOnRecord)
+        let that = self.absorption_of(other.cluster) == ended && goes_on;
+        (this || that).then_some(Rejection::RecordedAsDissolved)
     }
 
     /// Schedules this node's stop after the dissolution was applied.
@@ -407,13 +430,13 @@ impl Node {
 
     /// Stops the node of a dissolved cluster, once the members have disconnected or the linger time
     /// is over.
-    pub(super) fn go_if_dissolved(&mut self) {
+    pub(super) fn stop_if_dissolved(&mut self) {
         let Some(until) = self.merge.dissolved else { return };
-        let told = self.raft.as_ref().is_some_and(|raft| {
+        let members_gone = self.raft.as_ref().is_some_and(|raft| {
             let others = raft.membership().members().into_iter().filter(|n| *n != self.id());
             raft.is_leader() && others.into_iter().all(|n| !self.links.any(n))
         });
-        if self.now < until && !told {
+        if self.now < until && !members_gone {
             return;
         }
         if self.state == State::Leaving {
@@ -421,17 +444,18 @@ impl Node {
             self.finish_leaving(StopReason::Left);
             return;
         }
-        let Some(document) = &self.document else { return };
-        let Some(dissolved) = &document.dissolved_into else { return };
+        let Some(config) = &self.cluster_config else { return };
+        let Some(dissolved) = &config.dissolved_into else { return };
         let (into, addresses) = (dissolved.into, dissolved.addresses.clone());
-        let (from, brings) = (document.cluster, dissolved.brings.then_some(self.id()));
-        let archived = self.archived_shards(document);
+        let (from, importer_id) =
+            (config.cluster, dissolved.imports_databases.then_some(self.id()));
+        let archived = self.archived_shards(config);
         self.stop(StopReason::Dissolved {
             from,
             into,
             addresses,
             committed: true,
-            brings,
+            importer_id,
             archived,
         });
     }
@@ -439,7 +463,8 @@ impl Node {
     /// Whether this cluster has or reserves a database. Unapplied entries count, because they may
     /// be committed without this node's knowledge.
     fn may_hold_databases(&self) -> bool {
-        let applied = self.document.as_ref().is_some_and(|d| d.databases_promised() > 0);
+        let applied =
+            self.cluster_config.as_ref().is_some_and(|d| d.database_count_with_reserved() > 0);
         applied
             || self.raft.as_ref().is_some_and(|raft| {
                 let open = raft.applied().0 + 1..=raft.last_index().0;
@@ -457,7 +482,7 @@ impl Node {
     }
 
     /// Whether this cluster has a leader or had one recently.
-    fn may_decide(&self) -> bool {
+    fn had_recent_quorum(&self) -> bool {
         self.reported.quorum_lost_for(self.now) <= self.config.timings.max_no_heartbeat
     }
 
@@ -467,14 +492,14 @@ impl Node {
     /// dissolved under this cluster's id. A real straggler finds no leader, or one that has lost
     /// its quorum and steps down. A sole voter cannot tell itself from such a clone, so it does not
     /// count as running.
-    fn goes_on(&self) -> bool {
+    fn is_live_with_databases(&self) -> bool {
         let several = self.raft.as_ref().is_some_and(|raft| raft.membership().voters().len() > 1);
-        several && self.may_decide() && self.may_hold_databases()
+        several && self.had_recent_quorum() && self.may_hold_databases()
     }
 
     /// Whether `cluster` may be dissolving into this one.
-    fn may_take_in_all_of(&self, cluster: ClusterId) -> bool {
-        self.has_on_record(cluster) == Some(Absorption::Offered) && self.may_decide()
+    fn may_be_absorbing(&self, cluster: ClusterId) -> bool {
+        self.absorption_of(cluster) == Some(Absorption::Offered) && self.had_recent_quorum()
     }
 
     /// Makes a straggler follow when a peer in another cluster reports that this cluster has ended.
@@ -487,28 +512,28 @@ impl Node {
         let Some(info) = self.links.info(peer) else { return };
         let (Some(from), Some(into)) = (self.identity.cluster, info.cluster) else { return };
         let committed = match info.your_cluster {
-            Some(Absorption::Done) if !self.goes_on() => true,
+            Some(Absorption::Done) if !self.is_live_with_databases() => true,
             Some(Absorption::Abandoned)
-                if !self.may_hold_databases() && !self.may_take_in_all_of(into) =>
+                if !self.may_hold_databases() && !self.may_be_absorbing(into) =>
             {
                 false
             }
             _ => return,
         };
         let still = !matches!(self.state, State::Leaving | State::Left | State::Founding);
-        if self.may_yet_bring() {
+        if self.may_discover_own_import() {
             return; // If this node holds the databases, its own log will report the dissolution.
         }
         if from != into && still {
-            let said = self.links.hello(peer).map(|hello| hello.addresses.node);
-            let addresses = said.into_iter().collect();
+            let reported = self.links.hello(peer).map(|hello| hello.addresses.node);
+            let addresses = reported.into_iter().collect();
             sometimes!(StragglerFollows);
             self.stop(StopReason::Dissolved {
                 from,
                 into,
                 addresses,
                 committed,
-                brings: None,
+                importer_id: None,
                 archived: Vec::new(),
             });
         }

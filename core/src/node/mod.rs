@@ -2,10 +2,10 @@
 //!
 //! Files: `api` inputs and outputs · `links` who is on the other end · `promises` what it must hold · `dialer`
 //! whom to dial · `detector` who was heard · `discovery` announcements and founding · `joining` · `leaving` ·
-//! `document` the configuration log's state machine · `coordinator` its leader's duties · `merge` two clusters of
+//! `cluster_config` the configuration log's state machine · `coordinator` its leader's duties · `merge` two clusters of
 //! one name · `bringing` one of one server that has databases · `requests` questions and answers · `report` what
 //! is told · `shards` the copies of shards · `sql` transactions on their way to them · `reach` who is missing for
-//! that · `settle` what follows from an input · `verify` comparing copies · `measuring` what every node has
+//! that · `settle` what follows from an input · `verify` comparing copies · `stats_collector` what every node has
 //! measured · `restore` replacing their content · `orders` whole copies that operators want · `persist` writes on
 //! their way.
 //!
@@ -68,14 +68,14 @@ use rand_core::{Rng as _, SeedableRng as _};
 pub use advice::RecoveryAdvice;
 pub use api::{
     ArchivedShard, Command, CommandError, Counters, DialError, Event, Input, JoinOptions, NoQuorum,
-    NodeConfig, Output, Reply, SqlRequest, State, Status, StopReason, SyncStart, Timings,
+    NodeConfig, Output, Reply, SqlRequest, State, Status, StopReason, SyncMethod, Timings,
 };
 pub use conflict::MergeError;
 pub use seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 
 use crate::configuration::Configuration;
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
-use crate::raft::{Content, Raft, Settings};
+use crate::raft::{Raft, RaftSettings, SnapshotData};
 use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
 use crate::wire::{self, Packet};
@@ -83,8 +83,8 @@ use context::{context, view};
 pub use document::decode_command;
 use identity::LocalIdentity;
 pub use local_peers::{LocalAccess, LocalPeers};
-pub use orders::{CopyOrder, OwnCopy};
-use persist::Then;
+pub use orders::{LocalCopyStatus, ResyncStatus};
+use persist::AfterPersist;
 pub use readiness::{NotReady, ReadyFor};
 use sql::local_shards;
 pub use stuck::StuckShard;
@@ -102,12 +102,12 @@ pub struct Node {
 
     identity: LocalIdentity,
     state: State,
-    persist: persist::Persist,
+    persist: persist::PersistQueue,
 
     raft: Option<Raft>,
-    document: Option<Arc<Configuration>>,
-    /// The configuration that peers relayed after this node's removal: see [`Node::present`].
-    told: Option<Arc<Configuration>>,
+    cluster_config: Option<Arc<Configuration>>,
+    /// The configuration that peers relayed after this node's removal: see [`Node::latest_config`].
+    relayed_config: Option<Arc<Configuration>>,
 
     reported: report::Reported,
     links: links::Links,
@@ -115,20 +115,20 @@ pub struct Node {
     local_peers: LocalPeers,
     sqlite_versions: sqlite_versions::SqliteVersions,
     dialer: dialer::Dialer,
-    detector: detector::Detector,
+    detector: detector::FailureDetector,
     discovery: discovery::Discovery,
-    joining: joining::Joining,
-    leaving: leaving::Leaving,
-    coordinator: coordinator::Coordinator,
+    joining: joining::JoinState,
+    leaving: leaving::LeaveState,
+    coordinator: coordinator::CoordinatorState,
     requests: requests::Requests,
-    merge: merge::Merge,
-    bring: bringing::Bring,
-    shards: shards::Shards,
+    merge: merge::MergeState,
+    import_source: bringing::ImportSource,
+    shards: shards::ShardRegistry,
     duties: shard_duties::ShardDuties,
-    sql: sql::Sql,
+    sql: sql::SqlRouter,
     copies: copies::Copies,
     restores: restore::Restores,
-    measuring: measuring::Measuring,
+    stats_collector: measuring::StatsCollector,
     counters: Counters,
     schedule: schedule::Schedule,
 }
@@ -139,9 +139,9 @@ impl Node {
     #[must_use]
     pub fn new(config: NodeConfig, recovered: Recovered, seed: [u8; 32], now: Time) -> Self {
         let mut rng = ChaCha8Rng::from_seed(seed);
-        let Recovered { identity, peer_starts, mut logs } = recovered;
+        let Recovered { identity, peer_incarnations, mut logs } = recovered;
         let identity = LocalIdentity::new(identity, &config, rng.next_u64());
-        let (member, number) = (identity.cluster.is_some(), identity.start().number);
+        let (member, number) = (identity.cluster.is_some(), identity.incarnation().number);
         let local_peers = LocalPeers::new(identity.node, number, config.local_access);
         let mut node = Self {
             config,
@@ -153,47 +153,47 @@ impl Node {
             identity,
 
             state: if member { State::Returning } else { State::Discovering },
-            persist: persist::Persist::default(),
+            persist: persist::PersistQueue::default(),
             raft: None,
 
-            document: None,
-            told: None,
+            cluster_config: None,
+            relayed_config: None,
             reported: report::Reported::default(),
-            links: links::Links::new(peer_starts),
+            links: links::Links::new(peer_incarnations),
             local_peers,
             twins: twin::Twins::default(),
             sqlite_versions: sqlite_versions::SqliteVersions::default(),
             dialer: dialer::Dialer::default(),
-            detector: detector::Detector::default(),
+            detector: detector::FailureDetector::default(),
             discovery: discovery::Discovery::default(),
-            joining: joining::Joining::default(),
-            leaving: leaving::Leaving::default(),
-            coordinator: coordinator::Coordinator::default(),
+            joining: joining::JoinState::default(),
+            leaving: leaving::LeaveState::default(),
+            coordinator: coordinator::CoordinatorState::default(),
             requests: requests::Requests::default(),
-            merge: merge::Merge::new(now, logs.keys().copied().collect()),
-            bring: bringing::Bring::default(),
-            shards: shards::Shards::default(),
+            merge: merge::MergeState::new(now, logs.keys().copied().collect()),
+            import_source: bringing::ImportSource::default(),
+            shards: shards::ShardRegistry::default(),
             duties: shard_duties::ShardDuties::default(),
-            sql: sql::Sql::default(),
+            sql: sql::SqlRouter::default(),
             copies: copies::Copies::default(),
             restores: restore::Restores::default(),
-            measuring: measuring::Measuring::default(),
+            stats_collector: measuring::StatsCollector::default(),
             counters: Counters::default(),
             schedule: schedule::Schedule::new(now),
         };
         node.out.push_back(Output::Event(Event::State(node.state)));
-        node.persist.push(node.identity.storage_op(), Some(Then::Started));
+        node.persist.push(node.identity.storage_op(), Some(AfterPersist::IncarnationDurable));
         if member {
             let configuration = logs.remove(&LogId::CONFIGURATION).unwrap_or_default();
             if configuration.damaged {
                 // The shard list may be outdated, and the shards' logs may be truncated too.
                 logs.values_mut().for_each(|log| log.damaged = true);
             }
-            node.shards = shards::Shards::holding(logs);
+            node.shards = shards::ShardRegistry::from_recovered(logs);
             node.persist.commit = configuration.hard_state.commit.max(configuration.snapshot.index);
             node.open_log(configuration);
         }
-        node.settle();
+        node.advance();
         node
     }
 
@@ -209,17 +209,17 @@ impl Node {
             _ => Duration::ZERO,
         };
         self.schedule.begin_input(self.now, slack);
-        self.notice_pause();
+        self.detect_pause();
         self.route(input);
-        self.settle();
+        self.advance();
     }
 
-    /// The next output, or `None` when all are drained.
+    /// The next output, or `NotNeeded` when all are drained.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
 
-    /// When [`Input::Timer`] is due; `None` once stopped.
+    /// When [`Input::Timer`] is due; `NotNeeded` once stopped.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Time> {
         self.schedule.due()
@@ -249,17 +249,17 @@ impl Node {
         self.shards.shard(log)
     }
 
-    /// The cluster layout for clients; `None` until the node has a configuration.
+    /// The cluster layout for clients; `NotNeeded` until the node has a configuration.
     #[must_use]
     pub fn layout(&self) -> Option<crate::client::Layout> {
-        let document = self.document.as_deref()?;
-        Some(crate::client::Layout::of(document, &self.shards.owners))
+        let config = self.cluster_config.as_deref()?;
+        Some(crate::client::Layout::from_config(config, &self.shards.owners))
     }
 
     /// The applied cluster configuration.
     #[must_use]
     pub fn configuration(&self) -> Option<&Arc<Configuration>> {
-        self.document.as_ref()
+        self.cluster_config.as_ref()
     }
 
     /// The cluster id, once it is durable.
@@ -286,7 +286,7 @@ impl Node {
             | Input::DialFailed { .. }
             | Input::PeerRefused { .. }
             | Input::StorageFailed { .. }
-            | Input::Moved { .. }
+            | Input::AddressesChanged { .. }
             | Input::Seeds { .. }
             | Input::Command { .. } => true,
         };
@@ -311,7 +311,7 @@ impl Node {
             Input::Packet { link, bytes } => self.on_packet(link, &bytes),
             Input::Persisted { id } => self.on_persisted(id),
             Input::StorageFailed { reason } => self.stop(StopReason::StorageFailed(reason)),
-            Input::Moved { addresses } => self.on_moved(addresses),
+            Input::AddressesChanged { addresses } => self.on_addresses_changed(addresses),
             Input::Seeds { addrs, sources, join_targets } => {
                 self.config.join.targets = join_targets;
                 self.config.seed_sources = sources;
@@ -330,20 +330,20 @@ impl Node {
             }
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
             Input::Traffic { traffic } => {
-                let measures = self.measures(self.now, traffic);
-                self.measuring.on_traffic(context!(self), &measures);
+                let measures = self.stats(self.now, traffic);
+                self.stats_collector.on_traffic(context!(self), &measures);
             }
         }
     }
 
     fn on_packet(&mut self, link: LinkId, bytes: &[u8]) {
         if self.twins.contains(link) {
-            if let Some(reason) = self.twins.on_twin_packet(context!(self), link, bytes) {
+            if let Some(reason) = self.twins.on_duplicate_packet(context!(self), link, bytes) {
                 self.stop(reason);
             }
             return;
         }
-        let Some(held) = self.links.all.get_mut(&link) else { return };
+        let Some(link_state) = self.links.all.get_mut(&link) else { return };
         let packet = wire::decode_packet(bytes);
         // When emulating an older release, treat newer packets as undecodable.
         let known = packet.ok().filter(|packet| packet.protocol() <= self.config.protocol);
@@ -351,18 +351,19 @@ impl Node {
             self.counters.packets_bad += 1;
             // An accepted peer may run a newer release. Keep the link, so that its other packets
             // are not lost.
-            if !held.accepted {
+            if !link_state.accepted {
                 self.close(link);
             }
             return;
         };
-        held.heard = self.now;
-        let (peer, accepted) = (held.peer, held.accepted);
-        let theirs = held.info.as_ref().and_then(|info| info.cluster);
+        link_state.last_heard = self.now;
+        let (peer, accepted) = (link_state.peer, link_state.accepted);
+        let peer_cluster = link_state.info.as_ref().and_then(|info| info.cluster);
         // A peer that has moved to another cluster does not count as alive in this one.
-        let foreign = theirs.is_some() && self.raft.is_some() && theirs != self.identity.cluster;
+        let foreign =
+            peer_cluster.is_some() && self.raft.is_some() && peer_cluster != self.identity.cluster;
         if accepted && !foreign {
-            self.detector.heard(peer, self.now);
+            self.detector.record_heard(peer, self.now);
         }
         // Routine packets are most of the traffic. They change nothing that the coordinator must
         // react to before its next timer.
@@ -380,12 +381,12 @@ impl Node {
             | Packet::Verified { .. }
             | Packet::Barrier { .. }
             | Packet::BarrierReached { .. }
-            | Packet::Measure { .. }
-            | Packet::Measured { .. } => true,
+            | Packet::StatsRequest { .. }
+            | Packet::StatsResponse { .. } => true,
             _ => false,
         };
         if !routine {
-            self.coordinator.look_again();
+            self.coordinator.schedule_now();
         }
         // An idle node skips the coordinator's tasks, so mark the cluster state dirty.
         let configuration =
@@ -395,20 +396,22 @@ impl Node {
         }
         match packet {
             Packet::Hello(hello) => self.on_hello(link, hello),
-            Packet::Welcome { start } => self.on_welcome(link, start),
+            Packet::Welcome { incarnation } => self.on_welcome(link, incarnation),
             Packet::Stale(reason) => self.on_stale(link, reason),
-            Packet::Promised { cluster, logs } => self.on_promised(link, cluster, &logs),
+            Packet::AckWatermarks { cluster, logs } => {
+                self.on_acknowledged_positions(link, cluster, &logs)
+            }
             Packet::SqliteVersions(reports) => {
                 if self.sqlite_versions.on_sqlite_versions(view!(self), peer, &reports) {
-                    self.refresh_all_terms();
+                    self.refresh_all_policies();
                 }
             }
             // All other packets require that the peer's incarnation is durably recorded.
             _ if !accepted => self.counters.messages_dropped += 1,
-            Packet::Info(info) => {
+            Packet::PeerInfo(info) => {
                 let leaving = info.leaving;
-                if let Some(held) = self.links.all.get_mut(&link) {
-                    held.info = Some(info.clone());
+                if let Some(link_state) = self.links.all.get_mut(&link) {
+                    link_state.info = Some(info.clone());
                 }
                 if leaving {
                     self.on_peer_leaving();
@@ -424,7 +427,7 @@ impl Node {
             }
             Packet::LocalPeers(peers) => self.on_local_peers(link, peers),
             Packet::Merge(message) => self.on_merge_message(link, peer, message),
-            Packet::Document(document) => self.on_document(*document),
+            Packet::RelayedConfig(document) => self.on_relayed_config(*document),
             Packet::Raft { cluster, log, message } => {
                 let ours = Some(cluster) == self.identity.cluster;
                 match &mut self.raft {
@@ -481,11 +484,18 @@ impl Node {
             Packet::BarrierReached { id } => {
                 self.requests.barriers.confirm(self.now, CommandId(id), peer);
             }
-            Packet::Measure { id } => self.measuring.on_measure(context!(self), link, peer, id),
-            Packet::Measured { id, measures } => {
-                self.measuring.on_measured(context!(self), (Some(link), peer), id, *measures);
+            Packet::StatsRequest { id } => {
+                self.stats_collector.on_stats_request(context!(self), link, peer, id)
             }
-            Packet::Alive { heard } => self.detector.report(peer, &heard, self.now),
+            Packet::StatsResponse { id, stats } => {
+                self.stats_collector.on_stats_response(
+                    context!(self),
+                    (Some(link), peer),
+                    id,
+                    *stats,
+                );
+            }
+            Packet::Alive { heard } => self.detector.record_report(peer, &heard, self.now),
             Packet::Request { id, request } => self.on_peer_request(link, peer, id, request),
             Packet::Response { id, response } => self.on_response(link, peer, id, response),
         }
@@ -493,7 +503,7 @@ impl Node {
 
     fn on_persisted(&mut self, id: crate::ids::PersistId) {
         let (tickets, then) = self.persist.complete(id);
-        self.drop_logs();
+        self.advance_dropped_shards();
         let now = self.now;
         if !then.is_empty() {
             self.schedule.mark_dirty();
@@ -510,25 +520,25 @@ impl Node {
         }
         for then in then {
             match then {
-                Then::Started => {
+                AfterPersist::IncarnationDurable => {
                     self.identity.mark_start_durable();
                     self.discovery.begin(self.now);
                     self.schedule.dial_at(self.now);
                     self.send_hellos();
                 }
-                Then::Remembered { link, peer, start } => {
-                    self.on_incarnation_persisted(link, peer, start)
+                AfterPersist::PeerIncarnationDurable { link, peer, incarnation } => {
+                    self.on_incarnation_persisted(link, peer, incarnation)
                 }
-                Then::Founded => self.on_founded(),
-                Then::Joined => self.identity.mark_cluster_durable(),
-                Then::Begun(log) => self.on_begun(log),
+                AfterPersist::Bootstrapped => self.on_bootstrapped(),
+                AfterPersist::Joined => self.identity.mark_cluster_durable(),
+                AfterPersist::ShardLogInitialized(log) => self.on_shard_log_initialized(log),
             }
         }
     }
 
     /// Detects a pause of the process from a late input, and keeps it from counting as silence of
     /// the peers.
-    fn notice_pause(&mut self) {
+    fn detect_pause(&mut self) {
         let now = self.now;
         let late = self.schedule.due().map_or(Duration::ZERO, |due| now.since(due));
         if late <= self.config.timings.pause {
@@ -537,10 +547,10 @@ impl Node {
         self.schedule.mark_dirty();
         let ms = u64::try_from(late.as_millis()).unwrap_or(u64::MAX);
         self.out.push_back(Output::Event(Event::Paused { ms }));
-        self.detector.absolve(now, late);
-        self.coordinator.absolve(now, late);
+        self.detector.discount_pause(now, late);
+        self.coordinator.discount_pause(now, late);
         for link in self.links.all.values_mut() {
-            link.heard = now;
+            link.last_heard = now;
         }
         if let Some(raft) = &mut self.raft {
             raft.paused(now);
@@ -552,21 +562,21 @@ impl Node {
     }
 
     fn open_log(&mut self, recovered: RecoveredLog) {
-        self.raft = Some(self.new_replica(LogId::CONFIGURATION, recovered));
+        self.raft = Some(self.new_raft(LogId::CONFIGURATION, recovered));
     }
 
     /// Creates the local Raft instance of a log.
-    fn new_replica(&mut self, log: LogId, recovered: RecoveredLog) -> Raft {
+    fn new_raft(&mut self, log: LogId, recovered: RecoveredLog) -> Raft {
         if recovered.damaged {
             self.out.push_back(Output::Event(Event::Damaged { log }));
         }
         let timings = &self.config.timings;
-        let settings = Settings {
+        let settings = RaftSettings {
             node: self.id(),
             log,
-            content: match log {
-                LogId::CONFIGURATION => Content::InSnapshots,
-                _ => Content::Apart,
+            snapshot_data: match log {
+                LogId::CONFIGURATION => SnapshotData::Inline,
+                _ => SnapshotData::External,
             },
             heartbeat: timings.heartbeat,
             election_min: timings.election_min,

@@ -14,12 +14,12 @@ use crate::time::Time;
 /// A request expires after this long without a donor, counting only time in which this node could
 /// receive. A donor may never catch up with this copy, and a much later resync would surprise the
 /// operator.
-const ORDERED: Duration = Duration::from_secs(30);
+const RESYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The status of an operator's request for a full resync.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum CopyOrder {
+pub enum ResyncStatus {
     /// Pending: the transfer starts when a transfer slot and a donor are available.
     Stands,
     /// The resync failed for this reason. The copy is unchanged.
@@ -28,75 +28,76 @@ pub enum CopyOrder {
 
 /// Details about a local copy that appear in this node's status but not in its reports to peers.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct OwnCopy {
+pub struct LocalCopyStatus {
     /// The live generation. It changes with every installed snapshot.
     pub generation: Option<Generation>,
     /// The last resync request, unless it succeeded.
-    pub order: Option<CopyOrder>,
+    pub order: Option<ResyncStatus>,
 }
 
 #[derive(Debug)]
-struct Standing {
-    lapses: Time,
+struct PendingResync {
+    deadline: Time,
     /// The error from the last donor tried.
-    refused: Option<String>,
+    last_error: Option<String>,
 }
 
 /// Pending and failed resync requests, by shard.
 #[derive(Default, Debug)]
-pub(super) struct Orders {
-    standing: BTreeMap<LogId, Standing>,
+pub(super) struct ResyncRequests {
+    pending: BTreeMap<LogId, PendingResync>,
     failed: BTreeMap<LogId, String>,
 }
 
-impl Orders {
-    pub(super) fn give(&mut self, log: LogId, now: Time) {
+impl ResyncRequests {
+    pub(super) fn request(&mut self, log: LogId, now: Time) {
         self.failed.remove(&log);
-        self.standing.insert(log, Standing { lapses: now + ORDERED, refused: None });
+        self.pending
+            .insert(log, PendingResync { deadline: now + RESYNC_TIMEOUT, last_error: None });
     }
 
-    pub(super) fn stands(&self, log: LogId) -> bool {
-        self.standing.contains_key(&log)
+    pub(super) fn is_pending(&self, log: LogId) -> bool {
+        self.pending.contains_key(&log)
     }
 
     /// Forgets the request after it succeeded or its shard was dropped.
-    pub(super) fn end(&mut self, log: LogId) {
-        self.standing.remove(&log);
+    pub(super) fn clear(&mut self, log: LogId) {
+        self.pending.remove(&log);
         self.failed.remove(&log);
     }
 
     /// Marks the pending request as failed. Returns whether there was one.
     pub(super) fn fail(&mut self, log: LogId, reason: &str) -> bool {
-        let stood = self.standing.remove(&log).is_some();
-        if stood {
+        let was_pending = self.pending.remove(&log).is_some();
+        if was_pending {
             self.failed.insert(log, reason.to_owned());
         }
-        stood
+        was_pending
     }
 
     /// Records that a donor refused or aborted the transfer.
-    pub(super) fn refused(&mut self, log: LogId, reason: &str) {
-        if let Some(order) = self.standing.get_mut(&log) {
-            order.refused = Some(reason.to_owned());
+    pub(super) fn record_donor_error(&mut self, log: LogId, reason: &str) {
+        if let Some(order) = self.pending.get_mut(&log) {
+            order.last_error = Some(reason.to_owned());
         }
     }
 
     /// Restarts the request's timeout.
     pub(super) fn renew(&mut self, log: LogId, now: Time) {
-        if let Some(order) = self.standing.get_mut(&log) {
-            order.lapses = now + ORDERED;
+        if let Some(order) = self.pending.get_mut(&log) {
+            order.deadline = now + RESYNC_TIMEOUT;
         }
     }
 
     /// The failure message if the request has expired.
-    pub(super) fn lapses(&self, log: LogId, now: Time) -> Option<String> {
-        let order = self.standing.get(&log).filter(|order| order.lapses <= now)?;
+    pub(super) fn expiry_reason(&self, log: LogId, now: Time) -> Option<String> {
+        let order = self.pending.get(&log).filter(|order| order.deadline <= now)?;
         let none = "no other server's copy is as up to date as this one".to_owned();
-        Some(order.refused.clone().unwrap_or(none) + "; the resync request expired")
+        Some(order.last_error.clone().unwrap_or(none) + "; the resync request expired")
     }
 
-    pub(super) fn of(&self, log: LogId) -> Option<CopyOrder> {
-        let failed = || self.failed.get(&log).cloned().map(CopyOrder::Failed);
-        if self.stands(log) { Some(CopyOrder::Stands) } else { failed() }
+    pub(super) fn status(&self, log: LogId) -> Option<ResyncStatus> {
+        let failed = || self.failed.get(&log).cloned().map(ResyncStatus::Failed);
+        if self.is_pending(log) { Some(ResyncStatus::Stands) } else { failed() }
     }
 }

@@ -2,24 +2,24 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::{Index, LinkId, LogId, NodeId, PersistId, Start};
+use crate::ids::{Incarnation, Index, LinkId, LogId, NodeId, PersistId};
 use crate::raft::Ticket;
 use crate::storage::StorageOp;
 
 /// An action to run when one of the node's own writes is durable. Raft holds back its own messages
 /// separately.
 #[derive(Clone, Debug)]
-pub(super) enum Then {
+pub(super) enum AfterPersist {
     /// This node's incarnation is durable, so it may contact peers.
-    Started,
+    IncarnationDurable,
     /// A peer's incarnation is durable, so its link may be accepted.
-    Remembered { link: LinkId, peer: NodeId, start: Start },
+    PeerIncarnationDurable { link: LinkId, peer: NodeId, incarnation: Incarnation },
     /// The first entries of a new cluster are durable.
-    Founded,
+    Bootstrapped,
     /// The id of the joined cluster is durable.
     Joined,
     /// The first entry of a shard's log is durable.
-    Begun(LogId),
+    ShardLogInitialized(LogId),
 }
 
 /// The writes of one Raft log.
@@ -31,30 +31,30 @@ pub(super) struct LogBatch {
 }
 
 #[derive(Debug)]
-struct Flight {
+struct InFlightBatch {
     id: PersistId,
     /// The configuration log's commit index that this batch persists.
     commit: Index,
     tickets: Vec<(LogId, Ticket)>,
-    then: Vec<Then>,
+    actions: Vec<AfterPersist>,
 }
 
 /// The open batch and the batches in flight.
 #[derive(Default, Debug)]
-pub(super) struct Persist {
+pub(super) struct PersistQueue {
     next: PersistId,
     ops: Vec<StorageOp>,
-    then: Vec<Then>,
-    flights: VecDeque<Flight>,
+    actions: Vec<AfterPersist>,
+    in_flight: VecDeque<InFlightBatch>,
     /// The durable commit index of the configuration log, which a restart will recover.
     pub(super) commit: Index,
 }
 
-impl Persist {
+impl PersistQueue {
     /// Adds a write to the open batch, with an optional action to run once it is durable.
-    pub(super) fn push(&mut self, op: StorageOp, then: Option<Then>) {
+    pub(super) fn push(&mut self, op: StorageOp, action: Option<AfterPersist>) {
         self.ops.push(op);
-        self.then.extend(then);
+        self.actions.extend(action);
     }
 
     /// Whether the open batch is empty.
@@ -74,25 +74,25 @@ impl Persist {
             return None;
         }
         self.next = PersistId(self.next.0 + 1);
-        let then = std::mem::take(&mut self.then);
-        let commit = ops.iter().filter_map(commit_said).max().unwrap_or_default();
-        self.flights.push_back(Flight { id: self.next, commit, tickets, then });
+        let actions = std::mem::take(&mut self.actions);
+        let commit = ops.iter().filter_map(config_commit_in).max().unwrap_or_default();
+        self.in_flight.push_back(InFlightBatch { id: self.next, commit, tickets, actions });
         Some((self.next, ops))
     }
 
     /// Completes batch `id`. Returns its Raft tickets and the actions to run.
-    pub(super) fn complete(&mut self, id: PersistId) -> (Vec<(LogId, Ticket)>, Vec<Then>) {
-        let flight = self.flights.pop_front();
-        let flight =
-            flight.unwrap_or_else(|| unreachable!("a batch completed, but none was in flight"));
-        assert_eq!(flight.id, id, "batches become durable in order");
-        self.commit = self.commit.max(flight.commit);
-        (flight.tickets, flight.then)
+    pub(super) fn complete(&mut self, id: PersistId) -> (Vec<(LogId, Ticket)>, Vec<AfterPersist>) {
+        let batch = self.in_flight.pop_front();
+        let batch =
+            batch.unwrap_or_else(|| unreachable!("a batch completed, but none was in flight"));
+        assert_eq!(batch.id, id, "batches become durable in order");
+        self.commit = self.commit.max(batch.commit);
+        (batch.tickets, batch.actions)
     }
 }
 
 /// The configuration log's commit index that `op` records, if any.
-fn commit_said(op: &StorageOp) -> Option<Index> {
+fn config_commit_in(op: &StorageOp) -> Option<Index> {
     match op {
         StorageOp::HardState { log: LogId::CONFIGURATION, state } => Some(state.commit),
         StorageOp::Snapshot { log: LogId::CONFIGURATION, snapshot, .. } => Some(snapshot.index),

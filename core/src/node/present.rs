@@ -13,53 +13,53 @@ use crate::configuration::Configuration;
 use crate::ids::LinkId;
 use crate::marks::sometimes;
 use crate::protocol::Protocol;
-use crate::wire::{Info, Packet};
+use crate::wire::{Packet, PeerInfo};
 
 impl Node {
     /// Sends the configuration to a removed peer, once per version.
-    pub(super) fn send_document(&mut self, id: LinkId) {
-        let (Some(document), Some(cluster)) = (&self.document, self.identity.known_cluster())
+    pub(super) fn relay_config(&mut self, id: LinkId) {
+        let (Some(config), Some(cluster)) = (&self.cluster_config, self.identity.known_cluster())
         else {
             return;
         };
         let Some(link) = self.links.all.get_mut(&id).filter(|link| link.usable()) else { return };
-        let was_here =
-            |theirs: &Info| theirs.cluster == Some(cluster) && theirs.version < document.version;
-        if document.servers.contains_key(&link.peer)
-            || !link.info.as_ref().is_some_and(was_here)
-            || link.document_sent >= document.version
+        let is_behind =
+            |info: &PeerInfo| info.cluster == Some(cluster) && info.version < config.version;
+        if config.servers.contains_key(&link.peer)
+            || !link.info.as_ref().is_some_and(is_behind)
+            || link.config_sent >= config.version
         {
             return;
         }
-        if !link.speaks(Protocol::DOCUMENT) {
-            sometimes!(OlderReleaseSpared);
+        if !link.supports(Protocol::CONFIG_RELAY) {
+            sometimes!(PacketWithheldFromOlderRelease);
             return;
         }
-        link.document_sent = document.version;
-        let document = Box::new(Configuration::clone(document));
-        self.send_packet(id, &Packet::Document(document));
+        link.config_sent = config.version;
+        let config = Box::new(Configuration::clone(config));
+        self.send_packet(id, &Packet::RelayedConfig(config));
     }
 
-    pub(super) fn on_document(&mut self, document: Configuration) {
-        let known = self.present().map(|known| known.version).unwrap_or_default();
-        if Some(document.cluster) != self.identity.cluster
-            || document.dissolved_into.is_some()
-            || document.version <= known
-            || document.servers.contains_key(&self.id())
+    pub(super) fn on_relayed_config(&mut self, config: Configuration) {
+        let known = self.latest_config().map(|known| known.version).unwrap_or_default();
+        if Some(config.cluster) != self.identity.cluster
+            || config.dissolved_into.is_some()
+            || config.version <= known
+            || config.servers.contains_key(&self.id())
         {
             return;
         }
-        let document = Arc::new(document);
-        self.told = Some(Arc::clone(&document));
+        let config = Arc::new(config);
+        self.relayed_config = Some(Arc::clone(&config));
         // The removed node may be an initial voter of a shard that it has not heard of yet.
-        self.adopt_listed(&document);
-        self.shards.hurry_duties(self.now);
+        self.open_placed_shards(&config);
+        self.shards.schedule_leader_tasks(self.now);
     }
 
     /// The newest committed configuration that this node knows: the applied one, or a newer one
     /// relayed after the node's removal.
     #[must_use]
-    pub fn present(&self) -> Option<&Arc<Configuration>> {
-        view!(self).present()
+    pub fn latest_config(&self) -> Option<&Arc<Configuration>> {
+        view!(self).latest_config()
     }
 }

@@ -11,10 +11,10 @@
 
 use super::Node;
 use super::context::{View, view};
-use super::shards::Shards;
+use super::shards::ShardRegistry;
 use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, Term};
 use crate::protocol::Protocol;
-use crate::raft::{Promise, Raft};
+use crate::raft::{AckWatermark, Raft};
 use crate::wire::{LOGS_MAX, Packet, StaleReason};
 
 impl Node {
@@ -25,44 +25,46 @@ impl Node {
     }
 
     /// Sends a peer the log positions that it has acknowledged.
-    pub(super) fn send_promises(&mut self, link: LinkId, peer: NodeId) {
-        let understands = self.links.all.get(&link).is_some_and(|l| l.speaks(Protocol::PROMISED));
-        let Some(cluster) = self.identity.known_cluster().filter(|_| understands) else { return };
-        let made = self.logs().filter_map(|(log, raft)| Some((log, raft.promise_of(peer)?)));
-        let made: Vec<(LogId, Promise)> = made.collect();
-        for logs in made.chunks(LOGS_MAX) {
-            self.send_packet(link, &Packet::Promised { cluster, logs: logs.to_vec() });
+    pub(super) fn send_acknowledged_positions(&mut self, link: LinkId, peer: NodeId) {
+        let supported =
+            self.links.all.get(&link).is_some_and(|l| l.supports(Protocol::ACK_WATERMARKS));
+        let Some(cluster) = self.identity.known_cluster().filter(|_| supported) else { return };
+        let positions =
+            self.logs().filter_map(|(log, raft)| Some((log, raft.ack_watermark(peer)?)));
+        let positions: Vec<(LogId, AckWatermark)> = positions.collect();
+        for logs in positions.chunks(LOGS_MAX) {
+            self.send_packet(link, &Packet::AckWatermarks { cluster, logs: logs.to_vec() });
         }
     }
 
-    pub(super) fn on_promised(
+    pub(super) fn on_acknowledged_positions(
         &mut self,
         link: LinkId,
         cluster: ClusterId,
-        logs: &[(LogId, Promise)],
+        logs: &[(LogId, AckWatermark)],
     ) {
-        let lost = logs
-            .iter()
-            .find_map(|(log, promise)| lost(view!(self), &self.shards, cluster, *log, *promise));
+        let lost = logs.iter().find_map(|(log, promise)| {
+            detect_rollback(view!(self), &self.shards, cluster, *log, *promise)
+        });
         if let Some(reason) = lost {
             self.stop_as_stale(link, reason);
         }
     }
 }
 
-/// The local term and last index of a log of `cluster`. `None` if the local log cannot be compared
+/// The local term and last index of a log of `cluster`. `NotNeeded` if the local log cannot be compared
 /// with past acknowledgements.
-pub(super) fn end_of(
+pub(super) fn log_end(
     cx: &View<'_>,
-    shards: &Shards,
+    shards: &ShardRegistry,
     cluster: ClusterId,
     log: LogId,
 ) -> Option<(Term, Index)> {
-    let nothing = (Term::ZERO, Index::ZERO);
+    let empty = (Term::ZERO, Index::ZERO);
     let Some(own) = cx.identity.known_cluster() else {
         // A node acknowledges nothing before its cluster id is durable, and never loses that id
         // legitimately.
-        return Some(nothing);
+        return Some(empty);
     };
     let end = |raft: &Raft| (!raft.abstains()).then(|| (raft.term(), raft.last_index()));
     // A corrupt configuration log may be too outdated to show which shards were dropped.
@@ -78,18 +80,18 @@ pub(super) fn end_of(
         return (!recovered.damaged).then(|| (term.max(recovered.hard_state.term), last));
     }
     // The log of a dropped shard is deleted only after the drop is durable.
-    let is_dropped = cx.document.is_some_and(|own| own.is_dropped(log));
-    (!is_dropped).then_some(nothing)
+    let is_dropped = cx.cluster_config.is_some_and(|own| own.is_dropped(log));
+    (!is_dropped).then_some(empty)
 }
 
-fn lost(
+fn detect_rollback(
     cx: &View<'_>,
-    shards: &Shards,
+    shards: &ShardRegistry,
     cluster: ClusterId,
     log: LogId,
-    promise: Promise,
+    promise: AckWatermark,
 ) -> Option<StaleReason> {
-    let (term, held) = end_of(cx, shards, cluster, log)?;
-    let reason = StaleReason::LogShrank { acknowledged: promise.index, held };
-    promise.is_broken_by(term, held).then_some(reason)
+    let (term, last_index) = log_end(cx, shards, cluster, log)?;
+    let reason = StaleReason::LogShrank { acknowledged: promise.index, last_index };
+    promise.is_violated_by(term, last_index).then_some(reason)
 }

@@ -11,8 +11,8 @@ use thiserror::Error;
 
 use super::context::{View, view};
 use super::copies::Copies;
-use super::detector::Detector;
-use super::shards::Shards;
+use super::detector::FailureDetector;
+use super::shards::ShardRegistry;
 use super::{NoQuorum, Node, State};
 use crate::configuration::{Configuration, CopyStatus, Rejection, Server, ServerStatus, ShardRef};
 use crate::copies::CopyState;
@@ -78,9 +78,9 @@ pub enum NotReady {
 /// Evaluates the health of single shards.
 struct ShardHealth<'a> {
     cx: &'a View<'a>,
-    shards: &'a Shards,
+    shards: &'a ShardRegistry,
     copies: &'a Copies,
-    detector: &'a Detector,
+    detector: &'a FailureDetector,
 }
 
 impl ShardHealth<'_> {
@@ -90,7 +90,7 @@ impl ShardHealth<'_> {
             && self
                 .copies
                 .report_of(self.cx, self.shards, shard.shard.log, node)
-                .is_none_or(|r| r.state == CopyState::Whole)
+                .is_none_or(|r| r.state == CopyState::Healthy)
     }
 
     /// Whether the local copy is behind, and the shard is healthy enough for it to catch up.
@@ -106,7 +106,7 @@ impl ShardHealth<'_> {
         }
         // Judge by the configuration: right after a start, some links may still be missing.
         let is_up = |node: NodeId| {
-            shard.document.servers.get(&node).is_some_and(|s| s.status == ServerStatus::Online)
+            shard.config.servers.get(&node).is_some_and(|s| s.status == ServerStatus::Online)
         };
         self.has_shard_quorum(shard, is_up)
             && shard.holders().any(|node| node != me && self.has_usable_copy(shard, node))
@@ -198,11 +198,15 @@ impl Node {
         let is_current = |config: &&Configuration| {
             let own = config.servers.get(&self.id());
             own.is_some_and(|own| {
-                own.status == ServerStatus::Online && own.start == Some(self.identity.start())
+                own.status == ServerStatus::Online
+                    && own.incarnation == Some(self.identity.incarnation())
             })
         };
-        let config =
-            self.document.as_deref().filter(is_current).ok_or(NotReady::ConfigurationBehind)?;
+        let config = self
+            .cluster_config
+            .as_deref()
+            .filter(is_current)
+            .ok_or(NotReady::ConfigurationBehind)?;
         let expected = config.defaults.expect;
         let missing =
             expected.saturating_sub(u32::try_from(config.servers.len()).unwrap_or(u32::MAX));

@@ -1,4 +1,4 @@
-//! Builds the `Info` packets for peers and the status for operators, and tracks quorum loss.
+//! Builds the `PeerInfo` packets for peers and the status for operators, and tracks quorum loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,24 +11,24 @@ use crate::configuration::Rejection;
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
 use crate::raft::Raft;
 use crate::time::Time;
-use crate::wire::{Info, Packet};
+use crate::wire::{Packet, PeerInfo};
 
-/// The state that every [`Info`] derives from. Peers need an update only when it changes.
+/// The state that every [`PeerInfo`] derives from. Peers need an update only when it changes.
 #[derive(Clone, PartialEq, Debug)]
-struct Basis {
+struct InfoInputs {
     cluster: Option<ClusterId>,
     state: State,
     version: ConfigVersion,
     coordinator: Option<(NodeId, SocketAddr)>,
     damaged: bool,
     membership: Option<Index>,
-    clashes: BTreeMap<ClusterId, Rejection>,
+    conflicts: BTreeMap<ClusterId, Rejection>,
 }
 
 /// On a leader: the index of the current membership, if it is committed and not joint.
-fn settled_membership(raft: &Raft) -> Option<Index> {
+fn committed_membership_index(raft: &Raft) -> Option<Index> {
     let settled = !raft.membership().is_joint() && raft.membership_index() <= raft.commit();
-    (raft.is_settled_leader() && settled).then(|| raft.membership_index())
+    (raft.is_established_leader() && settled).then(|| raft.membership_index())
 }
 
 /// What this node last reported, so that only changes are reported again.
@@ -36,7 +36,7 @@ fn settled_membership(raft: &Raft) -> Option<Index> {
 pub(super) struct Reported {
     leaderless_since: Option<Time>,
     told_no_quorum: Option<NoQuorum>,
-    told_infos: Option<Basis>,
+    told_infos: Option<InfoInputs>,
 }
 
 impl Reported {
@@ -63,43 +63,44 @@ impl Reported {
         Some(lost.map_or(Event::QuorumRestored, Event::NoQuorum))
     }
 
-    /// Returns whether `basis` differs from the previous one.
-    fn update_basis(&mut self, basis: Basis) -> bool {
-        let previous = self.told_infos.replace(basis);
+    /// Returns whether `inputs` differs from the previous one.
+    fn update_basis(&mut self, inputs: InfoInputs) -> bool {
+        let previous = self.told_infos.replace(inputs);
         previous != self.told_infos
     }
 }
 
 impl Node {
-    /// Whether the inputs of this node's `Info` changed since the last call.
-    pub(super) fn news(&mut self) -> bool {
-        let basis = Basis {
+    /// Whether the inputs of this node's `PeerInfo` changed since the last call.
+    pub(super) fn info_changed(&mut self) -> bool {
+        let inputs = InfoInputs {
             cluster: self.identity.known_cluster(),
             state: self.state,
-            version: self.document.as_ref().map(|d| d.version).unwrap_or_default(),
+            version: self.cluster_config.as_ref().map(|d| d.version).unwrap_or_default(),
             coordinator: self.known_coordinator(),
             damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
-            membership: self.raft.as_ref().and_then(settled_membership),
-            clashes: self.bring.clashes(),
+            membership: self.raft.as_ref().and_then(committed_membership_index),
+            conflicts: self.import_source.conflicts(),
         };
-        self.reported.update_basis(basis)
+        self.reported.update_basis(inputs)
     }
 
     /// The logs led by this node that have committed the exclusion of a removed `peer`. The peer
     /// may be waiting for that before it stops.
-    fn released(&self, peer: NodeId, theirs: Option<&Info>) -> BTreeSet<LogId> {
+    fn logs_excluding(&self, peer: NodeId, peer_info: Option<&PeerInfo>) -> BTreeSet<LogId> {
         let own = self.identity.known_cluster();
-        let was_here = own.is_some() && theirs.is_some_and(|info| info.cluster == own);
-        if !was_here || self.document.is_none() || view!(self).is_server(peer) {
+        let same_cluster = own.is_some() && peer_info.is_some_and(|info| info.cluster == own);
+        if !same_cluster || self.cluster_config.is_none() || view!(self).is_server(peer) {
             return BTreeSet::new();
         }
-        let without =
-            |raft: &Raft| settled_membership(raft).is_some() && !raft.membership().contains(peer);
+        let without = |raft: &Raft| {
+            committed_membership_index(raft).is_some() && !raft.membership().contains(peer)
+        };
         self.logs().filter(|(_, raft)| without(raft)).map(|(log, _)| log).collect()
     }
 
     /// Tells removed servers which logs no longer need them.
-    pub(super) fn tell_released(&mut self) {
+    pub(super) fn notify_removed_peers(&mut self) {
         let out = self.links.all.iter().filter(|(_, link)| !view!(self).is_server(link.peer));
         let out: Vec<LinkId> = out.map(|(id, _)| *id).collect();
         for link in out {
@@ -107,43 +108,44 @@ impl Node {
         }
     }
 
-    fn info_for(&self, peer: NodeId, theirs: Option<&Info>) -> Info {
-        let document = self.document.as_ref();
-        let other = theirs.and_then(|info| info.cluster);
-        let absorption = other.and_then(|c| document.and_then(|d| d.absorbed.get(&c)));
+    fn info_for(&self, peer: NodeId, peer_info: Option<&PeerInfo>) -> PeerInfo {
+        let config = self.cluster_config.as_ref();
+        let other = peer_info.and_then(|info| info.cluster);
+        let absorption = other.and_then(|c| config.and_then(|d| d.absorbed.get(&c)));
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-        Info {
+        PeerInfo {
             cluster: self.identity.known_cluster(),
             seeking: view!(self).is_seeking(),
-            version: document.map(|d| d.version).unwrap_or_default(),
-            servers: document.map_or(0, |d| count(d.servers.len())),
-            databases: document.map_or(0, |d| count(d.databases_promised())),
+            version: config.map(|d| d.version).unwrap_or_default(),
+            servers: config.map_or(0, |d| count(d.servers.len())),
+            databases: config.map_or(0, |d| count(d.database_count_with_reserved())),
             coordinator: self.known_coordinator(),
-            you_are_member: document.is_some_and(|d| d.servers.contains_key(&peer)),
-            you_were_removed: document.is_some_and(|d| d.expelled.contains_key(&peer)),
-            released: self.released(peer, theirs),
+            you_are_member: config.is_some_and(|d| d.servers.contains_key(&peer)),
+            you_were_removed: config.is_some_and(|d| d.expelled.contains_key(&peer)),
+            released: self.logs_excluding(peer, peer_info),
             leaving: self.state == State::Leaving,
             your_cluster: absorption.copied(),
             damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
-            clash: other.and_then(|cluster| self.bring.refused_by(cluster).cloned()),
+            import_conflict: other
+                .and_then(|cluster| self.import_source.rejection_from(cluster).cloned()),
         }
     }
 
     pub(super) fn send_info(&mut self, id: LinkId) {
         let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
         let info = self.info_for(link.peer, link.info.as_ref());
-        self.send_document(id);
+        self.relay_config(id);
         let Some(link) = self.links.all.get(&id) else { return };
         if link.info_sent.as_ref() != Some(&info) {
             if let Some(link) = self.links.all.get_mut(&id) {
                 link.info_sent = Some(info.clone());
             }
-            self.send_packet(id, &Packet::Info(info));
+            self.send_packet(id, &Packet::PeerInfo(info));
         }
         self.send_local_peers(id);
     }
 
-    /// Sends an `Info` to every peer for which it has changed.
+    /// Sends an `PeerInfo` to every peer for which it has changed.
     pub(super) fn send_infos(&mut self) {
         let links: Vec<LinkId> = self.links.all.keys().copied().collect();
         for link in links {
@@ -151,7 +153,7 @@ impl Node {
         }
     }
 
-    /// Describes the missing quorum. `None` while there is a coordinator, or while an ordinary
+    /// Describes the missing quorum. `NotNeeded` while there is a coordinator, or while an ordinary
     /// election could explain its absence.
     #[must_use]
     pub(super) fn no_quorum(&self) -> Option<NoQuorum> {
@@ -165,18 +167,19 @@ impl Node {
             return None; // The cluster continues without this node, which no longer hears from the leader.
         }
         let me = self.id();
-        let here = |node: NodeId| {
-            let heard = self.detector.last(node).is_some_and(|at| self.now.since(at) < limit);
+        let reachable = |node: NodeId| {
+            let heard = self.detector.last_heard(node).is_some_and(|at| self.now.since(at) < limit);
             // A node with a corrupt log cannot vote, so it counts as missing.
             node == me || heard && !self.links.info(node).is_some_and(|info| info.damaged)
         };
-        let name =
-            |node: NodeId| self.document.as_ref().map_or_else(|| node.short(), |d| d.name_of(node));
+        let name = |node: NodeId| {
+            self.cluster_config.as_ref().map_or_else(|| node.short(), |d| d.name_of(node))
+        };
         let voters = raft.membership().voters();
-        let missing: Vec<NodeId> = voters.iter().filter(|v| !here(**v)).copied().collect();
+        let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(**v)).copied().collect();
         let tie = raft.membership().incoming.tie_breaker.filter(|tie| missing.contains(tie));
         let enough = |tie: NodeId| {
-            crate::raft::Quorum::of(raft.membership()).is_met(|node| here(node) || node == tie)
+            crate::raft::Quorum::of(raft.membership()).is_met(|node| reachable(node) || node == tie)
         };
         let advice = advice::recovery_advice(view!(self), &self.joining, &missing).map(Box::new);
         let mut names: Vec<String> = missing.into_iter().map(name).collect();
@@ -202,8 +205,8 @@ impl Node {
     #[must_use]
     pub fn status(&self, now: Time) -> Status {
         let raft = self.raft.as_ref();
-        let document = self.document.as_ref();
-        let expect = document.filter(|d| !d.expect_met).map(|d| {
+        let config = self.cluster_config.as_ref();
+        let expect = config.filter(|d| !d.expect_met).map(|d| {
             let present = u32::try_from(d.servers.len()).unwrap_or(u32::MAX);
             (d.defaults.expect.saturating_sub(present), d.defaults.expect)
         });
@@ -216,7 +219,7 @@ impl Node {
             cluster: self.identity.known_cluster(),
             term: raft.map(|r| r.term()).unwrap_or_default(),
             coordinator: raft.and_then(|r| r.leader()),
-            configuration: document.cloned(),
+            configuration: config.cloned(),
             voters: raft.map(|r| r.membership().voters().into_iter().collect()).unwrap_or_default(),
             tie_breaker: raft.and_then(|r| r.membership().incoming.tie_breaker),
             joint: raft.is_some_and(|r| r.membership().is_joint()),
@@ -238,11 +241,11 @@ impl Node {
             expect,
             damaged: raft.is_some_and(|r| r.abstains())
                 || self.shards().any(|(_, shard)| shard.log().abstains()),
-            start: self.identity.started().then_some(self.identity.start()),
+            start: self.identity.incarnation_durable().then_some(self.identity.incarnation()),
             last_index: raft.map(|r| r.last_index().0).unwrap_or_default(),
             commit: raft.map(|r| r.commit().0).unwrap_or_default(),
             copies: self.copies.known_copies(view!(self), &self.shards, |_| true),
-            own_copies: self.copies.receiver.own_copies(&self.shards),
+            own_copies: self.copies.receiver.local_copy_statuses(&self.shards),
             stuck: self.stuck_shards(),
             counters: super::Counters {
                 campaigns: raft.map(|r| r.campaigns()).unwrap_or_default(),

@@ -12,29 +12,29 @@ use crate::raft;
 use crate::wire::Request;
 
 /// Rejects a command that does not fit in a log entry. Imported databases can have very many rules.
-pub(super) fn too_large(said: &Bytes) -> Option<Rejection> {
-    let (bytes, max) = (said.len(), raft::ENTRY_BYTES_MAX);
-    (bytes > max).then_some(Rejection::DocumentFull { bytes, max })
+pub(super) fn too_large(encoded: &Bytes) -> Option<Rejection> {
+    let (bytes, max) = (encoded.len(), raft::ENTRY_BYTES_MAX);
+    (bytes > max).then_some(Rejection::ConfigTooLarge { bytes, max })
 }
 
 /// Whether `from` may make this request. Any node may ask to join. Only servers may make operator
 /// changes, and only nodes of this cluster may report as a shard's leader. A merge request must
 /// come from a member of the cluster that it names.
-pub(super) fn may_ask(cx: &View<'_>, from: NodeId, what: &Request) -> bool {
+pub(super) fn is_authorized(cx: &View<'_>, from: NodeId, request: &Request) -> bool {
     let is_server = cx.is_server(from);
-    match what {
+    match request {
         Request::Join { .. } => true,
         Request::Leave => is_server,
-        Request::Change(ConfigCommand::SetCopy { .. } | ConfigCommand::Born { .. }) => {
+        Request::Change(ConfigCommand::SetCopy { .. } | ConfigCommand::LogInitialized { .. }) => {
             // A removed server may lead a shard until another can take over.
             let known = cx.identity.known_cluster();
             is_server || cx.links.info(from).is_some_and(|info| info.cluster == known)
         }
-        Request::Change(command) => is_server && command.is_of_operator(),
+        Request::Change(command) => is_server && command.is_operator_command(),
         Request::Dissolve { into: cluster, .. }
-        | Request::Bring { cluster, .. }
-        | Request::GiveWay { cluster, .. }
-        | Request::Unbring { cluster, .. } => {
+        | Request::ReserveImport { cluster, .. }
+        | Request::Yield { cluster, .. }
+        | Request::CancelImport { cluster, .. } => {
             cx.links.info(from).is_some_and(|info| info.cluster == Some(*cluster))
         }
     }
@@ -43,44 +43,43 @@ pub(super) fn may_ask(cx: &View<'_>, from: NodeId, what: &Request) -> bool {
 /// Rejects a join under the name of a connected server. A new node may replace a server that is
 /// away, whose disk is presumed lost. A connected one is only shutting down and may hold the last
 /// copy of a shard.
-pub(super) fn name_in_use(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+pub(super) fn reject_name_in_use(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
     let ConfigCommand::Join { node, name, .. } = command else { return None };
-    let (holder, server) = cx.document?.by_name(name)?;
-    let here = holder == cx.id() || cx.links.usable(holder).is_some();
-    (holder != *node && here)
+    let (holder, server) = cx.cluster_config?.by_name(name)?;
+    let reachable = holder == cx.id() || cx.links.usable(holder).is_some();
+    (holder != *node && reachable)
         .then(|| Rejection::DuplicateName { name: name.clone(), holder: server.addresses.node })
 }
 
 /// Protects the last copy of a shard, unless its server is unreachable: then only the operator
 /// knows whether it will return.
-pub(super) fn last_copy(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+pub(super) fn reject_last_copy(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
     let gone = match command {
         ConfigCommand::Operator { node, .. } => !cx.raft?.is_active(cx.now, *node),
         _ => false,
     };
-    cx.document.filter(|_| !gone)?.spare_last_copy(command).err()
+    cx.cluster_config.filter(|_| !gone)?.check_last_copy(command).err()
 }
 
 /// Rejects the first database until `--expect` servers have durably recorded their membership. A
 /// node that never learned of its admission could join another cluster and be counted there too.
-pub(super) fn expect_not_met(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
-    let (raft, document) = (cx.raft?, cx.document?);
-    if !matches!(command, ConfigCommand::CreateDatabase { .. }) || !document.databases.is_empty() {
+pub(super) fn reject_below_expected(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+    let (raft, config) = (cx.raft?, cx.cluster_config?);
+    if !matches!(command, ConfigCommand::CreateDatabase { .. }) || !config.databases.is_empty() {
         return None;
     }
     // A voter has acknowledged the log, which a node does only after its membership is durable.
     let bound = |id: &NodeId| {
         raft.membership().is_voter(*id) || raft.matched(*id).is_some_and(|m| m > Index::ZERO)
     };
-    let present = document.servers.keys().filter(|id| bound(id)).count();
-    let (expected, present) =
-        (document.defaults.expect, u32::try_from(present).unwrap_or(u32::MAX));
+    let present = config.servers.keys().filter(|id| bound(id)).count();
+    let (expected, present) = (config.defaults.expect, u32::try_from(present).unwrap_or(u32::MAX));
     (present < expected).then_some(Rejection::ExpectNotMet { expected, present })
 }
 
 /// Rejects removing or demoting a reachable master unless the remaining masters form a quorum. Half
 /// of them suffice, because the tie-breaker can move to a reachable one.
-pub(super) fn masters_away(
+pub(super) fn reject_quorum_loss(
     cx: &View<'_>,
     command: &ConfigCommand,
     after: &Configuration,
@@ -95,19 +94,19 @@ pub(super) fn masters_away(
         } => *node,
         _ => return None,
     };
-    let (raft, before) = (cx.raft?, cx.document?);
+    let (raft, before) = (cx.raft?, cx.cluster_config?);
     let now = cx.now;
     if !raft.is_active(now, node) {
         return None;
     }
     // A master that neither votes nor has caught up cannot take over.
     let able = |id: NodeId| raft.membership().is_voter(id) || raft.is_caught_up(now, id);
-    let here = |id: NodeId| raft.is_active(now, id) && able(id);
+    let reachable = |id: NodeId| raft.is_active(now, id) && able(id);
     // Servers that are shutting down do not count, except this node, which still commits the
     // change.
-    let stays = |id: NodeId| id == cx.id() || here(id) && !is_leaving(id);
-    let (there, missing): (Vec<_>, Vec<_>) = after.masters().partition(|(id, _)| stays(*id));
-    if there.len() >= missing.len() && !there.is_empty() {
+    let stays = |id: NodeId| id == cx.id() || reachable(id) && !is_leaving(id);
+    let (available, missing): (Vec<_>, Vec<_>) = after.masters().partition(|(id, _)| stays(*id));
+    if available.len() >= missing.len() && !available.is_empty() {
         return None;
     }
     let missing = missing.into_iter().map(|(_, s)| s.name.clone()).collect();

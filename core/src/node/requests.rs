@@ -27,12 +27,12 @@ enum Waiter {
     /// A peer's request.
     Peer { link: LinkId, id: u64 },
     /// One of this node's own requests, by id.
-    Own(u64),
+    Local(u64),
 }
 
 /// A response to send once an entry is applied.
 #[derive(Clone, Copy, Debug)]
-struct Owed {
+struct PendingReply {
     to: Waiter,
     /// The server whose leave the entry records. Its response waits until the membership works
     /// without it. All other responses are sent immediately, with a version that includes the
@@ -42,11 +42,11 @@ struct Owed {
 
 /// One of this node's own requests to the coordinator.
 #[derive(Clone, Debug)]
-struct Pending {
-    what: Request,
+struct PendingRequest {
+    request: Request,
     purpose: Purpose,
     deadline: Time,
-    /// The link and send time while the request is in flight. The link is `None` if this node is
+    /// The link and send time while the request is in flight. The link is `NotNeeded` if this node is
     /// the coordinator.
     sent: Option<(Option<LinkId>, Time)>,
     /// Whether an earlier attempt ended without a definite response, so that it may have been
@@ -54,13 +54,13 @@ struct Pending {
     unresolved: bool,
 }
 
-impl Pending {
-    fn maybe_done(&self) -> bool {
+impl PendingRequest {
+    fn may_be_applied(&self) -> bool {
         self.unresolved || self.sent.is_some()
     }
 
     /// Records that the attempt in flight, if any, will get no definite response.
-    fn lose(&mut self) {
+    fn mark_unresolved(&mut self) {
         self.unresolved |= self.sent.take().is_some();
     }
 }
@@ -72,22 +72,22 @@ enum Purpose {
     Leave,
     /// A background request, typically from a shard's leader. The response is ignored; the sender
     /// repeats the request until the configuration shows its effect.
-    Duty,
+    ShardLeaderTask,
 }
 
 /// Outgoing and incoming coordinator requests.
 #[derive(Default, Debug)]
 pub(super) struct Requests {
     last: u64,
-    pending: BTreeMap<u64, Pending>,
-    waiters: BTreeMap<Index, (Term, Vec<Owed>)>,
+    pending: BTreeMap<u64, PendingRequest>,
+    waiters: BTreeMap<Index, (Term, Vec<PendingReply>)>,
     /// Unapplied proposals from shard leaders, keyed by encoded command for deduplication.
-    open: BTreeMap<Bytes, (Index, Term)>,
+    proposed: BTreeMap<Bytes, (Index, Term)>,
     /// Servers whose leave is committed but not yet reflected in the log's membership.
     leaving: BTreeMap<NodeId, Vec<Waiter>>,
     /// Successful commands whose reply waits until this node has applied their version, or until a
     /// deadline.
-    applying: Vec<(CommandId, ConfigVersion, Time)>,
+    awaiting_apply: Vec<(CommandId, ConfigVersion, Time)>,
     next: Option<Time>,
     pub(super) barriers: Barriers,
 }
@@ -95,11 +95,11 @@ pub(super) struct Requests {
 impl Requests {
     pub(super) fn next(&self) -> Option<Time> {
         let next = self.next.filter(|_| !self.pending.is_empty());
-        if self.applying.is_empty() {
+        if self.awaiting_apply.is_empty() {
             return next;
         }
-        let applying = self.applying.iter().map(|(.., until)| *until).min();
-        next.into_iter().chain(applying).min()
+        let awaiting_apply = self.awaiting_apply.iter().map(|(.., until)| *until).min();
+        next.into_iter().chain(awaiting_apply).min()
     }
 
     /// Retries pending requests immediately, because the coordinator may have changed.
@@ -116,16 +116,16 @@ impl Requests {
 
     /// Replies to commands whose version this node has applied, so that the client can read its own
     /// change here.
-    fn tell_applied(&mut self, cx: &mut Context<'_>) {
-        if self.applying.is_empty() {
+    fn reply_to_applied(&mut self, cx: &mut Context<'_>) {
+        if self.awaiting_apply.is_empty() {
             return;
         }
-        let held = cx.document.map(|document| document.version);
+        let local = cx.cluster_config.map(|config| config.version);
         let now = cx.now;
-        let there = |(_, version, until): &(CommandId, ConfigVersion, Time)| {
-            held.is_some_and(|held| held >= *version) || now >= *until
+        let available = |(_, version, until): &(CommandId, ConfigVersion, Time)| {
+            local.is_some_and(|local| local >= *version) || now >= *until
         };
-        let told: Vec<_> = self.applying.extract_if(.., |done| there(done)).collect();
+        let told: Vec<_> = self.awaiting_apply.extract_if(.., |done| available(done)).collect();
         for (id, version, _) in told {
             cx.reply(id, Reply::Done { version });
         }
@@ -133,7 +133,7 @@ impl Requests {
 
     fn mark_sent(&mut self, now: Time, id: u64, link: Option<LinkId>) {
         if let Some(pending) = self.pending.get_mut(&id) {
-            pending.lose();
+            pending.mark_unresolved();
             pending.sent = Some((link, now));
         }
     }
@@ -147,10 +147,10 @@ impl Node {
 
     /// Handles an operator command.
     pub(super) fn on_command(&mut self, id: CommandId, command: Command) {
-        if let Command::Measure { timeout } = command {
+        if let Command::CollectStats { timeout } = command {
             // Allowed in every state: it is read-only, and most useful when the cluster is
             // unhealthy.
-            self.measuring.gather_measures(context!(self), id, timeout);
+            self.stats_collector.collect_stats(context!(self), id, timeout);
             return;
         }
         if let Command::Barrier { version, scope, timeout } = command {
@@ -167,7 +167,7 @@ impl Node {
         } else if matches!(command, Command::Stop) {
             self.leave(Some(id));
             return;
-        } else if self.document.is_none() || self.state != State::Member {
+        } else if self.cluster_config.is_none() || self.state != State::Member {
             let lost = self.no_quorum().filter(|_| self.state == State::Returning);
             let other = CommandError::NotMember { state: self.state };
             Some(lost.map_or(other, CommandError::NoQuorum))
@@ -188,13 +188,13 @@ impl Node {
             self.reply(id, reply);
             return;
         }
-        match self.change_of(command) {
-            Ok(change) => self.begin(Request::Change(change), Purpose::Command(id)),
+        match self.to_config_command(command) {
+            Ok(change) => self.submit_request(Request::Change(change), Purpose::Command(id)),
             Err(rejection) => self.reply(id, Reply::Failed(rejection.into())),
         }
     }
 
-    fn change_of(&self, command: Command) -> Result<ConfigCommand, Rejection> {
+    fn to_config_command(&self, command: Command) -> Result<ConfigCommand, Rejection> {
         let (server, change) = match command {
             Command::RemoveServer { server } => (server, OperatorChange::Remove),
             Command::SetRole { server, role } => (server, OperatorChange::Role(role)),
@@ -204,13 +204,13 @@ impl Node {
             Command::Change(change) => return Ok(change),
             Command::Stop
             | Command::Sync { .. }
-            | Command::Measure { .. }
+            | Command::CollectStats { .. }
             | Command::Barrier { .. }
             | Command::Merge { .. } => {
                 unreachable!("the command is not a configuration change")
             }
         };
-        let named = self.document.as_ref().and_then(|d| d.by_name(&server).map(|(id, _)| id));
+        let named = self.cluster_config.as_ref().and_then(|d| d.by_name(&server).map(|(id, _)| id));
         if let Some(node) = named {
             return Ok(ConfigCommand::Operator { node, name: Some(server), change });
         }
@@ -218,31 +218,31 @@ impl Node {
         Ok(ConfigCommand::Operator { node, name: None, change })
     }
 
-    fn begin(&mut self, what: Request, purpose: Purpose) {
+    fn submit_request(&mut self, request: Request, purpose: Purpose) {
         let id = self.next_request();
         let timings = &self.config.timings;
         let wait = if purpose == Purpose::Leave { timings.leave } else { timings.retry * 10 };
         let deadline = self.now + wait;
-        let pending = Pending { what, purpose, deadline, sent: None, unresolved: false };
+        let pending = PendingRequest { request, purpose, deadline, sent: None, unresolved: false };
         self.requests.pending.insert(id, pending);
         self.requests.next = Some(self.now);
         self.schedule.mark_dirty();
     }
 
-    pub(super) fn begin_duty(&mut self, what: Request) {
+    pub(super) fn submit_shard_request(&mut self, request: Request) {
         if self.requests.pending.len() < PENDING_MAX {
-            self.begin(what, Purpose::Duty);
+            self.submit_request(request, Purpose::ShardLeaderTask);
         }
     }
 
-    pub(super) fn begin_leave(&mut self) {
-        self.begin(Request::Leave, Purpose::Leave);
+    pub(super) fn submit_leave(&mut self) {
+        self.submit_request(Request::Leave, Purpose::Leave);
     }
 
     /// Sends or retries pending requests, and fails those past their deadline.
     pub(super) fn drive_requests(&mut self) {
         let (now, retry) = (self.now, self.config.timings.retry);
-        self.requests.tell_applied(context!(self));
+        self.requests.reply_to_applied(context!(self));
         if self.requests.next.is_none_or(|next| now < next) {
             return;
         }
@@ -251,15 +251,16 @@ impl Node {
         for id in ids {
             let Some(pending) = self.requests.pending.get(&id) else { continue };
             if now >= pending.deadline {
-                self.give_up(id);
+                self.fail_request(id);
                 continue;
             }
             if pending.sent.is_some_and(|(_, at)| now.since(at) < retry * 6) {
                 continue;
             }
-            let once = matches!(&pending.what, Request::Change(command) if command.is_once());
-            if (once && pending.maybe_done()) || self.is_for_others_to_judge(&pending.what) {
-                self.give_up(id);
+            let once = matches!(&pending.request, Request::Change(command) if command.is_unsafe_to_retry());
+            if (once && pending.may_be_applied()) || self.is_stale_online_request(&pending.request)
+            {
+                self.fail_request(id);
                 continue;
             }
             self.send_pending(id);
@@ -268,24 +269,25 @@ impl Node {
 
     /// Whether the request would mark a copy online although this node no longer leads the shard. A
     /// newer leader may have committed entries that the copy lacks.
-    fn is_for_others_to_judge(&self, what: &Request) -> bool {
-        let Request::Change(ConfigCommand::SetCopy { log, status: CopyStatus::Online, .. }) = what
+    fn is_stale_online_request(&self, request: &Request) -> bool {
+        let Request::Change(ConfigCommand::SetCopy { log, status: CopyStatus::Online, .. }) =
+            request
         else {
             return false;
         };
-        self.shards.all.get(log).is_none_or(|held| !held.log().is_leader())
+        self.shards.all.get(log).is_none_or(|local| !local.log().is_leader())
     }
 
     fn send_pending(&mut self, id: u64) {
         let Some(pending) = self.requests.pending.get(&id) else { return };
-        let what = pending.what.clone();
-        if pending.purpose == Purpose::Leave && self.sees_others_off() {
+        let request = pending.request.clone();
+        if pending.purpose == Purpose::Leave && self.must_leave_last() {
             return;
         }
         if self.is_coordinator() {
             self.requests.mark_sent(self.now, id, None);
             let me = self.id();
-            self.on_request(me, Waiter::Own(id), what);
+            self.on_request(me, Waiter::Local(id), request);
             return;
         }
         // A removed node hears from no leader, so it uses the coordinator that peers report.
@@ -294,23 +296,23 @@ impl Node {
             let mut infos = peers
                 .values()
                 .map(|(_, info)| info)
-                .filter(|info| self.joining.says_out(view!(self), info));
+                .filter(|info| self.joining.peer_reports_removal(view!(self), info));
             infos.find_map(|info| info.coordinator).map(|(node, _)| node)
         };
         let coordinator = self.raft.as_ref().and_then(|raft| raft.leader()).or_else(told);
         let link = coordinator.and_then(|node| self.links.usable(node));
         if let Some(link) = link {
             self.requests.mark_sent(self.now, id, Some(link));
-            self.send_packet(link, &Packet::Request { id, request: what });
+            self.send_packet(link, &Packet::Request { id, request });
         }
     }
 
-    fn give_up(&mut self, id: u64) {
+    fn fail_request(&mut self, id: u64) {
         let Some(pending) = self.requests.pending.remove(&id) else { return };
         let Purpose::Command(command) = pending.purpose else { return };
         let no_quorum = self.no_quorum();
         let error = match no_quorum {
-            Some(reason) if !pending.maybe_done() => CommandError::NoQuorum(reason),
+            Some(reason) if !pending.may_be_applied() => CommandError::NoQuorum(reason),
             _ => CommandError::OutcomeUnknown,
         };
         self.reply(command, Reply::Failed(error));
@@ -325,100 +327,121 @@ impl Node {
         let now = self.now;
         self.joining.link_down(now, link);
         self.merge.link_down(link);
-        self.bring.link_down(link);
+        self.import_source.link_down(link);
         for pending in self.requests.pending.values_mut() {
             if pending.sent.is_some_and(|(over, _)| over == Some(link)) {
-                pending.lose();
+                pending.mark_unresolved();
                 self.requests.next = Some(now);
             }
         }
         let keep = |w: &Waiter| !matches!(w, Waiter::Peer { link: of, .. } if *of == link);
         for (_, waiters) in self.requests.waiters.values_mut() {
-            waiters.retain(|owed| keep(&owed.to));
+            waiters.retain(|pending_reply| keep(&pending_reply.to));
         }
         for waiters in self.requests.leaving.values_mut() {
             waiters.retain(keep);
         }
     }
 
-    pub(super) fn on_peer_request(&mut self, link: LinkId, from: NodeId, id: u64, what: Request) {
+    pub(super) fn on_peer_request(
+        &mut self,
+        link: LinkId,
+        from: NodeId,
+        id: u64,
+        request: Request,
+    ) {
         let waiter = Waiter::Peer { link, id };
         if !self.is_coordinator() {
             let coordinator = self.known_coordinator();
-            self.answer(waiter, Response::NotCoordinator { coordinator });
+            self.respond(waiter, Response::NotCoordinator { coordinator });
             return;
         }
-        if !admission::admits(view!(self), link, &what) {
+        if !admission::admits(view!(self), link, &request) {
             // An older release cannot decode the reason; it is in this node's log.
-            if self.links.all.get(&link).is_some_and(|l| l.speaks(crate::Protocol::SAFE_DEFAULTS)) {
-                self.answer(waiter, Response::Refused(Rejection::DefaultPassword));
+            if self.links.all.get(&link).is_some_and(|l| l.supports(crate::Protocol::SAFE_DEFAULTS))
+            {
+                self.respond(waiter, Response::Refused(Rejection::DefaultPassword));
             }
             return;
         }
-        self.on_request(from, waiter, what);
+        self.on_request(from, waiter, request);
     }
 
-    fn on_request(&mut self, from: NodeId, waiter: Waiter, what: Request) {
-        let Some(document) = &self.document else {
-            self.answer(waiter, Response::NotCoordinator { coordinator: None });
+    fn on_request(&mut self, from: NodeId, waiter: Waiter, request: Request) {
+        let Some(config) = &self.cluster_config else {
+            self.respond(waiter, Response::NotCoordinator { coordinator: None });
             return;
         };
-        if !request_checks::may_ask(view!(self), from, &what) {
+        if !request_checks::is_authorized(view!(self), from, &request) {
             let server = from.short();
-            self.answer(waiter, Response::Refused(Rejection::UnknownServer { server }));
+            self.respond(waiter, Response::Refused(Rejection::UnknownServer { server }));
             return;
         }
-        let leaver = matches!(what, Request::Leave).then_some(from);
-        let gives_way = matches!(what, Request::GiveWay { .. });
-        let command = match what {
-            Request::Join { name, addresses, dissolved_from, brings } => {
-                let start = self.links.hello(from).map(|hello| hello.start);
-                ConfigCommand::Join { node: from, name, addresses, start, dissolved_from, brings }
+        let leaver = matches!(request, Request::Leave).then_some(from);
+        let gives_way = matches!(request, Request::Yield { .. });
+        let command = match request {
+            Request::Join { name, addresses, dissolved_from, imports_from } => {
+                let incarnation = self.links.hello(from).map(|hello| hello.incarnation);
+                ConfigCommand::Join {
+                    node: from,
+                    name,
+                    addresses,
+                    incarnation,
+                    dissolved_from,
+                    importer_id: imports_from,
+                }
             }
-            Request::Leave => match document.servers.get(&from).map(|s| s.registration) {
-                Some(configuration::Registration::Dynamic) | None if document.may_go(from) => {
+            Request::Leave => match config.servers.get(&from).map(|s| s.registration) {
+                Some(configuration::Registration::Dynamic) | None
+                    if config.is_auto_removable(from) =>
+                {
                     ConfigCommand::Remove { node: from, reason: RemoveReason::Left }
                 }
                 _ => ConfigCommand::SetStatus {
                     node: from,
                     status: ServerStatus::Away,
                     addresses: None,
-                    start: None,
+                    incarnation: None,
                 },
             },
             Request::Change(command) => command,
-            Request::Bring { cluster, bringing } | Request::GiveWay { cluster, bringing } => {
-                match self.may_take_in(from, cluster, &bringing, gives_way) {
-                    Ok(()) => ConfigCommand::Reserve { cluster, bringing },
+            Request::ReserveImport { cluster, reservation }
+            | Request::Yield { cluster, reservation } => {
+                match self.check_import_request(from, cluster, &reservation, gives_way) {
+                    Ok(()) => ConfigCommand::Reserve { cluster, reservation },
                     Err(rejection) => {
-                        self.answer(waiter, Response::Refused(rejection));
+                        self.respond(waiter, Response::Refused(rejection));
                         return;
                     }
                 }
             }
-            Request::Unbring { cluster, .. } if !document.bringing.contains_key(&cluster) => {
+            Request::CancelImport { cluster, .. }
+                if !config.reservations.contains_key(&cluster) =>
+            {
                 // There is no reservation to release, so repeated requests need no log entry.
-                let (cluster, version) = (document.cluster, document.version);
-                self.answer(waiter, Response::Done { cluster, version });
+                let (cluster, version) = (config.cluster, config.version);
+                self.respond(waiter, Response::Done { cluster, version });
                 return;
             }
-            Request::Unbring { cluster, attempt } => ConfigCommand::Release { cluster, attempt },
-            Request::Dissolve { into, addresses } => match self.may_dissolve(into) {
+            Request::CancelImport { cluster, attempt } => {
+                ConfigCommand::Release { cluster, attempt }
+            }
+            Request::Dissolve { into, addresses } => match self.check_dissolve_request(into) {
                 Ok(()) => ConfigCommand::Dissolve { into, addresses },
                 Err(rejection) => {
-                    self.answer(waiter, Response::Refused(rejection));
+                    self.respond(waiter, Response::Refused(rejection));
                     return;
                 }
             },
         };
-        self.propose_for(Owed { to: waiter, leaver }, &command);
+        self.propose_for(PendingReply { to: waiter, leaver }, &command);
     }
 
     /// Proposes a command for a requester. Rejects it immediately if the current configuration
     /// would.
-    fn propose_for(&mut self, owed: Owed, command: &ConfigCommand) {
-        let waiter = owed.to;
-        let mut trial = self.document.as_deref().cloned();
+    fn propose_for(&mut self, pending_reply: PendingReply, command: &ConfigCommand) {
+        let waiter = pending_reply.to;
+        let mut trial = self.cluster_config.as_deref().cloned();
         match configuration::apply(&mut trial, command) {
             // Joins and reservations are retried faster than a slow disk commits them. The
             // configuration holds only committed state, so a repeat needs no new entry.
@@ -428,48 +451,53 @@ impl Node {
                     ConfigCommand::Join { .. } | ConfigCommand::Reserve { .. }
                 ) =>
             {
-                self.answer_done(waiter);
+                self.respond_done(waiter);
                 return;
             }
             Ok(_) => {}
             Err(rejection) => {
-                self.answer(waiter, Response::Refused(rejection));
+                self.respond(waiter, Response::Refused(rejection));
                 return;
             }
         }
-        let said = encode_command(command);
-        let refused = request_checks::expect_not_met(view!(self), command)
-            .or_else(|| self.is_leaving_with_all(command))
-            .or_else(|| request_checks::name_in_use(view!(self), command))
-            .or_else(|| request_checks::last_copy(view!(self), command))
-            .or_else(|| request_checks::too_large(&said))
+        let encoded = encode_command(command);
+        let refused = request_checks::reject_below_expected(view!(self), command)
+            .or_else(|| self.reject_join_during_merge(command))
+            .or_else(|| request_checks::reject_name_in_use(view!(self), command))
+            .or_else(|| request_checks::reject_last_copy(view!(self), command))
+            .or_else(|| request_checks::too_large(&encoded))
             .or_else(|| {
                 let is_leaving = |node| self.peer_is_leaving(node);
-                request_checks::masters_away(view!(self), command, trial.as_ref()?, is_leaving)
+                request_checks::reject_quorum_loss(
+                    view!(self),
+                    command,
+                    trial.as_ref()?,
+                    is_leaving,
+                )
             });
         if let Some(rejection) = refused {
-            self.answer(waiter, Response::Refused(rejection));
+            self.respond(waiter, Response::Refused(rejection));
             return;
         }
         if self.requests.waiters.len() >= WAITERS_MAX {
-            self.answer(waiter, Response::Unknown);
+            self.respond(waiter, Response::Unknown);
             return;
         }
-        match self.propose_once(command, said) {
+        match self.propose_deduplicated(command, encoded) {
             Some((index, term)) => {
                 let waiters = self.requests.waiters.entry(index).or_insert((term, Vec::new()));
-                waiters.1.push(owed);
+                waiters.1.push(pending_reply);
             }
-            None => self.answer(waiter, Response::NotCoordinator { coordinator: None }),
+            None => self.respond(waiter, Response::NotCoordinator { coordinator: None }),
         }
     }
 
     /// Rejects a join while this cluster is about to dissolve. The node joins the surviving cluster
     /// or retries.
-    fn is_leaving_with_all(&self, command: &ConfigCommand) -> Option<Rejection> {
+    fn reject_join_during_merge(&self, command: &ConfigCommand) -> Option<Rejection> {
         let joins = matches!(command, ConfigCommand::Join { .. });
-        (joins && (self.bring.is_to_go() || self.merge.resolver.is_shrinking()))
-            .then_some(Rejection::Absorbing)
+        (joins && (self.import_source.is_joining_target() || self.merge.resolver.is_shrinking()))
+            .then_some(Rejection::MergeInProgress)
     }
 
     /// Appends a command to the configuration log if this node leads it.
@@ -490,59 +518,64 @@ impl Node {
     /// Shard leaders repeat a request until the configuration reflects it, so with slow commits the
     /// log would grow faster than it is applied. If a later entry undoes the change, the leader
     /// requests it again.
-    fn propose_once(&mut self, command: &ConfigCommand, said: Bytes) -> Option<(Index, Term)> {
-        let what = match command {
+    fn propose_deduplicated(
+        &mut self,
+        command: &ConfigCommand,
+        encoded: Bytes,
+    ) -> Option<(Index, Term)> {
+        let key = match command {
             // Ignore the version in the key: if the pending entry is outdated, the leader sends a
             // new request.
             ConfigCommand::SetCopy { log, node, status, .. } => {
-                let (log, node, status, judged_at) = (*log, *node, *status, ConfigVersion::ZERO);
-                encode_command(&ConfigCommand::SetCopy { log, node, status, judged_at })
+                let (log, node, status, observed_version) =
+                    (*log, *node, *status, ConfigVersion::ZERO);
+                encode_command(&ConfigCommand::SetCopy { log, node, status, observed_version })
             }
-            ConfigCommand::Born { .. } => said.clone(),
-            _ => return self.propose_encoded(said),
+            ConfigCommand::LogInitialized { .. } => encoded.clone(),
+            _ => return self.propose_encoded(encoded),
         };
-        let mut open = std::mem::take(&mut self.requests.open);
-        open.retain(|_, entry| self.is_open(*entry));
-        let entry = match open.get(&what) {
+        let mut open = std::mem::take(&mut self.requests.proposed);
+        open.retain(|_, entry| self.is_entry_pending(*entry));
+        let entry = match open.get(&key) {
             Some(entry) => Some(*entry),
-            None => self.propose_encoded(said),
+            None => self.propose_encoded(encoded),
         };
-        open.extend(entry.map(|entry| (what, entry)));
-        self.requests.open = open;
+        open.extend(entry.map(|entry| (key, entry)));
+        self.requests.proposed = open;
         entry
     }
 
     /// Responds to the requesters waiting for the entry at `index`.
-    pub(super) fn settle_waiters(
+    pub(super) fn resolve_waiters(
         &mut self,
         index: Index,
         term: Term,
         outcome: Option<Result<Applied, Rejection>>,
     ) {
         let Some((expected, waiters)) = self.requests.waiters.remove(&index) else { return };
-        for owed in waiters {
+        for pending_reply in waiters {
             match (&outcome, expected == term) {
-                (Some(Ok(_)), true) => self.settled(owed),
+                (Some(Ok(_)), true) => self.on_request_applied(pending_reply),
                 (Some(Err(rejection)), true) => {
-                    self.answer(owed.to, Response::Refused(rejection.clone()));
+                    self.respond(pending_reply.to, Response::Refused(rejection.clone()));
                 }
-                _ => self.answer(owed.to, Response::Unknown),
+                _ => self.respond(pending_reply.to, Response::Unknown),
             }
         }
     }
 
-    fn settled(&mut self, Owed { to, leaver }: Owed) {
+    fn on_request_applied(&mut self, PendingReply { to, leaver }: PendingReply) {
         match leaver {
             // Respond only once the membership works without the leaving server.
             Some(node) => self.requests.leaving.entry(node).or_default().push(to),
-            None => self.answer_done(to),
+            None => self.respond_done(to),
         }
     }
 
-    fn answer_done(&mut self, waiter: Waiter) {
-        let Some(document) = &self.document else { return };
-        let (cluster, version) = (document.cluster, document.version);
-        self.answer(waiter, Response::Done { cluster, version });
+    fn respond_done(&mut self, waiter: Waiter) {
+        let Some(config) = &self.cluster_config else { return };
+        let (cluster, version) = (config.cluster, config.version);
+        self.respond(waiter, Response::Done { cluster, version });
     }
 
     /// Responds to leave requests once the resulting membership changes are committed.
@@ -559,42 +592,45 @@ impl Node {
             return;
         }
         let leaving = std::mem::take(&mut self.requests.leaving);
-        leaving.into_values().flatten().for_each(|waiter| self.answer_done(waiter));
+        leaving.into_values().flatten().for_each(|waiter| self.respond_done(waiter));
     }
 
     /// Responds `Unknown` to all waiters after a leadership change: their entries may or may not
     /// commit.
-    pub(super) fn forget_waiters(&mut self) {
+    pub(super) fn abort_waiters(&mut self) {
         let waiters = std::mem::take(&mut self.requests.waiters);
         let leaving = std::mem::take(&mut self.requests.leaving);
-        let waiting = waiters.into_values().flat_map(|(_, owed)| owed).map(|owed| owed.to);
+        let waiting = waiters
+            .into_values()
+            .flat_map(|(_, pending_reply)| pending_reply)
+            .map(|pending_reply| pending_reply.to);
         for waiter in waiting.chain(leaving.into_values().flatten()).collect::<Vec<_>>() {
-            self.answer(waiter, Response::Unknown);
+            self.respond(waiter, Response::Unknown);
         }
     }
 
-    fn answer(&mut self, waiter: Waiter, response: Response) {
+    fn respond(&mut self, waiter: Waiter, response: Response) {
         match waiter {
             Waiter::Peer { link, id } => {
                 if self.links.all.contains_key(&link) {
                     self.send_packet(link, &Packet::Response { id, response });
                 }
             }
-            Waiter::Own(id) => self.on_own_response(None, id, response),
+            Waiter::Local(id) => self.on_local_response(None, id, response),
         }
     }
 
     pub(super) fn on_response(&mut self, link: LinkId, from: NodeId, id: u64, response: Response) {
         if self.on_join_response(from, id, &response)
             || self.on_merge_response(from, id, &response)
-            || self.on_bring_response(id, &response)
+            || self.on_reservation_response(id, &response)
         {
             return;
         }
-        self.on_own_response(Some(link), id, response);
+        self.on_local_response(Some(link), id, response);
     }
 
-    fn on_own_response(&mut self, over: Option<LinkId>, id: u64, response: Response) {
+    fn on_local_response(&mut self, over: Option<LinkId>, id: u64, response: Response) {
         let Some(pending) = self.requests.pending.get_mut(&id) else { return };
         let reply = match response {
             Response::Done { version, .. } => Reply::Done { version },
@@ -610,7 +646,7 @@ impl Node {
                 return;
             }
             Response::Unknown => {
-                pending.lose();
+                pending.mark_unresolved();
                 return;
             }
         };
@@ -619,12 +655,12 @@ impl Node {
         match purpose {
             Purpose::Command(command) => match reply {
                 Reply::Done { version } => {
-                    self.requests.applying.push((command, version, deadline));
-                    self.requests.tell_applied(context!(self));
+                    self.requests.awaiting_apply.push((command, version, deadline));
+                    self.requests.reply_to_applied(context!(self));
                 }
                 other => self.reply(command, other),
             },
-            Purpose::Duty => {}
+            Purpose::ShardLeaderTask => {}
             Purpose::Leave => {
                 self.on_left(&reply);
             }

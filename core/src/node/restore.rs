@@ -13,66 +13,69 @@ use rand_core::Rng as _;
 
 use super::Output;
 use super::context::{Context, View};
-use super::copies::{Copies, HOLD};
-use super::shards::Shards;
+use super::copies::{Copies, HOLD_INTERVAL};
+use super::shards::ShardRegistry;
 use super::verify::Completion;
 use crate::copies::{
-    CopyAnswer, CopyCall, CopyMessage, CopyState, Goal, Incoming, IncomingStep, Unneeded,
+    CopyCall, CopyMessage, CopyResult, CopyState, ReceiverAction, SnapshotReceiver, StageSelector,
+    TransferGoal,
 };
 use crate::engine::Fault;
 use crate::ids::{Index, LogId, NodeId, Term};
-use crate::shard::{Name, Placing, Reply, RequestId, RestoreState, ShardError, StageId, Upload};
+use crate::shard::{
+    CopyIdentity, Reply, RequestId, RestoreInstall, RestoreState, ShardError, StageId, Upload,
+};
 use crate::time::Time;
 
 /// The interval for checking active restores.
-const LOOK: Duration = Duration::from_millis(100);
-const REPEAT: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the server with the uploaded file may be unreachable before staging ends.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum length of a failure reason, in characters.
 const REASON_MAX: usize = 200;
 
 /// A restore that this node leads.
 #[derive(Debug)]
-struct Running {
+struct ActiveRestore {
     id: RequestId,
     stage: StageId,
     upload: Upload,
     /// The client's deadline.
-    until: Time,
+    deadline: Time,
     /// When to proceed with the copies that have staged the file, if they are enough.
-    staged_until: Time,
+    staging_deadline: Time,
     staged: BTreeSet<NodeId>,
     failed: BTreeMap<NodeId, String>,
     /// Whether the entry was handed to the shard, which tracks its outcome from then on.
-    put: bool,
-    repeat: Time,
+    proposing: bool,
+    next_resend: Time,
     /// Since when the server with the uploaded file has been unreachable.
-    lost: Option<Time>,
+    source_lost_since: Option<Time>,
 }
 
 /// A restore file that this node is fetching.
 #[derive(Debug)]
-struct Staging {
+struct StagingTransfer {
     stage: StageId,
     leader: NodeId,
-    /// `None` if the file was uploaded to this node.
-    machine: Option<Incoming>,
+    /// `NotNeeded` if the file was uploaded to this node.
+    machine: Option<SnapshotReceiver>,
     /// When the source was last told that the file is still needed.
-    held: Time,
+    last_hold: Time,
 }
 
 /// The restores that this node leads and the files that it stages.
 #[derive(Default, Debug)]
 pub(super) struct Restores {
     last: u64,
-    running: BTreeMap<LogId, Running>,
-    staging: BTreeMap<LogId, Staging>,
+    running: BTreeMap<LogId, ActiveRestore>,
+    staging: BTreeMap<LogId, StagingTransfer>,
     /// The files that this process knows to be staged locally.
     staged: BTreeMap<LogId, StageId>,
     /// For each shard, the term before which staged files have been deleted.
     swept: BTreeMap<LogId, Term>,
-    look: Time,
+    next_check: Time,
 }
 
 impl Restores {
@@ -80,9 +83,10 @@ impl Restores {
         if self.running.is_empty() && self.staging.is_empty() {
             return None;
         }
-        let look = (!self.running.is_empty()).then_some(self.look);
-        let machines = self.staging.values().filter_map(|s| Some(s.machine.as_ref()?.next()));
-        machines.chain(look).min()
+        let next_check = (!self.running.is_empty()).then_some(self.next_check);
+        let machines =
+            self.staging.values().filter_map(|s| Some(s.machine.as_ref()?.next_timeout()));
+        machines.chain(next_check).min()
     }
 
     /// Forgets the state of a dropped shard.
@@ -97,24 +101,26 @@ impl Restores {
     pub(super) fn restore(
         &mut self,
         now: Time,
-        shards: &Shards,
+        shards: &ShardRegistry,
         id: RequestId,
         log: LogId,
         upload: Upload,
-        until: Time,
+        deadline: Time,
     ) -> Result<(), ShardError> {
-        let held = shards.all.get(&log);
-        let error = match held {
-            Some(held) if held.log().is_settled_leader() && !held.log().is_transferring() => {
-                let active = |node: &NodeId| held.log().is_active(now, *node);
+        let local = shards.all.get(&log);
+        let error = match local {
+            Some(local)
+                if local.log().is_established_leader() && !local.log().is_transferring() =>
+            {
+                let active = |node: &NodeId| local.log().is_active(now, *node);
                 let reached: BTreeSet<NodeId> =
-                    held.log().membership().voters().into_iter().filter(active).collect();
+                    local.log().membership().voters().into_iter().filter(active).collect();
                 if self.running.contains_key(&log) {
                     Some(ShardError::Restoring)
-                } else if held.is_ahead_of_log() {
-                    held.lack().map(ShardError::Unavailable)
-                } else if !held.are_enough(&reached) {
-                    let voters = held.log().membership().voters();
+                } else if local.is_ahead_of_log() {
+                    local.blocked_reason().map(ShardError::Unavailable)
+                } else if !local.is_restore_quorum(&reached) {
+                    let voters = local.log().membership().voters();
                     let (count, needed) = (voters.len(), voters.len() / 2 + 1);
                     let missing = voters.into_iter().filter(|n| !reached.contains(n)).collect();
                     Some(ShardError::NoQuorum { missing, needed, voters: count })
@@ -124,52 +130,56 @@ impl Restores {
             }
             _ => Some(ShardError::NotOwner { owner: None }),
         };
-        let (None, Some(held)) = (&error, held) else {
+        let (None, Some(local)) = (&error, local) else {
             return Err(error.unwrap_or(ShardError::NotOwner { owner: None }));
         };
-        let term = held.log().term();
+        let term = local.log().term();
         self.last += 1;
         let stage = StageId { term, number: self.last };
-        let left = until.since(now);
-        let running = Running {
+        let left = deadline.since(now);
+        let running = ActiveRestore {
             id,
             stage,
             upload,
-            until,
-            staged_until: now + left.saturating_sub(left / 4),
+            deadline,
+            staging_deadline: now + left.saturating_sub(left / 4),
             staged: BTreeSet::new(),
             failed: BTreeMap::new(),
-            put: false,
-            repeat: now,
-            lost: None,
+            proposing: false,
+            next_resend: now,
+            source_lost_since: None,
         };
         self.running.insert(log, running);
-        self.look = now;
+        self.next_check = now;
         Ok(())
     }
 
     /// Lets restores and files on their way go on.
     ///
     /// Returns the logs for which [`Self::drive_restore`] is due.
-    pub(super) fn run_restores(&mut self, cx: &mut Context<'_>, shards: &mut Shards) -> Vec<LogId> {
+    pub(super) fn run_restores(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut ShardRegistry,
+    ) -> Vec<LogId> {
         if self.running.is_empty() && self.staging.is_empty() {
             return Vec::new();
         }
         let now = cx.now;
         let logs: Vec<LogId> = self.staging.keys().copied().collect();
         for log in logs {
-            if let Some(Staging { machine: Some(machine), .. }) = self.staging.get_mut(&log)
-                && machine.next() <= now
+            if let Some(StagingTransfer { machine: Some(machine), .. }) = self.staging.get_mut(&log)
+                && machine.next_timeout() <= now
             {
                 machine.tick(now);
             }
             self.hold_upload(cx, log);
             self.drain_staging(cx, shards, log);
         }
-        if self.running.is_empty() || now < self.look {
+        if self.running.is_empty() || now < self.next_check {
             return Vec::new();
         }
-        self.look = now + LOOK;
+        self.next_check = now + CHECK_INTERVAL;
         self.running.keys().copied().collect()
     }
 
@@ -177,7 +187,7 @@ impl Restores {
     pub(super) fn drive_restore(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         copies: &Copies,
         log: LogId,
     ) -> Option<Completion> {
@@ -185,61 +195,63 @@ impl Restores {
         if let Some(shard) = shards.touch(log) {
             shard.defer_handover(cx.now);
         }
-        let reply = match running.put {
-            true => self.follow_restore(cx, shards, copies, log),
-            false => self.gather_stages(cx, shards, log),
+        let reply = match running.proposing {
+            true => self.await_restore_entry(cx, shards, copies, log),
+            false => self.drive_staging(cx, shards, log),
         }?;
         Some((self.running.remove(&log)?.id, reply))
     }
 
     /// Asks the copies to stage the file, and proposes the entry once enough have.
-    fn gather_stages(
+    fn drive_staging(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         log: LogId,
     ) -> Option<Reply> {
         let (now, me) = (cx.now, cx.id());
-        let copies: BTreeSet<NodeId> = match cx.document.and_then(|d| d.shard_of(log)) {
+        let copies: BTreeSet<NodeId> = match cx.cluster_config.and_then(|d| d.shard_of(log)) {
             Some(shard) => shard.shard.copies.keys().copied().collect(),
             None => BTreeSet::new(),
         };
         let reached = |node: &NodeId| *node == me || cx.links.usable(*node).is_some();
-        let here: BTreeSet<NodeId> = copies.into_iter().filter(reached).collect();
-        let (Some(running), Some(held)) = (self.running.get(&log), shards.all.get(&log)) else {
+        let reachable_copies: BTreeSet<NodeId> = copies.into_iter().filter(reached).collect();
+        let (Some(running), Some(local)) = (self.running.get(&log), shards.all.get(&log)) else {
             return Some(Reply::Failed(ShardError::NotOwner { owner: None }));
         };
-        if !held.log().is_settled_leader() || held.log().term() != running.stage.term {
-            let owner = held.log().leader().filter(|leader| *leader != me);
+        if !local.log().is_established_leader() || local.log().term() != running.stage.term {
+            let owner = local.log().leader().filter(|leader| *leader != me);
             return Some(Reply::Failed(ShardError::NotOwner { owner }));
         }
-        let source_is_here = reached(&running.upload.node);
+        let source_reachable = reached(&running.upload.node);
         let (stage, upload) = (running.stage, running.upload);
         let open =
             |node: &&NodeId| !running.staged.contains(*node) && !running.failed.contains_key(*node);
-        let waiting: Vec<NodeId> = here.iter().filter(open).copied().collect();
-        let enough = running.staged.contains(&me) && held.are_enough(&running.staged);
-        let lost = running.lost.is_some_and(|since| now.since(since) >= PATIENCE);
-        let over = waiting.is_empty() || lost || now >= running.staged_until;
+        let waiting: Vec<NodeId> = reachable_copies.iter().filter(open).copied().collect();
+        let enough = running.staged.contains(&me) && local.is_restore_quorum(&running.staged);
+        let lost =
+            running.source_lost_since.is_some_and(|since| now.since(since) >= SOURCE_TIMEOUT);
+        let over = waiting.is_empty() || lost || now >= running.staging_deadline;
         if over && enough {
             let holders = running.staged.clone();
             if let Some(running) = self.running.get_mut(&log) {
-                running.put = true;
+                running.proposing = true;
             }
-            if let Some(held) = shards.touch(log) {
-                held.put_restore(now, stage, holders);
+            if let Some(local) = shards.touch(log) {
+                local.request_restore(now, stage, holders);
             }
             return None;
         }
         if over {
-            let why = self.why_not_staged(cx, log, lost);
-            return self.abort_restore(cx, shards, log, ShardError::NotStaged(why));
+            let reason = self.staging_failure_reason(cx, log, lost);
+            return self.abort_restore(cx, shards, log, ShardError::NotStaged(reason));
         }
-        let again = now >= running.repeat;
+        let again = now >= running.next_resend;
         if let Some(running) = self.running.get_mut(&log) {
-            running.lost = if source_is_here { None } else { running.lost.or(Some(now)) };
+            running.source_lost_since =
+                if source_reachable { None } else { running.source_lost_since.or(Some(now)) };
             if again {
-                running.repeat = now + REPEAT;
+                running.next_resend = now + RESEND_INTERVAL;
             }
         }
         for node in waiting.into_iter().filter(|_| again) {
@@ -252,13 +264,14 @@ impl Restores {
         None
     }
 
-    fn why_not_staged(&self, cx: &View<'_>, log: LogId, lost: bool) -> String {
-        let name = |node: &NodeId| match cx.document {
-            Some(document) => document.name_of(*node),
+    fn staging_failure_reason(&self, cx: &View<'_>, log: LogId, lost: bool) -> String {
+        let name = |node: &NodeId| match cx.cluster_config {
+            Some(config) => config.name_of(*node),
             None => node.short(),
         };
         let Some(running) = self.running.get(&log) else { return String::new() };
-        let failed = running.failed.iter().map(|(node, why)| format!("{}: {why}", name(node)));
+        let failed =
+            running.failed.iter().map(|(node, reason)| format!("{}: {reason}", name(node)));
         let failed: Vec<String> = failed.collect();
         match (lost, failed.is_empty()) {
             (true, _) => format!(
@@ -271,25 +284,25 @@ impl Restores {
     }
 
     /// Waits for the outcome of the restore entry and replies to the client.
-    fn follow_restore(
+    fn await_restore_entry(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         copies: &Copies,
         log: LogId,
     ) -> Option<Reply> {
         let now = cx.now;
-        let (Some(running), Some(held)) = (self.running.get(&log), shards.all.get(&log)) else {
+        let (Some(running), Some(local)) = (self.running.get(&log), shards.all.get(&log)) else {
             return Some(Reply::Failed(ShardError::OutcomeUnknown));
         };
-        let late = now >= running.until;
-        match held.restore_state(running.stage) {
+        let late = now >= running.deadline;
+        match local.restore_state(running.stage) {
             Some(RestoreState::Proposed(at)) => {
-                let (at, raft) = (*at, held.log());
+                let (at, raft) = (*at, local.log());
                 let committed = raft.commit() >= at.index;
                 match raft.term_at(at.index) {
                     Some(term) if committed && term == at.term => {
-                        if have_come_to(cx, shards, copies, log, at.index) {
+                        if restore_reached_quorum(cx, shards, copies, log, at.index) {
                             Some(Reply::Done { at, rows: Vec::new() })
                         } else {
                             late.then_some(Reply::Failed(ShardError::CommittedBelowQuorum { at }))
@@ -317,22 +330,22 @@ impl Restores {
     fn abort_restore(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         log: LogId,
         error: ShardError,
     ) -> Option<Reply> {
         let stage = self.running.get(&log)?.stage;
-        let in_time = shards.touch(log).is_none_or(|held| held.cancel_restore(stage));
+        let in_time = shards.touch(log).is_none_or(|local| local.cancel_restore(stage));
         if !in_time {
             return None;
         }
-        let shard = cx.document.and_then(|document| document.shard_of(log));
+        let shard = cx.cluster_config.and_then(|config| config.shard_of(log));
         let nodes: Vec<NodeId> =
             shard.map(|shard| shard.shard.copies.keys().copied().collect()).unwrap_or_default();
         let me = cx.id();
         for node in nodes {
             if node == me {
-                self.unstage_here(cx, shards, log, stage);
+                self.unstage_locally(cx, shards, log, stage);
             } else {
                 cx.send_copy_message(log, node, CopyMessage::Unstage { stage });
             }
@@ -344,40 +357,40 @@ impl Restores {
     pub(super) fn on_stage(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         leader: NodeId,
         log: LogId,
         stage: StageId,
         upload: Upload,
     ) {
-        let Some(held) = shards.all.get(&log) else {
+        let Some(local) = shards.all.get(&log) else {
             let none = Some("the server has no copy of the shard".to_owned());
-            self.tell_staged(cx, leader, log, stage, none);
+            self.report_staged(cx, leader, log, stage, none);
             return;
         };
-        if stage.term < held.log().term() {
+        if stage.term < local.log().term() {
             return;
         }
         if self.staged.get(&log) == Some(&stage) {
-            self.tell_staged(cx, leader, log, stage, None);
+            self.report_staged(cx, leader, log, stage, None);
             return;
         }
         match self.staging.get(&log) {
-            Some(under_way) if under_way.stage >= stage => return,
+            Some(current) if current.stage >= stage => return,
             Some(_) => self.stop_staging(cx, shards, log),
             None => {}
         }
         let machine = if upload.node == cx.id() {
-            let call = CopyCall::StageOwn { stage, upload: upload.number };
+            let call = CopyCall::StageUpload { stage, upload: upload.number };
             cx.out.push_back(Output::Copy { log, call });
             None
         } else {
             let rate_max = cx.config.shards.and_then(|limits| limits.copy_rate_max);
-            let goal = Goal::Stage { stage, upload: upload.number };
+            let goal = TransferGoal::Stage { stage, upload: upload.number };
             let transfer = cx.rng.next_u64();
-            Some(Incoming::new((transfer, upload.node), goal, rate_max, cx.now))
+            Some(SnapshotReceiver::new((transfer, upload.node), goal, rate_max, cx.now))
         };
-        self.staging.insert(log, Staging { stage, leader, machine, held: cx.now });
+        self.staging.insert(log, StagingTransfer { stage, leader, machine, last_hold: cx.now });
         self.drain_staging(cx, shards, log);
     }
 
@@ -387,36 +400,38 @@ impl Restores {
         let Some(staging) = self.staging.get_mut(&log) else { return };
         let Some(machine) = &staging.machine else { return };
         let Some(after) = machine.base().map(|base| base.index) else { return };
-        if now.since(staging.held) >= HOLD {
-            staging.held = now;
+        if now.since(staging.last_hold) >= HOLD_INTERVAL {
+            staging.last_hold = now;
             let donor = machine.donor();
-            cx.send_copy_message(log, donor, CopyMessage::Hold { after });
+            cx.send_copy_message(log, donor, CopyMessage::RetainLog { after });
         }
     }
 
-    fn stop_staging(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
-        if let Some(Staging { machine: Some(machine), .. }) = self.staging.get_mut(&log) {
+    fn stop_staging(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry, log: LogId) {
+        if let Some(StagingTransfer { machine: Some(machine), .. }) = self.staging.get_mut(&log) {
             machine.end();
         }
         self.drain_staging(cx, shards, log);
         self.staging.remove(&log);
     }
 
-    fn drain_staging(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
-        while let Some(Staging { stage, machine: Some(machine), .. }) = self.staging.get_mut(&log) {
+    fn drain_staging(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry, log: LogId) {
+        while let Some(StagingTransfer { stage, machine: Some(machine), .. }) =
+            self.staging.get_mut(&log)
+        {
             let (stage, donor) = (*stage, machine.donor());
-            let Some(step) = machine.next_step() else { return };
+            let Some(step) = machine.next_action() else { return };
             match step {
-                IncomingStep::Send(message) => cx.send_copy_message(log, donor, message),
-                IncomingStep::Call(call) => cx.out.push_back(Output::Copy { log, call }),
-                IncomingStep::DonorFailed { reason, .. } => {
+                ReceiverAction::Send(message) => cx.send_copy_message(log, donor, message),
+                ReceiverAction::Call(call) => cx.out.push_back(Output::Copy { log, call }),
+                ReceiverAction::DonorFailed { reason, .. } => {
                     self.staging_ended(cx, shards, log, stage, Some(reason));
                 }
-                IncomingStep::Failed(fault) => {
+                ReceiverAction::Failed(fault) => {
                     self.staging_ended(cx, shards, log, stage, Some(fault.to_string()));
                 }
-                IncomingStep::Staged(_) => self.staging_ended(cx, shards, log, stage, None),
-                IncomingStep::Ready { .. } => {}
+                ReceiverAction::Staged(_) => self.staging_ended(cx, shards, log, stage, None),
+                ReceiverAction::Ready { .. } => {}
             }
         }
     }
@@ -424,7 +439,7 @@ impl Restores {
     fn staging_ended(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         log: LogId,
         stage: StageId,
         failed: Option<String>,
@@ -440,10 +455,10 @@ impl Restores {
                 shard.expect_restore(stage);
             }
         }
-        self.tell_staged(cx, leader, log, stage, failed);
+        self.report_staged(cx, leader, log, stage, failed);
     }
 
-    fn tell_staged(
+    fn report_staged(
         &mut self,
         cx: &mut Context<'_>,
         leader: NodeId,
@@ -480,44 +495,44 @@ impl Restores {
                 running.failed.insert(from, reason);
             }
         }
-        self.look = now;
+        self.next_check = now;
     }
 
     /// Deletes a staged file that the leader of its term will never refer to in an entry.
     pub(super) fn on_unstage(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         from: NodeId,
         log: LogId,
         stage: StageId,
     ) {
-        let Some(raft) = shards.all.get(&log).map(|held| held.log()) else { return };
+        let Some(raft) = shards.all.get(&log).map(|local| local.log()) else { return };
         if raft.term() == stage.term && raft.leader() == Some(from) {
-            self.unstage_here(cx, shards, log, stage);
+            self.unstage_locally(cx, shards, log, stage);
         }
     }
 
     /// Deletes a staged file that is no longer needed.
-    pub(super) fn unstage_here(
+    pub(super) fn unstage_locally(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         log: LogId,
         stage: StageId,
     ) {
         if self.staging.get(&log).is_some_and(|staging| staging.stage == stage) {
             self.stop_staging(cx, shards, log);
         }
-        self.staged.retain(|of, held| *of != log || *held != stage);
-        let call = CopyCall::Unstage(Unneeded::One(stage));
+        self.staged.retain(|of, local| *of != log || *local != stage);
+        let call = CopyCall::Unstage(StageSelector::One(stage));
         cx.out.push_back(Output::Copy { log, call });
     }
 
     /// Deletes the files staged in earlier terms once a copy has applied an entry of a later term.
-    pub(super) fn sweep_stages(&mut self, cx: &mut Context<'_>, shards: &mut Shards) {
+    pub(super) fn sweep_stages(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry) {
         let terms = shards.all.iter();
-        let terms = terms.filter_map(|(log, held)| Some((*log, held.applied_term()?)));
+        let terms = terms.filter_map(|(log, local)| Some((*log, local.applied_term()?)));
         let due = |(log, term): &(LogId, Term)| self.swept.get(log) != Some(term);
         let due: Vec<(LogId, Term)> = terms.filter(due).collect();
         for (log, term) in due {
@@ -526,7 +541,7 @@ impl Restores {
             if self.staging.get(&log).is_some_and(|s| s.stage.term < term) {
                 self.stop_staging(cx, shards, log);
             }
-            let call = CopyCall::Unstage(Unneeded::Before(term));
+            let call = CopyCall::Unstage(StageSelector::Before(term));
             cx.out.push_back(Output::Copy { log, call });
         }
     }
@@ -535,13 +550,13 @@ impl Restores {
     pub(super) fn staging_message(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         from: NodeId,
         log: LogId,
         message: CopyMessage,
     ) {
         let now = cx.now;
-        if let Some(Staging { machine: Some(machine), .. }) = self.staging.get_mut(&log)
+        if let Some(StagingTransfer { machine: Some(machine), .. }) = self.staging.get_mut(&log)
             && machine.donor() == from
         {
             machine.on_message(now, message);
@@ -553,22 +568,22 @@ impl Restores {
     pub(super) fn staging_answer(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         log: LogId,
-        answer: CopyAnswer,
+        answer: CopyResult,
     ) {
         let now = cx.now;
-        if let Some(Staging { machine: Some(machine), .. }) = self.staging.get_mut(&log) {
+        if let Some(StagingTransfer { machine: Some(machine), .. }) = self.staging.get_mut(&log) {
             machine.on_answer(now, answer);
             self.drain_staging(cx, shards, log);
         }
     }
 
     /// Handles the result of staging a file that was uploaded to this node.
-    pub(super) fn own_is_staged(
+    pub(super) fn on_local_upload_staged(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         log: LogId,
         stage: StageId,
         result: Result<(), Fault>,
@@ -585,24 +600,30 @@ impl Restores {
 }
 
 /// Whether a write quorum of voters has applied the restore entry.
-fn have_come_to(cx: &View<'_>, shards: &Shards, copies: &Copies, log: LogId, index: Index) -> bool {
-    let Some(held) = shards.all.get(&log) else { return false };
-    let come = |node: &NodeId| {
+fn restore_reached_quorum(
+    cx: &View<'_>,
+    shards: &ShardRegistry,
+    copies: &Copies,
+    log: LogId,
+    index: Index,
+) -> bool {
+    let Some(local) = shards.all.get(&log) else { return false };
+    let restored = |node: &NodeId| {
         let report = copies.report_of(cx, shards, log, *node);
-        report.is_some_and(|r| r.applied >= index && r.state == CopyState::Whole)
+        report.is_some_and(|r| r.applied >= index && r.state == CopyState::Healthy)
     };
     // The voters may have changed since. The write quorum is that of the entry's membership.
-    let mut voters = held.log().membership().voters();
-    voters.extend(held.log().membership_at(index).voters());
-    let come = voters.into_iter().filter(come).collect();
-    held.applied() >= index && held.is_open() && held.are_enough_for(index, &come)
+    let mut voters = local.log().membership().voters();
+    voters.extend(local.log().membership_at(index).voters());
+    let restored = voters.into_iter().filter(restored).collect();
+    local.applied() >= index && local.is_open() && local.is_restore_quorum_at(index, &restored)
 }
 
 /// Installs a staged file once the local copy reaches the entry that refers to it.
-pub(super) fn place_staged(cx: &mut Context<'_>, log: LogId, placing: Placing) {
-    let Placing { stage, at, generation } = placing;
-    let notes = cx.shard_name(log).iter().map(Name::note).collect();
-    let call = CopyCall::Place { stage, at, notes, generation };
+pub(super) fn install_staged(cx: &mut Context<'_>, log: LogId, placing: RestoreInstall) {
+    let RestoreInstall { stage, at, generation } = placing;
+    let metadata = cx.shard_name(log).iter().map(CopyIdentity::to_record).collect();
+    let call = CopyCall::InstallStaged { stage, at, metadata, generation };
     cx.out.push_back(Output::Copy { log, call });
 }
 
@@ -612,8 +633,8 @@ impl super::Node {
     /// proposed.
     pub(crate) fn is_restoring(&self, log: LogId) -> Option<Option<crate::engine::Position>> {
         let running = self.restores.running.get(&log)?;
-        let held = self.shards.all.get(&log)?;
-        Some(match held.restore_state(running.stage) {
+        let local = self.shards.all.get(&log)?;
+        Some(match local.restore_state(running.stage) {
             Some(RestoreState::Proposed(at)) => Some(*at),
             _ => None,
         })
@@ -629,7 +650,7 @@ mod tests {
     fn a_restore_of_a_shard_that_is_not_led_here_is_refused() {
         let mut restores = Restores::default();
         let upload = Upload { node: NodeId(1), number: 1 };
-        let (shards, id) = (Shards::default(), RequestId(1));
+        let (shards, id) = (ShardRegistry::default(), RequestId(1));
         let result = restores.restore(Time::ZERO, &shards, id, LogId(1), upload, Time(1));
         assert_eq!(result, Err(ShardError::NotOwner { owner: None }));
         assert_eq!(restores.next(), None);
@@ -640,7 +661,12 @@ mod tests {
         let (mut node, mut restores) = (Fixture::new(), Restores::default());
         let stage = StageId { term: Term(1), number: 1 };
         restores.staged.insert(LogId(1), stage);
-        restores.unstage_here(&mut node.context(), &mut Shards::default(), LogId(1), stage);
+        restores.unstage_locally(
+            &mut node.context(),
+            &mut ShardRegistry::default(),
+            LogId(1),
+            stage,
+        );
         assert!(restores.staged.is_empty());
         assert!(matches!(node.outputs()[..], [Output::Copy { call: CopyCall::Unstage(_), .. }]));
     }

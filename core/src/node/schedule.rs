@@ -8,16 +8,16 @@ use crate::time::Time;
 #[derive(Debug)]
 pub(super) struct Schedule {
     next_dial: Time,
-    next_alive: Time,
+    next_keepalive: Time,
     /// Periodic work due up to this time runs with the current input. A timer input looks slightly
     /// ahead, so that nearby timers share one wakeup.
-    soon: Time,
+    timer_horizon: Time,
     /// The deadline for the next input. A much later input means that the process was paused.
     due: Option<Time>,
     /// Whether something happened that may affect cluster-level state, and not only shards.
-    stirred: bool,
-    /// Cluster-level work can be skipped until this time, unless `stirred` is set.
-    calm_until: Option<Time>,
+    cluster_dirty: bool,
+    /// Cluster-level work can be skipped until this time, unless `cluster_dirty` is set.
+    cluster_idle_until: Option<Time>,
     /// When cluster-level work is next due.
     cluster_due: Time,
 }
@@ -26,23 +26,23 @@ impl Schedule {
     pub(super) fn new(now: Time) -> Self {
         Self {
             next_dial: now,
-            next_alive: now,
-            soon: now,
+            next_keepalive: now,
+            timer_horizon: now,
             due: None,
-            stirred: true,
-            calm_until: None,
+            cluster_dirty: true,
+            cluster_idle_until: None,
             cluster_due: now,
         }
     }
 
     /// Starts an input. Periodic work that is due within `slack` runs with it.
     pub(super) fn begin_input(&mut self, now: Time, slack: Duration) {
-        self.soon = now + slack;
+        self.timer_horizon = now + slack;
     }
 
     /// Whether periodic work scheduled for `at` runs with the current input.
     pub(super) fn is_due(&self, at: Time) -> bool {
-        self.soon >= at
+        self.timer_horizon >= at
     }
 
     pub(super) fn due(&self) -> Option<Time> {
@@ -55,20 +55,21 @@ impl Schedule {
 
     /// Records a change that requires cluster work.
     pub(super) fn mark_dirty(&mut self) {
-        self.stirred = true;
+        self.cluster_dirty = true;
     }
 
     pub(super) fn clear_dirty(&mut self) {
-        self.stirred = false;
+        self.cluster_dirty = false;
     }
 
     pub(super) fn is_dirty(&self) -> bool {
-        self.stirred
+        self.cluster_dirty
     }
 
     /// Whether cluster work can be skipped for the current input.
     pub(super) fn is_idle(&self) -> bool {
-        !self.stirred && self.calm_until.is_some_and(|until| self.soon < until)
+        !self.cluster_dirty
+            && self.cluster_idle_until.is_some_and(|until| self.timer_horizon < until)
     }
 
     pub(super) fn cluster_due(&self) -> Time {
@@ -78,7 +79,7 @@ impl Schedule {
     /// Sets the next deadline of cluster work. If `idle`, that work can be skipped until then.
     pub(super) fn set_cluster_due(&mut self, at: Time, idle: bool) {
         self.cluster_due = at;
-        self.calm_until = idle.then_some(at);
+        self.cluster_idle_until = idle.then_some(at);
     }
 
     pub(super) fn dial_at(&mut self, at: Time) {
@@ -91,16 +92,16 @@ impl Schedule {
 
     /// Returns whether a keepalive is due, and if so schedules the following one for `next`.
     pub(super) fn take_keepalive(&mut self, next: Time) -> bool {
-        let due = self.is_due(self.next_alive);
+        let due = self.is_due(self.next_keepalive);
         if due {
-            self.next_alive = next;
+            self.next_keepalive = next;
         }
         due
     }
 
     /// The earlier of the dial and keepalive timers.
     pub(super) fn next_periodic(&self) -> Time {
-        self.next_dial.min(self.next_alive)
+        self.next_dial.min(self.next_keepalive)
     }
 }
 

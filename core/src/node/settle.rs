@@ -18,55 +18,57 @@ use crate::wire::Packet;
 
 impl Node {
     /// Runs all due work and emits the resulting outputs. Called after every input.
-    pub(super) fn settle(&mut self) {
-        let calm = self.is_calm();
+    pub(super) fn advance(&mut self) {
+        let idle = self.is_cluster_idle();
         self.schedule.clear_dirty();
-        if !calm {
-            self.tend_cluster();
+        if !idle {
+            self.run_cluster_tasks();
         } else if cfg!(debug_assertions) {
-            self.prove_calm();
+            self.assert_cluster_idle();
         }
         if !self.stopped {
             self.run_shards();
             self.run_imports();
-            self.shards.dropped.run_dropped(context!(self));
+            self.shards.dropped.retry_archiving(context!(self));
             self.run_copies();
             self.sql.drive_sql(context!(self), local_shards!(self));
-            self.measuring.drive_measuring(context!(self));
+            self.stats_collector.drive_stats(context!(self));
             self.drive_barriers();
         }
-        self.drain_log(calm);
-        if !calm || self.schedule.is_dirty() {
-            self.look_ahead();
+        self.flush_logs(idle);
+        if !idle || self.schedule.is_dirty() {
+            self.update_idle_deadline();
         }
-        self.schedule.set_due((!self.stopped).then(|| self.earliest()));
+        self.schedule.set_due((!self.stopped).then(|| self.next_deadline()));
         if let Some(reason) = self.stopping.take() {
             self.out.push_back(Output::Stop(reason));
         }
     }
 
     /// Whether cluster-level work can be skipped for this input.
-    pub(super) fn is_calm(&self) -> bool {
+    pub(super) fn is_cluster_idle(&self) -> bool {
         !self.stopped && self.schedule.is_idle()
     }
 
     /// Computes until when cluster-level work can be skipped, if at all.
-    fn look_ahead(&mut self) {
+    fn update_idle_deadline(&mut self) {
         // In any other state, or without a leader, the passage of time alone can create work.
         let settled = self.state == State::Member
-            && self.identity.started()
+            && self.identity.incarnation_durable()
             && self.identity.known_cluster().is_some();
         let led = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
-        let told = self.reported.has_quorum();
-        let stays =
-            self.merge.dissolved.is_none() && !self.duties_have_changed() && !self.was_expelled();
-        self.schedule.set_cluster_due(self.cluster_due(), settled && led && told && stays);
+        let quorum_reported = self.reported.has_quorum();
+        let stays = self.merge.dissolved.is_none()
+            && !self.coordinator_inputs_changed()
+            && !self.was_expelled();
+        self.schedule
+            .set_cluster_due(self.cluster_due(), settled && led && quorum_reported && stays);
     }
 
     /// Debug builds only: asserts that the skipped cluster-level work has no effect.
-    fn prove_calm(&mut self) {
+    fn assert_cluster_idle(&mut self) {
         let (outputs, due) = (self.out.len(), self.schedule.cluster_due());
-        self.tend_cluster();
+        self.run_cluster_tasks();
         assert_eq!(self.out.len(), outputs, "skipped cluster-level work produced output");
         assert!(
             !self.schedule.is_dirty() && !self.stopped,
@@ -76,27 +78,27 @@ impl Node {
     }
 
     /// Runs the cluster-level work that is due.
-    fn tend_cluster(&mut self) {
+    fn run_cluster_tasks(&mut self) {
         let now = self.now;
         if let Some(raft) = &mut self.raft
             && now >= raft.next_timeout()
         {
             raft.tick(now);
         }
-        if self.identity.started() && !self.stopped {
+        if self.identity.incarnation_durable() && !self.stopped {
             self.run_timers();
         }
         if !self.stopped {
-            self.advance();
+            self.advance_config_log();
         }
     }
 
     fn run_timers(&mut self) {
         let now = self.now;
-        if self.schedule.take_keepalive(now + self.config.timings.alive_interval()) {
-            self.detector.send_alive(context!(self));
-            self.close_silent();
-            self.twins.close_old_twins(context!(self));
+        if self.schedule.take_keepalive(now + self.config.timings.keepalive_interval()) {
+            self.detector.send_keepalives(context!(self));
+            self.close_timed_out_links();
+            self.twins.close_old_duplicate_links(context!(self));
             self.watch_split();
             self.apply_join_options();
             self.follow_dissolutions();
@@ -108,22 +110,23 @@ impl Node {
             let missing = self.dialer.dial_missing(context!(self), &self.discovery);
             // A fully connected member can poll slowly, because any disconnect triggers a dial
             // immediately.
-            let rests = self.state == State::Member && !missing;
-            self.schedule.dial_at(now + self.config.timings.redial * if rests { 10 } else { 1 });
+            let fully_connected = self.state == State::Member && !missing;
+            self.schedule
+                .dial_at(now + self.config.timings.redial * if fully_connected { 10 } else { 1 });
         }
-        self.notice_cluster();
-        self.maybe_found();
-        self.ask_to_join();
+        self.check_for_cluster();
+        self.maybe_bootstrap();
+        self.request_join();
     }
 
     /// Applies the configuration log and runs the tasks that depend on it.
-    fn advance(&mut self) {
+    fn advance_config_log(&mut self) {
         self.apply_committed();
         if self.stopped {
             return;
         }
-        self.watch_office();
-        self.notice_return();
+        self.track_leadership();
+        self.confirm_return();
         self.coordinate();
         self.drive_requests();
         // A single-server cluster commits what was just proposed as soon as it is durable.
@@ -131,27 +134,27 @@ impl Node {
         if self.stopped {
             return;
         }
-        self.notice_removal();
+        self.check_removal();
         if self.stopped {
             return;
         }
-        self.go_if_dissolved();
+        self.stop_if_dissolved();
         if self.stopped {
             return;
         }
         self.watch_quorum();
-        if self.news() {
+        if self.info_changed() {
             self.send_infos();
         }
     }
 
     /// Emits the writes and messages of all logs. An idle node has already drained its
     /// configuration log.
-    fn drain_log(&mut self, calm: bool) {
-        let ask = !calm || cfg!(debug_assertions);
-        let configuration = ask.then(|| self.configuration_batch()).flatten();
+    fn flush_logs(&mut self, idle: bool) {
+        let poll_config_log = !idle || cfg!(debug_assertions);
+        let configuration = poll_config_log.then(|| self.configuration_batch()).flatten();
         debug_assert!(
-            !calm || configuration.is_none(),
+            !idle || configuration.is_none(),
             "the configuration log of an idle node has pending writes"
         );
         let mut batches = Vec::new();
@@ -167,10 +170,10 @@ impl Node {
             self.out.push_back(Output::Persist { id, ops });
         }
         self.drain_shards();
-        if ask {
+        if poll_config_log {
             let sent = self.send_configuration_messages();
             debug_assert!(
-                !calm || sent == 0,
+                !idle || sent == 0,
                 "the configuration log of an idle node has pending messages"
             );
         }
@@ -203,11 +206,12 @@ impl Node {
     /// When cluster-level work is next due.
     fn cluster_due(&self) -> Time {
         let mut due = self.raft.as_ref().map_or(Time(u64::MAX), |raft| raft.next_timeout());
-        if self.identity.started() {
+        if self.identity.incarnation_durable() {
             due = due.min(self.schedule.next_periodic()).min(self.discovery.next());
             match self.state {
                 State::Discovering => {
-                    let decision = self.discovery.decision(self.config.timings.found_wait);
+                    let decision =
+                        self.discovery.bootstrap_deadline(self.config.timings.bootstrap_wait);
                     due = if decision > self.now { due.min(decision) } else { due };
                 }
                 State::Joining => due = due.min(self.joining.next()),
@@ -219,14 +223,14 @@ impl Node {
         machines.into_iter().flatten().fold(due, Time::min)
     }
 
-    fn earliest(&self) -> Time {
+    fn next_deadline(&self) -> Time {
         let sooner = |due: Time, next: Option<Time>| next.map_or(due, |at| due.min(at));
         let mut due = sooner(self.schedule.cluster_due(), self.next_import());
-        due = sooner(due, self.shards.dropped.next_dropped());
+        due = sooner(due, self.shards.dropped.next_archive_retry());
         due = sooner(due, self.shards.next());
         due = sooner(due, self.sql.next());
         due = sooner(due, self.restores.next());
-        due = sooner(due, self.measuring.next());
+        due = sooner(due, self.stats_collector.next());
         due = sooner(due, self.requests.barriers.next());
         if !self.shards.all.is_empty() {
             due = sooner(due, self.copies.next());

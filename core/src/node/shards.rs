@@ -4,62 +4,62 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::bringing::{Import, is_unbegun};
+use super::bringing::{PendingImport, is_uninitialized};
 use super::context::{Context, context, view};
 use super::dropped::DroppedLogs;
 use super::links::push_packet;
-use super::persist::{LogBatch, Then};
+use super::persist::{AfterPersist, LogBatch};
 use super::sql::local_shards;
 use super::{Event, Node, Output, StopReason, restore};
 use crate::configuration::{
-    Configuration, CopyStatus, ExecutionMode, MAIN, Reach, ShardRef, plan_shard,
+    Configuration, CopyStatus, ExecutionMode, MAIN, PeerHealth, ShardRef, plan_shard,
 };
 use crate::copies::CopyState;
 use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId, Term};
-use crate::raft::{Body, Change, Entry, Message, Raft, ReadId, Unreadable};
-use crate::shard::{Answer, Shard, ShardId, StaticOwner, Terms};
+use crate::raft::{Body, Entry, MembershipChange, Message, Raft, ReadId, UnreadableEntry};
+use crate::shard::{EngineResponse, Shard, ShardId, ShardPolicy, StaticOwner};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::wire::{LOGS_MAX, Packet, Request};
 
 /// The shard copies on this node.
 #[derive(Default, Debug)]
-pub(super) struct Shards {
+pub(super) struct ShardRegistry {
     pub all: BTreeMap<LogId, Box<Shard>>,
     /// The database and shard names, kept for use after the configuration has dropped them.
     pub(super) names: BTreeMap<LogId, (String, String)>,
     /// Logs recovered from storage that the applied configuration does not mention yet.
     pub(super) recovered: BTreeMap<LogId, RecoveredLog>,
     /// Logs whose first entry is being written to disk.
-    pub(super) beginning: BTreeMap<LogId, RecoveredLog>,
+    pub(super) initializing: BTreeMap<LogId, RecoveredLog>,
     /// Shards that this node has yet to import.
-    pub(super) importing: BTreeMap<LogId, Import>,
+    pub(super) importing: BTreeMap<LogId, PendingImport>,
     /// The next timer of each shard.
     due: BTreeMap<LogId, Time>,
     timers: BTreeSet<(Time, LogId)>,
     /// Shards affected by the current input.
-    touched: Touched,
+    touched: DirtyLogs,
     /// Dropped shards whose files are not archived yet.
     pub(super) dropped: DroppedLogs,
-    next_duties: Option<Time>,
+    next_leader_tasks: Option<Time>,
     /// The last reported leader and term of each shard.
     pub(super) owners: BTreeMap<LogId, (NodeId, Term)>,
 }
 
-impl Shards {
-    pub(super) fn holding(recovered: BTreeMap<LogId, RecoveredLog>) -> Self {
+impl ShardRegistry {
+    pub(super) fn from_recovered(recovered: BTreeMap<LogId, RecoveredLog>) -> Self {
         Self { recovered, ..Self::default() }
     }
 
     pub(super) fn next(&self) -> Option<Time> {
         let first = self.timers.first().map(|(at, _)| *at);
-        first.into_iter().chain(self.next_duties).min()
+        first.into_iter().chain(self.next_leader_tasks).min()
     }
 
     /// Brings the shard leaders' tasks forward to `now`.
-    pub(super) fn hurry_duties(&mut self, now: Time) {
-        self.next_duties = self.next_duties.map(|at| at.min(now));
+    pub(super) fn schedule_leader_tasks(&mut self, now: Time) {
+        self.next_leader_tasks = self.next_leader_tasks.map(|at| at.min(now));
     }
 
     /// The database and shard names of a log, or placeholders if this node never learned them.
@@ -90,8 +90,8 @@ impl Shards {
     }
 
     pub(super) fn votes_in(&self, log: LogId, node: NodeId) -> bool {
-        let held = self.all.get(&log);
-        held.is_some_and(|held| held.log().membership().is_voter(node))
+        let local = self.all.get(&log);
+        local.is_some_and(|local| local.log().membership().is_voter(node))
     }
 
     pub(super) fn shard(&self, log: LogId) -> Option<&Shard> {
@@ -123,9 +123,9 @@ impl Shards {
         }
     }
 
-    pub(super) fn on_engine(&mut self, now: Time, log: LogId, epoch: u64, answer: Answer) {
+    pub(super) fn on_engine(&mut self, now: Time, log: LogId, epoch: u64, answer: EngineResponse) {
         if let Some(shard) = self.touch(log) {
-            shard.answer(now, epoch, answer);
+            shard.on_engine_response(now, epoch, answer);
         }
     }
 
@@ -134,7 +134,7 @@ impl Shards {
         now: Time,
         log: LogId,
         id: ReadId,
-        result: Result<Vec<Entry>, Unreadable>,
+        result: Result<Vec<Entry>, UnreadableEntry>,
     ) {
         if let Some(shard) = self.touch(log) {
             shard.log_read(now, id, result);
@@ -163,9 +163,9 @@ impl Shards {
 /// A sorted set of logs that keeps its allocation. It is filled and drained for every input,
 /// usually with a single log.
 #[derive(Default, Debug)]
-pub(super) struct Touched(VecDeque<LogId>);
+pub(super) struct DirtyLogs(VecDeque<LogId>);
 
-impl Touched {
+impl DirtyLogs {
     pub(super) fn insert(&mut self, log: LogId) {
         match self.0.back() {
             Some(last) if *last >= log => {
@@ -202,18 +202,18 @@ impl Node {
 
     /// Opens the copies placed on this node, initializes new logs, and closes the copies of dropped
     /// shards.
-    pub(super) fn adopt_shards(
+    pub(super) fn reconcile_shards(
         &mut self,
-        document: &Configuration,
+        config: &Configuration,
         listed: &BTreeMap<LogId, ShardRef<'_>>,
     ) {
         if self.config.shards.is_none() {
             return;
         }
-        self.adopt_listed(document);
+        self.open_placed_shards(config);
         // Same as `Configuration::is_dropped`, but uses the index because there may be thousands of
         // shards.
-        let is_gone = |log: &&LogId| **log <= document.last_log && !listed.contains_key(*log);
+        let is_gone = |log: &&LogId| **log <= config.last_log && !listed.contains_key(*log);
         let gone: Vec<LogId> = self.shards.all.keys().filter(is_gone).copied().collect();
         for log in gone {
             self.forget_shard(log);
@@ -229,25 +229,25 @@ impl Node {
             self.shards.recovered.remove(&log);
             self.drop_log(log);
         }
-        self.copies.keep_servers(|node| document.servers.contains_key(node));
-        self.shards.next_duties = (!self.shards.all.is_empty()).then_some(self.now);
+        self.copies.retain_servers(|node| config.servers.contains_key(node));
+        self.shards.next_leader_tasks = (!self.shards.all.is_empty()).then_some(self.now);
     }
 
     /// Opens the copies placed on this node and initializes new logs, but deletes nothing. The
     /// configuration may be a relayed one: after a restart the node would know only an older
     /// version, and would initialize a deleted log again.
-    pub(super) fn adopt_listed(&mut self, document: &Configuration) {
+    pub(super) fn open_placed_shards(&mut self, config: &Configuration) {
         if self.config.shards.is_none() {
             return;
         }
         // With a corrupt configuration log, the node cannot know which logs it has initialized or
         // dropped.
-        let may_begin = self.raft.as_ref().is_none_or(|raft| !raft.abstains());
-        document.shards().for_each(|shard| self.adopt_shard(shard, may_begin));
-        self.refresh_all_terms();
+        let may_initialize = self.raft.as_ref().is_none_or(|raft| !raft.abstains());
+        config.shards().for_each(|shard| self.open_placed_shard(shard, may_initialize));
+        self.refresh_all_policies();
     }
 
-    fn adopt_shard(&mut self, shard: ShardRef<'_>, may_begin: bool) {
+    fn open_placed_shard(&mut self, shard: ShardRef<'_>, may_initialize: bool) {
         let (me, log) = (self.id(), shard.shard.log);
         // The log of a listed shard is never deleted, so storage shows whether it was initialized
         // before.
@@ -261,27 +261,29 @@ impl Node {
         let name = (shard.database_name.to_owned(), shard.name.to_owned());
         self.shards.names.insert(log, name);
         if self.shards.all.contains_key(&log)
-            || self.shards.beginning.contains_key(&log)
+            || self.shards.initializing.contains_key(&log)
             || self.shards.importing.contains_key(&log)
         {
             return;
         }
-        let origin = shard.shard.founding.as_ref().and_then(|founding| founding.origin);
+        let origin = shard.shard.bootstrap.as_ref().and_then(|bootstrap| bootstrap.origin);
         match (self.shards.recovered.remove(&log), first) {
-            (_, Some(first)) if faults::active(Fault::ShardFoundedTwice) => {
-                self.begin_shard(log, first);
+            (_, Some(first)) if faults::active(Fault::ShardBootstrappedTwice) => {
+                self.init_shard_log(log, first);
             }
             // The first writes of an interrupted import do not count as an initialized log.
             (recovered, Some(first))
-                if origin.is_some() && may_begin && recovered.as_ref().is_none_or(is_unbegun) =>
+                if origin.is_some()
+                    && may_initialize
+                    && recovered.as_ref().is_none_or(is_uninitialized) =>
             {
                 if let Some(origin) = origin {
                     self.begin_import(log, first, origin);
                 }
             }
             (Some(recovered), _) => self.open_shard(log, recovered),
-            (None, _) if !may_begin => {}
-            (None, Some(first)) => self.begin_shard(log, first),
+            (None, _) if !may_initialize => {}
+            (None, Some(first)) => self.init_shard_log(log, first),
             (None, None) => {
                 self.open_shard(log, RecoveredLog::default());
                 self.copies.receiver.await_copy(self.now, &mut self.shards, log);
@@ -298,71 +300,71 @@ impl Node {
             self.shards.timers.remove(&(at, log));
         }
         self.out.push_back(Output::CloseEngine { log });
-        self.sql.sql_shard_gone(context!(self), &mut self.shards, log);
+        self.sql.sql_shard_dropped(context!(self), &mut self.shards, log);
         self.drop_log(log);
     }
 
     /// Writes the first entry of a shard's log. The entry is identical on all initial voters and
     /// counts as committed, because the configuration entry that defines it is.
-    fn begin_shard(&mut self, log: LogId, first: Entry) {
+    fn init_shard_log(&mut self, log: LogId, first: Entry) {
         let hard_state = HardState { term: first.term, vote: None, commit: first.index };
         let entries = vec![first];
         let append = StorageOp::Append { log, entries: entries.clone() };
         self.persist.push(append, None);
         let state = StorageOp::HardState { log, state: hard_state };
-        self.persist.push(state, Some(Then::Begun(log)));
+        self.persist.push(state, Some(AfterPersist::ShardLogInitialized(log)));
         let recovered = RecoveredLog { hard_state, entries, ..RecoveredLog::default() };
-        self.shards.beginning.insert(log, recovered);
+        self.shards.initializing.insert(log, recovered);
     }
 
-    pub(super) fn on_begun(&mut self, log: LogId) {
-        let Some(recovered) = self.shards.beginning.remove(&log) else { return };
-        let Some(document) = self.present().cloned() else { return };
-        if let Some(shard) = document.shard_of(log) {
+    pub(super) fn on_shard_log_initialized(&mut self, log: LogId) {
+        let Some(recovered) = self.shards.initializing.remove(&log) else { return };
+        let Some(config) = self.latest_config().cloned() else { return };
+        if let Some(shard) = config.shard_of(log) {
             self.open_shard(log, recovered);
-            self.refresh_terms(shard);
-        } else if self.document.as_ref().is_some_and(|own| own.is_dropped(log)) {
+            self.refresh_policy(shard);
+        } else if self.cluster_config.as_ref().is_some_and(|own| own.is_dropped(log)) {
             // The shard was dropped while its first entry was being written. A drop known only from
-            // a relayed configuration is ignored: see `adopt_listed`.
+            // a relayed configuration is ignored: see `open_placed_shards`.
             self.drop_log(log);
         }
     }
 
     /// Reacts to a server that is shutting down, which should no longer be a preferred owner.
     pub(super) fn on_peer_leaving(&mut self) {
-        self.refresh_all_terms();
+        self.refresh_all_policies();
         // Move the tie-breaker too: the server waits until its shards have a quorum without it.
-        self.shards.hurry_duties(self.now);
+        self.shards.schedule_leader_tasks(self.now);
     }
 
-    pub(super) fn refresh_all_terms(&mut self) {
-        let Some(document) = self.present().cloned() else { return };
-        document.shards().for_each(|shard| self.refresh_terms(shard));
+    pub(super) fn refresh_all_policies(&mut self) {
+        let Some(config) = self.latest_config().cloned() else { return };
+        config.shards().for_each(|shard| self.refresh_policy(shard));
     }
 
-    pub(super) fn refresh_terms(&mut self, shard: ShardRef<'_>) {
+    pub(super) fn refresh_policy(&mut self, shard: ShardRef<'_>) {
         let (now, log) = (self.now, shard.shard.log);
         if !self.shards.all.contains_key(&log) {
             return;
         }
-        let terms = self.terms_of(shard);
-        if let Some(held) = self.shards.touch(log) {
-            held.set_terms(now, terms);
+        let policy = self.policy_of(shard);
+        if let Some(local) = self.shards.touch(log) {
+            local.set_policy(now, policy);
         }
     }
 
     /// Derives the local copy's policy from the configuration.
-    fn terms_of(&self, shard: ShardRef<'_>) -> Terms {
+    fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
         let mut stay = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
-        Terms {
-            shard: Some(ShardId::of(shard)),
+        ShardPolicy {
+            shard: Some(ShardId::transaction_id(shard)),
             write_quorum: shard.write_quorum(),
             asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: stay.next(),
             hash_scope: super::verify::hash_scope(shard),
             online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
-            shards_here: self.shards.all.len(),
+            local_shard_count: self.shards.all.len(),
             ddl_refusal: self.sqlite_versions.ddl_refusal(view!(self), shard),
         }
     }
@@ -377,7 +379,7 @@ impl Node {
     fn is_busy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
         let log = shard.shard.log;
         if node == self.id() {
-            return self.shards.all.get(&log).is_some_and(|held| held.applies_long(self.now));
+            return self.shards.all.get(&log).is_some_and(|local| local.is_apply_slow(self.now));
         }
         self.copies
             .reports
@@ -395,74 +397,74 @@ impl Node {
     fn open_shard(&mut self, log: LogId, recovered: RecoveredLog) {
         let Some(limits) = self.config.shards else { return };
         let copy = recovered.copy;
-        let raft = self.new_replica(log, recovered);
+        let raft = self.new_raft(log, recovered);
         let mut shard = Shard::new(raft, (copy, view!(self).shard_name(log)), limits, self.now);
-        if self.may_have_dissolved() {
+        if self.has_pending_dissolution() {
             shard.seal(self.now, true);
         }
         self.shards.all.insert(log, Box::new(shard));
         self.shards.touched.insert(log);
-        self.shards.next_duties = Some(self.now);
+        self.shards.next_leader_tasks = Some(self.now);
     }
 
     /// Runs the shard timers and leader tasks that are due.
     pub(super) fn run_shards(&mut self) {
         let now = self.now;
         self.shards.tick_due(now);
-        if self.shards.next_duties.is_some_and(|at| self.schedule.is_due(at)) {
-            self.shards.next_duties =
+        if self.shards.next_leader_tasks.is_some_and(|at| self.schedule.is_due(at)) {
+            self.shards.next_leader_tasks =
                 (!self.shards.all.is_empty()).then_some(now + self.config.timings.heartbeat);
-            self.do_duties();
-            self.tell_released();
+            self.run_leader_tasks();
+            self.notify_removed_peers();
         }
     }
 
     /// For each shard that this node leads: reconciles its membership with the configuration, and
     /// reports the state of its log and copies to the coordinator.
-    fn do_duties(&mut self) {
+    fn run_leader_tasks(&mut self) {
         self.duties.expire(self.now, self.config.timings.retry);
-        let Some(document) = self.present().cloned() else { return };
-        for shard in document.shards() {
+        let Some(config) = self.latest_config().cloned() else { return };
+        for shard in config.shards() {
             let log = shard.shard.log;
-            if self.shards.all.get(&log).is_some_and(|held| held.log().is_settled_leader()) {
-                self.follow_plan_of(shard);
+            if self.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader()) {
+                self.reconcile_shard_membership(shard);
                 let (cx, shards) = (view!(self), &mut self.shards);
-                let begun = self.duties.tell_begun(cx, shards, shard);
-                let status = self.duties.grant_copies(cx, shards, &mut self.copies, shard);
+                let begun = self.duties.report_log_initialized(cx, shards, shard);
+                let status = self.duties.update_copy_statuses(cx, shards, &mut self.copies, shard);
                 for command in begun.into_iter().chain(status) {
-                    self.begin_duty(Request::Change(command));
+                    self.submit_shard_request(Request::Change(command));
                 }
             }
         }
     }
 
     /// The next membership change for a shard that this node leads.
-    pub(super) fn planned_shard_change(&self, shard: ShardRef<'_>) -> Option<Change> {
+    pub(super) fn planned_shard_change(&self, shard: ShardRef<'_>) -> Option<MembershipChange> {
         let (now, raft) = (self.now, self.shards.all.get(&shard.shard.log)?.log());
-        let here = |node: NodeId| self.counts_on(raft, shard.document, node);
+        let is_available = |node: NodeId| self.is_available_member(raft, shard.config, node);
         let caught_up = |node: NodeId| raft.is_caught_up(now, node);
-        let reach = Reach { reachable: &here, caught_up: &caught_up };
+        let reach = PeerHealth { reachable: &is_available, caught_up: &caught_up };
         plan_shard(shard, raft.membership(), &reach)
     }
 
-    fn follow_plan_of(&mut self, shard: ShardRef<'_>) {
+    fn reconcile_shard_membership(&mut self, shard: ShardRef<'_>) {
         let (now, log) = (self.now, shard.shard.log);
         let Some(change) = self.planned_shard_change(shard) else { return };
-        if let Some(held) = self.shards.touch(log) {
+        if let Some(local) = self.shards.touch(log) {
             // Fails while another change is in progress; the next run plans it again.
-            let _ = held.change(now, change);
+            let _ = local.change(now, change);
         }
     }
 
     /// Chooses the next leader for a log before this node stops, preferring a server that is not
     /// shutting down. A removed node picks only servers in the configuration, even one that is
     /// shutting down, because another removed node would hand the log back.
-    pub(super) fn heir(&self, raft: &Raft) -> Option<NodeId> {
-        let out = self.is_out();
+    pub(super) fn shard_successor(&self, raft: &Raft) -> Option<NodeId> {
+        let out = self.is_removed();
         let may_lead = |node: NodeId| !out || view!(self).is_server(node);
         let stays = |node: NodeId| may_lead(node) && !self.peer_is_leaving(node);
-        let heir = raft.best_successor(self.now, stays);
-        heir.or_else(|| raft.best_successor(self.now, may_lead).filter(|_| out))
+        let shard_successor = raft.best_successor(self.now, stays);
+        shard_successor.or_else(|| raft.best_successor(self.now, may_lead).filter(|_| out))
     }
 
     /// Transfers leadership of this node's shards before it stops. Returns whether any transfer is
@@ -478,13 +480,13 @@ impl Node {
             .map(|(log, _)| *log)
             .collect();
         for log in led {
-            let Some(held) = self.shards.all.get(&log) else { continue };
-            let Some(successor) = self.heir(held.log()) else { continue };
+            let Some(local) = self.shards.all.get(&log) else { continue };
+            let Some(successor) = self.shard_successor(local.log()) else { continue };
             left = true;
-            if !held.log().is_transferring()
-                && let Some(held) = self.shards.touch(log)
+            if !local.log().is_transferring()
+                && let Some(local) = self.shards.touch(log)
             {
-                held.hand_over(now, successor);
+                local.transfer_ownership(now, successor);
             }
         }
         left
@@ -492,7 +494,7 @@ impl Node {
 
     /// Emits the messages, engine calls and replies of the affected shards.
     pub(super) fn drain_shards(&mut self) {
-        let (mut small, mut forgotten) = (Small::default(), None);
+        let (mut coalesced, mut forgotten) = (CoalescedMessages::default(), None);
         let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
         while let Some(log) = self.shards.touched.pop_first() {
             let Some(shard) = self.shards.all.get_mut(&log) else { continue };
@@ -503,10 +505,10 @@ impl Node {
                 if is_bulky(&message) {
                     // A large message gets its own packet. Flush earlier messages first to preserve
                     // the order.
-                    send_small(&mut self.out, cluster, link, small.take(link));
+                    send_coalesced(&mut self.out, cluster, link, coalesced.take(link));
                     push_packet(&mut self.out, link, &Packet::Raft { cluster, log, message });
                 } else {
-                    small.add(link, (log, message));
+                    coalesced.add(link, (log, message));
                 }
             }
             while let Some(call) = shard.next_call() {
@@ -515,8 +517,8 @@ impl Node {
             while let Some(read) = shard.next_read() {
                 self.out.push_back(Output::ReadLog { log, read });
             }
-            if let Some(index) = shard.log().contradicted() {
-                forgotten = Some(StopReason::ForgottenByOthers { log, index });
+            if let Some(index) = shard.log().committed_conflict() {
+                forgotten = Some(StopReason::CommittedEntryLost { log, index });
             }
             let led = shard.log().leader().map(|leader| (leader, shard.log().term()));
             let mut owned_by = None;
@@ -529,7 +531,7 @@ impl Node {
             if let Some(index) = shard.take_unreadable() {
                 self.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
             }
-            let place = shard.next_place();
+            let place = shard.next_restore_install();
             let used = shard.take_used_stage();
             // Collect all replies first, because handling one may make the shard produce more.
             let mut replies = Vec::new();
@@ -546,24 +548,24 @@ impl Node {
                 self.sql.on_shard_reply(context!(self), local_shards!(self), id, reply);
             }
             if let Some(owner) = owned_by {
-                self.sql.sql_owned_by(view!(self), log, owner);
+                self.sql.sql_owner_changed(view!(self), log, owner);
             }
             if let Some(place) = place {
                 // A snapshot transfer in progress would write to the same generation.
                 self.copies.receiver.stop_transfer(context!(self), &mut self.shards, log);
-                restore::place_staged(context!(self), log, place);
+                restore::install_staged(context!(self), log, place);
             }
             if let Some(stage) = used {
-                self.restores.unstage_here(context!(self), &mut self.shards, log, stage);
+                self.restores.unstage_locally(context!(self), &mut self.shards, log, stage);
             }
             for (mark, hashed) in hashes {
-                let done = self.sql.verify.on_own_hash(context!(self), log, mark, hashed);
+                let done = self.sql.verify.on_local_hash(context!(self), log, mark, hashed);
                 self.sql.complete(context!(self), local_shards!(self), done);
             }
         }
         if let Some(cluster) = cluster {
-            for (link, messages) in small.0 {
-                send_small(&mut self.out, cluster, link, messages);
+            for (link, messages) in coalesced.0 {
+                send_coalesced(&mut self.out, cluster, link, messages);
             }
         }
         if let Some(reason) = forgotten {
@@ -574,9 +576,9 @@ impl Node {
 
 /// Small Raft messages of several logs, grouped into one packet per link and sorted by link.
 #[derive(Default)]
-struct Small(Vec<(LinkId, Vec<(LogId, Message)>)>);
+struct CoalescedMessages(Vec<(LinkId, Vec<(LogId, Message)>)>);
 
-impl Small {
+impl CoalescedMessages {
     fn add(&mut self, link: LinkId, message: (LogId, Message)) {
         match self.0.binary_search_by_key(&link, |(link, _)| *link) {
             Ok(place) => self.0[place].1.push(message),
@@ -592,7 +594,7 @@ impl Small {
     }
 }
 
-fn send_small(
+fn send_coalesced(
     out: &mut VecDeque<Output>,
     cluster: ClusterId,
     link: LinkId,
@@ -614,4 +616,4 @@ fn is_bulky(message: &Message) -> bool {
 }
 
 /// The retry interval for a request that found no server to run it.
-pub(super) const TRY_AGAIN: Duration = Duration::from_millis(20);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(20);

@@ -15,35 +15,39 @@ use crate::shard::{Reply, ShardId};
 
 /// The highest position returned to a client, per shard.
 #[derive(Default, Debug)]
-pub(super) struct Shown(BTreeMap<ShardId, Position>);
+pub(super) struct ReadWatermarks(BTreeMap<ShardId, Position>);
 
-impl Shown {
+impl ReadWatermarks {
     /// Raises the watermark to the position in a reply to a local client.
-    pub(super) fn answered(&mut self, of: ShardId, reply: &Reply) {
-        let Some(at) = reply.done_at() else { return };
-        let shown = self.0.entry(of).or_default();
-        if at.index > shown.index {
-            *shown = at;
+    pub(super) fn record(&mut self, shard_id: ShardId, reply: &Reply) {
+        let Some(at) = reply.applied_at() else { return };
+        let watermark = self.0.entry(shard_id).or_default();
+        if at.index > watermark.index {
+            *watermark = at;
         }
     }
 
     /// The position that a default read should observe, if any.
-    pub(super) fn of(&self, of: ShardId) -> Option<Position> {
-        self.0.get(&of).copied().filter(|at| *at != Position::default())
+    pub(super) fn get(&self, shard_id: ShardId) -> Option<Position> {
+        self.0.get(&shard_id).copied().filter(|at| *at != Position::default())
     }
 
     /// Drops a watermark that a read failed to reach, so that later reads do not wait for it.
-    pub(super) fn gave_up(&mut self, of: ShardId, at: Position) {
-        if self.of(of) == Some(at) {
-            self.0.remove(&of);
+    pub(super) fn discard(&mut self, shard_id: ShardId, at: Position) {
+        if self.get(shard_id) == Some(at) {
+            self.0.remove(&shard_id);
         }
     }
 
     /// Drops the watermarks of shards that are not in `listed`.
-    pub(super) fn keep(&mut self, cluster: ClusterId, listed: &BTreeMap<LogId, ShardRef<'_>>) {
-        self.0.retain(|of, _| {
-            let shard = listed.get(&of.log).filter(|_| cluster == of.cluster);
-            shard.is_some_and(|shard| shard.database.id == of.database)
+    pub(super) fn retain_listed(
+        &mut self,
+        cluster: ClusterId,
+        listed: &BTreeMap<LogId, ShardRef<'_>>,
+    ) {
+        self.0.retain(|shard_id, _| {
+            let shard = listed.get(&shard_id.log).filter(|_| cluster == shard_id.cluster);
+            shard.is_some_and(|shard| shard.database.id == shard_id.database)
         });
     }
 }

@@ -9,8 +9,8 @@ use rand_core::Rng as _;
 use super::context::{Context, View};
 use super::copies::Copies;
 use super::restore::Restores;
-use super::shards::{Shards, TRY_AGAIN};
-use super::shown::Shown;
+use super::shards::{RETRY_INTERVAL, ShardRegistry};
+use super::shown::ReadWatermarks;
 use super::verify::{Completion, Verifications};
 use super::{Output, SqlRequest, State, reach, stuck};
 use crate::configuration::{MAIN, ShardRef};
@@ -20,8 +20,8 @@ use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::protocol::Protocol;
 use crate::shard::{
-    Consistency, Delivery, Read, Reply, RequestId, ShardError, ShardId, SnapshotAccess, SqlKind,
-    Step, TransactionId, Upload, Write, too_many_snapshots,
+    Consistency, Read, Reply, RequestId, ShardError, ShardId, SnapshotAccess, SqlKind,
+    TransactionId, TransactionStep, Upload, Write, WriteKind, too_many_snapshots,
 };
 use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
 use crate::time::Time;
@@ -34,39 +34,39 @@ const PENDING_MAX: usize = 16 * 1024;
 const SNAPSHOTS_PER_NODE: usize = 256;
 
 /// How long a read waits for the local copy to reach its required position before it falls back.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LOCAL_READ_WAIT: Duration = Duration::from_secs(1);
 
 /// The origin of a SQL request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Asker {
+enum SqlRequester {
     /// A client of this node. `as_configured` marks a default read, which waits for the watermark
     /// only on a best-effort basis.
-    Own { id: CommandId, of: ShardId, as_configured: bool },
+    Local { id: CommandId, shard: ShardId, as_configured: bool },
     /// A peer that forwarded the request.
     Peer { link: LinkId, id: u64 },
 }
 
 /// A SQL request that has no reply yet.
 #[derive(Clone, Debug)]
-struct Pending {
-    asker: Asker,
+struct PendingSql {
+    requester: SqlRequester,
     log: LogId,
     transaction: Transaction,
     kind: SqlKind,
     deadline: Time,
-    /// Where the request is running; `None` while it waits for a retry.
-    with: Option<Where>,
+    /// Where the request is running; `NotNeeded` while it waits for a retry.
+    location: Option<SqlLocation>,
     /// The time of the next retry.
     next: Time,
     /// The owner according to the last redirect.
-    hint: Option<NodeId>,
+    owner_hint: Option<NodeId>,
     /// Whether an earlier attempt of this exactly-once write had an unknown outcome.
-    doubtful: bool,
+    maybe_applied: bool,
     /// Since when the shard's quorum has been unreachable.
-    lost_since: Option<Time>,
+    quorum_lost_since: Option<Time>,
 }
 
-impl Pending {
+impl PendingSql {
     fn snapshot_request(&self) -> Option<SnapshotRequest> {
         let SqlKind::Read(_) = self.kind else { return None };
         SnapshotRequest::of(&self.transaction.statements)
@@ -74,25 +74,25 @@ impl Pending {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Where {
-    Here,
-    There(LinkId),
+enum SqlLocation {
+    Local,
+    Remote(LinkId),
 }
 
 /// The pending SQL requests of this node.
 #[derive(Default, Debug)]
-pub(super) struct Sql {
+pub(super) struct SqlRouter {
     last: u64,
-    pending: BTreeMap<RequestId, Pending>,
+    pending: BTreeMap<RequestId, PendingSql>,
     /// Retry times and deadlines, in order.
     waiting: BTreeSet<(Time, RequestId)>,
     pub(super) verify: Verifications,
-    pub(super) shown: Shown,
+    pub(super) watermarks: ReadWatermarks,
 }
 
 /// The components that execute a request on this node.
 pub(super) struct LocalShards<'a> {
-    pub shards: &'a mut Shards,
+    pub shards: &'a mut ShardRegistry,
     pub copies: &'a Copies,
     pub restores: &'a mut Restores,
 }
@@ -110,7 +110,7 @@ macro_rules! local_shards {
 
 pub(super) use local_shards;
 
-impl Sql {
+impl SqlRouter {
     pub(super) fn next(&self) -> Option<Time> {
         let first = self.waiting.first().map(|(at, _)| *at);
         first.into_iter().chain(self.verify.next()).min()
@@ -127,28 +127,28 @@ impl Sql {
         let SqlRequest { database, shard, transaction, kind, timeout } = request;
         let as_configured = kind == SqlKind::Read(Consistency::AsConfigured);
         let of = shard_named(cx, &database, shard.as_deref());
-        let resolved = of.and_then(|of| Ok((of, self.resolve(cx, &database, of, kind)?)));
+        let resolved = of.and_then(|of| Ok((of, self.resolve_kind(cx, &database, of, kind)?)));
         let (of, kind) = match resolved {
             Ok(resolved) => resolved,
             Err(error) => {
                 let reply = match (kind, error) {
                     // A rollback of a transaction that no longer exists succeeds.
-                    (SqlKind::Abandon(_), ShardError::TransactionLost { .. }) => {
+                    (SqlKind::Rollback(_), ShardError::TransactionLost { .. }) => {
                         Reply::Done { at: Position::default(), rows: Vec::new() }
                     }
                     (_, error) => Reply::Failed(error),
                 };
-                cx.out.push_back(Output::SqlReply { id, reply, of: None });
+                cx.out.push_back(Output::SqlReply { id, reply, shard: None });
                 return;
             }
         };
-        let asker = Asker::Own { id, of, as_configured };
-        self.enter(cx, local, asker, of.log, (transaction, kind), timeout);
+        let requester = SqlRequester::Local { id, shard: of, as_configured };
+        self.enqueue_sql(cx, local, requester, of.log, (transaction, kind), timeout);
     }
 
     /// Resolves the consistency level of a read, and validates tokens, sessions and transaction ids
     /// against the shard.
-    fn resolve(
+    fn resolve_kind(
         &self,
         cx: &View<'_>,
         database: &str,
@@ -156,16 +156,16 @@ impl Sql {
         kind: SqlKind,
     ) -> Result<SqlKind, ShardError> {
         // Look the shard up lazily: writes, which are the majority, do not need it.
-        let shard = || cx.document.and_then(|document| document.shard_of(of.log));
-        let more = || shard().is_some_and(ShardRef::reads_are_linearizable);
+        let shard = || cx.cluster_config.and_then(|config| config.shard_of(of.log));
+        let linearizable = || shard().is_some_and(ShardRef::reads_are_linearizable);
         let consistency = match kind {
             SqlKind::Read(Consistency::AsConfigured) => {
                 let own = || {
                     shard().is_some_and(ShardRef::read_your_writes)
-                        && !faults::active(Fault::ShownIgnored)
+                        && !faults::active(Fault::ReadWatermarkIgnored)
                 };
-                match self.shown.of(of).filter(|_| own()) {
-                    _ if more() => Consistency::Linearizable,
+                match self.watermarks.get(of).filter(|_| own()) {
+                    _ if linearizable() => Consistency::Linearizable,
                     Some(at) => Consistency::AtLeast(at),
                     None => Consistency::Local,
                 }
@@ -176,7 +176,11 @@ impl Sql {
                     return Err(ShardError::StaleToken { database });
                 }
                 // A read with a token is never weaker than one without.
-                if more() { Consistency::Holding(token.at) } else { Consistency::AtLeast(token.at) }
+                if linearizable() {
+                    Consistency::LinearizableAtLeast(token.at)
+                } else {
+                    Consistency::AtLeast(token.at)
+                }
             }
             // Copies fetch the uploaded file from this node.
             SqlKind::Restore(upload) => {
@@ -184,12 +188,12 @@ impl Sql {
                 return Ok(SqlKind::Restore(Upload { node, ..upload }));
             }
             // The session belongs to a dropped database of the same name, or to another cluster.
-            SqlKind::Once(once) | SqlKind::Finish(_, Some(once))
-                if once.log != of.log || is_elsewhere(cx, once.cluster) =>
+            SqlKind::IdempotentWrite(once) | SqlKind::Finish(_, Some(once))
+                if once.log != of.log || is_other_cluster(cx, once.cluster) =>
             {
                 return Err(ShardError::SessionExpired);
             }
-            SqlKind::Step(begun) | SqlKind::Finish(begun, _) | SqlKind::Abandon(begun)
+            SqlKind::Step(begun) | SqlKind::Finish(begun, _) | SqlKind::Rollback(begun)
                 if begun.shard != of =>
             {
                 let reason = "its database was dropped or belongs to another cluster".to_owned();
@@ -213,40 +217,47 @@ impl Sql {
     ) {
         if !cx.is_server(peer) {
             let reply = Reply::Failed(ShardError::NotOwner { owner: None });
-            self.tell(cx, local.shards, Asker::Peer { link, id }, reply);
+            self.send_sql_reply(cx, local.shards, SqlRequester::Peer { link, id }, reply);
             return;
         }
-        self.enter(cx, local, Asker::Peer { link, id }, log, (transaction, kind), timeout);
+        self.enqueue_sql(
+            cx,
+            local,
+            SqlRequester::Peer { link, id },
+            log,
+            (transaction, kind),
+            timeout,
+        );
     }
 
-    fn enter(
+    fn enqueue_sql(
         &mut self,
         cx: &mut Context<'_>,
         local: &mut LocalShards<'_>,
-        asker: Asker,
+        requester: SqlRequester,
         log: LogId,
         (transaction, kind): (Transaction, SqlKind),
         timeout: Duration,
     ) {
         if self.pending.len() >= PENDING_MAX {
-            self.tell(cx, local.shards, asker, Reply::Failed(ShardError::Busy));
+            self.send_sql_reply(cx, local.shards, requester, Reply::Failed(ShardError::Busy));
             return;
         }
         self.last += 1;
         let id = RequestId(self.last);
         let (deadline, next) = (cx.now + timeout, cx.now);
-        let (with, hint, lost_since, doubtful) = (None, None, None, false);
-        let pending = Pending {
-            asker,
+        let (location, owner_hint, quorum_lost_since, maybe_applied) = (None, None, None, false);
+        let pending = PendingSql {
+            requester,
             log,
             transaction,
             kind,
             deadline,
-            with,
+            location,
             next,
-            hint,
-            doubtful,
-            lost_since,
+            owner_hint,
+            maybe_applied,
+            quorum_lost_since,
         };
         self.pending.insert(id, pending);
         self.waiting.insert((deadline, id));
@@ -258,53 +269,59 @@ impl Sql {
         let Some(pending) = self.pending.get(&id) else { return };
         let (log, kind, deadline) = (pending.log, pending.kind, pending.deadline);
         let transaction = pending.transaction.clone();
-        let passed_on = matches!(pending.asker, Asker::Peer { .. });
+        let forwarded = matches!(pending.requester, SqlRequester::Peer { .. });
         let snapshot = pending.snapshot_request();
         let holder = snapshot.and_then(SnapshotRequest::holder);
         let now = cx.now;
-        if let Some(reply) = over_for_good(local.shards, log, kind).filter(|_| !passed_on) {
-            self.settle_sql(cx, local.shards, id, reply);
+        if let Some(reply) =
+            closed_transaction_reply(local.shards, log, kind).filter(|_| !forwarded)
+        {
+            self.finish_sql(cx, local.shards, id, reply);
             return;
         }
         if let Some(error) = stuck::stuck_error(cx, local.shards, local.copies, log, kind) {
-            self.settle_sql(cx, local.shards, id, Reply::Failed(error));
+            self.finish_sql(cx, local.shards, id, Reply::Failed(error));
             return;
         }
         // Leave time for a fallback in case the copy does not reach the required position.
         let deadline = match kind {
-            SqlKind::Read(Consistency::AtLeast(_)) if !passed_on => {
-                deadline.min(now + (deadline.since(now) / 2).min(PATIENCE))
+            SqlKind::Read(Consistency::AtLeast(_)) if !forwarded => {
+                deadline.min(now + (deadline.since(now) / 2).min(LOCAL_READ_WAIT))
             }
             _ => deadline,
         };
-        if passed_on
-            || holder.map_or_else(|| can_run_here(cx, local.shards, log, kind), |h| h == cx.id())
+        if forwarded
+            || holder.map_or_else(|| can_run_locally(cx, local.shards, log, kind), |h| h == cx.id())
         {
-            self.place(id, Where::Here);
+            self.set_sql_location(id, SqlLocation::Local);
             if let (Some(request), SqlKind::Read(consistency)) = (snapshot, kind) {
                 let read = Read { id, transaction, consistency, snapshot: None, deadline };
                 if let Err(error) = serve_snapshot_request(cx, local.shards, log, request, read) {
-                    self.settle_sql(cx, local.shards, id, Reply::Failed(error));
+                    self.finish_sql(cx, local.shards, id, Reply::Failed(error));
                 }
                 return;
             }
             let Some(shard) = local.shards.touch(log) else {
                 let error = ShardError::NotOwner { owner: None };
-                self.settle_sql(cx, local.shards, id, Reply::Failed(error));
+                self.finish_sql(cx, local.shards, id, Reply::Failed(error));
                 return;
             };
-            let write = |delivery, transaction| Write { id, transaction, delivery, deadline };
+            let write = |delivery, transaction| Write { id, transaction, kind: delivery, deadline };
             let nothing = Transaction::default();
             match kind {
-                SqlKind::Write => shard.write(now, write(Delivery::Plain, transaction)),
-                SqlKind::Once(once) => shard.write(now, write(Delivery::Once(once), transaction)),
-                SqlKind::OpenSession => shard.write(now, write(Delivery::Opens, nothing)),
-                SqlKind::Begin => shard.write(now, write(Delivery::Begins, nothing)),
-                SqlKind::Step(of) => shard.step(now, Step { id, of, transaction, deadline }),
-                SqlKind::Finish(of, once) => {
-                    shard.write(now, write(Delivery::Finishes(of, once), nothing));
+                SqlKind::Write => shard.write(now, write(WriteKind::Plain, transaction)),
+                SqlKind::IdempotentWrite(once) => {
+                    shard.write(now, write(WriteKind::Idempotent(once), transaction))
                 }
-                SqlKind::Abandon(of) => shard.abandon(now, id, of),
+                SqlKind::OpenSession => shard.write(now, write(WriteKind::OpenSession, nothing)),
+                SqlKind::Begin => shard.write(now, write(WriteKind::Begin, nothing)),
+                SqlKind::Step(transaction_id) => {
+                    shard.step(now, TransactionStep { id, transaction_id, transaction, deadline })
+                }
+                SqlKind::Finish(of, once) => {
+                    shard.write(now, write(WriteKind::Finish(of, once), nothing));
+                }
+                SqlKind::Rollback(of) => shard.rollback_interactive(now, id, of),
                 SqlKind::Read(consistency) => {
                     let read = Read { id, transaction, consistency, snapshot: None, deadline };
                     shard.read(now, read);
@@ -326,18 +343,18 @@ impl Sql {
             return;
         }
         let link = holder
-            .or_else(|| self.whom_to_pass_to(cx, local.shards, id))
+            .or_else(|| self.forward_target(cx, local.shards, id))
             .and_then(|node| cx.links.usable(node));
         let Some(link) = link else {
             let lost =
                 |_| transaction_lost("the server that holds its read snapshot is unreachable");
-            match holder.map(lost).or_else(|| self.lost_for_good(cx, local.shards, id)) {
-                Some(error) => self.settle_sql(cx, local.shards, id, Reply::Failed(error)),
-                None => self.try_later(cx.now, id),
+            match holder.map(lost).or_else(|| self.check_quorum_timeout(cx, local.shards, id)) {
+                Some(error) => self.finish_sql(cx, local.shards, id, Reply::Failed(error)),
+                None => self.retry_sql_later(cx.now, id),
             }
             return;
         };
-        self.place(id, Where::There(link));
+        self.set_sql_location(id, SqlLocation::Remote(link));
         let left = u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX);
         // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
         let timeout_ms = left.saturating_sub(left / 16).max(1);
@@ -346,7 +363,7 @@ impl Sql {
         if bytes.len() > PACKET_BYTES_MAX {
             // An oversized packet would close the link, so redirect the client instead.
             let owner = cx.links.all.get(&link).map(|link| link.peer);
-            self.settle_sql(cx, local.shards, id, Reply::Failed(ShardError::NotOwner { owner }));
+            self.finish_sql(cx, local.shards, id, Reply::Failed(ShardError::NotOwner { owner }));
             return;
         }
         cx.out.push_back(Output::Packet { link, bytes: bytes.into() });
@@ -354,42 +371,53 @@ impl Sql {
 
     /// Asks a peer to roll back an interactive transaction, without waiting for a reply. If the
     /// message is lost, the idle timeout ends the transaction.
-    fn abandon_there(&mut self, cx: &mut Context<'_>, link: LinkId, log: LogId, of: TransactionId) {
+    fn abandon_remotely(
+        &mut self,
+        cx: &mut Context<'_>,
+        link: LinkId,
+        log: LogId,
+        of: TransactionId,
+    ) {
         self.last += 1;
-        let (id, transaction, kind) = (self.last, Transaction::default(), SqlKind::Abandon(of));
-        let timeout_ms = u32::try_from(PATIENCE.as_millis()).unwrap_or(u32::MAX);
+        let (id, transaction, kind) = (self.last, Transaction::default(), SqlKind::Rollback(of));
+        let timeout_ms = u32::try_from(LOCAL_READ_WAIT.as_millis()).unwrap_or(u32::MAX);
         cx.send_packet(link, &Packet::Sql { id, log, transaction, kind, timeout_ms });
     }
 
-    fn place(&mut self, id: RequestId, at: Where) {
+    fn set_sql_location(&mut self, id: RequestId, at: SqlLocation) {
         if let Some(pending) = self.pending.get_mut(&id) {
-            pending.with = Some(at);
+            pending.location = Some(at);
         }
     }
 
-    fn try_later(&mut self, now: Time, id: RequestId) {
-        let at = now + TRY_AGAIN;
+    fn retry_sql_later(&mut self, now: Time, id: RequestId) {
+        let at = now + RETRY_INTERVAL;
         if let Some(pending) = self.pending.get_mut(&id) {
-            pending.with = None;
+            pending.location = None;
             pending.next = at;
             self.waiting.insert((at, id));
         }
     }
 
     /// The server to forward to: the presumed owner, or any online copy for a read that allows it.
-    fn whom_to_pass_to(&self, cx: &View<'_>, shards: &Shards, id: RequestId) -> Option<NodeId> {
+    fn forward_target(
+        &self,
+        cx: &View<'_>,
+        shards: &ShardRegistry,
+        id: RequestId,
+    ) -> Option<NodeId> {
         let pending = self.pending.get(&id)?;
         let me = cx.id();
         let leader = shards.all.get(&pending.log).and_then(|shard| shard.log().leader());
-        let known = pending.hint.or(leader).filter(|node| *node != me);
-        let document = cx.document?;
-        let shard = document.shard_of(pending.log)?;
+        let known = pending.owner_hint.or(leader).filter(|node| *node != me);
+        let config = cx.cluster_config?;
+        let shard = config.shard_of(pending.log)?;
         let reached = |node: &NodeId| *node != me && cx.links.usable(*node).is_some();
-        if pending.kind.any_copy_will_do() {
+        if pending.kind.can_use_any_copy() {
             let needs_snapshot = pending.snapshot_request().is_some();
             let too_old = |node: &NodeId| {
                 let link = cx.links.usable(*node).and_then(|link| cx.links.all.get(&link));
-                needs_snapshot && !link.is_some_and(|link| link.speaks(Protocol::SNAPSHOT_READS))
+                needs_snapshot && !link.is_some_and(|link| link.supports(Protocol::SNAPSHOT_READS))
             };
             let servers = shard.servers().map(|(node, _)| node);
             let serving = servers.filter(|node| is_online(shard, *node) && reached(node));
@@ -403,25 +431,25 @@ impl Sql {
 
     /// Fails a request that needs the owner once the shard's quorum has been unreachable for longer
     /// than an election takes.
-    fn lost_for_good(
+    fn check_quorum_timeout(
         &mut self,
         cx: &View<'_>,
-        shards: &Shards,
+        shards: &ShardRegistry,
         id: RequestId,
     ) -> Option<ShardError> {
         let pending = self.pending.get(&id)?;
         let (log, kind) = (pending.log, pending.kind);
-        let lost = !kind.any_copy_will_do() && reach::is_out_of_reach(cx, shards, log);
+        let lost = !kind.can_use_any_copy() && reach::is_quorum_unreachable(cx, shards, log);
         let (now, patience) = (cx.now, cx.config.timings.election_max * 2);
         let pending = self.pending.get_mut(&id)?;
         if !lost {
-            pending.lost_since = None;
+            pending.quorum_lost_since = None;
             return None;
         }
-        let since = *pending.lost_since.get_or_insert(now);
+        let since = *pending.quorum_lost_since.get_or_insert(now);
         (now.since(since) >= patience).then(|| {
-            sometimes!(NobodyInReach);
-            reach::why_nobody(cx, shards, log)
+            sometimes!(QuorumUnreachable);
+            reach::unavailability_error(cx, shards, log)
         })
     }
 
@@ -433,7 +461,7 @@ impl Sql {
         id: RequestId,
         reply: Reply,
     ) {
-        if self.pending.get(&id).is_some_and(|p| p.with == Some(Where::Here)) {
+        if self.pending.get(&id).is_some_and(|p| p.location == Some(SqlLocation::Local)) {
             self.on_sql_answer(cx, local, id, reply);
         }
     }
@@ -468,7 +496,7 @@ impl Sql {
         reply: Reply,
     ) {
         let id = RequestId(id);
-        if self.pending.get(&id).is_some_and(|p| p.with == Some(Where::There(link))) {
+        if self.pending.get(&id).is_some_and(|p| p.location == Some(SqlLocation::Remote(link))) {
             self.on_sql_answer(cx, local, id, reply);
         }
     }
@@ -480,35 +508,35 @@ impl Sql {
         id: RequestId,
         reply: Reply,
     ) {
-        if self.read_instead(cx, local, id, &reply) {
+        if self.retry_read_with_fallback(cx, local, id, &reply) {
             return;
         }
         let Some(pending) = self.pending.get_mut(&id) else { return };
-        let own = matches!(pending.asker, Asker::Own { .. });
+        let own = matches!(pending.requester, SqlRequester::Local { .. });
         match reply {
             // Nothing was executed, and there is time left to find the owner.
             Reply::Failed(ShardError::NotOwner { owner }) if own && cx.now < pending.deadline => {
-                let told = owner.filter(|node| Some(*node) != pending.hint);
-                pending.hint = owner;
-                match told {
+                let new_owner = owner.filter(|node| Some(*node) != pending.owner_hint);
+                pending.owner_hint = owner;
+                match new_owner {
                     Some(_) => self.try_sql(cx, local, id),
-                    None => self.try_later(cx.now, id),
+                    None => self.retry_sql_later(cx.now, id),
                 }
             }
             // Retrying is safe, because the session deduplicates the write.
             Reply::Failed(ShardError::OutcomeUnknown)
-                if own && pending.kind.once().is_some() && cx.now < pending.deadline =>
+                if own && pending.kind.idempotency_key().is_some() && cx.now < pending.deadline =>
             {
-                pending.doubtful = true;
-                self.try_later(cx.now, id);
+                pending.maybe_applied = true;
+                self.retry_sql_later(cx.now, id);
             }
-            reply => self.settle_sql(cx, local.shards, id, reply),
+            reply => self.finish_sql(cx, local.shards, id, reply),
         }
     }
 
     /// Retries a failed read with its fallback consistency level, if it has one. Returns whether it
     /// did.
-    fn read_instead(
+    fn retry_read_with_fallback(
         &mut self,
         cx: &mut Context<'_>,
         local: &mut LocalShards<'_>,
@@ -517,69 +545,76 @@ impl Sql {
     ) -> bool {
         let Some(pending) = self.pending.get_mut(&id) else { return false };
         let Reply::Failed(error) = reply else { return false };
-        let Some(consistency) = instead(pending, error).filter(|_| cx.now < pending.deadline)
+        let Some(consistency) =
+            fallback_consistency(pending, error).filter(|_| cx.now < pending.deadline)
         else {
             return false;
         };
         if let (
             SqlKind::Read(Consistency::AtLeast(at)),
             Consistency::Local,
-            Asker::Own { of, .. },
-        ) = (pending.kind, consistency, pending.asker)
+            SqlRequester::Local { shard, .. },
+        ) = (pending.kind, consistency, pending.requester)
         {
-            self.shown.gave_up(of, at);
+            self.watermarks.discard(shard, at);
         }
         pending.kind = SqlKind::Read(consistency);
         self.try_sql(cx, local, id);
         true
     }
 
-    fn settle_sql(
+    fn finish_sql(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         id: RequestId,
         reply: Reply,
     ) {
         let Some(pending) = self.pending.remove(&id) else { return };
         // The failure of this attempt says nothing about an earlier one with an unknown outcome.
         let reply = match reply {
-            reply if pending.doubtful && !reply.is_final() => {
+            reply if pending.maybe_applied && !reply.is_final() => {
                 Reply::Failed(ShardError::OutcomeUnknown)
             }
             reply => reply,
         };
         self.waiting.remove(&(pending.deadline, id));
         self.waiting.remove(&(pending.next, id));
-        self.tell(cx, shards, pending.asker, reply);
+        self.send_sql_reply(cx, shards, pending.requester, reply);
     }
 
-    fn tell(&mut self, cx: &mut Context<'_>, shards: &mut Shards, asker: Asker, reply: Reply) {
-        match asker {
-            Asker::Own { id, of, .. } => {
-                self.shown.answered(of, &reply);
+    fn send_sql_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut ShardRegistry,
+        requester: SqlRequester,
+        reply: Reply,
+    ) {
+        match requester {
+            SqlRequester::Local { id, shard, .. } => {
+                self.watermarks.record(shard, &reply);
                 // Log and database ids are meaningless in another cluster.
-                let of = Some(of).filter(|of| serves(cx, of.cluster));
-                cx.out.push_back(Output::SqlReply { id, reply, of });
+                let shard = Some(shard).filter(|of| serves_cluster(cx, of.cluster));
+                cx.out.push_back(Output::SqlReply { id, reply, shard });
             }
-            Asker::Peer { link, id } if cx.links.all.contains_key(&link) => {
+            SqlRequester::Peer { link, id } if cx.links.all.contains_key(&link) => {
                 cx.send_packet(link, &Packet::SqlReply { id, reply });
             }
-            Asker::Peer { .. } => {
+            SqlRequester::Peer { .. } => {
                 if let Reply::Began { transaction } = reply {
                     // The requester is gone, and the open transaction would block all other writes.
-                    self.undo_unheard(cx.now, shards, transaction);
+                    self.roll_back_orphan(cx.now, shards, transaction);
                 }
             }
         }
     }
 
     /// Rolls back an interactive transaction whose id never reached the client.
-    fn undo_unheard(&mut self, now: Time, shards: &mut Shards, of: TransactionId) {
+    fn roll_back_orphan(&mut self, now: Time, shards: &mut ShardRegistry, of: TransactionId) {
         self.last += 1;
         let (now, id) = (now, RequestId(self.last));
         if let Some(shard) = shards.touch(of.shard.log) {
-            shard.abandon(now, id, of);
+            shard.rollback_interactive(now, id, of);
         }
     }
 
@@ -592,53 +627,61 @@ impl Sql {
             self.waiting.remove(&(at, id));
             let Some(pending) = self.pending.get(&id) else { continue };
             if now >= pending.deadline {
-                self.give_up_sql(cx, local.shards, id);
-            } else if pending.with.is_none() {
+                self.expire_sql(cx, local.shards, id);
+            } else if pending.location.is_none() {
                 self.try_sql(cx, local, id);
             }
         }
     }
 
-    fn give_up_sql(&mut self, cx: &mut Context<'_>, shards: &mut Shards, id: RequestId) {
+    fn expire_sql(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry, id: RequestId) {
         let Some(pending) = self.pending.get(&id) else { return };
-        if let Some(until) = runs_on(cx.now, shards, id, pending) {
+        if let Some(until) = extended_read_deadline(cx.now, shards, id, pending) {
             self.waiting.insert((until, id));
             return;
         }
-        let error = match (pending.with, pending.kind) {
+        let error = match (pending.location, pending.kind) {
             // The engine may be stuck in this read or an earlier one. A late result is discarded.
-            (Some(Where::Here), SqlKind::Read(_)) => ShardError::TimedOut,
+            (Some(SqlLocation::Local), SqlKind::Read(_)) => ShardError::TimedOut,
             // The local shard enforces the deadline itself and knows whether the write was applied.
-            (Some(Where::Here), _) => {
-                let at = cx.now + TRY_AGAIN * 5;
+            (Some(SqlLocation::Local), _) => {
+                let at = cx.now + RETRY_INTERVAL * 5;
                 self.waiting.insert((at, id));
                 return;
             }
             (
-                Some(Where::There(_)),
-                SqlKind::Write | SqlKind::Once(_) | SqlKind::Finish(..) | SqlKind::Restore(_),
+                Some(SqlLocation::Remote(_)),
+                SqlKind::Write
+                | SqlKind::IdempotentWrite(_)
+                | SqlKind::Finish(..)
+                | SqlKind::Restore(_),
             ) => ShardError::OutcomeUnknown,
             (
-                Some(Where::There(_)),
+                Some(SqlLocation::Remote(_)),
                 SqlKind::Read(_)
                 | SqlKind::Compare
                 | SqlKind::OpenSession
                 | SqlKind::Begin
-                | SqlKind::Abandon(_),
+                | SqlKind::Rollback(_),
             ) => ShardError::TimedOut,
-            (Some(Where::There(link)), SqlKind::Step(of)) => {
+            (Some(SqlLocation::Remote(link)), SqlKind::Step(of)) => {
                 let log = pending.log;
-                self.abandon_there(cx, link, log, of);
+                self.abandon_remotely(cx, link, log, of);
                 transaction_lost("the server that runs the transaction did not respond in time")
             }
-            (None, _) => reach::why_nobody(cx, shards, pending.log),
+            (None, _) => reach::unavailability_error(cx, shards, pending.log),
         };
-        self.settle_sql(cx, shards, id, Reply::Failed(error));
+        self.finish_sql(cx, shards, id, Reply::Failed(error));
     }
 
     /// Fails the requests that were running on the local copy of a dropped shard.
-    pub(super) fn sql_shard_gone(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
-        let here = |p: &Pending| p.log == log && p.with == Some(Where::Here);
+    pub(super) fn sql_shard_dropped(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut ShardRegistry,
+        log: LogId,
+    ) {
+        let here = |p: &PendingSql| p.log == log && p.location == Some(SqlLocation::Local);
         let left: Vec<(RequestId, SqlKind)> = self
             .pending
             .iter()
@@ -647,28 +690,29 @@ impl Sql {
             .collect();
         for (id, kind) in left {
             let error = match kind {
-                SqlKind::Write | SqlKind::Once(_) | SqlKind::Finish(..) | SqlKind::Restore(_) => {
-                    ShardError::OutcomeUnknown
-                }
+                SqlKind::Write
+                | SqlKind::IdempotentWrite(_)
+                | SqlKind::Finish(..)
+                | SqlKind::Restore(_) => ShardError::OutcomeUnknown,
                 SqlKind::Step(_) => transaction_lost("its database was dropped"),
                 SqlKind::Read(_)
                 | SqlKind::Compare
                 | SqlKind::OpenSession
                 | SqlKind::Begin
-                | SqlKind::Abandon(_) => {
+                | SqlKind::Rollback(_) => {
                     ShardError::Unavailable("its database was dropped".to_owned())
                 }
             };
-            self.settle_sql(cx, shards, id, Reply::Failed(error));
+            self.finish_sql(cx, shards, id, Reply::Failed(error));
         }
     }
 
     /// Reroutes requests to a shard's new owner if they are safe to repeat. The previous owner may
     /// be paused and never reply.
-    pub(super) fn sql_owned_by(&mut self, cx: &View<'_>, log: LogId, owner: NodeId) {
-        let elsewhere = |p: &Pending| match p.with {
-            Some(Where::There(link)) if p.log == log && !p.kind.any_copy_will_do() => {
-                cx.links.all.get(&link).is_some_and(|held| held.peer != owner)
+    pub(super) fn sql_owner_changed(&mut self, cx: &View<'_>, log: LogId, owner: NodeId) {
+        let elsewhere = |p: &PendingSql| match p.location {
+            Some(SqlLocation::Remote(link)) if p.log == log && !p.kind.can_use_any_copy() => {
+                cx.links.all.get(&link).is_some_and(|link_state| link_state.peer != owner)
             }
             _ => false,
         };
@@ -676,8 +720,11 @@ impl Sql {
         for id in passed.collect::<Vec<RequestId>>() {
             let Some(pending) = self.pending.get_mut(&id) else { continue };
             match pending.kind {
-                SqlKind::Once(_) | SqlKind::Finish(_, Some(_)) => pending.doubtful = true,
-                SqlKind::Read(_) | SqlKind::OpenSession | SqlKind::Begin | SqlKind::Abandon(_) => {}
+                SqlKind::IdempotentWrite(_) | SqlKind::Finish(_, Some(_)) => {
+                    pending.maybe_applied = true
+                }
+                SqlKind::Read(_) | SqlKind::OpenSession | SqlKind::Begin | SqlKind::Rollback(_) => {
+                }
                 // These are not safe to repeat, so keep waiting for the previous owner.
                 SqlKind::Write
                 | SqlKind::Restore(_)
@@ -685,8 +732,8 @@ impl Sql {
                 | SqlKind::Step(_)
                 | SqlKind::Finish(_, None) => continue,
             }
-            pending.hint = Some(owner);
-            self.try_later(cx.now, id);
+            pending.owner_hint = Some(owner);
+            self.retry_sql_later(cx.now, id);
         }
     }
 
@@ -703,14 +750,14 @@ impl Sql {
         let lost: Vec<(RequestId, SqlKind)> = self
             .pending
             .iter()
-            .filter(|(_, p)| p.with == Some(Where::There(link)))
+            .filter(|(_, p)| p.location == Some(SqlLocation::Remote(link)))
             .map(|(id, p)| (*id, p.kind))
             .collect();
         for (id, kind) in lost {
             match kind {
                 SqlKind::Write | SqlKind::Restore(_) | SqlKind::Finish(_, None) => {
                     let error = ShardError::OutcomeUnknown;
-                    self.settle_sql(cx, local.shards, id, Reply::Failed(error));
+                    self.finish_sql(cx, local.shards, id, Reply::Failed(error));
                 }
                 // It is unknown which statements of the step ran, so the transaction cannot
                 // continue.
@@ -718,20 +765,20 @@ impl Sql {
                     let error = transaction_lost(
                         "the connection to the server that runs the transaction was lost",
                     );
-                    self.settle_sql(cx, local.shards, id, Reply::Failed(error));
+                    self.finish_sql(cx, local.shards, id, Reply::Failed(error));
                 }
                 // Retrying is safe, because the session deduplicates the write.
-                SqlKind::Once(_) | SqlKind::Finish(_, Some(_)) => {
+                SqlKind::IdempotentWrite(_) | SqlKind::Finish(_, Some(_)) => {
                     if let Some(pending) = self.pending.get_mut(&id) {
-                        pending.doubtful = true;
+                        pending.maybe_applied = true;
                     }
-                    self.try_later(cx.now, id);
+                    self.retry_sql_later(cx.now, id);
                 }
                 SqlKind::Read(_)
                 | SqlKind::Compare
                 | SqlKind::OpenSession
                 | SqlKind::Begin
-                | SqlKind::Abandon(_) => self.try_later(cx.now, id),
+                | SqlKind::Rollback(_) => self.retry_sql_later(cx.now, id),
             }
         }
     }
@@ -739,14 +786,16 @@ impl Sql {
 
 /// The consistency level to use after a copy failed to reach a read's position. A default read
 /// accepts the local state; a read with a token goes to the owner.
-fn instead(pending: &Pending, error: &ShardError) -> Option<Consistency> {
+fn fallback_consistency(pending: &PendingSql, error: &ShardError) -> Option<Consistency> {
     let SqlKind::Read(Consistency::AtLeast(at)) = pending.kind else { return None };
-    match (error, pending.asker) {
+    match (error, pending.requester) {
         (
             ShardError::TimedOut | ShardError::TokenOfAnotherHistory { .. },
-            Asker::Own { as_configured: true, .. },
+            SqlRequester::Local { as_configured: true, .. },
         ) => Some(Consistency::Local),
-        (ShardError::TimedOut, Asker::Own { .. }) => Some(Consistency::Holding(at)),
+        (ShardError::TimedOut, SqlRequester::Local { .. }) => {
+            Some(Consistency::LinearizableAtLeast(at))
+        }
         _ => None,
     }
 }
@@ -759,18 +808,18 @@ fn is_online(shard: ShardRef<'_>, node: NodeId) -> bool {
     shard.shard.copies.get(&node) == Some(&crate::configuration::CopyStatus::Online)
 }
 
-fn is_elsewhere(cx: &View<'_>, cluster: ClusterId) -> bool {
-    !serves(cx, cluster) && !faults::active(Fault::SessionOfAnotherCluster)
+fn is_other_cluster(cx: &View<'_>, cluster: ClusterId) -> bool {
+    !serves_cluster(cx, cluster) && !faults::active(Fault::SessionOfAnotherCluster)
 }
 
 /// Whether this node serves `cluster`, which it may do before its membership is durable.
-fn serves(cx: &View<'_>, cluster: ClusterId) -> bool {
-    cx.document.is_some_and(|document| document.cluster == cluster)
+fn serves_cluster(cx: &View<'_>, cluster: ClusterId) -> bool {
+    cx.cluster_config.is_some_and(|config| config.cluster == cluster)
 }
 
 fn shard_named(cx: &View<'_>, database: &str, shard: Option<&str>) -> Result<ShardId, ShardError> {
-    let document = cx.document.filter(|_| cx.takes_requests());
-    let Some(document) = document else {
+    let config = cx.cluster_config.filter(|_| cx.accepts_requests());
+    let Some(config) = config else {
         let reason = match cx.state {
             State::Member | State::Returning => {
                 "this node has joined but has not received the cluster configuration yet".to_owned()
@@ -780,8 +829,8 @@ fn shard_named(cx: &View<'_>, database: &str, shard: Option<&str>) -> Result<Sha
         return Err(ShardError::Unavailable(reason));
     };
     let shard = shard.unwrap_or(MAIN);
-    match (document.databases.contains_key(database), document.shard(database, shard)) {
-        (_, Some(found)) => Ok(ShardId::of(found)),
+    match (config.databases.contains_key(database), config.shard(database, shard)) {
+        (_, Some(found)) => Ok(ShardId::transaction_id(found)),
         (true, None) => Err(ShardError::UnknownShard {
             database: database.to_owned(),
             shard: shard.chars().take(80).collect(),
@@ -795,7 +844,7 @@ fn shard_named(cx: &View<'_>, database: &str, shard: Option<&str>) -> Result<Sha
 /// Passes a read that ends with the marker of `request` to the local copy.
 fn serve_snapshot_request(
     cx: &mut Context<'_>,
-    shards: &mut Shards,
+    shards: &mut ShardRegistry,
     log: LogId,
     request: SnapshotRequest,
     mut read: Read,
@@ -826,36 +875,43 @@ fn serve_snapshot_request(
 
 /// The reply for an interactive transaction that is known to be closed. A commit with an
 /// idempotency key is excluded, because only the owner knows its outcome.
-fn over_for_good(shards: &Shards, log: LogId, kind: SqlKind) -> Option<Reply> {
-    let (SqlKind::Step(of) | SqlKind::Finish(of, None) | SqlKind::Abandon(of)) = kind else {
+fn closed_transaction_reply(shards: &ShardRegistry, log: LogId, kind: SqlKind) -> Option<Reply> {
+    let (SqlKind::Step(of) | SqlKind::Finish(of, None) | SqlKind::Rollback(of)) = kind else {
         return None;
     };
-    let shard = shards.all.get(&log).filter(|shard| shard.is_over(of))?;
+    let shard = shards.all.get(&log).filter(|shard| shard.is_term_over(of))?;
     Some(match kind {
-        SqlKind::Abandon(_) => Reply::Done { at: shard.position(), rows: Vec::new() },
-        _ => Reply::Failed(shard.gone(of)),
+        SqlKind::Rollback(_) => Reply::Done { at: shard.position(), rows: Vec::new() },
+        _ => Reply::Failed(shard.ended_transaction_error(of)),
     })
 }
 
 /// Whether the local copy should run a request of this kind.
-fn can_run_here(cx: &View<'_>, shards: &Shards, log: LogId, kind: SqlKind) -> bool {
+fn can_run_locally(cx: &View<'_>, shards: &ShardRegistry, log: LogId, kind: SqlKind) -> bool {
     let Some(shard) = shards.all.get(&log) else { return false };
-    let document = cx.document;
+    let config = cx.cluster_config;
     let me = cx.id();
-    if !kind.any_copy_will_do() {
+    if !kind.can_use_any_copy() {
         return shard.log().is_leader();
     }
-    let listed = document.and_then(|d| d.shard_of(log));
+    let listed = config.and_then(|d| d.shard_of(log));
     listed.is_some_and(|s| is_online(s, me)) && shard.broken().is_none()
 }
 
 /// The extended deadline of a read that is still executing at its deadline. Restarting it elsewhere
 /// would take just as long. A peer reports by itself if a forwarded read is not executing.
-fn runs_on(now: Time, shards: &Shards, id: RequestId, pending: &Pending) -> Option<Time> {
+fn extended_read_deadline(
+    now: Time,
+    shards: &ShardRegistry,
+    id: RequestId,
+    pending: &PendingSql,
+) -> Option<Time> {
     let until = pending.deadline + Duration::from_millis(SqlLimits::default().time_ms);
-    let runs = match pending.with {
-        Some(Where::Here) => shards.all.get(&pending.log).is_some_and(|shard| shard.is_reading(id)),
-        Some(Where::There(_)) => true,
+    let runs = match pending.location {
+        Some(SqlLocation::Local) => {
+            shards.all.get(&pending.log).is_some_and(|shard| shard.is_reading(id))
+        }
+        Some(SqlLocation::Remote(_)) => true,
         None => false,
     };
     let reads = matches!(pending.kind, SqlKind::Read(_));
@@ -870,15 +926,22 @@ mod tests {
 
     #[test]
     fn a_forwarded_write_has_an_unknown_outcome_when_its_link_closes() {
-        let (mut node, mut sql) = (Fixture::new(), Sql::default());
-        let (mut shards, mut restores) = (Shards::default(), Restores::default());
+        let (mut node, mut sql) = (Fixture::new(), SqlRouter::default());
+        let (mut shards, mut restores) = (ShardRegistry::default(), Restores::default());
         let copies = &Copies::default();
         let local = &mut LocalShards { shards: &mut shards, copies, restores: &mut restores };
-        let of = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
-        let asker = Asker::Own { id: CommandId(1), of, as_configured: false };
+        let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
+        let requester = SqlRequester::Local { id: CommandId(1), shard, as_configured: false };
         let write = (Transaction::default(), SqlKind::Write);
-        sql.enter(&mut node.context(), local, asker, of.log, write, Duration::from_secs(1));
-        sql.place(RequestId(1), Where::There(LinkId(5)));
+        sql.enqueue_sql(
+            &mut node.context(),
+            local,
+            requester,
+            shard.log,
+            write,
+            Duration::from_secs(1),
+        );
+        sql.set_sql_location(RequestId(1), SqlLocation::Remote(LinkId(5)));
         assert!(node.outputs().is_empty());
 
         sql.sql_link_down(&mut node.context(), local, LinkId(5));

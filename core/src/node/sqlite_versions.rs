@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::{Context, View};
 use crate::configuration::ShardRef;
-use crate::ids::{LinkId, NodeId, Start};
+use crate::ids::{Incarnation, LinkId, NodeId};
 use crate::protocol::{Protocol, SqliteVersion};
 use crate::wire::{Packet, VERSIONS_MAX, VersionReport};
 
@@ -22,15 +22,16 @@ pub(super) struct SqliteVersions {
 impl SqliteVersions {
     /// Stores a report if it is first-hand or newer. Returns whether anything changed.
     fn record(&mut self, sender: NodeId, report: VersionReport) -> bool {
-        let newer = self.reports.get(&report.node).is_none_or(|old| old.start < report.start);
+        let newer =
+            self.reports.get(&report.node).is_none_or(|old| old.incarnation < report.incarnation);
         (newer || sender == report.node) && self.reports.insert(report.node, report) != Some(report)
     }
 
     /// The last known version of a server, given its last incarnation in the cluster configuration.
-    fn get(&self, node: NodeId, start: Option<Start>) -> Option<SqliteVersion> {
-        let implied = start.and_then(|start| implied_report(node, start));
+    fn get(&self, node: NodeId, incarnation: Option<Incarnation>) -> Option<SqliteVersion> {
+        let implied = incarnation.and_then(|incarnation| implied_report(node, incarnation));
         let reports = implied.iter().chain(self.reports.get(&node));
-        reports.max_by_key(|report| report.start).map(|report| report.version)
+        reports.max_by_key(|report| report.incarnation).map(|report| report.version)
     }
 
     /// Sends the known versions to a newly accepted peer, or records the version of an old release.
@@ -40,14 +41,18 @@ impl SqliteVersions {
         cx: &mut Context<'_>,
         link: LinkId,
         peer: NodeId,
-        start: Start,
+        incarnation: Incarnation,
     ) -> bool {
-        if let Some(report) = implied_report(peer, start) {
+        if let Some(report) = implied_report(peer, incarnation) {
             return self.on_sqlite_versions(cx, peer, &[report]);
         }
         if cx.config.protocol >= Protocol::SQLITE_VERSIONS {
             let version = cx.config.sqlite_version;
-            let own = VersionReport { node: cx.id(), start: cx.identity.start().number, version };
+            let own = VersionReport {
+                node: cx.id(),
+                incarnation: cx.identity.incarnation().number,
+                version,
+            };
             let others = self.reports.values().copied();
             let others = others.filter(|report| cx.is_server(report.node));
             let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();
@@ -78,14 +83,14 @@ impl SqliteVersions {
         let (me, own) = (cx.id(), cx.config.sqlite_version);
         let version_of = |node: NodeId| match node == me {
             true => Some(own),
-            false => self.get(node, shard.document.last_start(node)),
+            false => self.get(node, shard.config.last_incarnation(node)),
         };
         let nodes = shard.shard.copies.keys().copied().chain([me]);
         let versions = nodes.filter_map(|node| Some((node, version_of(node)?)));
         if versions.clone().all(|(_, version)| version == own) {
             return None;
         }
-        let describe = |(node, version)| format!("{}: {version}", shard.document.name_of(node));
+        let describe = |(node, version)| format!("{}: {version}", shard.config.name_of(node));
         let servers: BTreeSet<String> = versions.map(describe).collect();
         Some(format!(
             "schema changes are refused while the servers of {}/{} run different SQLite versions \
@@ -99,7 +104,8 @@ impl SqliteVersions {
 }
 
 /// The version of a server whose release is too old to report it.
-fn implied_report(node: NodeId, start: Start) -> Option<VersionReport> {
-    let report = VersionReport { node, start: start.number, version: SqliteVersion::UNREPORTED };
-    (start.protocol < Protocol::SQLITE_VERSIONS).then_some(report)
+fn implied_report(node: NodeId, incarnation: Incarnation) -> Option<VersionReport> {
+    let report =
+        VersionReport { node, incarnation: incarnation.number, version: SqliteVersion::UNREPORTED };
+    (incarnation.protocol < Protocol::SQLITE_VERSIONS).then_some(report)
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Node;
 use super::context::{View, view};
 use super::copies::Copies;
-use super::shards::Shards;
+use super::shards::ShardRegistry;
 use crate::copies::{CopyReport, CopyState};
 use crate::engine::Fault;
 use crate::ids::{Generation, Index, LogId, NodeId};
@@ -63,7 +63,7 @@ impl fmt::Display for StuckShard {
 /// The reason in a copy's report, if the copy failed on a log entry.
 fn entry_failure(report: &CopyReport) -> Option<&str> {
     match &report.state {
-        CopyState::Lacking(reason) if Fault::describes_entry(reason) => Some(reason),
+        CopyState::NeedsSnapshot(reason) if Fault::describes_entry(reason) => Some(reason),
         _ => None,
     }
 }
@@ -80,7 +80,7 @@ impl Node {
     }
 
     pub(super) fn stuck_shards(&self) -> Vec<StuckShard> {
-        let shards = self.document.iter().flat_map(|document| document.shards());
+        let shards = self.cluster_config.iter().flat_map(|config| config.shards());
         shards.filter_map(|shard| self.stuck_shard(shard.shard.log)).collect()
     }
 
@@ -90,13 +90,18 @@ impl Node {
 }
 
 /// Describes the shard if it is stuck, judging by the latest report of each reachable copy.
-fn stuck_shard(cx: &View<'_>, shards: &Shards, copies: &Copies, log: LogId) -> Option<StuckShard> {
+fn stuck_shard(
+    cx: &View<'_>,
+    shards: &ShardRegistry,
+    copies: &Copies,
+    log: LogId,
+) -> Option<StuckShard> {
     // Runs for every request, so rule out healthy shards before searching the configuration.
     let suspect = match shards.shard(log).filter(|own| own.broken().is_some() || own.is_online()) {
         Some(own) => own.broken().is_some(),
         None => copies.reports.reports_for(log).any(|(_, report)| entry_failure(report).is_some()),
     };
-    let shard = cx.document.filter(|_| suspect)?.shard_of(log)?;
+    let shard = cx.cluster_config.filter(|_| suspect)?.shard_of(log)?;
     let me = cx.id();
     let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) = (shard.shard.copies.keys())
         .partition(|node| **node == me || cx.links.usable(**node).is_some());
@@ -108,9 +113,9 @@ fn stuck_shard(cx: &View<'_>, shards: &Shards, copies: &Copies, log: LogId) -> O
         .filter_map(|(node, report)| Some((*node, report.applied, entry_failure(report)?)))
         .max_by_key(|(node, applied, _)| (*applied, *node == me))?;
     let may_advance = |(_, report): &(NodeId, CopyReport)| match report.state {
-        CopyState::Lacking(_) => false,
+        CopyState::NeedsSnapshot(_) => false,
         // An empty copy may never be deployed, and cannot repair the others.
-        CopyState::Whole => report.applied > Index::ZERO,
+        CopyState::Healthy => report.applied > Index::ZERO,
         CopyState::Opening | CopyState::Receiving(_) => true,
     };
     if reports.iter().any(may_advance) {
@@ -120,24 +125,24 @@ fn stuck_shard(cx: &View<'_>, shards: &Shards, copies: &Copies, log: LogId) -> O
     Some(StuckShard {
         database: shard.database_name.to_owned(),
         shard: shard.name.to_owned(),
-        server: shard.document.name_of(node),
+        server: shard.config.name_of(node),
         applied,
         reason: reason.to_owned(),
         unapplied_write_entries: own.and_then(Shard::unapplied_write_entries),
-        unreachable: unreachable.into_iter().map(|node| shard.document.name_of(node)).collect(),
+        unreachable: unreachable.into_iter().map(|node| shard.config.name_of(node)).collect(),
     })
 }
 
 /// The error for a new read or write on a stuck shard, which would otherwise time out.
 pub(super) fn stuck_error(
     cx: &View<'_>,
-    shards: &Shards,
+    shards: &ShardRegistry,
     copies: &Copies,
     log: LogId,
     kind: SqlKind,
 ) -> Option<ShardError> {
-    use SqlKind::{Begin, Once, OpenSession, Read, Write};
-    if !matches!(kind, Read(_) | Write | Once(_) | OpenSession | Begin) {
+    use SqlKind::{Begin, IdempotentWrite, OpenSession, Read, Write};
+    if !matches!(kind, Read(_) | Write | IdempotentWrite(_) | OpenSession | Begin) {
         return None;
     }
     stuck_shard(cx, shards, copies, log).map(|stuck| ShardError::Unavailable(stuck.to_string()))

@@ -22,7 +22,7 @@ use crate::time::Time;
 use crate::wire::{self, Acknowledged, Hello, Packet, StaleReason};
 
 /// The maximum number of links to processes with this node's id.
-const TWINS_MAX: usize = 4;
+const DUPLICATE_LINKS_MAX: usize = 4;
 
 /// The links to other processes that use this node's id.
 #[derive(Default, Debug)]
@@ -40,7 +40,7 @@ impl Twins {
         self.twins.remove(&link);
     }
 
-    pub(super) fn on_twin_up(
+    pub(super) fn on_duplicate_link_up(
         &mut self,
         cx: &mut Context<'_>,
         dialer: &mut Dialer,
@@ -48,19 +48,19 @@ impl Twins {
         dialed: Option<SocketAddr>,
     ) {
         if let Some(addr) = dialed {
-            dialer.met_twin(cx.now, addr, cx.config.timings.redial);
+            dialer.on_duplicate_id(cx.now, addr, cx.config.timings.redial);
         }
-        if !cx.identity.started() || self.twins.len() >= TWINS_MAX {
+        if !cx.identity.incarnation_durable() || self.twins.len() >= DUPLICATE_LINKS_MAX {
             cx.out.push_back(Output::Close { link });
             return;
         }
         self.twins.insert(link, cx.now);
-        let hello = Packet::Hello(hello_to_twin(cx));
+        let hello = Packet::Hello(hello_to_duplicate(cx));
         cx.send_packet(link, &hello);
     }
 
     /// Returns the reason to stop, if the other process has precedence.
-    pub(super) fn on_twin_packet(
+    pub(super) fn on_duplicate_packet(
         &mut self,
         cx: &mut Context<'_>,
         link: LinkId,
@@ -68,7 +68,7 @@ impl Twins {
     ) -> Option<StopReason> {
         match wire::decode_packet(bytes) {
             Ok(Packet::Hello(hello)) => {
-                if let Some(reason) = gives_way_to(cx, &hello) {
+                if let Some(reason) = stale_compared_to(cx, &hello) {
                     sometimes!(StaleDirectory);
                     cx.send_packet(link, &Packet::Stale(reason));
                     return Some(StopReason::StaleDisk(reason));
@@ -78,62 +78,67 @@ impl Twins {
             Ok(Packet::Stale(reason)) => {
                 let event = Event::StalePeer { peer: cx.id(), reason };
                 cx.out.push_back(Output::Event(event));
-                self.close_twin(cx, link);
+                self.close_duplicate_link(cx, link);
             }
             Ok(_) => cx.counters.messages_dropped += 1,
             Err(_) => {
                 cx.counters.packets_bad += 1;
-                self.close_twin(cx, link);
+                self.close_duplicate_link(cx, link);
             }
         }
         None
     }
 
-    fn close_twin(&mut self, cx: &mut Context<'_>, link: LinkId) {
+    fn close_duplicate_link(&mut self, cx: &mut Context<'_>, link: LinkId) {
         self.twins.remove(&link);
         cx.out.push_back(Output::Close { link });
     }
 
     /// Closes these links periodically, so that the comparison is repeated with the current state.
-    pub(super) fn close_old_twins(&mut self, cx: &mut Context<'_>) {
-        let (now, limit) = (cx.now, cx.config.timings.silence());
+    pub(super) fn close_old_duplicate_links(&mut self, cx: &mut Context<'_>) {
+        let (now, limit) = (cx.now, cx.config.timings.link_timeout());
         let old = self.twins.iter().filter(|(_, up)| now.since(**up) > limit);
         let old: Vec<LinkId> = old.map(|(link, _)| *link).collect();
-        old.into_iter().for_each(|link| self.close_twin(cx, link));
+        old.into_iter().for_each(|link| self.close_duplicate_link(cx, link));
     }
 }
 
 /// An active member includes its own incarnation and log position, as a peer would report them.
-fn hello_to_twin(cx: &View<'_>) -> Hello {
-    let raft = cx.raft.filter(|_| takes_part(cx));
+fn hello_to_duplicate(cx: &View<'_>) -> Hello {
+    let raft = cx.raft.filter(|_| is_active_member(cx));
     let acknowledged = raft.zip(cx.identity.cluster).map(|(raft, cluster)| Acknowledged {
         cluster,
         term: raft.term(),
         index: raft.last_index(),
     });
-    Hello { remembered: acknowledged.map(|_| cx.identity.start()), acknowledged, ..cx.hello() }
+    Hello {
+        remembered: acknowledged.map(|_| cx.identity.incarnation()),
+        acknowledged,
+        ..cx.hello()
+    }
 }
 
-fn takes_part(cx: &View<'_>) -> bool {
+fn is_active_member(cx: &View<'_>) -> bool {
     let led = cx.raft.is_some_and(|raft| raft.leader().is_some());
     led && cx.state == State::Member
 }
 
 /// Whether this node is a quorum by itself.
-fn decides_alone(cx: &View<'_>) -> bool {
+fn is_quorum_alone(cx: &View<'_>) -> bool {
     let me = cx.id();
     let alone = |raft: &Raft| Quorum::of(raft.membership()).is_met(|node| node == me);
     cx.raft.is_some_and(alone)
 }
 
-fn gives_way_to(cx: &View<'_>, hello: &Hello) -> Option<StaleReason> {
-    if takes_part(cx) || decides_alone(cx) {
+fn stale_compared_to(cx: &View<'_>, hello: &Hello) -> Option<StaleReason> {
+    if is_active_member(cx) || is_quorum_alone(cx) {
         return None;
     }
-    let theirs = hello.acknowledged.filter(|a| Some(a.cluster) == cx.identity.cluster)?;
-    let held = cx.raft.map(|raft| raft.last_index()).unwrap_or_default();
-    let start = hello.remembered.filter(|start| !cx.identity.knows_start(*start))?;
-    (theirs.index >= held).then_some(StaleReason::UnknownStart(start))
+    let remote = hello.acknowledged.filter(|a| Some(a.cluster) == cx.identity.cluster)?;
+    let last_index = cx.raft.map(|raft| raft.last_index()).unwrap_or_default();
+    let incarnation =
+        hello.remembered.filter(|incarnation| !cx.identity.knows_incarnation(*incarnation))?;
+    (remote.index >= last_index).then_some(StaleReason::UnknownIncarnation(incarnation))
 }
 
 #[cfg(test)]
@@ -144,10 +149,10 @@ mod tests {
     #[test]
     fn a_silent_link_to_a_duplicate_is_closed() {
         let (mut node, mut twins) = (Fixture::new(), Twins::default());
-        twins.on_twin_up(&mut node.context(), &mut Dialer::default(), LinkId(1), None);
+        twins.on_duplicate_link_up(&mut node.context(), &mut Dialer::default(), LinkId(1), None);
         assert!(twins.contains(LinkId(1)));
-        node.now = node.now + node.config.timings.silence() * 2;
-        twins.close_old_twins(&mut node.context());
+        node.now = node.now + node.config.timings.link_timeout() * 2;
+        twins.close_old_duplicate_links(&mut node.context());
         assert!(matches!(node.outputs()[..], [Output::Packet { .. }, Output::Close { .. }]));
     }
 }

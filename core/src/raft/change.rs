@@ -5,16 +5,18 @@ use std::collections::BTreeSet;
 use thiserror::Error;
 
 use super::progress::Progress;
-use super::{ConfigVersion, Half, Index, Leading, Membership, NodeId, Office, Payload, Raft};
+use super::{
+    ConfigVersion, Index, LeaderState, Membership, NodeId, Payload, Raft, RoleState, VoterSet,
+};
 use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::time::Time;
 
 /// A requested membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Change {
+pub struct MembershipChange {
     /// The new voters and tie-breaker.
-    pub half: Half,
+    pub voter_set: VoterSet,
     /// The new learners.
     pub learners: BTreeSet<NodeId>,
     /// The cluster configuration version that the change implements.
@@ -36,14 +38,14 @@ pub enum ChangeError {
     InProgress,
     /// The current membership implements a later configuration version.
     #[error(
-        "the change is for configuration version {asked}, but the membership is already at \
-         version {held}"
+        "the change is for configuration version {requested}, but the membership is already at \
+         version {current}"
     )]
     OldVersion {
         /// The version of the change.
-        asked: ConfigVersion,
+        requested: ConfigVersion,
         /// The version of the current membership.
-        held: ConfigVersion,
+        current: ConfigVersion,
     },
     /// A new voter is not a learner, is unresponsive or has not caught up.
     #[error("node {0} is not a learner that has caught up")]
@@ -66,41 +68,42 @@ impl Raft {
     ///
     /// # Errors
     /// A [`ChangeError`] if the change is rejected. Nothing is appended.
-    pub fn change(&mut self, now: Time, change: Change) -> Result<Index, ChangeError> {
+    pub fn change(&mut self, now: Time, change: MembershipChange) -> Result<Index, ChangeError> {
         self.check_change(now, &change)?;
-        let Change { half, learners, version } = change;
-        let present = self.log.membership();
+        let MembershipChange { voter_set, learners, version } = change;
+        let current = self.log.membership();
         let single = faults::active(Fault::SingleStepChange);
-        let outgoing = (half != present.incoming && !single).then(|| present.incoming.clone());
-        let membership = Membership { incoming: half, outgoing, learners, version };
+        let outgoing = (voter_set != current.incoming && !single).then(|| current.incoming.clone());
+        let membership = Membership { incoming: voter_set, outgoing, learners, version };
         Ok(self.append_membership(now, membership))
     }
 
-    fn check_change(&self, now: Time, change: &Change) -> Result<(), ChangeError> {
+    fn check_change(&self, now: Time, change: &MembershipChange) -> Result<(), ChangeError> {
         if !self.is_leader() {
             return Err(ChangeError::NotLeader);
         }
         if self.is_transferring() {
             return Err(ChangeError::Transferring);
         }
-        if !self.is_settled_leader() {
+        if !self.is_established_leader() {
             return Err(ChangeError::NoOwnEntry);
         }
-        let present = self.log.membership();
-        if present.is_joint() || self.log.membership_index() > self.commit {
+        let membership = self.log.membership();
+        if membership.is_joint() || self.log.membership_index() > self.commit {
             return Err(ChangeError::InProgress);
         }
-        if change.version < present.version {
-            let (asked, held) = (change.version, present.version);
-            return Err(ChangeError::OldVersion { asked, held });
+        if change.version < membership.version {
+            let (requested, current) = (change.version, membership.version);
+            return Err(ChangeError::OldVersion { requested, current });
         }
-        let voters = &change.half.voters;
-        let tie_is_voter = change.half.tie_breaker.is_none_or(|tie| voters.contains(&tie));
+        let voters = &change.voter_set.voters;
+        let tie_is_voter = change.voter_set.tie_breaker.is_none_or(|tie| voters.contains(&tie));
         if voters.is_empty() || !tie_is_voter || !voters.is_disjoint(&change.learners) {
             return Err(ChangeError::Malformed);
         }
-        let mut new = voters.difference(&present.incoming.voters);
-        let lagging = new.find(|v| !present.learners.contains(v) || !self.is_caught_up(now, **v));
+        let mut new = voters.difference(&membership.incoming.voters);
+        let lagging =
+            new.find(|v| !membership.learners.contains(v) || !self.is_caught_up(now, **v));
         lagging.map_or(Ok(()), |voter| Err(ChangeError::NotCaughtUp(*voter)))
     }
 
@@ -111,13 +114,13 @@ impl Raft {
         let mut members = membership.members();
         members.remove(&self.settings.node);
         let index = self.append_own(Payload::Membership(membership));
-        if let Office::Leader(leading) = &mut self.office {
+        if let RoleState::Leader(leading) = &mut self.role_state {
             // Removed members get no further messages; they learn of their removal from the cluster
             // configuration. Keep their match index: they may still acknowledge earlier entries,
             // which counts under the memberships in which they voted.
-            let Leading { progress, departed, .. } = &mut **leading;
+            let LeaderState { progress, departed, .. } = &mut **leading;
             departed.extend(progress.iter().map(|(member, progress)| (*member, progress.matched)));
-            departed.retain(|node, _| !members.contains(node) && self.log.remembers(*node));
+            departed.retain(|node, _| !members.contains(node) && self.log.knows_member(*node));
             progress.retain(|member, _| members.contains(member));
             for member in members {
                 progress.entry(member).or_insert_with(|| Progress::new(last, now));
@@ -131,17 +134,17 @@ impl Raft {
     /// Continues once the latest membership is committed: leaves joint consensus, or transfers
     /// leadership if this node is no longer a voter.
     pub(super) fn continue_change(&mut self, now: Time) {
-        if !self.is_settled_leader() || self.log.membership_index() > self.commit {
+        if !self.is_established_leader() || self.log.membership_index() > self.commit {
             return;
         }
-        let present = self.log.membership();
-        if present.is_joint() {
+        let current = self.log.membership();
+        if current.is_joint() {
             // A leader that inherited the joint entry also gets here, once its first entry commits.
-            let left = Membership { outgoing: None, ..present.clone() };
-            self.append_membership(now, left);
-        } else if !present.is_voter(self.settings.node) && !self.is_transferring() {
-            sometimes!(LeaderLeftOut);
-            self.hand_over(now);
+            let final_membership = Membership { outgoing: None, ..current.clone() };
+            self.append_membership(now, final_membership);
+        } else if !current.is_voter(self.settings.node) && !self.is_transferring() {
+            sometimes!(LeaderNoLongerVoter);
+            self.transfer_or_step_down(now);
         }
     }
 }

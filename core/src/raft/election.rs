@@ -6,15 +6,15 @@ use rand_core::Rng as _;
 
 use super::progress::Progress;
 use super::{
-    Body, Content, Half, Index, Leading, Message, NodeId, Office, Payload, Quorum, Raft, Reads,
-    Rests, Term, Transfer, TransferError,
+    Body, DurabilityBarrier, Index, LeaderState, Message, NodeId, Payload, Quorum, Raft, Reads,
+    RoleState, SnapshotData, Term, Transfer, TransferError, VoterSet,
 };
 use crate::marks::sometimes;
 use crate::time::Time;
 
 impl Raft {
     /// Handles a message with a higher term. Returns whether it needs further processing.
-    pub(super) fn meet_higher_term(&mut self, now: Time, from: NodeId, message: &Message) -> bool {
+    pub(super) fn on_higher_term(&mut self, now: Time, from: NodeId, message: &Message) -> bool {
         match &message.body {
             // A pre-vote changes no state on either side.
             Body::PreVote { next, last_index, last_term } => {
@@ -28,12 +28,12 @@ impl Raft {
             }
             _ => {}
         }
-        self.adopt(now, message.term);
+        self.become_follower(now, message.term);
         true
     }
 
     /// Responds to a request from an earlier term, so that its sender learns the current one.
-    pub(super) fn answer_lower_term(&mut self, from: NodeId, message: &Message) {
+    pub(super) fn on_lower_term(&mut self, from: NodeId, message: &Message) {
         let body = match &message.body {
             Body::Append { prev_index, .. } => Body::AppendRefused {
                 prev_index: *prev_index,
@@ -46,14 +46,14 @@ impl Raft {
             Body::Vote { .. } => Body::VoteReply { granted: false },
             _ => return,
         };
-        self.send(from, body, Rests::State);
+        self.send(from, body, DurabilityBarrier::HardState);
     }
 
     /// Whether this node leads, or has heard from a leader within the minimum election timeout. It
     /// then rejects candidates.
     fn has_lease(&self, now: Time) -> bool {
-        match &self.office {
-            Office::Leader(_) => true,
+        match &self.role_state {
+            RoleState::Leader(_) => true,
             _ => {
                 self.leader.is_some()
                     && self
@@ -64,46 +64,46 @@ impl Raft {
     }
 
     /// Becomes a follower in `term`, with no known leader.
-    pub(super) fn adopt(&mut self, now: Time, term: Term) {
-        self.enter(term);
+    pub(super) fn become_follower(&mut self, now: Time, term: Term) {
+        self.enter_term(term);
         self.reset_election(now);
     }
 
     /// Advances to `term`, clears the vote and the leader, and drops messages held back from the
     /// old term.
-    pub(super) fn enter(&mut self, term: Term) {
+    pub(super) fn enter_term(&mut self, term: Term) {
         assert!(term > self.term, "the term must increase");
-        self.leave_office();
+        self.reset_role();
         self.term = term;
         self.vote = None;
         self.leader = None;
         self.leader_heard = None;
-        self.outbox.forget_held();
+        self.outbox.drop_held();
         self.write_state();
     }
 
     /// Steps down without changing the term.
-    pub(super) fn resign(&mut self, now: Time) {
-        self.leave_office();
+    pub(super) fn step_down(&mut self, now: Time) {
+        self.reset_role();
         self.leader = None;
         self.leader_heard = None;
         self.reset_election(now);
     }
 
-    pub(super) fn leave_office(&mut self) {
-        self.keep_promises();
-        self.office = Office::Follower;
+    pub(super) fn reset_role(&mut self) {
+        self.save_ack_watermarks();
+        self.role_state = RoleState::Follower;
     }
 
     /// Recognizes `leader` as the leader of the current term.
-    pub(super) fn follow(&mut self, now: Time, leader: NodeId) {
+    pub(super) fn follow_leader(&mut self, now: Time, leader: NodeId) {
         assert!(
             !self.is_leader(),
             "two leaders in one term: {leader:?} and {:?}",
             self.settings.node
         );
         assert!(self.leader.is_none_or(|known| known == leader), "two leaders in one term");
-        self.office = Office::Follower;
+        self.role_state = RoleState::Follower;
         self.leader = Some(leader);
         self.leader_heard = Some(now);
         self.reset_election(now);
@@ -125,7 +125,8 @@ impl Raft {
             return;
         }
         let me = self.settings.node;
-        if matches!(&self.office, Office::Candidate { granted, .. } if !granted.contains(&me)) {
+        if matches!(&self.role_state, RoleState::Candidate { granted, .. } if !granted.contains(&me))
+        {
             // The node's own vote is still being persisted. A new term would need a new write, so a
             // disk slower than the election timeout would never complete an election.
             sometimes!(OwnVoteSlow);
@@ -138,14 +139,14 @@ impl Raft {
         self.campaigns += 1;
         self.leader = None;
         // Keep the votes of the current term: with slow disks, the missing ones may still arrive.
-        let votes = match &mut self.office {
-            Office::Candidate { granted: votes, .. } | Office::PreCandidate { votes, .. } => {
+        let votes = match &mut self.role_state {
+            RoleState::Candidate { granted: votes, .. } | RoleState::PreCandidate { votes, .. } => {
                 std::mem::take(votes)
             }
-            Office::Follower | Office::Leader(_) => BTreeSet::new(),
+            RoleState::Follower | RoleState::Leader(_) => BTreeSet::new(),
         };
         let granted = BTreeSet::from([self.settings.node]);
-        self.office = Office::PreCandidate { granted, refused: BTreeSet::new(), votes };
+        self.role_state = RoleState::PreCandidate { granted, refused: BTreeSet::new(), votes };
         if self.quorum_met(|node| node == self.settings.node) {
             self.campaign(now, false);
             return;
@@ -156,19 +157,24 @@ impl Raft {
             last_term: self.log.last_term(),
         };
         for voter in self.other_voters() {
-            self.send(voter, body.clone(), Rests::State);
+            self.send(voter, body.clone(), DurabilityBarrier::HardState);
         }
     }
 
     fn campaign(&mut self, now: Time, transfer: bool) {
-        let leap = self.leap();
-        self.adopt(now, Term(self.term.next().0 + leap));
+        let skipped = self.terms_to_skip();
+        self.become_follower(now, Term(self.term.next().0 + skipped));
         self.vote = Some(self.settings.node);
         self.write_state();
-        self.office = Office::Candidate { granted: BTreeSet::new(), refused: BTreeSet::new() };
+        self.role_state =
+            RoleState::Candidate { granted: BTreeSet::new(), refused: BTreeSet::new() };
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
         for voter in self.other_voters() {
-            self.send(voter, Body::Vote { last_index, last_term, transfer }, Rests::State);
+            self.send(
+                voter,
+                Body::Vote { last_index, last_term, transfer },
+                DurabilityBarrier::HardState,
+            );
         }
     }
 
@@ -177,10 +183,11 @@ impl Raft {
     /// No peer can notice that such a node was restored from a backup. If it reused a term, new
     /// entries would get the index and term of lost ones, and so would the session IDs derived from
     /// them.
-    fn leap(&mut self) -> u64 {
-        let alone = self.settings.content == Content::Apart && self.other_voters().is_empty();
-        let was_led = self.log.last_index() > Index(1);
-        if alone && was_led && self.campaigns <= 1 {
+    fn terms_to_skip(&mut self) -> u64 {
+        let alone =
+            self.settings.snapshot_data == SnapshotData::External && self.other_voters().is_empty();
+        let had_leader = self.log.last_index() > Index(1);
+        if alone && had_leader && self.campaigns <= 1 {
             u64::from(self.rng.next_u32() >> 16)
         } else {
             0
@@ -206,14 +213,14 @@ impl Raft {
                 && self.leader.is_none()
                 && self.vote.is_none_or(|vote| vote == from));
         let granted = open && !self.has_lease(now) && self.log.is_up_to_date(last_index, last_term);
-        self.send(from, Body::PreVoteReply { next, granted }, Rests::State);
+        self.send(from, Body::PreVoteReply { next, granted }, DurabilityBarrier::HardState);
     }
 
     pub(super) fn on_pre_vote_reply(&mut self, now: Time, from: NodeId, next: Term, granted: bool) {
         if next != self.term.next() {
             return;
         }
-        let Office::PreCandidate { granted: yes, refused: no, .. } = &mut self.office else {
+        let RoleState::PreCandidate { granted: yes, refused: no, .. } = &mut self.role_state else {
             return;
         };
         if granted {
@@ -225,7 +232,7 @@ impl Raft {
         if self.quorum_met(|node| yes.contains(&node)) {
             self.campaign(now, false);
         } else if self.quorum_refused(&no) {
-            self.office = Office::Follower;
+            self.role_state = RoleState::Follower;
         }
     }
 
@@ -249,10 +256,10 @@ impl Raft {
                 self.vote = Some(from);
                 self.write_state();
             }
-            self.office = Office::Follower;
+            self.role_state = RoleState::Follower;
             self.reset_election(now);
         }
-        self.send(from, Body::VoteReply { granted }, Rests::State);
+        self.send(from, Body::VoteReply { granted }, DurabilityBarrier::HardState);
     }
 
     pub(super) fn on_vote_reply(&mut self, now: Time, from: NodeId, granted: bool) {
@@ -261,8 +268,8 @@ impl Raft {
 
     pub(super) fn count_vote(&mut self, now: Time, from: NodeId, granted: bool) {
         let me = self.settings.node;
-        let (yes, no) = match &mut self.office {
-            Office::Candidate { granted: yes, refused: no } => {
+        let (yes, no) = match &mut self.role_state {
+            RoleState::Candidate { granted: yes, refused: no } => {
                 if granted {
                     yes.insert(from)
                 } else {
@@ -272,7 +279,7 @@ impl Raft {
             }
             // A late vote counts only if this process ran the campaign. Before a restart, the node
             // may already have led in this term.
-            Office::PreCandidate { votes, .. } if granted && votes.contains(&me) => {
+            RoleState::PreCandidate { votes, .. } if granted && votes.contains(&me) => {
                 votes.insert(from);
                 (votes.clone(), BTreeSet::new())
             }
@@ -282,15 +289,15 @@ impl Raft {
             let membership = self.log.membership();
             sometimes!(membership.is_joint(), ElectedUnderJoint);
             let half =
-                |half: &Half| 2 * half.voters.intersection(&yes).count() == half.voters.len();
+                |half: &VoterSet| 2 * half.voters.intersection(&yes).count() == half.voters.len();
             sometimes!(half(&membership.incoming), ElectedByTieBreaker);
-            self.take_office(now);
+            self.become_leader(now);
         } else if self.quorum_refused(&no) {
-            self.office = Office::Follower;
+            self.role_state = RoleState::Follower;
         }
     }
 
-    fn take_office(&mut self, now: Time) {
+    fn become_leader(&mut self, now: Time) {
         assert_eq!(self.vote, Some(self.settings.node));
         let last = self.log.last_index();
         let mut members = self.log.membership().members();
@@ -298,16 +305,16 @@ impl Raft {
         let progress = members.into_iter().map(|m| (m, Progress::new(last, now))).collect();
         self.leader = Some(self.settings.node);
         self.leader_heard = Some(now);
-        self.office = Office::Leader(Box::new(Leading {
+        self.role_state = RoleState::Leader(Box::new(LeaderState {
             progress,
             departed: BTreeMap::new(),
             durable: Index::ZERO,
-            first: last.next(),
+            term_start: last.next(),
             round: 0,
             reads: Reads::default(),
             transfer: None,
             unsent: true,
-            tell_commit: None,
+            notify_commit_at: None,
             check_quorum: now + self.settings.election_max,
             heartbeat: now,
         }));
@@ -322,48 +329,52 @@ impl Raft {
     /// A [`TransferError`] if the transfer cannot start. Nothing changes.
     pub fn transfer(&mut self, now: Time, to: NodeId) -> Result<(), TransferError> {
         let is_voter = self.log.membership().incoming.voters.contains(&to);
-        let until = now + self.settings.election_max;
-        let Office::Leader(leading) = &mut self.office else {
+        let deadline = now + self.settings.election_max;
+        let RoleState::Leader(leading) = &mut self.role_state else {
             return Err(TransferError::NotLeader);
         };
         if to == self.settings.node || !is_voter || !leading.progress.contains_key(&to) {
             return Err(TransferError::NotVoter);
         }
-        leading.transfer = Some(Transfer { to, until, sent: false });
+        leading.transfer = Some(Transfer { to, deadline, sent: false });
         self.send_entries(now, to, true);
         self.continue_transfer();
         Ok(())
     }
 
     /// Transfers leadership to the best successor, or steps down if there is none.
-    pub(super) fn hand_over(&mut self, now: Time) {
+    pub(super) fn transfer_or_step_down(&mut self, now: Time) {
         let best = self.best_successor(now, |_| true);
         let handed = best.is_some_and(|to| self.transfer(now, to).is_ok());
         if !handed {
-            self.resign(now);
+            self.step_down(now);
         }
     }
 
     /// The best target for a leadership transfer: the active voter with the highest match index
-    /// among those that `may` accepts.
+    /// among those that `is_eligible` accepts.
     #[must_use]
-    pub fn best_successor(&self, now: Time, may: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    pub fn best_successor(
+        &self,
+        now: Time,
+        is_eligible: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
         let me = self.settings.node;
         let voters = &self.log.membership().incoming.voters;
-        let others = voters.iter().filter(|v| **v != me && may(**v));
+        let others = voters.iter().filter(|v| **v != me && is_eligible(**v));
         let candidates = others.filter(|v| self.is_active(now, **v));
         candidates.max_by_key(|v| (self.matched(**v), std::cmp::Reverse(**v))).copied()
     }
 
     pub(super) fn continue_transfer(&mut self) {
         let last = self.log.last_index();
-        let Office::Leader(leading) = &mut self.office else { return };
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(transfer) = &mut leading.transfer else { return };
-        let holds_all = leading.progress.get(&transfer.to).is_some_and(|p| p.matched == last);
-        if holds_all && !transfer.sent {
+        let is_up_to_date = leading.progress.get(&transfer.to).is_some_and(|p| p.matched == last);
+        if is_up_to_date && !transfer.sent {
             transfer.sent = true;
             let to = transfer.to;
-            self.send(to, Body::TimeoutNow, Rests::Office);
+            self.send(to, Body::TimeoutNow, DurabilityBarrier::NoWait);
         }
     }
 

@@ -10,9 +10,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use thiserror::Error;
 
-use super::progress::Flow;
+use super::progress::ProgressState;
 use super::types::{LogRead, ReadId};
-use super::{Body, Content, Entry, Index, NodeId, Office, Raft, Rests, Snapshot};
+use super::{
+    Body, DurabilityBarrier, Entry, Index, NodeId, Raft, RoleState, Snapshot, SnapshotData,
+};
 use crate::marks::sometimes;
 use crate::time::Time;
 
@@ -22,7 +24,7 @@ const FETCHED_IN_FLIGHT_MAX: usize = 8;
 /// A durable entry cannot be read back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("log entry {index} cannot be read from disk")]
-pub struct Unreadable {
+pub struct UnreadableEntry {
     /// The entry's index.
     pub index: Index,
 }
@@ -35,51 +37,51 @@ enum Reader {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct PendingRead {
     reader: Reader,
     from: Index,
-    /// The value of [`Fetches::changes`] when the read was issued.
-    changes: u64,
+    /// The value of [`Fetches::log_epoch`] when the read was issued.
+    log_epoch: u64,
 }
 
 /// The state of a log's disk reads.
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Default, Debug)]
 pub(super) struct Fetches {
-    last: u64,
-    under_way: BTreeMap<ReadId, Asked>,
+    last_id: u64,
+    in_flight: BTreeMap<ReadId, PendingRead>,
     out: VecDeque<LogRead>,
     /// Incremented when the log is truncated, compacted or reset.
-    changes: u64,
+    log_epoch: u64,
     /// The highest unreadable index. No entry up to it is sent from disk.
-    lost: Option<Index>,
+    unreadable: Option<Index>,
     /// The highest unreadable index whose entry was reconstructed.
     rebuilt: Option<Index>,
     /// An unreadable index that has not been reported yet.
-    untold: Option<Index>,
+    unreported: Option<Index>,
     /// The result of the local copy's read.
-    for_copy: Option<Result<Vec<Entry>, Unreadable>>,
+    for_copy: Option<Result<Vec<Entry>, UnreadableEntry>>,
 }
 
 impl Fetches {
     /// Invalidates the reads in flight.
     pub(super) fn log_changed(&mut self) {
-        self.changes += 1;
+        self.log_epoch += 1;
     }
 
     /// Whether an entry that is not in memory cannot be sent.
-    pub(super) fn is_lost(&self, index: Index) -> bool {
-        self.lost.is_some_and(|lost| index <= lost)
+    pub(super) fn is_unreadable(&self, index: Index) -> bool {
+        self.unreadable.is_some_and(|lost| index <= lost)
     }
 
-    fn reads_for(&self, reader: Reader) -> bool {
-        self.under_way.values().any(|asked| asked.reader == reader)
+    fn has_read_for(&self, reader: Reader) -> bool {
+        self.in_flight.values().any(|pending| pending.reader == reader)
     }
 
-    fn ask(&mut self, reader: Reader, from: Index, to: Index, bytes_max: usize) -> ReadId {
-        self.last += 1;
-        let id = ReadId(self.last);
-        self.under_way.insert(id, Asked { reader, from, changes: self.changes });
+    fn issue(&mut self, reader: Reader, from: Index, to: Index, bytes_max: usize) -> ReadId {
+        self.last_id += 1;
+        let id = ReadId(self.last_id);
+        self.in_flight.insert(id, PendingRead { reader, from, log_epoch: self.log_epoch });
         self.out.push_back(LogRead { id, from, to, bytes_max });
         id
     }
@@ -93,14 +95,16 @@ impl Raft {
 
     /// Completes a disk read with consecutive entries that start at the requested index, or with
     /// the index of an unreadable entry.
-    pub fn log_read(&mut self, now: Time, id: ReadId, result: Result<Vec<Entry>, Unreadable>) {
-        let Some(asked) = self.fetches.under_way.remove(&id) else { return };
-        let current = asked.changes == self.fetches.changes;
-        let result = current.then(|| self.checked(asked.from, result));
-        match (asked.reader, result) {
+    pub fn log_read(&mut self, now: Time, id: ReadId, result: Result<Vec<Entry>, UnreadableEntry>) {
+        let Some(pending) = self.fetches.in_flight.remove(&id) else { return };
+        let current = pending.log_epoch == self.fetches.log_epoch;
+        let result = current.then(|| self.validate_read(pending.from, result));
+        match (pending.reader, result) {
             (Reader::Copy, Some(result)) => self.fetches.for_copy = Some(result),
             (Reader::Copy, None) => {}
-            (Reader::Member(member), result) => self.on_member_read(now, member, id, asked, result),
+            (Reader::Member(member), result) => {
+                self.on_member_read(now, member, id, pending, result)
+            }
         }
     }
 
@@ -109,63 +113,67 @@ impl Raft {
     /// caller must retry.
     pub fn fetch(&mut self, from: Index, bytes_max: usize) {
         let to = self.log.window_start().min(self.commit.next());
-        if from < to && !self.fetches.reads_for(Reader::Copy) {
-            self.fetches.ask(Reader::Copy, from, to, bytes_max);
+        if from < to && !self.fetches.has_read_for(Reader::Copy) {
+            self.fetches.issue(Reader::Copy, from, to, bytes_max);
         }
     }
 
     /// Takes the result of [`Raft::fetch`].
-    pub fn take_fetched(&mut self) -> Option<Result<Vec<Entry>, Unreadable>> {
+    pub fn take_fetched(&mut self) -> Option<Result<Vec<Entry>, UnreadableEntry>> {
         self.fetches.for_copy.take()
     }
 
     /// Takes the index of a durable entry that was found to be unreadable. Each is reported once.
     pub fn take_unreadable(&mut self) -> Option<Index> {
-        self.fetches.untold.take()
+        self.fetches.unreported.take()
     }
 
     /// Evicts entries from memory until the window is within its limits.
     pub(super) fn trim_window(&mut self) {
-        if self.settings.content == Content::Apart {
-            let window = self.settings.limits.window.shared_by(self.logs_here);
-            self.log.trim(self.stored.min(self.commit), window.entries_max, window.bytes_max);
+        if self.settings.snapshot_data == SnapshotData::External {
+            let window = self.settings.limits.window.shared_by(self.local_log_count);
+            self.log.trim(
+                self.durable_index.min(self.commit),
+                window.entries_max,
+                window.bytes_max,
+            );
         }
     }
 
     /// Keeps the prefix of a read result that matches the log. If that is empty, the store has lost
     /// durable data, and the entry counts as unreadable. An unreadable entry is reconstructed if
     /// possible.
-    fn checked(
+    fn validate_read(
         &mut self,
         from: Index,
-        result: Result<Vec<Entry>, Unreadable>,
-    ) -> Result<Vec<Entry>, Unreadable> {
+        result: Result<Vec<Entry>, UnreadableEntry>,
+    ) -> Result<Vec<Entry>, UnreadableEntry> {
         let result = result.and_then(|mut entries| {
             let fits = |(entry, index): (&Entry, u64)| {
                 entry.index.0 == index && self.log.term_at(entry.index) == Some(entry.term)
             };
-            let sound = entries.iter().zip(from.0..).take_while(|pair| fits(*pair)).count();
-            entries.truncate(sound);
-            if entries.is_empty() { Err(Unreadable { index: from }) } else { Ok(entries) }
+            let valid = entries.iter().zip(from.0..).take_while(|pair| fits(*pair)).count();
+            entries.truncate(valid);
+            if entries.is_empty() { Err(UnreadableEntry { index: from }) } else { Ok(entries) }
         });
-        let asked = from..=self.commit;
-        let result = result.map_err(|Unreadable { index }| Unreadable {
-            index: if asked.contains(&index) { index } else { from },
+        let requested = from..=self.commit;
+        let result = result.map_err(|UnreadableEntry { index }| UnreadableEntry {
+            index: if requested.contains(&index) { index } else { from },
         });
-        if let Err(Unreadable { index }) = result {
+        if let Err(UnreadableEntry { index }) = result {
             debug_assert!(index <= self.commit, "uncommitted entries must be in memory");
-            if let Some(entry) = self.log.rebuilt(index).filter(|_| index == from) {
+            if let Some(entry) = self.log.reconstruct(index).filter(|_| index == from) {
                 sometimes!(EntryRebuilt);
                 if self.fetches.rebuilt.is_none_or(|known| known < index) {
                     self.fetches.rebuilt = Some(index);
-                    self.fetches.untold = Some(index);
+                    self.fetches.unreported = Some(index);
                 }
                 return Ok(vec![entry]);
             }
-            if !self.fetches.is_lost(index) {
+            if !self.fetches.is_unreadable(index) {
                 sometimes!(EntryUnreadable);
-                self.fetches.lost = Some(index);
-                self.fetches.untold = Some(index);
+                self.fetches.unreadable = Some(index);
+                self.fetches.unreported = Some(index);
             }
         }
         result
@@ -176,15 +184,15 @@ impl Raft {
         let reader = Reader::Member(member);
         let limits = self.settings.limits;
         let to = self.log.window_start();
-        let Office::Leader(leading) = &mut self.office else { return };
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(progress) = leading.progress.get_mut(&member) else { return };
-        if self.fetches.reads_for(reader) || progress.in_flight >= FETCHED_IN_FLIGHT_MAX {
+        if self.fetches.has_read_for(reader) || progress.in_flight >= FETCHED_IN_FLIGHT_MAX {
             return;
         }
         let last = progress.next.0.saturating_add(limits.append_count_max as u64);
         let to = to.min(Index(last));
-        let id = self.fetches.ask(reader, progress.next, to, limits.append_bytes_max);
-        progress.flow = Flow::Read { id };
+        let id = self.fetches.issue(reader, progress.next, to, limits.append_bytes_max);
+        progress.state = ProgressState::Read { id };
     }
 
     fn on_member_read(
@@ -192,22 +200,22 @@ impl Raft {
         now: Time,
         member: NodeId,
         id: ReadId,
-        asked: Asked,
-        result: Option<Result<Vec<Entry>, Unreadable>>,
+        pending: PendingRead,
+        result: Option<Result<Vec<Entry>, UnreadableEntry>>,
     ) {
-        let (commit, prev_index) = (self.commit, asked.from.previous());
+        let (commit, prev_index) = (self.commit, pending.from.previous());
         let prev_term = self.log.term_at(prev_index);
-        let Office::Leader(leading) = &mut self.office else { return };
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(progress) = leading.progress.get_mut(&member) else { return };
-        let waited = progress.flow == Flow::Read { id };
+        let waited = progress.state == ProgressState::Read { id };
         if waited {
-            progress.flow = Flow::Replicate;
+            progress.state = ProgressState::Replicate;
         }
-        let wanted = waited && progress.next == asked.from;
+        let wanted = waited && progress.next == pending.from;
         if let (true, Some(Ok(entries)), Some(prev_term)) = (wanted, result, prev_term) {
-            progress.sends(now, entries.len(), self.settings.limits.in_flight_max);
+            progress.on_send(now, entries.len(), self.settings.limits.in_flight_max);
             let body = Body::Append { prev_index, prev_term, entries, commit };
-            self.send(member, body, Rests::Office);
+            self.send(member, body, DurabilityBarrier::NoWait);
         }
         self.send_entries(now, member, false);
     }
@@ -215,12 +223,13 @@ impl Raft {
     /// The snapshot for a member whose missing entries cannot be sent: the log's own snapshot, or a
     /// later position that covers an unreadable entry.
     pub(super) fn snapshot_to_send(&self) -> Snapshot {
-        let held = self.log.snapshot();
-        let lost = self.fetches.lost.filter(|index| *index > held.index);
-        let Some(index) = lost.filter(|_| self.settings.content == Content::Apart) else {
-            return held.clone();
+        let snapshot = self.log.snapshot();
+        let lost = self.fetches.unreadable.filter(|index| *index > snapshot.index);
+        let Some(index) = lost.filter(|_| self.settings.snapshot_data == SnapshotData::External)
+        else {
+            return snapshot.clone();
         };
-        let term = self.log.term_at(index).unwrap_or(held.term);
+        let term = self.log.term_at(index).unwrap_or(snapshot.term);
         let membership = self.log.membership_at(index).clone();
         Snapshot { index, term, membership, data: bytes::Bytes::new() }
     }

@@ -36,7 +36,7 @@ impl Latency {
 
     /// Combines the statistics of two logs that have the same leader and follower.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn combine(self, other: Self) -> Self {
         Self {
             acknowledged: self.acknowledged.saturating_add(other.acknowledged),
             total_us: self.total_us.saturating_add(other.total_us),
@@ -49,9 +49,9 @@ impl Latency {
 
 /// Latency samples for one follower. Constant size, plus one record per append in flight.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Measured {
+pub(super) struct LatencyTracker {
     /// The last index and send time of each append in flight.
-    under_way: VecDeque<(Index, Time)>,
+    in_flight: VecDeque<(Index, Time)>,
     slices: [Slice; SLICES],
 }
 
@@ -64,28 +64,28 @@ struct Slice {
     total_us: u64,
 }
 
-impl Measured {
+impl LatencyTracker {
     /// Records an append that ends at `last`. Ignored if `max` appends are already tracked.
     pub(super) fn sent(&mut self, now: Time, last: Index, max: usize) {
-        if self.under_way.len() < max {
-            self.under_way.push_back((last, now));
+        if self.in_flight.len() < max {
+            self.in_flight.push_back((last, now));
         }
     }
 
     /// Records the latency of every append up to `matched`.
     pub(super) fn acknowledged(&mut self, now: Time, matched: Index) {
-        while let Some((_, sent)) = self.under_way.pop_front_if(|(last, _)| *last <= matched) {
-            self.note(now, now.0.saturating_sub(sent.0) / 1_000);
+        while let Some((_, sent)) = self.in_flight.pop_front_if(|(last, _)| *last <= matched) {
+            self.record(now, now.0.saturating_sub(sent.0) / 1_000);
         }
     }
 
     /// Discards the appends in flight, which may have been lost.
-    pub(super) fn forget(&mut self) {
-        self.under_way.clear();
+    pub(super) fn discard_in_flight(&mut self) {
+        self.in_flight.clear();
     }
 
-    fn note(&mut self, now: Time, took_us: u64) {
-        let number = number_of(now);
+    fn record(&mut self, now: Time, took_us: u64) {
+        let number = slice_number(now);
         let place = usize::try_from(number % SLICES as u64).unwrap_or_default();
         let slice = &mut self.slices[place];
         if slice.number != number {
@@ -98,14 +98,14 @@ impl Measured {
     }
 
     /// The current statistics, for a follower that is `behind` entries behind.
-    pub(super) fn told(&self, now: Time, behind: u64) -> Latency {
-        let present = number_of(now);
-        let recent = |slice: &&Slice| slice.number > 0 && slice.number + SLICES as u64 > present;
-        let oldest = self.under_way.front().map(|(_, sent)| now.0.saturating_sub(sent.0) / 1_000);
+    pub(super) fn summary(&self, now: Time, behind: u64) -> Latency {
+        let current = slice_number(now);
+        let recent = |slice: &&Slice| slice.number > 0 && slice.number + SLICES as u64 > current;
+        let oldest = self.in_flight.front().map(|(_, sent)| now.0.saturating_sub(sent.0) / 1_000);
         let waiting_us = oldest.unwrap_or_default();
-        let told = Latency { waiting_us, behind, ..Latency::default() };
-        self.slices.iter().filter(recent).fold(told, |told, slice| {
-            told.and(Latency {
+        let summary = Latency { waiting_us, behind, ..Latency::default() };
+        self.slices.iter().filter(recent).fold(summary, |summary, slice| {
+            summary.combine(Latency {
                 acknowledged: slice.count.into(),
                 total_us: slice.total_us,
                 worst_us: slice.worst_us.into(),
@@ -115,7 +115,7 @@ impl Measured {
     }
 }
 
-fn number_of(now: Time) -> u64 {
+fn slice_number(now: Time) -> u64 {
     now.0 / SLICE_NANOS + 1
 }
 
@@ -131,39 +131,39 @@ mod tests {
 
     #[test]
     fn latency_runs_from_send_to_covering_ack() {
-        let mut measured = Measured::default();
-        measured.sent(at(10), Index(3), 8);
-        measured.sent(at(12), Index(5), 8);
-        measured.sent(at(13), Index(6), 8);
-        assert_eq!(measured.told(at(20), 3).waiting_us, 10_000);
-        measured.acknowledged(at(22), Index(5));
-        let told = measured.told(at(30), 1);
-        assert_eq!((told.acknowledged, told.total_us, told.worst_us), (2, 22_000, 12_000));
-        assert_eq!((told.waiting_us, told.behind), (17_000, 1));
-        assert_eq!(told.average_us(), Some(11_000));
+        let mut tracker = LatencyTracker::default();
+        tracker.sent(at(10), Index(3), 8);
+        tracker.sent(at(12), Index(5), 8);
+        tracker.sent(at(13), Index(6), 8);
+        assert_eq!(tracker.summary(at(20), 3).waiting_us, 10_000);
+        tracker.acknowledged(at(22), Index(5));
+        let summary = tracker.summary(at(30), 1);
+        assert_eq!((summary.acknowledged, summary.total_us, summary.worst_us), (2, 22_000, 12_000));
+        assert_eq!((summary.waiting_us, summary.behind), (17_000, 1));
+        assert_eq!(summary.average_us(), Some(11_000));
     }
 
     #[test]
     fn samples_expire_after_a_minute() {
-        let mut measured = Measured::default();
-        measured.sent(at(0), Index(1), 8);
-        measured.acknowledged(at(900), Index(1));
-        measured.sent(at(50_000), Index(2), 8);
-        measured.acknowledged(at(50_002), Index(2));
-        assert_eq!(measured.told(at(59_999), 0).worst_us, 900_000);
-        let later = measured.told(at(60_000), 0);
+        let mut tracker = LatencyTracker::default();
+        tracker.sent(at(0), Index(1), 8);
+        tracker.acknowledged(at(900), Index(1));
+        tracker.sent(at(50_000), Index(2), 8);
+        tracker.acknowledged(at(50_002), Index(2));
+        assert_eq!(tracker.summary(at(59_999), 0).worst_us, 900_000);
+        let later = tracker.summary(at(60_000), 0);
         assert_eq!((later.acknowledged, later.worst_us), (1, 2_000));
-        assert_eq!(measured.told(at(200_000), 0), Latency::default());
-        assert_eq!(measured.told(at(200_000), 0).average_us(), None);
+        assert_eq!(tracker.summary(at(200_000), 0), Latency::default());
+        assert_eq!(tracker.summary(at(200_000), 0).average_us(), None);
     }
 
     #[test]
     fn tracked_appends_are_bounded_and_can_be_discarded() {
-        let mut measured = Measured::default();
-        (1..=100).for_each(|index| measured.sent(at(index), Index(index), 4));
-        assert_eq!(measured.under_way.len(), 4);
-        measured.forget();
-        measured.acknowledged(at(500), Index(100));
-        assert_eq!(measured.told(at(500), 0), Latency::default());
+        let mut tracker = LatencyTracker::default();
+        (1..=100).for_each(|index| tracker.sent(at(index), Index(index), 4));
+        assert_eq!(tracker.in_flight.len(), 4);
+        tracker.discard_in_flight();
+        tracker.acknowledged(at(500), Index(100));
+        assert_eq!(tracker.summary(at(500), 0), Latency::default());
     }
 }

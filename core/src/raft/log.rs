@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use super::types::{Entry, Index, Membership, NodeId, Payload, Snapshot, Term, size_of_entry};
 use crate::faults::{self, Fault};
-use crate::storage::OnDisk;
+use crate::storage::UnloadedEntries;
 
 /// The entries after a snapshot. Independent of roles, votes and storage.
 #[cfg_attr(feature = "model", derive(Clone))]
@@ -35,7 +35,7 @@ const PAST_MAX: usize = 16;
 impl Log {
     /// Builds a log from its snapshot, the metadata of entries that stay on disk, and the remaining
     /// entries.
-    pub(super) fn new(snapshot: Snapshot, on_disk: OnDisk, entries: Vec<Entry>) -> Self {
+    pub(super) fn new(snapshot: Snapshot, on_disk: UnloadedEntries, entries: Vec<Entry>) -> Self {
         let mut memberships = vec![(snapshot.index, snapshot.membership.clone())];
         memberships.extend(on_disk.memberships);
         let mut runs: VecDeque<(Index, Term)> = on_disk.runs.into();
@@ -87,17 +87,17 @@ impl Log {
         self.offset(index).and_then(|o| self.window.get(o))
     }
 
-    /// The term of the entry at `index`; `None` if it is compacted or beyond the end.
+    /// The term of the entry at `index`; `NotNeeded` if it is compacted or beyond the end.
     pub(super) fn term_at(&self, index: Index) -> Option<Term> {
         if index <= self.snapshot.index || index > self.last {
             return (index == self.snapshot.index).then_some(self.snapshot.term);
         }
-        let behind = self.runs.partition_point(|(at, _)| *at <= index);
-        self.runs.get(behind.checked_sub(1)?).map(|(_, term)| *term)
+        let runs_started = self.runs.partition_point(|(at, _)| *at <= index);
+        self.runs.get(runs_started.checked_sub(1)?).map(|(_, term)| *term)
     }
 
     /// Up to `count_max` entries starting at `from`, limited to `bytes_max` but at least one.
-    /// Returns `None` if they are not in memory.
+    /// Returns `NotNeeded` if they are not in memory.
     pub(super) fn slice(
         &self,
         from: Index,
@@ -138,23 +138,23 @@ impl Log {
     /// membership if that one has been forgotten.
     pub(super) fn membership_at(&self, index: Index) -> &Membership {
         let mut newest_first = self.memberships.iter().rev().chain(self.past.iter().rev());
-        let held = newest_first.find(|(at, _)| *at <= index);
+        let found = newest_first.find(|(at, _)| *at <= index);
         let oldest = || self.past.front().or(self.memberships.first());
-        &held
+        &found
             .or_else(oldest)
             .unwrap_or_else(|| unreachable!("the snapshot always has a membership"))
             .1
     }
 
     /// Whether `node` appears in any known membership.
-    pub(super) fn remembers(&self, node: NodeId) -> bool {
+    pub(super) fn knows_member(&self, node: NodeId) -> bool {
         let mut known = self.memberships.iter().chain(&self.past);
         known.any(|(_, membership)| membership.contains(node))
     }
 
     /// Reconstructs an entry from metadata, if it is a membership entry or the empty entry that
     /// opens a term.
-    pub(super) fn rebuilt(&self, index: Index) -> Option<Entry> {
+    pub(super) fn reconstruct(&self, index: Index) -> Option<Entry> {
         let term = self.term_at(index).filter(|_| index > self.snapshot.index)?;
         let entry = |payload| Entry { index, term, payload };
         if let Some((_, membership)) = self.memberships.iter().find(|(at, _)| *at == index) {
@@ -227,16 +227,16 @@ impl Log {
             self.window.pop_front();
         }
         let next = snapshot.index.next();
-        let goes_on = self.term_at(next);
+        let next_term = self.term_at(next);
         self.runs.retain(|(at, _)| *at > next);
-        if let Some(term) = goes_on {
+        if let Some(term) = next_term {
             self.runs.push_front((next, term));
         }
         self.last = self.last.max(snapshot.index);
-        let behind = self
+        let remaining = self
             .memberships
             .split_off(self.memberships.partition_point(|(at, _)| *at <= snapshot.index));
-        for (at, membership) in std::mem::replace(&mut self.memberships, behind) {
+        for (at, membership) in std::mem::replace(&mut self.memberships, remaining) {
             if self.past.back().is_none_or(|(_, before)| *before != membership) {
                 self.past.push_back((at, membership));
             }
@@ -250,18 +250,18 @@ impl Log {
 
     /// Discards all entries and restarts the log at `snapshot`.
     pub(super) fn reset(&mut self, snapshot: Snapshot) {
-        *self = Self::new(snapshot, OnDisk::default(), Vec::new());
+        *self = Self::new(snapshot, UnloadedEntries::default(), Vec::new());
     }
 
     /// The highest entry at or below `index` whose term is at most `term`: the latest point at
     /// which two logs can still match (the backtracking optimization in section 5.3 of the Raft
     /// paper).
-    pub(super) fn agree_before(&self, index: Index, term: Term) -> (Index, Term) {
+    pub(super) fn find_possible_match(&self, index: Index, term: Term) -> (Index, Term) {
         let mut at = index.min(self.last);
-        for (first, held) in self.runs.iter().rev() {
+        for (first, run_term) in self.runs.iter().rev() {
             if at >= *first {
-                if *held <= term {
-                    return (at, *held);
+                if *run_term <= term {
+                    return (at, *run_term);
                 }
                 at = first.previous();
             }

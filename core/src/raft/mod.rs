@@ -45,23 +45,23 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 use thiserror::Error;
 
-pub use change::{Change, ChangeError};
-pub use fetch::Unreadable;
+pub use change::{ChangeError, MembershipChange};
+pub use fetch::UnreadableEntry;
 pub use latency::Latency;
 use log::Log;
 
 #[cfg(feature = "model")]
-pub use model::Lapse;
+pub use model::TimerEvent;
 pub use outbox::Ticket;
-use outbox::{Outbox, Rests};
+use outbox::{DurabilityBarrier, Outbox};
 use progress::Progress;
-pub use promise::Promise;
+pub use promise::AckWatermark;
 pub use quorum::Quorum;
 pub use read::ReadError;
 use read::Reads;
 pub use types::{
-    Body, ConfigVersion, Entry, Half, Index, LogRead, Membership, Message, NodeId, Payload, ReadId,
-    Snapshot, Term, size_of_entry,
+    Body, ConfigVersion, Entry, Index, LogRead, Membership, Message, NodeId, Payload, ReadId,
+    Snapshot, Term, VoterSet, size_of_entry,
 };
 
 use crate::faults::{self, Fault};
@@ -83,7 +83,7 @@ const BATCHES_MAX: usize = 256;
 /// How long a shard's leader delays announcing a new commit index, so that the next entry can carry
 /// it. Client responses do not wait for followers to apply, and a separate round trip per commit
 /// would cost as much as replicating the entry.
-const COMMIT_TOLD_WITHIN: Duration = Duration::from_millis(2);
+const COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(2);
 /// Maximum number of unacknowledged append messages per member.
 const IN_FLIGHT_MAX: usize = 64;
 
@@ -98,7 +98,7 @@ pub struct Limits {
     pub in_flight_max: usize,
     /// Number of entries applied since the last snapshot at which the caller takes a new one.
     pub entries_before_snapshot: u64,
-    /// How many entries stay in memory with [`Content::Apart`]. Otherwise all do.
+    /// How many entries stay in memory with [`SnapshotData::External`]. Otherwise all do.
     pub window: Window,
 }
 
@@ -116,24 +116,24 @@ impl Default for Limits {
 
 /// Where the state machine's data is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Content {
+pub enum SnapshotData {
     /// Each snapshot contains the whole state. Used for the configuration log.
-    InSnapshots,
+    Inline,
     /// The state is stored outside the log, in a shard's copy. A snapshot only marks where the log
     /// starts. A follower that lacks earlier entries acknowledges nothing until it has received a
     /// copy.
-    Apart,
+    External,
 }
 
 /// The fixed settings of a [`Raft`] instance.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct RaftSettings {
     /// This node's ID.
     pub node: NodeId,
     /// The log's ID.
     pub log: LogId,
     /// Where the state machine's data is stored.
-    pub content: Content,
+    pub snapshot_data: SnapshotData,
     /// Heartbeat interval.
     pub heartbeat: Duration,
     /// Minimum election timeout. Also the length of the leader's lease.
@@ -187,7 +187,7 @@ pub enum TransferError {
 
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Debug)]
-enum Office {
+enum RoleState {
     Follower,
     /// `votes` holds the real votes from a campaign in the current term, so that late ones still
     /// count.
@@ -200,12 +200,12 @@ enum Office {
         granted: BTreeSet<NodeId>,
         refused: BTreeSet<NodeId>,
     },
-    Leader(Box<Leading>),
+    Leader(Box<LeaderState>),
 }
 
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Debug)]
-struct Leading {
+struct LeaderState {
     progress: BTreeMap<NodeId, Progress>,
     /// Match indexes of removed members that appear in a remembered membership. That membership may
     /// govern an entry that still waits for its write quorum.
@@ -213,7 +213,7 @@ struct Leading {
     /// The leader's own durable index.
     durable: Index,
     /// The index of the leader's first entry in this term.
-    first: Index,
+    term_start: Index,
     /// The latest heartbeat round sent.
     round: u64,
     reads: Reads,
@@ -221,7 +221,7 @@ struct Leading {
     /// Whether the next flush has new entries or a new commit index to send.
     unsent: bool,
     /// When to announce the commit index, unless new entries carry it first.
-    tell_commit: Option<Time>,
+    notify_commit_at: Option<Time>,
     check_quorum: Time,
     heartbeat: Time,
 }
@@ -229,7 +229,7 @@ struct Leading {
 #[derive(Clone, Copy, Debug)]
 struct Transfer {
     to: NodeId,
-    until: Time,
+    deadline: Time,
     sent: bool,
 }
 
@@ -237,7 +237,7 @@ struct Transfer {
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Debug)]
 pub struct Raft {
-    settings: Settings,
+    settings: RaftSettings,
     rng: ChaCha8Rng,
     log: Log,
     term: Term,
@@ -248,28 +248,28 @@ pub struct Raft {
     applied: Index,
     restored: Option<Snapshot>,
     /// The leader's snapshot index, if this node needs an external copy at that index to continue.
-    wanted: Option<Index>,
+    snapshot_needed: Option<Index>,
     /// The durable index of the local log.
-    stored: Index,
+    durable_index: Index,
     fetches: fetch::Fetches,
     /// Total size of all appended entries, including those recovered at startup.
     appended_bytes: u64,
-    office: Office,
+    role_state: RoleState,
     /// Members' watermarks, saved when this node last stepped down or the member restarted.
-    promises: BTreeMap<NodeId, Promise>,
+    ack_watermarks: BTreeMap<NodeId, AckWatermark>,
     leader: Option<NodeId>,
     /// When the leader was last heard from, which starts its lease.
     leader_heard: Option<Time>,
-    election: Time,
+    election_deadline: Time,
     abstains: bool,
     campaigns: u64,
     outbox: Outbox,
     #[cfg(quorate_faults)]
-    document_tie_breaker: Option<NodeId>,
+    config_tie_breaker: Option<NodeId>,
     /// The number of logs on this node that share the memory budget for entries.
-    logs_here: usize,
+    local_log_count: usize,
     /// The first committed index at which a leader sent a conflicting entry.
-    contradicted: Option<Index>,
+    committed_conflict: Option<Index>,
 }
 
 impl Raft {
@@ -278,14 +278,19 @@ impl Raft {
     /// A node with a corrupt log *abstains*: it does not vote, acknowledge or campaign, because it
     /// may have acknowledged entries that it can no longer read.
     #[must_use]
-    pub fn new(settings: Settings, recovered: RecoveredLog, rng: ChaCha8Rng, now: Time) -> Self {
+    pub fn new(
+        settings: RaftSettings,
+        recovered: RecoveredLog,
+        rng: ChaCha8Rng,
+        now: Time,
+    ) -> Self {
         let RecoveredLog { hard_state, snapshot, on_disk, entries, copy: _, damaged } = recovered;
         let restored = (snapshot.index > Index::ZERO).then(|| snapshot.clone());
         let applied = snapshot.index;
         let in_memory: usize = entries.iter().map(size_of_entry).sum();
         let appended_bytes = on_disk.bytes + in_memory as u64;
         let log = Log::new(snapshot, on_disk, entries);
-        let stored = log.last_index();
+        let durable_index = log.last_index();
         // The hard state may be older than the log: its commit index is a lower bound, and the term
         // is at least that of the last entry.
         let commit = hard_state.commit.max(applied).min(log.last_index());
@@ -301,29 +306,29 @@ impl Raft {
             commit_written: commit,
             applied,
             restored,
-            wanted: None,
-            stored,
+            snapshot_needed: None,
+            durable_index,
             fetches: fetch::Fetches::default(),
             appended_bytes,
-            office: Office::Follower,
-            promises: BTreeMap::new(),
+            role_state: RoleState::Follower,
+            ack_watermarks: BTreeMap::new(),
             leader: None,
             leader_heard: None,
-            election: now,
+            election_deadline: now,
             abstains: damaged,
             campaigns: 0,
             outbox: Outbox::new(),
             #[cfg(quorate_faults)]
-            document_tie_breaker: None,
-            logs_here: 1,
-            contradicted: None,
+            config_tie_breaker: None,
+            local_log_count: 1,
+            committed_conflict: None,
         };
         raft.reset_election(now);
         let voters = raft.log.membership().voters();
         if !raft.abstains && voters == BTreeSet::from([raft.settings.node]) {
             // A sole voter can campaign immediately. The tie-breaker of two voters could also win
             // alone, but must wait, because the other node may be the leader.
-            raft.election = now;
+            raft.election_deadline = now;
         }
         raft
     }
@@ -331,13 +336,13 @@ impl Raft {
     /// The initial hard state and entries of a new log: a membership with `founder` as sole voter,
     /// followed by `data`. They must be durable before the log is announced to any peer.
     #[must_use]
-    pub fn founding(
+    pub fn bootstrap_log(
         founder: NodeId,
         data: Bytes,
         version: ConfigVersion,
     ) -> (HardState, Vec<Entry>) {
         let term = Term(1);
-        let membership = Payload::Membership(Membership::founder(founder, version));
+        let membership = Payload::Membership(Membership::single_voter(founder, version));
         let entries = vec![
             Entry { index: Index(1), term, payload: membership },
             Entry { index: Index(2), term, payload: Payload::Data(data) },
@@ -351,8 +356,8 @@ impl Raft {
     /// what it may have acknowledged before.
     pub fn receive(&mut self, now: Time, from: NodeId, message: Message) {
         if self.abstains {
-            let leads = matches!(message.body, Body::Heartbeat { .. } | Body::Append { .. });
-            if leads && message.term >= self.term {
+            let from_leader = matches!(message.body, Body::Heartbeat { .. } | Body::Append { .. });
+            if from_leader && message.term >= self.term {
                 // Track only the term and the leader, and only in memory.
                 self.term = message.term;
                 self.leader = Some(from);
@@ -360,11 +365,11 @@ impl Raft {
             }
             return;
         }
-        let asks = matches!(message.body, Body::Vote { .. } | Body::PreVote { .. });
-        if asks && self.log.last_index() == Index::ZERO {
+        let is_vote_request = matches!(message.body, Body::Vote { .. } | Body::PreVote { .. });
+        if is_vote_request && self.log.last_index() == Index::ZERO {
             return;
         }
-        if message.term > self.term && !self.meet_higher_term(now, from, &message) {
+        if message.term > self.term && !self.on_higher_term(now, from, &message) {
             return;
         }
         if message.term < self.term {
@@ -373,7 +378,7 @@ impl Raft {
                 // count: that voter may never campaign, so nothing else would raise its term.
                 self.on_pre_vote_reply(now, from, next, granted);
             } else {
-                self.answer_lower_term(from, &message);
+                self.on_lower_term(from, &message);
             }
             return;
         }
@@ -389,15 +394,15 @@ impl Raft {
             }
             Body::VoteReply { granted } => self.on_vote_reply(now, from, granted),
             Body::Append { prev_index, prev_term, entries, commit } => {
-                self.follow(now, from);
+                self.follow_leader(now, from);
                 self.on_append(from, prev_index, prev_term, entries, commit);
             }
             Body::Install { snapshot } => {
-                self.follow(now, from);
+                self.follow_leader(now, from);
                 self.on_install(from, snapshot);
             }
             Body::Heartbeat { commit, round } => {
-                self.follow(now, from);
+                self.follow_leader(now, from);
                 self.on_heartbeat(from, commit, round);
             }
             Body::Appended { matched } => self.on_appended(now, from, matched),
@@ -411,10 +416,10 @@ impl Raft {
 
     /// Runs the timers that are due.
     pub fn tick(&mut self, now: Time) {
-        match &self.office {
-            Office::Leader(_) => self.tick_leader(now),
-            Office::Follower | Office::PreCandidate { .. } | Office::Candidate { .. } => {
-                if now >= self.election {
+        match &self.role_state {
+            RoleState::Leader(_) => self.tick_leader(now),
+            RoleState::Follower | RoleState::PreCandidate { .. } | RoleState::Candidate { .. } => {
+                if now >= self.election_deadline {
                     self.reset_election(now);
                     self.campaign_if_voter(now);
                 }
@@ -425,26 +430,26 @@ impl Raft {
     /// When [`Raft::tick`] is next due.
     #[must_use]
     pub fn next_timeout(&self) -> Time {
-        match &self.office {
-            Office::Leader(leading) => {
+        match &self.role_state {
+            RoleState::Leader(leading) => {
                 let due = leading.heartbeat.min(leading.check_quorum);
-                leading.tell_commit.map_or(due, |at| due.min(at))
+                leading.notify_commit_at.map_or(due, |at| due.min(at))
             }
-            _ => self.election,
+            _ => self.election_deadline,
         }
     }
 
     /// Reports that the batch identified by `ticket` is durable.
     pub fn persisted(&mut self, now: Time, ticket: Ticket) {
         let last = self.outbox.complete(ticket);
-        self.stored = self.stored.max(last);
+        self.durable_index = self.durable_index.max(last);
         if ticket.term != self.term {
             return;
         }
-        if let Office::Leader(leading) = &mut self.office {
+        if let RoleState::Leader(leading) = &mut self.role_state {
             leading.durable = leading.durable.max(last);
             self.advance_commit(now);
-        } else if matches!(self.office, Office::Candidate { .. }) {
+        } else if matches!(self.role_state, RoleState::Candidate { .. }) {
             // The batch contained the candidate's own vote, which counts only once it is durable.
             self.count_vote(now, self.settings.node, true);
         }
@@ -460,15 +465,15 @@ impl Raft {
             return Err(ProposeError::TooLarge);
         }
         let uncommitted = self.log.last_index().0 - self.commit.0;
-        let behind = uncommitted >= UNCOMMITTED_MAX || self.outbox.in_flight() >= BATCHES_MAX;
-        if self.is_leader() && behind {
+        let backlogged = uncommitted >= UNCOMMITTED_MAX || self.outbox.in_flight() >= BATCHES_MAX;
+        if self.is_leader() && backlogged {
             return Err(ProposeError::Busy);
         }
-        match &self.office {
-            Office::Leader(leading) if leading.transfer.is_some() => {
+        match &self.role_state {
+            RoleState::Leader(leading) if leading.transfer.is_some() => {
                 Err(ProposeError::Transferring)
             }
-            Office::Leader(_) => Ok((self.append_own(Payload::Data(data)), self.term)),
+            RoleState::Leader(_) => Ok((self.append_own(Payload::Data(data)), self.term)),
             _ => Err(ProposeError::NotLeader),
         }
     }
@@ -476,11 +481,11 @@ impl Raft {
     /// Sends accumulated entries. Call once after each group of inputs.
     pub fn flush(&mut self, now: Time) {
         self.trim_window();
-        let Office::Leader(leading) = &mut self.office else { return };
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         if !std::mem::take(&mut leading.unsent) {
             return;
         }
-        leading.tell_commit = None;
+        leading.notify_commit_at = None;
         let members: Vec<NodeId> = leading.progress.keys().copied().collect();
         for member in members {
             self.send_entries(now, member, true);
@@ -516,8 +521,8 @@ impl Raft {
     /// The lowest acceptable snapshot index, if the leader has compacted entries that this node
     /// lacks and a snapshot transfer is required.
     #[must_use]
-    pub fn wanted(&self) -> Option<Index> {
-        self.wanted.filter(|index| *index > self.commit)
+    pub fn snapshot_needed(&self) -> Option<Index> {
+        self.snapshot_needed.filter(|index| *index > self.commit)
     }
 
     /// Makes `generation` the live copy. It must be complete and durable, with the content at the
@@ -536,7 +541,7 @@ impl Raft {
         if base.term > self.term {
             // The donor was in a later term, and a log must never end in a term above the current
             // one.
-            self.enter(base.term);
+            self.enter_term(base.term);
         }
         // Record the copy first. If only that survives a crash, the log is reconciled with it on
         // startup, whereas a log that starts after its copy's position could not be applied.
@@ -547,12 +552,12 @@ impl Raft {
         } else {
             // The local log differs from the committed history, so this node must not keep leading
             // with it.
-            self.leave_office();
+            self.reset_role();
             self.leader = self.leader.filter(|leader| *leader != self.settings.node);
-            self.begin_behind(base);
+            self.reset_to_snapshot(base);
         }
-        if let (Some(leader), Office::Follower) = (self.leader, &self.office) {
-            self.send(leader, Body::Appended { matched: index }, Rests::Log);
+        if let (Some(leader), RoleState::Follower) = (self.leader, &self.role_state) {
+            self.send(leader, Body::Appended { matched: index }, DurabilityBarrier::Log);
         }
     }
 
@@ -584,7 +589,7 @@ impl Raft {
 
     /// Marks all committed entries as applied without returning them, and returns their first and
     /// last index. The caller reads them through [`Raft::entry`] or from the store.
-    pub fn pass_committed(&mut self) -> Option<(Index, Index)> {
+    pub fn skip_committed(&mut self) -> Option<(Index, Index)> {
         let next = (self.applied < self.commit).then(|| (self.applied.next(), self.commit));
         self.applied = self.applied.max(self.commit);
         next
@@ -592,17 +597,17 @@ impl Raft {
 
     /// Compacts the log up to the applied index. `data` is the state machine's state at that index.
     pub fn compact(&mut self, data: Bytes) {
-        self.compact_behind(self.applied, data);
+        self.compact_through(self.applied, data);
     }
 
     /// Compacts a log with external data up to `index`, or the applied index if that is lower. The
     /// copy must contain those entries durably.
     pub fn compact_to(&mut self, index: Index) {
-        debug_assert_eq!(self.settings.content, Content::Apart);
-        self.compact_behind(index.min(self.applied), Bytes::new());
+        debug_assert_eq!(self.settings.snapshot_data, SnapshotData::External);
+        self.compact_through(index.min(self.applied), Bytes::new());
     }
 
-    fn compact_behind(&mut self, index: Index, data: Bytes) {
+    fn compact_through(&mut self, index: Index, data: Bytes) {
         if index <= self.log.snapshot().index {
             return;
         }
@@ -621,7 +626,7 @@ impl Raft {
     /// timeout. One broken link cannot depose the leader, because the other voters still honour its
     /// lease.
     pub fn link_lost(&mut self, now: Time, peer: NodeId) {
-        if let Office::Leader(leading) = &mut self.office {
+        if let RoleState::Leader(leading) = &mut self.role_state {
             if let Some(progress) = leading.progress.get_mut(&peer) {
                 progress.probe();
             }
@@ -629,13 +634,13 @@ impl Raft {
             self.leader = None;
             self.leader_heard = None;
             let spread = self.settings.heartbeat / 2;
-            self.election = now + self.random(spread);
+            self.election_deadline = now + self.random(spread);
         }
     }
 
     /// Reports that a link to `peer` has opened. A leader resumes replication to it.
     pub fn link_open(&mut self, now: Time, peer: NodeId) {
-        let Office::Leader(leading) = &mut self.office else { return };
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         if let Some(progress) = leading.progress.get_mut(&peer) {
             progress.probe();
             self.send_entries(now, peer, true);
@@ -647,10 +652,10 @@ impl Raft {
     /// reveals that.
     pub fn paused(&mut self, now: Time) {
         self.reset_election(now);
-        if let Office::Leader(leading) = &mut self.office {
+        if let RoleState::Leader(leading) = &mut self.role_state {
             leading.check_quorum = now + self.settings.election_max;
             for progress in leading.progress.values_mut() {
-                progress.active = now;
+                progress.last_active = now;
             }
         }
     }
@@ -676,31 +681,31 @@ impl Raft {
     /// The current role.
     #[must_use]
     pub fn role(&self) -> Role {
-        match self.office {
-            Office::Follower => Role::Follower,
-            Office::PreCandidate { .. } => Role::PreCandidate,
-            Office::Candidate { .. } => Role::Candidate,
-            Office::Leader(_) => Role::Leader,
+        match self.role_state {
+            RoleState::Follower => Role::Follower,
+            RoleState::PreCandidate { .. } => Role::PreCandidate,
+            RoleState::Candidate { .. } => Role::Candidate,
+            RoleState::Leader(_) => Role::Leader,
         }
     }
 
     /// Whether this node is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        matches!(self.office, Office::Leader(_))
+        matches!(self.role_state, RoleState::Leader(_))
     }
 
     /// Whether this node leads and has committed an entry in its term. Only then is its commit
     /// index known to be current.
     #[must_use]
-    pub fn is_settled_leader(&self) -> bool {
-        matches!(&self.office, Office::Leader(leading) if self.commit >= leading.first)
+    pub fn is_established_leader(&self) -> bool {
+        matches!(&self.role_state, RoleState::Leader(leading) if self.commit >= leading.term_start)
     }
 
     /// Whether a leadership transfer is in progress.
     #[must_use]
     pub fn is_transferring(&self) -> bool {
-        matches!(&self.office, Office::Leader(leading) if leading.transfer.is_some())
+        matches!(&self.role_state, RoleState::Leader(leading) if leading.transfer.is_some())
     }
 
     /// The leader of the current term, if known.
@@ -762,8 +767,8 @@ impl Raft {
     /// voters lost committed entries, for example because they were restored from backups. The
     /// local log is never overwritten in that case.
     #[must_use]
-    pub fn contradicted(&self) -> Option<Index> {
-        self.contradicted
+    pub fn committed_conflict(&self) -> Option<Index> {
+        self.committed_conflict
     }
 
     /// Approximate total size of all appended entries, including those recovered at startup.
@@ -773,8 +778,8 @@ impl Raft {
     }
 
     /// Sets the number of logs on this node that share the memory budget for entries.
-    pub fn set_logs_here(&mut self, logs: usize) {
-        if logs != std::mem::replace(&mut self.logs_here, logs) {
+    pub fn set_local_log_count(&mut self, logs: usize) {
+        if logs != std::mem::replace(&mut self.local_log_count, logs) {
             self.trim_window();
         }
     }
@@ -786,9 +791,9 @@ impl Raft {
     }
 
     /// On the leader, the match indexes of the other active members.
-    pub fn reached(&self, now: Time) -> impl Iterator<Item = Index> + '_ {
-        let progress = match &self.office {
-            Office::Leader(leading) => Some(&leading.progress),
+    pub fn active_match_indexes(&self, now: Time) -> impl Iterator<Item = Index> + '_ {
+        let progress = match &self.role_state {
+            RoleState::Leader(leading) => Some(&leading.progress),
             _ => None,
         };
         let active = move |node: NodeId| self.is_active(now, node);
@@ -823,23 +828,23 @@ impl Raft {
     /// On the leader, the match index of `member`.
     #[must_use]
     pub fn matched(&self, member: NodeId) -> Option<Index> {
-        match &self.office {
-            Office::Leader(leading) => leading.progress.get(&member).map(|p| p.matched),
+        match &self.role_state {
+            RoleState::Leader(leading) => leading.progress.get(&member).map(|p| p.matched),
             _ => None,
         }
     }
 
     /// On the leader, the replication statistics of each other member.
     pub fn followers(&self, now: Time) -> impl Iterator<Item = (NodeId, Latency)> + '_ {
-        let leading = match &self.office {
-            Office::Leader(leading) => Some(leading),
+        let leading = match &self.role_state {
+            RoleState::Leader(leading) => Some(leading),
             _ => None,
         };
         let last = self.log.last_index();
         let members = leading.into_iter().flat_map(|leading| &leading.progress);
         members.map(move |(node, progress)| {
             let behind = last.0.saturating_sub(progress.matched.0);
-            (*node, progress.measured.told(now, behind))
+            (*node, progress.latency.summary(now, behind))
         })
     }
 
@@ -847,9 +852,9 @@ impl Raft {
     /// member. Zero if unknown or on other nodes.
     #[must_use]
     pub fn durable_at(&self, member: NodeId) -> Index {
-        match &self.office {
-            Office::Leader(leading) if member == self.settings.node => leading.durable,
-            Office::Leader(leading) => {
+        match &self.role_state {
+            RoleState::Leader(leading) if member == self.settings.node => leading.durable,
+            RoleState::Leader(leading) => {
                 let departed = || leading.departed.get(&member).copied();
                 self.matched(member).or_else(departed).unwrap_or_default()
             }
@@ -861,8 +866,10 @@ impl Raft {
     /// leader itself.
     #[must_use]
     pub fn is_active(&self, now: Time, member: NodeId) -> bool {
-        let answered = match &self.office {
-            Office::Leader(leading) => leading.progress.get(&member).is_some_and(|p| p.answered),
+        let answered = match &self.role_state {
+            RoleState::Leader(leading) => {
+                leading.progress.get(&member).is_some_and(|p| p.has_responded)
+            }
             _ => false,
         };
         self.counts_as_active(now, member) && (answered || member == self.settings.node)
@@ -871,28 +878,28 @@ impl Raft {
     /// Like [`Raft::is_active`], but for check-quorum: a member counts as active for a while after
     /// an election or a pause, even without a response.
     fn counts_as_active(&self, now: Time, member: NodeId) -> bool {
-        let Office::Leader(leading) = &self.office else { return false };
+        let RoleState::Leader(leading) = &self.role_state else { return false };
         member == self.settings.node
             || leading
                 .progress
                 .get(&member)
-                .is_some_and(|p| now.since(p.active) <= self.settings.election_max)
+                .is_some_and(|p| now.since(p.last_active) <= self.settings.election_max)
     }
 
     /// On the leader, whether `member` is active and had all committed entries at some point within
-    /// the last election timeout. Unlike [`Raft::holds_all`], this can hold under continuous
+    /// the last election timeout. Unlike [`Raft::has_all_committed`], this can hold under continuous
     /// writes.
     #[must_use]
     pub fn is_caught_up(&self, now: Time, member: NodeId) -> bool {
-        let Office::Leader(leading) = &self.office else { return false };
-        let kept_up = leading.progress.get(&member).and_then(|progress| progress.kept_up);
+        let RoleState::Leader(leading) = &self.role_state else { return false };
+        let kept_up = leading.progress.get(&member).and_then(|progress| progress.caught_up_at);
         let lately = kept_up.is_some_and(|at| now.since(at) <= self.settings.election_max);
-        self.holds_all(now, member) || lately && self.is_active(now, member)
+        self.has_all_committed(now, member) || lately && self.is_active(now, member)
     }
 
     /// On the leader, whether `member` is active and has every entry that is committed now.
     #[must_use]
-    pub fn holds_all(&self, now: Time, member: NodeId) -> bool {
+    pub fn has_all_committed(&self, now: Time, member: NodeId) -> bool {
         self.is_active(now, member)
             && (member == self.settings.node
                 || self.matched(member).is_some_and(|matched| matched >= self.commit))
@@ -901,11 +908,11 @@ impl Raft {
     /// Sets the tie-breaker that the cluster configuration suggests. Used only by a deliberate
     /// fault.
     #[cfg(quorate_faults)]
-    pub fn set_document_tie_breaker(&mut self, node: Option<NodeId>) {
-        self.document_tie_breaker = node;
+    pub fn set_config_tie_breaker(&mut self, node: Option<NodeId>) {
+        self.config_tie_breaker = node;
     }
 
-    fn is_alone(&self) -> bool {
+    fn is_quorum_alone(&self) -> bool {
         let me = self.settings.node;
         Quorum::of(self.log.membership()).is_met(|node| node == me)
     }
@@ -922,13 +929,13 @@ impl Raft {
 
     #[cfg(quorate_faults)]
     fn effective_membership(&self) -> Cow<'_, Membership> {
-        if !faults::active(Fault::TieBreakerFromDocument) {
+        if !faults::active(Fault::TieBreakerFromConfig) {
             return Cow::Borrowed(self.log.membership());
         }
         let mut membership = self.log.membership().clone();
-        membership.incoming.tie_breaker = self.document_tie_breaker;
+        membership.incoming.tie_breaker = self.config_tie_breaker;
         if let Some(half) = &mut membership.outgoing {
-            half.tie_breaker = self.document_tie_breaker;
+            half.tie_breaker = self.config_tie_breaker;
         }
         Cow::Owned(membership)
     }
@@ -941,16 +948,16 @@ impl Raft {
 
     fn reset_election(&mut self, now: Time) {
         let spread = self.settings.election_max.saturating_sub(self.settings.election_min);
-        self.election = now + self.settings.election_min + self.random(spread);
+        self.election_deadline = now + self.settings.election_min + self.random(spread);
     }
 
-    fn send(&mut self, to: NodeId, body: Body, rests: Rests) {
+    fn send(&mut self, to: NodeId, body: Body, barrier: DurabilityBarrier) {
         debug_assert_ne!(to, self.settings.node);
         if self.abstains {
             // An abstaining node sends nothing, because none of its claims could be trusted.
             return;
         }
-        self.outbox.send(to, Message { term: self.term, body }, rests);
+        self.outbox.send(to, Message { term: self.term, body }, barrier);
     }
 
     /// Persists a changed term or vote.
@@ -958,10 +965,10 @@ impl Raft {
         self.write_hard_state(true);
     }
 
-    fn write_hard_state(&mut self, binds: bool) {
+    fn write_hard_state(&mut self, blocks_messages: bool) {
         let state = HardState { term: self.term, vote: self.vote, commit: self.commit };
         self.commit_written = self.commit;
         let log = self.settings.log;
-        self.outbox.write_state(StorageOp::HardState { log, state }, binds);
+        self.outbox.write_state(StorageOp::HardState { log, state }, blocks_messages);
     }
 }

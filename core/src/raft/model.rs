@@ -1,52 +1,52 @@
 //! Support for the model checker: a hash of a node's state, and timeouts as explicit events.
 //! Compiled only with the `model` feature, and does not change behaviour.
 //!
-//! In the model the clock is frozen at a time later than any timeout, and [`Raft::lapse`] backdates
+//! In the model the clock is frozen at a time later than any timeout, and [`Raft::trigger_timer`] backdates
 //! timestamps instead. The hash therefore omits timestamps and the RNG. They only decide when a
 //! timer fires and whether a lease has expired, and the model explores both freely.
 
 use std::hash::{Hash, Hasher};
 
-use super::progress::{Flow, Progress};
-use super::{Office, Raft};
+use super::progress::{Progress, ProgressState};
+use super::{Raft, RoleState};
 use crate::time::Time;
 
 /// An effect of passing time that the model checker can trigger.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Lapse {
+pub enum TimerEvent {
     /// The leader was heard from just now.
-    Heard,
+    LeaderHeard,
     /// The leader's lease has expired.
-    Lease,
+    LeaseExpired,
     /// The election timeout has expired, and so has the shorter lease.
-    Election,
+    ElectionTimeout,
     /// A leader's next heartbeat is due.
-    Heartbeat,
+    HeartbeatDue,
     /// The check-quorum timer fires, and no member has responded.
-    Silence,
+    QuorumTimeout,
     /// A leadership transfer times out.
-    Transfer,
+    TransferTimeout,
 }
 
 impl Raft {
-    /// Adjusts timestamps so that `lapse` has happened. A [`Raft::tick`] at the same `now` then
+    /// Adjusts timestamps so that `trigger_timer` has happened. A [`Raft::tick`] at the same `now` then
     /// acts on it.
-    pub fn lapse(&mut self, now: Time, lapse: Lapse) {
-        match (lapse, &mut self.office) {
-            (Lapse::Heard, _) => self.leader_heard = self.leader.map(|_| now),
-            (Lapse::Lease | Lapse::Election, _) => {
+    pub fn trigger_timer(&mut self, now: Time, event: TimerEvent) {
+        match (event, &mut self.role_state) {
+            (TimerEvent::LeaderHeard, _) => self.leader_heard = self.leader.map(|_| now),
+            (TimerEvent::LeaseExpired | TimerEvent::ElectionTimeout, _) => {
                 self.leader_heard = self.leader_heard.map(|_| Time::ZERO);
-                if lapse == Lapse::Election {
-                    self.election = now;
+                if event == TimerEvent::ElectionTimeout {
+                    self.election_deadline = now;
                 }
             }
-            (Lapse::Heartbeat, Office::Leader(leading)) => leading.heartbeat = now,
-            (Lapse::Silence, Office::Leader(leading)) => {
+            (TimerEvent::HeartbeatDue, RoleState::Leader(leading)) => leading.heartbeat = now,
+            (TimerEvent::QuorumTimeout, RoleState::Leader(leading)) => {
                 leading.check_quorum = now;
-                leading.progress.values_mut().for_each(|p| p.active = Time::ZERO);
+                leading.progress.values_mut().for_each(|p| p.last_active = Time::ZERO);
             }
-            (Lapse::Transfer, Office::Leader(leading)) => {
-                leading.transfer.iter_mut().for_each(|transfer| transfer.until = now);
+            (TimerEvent::TransferTimeout, RoleState::Leader(leading)) => {
+                leading.transfer.iter_mut().for_each(|transfer| transfer.deadline = now);
             }
             _ => {}
         }
@@ -56,21 +56,21 @@ impl Raft {
     /// timestamps, state used only with external snapshot data, reads, and absolute batch numbers.
     pub fn hash_state<H: Hasher>(&self, hasher: &mut H) {
         assert_eq!(
-            self.contradicted, None,
+            self.committed_conflict, None,
             "a leader sent an entry that conflicts with a committed one"
         );
         (self.term, self.vote, self.commit, self.commit_written, self.applied).hash(hasher);
         (self.leader, self.abstains).hash(hasher);
         self.log.hash_state(hasher);
         self.outbox.hash_state(hasher);
-        match &self.office {
-            Office::Follower => 0_u8.hash(hasher),
-            Office::PreCandidate { granted, refused, votes } => {
+        match &self.role_state {
+            RoleState::Follower => 0_u8.hash(hasher),
+            RoleState::PreCandidate { granted, refused, votes } => {
                 (1_u8, granted, refused, votes).hash(hasher);
             }
-            Office::Candidate { granted, refused } => (2_u8, granted, refused).hash(hasher),
-            Office::Leader(leading) => {
-                (3_u8, leading.durable, leading.first, leading.unsent).hash(hasher);
+            RoleState::Candidate { granted, refused } => (2_u8, granted, refused).hash(hasher),
+            RoleState::Leader(leading) => {
+                (3_u8, leading.durable, leading.term_start, leading.unsent).hash(hasher);
                 leading.transfer.map(|t| (t.to, t.sent)).hash(hasher);
                 for (member, progress) in &leading.progress {
                     member.hash(hasher);
@@ -89,14 +89,14 @@ impl Progress {
             self.in_flight < super::IN_FLIGHT_MAX,
             "the send window is full, so the in-flight count must be hashed"
         );
-        (self.matched, self.next, self.answered).hash(hasher);
+        (self.matched, self.next, self.has_responded).hash(hasher);
         // With a frozen clock, a member that has caught up once always counts as caught up.
-        self.kept_up.is_none().then_some(self.goal.0).hash(hasher);
-        match self.flow {
-            Flow::Probe { sent } => (0_u8, sent.is_some()).hash(hasher),
-            Flow::Replicate => 1_u8.hash(hasher),
-            Flow::Read { id } => (2_u8, id.0).hash(hasher),
-            Flow::Install { until } => (3_u8, until).hash(hasher),
+        self.caught_up_at.is_none().then_some(self.catch_up_target.0).hash(hasher);
+        match self.state {
+            ProgressState::Probe { sent } => (0_u8, sent.is_some()).hash(hasher),
+            ProgressState::Replicate => 1_u8.hash(hasher),
+            ProgressState::Read { id } => (2_u8, id.0).hash(hasher),
+            ProgressState::Install { until } => (3_u8, until).hash(hasher),
         }
     }
 }

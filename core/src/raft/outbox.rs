@@ -9,14 +9,14 @@ use crate::time::Time;
 
 /// The state that must be durable before a message is sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Rests {
+pub(super) enum DurabilityBarrier {
     /// The current term and vote.
-    State,
+    HardState,
     /// The current log, term and vote.
     Log,
     /// Nothing further. A leader may send entries while it is still persisting them, because it
     /// counts itself towards the quorum only afterwards.
-    Office,
+    NoWait,
 }
 
 /// Identifies a batch of storage operations.
@@ -31,11 +31,11 @@ pub struct Ticket {
 
 /// Once this many messages are held back, duplicates are merged. Below that every response is kept,
 /// because the leader counts responses against its send window.
-pub(super) const HELD_MANY: usize = 2 * super::IN_FLIGHT_MAX;
+pub(super) const HELD_DEDUP_THRESHOLD: usize = 2 * super::IN_FLIGHT_MAX;
 
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Debug)]
-struct Flight {
+struct PendingBatch {
     ticket: Ticket,
     last: Index,
     since: Time,
@@ -43,7 +43,7 @@ struct Flight {
 
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Debug)]
-struct Held {
+struct HeldMessage {
     until: u64,
     to: NodeId,
     message: Message,
@@ -55,12 +55,12 @@ struct Held {
 pub(super) struct Outbox {
     ops: Vec<StorageOp>,
     /// The sequence number of the batch being assembled.
-    open: u64,
+    next_batch: u64,
     durable: u64,
-    state_in: u64,
-    log_in: u64,
-    flights: VecDeque<Flight>,
-    held: VecDeque<Held>,
+    state_batch: u64,
+    log_batch: u64,
+    pending_batches: VecDeque<PendingBatch>,
+    held: VecDeque<HeldMessage>,
     ready: VecDeque<(NodeId, Message)>,
 }
 
@@ -68,50 +68,52 @@ impl Outbox {
     pub(super) fn new() -> Self {
         Self {
             ops: Vec::new(),
-            open: 1,
+            next_batch: 1,
             durable: 0,
-            state_in: 0,
-            log_in: 0,
-            flights: VecDeque::new(),
+            state_batch: 0,
+            log_batch: 0,
+            pending_batches: VecDeque::new(),
             held: VecDeque::new(),
             ready: VecDeque::new(),
         }
     }
 
-    /// Queues a hard state write. If `binds`, the term or vote has changed and later messages wait
+    /// Queues a hard state write. If `blocks_messages`, the term or vote has changed and later messages wait
     /// for the write. No message waits for the commit index, which is only a lower bound.
-    pub(super) fn write_state(&mut self, op: StorageOp, binds: bool) {
+    pub(super) fn write_state(&mut self, op: StorageOp, blocks_messages: bool) {
         // Order matters: a commit index must not become durable before its entries, nor entries
         // before their term. So only an immediately preceding hard state can be replaced.
         if let Some(StorageOp::HardState { .. }) = self.ops.last() {
             self.ops.pop();
         }
         self.ops.push(op);
-        if binds {
-            self.state_in = self.open;
+        if blocks_messages {
+            self.state_batch = self.next_batch;
         }
     }
 
     pub(super) fn write_log(&mut self, op: StorageOp) {
-        if let (StorageOp::Append { entries, .. }, Some(StorageOp::Append { entries: held, .. })) =
-            (&op, self.ops.last_mut())
+        if let (
+            StorageOp::Append { entries, .. },
+            Some(StorageOp::Append { entries: queued, .. }),
+        ) = (&op, self.ops.last_mut())
         {
-            let follows = held.last().map(|e| e.index.next()) == entries.first().map(|e| e.index);
+            let follows = queued.last().map(|e| e.index.next()) == entries.first().map(|e| e.index);
             if follows {
-                held.extend(entries.iter().cloned());
-                self.log_in = self.open;
+                queued.extend(entries.iter().cloned());
+                self.log_batch = self.next_batch;
                 return;
             }
         }
         self.ops.push(op);
-        self.log_in = self.open;
+        self.log_batch = self.next_batch;
     }
 
     /// Records a truncation at `from`, so that batches in flight do not mark later indexes as
     /// durable.
     pub(super) fn truncated(&mut self, from: Index) {
-        for flight in &mut self.flights {
-            flight.last = flight.last.min(from.previous());
+        for batch in &mut self.pending_batches {
+            batch.last = batch.last.min(from.previous());
         }
     }
 
@@ -119,30 +121,36 @@ impl Outbox {
         !self.ops.is_empty()
     }
 
-    pub(super) fn send(&mut self, to: NodeId, message: Message, rests: Rests) {
-        let until = match rests {
-            Rests::State => self.state_in,
-            Rests::Log => self.log_in.max(self.state_in),
-            Rests::Office => 0,
+    pub(super) fn send(&mut self, to: NodeId, message: Message, barrier: DurabilityBarrier) {
+        let until = match barrier {
+            DurabilityBarrier::HardState => self.state_batch,
+            DurabilityBarrier::Log => self.log_batch.max(self.state_batch),
+            DurabilityBarrier::NoWait => 0,
         };
         if until <= self.durable || faults::active(Fault::SendBeforePersist) {
             self.ready.push_back((to, message));
-        } else if let Some(held) = self.repeated(to, &message, until) {
+        } else if let Some(held) = self.find_replaceable(to, &message, until) {
             *held = message;
         } else {
-            self.held.push_back(Held { until, to, message });
+            self.held.push_back(HeldMessage { until, to, message });
         }
     }
 
     /// Finds a held message that `message` can replace: one for the same peer and batch that is
-    /// also a heartbeat reply, or that is identical once [`HELD_MANY`] are held. This bounds memory
+    /// also a heartbeat reply, or that is identical once [`HELD_DEDUP_THRESHOLD`] are held. This bounds memory
     /// when a disk hangs while heartbeats, retransmissions and elections continue.
-    fn repeated(&mut self, to: NodeId, message: &Message, until: u64) -> Option<&mut Message> {
-        let answers = |message: &Message| matches!(message.body, Body::HeartbeatReply { .. });
-        let many = self.held.len() >= HELD_MANY;
-        let same = |held: &&mut Held| {
+    fn find_replaceable(
+        &mut self,
+        to: NodeId,
+        message: &Message,
+        until: u64,
+    ) -> Option<&mut Message> {
+        let is_heartbeat_reply =
+            |message: &Message| matches!(message.body, Body::HeartbeatReply { .. });
+        let many = self.held.len() >= HELD_DEDUP_THRESHOLD;
+        let same = |held: &&mut HeldMessage| {
             let alike = many && held.message == *message;
-            (alike || answers(&held.message) && answers(message))
+            (alike || is_heartbeat_reply(&held.message) && is_heartbeat_reply(message))
                 && held.to == to
                 && held.until == until
         };
@@ -150,7 +158,7 @@ impl Outbox {
     }
 
     /// Drops the held messages, which belong to a term that has ended.
-    pub(super) fn forget_held(&mut self) {
+    pub(super) fn drop_held(&mut self) {
         self.held.clear();
     }
 
@@ -163,35 +171,35 @@ impl Outbox {
         if self.ops.is_empty() {
             return None;
         }
-        let ticket = Ticket { sequence: self.open, term };
-        self.open += 1;
-        self.flights.push_back(Flight { ticket, last, since: now });
+        let ticket = Ticket { sequence: self.next_batch, term };
+        self.next_batch += 1;
+        self.pending_batches.push_back(PendingBatch { ticket, last, since: now });
         Some((ticket, std::mem::take(&mut self.ops)))
     }
 
     /// Marks a batch as durable and releases the messages that waited for it. Returns the last log
     /// index that the batch covers.
     pub(super) fn complete(&mut self, ticket: Ticket) -> Index {
-        let flight = self.flights.pop_front();
-        let flight =
-            flight.unwrap_or_else(|| unreachable!("a completion must match a batch in flight"));
-        assert_eq!(flight.ticket, ticket, "batches must complete in order");
+        let batch = self.pending_batches.pop_front();
+        let batch =
+            batch.unwrap_or_else(|| unreachable!("a completion must match a batch in flight"));
+        assert_eq!(batch.ticket, ticket, "batches must complete in order");
         self.durable = ticket.sequence;
         while self.held.front().is_some_and(|held| held.until <= self.durable) {
             let Some(held) = self.held.pop_front() else { break };
             self.ready.push_back((held.to, held.message));
         }
-        flight.last
+        batch.last
     }
 
     /// The number of batches being persisted.
     pub(super) fn in_flight(&self) -> usize {
-        self.flights.len()
+        self.pending_batches.len()
     }
 
     /// When the oldest batch in flight was issued.
     pub(super) fn waiting_since(&self) -> Option<Time> {
-        self.flights.front().map(|flight| flight.since)
+        self.pending_batches.front().map(|batch| batch.since)
     }
 
     /// The held messages, each with its recipient and the batch that it waits for.
@@ -207,9 +215,10 @@ impl Outbox {
     pub(super) fn hash_state<H: std::hash::Hasher>(&self, hasher: &mut H) {
         use std::hash::Hash as _;
         let behind = |sequence: u64| sequence.saturating_sub(self.durable);
-        (&self.ops, behind(self.open), behind(self.state_in), behind(self.log_in)).hash(hasher);
-        for flight in &self.flights {
-            (flight.ticket.term, flight.last).hash(hasher);
+        (&self.ops, behind(self.next_batch), behind(self.state_batch), behind(self.log_batch))
+            .hash(hasher);
+        for batch in &self.pending_batches {
+            (batch.ticket.term, batch.last).hash(hasher);
         }
         let held = self.held.iter().map(|held| {
             let mut hasher = std::hash::DefaultHasher::new();

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::latency::Measured;
+use super::latency::LatencyTracker;
 use super::types::Index;
 use super::types::ReadId;
 use crate::time::Time;
 
 /// How the leader currently replicates to a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Flow {
+pub(super) enum ProgressState {
     /// One message at a time, until the match index is found.
     Probe {
         /// When the unanswered probe was sent, if any.
@@ -37,23 +37,23 @@ pub(super) struct Progress {
     /// The next entry to send.
     pub next: Index,
     /// The replication mode.
-    pub flow: Flow,
+    pub state: ProgressState,
     /// Unacknowledged append messages sent in `Replicate`.
     pub in_flight: usize,
     /// When the member last responded.
-    pub active: Time,
-    /// Whether the member has responded in this term. Until then, `active` is only a grace period.
-    pub answered: bool,
+    pub last_active: Time,
+    /// Whether the member has responded in this term. Until then, `last_active` is only a grace period.
+    pub has_responded: bool,
     /// The highest heartbeat round acknowledged.
     pub round: u64,
     /// Since when the member has answered heartbeats but not appends.
-    pub stalled: Option<Time>,
+    pub stalled_since: Option<Time>,
     /// Acknowledgement latency, for statistics only.
-    pub measured: Measured,
+    pub latency: LatencyTracker,
     /// The current catch-up round: the commit index to reach, and when the round began.
-    pub goal: (Index, Time),
+    pub catch_up_target: (Index, Time),
     /// The start of the last completed round. The member has all entries committed by then.
-    pub kept_up: Option<Time>,
+    pub caught_up_at: Option<Time>,
 }
 
 /// If a member answers heartbeats but not appends for this many heartbeat intervals, the appends
@@ -62,95 +62,103 @@ const STALLED_HEARTBEATS_MAX: u32 = 20;
 
 impl Progress {
     pub(super) fn new(last: Index, now: Time) -> Self {
-        let flow = Flow::Probe { sent: None };
+        let state = ProgressState::Probe { sent: None };
         Self {
             matched: Index::ZERO,
             next: last.next(),
-            flow,
+            state,
             in_flight: 0,
-            active: now,
-            answered: false,
+            last_active: now,
+            has_responded: false,
             round: 0,
-            stalled: None,
-            measured: Measured::default(),
+            stalled_since: None,
+            latency: LatencyTracker::default(),
             // The first round's target is the whole log.
-            goal: (last, now),
-            kept_up: None,
+            catch_up_target: (last, now),
+            caught_up_at: None,
         }
     }
 
     /// Updates the catch-up round. Under continuous writes a member always lags slightly, so it
     /// only has to reach the commit index from the start of the round (Ongaro's thesis, section
     /// 4.2.1).
-    pub(super) fn keep_up(&mut self, now: Time, commit: Index) {
-        if self.matched >= self.goal.0 {
-            self.kept_up = Some(self.goal.1);
-            self.goal = (commit, now);
+    pub(super) fn update_catch_up(&mut self, now: Time, commit: Index) {
+        if self.matched >= self.catch_up_target.0 {
+            self.caught_up_at = Some(self.catch_up_target.1);
+            self.catch_up_target = (commit, now);
         }
     }
 
     /// Handles an acknowledgement of the log up to `matched`.
-    pub(super) fn appended(&mut self, now: Time, matched: Index) {
-        self.measured.acknowledged(now, matched);
-        self.stalled = None;
+    pub(super) fn on_appended(&mut self, now: Time, matched: Index) {
+        self.latency.acknowledged(now, matched);
+        self.stalled_since = None;
         self.in_flight = self.in_flight.saturating_sub(1);
         if matched > self.matched {
             self.matched = matched;
         }
         self.next = self.next.max(self.matched.next());
-        match self.flow {
-            Flow::Probe { .. } => self.replicate(),
-            Flow::Install { until } if self.matched >= until => self.replicate(),
-            Flow::Install { .. } | Flow::Replicate | Flow::Read { .. } => {}
+        match self.state {
+            ProgressState::Probe { .. } => self.replicate(),
+            ProgressState::Install { until } if self.matched >= until => self.replicate(),
+            ProgressState::Install { .. }
+            | ProgressState::Replicate
+            | ProgressState::Read { .. } => {}
         }
     }
 
     /// Records an append of `count` entries starting at `next`. `max` is the in-flight limit.
-    pub(super) fn sends(&mut self, now: Time, count: usize, max: usize) {
+    pub(super) fn on_send(&mut self, now: Time, count: usize, max: usize) {
         self.in_flight += 1;
         if count > 0 {
             self.next = Index(self.next.0 + count as u64);
-            self.measured.sent(now, self.next.previous(), max);
+            self.latency.sent(now, self.next.previous(), max);
         }
     }
 
     fn replicate(&mut self) {
-        self.flow = Flow::Replicate;
+        self.state = ProgressState::Replicate;
         self.in_flight = 0;
-        self.measured.forget();
+        self.latency.discard_in_flight();
         self.next = self.matched.next();
     }
 
-    /// Handles the rejection of an append after index `prev`. `agree` is the highest index at which
+    /// Handles the rejection of an append after index `prev`. `hint` is the highest index at which
     /// the logs may match. Returns `false` if the rejection is stale.
-    pub(super) fn refused(&mut self, prev: Index, agree: Index) -> bool {
-        match self.flow {
-            Flow::Replicate | Flow::Read { .. } if prev <= self.matched => return false,
-            Flow::Replicate | Flow::Read { .. } => {}
-            Flow::Probe { .. } | Flow::Install { .. } if prev.next() != self.next => return false,
-            Flow::Probe { .. } | Flow::Install { .. } => {}
+    pub(super) fn on_rejected(&mut self, prev: Index, hint: Index) -> bool {
+        match self.state {
+            ProgressState::Replicate | ProgressState::Read { .. } if prev <= self.matched => {
+                return false;
+            }
+            ProgressState::Replicate | ProgressState::Read { .. } => {}
+            ProgressState::Probe { .. } | ProgressState::Install { .. }
+                if prev.next() != self.next =>
+            {
+                return false;
+            }
+            ProgressState::Probe { .. } | ProgressState::Install { .. } => {}
         }
-        self.next = agree.min(prev.previous()).max(self.matched).next();
-        self.flow = Flow::Probe { sent: None };
+        self.next = hint.min(prev.previous()).max(self.matched).next();
+        self.state = ProgressState::Probe { sent: None };
         self.in_flight = 0;
-        self.measured.forget();
+        self.latency.discard_in_flight();
         true
     }
 
     /// Records a response from the member.
-    pub(super) fn hear(&mut self, now: Time) {
-        self.active = now;
-        self.answered = true;
+    pub(super) fn mark_active(&mut self, now: Time) {
+        self.last_active = now;
+        self.has_responded = true;
     }
 
     /// Handles a heartbeat reply, and detects lost probes and appends. It measures time rather than
     /// counting replies, because reads trigger extra heartbeats.
-    pub(super) fn beat(&mut self, now: Time, heartbeat: Duration) {
-        if let Flow::Probe { sent } = &mut self.flow {
+    pub(super) fn on_heartbeat_reply(&mut self, now: Time, heartbeat: Duration) {
+        if let ProgressState::Probe { sent } = &mut self.state {
             *sent = sent.filter(|sent| now.since(*sent) < heartbeat);
         } else if self.in_flight > 0 || self.next > self.matched.next() {
             // Appends that carry only a commit index count too, or lost ones would fill the window.
-            let since = *self.stalled.get_or_insert(now);
+            let since = *self.stalled_since.get_or_insert(now);
             if now.since(since) >= heartbeat * STALLED_HEARTBEATS_MAX {
                 self.probe();
             }
@@ -167,12 +175,12 @@ impl Progress {
     /// position. A snapshot is assumed to have arrived; if it has not, the next rejection shows
     /// that.
     pub(super) fn probe(&mut self) {
-        if matches!(self.flow, Flow::Replicate | Flow::Read { .. }) {
+        if matches!(self.state, ProgressState::Replicate | ProgressState::Read { .. }) {
             self.next = self.matched.next();
         }
-        self.flow = Flow::Probe { sent: None };
+        self.state = ProgressState::Probe { sent: None };
         self.in_flight = 0;
-        self.stalled = None;
-        self.measured.forget();
+        self.stalled_since = None;
+        self.latency.discard_in_flight();
     }
 }

@@ -9,21 +9,21 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Index, NodeId, Office, Raft, Term};
+use super::{Index, NodeId, Raft, RoleState, Term};
 
 /// Lower bounds on a member's term and last log index.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Promise {
+pub struct AckWatermark {
     /// A term that the member has reached. Terms never decrease.
     pub term: Term,
     /// The highest committed index that the member has acknowledged.
     pub index: Index,
 }
 
-impl Promise {
+impl AckWatermark {
     /// Whether a log in `term` that ends at `last` has lost acknowledged state.
     #[must_use]
-    pub fn is_broken_by(self, term: Term, last: Index) -> bool {
+    pub fn is_violated_by(self, term: Term, last: Index) -> bool {
         term < self.term || last < self.index
     }
 }
@@ -31,32 +31,32 @@ impl Promise {
 impl Raft {
     /// The watermark of `member`, known if this node has led since its process started.
     #[must_use]
-    pub fn promise_of(&self, member: NodeId) -> Option<Promise> {
-        let before = self.promises.get(&member).copied();
-        let Office::Leader(leading) = &self.office else { return before };
+    pub fn ack_watermark(&self, member: NodeId) -> Option<AckWatermark> {
+        let before = self.ack_watermarks.get(&member).copied();
+        let RoleState::Leader(leading) = &self.role_state else { return before };
         let matched = leading.progress.get(&member).map_or(Index::ZERO, |p| p.matched);
         if matched == Index::ZERO {
             return before;
         }
         let index = matched.min(self.commit).max(before.unwrap_or_default().index);
-        Some(Promise { term: self.term, index })
+        Some(AckWatermark { term: self.term, index })
     }
 
     /// Saves the members' watermarks before the leader state is discarded.
-    pub(super) fn keep_promises(&mut self) {
-        let Office::Leader(leading) = &self.office else { return };
+    pub(super) fn save_ack_watermarks(&mut self) {
+        let RoleState::Leader(leading) = &self.role_state else { return };
         let members = leading.progress.keys();
-        let kept = members.filter_map(|member| Some((*member, self.promise_of(*member)?)));
-        self.promises = kept.collect();
+        let watermarks = members.filter_map(|member| Some((*member, self.ack_watermark(*member)?)));
+        self.ack_watermarks = watermarks.collect();
     }
 
     /// Reports that `member` has restarted. Its acknowledgements count towards commits only once it
     /// repeats them.
     pub fn restarted(&mut self, member: NodeId) {
-        let promise = self.promise_of(member);
-        let Office::Leader(leading) = &mut self.office else { return };
+        let watermark = self.ack_watermark(member);
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(progress) = leading.progress.get_mut(&member) else { return };
         progress.restart();
-        self.promises.extend(promise.map(|promise| (member, promise)));
+        self.ack_watermarks.extend(watermark.map(|watermark| (member, watermark)));
     }
 }

@@ -5,14 +5,14 @@
 //! must agree. With an odd number of voters the extra weight makes no difference. A joint
 //! membership needs a quorum of both voter sets.
 
-use super::types::{Half, Index, Membership, NodeId};
+use super::types::{Index, Membership, NodeId, VoterSet};
 use crate::faults::{self, Fault};
 
 /// Evaluates quorums of one or two voter sets.
 #[derive(Clone, Copy, Debug)]
 pub struct Quorum<'a> {
-    incoming: &'a Half,
-    outgoing: Option<&'a Half>,
+    incoming: &'a VoterSet,
+    outgoing: Option<&'a VoterSet>,
     membership: Option<&'a Membership>,
 }
 
@@ -26,15 +26,15 @@ impl<'a> Quorum<'a> {
 
     /// The quorum rule of a single voter set.
     #[must_use]
-    pub fn of_half(half: &'a Half) -> Self {
-        Self { incoming: half, outgoing: None, membership: None }
+    pub fn of_voter_set(set: &'a VoterSet) -> Self {
+        Self { incoming: set, outgoing: None, membership: None }
     }
 
     /// Whether the nodes that satisfy `agrees` form a quorum. Always false without voters.
     #[must_use]
     pub fn is_met(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
-        self.half_is_met(self.incoming, &agrees)
-            && self.outgoing.is_none_or(|half| self.half_is_met(half, &agrees))
+        self.voter_set_is_met(self.incoming, &agrees)
+            && self.outgoing.is_none_or(|set| self.voter_set_is_met(set, &agrees))
     }
 
     /// Whether the nodes that satisfy `refuses` make a quorum impossible.
@@ -45,16 +45,16 @@ impl<'a> Quorum<'a> {
 
     /// The highest index that a quorum has stored, given each voter's match index.
     #[must_use]
-    pub fn index(&self, held: impl Fn(NodeId) -> Index) -> Index {
-        let candidates = self.everyone().map(&held);
+    pub fn index(&self, match_index: impl Fn(NodeId) -> Index) -> Index {
+        let candidates = self.counted_nodes().map(&match_index);
         candidates
-            .filter(|index| self.is_met(|node| held(node) >= *index))
+            .filter(|index| self.is_met(|node| match_index(node) >= *index))
             .max()
             .unwrap_or(Index::ZERO)
     }
 
-    fn everyone(&self) -> impl Iterator<Item = NodeId> {
-        let outgoing = self.outgoing.into_iter().flat_map(|half| half.voters.iter());
+    fn counted_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let outgoing = self.outgoing.into_iter().flat_map(|set| set.voters.iter());
         self.incoming.voters.iter().chain(outgoing).chain(self.counted_learners()).copied()
     }
 
@@ -63,19 +63,19 @@ impl<'a> Quorum<'a> {
         self.membership.filter(|_| counted).into_iter().flat_map(|m| m.learners.iter())
     }
 
-    fn half_is_met(&self, half: &Half, agrees: &impl Fn(NodeId) -> bool) -> bool {
+    fn voter_set_is_met(&self, set: &VoterSet, agrees: &impl Fn(NodeId) -> bool) -> bool {
         let mut total = 0;
         let mut agreeing = 0;
-        let odd = half.voters.len() % 2 == 1;
-        for voter in &half.voters {
-            let weight = if half.tie_breaker == Some(*voter) { 3 } else { 2 };
+        let odd = set.voters.len() % 2 == 1;
+        for voter in &set.voters {
+            let weight = if set.tie_breaker == Some(*voter) { 3 } else { 2 };
             total += weight;
             agreeing += if agrees(*voter) { weight } else { 0 };
         }
         agreeing += self.counted_learners().filter(|l| agrees(**l)).count() * 2;
-        if faults::active(Fault::TieBreakAtOddSizes) && odd && half.voters.len() > 1 {
-            let holder = half.tie_breaker.is_some_and(agrees);
-            return agreeing * 2 > total || (holder && agreeing + 2 > half.voters.len());
+        if faults::active(Fault::TieBreakAtOddSizes) && odd && set.voters.len() > 1 {
+            let holder = set.tie_breaker.is_some_and(agrees);
+            return agreeing * 2 > total || (holder && agreeing + 2 > set.voters.len());
         }
         agreeing * 2 > total
     }

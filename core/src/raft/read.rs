@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use thiserror::Error;
 
-use super::{Index, Office, Quorum, Raft};
+use super::{Index, Quorum, Raft, RoleState};
 
 /// Maximum number of pending reads.
 const READS_MAX: usize = 4096;
@@ -40,9 +40,11 @@ impl Raft {
     /// # Errors
     /// A [`ReadError`] if the request is rejected.
     pub fn read(&mut self, token: u64) -> Result<(), ReadError> {
-        let (settled, commit) = (self.is_settled_leader(), self.commit);
-        let Office::Leader(leading) = &mut self.office else { return Err(ReadError::NotLeader) };
-        if !settled {
+        let (established, commit) = (self.is_established_leader(), self.commit);
+        let RoleState::Leader(leading) = &mut self.role_state else {
+            return Err(ReadError::NotLeader);
+        };
+        if !established {
             return Err(ReadError::NoOwnEntry);
         }
         if leading.reads.waiting.len() >= READS_MAX {
@@ -57,13 +59,13 @@ impl Raft {
     /// The token and read index of the next confirmed read. It may be served once that index is
     /// applied.
     pub fn take_read(&mut self) -> Option<(u64, Index)> {
-        let Office::Leader(leading) = &mut self.office else { return None };
+        let RoleState::Leader(leading) = &mut self.role_state else { return None };
         leading.reads.ready.pop_front()
     }
 
     pub(super) fn serve_reads(&mut self) {
         let me = self.settings.node;
-        let Office::Leader(leading) = &self.office else { return };
+        let RoleState::Leader(leading) = &self.role_state else { return };
         if leading.reads.waiting.is_empty() {
             return;
         }
@@ -73,7 +75,7 @@ impl Raft {
             })
         };
         let count = leading.reads.waiting.iter().take_while(|(_, _, r)| confirmed(*r)).count();
-        let Office::Leader(leading) = &mut self.office else { return };
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         for (token, index, _) in leading.reads.waiting.drain(..count) {
             leading.reads.ready.push_back((token, index));
         }

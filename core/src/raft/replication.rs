@@ -1,9 +1,9 @@
 //! Log replication: appends, snapshots, heartbeats and the commit rule.
 
-use super::progress::Flow;
+use super::progress::ProgressState;
 use super::{
-    Body, COMMIT_TOLD_WITHIN, Content, Entry, Index, NodeId, Office, Payload, Quorum, Raft, Rests,
-    Snapshot, Term, size_of_entry,
+    Body, COMMIT_NOTIFY_DELAY, DurabilityBarrier, Entry, Index, NodeId, Payload, Quorum, Raft,
+    RoleState, Snapshot, SnapshotData, Term, size_of_entry,
 };
 use crate::faults::{self, Fault};
 use crate::marks::sometimes;
@@ -11,7 +11,7 @@ use crate::storage::StorageOp;
 use crate::time::Time;
 
 /// A leader sent an entry that conflicts with a committed one.
-struct Contradicted;
+struct CommittedEntryConflict;
 
 impl Raft {
     /// Appends an entry in the leader's current term.
@@ -21,7 +21,7 @@ impl Raft {
         self.push(entry.clone());
         let log = self.settings.log;
         self.outbox.write_log(StorageOp::Append { log, entries: vec![entry] });
-        if let Office::Leader(leading) = &mut self.office {
+        if let RoleState::Leader(leading) = &mut self.role_state {
             leading.unsent = true;
         }
         index
@@ -39,16 +39,16 @@ impl Raft {
             // Everything up to the snapshot is committed, so the leader can continue from the
             // commit index.
             let matched = self.commit;
-            self.send(from, Body::Appended { matched }, Rests::Log);
+            self.send(from, Body::Appended { matched }, DurabilityBarrier::Log);
             return;
         }
-        let held = self.log.term_at(prev_index);
-        let diverged = faults::active(Fault::DeltaFromDivergedHistory) && held.is_some();
-        if held != Some(prev_term) && !diverged {
+        let local_term = self.log.term_at(prev_index);
+        let diverged = faults::active(Fault::DeltaFromDivergedHistory) && local_term.is_some();
+        if local_term != Some(prev_term) && !diverged {
             sometimes!(prev_index > self.log.last_index(), AppendAfterGap);
-            let (hint_index, hint_term) = self.log.agree_before(prev_index, prev_term);
+            let (hint_index, hint_term) = self.log.find_possible_match(prev_index, prev_term);
             let refused = Body::AppendRefused { prev_index, hint_index, hint_term };
-            self.send(from, refused, Rests::State);
+            self.send(from, refused, DurabilityBarrier::HardState);
             return;
         }
         let consecutive = entries.iter().zip(prev_index.0 + 1..).all(|(e, i)| e.index.0 == i);
@@ -58,28 +58,29 @@ impl Raft {
             return;
         }
         let matched = Index(prev_index.0 + entries.len() as u64);
-        if let Err(Contradicted) = self.append_new(entries) {
+        if let Err(CommittedEntryConflict) = self.append_new(entries) {
             return;
         }
         self.commit_to(commit.min(matched));
-        self.send(from, Body::Appended { matched }, Rests::Log);
+        self.send(from, Body::Appended { matched }, DurabilityBarrier::Log);
     }
 
     /// Appends the entries that the log lacks, truncating any that conflict.
-    fn append_new(&mut self, mut entries: Vec<Entry>) -> Result<(), Contradicted> {
-        let held = entries.iter().take_while(|e| self.log.term_at(e.index) == Some(e.term)).count();
-        let new = entries.split_off(held);
+    fn append_new(&mut self, mut entries: Vec<Entry>) -> Result<(), CommittedEntryConflict> {
+        let existing =
+            entries.iter().take_while(|e| self.log.term_at(e.index) == Some(e.term)).count();
+        let new = entries.split_off(existing);
         let Some(first) = new.first() else { return Ok(()) };
         if first.index <= self.commit {
-            self.contradicted.get_or_insert(first.index);
-            return Err(Contradicted);
+            self.committed_conflict.get_or_insert(first.index);
+            return Err(CommittedEntryConflict);
         }
         if first.index <= self.log.last_index() {
-            sometimes!(LogCut);
-            sometimes!(self.log.membership_index() >= first.index, MembershipCut);
+            sometimes!(LogTruncated);
+            sometimes!(self.log.membership_index() >= first.index, MembershipTruncated);
             self.log.truncate(first.index);
             self.outbox.truncated(first.index);
-            self.stored = self.stored.min(first.index.previous());
+            self.durable_index = self.durable_index.min(first.index.previous());
             self.fetches.log_changed();
         }
         for entry in &new {
@@ -103,28 +104,28 @@ impl Raft {
     pub(super) fn on_install(&mut self, from: NodeId, snapshot: Snapshot) {
         if snapshot.index <= self.commit {
             let matched = self.commit;
-            self.send(from, Body::Appended { matched }, Rests::Log);
+            self.send(from, Body::Appended { matched }, DurabilityBarrier::Log);
             return;
         }
         let matched = snapshot.index;
         if self.log.term_at(snapshot.index) == Some(snapshot.term) {
             // The log already has the snapshot's entries; only the commit index was behind.
             self.commit_to(snapshot.index);
-        } else if self.settings.content == Content::Apart {
-            sometimes!(DeltaRefused);
-            self.wanted = Some(snapshot.index);
+        } else if self.settings.snapshot_data == SnapshotData::External {
+            sometimes!(SnapshotRequired);
+            self.snapshot_needed = Some(snapshot.index);
             return;
         } else {
-            self.begin_behind(snapshot);
+            self.reset_to_snapshot(snapshot);
         }
-        self.send(from, Body::Appended { matched }, Rests::Log);
+        self.send(from, Body::Appended { matched }, DurabilityBarrier::Log);
     }
 
     /// Discards all entries and restarts the log at `snapshot`.
-    pub(super) fn begin_behind(&mut self, snapshot: Snapshot) {
+    pub(super) fn reset_to_snapshot(&mut self, snapshot: Snapshot) {
         self.log.reset(snapshot.clone());
         self.outbox.truncated(snapshot.index.next());
-        self.stored = snapshot.index;
+        self.durable_index = snapshot.index;
         self.fetches.log_changed();
         self.commit = snapshot.index;
         self.applied = snapshot.index;
@@ -136,24 +137,24 @@ impl Raft {
     pub(super) fn on_heartbeat(&mut self, from: NodeId, commit: Index, round: u64) {
         // The leader caps `commit` at this node's match index.
         self.commit_to(commit.min(self.log.last_index()));
-        self.send(from, Body::HeartbeatReply { round }, Rests::State);
+        self.send(from, Body::HeartbeatReply { round }, DurabilityBarrier::HardState);
     }
 
     pub(super) fn on_appended(&mut self, now: Time, from: NodeId, matched: Index) {
         let last = self.log.last_index();
-        let Office::Leader(leading) = &mut self.office else { return };
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         if matched > last {
             return;
         }
         let Some(progress) = leading.progress.get_mut(&from) else {
-            if let Some(held) = leading.departed.get_mut(&from) {
-                *held = matched.max(*held);
+            if let Some(departed_match) = leading.departed.get_mut(&from) {
+                *departed_match = matched.max(*departed_match);
             }
             return;
         };
-        progress.hear(now);
-        progress.appended(now, matched);
-        progress.keep_up(now, self.commit);
+        progress.mark_active(now);
+        progress.on_appended(now, matched);
+        progress.update_catch_up(now, self.commit);
         self.advance_commit(now);
         self.continue_transfer();
         self.send_entries(now, from, false);
@@ -167,26 +168,26 @@ impl Raft {
         hint_index: Index,
         hint_term: Term,
     ) {
-        let (agree, _) = self.log.agree_before(hint_index, hint_term);
-        let Office::Leader(leading) = &mut self.office else { return };
+        let (agree, _) = self.log.find_possible_match(hint_index, hint_term);
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(progress) = leading.progress.get_mut(&from) else { return };
-        progress.hear(now);
-        if progress.refused(prev_index, agree) {
+        progress.mark_active(now);
+        if progress.on_rejected(prev_index, agree) {
             self.send_entries(now, from, true);
         }
     }
 
     pub(super) fn on_heartbeat_reply(&mut self, now: Time, from: NodeId, round: u64) {
         let (last, heartbeat) = (self.log.last_index(), self.settings.heartbeat);
-        let Office::Leader(leading) = &mut self.office else { return };
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(progress) = leading.progress.get_mut(&from) else { return };
-        progress.hear(now);
+        progress.mark_active(now);
         progress.round = progress.round.max(round);
-        progress.beat(now, heartbeat);
+        progress.on_heartbeat_reply(now, heartbeat);
         let behind = progress.matched < last;
         // Probe even if there is no entry to send: only a rejection reveals that a snapshot was
         // lost.
-        let probing = matches!(progress.flow, Flow::Probe { .. });
+        let probing = matches!(progress.state, ProgressState::Probe { .. });
         self.serve_reads();
         if behind {
             self.send_entries(now, from, probing);
@@ -200,46 +201,46 @@ impl Raft {
         loop {
             let (commit, last) = (self.commit, self.log.last_index());
             let limits = self.settings.limits;
-            let Office::Leader(leading) = &mut self.office else { return };
+            let RoleState::Leader(leading) = &mut self.role_state else { return };
             let Some(progress) = leading.progress.get_mut(&to) else { return };
             let prev_index = progress.next.previous();
-            let open = match progress.flow {
-                Flow::Probe { sent } => sent.is_none(),
-                Flow::Replicate => progress.in_flight < limits.in_flight_max,
-                Flow::Read { .. } | Flow::Install { .. } => false,
+            let open = match progress.state {
+                ProgressState::Probe { sent } => sent.is_none(),
+                ProgressState::Replicate => progress.in_flight < limits.in_flight_max,
+                ProgressState::Read { .. } | ProgressState::Install { .. } => false,
             };
             if !open || (progress.next > last && !even_empty) {
                 return;
             }
             let slice =
                 self.log.slice(progress.next, limits.append_count_max, limits.append_bytes_max);
-            let lost = slice.is_none() && self.fetches.is_lost(progress.next);
+            let lost = slice.is_none() && self.fetches.is_unreadable(progress.next);
             let Some(prev_term) = self.log.term_at(prev_index).filter(|_| !lost) else {
                 self.send_snapshot(now, to);
                 return;
             };
-            let entries = match (slice, progress.flow) {
+            let entries = match (slice, progress.state) {
                 (Some(entries), _) => entries,
-                (None, Flow::Replicate) => {
+                (None, ProgressState::Replicate) => {
                     self.read_for(to);
                     return;
                 }
                 // A probe needs no entries.
                 (None, _) => Vec::new(),
             };
-            let more = match &mut progress.flow {
-                Flow::Probe { sent } => {
+            let more = match &mut progress.state {
+                ProgressState::Probe { sent } => {
                     *sent = Some(now);
                     false
                 }
-                Flow::Replicate => {
-                    progress.sends(now, entries.len(), limits.in_flight_max);
+                ProgressState::Replicate => {
+                    progress.on_send(now, entries.len(), limits.in_flight_max);
                     progress.next <= last
                 }
-                Flow::Read { .. } | Flow::Install { .. } => false,
+                ProgressState::Read { .. } | ProgressState::Install { .. } => false,
             };
             let body = Body::Append { prev_index, prev_term, entries, commit };
-            self.send(to, body, Rests::Office);
+            self.send(to, body, DurabilityBarrier::NoWait);
             even_empty = false;
             if !more {
                 return;
@@ -253,13 +254,13 @@ impl Raft {
         }
         let snapshot = self.snapshot_to_send();
         let until = snapshot.index;
-        if let Office::Leader(leading) = &mut self.office
+        if let RoleState::Leader(leading) = &mut self.role_state
             && let Some(progress) = leading.progress.get_mut(&to)
         {
-            progress.flow = Flow::Install { until };
+            progress.state = ProgressState::Install { until };
             progress.next = until.next();
         }
-        self.send(to, Body::Install { snapshot }, Rests::Office);
+        self.send(to, Body::Install { snapshot }, DurabilityBarrier::NoWait);
     }
 
     pub(super) fn tick_leader(&mut self, now: Time) {
@@ -267,16 +268,16 @@ impl Raft {
             .outbox
             .waiting_since()
             .is_some_and(|since| now.since(since) >= self.settings.election_max);
-        let beat = self.next_beat(now);
-        let Office::Leader(leading) = &mut self.office else { return };
+        let beat = self.next_heartbeat(now);
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         if now >= leading.heartbeat {
             leading.heartbeat = beat;
             self.send_heartbeats();
         }
-        let Office::Leader(leading) = &mut self.office else { return };
-        leading.unsent |= leading.tell_commit.is_some_and(|at| now >= at);
-        if leading.transfer.is_some_and(|transfer| now >= transfer.until) {
-            sometimes!(TransferGivenUp);
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
+        leading.unsent |= leading.notify_commit_at.is_some_and(|at| now >= at);
+        if leading.transfer.is_some_and(|transfer| now >= transfer.deadline) {
+            sometimes!(TransferTimedOut);
             leading.transfer = None;
         }
         if now < leading.check_quorum {
@@ -286,11 +287,12 @@ impl Raft {
         let transferring = leading.transfer.is_some();
         if !self.quorum_met(|node| self.counts_as_active(now, node)) {
             sometimes!(LeaderWithoutQuorum);
-            self.resign(now);
-        } else if overdue && !transferring && !self.is_alone() && self.is_outrun(now) {
+            self.step_down(now);
+        } else if overdue && !transferring && !self.is_quorum_alone() && self.has_faster_voter(now)
+        {
             // The leader's own disk is the bottleneck, so another leader would do better.
             sometimes!(SlowLeader);
-            self.hand_over(now);
+            self.transfer_or_step_down(now);
         } else {
             self.continue_change(now);
         }
@@ -298,33 +300,33 @@ impl Raft {
 
     /// Whether another voter has persisted more than the leader. If all disks are slow,
     /// transferring leadership would only prevent progress.
-    fn is_outrun(&self, now: Time) -> bool {
+    fn has_faster_voter(&self, now: Time) -> bool {
         // If all entries are durable, another write is overdue, and any voter with the whole log
         // counts as ahead.
-        let own = self.stored.min(self.log.last_index().previous());
+        let own = self.durable_index.min(self.log.last_index().previous());
         let best = self.best_successor(now, |_| true).and_then(|voter| self.matched(voter));
         best.is_some_and(|matched| matched > own)
     }
 
     /// The next heartbeat time. Shard logs align theirs, so that a node sends one packet per peer
     /// for all of them.
-    fn next_beat(&self, now: Time) -> Time {
-        match self.settings.content {
-            Content::Apart => now.after_multiple(self.settings.heartbeat),
-            Content::InSnapshots => now + self.settings.heartbeat,
+    fn next_heartbeat(&self, now: Time) -> Time {
+        match self.settings.snapshot_data {
+            SnapshotData::External => now.after_multiple(self.settings.heartbeat),
+            SnapshotData::Inline => now + self.settings.heartbeat,
         }
     }
 
     pub(super) fn send_heartbeats(&mut self) {
         let commit = self.commit;
-        let Office::Leader(leading) = &mut self.office else { return };
+        let RoleState::Leader(leading) = &mut self.role_state else { return };
         leading.round += 1;
         let round = leading.round;
         let members: Vec<(NodeId, Index)> =
             leading.progress.iter().map(|(m, p)| (*m, p.matched)).collect();
         for (member, matched) in members {
             let body = Body::Heartbeat { commit: commit.min(matched), round };
-            self.send(member, body, Rests::Office);
+            self.send(member, body, DurabilityBarrier::NoWait);
         }
     }
 
@@ -332,8 +334,8 @@ impl Raft {
     /// paper, section 5.4.2).
     pub(super) fn advance_commit(&mut self, now: Time) {
         let me = self.settings.node;
-        let Office::Leader(leading) = &self.office else { return };
-        let held = |node: NodeId| {
+        let RoleState::Leader(leading) = &self.role_state else { return };
+        let match_index = |node: NodeId| {
             if node == me {
                 return leading.durable;
             }
@@ -343,21 +345,21 @@ impl Raft {
         let quorum = Quorum::of(&membership);
         // Fast path: usually no quorum is past the commit index, which takes only one pass to
         // check.
-        if !quorum.is_met(|node| held(node) > self.commit) {
+        if !quorum.is_met(|node| match_index(node) > self.commit) {
             return;
         }
-        let index = quorum.index(held);
+        let index = quorum.index(match_index);
         let own = self.log.term_at(index) == Some(self.term);
-        sometimes!(index > self.commit && !own, EarlierTermHeld);
+        sometimes!(index > self.commit && !own, EarlierTermOnQuorum);
         if index <= self.commit || !(own || faults::active(Fault::CommitOldTerm)) {
             return;
         }
         self.commit_to(index);
         self.serve_reads();
-        let apart = self.settings.content == Content::Apart;
-        if let Office::Leader(leading) = &mut self.office {
-            if apart {
-                leading.tell_commit.get_or_insert(now + COMMIT_TOLD_WITHIN);
+        let external = self.settings.snapshot_data == SnapshotData::External;
+        if let RoleState::Leader(leading) = &mut self.role_state {
+            if external {
+                leading.notify_commit_at.get_or_insert(now + COMMIT_NOTIFY_DELAY);
             } else {
                 leading.unsent = true;
             }

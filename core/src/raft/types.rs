@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::ids::{ConfigVersion, Index, NodeId, Term};
 pub use crate::log_types::{
-    Entry, Half, LogRead, Membership, Payload, ReadId, Snapshot, size_of_entry,
+    Entry, LogRead, Membership, Payload, ReadId, Snapshot, VoterSet, size_of_entry,
 };
 
 /// A Raft message. The sender is identified by the authenticated link.

@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::types::{
-    Delivery, Hashed, Mark, Once, SESSION_BYTES_MAX, SessionId, ShardId, TransactionId, Upload,
+    HashResult, IdempotencyKey, SESSION_BYTES_MAX, SessionId, ShardId, TransactionId, Upload,
+    VerifyMark, WriteKind,
 };
 use crate::configuration::QuorumRule;
 use crate::engine::{
-    ContentHash, Effect, Executed, Fault, HashScope, Note, Outcome, Position, Rights, Rows,
-    SqlError, SqlLimits, Stepped, Transaction,
+    ContentHash, Effect, ExecuteResult, Fault, HashScope, MetadataRecord, Outcome, Position, Rows,
+    SqlError, SqlLimits, StepResult, Transaction, WriteRights,
 };
 use crate::ids::{DatabaseId, Generation, LogId, NodeId};
 use crate::snapshot_read::{SnapshotId, SnapshotKey};
@@ -34,7 +35,7 @@ pub struct StaticOwner {
 
 /// The parts of the cluster configuration that the shard state machine needs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Terms {
+pub struct ShardPolicy {
     /// The shard's id, once known.
     pub shard: Option<ShardId>,
     /// How many voters must persist an entry before a write is acknowledged, in addition to the
@@ -52,7 +53,7 @@ pub struct Terms {
     /// caretaker, which may not insert.
     pub static_owner: Option<StaticOwner>,
     /// The number of shards with a copy on this node. Their logs share one disk.
-    pub shards_here: usize,
+    pub local_shard_count: usize,
     /// If set, DDL statements fail with this message.
     pub ddl_refusal: Option<String>,
 }
@@ -65,7 +66,7 @@ pub struct Write {
     /// The statements to run.
     pub transaction: Transaction,
     /// The kind of write, which also determines how duplicates are handled.
-    pub delivery: Delivery,
+    pub kind: WriteKind,
     /// When the request times out.
     pub deadline: Time,
 }
@@ -85,18 +86,21 @@ pub enum Consistency {
     AsConfigured,
     /// The configured consistency, and at least the token's position. Resolved by the node that
     /// receives the request.
-    Since(Token),
+    Since(ConsistencyToken),
     /// Like [`Consistency::Linearizable`], and the log must contain the entry at this position.
-    Holding(Position),
+    LinearizableAtLeast(Position),
 }
 
 impl Consistency {
     /// Whether any sufficiently fresh copy may serve the read. Otherwise only the owner may.
     #[must_use]
-    pub fn any_copy_will_do(self) -> bool {
+    pub fn can_use_any_copy(self) -> bool {
         match self {
             Self::Local | Self::AtLeast(_) => true,
-            Self::Linearizable | Self::AsConfigured | Self::Since(_) | Self::Holding(_) => false,
+            Self::Linearizable
+            | Self::AsConfigured
+            | Self::Since(_)
+            | Self::LinearizableAtLeast(_) => false,
         }
     }
 }
@@ -104,7 +108,7 @@ impl Consistency {
 /// The log position that a client has observed. The client sends it with its next read to get
 /// `readYourWrites` consistency.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Token {
+pub struct ConsistencyToken {
     /// The database. A database recreated under the same name has a different id.
     pub database: DatabaseId,
     /// The shard's log. Log ids are never reused.
@@ -125,7 +129,7 @@ pub enum SqlKind {
     /// Replaces the shard's content with an uploaded file. Has no statements.
     Restore(Upload),
     /// Runs a transaction that may write, exactly once even if the request is retried.
-    Once(Once),
+    IdempotentWrite(IdempotencyKey),
     /// Opens a session. Has no statements.
     OpenSession,
     /// Begins an interactive transaction, which blocks other writes while open. Has no statements.
@@ -136,35 +140,37 @@ pub enum SqlKind {
     ///
     /// With an idempotency key the request is safe to retry. Without one it must be sent only once,
     /// because the owner may no longer know that the first attempt committed.
-    Finish(TransactionId, Option<Once>),
+    Finish(TransactionId, Option<IdempotencyKey>),
     /// Rolls back an interactive transaction. Has no statements, and succeeds even if the
     /// transaction has already ended.
-    Abandon(TransactionId),
+    Rollback(TransactionId),
 }
 
 impl SqlKind {
     /// Whether any sufficiently fresh copy may serve the request. Otherwise only the owner may.
     #[must_use]
-    pub fn any_copy_will_do(&self) -> bool {
+    pub fn can_use_any_copy(&self) -> bool {
         match self {
-            Self::Read(consistency) => consistency.any_copy_will_do(),
+            Self::Read(consistency) => consistency.can_use_any_copy(),
             Self::Write
-            | Self::Once(_)
+            | Self::IdempotentWrite(_)
             | Self::Compare
             | Self::Restore(_)
             | Self::OpenSession
             | Self::Begin
             | Self::Step(_)
             | Self::Finish(..)
-            | Self::Abandon(_) => false,
+            | Self::Rollback(_) => false,
         }
     }
 
     /// The request's idempotency key, if it has one.
     #[must_use]
-    pub fn once(&self) -> Option<&Once> {
+    pub fn idempotency_key(&self) -> Option<&IdempotencyKey> {
         match self {
-            Self::Once(once) | Self::Finish(_, Some(once)) => Some(once),
+            Self::IdempotentWrite(idempotency_key) | Self::Finish(_, Some(idempotency_key)) => {
+                Some(idempotency_key)
+            }
             Self::Write
             | Self::Read(_)
             | Self::Compare
@@ -173,7 +179,7 @@ impl SqlKind {
             | Self::Begin
             | Self::Step(_)
             | Self::Finish(_, None)
-            | Self::Abandon(_) => None,
+            | Self::Rollback(_) => None,
         }
     }
 }
@@ -245,7 +251,7 @@ pub struct CopyHash {
     /// The node that holds the copy.
     pub node: NodeId,
     /// The hash, or the reason why it is unavailable.
-    pub hashed: Hashed,
+    pub hashed: HashResult,
 }
 
 /// Why a request failed, or why its outcome is unknown.
@@ -368,10 +374,10 @@ pub enum ShardError {
 impl Reply {
     /// The log position of the write or read, if the reply reports one.
     #[must_use]
-    pub fn done_at(&self) -> Option<Position> {
+    pub fn applied_at(&self) -> Option<Position> {
         match self {
             Self::Done { at, .. } => Some(*at),
-            Self::Failed(error) => error.done_at(),
+            Self::Failed(error) => error.applied_at(),
             Self::Compared { .. }
             | Self::Session { .. }
             | Self::Began { .. }
@@ -397,7 +403,7 @@ impl Reply {
 impl ShardError {
     /// The entry as which the request was committed despite this error, if any.
     #[must_use]
-    pub fn done_at(&self) -> Option<Position> {
+    pub fn applied_at(&self) -> Option<Position> {
         match self {
             Self::CommittedBelowQuorum { at } | Self::AlreadyDone { at } => Some(*at),
             _ => None,
@@ -434,18 +440,18 @@ impl ShardError {
 
 /// A call to the SQL engine of a copy.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Call {
+pub struct EngineCall {
     /// Incremented whenever the copy is opened or abandoned. Calls from earlier epochs are
     /// obsolete.
     pub epoch: u64,
     /// The operation.
-    pub what: CallKind,
+    pub kind: EngineCallKind,
 }
 
 /// An engine operation. Calls run one at a time and in order, except that queries run concurrently
 /// with them. A hash starts in order and then also continues concurrently.
 #[derive(Clone, PartialEq, Debug)]
-pub enum CallKind {
+pub enum EngineCallKind {
     /// Opens the copy. If it is already open it is closed first, which rolls back any open
     /// transaction.
     Open {
@@ -458,32 +464,32 @@ pub enum CallKind {
     /// [`crate::engine::Engine::execute`].
     Execute(Vec<Transaction>, SqlLimits),
     /// [`crate::engine::Engine::begin`], with a time limit that starts when the call runs.
-    Begin(Rights, Duration),
+    Begin(WriteRights, Duration),
     /// [`crate::engine::Engine::step`].
     Step(Transaction),
     /// [`crate::engine::Engine::finish`].
     Finish,
     /// [`crate::engine::Engine::commit`].
-    Commit(Position, Vec<Note>),
+    Commit(Position, Vec<MetadataRecord>),
     /// [`crate::engine::Engine::rollback`].
     Rollback,
     /// [`crate::engine::Engine::apply`].
-    Apply(Vec<Effect>, Vec<Note>),
+    Apply(Vec<Effect>, Vec<MetadataRecord>),
     /// [`crate::engine::Engine::sync`].
     Sync,
     /// [`crate::engine::Reader::query`].
     Query(RequestId, Transaction),
-    /// Like [`CallKind::Query`], on the state that the first query with this key saw. If the engine
+    /// Like [`EngineCallKind::Query`], on the state that the first query with this key saw. If the engine
     /// had to release that state it reads the current one, which the reported position reveals.
     QuerySnapshot(RequestId, SnapshotKey, Transaction),
     /// Releases a snapshot. There is no answer.
     CloseSnapshot(SnapshotKey),
     /// Hashes the content as it is when this call is reached. Later calls run meanwhile and do not
     /// affect the result.
-    Hash(Mark, HashScope),
+    Hash(VerifyMark, HashScope),
 }
 
-impl CallKind {
+impl EngineCallKind {
     /// Whether the call goes to the copy's readers rather than to its writer.
     #[must_use]
     pub fn is_for_readers(&self) -> bool {
@@ -491,29 +497,29 @@ impl CallKind {
     }
 }
 
-/// The engine's response to a call. After [`Answer::Failed`], no further call of that epoch runs.
+/// The engine's response to a call. After [`EngineResponse::Failed`], no further call of that epoch runs.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Answer {
-    /// To [`CallKind::Open`]: the copy's position and metadata records.
-    Opened(Position, Vec<Note>),
-    /// To [`CallKind::Execute`] and [`CallKind::Finish`].
-    Executed(Executed),
-    /// To [`CallKind::Begin`].
+pub enum EngineResponse {
+    /// To [`EngineCallKind::Open`]: the copy's position and metadata records.
+    Opened(Position, Vec<MetadataRecord>),
+    /// To [`EngineCallKind::Execute`] and [`EngineCallKind::Finish`].
+    Executed(ExecuteResult),
+    /// To [`EngineCallKind::Begin`].
     Begun,
-    /// To [`CallKind::Step`].
-    Stepped(Stepped),
-    /// To [`CallKind::Commit`].
+    /// To [`EngineCallKind::Step`].
+    Stepped(StepResult),
+    /// To [`EngineCallKind::Commit`].
     Committed,
-    /// To [`CallKind::Rollback`].
+    /// To [`EngineCallKind::Rollback`].
     RolledBack,
-    /// To [`CallKind::Apply`].
+    /// To [`EngineCallKind::Apply`].
     Applied,
-    /// To [`CallKind::Sync`]: the copy is durable up to this position.
+    /// To [`EngineCallKind::Sync`]: the copy is durable up to this position.
     Synced(Position),
-    /// To [`CallKind::Query`].
+    /// To [`EngineCallKind::Query`].
     Queried(RequestId, Result<(Position, Outcome), Fault>),
-    /// To [`CallKind::Hash`]. May arrive out of order.
-    Hashed(Mark, Result<ContentHash, Fault>),
+    /// To [`EngineCallKind::Hash`]. May arrive out of order.
+    Hashed(VerifyMark, Result<ContentHash, Fault>),
     /// To any other call: it failed, and later calls were not run.
     Failed(Fault),
 }
@@ -556,22 +562,22 @@ pub struct ShardLimits {
     /// Maximum bytes of cached responses per session.
     pub session_bytes_max: usize,
     /// How long an interactive transaction may stay open and block other writes.
-    pub interactive_time: Duration,
+    pub interactive_timeout: Duration,
     /// How long an interactive transaction may be idle.
-    pub interactive_idle: Duration,
+    pub interactive_idle_timeout: Duration,
     /// Initial backoff before a failed copy is reopened. Doubles up to 64 times this value.
-    pub reopen: Duration,
+    pub reopen_backoff: Duration,
     /// Grace period before a copy that cannot be written is reported as faulty. Its leader steps
     /// down after twice this time. Also how long a new leader waits to hear from its peers.
-    pub patience: Duration,
+    pub grace_period: Duration,
     /// An empty copy uses a full sync instead of log replay if its peers have at least this many
     /// entries.
-    pub blank_worth: u64,
-    /// Chunk size of a full sync in bytes, at most [`FileShape::CHUNK_MAX`].
+    pub full_sync_threshold: u64,
+    /// Chunk size of a full sync in bytes, at most [`ChunkLayout::CHUNK_MAX`].
     ///
-    /// [`FileShape::CHUNK_MAX`]: crate::copies::FileShape::CHUNK_MAX
+    /// [`ChunkLayout::CHUNK_MAX`]: crate::copies::FileShape::CHUNK_MAX
     pub chunk_bytes: u32,
-    /// Rate limit for one full sync in bytes per second. `None` means unlimited.
+    /// Rate limit for one full sync in bytes per second. `NotNeeded` means unlimited.
     pub copy_rate_max: Option<u64>,
 }
 
@@ -594,11 +600,11 @@ impl Default for ShardLimits {
             sessions_max: 65_536,
             session_time_to_live: Duration::from_secs(600),
             session_bytes_max: SESSION_BYTES_MAX,
-            interactive_time: Duration::from_secs(5),
-            interactive_idle: Duration::from_secs(2),
-            reopen: Duration::from_millis(50),
-            patience: Duration::from_millis(500),
-            blank_worth: 1_000,
+            interactive_timeout: Duration::from_secs(5),
+            interactive_idle_timeout: Duration::from_secs(2),
+            reopen_backoff: Duration::from_millis(50),
+            grace_period: Duration::from_millis(500),
+            full_sync_threshold: 1_000,
             chunk_bytes: 256 * 1024,
             copy_rate_max: None,
         }
@@ -607,7 +613,7 @@ impl Default for ShardLimits {
 
 /// The outcome to report to the client once the entry is committed.
 #[derive(Clone, Debug)]
-pub(super) enum Told {
+pub(super) enum WriteOutcome {
     /// The transaction succeeded.
     Rows(Vec<Rows>),
     /// A session was opened. The value is its number among the sessions opened by the entry.

@@ -8,7 +8,7 @@ use crate::raft::{Body, Message, Raft};
 /// The commit index that a copy must reach after a restart or a loss of contact.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// `None` until the first contact with a leader.
+    /// `NotNeeded` until the first contact with a leader.
     target: Option<Index>,
     /// Whether a leader has been known ever since `target` was set.
     current: bool,
@@ -19,7 +19,7 @@ impl CatchUp {
     pub(super) fn observe(&mut self, raft: &Raft) {
         if raft.leader().is_none() {
             self.current = false;
-        } else if raft.is_settled_leader() {
+        } else if raft.is_established_leader() {
             self.aim_for(raft.commit());
         }
     }

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::types::{Mark, Records, StageId};
+use super::types::{SessionRecords, StageId, VerifyMark};
 use crate::ids::Term;
 
 /// The effects of a batch of transactions.
@@ -17,17 +17,17 @@ const SESSIONS: u8 = 4;
 
 /// A decoded log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Content {
+pub(super) enum EntryContent {
     /// The session records and effects of a batch of transactions.
-    Effects(Records, Bytes),
+    Effects(SessionRecords, Bytes),
     /// A position at which copies are compared.
-    Mark(Mark),
+    Mark(VerifyMark),
     /// Replaces the content with a staged file.
     Restore(StageId),
 }
 
 /// Encodes a batch's session records and effects.
-pub(super) fn encode(records: &Records, effects: &Bytes) -> Bytes {
+pub(super) fn encode(records: &SessionRecords, effects: &Bytes) -> Bytes {
     if records.is_empty() {
         let mut data = BytesMut::with_capacity(effects.len() + 1);
         data.put_u8(EFFECTS);
@@ -48,26 +48,26 @@ pub(super) fn encode(records: &Records, effects: &Bytes) -> Bytes {
 }
 
 /// Decodes the body of a [`SESSIONS`] entry.
-fn sessions(data: &Bytes) -> Option<Content> {
+fn decode_with_sessions(data: &Bytes) -> Option<EntryContent> {
     let (length, rest) = data.split_first_chunk::<4>()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
     let records = rest.get(..length)?;
-    let (records, behind) = postcard::take_from_bytes(records).ok()?;
-    let all = behind.is_empty();
-    all.then(|| Content::Effects(records, data.slice(4 + length..)))
+    let (records, trailing) = postcard::take_from_bytes(records).ok()?;
+    let all = trailing.is_empty();
+    all.then(|| EntryContent::Effects(records, data.slice(4 + length..)))
 }
 
 /// Encodes a verification mark.
-pub(super) fn mark(mark: Mark) -> Bytes {
-    named(MARK, mark.term, mark.number)
+pub(super) fn mark(mark: VerifyMark) -> Bytes {
+    encode_id(MARK, mark.term, mark.number)
 }
 
 /// Encodes a restore entry.
 pub(super) fn restore(stage: StageId) -> Bytes {
-    named(RESTORE, stage.term, stage.number)
+    encode_id(RESTORE, stage.term, stage.number)
 }
 
-fn named(kind: u8, term: Term, number: u64) -> Bytes {
+fn encode_id(kind: u8, term: Term, number: u64) -> Bytes {
     let mut data = BytesMut::with_capacity(17);
     data.put_u8(kind);
     data.put_u64_le(term.0);
@@ -75,25 +75,25 @@ fn named(kind: u8, term: Term, number: u64) -> Bytes {
     data.freeze()
 }
 
-fn name(rest: &[u8]) -> Option<(Term, u64)> {
+fn decode_id(rest: &[u8]) -> Option<(Term, u64)> {
     let rest: [u8; 16] = rest.try_into().ok()?;
     let (term, number) = rest.split_at(8);
     let number_of = |bytes: &[u8]| Some(u64::from_le_bytes(bytes.try_into().ok()?));
     Some((Term(number_of(term)?), number_of(number)?))
 }
 
-/// Decodes an entry. Returns `None` for an unknown format, such as that of a newer version.
-pub(super) fn decode(data: &Bytes) -> Option<Content> {
+/// Decodes an entry. Returns `NotNeeded` for an unknown format, such as that of a newer version.
+pub(super) fn decode(data: &Bytes) -> Option<EntryContent> {
     match data.first() {
-        Some(&EFFECTS) => Some(Content::Effects(Records::default(), data.slice(1..))),
-        Some(&SESSIONS) => sessions(&data.slice(1..)),
+        Some(&EFFECTS) => Some(EntryContent::Effects(SessionRecords::default(), data.slice(1..))),
+        Some(&SESSIONS) => decode_with_sessions(&data.slice(1..)),
         Some(&MARK) => {
-            let (term, number) = name(data.get(1..)?)?;
-            Some(Content::Mark(Mark { term, number }))
+            let (term, number) = decode_id(data.get(1..)?)?;
+            Some(EntryContent::Mark(VerifyMark { term, number }))
         }
         Some(&RESTORE) => {
-            let (term, number) = name(data.get(1..)?)?;
-            Some(Content::Restore(StageId { term, number }))
+            let (term, number) = decode_id(data.get(1..)?)?;
+            Some(EntryContent::Restore(StageId { term, number }))
         }
         _ => None,
     }
@@ -102,34 +102,34 @@ pub(super) fn decode(data: &Bytes) -> Option<Content> {
 /// Whether an entry is a verification mark. Marks never become a copy's position.
 #[must_use]
 pub fn is_mark(data: &Bytes) -> bool {
-    matches!(decode(data), Some(Content::Mark(_)))
+    matches!(decode(data), Some(EntryContent::Mark(_)))
 }
 
-/// The effects in an entry. `None` for a mark, a restore entry or an unknown format.
+/// The effects in an entry. `NotNeeded` for a mark, a restore entry or an unknown format.
 #[must_use]
 pub fn effects(data: &Bytes) -> Option<Bytes> {
     match decode(data)? {
-        Content::Effects(_, effects) => Some(effects),
-        Content::Mark(_) | Content::Restore(_) => None,
+        EntryContent::Effects(_, effects) => Some(effects),
+        EntryContent::Mark(_) | EntryContent::Restore(_) => None,
     }
 }
 
 /// The session records in an entry, if it has any.
 #[must_use]
-pub fn records(data: &Bytes) -> Option<Records> {
-    let says = data.first() == Some(&SESSIONS);
-    match says.then(|| decode(data)).flatten()? {
-        Content::Effects(records, _) => Some(records),
-        Content::Mark(_) | Content::Restore(_) => None,
+pub fn records(data: &Bytes) -> Option<SessionRecords> {
+    let has_records = data.first() == Some(&SESSIONS);
+    match has_records.then(|| decode(data)).flatten()? {
+        EntryContent::Effects(records, _) => Some(records),
+        EntryContent::Mark(_) | EntryContent::Restore(_) => None,
     }
 }
 
 /// The staged file that an entry restores, if it is a restore entry.
 #[must_use]
-pub fn restores(data: &Bytes) -> Option<StageId> {
+pub fn restored_stage(data: &Bytes) -> Option<StageId> {
     match decode(data)? {
-        Content::Restore(stage) => Some(stage),
-        Content::Effects(..) | Content::Mark(_) => None,
+        EntryContent::Restore(stage) => Some(stage),
+        EntryContent::Effects(..) | EntryContent::Mark(_) => None,
     }
 }
 
@@ -140,30 +140,30 @@ mod tests {
     #[test]
     fn entries_round_trip_and_unknown_formats_decode_to_none() {
         let bytes = Bytes::from_static(b"changes");
-        let none = Records::default();
+        let none = SessionRecords::default();
         assert_eq!(
             decode(&encode(&none, &bytes)),
-            Some(Content::Effects(none.clone(), bytes.clone()))
+            Some(EntryContent::Effects(none.clone(), bytes.clone()))
         );
-        let some = Records::opening(5, &[7, 8]);
+        let some = SessionRecords::opening(5, &[7, 8]);
         let with = encode(&some, &bytes);
-        assert_eq!(decode(&with), Some(Content::Effects(some.clone(), bytes.clone())));
+        assert_eq!(decode(&with), Some(EntryContent::Effects(some.clone(), bytes.clone())));
         assert_eq!(
             decode(&encode(&some, &Bytes::new())),
-            Some(Content::Effects(some.clone(), Bytes::new()))
+            Some(EntryContent::Effects(some.clone(), Bytes::new()))
         );
         assert_eq!(records(&with), Some(some.clone()));
         assert_eq!(records(&encode(&none, &bytes)), None);
         assert_eq!(decode(&with.slice(..6)), None, "a truncated entry must not decode");
-        let put = Mark { term: Term(7), number: 1 << 40 };
-        assert_eq!(decode(&mark(put)), Some(Content::Mark(put)));
+        let put = VerifyMark { term: Term(7), number: 1 << 40 };
+        assert_eq!(decode(&mark(put)), Some(EntryContent::Mark(put)));
         assert!(is_mark(&mark(put)) && !is_mark(&with));
         assert_eq!(effects(&mark(put)), None);
         let stage = StageId { term: Term(7), number: 3 };
-        assert_eq!(decode(&restore(stage)), Some(Content::Restore(stage)));
+        assert_eq!(decode(&restore(stage)), Some(EntryContent::Restore(stage)));
         assert_eq!(effects(&restore(stage)), None);
-        assert_eq!(restores(&restore(stage)), Some(stage));
-        assert_eq!(restores(&mark(put)), None);
+        assert_eq!(restored_stage(&restore(stage)), Some(stage));
+        assert_eq!(restored_stage(&mark(put)), None);
         let longer = [&mark(put)[..], &[0]].concat();
         for later in [vec![], vec![5, 1], vec![MARK, 1], vec![RESTORE, 1], longer] {
             assert_eq!(decode(&Bytes::from(later)), None);

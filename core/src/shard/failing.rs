@@ -12,103 +12,103 @@ use crate::engine::Fault;
 use crate::time::Time;
 
 /// A copy that makes no progress for this long because of I/O errors is replaced.
-const REPLACED_AFTER: Duration = Duration::from_secs(30);
+const REPLACE_AFTER: Duration = Duration::from_secs(30);
 
 /// The state of a copy that has made no progress since an engine call failed.
 #[derive(Debug)]
-struct Failing {
+struct FailureStreak {
     /// When this class of failure (I/O error or other) began.
     since: Time,
     /// The most recent failure.
     fault: Fault,
     /// The most recent backoff delay.
-    wait: Duration,
+    delay: Duration,
     /// A sync failed. Only a successful sync clears this state; applying entries does not.
-    syncing: bool,
+    sync_failed: bool,
     /// How long the copy may fail before it is replaced. Doubles with each replacement that also
     /// fails, since the disk itself may be at fault.
-    patience: Duration,
+    replace_after: Duration,
 }
 
 /// Tracks consecutive engine failures, and the delay before the next attempt.
 #[derive(Default, Debug)]
 pub(super) struct FailureBackoff {
-    failing: Option<Failing>,
+    backoff: Option<FailureStreak>,
 }
 
 impl FailureBackoff {
     /// Records a failed engine call and returns the backoff delay. The delay doubles each time,
     /// even if the copy opens successfully in between.
-    pub(super) fn note_failure(
+    pub(super) fn record_failure(
         &mut self,
         now: Time,
         fault: &Fault,
-        syncing: bool,
+        sync_failed: bool,
         first: Duration,
     ) -> Duration {
         let longest = first * 64;
-        let failing = self.failing.get_or_insert_with(|| Failing {
+        let backoff = self.backoff.get_or_insert_with(|| FailureStreak {
             since: now,
             fault: fault.clone(),
-            wait: Duration::ZERO,
-            syncing,
-            patience: REPLACED_AFTER,
+            delay: Duration::ZERO,
+            sync_failed,
+            replace_after: REPLACE_AFTER,
         });
-        if is_io(fault) != is_io(&failing.fault) {
-            failing.since = now;
+        if is_io(fault) != is_io(&backoff.fault) {
+            backoff.since = now;
         }
-        failing.fault = fault.clone();
-        failing.syncing |= syncing;
-        failing.wait = (failing.wait * 2).clamp(first, longest);
-        failing.wait
+        backoff.fault = fault.clone();
+        backoff.sync_failed |= sync_failed;
+        backoff.delay = (backoff.delay * 2).clamp(first, longest);
+        backoff.delay
     }
 
     /// Ends the backoff if the operation that succeeded (a sync or an apply) is the kind that
     /// failed.
-    pub(super) fn goes_on(&mut self, synced: bool) {
-        self.failing.take_if(|failing| failing.syncing == synced);
+    pub(super) fn record_progress(&mut self, synced: bool) {
+        self.backoff.take_if(|backoff| backoff.sync_failed == synced);
     }
 
     /// Restarts the backoff for a replacement copy.
-    pub(super) fn fails_anew(&mut self, now: Time) {
-        self.failing.take_if(|failing| !is_io(&failing.fault));
-        if let Some(failing) = &mut self.failing {
-            (failing.since, failing.wait, failing.syncing) = (now, Duration::ZERO, false);
-            failing.patience *= 2;
+    pub(super) fn restart_backoff(&mut self, now: Time) {
+        self.backoff.take_if(|backoff| !is_io(&backoff.fault));
+        if let Some(backoff) = &mut self.backoff {
+            (backoff.since, backoff.delay, backoff.sync_failed) = (now, Duration::ZERO, false);
+            backoff.replace_after *= 2;
         }
     }
 
     /// The I/O error that has persisted long enough for the copy to be replaced, if any.
-    pub(super) fn given_up(&self, now: Time) -> Option<&Fault> {
-        let failing = self.failing.as_ref().filter(|failing| is_io(&failing.fault))?;
-        (now.since(failing.since) >= failing.patience).then_some(&failing.fault)
+    pub(super) fn persistent_io_fault(&self, now: Time) -> Option<&Fault> {
+        let backoff = self.backoff.as_ref().filter(|backoff| is_io(&backoff.fault))?;
+        (now.since(backoff.since) >= backoff.replace_after).then_some(&backoff.fault)
     }
 
     pub(super) fn is_active(&self) -> bool {
-        self.failing.is_some()
+        self.backoff.is_some()
     }
 
     /// Whether a sync has failed and none has succeeded since.
     pub(super) fn sync_failed(&self) -> bool {
-        self.failing.as_ref().is_some_and(|failing| failing.syncing)
+        self.backoff.as_ref().is_some_and(|backoff| backoff.sync_failed)
     }
 
     pub(super) fn reset(&mut self) {
-        self.failing = None;
+        self.backoff = None;
     }
 }
 
 impl Shard {
     /// Whether no engine call is in flight and every committed entry has been submitted.
-    pub(super) fn is_at_rest(&self) -> bool {
-        self.follow.orders.is_empty() && self.follow.next > self.raft.commit()
+    pub(super) fn is_engine_idle(&self) -> bool {
+        self.apply_state.pending_calls.is_empty() && self.apply_state.next > self.raft.commit()
     }
 
     /// Whether the copy's engine calls are failing, so that it may be closed at any moment.
     #[must_use]
     pub fn is_failing(&self) -> bool {
-        self.failing.is_active()
-            && !matches!(self.copy, CopyState::Swapping(_) | CopyState::Placing(_))
+        self.backoff.is_active()
+            && !matches!(self.copy, CopyState::Swapping(_) | CopyState::Restoring(_))
     }
 }
 
@@ -124,11 +124,11 @@ mod tests {
     fn the_delay_doubles_and_lasting_io_errors_give_the_copy_up() {
         let (mut backoff, first) = (FailureBackoff::default(), Duration::from_millis(10));
         let fault = Fault::Io("read error".to_owned());
-        assert_eq!(backoff.note_failure(Time::ZERO, &fault, false, first), first);
-        assert_eq!(backoff.note_failure(Time::ZERO, &fault, false, first), first * 2);
-        assert_eq!(backoff.given_up(Time::ZERO), None);
-        assert_eq!(backoff.given_up(Time::ZERO + REPLACED_AFTER), Some(&fault));
-        backoff.goes_on(false);
+        assert_eq!(backoff.record_failure(Time::ZERO, &fault, false, first), first);
+        assert_eq!(backoff.record_failure(Time::ZERO, &fault, false, first), first * 2);
+        assert_eq!(backoff.persistent_io_fault(Time::ZERO), None);
+        assert_eq!(backoff.persistent_io_fault(Time::ZERO + REPLACE_AFTER), Some(&fault));
+        backoff.record_progress(false);
         assert!(!backoff.is_active());
     }
 }

@@ -19,10 +19,10 @@
 
 use std::collections::VecDeque;
 
-use super::follow::Order;
+use super::follow::PendingEngineCall;
 use super::types::TransactionId;
-use super::{CallKind, Delivery, Reply, RequestId, Shard, ShardError, Write};
-use crate::engine::{Outcome, Position, Rights, Stepped, Transaction};
+use super::{EngineCallKind, Reply, RequestId, Shard, ShardError, Write, WriteKind};
+use crate::engine::{Outcome, Position, StepResult, Transaction, WriteRights};
 use crate::faults::{self, Fault};
 use crate::time::Time;
 
@@ -33,11 +33,11 @@ const ENDED_MAX: usize = 64;
 
 /// The next statements of an interactive transaction.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Step {
+pub struct TransactionStep {
     /// The id under which the reply is returned.
     pub id: RequestId,
     /// The transaction to continue.
-    pub of: TransactionId,
+    pub transaction_id: TransactionId,
     /// The statements.
     pub transaction: Transaction,
     /// When the request times out.
@@ -46,12 +46,12 @@ pub struct Step {
 
 /// A request queued behind the transaction's current engine call.
 #[derive(Debug)]
-enum Asked {
-    Step(Step),
+enum QueuedRequest {
+    Step(TransactionStep),
     Finish(Write),
 }
 
-impl Asked {
+impl QueuedRequest {
     fn deadline(&self) -> Time {
         match self {
             Self::Step(step) => step.deadline,
@@ -62,13 +62,13 @@ impl Asked {
 
 /// The transaction's engine call in flight.
 #[derive(Debug)]
-enum Running {
+enum RunningCall {
     Begin(Write),
     /// A step and its deadline.
     Step(RequestId, Time),
 }
 
-impl Running {
+impl RunningCall {
     fn deadline(&self) -> Time {
         match self {
             Self::Begin(write) => write.deadline,
@@ -79,31 +79,31 @@ impl Running {
 
 /// The interactive transaction that is open or being begun.
 #[derive(Debug)]
-pub(super) struct Interactive {
+pub(super) struct InteractiveTransaction {
     id: TransactionId,
-    rights: Rights,
+    rights: WriteRights,
     begun: Time,
     /// When the last request completed. Meaningful only while the transaction is idle.
     idle_since: Time,
-    running: Option<Running>,
-    waiting: VecDeque<Asked>,
+    running: Option<RunningCall>,
+    waiting: VecDeque<QueuedRequest>,
 }
 
-impl Interactive {
+impl InteractiveTransaction {
     fn is_idle(&self) -> bool {
         self.running.is_none() && self.waiting.is_empty()
     }
 
     /// The earliest deadline among its running and queued requests.
     fn first_deadline(&self) -> Option<Time> {
-        let running = self.running.iter().map(Running::deadline);
-        running.chain(self.waiting.iter().map(Asked::deadline)).min()
+        let running = self.running.iter().map(RunningCall::deadline);
+        running.chain(self.waiting.iter().map(QueuedRequest::deadline)).min()
     }
 }
 
 /// The outcome of a transaction that is no longer open.
 #[derive(Clone, Debug)]
-enum Ended {
+enum TransactionEnd {
     /// Rolled back for this reason.
     Lost(String),
     /// Appended at this position but possibly uncommitted, or finished without changes.
@@ -114,15 +114,15 @@ enum Ended {
 
 /// Recently ended transactions, and the counter for transaction numbers.
 #[derive(Debug, Default)]
-pub(super) struct Past {
+pub(super) struct TransactionHistory {
     count: u64,
-    ended: VecDeque<(TransactionId, Ended)>,
+    ended: VecDeque<(TransactionId, TransactionEnd)>,
 }
 
-impl Past {
-    fn note(&mut self, of: TransactionId, ended: Ended) {
-        self.ended.retain(|(known, _)| *known != of);
-        self.ended.push_back((of, ended));
+impl TransactionHistory {
+    fn record(&mut self, transaction_id: TransactionId, ended: TransactionEnd) {
+        self.ended.retain(|(known, _)| *known != transaction_id);
+        self.ended.push_back((transaction_id, ended));
         if self.ended.len() > ENDED_MAX {
             self.ended.pop_front();
         }
@@ -132,65 +132,73 @@ impl Past {
 impl Shard {
     /// Runs the next statements of an interactive transaction. See [`Shard::next_reply`] for the
     /// reply.
-    pub fn step(&mut self, now: Time, step: Step) {
+    pub fn step(&mut self, now: Time, step: TransactionStep) {
         self.now = now;
-        if self.is_led_elsewhere(step.of) {
+        if self.belongs_to_other_leader(step.transaction_id) {
             let error = self.not_owner();
             self.fail(step.id, error);
-        } else if let Some(open) = self.writer.interactive.as_mut().filter(|o| o.id == step.of) {
+        } else if let Some(open) =
+            self.writer.interactive.as_mut().filter(|o| o.id == step.transaction_id)
+        {
             if open.waiting.len() < WAITING_MAX {
-                open.waiting.push_back(Asked::Step(step));
+                open.waiting.push_back(QueuedRequest::Step(step));
             } else {
                 self.fail(step.id, ShardError::Busy);
             }
         } else {
-            let error = self.gone(step.of);
+            let error = self.ended_transaction_error(step.transaction_id);
             self.fail(step.id, error);
         }
         self.drive();
     }
 
     /// Rolls back an interactive transaction. Succeeds even if it has already ended.
-    pub fn abandon(&mut self, now: Time, id: RequestId, of: TransactionId) {
+    pub fn rollback_interactive(
+        &mut self,
+        now: Time,
+        id: RequestId,
+        transaction_id: TransactionId,
+    ) {
         self.now = now;
-        if self.is_led_elsewhere(of) {
+        if self.belongs_to_other_leader(transaction_id) {
             let error = self.not_owner();
             self.fail(id, error);
         } else {
-            if self.writer.interactive.as_ref().is_some_and(|open| open.id == of) {
-                self.end_interactive("the client rolled it back");
+            if self.writer.interactive.as_ref().is_some_and(|open| open.id == transaction_id) {
+                self.abort_interactive("the client rolled it back");
             }
-            self.reply(id, Reply::Done { at: self.follow.position, rows: Vec::new() });
+            self.reply(id, Reply::Done { at: self.apply_state.position, rows: Vec::new() });
         }
         self.drive();
     }
 
     /// Whether the transaction's term has ended, in which case no node can still commit it.
     #[must_use]
-    pub fn is_over(&self, of: TransactionId) -> bool {
-        of.term < self.raft.term()
+    pub fn is_term_over(&self, transaction_id: TransactionId) -> bool {
+        transaction_id.term < self.raft.term()
     }
 
     /// Whether requests for the transaction must go to another node. A transaction from a later
     /// term implies a newer leader, even if this replica still considers itself the leader.
-    pub(super) fn is_led_elsewhere(&self, of: TransactionId) -> bool {
-        of.term > self.raft.term() || (!self.raft.is_leader() && !self.is_over(of))
+    pub(super) fn belongs_to_other_leader(&self, transaction_id: TransactionId) -> bool {
+        transaction_id.term > self.raft.term()
+            || (!self.raft.is_leader() && !self.is_term_over(transaction_id))
     }
 
     /// Handles a finish request immediately if an interactive transaction is open: either it is
     /// that transaction, or the session table is up to date and can answer. Otherwise returns
     /// `write`.
-    pub(super) fn finish_now(&mut self, write: Write) -> Option<Write> {
-        let (Delivery::Finishes(of, _), Some(open)) =
-            (write.delivery, &mut self.writer.interactive)
+    pub(super) fn try_finish_immediately(&mut self, write: Write) -> Option<Write> {
+        let (WriteKind::Finish(transaction_id, _), Some(open)) =
+            (write.kind, &mut self.writer.interactive)
         else {
             return Some(write);
         };
-        if open.id != of {
+        if open.id != transaction_id {
             let time = self.log_time();
-            self.finish_gone(write, of, time);
+            self.finish_ended(write, transaction_id, time);
         } else if open.waiting.len() < WAITING_MAX {
-            open.waiting.push_back(Asked::Finish(write));
+            open.waiting.push_back(QueuedRequest::Finish(write));
         } else {
             self.fail(write.id, ShardError::Busy);
         }
@@ -201,26 +209,28 @@ impl Shard {
     ///
     /// This is safe even on a deposed owner that has not noticed yet. It holds an entry of its own
     /// term, so earlier entries missing from its log can never be committed after that entry.
-    pub(super) fn finish_gone(&mut self, write: Write, of: TransactionId, time: u64) {
-        if self.is_new(&write, time) {
-            let error = self.gone(of);
+    pub(super) fn finish_ended(&mut self, write: Write, transaction_id: TransactionId, time: u64) {
+        if self.is_new_request(&write, time) {
+            let error = self.ended_transaction_error(transaction_id);
             self.fail(write.id, error);
         }
     }
 
     /// The error for a request to a transaction that is not open.
     #[must_use]
-    pub fn gone(&self, of: TransactionId) -> ShardError {
-        let known = self.writer.past.ended.iter().find(|(id, _)| *id == of);
+    pub fn ended_transaction_error(&self, transaction_id: TransactionId) -> ShardError {
+        let known = self.writer.history.ended.iter().find(|(id, _)| *id == transaction_id);
         let reason = match known.map(|(_, ended)| ended) {
-            Some(Ended::Finished(at)) => match self.term_of(at.index) {
+            Some(TransactionEnd::Finished(at)) => match self.committed_term(at.index) {
                 Some(term) if term == at.term => return ShardError::AlreadyDone { at: *at },
                 Some(_) => "the shard's owner changed before the transaction committed",
                 None => return ShardError::OutcomeUnknown,
             },
-            Some(Ended::Finishing) => return ShardError::OutcomeUnknown,
-            Some(Ended::Lost(reason)) => reason,
-            None if self.is_over(of) => "the shard's owner changed after the transaction began",
+            Some(TransactionEnd::Finishing) => return ShardError::OutcomeUnknown,
+            Some(TransactionEnd::Lost(reason)) => reason,
+            None if self.is_term_over(transaction_id) => {
+                "the shard's owner changed after the transaction began"
+            }
             None => "the shard's owner does not know this transaction",
         };
         ShardError::TransactionLost { reason: reason.to_owned() }
@@ -228,51 +238,56 @@ impl Shard {
 
     /// Begins an interactive transaction if one is at the head of the queue.
     pub(super) fn begin_next(&mut self) {
-        let begins = |write: &Write| write.delivery == Delivery::Begins;
-        if self.writer.hands_over || !self.writer.queue.front().is_some_and(begins) {
+        let begins = |write: &Write| write.kind == WriteKind::Begin;
+        if self.writer.transfer_pending || !self.writer.queue.front().is_some_and(begins) {
             return;
         }
-        let Some(shard) = self.terms.shard else { return };
+        let Some(shard) = self.policy.shard else { return };
         let Some(write) = self.writer.queue.pop_front() else { return };
-        self.writer.past.count += 1;
+        self.writer.history.count += 1;
         let term = self.raft.term();
-        let id = TransactionId { shard, term, number: self.writer.past.count };
+        let id = TransactionId { shard, term, number: self.writer.history.count };
         let rights = self.rights();
         let (begun, idle_since) = (self.now, self.now);
-        let (running, waiting) = (Some(Running::Begin(write)), VecDeque::new());
-        let open = Interactive { id, rights, begun, idle_since, running, waiting };
+        let (running, waiting) = (Some(RunningCall::Begin(write)), VecDeque::new());
+        let open = InteractiveTransaction { id, rights, begun, idle_since, running, waiting };
         self.writer.interactive = Some(open);
-        self.follow.orders.push_back(Order::Begin(id));
-        self.call(CallKind::Begin(rights, self.limits.interactive_time));
+        self.apply_state.pending_calls.push_back(PendingEngineCall::Begin(id));
+        self.call(EngineCallKind::Begin(rights, self.limits.interactive_timeout));
     }
 
     pub(super) fn on_begun(&mut self) {
-        let Some(Order::Begin(id)) = self.follow.orders.pop_front() else {
+        let Some(PendingEngineCall::Begin(id)) = self.apply_state.pending_calls.pop_front() else {
             unreachable!("engine responses arrive in call order");
         };
         let now = self.now;
         let open = self.writer.interactive.as_mut().filter(|open| open.id == id);
         if let Some(open) = open
-            && let Some(Running::Begin(write)) = open.running.take()
+            && let Some(RunningCall::Begin(write)) = open.running.take()
         {
             open.idle_since = now;
             self.reply(write.id, Reply::Began { transaction: id });
         }
     }
 
-    pub(super) fn on_stepped(&mut self, stepped: Stepped) {
-        let Some(Order::Step(of, id)) = self.follow.orders.pop_front() else {
+    pub(super) fn on_stepped(&mut self, stepped: StepResult) {
+        let Some(PendingEngineCall::Step(transaction_id, id)) =
+            self.apply_state.pending_calls.pop_front()
+        else {
             unreachable!("engine responses arrive in call order");
         };
         let now = self.now;
         // If the transaction was aborted meanwhile, the request has already been answered.
-        let Some(open) = self.writer.interactive.as_mut().filter(|open| open.id == of) else {
+        let Some(open) = self.writer.interactive.as_mut().filter(|open| open.id == transaction_id)
+        else {
             return;
         };
-        let Stepped { rows, error, lost } = stepped;
+        let StepResult { rows, error, lost } = stepped;
         let error = error.or(self.writer.schema_gate.take_error(id));
         match error {
-            Some(error) if lost => self.end_interactive(&format!("SQLite rolled it back: {error}")),
+            Some(error) if lost => {
+                self.abort_interactive(&format!("SQLite rolled it back: {error}"))
+            }
             error => {
                 (open.running, open.idle_since) = (None, now);
                 self.reply(id, Reply::Stepped { rows, error });
@@ -282,23 +297,30 @@ impl Shard {
 
     /// Aborts the open transaction if necessary, or submits its next request to the engine.
     pub(super) fn drive_interactive(&mut self) {
-        if let Some(reason) = self.why_over() {
-            self.end_interactive(&reason);
+        if let Some(reason) = self.abort_reason() {
+            self.abort_interactive(&reason);
         }
         while let Some(open) = &mut self.writer.interactive
             && open.running.is_none()
-            && self.follow.orders.len() < self.limits.calls_max
+            && self.apply_state.pending_calls.len() < self.limits.calls_max
         {
             match open.waiting.pop_front() {
                 None => return,
-                Some(Asked::Step(Step { id, of, transaction, deadline })) => {
-                    open.running = Some(Running::Step(id, deadline));
-                    self.follow.orders.push_back(Order::Step(of, id));
-                    let refusal = self.terms.ddl_refusal.as_deref();
+                Some(QueuedRequest::Step(TransactionStep {
+                    id,
+                    transaction_id,
+                    transaction,
+                    deadline,
+                })) => {
+                    open.running = Some(RunningCall::Step(id, deadline));
+                    self.apply_state
+                        .pending_calls
+                        .push_back(PendingEngineCall::Step(transaction_id, id));
+                    let refusal = self.policy.ddl_refusal.as_deref();
                     let transaction = self.writer.schema_gate.filter_step(id, transaction, refusal);
-                    self.call(CallKind::Step(transaction));
+                    self.call(EngineCallKind::Step(transaction));
                 }
-                Some(Asked::Finish(write)) => self.start_finish(write),
+                Some(QueuedRequest::Finish(write)) => self.start_finish(write),
             }
         }
     }
@@ -310,52 +332,56 @@ impl Shard {
             open.idle_since = now;
         }
         let time = self.log_time();
-        if !self.is_new(&write, time) {
+        if !self.is_new_request(&write, time) {
             return;
         }
-        if let Some(error) = self.out_of_reach() {
+        if let Some(error) = self.write_quorum_error() {
             self.fail(write.id, error);
             return;
         }
         let Some(open) = self.writer.interactive.take() else { return };
         let term = self.raft.term();
-        self.follow.orders.push_back(Order::Execute { writes: vec![write], term, time });
-        self.call(CallKind::Finish);
-        self.writer.past.note(open.id, Ended::Finishing);
-        self.let_go(open);
+        self.apply_state.pending_calls.push_back(PendingEngineCall::Execute {
+            writes: vec![write],
+            term,
+            time,
+        });
+        self.call(EngineCallKind::Finish);
+        self.writer.history.record(open.id, TransactionEnd::Finishing);
+        self.drain_queued_requests(open);
     }
 
     /// Records the outcome of interactive transactions that the engine finished at position `at`.
-    pub(super) fn note_finished(&mut self, writes: &[Write], outcomes: &[Outcome], at: Position) {
+    pub(super) fn record_finished(&mut self, writes: &[Write], outcomes: &[Outcome], at: Position) {
         for (write, outcome) in writes.iter().zip(outcomes) {
-            if let Delivery::Finishes(of, _) = write.delivery {
+            if let WriteKind::Finish(transaction_id, _) = write.kind {
                 let ended = match outcome {
-                    Ok(_) => Ended::Finished(at),
-                    Err(error) => Ended::Lost(format!("the commit failed: {error}")),
+                    Ok(_) => TransactionEnd::Finished(at),
+                    Err(error) => TransactionEnd::Lost(format!("the commit failed: {error}")),
                 };
-                self.writer.past.note(of, ended);
+                self.writer.history.record(transaction_id, ended);
             }
         }
     }
 
     /// Records that a finishing transaction was rolled back before it was appended to the log.
-    pub(super) fn note_undone(&mut self, write: &Write) {
-        if let Delivery::Finishes(of, _) = write.delivery {
+    pub(super) fn record_rolled_back(&mut self, write: &Write) {
+        if let WriteKind::Finish(transaction_id, _) = write.kind {
             let reason = "it could not be appended to the shard's log".to_owned();
-            self.writer.past.note(of, Ended::Lost(reason));
+            self.writer.history.record(transaction_id, TransactionEnd::Lost(reason));
         }
     }
 
     /// The next deadline of the open transaction.
-    pub(super) fn interactive_due(&self) -> Option<Time> {
+    pub(super) fn interactive_deadline(&self) -> Option<Time> {
         let open = self.writer.interactive.as_ref()?;
-        let idle = open.is_idle().then(|| open.idle_since + self.limits.interactive_idle);
-        let whole = open.begun + self.limits.interactive_time;
+        let idle = open.is_idle().then(|| open.idle_since + self.limits.interactive_idle_timeout);
+        let whole = open.begun + self.limits.interactive_timeout;
         [idle, open.first_deadline()].into_iter().flatten().chain([whole]).min()
     }
 
     /// Why the open transaction must be aborted now, if it must.
-    fn why_over(&self) -> Option<String> {
+    fn abort_reason(&self) -> Option<String> {
         let (open, limits) = (self.writer.interactive.as_ref()?, &self.limits);
         if self.sealed {
             return Some("the shard is being moved to another cluster".to_owned());
@@ -368,14 +394,14 @@ impl Shard {
         if open.rights != self.rights() {
             return Some("the shard's static owner changed".to_owned());
         }
-        if self.now >= open.begun + limits.interactive_time
+        if self.now >= open.begun + limits.interactive_timeout
             && !faults::active(Fault::InteractiveWithoutLimit)
         {
-            let ms = limits.interactive_time.as_millis();
+            let ms = limits.interactive_timeout.as_millis();
             return Some(format!("it reached the time limit of {ms} ms"));
         }
-        if open.is_idle() && self.now >= open.idle_since + limits.interactive_idle {
-            let ms = limits.interactive_idle.as_millis();
+        if open.is_idle() && self.now >= open.idle_since + limits.interactive_idle_timeout {
+            let ms = limits.interactive_idle_timeout.as_millis();
             return Some(format!("it reached the idle limit of {ms} ms"));
         }
         let late = open.first_deadline().is_some_and(|deadline| self.now >= deadline);
@@ -383,9 +409,9 @@ impl Shard {
     }
 
     /// Rolls back the open transaction, if any, and fails its requests.
-    pub(super) fn end_interactive(&mut self, reason: &str) {
+    pub(super) fn abort_interactive(&mut self, reason: &str) {
         if self.writer.interactive.is_some() {
-            self.undo(true);
+            self.rollback_if(true);
             self.forget_interactive(reason);
         }
     }
@@ -393,44 +419,44 @@ impl Shard {
     /// Drops the open transaction, if any. The engine has rolled it back or is about to.
     pub(super) fn forget_interactive(&mut self, reason: &str) {
         let Some(mut open) = self.writer.interactive.take() else { return };
-        self.writer.past.note(open.id, Ended::Lost(reason.to_owned()));
+        self.writer.history.record(open.id, TransactionEnd::Lost(reason.to_owned()));
         match open.running.take() {
-            Some(Running::Begin(write)) if self.now >= write.deadline => {
+            Some(RunningCall::Begin(write)) if self.now >= write.deadline => {
                 self.fail(write.id, ShardError::TimedOut);
             }
             // No statement has run, so the begin can be retried.
-            Some(Running::Begin(write)) => self.writer.queue.push_front(write),
-            Some(Running::Step(id, _)) => {
-                let error = self.gone(open.id);
+            Some(RunningCall::Begin(write)) => self.writer.queue.push_front(write),
+            Some(RunningCall::Step(id, _)) => {
+                let error = self.ended_transaction_error(open.id);
                 self.fail(id, error);
             }
             None => {}
         }
-        self.let_go(open);
+        self.drain_queued_requests(open);
     }
 
     /// Fails or requeues the transaction's queued requests, and moves other writes ahead of new
     /// interactive transactions.
-    fn let_go(&mut self, open: Interactive) {
-        for asked in open.waiting {
-            match asked {
-                Asked::Step(step) => {
-                    let error = self.gone(open.id);
+    fn drain_queued_requests(&mut self, open: InteractiveTransaction) {
+        for request in open.waiting {
+            match request {
+                QueuedRequest::Step(step) => {
+                    let error = self.ended_transaction_error(open.id);
                     self.fail(step.id, error);
                 }
                 // Its session may have a cached response.
-                Asked::Finish(write) => self.writer.queue.push_front(write),
+                QueuedRequest::Finish(write) => self.writer.queue.push_front(write),
             }
         }
         let queue = self.writer.queue.make_contiguous();
-        queue.sort_by_key(|write| write.delivery == Delivery::Begins);
+        queue.sort_by_key(|write| write.kind == WriteKind::Begin);
     }
 
     /// The rights with which this leader runs transactions.
-    pub(super) fn rights(&self) -> Rights {
-        match self.terms.static_owner {
-            Some(_) => Rights::Caretaker,
-            None => Rights::Owner,
+    pub(super) fn rights(&self) -> WriteRights {
+        match self.policy.static_owner {
+            Some(_) => WriteRights::Caretaker,
+            None => WriteRights::Owner,
         }
     }
 }

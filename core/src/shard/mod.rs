@@ -41,32 +41,34 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 pub use api::{
-    Answer, Call, CallKind, Consistency, CopyHash, Read, Reply, RequestId, ShardError, ShardLimits,
-    SnapshotAccess, SqlKind, StaticOwner, Terms, Token, Write,
+    Consistency, ConsistencyToken, CopyHash, EngineCall, EngineCallKind, EngineResponse, Read,
+    Reply, RequestId, ShardError, ShardLimits, ShardPolicy, SnapshotAccess, SqlKind, StaticOwner,
+    Write,
 };
-pub use entry::{effects, is_mark, records, restores};
-pub use interactive::Step;
-pub use name::Name;
-pub use restore::{Placing, RestoreState};
-pub use session::{Kept, Session};
+pub use entry::{effects, is_mark, records, restored_stage};
+pub use interactive::TransactionStep;
+pub use name::CopyIdentity;
+pub use restore::{RestoreInstall, RestoreState};
+pub use session::{CachedResponse, Session};
 pub(crate) use snapshots::too_many_snapshots;
 pub use types::{
-    Delivery, Hashed, Mark, NoHash, Once, Ran, Records, SessionId, ShardId, StageId, TransactionId,
-    Upload,
+    ExecutedRequest, HashResult, HashUnavailable, IdempotencyKey, SessionId, SessionRecords,
+    ShardId, StageId, TransactionId, Upload, VerifyMark, WriteKind,
 };
 
 use crate::engine::{Fault, Position};
 use crate::ids::{Generation, Index, NodeId, Term};
 use crate::raft::{
-    Body, Change, ChangeError, Entry, LogRead, Message, Raft, ReadId, Ticket, Unreadable,
+    Body, ChangeError, Entry, LogRead, MembershipChange, Message, Raft, ReadId, Ticket,
+    UnreadableEntry,
 };
 use crate::storage::StorageOp;
 use crate::time::Time;
 
 /// How often pending requests are checked for expired deadlines.
-const SWEEP: Duration = Duration::from_millis(50);
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum time between leadership transfer attempts, and between write pauses.
-const HANDOVER: Duration = Duration::from_secs(5);
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state of the copy's engine, as known to the shard.
 #[derive(Clone, PartialEq, Debug)]
@@ -80,9 +82,9 @@ enum CopyState {
     /// Must be replaced; reopening would not help.
     Broken(Fault),
     /// Being replaced. The new copy is opened once the log record that names it is durable.
-    Swapping(copy::Swap),
+    Swapping(copy::PendingSwap),
     /// A restore entry was reached, and its staged file is being installed.
-    Placing(restore::Placing),
+    Restoring(restore::RestoreInstall),
 }
 
 /// One node's copy of one shard.
@@ -90,92 +92,92 @@ enum CopyState {
 pub struct Shard {
     raft: Raft,
     limits: ShardLimits,
-    terms: Terms,
+    policy: ShardPolicy,
     now: Time,
     copy: CopyState,
     /// No further writes are run. See [`Shard::seal`].
     sealed: bool,
     /// Appended entries are ignored until a full sync completes.
-    awaits_copy: bool,
-    /// The live copy's generation. `None` until the first copy is created.
+    awaits_full_sync: bool,
+    /// The live copy's generation. `NotNeeded` until the first copy is created.
     generation: Option<Generation>,
-    /// The identity that the copy must have. `None` disables the check.
-    name: Option<Name>,
+    /// The identity that the copy must have. `NotNeeded` disables the check.
+    identity: Option<CopyIdentity>,
     writer: writer::Writer,
-    follow: follow::Follow,
+    apply_state: follow::ApplyState,
     catch_up: catch_up::CatchUp,
-    retain: retain::Retain,
+    retention: retain::LogRetention,
     reads: reads::Reads,
     restore: restore::Restore,
     recovery: recovery::Recovery,
-    sessions: session::Sessions,
-    verify: verify::Verify,
-    calls: VecDeque<Call>,
+    sessions: session::SessionTable,
+    verify: verify::Verification,
+    calls: VecDeque<EngineCall>,
     replies: VecDeque<(RequestId, Reply)>,
     /// The term in which this replica leads, as of the last check.
-    led: Option<Term>,
+    leader_term: Option<Term>,
     /// When this replica last gained or lost leadership.
-    office_since: Time,
+    role_since: Time,
     /// Since when this replica has been leading without a writable copy.
-    lame: Option<Time>,
+    unwritable_since: Option<Time>,
     /// Since when writes have been failing although the copy opens, and the latest fault.
-    ails: Option<(Time, Fault)>,
+    write_fault: Option<(Time, Fault)>,
     /// Set while engine calls are failing.
-    failing: failing::FailureBackoff,
+    backoff: failing::FailureBackoff,
     /// When the copy was last opened.
     open_since: Time,
     /// The earliest time for the next leadership transfer.
-    next_handover: Time,
+    next_transfer: Time,
     /// Writes are paused until this time, so that another copy can catch up.
-    rests: Time,
+    writes_paused_until: Time,
     /// The earliest time for the next write pause.
-    next_rest: Time,
-    next_sweep: Option<Time>,
+    next_write_pause: Time,
+    next_expiry_check: Option<Time>,
 }
 
 impl Shard {
     /// Creates the shard from its Raft replica and the stored `generation` of its copy. If the copy
-    /// has an identity record, it must match `name`. The call to open the engine is queued
+    /// has an identity record, it must match `identity`. The call to open the engine is queued
     /// immediately.
     #[must_use]
     pub fn new(
         raft: Raft,
-        (generation, name): (Option<Generation>, Option<Name>),
+        (generation, identity): (Option<Generation>, Option<CopyIdentity>),
         limits: ShardLimits,
         now: Time,
     ) -> Self {
-        let retain = retain::Retain::new(&raft, now);
+        let retention = retain::LogRetention::new(&raft, now);
         let mut shard = Self {
             raft,
             limits,
-            terms: Terms::default(),
+            policy: ShardPolicy::default(),
             now,
             copy: CopyState::Closed { until: now },
             sealed: false,
-            awaits_copy: false,
+            awaits_full_sync: false,
             generation,
-            name,
+            identity,
             writer: writer::Writer::default(),
-            follow: follow::Follow::default(),
+            apply_state: follow::ApplyState::default(),
             catch_up: catch_up::CatchUp::default(),
-            retain,
+            retention,
             reads: reads::Reads::default(),
             restore: restore::Restore::default(),
             recovery: recovery::Recovery::default(),
-            sessions: session::Sessions::default(),
-            verify: verify::Verify::default(),
+            sessions: session::SessionTable::default(),
+            verify: verify::Verification::default(),
             calls: VecDeque::new(),
             replies: VecDeque::new(),
-            led: None,
-            office_since: now,
-            lame: None,
-            ails: None,
-            failing: failing::FailureBackoff::default(),
+            leader_term: None,
+            role_since: now,
+            unwritable_since: None,
+            write_fault: None,
+            backoff: failing::FailureBackoff::default(),
             open_since: now,
-            next_handover: now,
-            rests: now,
-            next_rest: now,
-            next_sweep: None,
+            next_transfer: now,
+            writes_paused_until: now,
+            next_write_pause: now,
+            next_expiry_check: None,
         };
         shard.drive();
         shard
@@ -190,19 +192,19 @@ impl Shard {
     /// The last entry with content that the engine has committed in the copy.
     #[must_use]
     pub fn position(&self) -> Position {
-        self.follow.position
+        self.apply_state.position
     }
 
     /// The last position that is durable in the copy. The log may be compacted up to it.
     #[must_use]
     pub fn synced(&self) -> Position {
-        self.follow.synced
+        self.apply_state.synced
     }
 
     /// The index up to which every entry is applied.
     #[must_use]
     pub fn applied(&self) -> Index {
-        self.follow.applied
+        self.apply_state.applied
     }
 
     /// Whether the copy has applied everything that was committed while it had no leader.
@@ -214,7 +216,7 @@ impl Shard {
     /// Whether the configuration marks the copy as `ONLINE`.
     #[must_use]
     pub fn is_online(&self) -> bool {
-        self.terms.online
+        self.policy.online
     }
 
     /// The fault that makes the copy unusable until it is replaced, if any.
@@ -226,38 +228,38 @@ impl Shard {
             | CopyState::Opening
             | CopyState::Open
             | CopyState::Swapping(_)
-            | CopyState::Placing(_) => None,
+            | CopyState::Restoring(_) => None,
         }
     }
 
     /// The fault with which writes have been failing for at least the grace period, although the
     /// copy can be opened. A full disk is the typical cause.
     #[must_use]
-    pub fn ails(&self) -> Option<&Fault> {
-        let (since, fault) = self.ails.as_ref()?;
-        (self.now.since(*since) >= self.limits.patience).then_some(fault)
+    pub fn write_fault(&self) -> Option<&Fault> {
+        let (since, fault) = self.write_fault.as_ref()?;
+        (self.now.since(*since) >= self.limits.grace_period).then_some(fault)
     }
 
     /// Whether this replica currently runs write transactions.
     #[must_use]
     pub fn is_owner(&self) -> bool {
-        self.raft.is_settled_leader()
+        self.raft.is_established_leader()
             && !self.raft.is_transferring()
             && self.copy == CopyState::Open
     }
 
     /// Updates the shard's policy after a configuration change.
-    pub fn set_terms(&mut self, now: Time, terms: Terms) {
+    pub fn set_policy(&mut self, now: Time, policy: ShardPolicy) {
         self.now = now;
-        self.terms = terms;
-        self.raft.set_logs_here(self.terms.shards_here);
+        self.policy = policy;
+        self.raft.set_local_log_count(self.policy.local_shard_count);
         self.drive();
     }
 
     /// Handles a Raft message from a peer.
     pub fn receive(&mut self, now: Time, from: NodeId, message: Message) {
         let entries = matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty());
-        if entries && self.awaits_copy {
+        if entries && self.awaits_full_sync {
             return;
         }
         self.now = now;
@@ -282,8 +284,12 @@ impl Shard {
         if let CopyState::Closed { until } = self.copy {
             due = due.min(until);
         }
-        let parts =
-            [self.next_sweep, self.follow.due(), self.interactive_due(), self.reads.next_expiry()];
+        let parts = [
+            self.next_expiry_check,
+            self.apply_state.delay_deadline(),
+            self.interactive_deadline(),
+            self.reads.next_expiry(),
+        ];
         parts.into_iter().flatten().fold(due, Time::min)
     }
 
@@ -291,7 +297,7 @@ impl Shard {
     pub fn persisted(&mut self, now: Time, ticket: Ticket) {
         self.now = now;
         self.raft.persisted(now, ticket);
-        self.swap_is_durable(ticket.sequence);
+        self.on_swap_persisted(ticket.sequence);
         self.drive();
     }
 
@@ -299,7 +305,7 @@ impl Shard {
     ///
     /// # Errors
     /// [`ChangeError`]: nothing was appended.
-    pub fn change(&mut self, now: Time, change: Change) -> Result<Index, ChangeError> {
+    pub fn change(&mut self, now: Time, change: MembershipChange) -> Result<Index, ChangeError> {
         self.now = now;
         let done = self.raft.change(now, change);
         self.drive();
@@ -307,32 +313,33 @@ impl Shard {
     }
 
     /// Transfers leadership to `to` because this node is shutting down.
-    pub fn hand_over(&mut self, now: Time, to: NodeId) {
+    pub fn transfer_ownership(&mut self, now: Time, to: NodeId) {
         self.now = now;
-        self.end_interactive("ownership of the shard is being transferred to another server");
+        self.abort_interactive("ownership of the shard is being transferred to another server");
         // Fails if the target is not a voter. The peers then elect a leader after this node stops.
         let _ = self.raft.transfer(now, to);
         self.drive();
     }
 
-    /// Pauses writes until `until` or [`Shard::go_on`], so that a nearly current copy can catch up
+    /// Pauses writes until `until` or [`Shard::resume_writes`], so that a nearly current copy can catch up
     /// and come online. Rate-limited, because clients wait during the pause.
-    pub fn rest(&mut self, now: Time, until: Time) {
-        if now >= self.next_rest {
-            (self.rests, self.next_rest) = (until, now + HANDOVER);
+    pub fn pause_writes(&mut self, now: Time, until: Time) {
+        if now >= self.next_write_pause {
+            (self.writes_paused_until, self.next_write_pause) =
+                (until, now + TRANSFER_RETRY_INTERVAL);
         }
     }
 
     /// Whether writes are paused so that another copy can catch up.
     #[must_use]
-    pub fn is_resting(&self, now: Time) -> bool {
-        now < self.rests
+    pub fn are_writes_paused(&self, now: Time) -> bool {
+        now < self.writes_paused_until
     }
 
     /// Ends the write pause because the other copy has caught up.
-    pub fn go_on(&mut self, now: Time) {
+    pub fn resume_writes(&mut self, now: Time) {
         self.now = now;
-        self.rests = now;
+        self.writes_paused_until = now;
         self.drive();
     }
 
@@ -364,30 +371,33 @@ impl Shard {
 
     /// Handles an engine response. Calls are answered once each and in order until one fails.
     /// Queries (answered exactly once) and hashes (at most once) may arrive out of order.
-    pub fn answer(&mut self, now: Time, epoch: u64, answer: Answer) {
+    pub fn on_engine_response(&mut self, now: Time, epoch: u64, response: EngineResponse) {
         self.now = now;
-        if epoch == self.follow.epoch && !matches!(answer, Answer::Queried(..) | Answer::Hashed(..))
+        if epoch == self.apply_state.epoch
+            && !matches!(response, EngineResponse::Queried(..) | EngineResponse::Hashed(..))
         {
-            self.engine_answers();
+            self.reset_stall_timer();
         }
-        match answer {
-            Answer::Queried(id, result) => {
+        match response {
+            EngineResponse::Queried(id, result) => {
                 if let Err(fault @ Fault::Corrupt(_)) = &result
-                    && epoch == self.follow.epoch
+                    && epoch == self.apply_state.epoch
                 {
-                    self.note_damage(fault.clone());
+                    self.record_corruption(fault.clone());
                 }
                 self.on_queried(id, result);
             }
-            Answer::Hashed(mark, result) => self.verify.on_hashed(epoch, mark, result),
-            _ if epoch != self.follow.epoch => {}
-            Answer::Opened(position, notes) => self.on_opened(position, &notes),
-            Answer::Executed(executed) => self.on_executed(executed),
-            Answer::Begun => self.on_begun(),
-            Answer::Stepped(stepped) => self.on_stepped(stepped),
-            Answer::Committed | Answer::Applied | Answer::RolledBack => self.on_carried_out(),
-            Answer::Synced(position) => self.on_synced(position),
-            Answer::Failed(fault) => self.on_failed(fault),
+            EngineResponse::Hashed(mark, result) => self.verify.on_hashed(epoch, mark, result),
+            _ if epoch != self.apply_state.epoch => {}
+            EngineResponse::Opened(position, notes) => self.on_opened(position, &notes),
+            EngineResponse::Executed(executed) => self.on_executed(executed),
+            EngineResponse::Begun => self.on_begun(),
+            EngineResponse::Stepped(stepped) => self.on_stepped(stepped),
+            EngineResponse::Committed | EngineResponse::Applied | EngineResponse::RolledBack => {
+                self.on_call_completed()
+            }
+            EngineResponse::Synced(position) => self.on_synced(position),
+            EngineResponse::Failed(fault) => self.on_failed(fault),
         }
         self.drive();
     }
@@ -400,7 +410,7 @@ impl Shard {
     /// The next storage batch to persist.
     pub fn take_batch(&mut self, now: Time) -> Option<(Ticket, Vec<StorageOp>)> {
         let batch = self.raft.take_batch(now)?;
-        self.swap_is_written(batch.0.sequence);
+        self.on_swap_issued(batch.0.sequence);
         Some(batch)
     }
 
@@ -415,7 +425,7 @@ impl Shard {
     }
 
     /// Reports the result of a log read.
-    pub fn log_read(&mut self, now: Time, id: ReadId, result: Result<Vec<Entry>, Unreadable>) {
+    pub fn log_read(&mut self, now: Time, id: ReadId, result: Result<Vec<Entry>, UnreadableEntry>) {
         self.now = now;
         self.raft.log_read(now, id, result);
         self.drive();
@@ -427,7 +437,7 @@ impl Shard {
     }
 
     /// The next call to the engine.
-    pub fn next_call(&mut self) -> Option<Call> {
+    pub fn next_call(&mut self) -> Option<EngineCall> {
         self.calls.pop_front()
     }
 
@@ -440,40 +450,40 @@ impl Shard {
     fn drive(&mut self) {
         self.expire_snapshots();
         self.open_if_due();
-        self.watch_engine();
-        self.heal();
-        self.watch_office();
+        self.detect_engine_stall();
+        self.clear_stale_faults();
+        self.handle_role_change();
         self.catch_up.observe(&self.raft);
-        self.follow_log();
+        self.apply_committed();
         self.seek_restore();
-        self.resolve();
-        self.put_wanted();
+        self.resolve_batches();
+        self.propose_requested_restore();
         self.drive_interactive();
         self.start_batch();
         self.serve_reads();
-        self.sweep();
-        self.care_for_ownership();
+        self.expire_requests();
+        self.transfer_ownership_if_needed();
         self.compact_log();
-        self.refuse_if_broken();
+        self.fail_requests_if_broken();
     }
 
     /// Clears the write fault once the copy has stayed open for the grace period. Without this, an
     /// idle copy would never recover, since it has no write that could succeed.
-    fn heal(&mut self) {
-        let fails = self.ails.is_some() || self.failing.is_active();
-        if !fails || self.copy != CopyState::Open || self.follow.silent {
+    fn clear_stale_faults(&mut self) {
+        let fails = self.write_fault.is_some() || self.backoff.is_active();
+        if !fails || self.copy != CopyState::Open || self.apply_state.stalled {
             return;
         }
-        if self.now.since(self.open_since) >= self.limits.patience {
-            self.ails = None;
-            if self.is_at_rest() {
-                self.failing.reset();
+        if self.now.since(self.open_since) >= self.limits.grace_period {
+            self.write_fault = None;
+            if self.is_engine_idle() {
+                self.backoff.reset();
             }
         }
     }
 
-    fn call(&mut self, what: CallKind) {
-        self.calls.push_back(Call { epoch: self.follow.epoch, what });
+    fn call(&mut self, kind: EngineCallKind) {
+        self.calls.push_back(EngineCall { epoch: self.apply_state.epoch, kind });
     }
 
     fn reply(&mut self, id: RequestId, reply: Reply) {
@@ -491,17 +501,17 @@ impl Shard {
 
     /// Handles a change of leadership or term: rolls back the open transaction and, if this replica
     /// no longer leads, fails the requests that it has not appended.
-    fn watch_office(&mut self) {
+    fn handle_role_change(&mut self) {
         let leads = self.raft.is_leader().then(|| self.raft.term());
-        if leads == self.led {
+        if leads == self.leader_term {
             return;
         }
-        self.led = leads;
-        self.office_since = self.now;
-        self.lame = None;
-        self.undo_open();
+        self.leader_term = leads;
+        self.role_since = self.now;
+        self.unwritable_since = None;
+        self.rollback_open();
         if leads.is_none() {
-            self.send_away_waiting();
+            self.fail_waiting_requests();
         }
     }
 
@@ -511,37 +521,39 @@ impl Shard {
     /// configuration prefers another owner, the successor would transfer leadership straight back.
     /// A transfer to the preferred owner lets an open interactive transaction finish and blocks new
     /// ones.
-    fn care_for_ownership(&mut self) {
-        self.writer.hands_over = false;
+    fn transfer_ownership_if_needed(&mut self) {
+        self.writer.transfer_pending = false;
         let now = self.now;
-        if !self.raft.is_settled_leader() || self.raft.is_transferring() {
+        if !self.raft.is_established_leader() || self.raft.is_transferring() {
             return;
         }
-        if self.copy == CopyState::Open && self.ails.is_none() {
-            self.lame = None;
-        } else if self.lame.is_none() {
-            self.lame = Some(now);
+        if self.copy == CopyState::Open && self.write_fault.is_none() {
+            self.unwritable_since = None;
+        } else if self.unwritable_since.is_none() {
+            self.unwritable_since = Some(now);
         }
-        if now < self.next_handover {
+        if now < self.next_transfer {
             return;
         }
         let me = self.raft.node();
-        let lame = |patience| self.lame.is_some_and(|since| now.since(since) >= patience);
-        let patience = self.limits.patience;
-        let successor = match self.terms.preferred {
+        let unwritable_for = |grace_period| {
+            self.unwritable_since.is_some_and(|since| now.since(since) >= grace_period)
+        };
+        let grace_period = self.limits.grace_period;
+        let successor = match self.policy.preferred {
             Some(node) if node != me && self.raft.is_caught_up(now, node) => Some(node),
             _ if self.recovery.defers_handover(now) => None,
-            _ if lame(patience * 2) => self.raft.best_successor(now, |_| true),
+            _ if unwritable_for(grace_period * 2) => self.raft.best_successor(now, |_| true),
             _ => None,
         };
         let Some(successor) = successor else { return };
-        if !lame(patience)
-            && (self.writer.interactive.is_some() || self.follow.holds_up_a_hand_over())
+        if !unwritable_for(grace_period)
+            && (self.writer.interactive.is_some() || self.apply_state.blocks_transfer())
         {
-            self.writer.hands_over = true;
+            self.writer.transfer_pending = true;
             return;
         }
-        self.next_handover = now + HANDOVER;
+        self.next_transfer = now + TRANSFER_RETRY_INTERVAL;
         // Fails if the successor is not a voter, in which case this replica keeps leading.
         let _ = self.raft.transfer(now, successor);
     }

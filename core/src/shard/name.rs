@@ -5,14 +5,14 @@
 
 use bytes::Bytes;
 
-use crate::engine::Note;
+use crate::engine::MetadataRecord;
 use crate::ids::{ClusterId, LogId};
 
 /// Identifies the shard that a copy belongs to. Unique across all clusters.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Name(Bytes);
+pub struct CopyIdentity(Bytes);
 
-impl Name {
+impl CopyIdentity {
     /// The metadata key. It cannot collide with a session key, which starts with a nonzero log
     /// index.
     pub const KEY: u64 = 0;
@@ -26,23 +26,23 @@ impl Name {
 
     /// The metadata record that stores this identity.
     #[must_use]
-    pub fn note(&self) -> Note {
-        Note { key: Self::KEY, value: self.0.clone() }
+    pub fn to_record(&self) -> MetadataRecord {
+        MetadataRecord { key: Self::KEY, value: self.0.clone() }
     }
 
     /// Finds the identity among a copy's metadata records.
     #[must_use]
-    pub fn of(notes: &[Note]) -> Option<Self> {
+    pub fn from_records(notes: &[MetadataRecord]) -> Option<Self> {
         notes.iter().find(|note| note.key == Self::KEY).map(|note| Self(note.value.clone()))
     }
 
     /// Whether `note` is an identity record.
-    pub(super) fn is(note: &Note) -> bool {
+    pub(super) fn is_identity_record(note: &MetadataRecord) -> bool {
         note.key == Self::KEY
     }
 }
 
-impl core::fmt::Display for Name {
+impl core::fmt::Display for CopyIdentity {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self.0.split_first_chunk() {
             Some((cluster, log)) if let Ok(log) = log.try_into() => {

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::snapshots::Snapshots;
-use super::writer::Batch;
+use super::writer::WriteBatch;
 use super::{
-    CallKind, Consistency, CopyState, Read, Reply, RequestId, Shard, ShardError, SnapshotAccess,
+    Consistency, CopyState, EngineCallKind, Read, Reply, RequestId, Shard, ShardError,
+    SnapshotAccess,
 };
 use crate::engine::{Fault as EngineFault, Outcome, Position};
 use crate::faults::{self, Fault};
@@ -15,33 +16,33 @@ use crate::time::Time;
 
 /// A request that waits for a quorum to confirm this replica's leadership.
 #[derive(Debug)]
-enum Asking {
+enum UnconfirmedRequest {
     Read(Read),
     /// A batch that changed nothing. It needs no entry, only proof that it saw the latest state.
-    Batch(Batch),
+    Batch(WriteBatch),
 }
 
 /// Reads in progress.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     /// Waiting for the next ReadIndex round.
-    asking: Vec<Asking>,
+    unconfirmed: Vec<UnconfirmedRequest>,
     /// The ReadIndex round in flight: its token and its requests.
-    asked: Option<(u64, Vec<Asking>)>,
-    tokens: u64,
+    confirming: Option<(u64, Vec<UnconfirmedRequest>)>,
+    last_token: u64,
     /// Reads that wait for the copy to apply an index.
     waiting: BTreeMap<(Index, RequestId), Read>,
     /// Queries submitted to the engine, in execution order, with the minimum index each must see.
     running: VecDeque<(RequestId, Index)>,
     /// The first corruption that a read found in the live copy, and when. Writes may never touch
     /// the affected pages.
-    damage: Option<(Time, EngineFault)>,
+    corruption: Option<(Time, EngineFault)>,
     snapshots: Snapshots,
 }
 
 impl Reads {
-    pub(super) fn any(&self) -> bool {
-        !self.asking.is_empty() || self.asked.is_some() || !self.waiting.is_empty()
+    pub(super) fn has_pending(&self) -> bool {
+        !self.unconfirmed.is_empty() || self.confirming.is_some() || !self.waiting.is_empty()
     }
 
     /// Removes and returns the reads that wait for the copy.
@@ -55,8 +56,8 @@ impl Reads {
     }
 
     fn count(&self) -> usize {
-        let asked = self.asked.as_ref().map_or(0, |(_, list)| list.len());
-        self.asking.len() + asked + self.waiting.len()
+        let confirming = self.confirming.as_ref().map_or(0, |(_, list)| list.len());
+        self.unconfirmed.len() + confirming + self.waiting.len()
     }
 }
 
@@ -64,13 +65,13 @@ impl Shard {
     /// Runs a read-only transaction. See [`Shard::next_reply`] for the reply.
     pub fn read(&mut self, now: Time, read: Read) {
         self.now = now;
-        let linearizable = !read.consistency.any_copy_will_do();
+        let linearizable = !read.consistency.can_use_any_copy();
         if let Some(SnapshotAccess::Existing(key)) = read.snapshot {
             self.read_snapshot(key, read);
         } else if linearizable && !self.raft.is_leader() {
             let error = self.not_owner();
             self.fail(read.id, error);
-        } else if !linearizable && !self.terms.online {
+        } else if !linearizable && !self.policy.online {
             let reason = "the local copy is not online yet".to_owned();
             self.fail(read.id, ShardError::Unavailable(reason));
         } else if self.reads.count() >= self.limits.queue_max {
@@ -79,15 +80,15 @@ impl Shard {
             match read.consistency {
                 // Unresolved consistency levels get the strongest guarantee.
                 Consistency::Linearizable
-                | Consistency::Holding(_)
+                | Consistency::LinearizableAtLeast(_)
                 | Consistency::AsConfigured
                 | Consistency::Since(_) => {
-                    self.reads.asking.push(Asking::Read(read));
+                    self.reads.unconfirmed.push(UnconfirmedRequest::Read(read));
                 }
-                Consistency::Local => self.wait_for(self.follow.told, read),
+                Consistency::Local => self.wait_for(self.apply_state.last_acknowledged, read),
                 // A read with a token must be at least as fresh as one without.
                 Consistency::AtLeast(position) => {
-                    self.wait_for(position.index.max(self.follow.told), read);
+                    self.wait_for(position.index.max(self.apply_state.last_acknowledged), read);
                 }
             }
         }
@@ -122,7 +123,7 @@ impl Shard {
 
     pub(super) fn expire_snapshots(&mut self) {
         for key in self.reads.snapshots.expire(self.now, self.copy == CopyState::Open) {
-            self.call(CallKind::CloseSnapshot(key));
+            self.call(EngineCallKind::CloseSnapshot(key));
         }
     }
 
@@ -138,21 +139,21 @@ impl Shard {
 
     /// Queues a batch without changes. It is answered once a quorum confirms that this replica was
     /// still the leader when the batch ran.
-    pub(super) fn confirm(&mut self, batch: Batch) {
-        self.reads.asking.push(Asking::Batch(batch));
+    pub(super) fn confirm_leadership_for(&mut self, batch: WriteBatch) {
+        self.reads.unconfirmed.push(UnconfirmedRequest::Batch(batch));
     }
 
     pub(super) fn serve_reads(&mut self) {
         self.take_confirmed();
-        if self.reads.asked.is_none() && !self.reads.asking.is_empty() {
-            self.reads.tokens += 1;
-            let token = self.reads.tokens;
+        if self.reads.confirming.is_none() && !self.reads.unconfirmed.is_empty() {
+            self.reads.last_token += 1;
+            let token = self.reads.last_token;
             if faults::active(Fault::ReadIndexSkipped) {
-                return self.trust_itself();
+                return self.serve_without_read_index();
             }
             // Fails until the leader has committed an entry in its term; retried on the next call.
             if self.raft.read(token).is_ok() {
-                self.reads.asked = Some((token, std::mem::take(&mut self.reads.asking)));
+                self.reads.confirming = Some((token, std::mem::take(&mut self.reads.unconfirmed)));
                 // A single voter confirms its own leadership immediately.
                 self.take_confirmed();
             }
@@ -161,12 +162,12 @@ impl Shard {
     }
 
     /// Injected fault: serves reads without confirming leadership.
-    fn trust_itself(&mut self) {
+    fn serve_without_read_index(&mut self) {
         let commit = self.raft.commit();
-        for asking in std::mem::take(&mut self.reads.asking) {
-            match asking {
-                Asking::Read(read) => self.wait_for(commit, read),
-                Asking::Batch(batch) => self.acknowledge(batch.at, batch.runs),
+        for request in std::mem::take(&mut self.reads.unconfirmed) {
+            match request {
+                UnconfirmedRequest::Read(read) => self.wait_for(commit, read),
+                UnconfirmedRequest::Batch(batch) => self.acknowledge(batch.at, batch.runs),
             }
         }
         self.run_reads();
@@ -175,24 +176,27 @@ impl Shard {
     /// Advances the requests whose ReadIndex round has completed.
     fn take_confirmed(&mut self) {
         while let Some((token, index)) = self.raft.take_read() {
-            let Some((_, confirmed)) = self.reads.asked.take_if(|(asked, _)| *asked == token)
+            let Some((_, confirmed)) =
+                self.reads.confirming.take_if(|(confirming, _)| *confirming == token)
             else {
                 continue;
             };
-            for asking in confirmed {
-                match asking {
+            for request in confirmed {
+                match request {
                     // Leadership is confirmed, so this log contains every committed entry.
-                    Asking::Read(read) => match read.consistency {
-                        Consistency::Holding(at) if !self.may_hold(at) => {
+                    UnconfirmedRequest::Read(read) => match read.consistency {
+                        Consistency::LinearizableAtLeast(at) if !self.log_may_contain(at) => {
                             self.fail_stale(&read, at)
                         }
                         // The token's entry may be uncommitted: it came from an owner that does not
                         // wait for the commit, or from another history whose position happens to
                         // match.
-                        Consistency::Holding(at) => self.wait_for(index.max(at.index), read),
+                        Consistency::LinearizableAtLeast(at) => {
+                            self.wait_for(index.max(at.index), read)
+                        }
                         _ => self.wait_for(index, read),
                     },
-                    Asking::Batch(batch) => self.acknowledge(batch.at, batch.runs),
+                    UnconfirmedRequest::Batch(batch) => self.acknowledge(batch.at, batch.runs),
                 }
             }
         }
@@ -200,12 +204,13 @@ impl Shard {
 
     fn run_reads(&mut self) {
         while self.copy == CopyState::Open && self.reads.running.len() < self.limits.queries_max {
-            let applied = self.follow.applied;
+            let applied = self.apply_state.applied;
             let first = self.reads.waiting.first_entry().filter(|e| e.key().0 <= applied);
             let Some(read) = first.map(|entry| entry.remove()) else { return };
             // The copy may be ahead of the log, so only a conflicting entry proves the token stale.
-            if let Consistency::AtLeast(at) | Consistency::Holding(at) = read.consistency
-                && self.term_of(at.index).is_some_and(|term| term != at.term)
+            if let Consistency::AtLeast(at) | Consistency::LinearizableAtLeast(at) =
+                read.consistency
+                && self.committed_term(at.index).is_some_and(|term| term != at.term)
             {
                 self.fail_stale(&read, at);
                 continue;
@@ -217,20 +222,20 @@ impl Shard {
     fn start_query(&mut self, Read { id, transaction, snapshot, .. }: Read) {
         let key = snapshot.map(|access| self.reads.snapshots.start_query(self.now, id, access));
         let call = match key {
-            None => CallKind::Query(id, transaction),
-            Some(Ok(key)) => CallKind::QuerySnapshot(id, key, transaction),
+            None => EngineCallKind::Query(id, transaction),
+            Some(Ok(key)) => EngineCallKind::QuerySnapshot(id, key, transaction),
             Some(Err(error)) => return self.fail(id, error),
         };
         let at_least = match snapshot {
             Some(SnapshotAccess::Existing(_)) => Index::ZERO,
-            Some(SnapshotAccess::Open(_)) | None => self.follow.position.index,
+            Some(SnapshotAccess::Open(_)) | None => self.apply_state.position.index,
         };
         self.reads.running.push_back((id, at_least));
         self.call(call);
     }
 
     /// Whether the leader's log may contain the entry. Compacted entries are assumed to match.
-    fn may_hold(&self, at: Position) -> bool {
+    fn log_may_contain(&self, at: Position) -> bool {
         at.index < self.raft.snapshot().index || self.raft.term_at(at.index) == Some(at.term)
     }
 
@@ -239,20 +244,20 @@ impl Shard {
     }
 
     /// Records that corruption was found in the live copy.
-    pub fn note_damage(&mut self, fault: EngineFault) {
-        self.reads.damage.get_or_insert((self.now, fault));
+    pub fn record_corruption(&mut self, fault: EngineFault) {
+        self.reads.corruption.get_or_insert((self.now, fault));
     }
 
     /// Forgets recorded corruption because the copy is being replaced.
-    pub(super) fn forget_damage(&mut self) {
-        self.reads.damage = None;
+    pub(super) fn clear_corruption(&mut self) {
+        self.reads.corruption = None;
     }
 
     /// When corruption was first found in the copy, and the fault. The copy keeps serving its
-    /// intact data. Call [`Shard::distrust`] once another server is known to have a healthy copy.
+    /// intact data. Call [`Shard::mark_untrusted`] once another server is known to have a healthy copy.
     #[must_use]
-    pub fn damage(&self) -> Option<&(Time, EngineFault)> {
-        self.reads.damage.as_ref().filter(|_| self.broken().is_none())
+    pub fn corruption(&self) -> Option<&(Time, EngineFault)> {
+        self.reads.corruption.as_ref().filter(|_| self.broken().is_none())
     }
 
     pub(super) fn on_queried(
@@ -279,47 +284,47 @@ impl Shard {
     }
 
     /// Fails all requests that wait for leadership confirmation.
-    pub(super) fn send_away_asking(&mut self, error: &ShardError) {
-        let asked = self.reads.asked.take().map(|(_, list)| list).unwrap_or_default();
-        let asking = std::mem::take(&mut self.reads.asking);
-        for asking in asked.into_iter().chain(asking) {
-            match asking {
-                Asking::Read(read) => self.fail(read.id, error.clone()),
-                Asking::Batch(batch) => self.fail_all(&batch.runs, error),
+    pub(super) fn fail_unconfirmed(&mut self, error: &ShardError) {
+        let confirming = self.reads.confirming.take().map(|(_, list)| list).unwrap_or_default();
+        let request = std::mem::take(&mut self.reads.unconfirmed);
+        for request in confirming.into_iter().chain(request) {
+            match request {
+                UnconfirmedRequest::Read(read) => self.fail(read.id, error.clone()),
+                UnconfirmedRequest::Batch(batch) => self.fail_all(&batch.runs, error),
             }
         }
     }
 
-    pub(super) fn sweep_reads(&mut self) {
+    pub(super) fn expire_reads(&mut self) {
         let now = self.now;
-        let mut late = Vec::new();
-        let mut keep = |asking: &mut Asking| match asking {
-            Asking::Read(read) => {
+        let mut expired = Vec::new();
+        let mut keep = |request: &mut UnconfirmedRequest| match request {
+            UnconfirmedRequest::Read(read) => {
                 if now >= read.deadline {
-                    late.push(read.id);
+                    expired.push(read.id);
                 }
                 now < read.deadline
             }
-            Asking::Batch(batch) => {
+            UnconfirmedRequest::Batch(batch) => {
                 batch.runs.retain(|run| {
                     if now >= run.deadline {
-                        late.push(run.id);
+                        expired.push(run.id);
                     }
                     now < run.deadline
                 });
                 !batch.runs.is_empty()
             }
         };
-        self.reads.asking.retain_mut(&mut keep);
-        if let Some((_, asked)) = &mut self.reads.asked {
-            asked.retain_mut(&mut keep);
+        self.reads.unconfirmed.retain_mut(&mut keep);
+        if let Some((_, confirming)) = &mut self.reads.confirming {
+            confirming.retain_mut(&mut keep);
         }
         self.reads.waiting.retain(|_, read| {
             if now >= read.deadline {
-                late.push(read.id);
+                expired.push(read.id);
             }
             now < read.deadline
         });
-        late.into_iter().for_each(|id| self.fail(id, ShardError::TimedOut));
+        expired.into_iter().for_each(|id| self.fail(id, ShardError::TimedOut));
     }
 }

@@ -12,8 +12,8 @@
 
 use std::time::Duration;
 
-use super::entry::{self, Content};
-use super::follow::Order;
+use super::entry::{self, EntryContent};
+use super::follow::PendingEngineCall;
 use super::{Shard, StageId};
 use crate::engine::{Fault, Position};
 use crate::ids::Index;
@@ -59,7 +59,7 @@ impl Recovery {
         *self = Self { staged: self.staged, lead_until: self.lead_until, ..Self::default() };
     }
 
-    /// The index after which the search continues, or `None` if no entry can be eligible.
+    /// The index after which the search continues, or `NotNeeded` if no entry can be eligible.
     fn cursor(&self) -> Option<Index> {
         let start = self.failed_entry.or(self.staged.map(|(_, commit)| commit))?;
         Some(start.max(self.scanned))
@@ -88,10 +88,10 @@ impl Shard {
     /// reuse one of their positions.
     #[must_use]
     pub fn is_ahead_of_log(&self) -> bool {
-        self.restore.at_least > self.raft.last_index()
+        self.restore.min_replacement_index > self.raft.last_index()
     }
 
-    /// The number of committed entries with writes from the failed entry onwards. `None` if no
+    /// The number of committed entries with writes from the failed entry onwards. `NotNeeded` if no
     /// entry has failed or the count is incomplete.
     #[must_use]
     pub fn unapplied_write_entries(&self) -> Option<u64> {
@@ -105,10 +105,11 @@ impl Shard {
         let (Fault::Conflict { at, .. } | Fault::Unreadable { at, .. }) = fault else {
             return false;
         };
-        if !matches!(self.follow.orders.front(), Some(Order::Apply { .. })) {
+        if !matches!(self.apply_state.pending_calls.front(), Some(PendingEngineCall::Apply { .. }))
+        {
             return false;
         }
-        if at.index > self.follow.applied.next() && !self.recovery.starts_batch(at.index) {
+        if at.index > self.apply_state.applied.next() && !self.recovery.starts_batch(at.index) {
             self.recovery.batch_boundary = Some(at.index);
             return true;
         }
@@ -116,7 +117,7 @@ impl Shard {
         self.recovery.failed_entry = Some(at.index);
         self.recovery.write_entries = 1;
         // Any entries between the last applied one and the failed one have no content.
-        self.follow.applied = self.follow.applied.max(at.index.previous());
+        self.apply_state.applied = self.apply_state.applied.max(at.index.previous());
         false
     }
 
@@ -126,21 +127,25 @@ impl Shard {
             return;
         }
         let Some(cursor) = self.recovery.cursor() else { return };
-        let passed = self.follow.applied.max(self.leads_up_from()).max(self.restore.at_least);
+        let passed = self
+            .apply_state
+            .applied
+            .max(self.earliest_replay_index())
+            .max(self.restore.min_replacement_index);
         let mut index = cursor.max(passed).next();
-        while let Some(term) = self.term_of(index) {
+        while let Some(term) = self.committed_term(index) {
             let content = match self.payload(index) {
                 Some(Payload::Data(data)) => entry::decode(&data),
                 Some(_) => None,
                 None => return self.raft.fetch(index, self.limits.apply_bytes_max),
             };
             match content {
-                Some(Content::Restore(stage)) if self.recovery.is_eligible(stage) => {
+                Some(EntryContent::Restore(stage)) if self.recovery.is_eligible(stage) => {
                     // The write fault belongs to the file that is being replaced.
-                    self.ails = None;
-                    return self.come_to_restore(Position { index, term }, stage);
+                    self.write_fault = None;
+                    return self.on_restore_entry(Position { index, term }, stage);
                 }
-                Some(Content::Effects(_, effects)) if !effects.is_empty() => {
+                Some(EntryContent::Effects(_, effects)) if !effects.is_empty() => {
                     self.recovery.write_entries += 1;
                 }
                 _ => {}

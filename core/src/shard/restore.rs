@@ -35,7 +35,7 @@ pub enum RestoreState {
 
 /// A request to install a staged file as the live copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Placing {
+pub struct RestoreInstall {
     /// The staged file.
     pub stage: StageId,
     /// The restore entry, which becomes the new copy's position.
@@ -45,7 +45,7 @@ pub struct Placing {
 }
 
 #[derive(Debug)]
-struct Wanted {
+struct RestoreRequest {
     stage: StageId,
     holders: BTreeSet<NodeId>,
     state: RestoreState,
@@ -55,41 +55,41 @@ struct Wanted {
 #[derive(Default, Debug)]
 pub(super) struct Restore {
     /// The restore entry that this owner has been asked to propose.
-    wanted: Option<Wanted>,
-    /// The next result of [`Shard::next_place`].
-    place: Option<Placing>,
+    requested: Option<RestoreRequest>,
+    /// The next result of [`Shard::next_restore_install`].
+    pending_install: Option<RestoreInstall>,
     /// The stage that is replacing the live copy, and the index of its entry.
-    pub(super) placed: Option<(StageId, Index)>,
+    pub(super) installing: Option<(StageId, Index)>,
     /// The last restore entry applied here. Its staged file no longer exists.
-    pub(super) done: Index,
+    pub(super) last_restored: Index,
     /// A stage that is no longer needed.
     used: Option<StageId>,
     /// The minimum index of a replacement copy, for example after reaching a restore entry without
     /// its file.
-    pub(super) at_least: Index,
+    pub(super) min_replacement_index: Index,
 }
 
 impl Restore {
     /// Whether a restore entry is waiting to be proposed, which blocks new writes.
-    pub(super) fn waits(&self) -> bool {
-        self.wanted.as_ref().is_some_and(|wanted| wanted.state == RestoreState::Waiting)
+    pub(super) fn is_waiting(&self) -> bool {
+        self.requested.as_ref().is_some_and(|request| request.state == RestoreState::Waiting)
     }
 }
 
 impl Shard {
     /// Requests a restore entry for `stage`, which is durable on `holders`. Poll
     /// [`Shard::restore_state`] for the result.
-    pub fn put_restore(&mut self, now: Time, stage: StageId, holders: BTreeSet<NodeId>) {
+    pub fn request_restore(&mut self, now: Time, stage: StageId, holders: BTreeSet<NodeId>) {
         self.now = now;
         let state = RestoreState::Waiting;
-        self.restore.wanted = Some(Wanted { stage, holders, state });
+        self.restore.requested = Some(RestoreRequest { stage, holders, state });
         self.drive();
     }
 
-    /// The state of the restore entry for `stage`, or `None` if none was requested.
+    /// The state of the restore entry for `stage`, or `NotNeeded` if none was requested.
     #[must_use]
     pub fn restore_state(&self, stage: StageId) -> Option<&RestoreState> {
-        self.restore.wanted.as_ref().filter(|w| w.stage == stage).map(|wanted| &wanted.state)
+        self.restore.requested.as_ref().filter(|w| w.stage == stage).map(|request| &request.state)
     }
 
     /// Cancels a requested restore. Returns false if its entry has already been proposed.
@@ -97,7 +97,7 @@ impl Shard {
         match self.restore_state(stage) {
             Some(RestoreState::Proposed(_)) => false,
             Some(_) => {
-                self.restore.wanted = None;
+                self.restore.requested = None;
                 true
             }
             None => true,
@@ -106,43 +106,45 @@ impl Shard {
 
     /// Whether `holders` satisfies both the Raft quorum and the write quorum.
     #[must_use]
-    pub fn are_enough(&self, holders: &BTreeSet<NodeId>) -> bool {
-        self.are_enough_of(self.raft.membership(), holders)
+    pub fn is_restore_quorum(&self, holders: &BTreeSet<NodeId>) -> bool {
+        self.is_restore_quorum_of(self.raft.membership(), holders)
     }
 
-    /// Like [`Shard::are_enough`], for both the current membership and the one that governed the
+    /// Like [`Shard::is_restore_quorum`], for both the current membership and the one that governed the
     /// entry at `index`.
     #[must_use]
-    pub fn are_enough_for(&self, index: Index, holders: &BTreeSet<NodeId>) -> bool {
-        self.are_enough(holders) && self.are_enough_of(self.raft.membership_at(index), holders)
+    pub fn is_restore_quorum_at(&self, index: Index, holders: &BTreeSet<NodeId>) -> bool {
+        self.is_restore_quorum(holders)
+            && self.is_restore_quorum_of(self.raft.membership_at(index), holders)
     }
 
-    fn are_enough_of(&self, membership: &Membership, holders: &BTreeSet<NodeId>) -> bool {
-        let mut halves = std::iter::once(&membership.incoming).chain(&membership.outgoing);
-        let enough = halves.all(|half| {
-            let held = half.voters.iter().filter(|voter| holders.contains(voter)).count();
-            held >= self.terms.write_quorum.copies(half.voters.len())
+    fn is_restore_quorum_of(&self, membership: &Membership, holders: &BTreeSet<NodeId>) -> bool {
+        let mut voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
+        let enough = voter_sets.all(|voter_set| {
+            let held = voter_set.voters.iter().filter(|voter| holders.contains(voter)).count();
+            held >= self.policy.write_quorum.copies(voter_set.voters.len())
         });
         enough && Quorum::of(membership).is_met(|node| holders.contains(&node))
     }
 
     /// Proposes the requested restore entry once no transaction is running.
-    pub(super) fn put_wanted(&mut self) {
-        let Some(wanted) = self.restore.wanted.as_ref().filter(|_| self.restore.waits()) else {
+    pub(super) fn propose_requested_restore(&mut self) {
+        let Some(request) = self.restore.requested.as_ref().filter(|_| self.restore.is_waiting())
+        else {
             return;
         };
-        let stage = wanted.stage;
-        let leads = self.raft.is_settled_leader()
+        let stage = request.stage;
+        let leads = self.raft.is_established_leader()
             && !self.raft.is_transferring()
             && self.raft.term() == stage.term;
-        let runs = self.follow.executes() || self.writer.interactive.is_some();
+        let runs = self.apply_state.is_executing() || self.writer.interactive.is_some();
         if leads && (runs || self.raft.membership().is_joint()) {
             return;
         }
-        let put = match leads {
+        let proposed = match leads {
             true if self.sealed => Err(ShardError::Busy),
             false => Err(self.not_owner()),
-            true if !self.are_enough(&wanted.holders) => Err(ShardError::NotStaged(
+            true if !self.is_restore_quorum(&request.holders) => Err(ShardError::NotStaged(
                 "the shard's membership changed during staging".to_owned(),
             )),
             true => self.raft.propose(entry::restore(stage)).map_err(|error| match error {
@@ -150,79 +152,79 @@ impl Shard {
                 ProposeError::Busy | ProposeError::TooLarge => ShardError::Busy,
             }),
         };
-        let state = match put {
+        let state = match proposed {
             Ok((index, term)) => RestoreState::Proposed(Position { index, term }),
             Err(error) => RestoreState::Refused(error),
         };
-        if let Some(wanted) = &mut self.restore.wanted {
-            wanted.state = state;
+        if let Some(request) = &mut self.restore.requested {
+            request.state = state;
         }
     }
 
     /// Handles a committed restore entry. Engine calls in flight finish first, and nothing else is
     /// applied until the new content is installed.
-    pub(super) fn come_to_restore(&mut self, at: Position, stage: StageId) {
-        self.undo_open();
-        if !self.follow.orders.is_empty() {
+    pub(super) fn on_restore_entry(&mut self, at: Position, stage: StageId) {
+        self.rollback_open();
+        if !self.apply_state.pending_calls.is_empty() {
             return;
         }
         // All earlier entries are applied, so the copy is no longer failing.
-        self.failing.reset();
+        self.backoff.reset();
         let generation = self.next_generation();
-        let placing = Placing { stage, at, generation };
-        self.copy = CopyState::Placing(placing);
-        self.restore.place = Some(placing);
+        let install = RestoreInstall { stage, at, generation };
+        self.copy = CopyState::Restoring(install);
+        self.restore.pending_install = Some(install);
     }
 
-    /// The next staged file to install. Report the result with [`Shard::placed`].
-    pub fn next_place(&mut self) -> Option<Placing> {
-        self.restore.place.take()
+    /// The next staged file to install. Report the result with [`Shard::on_restore_installed`].
+    pub fn next_restore_install(&mut self) -> Option<RestoreInstall> {
+        self.restore.pending_install.take()
     }
 
     /// Reports that the staged file is durably installed, or that installing it failed.
-    pub fn placed(&mut self, now: Time, stage: StageId, result: Result<(), Fault>) {
+    pub fn on_restore_installed(&mut self, now: Time, stage: StageId, result: Result<(), Fault>) {
         self.now = now;
-        let CopyState::Placing(placing) = self.copy else { return };
-        if placing.stage != stage {
+        let CopyState::Restoring(install) = self.copy else { return };
+        if install.stage != stage {
             return;
         }
         match result {
             Ok(()) => {
-                let base = self.base_at(placing.at);
-                let fits = base.is_some_and(|base| self.put_in_place(placing.generation, base));
+                let base = self.snapshot_at(install.at);
+                let fits = base.is_some_and(|base| self.begin_swap(install.generation, base));
                 if fits {
-                    self.restore.placed = Some((stage, placing.at.index));
+                    self.restore.installing = Some((stage, install.at.index));
                 } else {
-                    self.lacks_restored(
-                        placing,
+                    self.fail_restore_install(
+                        install,
                         Fault::Missing("the log position of the restore entry".to_owned()),
                     );
                 }
             }
             // After reopening, the copy reaches the same entry and retries.
             Err(Fault::Full(_) | Fault::Io(_) | Fault::Misuse { .. }) => {
-                let wait = self.limits.reopen * 8;
-                self.follow.epoch += 1;
+                let wait = self.limits.reopen_backoff * 8;
+                self.apply_state.epoch += 1;
                 self.copy = CopyState::Closed { until: now + wait };
             }
-            Err(fault) => self.lacks_restored(placing, fault),
+            Err(fault) => self.fail_restore_install(install, fault),
         }
         self.drive();
     }
 
-    fn lacks_restored(&mut self, placing: Placing, fault: Fault) {
-        self.restore.at_least = placing.at.index;
+    fn fail_restore_install(&mut self, install: RestoreInstall, fault: Fault) {
+        self.restore.min_replacement_index = install.at.index;
         // A full sync will supply the content, so the local staged file is no longer needed.
-        self.restore.used = Some(placing.stage);
-        self.break_copy(fault);
+        self.restore.used = Some(install.stage);
+        self.mark_broken(fault);
     }
 
     /// Called when the log record for a replacement copy is durable.
-    pub(super) fn restore_is_recorded(&mut self) {
-        self.restore.at_least = Index::ZERO;
-        if let Some((stage, index)) = self.restore.placed.take() {
+    pub(super) fn on_replacement_recorded(&mut self) {
+        self.restore.min_replacement_index = Index::ZERO;
+        if let Some((stage, index)) = self.restore.installing.take() {
             self.restore.used = Some(stage);
-            self.restore.done = index;
+            self.restore.last_restored = index;
         }
     }
 

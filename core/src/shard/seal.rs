@@ -16,7 +16,7 @@ impl Shard {
 
     /// Whether sealing has been requested. It may not be complete yet.
     #[must_use]
-    pub fn was_told_to_seal(&self) -> bool {
+    pub fn is_seal_requested(&self) -> bool {
         self.sealed
     }
 
@@ -24,19 +24,19 @@ impl Shard {
     /// the copy's file.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
-        let follow = &self.follow;
+        let state = &self.apply_state;
         let idle = self.writer.open.is_none()
             && self.writer.interactive.is_none()
             && self.writer.unresolved.is_empty()
-            && self.writer.awaiting.is_empty()
-            && follow.orders.is_empty()
-            && !self.restore.waits();
+            && self.writer.awaiting_quorum.is_empty()
+            && state.pending_calls.is_empty()
+            && !self.restore.is_waiting();
         let last = self.raft.last_index();
-        let complete = self.raft.is_settled_leader()
+        let complete = self.raft.is_established_leader()
             && self.raft.commit() == last
-            && follow.next > last
-            && follow.applied == last;
-        let durable = follow.synced.index >= follow.position.index;
+            && state.next > last
+            && state.applied == last;
+        let durable = state.synced.index >= state.position.index;
         self.sealed && self.copy == CopyState::Open && idle && complete && durable
     }
 }

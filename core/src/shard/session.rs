@@ -28,32 +28,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::api::Told;
-use super::types::{Delivery, Once, Ran, Records, decode, key};
-use super::{Name, ShardError, ShardLimits, Write};
-use crate::engine::{Note, Outcome, Position, SqlError, SqlErrorKind};
+use super::api::WriteOutcome;
+use super::types::{ExecutedRequest, IdempotencyKey, SessionRecords, WriteKind, decode, key};
+use super::{CopyIdentity, ShardError, ShardLimits, Write};
+use crate::engine::{MetadataRecord, Outcome, Position, SqlError, SqlErrorKind};
 use crate::faults::{self, Fault};
 use crate::ids::Term;
 use crate::marks::sometimes;
 
 /// Maximum number of cached responses per session.
-const KEPT_MAX: usize = 1024;
+const CACHED_RESPONSES_MAX: usize = 1024;
 /// Limit on the bytes of cached responses across all sessions of a shard.
-const ALL_BYTES_MAX: usize = 64 * 1024 * 1024;
+const TOTAL_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Limit on the bytes of responses in one entry, which must also fit the batch's effects.
 const ENTRY_BYTES_MAX: usize = 512 * 1024;
 /// The first byte of an encoded error response.
-const FAILED: u8 = 1;
+const ERROR_TAG: u8 = 1;
 /// The format version of a session's metadata record.
 const FORMAT: u8 = 1;
 
 /// The cached response to an executed request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Kept {
+pub struct CachedResponse {
     /// The entry that contains the request.
     pub at: Position,
-    /// [`Ran::answer`].
-    pub answer: Bytes,
+    /// [`ExecutedRequest::response`].
+    pub response: Bytes,
 }
 
 /// A session's state, as stored in the copy.
@@ -64,18 +64,18 @@ pub struct Session {
     /// How long it lives without being used, in milliseconds.
     pub time_to_live: u64,
     /// When it was last used, in milliseconds of log time.
-    pub used: u64,
+    pub last_used: u64,
     /// The client has acknowledged all responses up to this sequence number.
     pub acknowledged: u64,
     /// Unacknowledged responses by sequence number.
-    pub kept: BTreeMap<u64, Kept>,
+    pub responses: BTreeMap<u64, CachedResponse>,
 }
 
 impl Session {
     /// When the session expires, in milliseconds of log time.
     #[must_use]
-    pub fn ends(&self) -> u64 {
-        self.used.saturating_add(self.time_to_live)
+    pub fn expires_at(&self) -> u64 {
+        self.last_used.saturating_add(self.time_to_live)
     }
 
     fn bytes(&self) -> usize {
@@ -84,8 +84,8 @@ impl Session {
 
     /// The bytes of cached responses with a sequence number above `acknowledged`.
     fn bytes_after(&self, acknowledged: u64) -> usize {
-        let kept = self.kept.range(acknowledged.saturating_add(1)..);
-        kept.map(|(_, kept)| kept.answer.len()).sum()
+        let cached = self.responses.range(acknowledged.saturating_add(1)..);
+        cached.map(|(_, cached)| cached.response.len()).sum()
     }
 
     /// Encodes the session for its metadata record.
@@ -108,11 +108,11 @@ impl Session {
 
 /// The result of looking up a request in the session table.
 #[derive(Debug)]
-pub(super) enum Judgement {
+pub(super) enum DedupResult {
     /// Not executed yet.
     New,
     /// Already executed in this entry, with this outcome.
-    Known(Position, Told),
+    Duplicate(Position, WriteOutcome),
     /// Must be rejected with this error.
     Refused(ShardError),
     /// The session is unknown. A deposed leader may simply have missed it, so leadership must be
@@ -122,26 +122,28 @@ pub(super) enum Judgement {
 
 /// A shard's session table, as of the last entry submitted to the engine.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Sessions {
+pub(super) struct SessionTable {
     /// The log time of the last entry.
     time: u64,
-    all: BTreeMap<u64, Session>,
+    by_key: BTreeMap<u64, Session>,
     /// Pairs of expiry time and session key.
-    ends: BTreeSet<(u64, u64)>,
+    expiries: BTreeSet<(u64, u64)>,
     /// The total bytes of cached responses.
     bytes: usize,
 }
 
-impl Sessions {
-    /// Loads the table from a copy's metadata records. Returns `None` for an unknown format.
-    pub(super) fn load(notes: &[Note]) -> Option<Self> {
+impl SessionTable {
+    /// Loads the table from a copy's metadata records. Returns `NotNeeded` for an unknown format.
+    pub(super) fn load(notes: &[MetadataRecord]) -> Option<Self> {
         let mut sessions = Self::default();
-        for Note { key, value } in notes.iter().filter(|note| !Name::is(note)) {
+        for MetadataRecord { key, value } in
+            notes.iter().filter(|note| !CopyIdentity::is_identity_record(note))
+        {
             let session = Session::decode(value)?;
-            sessions.time = sessions.time.max(session.used);
+            sessions.time = sessions.time.max(session.last_used);
             sessions.bytes += session.bytes();
-            sessions.ends.insert((session.ends(), *key));
-            sessions.all.insert(*key, session);
+            sessions.expiries.insert((session.expires_at(), *key));
+            sessions.by_key.insert(*key, session);
         }
         Some(sessions)
     }
@@ -152,36 +154,39 @@ impl Sessions {
 
     /// Whether another session can be opened at log time `time`, in addition to `opening` pending
     /// ones. Expired sessions do not count, because the opening entry removes them first.
-    pub(super) fn has_room(&self, time: u64, opening: usize, sessions_max: usize) -> bool {
-        let ended = self.ends.range(..=(time, u64::MAX));
+    pub(super) fn has_capacity(&self, time: u64, opening: usize, sessions_max: usize) -> bool {
+        let ended = self.expiries.range(..=(time, u64::MAX));
         // Visit only as many expired sessions as are needed.
-        match (self.all.len() + opening + 1).checked_sub(sessions_max) {
+        match (self.by_key.len() + opening + 1).checked_sub(sessions_max) {
             None | Some(0) => true,
             Some(excess) => ended.take(excess).count() == excess,
         }
     }
 
     /// Looks up a request at log time `time`.
-    pub(super) fn judge(&self, once: &Once, time: u64) -> Judgement {
-        let session = self.all.get(&once.session.key());
-        let session = session.filter(|s| s.term == once.session.at.term && time < s.ends());
+    pub(super) fn deduplicate(&self, idempotency_key: &IdempotencyKey, time: u64) -> DedupResult {
+        let session = self.by_key.get(&idempotency_key.session.key());
+        let session =
+            session.filter(|s| s.term == idempotency_key.session.at.term && time < s.expires_at());
         let Some(session) = session else {
             return match faults::active(Fault::ExpiredSessionExecuted) {
-                true => Judgement::New,
-                false => Judgement::Expired,
+                true => DedupResult::New,
+                false => DedupResult::Expired,
             };
         };
-        if let Some(kept) = session.kept.get(&once.sequence) {
-            return Judgement::Known(kept.at, told(kept));
+        if let Some(cached) = session.responses.get(&idempotency_key.sequence) {
+            return DedupResult::Duplicate(cached.at, cached_outcome(cached));
         }
-        if once.sequence <= session.acknowledged.max(once.acknowledged) {
+        if idempotency_key.sequence <= session.acknowledged.max(idempotency_key.acknowledged) {
             sometimes!(Superseded);
-            return Judgement::Refused(ShardError::Superseded);
+            return DedupResult::Refused(ShardError::Superseded);
         }
-        if session.kept.range(once.acknowledged.saturating_add(1)..).count() >= KEPT_MAX {
-            return Judgement::Refused(ShardError::Busy);
+        if session.responses.range(idempotency_key.acknowledged.saturating_add(1)..).count()
+            >= CACHED_RESPONSES_MAX
+        {
+            return DedupResult::Refused(ShardError::Busy);
         }
-        Judgement::New
+        DedupResult::New
     }
 
     /// Builds the session records for a batch that ran at log time `time`.
@@ -189,54 +194,63 @@ impl Sessions {
         &self,
         time: u64,
         limits: &ShardLimits,
-        ran: &[(&Write, &Outcome)],
-    ) -> Records {
+        executed: &[(&Write, &Outcome)],
+    ) -> SessionRecords {
         let time_to_live = limits.session_time_to_live.as_millis();
         let time_to_live = u64::try_from(time_to_live).unwrap_or(u64::MAX);
-        let mut records = Records { time, ..Records::default() };
-        let (mut of_session, mut in_all) = (BTreeMap::<u64, usize>::new(), 0);
-        for (write, outcome) in ran {
-            match write.delivery {
-                Delivery::Plain | Delivery::Begins | Delivery::Finishes(_, None) => {}
-                Delivery::Opens if outcome.is_ok() => records.opened.push(time_to_live),
-                Delivery::Opens => {}
+        let mut records = SessionRecords { time, ..SessionRecords::default() };
+        let (mut of_session, mut entry_bytes) = (BTreeMap::<u64, usize>::new(), 0);
+        for (write, outcome) in executed {
+            match write.kind {
+                WriteKind::Plain | WriteKind::Begin | WriteKind::Finish(_, None) => {}
+                WriteKind::OpenSession if outcome.is_ok() => records.opened.push(time_to_live),
+                WriteKind::OpenSession => {}
                 // A caretaker rejected it. Do not cache that, because the owner may still run it.
-                Delivery::Once(_) if is_for_the_owner(outcome) => {}
-                Delivery::Once(once) | Delivery::Finishes(_, Some(once)) => {
-                    let key = once.session.key();
-                    let mut answer = encode(outcome);
-                    let known =
-                        || self.all.get(&key).map_or(0, |held| held.bytes_after(once.acknowledged));
-                    let held = of_session.entry(key).or_insert_with(known);
-                    let size = answer.len();
-                    let fits = *held + size <= limits.session_bytes_max
-                        && in_all + size <= ENTRY_BYTES_MAX
-                        && self.bytes + in_all + size <= ALL_BYTES_MAX;
+                WriteKind::Idempotent(_) if is_owner_only_error(outcome) => {}
+                WriteKind::Idempotent(idempotency_key)
+                | WriteKind::Finish(_, Some(idempotency_key)) => {
+                    let key = idempotency_key.session.key();
+                    let mut response = encode(outcome);
+                    let known = || {
+                        self.by_key.get(&key).map_or(0, |session_bytes| {
+                            session_bytes.bytes_after(idempotency_key.acknowledged)
+                        })
+                    };
+                    let session_bytes = of_session.entry(key).or_insert_with(known);
+                    let size = response.len();
+                    let fits = *session_bytes + size <= limits.session_bytes_max
+                        && entry_bytes + size <= ENTRY_BYTES_MAX
+                        && self.bytes + entry_bytes + size <= TOTAL_BYTES_MAX;
                     if fits {
-                        (*held, in_all) = (*held + size, in_all + size);
+                        (*session_bytes, entry_bytes) = (*session_bytes + size, entry_bytes + size);
                     } else {
-                        sometimes!(AnswerNotKept);
-                        answer = in_short(outcome);
+                        sometimes!(ResultNotCached);
+                        response = encode_truncated(outcome);
                     }
-                    let Once { sequence, acknowledged, .. } = once;
-                    records.ran.push(Ran { key, sequence, acknowledged, answer });
+                    let IdempotencyKey { sequence, acknowledged, .. } = idempotency_key;
+                    records.executed.push(ExecutedRequest {
+                        key,
+                        sequence,
+                        acknowledged,
+                        response,
+                    });
                 }
             }
         }
         // An entry without session updates does not carry the log time either.
-        if records.is_empty() { Records::default() } else { records }
+        if records.is_empty() { SessionRecords::default() } else { records }
     }
 
     /// Applies an entry's session records, and adds the changed metadata records to `notes`.
     pub(super) fn apply(
         &mut self,
         at: Position,
-        records: &Records,
+        records: &SessionRecords,
         notes: &mut BTreeMap<u64, Bytes>,
     ) {
         self.time = self.time.max(records.time);
         let mut touched = BTreeSet::new();
-        while let Some((_, key)) = self.ends.first().filter(|(end, _)| *end <= records.time) {
+        while let Some((_, key)) = self.expiries.first().filter(|(end, _)| *end <= records.time) {
             let key = *key;
             self.forget(key);
             notes.insert(key, Bytes::new());
@@ -246,48 +260,50 @@ impl Sessions {
             let session = Session {
                 term: at.term,
                 time_to_live: *time_to_live,
-                used: records.time,
+                last_used: records.time,
                 acknowledged: 0,
-                kept: BTreeMap::new(),
+                responses: BTreeMap::new(),
             };
-            self.ends.insert((session.ends(), key));
-            self.all.insert(key, session);
+            self.expiries.insert((session.expires_at(), key));
+            self.by_key.insert(key, session);
             touched.insert(key);
         }
-        for ran in &records.ran {
-            if self.note_run(at, records.time, ran) {
-                touched.insert(ran.key);
+        for executed in &records.executed {
+            if self.record_execution(at, records.time, executed) {
+                touched.insert(executed.key);
             }
         }
         for key in touched {
-            if let Some(session) = self.all.get(&key) {
+            if let Some(session) = self.by_key.get(&key) {
                 notes.insert(key, session.encode());
             }
         }
     }
 
-    fn note_run(&mut self, at: Position, time: u64, ran: &Ran) -> bool {
-        let Some(session) = self.all.get_mut(&ran.key) else { return false };
-        self.ends.remove(&(session.ends(), ran.key));
+    fn record_execution(&mut self, at: Position, time: u64, executed: &ExecutedRequest) -> bool {
+        let Some(session) = self.by_key.get_mut(&executed.key) else { return false };
+        self.expiries.remove(&(session.expires_at(), executed.key));
         let before = session.bytes();
-        session.used = session.used.max(time);
-        session.acknowledged = session.acknowledged.max(ran.acknowledged);
-        session.kept.insert(ran.sequence, Kept { at, answer: ran.answer.clone() });
-        session.kept = session.kept.split_off(&session.acknowledged.saturating_add(1));
+        session.last_used = session.last_used.max(time);
+        session.acknowledged = session.acknowledged.max(executed.acknowledged);
+        session
+            .responses
+            .insert(executed.sequence, CachedResponse { at, response: executed.response.clone() });
+        session.responses = session.responses.split_off(&session.acknowledged.saturating_add(1));
         self.bytes = self.bytes + session.bytes() - before;
-        self.ends.insert((session.ends(), ran.key));
+        self.expiries.insert((session.expires_at(), executed.key));
         true
     }
 
     fn forget(&mut self, key: u64) {
-        if let Some(session) = self.all.remove(&key) {
-            self.ends.remove(&(session.ends(), key));
+        if let Some(session) = self.by_key.remove(&key) {
+            self.expiries.remove(&(session.expires_at(), key));
             self.bytes -= session.bytes();
         }
     }
 }
 
-fn is_for_the_owner(outcome: &Outcome) -> bool {
+fn is_owner_only_error(outcome: &Outcome) -> bool {
     matches!(outcome, Err(error) if error.kind == SqlErrorKind::OwnerOnly)
 }
 
@@ -298,23 +314,23 @@ fn encode(outcome: &Outcome) -> Bytes {
 
 /// The short form of a response that is too large to cache: empty for a success, and the error
 /// without its message for a failure, which must never be mistaken for a success.
-fn in_short(outcome: &Outcome) -> Bytes {
+fn encode_truncated(outcome: &Outcome) -> Bytes {
     match outcome {
         Ok(_) => Bytes::new(),
         Err(error) => encode(&Err(SqlError { message: String::new(), ..error.clone() })),
     }
 }
 
-fn told(kept: &Kept) -> Told {
-    match decode(&kept.answer) {
-        Some(Ok(rows)) => Told::Rows(rows),
+fn cached_outcome(cached: &CachedResponse) -> WriteOutcome {
+    match decode(&cached.response) {
+        Some(Ok(rows)) => WriteOutcome::Rows(rows),
         Some(Err(error)) if error.message.is_empty() => {
             let message =
                 "the request failed earlier, and its error message was not retained".to_owned();
-            Told::Sql(SqlError { message, ..error })
+            WriteOutcome::Sql(SqlError { message, ..error })
         }
-        Some(Err(error)) => Told::Sql(error),
-        None if kept.answer.first() == Some(&FAILED) => Told::Sql(SqlError {
+        Some(Err(error)) => WriteOutcome::Sql(error),
+        None if cached.response.first() == Some(&ERROR_TAG) => WriteOutcome::Sql(SqlError {
             kind: SqlErrorKind::Engine,
             code: 0,
             message:
@@ -324,7 +340,7 @@ fn told(kept: &Kept) -> Told {
             statement: 0,
         }),
         // The response is unavailable, but the request is known to have succeeded.
-        None => Told::Refused(ShardError::AlreadyDone { at: kept.at }),
+        None => WriteOutcome::Refused(ShardError::AlreadyDone { at: cached.at }),
     }
 }
 
@@ -340,14 +356,24 @@ mod tests {
             message: "UNIQUE constraint failed: t.k".to_owned(),
             statement: 0,
         };
-        let mut answer = encode(&Err(error.clone())).to_vec();
-        let kept = |answer: &[u8]| Kept { at: Position::default(), answer: answer.to_vec().into() };
-        assert!(matches!(told(&kept(&answer)), Told::Sql(known) if known == error));
+        let mut response = encode(&Err(error.clone())).to_vec();
+        let cached = |response: &[u8]| CachedResponse {
+            at: Position::default(),
+            response: response.to_vec().into(),
+        };
+        assert!(
+            matches!(cached_outcome(&cached(&response)), WriteOutcome::Sql(known) if known == error)
+        );
         // Replace the error kind, which follows the failure tag, with an unknown one.
-        answer[1] = 99;
-        let Told::Sql(error) = told(&kept(&answer)) else { panic!("{:?}", told(&kept(&answer))) };
+        response[1] = 99;
+        let WriteOutcome::Sql(error) = cached_outcome(&cached(&response)) else {
+            panic!("{:?}", cached_outcome(&cached(&response)))
+        };
         assert_eq!(error.kind, SqlErrorKind::Engine);
-        answer[0] = 0;
-        assert!(matches!(told(&kept(&answer)), Told::Refused(ShardError::AlreadyDone { .. })));
+        response[0] = 0;
+        assert!(matches!(
+            cached_outcome(&cached(&response)),
+            WriteOutcome::Refused(ShardError::AlreadyDone { .. })
+        ));
     }
 }

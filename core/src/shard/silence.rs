@@ -7,62 +7,65 @@
 
 use std::time::Duration;
 
-use super::follow::Order;
+use super::follow::PendingEngineCall;
 use super::{CopyState, Shard, ShardError};
 use crate::engine::Fault;
 use crate::marks::sometimes;
 use crate::time::Time;
 
 /// A call that takes longer than this is considered stalled. Twice the transaction time limit.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A copy whose apply call takes longer than this is a poor choice of owner. It is not broken:
 /// building an index takes as long on a follower as it did on the owner.
-const APPLIES_WITHIN: Duration = Duration::from_secs(2);
+const SLOW_APPLY_THRESHOLD: Duration = Duration::from_secs(2);
 
 impl Shard {
     /// Checks whether the engine is slow or stalled.
-    pub(super) fn watch_engine(&mut self) {
+    pub(super) fn detect_engine_stall(&mut self) {
         let now = self.now;
-        if self.follow.orders.is_empty() {
-            self.engine_answers();
+        if self.apply_state.pending_calls.is_empty() {
+            self.reset_stall_timer();
         }
-        self.follow.busy = self.follow.busy.filter(|index| self.follow.applied < *index);
-        if self.follow.busy.is_none() && self.has_long_call(now) {
-            self.follow.busy = Some(self.raft.commit());
+        self.apply_state.slow_until =
+            self.apply_state.slow_until.filter(|index| self.apply_state.applied < *index);
+        if self.apply_state.slow_until.is_none() && self.has_slow_apply_call(now) {
+            self.apply_state.slow_until = Some(self.raft.commit());
         }
-        let waited = now.since(self.follow.answered.max(self.may_run_until()));
-        let silent = self.copy == CopyState::Open && waited >= ANSWERS_WITHIN && !self.applies();
-        if !silent || self.follow.silent || !self.raft.is_leader() {
+        let waited = now.since(self.apply_state.last_response.max(self.may_run_until()));
+        let stalled =
+            self.copy == CopyState::Open && waited >= STALL_TIMEOUT && !self.is_applying();
+        if !stalled || self.apply_state.stalled || !self.raft.is_leader() {
             return;
         }
-        sometimes!(EngineSilent);
-        self.follow.silent = true;
-        let waited = now.since(self.follow.answered).as_secs();
+        sometimes!(EngineStalled);
+        self.apply_state.stalled = true;
+        let waited = now.since(self.apply_state.last_response).as_secs();
         let reason = format!("the SQL engine has not responded for {waited} s");
-        self.ails.get_or_insert((now, Fault::Io(reason)));
+        self.write_fault.get_or_insert((now, Fault::Io(reason)));
     }
 
     /// Whether the copy is busy with slow apply calls, so that another server should own the shard
     /// if possible. Stays true between two such calls.
     #[must_use]
-    pub fn applies_long(&self, now: Time) -> bool {
-        self.follow.busy.is_some() || self.has_long_call(now)
+    pub fn is_apply_slow(&self, now: Time) -> bool {
+        self.apply_state.slow_until.is_some() || self.has_slow_apply_call(now)
     }
 
-    fn applies(&self) -> bool {
-        matches!(self.follow.orders.front(), Some(Order::Apply { .. }))
+    fn is_applying(&self) -> bool {
+        matches!(self.apply_state.pending_calls.front(), Some(PendingEngineCall::Apply { .. }))
     }
 
-    fn has_long_call(&self, now: Time) -> bool {
+    fn has_slow_apply_call(&self, now: Time) -> bool {
         // A failing copy is reopened and reported through its write fault instead.
-        let at_work = self.applies() && self.copy == CopyState::Open && self.ails.is_none();
-        at_work && now.since(self.follow.answered) >= APPLIES_WITHIN
+        let at_work =
+            self.is_applying() && self.copy == CopyState::Open && self.write_fault.is_none();
+        at_work && now.since(self.apply_state.last_response) >= SLOW_APPLY_THRESHOLD
     }
 
     /// An indivisible statement may run until its request's deadline, which can be an hour away.
     fn may_run_until(&self) -> Time {
-        match self.follow.orders.front() {
-            Some(Order::Execute { writes, .. }) => match &writes[..] {
+        match self.apply_state.pending_calls.front() {
+            Some(PendingEngineCall::Execute { writes, .. }) => match &writes[..] {
                 [write] if write.transaction.is_indivisible() => write.deadline,
                 _ => Time::ZERO,
             },
@@ -71,21 +74,21 @@ impl Shard {
     }
 
     /// Records that the engine has completed a call or is idle.
-    pub(super) fn engine_answers(&mut self) {
-        (self.follow.answered, self.follow.silent) = (self.now, false);
+    pub(super) fn reset_stall_timer(&mut self) {
+        (self.apply_state.last_response, self.apply_state.stalled) = (self.now, false);
     }
 
     /// Fails the requests that the engine is executing. They are not in the log, and are rolled
     /// back when the engine responds.
-    pub(super) fn send_away_running(&mut self, error: &ShardError) {
+    pub(super) fn fail_executing(&mut self, error: &ShardError) {
         let mut running = Vec::new();
-        for order in &mut self.follow.orders {
-            if let Order::Execute { writes, .. } = order {
+        for call in &mut self.apply_state.pending_calls {
+            if let PendingEngineCall::Execute { writes, .. } = call {
                 running.append(writes);
             }
         }
         for write in running {
-            self.note_undone(&write);
+            self.record_rolled_back(&write);
             self.fail(write.id, error.clone());
         }
     }

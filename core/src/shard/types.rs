@@ -24,8 +24,8 @@ pub struct ShardId {
 impl ShardId {
     /// The id of a configured shard.
     #[must_use]
-    pub fn of(shard: ShardRef<'_>) -> Self {
-        Self { cluster: shard.document.cluster, database: shard.database.id, log: shard.shard.log }
+    pub fn transaction_id(shard: ShardRef<'_>) -> Self {
+        Self { cluster: shard.config.cluster, database: shard.database.id, log: shard.shard.log }
     }
 }
 
@@ -77,7 +77,7 @@ pub struct Upload {
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
-pub struct Mark {
+pub struct VerifyMark {
     /// The term of the leader that staged it.
     pub term: Term,
     /// Unique within that term.
@@ -86,23 +86,23 @@ pub struct Mark {
 
 /// Why a copy's hash is unavailable.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
-pub enum NoHash {
+pub enum HashUnavailable {
     /// Its server is unreachable.
     #[error("unreachable")]
-    OutOfReach,
+    Unreachable,
     /// It did not reach the mark or finish hashing in time.
     #[error("timed out")]
-    TooLate,
+    TimedOut,
     /// The server has no such copy, or has too many comparisons in progress.
     #[error("busy, or holds no copy")]
-    NotNow,
+    Busy,
     /// The copy cannot be read.
     #[error("{0}")]
     Failed(String),
 }
 
 /// The result of hashing a copy at a mark.
-pub type Hashed = Result<ContentHash, NoHash>;
+pub type HashResult = Result<ContentHash, HashUnavailable>;
 
 /// Default limit on the bytes of cached responses per session.
 pub(super) const SESSION_BYTES_MAX: usize = 64 * 1024;
@@ -133,7 +133,7 @@ pub(super) fn key(index: Index, number: u8) -> u64 {
 
 /// Identifies a request within a session, so that it is applied exactly once despite retries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Once {
+pub struct IdempotencyKey {
     /// The cluster in which the session was opened. Other clusters may use the same log id and
     /// position.
     pub cluster: ClusterId,
@@ -149,73 +149,75 @@ pub struct Once {
 
 /// The kind of a write request, which determines how duplicates are handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Delivery {
+pub enum WriteKind {
     /// A write without deduplication. If its outcome is unknown, the client has to check.
     #[default]
     Plain,
     /// Opens a session. Runs no statements.
-    Opens,
+    OpenSession,
     /// A write that is applied exactly once.
-    Once(Once),
+    Idempotent(IdempotencyKey),
     /// Begins an interactive transaction. Runs no statements.
-    Begins,
+    Begin,
     /// Commits an interactive transaction, exactly once if a key is given. Runs no statements.
-    Finishes(TransactionId, Option<Once>),
+    Finish(TransactionId, Option<IdempotencyKey>),
 }
 
-impl Delivery {
-    pub(super) fn once(&self) -> Option<&Once> {
+impl WriteKind {
+    pub(super) fn idempotency_key(&self) -> Option<&IdempotencyKey> {
         match self {
-            Self::Once(once) | Self::Finishes(_, Some(once)) => Some(once),
-            Self::Plain | Self::Opens | Self::Begins | Self::Finishes(_, None) => None,
+            Self::Idempotent(idempotency_key) | Self::Finish(_, Some(idempotency_key)) => {
+                Some(idempotency_key)
+            }
+            Self::Plain | Self::OpenSession | Self::Begin | Self::Finish(_, None) => None,
         }
     }
 }
 
 /// The log record of an executed session request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Ran {
+pub struct ExecutedRequest {
     /// The session's [`SessionId::key`].
     pub key: u64,
     /// The request's sequence number.
     pub sequence: u64,
     /// The client had acknowledged all responses up to this sequence number.
     pub acknowledged: u64,
-    /// The encoded [`Ran::outcome`]. Empty if a successful response was too large to cache.
-    pub answer: Bytes,
+    /// The encoded [`ExecutedRequest::outcome`]. Empty if a successful response was too large to cache.
+    pub response: Bytes,
 }
 
-impl Ran {
-    /// The request's outcome, or `None` if it was not cached.
+impl ExecutedRequest {
+    /// The request's outcome, or `NotNeeded` if it was not cached.
     #[must_use]
     pub fn outcome(&self) -> Option<Outcome> {
-        decode(&self.answer)
+        decode(&self.response)
     }
 }
 
 /// The session updates in a log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Records {
+pub struct SessionRecords {
     /// The log time in milliseconds.
     pub time: u64,
     /// The time to live, in milliseconds, of each session that the entry opens.
     pub opened: Vec<u64>,
     /// The session requests executed in the entry's batch.
-    pub ran: Vec<Ran>,
+    pub executed: Vec<ExecutedRequest>,
 }
 
-impl Records {
+impl SessionRecords {
     #[cfg(test)]
     pub(super) fn opening(time: u64, times_to_live: &[u64]) -> Self {
-        Self { time, opened: times_to_live.to_vec(), ran: Vec::new() }
+        Self { time, opened: times_to_live.to_vec(), executed: Vec::new() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.opened.is_empty() && self.ran.is_empty()
+        self.opened.is_empty() && self.executed.is_empty()
     }
 }
 
-/// Returns `None` if the response was not cached or has an unknown format.
-pub(super) fn decode(answer: &Bytes) -> Option<Outcome> {
-    postcard::from_bytes(answer).ok()
+/// Returns `NotNeeded` if the response was not cached or has an unknown format.
+pub(super) fn decode(response: &Bytes) -> Option<Outcome> {
+    postcard::from_bytes(response).ok()
 }

@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::types::{Hashed, Mark, NoHash};
-use super::{CallKind, CopyState, Shard, ShardError, entry};
+use super::types::{HashResult, HashUnavailable, VerifyMark};
+use super::{CopyState, EngineCallKind, Shard, ShardError, entry};
 use crate::engine::{ContentHash, Fault};
 use crate::raft::ProposeError;
 use crate::time::Time;
@@ -17,82 +17,87 @@ use crate::time::Time;
 /// Maximum number of marks that a copy expects at a time.
 const EXPECTED_MAX: usize = 16;
 /// Maximum number of hash calls in flight. Prevents them from piling up behind a stalled engine.
-const ASKED_MAX: usize = 8;
+const HASH_CALLS_MAX: usize = 8;
 
 /// The verification marks that this copy expects.
 #[derive(Debug, Default)]
-pub(super) struct Verify {
-    expected: BTreeMap<Mark, Expected>,
-    done: VecDeque<(Mark, Hashed)>,
+pub(super) struct Verification {
+    expected: BTreeMap<VerifyMark, ExpectedMark>,
+    done: VecDeque<(VerifyMark, HashResult)>,
     /// An epoch and the number of its hash calls in flight.
-    asked: (u64, usize),
+    in_flight: (u64, usize),
 }
 
 #[derive(Debug)]
-struct Expected {
+struct ExpectedMark {
     until: Time,
     /// The epoch in which the hash call was issued, if it was.
-    asked: Option<u64>,
+    call_epoch: Option<u64>,
 }
 
-impl Verify {
-    pub(super) fn any(&self) -> bool {
+impl Verification {
+    pub(super) fn has_pending(&self) -> bool {
         !self.expected.is_empty()
     }
 
-    fn end(&mut self, mark: Mark, hashed: Hashed) {
+    fn end(&mut self, mark: VerifyMark, hashed: HashResult) {
         if self.expected.remove(&mark).is_some() {
             self.done.push_back((mark, hashed));
         }
     }
 
-    pub(super) fn on_hashed(&mut self, epoch: u64, mark: Mark, result: Result<ContentHash, Fault>) {
-        if self.asked.0 == epoch {
-            self.asked.1 = self.asked.1.saturating_sub(1);
+    pub(super) fn on_hashed(
+        &mut self,
+        epoch: u64,
+        mark: VerifyMark,
+        result: Result<ContentHash, Fault>,
+    ) {
+        if self.in_flight.0 == epoch {
+            self.in_flight.1 = self.in_flight.1.saturating_sub(1);
         }
-        let hashed = result.map_err(|fault| NoHash::Failed(fault.to_string()));
+        let hashed = result.map_err(|fault| HashUnavailable::Failed(fault.to_string()));
         self.end(mark, hashed);
     }
 
     /// Registers a mark. `broken` is the reason why the copy is unusable, if it is.
-    fn expect(&mut self, mark: Mark, until: Time, broken: Option<String>) {
+    fn expect(&mut self, mark: VerifyMark, until: Time, broken: Option<String>) {
         if let Some(reason) = broken {
-            self.done.push_back((mark, Err(NoHash::Failed(reason))));
+            self.done.push_back((mark, Err(HashUnavailable::Failed(reason))));
         } else if self.expected.len() >= EXPECTED_MAX {
-            self.done.push_back((mark, Err(NoHash::NotNow)));
+            self.done.push_back((mark, Err(HashUnavailable::Busy)));
         } else {
-            self.expected.insert(mark, Expected { until, asked: None });
+            self.expected.insert(mark, ExpectedMark { until, call_epoch: None });
         }
     }
 
     /// Returns whether the engine should compute the hash at `mark`.
-    fn begin_hash(&mut self, mark: Mark, epoch: u64) -> bool {
-        if self.asked.0 != epoch {
-            self.asked = (epoch, 0);
+    fn begin_hash(&mut self, mark: VerifyMark, epoch: u64) -> bool {
+        if self.in_flight.0 != epoch {
+            self.in_flight = (epoch, 0);
         }
         let Some(expected) = self.expected.get_mut(&mark) else { return false };
-        if self.asked.1 >= ASKED_MAX {
-            self.end(mark, Err(NoHash::NotNow));
+        if self.in_flight.1 >= HASH_CALLS_MAX {
+            self.end(mark, Err(HashUnavailable::Busy));
             return false;
         }
-        expected.asked = Some(epoch);
-        self.asked.1 += 1;
+        expected.call_epoch = Some(epoch);
+        self.in_flight.1 += 1;
         true
     }
 
     /// Fails the marks that cannot be reached. `open` is the engine's epoch if the copy is open.
     fn expire(&mut self, now: Time, broken: Option<String>, open: Option<u64>) {
-        let ended = |expected: &Expected| {
+        let ended = |expected: &ExpectedMark| {
             if let Some(reason) = &broken {
-                Some(NoHash::Failed(reason.clone()))
-            } else if expected.asked.is_some() && expected.asked != open {
+                Some(HashUnavailable::Failed(reason.clone()))
+            } else if expected.call_epoch.is_some() && expected.call_epoch != open {
                 let reason = "the copy had to be reopened".to_owned();
-                Some(NoHash::Failed(reason))
+                Some(HashUnavailable::Failed(reason))
             } else {
-                (now >= expected.until).then_some(NoHash::TooLate)
+                (now >= expected.until).then_some(HashUnavailable::TimedOut)
             }
         };
-        let over: Vec<(Mark, NoHash)> = self
+        let over: Vec<(VerifyMark, HashUnavailable)> = self
             .expected
             .iter()
             .filter_map(|(mark, expected)| Some((*mark, ended(expected)?)))
@@ -104,7 +109,7 @@ impl Verify {
 impl Shard {
     /// Requests the content hash at `mark`, with the deadline `until`. [`Shard::next_hash`] returns
     /// the result exactly once.
-    pub fn expect_mark(&mut self, now: Time, mark: Mark, until: Time) {
+    pub fn expect_mark(&mut self, now: Time, mark: VerifyMark, until: Time) {
         self.now = now;
         let broken = self.broken().map(Fault::to_string);
         self.verify.expect(mark, until, broken);
@@ -115,14 +120,14 @@ impl Shard {
     ///
     /// # Errors
     /// [`ShardError::NotOwner`] or [`ShardError::Busy`]: nothing was appended.
-    pub fn put_mark(&mut self, now: Time, mark: Mark) -> Result<(), ShardError> {
+    pub fn propose_mark(&mut self, now: Time, mark: VerifyMark) -> Result<(), ShardError> {
         self.now = now;
-        let put = match self.raft.is_settled_leader() {
+        let proposed = match self.raft.is_established_leader() {
             true => self.raft.propose(entry::mark(mark)),
             false => Err(ProposeError::NotLeader),
         };
         self.drive();
-        match put {
+        match proposed {
             Ok(_) => Ok(()),
             Err(ProposeError::NotLeader | ProposeError::Transferring) => Err(self.not_owner()),
             Err(ProposeError::Busy | ProposeError::TooLarge) => Err(ShardError::Busy),
@@ -130,22 +135,22 @@ impl Shard {
     }
 
     /// The next result for an expected mark.
-    pub fn next_hash(&mut self) -> Option<(Mark, Hashed)> {
+    pub fn next_hash(&mut self) -> Option<(VerifyMark, HashResult)> {
         self.verify.done.pop_front()
     }
 
     /// Starts hashing if `mark` is expected. All earlier entries, and no later ones, have been
     /// submitted to the engine.
-    pub(super) fn at_mark(&mut self, mark: Mark) {
-        if self.verify.begin_hash(mark, self.follow.epoch) {
-            self.call(CallKind::Hash(mark, self.terms.hash_scope));
+    pub(super) fn on_mark_entry(&mut self, mark: VerifyMark) {
+        if self.verify.begin_hash(mark, self.apply_state.epoch) {
+            self.call(EngineCallKind::Hash(mark, self.policy.hash_scope));
         }
     }
 
     /// Fails expected marks that have timed out or can no longer be hashed.
-    pub(super) fn sweep_marks(&mut self) {
+    pub(super) fn expire_marks(&mut self) {
         let broken = self.broken().map(Fault::to_string);
-        let open = (self.copy == CopyState::Open).then_some(self.follow.epoch);
+        let open = (self.copy == CopyState::Open).then_some(self.apply_state.epoch);
         self.verify.expire(self.now, broken, open);
     }
 }
@@ -157,12 +162,12 @@ mod tests {
 
     #[test]
     fn a_hash_in_progress_fails_when_the_engine_is_reopened() {
-        let (mut verify, mark) = (Verify::default(), Mark { term: Term(1), number: 1 });
+        let (mut verify, mark) = (Verification::default(), VerifyMark { term: Term(1), number: 1 });
         verify.expect(mark, Time(10), None);
         assert!(verify.begin_hash(mark, 1));
         verify.expire(Time::ZERO, None, Some(1));
-        assert!(verify.any());
+        assert!(verify.has_pending());
         verify.expire(Time::ZERO, None, Some(2));
-        assert!(matches!(verify.done.pop_front(), Some((_, Err(NoHash::Failed(_))))));
+        assert!(matches!(verify.done.pop_front(), Some((_, Err(HashUnavailable::Failed(_))))));
     }
 }

@@ -14,7 +14,7 @@ impl PacketKind {
         let Some((variant, rest)) = bytes.split_first() else { return Self::Unknown };
         match variant {
             0..=3 | 18..=20 => Self::Links,
-            4 => Self::of_log(rest),
+            4 => Self::of_raft_message(rest),
             5 => Self::Alive,
             6 | 7 | 21..=23 => Self::Requests,
             8 => Self::Batches,
@@ -27,8 +27,8 @@ impl PacketKind {
     }
 
     /// Classifies a Raft message by the variant index that follows its cluster, log and term.
-    fn of_log(bytes: &[u8]) -> Self {
-        let body = after_number(bytes).and_then(after_number).and_then(after_number);
+    fn of_raft_message(bytes: &[u8]) -> Self {
+        let body = skip_varint(bytes).and_then(skip_varint).and_then(skip_varint);
         match body.and_then(<[u8]>::first) {
             Some(0..=3 | 10) => Self::Elections,
             Some(4) => Self::Entries,
@@ -41,7 +41,7 @@ impl PacketKind {
 }
 
 /// Skips a varint of up to 128 bits.
-fn after_number(bytes: &[u8]) -> Option<&[u8]> {
+fn skip_varint(bytes: &[u8]) -> Option<&[u8]> {
     const BYTES_MAX: usize = 19;
     let last = bytes.iter().take(BYTES_MAX).position(|byte| byte & 0x80 == 0)?;
     bytes.get(last + 1..)
@@ -52,12 +52,12 @@ impl Packet {
     #[must_use]
     pub fn protocol(&self) -> Protocol {
         match self {
-            Self::Document(_) => Protocol::DOCUMENT,
-            Self::Promised { .. } => Protocol::PROMISED,
+            Self::RelayedConfig(_) => Protocol::CONFIG_RELAY,
+            Self::AckWatermarks { .. } => Protocol::ACK_WATERMARKS,
             Self::LocalPeers(_) => Protocol::SAFE_DEFAULTS,
             Self::SqliteVersions(_) => Protocol::SQLITE_VERSIONS,
             Self::Barrier { .. } | Self::BarrierReached { .. } => Protocol::BARRIER,
-            Self::Merge(_) | Self::Request { request: Request::GiveWay { .. }, .. } => {
+            Self::Merge(_) | Self::Request { request: Request::Yield { .. }, .. } => {
                 Protocol::MERGE
             }
             _ => Protocol::FIRST,
@@ -71,10 +71,10 @@ impl Packet {
             Self::Hello(_)
             | Self::Welcome { .. }
             | Self::Stale(_)
-            | Self::Info(_)
+            | Self::PeerInfo(_)
             | Self::LocalPeers(_)
             | Self::SqliteVersions(_)
-            | Self::Promised { .. } => PacketKind::Links,
+            | Self::AckWatermarks { .. } => PacketKind::Links,
             Self::Raft { message, .. } => match &message.body {
                 Body::PreVote { .. }
                 | Body::PreVoteReply { .. }
@@ -94,9 +94,9 @@ impl Packet {
             | Self::Merge(_) => PacketKind::Requests,
             Self::Logs { .. } => PacketKind::Batches,
             Self::Sql { .. } | Self::SqlReply { .. } => PacketKind::Sql,
-            Self::Copy { .. } | Self::Copies { .. } | Self::Document(_) => PacketKind::Copies,
+            Self::Copy { .. } | Self::Copies { .. } | Self::RelayedConfig(_) => PacketKind::Copies,
             Self::Verify { .. } | Self::Verified { .. } => PacketKind::Comparisons,
-            Self::Measure { .. } | Self::Measured { .. } => PacketKind::Measures,
+            Self::StatsRequest { .. } | Self::StatsResponse { .. } => PacketKind::Measures,
         }
     }
 }

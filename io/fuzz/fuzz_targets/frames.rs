@@ -22,7 +22,7 @@ fn plaintext(chunks: &[Vec<u8>]) {
         packets.feed(chunk);
         held += chunk.len();
         loop {
-            assert_eq!(packets.held_bytes(), held);
+            assert_eq!(packets.buffered_bytes(), held);
             match packets.next_packet() {
                 Ok(Some(packet)) => {
                     assert!(packet.len() <= PACKET_BYTES_MAX);

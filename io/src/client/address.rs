@@ -3,39 +3,39 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_core::client::{Reading, Strategy};
+use quorate_core::client::{ReadConsistency, Strategy};
 
 use super::wire::PORT;
 use super::{ConnectError, Options};
 
 /// A parsed connection URL.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) struct Address {
+pub(super) struct ConnectionUrl {
     pub(super) options: Options,
     pub(super) database: String,
     pub(super) shard: Option<String>,
 }
 
 /// A database name and an optional shard name.
-type Place = (String, Option<String>);
+type Target = (String, Option<String>);
 
 /// The valid query parameters, for error messages.
-const KEYS: &str = "token, strategy, data-center, reading, timeout-ms, tls, tls-ca";
+const OPTION_NAMES: &str = "token, strategy, data-center, reading, timeout-ms, tls, tls-ca";
 
-impl Address {
+impl ConnectionUrl {
     pub(super) fn parse(url: &str) -> Result<Self, ConnectError> {
-        let (options, place) = Self::of_cluster(url)?;
-        let (database, shard) = place.ok_or_else(|| ConnectError::Url {
+        let (options, place) = Self::parse_cluster(url)?;
+        let (database, shard) = place.ok_or_else(|| ConnectError::InvalidUrl {
             problem: "missing database name; expected quorate://host/database".to_owned(),
         })?;
         Ok(Self { options, database, shard })
     }
 
-    /// Like [`Address::parse`], but the database is optional.
-    pub(super) fn of_cluster(url: &str) -> Result<(Options, Option<Place>), ConnectError> {
-        let wrong = |problem: String| ConnectError::Url { problem };
+    /// Like [`ConnectionUrl::parse`], but the database is optional.
+    pub(super) fn parse_cluster(url: &str) -> Result<(Options, Option<Target>), ConnectError> {
+        let invalid = |problem: String| ConnectError::InvalidUrl { problem };
         let rest = url.strip_prefix("quorate://").ok_or_else(|| {
-            wrong(
+            invalid(
                 "the URL must start with quorate://, as in quorate://host1,host2:2424/database"
                     .to_owned(),
             )
@@ -43,20 +43,22 @@ impl Address {
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (hosts, path) =
             rest.split_once('/').map_or((rest, None), |(hosts, path)| (hosts, Some(path)));
-        let place = path.map(place).transpose().map_err(wrong)?;
-        let seeds = hosts.split(',').map(seed).collect::<Result<Vec<_>, _>>().map_err(wrong)?;
+        let place = path.map(place).transpose().map_err(invalid)?;
+        let seeds =
+            hosts.split(',').map(parse_server).collect::<Result<Vec<_>, _>>().map_err(invalid)?;
         let mut options = Options::new(seeds);
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            set(&mut options, key, decoded(value).map_err(wrong)?).map_err(wrong)?;
+            set_option(&mut options, key, percent_decode(value).map_err(invalid)?)
+                .map_err(invalid)?;
         }
         Ok((options, place))
     }
 }
 
 /// Parses `database` or `database/shard`.
-fn place(path: &str) -> Result<Place, String> {
-    let path = decoded(path)?;
+fn place(path: &str) -> Result<Target, String> {
+    let path = percent_decode(path)?;
     let (database, shard) = match path.split_once('/') {
         Some((database, shard)) => (database, Some(shard.to_owned())),
         None => (path.as_str(), None),
@@ -67,7 +69,7 @@ fn place(path: &str) -> Result<Place, String> {
     Ok((database.to_owned(), shard))
 }
 
-fn set(options: &mut Options, key: &str, value: String) -> Result<(), String> {
+fn set_option(options: &mut Options, key: &str, value: String) -> Result<(), String> {
     let unknown = |what: &str| Err(format!("invalid option {key}={value}: {what}"));
     match key {
         "token" => options.token = Some(value),
@@ -89,30 +91,30 @@ fn set(options: &mut Options, key: &str, value: String) -> Result<(), String> {
             _ => return unknown("expected sticky, round-robin-connect or round-robin-request"),
         },
         "reading" => match value.as_str() {
-            "session" => options.reading = Reading::Session,
-            "local" => options.reading = Reading::Local,
-            "linearizable" => options.reading = Reading::Linearizable,
+            "session" => options.read_consistency = ReadConsistency::Session,
+            "local" => options.read_consistency = ReadConsistency::Local,
+            "linearizable" => options.read_consistency = ReadConsistency::Linearizable,
             _ => return unknown("expected session, local or linearizable"),
         },
-        _ => return Err(format!("unknown option '{key}'; valid options are {KEYS}")),
+        _ => return Err(format!("unknown option '{key}'; valid options are {OPTION_NAMES}")),
     }
     Ok(())
 }
 
 /// Parses `host`, `host:port`, `[v6]` or `[v6]:port`.
-fn seed(text: &str) -> Result<(String, u16), String> {
-    let wrong = || {
+fn parse_server(text: &str) -> Result<(String, u16), String> {
+    let invalid = || {
         format!("invalid server address '{text}': expected host, host:port or [v6-address]:port")
     };
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => {
-            let (host, rest) = rest.split_once(']').ok_or_else(wrong)?;
+            let (host, rest) = rest.split_once(']').ok_or_else(invalid)?;
             (
                 host,
                 if rest.is_empty() {
                     None
                 } else {
-                    Some(rest.strip_prefix(':').ok_or_else(wrong)?)
+                    Some(rest.strip_prefix(':').ok_or_else(invalid)?)
                 },
             )
         }
@@ -121,17 +123,17 @@ fn seed(text: &str) -> Result<(String, u16), String> {
             None => (text, None),
         },
     };
-    let port = port.map_or(Ok(PORT), |port| port.parse().map_err(|_| wrong()))?;
-    let fits = |c: char| c.is_ascii_alphanumeric() || ".-_:%".contains(c);
-    match !host.is_empty() && host.chars().all(fits) && port != 0 {
+    let port = port.map_or(Ok(PORT), |port| port.parse().map_err(|_| invalid()))?;
+    let is_host_char = |c: char| c.is_ascii_alphanumeric() || ".-_:%".contains(c);
+    match !host.is_empty() && host.chars().all(is_host_char) && port != 0 {
         true => Ok((host.to_owned(), port)),
-        false => Err(wrong()),
+        false => Err(invalid()),
     }
 }
 
 /// Decodes percent-escapes such as `%41`.
-fn decoded(text: &str) -> Result<String, String> {
-    let wrong =
+fn percent_decode(text: &str) -> Result<String, String> {
+    let invalid =
         || format!("invalid escape in '{text}': % must be followed by two hexadecimal digits");
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
@@ -139,8 +141,8 @@ fn decoded(text: &str) -> Result<String, String> {
         let byte = match byte {
             b'%' => {
                 let mut digit = || rest.next().and_then(|d| char::from(d).to_digit(16));
-                let value = digit().zip(digit()).ok_or_else(wrong)?;
-                u8::try_from(value.0 * 16 + value.1).map_err(|_| wrong())?
+                let value = digit().zip(digit()).ok_or_else(invalid)?;
+                u8::try_from(value.0 * 16 + value.1).map_err(|_| invalid())?
             }
             other => other,
         };
@@ -154,12 +156,13 @@ mod tests {
     use super::*;
 
     fn problem(url: &str) -> String {
-        Address::parse(url).unwrap_err().to_string()
+        ConnectionUrl::parse(url).unwrap_err().to_string()
     }
 
     #[test]
     fn parses_servers_database_and_options() {
-        let address = Address::parse("quorate://a,b.example:99,[::1]:7,[fe80::1]/demo").unwrap();
+        let address =
+            ConnectionUrl::parse("quorate://a,b.example:99,[::1]:7,[fe80::1]/demo").unwrap();
         let seeds = [("a", 2424), ("b.example", 99), ("::1", 7), ("fe80::1", 2424)];
         let seeds: Vec<(String, u16)> = seeds.map(|(h, p)| (h.to_owned(), p)).to_vec();
         assert_eq!(address.options, Options::new(seeds));
@@ -167,23 +170,23 @@ mod tests {
 
         let url = "quorate://h/d%20b/usa?token=a%2Bb&strategy=round-robin-request&timeout-ms=5\
                    &reading=linearizable&data-center=rome&tls";
-        let address = Address::parse(url).unwrap();
+        let address = ConnectionUrl::parse(url).unwrap();
         assert_eq!((address.database.as_str(), address.shard.as_deref()), ("d b", Some("usa")));
         let options = address.options;
         assert_eq!(options.token.as_deref(), Some("a+b"));
         assert_eq!(options.strategy, Strategy::RoundRobinRequest);
-        assert_eq!(options.reading, Reading::Linearizable);
+        assert_eq!(options.read_consistency, ReadConsistency::Linearizable);
         assert_eq!((options.timeout, options.tls), (Duration::from_millis(5), true));
         assert_eq!(options.data_center.as_deref(), Some("rome"));
     }
 
     #[test]
     fn cluster_url_may_omit_the_database() {
-        let (options, place) = Address::of_cluster("quorate://a,b:9?tls=on").unwrap();
+        let (options, place) = ConnectionUrl::parse_cluster("quorate://a,b:9?tls=on").unwrap();
         assert_eq!((options.servers.len(), options.tls, place), (2, true, None));
-        let (_, place) = Address::of_cluster("quorate://a/demo/usa").unwrap();
+        let (_, place) = ConnectionUrl::parse_cluster("quorate://a/demo/usa").unwrap();
         assert_eq!(place, Some(("demo".to_owned(), Some("usa".to_owned()))));
-        assert!(Address::of_cluster("quorate://a/").is_err());
+        assert!(ConnectionUrl::parse_cluster("quorate://a/").is_err());
     }
 
     #[test]

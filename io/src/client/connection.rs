@@ -14,13 +14,13 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::wire::{self, ANSWER_BYTES_MAX, Hello, Incoming, MAGIC};
+use super::wire::{self, Hello, MAGIC, MessageReader, RESPONSE_BYTES_MAX};
 
 #[cfg(test)]
 mod tests;
 
 /// Capacity of the channel from the connection tasks to the client's state machine.
-pub(super) const ARRIVALS_MAX: usize = 256;
+pub(super) const CONNECTION_EVENTS_MAX: usize = 256;
 
 /// Limit on unsent bytes in the kernel's socket buffer (`TCP_NOTSENT_LOWAT`). The client cannot
 /// observe the progress of buffered data, and by default the kernel buffers megabytes, which take
@@ -30,38 +30,38 @@ const UNSENT_BYTES_MAX: u32 = 128 * 1024;
 
 /// An event that a connection task reports to the driver.
 #[derive(Debug)]
-pub(super) enum Arrival {
+pub(super) enum ConnectionEvent {
     /// A message was received from the node.
     Message(ConnectionId, ToClient),
     /// Part of a large message was sent or received, so the connection is alive.
-    Part(ConnectionId),
+    Progress(ConnectionId),
     /// The connection was closed, for the given reason.
     Closed(ConnectionId, String),
 }
 
 /// Authentication and TLS settings for new connections.
 #[derive(Clone)]
-pub(super) struct Way {
+pub(super) struct ConnectSettings {
     pub(super) token: Option<Arc<str>>,
     /// Whether the token may be sent only to servers on this host.
     pub(super) token_is_local: bool,
     pub(super) tls: Option<TlsConnector>,
-    /// PEM file with the trusted CA certificates. `None` uses the system trust store.
-    pub(super) authorities: Option<Arc<Path>>,
+    /// PEM file with the trusted CA certificates. `NotNeeded` uses the system trust store.
+    pub(super) ca_file: Option<Arc<Path>>,
     /// The local server whose certificate is not verified, and the connector to use for it.
-    pub(super) own: Option<(SocketAddr, TlsConnector)>,
+    pub(super) trusted_local: Option<(SocketAddr, TlsConnector)>,
     /// The configured host name of each resolved address. Certificates are verified against it.
     pub(super) names: Arc<BTreeMap<SocketAddr, String>>,
     /// The dialed server's name in the cluster layout. Used if its address was not configured.
-    pub(super) called: Option<String>,
+    pub(super) layout_name: Option<String>,
 }
 
-impl Way {
+impl ConnectSettings {
     /// Reloads the trusted CA certificates, because a long-running client can outlive a CA
     /// rotation. Keeps the previous ones if loading fails.
-    pub(super) fn trust_again(&mut self) {
+    pub(super) fn reload_trust_roots(&mut self) {
         if self.tls.is_some()
-            && let Ok(connector) = super::tls::connector(self.authorities.as_deref())
+            && let Ok(connector) = super::tls::connector(self.ca_file.as_deref())
         {
             self.tls = Some(connector);
         }
@@ -78,18 +78,20 @@ impl Way {
     /// A configured server must match its configured name. For any other server the name in the
     /// layout is accepted too, because the layout came from a server whose certificate was
     /// verified.
-    fn expected(&self, to: SocketAddr) -> Vec<ServerName<'static>> {
+    fn acceptable_names(&self, to: SocketAddr) -> Vec<ServerName<'static>> {
         let by_name = |name: &String| ServerName::try_from(name.clone()).ok();
         let address = ServerName::IpAddress(to.ip().into());
         match self.names.get(&to) {
             Some(given) => vec![by_name(given).unwrap_or(address)],
-            None => self.called.as_ref().and_then(by_name).into_iter().chain([address]).collect(),
+            None => {
+                self.layout_name.as_ref().and_then(by_name).into_iter().chain([address]).collect()
+            }
         }
     }
 }
 
 /// Whether `error` means that the certificate is trusted but issued for a different name.
-fn is_for_another(error: &std::io::Error) -> bool {
+fn is_name_mismatch(error: &std::io::Error) -> bool {
     use tokio_rustls::rustls::{CertificateError as Bad, Error};
     let error = error.get_ref().and_then(|error| error.downcast_ref::<Error>());
     matches!(
@@ -102,47 +104,48 @@ fn is_for_another(error: &std::io::Error) -> bool {
 pub(super) async fn run(
     id: ConnectionId,
     to: SocketAddr,
-    way: Way,
+    settings: ConnectSettings,
     outgoing: mpsc::UnboundedReceiver<ToServer>,
-    arrivals: mpsc::Sender<Arrival>,
+    events: mpsc::Sender<ConnectionEvent>,
 ) {
-    let ended = connect(id, to, &way, outgoing, &arrivals).await;
-    let why = ended.err().unwrap_or_else(|| "connection closed by the server".to_owned());
+    let ended = connect(id, to, &settings, outgoing, &events).await;
+    let reason = ended.err().unwrap_or_else(|| "connection closed by the server".to_owned());
     // The driver may already have stopped.
-    let _ = arrivals.send(Arrival::Closed(id, why)).await;
+    let _ = events.send(ConnectionEvent::Closed(id, reason)).await;
 }
 
 async fn connect(
     id: ConnectionId,
     to: SocketAddr,
-    way: &Way,
+    settings: &ConnectSettings,
     mut outgoing: mpsc::UnboundedReceiver<ToServer>,
-    arrivals: &mpsc::Sender<Arrival>,
+    events: &mpsc::Sender<ConnectionEvent>,
 ) -> Result<(), String> {
-    let own = way.own.as_ref().filter(|(at, _)| *at == to).map(|(_, tls)| tls);
-    let Some(tls) = own.or(way.tls.as_ref()) else {
+    let trusted_local =
+        settings.trusted_local.as_ref().filter(|(at, _)| *at == to).map(|(_, tls)| tls);
+    let Some(tls) = trusted_local.or(settings.tls.as_ref()) else {
         let stream = dial(to, &mut outgoing).await?;
-        let token = way.token_for(&stream, to);
-        return talk(id, stream, token, outgoing, arrivals).await;
+        let token = settings.token_for(&stream, to);
+        return exchange_messages(id, stream, token, outgoing, events).await;
     };
-    let mut expected = way.expected(to).into_iter().peekable();
+    let mut expected = settings.acceptable_names(to).into_iter().peekable();
     while let Some(name) = expected.next() {
         let stream = dial(to, &mut outgoing).await?;
-        let token = way.token_for(&stream, to);
+        let token = settings.token_for(&stream, to);
         let secured = tokio::select! {
             secured = tls.connect(name, stream) => secured,
-            () = closed(&mut outgoing) => return Err(GIVEN_UP.to_owned()),
+            () = closed(&mut outgoing) => return Err(CANCELED.to_owned()),
         };
         match secured {
-            Ok(stream) => return talk(id, stream, token, outgoing, arrivals).await,
-            Err(error) if is_for_another(&error) && expected.peek().is_some() => {}
+            Ok(stream) => return exchange_messages(id, stream, token, outgoing, events).await,
+            Err(error) if is_name_mismatch(&error) && expected.peek().is_some() => {}
             Err(error) => return Err(format!("TLS handshake failed: {error}")),
         }
     }
-    Err(GIVEN_UP.to_owned())
+    Err(CANCELED.to_owned())
 }
 
-const GIVEN_UP: &str = "connection attempt canceled";
+const CANCELED: &str = "connection attempt canceled";
 
 async fn dial(
     to: SocketAddr,
@@ -151,7 +154,7 @@ async fn dial(
     // The driver cancels the attempt by dropping its sender.
     let stream = tokio::select! {
         stream = TcpStream::connect(to) => stream.map_err(|error| error.to_string())?,
-        () = closed(outgoing) => return Err(GIVEN_UP.to_owned()),
+        () = closed(outgoing) => return Err(CANCELED.to_owned()),
     };
     let _ = stream.set_nodelay(true);
     #[cfg(target_os = "linux")]
@@ -167,52 +170,52 @@ async fn closed(outgoing: &mut mpsc::UnboundedReceiver<ToServer>) {
 
 /// Detects progress on a connection while a large message is only partly transferred.
 #[derive(Default)]
-struct Moving {
+struct TransferProgress {
     /// Bytes of the next incoming message that were buffered at the last check.
-    came: usize,
+    received: usize,
     /// Whether the last write left data unsent because the socket was full.
-    full: bool,
+    socket_full: bool,
     /// Whether a full socket has since accepted more data, which shows that the node is reading.
-    went: bool,
+    sent_more: bool,
 }
 
-impl Moving {
+impl TransferProgress {
     /// Records a write of `written` bytes that left `left` bytes unsent.
-    fn wrote(&mut self, written: usize, left: usize) {
-        self.went |= self.full && written > 0;
-        self.full = left > 0;
+    fn record_write(&mut self, written: usize, left: usize) {
+        self.sent_more |= self.socket_full && written > 0;
+        self.socket_full = left > 0;
     }
 
-    /// Returns whether any data was transferred since the last call. `came` is the number of bytes
+    /// Returns whether any data was transferred since the last call. `received` is the number of bytes
     /// of the next incoming message that are buffered now.
-    fn has_moved(&mut self, came: usize) -> bool {
-        let more = std::mem::replace(&mut self.came, came) != came && came > 0;
-        std::mem::take(&mut self.went) || more
+    fn take_progress(&mut self, received: usize) -> bool {
+        let more = std::mem::replace(&mut self.received, received) != received && received > 0;
+        std::mem::take(&mut self.sent_more) || more
     }
 }
 
-async fn talk(
+async fn exchange_messages(
     id: ConnectionId,
     stream: impl AsyncRead + AsyncWrite,
     token: Option<String>,
     mut outgoing: mpsc::UnboundedReceiver<ToServer>,
-    arrivals: &mpsc::Sender<Arrival>,
+    events: &mpsc::Sender<ConnectionEvent>,
 ) -> Result<(), String> {
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = std::pin::pin!(reader);
-    let mut incoming = Incoming::<_, ToClient>::new(&mut reader, ANSWER_BYTES_MAX);
-    let (mut out, mut kept) = (BytesMut::new(), false);
-    let mut moving = Moving::default();
+    let mut incoming = MessageReader::<_, ToClient>::new(&mut reader, RESPONSE_BYTES_MAX);
+    let (mut out, mut needs_flush) = (BytesMut::new(), false);
+    let mut progress = TransferProgress::default();
     wire::frame(&Hello { magic: MAGIC, token }, &mut out);
     loop {
         tokio::select! {
             biased;
-            written = wire::write(&mut writer, &mut out, &mut kept), if kept || !out.is_empty() => {
-                moving.wrote(written.map_err(|error| error.to_string())?, out.len());
+            written = wire::write(&mut writer, &mut out, &mut needs_flush), if needs_flush || !out.is_empty() => {
+                progress.record_write(written.map_err(|error| error.to_string())?, out.len());
             }
             message = incoming.next() => match message {
                 Some(Ok(message)) => {
-                    if arrivals.send(Arrival::Message(id, message)).await.is_err() {
+                    if events.send(ConnectionEvent::Message(id, message)).await.is_err() {
                         return Ok(());
                     }
                 }
@@ -221,16 +224,16 @@ async fn talk(
             },
             message = outgoing.recv() => match message {
                 Some(message) => {
-                    let mut asks = matches!(message, ToServer::Ping(_));
+                    let mut has_ping = matches!(message, ToServer::Ping(_));
                     wire::frame(&message, &mut out);
                     while let Ok(message) = outgoing.try_recv() {
-                        asks |= matches!(message, ToServer::Ping(_));
+                        has_ping |= matches!(message, ToServer::Ping(_));
                         wire::frame(&message, &mut out);
                     }
                     // The reply to a ping queues behind all data in flight, so report partial
                     // progress as a sign of life.
-                    if asks && moving.has_moved(incoming.part()) {
-                        let _ = arrivals.send(Arrival::Part(id)).await;
+                    if has_ping && progress.take_progress(incoming.buffered_bytes()) {
+                        let _ = events.send(ConnectionEvent::Progress(id)).await;
                     }
                 }
                 None => return Ok(()),

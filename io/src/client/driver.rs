@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_core::client::{
-    Answer, Client as Machine, ConnectionId, Done, Event, Input, Kind, Layout, Output, Request,
-    TicketId, ToClient, ToServer,
+    Client as Machine, ClientResponse, ClientResult, ConnectionId, Event, Input, Layout, Output,
+    Request, RequestKind, TicketId, ToClient, ToServer,
 };
 use quorate_core::copies::{CopyReport, CopyState};
 use quorate_core::engine::Transaction;
@@ -17,35 +17,35 @@ use quorate_core::{LogId, NodeId, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::connection::{self, ARRIVALS_MAX, Arrival, Way};
+use super::connection::{self, CONNECTION_EVENTS_MAX, ConnectSettings, ConnectionEvent};
 
 /// A request from the application to the driver.
 #[derive(Debug)]
-pub(super) enum Ask {
-    Request(Box<Request>, oneshot::Sender<Answer>),
+pub(super) enum DriverRequest {
+    Request(Box<Request>, oneshot::Sender<ClientResult>),
     /// A request whose response is discarded.
-    Post(Box<Request>),
+    Detached(Box<Request>),
 }
 
 /// The client's current view of the cluster and of its own connections.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct View {
+pub struct ClusterView {
     /// The latest known cluster layout.
     pub layout: Arc<Layout>,
     /// The copies that are not complete, by log and server, as reported by the current server.
-    /// [`View::copies`] returns the same with names.
-    pub unwhole: Arc<Vec<(LogId, NodeId, CopyReport)>>,
-    /// The server that the client is using, or `None` if it is not connected.
-    pub using: Option<NodeId>,
+    /// [`ClusterView::copies`] returns the same with names.
+    pub incomplete_copies: Arc<Vec<(LogId, NodeId, CopyReport)>>,
+    /// The server that the client is using, or `NotNeeded` if it is not connected.
+    pub current_server: Option<NodeId>,
     /// The most recent connection error for each address that failed.
-    pub problems: BTreeMap<SocketAddr, String>,
+    pub connection_errors: BTreeMap<SocketAddr, String>,
     /// The reason, if the cluster has permanently rejected this client.
-    pub refused: Option<String>,
+    pub rejection_reason: Option<String>,
 }
 
 /// A copy of a shard that is not complete, for example because it is still being transferred.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CopyNews {
+pub struct IncompleteCopy {
     /// The database name.
     pub database: String,
     /// The shard name.
@@ -59,14 +59,14 @@ pub struct CopyNews {
     pub state: CopyState,
 }
 
-impl View {
+impl ClusterView {
     /// Returns the copies that are waiting or being transferred, sorted by database, shard and
     /// server. The server updates this information every second.
     #[must_use]
-    pub fn copies(&self) -> Vec<CopyNews> {
-        let named = self.unwhole.iter().filter_map(|(log, node, report)| {
+    pub fn copies(&self) -> Vec<IncompleteCopy> {
+        let named = self.incomplete_copies.iter().filter_map(|(log, node, report)| {
             let shard = self.layout.shards.iter().find(|shard| shard.log == *log)?;
-            Some(CopyNews {
+            Some(IncompleteCopy {
                 database: shard.database.clone(),
                 shard: shard.name.clone(),
                 server: self.layout.name_of(*node),
@@ -74,7 +74,7 @@ impl View {
                 state: report.state.clone(),
             })
         });
-        let mut all: Vec<CopyNews> = named.collect();
+        let mut all: Vec<IncompleteCopy> = named.collect();
         all.sort_by(|a, b| {
             (&a.database, &a.shard, &a.server).cmp(&(&b.database, &b.shard, &b.server))
         });
@@ -83,46 +83,46 @@ impl View {
 
     /// Formats the connection errors as one line, which is empty if there are none.
     #[must_use]
-    pub fn problems(&self) -> String {
-        let problem = |(address, why): (&SocketAddr, &String)| format!("{address}: {why}");
-        self.problems.iter().map(problem).collect::<Vec<_>>().join("; ")
+    pub fn connection_errors(&self) -> String {
+        let problem = |(address, reason): (&SocketAddr, &String)| format!("{address}: {reason}");
+        self.connection_errors.iter().map(problem).collect::<Vec<_>>().join("; ")
     }
 }
 
 /// Maximum number of addresses for which a connection error is kept.
-const PROBLEMS_MAX: usize = 64;
+const CONNECTION_ERRORS_MAX: usize = 64;
 
 /// Timeout for rolling back an unclaimed transaction. After this long the owner has aborted it
 /// anyway.
-const UNDO_WITHIN: Duration = Duration::from_secs(5);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Requests whose callers stopped waiting are purged once per this many requests.
-const FORGET_EVERY: u64 = 64;
+const PURGE_INTERVAL_REQUESTS: u64 = 64;
 
 /// A connection that the state machine has opened and not yet closed.
 struct Connection {
     address: SocketAddr,
     send: mpsc::UnboundedSender<ToServer>,
     /// Whether any message was received on this connection.
-    heard: bool,
+    has_received: bool,
 }
 
 /// Interval at which host names are resolved again while the client has no server.
-const LOOK_UP_AGAIN: Duration = Duration::from_secs(5);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Resolves the configured host names periodically, because their addresses can change while all
 /// servers are down.
-pub(super) struct Lookup {
+pub(super) struct SeedResolver {
     servers: Arc<[(String, u16)]>,
     known: Arc<Layout>,
     due: Instant,
-    under_way: Option<JoinHandle<Option<BTreeMap<SocketAddr, String>>>>,
+    in_flight: Option<JoinHandle<Option<BTreeMap<SocketAddr, String>>>>,
 }
 
-impl Lookup {
+impl SeedResolver {
     pub(super) fn new(servers: Vec<(String, u16)>, known: Arc<Layout>) -> Self {
-        let due = Instant::now() + LOOK_UP_AGAIN;
-        Self { servers: servers.into(), known, due, under_way: None }
+        let due = Instant::now() + RESOLVE_INTERVAL;
+        Self { servers: servers.into(), known, due, in_flight: None }
     }
 
     /// The addresses to start from: the `resolved` names and the servers of the known layout.
@@ -132,16 +132,16 @@ impl Lookup {
     }
 
     /// Waits until the next lookup is due and retries until a name resolves. Cancel safe.
-    async fn again(&mut self) -> BTreeMap<SocketAddr, String> {
+    async fn resolve_again(&mut self) -> BTreeMap<SocketAddr, String> {
         loop {
-            if self.under_way.is_none() {
+            if self.in_flight.is_none() {
                 tokio::time::sleep_until(self.due.into()).await;
             }
             let servers = self.servers.clone();
             let look = || tokio::spawn(async move { super::resolve(&servers).await.ok() });
-            let found = self.under_way.get_or_insert_with(look).await;
-            self.under_way = None;
-            self.due = Instant::now() + LOOK_UP_AGAIN;
+            let found = self.in_flight.get_or_insert_with(look).await;
+            self.in_flight = None;
+            self.due = Instant::now() + RESOLVE_INTERVAL;
             if let Ok(Some(found)) = found {
                 return found;
             }
@@ -150,8 +150,8 @@ impl Lookup {
 }
 
 /// The caller of a request that is in flight.
-struct Waiting {
-    answer: oneshot::Sender<Answer>,
+struct PendingRequest {
+    answer: oneshot::Sender<ClientResult>,
     /// The database and shard, if the request begins a transaction. The transaction is rolled back
     /// if the caller is gone when the response arrives.
     begins: Option<(String, Option<String>)>,
@@ -159,37 +159,37 @@ struct Waiting {
 
 pub(super) struct Driver {
     machine: Machine,
-    began: Instant,
-    way: Way,
-    lookup: Lookup,
-    asks: mpsc::Receiver<Ask>,
-    arrivals: mpsc::Receiver<Arrival>,
-    arrive: mpsc::Sender<Arrival>,
+    started_at: Instant,
+    settings: ConnectSettings,
+    resolver: SeedResolver,
+    requests: mpsc::Receiver<DriverRequest>,
+    events: mpsc::Receiver<ConnectionEvent>,
+    event_sender: mpsc::Sender<ConnectionEvent>,
     connections: BTreeMap<ConnectionId, Connection>,
-    waiting: BTreeMap<TicketId, Waiting>,
+    pending: BTreeMap<TicketId, PendingRequest>,
     tickets: u64,
-    view: watch::Sender<View>,
+    view: watch::Sender<ClusterView>,
 }
 
 impl Driver {
     pub(super) fn new(
         machine: impl FnOnce(Time) -> Machine,
-        way: Way,
-        lookup: Lookup,
-        asks: mpsc::Receiver<Ask>,
-        view: watch::Sender<View>,
+        settings: ConnectSettings,
+        resolver: SeedResolver,
+        requests: mpsc::Receiver<DriverRequest>,
+        view: watch::Sender<ClusterView>,
     ) -> Self {
-        let (arrive, arrivals) = mpsc::channel(ARRIVALS_MAX);
+        let (event_sender, events) = mpsc::channel(CONNECTION_EVENTS_MAX);
         Self {
             machine: machine(Time::ZERO),
-            began: Instant::now(),
-            way,
-            lookup,
-            asks,
-            arrivals,
-            arrive,
+            started_at: Instant::now(),
+            settings,
+            resolver,
+            requests,
+            events,
+            event_sender,
             connections: BTreeMap::new(),
-            waiting: BTreeMap::new(),
+            pending: BTreeMap::new(),
             tickets: 0,
             view,
         }
@@ -198,26 +198,26 @@ impl Driver {
     /// Runs until all client handles are dropped. Requests still in flight are abandoned.
     pub(super) async fn run(mut self) {
         loop {
-            self.carry_out();
+            self.process_outputs();
             let due = self.machine.next_timeout().map(|due| self.until(due));
-            let lost = self.view.borrow().using.is_none();
+            let disconnected = self.view.borrow().current_server.is_none();
             tokio::select! {
                 biased;
-                arrival = self.arrivals.recv() => match arrival {
-                    Some(arrival) => self.arrived(arrival),
+                event = self.events.recv() => match event {
+                    Some(event) => self.on_connection_event(event),
                     None => return,
                 },
-                ask = self.asks.recv() => match ask {
-                    Some(ask) => self.asked(ask),
+                ask = self.requests.recv() => match ask {
+                    Some(ask) => self.on_request(ask),
                     None => return,
                 },
                 () = tokio::time::sleep(due.unwrap_or(Duration::MAX)), if due.is_some() => {
                     self.handle(Input::Timer);
                 }
-                names = self.lookup.again(), if lost => {
-                    let seeds = self.lookup.seeds(&names);
-                    self.way.names = Arc::new(names);
-                    self.way.trust_again();
+                names = self.resolver.resolve_again(), if disconnected => {
+                    let seeds = self.resolver.seeds(&names);
+                    self.settings.names = Arc::new(names);
+                    self.settings.reload_trust_roots();
                     self.handle(Input::Seeds(seeds));
                 }
             }
@@ -225,7 +225,7 @@ impl Driver {
     }
 
     fn now(&self) -> Time {
-        Time::ZERO + self.began.elapsed()
+        Time::ZERO + self.started_at.elapsed()
     }
 
     fn until(&self, due: Time) -> Duration {
@@ -237,84 +237,93 @@ impl Driver {
         self.machine.handle(now, input);
     }
 
-    fn asked(&mut self, ask: Ask) {
+    fn on_request(&mut self, ask: DriverRequest) {
         self.tickets += 1;
         let ticket = TicketId(self.tickets);
         let request = match ask {
-            Ask::Request(request, answer) => {
-                let begins = (request.kind == Kind::Begin)
+            DriverRequest::Request(request, answer) => {
+                let begins = (request.kind == RequestKind::Begin)
                     .then(|| (request.database.clone(), request.shard.clone()));
-                self.waiting.insert(ticket, Waiting { answer, begins });
+                self.pending.insert(ticket, PendingRequest { answer, begins });
                 request
             }
-            Ask::Post(request) => request,
+            DriverRequest::Detached(request) => request,
         };
         self.handle(Input::Request(ticket, *request));
-        if self.tickets.is_multiple_of(FORGET_EVERY) {
-            self.forget_gone();
+        if self.tickets.is_multiple_of(PURGE_INTERVAL_REQUESTS) {
+            self.purge_abandoned();
         }
     }
 
     /// Rolls back a transaction whose caller stopped waiting before it was opened.
-    fn undo(&mut self, begun: Option<(String, Option<String>)>, of: TransactionId) {
+    fn roll_back_unclaimed(
+        &mut self,
+        begun: Option<(String, Option<String>)>,
+        transaction_id: TransactionId,
+    ) {
         let Some((database, shard)) = begun else { return };
-        let (transaction, kind) = (Transaction::default(), Kind::Abandon(of));
-        let timeout = UNDO_WITHIN;
+        let (transaction, kind) = (Transaction::default(), RequestKind::Abandon(transaction_id));
+        let timeout = ROLLBACK_TIMEOUT;
         let request = Request { database, shard, transaction, kind, timeout };
-        self.asked(Ask::Post(Box::new(request)));
+        self.on_request(DriverRequest::Detached(Box::new(request)));
     }
 
     /// Forgets the requests whose callers have stopped waiting.
-    fn forget_gone(&mut self) {
+    fn purge_abandoned(&mut self) {
         let gone: Vec<TicketId> =
-            self.waiting.iter().filter(|(_, w)| w.answer.is_closed()).map(|(t, _)| *t).collect();
+            self.pending.iter().filter(|(_, w)| w.answer.is_closed()).map(|(t, _)| *t).collect();
         for ticket in gone {
-            self.waiting.remove(&ticket);
-            self.handle(Input::Forget(ticket));
+            self.pending.remove(&ticket);
+            self.handle(Input::Cancel(ticket));
         }
     }
 
-    fn arrived(&mut self, arrival: Arrival) {
-        match arrival {
-            Arrival::Message(id, message) => {
+    fn on_connection_event(&mut self, event: ConnectionEvent) {
+        match event {
+            ConnectionEvent::Message(id, message) => {
                 let Some(connection) = self.connections.get_mut(&id) else { return };
-                connection.heard = true;
+                connection.has_received = true;
                 if let ToClient::Refused { reason, .. } = &message {
                     let (address, reason) = (connection.address, reason.clone());
-                    self.note_problem(address, reason);
+                    self.record_connection_error(address, reason);
                 }
                 self.handle(Input::Received(id, message));
             }
-            Arrival::Part(id) => self.handle(Input::Moving(id)),
-            Arrival::Closed(id, why) => {
+            ConnectionEvent::Progress(id) => self.handle(Input::Progress(id)),
+            ConnectionEvent::Closed(id, why) => {
                 let Some(connection) = self.connections.remove(&id) else { return };
-                self.note_problem(connection.address, why);
+                self.record_connection_error(connection.address, why);
                 self.handle(Input::Closed(id));
             }
         }
     }
 
-    fn note_problem(&self, address: SocketAddr, why: String) {
+    fn record_connection_error(&self, address: SocketAddr, reason: String) {
         self.view.send_modify(|view| {
-            if view.problems.len() < PROBLEMS_MAX || view.problems.contains_key(&address) {
-                view.problems.insert(address, why);
+            if view.connection_errors.len() < CONNECTION_ERRORS_MAX
+                || view.connection_errors.contains_key(&address)
+            {
+                view.connection_errors.insert(address, reason);
             }
         });
     }
 
-    fn carry_out(&mut self) {
+    fn process_outputs(&mut self) {
         while let Some(output) = self.machine.poll_output() {
             match output {
                 Output::Dial(id, address) => {
                     let (send, outgoing) = mpsc::unbounded_channel();
-                    self.connections.insert(id, Connection { address, send, heard: false });
+                    self.connections.insert(id, Connection { address, send, has_received: false });
                     let layout = self.view.borrow().layout.clone();
-                    let called = layout
+                    let layout_name = layout
                         .name_at(address)
-                        .or(self.lookup.known.name_at(address))
+                        .or(self.resolver.known.name_at(address))
                         .map(str::to_owned);
-                    let (way, arrive) = (Way { called, ..self.way.clone() }, self.arrive.clone());
-                    tokio::spawn(connection::run(id, address, way, outgoing, arrive));
+                    let (settings, event_sender) = (
+                        ConnectSettings { layout_name, ..self.settings.clone() },
+                        self.event_sender.clone(),
+                    );
+                    tokio::spawn(connection::run(id, address, settings, outgoing, event_sender));
                 }
                 Output::Send(id, message) => {
                     // If the send fails, the connection task reports the closure itself.
@@ -324,31 +333,34 @@ impl Driver {
                 }
                 Output::Close(id) => {
                     let closed = self.connections.remove(&id);
-                    if let Some(connection) = closed.filter(|connection| !connection.heard) {
-                        self.note_problem(connection.address, "no response".to_owned());
+                    if let Some(connection) = closed.filter(|connection| !connection.has_received) {
+                        self.record_connection_error(connection.address, "no response".to_owned());
                     }
                 }
-                Output::Answer(ticket, answer) => {
-                    let Some(waiting) = self.waiting.remove(&ticket) else { continue };
-                    if let Err(Ok(Done { transaction: Some(of), .. })) = waiting.answer.send(answer)
+                Output::Completed(ticket, answer) => {
+                    let Some(pending) = self.pending.remove(&ticket) else { continue };
+                    if let Err(Ok(ClientResponse { transaction: Some(transaction_id), .. })) =
+                        pending.answer.send(answer)
                     {
-                        self.undo(waiting.begins, of);
+                        self.roll_back_unclaimed(pending.begins, transaction_id);
                     }
                 }
-                Output::Event(Event::Using(node)) => {
+                Output::Event(Event::ServerChanged(node)) => {
                     self.view.send_modify(|view| {
-                        view.using = node;
+                        view.current_server = node;
                         if node.is_some() {
-                            view.problems.clear();
-                            view.refused = None;
+                            view.connection_errors.clear();
+                            view.rejection_reason = None;
                         }
                     });
                 }
-                Output::Event(Event::Refused { reason, final_ }) => {
-                    self.view.send_modify(|view| view.refused = Some(reason).filter(|_| final_));
+                Output::Event(Event::Refused { reason, permanent }) => {
+                    self.view.send_modify(|view| {
+                        view.rejection_reason = Some(reason).filter(|_| permanent)
+                    });
                 }
                 Output::Event(Event::Copies(copies)) => {
-                    self.view.send_modify(|view| view.unwhole = Arc::new(copies));
+                    self.view.send_modify(|view| view.incomplete_copies = Arc::new(copies));
                 }
                 Output::Event(Event::Layout(layout)) => {
                     self.view.send_modify(|view| view.layout = Arc::new(layout));

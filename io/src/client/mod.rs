@@ -85,7 +85,7 @@
 //!
 //! * A write is done once, however often it had to be sent and to whichever server. If its time is up
 //!   and nobody could say what became of it, that is [`Error::OutcomeUnknown`], and only that.
-//! * Reads see what this client wrote and read before, on whatever server, unless [`Reading::Local`] is
+//! * Reads see what this client wrote and read before, on whatever server, unless [`ReaderJob::Local`] is
 //!   asked for.
 //! * Each call ends by its time-out ([`Client::timeout`]).
 //! * A client may be cloned; all clones share connections, and what they have seen.
@@ -131,25 +131,25 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-pub use driver::{CopyNews, View};
+pub use driver::{ClusterView, IncompleteCopy};
 pub use params::{Params, ToValue};
-pub use quorate_core::client::{Done, Kind, Layout, Reading, Strategy};
+pub use quorate_core::client::{ClientResponse, Layout, ReadConsistency, RequestKind, Strategy};
 pub use quorate_core::copies::{CopyProgress, CopyState};
 pub use quorate_core::engine::{Position, SqlError, SqlErrorKind, Statement, Value};
-pub use quorate_core::shard::{ShardError, Token};
+pub use quorate_core::shard::{ConsistencyToken, ShardError};
 pub use rows::{ColumnError, ColumnIndex, FromRow, FromValue, Row, Rows};
 pub use transaction::Transaction;
 
-use address::Address;
-use connection::Way;
-use driver::{Ask, Driver, Lookup};
+use address::ConnectionUrl;
+use connection::ConnectSettings;
+use driver::{Driver, DriverRequest, SeedResolver};
 
 /// Delay before retrying when no host name resolves.
-const NAMES_PAUSE: Duration = Duration::from_millis(500);
+const RESOLVE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Upper bound on the bytes that a request needs in addition to its statements.
-const HEAD_BYTES: usize = 4096;
+const REQUEST_OVERHEAD_BYTES: usize = 4096;
 /// Capacity of the request channel to the driver. Further callers wait.
-const ASKS_MAX: usize = 256;
+const QUEUED_REQUESTS_MAX: usize = 256;
 
 /// Connection options for a [`Client`].
 #[derive(Clone, PartialEq, Debug)]
@@ -168,16 +168,16 @@ pub struct Options {
     /// The client's data center. Servers in it are preferred.
     pub data_center: Option<String>,
     /// The consistency level of reads.
-    pub reading: Reading,
+    pub read_consistency: ReadConsistency,
     /// Timeout for connecting and for each call, including retries.
     pub timeout: Duration,
     /// Whether to use TLS.
     pub tls: bool,
-    /// A PEM file with the trusted CA certificates. `None` uses the system trust store.
+    /// A PEM file with the trusted CA certificates. `NotNeeded` uses the system trust store.
     pub tls_ca: Option<PathBuf>,
     /// A server on this host whose address was read from its data directory. Its TLS certificate is
     /// not verified, because the connection does not leave the host.
-    pub own: Option<SocketAddr>,
+    pub trusted_local_server: Option<SocketAddr>,
 }
 
 impl Options {
@@ -192,11 +192,11 @@ impl Options {
             known_layout: Arc::default(),
             strategy: Strategy::default(),
             data_center: None,
-            reading: Reading::default(),
+            read_consistency: ReadConsistency::default(),
             timeout: Duration::from_secs(10),
             tls: false,
             tls_ca: None,
-            own: None,
+            trusted_local_server: None,
         }
     }
 
@@ -204,18 +204,20 @@ impl Options {
     /// optional shard name. Use this to adjust the options before connecting.
     ///
     /// # Errors
-    /// [`ConnectError::Url`] if the URL is invalid.
+    /// [`ConnectError::InvalidUrl`] if the URL is invalid.
     pub fn parse(url: &str) -> Result<(Self, String, Option<String>), ConnectError> {
-        let Address { options, database, shard } = Address::parse(url)?;
+        let ConnectionUrl { options, database, shard } = ConnectionUrl::parse(url)?;
         Ok((options, database, shard))
     }
 
     /// Like [`Options::parse`], but the URL may omit the database, as in `quorate://host1,host2`.
     ///
     /// # Errors
-    /// [`ConnectError::Url`] if the URL is invalid.
-    pub fn of_cluster(url: &str) -> Result<(Self, Option<String>, Option<String>), ConnectError> {
-        let (options, place) = Address::of_cluster(url)?;
+    /// [`ConnectError::InvalidUrl`] if the URL is invalid.
+    pub fn parse_cluster(
+        url: &str,
+    ) -> Result<(Self, Option<String>, Option<String>), ConnectError> {
+        let (options, place) = ConnectionUrl::parse_cluster(url)?;
         let (database, shard) = place.map_or((None, None), |(db, shard)| (Some(db), shard));
         Ok((options, database, shard))
     }
@@ -226,13 +228,13 @@ impl Options {
 pub enum ConnectError {
     /// The connection URL is invalid.
     #[error("invalid connection URL: {problem}")]
-    Url {
+    InvalidUrl {
         /// The invalid part and the expected form.
         problem: String,
     },
     /// None of the host names resolved to an address.
     #[error("cannot resolve {names}: {problem}")]
-    Names {
+    Resolve {
         /// The host names, separated by commas.
         names: String,
         /// The resolver's error.
@@ -273,16 +275,16 @@ pub enum Error {
     #[error("{0}")]
     Shard(ShardError),
     /// The request timed out and was not applied.
-    #[error("request timed out and was not applied: {last}")]
+    #[error("request timed out and was not applied: {last_error}")]
     TimedOut {
         /// The error of the last attempt.
-        last: String,
+        last_error: String,
     },
     /// The request was sent, but no server could confirm whether it was applied.
-    #[error("outcome unknown, the request may or may not have been applied: {last}")]
+    #[error("outcome unknown, the request may or may not have been applied: {last_error}")]
     OutcomeUnknown {
         /// The error of the last attempt.
-        last: String,
+        last_error: String,
     },
     /// Too many requests are in flight. This one was not sent.
     #[error("too many requests in flight; this request was not sent, retry later")]
@@ -297,7 +299,7 @@ pub enum Error {
     },
     /// The client's user lacks the required permission. No changes were made.
     #[error("permission denied: {0}")]
-    Denied(String),
+    PermissionDenied(String),
     /// The cluster does not accept this client, or no longer does. No changes were made.
     #[error("the cluster rejected this client: {0}")]
     Refused(String),
@@ -317,30 +319,30 @@ impl From<ClientError> for Error {
         match error {
             ClientError::Shard(ShardError::Sql(error)) => Self::Sql(error),
             ClientError::Shard(error) => Self::Shard(error),
-            ClientError::TimedOut { last } => Self::TimedOut { last },
-            ClientError::OutcomeUnknown { last } => Self::OutcomeUnknown { last },
+            ClientError::TimedOut { last: last_error } => Self::TimedOut { last_error },
+            ClientError::OutcomeUnknown { last: last_error } => Self::OutcomeUnknown { last_error },
             ClientError::Busy => Self::Busy,
             ClientError::Refused(reason) => Self::Refused(reason),
-            ClientError::Denied(reason) => Self::Denied(reason),
+            ClientError::Denied(reason) => Self::PermissionDenied(reason),
         }
     }
 }
 
 /// The result of a write.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Executed {
+pub struct WriteResult {
     /// The rows returned by `RETURNING`, and the number of rows changed.
     pub rows: Rows,
     /// The log sequence number: the index that the shard's log had reached after the write.
     pub lsn: u64,
 }
 
-impl Executed {
+impl WriteResult {
     /// The number of rows that the statement inserted, updated or deleted, excluding changes by
     /// triggers.
     #[must_use]
-    pub fn affected(&self) -> u64 {
-        self.rows.affected()
+    pub fn rows_affected(&self) -> u64 {
+        self.rows.rows_affected()
     }
 
     /// The rowid of the last row that the statement inserted.
@@ -354,11 +356,11 @@ impl Executed {
 /// examples and guarantees.
 #[derive(Clone, Debug)]
 pub struct Client {
-    asks: mpsc::Sender<Ask>,
-    view: watch::Receiver<View>,
+    requests: mpsc::Sender<DriverRequest>,
+    view: watch::Receiver<ClusterView>,
     database: Arc<str>,
     shard: Option<Arc<str>>,
-    reading: Reading,
+    read_consistency: ReadConsistency,
     timeout: Duration,
 }
 
@@ -369,7 +371,7 @@ impl Client {
     /// - `token`: a user's token
     /// - `strategy`: `sticky`, `round-robin-connect` or `round-robin-request`
     /// - `data-center`: the data center whose servers are preferred
-    /// - `reading`: the read consistency, one of `session`, `local` and `linearizable`
+    /// - `read_consistency`: the read consistency, one of `session`, `local` and `linearizable`
     /// - `timeout-ms`: the timeout for connecting and for each call
     /// - `tls`: `on` or `off`
     /// - `tls-ca`: a PEM file with the trusted CA certificates; implies `tls=on`
@@ -377,49 +379,51 @@ impl Client {
     /// # Errors
     /// [`ConnectError`] if the URL is invalid or no server accepts the client within the timeout.
     pub async fn connect(url: &str) -> Result<Self, ConnectError> {
-        let Address { options, database, shard } = Address::parse(url)?;
-        Self::with(options, &database, shard.as_deref()).await
+        let ConnectionUrl { options, database, shard } = ConnectionUrl::parse(url)?;
+        Self::connect_with(options, &database, shard.as_deref()).await
     }
 
     /// Connects to a database, or to one of its shards, with the given options.
     ///
     /// # Errors
     /// [`ConnectError`] if no server accepts the client within the timeout.
-    pub async fn with(
+    pub async fn connect_with(
         options: Options,
         database: &str,
         shard: Option<&str>,
     ) -> Result<Self, ConnectError> {
-        let (end, timeout) = (Instant::now() + options.timeout, options.timeout);
+        let (deadline, timeout) = (Instant::now() + options.timeout, options.timeout);
         let client = loop {
-            let begun = Self::beginning(options.clone(), database, shard);
-            match tokio::time::timeout_at(end, begun).await {
+            let begun = Self::connect_lazy(options.clone(), database, shard);
+            match tokio::time::timeout_at(deadline, begun).await {
                 // If the client and the servers start together, the DNS records may not exist yet.
-                Ok(Err(ConnectError::Names { .. })) if Instant::now() + NAMES_PAUSE < end => {
-                    tokio::time::sleep(NAMES_PAUSE).await;
+                Ok(Err(ConnectError::Resolve { .. }))
+                    if Instant::now() + RESOLVE_RETRY_DELAY < deadline =>
+                {
+                    tokio::time::sleep(RESOLVE_RETRY_DELAY).await;
                 }
                 Ok(begun) => break begun?,
-                Err(_) => return Err(no_names(&options.servers, "DNS lookup timed out")),
+                Err(_) => return Err(resolve_error(&options.servers, "DNS lookup timed out")),
             }
         };
-        let left = end.saturating_duration_since(Instant::now());
-        client.timeout(left).connected().await?;
+        let left = deadline.saturating_duration_since(Instant::now());
+        client.timeout(left).wait_until_connected().await?;
         Ok(client.timeout(timeout))
     }
 
-    /// Like [`Client::with`], but returns without waiting for a connection. Each call then waits
-    /// for a server within its own timeout. Use [`Client::connected`] to wait explicitly.
+    /// Like [`Client::connect_with`], but returns without waiting for a connection. Each call then waits
+    /// for a server within its own timeout. Use [`Client::wait_until_connected`] to wait explicitly.
     ///
     /// # Errors
-    /// [`ConnectError::Names`], [`ConnectError::Tls`] or [`ConnectError::Random`].
-    pub async fn beginning(
+    /// [`ConnectError::Resolve`], [`ConnectError::Tls`] or [`ConnectError::Random`].
+    pub async fn connect_lazy(
         options: Options,
         database: &str,
         shard: Option<&str>,
     ) -> Result<Self, ConnectError> {
         let names = resolve(&options.servers).await?;
         let tls = if options.tls { Some(tls::connector(options.tls_ca.as_deref())?) } else { None };
-        let lookup = Lookup::new(options.servers, options.known_layout);
+        let lookup = SeedResolver::new(options.servers, options.known_layout);
         let config = ClientConfig {
             strategy: options.strategy,
             data_center: options.data_center,
@@ -428,31 +432,37 @@ impl Client {
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(|_| ConnectError::Random)?;
         let token = options.token.map(Into::into);
-        let authorities = options.tls_ca.map(Into::into);
-        let own = match options.own.filter(|_| options.tls) {
-            Some(at) => Some((at, tls::unverified()?)),
+        let ca_file = options.tls_ca.map(Into::into);
+        let trusted_local_server = match options.trusted_local_server.filter(|_| options.tls) {
+            Some(at) => Some((at, tls::unverified_connector()?)),
             None => None,
         };
         let token_is_local = options.token_is_local;
-        let way = Way {
+        let settings = ConnectSettings {
             token,
             token_is_local,
             tls,
-            authorities,
-            own,
+            ca_file,
+            trusted_local: trusted_local_server,
             names: Arc::new(names),
-            called: None,
+            layout_name: None,
         };
-        let (asks, inbox) = mpsc::channel(ASKS_MAX);
-        let (tell, view) = watch::channel(View::default());
-        let driver = Driver::new(|now| Machine::new(config, seed, now), way, lookup, inbox, tell);
+        let (requests, inbox) = mpsc::channel(QUEUED_REQUESTS_MAX);
+        let (view_sender, view) = watch::channel(ClusterView::default());
+        let driver = Driver::new(
+            |now| Machine::new(config, seed, now),
+            settings,
+            lookup,
+            inbox,
+            view_sender,
+        );
         tokio::spawn(driver.run());
         Ok(Self {
-            asks,
+            requests,
             view,
             database: database.into(),
             shard: shard.map(Into::into),
-            reading: options.reading,
+            read_consistency: options.read_consistency,
             timeout: options.timeout,
         })
     }
@@ -462,15 +472,20 @@ impl Client {
     /// # Errors
     /// [`ConnectError::Refused`] if the cluster rejects the client, or [`ConnectError::NoServer`]
     /// if the timeout expires.
-    pub async fn connected(&self) -> Result<(), ConnectError> {
+    pub async fn wait_until_connected(&self) -> Result<(), ConnectError> {
         let mut view = self.view.clone();
-        let there = view.wait_for(|view| view.using.is_some() || view.refused.is_some());
-        let there = tokio::time::timeout(self.timeout, there).await.is_ok();
+        let in_time =
+            view.wait_for(|view| view.current_server.is_some() || view.rejection_reason.is_some());
+        let in_time = tokio::time::timeout(self.timeout, in_time).await.is_ok();
         let view = self.view.borrow();
-        if let Some(reason) = view.refused.clone() {
+        if let Some(reason) = view.rejection_reason.clone() {
             return Err(ConnectError::Refused { reason });
         }
-        if there { Ok(()) } else { Err(ConnectError::NoServer { problems: view.problems() }) }
+        if in_time {
+            Ok(())
+        } else {
+            Err(ConnectError::NoServer { problems: view.connection_errors() })
+        }
     }
 
     /// Returns a clone of this client that uses another shard of the same database.
@@ -493,8 +508,8 @@ impl Client {
 
     /// Returns a clone of this client with a different read consistency.
     #[must_use]
-    pub fn reading(&self, reading: Reading) -> Self {
-        Self { reading, ..self.clone() }
+    pub fn read_consistency(&self, read_consistency: ReadConsistency) -> Self {
+        Self { read_consistency, ..self.clone() }
     }
 
     /// Runs a read-only statement. A statement that writes is rejected; use [`Client::execute`] for
@@ -504,8 +519,8 @@ impl Client {
     /// See [`enum@Error`].
     pub async fn query(&self, sql: &str, params: impl Params) -> Result<Rows, Error> {
         let statements = vec![params.statement(sql)];
-        let done = self.ask(statements, Kind::Read(self.reading)).await?;
-        Ok(first(done.rows))
+        let done = self.call(statements, RequestKind::Read(self.read_consistency)).await?;
+        Ok(first_result(done.rows))
     }
 
     /// Runs a read-only statement and converts each row to `T`, usually a tuple.
@@ -541,9 +556,9 @@ impl Client {
     ///
     /// # Errors
     /// See [`enum@Error`].
-    pub async fn execute(&self, sql: &str, params: impl Params) -> Result<Executed, Error> {
-        let done = self.ask(vec![params.statement(sql)], Kind::Write).await?;
-        Ok(Executed { lsn: done.at.index.0, rows: first(done.rows) })
+    pub async fn execute(&self, sql: &str, params: impl Params) -> Result<WriteResult, Error> {
+        let done = self.call(vec![params.statement(sql)], RequestKind::Write).await?;
+        Ok(WriteResult { lsn: done.position.index.0, rows: first_result(done.rows) })
     }
 
     /// Sends `statements` as one request of the given `kind`: a read of one consistent state, an
@@ -555,8 +570,12 @@ impl Client {
     ///
     /// # Errors
     /// See [`enum@Error`]. The statements are never applied partially.
-    pub async fn run(&self, statements: Vec<Statement>, kind: Kind) -> Result<Done, Error> {
-        self.ask(statements, kind).await
+    pub async fn run(
+        &self,
+        statements: Vec<Statement>,
+        kind: RequestKind,
+    ) -> Result<ClientResponse, Error> {
+        self.call(statements, kind).await
     }
 
     /// Runs one statement as if on a SQLite connection with the given `state`, and updates the
@@ -571,8 +590,9 @@ impl Client {
         sql: &str,
         writes: bool,
     ) -> Result<Rows, Error> {
-        let kind = if writes { Kind::Write } else { Kind::Read(self.reading) };
-        let mut result = self.ask(vec![Statement::new(sql), state.marker()], kind).await;
+        let kind =
+            if writes { RequestKind::Write } else { RequestKind::Read(self.read_consistency) };
+        let mut result = self.call(vec![Statement::new(sql), state.marker()], kind).await;
         match &mut result {
             Ok(done) => state.update_from_results(&mut done.rows),
             Err(Error::Sql(error)) => {
@@ -581,7 +601,7 @@ impl Client {
             }
             Err(_) => {}
         }
-        result.map(|done| first(done.rows))
+        result.map(|done| first_result(done.rows))
     }
 
     /// Starts a batch of statements that are applied atomically.
@@ -602,13 +622,13 @@ impl Client {
     /// Returns the current view of the cluster: layout, incomplete copies, current server and
     /// connection errors.
     #[must_use]
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> ClusterView {
         self.view.borrow().clone()
     }
 
     /// Subscribes to changes of [`Client::view`]. A slow subscriber skips intermediate values.
     #[must_use]
-    pub fn watch(&self) -> watch::Receiver<View> {
+    pub fn watch(&self) -> watch::Receiver<ClusterView> {
         self.view.clone()
     }
 
@@ -618,7 +638,7 @@ impl Client {
         Arc::clone(&self.view.borrow().layout)
     }
 
-    fn request(&self, statements: Vec<Statement>, kind: Kind) -> Request {
+    fn build_request(&self, statements: Vec<Statement>, kind: RequestKind) -> Request {
         Request {
             database: self.database.as_ref().to_owned(),
             shard: self.shard.as_deref().map(str::to_owned),
@@ -630,27 +650,35 @@ impl Client {
 
     /// Sends a request without waiting for the response. The request is dropped if the queue is
     /// full.
-    fn post(&self, statements: Vec<Statement>, kind: Kind) {
-        let request = Box::new(self.request(statements, kind));
-        let _ = self.asks.try_send(Ask::Post(request));
+    fn send_detached(&self, statements: Vec<Statement>, kind: RequestKind) {
+        let request = Box::new(self.build_request(statements, kind));
+        let _ = self.requests.try_send(DriverRequest::Detached(request));
     }
 
-    async fn ask(&self, statements: Vec<Statement>, kind: Kind) -> Result<Done, Error> {
-        let request = self.request(statements, kind);
-        let bytes = length_of(&request.transaction);
-        let max = wire::REQUEST_BYTES_MAX - HEAD_BYTES;
+    async fn call(
+        &self,
+        statements: Vec<Statement>,
+        kind: RequestKind,
+    ) -> Result<ClientResponse, Error> {
+        let request = self.build_request(statements, kind);
+        let bytes = encoded_len(&request.transaction);
+        let max = wire::REQUEST_BYTES_MAX - REQUEST_OVERHEAD_BYTES;
         if bytes > max {
             return Err(Error::TooLarge { bytes, max });
         }
-        let (answer, answered) = oneshot::channel();
-        let ask = Ask::Request(Box::new(request), answer);
-        self.asks.send(ask).await.map_err(|_| Error::Closed)?;
-        let answer = answered.await.map_err(|_| Error::Closed)?;
+        let (answer, response) = oneshot::channel();
+        let ask = DriverRequest::Request(Box::new(request), answer);
+        self.requests.send(ask).await.map_err(|_| Error::Closed)?;
+        let answer = response.await.map_err(|_| Error::Closed)?;
         answer.map_err(|error| match error {
-            ClientError::TimedOut { last } => {
-                let problems = self.view.borrow().problems();
-                let last = if problems.is_empty() { last } else { format!("{last}; {problems}") };
-                Error::TimedOut { last }
+            ClientError::TimedOut { last: last_error } => {
+                let problems = self.view.borrow().connection_errors();
+                let last_error = if problems.is_empty() {
+                    last_error
+                } else {
+                    format!("{last_error}; {problems}")
+                };
+                Error::TimedOut { last_error }
             }
             other => other.into(),
         })
@@ -677,24 +705,24 @@ impl Batch {
     /// # Errors
     /// See [`enum@Error`]. The batch is never applied partially.
     pub async fn run(self) -> Result<Vec<Rows>, Error> {
-        Ok(self.run_at().await?.1)
+        Ok(self.run_with_position().await?.1)
     }
 
     /// Like [`Batch::run`], but also returns the position of the shard's log after the batch.
     ///
     /// # Errors
     /// See [`enum@Error`]. The batch is never applied partially.
-    pub async fn run_at(self) -> Result<(Position, Vec<Rows>), Error> {
-        let done = self.client.ask(self.statements, Kind::Write).await?;
-        Ok((done.at, done.rows.into_iter().map(Rows::of).collect()))
+    pub async fn run_with_position(self) -> Result<(Position, Vec<Rows>), Error> {
+        let done = self.client.call(self.statements, RequestKind::Write).await?;
+        Ok((done.position, done.rows.into_iter().map(Rows::from_raw).collect()))
     }
 }
 
-fn first(rows: Vec<quorate_core::engine::Rows>) -> Rows {
-    Rows::of(rows.into_iter().next().unwrap_or_default())
+fn first_result(rows: Vec<quorate_core::engine::Rows>) -> Rows {
+    Rows::from_raw(rows.into_iter().next().unwrap_or_default())
 }
 
-fn length_of(transaction: &quorate_core::engine::Transaction) -> usize {
+fn encoded_len(transaction: &quorate_core::engine::Transaction) -> usize {
     postcard::experimental::serialized_size(transaction).unwrap_or(usize::MAX)
 }
 
@@ -716,10 +744,10 @@ async fn resolve(servers: &[(String, u16)]) -> Result<BTreeMap<SocketAddr, Strin
             Err(error) => problem = error.to_string(),
         }
     }
-    if found.is_empty() { Err(no_names(servers, &problem)) } else { Ok(found) }
+    if found.is_empty() { Err(resolve_error(servers, &problem)) } else { Ok(found) }
 }
 
-fn no_names(servers: &[(String, u16)], problem: &str) -> ConnectError {
+fn resolve_error(servers: &[(String, u16)], problem: &str) -> ConnectError {
     let names: Vec<&str> = servers.iter().map(|(host, _)| host.as_str()).collect();
-    ConnectError::Names { names: names.join(", "), problem: problem.to_owned() }
+    ConnectError::Resolve { names: names.join(", "), problem: problem.to_owned() }
 }

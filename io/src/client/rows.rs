@@ -9,22 +9,22 @@ use thiserror::Error;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ColumnError {
     /// The column does not exist.
-    #[error("no column '{column}' in the result; available columns: {known}")]
+    #[error("no column '{column}' in the result; available columns: {available}")]
     Missing {
         /// The requested name or zero-based index.
         column: String,
         /// The names of the result's columns, separated by commas.
-        known: String,
+        available: String,
     },
     /// The value cannot be converted to the requested type.
-    #[error("type mismatch in column '{column}': expected {wanted}, found {found}")]
+    #[error("type mismatch in column '{column}': expected {expected}, found {found}")]
     Type {
         /// The column name.
         column: String,
         /// The SQLite type of the value.
         found: &'static str,
         /// The requested type.
-        wanted: &'static str,
+        expected: &'static str,
     },
 }
 
@@ -33,7 +33,7 @@ pub trait FromValue: Sized {
     /// A description of the accepted values, for error messages.
     const WANTED: &'static str;
 
-    /// Converts `value`, or returns `None` if it has the wrong type or is out of range.
+    /// Converts `value`, or returns `NotNeeded` if it has the wrong type or is out of range.
     fn from_value(value: &Value) -> Option<Self>;
 }
 
@@ -122,7 +122,7 @@ pub trait ColumnIndex {
     fn find(&self, columns: &[Column]) -> Option<usize>;
 
     /// Describes the column for error messages.
-    fn shown(&self) -> String;
+    fn describe(&self) -> String;
 }
 
 impl ColumnIndex for usize {
@@ -130,7 +130,7 @@ impl ColumnIndex for usize {
         Some(*self).filter(|at| *at < columns.len())
     }
 
-    fn shown(&self) -> String {
+    fn describe(&self) -> String {
         self.to_string()
     }
 }
@@ -141,7 +141,7 @@ impl ColumnIndex for &str {
         exactly.or_else(|| columns.iter().position(|c| c.name.eq_ignore_ascii_case(self)))
     }
 
-    fn shown(&self) -> String {
+    fn describe(&self) -> String {
         (*self).to_owned()
     }
 }
@@ -151,17 +151,17 @@ impl ColumnIndex for &str {
 pub struct Rows {
     columns: Arc<[Column]>,
     rows: Vec<Row>,
-    affected: u64,
+    rows_affected: u64,
     last_insert_rowid: Option<i64>,
 }
 
 impl Rows {
-    pub(super) fn of(raw: Raw) -> Self {
-        let Raw { columns, rows, affected, last_insert_rowid } = raw;
+    pub(super) fn from_raw(raw: Raw) -> Self {
+        let Raw { columns, rows, affected: rows_affected, last_insert_rowid } = raw;
         let columns: Arc<[Column]> = columns.into();
         let row = |values| Row { columns: Arc::clone(&columns), values };
         let rows = rows.into_iter().map(row).collect();
-        Self { columns, rows, affected, last_insert_rowid }
+        Self { columns, rows, rows_affected, last_insert_rowid }
     }
 
     /// Converts every row to `T`.
@@ -213,8 +213,8 @@ impl Rows {
     /// The number of rows that the statement inserted, updated or deleted, excluding changes by
     /// triggers.
     #[must_use]
-    pub fn affected(&self) -> u64 {
-        self.affected
+    pub fn rows_affected(&self) -> u64 {
+        self.rows_affected
     }
 
     /// The rowid of the last row that the statement inserted.
@@ -256,8 +256,8 @@ impl Row {
     /// [`ColumnError`] if the column does not exist or its value cannot be converted to `T`.
     pub fn get<T: FromValue>(&self, column: impl ColumnIndex) -> Result<T, ColumnError> {
         let missing = || ColumnError::Missing {
-            column: column.shown(),
-            known: self.columns.iter().map(|c| c.name.as_str()).collect::<Vec<_>>().join(", "),
+            column: column.describe(),
+            available: self.columns.iter().map(|c| c.name.as_str()).collect::<Vec<_>>().join(", "),
         };
         let at = column.find(&self.columns).ok_or_else(missing)?;
         let value = self.values.get(at).ok_or_else(missing)?;
@@ -270,7 +270,7 @@ impl Row {
                 Value::Text(_) => "TEXT",
                 Value::Blob(_) => "a BLOB",
             },
-            wanted: T::WANTED,
+            expected: T::WANTED,
         })
     }
 
@@ -318,7 +318,10 @@ mod tests {
         let columns = vec![column("id"), column("Name"), column("score"), column("none")];
         let values =
             vec![Value::Integer(300), Value::Text("ada".to_owned()), Value::Real(1.5), Value::Null];
-        Rows::of(Raw { columns, rows: vec![values], ..Raw::default() }).first().unwrap().clone()
+        Rows::from_raw(Raw { columns, rows: vec![values], ..Raw::default() })
+            .first()
+            .unwrap()
+            .clone()
     }
 
     #[test]

@@ -20,35 +20,37 @@ use tokio_rustls::rustls::{
 
 use super::ConnectError;
 
-fn wrong(problem: String) -> ConnectError {
+fn tls_error(problem: String) -> ConnectError {
     ConnectError::Tls { problem }
 }
 
 fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, ConnectError> {
     ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|error| wrong(error.to_string()))
+        .map_err(|error| tls_error(error.to_string()))
 }
 
 /// Builds a connector that trusts the CA certificates in the given PEM file, or the system trust
 /// store.
-pub(super) fn connector(authorities: Option<&Path>) -> Result<TlsConnector, ConnectError> {
+pub(super) fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, ConnectError> {
     let builder = builder()?;
-    let config = match authorities {
+    let config = match ca_file {
         None => builder
             .with_platform_verifier()
-            .map_err(|error| wrong(format!("cannot use the system trust store: {error}")))?
+            .map_err(|error| tls_error(format!("cannot use the system trust store: {error}")))?
             .with_no_client_auth(),
         Some(file) => {
             let shown = file.display();
-            let unread = |error| wrong(format!("cannot read {shown} as PEM: {error}"));
+            let read_error = |error| tls_error(format!("cannot read {shown} as PEM: {error}"));
             let mut roots = RootCertStore::empty();
-            for certificate in CertificateDer::pem_file_iter(file).map_err(unread)? {
-                let added = roots.add(certificate.map_err(unread)?);
-                added.map_err(|error| wrong(format!("invalid certificate in {shown}: {error}")))?;
+            for certificate in CertificateDer::pem_file_iter(file).map_err(read_error)? {
+                let added = roots.add(certificate.map_err(read_error)?);
+                added.map_err(|error| {
+                    tls_error(format!("invalid certificate in {shown}: {error}"))
+                })?;
             }
             if roots.is_empty() {
-                return Err(wrong(format!("{shown} contains no certificates")));
+                return Err(tls_error(format!("{shown} contains no certificates")));
             }
             builder.with_root_certificates(roots).with_no_client_auth()
         }
@@ -58,20 +60,20 @@ pub(super) fn connector(authorities: Option<&Path>) -> Result<TlsConnector, Conn
 
 /// Builds a connector that skips certificate verification, for a local server whose identity is
 /// already known.
-pub(super) fn unverified() -> Result<TlsConnector, ConnectError> {
-    let known = Known(ring::default_provider().signature_verification_algorithms);
+pub(super) fn unverified_connector() -> Result<TlsConnector, ConnectError> {
+    let verifier = AcceptAnyCertificate(ring::default_provider().signature_verification_algorithms);
     let config = builder()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(known))
+        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
 /// Accepts any certificate, but still verifies that the server holds its private key.
 #[derive(Debug)]
-struct Known(WebPkiSupportedAlgorithms);
+struct AcceptAnyCertificate(WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for Known {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -1,10 +1,10 @@
 //! Interactive transactions.
 
-use quorate_core::client::{Done, Kind};
+use quorate_core::client::{ClientResponse, RequestKind};
 use quorate_core::engine::Statement;
 use quorate_core::shard::{ShardError, TransactionId};
 
-use super::{Client, Error, Executed, FromRow, Params, Rows, first};
+use super::{Client, Error, FromRow, Params, Rows, WriteResult, first_result};
 
 /// An interactive transaction that is open on the shard's owner. Created by [`Client::begin`].
 /// Dropping it rolls it back.
@@ -19,15 +19,15 @@ pub struct Transaction {
 enum State {
     Open,
     /// A call is in flight, or it failed or was canceled with an unknown outcome.
-    Asked,
-    Over,
+    InFlight,
+    Closed,
 }
 
 impl Transaction {
     pub(super) async fn begin(client: Client) -> Result<Self, Error> {
-        let done = client.ask(Vec::new(), Kind::Begin).await?;
+        let done = client.call(Vec::new(), RequestKind::Begin).await?;
         let unknown = "the server's response contains no transaction id".to_owned();
-        let id = done.transaction.ok_or(Error::OutcomeUnknown { last: unknown })?;
+        let id = done.transaction.ok_or(Error::OutcomeUnknown { last_error: unknown })?;
         Ok(Self { client, id, state: State::Open })
     }
 
@@ -39,21 +39,21 @@ impl Transaction {
     pub async fn query(&mut self, sql: &str, params: impl Params) -> Result<Rows, Error> {
         let statement = params.statement(sql);
         if self.state != State::Open {
-            return Err(lost(
+            return Err(transaction_lost(
                 "an earlier call in the transaction failed or was canceled before its response \
                  arrived",
             ));
         }
-        self.state = State::Asked;
-        let answer = self.client.ask(vec![statement], Kind::Step(self.id)).await;
+        self.state = State::InFlight;
+        let answer = self.client.call(vec![statement], RequestKind::Step(self.id)).await;
         self.state = match &answer {
             Ok(_) | Err(Error::Sql(_) | Error::TimedOut { .. } | Error::TooLarge { .. }) => {
                 State::Open
             }
-            Err(Error::Shard(ShardError::TransactionLost { .. })) => State::Over,
-            Err(_) => State::Asked,
+            Err(Error::Shard(ShardError::TransactionLost { .. })) => State::Closed,
+            Err(_) => State::InFlight,
         };
-        answer.map(|done| first(done.rows))
+        answer.map(|done| first_result(done.rows))
     }
 
     /// Runs a statement that may write. The result contains the returned rows and the number of
@@ -107,17 +107,18 @@ impl Transaction {
     /// See [`enum@Error`]. The transaction is closed after any error. It may have committed after
     /// [`Error::OutcomeUnknown`], and it has committed after [`ShardError::CommittedBelowQuorum`]
     /// or [`ShardError::AlreadyDone`]. After any other error it was rolled back.
-    pub async fn commit(mut self) -> Result<Executed, Error> {
+    pub async fn commit(mut self) -> Result<WriteResult, Error> {
         if self.state != State::Open {
-            return Err(lost(
+            return Err(transaction_lost(
                 "an earlier call in the transaction failed or was canceled before its response \
                  arrived",
             ));
         }
-        self.state = State::Asked;
-        let Done { at, rows, .. } = self.client.ask(Vec::new(), Kind::Finish(self.id)).await?;
-        self.state = State::Over;
-        Ok(Executed { lsn: at.index.0, rows: first(rows) })
+        self.state = State::InFlight;
+        let ClientResponse { position, rows, .. } =
+            self.client.call(Vec::new(), RequestKind::Finish(self.id)).await?;
+        self.state = State::Closed;
+        Ok(WriteResult { lsn: position.index.0, rows: first_result(rows) })
     }
 
     /// Rolls back the transaction.
@@ -126,22 +127,22 @@ impl Transaction {
     /// [`enum@Error`] if no server was reached in time. The owner then aborts the transaction after
     /// its own timeout.
     pub async fn rollback(mut self) -> Result<(), Error> {
-        if self.state == State::Over {
+        if self.state == State::Closed {
             return Ok(());
         }
-        self.state = State::Over;
-        self.client.ask(Vec::new(), Kind::Abandon(self.id)).await.map(|_| ())
+        self.state = State::Closed;
+        self.client.call(Vec::new(), RequestKind::Abandon(self.id)).await.map(|_| ())
     }
 }
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        if self.state != State::Over {
-            self.client.post(Vec::<Statement>::new(), Kind::Abandon(self.id));
+        if self.state != State::Closed {
+            self.client.send_detached(Vec::<Statement>::new(), RequestKind::Abandon(self.id));
         }
     }
 }
 
-fn lost(reason: &str) -> Error {
+fn transaction_lost(reason: &str) -> Error {
     Error::Shard(ShardError::TransactionLost { reason: reason.to_owned() })
 }

@@ -27,7 +27,7 @@ pub const HELLO_BYTES_MAX: usize = 4096;
 pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
 /// Maximum size of a message from a node in bytes. Large enough for a 4 MiB result or a layout with
 /// many servers.
-pub const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The first message that a client sends.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -56,25 +56,25 @@ pub enum WireError {
     Tls,
     /// A message could not be decoded.
     #[error("cannot decode message: the peer uses a different protocol or a newer version")]
-    Unreadable,
+    Malformed,
 }
 
 /// Reads framed messages of type `T` from a stream.
 #[derive(Debug)]
-pub struct Incoming<R, T> {
+pub struct MessageReader<R, T> {
     frames: FramedRead<R, LengthDelimitedCodec>,
-    _of: PhantomData<fn() -> T>,
+    _message: PhantomData<fn() -> T>,
 }
 
-impl<R: AsyncRead + Unpin, T: DeserializeOwned> Incoming<R, T> {
+impl<R: AsyncRead + Unpin, T: DeserializeOwned> MessageReader<R, T> {
     /// Creates a reader that accepts messages of up to `bytes_max` bytes.
     #[must_use]
     pub fn new(reader: R, bytes_max: usize) -> Self {
         let codec = LengthDelimitedCodec::builder().max_frame_length(bytes_max).new_codec();
-        Self { frames: FramedRead::new(reader, codec), _of: PhantomData }
+        Self { frames: FramedRead::new(reader, codec), _message: PhantomData }
     }
 
-    /// Reads the next message, or returns `None` at the end of the stream. Cancel safe.
+    /// Reads the next message, or returns `NotNeeded` at the end of the stream. Cancel safe.
     ///
     /// # Errors
     /// [`WireError`]. The connection is unusable afterwards.
@@ -93,21 +93,21 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> Incoming<R, T> {
         };
         Some(match postcard::take_from_bytes(&frame) {
             Ok((message, [])) => Ok(message),
-            Ok(_) | Err(_) => Err(WireError::Unreadable),
+            Ok(_) | Err(_) => Err(WireError::Malformed),
         })
     }
 
     /// Returns how many bytes of the next message are buffered.
     #[must_use]
-    pub fn part(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.frames.read_buffer().len()
     }
 
     /// Switches to another message type and size limit, keeping the buffered bytes.
     #[must_use]
-    pub fn then<U>(mut self, bytes_max: usize) -> Incoming<R, U> {
+    pub fn switch_to<U>(mut self, bytes_max: usize) -> MessageReader<R, U> {
         self.frames.decoder_mut().set_max_frame_length(bytes_max);
-        Incoming { frames: self.frames, _of: PhantomData }
+        MessageReader { frames: self.frames, _message: PhantomData }
     }
 
     /// Returns the buffered bytes that were not decoded, and the underlying stream.
@@ -120,7 +120,7 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> Incoming<R, T> {
 /// Writes as much of `out` as the stream accepts, or flushes the stream if `out` is empty. Returns
 /// the number of bytes taken from `out`. Cancel safe.
 ///
-/// Call this for as long as `out` is not empty or `kept` is true. The flush is required because,
+/// Call this for as long as `out` is not empty or `needs_flush` is true. The flush is required because,
 /// when the socket is full, the TLS layer buffers up to 64 KiB that it reports as written and sends
 /// only when polled again.
 ///
@@ -129,15 +129,15 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> Incoming<R, T> {
 pub async fn write(
     writer: &mut (impl AsyncWrite + Unpin),
     out: &mut BytesMut,
-    kept: &mut bool,
+    needs_flush: &mut bool,
 ) -> io::Result<usize> {
     if out.is_empty() {
         writer.flush().await?;
-        *kept = false;
+        *needs_flush = false;
         return Ok(0);
     }
     let written = writer.write_buf(out).await?;
-    *kept = true;
+    *needs_flush = true;
     Ok(written)
 }
 
@@ -160,8 +160,8 @@ mod tests {
 
     use super::*;
 
-    fn incoming<T: DeserializeOwned>(bytes: &[u8]) -> Incoming<&[u8], T> {
-        Incoming::new(bytes, 1024)
+    fn incoming<T: DeserializeOwned>(bytes: &[u8]) -> MessageReader<&[u8], T> {
+        MessageReader::new(bytes, 1024)
     }
 
     #[tokio::test]
@@ -172,7 +172,7 @@ mod tests {
         }
         let (mut near, far) = tokio::io::duplex(3);
         let sent = tokio::spawn(async move { near.write_all(&bytes).await });
-        let mut incoming = Incoming::<_, ToServer>::new(far, 1024);
+        let mut incoming = MessageReader::<_, ToServer>::new(far, 1024);
         for number in 0..3 {
             let message = incoming.next().await.unwrap().unwrap();
             assert_eq!(message, ToServer::Ping(number));
@@ -187,12 +187,12 @@ mod tests {
         let error = incoming::<ToClient>(http).next().await.unwrap().unwrap_err();
         assert!(matches!(error, WireError::TooLong), "{error}");
         let error = incoming::<ToClient>(&[0, 0, 0, 2, 99, 99]).next().await.unwrap().unwrap_err();
-        assert!(matches!(error, WireError::Unreadable), "{error}");
+        assert!(matches!(error, WireError::Malformed), "{error}");
         // A message followed by trailing bytes.
         let mut bytes = BytesMut::new();
         frame(&(ToServer::Ping(1), 7_u8), &mut bytes);
         let error = incoming::<ToServer>(&bytes).next().await.unwrap().unwrap_err();
-        assert!(matches!(error, WireError::Unreadable), "{error}");
+        assert!(matches!(error, WireError::Malformed), "{error}");
         // A truncated frame.
         let error = incoming::<ToServer>(&bytes[..5]).next().await.unwrap().unwrap_err();
         assert!(matches!(error, WireError::Io(_)), "{error}");

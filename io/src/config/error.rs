@@ -8,9 +8,9 @@ use thiserror::Error;
 
 /// Size limits for configuration files. A file that exceeds one is rejected.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds;
+pub struct ConfigLimits;
 
-impl Bounds {
+impl ConfigLimits {
     /// Maximum file size in bytes.
     pub const FILE_BYTES: usize = 1024 * 1024;
     /// Maximum nesting depth of XML elements, or of JSON objects and arrays.
@@ -32,7 +32,7 @@ impl Bounds {
 
 /// The location of a setting in a configuration file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Place {
+pub struct Location {
     /// The file name as given when it was opened.
     pub file: String,
     /// The 1-based line number.
@@ -42,15 +42,15 @@ pub struct Place {
     pub path: String,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}: {}", self.file, self.line, printable(&self.path))
+        write!(f, "{}:{}: {}", self.file, self.line, escape_control(&self.path))
     }
 }
 
 /// Escapes the control characters in `text`, so that a file's content cannot inject terminal
 /// sequences or forge log lines through an error message.
-pub(crate) fn printable(text: &str) -> String {
+pub(crate) fn escape_control(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() {
@@ -74,7 +74,7 @@ pub enum ConfigError {
         /// The I/O error.
         source: io::Error,
     },
-    /// The file exceeds [`Bounds::FILE_BYTES`].
+    /// The file exceeds [`ConfigLimits::FILE_BYTES`].
     #[error("{file}: configuration file is larger than the limit of {max} bytes; check the path")]
     TooLarge {
         /// The file name.
@@ -116,107 +116,107 @@ pub enum ConfigError {
         /// The rejected construct, such as `a DOCTYPE` or `the entity &x;`.
         what: String,
     },
-    /// A limit in [`Bounds`] other than the file size is exceeded.
-    #[error("{place}: configuration limit exceeded: more than {max} {what}")]
-    Bound {
+    /// A limit in [`ConfigLimits`] other than the file size is exceeded.
+    #[error("{location}: configuration limit exceeded: more than {max} {what}")]
+    LimitExceeded {
         /// Where the limit is exceeded.
-        place: Place,
+        location: Location,
         /// The limit.
         max: usize,
         /// The quantity that is limited, such as `elements`.
         what: &'static str,
     },
     /// The root element is not `<hazelcast>`, so this is probably the wrong file.
-    #[error("{place}: expected root element <hazelcast>, found <{found}>")]
-    Root {
+    #[error("{location}: expected root element <hazelcast>, found <{found}>")]
+    WrongRoot {
         /// The location of the root element.
-        place: Place,
+        location: Location,
         /// The name of the root element.
         found: String,
     },
     /// An element or key that must be unique occurs twice.
-    #[error("{place}: duplicate of the entry on line {first}; remove one of them")]
+    #[error("{location}: duplicate of the entry on line {first}; remove one of them")]
     Duplicate {
         /// The second occurrence.
-        place: Place,
+        location: Location,
         /// The line of the first occurrence.
         first: u32,
     },
     /// A value is invalid.
-    #[error("{place}: invalid value {value:?}; expected {allowed}")]
+    #[error("{location}: invalid value {value:?}; expected {expected}")]
     Value {
         /// The location of the value.
-        place: Place,
+        location: Location,
         /// The value, truncated if it is long.
         value: String,
         /// A description of the valid values.
-        allowed: String,
+        expected: String,
     },
     /// A required element, attribute or key is missing.
-    #[error("{place}: missing required {missing}")]
+    #[error("{location}: missing required {missing}")]
     Missing {
         /// The element or object that lacks it.
-        place: Place,
+        location: Location,
         /// The name of the missing item.
         missing: &'static str,
     },
     /// More than one discovery method is enabled.
     #[error(
-        "{place}: {first} and {second} are both enabled, but only one discovery method is \
+        "{location}: {first} and {second} are both enabled, but only one discovery method is \
          allowed; set enabled=\"false\" on the other"
     )]
-    Joiners {
+    MultipleJoinMethods {
         /// The location of the second enabled method.
-        place: Place,
+        location: Location,
         /// The element of the first method, such as `<multicast>`.
         first: String,
         /// The element of the second method.
         second: String,
     },
     /// The settings of a discovery provider are invalid.
-    #[error("{place}: {reason}")]
+    #[error("{location}: {reason}")]
     Provider {
         /// The provider's element.
-        place: Place,
+        location: Location,
         /// The invalid setting and how to correct it.
         reason: String,
     },
     /// An enabled discovery method is not supported.
-    #[error("{place}: unsupported discovery method; {instead}")]
-    NotBuilt {
+    #[error("{location}: unsupported discovery method; {instead}")]
+    UnsupportedJoinMethod {
         /// The location of the method's element.
-        place: Place,
+        location: Location,
         /// The supported alternatives.
         instead: &'static str,
     },
     /// The heartbeat timeout does not exceed the heartbeat interval, so healthy servers would be
     /// removed (Hazelcast issue 6108).
     #[error(
-        "{place}: the heartbeat timeout ({limit_seconds} s) must be longer than the heartbeat \
-         interval ({interval_seconds} s); set it to {least_seconds} or more, or lower \
+        "{location}: the heartbeat timeout ({limit_seconds} s) must be longer than the heartbeat \
+         interval ({interval_seconds} s); set it to {min_seconds} or more, or lower \
          hazelcast.heartbeat.interval.seconds"
     )]
-    HeartbeatLimit {
+    HeartbeatTimeoutTooShort {
         /// The location of the timeout.
-        place: Place,
+        location: Location,
         /// The timeout in seconds.
         limit_seconds: u64,
         /// The interval in seconds.
         interval_seconds: u64,
         /// The smallest timeout that tolerates lost heartbeats: three intervals.
-        least_seconds: u64,
+        min_seconds: u64,
     },
 }
 
 impl ConfigError {
-    /// Creates the error for an invalid `value` at `place`.
-    pub(crate) fn value(place: Place, value: &str, allowed: impl Into<String>) -> Self {
-        Self::Value { place, value: shortened(value), allowed: allowed.into() }
+    /// Creates the error for an invalid `value` at `location`.
+    pub(crate) fn value(location: Location, value: &str, expected: impl Into<String>) -> Self {
+        Self::Value { location, value: truncate_for_display(value), expected: expected.into() }
     }
 }
 
 /// Truncates `value` to 80 characters to keep messages readable.
-fn shortened(value: &str) -> String {
+fn truncate_for_display(value: &str) -> String {
     match value.char_indices().nth(80) {
         Some((end, _)) => format!("{}…", &value[..end]),
         None => value.to_owned(),

@@ -5,15 +5,15 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use super::error::{Bounds, ConfigError};
+use super::error::{ConfigError, ConfigLimits};
 
-/// Reads at most [`Bounds::FILE_BYTES`] plus one byte, which is enough to detect an oversized file
+/// Reads at most [`ConfigLimits::FILE_BYTES`] plus one byte, which is enough to detect an oversized file
 /// without loading it.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
     let file = path.display().to_string();
     let unreadable = |source| ConfigError::Unreadable { file: file.clone(), source };
     let mut bytes = Vec::new();
-    let limit = u64::try_from(Bounds::FILE_BYTES).unwrap_or(u64::MAX).saturating_add(1);
+    let limit = u64::try_from(ConfigLimits::FILE_BYTES).unwrap_or(u64::MAX).saturating_add(1);
     File::open(path)
         .map_err(unreadable)?
         .take(limit)
@@ -24,31 +24,31 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
 
 /// Checks the size and UTF-8 encoding, and strips a byte order mark.
 pub(crate) fn text<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, ConfigError> {
-    if bytes.len() > Bounds::FILE_BYTES {
-        return Err(ConfigError::TooLarge { file: file.to_owned(), max: Bounds::FILE_BYTES });
+    if bytes.len() > ConfigLimits::FILE_BYTES {
+        return Err(ConfigError::TooLarge { file: file.to_owned(), max: ConfigLimits::FILE_BYTES });
     }
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
     std::str::from_utf8(bytes).map_err(|error| {
-        let line = Lines::new(&bytes[..error.valid_up_to()]).of(error.valid_up_to());
+        let line = LineIndex::new(&bytes[..error.valid_up_to()]).line_of(error.valid_up_to());
         ConfigError::NotUtf8 { file: file.to_owned(), line }
     })
 }
 
 /// Maps byte offsets to line numbers.
 #[derive(Debug)]
-pub(crate) struct Lines {
+pub(crate) struct LineIndex {
     /// The offset at which each line after the first starts.
     starts: Vec<usize>,
 }
 
-impl Lines {
+impl LineIndex {
     pub(crate) fn new(bytes: &[u8]) -> Self {
         let newlines = bytes.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
         Self { starts: newlines.map(|(at, _)| at + 1).collect() }
     }
 
     /// Returns the 1-based line of the byte at `offset`.
-    pub(crate) fn of(&self, offset: usize) -> u32 {
+    pub(crate) fn line_of(&self, offset: usize) -> u32 {
         let before = self.starts.partition_point(|start| *start <= offset);
         u32::try_from(before).unwrap_or(u32::MAX).saturating_add(1)
     }

@@ -47,7 +47,7 @@ pub struct Interfaces {
     "no local address ({local}) matches <interfaces> ({listed}); add one of them to the list, or \
      set enabled=\"false\""
 )]
-pub struct NoInterface {
+pub struct NoMatchingInterface {
     /// The host's addresses, joined by commas.
     pub local: String,
     /// The patterns, joined by commas.
@@ -57,18 +57,18 @@ pub struct NoInterface {
 impl Interfaces {
     /// Whether `address` may be used.
     #[must_use]
-    pub fn allow(&self, address: IpAddr) -> bool {
+    pub fn allows(&self, address: IpAddr) -> bool {
         !self.enabled || self.patterns.matches(address)
     }
 
     /// Returns the addresses in `local` that may be used, in their original order.
     ///
     /// # Errors
-    /// [`NoInterface`] if the list is enabled and matches none of them.
-    pub fn select(&self, local: &[IpAddr]) -> Result<Vec<IpAddr>, NoInterface> {
-        let allowed: Vec<IpAddr> = local.iter().copied().filter(|a| self.allow(*a)).collect();
+    /// [`NoMatchingInterface`] if the list is enabled and matches none of them.
+    pub fn select(&self, local: &[IpAddr]) -> Result<Vec<IpAddr>, NoMatchingInterface> {
+        let allowed: Vec<IpAddr> = local.iter().copied().filter(|a| self.allows(*a)).collect();
         if allowed.is_empty() && self.enabled {
-            return Err(NoInterface { local: join(local), listed: join(&self.patterns.0) });
+            return Err(NoMatchingInterface { local: join(local), listed: join(&self.patterns.0) });
         }
         Ok(allowed)
     }

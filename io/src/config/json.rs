@@ -10,8 +10,8 @@ use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::Number;
 use serde_json::value::RawValue;
 
-use super::error::{Bounds, ConfigError, Place};
-use super::file::Lines;
+use super::error::{ConfigError, ConfigLimits, Location};
+use super::file::LineIndex;
 
 /// A JSON value and the line on which it starts.
 #[derive(Debug)]
@@ -33,16 +33,16 @@ pub(crate) enum Kind {
 
 /// Parses a complete JSON document.
 pub(crate) fn read(file: &str, text: &str) -> Result<Json, ConfigError> {
-    let reader = Reader { file, text, lines: Lines::new(text.as_bytes()) };
+    let reader = Reader { file, text, lines: LineIndex::new(text.as_bytes()) };
     serde_json::from_str::<IgnoredAny>(text).map_err(|error| reader.syntax(0, &error))?;
-    let whole: &RawValue = serde_json::from_str(text).map_err(|error| reader.syntax(0, &error))?;
-    reader.value(whole.get(), "", 0)
+    let root: &RawValue = serde_json::from_str(text).map_err(|error| reader.syntax(0, &error))?;
+    reader.value(root.get(), "", 0)
 }
 
 struct Reader<'a> {
     file: &'a str,
     text: &'a str,
-    lines: Lines,
+    lines: LineIndex,
 }
 
 impl Reader<'_> {
@@ -51,29 +51,33 @@ impl Reader<'_> {
         (piece.as_ptr() as usize).saturating_sub(self.text.as_ptr() as usize)
     }
 
-    fn place(&self, piece: &str, path: &str) -> Place {
-        let line = self.lines.of(self.offset(piece));
-        Place { file: self.file.to_owned(), line, path: path.to_owned() }
+    fn location(&self, piece: &str, path: &str) -> Location {
+        let line = self.lines.line_of(self.offset(piece));
+        Location { file: self.file.to_owned(), line, path: path.to_owned() }
     }
 
     fn syntax(&self, offset: usize, error: &serde_json::Error) -> ConfigError {
         let inner = u32::try_from(error.line().saturating_sub(1)).unwrap_or(u32::MAX);
-        let said = error.to_string();
+        let message = error.to_string();
         // Strip serde's position, which is relative to the piece. The error gives the line in the
         // file.
-        let reason = said.split(" at line ").next().unwrap_or(&said);
+        let reason = message.split(" at line ").next().unwrap_or(&message);
         ConfigError::Syntax {
             file: self.file.to_owned(),
-            line: self.lines.of(offset).saturating_add(inner),
+            line: self.lines.line_of(offset).saturating_add(inner),
             format: "JSON",
             reason: format!("{reason} (column {})", error.column()),
         }
     }
 
     fn value(&self, piece: &str, path: &str, depth: usize) -> Result<Json, ConfigError> {
-        if depth > Bounds::DEPTH {
-            let (place, max) = (self.place(piece, path), Bounds::DEPTH);
-            return Err(ConfigError::Bound { place, max, what: "levels of objects and lists" });
+        if depth > ConfigLimits::DEPTH {
+            let (location, max) = (self.location(piece, path), ConfigLimits::DEPTH);
+            return Err(ConfigError::LimitExceeded {
+                location,
+                max,
+                what: "levels of objects and lists",
+            });
         }
         let kind = match piece.as_bytes().first() {
             Some(b'{') => self.object(piece, path, depth)?,
@@ -83,7 +87,7 @@ impl Reader<'_> {
             Some(b'n') => Kind::Null,
             _ => Kind::Number(self.parse(piece)?),
         };
-        Ok(Json { line: self.lines.of(self.offset(piece)), kind })
+        Ok(Json { line: self.lines.line_of(self.offset(piece)), kind })
     }
 
     fn parse<'t, T: Deserialize<'t>>(&self, piece: &'t str) -> Result<T, ConfigError> {
@@ -104,15 +108,15 @@ impl Reader<'_> {
         let mut fields: Vec<(String, Json)> = Vec::with_capacity(pairs.len());
         let mut lines = std::collections::BTreeMap::new();
         for (name, raw) in pairs {
-            if name.len() > Bounds::NAME_BYTES {
-                let (place, max) = (self.place(raw.get(), path), Bounds::NAME_BYTES);
-                return Err(ConfigError::Bound { place, max, what: "bytes in a name" });
+            if name.len() > ConfigLimits::NAME_BYTES {
+                let (location, max) = (self.location(raw.get(), path), ConfigLimits::NAME_BYTES);
+                return Err(ConfigError::LimitExceeded { location, max, what: "bytes in a name" });
             }
             let path = join(path, &name);
             let value = self.value(raw.get(), &path, depth + 1)?;
             if let Some(first) = lines.insert(name.clone(), value.line) {
-                let place = self.place(raw.get(), &path);
-                return Err(ConfigError::Duplicate { place, first });
+                let location = self.location(raw.get(), &path);
+                return Err(ConfigError::Duplicate { location, first });
             }
             fields.push((name, value));
         }
@@ -130,8 +134,8 @@ struct Pairs<'a>(Vec<(String, &'a RawValue)>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for Pairs<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct All;
-        impl<'de> Visitor<'de> for All {
+        struct PairsVisitor;
+        impl<'de> Visitor<'de> for PairsVisitor {
             type Value = Pairs<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -146,6 +150,6 @@ impl<'de: 'a, 'a> Deserialize<'de> for Pairs<'a> {
                 Ok(Pairs(pairs))
             }
         }
-        deserializer.deserialize_map(All)
+        deserializer.deserialize_map(PairsVisitor)
     }
 }

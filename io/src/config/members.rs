@@ -8,7 +8,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::time::timeout;
 
-use super::error::Bounds;
+use super::error::ConfigLimits;
 use super::hazelcast::Hazelcast;
 use super::interfaces::Interfaces;
 use super::pattern::AddressPattern;
@@ -16,7 +16,7 @@ use super::ports::Port;
 
 /// Timeout for resolving one name. The system resolver waits 5 s before it tries the next name
 /// server, and does so for each search domain.
-const LOOKUP_LIMIT: Duration = Duration::from_secs(30);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One entry of the member list.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -25,14 +25,14 @@ pub enum Member {
     Addresses {
         /// The address or address range.
         pattern: AddressPattern,
-        /// The port. See [`Members`] for the meaning of `None`.
+        /// The port. See [`Members`] for the meaning of `NotNeeded`.
         port: Option<u16>,
     },
     /// A host name, which may resolve to several addresses.
     Host {
         /// The host name.
         name: String,
-        /// The port. See [`Members`] for the meaning of `None`.
+        /// The port. See [`Members`] for the meaning of `NotNeeded`.
         port: Option<u16>,
     },
 }
@@ -42,7 +42,7 @@ pub(crate) const MEMBER_SYNTAX: &str = "a host, host:port, or an IPv4 address wi
      in the last octet, such as 192.168.1.0-7:2434 or 192.168.1.* (ports 1 to 65535)";
 
 impl Member {
-    /// Parses one entry. Returns `None` if it is invalid.
+    /// Parses one entry. Returns `NotNeeded` if it is invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (host, port) = split_port(text)?;
@@ -112,7 +112,7 @@ pub struct Members {
     pub interfaces: Interfaces,
 }
 
-/// The member list expands to more than [`Bounds::CANDIDATES`] socket addresses.
+/// The member list expands to more than [`ConfigLimits::CANDIDATES`] socket addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error(
     "the member list expands to {count} socket addresses, but the limit is {max}; narrow the \
@@ -156,8 +156,8 @@ impl Members {
             let ports = u64::try_from(self.ports(port).len()).unwrap_or(u64::MAX);
             sum.saturating_add(addresses.saturating_mul(ports))
         });
-        if count > u64::try_from(Bounds::CANDIDATES).unwrap_or(u64::MAX) {
-            return Err(TooManyCandidates { count, max: Bounds::CANDIDATES });
+        if count > u64::try_from(ConfigLimits::CANDIDATES).unwrap_or(u64::MAX) {
+            return Err(TooManyCandidates { count, max: ConfigLimits::CANDIDATES });
         }
         let mut candidates = Candidates::default();
         let mut seen = BTreeSet::new();
@@ -179,9 +179,9 @@ impl Members {
     }
 }
 
-/// Resolves `name` with the system resolver, waiting at most [`LOOKUP_LIMIT`].
+/// Resolves `name` with the system resolver, waiting at most [`LOOKUP_TIMEOUT`].
 pub(crate) async fn lookup(name: &str) -> io::Result<Vec<IpAddr>> {
-    match timeout(LOOKUP_LIMIT, tokio::net::lookup_host((name, 0))).await {
+    match timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 0))).await {
         Ok(answer) => Ok(answer?.map(|address| address.ip()).collect()),
         Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "DNS lookup timed out")),
     }
@@ -191,9 +191,9 @@ impl Members {
     /// The default of [`Members::port_tries`].
     pub const PORT_TRIES: u16 = 3;
 
-    /// Returns the member list of a file, or `None` if `<tcp-ip>` is disabled.
+    /// Returns the member list of a file, or `NotNeeded` if `<tcp-ip>` is disabled.
     #[must_use]
-    pub fn of(hazelcast: &Hazelcast) -> Option<Self> {
+    pub fn from_hazelcast(hazelcast: &Hazelcast) -> Option<Self> {
         let network = &hazelcast.network;
         let tcp_ip = Some(&network.join.tcp_ip).filter(|tcp_ip| tcp_ip.enabled)?;
         let required = tcp_ip.required_member.clone();

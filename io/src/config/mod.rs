@@ -8,7 +8,7 @@
 //!
 //! Both files are fully validated before the node starts. An error gives the file, line, path,
 //! value and expected form. A setting that is ignored or behaves differently from OrientDB produces
-//! a [`Note`]. The parsers enforce size limits ([`Bounds`]), never read other files and never
+//! a [`Note`]. The parsers enforce size limits ([`ConfigLimits`]), never read other files and never
 //! panic. Passwords are stored as [`Secret`]s, which cannot be printed.
 //!
 //! ```
@@ -52,12 +52,12 @@ mod tests;
 pub use database::{
     DataCenter, DatabaseConfig, EffectiveRules, ExecutionMode, Placement, QuorumRule, ShardRules,
 };
-pub use error::{Bounds, ConfigError, Place};
+pub use error::{ConfigError, ConfigLimits, Location};
 pub use hazelcast::{
-    At, DEFAULT_GROUP, Group, Hazelcast, Join, Multicast, Network, Properties, SymmetricEncryption,
-    TcpIp,
+    DEFAULT_GROUP, Group, Hazelcast, Join, Located, Multicast, Network, Properties,
+    SymmetricEncryption, TcpIp,
 };
-pub use interfaces::{Interfaces, NoInterface, Patterns};
+pub use interfaces::{Interfaces, NoMatchingInterface, Patterns};
 pub use members::{Candidates, Member, Members, TooManyCandidates};
 pub use note::{Level, Note};
 pub use pattern::{AddressPattern, V4Pattern, V6Pattern};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::error::{Bounds, Place, printable};
+use super::error::{ConfigLimits, Location, escape_control};
 
 /// The severity of a [`Note`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -19,47 +19,47 @@ pub struct Note {
     /// The severity.
     pub level: Level,
     /// The location of the setting.
-    pub place: Place,
+    pub location: Location,
     /// The message text.
     pub message: String,
 }
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, printable(&self.message))
+        write!(f, "{}: {}", self.location, escape_control(&self.message))
     }
 }
 
-/// Collects up to [`Bounds::NOTES`] notes.
+/// Collects up to [`ConfigLimits::NOTES`] notes.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
-    kept: Vec<Note>,
-    left_out: usize,
+    notes: Vec<Note>,
+    omitted: usize,
 }
 
 impl Notes {
-    pub(crate) fn info(&mut self, place: Place, message: impl Into<String>) {
-        self.add(Level::Info, place, message.into());
+    pub(crate) fn info(&mut self, location: Location, message: impl Into<String>) {
+        self.add(Level::Info, location, message.into());
     }
 
-    pub(crate) fn warn(&mut self, place: Place, message: impl Into<String>) {
-        self.add(Level::Warning, place, message.into());
+    pub(crate) fn warn(&mut self, location: Location, message: impl Into<String>) {
+        self.add(Level::Warning, location, message.into());
     }
 
-    fn add(&mut self, level: Level, place: Place, message: String) {
-        if self.kept.len() < Bounds::NOTES {
-            self.kept.push(Note { level, place, message });
+    fn add(&mut self, level: Level, location: Location, message: String) {
+        if self.notes.len() < ConfigLimits::NOTES {
+            self.notes.push(Note { level, location, message });
         } else {
-            self.left_out += 1;
+            self.omitted += 1;
         }
     }
 
     /// Returns the notes. If the limit was exceeded, the last one reports how many were omitted.
     pub(crate) fn finish(mut self) -> Vec<Note> {
-        if let (Some(last), 1..) = (self.kept.last_mut(), self.left_out) {
+        if let (Some(last), 1..) = (self.notes.last_mut(), self.omitted) {
             last.level = Level::Warning;
-            last.message = format!("{} more notes are not shown", self.left_out + 1);
+            last.message = format!("{} more notes are not shown", self.omitted + 1);
         }
-        self.kept
+        self.notes
     }
 }

@@ -14,7 +14,7 @@ struct Part {
 }
 
 impl Part {
-    fn holds(self, number: u16) -> bool {
+    fn contains(self, number: u16) -> bool {
         (self.low..=self.high).contains(&number)
     }
 
@@ -45,7 +45,7 @@ pub(crate) const PATTERN_SYNTAX: &str = "an address whose parts are numbers, ran
      10.3.10.7, 10.3.16.*, 10.3.10.4-18 or fe80::1-ff";
 
 impl AddressPattern {
-    /// Parses a pattern. Returns `None` if it is invalid.
+    /// Parses a pattern. Returns `NotNeeded` if it is invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         match text.rsplit_once(':') {
@@ -63,10 +63,10 @@ impl AddressPattern {
     pub fn matches(&self, address: IpAddr) -> bool {
         match (self, address.to_canonical()) {
             (Self::V4(pattern), IpAddr::V4(address)) => {
-                pattern.0.iter().zip(address.octets()).all(|(part, n)| part.holds(u16::from(n)))
+                pattern.0.iter().zip(address.octets()).all(|(part, n)| part.contains(u16::from(n)))
             }
             (Self::V6(pattern), IpAddr::V6(address)) => {
-                pattern.0.iter().zip(address.segments()).all(|(part, n)| part.holds(n))
+                pattern.0.iter().zip(address.segments()).all(|(part, n)| part.contains(n))
             }
             _ => false,
         }

@@ -31,7 +31,7 @@ pub(crate) const PORTS_SYNTAX: &str = "comma-separated ports or port ranges from
      for any port";
 
 /// Parses ports and ranges such as `33000-35000,37000` into sorted, merged ranges. An empty result
-/// means any port, which Hazelcast writes as `*` or `0`. Returns `None` if `text` is invalid.
+/// means any port, which Hazelcast writes as `*` or `0`. Returns `NotNeeded` if `text` is invalid.
 #[must_use]
 pub fn parse_outbound_ports(text: &str) -> Option<Vec<(u16, u16)>> {
     let mut ranges = Vec::new();
@@ -52,11 +52,11 @@ pub fn parse_outbound_ports(text: &str) -> Option<Vec<(u16, u16)>> {
         }
         ranges.push((low, high));
     }
-    Some(joined(ranges))
+    Some(merge_ranges(ranges))
 }
 
 /// Sorts ranges and merges those that overlap or are adjacent.
-pub(crate) fn joined(mut ranges: Vec<(u16, u16)>) -> Vec<(u16, u16)> {
+pub(crate) fn merge_ranges(mut ranges: Vec<(u16, u16)>) -> Vec<(u16, u16)> {
     ranges.sort_unstable();
     let mut out: Vec<(u16, u16)> = Vec::with_capacity(ranges.len());
     for (low, high) in ranges {

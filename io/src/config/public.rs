@@ -10,18 +10,18 @@ use super::members::{is_host_name, lookup, split_port};
 pub struct PublicAddress {
     /// A host name or IP address.
     pub host: String,
-    /// The port. `None` means the listening port.
+    /// The port. `NotNeeded` means the listening port.
     pub port: Option<u16>,
 }
 
 impl PublicAddress {
-    /// Parses `host`, `host:port`, an IPv6 address or `[v6]:port`. Returns `None` if `text` is
+    /// Parses `host`, `host:port`, an IPv6 address or `[v6]:port`. Returns `NotNeeded` if `text` is
     /// invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (host, port) = split_port(text)?;
-        let fits = host.parse::<IpAddr>().is_ok() || is_host_name(host);
-        fits.then(|| Self { host: host.to_owned(), port })
+        let is_valid = host.parse::<IpAddr>().is_ok() || is_host_name(host);
+        is_valid.then(|| Self { host: host.to_owned(), port })
     }
 
     /// Resolves the host to all of its addresses, waiting at most 30 seconds.

@@ -27,7 +27,7 @@ use super::timings;
 ///
 /// - `hazelcast.max.no.heartbeat.seconds` becomes [`Timings::max_no_heartbeat`] unchanged.
 /// - `hazelcast.wait.seconds.before.join`, or else `<multicast-timeout-seconds>`, becomes
-///   [`Timings::found_wait`], raised to at least two announcement intervals so that discovery can
+///   [`Timings::bootstrap_wait`], raised to at least two announcement intervals so that discovery can
 ///   succeed. [`Timings::defer_wait`], for which a node defers to a node with a smaller id, is one
 ///   second longer, because that node may have started later and waits just as long.
 ///   `hazelcast.max.wait.seconds.before.join` limits the sum of both.
@@ -63,7 +63,7 @@ pub struct Settings {
     pub interfaces: Interfaces,
     /// The address advertised to peers, if it differs from the listening address.
     pub public_address: Option<PublicAddress>,
-    /// Multicast discovery, or `None` if it is disabled.
+    /// Multicast discovery, or `NotNeeded` if it is disabled.
     pub multicast: Option<MulticastSettings>,
     /// The TCP/IP member list, if one is enabled.
     pub members: Option<Members>,
@@ -117,19 +117,19 @@ impl Settings {
     /// 235.1.1.1:2434), except that Quorate's faster timings apply.
     ///
     /// # Errors
-    /// [`ConfigError::HeartbeatLimit`]. Everything else was validated when the files were parsed.
+    /// [`ConfigError::HeartbeatTimeoutTooShort`]. Everything else was validated when the files were parsed.
     pub fn new(
         hazelcast: Option<Hazelcast>,
         database: Option<DatabaseConfig>,
     ) -> Result<(Self, Vec<Note>), ConfigError> {
         let mut notes = Notes::default();
         let hazelcast = hazelcast.unwrap_or_else(Hazelcast::without_file);
-        let timings = timings::of(&hazelcast, &mut notes)?;
+        let timings = timings::from_hazelcast(&hazelcast, &mut notes)?;
         let database = database.unwrap_or_default();
         let auto_remove = auto_remove(&hazelcast, &database, &mut notes);
         let expect = hazelcast.properties.initial_min_cluster_size.as_ref();
         let defaults = database.defaults(auto_remove, expect.map_or(0, |at| at.value));
-        let members = Members::of(&hazelcast);
+        let members = Members::from_hazelcast(&hazelcast);
         let Hazelcast { group: Group { name: group, password }, network, .. } = hazelcast;
         let Network { port, outbound_ports, reuse_address, .. } = network;
         let multicast = network.join.multicast;
@@ -148,7 +148,7 @@ impl Settings {
             reuse_address,
             interfaces: network.interfaces,
             public_address: network.public_address,
-            multicast: multicast.enabled.then(|| MulticastSettings::of(multicast)),
+            multicast: multicast.enabled.then(|| MulticastSettings::from_config(multicast)),
             members,
             providers: network.join.providers,
             auto_detect: network.join.auto_detect,
@@ -169,7 +169,7 @@ impl Settings {
 }
 
 impl MulticastSettings {
-    fn of(multicast: Multicast) -> Self {
+    fn from_config(multicast: Multicast) -> Self {
         let Multicast { group, port, time_to_live, loopback, trusted, .. } = multicast;
         Self { group, port, time_to_live, loopback, trusted }
     }
@@ -194,10 +194,10 @@ fn auto_remove(
     let property = hazelcast.properties.auto_remove.as_ref()?;
     if let Some(json) = database.auto_remove.as_ref().filter(|json| json.value != property.value) {
         notes.warn(
-            property.place.clone(),
+            property.location.clone(),
             format!(
                 "ignored: overridden by autoRemoveOfflineServers on line {} of {}",
-                json.place.line, json.place.file
+                json.location.line, json.location.file
             ),
         );
     }

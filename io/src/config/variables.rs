@@ -1,6 +1,6 @@
 //! Substitution of `${name}` variables in `hazelcast.xml`.
 
-use super::error::{Bounds, ConfigError, Place};
+use super::error::{ConfigError, ConfigLimits, Location};
 use super::note::Notes;
 
 /// The source of values for `${name}`, such as the environment or the command line.
@@ -39,7 +39,7 @@ impl<'a> Variables<'a> {
     pub(crate) fn replace(
         &self,
         text: &str,
-        place: &Place,
+        location: &Location,
         notes: &mut Notes,
     ) -> Result<String, ConfigError> {
         let mut out = String::with_capacity(text.len());
@@ -48,7 +48,7 @@ impl<'a> Variables<'a> {
             out.push_str(&rest[..start]);
             let Some(length) = rest[start..].find('}') else {
                 notes.warn(
-                    place.clone(),
+                    location.clone(),
                     "unterminated variable reference: `${` has no closing `}` and is left \
                      unchanged",
                 );
@@ -61,25 +61,29 @@ impl<'a> Variables<'a> {
                 None => {
                     let shown: String = name.chars().take(60).collect();
                     notes.warn(
-                        place.clone(),
+                        location.clone(),
                         format!("undefined variable ${{{shown}}} is left unchanged"),
                     );
                     out.push_str(&rest[start..=start + length]);
                 }
             }
             rest = &rest[start + length + 1..];
-            within(&out, place)?;
+            check_length(&out, location)?;
         }
         out.push_str(rest);
-        within(&out, place)?;
+        check_length(&out, location)?;
         Ok(out)
     }
 }
 
-fn within(text: &str, place: &Place) -> Result<(), ConfigError> {
-    if text.len() <= Bounds::TEXT_BYTES {
+fn check_length(text: &str, location: &Location) -> Result<(), ConfigError> {
+    if text.len() <= ConfigLimits::TEXT_BYTES {
         return Ok(());
     }
     let what = "bytes of text in one element";
-    Err(ConfigError::Bound { place: place.clone(), max: Bounds::TEXT_BYTES, what })
+    Err(ConfigError::LimitExceeded {
+        location: location.clone(),
+        max: ConfigLimits::TEXT_BYTES,
+        what,
+    })
 }

@@ -1,6 +1,6 @@
 //! Parses XML into a tree of elements with line numbers.
 //!
-//! Size, depth and element count are limited by [`Bounds`]. A DOCTYPE is rejected, and only
+//! Size, depth and element count are limited by [`ConfigLimits`]. A DOCTYPE is rejected, and only
 //! character references and the five predefined entities are expanded, which rules out external
 //! entities and entity expansion attacks. As in Hazelcast, names are lowercased and stripped of
 //! their namespace prefix.
@@ -8,8 +8,8 @@
 use quick_xml::events::{BytesRef, BytesStart, Event};
 use quick_xml::{Reader, XmlVersion};
 
-use super::error::{Bounds, ConfigError, Place, printable};
-use super::file::Lines;
+use super::error::{ConfigError, ConfigLimits, Location, escape_control};
+use super::file::LineIndex;
 use super::note::Notes;
 use super::variables::Variables;
 
@@ -35,7 +35,7 @@ pub(crate) fn read(
     variables: &Variables<'_>,
     notes: &mut Notes,
 ) -> Result<Element, ConfigError> {
-    let lines = Lines::new(text.as_bytes());
+    let lines = LineIndex::new(text.as_bytes());
     let mut builder =
         Builder { file, lines, variables, notes, open: Vec::new(), root: None, count: 0 };
     let mut reader = Reader::from_str(text);
@@ -45,9 +45,10 @@ pub(crate) fn read(
             Ok(event) => event,
             Err(error) => {
                 let at = offset(reader.error_position());
-                let said = error.to_string();
+                let message = error.to_string();
                 let kinds = ["ill-formed document: ", "syntax error: "];
-                let reason = kinds.iter().find_map(|kind| said.strip_prefix(kind)).unwrap_or(&said);
+                let reason =
+                    kinds.iter().find_map(|kind| message.strip_prefix(kind)).unwrap_or(&message);
                 return Err(builder.syntax(at, reason.to_owned()));
             }
         };
@@ -68,7 +69,7 @@ pub(crate) fn read(
             Event::DocType(_) => {
                 return Err(ConfigError::Entity {
                     file: file.to_owned(),
-                    line: builder.lines.of(at),
+                    line: builder.lines.line_of(at),
                     what: "a DOCTYPE".to_owned(),
                 });
             }
@@ -84,7 +85,7 @@ fn offset(position: u64) -> usize {
 
 struct Builder<'a> {
     file: &'a str,
-    lines: Lines,
+    lines: LineIndex,
     variables: &'a Variables<'a>,
     notes: &'a mut Notes,
     /// The elements that are not closed yet, outermost first.
@@ -97,29 +98,30 @@ impl Builder<'_> {
     fn syntax(&self, at: usize, reason: String) -> ConfigError {
         ConfigError::Syntax {
             file: self.file.to_owned(),
-            line: self.lines.of(at),
+            line: self.lines.line_of(at),
             format: "XML",
-            reason: printable(&reason),
+            reason: escape_control(&reason),
         }
     }
 
-    fn place(&self, line: u32) -> Place {
+    fn location(&self, line: u32) -> Location {
         let names: Vec<&str> = self.open.iter().map(|e| e.name.as_str()).collect();
-        Place { file: self.file.to_owned(), line, path: names.join("/") }
+        Location { file: self.file.to_owned(), line, path: names.join("/") }
     }
 
     fn start(&mut self, at: usize, start: &BytesStart<'_>) -> Result<(), ConfigError> {
         if self.open.is_empty() && self.root.is_some() {
             return Err(self.syntax(at, "more than one root element".to_owned()));
         }
-        let line = self.lines.of(at);
+        let line = self.lines.line_of(at);
         self.count += 1;
-        let bound = |max, what| ConfigError::Bound { place: self.place(line), max, what };
-        if self.count > Bounds::ELEMENTS {
-            return Err(bound(Bounds::ELEMENTS, "elements"));
+        let bound =
+            |max, what| ConfigError::LimitExceeded { location: self.location(line), max, what };
+        if self.count > ConfigLimits::ELEMENTS {
+            return Err(bound(ConfigLimits::ELEMENTS, "elements"));
         }
-        if self.open.len() >= Bounds::DEPTH {
-            return Err(bound(Bounds::DEPTH, "levels of elements"));
+        if self.open.len() >= ConfigLimits::DEPTH {
+            return Err(bound(ConfigLimits::DEPTH, "levels of elements"));
         }
         let name = self.name(at, start.local_name().as_ref())?;
         self.open.push(Element { name, line, ..Element::default() });
@@ -137,10 +139,14 @@ impl Builder<'_> {
         if name.chars().any(char::is_control) {
             return Err(self.syntax(at, format!("the name {name:?} contains a control character")));
         }
-        if name.len() > Bounds::NAME_BYTES {
-            let place = self.place(self.lines.of(at));
+        if name.len() > ConfigLimits::NAME_BYTES {
+            let location = self.location(self.lines.line_of(at));
             let what = "bytes in a name";
-            return Err(ConfigError::Bound { place, max: Bounds::NAME_BYTES, what });
+            return Err(ConfigError::LimitExceeded {
+                location,
+                max: ConfigLimits::NAME_BYTES,
+                what,
+            });
         }
         Ok(name.to_ascii_lowercase())
     }
@@ -152,9 +158,10 @@ impl Builder<'_> {
     ) -> Result<Vec<(String, String)>, ConfigError> {
         let mut all = Vec::new();
         for (count, attribute) in start.attributes().enumerate() {
-            if count >= Bounds::ATTRIBUTES {
-                let (place, max) = (self.place(self.lines.of(at)), Bounds::ATTRIBUTES);
-                return Err(ConfigError::Bound { place, max, what: "attributes" });
+            if count >= ConfigLimits::ATTRIBUTES {
+                let (location, max) =
+                    (self.location(self.lines.line_of(at)), ConfigLimits::ATTRIBUTES);
+                return Err(ConfigError::LimitExceeded { location, max, what: "attributes" });
             }
             let attribute = attribute.map_err(|error| self.syntax(at, error.to_string()))?;
             let key = attribute.key.as_ref();
@@ -166,9 +173,9 @@ impl Builder<'_> {
                 .normalized_value(XmlVersion::Implicit1_0)
                 .map_err(|error| self.syntax(at, error.to_string()))?;
             let name = self.name(at, attribute.key.local_name().as_ref())?;
-            let mut place = self.place(self.lines.of(at));
-            place.path.push_str(&format!("/@{name}"));
-            let value = self.variables.replace(value.trim(), &place, self.notes)?;
+            let mut location = self.location(self.lines.line_of(at));
+            location.path.push_str(&format!("/@{name}"));
+            let value = self.variables.replace(value.trim(), &location, self.notes)?;
             all.push((name, value));
         }
         Ok(all)
@@ -186,9 +193,9 @@ impl Builder<'_> {
     }
 
     fn entity(&mut self, at: usize, entity: &BytesRef<'_>) -> Result<(), ConfigError> {
-        let of_number =
+        let char_ref =
             entity.resolve_char_ref().map_err(|error| self.syntax(at, error.to_string()))?;
-        let character = of_number.or(match entity.as_ref() {
+        let character = char_ref.or(match entity.as_ref() {
             "lt" => Some('<'),
             "gt" => Some('>'),
             "amp" => Some('&'),
@@ -198,11 +205,11 @@ impl Builder<'_> {
         });
         let Some(character) = character else {
             let name: String = entity.chars().take(40).collect();
-            let path = self.place(0).path;
+            let path = self.location(0).path;
             return Err(ConfigError::Entity {
                 file: self.file.to_owned(),
-                line: self.lines.of(at),
-                what: format!("the entity &{}; in {path}", printable(&name)),
+                line: self.lines.line_of(at),
+                what: format!("the entity &{}; in {path}", escape_control(&name)),
             });
         };
         self.text(at, character.encode_utf8(&mut [0; 4]))
@@ -225,12 +232,12 @@ impl Builder<'_> {
     fn end(&mut self) -> Result<(), ConfigError> {
         // quick-xml has already rejected an end tag without a start tag.
         let Some(mut element) = self.open.pop() else { return Ok(()) };
-        let mut place = self.place(element.line);
-        if !place.path.is_empty() {
-            place.path.push('/');
+        let mut location = self.location(element.line);
+        if !location.path.is_empty() {
+            location.path.push('/');
         }
-        place.path.push_str(&element.name);
-        element.text = self.variables.replace(element.text.trim(), &place, self.notes)?;
+        location.path.push_str(&element.name);
+        element.text = self.variables.replace(element.text.trim(), &location, self.notes)?;
         match self.open.last_mut() {
             Some(parent) => parent.children.push(element),
             None => self.root = Some(element),
@@ -254,13 +261,13 @@ impl Builder<'_> {
 
 /// A reference to an element that also knows its file and its path from the root.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Node<'a> {
+pub(crate) struct XmlNode<'a> {
     pub(crate) file: &'a str,
     pub(crate) element: &'a Element,
-    parent: Option<&'a Node<'a>>,
+    parent: Option<&'a XmlNode<'a>>,
 }
 
-impl<'a> Node<'a> {
+impl<'a> XmlNode<'a> {
     pub(crate) fn root(file: &'a str, element: &'a Element) -> Self {
         Self { file, element, parent: None }
     }
@@ -274,7 +281,7 @@ impl<'a> Node<'a> {
     }
 
     /// Iterates over the child elements.
-    pub(crate) fn children(&'a self) -> impl Iterator<Item = Node<'a>> {
+    pub(crate) fn children(&'a self) -> impl Iterator<Item = XmlNode<'a>> {
         let file = self.file;
         self.element.children.iter().map(move |element| Self { file, element, parent: Some(self) })
     }
@@ -284,25 +291,25 @@ impl<'a> Node<'a> {
         found.map(|(_, value)| value.as_str())
     }
 
-    pub(crate) fn place(&self) -> Place {
+    pub(crate) fn location(&self) -> Location {
         let mut names = vec![self.name()];
-        let mut above = self.parent;
-        while let Some(node) = above {
+        let mut ancestor = self.parent;
+        while let Some(node) = ancestor {
             names.push(node.name());
-            above = node.parent;
+            ancestor = node.parent;
         }
         names.reverse();
-        Place { file: self.file.to_owned(), line: self.element.line, path: names.join("/") }
+        Location { file: self.file.to_owned(), line: self.element.line, path: names.join("/") }
     }
 
-    pub(crate) fn attribute_place(&self, name: &str) -> Place {
-        let mut place = self.place();
-        place.path.push_str(&format!("/@{name}"));
-        place
+    pub(crate) fn attribute_location(&self, name: &str) -> Location {
+        let mut location = self.location();
+        location.path.push_str(&format!("/@{name}"));
+        location
     }
 
     /// Creates the error for an invalid text in this element.
-    pub(crate) fn refused(&self, allowed: impl Into<String>) -> ConfigError {
-        ConfigError::value(self.place(), self.text(), allowed)
+    pub(crate) fn invalid_value(&self, expected: impl Into<String>) -> ConfigError {
+        ConfigError::value(self.location(), self.text(), expected)
     }
 }

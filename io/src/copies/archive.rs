@@ -9,7 +9,7 @@ use quorate_core::engine::Fault;
 use quorate_core::node::ArchivedShard;
 
 use super::backup::{is_unfinished, shard_of};
-use super::{FILE, Files, exists, list, name_of, retire, sync};
+use super::{CopyFiles, FILE, archive_copy, exists, list, name_of, sync};
 use crate::engine::io_fault;
 
 const MARKER: &str = "KEEP";
@@ -32,7 +32,7 @@ pub(super) fn is_permanent(dir: &Path) -> bool {
     exists(&dir.join(MARKER)).unwrap_or(true)
 }
 
-impl Files {
+impl CopyFiles {
     /// Moves a closed copy to `backup/databases` permanently. Does nothing if it was moved already.
     ///
     /// # Errors
@@ -47,7 +47,12 @@ impl Files {
         std::fs::write(&marker, MARKER_TEXT).map_err(|error| io_fault(&marker, &error))?;
         sync(&marker)?;
         sync(&dir)?;
-        retire(&self.data, &dir, &(copy.database.clone(), copy.shard.clone()), copy.generation)
+        archive_copy(
+            &self.data,
+            &dir,
+            &(copy.database.clone(), copy.shard.clone()),
+            copy.generation,
+        )
     }
 
     /// All permanent archives, by database and then by age.
@@ -82,7 +87,7 @@ mod tests {
     #[test]
     fn permanent_archive_is_exempt_from_retention_and_eviction() {
         let dir = tempfile::tempdir().unwrap();
-        let (files, log) = (Files::new(dir.path()), LogId(1));
+        let (files, log) = (CopyFiles::new(dir.path()), LogId(1));
         let name = ("demo".to_owned(), "main".to_owned());
         let (database, shard) = name.clone();
         let copy = ArchivedShard { database, shard, log, generation: Generation(1) };
@@ -94,11 +99,12 @@ mod tests {
 
         for generation in (2..9).map(Generation) {
             drop(files.create(log, generation).unwrap());
-            files.tidy(log, Some(generation), false, &name).unwrap();
+            files.archive_old_generations(log, Some(generation), false, &name).unwrap();
         }
         assert!(archives[0].file.exists());
         let backups = list(&dir.path().join("backup/databases/demo")).unwrap();
-        let evictable = spare::spare(dir.path(), Some("demo/main"), dir.path()).unwrap();
+        let evictable =
+            spare::evictable_archives(dir.path(), Some("demo/main"), dir.path()).unwrap();
         assert_eq!((backups.len(), evictable.len()), (BACKUPS_MAX + 1, BACKUPS_MAX));
     }
 }

@@ -10,8 +10,8 @@ use quorate_core::engine::Fault;
 
 use super::archive::is_permanent;
 use super::{FILE, exists, list, make_dir, name_of, remove_dir, rename, spare, sync};
-use crate::engine::{io_fault, settle};
-use crate::store::utc;
+use crate::engine::{checkpoint_all, io_fault};
+use crate::store::utc_timestamp;
 
 /// The extension of an archive that is still being copied from another file system.
 const UNFINISHED: &str = "unfinished";
@@ -20,15 +20,15 @@ const UNFINISHED: &str = "unfinished";
 pub const BACKUPS_MAX: usize = 3;
 
 /// The database and shard names that are currently being archived.
-static BUSY: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static LOCKED_NAMES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Exclusive access to the archives of one shard name. Without it, a dropped shard and its
 /// successor of the same name could mistake each other's unfinished archives for crash leftovers.
-struct Alone(PathBuf);
+struct ArchiveLock(PathBuf);
 
-impl Alone {
-    fn under(name: PathBuf) -> Result<Self, Fault> {
-        let mut busy = BUSY.lock().unwrap_or_else(PoisonError::into_inner);
+impl ArchiveLock {
+    fn acquire(name: PathBuf) -> Result<Self, Fault> {
+        let mut busy = LOCKED_NAMES.lock().unwrap_or_else(PoisonError::into_inner);
         match busy.insert(name.clone()) {
             true => Ok(Self(name)),
             false => Err(Fault::Io(format!(
@@ -39,9 +39,9 @@ impl Alone {
     }
 }
 
-impl Drop for Alone {
+impl Drop for ArchiveLock {
     fn drop(&mut self) {
-        BUSY.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+        LOCKED_NAMES.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
     }
 }
 
@@ -52,7 +52,7 @@ impl Drop for Alone {
 /// # Errors
 /// The move failed, and the copy is in its old place or in both places; or another copy is being
 /// archived under the same name.
-pub fn retire(
+pub fn archive_copy(
     data: &Path,
     dir: &Path,
     name: &(String, String),
@@ -60,55 +60,55 @@ pub fn retire(
 ) -> Result<(), Fault> {
     // Checkpoint, so that the database file is usable on its own. A broken copy is archived as it
     // is.
-    if matches!(settle(&dir.join(FILE)), Ok(false)) {
+    if matches!(checkpoint_all(&dir.join(FILE)), Ok(false)) {
         return Err(Fault::Io(format!("{} is still being read", dir.display())));
     }
     let (database, shard) = name;
     let backup = data.join("backup");
     let databases = backup.join("databases");
-    let of = databases.join(safe(database));
-    let _alone = Alone::under(of.join(safe(shard)))?;
-    make_dir(&of)?;
+    let archive_dir = databases.join(sanitize(database));
+    let _lock = ArchiveLock::acquire(archive_dir.join(sanitize(shard)))?;
+    make_dir(&archive_dir)?;
     for above in [&databases, &backup, &data.to_owned()] {
         sync(above)?;
     }
-    let mark = format!("-{}-{generation}", safe(shard));
-    let to = free_name(&of, &utc(SystemTime::now()), &mark);
+    let suffix = format!("-{}-{generation}", sanitize(shard));
+    let to = unused_name(&archive_dir, &utc_timestamp(SystemTime::now()), &suffix);
     match std::fs::rename(dir, &to) {
         Ok(()) => {}
         Err(error) if error.kind() == std::io::ErrorKind::CrossesDevices => {
-            remove_unfinished(&of, &safe(shard))?;
+            remove_unfinished(&archive_dir, &sanitize(shard))?;
             // Free space in the backup directory; until the move succeeds, the copy occupies the
             // data disk.
-            let own = spare::backup_name(name);
-            spare::make_room(data, Some(&own), &of, length(dir)?)?;
-            copy_whole(dir, &to, |from, to| spare::copy(data, Some(&own), from, to))?;
-            sync(&of)?;
+            let own_name = spare::backup_name(name);
+            spare::ensure_space(data, Some(&own_name), &archive_dir, dir_size(dir)?)?;
+            copy_dir(dir, &to, |from, to| spare::copy(data, Some(&own_name), from, to))?;
+            sync(&archive_dir)?;
             remove_dir(dir)?;
         }
         Err(error) => return Err(io_fault(dir, &error)),
     }
-    sync(&of)?;
+    sync(&archive_dir)?;
     sync(dir.parent().unwrap_or(data))?;
-    thin_out(&of, &safe(shard), &to)
+    prune_archives(&archive_dir, &sanitize(shard), &to)
 }
 
-fn free_name(of: &Path, time: &str, mark: &str) -> PathBuf {
-    let first = of.join(format!("{time}{mark}"));
+fn unused_name(archive_dir: &Path, time: &str, suffix: &str) -> PathBuf {
+    let first = archive_dir.join(format!("{time}{suffix}"));
     // Shard names contain no dots, so the suffix keeps the name unambiguous.
-    let more = (2..).map(|n| of.join(format!("{time}{mark}.{n}")));
+    let more = (2..).map(|n| archive_dir.join(format!("{time}{suffix}.{n}")));
     let mut names = std::iter::once(first).chain(more);
-    names.find(|path| !path.exists()).unwrap_or_else(|| of.join(mark))
+    names.find(|path| !path.exists()).unwrap_or_else(|| archive_dir.join(suffix))
 }
 
 /// Sanitizes a database or shard name for use as a single path component.
-pub(super) fn safe(name: &str) -> String {
+pub(super) fn sanitize(name: &str) -> String {
     let plain = |c: char| if c.is_alphanumeric() || "_-".contains(c) { c } else { '_' };
     name.chars().take(100).map(plain).collect()
 }
 
 /// Copies a directory file by file, and removes the partial result on failure.
-fn copy_whole(
+fn copy_dir(
     from: &Path,
     to: &Path,
     copy: impl Fn(&Path, &Path) -> Result<(), Fault>,
@@ -124,9 +124,9 @@ fn copy_whole(
 }
 
 /// The total size of the files in a directory.
-fn length(dir: &Path) -> Result<u64, Fault> {
+fn dir_size(dir: &Path) -> Result<u64, Fault> {
     let files = list(dir)?;
-    let lengths = files.iter().map(|path| path.metadata().map(|held| held.len()));
+    let lengths = files.iter().map(|path| path.metadata().map(|metadata| metadata.len()));
     lengths.sum::<std::io::Result<u64>>().map_err(|error| io_fault(dir, &error))
 }
 
@@ -154,8 +154,8 @@ pub(super) fn is_unfinished(path: &Path) -> bool {
 }
 
 /// Removes the shard's unfinished archives, left by a killed process. The caller holds its lock.
-fn remove_unfinished(of: &Path, shard: &str) -> Result<(), Fault> {
-    let all = list(of)?;
+fn remove_unfinished(archive_dir: &Path, shard: &str) -> Result<(), Fault> {
+    let all = list(archive_dir)?;
     let left = all.iter().filter(|path| is_unfinished(path));
     left.filter(|path| shard_of(name_of(path)) == Some(shard)).try_for_each(|path| remove_dir(path))
 }
@@ -175,15 +175,16 @@ pub(super) fn shard_of(name: &str) -> Option<&str> {
 
 /// Removes a shard's oldest archives. Names sort by time, but `newest` is always kept in case the
 /// clock was once ahead. Unfinished archives do not count towards the limit.
-fn thin_out(of: &Path, shard: &str, newest: &Path) -> Result<(), Fault> {
-    let all = list(of)?;
-    let whole =
+fn prune_archives(archive_dir: &Path, shard: &str, newest: &Path) -> Result<(), Fault> {
+    let all = list(archive_dir)?;
+    let complete =
         all.iter().filter(|path| !is_unfinished(path) && !is_permanent(path) && *path != newest);
-    let of_shard = whole.filter(|path| shard_of(name_of(path)) == Some(shard));
+    let of_shard = complete.filter(|path| shard_of(name_of(path)) == Some(shard));
     let mut kept: Vec<&PathBuf> = of_shard.collect();
     // Keep the last dropped copy: the drop may have been a mistake, and a new database of the same
     // name must not displace it.
-    let dropped = kept.iter().rposition(|path| exists(&path.join(spare::GONE)).unwrap_or(true));
+    let dropped =
+        kept.iter().rposition(|path| exists(&path.join(spare::REMOVED_MARKER)).unwrap_or(true));
     if let Some(dropped) = dropped {
         kept.remove(dropped);
     }

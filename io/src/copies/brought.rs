@@ -8,19 +8,19 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use quorate_core::configuration::Origin;
-use quorate_core::engine::{Fault, Note, Position};
+use quorate_core::configuration::ImportOrigin;
+use quorate_core::engine::{Fault, MetadataRecord, Position};
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::shard::is_mark;
 use quorate_core::{Generation, Index, LogId, NodeId, RecoveredLog, Window};
 
-use super::{FILE, Files, make_dir, remove_dir, rename, room, spare, staged, sync};
-use crate::engine::{put_position, snapshot_to};
-use crate::store::{self, Reader, StoreError, View};
+use super::{CopyFiles, FILE, make_dir, remove_dir, rename, room, spare, staged, sync};
+use crate::engine::{snapshot_to, write_position};
+use crate::store::{self, OfflineView, Reader, StoreError};
 
 /// The live copy of one of the previous node's logs.
 #[derive(Clone, Copy, Debug)]
-struct Live {
+struct LiveCopy {
     generation: Generation,
     /// The last entry with content.
     last: Index,
@@ -28,47 +28,55 @@ struct Live {
 
 /// A cache of the previous node's state, which is read once and used for many shards.
 #[derive(Debug, Default)]
-pub struct Former(Mutex<Option<OfNode>>);
+pub struct PreviousNodeCache(Mutex<Option<PreviousNode>>);
 
 /// A previous node's id, directory and live copies.
-type OfNode = (NodeId, PathBuf, BTreeMap<LogId, Live>);
+type PreviousNode = (NodeId, PathBuf, BTreeMap<LogId, LiveCopy>);
 
-impl Former {
+impl PreviousNodeCache {
     /// The directory of the origin's node, and the live copy of its log.
-    fn of(&self, data: &Path, origin: Origin) -> Result<(PathBuf, Option<Live>), Fault> {
-        let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_node = match held.take() {
+    fn lookup(
+        &self,
+        data: &Path,
+        origin: ImportOrigin,
+    ) -> Result<(PathBuf, Option<LiveCopy>), Fault> {
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = match cached.take() {
             Some(known) if known.0 == origin.node => known,
             _ => read(data, origin.node)?,
         };
-        let (_, path, live) = held.insert(of_node);
+        let (_, path, live) = cached.insert(previous);
         Ok((path.clone(), live.get(&origin.log).copied()))
     }
 }
 
-fn read(data: &Path, node: NodeId) -> Result<OfNode, Fault> {
+fn read(data: &Path, node: NodeId) -> Result<PreviousNode, Fault> {
     let failed = |error: StoreError| Fault::Io(error.to_string());
-    let path = store::put_aside(data, node).map_err(failed)?.ok_or_else(|| {
+    let path = store::find_archive(data, node).map_err(failed)?.ok_or_else(|| {
         let clusters = data.join("backup/clusters");
         Fault::Missing(format!("the files of previous node {node} under {}", clusters.display()))
     })?;
     // Only one index per log is needed, and it is usually the last entry.
     let window = Window { entries_max: 1, bytes_max: 0 };
-    let View { recovered, reader, .. } = store::read_only(&path, window).map_err(failed)?;
+    let OfflineView { recovered, reader, .. } = store::read_only(&path, window).map_err(failed)?;
     let mut live = BTreeMap::new();
-    for (log, held) in &recovered.logs {
-        if let Some(generation) = held.copy {
-            let last = last_content(&reader, *log, held).map_err(failed)?;
-            live.insert(*log, Live { generation, last });
+    for (log, recovered_log) in &recovered.logs {
+        if let Some(generation) = recovered_log.copy {
+            let last = last_content(&reader, *log, recovered_log).map_err(failed)?;
+            live.insert(*log, LiveCopy { generation, last });
         }
     }
     Ok((node, path, live))
 }
 
 /// The index of a log's last entry with content. Verification marks do not count.
-fn last_content(reader: &Reader, log: LogId, held: &RecoveredLog) -> Result<Index, StoreError> {
-    let mut index = held.entries.last().map_or(Index::ZERO, |entry| entry.index);
-    while index > held.snapshot.index {
+fn last_content(
+    reader: &Reader,
+    log: LogId,
+    recovered: &RecoveredLog,
+) -> Result<Index, StoreError> {
+    let mut index = recovered.entries.last().map_or(Index::ZERO, |entry| entry.index);
+    while index > recovered.snapshot.index {
         let entries = reader.read(log, index..index.next(), usize::MAX)?;
         let content = |entry: &Entry| match &entry.payload {
             Payload::Data(data) => !is_mark(data),
@@ -82,20 +90,23 @@ fn last_content(reader: &Reader, log: LogId, held: &RecoveredLog) -> Result<Inde
     Ok(Index::ZERO)
 }
 
-impl Files {
+impl CopyFiles {
     /// Checks that duplicates of these live copies fit on the disk, if necessary by evicting
     /// archives.
     ///
     /// # Errors
     /// [`Fault::Full`] with the shortfall, or [`Fault::Io`] if the free space cannot be determined.
-    pub fn fit(&self, copies: &[(LogId, Generation)]) -> Result<(), Fault> {
+    pub fn check_import_space(&self, copies: &[(LogId, Generation)]) -> Result<(), Fault> {
         let files = copies.iter().map(|(log, live)| self.copy(*log, *live));
         // Count the WAL too.
         let length = |path: PathBuf| {
             let wal = path.with_file_name(format!("{FILE}-wal"));
-            [path, wal].map(|path| path.metadata().map_or(0, |held| held.len())).iter().sum::<u64>()
+            [path, wal]
+                .map(|path| path.metadata().map_or(0, |metadata| metadata.len()))
+                .iter()
+                .sum::<u64>()
         };
-        self.could_make_room(files.map(length).sum())
+        self.check_space_after_eviction(files.map(length).sum())
     }
 
     /// Durably installs the previous node's copy of `origin` as generation `to` of `log`, at
@@ -106,48 +117,51 @@ impl Files {
     /// incomplete, or another fault if a read or write fails.
     pub fn import(
         &self,
-        former: &Former,
+        previous_node: &PreviousNodeCache,
         (log, to): (LogId, Generation),
-        origin: Origin,
-        (at, notes): (Position, &[Note]),
+        origin: ImportOrigin,
+        (at, notes): (Position, &[MetadataRecord]),
     ) -> Result<(), Fault> {
-        let (path, live) = former.of(&self.data, origin)?;
-        let there = Files::new(&path);
+        let (path, live) = previous_node.lookup(&self.data, origin)?;
+        let old_files = CopyFiles::new(&path);
         let Some(live) = live else {
-            return Err(Fault::Missing(format!("a copy in {}", there.shard(origin.log).display())));
+            return Err(Fault::Missing(format!(
+                "a copy in {}",
+                old_files.shard(origin.log).display()
+            )));
         };
-        let from = there.copy(origin.log, live.generation);
+        let from = old_files.copy(origin.log, live.generation);
         if !from.exists() {
             return Err(Fault::Missing(from.display().to_string()));
         }
         let shard = self.shard(log);
-        let (made, place) =
+        let (temp_dir, target) =
             (shard.join(format!("{}{to}", staged::PLACING)), shard.join(to.to_string()));
-        remove_dir(&made)?;
-        make_dir(&made)?;
-        let fits = self.make_room_for(log, &made, &from);
+        remove_dir(&temp_dir)?;
+        make_dir(&temp_dir)?;
+        let fits = self.ensure_space_for_file(log, &temp_dir, &from);
         // Keep checking, since other writers share the disk.
-        let has_room = || spare::make_room(&self.data, None, &made, 0).is_ok();
-        let taken = fits
-            .and_then(|()| snapshot_to(&from, &made.join(FILE), |_| has_room()))
-            .map_err(|fault| room::check(&made, 0).err().unwrap_or(fault));
-        if taken.is_err() {
+        let has_space = || spare::ensure_space(&self.data, None, &temp_dir, 0).is_ok();
+        let copied = fits
+            .and_then(|()| snapshot_to(&from, &temp_dir.join(FILE), |_| has_space()))
+            .map_err(|fault| room::check(&temp_dir, 0).err().unwrap_or(fault));
+        if copied.is_err() {
             // Report the original fault. The next attempt removes any leftovers.
-            let _ = remove_dir(&made);
+            let _ = remove_dir(&temp_dir);
         }
-        let held = taken?;
-        if held.index < live.last {
+        let position = copied?;
+        if position.index < live.last {
             let (path, last) = (from.display(), live.last);
             return Err(Fault::Corrupt(format!(
                 "{path} is incomplete: it ends at entry {}, but its log ends at entry {last}",
-                held.index
+                position.index
             )));
         }
-        put_position(&made.join(FILE), at, notes)?;
-        sync(&made)?;
+        write_position(&temp_dir.join(FILE), at, notes)?;
+        sync(&temp_dir)?;
         // A directory left by an interrupted attempt was never opened, so it can be replaced.
-        remove_dir(&place)?;
-        rename(&made, &place)?;
+        remove_dir(&target)?;
+        rename(&temp_dir, &target)?;
         for dir in [shard, self.shards(), self.data.clone()] {
             sync(&dir)?;
         }

@@ -11,100 +11,101 @@ use quorate_core::engine::{Fault, Position};
 use quorate_core::{Generation, LogId};
 use tracing::debug;
 
-use super::outgoing::chunk;
-use super::{Files, OUTGOING, Outgoing, remove_dir, room};
-use crate::engine::Pinned;
+use super::outgoing::encode_chunk;
+use super::{CopyFiles, OUTGOING, OutgoingFile, remove_dir, room};
+use crate::engine::PinnedFile;
 
 /// How much the WAL may grow while the copy is pinned.
 const WAL_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// Bytes spilled per step. The receiver waits during a step.
-const ASIDE_BYTES: usize = 8 * 1024 * 1024;
+const SPILL_BYTES: usize = 8 * 1024 * 1024;
 
 /// The file served in a transfer: a copy at one position, or an uploaded file.
-pub struct Given {
-    source: Source,
+pub struct SnapshotSource {
+    kind: SourceKind,
     /// The WAL size when the copy was pinned. SQLite may restart the WAL on the next write.
     wal_bytes: u64,
     /// How much the WAL may grow before the copy is spilled and unpinned.
-    grows_max: u64,
+    wal_growth_max: u64,
 }
 
-enum Source {
+enum SourceKind {
     /// An immutable file.
-    File(Outgoing),
+    File(OutgoingFile),
     /// The pinned live copy.
-    Held(Box<Held>),
+    Live(Box<PinnedCopy>),
 }
 
 /// Whether archived copies may be evicted to make space for a snapshot file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Spares {
+pub enum EvictionPolicy {
     /// Evict the oldest archives as needed.
-    Go,
+    Evict,
     /// Keep all archives, and fail if there is not enough space.
-    Stay,
+    Keep,
 }
 
-struct Held {
-    pinned: Pinned,
-    spares: Spares,
-    files: Files,
+struct PinnedCopy {
+    pinned: PinnedFile,
+    eviction: EvictionPolicy,
+    files: CopyFiles,
     log: LogId,
     /// The directory for the spill file, should one be needed.
     dir: PathBuf,
     /// The partly written spill file.
-    aside: Option<Outgoing>,
+    spill: Option<OutgoingFile>,
 }
 
-impl Given {
+impl SnapshotSource {
     /// Pins the live copy, or takes a snapshot if it cannot be pinned. Writes continue meanwhile.
     ///
     /// # Errors
     /// The copy cannot be read, or the snapshot cannot be written.
-    pub fn hold(
-        files: &Files,
+    pub fn pin(
+        files: &CopyFiles,
         log: LogId,
         live: Generation,
         export: u64,
-        spares: Spares,
-        goes_on: impl FnMut() -> bool,
+        eviction: EvictionPolicy,
+        should_continue: impl FnMut() -> bool,
     ) -> Result<Self, Fault> {
-        let Some(pinned) = Pinned::open(&files.copy(log, live))? else {
+        let Some(pinned) = PinnedFile::open(&files.copy(log, live))? else {
             debug!(log = log.0, "cannot pin the copy; taking a snapshot instead");
-            if spares == Spares::Go {
-                files.make_room_for(log, &files.shard(log), &files.copy(log, live))?;
+            if eviction == EvictionPolicy::Evict {
+                files.ensure_space_for_file(log, &files.shard(log), &files.copy(log, live))?;
             }
-            return Outgoing::take(files, log, live, export, goes_on).map(Self::file);
+            return OutgoingFile::take(files, log, live, export, should_continue).map(Self::file);
         };
         let dir = files.shard(log).join(format!("{OUTGOING}{export}"));
         remove_dir(&dir)?;
         let wal_bytes = pinned.wal_bytes()?;
-        let held = Held { pinned, spares, files: files.clone(), log, dir, aside: None };
-        let source = Source::Held(Box::new(held));
-        Ok(Self { source, wal_bytes, grows_max: WAL_BYTES_MAX })
+        let live_copy =
+            PinnedCopy { pinned, eviction, files: files.clone(), log, dir, spill: None };
+        let kind = SourceKind::Live(Box::new(live_copy));
+        Ok(Self { kind, wal_bytes, wal_growth_max: WAL_BYTES_MAX })
     }
 
     /// Serves an immutable file.
     #[must_use]
-    pub fn file(file: Outgoing) -> Self {
-        Self { source: Source::File(file), wal_bytes: 0, grows_max: WAL_BYTES_MAX }
+    pub fn file(file: OutgoingFile) -> Self {
+        Self { kind: SourceKind::File(file), wal_bytes: 0, wal_growth_max: WAL_BYTES_MAX }
     }
 
     /// The log position of the content.
     #[must_use]
     pub fn position(&self) -> Position {
-        match &self.source {
-            Source::File(file) => file.position(),
-            Source::Held(held) => held.pinned.position(),
+        match &self.kind {
+            SourceKind::File(file) => file.position(),
+            SourceKind::Live(live_copy) => live_copy.pinned.position(),
         }
     }
 
     /// The size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        match &self.source {
-            Source::File(file) => file.bytes(),
-            Source::Held(held) => held.pinned.bytes(),
+        match &self.kind {
+            SourceKind::File(file) => file.bytes(),
+            SourceKind::Live(live_copy) => live_copy.pinned.bytes(),
         }
     }
 
@@ -119,12 +120,12 @@ impl Given {
         known: Option<ChunkHash>,
         pack: bool,
     ) -> Result<(ChunkHash, ChunkData), Fault> {
-        match &self.source {
-            Source::File(file) => file.read(at, len, known, pack),
-            Source::Held(held) => {
+        match &self.kind {
+            SourceKind::File(file) => file.read(at, len, known, pack),
+            SourceKind::Live(live_copy) => {
                 let mut bytes = vec![0; len as usize];
-                held.pinned.read(at, &mut bytes)?;
-                Ok(chunk(bytes, known, pack))
+                live_copy.pinned.read(at, &mut bytes)?;
+                Ok(encode_chunk(bytes, known, pack))
             }
         }
     }
@@ -134,51 +135,51 @@ impl Given {
     ///
     /// # Errors
     /// The spill file cannot be written.
-    pub fn tend(&mut self) -> Result<bool, Fault> {
-        let Source::Held(held) = &mut self.source else { return Ok(false) };
-        let Held { pinned, spares, files, log, dir, aside } = held.as_mut();
+    pub fn limit_wal_growth(&mut self) -> Result<bool, Fault> {
+        let SourceKind::Live(live_copy) = &mut self.kind else { return Ok(false) };
+        let PinnedCopy { pinned, eviction, files, log, dir, spill } = live_copy.as_mut();
         let to = dir.parent().unwrap_or(dir);
-        let file = match aside {
+        let file = match spill {
             Some(file) => file,
             None => {
                 let in_wal = pinned.wal_bytes()?;
                 if in_wal < self.wal_bytes {
                     self.wal_bytes = 0;
                 }
-                if in_wal - self.wal_bytes <= self.grows_max {
+                if in_wal - self.wal_bytes <= self.wal_growth_max {
                     return Ok(false);
                 }
-                match spares {
-                    Spares::Go => files.make_room(*log, to, pinned.bytes())?,
-                    Spares::Stay => room::check(to, pinned.bytes())?,
+                match eviction {
+                    EvictionPolicy::Evict => files.ensure_space(*log, to, pinned.bytes())?,
+                    EvictionPolicy::Keep => room::check(to, pinned.bytes())?,
                 }
-                aside.insert(Outgoing::begin(dir.clone(), pinned.position())?)
+                spill.insert(OutgoingFile::begin(dir.clone(), pinned.position())?)
             }
         };
         let left = usize::try_from(pinned.bytes() - file.bytes()).unwrap_or(usize::MAX);
-        let mut part = vec![0; left.min(ASIDE_BYTES)];
+        let mut part = vec![0; left.min(SPILL_BYTES)];
         // Other writers may have used up the space since the first check.
         room::check(to, part.len() as u64)?;
         pinned.read(file.bytes(), &mut part)?;
-        file.add(&part)?;
+        file.append(&part)?;
         if file.bytes() < pinned.bytes() {
             return Ok(true);
         }
-        if let Some(file) = aside.take() {
-            self.source = Source::File(file);
+        if let Some(file) = spill.take() {
+            self.kind = SourceKind::File(file);
         }
         Ok(false)
     }
 
     /// Whether the live copy is still pinned.
     #[cfg(test)]
-    pub(super) fn holds(&self) -> bool {
-        matches!(self.source, Source::Held(_))
+    pub(super) fn is_pinned(&self) -> bool {
+        matches!(self.kind, SourceKind::Live(_))
     }
 
     /// Overrides the limit on WAL growth.
     #[cfg(test)]
-    pub(super) fn bound_wal(&mut self, bytes: u64) {
-        self.grows_max = bytes;
+    pub(super) fn set_wal_growth_max(&mut self, bytes: u64) {
+        self.wal_growth_max = bytes;
     }
 }

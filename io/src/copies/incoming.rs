@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread::{Builder, JoinHandle};
 
-use quorate_core::copies::{ChunkData, ChunkHash, FileShape};
+use quorate_core::copies::{ChunkData, ChunkHash, ChunkLayout};
 use quorate_core::engine::{Engine as _, Fault, Position};
 use quorate_core::shard::StageId;
 use quorate_core::{Generation, LogId};
 
-use super::{FILE, Files, INCOMING, make_dir, remove_dir, rename, room, sync};
+use super::{CopyFiles, FILE, INCOMING, make_dir, remove_dir, rename, room, sync};
 use crate::engine::{SqliteEngine, io_fault};
 
 /// Bytes written between background syncs. This shortens the final sync and avoids stalling other
@@ -24,8 +24,8 @@ const FLUSH_BYTES: u64 = 8 * 1024 * 1024;
 
 /// A file that is being received.
 #[derive(Debug)]
-pub struct Incoming {
-    files: Files,
+pub struct IncomingFile {
+    files: CopyFiles,
     log: LogId,
     dir: PathBuf,
     path: PathBuf,
@@ -45,10 +45,10 @@ impl Flusher {
     /// Starts a flusher for `file` in directory `dir`.
     fn start(file: &File, dir: &Path) -> std::io::Result<Self> {
         let (file, dir) = (file.try_clone()?, dir.to_owned());
-        let (due, asked) = mpsc::sync_channel(1);
+        let (due, requests) = mpsc::sync_channel(1);
         let work = move || {
-            while asked.recv().is_ok() {
-                synced(&dir, file.sync_data().map_err(|error| io_fault(&dir, &error)))?;
+            while requests.recv().is_ok() {
+                discard_on_error(&dir, file.sync_data().map_err(|error| io_fault(&dir, &error)))?;
             }
             Ok(())
         };
@@ -82,70 +82,70 @@ impl Drop for Flusher {
 }
 
 /// Returns the result of a sync, after deleting `dir` if it failed.
-fn synced(dir: &Path, said: Result<(), Fault>) -> Result<(), Fault> {
-    if said.is_err() {
+fn discard_on_error(dir: &Path, result: Result<(), Fault>) -> Result<(), Fault> {
+    if result.is_err() {
         remove_dir(dir)?;
     }
-    said
+    result
 }
 
-impl Incoming {
+impl IncomingFile {
     /// Starts or resumes receiving a copy. Also returns the hashes of the chunks that are already
     /// present.
     ///
     /// # Errors
     /// The file cannot be read or written.
     pub fn begin(
-        files: &Files,
+        files: &CopyFiles,
         log: LogId,
-        shape: FileShape,
+        shape: ChunkLayout,
     ) -> Result<(Self, Vec<ChunkHash>), Fault> {
         Self::begin_in(files, log, files.shard(log).join(INCOMING), shape)
     }
 
-    /// Like [`Incoming::begin`], for a restore file that is to be staged.
+    /// Like [`IncomingFile::begin`], for a restore file that is to be staged.
     ///
     /// # Errors
-    /// As for [`Incoming::begin`].
+    /// As for [`IncomingFile::begin`].
     pub fn begin_stage(
-        files: &Files,
+        files: &CopyFiles,
         log: LogId,
         stage: StageId,
-        shape: FileShape,
+        shape: ChunkLayout,
     ) -> Result<(Self, Vec<ChunkHash>), Fault> {
         Self::begin_in(files, log, files.staging(log, stage), shape)
     }
 
     fn begin_in(
-        files: &Files,
+        files: &CopyFiles,
         log: LogId,
         dir: PathBuf,
-        shape: FileShape,
+        shape: ChunkLayout,
     ) -> Result<(Self, Vec<ChunkHash>), Fault> {
         make_dir(&dir)?;
         let path = dir.join(FILE);
         let mut open = OpenOptions::new();
         open.read(true).write(true).create(true).truncate(false);
         let file = open.open(&path).map_err(|error| io_fault(&path, &error))?;
-        let held = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
-        files.make_room(log, &dir, shape.bytes.saturating_sub(held))?;
+        let file_len = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
+        files.ensure_space(log, &dir, shape.bytes.saturating_sub(file_len))?;
         let flusher = Flusher::start(&file, &dir).map_err(|error| io_fault(&path, &error))?;
         let begun = Self { files: files.clone(), log, dir, path, file, unflushed: 0, flusher };
-        let known = begun.known(shape)?;
+        let known = begun.hash_existing_chunks(shape)?;
         Ok((begun, known))
     }
 
-    fn known(&self, shape: FileShape) -> Result<Vec<ChunkHash>, Fault> {
+    fn hash_existing_chunks(&self, shape: ChunkLayout) -> Result<Vec<ChunkHash>, Fault> {
         let fault = |error: std::io::Error| io_fault(&self.path, &error);
-        let held = self.file.metadata().map_err(fault)?.len();
-        if held > shape.bytes {
+        let file_len = self.file.metadata().map_err(fault)?.len();
+        if file_len > shape.bytes {
             self.file.set_len(shape.bytes).map_err(fault)?;
         }
         let mut buffer = vec![0; shape.chunk as usize];
         let mut known = Vec::new();
         for chunk in 0..shape.chunks() {
-            let (at, len) = shape.place(chunk);
-            if at + u64::from(len) > held {
+            let (at, len) = shape.chunk_range(chunk);
+            if at + u64::from(len) > file_len {
                 break;
             }
             let part = &mut buffer[..len as usize];
@@ -169,16 +169,17 @@ impl Incoming {
         let unpacked;
         let bytes: &[u8] = match data {
             ChunkData::Plain(bytes) => bytes,
-            ChunkData::Packed(bytes) => {
+            ChunkData::Compressed(bytes) => {
                 let done = zstd::bulk::decompress(bytes, len as usize);
-                unpacked =
-                    done.map_err(|error| broken(&format!("it cannot be decompressed: {error}")))?;
+                unpacked = done.map_err(|error| {
+                    invalid_chunk(&format!("it cannot be decompressed: {error}"))
+                })?;
                 &unpacked
             }
-            ChunkData::Same => return Err(broken("it has no content")),
+            ChunkData::Unchanged => return Err(invalid_chunk("it has no content")),
         };
         if bytes.len() != len as usize || *blake3::hash(bytes).as_bytes() != hash {
-            return Err(broken("its length or hash does not match"));
+            return Err(invalid_chunk("its length or hash does not match"));
         }
         // Other writers may have used up the space since the transfer began. Archives are evicted
         // only when the transfer is restarted.
@@ -201,7 +202,7 @@ impl Incoming {
     pub fn finish(self, bytes: u64, at: Position, to: Generation) -> Result<(), Fault> {
         let Self { files, log, dir, path, file, mut flusher, .. } = self;
         flusher.end()?;
-        synced(&dir, file.sync_all().map_err(|error| io_fault(&path, &error)))?;
+        discard_on_error(&dir, file.sync_all().map_err(|error| io_fault(&path, &error)))?;
         drop(file);
         let checked = check(&path, bytes, at);
         if let Err(fault @ Fault::Corrupt(_)) = checked {
@@ -209,12 +210,12 @@ impl Incoming {
             return Err(fault);
         }
         checked?;
-        synced(&dir, sync(&path).and_then(|()| sync(&dir)))?;
-        let place = files.shard(log).join(to.to_string());
+        discard_on_error(&dir, sync(&path).and_then(|()| sync(&dir)))?;
+        let target = files.shard(log).join(to.to_string());
         // Any existing directory was never recorded as live, since `to` follows the live
         // generation.
-        remove_dir(&place)?;
-        rename(&dir, &place)?;
+        remove_dir(&target)?;
+        rename(&dir, &target)?;
         sync(&files.shard(log))
     }
 
@@ -225,10 +226,10 @@ impl Incoming {
     pub fn finish_stage(self, bytes: u64, stage: StageId) -> Result<(), Fault> {
         let Self { files, log, dir, path, file, mut flusher, .. } = self;
         flusher.end()?;
-        synced(&dir, file.sync_all().map_err(|error| io_fault(&path, &error)))?;
+        discard_on_error(&dir, file.sync_all().map_err(|error| io_fault(&path, &error)))?;
         drop(file);
         check_length(&path, bytes)?;
-        files.keep_stage(log, stage)
+        files.finish_staging(log, stage)
     }
 }
 
@@ -237,29 +238,29 @@ fn check(path: &std::path::Path, bytes: u64, at: Position) -> Result<(), Fault> 
     check_length(path, bytes)?;
     let mut engine = SqliteEngine::open(path)?;
     // The shard reads the metadata first. If it is corrupt, fail now so that another donor is used.
-    engine.notes()?;
+    engine.metadata()?;
     let position = engine.position();
     if position != at {
-        let (is, should) = (position.index, at.index);
+        let (actual, expected) = (position.index, at.index);
         return Err(Fault::Corrupt(format!(
-            "the received copy is at entry {is}, expected {should}"
+            "the received copy is at entry {actual}, expected {expected}"
         )));
     }
     Ok(())
 }
 
 fn check_length(path: &std::path::Path, bytes: u64) -> Result<(), Fault> {
-    let held = path.metadata().map_err(|error| io_fault(path, &error))?.len();
-    match held == bytes {
+    let file_len = path.metadata().map_err(|error| io_fault(path, &error))?.len();
+    match file_len == bytes {
         true => Ok(()),
         false => {
-            Err(Fault::Corrupt(format!("the received file has {held} bytes, expected {bytes}")))
+            Err(Fault::Corrupt(format!("the received file has {file_len} bytes, expected {bytes}")))
         }
     }
 }
 
-fn broken(what: &str) -> Fault {
-    Fault::Corrupt(format!("received an invalid chunk: {what}"))
+fn invalid_chunk(reason: &str) -> Fault {
+    Fault::Corrupt(format!("received an invalid chunk: {reason}"))
 }
 
 #[cfg(test)]

@@ -37,11 +37,11 @@ use quorate_core::engine::Fault;
 use quorate_core::{Generation, LogId};
 
 pub use archive::Archive;
-pub use backup::{BACKUPS_MAX, retire};
-pub use brought::Former;
-pub use given::{Given, Spares};
-pub use incoming::Incoming;
-pub use outgoing::Outgoing;
+pub use backup::{BACKUPS_MAX, archive_copy};
+pub use brought::PreviousNodeCache;
+pub use given::{EvictionPolicy, SnapshotSource};
+pub use incoming::IncomingFile;
+pub use outgoing::OutgoingFile;
 pub use staged::{UPLOAD_BYTES_MAX, UploadFile};
 
 use crate::engine::{SqliteEngine, io_fault};
@@ -53,11 +53,11 @@ const OUTGOING: &str = "outgoing-";
 
 /// Access to the files of all copies in a data directory.
 #[derive(Clone, Debug)]
-pub struct Files {
+pub struct CopyFiles {
     data: PathBuf,
 }
 
-impl Files {
+impl CopyFiles {
     /// Uses the data directory `data`.
     #[must_use]
     pub fn new(data: &Path) -> Self {
@@ -70,12 +70,12 @@ impl Files {
 
     /// Returns a message if client writes must be refused to preserve disk space for the node's
     /// logs.
-    pub(crate) fn no_room_for_logs(&self) -> Option<String> {
-        room::too_little(&self.data.join(crate::store::LOG))
+    pub(crate) fn log_space_shortage(&self) -> Option<String> {
+        room::reserve_shortage(&self.data.join(crate::store::LOG))
     }
 
     /// Whether `dir` is on the same file system as the node's logs.
-    pub(crate) fn are_beside(&self, dir: &Path) -> bool {
+    pub(crate) fn shares_disk_with_logs(&self, dir: &Path) -> bool {
         let disk = |path: &Path| path.metadata().map(|found| found.dev()).ok();
         disk(dir) == disk(&self.data.join(crate::store::LOG))
     }
@@ -114,22 +114,22 @@ impl Files {
     /// # Errors
     /// [`Fault::Missing`] if it does not exist, or another fault if it is unreadable or corrupt.
     pub fn open(&self, log: LogId, generation: Generation) -> Result<SqliteEngine, Fault> {
-        SqliteEngine::open(&self.there(log, generation)?)
+        SqliteEngine::open(&self.existing_copy(log, generation)?)
     }
 
-    /// Opens the live copy with [`SqliteEngine::open_after_a_fault`].
+    /// Opens the live copy with [`SqliteEngine::open_after_fault`].
     ///
     /// # Errors
     /// As for that function, or [`Fault::Missing`].
-    pub(crate) fn open_after_a_fault(
+    pub(crate) fn open_after_fault(
         &self,
         log: LogId,
         generation: Generation,
     ) -> Result<SqliteEngine, Fault> {
-        SqliteEngine::open_after_a_fault(&self.there(log, generation)?)
+        SqliteEngine::open_after_fault(&self.existing_copy(log, generation)?)
     }
 
-    fn there(&self, log: LogId, generation: Generation) -> Result<PathBuf, Fault> {
+    fn existing_copy(&self, log: LogId, generation: Generation) -> Result<PathBuf, Fault> {
         let path = self.copy(log, generation);
         if exists(&path)? { Ok(path) } else { Err(Fault::Missing(path.display().to_string())) }
     }
@@ -138,13 +138,13 @@ impl Files {
     ///
     /// # Errors
     /// A directory cannot be listed or removed.
-    pub fn sweep(&self) -> Result<(), Fault> {
+    pub fn remove_temporary_files(&self) -> Result<(), Fault> {
         // A dedicated disk may contain other directories, such as `lost+found`.
         let is_shard = |path: &PathBuf| name_of(path).parse::<u64>().is_ok();
         for shard in list(&self.shards())?.into_iter().filter(is_shard) {
             for path in list(&shard)? {
                 let temporary = [OUTGOING, staged::UPLOAD, staged::STAGING, staged::PLACING];
-                if temporary.iter().any(|mark| name_of(&path).starts_with(mark)) {
+                if temporary.iter().any(|prefix| name_of(&path).starts_with(prefix)) {
                     remove_dir(&path)?;
                 }
             }
@@ -153,12 +153,12 @@ impl Files {
     }
 
     /// Archives all of a shard's generations except `live` under `name` (database and shard), and
-    /// deletes any partly received copy unless `receiving`. If `live` is `None`, the shard's
+    /// deletes any partly received copy unless `receiving`. If `live` is `NotNeeded`, the shard's
     /// directory is removed.
     ///
     /// # Errors
     /// A directory cannot be moved. It stays in place.
-    pub fn tidy(
+    pub fn archive_old_generations(
         &self,
         log: LogId,
         live: Option<Generation>,
@@ -171,16 +171,16 @@ impl Files {
                 Ok(generation) if Some(Generation(generation)) == live => {}
                 Ok(generation) => {
                     if live.is_none() {
-                        spare::note_gone(&path);
+                        spare::mark_removed(&path);
                     }
-                    retire(&self.data, &path, name, Generation(generation))?;
+                    archive_copy(&self.data, &path, name, Generation(generation))?;
                 }
                 Err(_) if name_of(&path) == INCOMING && !receiving => remove_dir(&path)?,
                 Err(_) => {}
             }
         }
         if let Some(live) = live {
-            spare::note_name(&shard.join(live.to_string()), name);
+            spare::write_shard_name(&shard.join(live.to_string()), name);
         } else if exists(&shard)? {
             remove_dir(&shard)?;
             // The log is deleted next, so a directory that reappeared after a power loss would be
@@ -215,8 +215,8 @@ fn exists(path: &Path) -> Result<bool, Fault> {
 /// Creates a directory that only the node's user can access, since the parent may be
 /// world-readable.
 fn make_dir(dir: &Path) -> Result<(), Fault> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|error| io_fault(dir, &error))
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|error| io_fault(dir, &error))
 }
 
 fn remove_dir(dir: &Path) -> Result<(), Fault> {

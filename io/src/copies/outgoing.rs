@@ -9,15 +9,15 @@ use quorate_core::copies::{ChunkData, ChunkHash};
 use quorate_core::engine::{Fault, Position};
 use quorate_core::{Generation, LogId};
 
-use super::{FILE, Files, OUTGOING, make_dir, remove_dir, room};
+use super::{CopyFiles, FILE, OUTGOING, make_dir, remove_dir, room};
 use crate::engine::{io_fault, snapshot_unsynced};
 
 /// The zstd compression level, chosen for speed.
-const LEVEL: i32 = 1;
+const COMPRESSION_LEVEL: i32 = 1;
 
 /// A snapshot file, which is deleted on drop, or an uploaded file, which is not.
 #[derive(Debug)]
-pub struct Outgoing {
+pub struct OutgoingFile {
     dir: Option<PathBuf>,
     path: PathBuf,
     file: File,
@@ -25,28 +25,28 @@ pub struct Outgoing {
     bytes: u64,
 }
 
-impl Outgoing {
+impl OutgoingFile {
     /// Takes a snapshot of the live copy while writes continue.
     ///
     /// # Errors
     /// The copy cannot be read, or the snapshot cannot be written.
     pub fn take(
-        files: &Files,
+        files: &CopyFiles,
         log: LogId,
         live: Generation,
         export: u64,
-        mut goes_on: impl FnMut() -> bool,
+        mut should_continue: impl FnMut() -> bool,
     ) -> Result<Self, Fault> {
         let dir = files.shard(log).join(format!("{OUTGOING}{export}"));
         remove_dir(&dir)?;
         make_dir(&dir)?;
         let path = dir.join(FILE);
         let from = files.copy(log, live);
-        let fits = room::check_for(&dir, &from);
+        let fits = room::check_for_file(&dir, &from);
         // Keep checking, since other writers share the disk.
-        let has_room = || room::missing(&dir, 0).is_ok_and(|missing| missing == 0);
+        let has_space = || room::missing(&dir, 0).is_ok_and(|missing| missing == 0);
         let taken = fits
-            .and_then(|()| snapshot_unsynced(&from, &path, |_| has_room() && goes_on()))
+            .and_then(|()| snapshot_unsynced(&from, &path, |_| has_space() && should_continue()))
             .map_err(|fault| room::check(&dir, 0).err().unwrap_or(fault));
         let opened = taken.and_then(|at| {
             let file = File::open(&path).map_err(|error| io_fault(&path, &error))?;
@@ -67,7 +67,7 @@ impl Outgoing {
     ///
     /// # Errors
     /// The file no longer exists or cannot be read.
-    pub fn of_upload(files: &Files, log: LogId, upload: u64) -> Result<Self, Fault> {
+    pub fn from_upload(files: &CopyFiles, log: LogId, upload: u64) -> Result<Self, Fault> {
         let path = files.upload(log, upload);
         let file = File::open(&path).map_err(|error| io_fault(&path, &error))?;
         let bytes = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
@@ -95,14 +95,14 @@ impl Outgoing {
         at: u64,
         len: u32,
         known: Option<ChunkHash>,
-        pack: bool,
+        compress: bool,
     ) -> Result<(ChunkHash, ChunkData), Fault> {
         let mut bytes = vec![0; len as usize];
         self.file.read_exact_at(&mut bytes, at).map_err(|error| io_fault(&self.path, &error))?;
-        Ok(chunk(bytes, known, pack))
+        Ok(encode_chunk(bytes, known, compress))
     }
 
-    /// Creates an empty file for the content at position `at`. Fill it with [`Outgoing::add`].
+    /// Creates an empty file for the content at position `at`. Fill it with [`OutgoingFile::append`].
     pub(super) fn begin(dir: PathBuf, at: Position) -> Result<Self, Fault> {
         remove_dir(&dir)?;
         make_dir(&dir)?;
@@ -114,7 +114,7 @@ impl Outgoing {
     }
 
     /// Appends the next part of the content.
-    pub(super) fn add(&mut self, part: &[u8]) -> Result<(), Fault> {
+    pub(super) fn append(&mut self, part: &[u8]) -> Result<(), Fault> {
         let written = self.file.write_all_at(part, self.bytes);
         written.map_err(|error| io_fault(&self.path, &error))?;
         self.bytes += part.len() as u64;
@@ -123,23 +123,24 @@ impl Outgoing {
 }
 
 /// Hashes a chunk and encodes it for transfer: omitted if `known`, compressed if that is smaller.
-pub(super) fn chunk(
+pub(super) fn encode_chunk(
     bytes: Vec<u8>,
     known: Option<ChunkHash>,
-    pack: bool,
+    compress: bool,
 ) -> (ChunkHash, ChunkData) {
     let hash = *blake3::hash(&bytes).as_bytes();
     if known == Some(hash) {
-        return (hash, ChunkData::Same);
+        return (hash, ChunkData::Unchanged);
     }
-    let packed = pack.then(|| zstd::bulk::compress(&bytes, LEVEL)).and_then(Result::ok);
+    let packed =
+        compress.then(|| zstd::bulk::compress(&bytes, COMPRESSION_LEVEL)).and_then(Result::ok);
     match packed.filter(|packed| packed.len() < bytes.len()) {
-        Some(packed) => (hash, ChunkData::Packed(Bytes::from(packed))),
+        Some(packed) => (hash, ChunkData::Compressed(Bytes::from(packed))),
         None => (hash, ChunkData::Plain(Bytes::from(bytes))),
     }
 }
 
-impl Drop for Outgoing {
+impl Drop for OutgoingFile {
     fn drop(&mut self) {
         // Leftovers are removed on the next startup.
         let _ = self.dir.as_deref().map(remove_dir);

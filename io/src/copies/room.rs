@@ -16,21 +16,22 @@ use rustix::io::retry_on_intr;
 
 use crate::engine::io_fault;
 
-/// The reserve is this fraction (1/n) of the disk, up to [`LEFT_BYTES_MAX`].
-const LEFT_PART: u64 = 16;
-const LEFT_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// The reserve is this fraction (1/n) of the disk, up to [`RESERVE_BYTES_MAX`].
+const RESERVE_DIVISOR: u64 = 16;
+const RESERVE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// How long to wait for the space of deleted files to become free.
-pub(super) const FREED_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The free bytes on the file system of `dir`, and the size of its reserve.
-fn free_and_left(dir: &Path) -> Result<(u64, u64), Fault> {
+fn free_and_reserve(dir: &Path) -> Result<(u64, u64), Fault> {
     let disk = rustix::fs::statvfs(dir).map_err(|error| io_fault(dir, &error.into()))?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     #[cfg(test)]
     let free = FREE.get().unwrap_or(free);
-    let left = (disk.f_blocks.saturating_mul(disk.f_frsize) / LEFT_PART).min(LEFT_BYTES_MAX);
-    Ok((free, left))
+    let reserve =
+        (disk.f_blocks.saturating_mul(disk.f_frsize) / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
+    Ok((free, reserve))
 }
 
 /// How many more free bytes the file system of `dir` needs to hold `bytes` plus the reserve.
@@ -38,19 +39,19 @@ fn free_and_left(dir: &Path) -> Result<(u64, u64), Fault> {
 /// # Errors
 /// [`Fault::Io`] if the free space cannot be determined.
 pub(super) fn missing(dir: &Path, bytes: u64) -> Result<u64, Fault> {
-    let (free, left) = free_and_left(dir)?;
-    Ok(bytes.saturating_add(left).saturating_sub(free))
+    let (free, reserve) = free_and_reserve(dir)?;
+    Ok(bytes.saturating_add(reserve).saturating_sub(free))
 }
 
-/// Returns a message if the free space for the logs in `dir` is below the reserve. `None` if it is
+/// Returns a message if the free space for the logs in `dir` is below the reserve. `NotNeeded` if it is
 /// sufficient or unknown.
-pub(super) fn too_little(dir: &Path) -> Option<String> {
-    let (free, left) = free_and_left(dir).ok().filter(|(free, left)| free < left)?;
+pub(super) fn reserve_shortage(dir: &Path) -> Option<String> {
+    let (free, reserve) = free_and_reserve(dir).ok().filter(|(free, reserve)| free < reserve)?;
     Some(format!(
         "the disk of this server is nearly full: {} MB are free, and {} MB are reserved for its \
          logs, without which it would stop. Free up space in {}",
         free / 1_000_000,
-        left.div_ceil(1_000_000),
+        reserve.div_ceil(1_000_000),
         dir.display()
     ))
 }
@@ -60,8 +61,8 @@ pub(super) fn too_little(dir: &Path) -> Option<String> {
 /// # Errors
 /// [`Fault::Full`] with the shortfall, or [`Fault::Io`] if the free space cannot be determined.
 pub(super) fn check(dir: &Path, bytes: u64) -> Result<(), Fault> {
-    let (free, left) = free_and_left(dir)?;
-    let needed = bytes.saturating_add(left);
+    let (free, reserve) = free_and_reserve(dir)?;
+    let needed = bytes.saturating_add(reserve);
     if free >= needed {
         return Ok(());
     }
@@ -72,7 +73,7 @@ pub(super) fn check(dir: &Path, bytes: u64) -> Result<(), Fault> {
         dir.display(),
         bytes.div_ceil(1_000_000),
         free / 1_000_000,
-        left.div_ceil(1_000_000),
+        reserve.div_ceil(1_000_000),
     )))
 }
 
@@ -81,23 +82,23 @@ pub(super) fn check(dir: &Path, bytes: u64) -> Result<(), Fault> {
 ///
 /// # Errors
 /// The file cannot be inspected or truncated.
-pub(super) fn set_aside(file: &File, bytes: u64) -> std::io::Result<bool> {
+pub(super) fn preallocate(file: &File, bytes: u64) -> std::io::Result<bool> {
     if bytes > 0 {
         // Check the allocated blocks instead of the result: some file systems only set the length
         // and report success.
         let _ = retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, bytes));
     }
-    let has_room = file.metadata()?.blocks().saturating_mul(512) >= bytes;
-    if !has_room {
+    let allocated = file.metadata()?.blocks().saturating_mul(512) >= bytes;
+    if !allocated {
         file.set_len(0)?;
     }
-    Ok(has_room)
+    Ok(allocated)
 }
 
 /// Waits until the shortfall for `bytes` is at most `missing`, because some file systems free
 /// deleted files in the background. Returns false on timeout.
-pub(super) fn comes(dir: &Path, bytes: u64, missing: u64) -> Result<bool, Fault> {
-    let until = Instant::now() + FREED_WITHIN;
+pub(super) fn wait_for_free_space(dir: &Path, bytes: u64, missing: u64) -> Result<bool, Fault> {
+    let until = Instant::now() + FREE_SPACE_TIMEOUT;
     loop {
         match self::missing(dir, bytes)? <= missing {
             true => return Ok(true),
@@ -107,12 +108,12 @@ pub(super) fn comes(dir: &Path, bytes: u64, missing: u64) -> Result<bool, Fault>
     }
 }
 
-/// Like [`check`], for a duplicate of the file `of`. A missing file counts as empty.
+/// Like [`check`], for a duplicate of the file `source`. A missing file counts as empty.
 ///
 /// # Errors
 /// As for [`check`].
-pub(super) fn check_for(dir: &Path, of: &Path) -> Result<(), Fault> {
-    check(dir, of.metadata().map_or(0, |held| held.len()))
+pub(super) fn check_for_file(dir: &Path, source: &Path) -> Result<(), Fault> {
+    check(dir, source.metadata().map_or(0, |metadata| metadata.len()))
 }
 
 #[cfg(test)]

@@ -19,42 +19,42 @@ use quorate_core::engine::Fault;
 use tracing::warn;
 
 use super::archive::is_permanent;
-use super::backup::{is_unfinished, safe, shard_of};
-use super::{FILE, Files, exists, list, name_of, remove_dir, room};
+use super::backup::{is_unfinished, sanitize, shard_of};
+use super::{CopyFiles, FILE, exists, list, name_of, remove_dir, room};
 use crate::engine::io_fault;
 
 /// A file in a copy's directory that holds the shard's name in the backup directory.
-const NAME: &str = "name";
+const NAME_FILE: &str = "name";
 /// A marker file in a copy's directory: it was archived because the shard was removed from this
 /// server.
-pub(super) const GONE: &str = "gone";
+pub(super) const REMOVED_MARKER: &str = "gone";
 
 /// Serializes evictions, so that two do not count on the same archives. Holds the time of the last
 /// eviction that freed no space.
-static MAKES_ROOM: Mutex<Option<Instant>> = Mutex::new(None);
+static EVICTION_LOCK: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// How long eviction is suspended after it freed no space, since further evictions would not
 /// either.
-const IN_VAIN: Duration = Duration::from_secs(600);
+const EVICTION_BACKOFF: Duration = Duration::from_secs(600);
 
 /// Bytes copied between free space checks if preallocation is unsupported.
-const PART: u64 = 16 * 1024 * 1024;
+const COPY_STEP_BYTES: u64 = 16 * 1024 * 1024;
 
 /// An archive that may be evicted.
-pub(super) struct Spare {
+pub(super) struct EvictableArchive {
     path: PathBuf,
     bytes: u64,
 }
 
 /// A shard's name in the backup directory.
 pub(super) fn backup_name((database, shard): &(String, String)) -> String {
-    format!("{}/{}", safe(database), safe(shard))
+    format!("{}/{}", sanitize(database), sanitize(shard))
 }
 
 /// Records the shard's name in the directory of its live copy.
-pub(super) fn note_name(copy: &Path, name: &(String, String)) {
-    let (path, name) = (copy.join(NAME), backup_name(name));
-    if std::fs::read_to_string(&path).is_ok_and(|held| held == name) {
+pub(super) fn write_shard_name(copy: &Path, name: &(String, String)) {
+    let (path, name) = (copy.join(NAME_FILE), backup_name(name));
+    if std::fs::read_to_string(&path).is_ok_and(|existing| existing == name) {
         return;
     }
     // A failure only means that fewer archives can be evicted.
@@ -64,23 +64,23 @@ pub(super) fn note_name(copy: &Path, name: &(String, String)) {
 }
 
 /// Marks a copy that is about to be archived as belonging to a removed shard.
-pub(super) fn note_gone(copy: &Path) {
-    let path = copy.join(GONE);
+pub(super) fn mark_removed(copy: &Path) {
+    let path = copy.join(REMOVED_MARKER);
     // A failure only means that this archive may be kept longer.
     if let Err(error) = std::fs::write(&path, "") {
         warn!(path = %path.display(), %error, "cannot write the marker file for a removed shard");
     }
 }
 
-impl Files {
+impl CopyFiles {
     /// Ensures that the file system of `dir` has space for `bytes` more of this shard, evicting
     /// archives if necessary: this shard's first, then the oldest. Evicts nothing unless that would
     /// free enough.
     ///
     /// # Errors
     /// [`Fault::Full`] with the shortfall, or [`Fault::Io`] if a file cannot be read or removed.
-    pub(super) fn make_room(&self, log: LogId, dir: &Path, bytes: u64) -> Result<(), Fault> {
-        make_room(&self.data, self.name_in_place(log)?.as_deref(), dir, bytes)
+    pub(super) fn ensure_space(&self, log: LogId, dir: &Path, bytes: u64) -> Result<(), Fault> {
+        ensure_space(&self.data, self.live_backup_name(log)?.as_deref(), dir, bytes)
     }
 
     /// Calls [`copy`] for this shard.
@@ -88,27 +88,32 @@ impl Files {
     /// # Errors
     /// As for [`copy`].
     pub(super) fn copy_file(&self, log: LogId, from: &Path, to: &Path) -> Result<(), Fault> {
-        copy(&self.data, self.name_in_place(log)?.as_deref(), from, to)
+        copy(&self.data, self.live_backup_name(log)?.as_deref(), from, to)
     }
 
-    /// Like [`Files::make_room`], for a duplicate of the file `of`. A missing file counts as empty.
+    /// Like [`CopyFiles::ensure_space`], for a duplicate of the file `source`. A missing file counts as empty.
     ///
     /// # Errors
-    /// As for [`Files::make_room`].
-    pub(super) fn make_room_for(&self, log: LogId, dir: &Path, of: &Path) -> Result<(), Fault> {
-        self.make_room(log, dir, of.metadata().map_or(0, |held| held.len()))
+    /// As for [`CopyFiles::ensure_space`].
+    pub(super) fn ensure_space_for_file(
+        &self,
+        log: LogId,
+        dir: &Path,
+        source: &Path,
+    ) -> Result<(), Fault> {
+        self.ensure_space(log, dir, source.metadata().map_or(0, |metadata| metadata.len()))
     }
 
     /// Checks that `bytes` fit in the data directory, or would fit after eviction. Evicts nothing.
     ///
     /// # Errors
-    /// As for [`Files::make_room`].
-    pub(super) fn could_make_room(&self, bytes: u64) -> Result<(), Fault> {
+    /// As for [`CopyFiles::ensure_space`].
+    pub(super) fn check_space_after_eviction(&self, bytes: u64) -> Result<(), Fault> {
         // The shards directory may be on a separate disk.
         let shards = self.shards();
         let to = if exists(&shards)? { &shards } else { &self.data };
         let missing = room::missing(to, bytes)?;
-        match missing > 0 && total(&spare(&self.data, None, to)?) < missing {
+        match missing > 0 && total(&evictable_archives(&self.data, None, to)?) < missing {
             true => room::check(to, bytes),
             false => Ok(()),
         }
@@ -120,25 +125,25 @@ impl Files {
     ///
     /// # Errors
     /// [`Fault::Io`] if a file cannot be read or removed.
-    pub(crate) fn leave_room(&self) -> Result<(), Fault> {
+    pub(crate) fn restore_log_reserve(&self) -> Result<(), Fault> {
         let data = &self.data;
         if room::missing(data, 0)? == 0 {
             return Ok(());
         }
-        let mut alone = alone();
+        let mut guard = lock_eviction();
         if room::missing(data, 0)? == 0 {
             return Ok(());
         }
         let why = "the disk is almost full and the logs need space";
-        remove(&mut alone, spare(data, None, data)?, (data, 0), why)
+        evict(&mut guard, evictable_archives(data, None, data)?, (data, 0), why)
     }
 
     /// The shard's name in the backup directory, if it has a copy in the shards directory.
-    fn name_in_place(&self, log: LogId) -> Result<Option<String>, Fault> {
+    fn live_backup_name(&self, log: LogId) -> Result<Option<String>, Fault> {
         for path in list(&self.shard(log))? {
             if name_of(&path).parse::<u64>().is_ok()
                 && exists(&path.join(FILE))?
-                && let Ok(name) = std::fs::read_to_string(path.join(NAME))
+                && let Ok(name) = std::fs::read_to_string(path.join(NAME_FILE))
             {
                 return Ok(Some(name));
             }
@@ -147,8 +152,8 @@ impl Files {
     }
 }
 
-/// Like [`Files::make_room`], for the shard with a live copy whose backup name is `own`.
-pub(super) fn make_room(
+/// Like [`CopyFiles::ensure_space`], for the shard with a live copy whose backup name is `own`.
+pub(super) fn ensure_space(
     data: &Path,
     own: Option<&str>,
     dir: &Path,
@@ -157,15 +162,15 @@ pub(super) fn make_room(
     if room::missing(dir, bytes)? == 0 {
         return Ok(());
     }
-    make_room_alone(&mut alone(), (data, own), dir, bytes)
+    ensure_space_locked(&mut lock_eviction(), (data, own), dir, bytes)
 }
 
-fn alone() -> MutexGuard<'static, Option<Instant>> {
-    MAKES_ROOM.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_eviction() -> MutexGuard<'static, Option<Instant>> {
+    EVICTION_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn make_room_alone(
-    in_vain: &mut Option<Instant>,
+fn ensure_space_locked(
+    last_futile: &mut Option<Instant>,
     (data, own): (&Path, Option<&str>),
     dir: &Path,
     bytes: u64,
@@ -174,59 +179,61 @@ fn make_room_alone(
     if missing == 0 {
         return Ok(());
     }
-    let spare = spare(data, own, dir)?;
-    if total(&spare) >= missing {
-        remove(in_vain, spare, (dir, bytes), "not enough disk space for a new copy")?;
+    let archives = evictable_archives(data, own, dir)?;
+    if total(&archives) >= missing {
+        evict(last_futile, archives, (dir, bytes), "not enough disk space for a new copy")?;
     }
     room::check(dir, bytes)
 }
 
-/// Copies `from` to the new file `to`, evicting archives as in [`make_room`]. The space is
+/// Copies `from` to the new file `to`, evicting archives as in [`ensure_space`]. The space is
 /// preallocated if possible, because other writers share the disk during a long copy. Does not sync
 /// the file.
 ///
 /// # Errors
-/// As for [`make_room`]; or a read or write failed, or `to` exists.
+/// As for [`ensure_space`]; or a read or write failed, or `to` exists.
 pub(super) fn copy(data: &Path, own: Option<&str>, from: &Path, to: &Path) -> Result<(), Fault> {
-    let unread = |error| io_fault(from, &error);
-    let unwritten = |error| io_fault(to, &error);
+    let read_fault = |error| io_fault(from, &error);
+    let write_fault = |error| io_fault(to, &error);
     let dir = to.parent().unwrap_or(to);
-    let mut source = File::open(from).map_err(unread)?;
-    let bytes = source.metadata().map_err(unread)?.len();
-    let mut target = File::create_new(to).map_err(unwritten)?;
-    let has_room = {
-        let mut alone = alone();
-        make_room_alone(&mut alone, (data, own), dir, bytes)?;
-        room::set_aside(&target, bytes).map_err(unwritten)?
+    let mut source = File::open(from).map_err(read_fault)?;
+    let bytes = source.metadata().map_err(read_fault)?.len();
+    let mut target = File::create_new(to).map_err(write_fault)?;
+    let preallocated = {
+        let mut guard = lock_eviction();
+        ensure_space_locked(&mut guard, (data, own), dir, bytes)?;
+        room::preallocate(&target, bytes).map_err(write_fault)?
     };
     let mut copied = 0;
     loop {
-        if !has_room {
-            room::check(dir, bytes.saturating_sub(copied).min(PART))?;
+        if !preallocated {
+            room::check(dir, bytes.saturating_sub(copied).min(COPY_STEP_BYTES))?;
         }
-        match std::io::copy(&mut source.by_ref().take(PART), &mut target).map_err(unwritten)? {
+        match std::io::copy(&mut source.by_ref().take(COPY_STEP_BYTES), &mut target)
+            .map_err(write_fault)?
+        {
             0 => break,
             part => copied += part,
         }
     }
     // The source may have shrunk since the space was preallocated.
-    target.set_len(copied).map_err(unwritten)
+    target.set_len(copied).map_err(write_fault)
 }
 
 /// Deletes archives in order until `dir` has space for `bytes`.
-fn remove(
-    in_vain: &mut Option<Instant>,
-    spare: Vec<Spare>,
+fn evict(
+    last_futile: &mut Option<Instant>,
+    archives: Vec<EvictableArchive>,
     (dir, bytes): (&Path, u64),
     why: &str,
 ) -> Result<(), Fault> {
-    if in_vain.is_some_and(|at| at.elapsed() < IN_VAIN) {
+    if last_futile.is_some_and(|at| at.elapsed() < EVICTION_BACKOFF) {
         return Ok(());
     }
     let missing = room::missing(dir, bytes)?;
     let mut freed = 0;
     // Track the freed bytes here, since the file system may be slow to report them.
-    for Spare { path, bytes } in spare {
+    for EvictableArchive { path, bytes } in archives {
         if freed >= missing {
             break;
         }
@@ -237,9 +244,9 @@ fn remove(
         warn!(path = %path.display(), bytes, reason = why, "evicted an archived copy");
     }
     // Expect only half of the freed space, since other writers may have used some.
-    if freed > 0 && !room::comes(dir, bytes, missing.saturating_sub(freed / 2))? {
-        *in_vain = Some(Instant::now());
-        let minutes = IN_VAIN.as_secs() / 60;
+    if freed > 0 && !room::wait_for_free_space(dir, bytes, missing.saturating_sub(freed / 2))? {
+        *last_futile = Some(Instant::now());
+        let minutes = EVICTION_BACKOFF.as_secs() / 60;
         warn!(
             "evicting archived copies freed no disk space (a process has them open, or a file \
              system snapshot holds them); eviction is suspended for {minutes} minutes"
@@ -248,33 +255,37 @@ fn remove(
     Ok(())
 }
 
-fn total(spare: &[Spare]) -> u64 {
-    spare.iter().map(|one| one.bytes).sum()
+fn total(archives: &[EvictableArchive]) -> u64 {
+    archives.iter().map(|one| one.bytes).sum()
 }
 
 /// The archives that may be evicted for a copy of shard `own` in `dir`, in eviction order.
-pub(super) fn spare(data: &Path, own: Option<&str>, dir: &Path) -> Result<Vec<Spare>, Fault> {
+pub(super) fn evictable_archives(
+    data: &Path,
+    own: Option<&str>,
+    dir: &Path,
+) -> Result<Vec<EvictableArchive>, Fault> {
     let disk = device(dir)?;
     let mut found = Vec::new();
     for database in list(&data.join("backup").join("databases"))? {
         if !database.is_dir() {
             continue;
         }
-        let mut whole = list(&database)?;
-        whole.retain(|path| is_dated(name_of(path)) && !is_unfinished(path) && path.is_dir());
-        whole.retain(|path| !is_permanent(path));
-        for (at, path) in whole.iter().enumerate() {
+        let mut complete = list(&database)?;
+        complete.retain(|path| is_dated(name_of(path)) && !is_unfinished(path) && path.is_dir());
+        complete.retain(|path| !is_permanent(path));
+        for (at, path) in complete.iter().enumerate() {
             let Some(shard) = shard_of(name_of(path)) else { continue };
             let is_own = own == Some(&*format!("{}/{shard}", name_of(&database)));
             // Names sort by time.
-            let is_last = !whole[at + 1..].iter().any(|p| shard_of(name_of(p)) == Some(shard));
-            let may_go = !is_last || is_own || exists(&path.join(GONE))?;
-            if !may_go {
+            let is_last = !complete[at + 1..].iter().any(|p| shard_of(name_of(p)) == Some(shard));
+            let evictable = !is_last || is_own || exists(&path.join(REMOVED_MARKER))?;
+            if !evictable {
                 continue;
             }
             match device(path) {
                 Ok(on) if on == disk => {
-                    let one = Spare { path: path.clone(), bytes: bytes_in(path)? };
+                    let one = EvictableArchive { path: path.clone(), bytes: bytes_in(path)? };
                     found.push((!is_own, name_of(path).to_owned(), one));
                 }
                 // An archive on another disk would not free useful space.
@@ -286,7 +297,7 @@ pub(super) fn spare(data: &Path, own: Option<&str>, dir: &Path) -> Result<Vec<Sp
         }
     }
     found.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
-    Ok(found.into_iter().map(|(.., spare)| spare).collect())
+    Ok(found.into_iter().map(|(.., evictable_archives)| evictable_archives).collect())
 }
 
 /// Whether a name starts with a timestamp in the format of `utc`. Other entries belong to the
@@ -302,7 +313,7 @@ fn is_dated(name: &str) -> bool {
 }
 
 fn device(path: &Path) -> Result<u64, Fault> {
-    path.metadata().map(|held| held.dev()).map_err(|error| io_fault(path, &error))
+    path.metadata().map(|metadata| metadata.dev()).map_err(|error| io_fault(path, &error))
 }
 
 /// The bytes that deleting a directory would free. Files with other hard links do not count.
@@ -310,7 +321,7 @@ fn bytes_in(dir: &Path) -> Result<u64, Fault> {
     let mut bytes = 0;
     for path in list(dir)? {
         match path.symlink_metadata() {
-            Ok(held) if held.nlink() == 1 => bytes += held.len(),
+            Ok(metadata) if metadata.nlink() == 1 => bytes += metadata.len(),
             Ok(_) => {}
             // It is being deleted concurrently.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}

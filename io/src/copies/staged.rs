@@ -6,13 +6,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::thread::Builder;
 
-use quorate_core::copies::Unneeded;
-use quorate_core::engine::{Fault, Note, Position};
+use quorate_core::copies::StageSelector;
+use quorate_core::engine::{Fault, MetadataRecord, Position};
 use quorate_core::shard::StageId;
 use quorate_core::{Generation, LogId, Term};
 
-use super::{FILE, Files, exists, list, make_dir, name_of, remove_dir, rename, room, sync};
-use crate::engine::{NotAdopted, adopt, check_adopted, io_fault, put_position};
+use super::{CopyFiles, FILE, exists, list, make_dir, name_of, remove_dir, rename, room, sync};
+use crate::engine::{AdoptError, adopt, check_adopted, io_fault, write_position};
 
 /// The prefix of an uploaded file's directory. Removed on startup.
 pub(super) const UPLOAD: &str = "upload-";
@@ -31,7 +31,7 @@ pub struct UploadFile {
     number: u64,
     dir: PathBuf,
     path: PathBuf,
-    /// `None` only during drop.
+    /// `NotNeeded` only during drop.
     file: Option<File>,
     bytes: u64,
     foreign_keys: bool,
@@ -42,7 +42,7 @@ impl UploadFile {
     ///
     /// # Errors
     /// The file cannot be created.
-    pub fn begin(files: &Files, log: LogId, number: u64) -> Result<Self, Fault> {
+    pub fn begin(files: &CopyFiles, log: LogId, number: u64) -> Result<Self, Fault> {
         let dir = files.shard(log).join(format!("{UPLOAD}{number}"));
         remove_dir(&dir)?;
         make_dir(&dir)?;
@@ -106,11 +106,11 @@ impl UploadFile {
     /// Validates the completed upload and converts it into a copy.
     ///
     /// # Errors
-    /// [`NotAdopted`].
-    pub fn check(&mut self) -> Result<(), NotAdopted> {
-        let file = self.file().map_err(NotAdopted::Failed)?;
+    /// [`AdoptError`].
+    pub fn check(&mut self) -> Result<(), AdoptError> {
+        let file = self.file().map_err(AdoptError::Failed)?;
         let synced = file.sync_all();
-        synced.map_err(|error| NotAdopted::Failed(io_fault(&self.path, &error)))?;
+        synced.map_err(|error| AdoptError::Failed(io_fault(&self.path, &error)))?;
         adopt(&self.path, self.foreign_keys)
     }
 }
@@ -125,7 +125,7 @@ impl Drop for UploadFile {
     }
 }
 
-impl Files {
+impl CopyFiles {
     /// The file of an upload.
     pub(super) fn upload(&self, log: LogId, number: u64) -> PathBuf {
         self.shard(log).join(format!("{UPLOAD}{number}")).join(FILE)
@@ -143,7 +143,7 @@ impl Files {
     ///
     /// # Errors
     /// The upload is missing, is not a valid copy, or cannot be copied.
-    pub fn stage_own(&self, log: LogId, stage: StageId, upload: u64) -> Result<(), Fault> {
+    pub fn stage_upload(&self, log: LogId, stage: StageId, upload: u64) -> Result<(), Fault> {
         let (from, dir) = (self.upload(log, upload), self.staging(log, stage));
         remove_dir(&dir)?;
         make_dir(&dir)?;
@@ -154,11 +154,11 @@ impl Files {
             let _ = remove_dir(&dir);
         }
         copied?;
-        self.keep_stage(log, stage)
+        self.finish_staging(log, stage)
     }
 
     /// Validates the complete file in the staging directory and marks it as staged.
-    pub(super) fn keep_stage(&self, log: LogId, stage: StageId) -> Result<(), Fault> {
+    pub(super) fn finish_staging(&self, log: LogId, stage: StageId) -> Result<(), Fault> {
         let (dir, to) = (self.staging(log, stage), self.staged(log, stage));
         if let Err(fault) = check_adopted(&dir.join(FILE)).and_then(|()| sync(&dir)) {
             remove_dir(&dir)?;
@@ -179,34 +179,34 @@ impl Files {
     /// # Errors
     /// [`Fault::Missing`] if the stage does not exist, [`Fault::Corrupt`] if it is not a copy, or
     /// another fault if a write fails, in which case the stage is still in place.
-    pub fn place(
+    pub fn install_staged(
         &self,
         log: LogId,
         stage: StageId,
-        (at, notes): (Position, &[Note]),
+        (at, notes): (Position, &[MetadataRecord]),
         to: Generation,
     ) -> Result<(), Fault> {
         let path = self.staged(log, stage).join(FILE);
         if !exists(&path)? {
             return Err(Fault::Missing(format!("{} was never staged", path.display())));
         }
-        put_position(&path, at, notes)?;
+        write_position(&path, at, notes)?;
         let shard = self.shard(log);
-        let (made, place) = (shard.join(format!("{PLACING}{to}")), shard.join(to.to_string()));
-        remove_dir(&made)?;
-        make_dir(&made)?;
+        let (temp_dir, target) = (shard.join(format!("{PLACING}{to}")), shard.join(to.to_string()));
+        remove_dir(&temp_dir)?;
+        make_dir(&temp_dir)?;
         // Any existing directory was never recorded as live, since `to` follows the live
         // generation.
-        remove_dir(&place)?;
-        let linked = self.put_link(log, &path, &made.join(FILE));
+        remove_dir(&target)?;
+        let linked = self.link_or_copy(log, &path, &temp_dir.join(FILE));
         if linked.is_err() {
             // Report the original fault. The next attempt removes any leftovers.
-            let _ = remove_dir(&made);
+            let _ = remove_dir(&temp_dir);
         }
         linked?;
-        sync(&made.join(FILE))?;
-        sync(&made)?;
-        rename(&made, &place)?;
+        sync(&temp_dir.join(FILE))?;
+        sync(&temp_dir)?;
+        rename(&temp_dir, &target)?;
         sync(&shard)
     }
 
@@ -214,12 +214,12 @@ impl Files {
     ///
     /// # Errors
     /// A directory cannot be removed.
-    pub fn unstage(&self, log: LogId, which: Unneeded) -> Result<(), Fault> {
+    pub fn unstage(&self, log: LogId, which: StageSelector) -> Result<(), Fault> {
         for path in list(&self.shard(log))? {
             let name = name_of(&path);
             let named = name.strip_prefix(STAGED).or_else(|| name.strip_prefix(STAGING));
-            let goes = named.and_then(parse).is_some_and(|stage| which.covers(stage));
-            if goes {
+            let is_unneeded = named.and_then(parse).is_some_and(|stage| which.covers(stage));
+            if is_unneeded {
                 remove_dir(&path)?;
             }
         }
@@ -228,9 +228,9 @@ impl Files {
 
     /// Hard-links `from` to `to`, or copies it if it already has another link. That link may be an
     /// earlier attempt that was archived, and must not change when the new copy is written.
-    fn put_link(&self, log: LogId, from: &Path, to: &Path) -> Result<(), Fault> {
-        let names = from.metadata().map_err(|error| io_fault(from, &error))?.nlink();
-        if names == 1 && std::fs::hard_link(from, to).is_ok() {
+    fn link_or_copy(&self, log: LogId, from: &Path, to: &Path) -> Result<(), Fault> {
+        let links = from.metadata().map_err(|error| io_fault(from, &error))?.nlink();
+        if links == 1 && std::fs::hard_link(from, to).is_ok() {
             return Ok(());
         }
         self.copy_file(log, from, to)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 
-use super::{Lookup, Provider};
+use super::{LookupResult, Provider};
 use crate::config::Interfaces;
 
 const DNS_PORT: u16 = 53;
@@ -27,10 +27,10 @@ impl Provider for HostName {
         format!("dns:{}", self.name)
     }
 
-    fn lookup(&self) -> Lookup {
+    fn lookup(&self) -> LookupResult {
         let ips = resolve(&self.name, 0)?.into_iter().map(|address| address.ip());
         let addresses: Vec<_> = ips
-            .filter(|ip| self.interfaces.allow(*ip))
+            .filter(|ip| self.interfaces.allows(*ip))
             .flat_map(|ip| self.ports.iter().map(move |port| SocketAddr::new(ip, *port)))
             .collect();
         if addresses.is_empty() {
@@ -40,7 +40,7 @@ impl Provider for HostName {
     }
 }
 
-fn resolve(name: &str, port: u16) -> Lookup {
+fn resolve(name: &str, port: u16) -> LookupResult {
     (name, port).to_socket_addrs().map(Iterator::collect).map_err(|error| {
         format!("cannot resolve {name} ({error}); check the name and the name server")
     })
@@ -55,7 +55,7 @@ impl Provider for SrvName {
         format!("srv:{}", self.0)
     }
 
-    fn lookup(&self) -> Lookup {
+    fn lookup(&self) -> LookupResult {
         let mut targets = self.targets()?;
         targets.sort();
         let mut addresses = Vec::new();

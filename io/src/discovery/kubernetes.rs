@@ -10,7 +10,7 @@ use ureq::http::{Request, Response};
 use ureq::tls::{PemItem, RootCerts, parse_pem};
 
 use super::http::{HttpClient, TIMEOUT, base_url};
-use super::{Lookup, Provider, first_env};
+use super::{LookupResult, Provider, first_env};
 use crate::config::{KubernetesConfig, KubernetesSelector, Secret};
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -35,7 +35,7 @@ impl Provider for Kubernetes {
         "k8s".to_owned()
     }
 
-    fn lookup(&self) -> Lookup {
+    fn lookup(&self) -> LookupResult {
         // Rebuilt for every lookup, because the kubelet rotates the token.
         let api = Api::new(&self.config)?;
         let (candidates, selected) = match &self.config.selector {

@@ -23,7 +23,7 @@ pub(crate) use poller::{SeedUpdate, poll};
 
 /// Addresses, or a message for the operator with the cause and the next step. The message contains
 /// no credentials, and nothing that varies between attempts: it is logged whenever it changes.
-type Lookup = Result<Vec<SocketAddr>, String>;
+type LookupResult = Result<Vec<SocketAddr>, String>;
 
 /// A source of node addresses.
 trait Provider: Debug + Send + Sync {
@@ -31,7 +31,7 @@ trait Provider: Debug + Send + Sync {
     fn name(&self) -> String;
 
     /// Returns the current addresses. Finding none is an error. May block for a bounded time.
-    fn lookup(&self) -> Lookup;
+    fn lookup(&self) -> LookupResult;
 }
 
 /// The IP addresses in a member list.
@@ -43,7 +43,7 @@ impl Provider for StaticAddresses {
         "listed addresses".to_owned()
     }
 
-    fn lookup(&self) -> Lookup {
+    fn lookup(&self) -> LookupResult {
         Ok(self.0.clone())
     }
 }

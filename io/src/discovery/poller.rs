@@ -10,8 +10,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::{info, warn};
 
-use super::{Lookup, Provider, Sources};
-use crate::config::Bounds;
+use super::{LookupResult, Provider, Sources};
+use crate::config::ConfigLimits;
 
 /// The interval after a changed result, because changes come in bursts. It then doubles.
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
@@ -62,8 +62,8 @@ pub(crate) async fn poll(
         let mut seen = BTreeSet::new();
         let all = fixed.iter().chain(known.iter().flatten()).copied();
         let mut addrs: Vec<_> = all.filter(|address| seen.insert(*address)).collect();
-        if addrs.len() > Bounds::CANDIDATES {
-            let (found, used) = (addrs.len(), Bounds::CANDIDATES);
+        if addrs.len() > ConfigLimits::CANDIDATES {
+            let (found, used) = (addrs.len(), ConfigLimits::CANDIDATES);
             warn!(found, used, "discovery returned too many addresses; narrow the filters");
             addrs.truncate(used);
         }
@@ -80,7 +80,7 @@ async fn poll_source(
     index: usize,
     provider: Arc<dyn Provider>,
     permits: Arc<Semaphore>,
-    changes: mpsc::Sender<(usize, Lookup)>,
+    changes: mpsc::Sender<(usize, LookupResult)>,
 ) {
     let mut previous = None;
     let mut interval = INTERVAL_MIN;

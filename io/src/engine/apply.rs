@@ -8,17 +8,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_core::engine::{Effect, Fault, Note, SqlErrorKind};
+use quorate_core::engine::{Effect, Fault, MetadataRecord, SqlErrorKind};
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Error};
 
 use super::catalog::RELOAD;
-use super::effects::{self, Decoder, Key, Segment, Statistics, Unreadable};
-use super::errors::{Stop, apply_fault, fault, refusal, stop};
+use super::effects::{self, DecodeError, Decoder, RowKey, Segment, Statistics};
+use super::errors::{ExecError, apply_fault, exec_error, fault, refusal};
 use super::open::{BEGIN_WRITING, COMMIT, Meta, ROLLBACK, run, write_meta, write_notes};
 use super::schema::STATISTICS;
 use super::sequences;
-use super::tables::{Table, TableError, quoted};
+use super::tables::{TableError, TableInfo, quoted};
 use super::watch::STEPS;
 
 /// Lists the tables with a foreign key whose child or parent column is generated.
@@ -31,7 +31,7 @@ const CHILDREN_OF_GENERATED_KEYS: &str = r#"
 /// The connection that applies effects, and its cached table information.
 pub(super) struct Applier {
     pub(super) conn: Connection,
-    tables: HashMap<Box<str>, Arc<Target>>,
+    tables: HashMap<Box<str>, Arc<TargetTable>>,
     /// Cached result of [`CHILDREN_OF_GENERATED_KEYS`].
     children_of_generated_keys: Option<Vec<String>>,
 }
@@ -61,40 +61,40 @@ impl StoredChecksums {
 }
 
 /// A table with the SQL text of the statements that modify it.
-struct Target {
-    table: Table,
+struct TargetTable {
+    table: TableInfo,
     insert: String,
     delete: String,
     select: String,
 }
 
 /// Why an entry cannot be applied.
-enum Failure {
+enum ApplyError {
     /// The entry conflicts with the copy's content.
     Conflict(String),
     /// The entry cannot be decoded.
-    Unreadable(Unreadable),
+    Unreadable(DecodeError),
     /// SQLite returned an error.
     Sql(Error),
 }
 
-impl From<Error> for Failure {
+impl From<Error> for ApplyError {
     fn from(error: Error) -> Self {
         Self::Sql(error)
     }
 }
 
-impl From<Unreadable> for Failure {
-    fn from(unreadable: Unreadable) -> Self {
+impl From<DecodeError> for ApplyError {
+    fn from(unreadable: DecodeError) -> Self {
         Self::Unreadable(unreadable)
     }
 }
 
 /// What applied entries changed besides rows.
 #[derive(Default)]
-pub(super) struct Applied {
+pub(super) struct ApplySummary {
     /// The schema may have changed.
-    pub(super) schema: bool,
+    pub(super) schema_changed: bool,
 }
 
 impl Applier {
@@ -103,7 +103,7 @@ impl Applier {
     }
 
     /// Interrupts and rolls back any apply once `closing` is set. The entries remain in the log.
-    pub(super) fn ends_with(&mut self, closing: Arc<AtomicBool>) -> rusqlite::Result<()> {
+    pub(super) fn interrupt_on(&mut self, closing: Arc<AtomicBool>) -> rusqlite::Result<()> {
         self.conn.progress_handler(STEPS, Some(move || closing.load(Ordering::Relaxed)))
     }
 
@@ -136,14 +136,14 @@ impl Applier {
     pub(super) fn apply(
         &mut self,
         entries: &[&Effect],
-        notes: &[Note],
+        notes: &[MetadataRecord],
         meta: &mut Meta,
-    ) -> Result<Applied, Fault> {
+    ) -> Result<ApplySummary, Fault> {
         run(&self.conn, BEGIN_WRITING).map_err(|error| fault(&error))?;
-        let mut applied = Applied::default();
+        let mut applied = ApplySummary::default();
         let result = entries
             .iter()
-            .try_for_each(|entry| self.entry(entry, meta, &mut applied))
+            .try_for_each(|entry| self.apply_entry(entry, meta, &mut applied))
             .and_then(|()| self.commit(meta, notes));
         if result.is_err() && !self.conn.is_autocommit() {
             // Report only the first error. Closing the connection also rolls back.
@@ -158,23 +158,24 @@ impl Applier {
         &mut self,
         effects: &mut Vec<u8>,
         meta: &mut Meta,
-    ) -> Result<Applied, Stop> {
+    ) -> Result<ApplySummary, ExecError> {
         run(&self.conn, BEGIN_WRITING).map_err(|error| fault(&error))?;
-        let (mut applied, mut stored) = (Applied::default(), StoredChecksums::Recorded(Vec::new()));
+        let (mut applied, mut stored) =
+            (ApplySummary::default(), StoredChecksums::Recorded(Vec::new()));
         // Generated values may differ from the ones that the executor checked.
-        let violations = self.generated_key_violations(meta).map_err(|error| stop(&error))?;
+        let violations = self.generated_key_violations(meta).map_err(|error| exec_error(&error))?;
         self.ignore_checks(false)?;
-        let result = self.segments(effects, meta, &mut applied, &mut stored);
+        let result = self.apply_segments(effects, meta, &mut applied, &mut stored);
         self.ignore_checks(true)?;
         result.map_err(|failure| match failure {
-            Failure::Sql(error) => stop(&error),
-            Failure::Conflict(reason) => refusal(SqlErrorKind::Engine, reason),
-            Failure::Unreadable(Unreadable(reason)) => refusal(SqlErrorKind::Engine, reason),
+            ApplyError::Sql(error) => exec_error(&error),
+            ApplyError::Conflict(reason) => refusal(SqlErrorKind::Engine, reason),
+            ApplyError::Unreadable(DecodeError(reason)) => refusal(SqlErrorKind::Engine, reason),
         })?;
-        if self.generated_key_violations(meta).map_err(|error| stop(&error))? > violations {
+        if self.generated_key_violations(meta).map_err(|error| exec_error(&error))? > violations {
             let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
             let message = Some("FOREIGN KEY constraint failed".to_owned());
-            return Err(stop(&Error::SqliteFailure(code, message)));
+            return Err(exec_error(&Error::SqliteFailure(code, message)));
         }
         if let StoredChecksums::Recorded(checksums) = stored {
             effects::prepend_stored_checksums(effects, &checksums);
@@ -205,7 +206,7 @@ impl Applier {
     }
 
     /// Commits the open transaction together with `meta` and `notes`.
-    pub(super) fn commit(&self, meta: &Meta, notes: &[Note]) -> Result<(), Fault> {
+    pub(super) fn commit(&self, meta: &Meta, notes: &[MetadataRecord]) -> Result<(), Fault> {
         write_meta(&self.conn, meta)
             .and_then(|()| write_notes(&self.conn, notes))
             .and_then(|()| run(&self.conn, COMMIT))
@@ -221,36 +222,37 @@ impl Applier {
         self.conn.execute_batch(RELOAD).map_err(|error| fault(&error))
     }
 
-    fn entry(
+    fn apply_entry(
         &mut self,
         entry: &Effect,
         meta: &mut Meta,
-        applied: &mut Applied,
+        applied: &mut ApplySummary,
     ) -> Result<(), Fault> {
         let at = entry.at;
         if !entry.effects.is_empty() {
-            let result = self.segments(&entry.effects, meta, applied, &mut StoredChecksums::Absent);
+            let result =
+                self.apply_segments(&entry.effects, meta, applied, &mut StoredChecksums::Absent);
             result.map_err(|failure| match failure {
-                Failure::Conflict(reason) => Fault::Conflict { at, reason },
-                Failure::Unreadable(Unreadable(reason)) => {
+                ApplyError::Conflict(reason) => Fault::Conflict { at, reason },
+                ApplyError::Unreadable(DecodeError(reason)) => {
                     Fault::Unreadable { at, reason: reason.into() }
                 }
-                Failure::Sql(error) => apply_fault(&error, at),
+                ApplyError::Sql(error) => apply_fault(&error, at),
             })?;
         }
         meta.at = at;
         Ok(())
     }
 
-    fn segments(
+    fn apply_segments(
         &mut self,
         bytes: &[u8],
         meta: &mut Meta,
-        applied: &mut Applied,
+        applied: &mut ApplySummary,
         stored: &mut StoredChecksums,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApplyError> {
         let mut decoder = Decoder::new(bytes)?;
-        let mut targets: Vec<Arc<Target>> = Vec::new();
+        let mut targets: Vec<Arc<TargetTable>> = Vec::new();
         while let Some(segment) = decoder.next()? {
             match segment {
                 Segment::Table { name, columns, key_columns } => {
@@ -261,19 +263,19 @@ impl Applier {
                 }
                 Segment::Delete { table, key, check } => {
                     let target = target(&targets, table)?;
-                    self.compare(target, &key, check, stored)?;
+                    self.verify_row(target, &key, check, stored)?;
                     self.delete(target, &key)?;
                 }
                 Segment::Update { table, key, check, rowid, values } => {
                     let target = target(&targets, table)?;
-                    self.compare(target, &key, check, stored)?;
+                    self.verify_row(target, &key, check, stored)?;
                     self.update(target, &key, rowid, &values)?;
                 }
                 Segment::Script(sql) => {
                     targets.clear();
                     self.forget_schema();
                     self.conn.execute_batch(sql)?;
-                    applied.schema = true;
+                    applied.schema_changed = true;
                 }
                 Segment::Sequences { all, names } => {
                     sequences::apply(&self.conn, all, &names)?;
@@ -283,8 +285,8 @@ impl Applier {
                 }
                 Segment::ForeignKeys(on) => meta.foreign_keys = on,
                 Segment::Statistics(tables) => {
-                    self.statistics(&tables)?;
-                    applied.schema = true;
+                    self.apply_statistics(&tables)?;
+                    applied.schema_changed = true;
                 }
             }
         }
@@ -296,18 +298,18 @@ impl Applier {
         name: &str,
         columns: usize,
         key_columns: usize,
-    ) -> Result<Arc<Target>, Failure> {
+    ) -> Result<Arc<TargetTable>, ApplyError> {
         let target = match self.tables.get(name) {
             Some(target) => Arc::clone(target),
             None => {
-                let target = Arc::new(Target::load(&self.conn, name)?);
+                let target = Arc::new(TargetTable::load(&self.conn, name)?);
                 self.tables.insert(name.into(), Arc::clone(&target));
                 target
             }
         };
         let table = &target.table;
         if table.columns.len() != columns || table.key.len() != key_columns {
-            return Err(Failure::Conflict(format!(
+            return Err(ApplyError::Conflict(format!(
                 "table {name} has {} columns and {} key columns, but the owner's had {columns} \
                  and {key_columns}",
                 table.columns.len(),
@@ -319,10 +321,10 @@ impl Applier {
 
     fn insert(
         &self,
-        target: &Target,
+        target: &TargetTable,
         rowid: Option<i64>,
         values: &[ValueRef<'_>],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApplyError> {
         let mut statement = self.conn.prepare_cached(&target.insert)?;
         let mut number = 1;
         if let Some(rowid) = rowid {
@@ -337,7 +339,7 @@ impl Applier {
         Ok(())
     }
 
-    fn delete(&self, target: &Target, key: &Key<'_>) -> Result<(), Failure> {
+    fn delete(&self, target: &TargetTable, key: &RowKey<'_>) -> Result<(), ApplyError> {
         let mut statement = self.conn.prepare_cached(&target.delete)?;
         bind_key(&mut statement, 1, key)?;
         one_row(statement.raw_execute()?, target, key)
@@ -345,11 +347,11 @@ impl Applier {
 
     fn update(
         &self,
-        target: &Target,
-        key: &Key<'_>,
+        target: &TargetTable,
+        key: &RowKey<'_>,
         rowid: Option<i64>,
         values: &[(usize, ValueRef<'_>)],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApplyError> {
         let mut statement = self.conn.prepare_cached(&target.update(rowid.is_some(), values))?;
         let mut number = 1;
         if let Some(rowid) = rowid {
@@ -365,23 +367,23 @@ impl Applier {
     }
 
     /// Checks that the row has the values that it had on the owner.
-    fn compare(
+    fn verify_row(
         &self,
-        target: &Target,
-        key: &Key<'_>,
+        target: &TargetTable,
+        key: &RowKey<'_>,
         check: u32,
         stored: &mut StoredChecksums,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApplyError> {
         let mut statement = self.conn.prepare_cached(&target.select)?;
         bind_key(&mut statement, 1, key)?;
         let mut rows = statement.raw_query();
-        let Some(row) = rows.next()? else { return Err(missing(target, key)) };
+        let Some(row) = rows.next()? else { return Err(missing_row(target, key)) };
         let first = usize::from(target.table.rowid.is_some());
         let mut bytes = Vec::with_capacity(64);
         let mut checksum = |first: usize, count: usize| -> rusqlite::Result<u32> {
             bytes.clear();
-            for place in first..first + count {
-                effects::put_check_value(&mut bytes, row.get_ref(place)?);
+            for column in first..first + count {
+                effects::put_check_value(&mut bytes, row.get_ref(column)?);
             }
             Ok(crc32c::crc32c(&bytes))
         };
@@ -391,27 +393,27 @@ impl Applier {
         {
             Ok(())
         } else {
-            Err(Failure::Conflict(format!(
+            Err(ApplyError::Conflict(format!(
                 "the row of table {} with {} has different values than on the owner",
                 target.table.name,
-                named(key)
+                describe_key(key)
             )))
         }
     }
 
-    fn statistics(&mut self, tables: &[Statistics<'_>]) -> Result<(), Failure> {
+    fn apply_statistics(&mut self, tables: &[Statistics<'_>]) -> Result<(), ApplyError> {
         self.forget_schema();
         // Creates the statistics tables if they are missing. The rows it inserts are deleted below.
         self.conn.execute_batch("ANALYZE _quorate_meta")?;
         for Statistics { table, rows } in tables {
             if !STATISTICS.contains(table) {
-                return Err(Failure::Conflict(format!("{table} is not a statistics table")));
+                return Err(ApplyError::Conflict(format!("{table} is not a statistics table")));
             }
             self.conn.execute(&format!("DELETE FROM main.{}", quoted(table)), [])?;
-            let loaded = Target::load(&self.conn, table)?;
+            let loaded = TargetTable::load(&self.conn, table)?;
             for (rowid, values) in rows {
                 if values.len() != loaded.table.columns.len() {
-                    return Err(Failure::Conflict(format!(
+                    return Err(ApplyError::Conflict(format!(
                         "{table} has different columns than on the owner"
                     )));
                 }
@@ -428,21 +430,21 @@ impl Applier {
     }
 }
 
-impl Target {
-    fn load(conn: &Connection, name: &str) -> Result<Self, Failure> {
-        let table = Table::load(conn, name).map_err(|error| match error {
+impl TargetTable {
+    fn load(conn: &Connection, name: &str) -> Result<Self, ApplyError> {
+        let table = TableInfo::load(conn, name).map_err(|error| match error {
             TableError::Sql(Error::QueryReturnedNoRows) => {
-                Failure::Conflict(format!("table {name} does not exist"))
+                ApplyError::Conflict(format!("table {name} does not exist"))
             }
-            TableError::Sql(error) => Failure::Sql(error),
-            TableError::Refused(why) => Failure::Conflict(why),
+            TableError::Sql(error) => ApplyError::Sql(error),
+            TableError::Unsupported(reason) => ApplyError::Conflict(reason),
         })?;
         let target = quoted(&table.name);
         let mut names: Vec<&str> = Vec::with_capacity(table.columns.len() + 1);
         names.extend(table.rowid.as_deref());
         names.extend(table.columns.iter().map(|column| column.name.as_str()));
         let places = vec!["?"; names.len()].join(", ");
-        let row = table.is_row(1);
+        let row = table.row_condition(1);
         Ok(Self {
             insert: format!(
                 "INSERT OR ABORT INTO main.{target}({}) VALUES({places})",
@@ -459,10 +461,10 @@ impl Target {
         if rowid && let Some(name) = &self.table.rowid {
             sets.push(format!("{name} = ?"));
         }
-        for (place, _) in values {
-            sets.push(format!("{} = ?", self.table.columns[*place].name));
+        for (column, _) in values {
+            sets.push(format!("{} = ?", self.table.columns[*column].name));
         }
-        let row = self.table.is_row(sets.len() + 1);
+        let row = self.table.row_condition(sets.len() + 1);
         format!(
             "UPDATE OR ABORT main.{} SET {} WHERE {row}",
             quoted(&self.table.name),
@@ -471,40 +473,44 @@ impl Target {
     }
 }
 
-fn target(targets: &[Arc<Target>], number: usize) -> Result<&Target, Failure> {
+fn target(targets: &[Arc<TargetTable>], number: usize) -> Result<&TargetTable, ApplyError> {
     targets
         .get(number)
         .map(Arc::as_ref)
-        .ok_or(Failure::Unreadable(Unreadable("a row refers to an undeclared table")))
+        .ok_or(ApplyError::Unreadable(DecodeError("a row refers to an undeclared table")))
 }
 
 fn bind_key(
     statement: &mut rusqlite::Statement<'_>,
     first: usize,
-    key: &Key<'_>,
+    key: &RowKey<'_>,
 ) -> rusqlite::Result<()> {
     match key {
-        Key::Rowid(rowid) => statement.raw_bind_parameter(first, rowid),
-        Key::Columns(values) => values.iter().enumerate().try_for_each(|(nth, value)| {
+        RowKey::Rowid(rowid) => statement.raw_bind_parameter(first, rowid),
+        RowKey::Columns(values) => values.iter().enumerate().try_for_each(|(nth, value)| {
             statement.raw_bind_parameter(first + nth, ToSqlOutput::Borrowed(*value))
         }),
     }
 }
 
-fn one_row(changed: usize, target: &Target, key: &Key<'_>) -> Result<(), Failure> {
-    if changed == 1 { Ok(()) } else { Err(missing(target, key)) }
+fn one_row(changed: usize, target: &TargetTable, key: &RowKey<'_>) -> Result<(), ApplyError> {
+    if changed == 1 { Ok(()) } else { Err(missing_row(target, key)) }
 }
 
-fn missing(target: &Target, key: &Key<'_>) -> Failure {
-    Failure::Conflict(format!("table {} has no row with {}", target.table.name, named(key)))
+fn missing_row(target: &TargetTable, key: &RowKey<'_>) -> ApplyError {
+    ApplyError::Conflict(format!(
+        "table {} has no row with {}",
+        target.table.name,
+        describe_key(key)
+    ))
 }
 
 /// Formats a key for an error message, truncated to 100 characters.
-fn named(key: &Key<'_>) -> String {
+fn describe_key(key: &RowKey<'_>) -> String {
     let text = match key {
-        Key::Rowid(rowid) => return format!("rowid {rowid}"),
-        Key::Columns(values) => {
-            let values: Vec<String> = values.iter().map(shown).collect();
+        RowKey::Rowid(rowid) => return format!("rowid {rowid}"),
+        RowKey::Columns(values) => {
+            let values: Vec<String> = values.iter().map(describe_value).collect();
             format!("key ({})", values.join(", "))
         }
     };
@@ -514,7 +520,7 @@ fn named(key: &Key<'_>) -> String {
     }
 }
 
-fn shown(value: &ValueRef<'_>) -> String {
+fn describe_value(value: &ValueRef<'_>) -> String {
     match value {
         ValueRef::Null => "NULL".into(),
         ValueRef::Integer(integer) => integer.to_string(),

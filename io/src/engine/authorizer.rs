@@ -13,13 +13,13 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use super::schema::STATISTICS;
 
 /// The name prefix reserved for Quorate's internal schema objects.
-pub(super) const OWN_PREFIX: &str = "_quorate";
+pub(super) const RESERVED_PREFIX: &str = "_quorate";
 
 /// Virtual table modules that store their content in ordinary tables, or have no content.
 pub(super) const MODULES: [&str; 4] = ["fts5", "fts5vocab", "rtree", "rtree_i32"];
 
 /// Pragmas that are allowed with or without an argument. All but `optimize` are read-only.
-const TELLING: [&str; 21] = [
+const QUERY_PRAGMAS: [&str; 21] = [
     "collation_list",
     "compile_options",
     "data_version",
@@ -44,7 +44,7 @@ const TELLING: [&str; 21] = [
 ];
 
 /// Pragmas that are read-only without an argument, but change a setting with one.
-const TELLING_ALONE: [&str; 32] = [
+const SETTING_PRAGMAS: [&str; 32] = [
     "analysis_limit",
     "application_id",
     "auto_vacuum",
@@ -81,7 +81,7 @@ const TELLING_ALONE: [&str; 32] = [
 
 /// The properties of a statement that matter for replication.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Info {
+pub(super) struct StatementInfo {
     /// It inserts, updates or deletes rows.
     pub(super) writes: bool,
     /// It inserts rows, directly or through a trigger.
@@ -89,15 +89,15 @@ pub(super) struct Info {
     /// The statement itself, or a virtual table on its behalf, inserts rows outside a trigger.
     pub(super) inserts_directly: bool,
     /// It adds rows directly: any form of INSERT, or CREATE TABLE AS SELECT.
-    pub(super) adds: bool,
+    pub(super) adds_rows: bool,
     /// A trigger or view that it uses calls `changes()`.
     pub(super) nested_changes_call: bool,
     /// It contains a SELECT.
     pub(super) selects: bool,
     /// It writes to `sqlite_sequence` directly.
-    pub(super) sequences: bool,
+    pub(super) writes_sequences: bool,
     /// It changes the schema.
-    pub(super) schema: bool,
+    pub(super) changes_schema: bool,
     /// It creates this table.
     pub(super) created: Option<String>,
     /// It drops this table, which may be a virtual one.
@@ -112,59 +112,60 @@ pub(super) struct Info {
     pub(super) pragma: Option<(String, Option<String>)>,
 }
 
-struct State {
-    guarded: bool,
-    info: Info,
-    denied: Option<String>,
+struct AuthorizerState {
+    enforcing: bool,
+    info: StatementInfo,
+    denial: Option<String>,
 }
 
 /// The authorizer of one connection, and what it has recorded about the current statement.
 #[derive(Clone)]
-pub(super) struct Authorizer(Arc<Mutex<State>>);
+pub(super) struct Authorizer(Arc<Mutex<AuthorizerState>>);
 
 impl Authorizer {
     /// Installs an authorizer on `conn`.
     pub(super) fn install(conn: &mut Connection) -> rusqlite::Result<Self> {
-        let state = State { guarded: false, info: Info::default(), denied: None };
+        let state =
+            AuthorizerState { enforcing: false, info: StatementInfo::default(), denial: None };
         let authorizer = Self(Arc::new(Mutex::new(state)));
-        let asked = authorizer.clone();
-        conn.authorizer(Some(move |context: AuthContext<'_>| asked.decide(&context)))?;
+        let callback = authorizer.clone();
+        conn.authorizer(Some(move |context: AuthContext<'_>| callback.decide(&context)))?;
         Ok(authorizer)
     }
 
     /// Enables the checks for client statements, or disables them for internal ones.
-    pub(super) fn guard(&self, guarded: bool) {
-        self.state().guarded = guarded;
+    pub(super) fn set_enforcing(&self, enforcing: bool) {
+        self.state().enforcing = enforcing;
     }
 
     /// Clears the recorded statement properties and denial.
     pub(super) fn reset(&self) {
         let mut state = self.state();
-        state.info = Info::default();
-        state.denied = None;
+        state.info = StatementInfo::default();
+        state.denial = None;
     }
 
     /// The statement properties recorded since the last reset.
-    pub(super) fn info(&self) -> Info {
+    pub(super) fn info(&self) -> StatementInfo {
         self.state().info.clone()
     }
 
     /// Takes the reason for the first denial since the last reset.
-    pub(super) fn denied(&self) -> Option<String> {
-        self.state().denied.take()
+    pub(super) fn take_denial(&self) -> Option<String> {
+        self.state().denial.take()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, AuthorizerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn decide(&self, context: &AuthContext<'_>) -> Authorization {
         let mut state = self.state();
-        if !state.guarded {
+        if !state.enforcing {
             return Authorization::Allow;
         }
         if let AuthAction::Analyze { table_name } = context.action
-            && is_own(table_name)
+            && is_reserved(table_name)
         {
             // A database-wide ANALYZE skips internal tables.
             return Authorization::Ignore;
@@ -176,10 +177,10 @@ impl Authorizer {
         if let AuthAction::Function { function_name } = context.action {
             state.info.nested_changes_call |= by_trigger && function_name == "changes";
         }
-        match judge(&context.action, context.database_name, &mut state.info) {
+        match authorize(&context.action, context.database_name, &mut state.info) {
             Ok(()) => Authorization::Allow,
             Err(reason) => {
-                state.denied.get_or_insert(reason);
+                state.denial.get_or_insert(reason);
                 Authorization::Deny
             }
         }
@@ -187,12 +188,13 @@ impl Authorizer {
 }
 
 /// Whether `name` is reserved for Quorate.
-pub(super) fn is_own(name: &str) -> bool {
-    name.get(..OWN_PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(OWN_PREFIX))
+pub(super) fn is_reserved(name: &str) -> bool {
+    name.get(..RESERVED_PREFIX.len())
+        .is_some_and(|start| start.eq_ignore_ascii_case(RESERVED_PREFIX))
 }
 
-fn not_own(name: &str) -> Result<(), String> {
-    if is_own(name) {
+fn reject_reserved(name: &str) -> Result<(), String> {
+    if is_reserved(name) {
         return Err(format!("{name} is reserved for Quorate and cannot be used in statements"));
     }
     Ok(())
@@ -205,7 +207,11 @@ fn is_schema(table: &str) -> bool {
 }
 
 /// Records `action` in `info`, or returns the reason why it is denied.
-fn judge(action: &AuthAction<'_>, database: Option<&str>, info: &mut Info) -> Result<(), String> {
+fn authorize(
+    action: &AuthAction<'_>,
+    database: Option<&str>,
+    info: &mut StatementInfo,
+) -> Result<(), String> {
     match action {
         AuthAction::Read { table_name, .. } => {
             if table_name.eq_ignore_ascii_case("dbstat") {
@@ -222,7 +228,7 @@ fn judge(action: &AuthAction<'_>, database: Option<&str>, info: &mut Info) -> Re
                         .into(),
                 );
             }
-            not_own(table_name)
+            reject_reserved(table_name)
         }
         AuthAction::Select => {
             info.selects = true;
@@ -264,19 +270,19 @@ fn judge(action: &AuthAction<'_>, database: Option<&str>, info: &mut Info) -> Re
     }
 }
 
-fn row_change(table: &str, info: &mut Info) -> Result<(), String> {
+fn row_change(table: &str, info: &mut StatementInfo) -> Result<(), String> {
     info.writes |= !is_schema(table);
-    info.sequences |= table.eq_ignore_ascii_case("sqlite_sequence");
-    not_own(table)
+    info.writes_sequences |= table.eq_ignore_ascii_case("sqlite_sequence");
+    reject_reserved(table)
 }
 
 fn schema_change(
     action: &AuthAction<'_>,
     database: Option<&str>,
-    info: &mut Info,
+    info: &mut StatementInfo,
 ) -> Result<(), String> {
     use AuthAction as A;
-    info.schema = true;
+    info.changes_schema = true;
     if database.is_some_and(|name| name.eq_ignore_ascii_case("temp")) {
         return Err(TEMPORARY.into());
     }
@@ -291,11 +297,11 @@ fn schema_change(
         }
         A::CreateTable { table_name } => {
             info.created.get_or_insert_with(|| table_name.to_owned());
-            not_own(table_name)
+            reject_reserved(table_name)
         }
         A::DropTable { table_name } | A::DropVtable { table_name, .. } => {
             info.dropped.get_or_insert_with(|| table_name.to_owned());
-            not_own(table_name)
+            reject_reserved(table_name)
         }
         A::CreateVtable { table_name, module_name } => {
             if !MODULES.iter().any(|module| module_name.eq_ignore_ascii_case(module)) {
@@ -304,20 +310,20 @@ fn schema_change(
                      supported modules are fts5, fts5vocab, rtree and rtree_i32"
                 ));
             }
-            not_own(table_name)
+            reject_reserved(table_name)
         }
         A::AlterTable { table_name, .. } => {
             info.altered.get_or_insert_with(|| table_name.to_owned());
-            not_own(table_name)
+            reject_reserved(table_name)
         }
         A::CreateIndex { index_name: name, table_name }
         | A::DropIndex { index_name: name, table_name }
         | A::CreateTrigger { trigger_name: name, table_name }
         | A::DropTrigger { trigger_name: name, table_name } => {
-            not_own(name)?;
-            not_own(table_name)
+            reject_reserved(name)?;
+            reject_reserved(table_name)
         }
-        A::CreateView { view_name } | A::DropView { view_name } => not_own(view_name),
+        A::CreateView { view_name } | A::DropView { view_name } => reject_reserved(view_name),
         A::CreateTempIndex { .. }
         | A::CreateTempTable { .. }
         | A::CreateTempTrigger { .. }
@@ -346,22 +352,22 @@ fn function(name: &str) -> Result<(), String> {
 }
 
 /// Whether a pragma is read-only regardless of its argument.
-pub(super) fn only_tells(pragma: &str) -> bool {
-    pragma != "optimize" && TELLING.contains(&pragma)
+pub(super) fn is_read_only_pragma(pragma: &str) -> bool {
+    pragma != "optimize" && QUERY_PRAGMAS.contains(&pragma)
 }
 
-fn pragma(name: &str, value: Option<&str>, info: &mut Info) -> Result<(), String> {
+fn pragma(name: &str, value: Option<&str>, info: &mut StatementInfo) -> Result<(), String> {
     let name = name.to_ascii_lowercase();
     let known = |list: &[&str]| list.contains(&name.as_str());
-    let may = known(&TELLING)
+    let allowed = known(&QUERY_PRAGMAS)
         || match value {
-            None => known(&TELLING_ALONE),
-            Some(value) => changes_what_travels(&name, value),
+            None => known(&SETTING_PRAGMAS),
+            Some(value) => is_allowed_setting(&name, value),
         };
-    if !may {
-        let wish = value.map_or_else(String::new, |value| format!(" = {value}"));
+    if !allowed {
+        let argument = value.map_or_else(String::new, |value| format!(" = {value}"));
         return Err(format!(
-            "PRAGMA {name}{wish} cannot be replicated because it changes the file or a single \
+            "PRAGMA {name}{argument} cannot be replicated because it changes the file or a single \
              connection on one node"
         ));
     }
@@ -373,7 +379,7 @@ fn pragma(name: &str, value: Option<&str>, info: &mut Info) -> Result<(), String
 }
 
 /// Whether a pragma with this argument is replicated to every copy, or has no effect.
-fn changes_what_travels(name: &str, value: &str) -> bool {
+fn is_allowed_setting(name: &str, value: &str) -> bool {
     match name {
         "application_id" | "user_version" | "foreign_keys" | "defer_foreign_keys" => true,
         // A no-op, since the mode is already WAL. Many programs start with this statement.

@@ -28,7 +28,7 @@ pub(super) struct Counters(Arc<Mutex<Shared>>);
 
 #[derive(Clone, Copy, Default)]
 struct Shared {
-    /// The client's state before the running statement. If `None`, the functions fail.
+    /// The client's state before the running statement. If `NotNeeded`, the functions fail.
     client: Option<ConnectionState>,
     /// SQLite's `total_changes` before the running statement.
     native_total: i64,

@@ -8,10 +8,10 @@
 use quorate_core::engine::{Column, Rows, Value};
 use rusqlite::Statement;
 
-use super::authorizer::{self, Info};
+use super::authorizer::{self, StatementInfo};
 
 /// The text after `DESCRIBE`, if `sql` starts with that keyword.
-pub(super) fn described(sql: &str) -> Option<&str> {
+pub(super) fn strip_describe(sql: &str) -> Option<&str> {
     let sql = sql.trim_start();
     let (word, rest) = sql.split_at_checked("describe".len())?;
     let ends = rest.starts_with(|c: char| c.is_ascii_whitespace() || c == '-' || c == '/');
@@ -19,15 +19,15 @@ pub(super) fn described(sql: &str) -> Option<&str> {
 }
 
 /// Builds the `DESCRIBE` result for a compiled statement.
-pub(super) fn describe(statement: &Statement<'_>, info: &Info) -> Rows {
+pub(super) fn describe(statement: &Statement<'_>, info: &StatementInfo) -> Rows {
     let text = |text: &str| Value::Text(text.to_owned());
     let optional = |given: Option<&str>| given.map_or(Value::Null, text);
-    let what = match (statement.is_explain() != 0, writes(statement, info)) {
+    let kind = match (statement.is_explain() != 0, writes(statement, info)) {
         (true, _) => "explain",
         (false, true) => "write",
         (false, false) => "read",
     };
-    let mut rows = vec![vec![text("statement"), text(what), Value::Null]];
+    let mut rows = vec![vec![text("statement"), text(kind), Value::Null]];
     rows.extend(
         statement
             .columns()
@@ -42,23 +42,23 @@ pub(super) fn describe(statement: &Statement<'_>, info: &Info) -> Rows {
 }
 
 /// Whether a statement changes anything. SQLite reports some setting pragmas as read-only.
-pub(super) fn writes(statement: &Statement<'_>, info: &Info) -> bool {
+pub(super) fn writes(statement: &Statement<'_>, info: &StatementInfo) -> bool {
     let sets = info.pragma.as_ref().is_some_and(|(name, value)| {
-        (name == "optimize" || value.is_some()) && !authorizer::only_tells(name)
+        (name == "optimize" || value.is_some()) && !authorizer::is_read_only_pragma(name)
     });
     sets || (statement.is_explain() == 0 && !statement.readonly())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::described;
+    use super::strip_describe;
 
     #[test]
     fn describe_is_recognized_only_as_a_leading_keyword() {
-        assert_eq!(described("DESCRIBE SELECT 1"), Some(" SELECT 1"));
-        assert_eq!(described(" \n describe-- of\nx"), Some("-- of\nx"));
+        assert_eq!(strip_describe("DESCRIBE SELECT 1"), Some(" SELECT 1"));
+        assert_eq!(strip_describe(" \n describe-- of\nx"), Some("-- of\nx"));
         for other in ["DESCRIBED x", "DESCRIBE", "", "SELECT 1", "describé x", "(describe x)"] {
-            assert_eq!(described(other), None, "{other}");
+            assert_eq!(strip_describe(other), None, "{other}");
         }
     }
 }

@@ -10,14 +10,14 @@ use super::open;
 
 /// Why a transaction stopped: an error for the client, or an engine fault.
 #[derive(Debug)]
-pub(super) enum Stop {
+pub(super) enum ExecError {
     /// The transaction has failed.
     Sql(SqlError),
     /// The engine has failed.
     Fault(Fault),
 }
 
-impl From<Fault> for Stop {
+impl From<Fault> for ExecError {
     fn from(fault: Fault) -> Self {
         Self::Fault(fault)
     }
@@ -25,22 +25,22 @@ impl From<Fault> for Stop {
 
 /// Runs `work` and turns a panic into its message. After a panic the caller must drop any state
 /// that `work` used.
-pub(crate) fn unwound<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
-        let said = panic.downcast_ref::<&str>().map(ToString::to_string);
-        let said = said.or_else(|| panic.downcast_ref::<String>().cloned());
-        format!("the SQL engine panicked: {}", said.as_deref().unwrap_or("no message"))
+        let message = panic.downcast_ref::<&str>().map(ToString::to_string);
+        let message = message.or_else(|| panic.downcast_ref::<String>().cloned());
+        format!("the SQL engine panicked: {}", message.as_deref().unwrap_or("no message"))
     })
 }
 
 /// Runs `work` and turns a panic into a fault.
-pub(crate) fn without_panic<T>(work: impl FnOnce() -> Result<T, Fault>) -> Result<T, Fault> {
-    unwound(work).unwrap_or_else(|said| Err(Fault::Io(said)))
+pub(crate) fn panic_to_fault<T>(work: impl FnOnce() -> Result<T, Fault>) -> Result<T, Fault> {
+    catch_panic(work).unwrap_or_else(|message| Err(Fault::Io(message)))
 }
 
 /// A transaction error raised by Quorate rather than by SQLite.
-pub(super) fn refusal(kind: SqlErrorKind, message: impl Into<String>) -> Stop {
-    Stop::Sql(SqlError { kind, code: 0, message: message.into(), statement: 0 })
+pub(super) fn refusal(kind: SqlErrorKind, message: impl Into<String>) -> ExecError {
+    ExecError::Sql(SqlError { kind, code: 0, message: message.into(), statement: 0 })
 }
 
 /// SQLite's extended result code and message. The code is 0 for an error from rusqlite itself.
@@ -69,7 +69,7 @@ fn excerpt(sql: &str) -> &str {
 }
 
 /// Classifies an error from running a client statement.
-pub(super) fn stop(error: &Error) -> Stop {
+pub(super) fn exec_error(error: &Error) -> ExecError {
     use SqlErrorKind as K;
     let (code, message) = code_and_message(error);
     let kind = match code & 0xff {
@@ -85,16 +85,16 @@ pub(super) fn stop(error: &Error) -> Stop {
         // A virtual table's integrity check reports a corrupt index with this code.
         ffi::SQLITE_CORRUPT if code == ffi::SQLITE_CORRUPT_VTAB => K::Engine,
         ffi::SQLITE_IOERR | ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB | ffi::SQLITE_CANTOPEN => {
-            return Stop::Fault(fault_of(code, message));
+            return ExecError::Fault(fault_of(code, message));
         }
         _ => K::Statement,
     };
     let message = match kind {
         K::Memory => "the statement exceeded its memory limit".to_owned(),
-        K::Engine if code == ffi::SQLITE_FULL => temp::refused().unwrap_or(message),
+        K::Engine if code == ffi::SQLITE_FULL => temp::take_refusal().unwrap_or(message),
         _ => message,
     };
-    Stop::Sql(SqlError { kind, code, message, statement: 0 })
+    ExecError::Sql(SqlError { kind, code, message, statement: 0 })
 }
 
 /// Converts an error into an engine fault.
@@ -112,8 +112,8 @@ fn fault_of(code: i32, message: String) -> Fault {
     let text = format!("{message} (SQLite's code {code})");
     match code & 0xff {
         ffi::SQLITE_FULL => Fault::Full(text),
-        ffi::SQLITE_CANTOPEN if open::opens_nothing() => {
-            Fault::Full(format!("{text}; {}", open::MORE_FILES))
+        ffi::SQLITE_CANTOPEN if open::is_out_of_fds() => {
+            Fault::Full(format!("{text}; {}", open::FD_LIMIT_ADVICE))
         }
         ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB => Fault::Corrupt(text),
         _ => Fault::Io(text),

@@ -5,75 +5,77 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::{
-    ConnectionState, Fault, Outcome, Rights, Rows, SqlError, SqlErrorKind, SqlLimits, Statement,
-    Transaction,
+    ConnectionState, Fault, Outcome, Rows, SqlError, SqlErrorKind, SqlLimits, Statement,
+    Transaction, WriteRights,
 };
 use rusqlite::config::DbConfig;
 
-use super::capture::{Listen, Mark, Trouble};
-use super::describe::described;
+use super::capture::{CaptureError, CaptureMark, CaptureMode};
+use super::describe::strip_describe;
 use super::effects;
-use super::errors::{Stop, fault, refusal};
+use super::errors::{ExecError, fault, refusal};
 use super::executor::Executor;
 use super::ffi::{has_deferred_violations, memory};
-use super::merging::naming;
-use super::open::{BACK, BEGIN_WRITING, FLUSH, FLUSHED, RELEASE, ROLLBACK, SAVEPOINT};
-use super::statement::{FOREIGN_KEY_CODE, ResultBytes, bind, set_lengths};
+use super::merging::with_fts_advice;
+use super::open::{
+    BEGIN_WRITING, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
+};
+use super::statement::{FOREIGN_KEY_CODE, ResultBudget, bind, set_lengths};
 use super::text::{Token, Tokens};
 
 /// The result of a batch.
-pub(super) struct Batch {
+pub(super) struct BatchOutput {
     pub(super) outcomes: Vec<Outcome>,
     /// Empty if nothing was written, in which case no SQLite transaction is open.
     pub(super) effects: Vec<u8>,
 }
 
 /// How one transaction of a batch ended.
-enum End {
+enum TransactionEnd {
     /// It has an outcome, and the batch continues.
-    Answer(Outcome),
+    Completed(Outcome),
     /// Deferred to a later batch: its effects do not fit after the earlier ones, a full-text index
     /// had to be merged first, or its rows must be normalized.
-    Left,
+    Deferred,
     /// It failed, and SQLite rolled back the whole batch. Without an error it is deferred.
-    Lost(Option<SqlError>),
+    BatchRolledBack(Option<SqlError>),
 }
 
-impl End {
+impl TransactionEnd {
     /// Adds the client's connection state to the reply, if there is a reply.
     fn report(&mut self, state: ConnectionState) {
         match self {
-            Self::Answer(outcome) => state.report(outcome),
-            Self::Lost(Some(error)) => state.report_in_error(error),
-            Self::Left | Self::Lost(None) => {}
+            Self::Completed(outcome) => state.report(outcome),
+            Self::BatchRolledBack(Some(error)) => state.report_in_error(error),
+            Self::Deferred | Self::BatchRolledBack(None) => {}
         }
     }
 }
 
 /// The first transaction of a batch was rolled back because its effects, including the writes of
 /// these full-text indexes, exceed the size of an entry.
-struct Overfull {
+struct OversizedFts {
     error: SqlError,
     indexes: Vec<String>,
 }
 
 /// How one pass over the transactions ended.
-enum Run {
+enum PassResult {
     /// The outcomes so far. Any remaining transactions are deferred because of the size or time
     /// limit.
     Done(Vec<Outcome>),
     /// The transaction at this index rolled back the earlier ones.
-    Lost(usize, Option<SqlError>),
+    RolledBack(usize, Option<SqlError>),
 }
 
 impl Executor {
     /// Runs as many of the transactions as fit. If anything was written, the SQLite transaction
     /// stays open.
-    pub(super) fn batch(
+    pub(super) fn execute_batch(
         &mut self,
         transactions: &[Transaction],
         limits: &SqlLimits,
-    ) -> Result<Batch, Fault> {
+    ) -> Result<BatchOutput, Fault> {
         self.set_lengths_for(limits)?;
         let foreign_keys = self.foreign_keys;
         let mut upto = transactions.len();
@@ -81,8 +83,8 @@ impl Executor {
         // After a full rollback, rerun only the transactions before the offender. The offender gets
         // its error, and later transactions are deferred to the next call.
         let outcomes = loop {
-            match self.run(&transactions[..upto], limits)? {
-                Run::Done(mut outcomes) => {
+            match self.run_pass(&transactions[..upto], limits)? {
+                PassResult::Done(mut outcomes) => {
                     if let Some(error) = offender
                         && outcomes.len() == upto
                     {
@@ -90,7 +92,7 @@ impl Executor {
                     }
                     break outcomes;
                 }
-                Run::Lost(at, error) => {
+                PassResult::RolledBack(at, error) => {
                     self.forget_batch(foreign_keys)?;
                     upto = at;
                     offender = error;
@@ -98,7 +100,7 @@ impl Executor {
             }
         };
         let effects = self.take_effects()?;
-        Ok(Batch { outcomes, effects })
+        Ok(BatchOutput { outcomes, effects })
     }
 
     pub(super) fn set_lengths_for(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
@@ -113,16 +115,20 @@ impl Executor {
     pub(super) fn take_effects(&mut self) -> Result<Vec<u8>, Fault> {
         let effects = {
             let mut capture = self.capture();
-            capture.listen = Listen::Closed;
+            capture.mode = CaptureMode::Off;
             if capture.is_empty() { Vec::new() } else { capture.take() }
         };
         if effects.is_empty() && !self.conn.is_autocommit() {
-            self.undo()?;
+            self.rollback()?;
         }
         Ok(effects)
     }
 
-    fn run(&mut self, transactions: &[Transaction], limits: &SqlLimits) -> Result<Run, Fault> {
+    fn run_pass(
+        &mut self,
+        transactions: &[Transaction],
+        limits: &SqlLimits,
+    ) -> Result<PassResult, Fault> {
         self.capture().start(limits.effect_bytes);
         self.begin()?;
         let mut outcomes = Vec::with_capacity(transactions.len());
@@ -131,24 +137,26 @@ impl Executor {
             if at > 0 && begun.elapsed() >= Duration::from_millis(limits.batch_ms) {
                 break;
             }
-            let mut end = self.transaction(transaction, limits)?;
+            let mut end = self.run_transaction(transaction, limits)?;
             if let (_, Some(_)) = ConnectionState::split(&transaction.statements) {
                 end.report(self.counters.current());
             }
             match end {
-                End::Answer(outcome) => outcomes.push(outcome),
-                End::Left => break,
-                End::Lost(error) => return Ok(Run::Lost(at, error)),
+                TransactionEnd::Completed(outcome) => outcomes.push(outcome),
+                TransactionEnd::Deferred => break,
+                TransactionEnd::BatchRolledBack(error) => {
+                    return Ok(PassResult::RolledBack(at, error));
+                }
             }
             if self.capture().needs_normalizing() {
                 break;
             }
         }
-        Ok(Run::Done(outcomes))
+        Ok(PassResult::Done(outcomes))
     }
 
     pub(super) fn begin(&mut self) -> Result<(), Fault> {
-        self.own(BEGIN_WRITING).map_err(|error| fault(&error))?;
+        self.run_internal(BEGIN_WRITING).map_err(|error| fault(&error))?;
         if self.stale {
             self.refresh().map_err(|error| fault(&error))?;
         }
@@ -169,186 +177,192 @@ impl Executor {
     }
 
     /// Rolls back the open SQLite transaction, if any.
-    pub(super) fn undo(&mut self) -> Result<(), Fault> {
-        self.listen(Listen::Closed);
+    pub(super) fn rollback(&mut self) -> Result<(), Fault> {
+        self.set_capture_mode(CaptureMode::Off);
         if !self.conn.is_autocommit() {
-            memory::unlimited(|| self.own(ROLLBACK)).map_err(|error| fault(&error))?;
+            memory::unlimited(|| self.run_internal(ROLLBACK)).map_err(|error| fault(&error))?;
         }
         Ok(())
     }
 
     /// Runs one transaction, and rolls it back if it fails.
-    fn transaction(&mut self, transaction: &Transaction, limits: &SqlLimits) -> Result<End, Fault> {
+    fn run_transaction(
+        &mut self,
+        transaction: &Transaction,
+        limits: &SqlLimits,
+    ) -> Result<TransactionEnd, Fault> {
         let indexes = match self.attempt(transaction, &[], limits)? {
             Ok(end) => return Ok(end),
-            Err(Overfull { indexes, .. }) => indexes,
+            Err(OversizedFts { indexes, .. }) => indexes,
         };
         if self.merge(&indexes, limits)? {
-            return Ok(End::Left);
+            return Ok(TransactionEnd::Deferred);
         }
         let again = self.attempt(transaction, &indexes, limits)?;
-        Ok(again.unwrap_or_else(|Overfull { error, indexes }| {
-            End::Answer(Err(naming(error, &indexes)))
+        Ok(again.unwrap_or_else(|OversizedFts { error, indexes }| {
+            TransactionEnd::Completed(Err(with_fts_advice(error, &indexes)))
         }))
     }
 
     /// Runs a transaction once, with automatic merging disabled for the full-text indexes
-    /// `held_back`.
+    /// `merge_disabled`.
     fn attempt(
         &mut self,
         transaction: &Transaction,
-        held_back: &[String],
+        merge_disabled: &[String],
         limits: &SqlLimits,
-    ) -> Result<Result<End, Overfull>, Fault> {
+    ) -> Result<Result<TransactionEnd, OversizedFts>, Fault> {
         let (statements, state) = ConnectionState::split(&transaction.statements);
         self.counters.load(Some(state.unwrap_or_default()));
-        let mark = self.capture().mark();
+        let mark = self.capture().begin_transaction();
         // If nothing was written before, a full rollback is enough and no savepoint is needed.
-        let alone = self.capture().is_empty();
-        if !alone {
-            self.own(SAVEPOINT).map_err(|error| fault(&error))?;
+        let is_first = self.capture().is_empty();
+        if !is_first {
+            self.run_internal(SAVEPOINT).map_err(|error| fault(&error))?;
         }
         let sequences = Arc::clone(&self.sequences);
         let (foreign_keys, virtual_tables) = (self.foreign_keys, self.has_virtual_tables);
         self.watch.begin(limits.time_ms);
         let result = memory::limited(limits.memory_bytes, || {
-            let held_back = self.hold_back_merging(held_back)?;
-            self.statements.authorizer.guard(true);
-            let rows = self.statements_of(statements, limits)?;
-            self.allow_merging(&held_back, limits)?;
+            let merge_disabled = self.disable_auto_merge(merge_disabled)?;
+            self.statements.authorizer.set_enforcing(true);
+            let rows = self.run_statements(statements, limits)?;
+            self.restore_auto_merge(&merge_disabled, limits)?;
             Ok(rows)
         });
         // Disarm the time limit, so that it cannot interrupt the cleanup below.
         self.watch.end();
-        self.statements.authorizer.guard(false);
-        self.listen(Listen::Closed);
+        self.statements.authorizer.set_enforcing(false);
+        self.set_capture_mode(CaptureMode::Off);
         let stop = match result {
-            Ok(_) if !alone && self.capture().is_over() => None,
-            Ok(_) if !alone && self.capture().needs_normalizing() => None,
+            Ok(_) if !is_first && self.capture().exceeds_limit() => None,
+            Ok(_) if !is_first && self.capture().needs_normalizing() => None,
             Ok(rows) => {
-                if !alone {
-                    self.own(RELEASE).map_err(|error| fault(&error))?;
+                if !is_first {
+                    self.run_internal(RELEASE).map_err(|error| fault(&error))?;
                 }
-                return Ok(Ok(End::Answer(Ok(rows))));
+                return Ok(Ok(TransactionEnd::Completed(Ok(rows))));
             }
-            Err(Stop::Fault(fault)) => return Err(fault),
-            Err(Stop::Sql(error)) => Some(error),
+            Err(ExecError::Fault(fault)) => return Err(fault),
+            Err(ExecError::Sql(error)) => Some(error),
         };
-        let lost = self.conn.is_autocommit();
-        let overfull = stop.as_ref().map_or_else(Vec::new, |error| self.overfull(error));
-        self.undo_one(mark, alone)?;
+        let rolled_back = self.conn.is_autocommit();
+        let overfull =
+            stop.as_ref().map_or_else(Vec::new, |error| self.oversized_fts_candidates(error));
+        self.rollback_transaction(mark, is_first)?;
         if self.foreign_keys != foreign_keys {
             self.set_foreign_keys(foreign_keys).map_err(|error| fault(&error))?;
         }
         self.sequences = sequences;
         self.has_virtual_tables = virtual_tables;
-        let Some(error) = stop else { return Ok(Ok(End::Left)) };
-        let indexes = self.indexes_of(overfull)?;
-        Ok(match (alone, lost) {
-            (true, _) if !indexes.is_empty() => Err(Overfull { error, indexes }),
+        let Some(error) = stop else { return Ok(Ok(TransactionEnd::Deferred)) };
+        let indexes = self.filter_fts_indexes(overfull)?;
+        Ok(match (is_first, rolled_back) {
+            (true, _) if !indexes.is_empty() => Err(OversizedFts { error, indexes }),
             // Merging is tried when the transaction is retried as the first of a batch.
-            (false, true) if !indexes.is_empty() => Ok(End::Lost(None)),
-            (false, false) if !indexes.is_empty() => Ok(End::Left),
-            (false, true) => Ok(End::Lost(Some(error))),
-            _ => Ok(End::Answer(Err(error))),
+            (false, true) if !indexes.is_empty() => Ok(TransactionEnd::BatchRolledBack(None)),
+            (false, false) if !indexes.is_empty() => Ok(TransactionEnd::Deferred),
+            (false, true) => Ok(TransactionEnd::BatchRolledBack(Some(error))),
+            _ => Ok(TransactionEnd::Completed(Err(error))),
         })
     }
 
-    fn undo_one(&mut self, mark: Mark, alone: bool) -> Result<(), Fault> {
-        self.capture().back_to(mark);
+    fn rollback_transaction(&mut self, mark: CaptureMark, is_first: bool) -> Result<(), Fault> {
+        self.capture().rollback_to(mark);
         if self.schema_changed {
             self.forget_schema();
         }
-        let lost = self.conn.is_autocommit();
+        let rolled_back = self.conn.is_autocommit();
         let undone = memory::unlimited(|| {
-            if alone {
-                if !lost {
-                    self.own(ROLLBACK)?;
+            if is_first {
+                if !rolled_back {
+                    self.run_internal(ROLLBACK)?;
                 }
-                self.own(BEGIN_WRITING)
-            } else if lost {
+                self.run_internal(BEGIN_WRITING)
+            } else if rolled_back {
                 Ok(())
             } else {
-                self.own(BACK)?;
+                self.run_internal(ROLLBACK_TO)?;
                 // Otherwise the pragma would stay on for the other transactions of the batch.
                 self.conn.execute_batch("PRAGMA defer_foreign_keys = OFF")?;
-                self.own(RELEASE)
+                self.run_internal(RELEASE)
             }
         });
         undone.map_err(|error| fault(&error))
     }
 
     /// Runs a transaction's statements and its final checks.
-    fn statements_of(
+    fn run_statements(
         &mut self,
         statements: &[Statement],
         limits: &SqlLimits,
-    ) -> Result<Vec<Rows>, Stop> {
-        let mut bytes = ResultBytes::new(limits);
+    ) -> Result<Vec<Rows>, ExecError> {
+        let mut bytes = ResultBudget::new(limits);
         let mut results = Vec::with_capacity(statements.len());
-        let mut seen = Seen::default();
+        let mut flags = TransactionFlags::default();
         for (at, statement) in statements.iter().enumerate() {
-            let result = self.statement(statement, limits, &mut bytes, &mut seen);
-            results.push(result.map_err(|stop| numbered(stop, at))?);
+            let result = self.run_statement(statement, limits, &mut bytes, &mut flags);
+            results.push(result.map_err(|stop| with_statement_index(stop, at))?);
         }
-        self.end(&seen, limits).map_err(|stop| numbered(stop, statements.len()))?;
+        self.finish_transaction(&flags, limits)
+            .map_err(|stop| with_statement_index(stop, statements.len()))?;
         Ok(results)
     }
 
-    pub(super) fn statement(
+    pub(super) fn run_statement(
         &mut self,
         statement: &Statement,
         limits: &SqlLimits,
-        bytes: &mut ResultBytes,
-        seen: &mut Seen,
-    ) -> Result<Rows, Stop> {
-        if !makes_index(&statement.sql) {
-            let result = self.any(statement, limits, bytes, seen);
+        bytes: &mut ResultBudget,
+        flags: &mut TransactionFlags,
+    ) -> Result<Rows, ExecError> {
+        if !is_create_index(&statement.sql) {
+            let result = self.dispatch_statement(statement, limits, bytes, flags);
             return result.map_err(|stop| self.abort_on_index_mismatch(stop));
         }
         // SQLite treats an unknown double-quoted name as a string literal. If such a column were
         // added later, the index would no longer match its table. Other DDL keeps this legacy
         // behaviour because many schemas rely on it.
         let quotes = DbConfig::SQLITE_DBCONFIG_DQS_DDL;
-        self.conn.set_db_config(quotes, false).map_err(|error| Stop::Fault(fault(&error)))?;
-        let made = self.any(statement, limits, bytes, seen);
-        self.conn.set_db_config(quotes, true).map_err(|error| Stop::Fault(fault(&error)))?;
-        made
+        self.conn.set_db_config(quotes, false).map_err(|error| ExecError::Fault(fault(&error)))?;
+        let created = self.dispatch_statement(statement, limits, bytes, flags);
+        self.conn.set_db_config(quotes, true).map_err(|error| ExecError::Fault(fault(&error)))?;
+        created
     }
 
-    fn any(
+    fn dispatch_statement(
         &mut self,
         statement: &Statement,
         limits: &SqlLimits,
-        bytes: &mut ResultBytes,
-        seen: &mut Seen,
-    ) -> Result<Rows, Stop> {
+        bytes: &mut ResultBudget,
+        flags: &mut TransactionFlags,
+    ) -> Result<Rows, ExecError> {
         // Clear a flag left by an earlier statement.
         self.capture().take_inserted();
         // Compiling can make a virtual table read its shadow tables, but never changes a row.
-        self.listen(Listen::All);
-        if let Some(sql) = described(&statement.sql) {
+        self.set_capture_mode(CaptureMode::All);
+        if let Some(sql) = strip_describe(&statement.sql) {
             return self.statements.describe(&self.conn, sql, limits);
         }
         let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
-        if info.adds && limits.rights == Rights::Caretaker {
+        if info.adds_rows && limits.rights == WriteRights::Caretaker {
             return Err(refusal(
                 SqlErrorKind::OwnerOnly,
                 "only the shard's static owner may insert rows",
             ));
         }
         bind(&mut prepared, statement, limits)?;
-        seen.inserts |= info.inserts;
-        seen.sequences |= info.sequences;
-        seen.writes |= info.writes;
+        flags.inserts |= info.inserts;
+        flags.sequences |= info.writes_sequences;
+        flags.writes |= info.writes;
         if let Some((name, value)) = &info.pragma {
             drop(prepared);
             let (name, value) = (name.clone(), value.clone());
-            return self.pragma(&name, value.as_deref(), statement, limits, bytes, seen);
+            return self.pragma(&name, value.as_deref(), statement, limits, bytes, flags);
         }
-        if info.schema || info.analyzes || info.reindexes {
+        if info.changes_schema || info.analyzes || info.reindexes {
             drop(prepared);
-            seen.schema |= info.schema;
+            flags.schema |= info.changes_schema;
             return self.schema_statement(statement, &info, limits, bytes);
         }
         if info.nested_changes_call {
@@ -361,7 +375,7 @@ impl Executor {
         self.check_capture()?;
         if self.conn.is_autocommit() {
             // Only a failing statement may end the SQLite transaction, and then the batch is rerun.
-            return Err(Stop::Fault(Fault::Io(
+            return Err(ExecError::Fault(Fault::Io(
                 "a statement unexpectedly ended the batch's SQLite transaction".into(),
             )));
         }
@@ -375,66 +389,70 @@ impl Executor {
     }
 
     /// Prepares the connection for a trigger that calls `changes()`.
-    fn align_changes(&self) -> Result<(), Stop> {
-        self.statements.authorizer.guard(false);
-        self.listen(Listen::Nothing);
+    fn align_changes(&self) -> Result<(), ExecError> {
+        self.statements.authorizer.set_enforcing(false);
+        self.set_capture_mode(CaptureMode::Ignore);
         let aligned = self.counters.align_changes(&self.conn);
-        self.listen(Listen::All);
-        self.statements.authorizer.guard(true);
-        aligned.map_err(|error| self.statements.explain(&error))
+        self.set_capture_mode(CaptureMode::All);
+        self.statements.authorizer.set_enforcing(true);
+        aligned.map_err(|error| self.statements.map_error(&error))
     }
 
     /// Checks that a statement's changes were fully captured and are within the size limit.
-    pub(super) fn check_capture(&self) -> Result<(), Stop> {
+    pub(super) fn check_capture(&self) -> Result<(), ExecError> {
         let mut capture = self.capture();
-        capture.settle(&self.conn);
-        match capture.trouble() {
+        capture.flush_blob_write(&self.conn);
+        match capture.capture_error() {
             None => {}
-            Some(Trouble::Memory) => {
+            Some(CaptureError::Memory) => {
                 return Err(refusal(
                     SqlErrorKind::Memory,
                     "out of memory while capturing the statement's changes",
                 ));
             }
-            Some(Trouble::Table(message)) => {
+            Some(CaptureError::Table(message)) => {
                 return Err(refusal(SqlErrorKind::Unsupported, message.clone()));
             }
         }
         drop(capture);
-        if self.watch.has_given_up() {
+        if self.watch.is_too_large() {
             return Err(too_large());
         }
         Ok(())
     }
 
     /// Runs the checks and flushes that end a transaction.
-    pub(super) fn end(&mut self, seen: &Seen, limits: &SqlLimits) -> Result<(), Stop> {
+    pub(super) fn finish_transaction(
+        &mut self,
+        flags: &TransactionFlags,
+        limits: &SqlLimits,
+    ) -> Result<(), ExecError> {
         if has_deferred_violations(&self.conn) {
-            return Err(Stop::Sql(SqlError {
+            return Err(ExecError::Sql(SqlError {
                 kind: SqlErrorKind::Constraint,
                 code: FOREIGN_KEY_CODE,
                 message: "FOREIGN KEY constraint failed at the end of the transaction".into(),
                 statement: 0,
             }));
         }
-        self.statements.authorizer.guard(false);
-        if seen.defers {
+        self.statements.authorizer.set_enforcing(false);
+        if flags.defers {
             // The pragma would otherwise stay on until the whole batch commits.
             self.conn
                 .execute_batch("PRAGMA defer_foreign_keys = OFF")
-                .map_err(|error| self.statements.explain(&error))?;
+                .map_err(|error| self.statements.map_error(&error))?;
         }
-        if seen.writes && self.has_virtual_tables {
+        if flags.writes && self.has_virtual_tables {
             self.flush_virtual_tables()?;
         }
-        if self.sequences.exist() && (seen.inserts || seen.sequences || seen.schema) {
-            self.note_sequences(seen)?;
+        if self.sequences.exist() && (flags.inserts || flags.sequences || flags.schema) {
+            self.capture_sequences(flags)?;
         }
-        let own = self.capture().own_bytes();
+        let own = self.capture().transaction_bytes();
         if own > limits.effect_bytes {
             return Err(too_large());
         }
-        if self.watch.is_late() {
+        if self.watch.is_timed_out() {
             return Err(refusal(
                 SqlErrorKind::Timeout,
                 format!("the transaction timed out: it ran longer than {} ms", limits.time_ms),
@@ -444,22 +462,23 @@ impl Executor {
     }
 
     /// Opens a savepoint to make full-text indexes write the changes that they buffer until commit.
-    pub(super) fn flush_virtual_tables(&mut self) -> Result<(), Stop> {
-        self.listen(Listen::All);
-        let flushed = self.own(FLUSH).and_then(|()| self.own(FLUSHED));
-        self.listen(Listen::Closed);
-        flushed.map_err(|error| self.statements.explain(&error))?;
+    pub(super) fn flush_virtual_tables(&mut self) -> Result<(), ExecError> {
+        self.set_capture_mode(CaptureMode::All);
+        let flushed =
+            self.run_internal(FLUSH_SAVEPOINT).and_then(|()| self.run_internal(FLUSH_RELEASE));
+        self.set_capture_mode(CaptureMode::Off);
+        flushed.map_err(|error| self.statements.map_error(&error))?;
         self.check_capture()
     }
 
-    fn note_sequences(&mut self, seen: &Seen) -> Result<(), Stop> {
+    fn capture_sequences(&mut self, flags: &TransactionFlags) -> Result<(), ExecError> {
         let after =
-            self.sequences.reread(&self.conn).map_err(|error| self.statements.explain(&error))?;
+            self.sequences.reread(&self.conn).map_err(|error| self.statements.map_error(&error))?;
         // DDL may also create, rename or drop sequences on followers, so send the whole table
         // unless it is empty before and after. A direct write always sends it: the statement may
         // have deleted a sequence that earlier inserts created on followers.
         let changed = after != *self.sequences || !after.is_empty();
-        let all = seen.sequences || (seen.schema && changed);
+        let all = flags.sequences || (flags.schema && changed);
         let mut capture = self.capture();
         if capture.is_empty() && after == *self.sequences {
             return Ok(());
@@ -473,9 +492,9 @@ impl Executor {
     }
 
     /// Turns foreign key enforcement on or off and records that in the effects.
-    pub(super) fn note_foreign_keys(&mut self, on: bool) -> Result<(), Stop> {
+    pub(super) fn capture_foreign_keys(&mut self, on: bool) -> Result<(), ExecError> {
         if self.foreign_keys != on {
-            self.set_foreign_keys(on).map_err(|error| self.statements.explain(&error))?;
+            self.set_foreign_keys(on).map_err(|error| self.statements.map_error(&error))?;
             self.capture().add(|out| effects::put_foreign_keys(out, on));
         }
         Ok(())
@@ -484,7 +503,7 @@ impl Executor {
 
 /// The kinds of statements that a transaction has run.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Seen {
+pub(super) struct TransactionFlags {
     pub(super) writes: bool,
     inserts: bool,
     sequences: bool,
@@ -493,9 +512,9 @@ pub(super) struct Seen {
     pub(super) defers: bool,
 }
 
-impl Seen {
+impl TransactionFlags {
     /// The union of both sets of flags.
-    pub(super) fn and(self, other: Self) -> Self {
+    pub(super) fn union(self, other: Self) -> Self {
         Self {
             writes: self.writes || other.writes,
             inserts: self.inserts || other.inserts,
@@ -506,7 +525,7 @@ impl Seen {
     }
 }
 
-pub(super) fn too_large() -> Stop {
+pub(super) fn too_large() -> ExecError {
     refusal(
         SqlErrorKind::TooLarge,
         "transaction is too large: its changes exceed the maximum log entry size; split it into \
@@ -514,15 +533,15 @@ pub(super) fn too_large() -> Stop {
     )
 }
 
-fn numbered(stop: Stop, at: usize) -> Stop {
+fn with_statement_index(stop: ExecError, at: usize) -> ExecError {
     match stop {
-        Stop::Sql(error) => Stop::Sql(SqlError { statement: at, ..error }),
-        fault @ Stop::Fault(_) => fault,
+        ExecError::Sql(error) => ExecError::Sql(SqlError { statement: at, ..error }),
+        fault @ ExecError::Fault(_) => fault,
     }
 }
 
 /// `CREATE INDEX`, or `CREATE UNIQUE INDEX`.
-fn makes_index(sql: &str) -> bool {
+fn is_create_index(sql: &str) -> bool {
     let mut words = Tokens(sql).filter(|token| !matches!(token, Token::Space | Token::Semicolon));
     words.next().is_some_and(|word| word.is("create"))
         && words.find(|word| !word.is("unique")).is_some_and(|word| word.is("index"))

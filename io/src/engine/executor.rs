@@ -8,22 +8,22 @@ use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 use super::authorizer::Authorizer;
-use super::capture::{Capture, Listen};
+use super::capture::{Capture, CaptureMode};
 use super::counters::Counters;
 use super::errors::fault;
-use super::ffi::preupdate::Observed;
-use super::open::{self, Role};
+use super::ffi::preupdate::ObservedConnection;
+use super::open::{self, ConnectionRole};
 use super::sequences::Sequences;
-use super::statement::Statements;
-use super::watch::Watch;
+use super::statement::StatementCache;
+use super::watch::StatementWatch;
 
 /// The connection that executes write transactions.
 pub(super) struct Executor {
-    pub(super) conn: Observed,
-    pub(super) statements: Statements,
+    pub(super) conn: ObservedConnection,
+    pub(super) statements: StatementCache,
     pub(super) counters: Counters,
     pub(super) capture: Arc<Mutex<Capture>>,
-    pub(super) watch: Arc<Watch>,
+    pub(super) watch: Arc<StatementWatch>,
     pub(super) sequences: Arc<Sequences>,
     /// Whether foreign keys are currently enforced, including changes in the open batch.
     pub(super) foreign_keys: bool,
@@ -41,16 +41,16 @@ pub(super) struct Executor {
 
 impl Executor {
     pub(super) fn open(path: &Path, foreign_keys: bool) -> Result<Self, Fault> {
-        let mut conn = open::connect(path, Role::Executor)?;
-        let watch = Watch::over(&mut conn)?;
+        let mut conn = open::connect(path, ConnectionRole::Executor)?;
+        let watch = StatementWatch::install(&mut conn)?;
         let capture = Arc::new(Mutex::new(Capture::new(Arc::clone(&watch))));
         let authorizer = install(&mut conn, &capture).map_err(|error| fault(&error))?;
         let counters = Counters::install(&conn).map_err(|error| fault(&error))?;
         let observed = Arc::clone(&capture);
-        let conn = Observed::new(conn, move |row| lock(&observed).row(row));
+        let conn = ObservedConnection::new(conn, move |row| lock(&observed).on_row_change(row));
         let mut executor = Self {
             conn,
-            statements: Statements::new(authorizer, Arc::clone(&watch)),
+            statements: StatementCache::new(authorizer, Arc::clone(&watch)),
             counters,
             capture,
             watch,
@@ -72,8 +72,8 @@ impl Executor {
         lock(&self.capture)
     }
 
-    pub(super) fn listen(&self, listen: Listen) {
-        self.capture().listen = listen;
+    pub(super) fn set_capture_mode(&self, mode: CaptureMode) {
+        self.capture().mode = mode;
     }
 
     /// Turns foreign key enforcement on or off. Unlike the pragma, this works inside a transaction.
@@ -81,25 +81,25 @@ impl Executor {
         self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, on)?;
         if self.foreign_keys != on {
             // Cached statement properties depend on which cascades and triggers run.
-            self.statements.forget(&self.conn);
+            self.statements.clear(&self.conn);
         }
         self.foreign_keys = on;
         Ok(())
     }
 
     /// Runs an internal statement.
-    pub(super) fn own(&self, sql: &str) -> rusqlite::Result<()> {
+    pub(super) fn run_internal(&self, sql: &str) -> rusqlite::Result<()> {
         open::run(&self.conn, sql)
     }
 
     /// Drops everything that was cached from the schema.
     pub(super) fn forget_schema(&mut self) {
-        self.statements.forget(&self.conn);
+        self.statements.clear(&self.conn);
         self.capture().forget_tables();
         self.stale = true;
     }
 
-    pub(super) fn look_for_virtual_tables(&mut self) -> rusqlite::Result<()> {
+    pub(super) fn detect_virtual_tables(&mut self) -> rusqlite::Result<()> {
         self.has_virtual_tables = self.conn.query_row(
             "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE rootpage = 0 AND type = 'table')",
             [],
@@ -110,7 +110,7 @@ impl Executor {
 
     /// Reloads the cached schema flags and sequences.
     pub(super) fn refresh(&mut self) -> rusqlite::Result<()> {
-        self.look_for_virtual_tables()?;
+        self.detect_virtual_tables()?;
         self.sequences = Arc::new(Sequences::read(&self.conn)?);
         self.stale = false;
         Ok(())

@@ -12,7 +12,7 @@ use memchr::memmem;
 
 /// Which ends of a text are trimmed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Ends {
+pub(super) struct TrimEnds {
     pub(super) left: bool,
     pub(super) right: bool,
 }
@@ -23,10 +23,11 @@ pub(super) fn position_in_text(text: &[u8], needle: &[u8]) -> usize {
         None => return 1,
         // A needle that starts with a continuation byte is invalid UTF-8 and matches only at the
         // start.
-        Some(first) if goes_on(*first) => text.starts_with(needle).then_some(0),
+        Some(first) if is_continuation(*first) => text.starts_with(needle).then_some(0),
         Some(_) => memmem::find(text, needle),
     };
-    let characters = |at| text[..=at].iter().skip(1).filter(|byte| !goes_on(**byte)).count();
+    let characters =
+        |at| text[..=at].iter().skip(1).filter(|byte| !is_continuation(**byte)).count();
     at.map_or(0, |at| 1 + characters(at))
 }
 
@@ -59,62 +60,64 @@ pub(super) fn replace(text: &[u8], pattern: &[u8], by: &[u8], mut into: &mut [u8
 }
 
 /// Removes any of `characters` from the given ends of `text`.
-pub(super) fn trimmed<'t>(text: &'t [u8], characters: &[u8], ends: Ends) -> &'t [u8] {
-    let set = Characters::of(characters);
+pub(super) fn trimmed<'t>(text: &'t [u8], characters: &[u8], ends: TrimEnds) -> &'t [u8] {
+    let set = CharacterSet::new(characters);
     let mut rest = text;
     if ends.left {
-        let first = |rest| set.beginning(rest).min_by_key(|(_, place)| *place);
+        let first = |rest| set.matching_prefixes(rest).min_by_key(|(_, place)| *place);
         while let Some((length, _)) = first(rest) {
             rest = &rest[length..];
         }
     }
-    if ends.right { &rest[..set.kept_at_the_end(rest)] } else { rest }
+    if ends.right { &rest[..set.trim_end_length(rest)] } else { rest }
 }
 
 /// A sorted set of characters, split as SQLite splits possibly invalid UTF-8: a lead byte plus all
 /// following continuation bytes. Each has its position in the original text. One character may be a
 /// prefix of another, and then the earlier one wins.
-struct Characters<'c>(Vec<(&'c [u8], usize)>);
+struct CharacterSet<'c>(Vec<(&'c [u8], usize)>);
 
-impl<'c> Characters<'c> {
+impl<'c> CharacterSet<'c> {
     /// The characters of `text` up to its first NUL.
-    fn of(text: &'c [u8]) -> Self {
+    fn new(text: &'c [u8]) -> Self {
         let mut rest = before_nul(text);
         // Deduplicate, since a long text may contain few distinct characters.
         let mut all = BTreeMap::new();
         for place in 0.. {
-            let Some((character, behind)) = split_character(rest) else { break };
+            let Some((character, tail)) = split_character(rest) else { break };
             all.entry(character).or_insert(place);
-            rest = behind;
+            rest = tail;
         }
         Self(all.into_iter().collect())
     }
 
     /// The length and position of each character that is a prefix of `text`, shortest first.
-    fn beginning(&self, text: &[u8]) -> impl Iterator<Item = (usize, usize)> {
-        let mut like = self.0.as_slice();
+    fn matching_prefixes(&self, text: &[u8]) -> impl Iterator<Item = (usize, usize)> {
+        let mut candidates = self.0.as_slice();
         let narrowed = text.iter().enumerate().map_while(move |(at, byte)| {
-            let from = like.partition_point(|(character, _)| character.get(at) < Some(byte));
-            like = &like[from..];
-            like = &like[..like.partition_point(|(character, _)| character.get(at) == Some(byte))];
-            like.first().map(|(character, place)| (character.len() == at + 1, at + 1, *place))
+            let from = candidates.partition_point(|(character, _)| character.get(at) < Some(byte));
+            candidates = &candidates[from..];
+            candidates = &candidates
+                [..candidates.partition_point(|(character, _)| character.get(at) == Some(byte))];
+            candidates.first().map(|(character, place)| (character.len() == at + 1, at + 1, *place))
         });
         narrowed.filter_map(|(whole, length, place)| whole.then_some((length, place)))
     }
 
     /// The length of `text` after trimming these characters from its end.
-    fn kept_at_the_end(&self, text: &[u8]) -> usize {
+    fn trim_end_length(&self, text: &[u8]) -> usize {
         let mut end = text.len();
         while end > 0 {
             // A match that ends here is a single byte, or starts at the last non-continuation byte.
             // Matches from that byte are looked up once for all end positions.
-            let start = text[..end].iter().rposition(|byte| !goes_on(*byte)).unwrap_or(0);
+            let start = text[..end].iter().rposition(|byte| !is_continuation(*byte)).unwrap_or(0);
             let longer: Vec<_> = match end - start {
                 1 => Vec::new(),
-                _ => self.beginning(&text[start..end]).collect(),
+                _ => self.matching_prefixes(&text[start..end]).collect(),
             };
             while end > start {
-                let one = self.beginning(&text[end - 1..end]).next().map(|(_, place)| place);
+                let one =
+                    self.matching_prefixes(&text[end - 1..end]).next().map(|(_, place)| place);
                 let found = longer.binary_search_by_key(&(end - start), |(length, _)| *length);
                 end = match (one, found.ok().map(|at| longer[at].1)) {
                     (None, None) => return end,
@@ -128,32 +131,32 @@ impl<'c> Characters<'c> {
 }
 
 /// Decodes hexadecimal digits and passes each byte to `put`. Characters from `between` may separate
-/// the bytes. Returns `None` for any other character.
+/// the bytes. Returns `NotNeeded` for any other character.
 pub(super) fn unhex(text: &[u8], between: &[u8], mut put: impl FnMut(u8)) -> Option<()> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let mut passed = None;
+    let mut separators = None;
     let mut rest = before_nul(text);
-    while let Some((first, behind)) = rest.split_first() {
+    while let Some((first, tail)) = rest.split_first() {
         if let Some(high) = digit(*first) {
-            let (second, behind) = behind.split_first()?;
+            let (second, tail) = tail.split_first()?;
             put(high << 4 | digit(*second)?);
-            rest = behind;
+            rest = tail;
         } else {
-            let passed = passed.get_or_insert_with(|| all_read(between));
-            passed.contains(&read(&mut rest)).then_some(())?;
+            let separators = separators.get_or_insert_with(|| decode_all(between));
+            separators.contains(&read(&mut rest)).then_some(())?;
         }
     }
     Some(())
 }
 
-fn all_read(mut text: &[u8]) -> BTreeSet<u32> {
+fn decode_all(mut text: &[u8]) -> BTreeSet<u32> {
     std::iter::from_fn(|| (!text.is_empty()).then(|| read(&mut text))).collect()
 }
 
 /// Consumes the next character of a non-empty text, decoding invalid UTF-8 as SQLite does.
 fn read(text: &mut &[u8]) -> u32 {
-    let Some((character, behind)) = split_character(text) else { return 0 };
-    *text = behind;
+    let Some((character, tail)) = split_character(text) else { return 0 };
+    *text = tail;
     let Some((lead, rest)) = character.split_first() else { return 0 };
     let start = match lead {
         0..0xc0 => return u32::from(*lead),
@@ -173,13 +176,16 @@ fn read(text: &mut &[u8]) -> u32 {
 
 /// Splits off the first character.
 fn split_character(text: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (lead, behind) = text.split_first()?;
-    let more =
-        if *lead < 0xc0 { 0 } else { behind.iter().take_while(|byte| goes_on(**byte)).count() };
+    let (lead, tail) = text.split_first()?;
+    let more = if *lead < 0xc0 {
+        0
+    } else {
+        tail.iter().take_while(|byte| is_continuation(**byte)).count()
+    };
     Some(text.split_at(1 + more))
 }
 
-fn goes_on(byte: u8) -> bool {
+fn is_continuation(byte: u8) -> bool {
     byte & 0xc0 == 0x80
 }
 

@@ -12,16 +12,16 @@ use rusqlite::types::ValueRef;
 
 use super::effects;
 use super::errors::fault;
-use super::open::{BEGIN, ROLLBACK, is_ours, read_meta, run};
-use super::tables::{Table, TableError};
+use super::open::{BEGIN, ROLLBACK, is_internal_table, read_meta, run};
+use super::tables::{TableError, TableInfo};
 
 /// Encoded values are buffered up to this size before they are hashed.
-const PIECE_BYTES: usize = 64 * 1024;
+const BUFFER_BYTES: usize = 64 * 1024;
 
 /// Hashes the committed content in one read transaction.
 pub(super) fn content(conn: &Connection) -> Result<ContentHash, Fault> {
     run(conn, BEGIN).map_err(|error| fault(&error))?;
-    let hashed = of_open(conn, HashScope::Full);
+    let hashed = hash_in_transaction(conn, HashScope::Full);
     let ended = run(conn, ROLLBACK);
     let hash = hashed?;
     ended.map_err(|error| fault(&error))?;
@@ -29,16 +29,19 @@ pub(super) fn content(conn: &Connection) -> Result<ContentHash, Fault> {
 }
 
 /// Hashes the state that the open transaction of `conn` sees.
-pub(super) fn of_open(conn: &Connection, scope: HashScope) -> Result<ContentHash, Fault> {
+pub(super) fn hash_in_transaction(
+    conn: &Connection,
+    scope: HashScope,
+) -> Result<ContentHash, Fault> {
     hash(conn, scope).map_err(|error| match error {
         TableError::Sql(error) => fault(&error),
-        TableError::Refused(why) => Fault::Corrupt(why),
+        TableError::Unsupported(reason) => Fault::Corrupt(reason),
     })
 }
 
 fn hash(conn: &Connection, scope: HashScope) -> Result<ContentHash, TableError> {
     let meta = read_meta(conn)?;
-    let mut sink = Sink { hasher: Hasher::new(), piece: Vec::with_capacity(2 * PIECE_BYTES) };
+    let mut sink = Sink { hasher: Hasher::new(), buffer: Vec::with_capacity(2 * BUFFER_BYTES) };
     sink.value(ValueRef::Integer(i64::from(meta.foreign_keys)));
     for pragma in ["PRAGMA user_version", "PRAGMA application_id"] {
         let number: i64 = conn.query_row(pragma, [], |row| row.get(0))?;
@@ -46,7 +49,7 @@ fn hash(conn: &Connection, scope: HashScope) -> Result<ContentHash, TableError> 
     }
     let names = schema(conn, &mut sink)?;
     for name in names {
-        let mut loaded = Table::load(conn, &name)?;
+        let mut loaded = TableInfo::load(conn, &name)?;
         if scope == HashScope::WithoutGenerated {
             loaded.stored.clear();
         }
@@ -65,7 +68,7 @@ fn schema(conn: &Connection, sink: &mut Sink) -> rusqlite::Result<Vec<String>> {
     let mut rows = statement.query([])?;
     while let Some(row) = rows.next()? {
         let (kind, name): (String, String) = (row.get(1)?, row.get(2)?);
-        if is_ours(&name) {
+        if is_internal_table(&name) {
             continue;
         }
         for column in 0..5 {
@@ -79,7 +82,7 @@ fn schema(conn: &Connection, sink: &mut Sink) -> rusqlite::Result<Vec<String>> {
     Ok(names)
 }
 
-fn table(conn: &Connection, table: &Table, sink: &mut Sink) -> rusqlite::Result<()> {
+fn table(conn: &Connection, table: &TableInfo, sink: &mut Sink) -> rusqlite::Result<()> {
     sink.value(ValueRef::Text(table.name.as_bytes()));
     let order = match &table.rowid {
         Some(rowid) => rowid.clone(),
@@ -101,19 +104,19 @@ fn table(conn: &Connection, table: &Table, sink: &mut Sink) -> rusqlite::Result<
 
 struct Sink {
     hasher: Hasher,
-    piece: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Sink {
     fn value(&mut self, value: ValueRef<'_>) {
-        effects::put_value(&mut self.piece, value);
-        if self.piece.len() >= PIECE_BYTES {
+        effects::put_value(&mut self.buffer, value);
+        if self.buffer.len() >= BUFFER_BYTES {
             self.flush();
         }
     }
 
     fn flush(&mut self) {
-        self.hasher.update(&self.piece);
-        self.piece.clear();
+        self.hasher.update(&self.buffer);
+        self.buffer.clear();
     }
 }

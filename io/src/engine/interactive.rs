@@ -9,40 +9,40 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quorate_core::engine::{
-    ConnectionState, Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, Stepped,
+    ConnectionState, Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, StepResult,
     Transaction,
 };
 
-use super::capture::{Listen, Mark};
-use super::errors::{Stop, fault, refusal};
-use super::execute::{Batch, Seen, too_large};
+use super::capture::{CaptureMark, CaptureMode};
+use super::errors::{ExecError, fault, refusal};
+use super::execute::{BatchOutput, TransactionFlags, too_large};
 use super::executor::Executor;
 use super::ffi::has_deferred_violations;
-use super::ffi::memory::Allowance;
-use super::merging::{HeldBack, naming};
-use super::open::{BACK, RELEASE, SAVEPOINT};
-use super::savepoints::{Savepoint, Wish};
+use super::ffi::memory::MemoryBudget;
+use super::merging::{SavedMergeSettings, with_fts_advice};
+use super::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
+use super::savepoints::{Savepoint, SavepointCommand};
 use super::sequences::Sequences;
-use super::statement::ResultBytes;
+use super::statement::ResultBudget;
 
 /// The state and remaining budgets of an interactive transaction.
-pub(super) struct Interactive {
+pub(super) struct InteractiveState {
     pub(super) limits: SqlLimits,
     pub(super) begun: Instant,
     /// The result size budget of the current call.
-    results: ResultBytes,
-    pub(super) memory: Allowance,
-    seen: Seen,
+    results: ResultBudget,
+    pub(super) memory: MemoryBudget,
+    flags: TransactionFlags,
     /// The number of statements that have succeeded.
     pub(super) count: usize,
-    held_back: Vec<HeldBack>,
+    merge_settings: Vec<SavedMergeSettings>,
     pub(super) savepoints: Vec<Savepoint>,
 }
 
 /// The executor's state before a statement or savepoint.
 #[derive(Clone)]
-pub(super) struct Before {
-    mark: Mark,
+pub(super) struct RollbackPoint {
+    mark: CaptureMark,
     sequences: Arc<Sequences>,
     foreign_keys: bool,
     virtual_tables: bool,
@@ -50,21 +50,24 @@ pub(super) struct Before {
 
 impl Executor {
     /// Opens the SQLite transaction.
-    pub(super) fn begin_interactive(&mut self, limits: &SqlLimits) -> Result<Interactive, Fault> {
+    pub(super) fn begin_interactive(
+        &mut self,
+        limits: &SqlLimits,
+    ) -> Result<InteractiveState, Fault> {
         self.set_lengths_for(limits)?;
         self.capture().start(limits.effect_bytes);
         self.begin()?;
         let begun = Instant::now();
-        let held_back = self.merge_first(begun, limits)?;
+        let merge_settings = self.merge_pending(begun, limits)?;
         self.counters.load(Some(ConnectionState::default()));
-        Ok(Interactive {
+        Ok(InteractiveState {
             limits: *limits,
             begun,
-            results: ResultBytes::new(limits),
-            memory: Allowance::new(limits.memory_bytes),
-            seen: Seen::default(),
+            results: ResultBudget::new(limits),
+            memory: MemoryBudget::new(limits.memory_bytes),
+            flags: TransactionFlags::default(),
             count: 0,
-            held_back,
+            merge_settings,
             savepoints: Vec::new(),
         })
     }
@@ -73,17 +76,17 @@ impl Executor {
     /// transaction.
     pub(super) fn step(
         &mut self,
-        open: &mut Interactive,
+        open: &mut InteractiveState,
         statements: &Transaction,
-    ) -> Result<Stepped, Fault> {
-        let mut stepped = Stepped::default();
-        open.results = ResultBytes::new(&open.limits);
+    ) -> Result<StepResult, Fault> {
+        let mut stepped = StepResult::default();
+        open.results = ResultBudget::new(&open.limits);
         let (statements, state) = ConnectionState::split(&statements.statements);
         if state.is_some() {
             self.counters.load(state);
         }
         for (number, statement) in statements.iter().enumerate() {
-            match self.one_step(open, statement)? {
+            match self.run_in_savepoint(open, statement)? {
                 Ok(rows) => stepped.rows.push(rows),
                 Err(error) => {
                     stepped.error = Some(SqlError { statement: number, ..error });
@@ -103,38 +106,40 @@ impl Executor {
         Ok(stepped)
     }
 
-    fn one_step(
+    fn run_in_savepoint(
         &mut self,
-        open: &mut Interactive,
+        open: &mut InteractiveState,
         statement: &Statement,
     ) -> Result<Result<Rows, SqlError>, Fault> {
-        if let Some(wish) = Wish::of(&statement.sql) {
-            return self.savepoint(open, wish);
+        if let Some(command) = SavepointCommand::parse(&statement.sql) {
+            return self.savepoint(open, command);
         }
-        let before = self.here();
-        open.memory.unlimited(|| self.own(SAVEPOINT)).map_err(|error| fault(&error))?;
+        let before = self.rollback_point();
+        open.memory.unlimited(|| self.run_internal(SAVEPOINT)).map_err(|error| fault(&error))?;
         self.watch.begin_at(open.begun, open.limits.time_ms);
-        self.statements.authorizer.guard(true);
-        let mut seen = Seen::default();
-        let Interactive { limits, results, memory, .. } = open;
-        let result = memory.limited(|| self.run_step(statement, limits, results, &mut seen));
-        self.statements.authorizer.guard(false);
-        self.listen(Listen::Closed);
+        self.statements.authorizer.set_enforcing(true);
+        let mut flags = TransactionFlags::default();
+        let InteractiveState { limits, results, memory, .. } = open;
+        let result = memory.limited(|| self.run_step(statement, limits, results, &mut flags));
+        self.statements.authorizer.set_enforcing(false);
+        self.set_capture_mode(CaptureMode::Off);
         self.watch.end();
         match result {
             Ok(rows) => {
                 // Releasing frees the statement journal, which was charged to the transaction.
-                open.memory.unlimited(|| self.own(RELEASE)).map_err(|error| fault(&error))?;
-                open.seen = open.seen.and(seen);
+                open.memory
+                    .unlimited(|| self.run_internal(RELEASE))
+                    .map_err(|error| fault(&error))?;
+                open.flags = open.flags.union(flags);
                 open.count += 1;
                 Ok(Ok(rows))
             }
-            Err(Stop::Fault(fault)) => Err(fault),
-            Err(Stop::Sql(error)) => {
-                let overfull = self.overfull(&error);
-                self.take_back(&mut open.memory, before)?;
-                let indexes = self.indexes_of(overfull)?;
-                let error = naming(error, &indexes);
+            Err(ExecError::Fault(fault)) => Err(fault),
+            Err(ExecError::Sql(error)) => {
+                let overfull = self.oversized_fts_candidates(&error);
+                self.rollback_statement(&mut open.memory, before)?;
+                let indexes = self.filter_fts_indexes(overfull)?;
+                let error = with_fts_advice(error, &indexes);
                 if !indexes.is_empty() {
                     // Merge in the next transaction; a merge here would be rolled back with this
                     // one.
@@ -149,16 +154,16 @@ impl Executor {
         &mut self,
         statement: &Statement,
         limits: &SqlLimits,
-        results: &mut ResultBytes,
-        seen: &mut Seen,
-    ) -> Result<Rows, Stop> {
+        results: &mut ResultBudget,
+        flags: &mut TransactionFlags,
+    ) -> Result<Rows, ExecError> {
         self.check_time(limits)?;
-        let rows = self.statement(statement, limits, results, seen)?;
-        if seen.writes && self.has_virtual_tables {
-            self.statements.authorizer.guard(false);
+        let rows = self.run_statement(statement, limits, results, flags)?;
+        if flags.writes && self.has_virtual_tables {
+            self.statements.authorizer.set_enforcing(false);
             self.flush_virtual_tables()?;
         }
-        if self.capture().own_bytes() > limits.effect_bytes {
+        if self.capture().transaction_bytes() > limits.effect_bytes {
             return Err(too_large());
         }
         Ok(rows)
@@ -166,8 +171,8 @@ impl Executor {
 
     /// Fails if the time limit has passed. Needed because very short statements are never
     /// interrupted.
-    pub(super) fn check_time(&self, limits: &SqlLimits) -> Result<(), Stop> {
-        match self.watch.is_late() {
+    pub(super) fn check_time(&self, limits: &SqlLimits) -> Result<(), ExecError> {
+        match self.watch.is_timed_out() {
             false => Ok(()),
             true => Err(refusal(
                 SqlErrorKind::Timeout,
@@ -180,9 +185,9 @@ impl Executor {
     }
 
     /// Captures the current state, for a later rollback.
-    pub(super) fn here(&self) -> Before {
-        Before {
-            mark: self.capture().here(),
+    pub(super) fn rollback_point(&self) -> RollbackPoint {
+        RollbackPoint {
+            mark: self.capture().current_mark(),
             sequences: Arc::clone(&self.sequences),
             foreign_keys: self.foreign_keys,
             virtual_tables: self.has_virtual_tables,
@@ -190,24 +195,30 @@ impl Executor {
     }
 
     /// Rolls back one statement, unless SQLite has already rolled back the whole transaction.
-    fn take_back(&mut self, memory: &mut Allowance, before: Before) -> Result<(), Fault> {
-        self.go_back(memory, before, |executor| match executor.conn.is_autocommit() {
+    fn rollback_statement(
+        &mut self,
+        memory: &mut MemoryBudget,
+        before: RollbackPoint,
+    ) -> Result<(), Fault> {
+        self.rollback_to(memory, before, |executor| match executor.conn.is_autocommit() {
             true => Ok(()),
             false => {
-                let undone = executor.own(BACK).and_then(|()| executor.own(RELEASE));
+                let undone = executor
+                    .run_internal(ROLLBACK_TO)
+                    .and_then(|()| executor.run_internal(RELEASE));
                 undone.map_err(|error| fault(&error))
             }
         })
     }
 
     /// Restores the executor's state to `before`, and calls `undo` to roll back in SQLite.
-    pub(super) fn go_back(
+    pub(super) fn rollback_to(
         &mut self,
-        memory: &mut Allowance,
-        before: Before,
+        memory: &mut MemoryBudget,
+        before: RollbackPoint,
         undo: impl FnOnce(&Self) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        self.capture().back_to(before.mark);
+        self.capture().rollback_to(before.mark);
         if self.schema_changed {
             memory.unlimited(|| self.forget_schema());
         }
@@ -224,28 +235,28 @@ impl Executor {
     /// before the transaction.
     pub(super) fn finish(
         &mut self,
-        mut open: Interactive,
+        mut open: InteractiveState,
         foreign_keys: bool,
-    ) -> Result<Batch, Fault> {
+    ) -> Result<BatchOutput, Fault> {
         self.watch.begin_at(open.begun, open.limits.time_ms);
-        let Interactive { limits, memory, seen, held_back, .. } = &mut open;
+        let InteractiveState { limits, memory, flags, merge_settings, .. } = &mut open;
         let result = memory.limited(|| {
-            self.end(seen, limits)?;
-            self.allow_merging(held_back, limits)
+            self.finish_transaction(flags, limits)?;
+            self.restore_auto_merge(merge_settings, limits)
         });
-        self.listen(Listen::Closed);
+        self.set_capture_mode(CaptureMode::Off);
         self.watch.end();
         match result {
             Ok(()) => {
                 let effects = self.take_effects()?;
-                Ok(Batch { outcomes: vec![Ok(Vec::new())], effects })
+                Ok(BatchOutput { outcomes: vec![Ok(Vec::new())], effects })
             }
-            Err(Stop::Fault(fault)) => Err(fault),
-            Err(Stop::Sql(error)) => {
-                self.undo()?;
+            Err(ExecError::Fault(fault)) => Err(fault),
+            Err(ExecError::Sql(error)) => {
+                self.rollback()?;
                 self.forget_batch(foreign_keys)?;
                 let error = SqlError { statement: open.count, ..error };
-                Ok(Batch { outcomes: vec![Err(error)], effects: Vec::new() })
+                Ok(BatchOutput { outcomes: vec![Err(error)], effects: Vec::new() })
             }
         }
     }

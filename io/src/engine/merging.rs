@@ -12,12 +12,12 @@ use std::time::Instant;
 use quorate_core::engine::{Fault, SqlError, SqlErrorKind, SqlLimits};
 use rusqlite::OptionalExtension as _;
 
-use super::capture::Listen;
-use super::errors::{Stop, fault, stop};
+use super::capture::CaptureMode;
+use super::errors::{ExecError, exec_error, fault};
 use super::execute::too_large;
 use super::executor::Executor;
 use super::ffi::memory;
-use super::open::{BACK, RELEASE, SAVEPOINT};
+use super::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
 use super::tables::quoted;
 
 /// Pages (4 KiB by default) written per merge step. A step takes a few hundred milliseconds.
@@ -26,26 +26,26 @@ const STEP_PAGES: u32 = 4_000;
 const SEGMENTS_MAX: i64 = 1_999;
 /// Makes the connection reopen its indexes. FTS5 notices changes by other connections, but not rows
 /// that the same connection wrote to its shadow tables.
-const ANEW: &str = "PRAGMA writable_schema = RESET";
+const REOPEN_INDEXES: &str = "PRAGMA writable_schema = RESET";
 
 impl Executor {
     /// If the current transaction failed for being too large, the tables it wrote that may be
-    /// full-text indexes. Filter them with [`Self::indexes_of`] after the rollback.
-    pub(super) fn overfull(&self, error: &SqlError) -> Vec<String> {
+    /// full-text indexes. Filter them with [`Self::filter_fts_indexes`] after the rollback.
+    pub(super) fn oversized_fts_candidates(&self, error: &SqlError) -> Vec<String> {
         if error.kind == SqlErrorKind::TooLarge && self.has_virtual_tables {
-            self.capture().overfull()
+            self.capture().oversized_fts_tables()
         } else {
             Vec::new()
         }
     }
 
     /// Keeps the names that are full-text indexes, which have a `…_data` shadow table.
-    pub(super) fn indexes_of(&self, names: Vec<String>) -> Result<Vec<String>, Fault> {
-        let is_part = "SELECT EXISTS (SELECT 1 FROM pragma_table_list(?1 || '_data')
+    pub(super) fn filter_fts_indexes(&self, names: Vec<String>) -> Result<Vec<String>, Fault> {
+        let has_shadow = "SELECT EXISTS (SELECT 1 FROM pragma_table_list(?1 || '_data')
                        WHERE schema = 'main' AND type = 'shadow')";
         let mut indexes = Vec::new();
         for name in names {
-            let found = self.conn.query_row(is_part, [&name], |row| row.get(0));
+            let found = self.conn.query_row(has_shadow, [&name], |row| row.get(0));
             if found.map_err(|error| fault(&error))? {
                 indexes.push(name);
             }
@@ -66,32 +66,32 @@ impl Executor {
 
     fn merge_one(&mut self, index: &str, limits: &SqlLimits) -> Result<bool, Fault> {
         let sql = format!("INSERT INTO main.{index}({index}, rank) VALUES('merge', {STEP_PAGES})");
-        self.own(SAVEPOINT).map_err(|error| fault(&error))?;
-        self.listen(Listen::Nothing);
+        self.run_internal(SAVEPOINT).map_err(|error| fault(&error))?;
+        self.set_capture_mode(CaptureMode::Ignore);
         let before = self.conn.total_changes();
         let ran = memory::limited(limits.memory_bytes, || self.conn.execute(&sql, []));
-        self.listen(Listen::Closed);
+        self.set_capture_mode(CaptureMode::Off);
         // As documented for FTS5, fewer than two changes mean that there was nothing to merge.
         let merged = ran.is_ok() && self.conn.total_changes() - before >= 2;
         if !merged {
-            self.own(BACK).map_err(|error| fault(&error))?;
+            self.run_internal(ROLLBACK_TO).map_err(|error| fault(&error))?;
         }
-        self.own(RELEASE).map_err(|error| fault(&error))?;
+        self.run_internal(RELEASE).map_err(|error| fault(&error))?;
         if merged {
-            self.capture().script(&format!("{ANEW}; {sql}"));
+            self.capture().script(&format!("{REOPEN_INDEXES}; {sql}"));
         }
         Ok(merged)
     }
 
     /// At the start of an interactive transaction, merges the indexes that made an earlier one too
     /// large, then disables their automatic merging.
-    pub(super) fn merge_first(
+    pub(super) fn merge_pending(
         &mut self,
         begun: Instant,
         limits: &SqlLimits,
-    ) -> Result<Vec<HeldBack>, Fault> {
+    ) -> Result<Vec<SavedMergeSettings>, Fault> {
         let names = std::mem::take(&mut self.to_merge);
-        let indexes = self.indexes_of(names)?;
+        let indexes = self.filter_fts_indexes(names)?;
         let mut merged = self.merge(&indexes, limits)?;
         if merged {
             // Keep them listed until no work is left, because this transaction's merges may be
@@ -101,75 +101,86 @@ impl Executor {
         while merged && begun.elapsed().as_millis() < u128::from(limits.time_ms / 2) {
             merged = self.merge(&indexes, limits)?;
         }
-        self.hold_back_merging(&indexes).map_err(|stop| match stop {
-            Stop::Fault(fault) => fault,
-            Stop::Sql(error) => Fault::Io(error.message),
+        self.disable_auto_merge(&indexes).map_err(|stop| match stop {
+            ExecError::Fault(fault) => fault,
+            ExecError::Sql(error) => Fault::Io(error.message),
         })
     }
 
     /// Disables automatic merging for these indexes within the transaction, and returns their
     /// settings.
-    pub(super) fn hold_back_merging(&mut self, indexes: &[String]) -> Result<Vec<HeldBack>, Stop> {
-        let mut held_back = Vec::with_capacity(indexes.len());
+    pub(super) fn disable_auto_merge(
+        &mut self,
+        indexes: &[String],
+    ) -> Result<Vec<SavedMergeSettings>, ExecError> {
+        let mut saved = Vec::with_capacity(indexes.len());
         for index in indexes {
-            let configured = |key: &str, usual: i64| {
+            let configured = |key: &str, default: i64| {
                 let sql = format!(
                     "SELECT v FROM main.{} WHERE k = ?1",
                     quoted(&format!("{index}_config"))
                 );
                 let found = self.conn.query_row(&sql, [key], |row| row.get(0)).optional();
-                found.map(|found| found.unwrap_or(usual))
+                found.map(|found| found.unwrap_or(default))
             };
             let root = "SELECT rootpage FROM sqlite_schema WHERE type = 'table' AND name = ?1";
             let root = self.conn.query_row(root, [format!("{index}_config")], |row| row.get(0));
-            let of = HeldBack {
-                root: root.map_err(|error| stop(&error))?,
-                automerge: configured("automerge", 4).map_err(|error| stop(&error))?,
-                crisismerge: configured("crisismerge", 16).map_err(|error| stop(&error))?,
+            let settings = SavedMergeSettings {
+                root: root.map_err(|error| exec_error(&error))?,
+                automerge: configured("automerge", 4).map_err(|error| exec_error(&error))?,
+                crisismerge: configured("crisismerge", 16).map_err(|error| exec_error(&error))?,
             };
             self.configure(&quoted(index), 0, SEGMENTS_MAX)?;
-            held_back.push(of);
+            saved.push(settings);
         }
-        Ok(held_back)
+        Ok(saved)
     }
 
     /// Restores the merge settings at the end of the transaction.
-    pub(super) fn allow_merging(
+    pub(super) fn restore_auto_merge(
         &mut self,
-        held_back: &[HeldBack],
+        saved: &[SavedMergeSettings],
         limits: &SqlLimits,
-    ) -> Result<(), Stop> {
-        for of in held_back {
-            let by = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = ?1";
-            let name = self.conn.query_row(by, [of.root], |row| row.get::<_, String>(0)).optional();
-            let name = name.map_err(|error| stop(&error))?;
+    ) -> Result<(), ExecError> {
+        for settings in saved {
+            let query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = ?1";
+            let name = self
+                .conn
+                .query_row(query, [settings.root], |row| row.get::<_, String>(0))
+                .optional();
+            let name = name.map_err(|error| exec_error(&error))?;
             // The index may have been dropped meanwhile.
             if let Some(index) = name.as_deref().and_then(|name| name.strip_suffix("_config")) {
-                self.configure(&quoted(index), of.automerge, of.crisismerge)?;
+                self.configure(&quoted(index), settings.automerge, settings.crisismerge)?;
             }
         }
-        match self.capture().own_bytes() > limits.effect_bytes {
+        match self.capture().transaction_bytes() > limits.effect_bytes {
             true => Err(too_large()),
             false => Ok(()),
         }
     }
 
-    fn configure(&mut self, index: &str, automerge: i64, crisismerge: i64) -> Result<(), Stop> {
-        self.listen(Listen::All);
+    fn configure(
+        &mut self,
+        index: &str,
+        automerge: i64,
+        crisismerge: i64,
+    ) -> Result<(), ExecError> {
+        self.set_capture_mode(CaptureMode::All);
         let sql = format!(
             "INSERT INTO main.{index}({index}, rank)
              VALUES('automerge', {automerge}), ('crisismerge', {crisismerge})"
         );
         let done = self.conn.execute(&sql, []);
-        self.listen(Listen::Closed);
-        done.map_err(|error| stop(&error))?;
+        self.set_capture_mode(CaptureMode::Off);
+        done.map_err(|error| exec_error(&error))?;
         self.check_capture()
     }
 }
 
 /// The saved settings of a full-text index whose automatic merging is disabled.
 #[derive(Debug)]
-pub(super) struct HeldBack {
+pub(super) struct SavedMergeSettings {
     /// The root page of its config table, which identifies the index across renames.
     root: i64,
     /// The configured value, or the FTS5 default.
@@ -178,7 +189,7 @@ pub(super) struct HeldBack {
 }
 
 /// Adds advice to a "too large" error that involves a full-text index.
-pub(super) fn naming(mut error: SqlError, indexes: &[String]) -> SqlError {
+pub(super) fn with_fts_advice(mut error: SqlError, indexes: &[String]) -> SqlError {
     if let Some(index) = indexes.first() {
         let name = quoted(index);
         error.message = format!(

@@ -1,7 +1,7 @@
 //! The SQL engine: one copy of one shard, stored in SQLite.
 //!
 //! [`SqliteEngine`] is a copy's writer, and [`SqliteReader`] reads concurrently with it. [`Syncer`]
-//! makes the copy durable, [`snapshot_to`] duplicates it, and [`Pinned`] reads its raw file. The
+//! makes the copy durable, [`snapshot_to`] duplicates it, and [`PinnedFile`] reads its raw file. The
 //! contract that they implement is in [`quorate_core::engine`].
 //!
 //! # What is replicated
@@ -102,38 +102,38 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use quorate_core::engine::{
-    ContentHash, Effect, Engine, Executed, Fault, HashScope, Note, Position, SqlLimits, Stepped,
-    Transaction,
+    ContentHash, Effect, Engine, ExecuteResult, Fault, HashScope, MetadataRecord, Position,
+    SqlLimits, StepResult, Transaction,
 };
 use rusqlite::Connection;
 
-use apply::{Applied, Applier};
+use apply::{Applier, ApplySummary};
 use errors::fault;
 use executor::Executor;
-use interactive::Interactive;
+use interactive::InteractiveState;
 use normalize::Normalized;
-use open::{COMMIT, Cached, Meta, Role, read_notes, write_meta, write_notes};
+use open::{COMMIT, CacheShare, ConnectionRole, Meta, read_notes, write_meta, write_notes};
 
-pub use adopt::{NotAdopted, adopt};
-pub(crate) use adopt::{check_adopted, put_position};
-pub(crate) use errors::{unwound, without_panic};
-pub(crate) use open::{io_fault, settle};
-pub use pinned::Pinned;
+pub use adopt::{AdoptError, adopt};
+pub(crate) use adopt::{check_adopted, write_position};
+pub(crate) use errors::{catch_panic, panic_to_fault};
+pub(crate) use open::{checkpoint_all, io_fault};
+pub use pinned::PinnedFile;
 pub use reader::SqliteReader;
-pub(crate) use reader::look_through;
+pub(crate) use reader::check_copy_integrity;
 pub use snapshot::{SnapshotProgress, snapshot_to, snapshot_unsynced};
 #[cfg(test)]
-pub(crate) use statement::PANICS;
+pub(crate) use statement::PANIC_SQL;
 pub use sync::Syncer;
-pub(crate) use sync::empty_wal;
+pub(crate) use sync::truncate_wal;
 pub(crate) use temp::ensure as ensure_temp_dir;
 pub(crate) use user_rows::user_content;
-pub use view::{Hashing, View};
-pub(crate) use watchdog::prepare as prepare_watchdog;
+pub use view::{HashTask, ReadView};
+pub(crate) use watchdog::start as prepare_watchdog;
 
 /// The engine's transaction state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum EngineState {
     Idle,
     /// An interactive transaction is open.
     Interactive,
@@ -156,14 +156,14 @@ pub struct SqliteEngine {
     viewer: Connection,
     syncer: Syncer,
     meta: Meta,
-    state: State,
-    /// Set in [`State::Interactive`].
-    interactive: Option<Interactive>,
-    /// Set in [`State::Open`] if the applier holds the batch instead of the executor.
+    state: EngineState,
+    /// Set in [`EngineState::Interactive`].
+    interactive: Option<InteractiveState>,
+    /// Set in [`EngineState::Open`] if the applier holds the batch instead of the executor.
     normalized: Option<Normalized>,
     /// The executor has changed the schema since the applier last loaded it.
-    others_stale: bool,
-    cached: Cached,
+    applier_stale: bool,
+    cache_share: CacheShare,
 }
 
 impl SqliteEngine {
@@ -182,23 +182,23 @@ impl SqliteEngine {
     /// # Errors
     /// The file is missing, is not a copy, is corrupt, or cannot be written.
     pub fn open(path: &Path) -> Result<Self, Fault> {
-        let cached = Cached::new();
-        let first = open::connect_plainly(path, Role::Applier)?;
-        wal::write_anew(&first, path)?;
-        let conn = open::connect(path, Role::Applier)?;
+        let cache_share = CacheShare::new();
+        let first = open::connect_unconfigured(path, ConnectionRole::Applier)?;
+        wal::rewrite(&first, path)?;
+        let conn = open::connect(path, ConnectionRole::Applier)?;
         let meta = open::check(&conn)?;
         Ok(Self {
             path: path.to_owned(),
             executor: Executor::open(path, meta.foreign_keys)?,
             applier: Applier::new(conn),
-            viewer: open::connect(path, Role::Reader)?,
+            viewer: open::connect(path, ConnectionRole::Reader)?,
             syncer: Syncer::open(path)?,
             meta,
-            state: State::Idle,
+            state: EngineState::Idle,
             interactive: None,
             normalized: None,
-            others_stale: false,
-            cached,
+            applier_stale: false,
+            cache_share,
         })
     }
 
@@ -207,8 +207,8 @@ impl SqliteEngine {
     /// # Errors
     /// As for [`SqliteEngine::open`]. Also fails while readers have the copy open, if checkpointed
     /// pages may not have reached the disk.
-    pub fn open_after_a_fault(path: &Path) -> Result<Self, Fault> {
-        if wal::is_partly_moved(path)? {
+    pub fn open_after_fault(path: &Path) -> Result<Self, Fault> {
+        if wal::has_partial_checkpoint(path)? {
             return Err(Fault::Io(format!(
                 "{}: checkpointed pages may not have reached the disk; the copy will be reopened \
                  once all readers have closed it",
@@ -229,9 +229,9 @@ impl SqliteEngine {
     ///
     /// # Errors
     /// A [`Fault`].
-    pub fn ends_with(&mut self, closing: Arc<AtomicBool>) -> Result<(), Fault> {
-        self.executor.watch.ends_with(Arc::clone(&closing));
-        self.applier.ends_with(closing).map_err(|error| fault(&error))
+    pub fn interrupt_on(&mut self, closing: Arc<AtomicBool>) -> Result<(), Fault> {
+        self.executor.watch.interrupt_on(Arc::clone(&closing));
+        self.applier.interrupt_on(closing).map_err(|error| fault(&error))
     }
 
     /// Opens a new reader for this copy.
@@ -246,61 +246,61 @@ impl SqliteEngine {
     ///
     /// # Errors
     /// A [`Fault`], as for [`Engine::sync`].
-    pub fn rest(&mut self) -> Result<(), Fault> {
+    pub fn release_idle_resources(&mut self) -> Result<(), Fault> {
         let conns: [&Connection; 3] = [&self.executor.conn, &self.applier.conn, &self.viewer];
         for conn in conns {
             // This call cannot fail.
             let _ = conn.release_memory();
         }
-        watchdog::tidy_up();
-        if self.state != State::Idle {
+        watchdog::request_memory_trim();
+        if self.state != EngineState::Idle {
             return Ok(());
         }
-        let rested = self.syncer.rest();
-        self.checked(rested)
+        let truncated = self.syncer.truncate_idle_wal();
+        self.fail_on_fault(truncated)
     }
 
     /// Whether the WAL is so large that new reads should wait until it is truncated.
     #[must_use]
-    pub fn is_overgrown(&self) -> bool {
-        self.syncer.is_overgrown()
+    pub fn is_wal_oversized(&self) -> bool {
+        self.syncer.is_wal_oversized()
     }
 
     /// Opens a view of the committed state, which can be hashed concurrently with writes.
     ///
     /// # Errors
     /// The file cannot be opened.
-    pub fn view(&self, scope: HashScope) -> Result<View, Fault> {
-        View::open(&self.path, scope)
+    pub fn view(&self, scope: HashScope) -> Result<ReadView, Fault> {
+        ReadView::open(&self.path, scope)
     }
 
     /// Returns a misuse fault unless the engine is in the state `wanted`.
-    fn expect(&self, call: &'static str, wanted: State) -> Result<(), Fault> {
+    fn require_state(&self, call: &'static str, wanted: EngineState) -> Result<(), Fault> {
         if self.state == wanted {
             return Ok(());
         }
         let state = match self.state {
-            State::Idle => "no transaction is open",
-            State::Interactive => "an interactive transaction is open",
-            State::Open => "a batch is open",
-            State::Failed => "the engine has failed and must be reopened",
+            EngineState::Idle => "no transaction is open",
+            EngineState::Interactive => "an interactive transaction is open",
+            EngineState::Open => "a batch is open",
+            EngineState::Failed => "the engine has failed and must be reopened",
         };
         Err(Fault::Misuse { call, state })
     }
 
     /// Returns `result`. On a fault, also rolls back and marks the engine as failed.
-    fn checked<T>(&mut self, result: Result<T, Fault>) -> Result<T, Fault> {
+    fn fail_on_fault<T>(&mut self, result: Result<T, Fault>) -> Result<T, Fault> {
         if result.is_err() {
             // Report the original fault. Reopening rolls back anything that fails here.
-            let _ = self.executor.undo();
+            let _ = self.executor.rollback();
             let _ = self.applier.rollback();
-            self.state = State::Failed;
+            self.state = EngineState::Failed;
             self.interactive = None;
         }
         result
     }
 
-    fn commit_at(&mut self, at: Position, notes: &[Note]) -> Result<(), Fault> {
+    fn commit_at(&mut self, at: Position, notes: &[MetadataRecord]) -> Result<(), Fault> {
         if let Some(Normalized { meta, applied }) = self.normalized.take() {
             let meta = Meta { at, ..meta };
             self.applier.commit(&meta, notes)?;
@@ -309,10 +309,10 @@ impl SqliteEngine {
         let meta = Meta { at, foreign_keys: self.executor.foreign_keys };
         write_meta(&self.executor.conn, &meta)
             .and_then(|()| write_notes(&self.executor.conn, notes))
-            .and_then(|()| self.executor.own(COMMIT))
+            .and_then(|()| self.executor.run_internal(COMMIT))
             .map_err(|error| self.commit_fault(&error))?;
         self.meta = meta;
-        self.others_stale |= std::mem::take(&mut self.executor.schema_changed);
+        self.applier_stale |= std::mem::take(&mut self.executor.schema_changed);
         Ok(())
     }
 
@@ -325,36 +325,40 @@ impl SqliteEngine {
         }
     }
 
-    fn apply_behind(&mut self, entries: &[Effect], notes: &[Note]) -> Result<(), Fault> {
+    fn apply_new_entries(
+        &mut self,
+        entries: &[Effect],
+        notes: &[MetadataRecord],
+    ) -> Result<(), Fault> {
         let mut last = self.meta.at;
-        let mut behind = Vec::with_capacity(entries.len());
+        let mut new_entries = Vec::with_capacity(entries.len());
         for entry in entries {
             if entry.at.index <= last.index {
                 continue;
             }
             last = entry.at;
-            behind.push(entry);
+            new_entries.push(entry);
         }
-        if behind.is_empty() {
+        if new_entries.is_empty() {
             return Ok(());
         }
         let mut meta = self.meta;
-        let applied = self.applier.apply(&behind, notes, &mut meta)?;
+        let applied = self.applier.apply(&new_entries, notes, &mut meta)?;
         self.after_apply(meta, &applied)
     }
 
     /// Reloads the applier's schema if the executor has changed it.
     fn refresh_applier(&mut self) -> Result<(), Fault> {
-        if std::mem::take(&mut self.others_stale) {
+        if std::mem::take(&mut self.applier_stale) {
             self.applier.read_schema().map_err(|error| fault(&error))?;
         }
         Ok(())
     }
 
     /// Brings the executor up to date after the applier has committed.
-    fn after_apply(&mut self, meta: Meta, applied: &Applied) -> Result<(), Fault> {
+    fn after_apply(&mut self, meta: Meta, applied: &ApplySummary) -> Result<(), Fault> {
         self.executor.stale = true;
-        if applied.schema {
+        if applied.schema_changed {
             self.executor.forget_schema();
         }
         if meta.foreign_keys != self.meta.foreign_keys {
@@ -370,63 +374,67 @@ impl Engine for SqliteEngine {
         self.meta.at
     }
 
-    fn notes(&mut self) -> Result<Vec<Note>, Fault> {
-        if self.state == State::Failed {
-            self.expect("notes", State::Idle)?;
+    fn metadata(&mut self) -> Result<Vec<MetadataRecord>, Fault> {
+        if self.state == EngineState::Failed {
+            self.require_state("notes", EngineState::Idle)?;
         }
         read_notes(&self.viewer).map_err(|error| fault(&error))
     }
 
-    fn execute(&mut self, batch: &[Transaction], limits: &SqlLimits) -> Result<Executed, Fault> {
-        self.expect("execute", State::Idle)?;
+    fn execute(
+        &mut self,
+        batch: &[Transaction],
+        limits: &SqlLimits,
+    ) -> Result<ExecuteResult, Fault> {
+        self.require_state("execute", EngineState::Idle)?;
         let result =
-            self.executor.batch(batch, limits).and_then(|done| self.normalize(done, batch));
-        let batch = self.checked(result)?;
+            self.executor.execute_batch(batch, limits).and_then(|done| self.normalize(done, batch));
+        let batch = self.fail_on_fault(result)?;
         if !batch.effects.is_empty() {
-            self.state = State::Open;
+            self.state = EngineState::Open;
         }
-        Ok(Executed { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })
+        Ok(ExecuteResult { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })
     }
 
     fn begin(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
-        self.expect("begin", State::Idle)?;
+        self.require_state("begin", EngineState::Idle)?;
         let result = self.executor.begin_interactive(limits);
-        self.interactive = Some(self.checked(result)?);
-        self.state = State::Interactive;
+        self.interactive = Some(self.fail_on_fault(result)?);
+        self.state = EngineState::Interactive;
         Ok(())
     }
 
-    fn step(&mut self, statements: &Transaction) -> Result<Stepped, Fault> {
-        self.expect("step", State::Interactive)?;
+    fn step(&mut self, statements: &Transaction) -> Result<StepResult, Fault> {
+        self.require_state("step", EngineState::Interactive)?;
         let Some(mut interactive) = self.interactive.take() else {
             unreachable!("the interactive state is set while a transaction is open");
         };
         let result = self.executor.step(&mut interactive, statements);
-        let stepped = self.checked(result)?;
+        let stepped = self.fail_on_fault(result)?;
         if stepped.lost {
             let forgotten = self.executor.forget_batch(self.meta.foreign_keys);
-            self.checked(forgotten)?;
-            self.state = State::Idle;
+            self.fail_on_fault(forgotten)?;
+            self.state = EngineState::Idle;
         } else {
             self.interactive = Some(interactive);
         }
         Ok(stepped)
     }
 
-    fn finish(&mut self) -> Result<Executed, Fault> {
-        self.expect("finish", State::Interactive)?;
+    fn finish(&mut self) -> Result<ExecuteResult, Fault> {
+        self.require_state("finish", EngineState::Interactive)?;
         let Some(interactive) = self.interactive.take() else {
             unreachable!("the interactive state is set while a transaction is open");
         };
         let result = self.executor.finish(interactive, self.meta.foreign_keys);
         let result = result.and_then(|done| self.normalize(done, &[]));
-        let batch = self.checked(result)?;
-        self.state = if batch.effects.is_empty() { State::Idle } else { State::Open };
-        Ok(Executed { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })
+        let batch = self.fail_on_fault(result)?;
+        self.state = if batch.effects.is_empty() { EngineState::Idle } else { EngineState::Open };
+        Ok(ExecuteResult { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })
     }
 
-    fn commit(&mut self, at: Position, notes: &[Note]) -> Result<(), Fault> {
-        self.expect("commit", State::Open)?;
+    fn commit(&mut self, at: Position, notes: &[MetadataRecord]) -> Result<(), Fault> {
+        self.require_state("commit", EngineState::Open)?;
         if at.index <= self.meta.at.index {
             return Err(Fault::Misuse {
                 call: "commit",
@@ -434,50 +442,50 @@ impl Engine for SqliteEngine {
             });
         }
         let result = self.commit_at(at, notes);
-        self.checked(result)?;
-        self.state = State::Idle;
+        self.fail_on_fault(result)?;
+        self.state = EngineState::Idle;
         Ok(())
     }
 
     fn rollback(&mut self) -> Result<(), Fault> {
-        if !matches!(self.state, State::Open | State::Interactive) {
-            return self.expect("rollback", State::Idle);
+        if !matches!(self.state, EngineState::Open | EngineState::Interactive) {
+            return self.require_state("rollback", EngineState::Idle);
         }
         self.interactive = None;
         let result = match self.normalized.take() {
             Some(_) => self.applier.rollback(),
             None => self
                 .executor
-                .undo()
+                .rollback()
                 .and_then(|()| self.executor.forget_batch(self.meta.foreign_keys)),
         };
-        self.checked(result)?;
-        self.state = State::Idle;
+        self.fail_on_fault(result)?;
+        self.state = EngineState::Idle;
         Ok(())
     }
 
-    fn apply(&mut self, entries: &[Effect], notes: &[Note]) -> Result<(), Fault> {
-        self.expect("apply", State::Idle)?;
-        let result = self.refresh_applier().and_then(|()| self.apply_behind(entries, notes));
-        self.checked(result)
+    fn apply(&mut self, entries: &[Effect], notes: &[MetadataRecord]) -> Result<(), Fault> {
+        self.require_state("apply", EngineState::Idle)?;
+        let result = self.refresh_applier().and_then(|()| self.apply_new_entries(entries, notes));
+        self.fail_on_fault(result)
     }
 
     fn sync(&mut self) -> Result<Position, Fault> {
-        if self.state == State::Failed {
-            return self.expect("sync", State::Idle).map(|()| self.meta.at);
+        if self.state == EngineState::Failed {
+            return self.require_state("sync", EngineState::Idle).map(|()| self.meta.at);
         }
         let mut result = self.syncer.sync();
-        if result.is_ok() && self.state == State::Idle {
+        if result.is_ok() && self.state == EngineState::Idle {
             let conns = [&self.executor.conn, &self.applier.conn];
-            let adjusted = self.cached.adjust(conns).map_err(|error| fault(&error));
+            let adjusted = self.cache_share.adjust(conns).map_err(|error| fault(&error));
             result = self.syncer.bound_wal().and(adjusted).and(result);
         }
-        self.checked(result)
+        self.fail_on_fault(result)
     }
 
     fn content_hash(&mut self) -> Result<ContentHash, Fault> {
-        if self.state == State::Failed {
-            self.expect("content_hash", State::Idle)?;
+        if self.state == EngineState::Failed {
+            self.require_state("content_hash", EngineState::Idle)?;
         }
         hash::content(&self.viewer)
     }

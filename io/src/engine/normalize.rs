@@ -11,9 +11,9 @@
 use quorate_core::engine::{ConnectionState, Fault, SqlError, SqlErrorKind, Transaction};
 
 use super::SqliteEngine;
-use super::apply::Applied;
-use super::errors::{Stop, is_missing_index_entry, refusal};
-use super::execute::Batch;
+use super::apply::ApplySummary;
+use super::errors::{ExecError, is_missing_index_entry, refusal};
+use super::execute::BatchOutput;
 use super::executor::Executor;
 use super::expressions::schema_reads_subtypes;
 use super::open::Meta;
@@ -21,7 +21,7 @@ use super::open::Meta;
 /// A normalized batch that is open on the applier's connection.
 pub(super) struct Normalized {
     pub(super) meta: Meta,
-    pub(super) applied: Applied,
+    pub(super) applied: ApplySummary,
 }
 
 impl SqliteEngine {
@@ -29,26 +29,26 @@ impl SqliteEngine {
     /// transactions; there are none for an interactive transaction.
     pub(super) fn normalize(
         &mut self,
-        mut batch: Batch,
+        mut batch: BatchOutput,
         requests: &[Transaction],
-    ) -> Result<Batch, Fault> {
+    ) -> Result<BatchOutput, Fault> {
         if batch.effects.is_empty() || !self.executor.capture().needs_normalizing() {
             return Ok(batch);
         }
-        self.executor.undo()?;
+        self.executor.rollback()?;
         self.executor.forget_batch(self.meta.foreign_keys)?;
         self.refresh_applier()?;
         let mut meta = self.meta;
         let staged = self.applier.stage(&mut batch.effects, &mut meta).map_err(|stop| match stop {
-            Stop::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
+            ExecError::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
                 index_mismatch()
             }
             other => other,
         });
         match staged {
             Ok(applied) => self.normalized = Some(Normalized { meta, applied }),
-            Err(Stop::Fault(fault)) => return Err(fault),
-            Err(Stop::Sql(error)) => {
+            Err(ExecError::Fault(fault)) => return Err(fault),
+            Err(ExecError::Sql(error)) => {
                 self.applier.rollback()?;
                 batch.effects.clear();
                 if let Some(index) = batch.outcomes.iter().rposition(Result::is_ok) {
@@ -81,15 +81,15 @@ impl Executor {
     /// permanently if the subtype comes from a STORED column. SQLite reports corruption when such a
     /// row is changed. The file is intact and every copy is the same, so this fails the transaction
     /// instead of the copy. Other errors are returned unchanged.
-    pub(super) fn abort_on_index_mismatch(&mut self, stop: Stop) -> Stop {
-        let Stop::Fault(Fault::Corrupt(cause)) = &stop else { return stop };
+    pub(super) fn abort_on_index_mismatch(&mut self, stop: ExecError) -> ExecError {
+        let ExecError::Fault(Fault::Corrupt(cause)) = &stop else { return stop };
         let before_normalization = self.capture().needs_normalizing();
         if !before_normalization && !is_missing_index_entry(cause) {
             return stop;
         }
-        self.statements.authorizer.guard(false);
-        if let Err(fault) = self.undo() {
-            return Stop::Fault(fault);
+        self.statements.authorizer.set_enforcing(false);
+        if let Err(fault) = self.rollback() {
+            return ExecError::Fault(fault);
         }
         if before_normalization || schema_reads_subtypes(&self.conn) == Ok(true) {
             return index_mismatch();
@@ -98,7 +98,7 @@ impl Executor {
     }
 }
 
-fn index_mismatch() -> Stop {
+fn index_mismatch() -> ExecError {
     refusal(
         SqlErrorKind::Unsupported,
         "an index has no entry for the row; no changes were made. Commit before changing a row \

@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_core::engine::{Fault, Note, Position};
+use quorate_core::engine::{Fault, MetadataRecord, Position};
 use quorate_core::{Index, Term};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
@@ -26,7 +26,7 @@ use super::ffi::{functions, memory};
 pub(super) const META: &str = "_quorate_meta";
 /// The internal table of the shard's metadata records, such as sessions.
 pub(super) const NOTES: &str = "_quorate_notes";
-pub(super) const MAKE_NOTES: &str =
+pub(super) const CREATE_NOTES: &str =
     "CREATE TABLE _quorate_notes(key INTEGER PRIMARY KEY, value BLOB NOT NULL)";
 /// The format version of both internal tables.
 pub(super) const FORMAT: i64 = 2;
@@ -36,7 +36,7 @@ pub(super) const COLUMNS_MAX: i32 = 2_000;
 /// per character of text. A pattern that spells out the digits of a SHA-512 needs 1,408 bytes.
 const LIKE_BYTES_MAX: i32 = 2048;
 /// How long a connection waits for a lock held by another connection in this process.
-const BUSY: Duration = Duration::from_secs(5);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) const READ_META: &str =
     "SELECT position_index, position_term, foreign_keys FROM _quorate_meta";
@@ -54,12 +54,12 @@ pub(super) const COMMIT: &str = "COMMIT";
 pub(super) const ROLLBACK: &str = "ROLLBACK";
 pub(super) const SAVEPOINT: &str = "SAVEPOINT _quorate";
 pub(super) const RELEASE: &str = "RELEASE _quorate";
-pub(super) const BACK: &str = "ROLLBACK TO _quorate";
-pub(super) const FLUSH: &str = "SAVEPOINT _quorate_flush";
-pub(super) const FLUSHED: &str = "RELEASE _quorate_flush";
+pub(super) const ROLLBACK_TO: &str = "ROLLBACK TO _quorate";
+pub(super) const FLUSH_SAVEPOINT: &str = "SAVEPOINT _quorate_flush";
+pub(super) const FLUSH_RELEASE: &str = "RELEASE _quorate_flush";
 /// Internal statements in the statement cache. They were compiled without the authorizer's checks,
 /// so a client statement with the same text must be recompiled.
-pub(super) const OWN: [&str; 14] = [
+pub(super) const INTERNAL_STATEMENTS: [&str; 14] = [
     BEGIN_WRITING,
     READ_META,
     WRITE_META,
@@ -71,13 +71,13 @@ pub(super) const OWN: [&str; 14] = [
     ROLLBACK,
     SAVEPOINT,
     RELEASE,
-    BACK,
-    FLUSH,
-    FLUSHED,
+    ROLLBACK_TO,
+    FLUSH_SAVEPOINT,
+    FLUSH_RELEASE,
 ];
 
 /// Whether `table` is one of Quorate's internal tables.
-pub(super) fn is_ours(table: &str) -> bool {
+pub(super) fn is_internal_table(table: &str) -> bool {
     table == META || table == NOTES
 }
 
@@ -90,7 +90,7 @@ pub(super) struct Meta {
 
 /// What a connection is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Role {
+pub(super) enum ConnectionRole {
     /// Runs transactions and captures what they change.
     Executor,
     /// Applies effects.
@@ -118,21 +118,21 @@ pub(super) fn create(path: &Path) -> Result<(), Fault> {
         .create_new(true)
         .open(path)
         .map_err(|error| io_fault(path, &error))?;
-    let conn = connect(path, Role::Applier)?;
-    let made = conn.execute_batch(&make_meta());
-    made.map_err(|error| fault(&error))?;
+    let conn = connect(path, ConnectionRole::Applier)?;
+    let created = conn.execute_batch(&create_tables_sql());
+    created.map_err(|error| fault(&error))?;
     sync_directory(path)
 }
 
 /// The script that creates [`META`], with no log position, and an empty [`NOTES`].
-pub(super) fn make_meta() -> String {
+pub(super) fn create_tables_sql() -> String {
     format!(
         "BEGIN;
          CREATE TABLE {META}(id INTEGER PRIMARY KEY CHECK (id = 1), format INTEGER NOT NULL,
            position_index INTEGER NOT NULL, position_term INTEGER NOT NULL,
            foreign_keys INTEGER NOT NULL);
          INSERT INTO {META} VALUES(1, {FORMAT}, 0, 0, 1);
-         {MAKE_NOTES};
+         {CREATE_NOTES};
          COMMIT;"
     )
 }
@@ -141,8 +141,8 @@ pub(super) fn make_meta() -> String {
 ///
 /// # Errors
 /// The file is missing or is not a database, or its directory is not writable.
-pub(super) fn connect(path: &Path, role: Role) -> Result<Connection, Fault> {
-    let conn = connect_plainly(path, role)?;
+pub(super) fn connect(path: &Path, role: ConnectionRole) -> Result<Connection, Fault> {
+    let conn = connect_unconfigured(path, role)?;
     configure(&conn, role).map_err(|error| fault(&error))?;
     Ok(conn)
 }
@@ -151,36 +151,36 @@ pub(super) fn connect(path: &Path, role: Role) -> Result<Connection, Fault> {
 ///
 /// # Errors
 /// The file cannot be opened or written.
-pub(crate) fn settle(path: &Path) -> Result<bool, Fault> {
-    let conn = connect_plainly(path, Role::Applier)?;
+pub(crate) fn checkpoint_all(path: &Path) -> Result<bool, Fault> {
+    let conn = connect_unconfigured(path, ConnectionRole::Applier)?;
     let busy = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
     busy.map(|busy| busy == 0).map_err(|error| fault(&error))
 }
 
 /// Opens a connection without configuring it or reading the file.
-pub(super) fn connect_plainly(path: &Path, role: Role) -> Result<Connection, Fault> {
+pub(super) fn connect_unconfigured(path: &Path, role: ConnectionRole) -> Result<Connection, Fault> {
     memory::install().map_err(|reason| Fault::Io(reason.into()))?;
     let access = match role {
-        Role::Reader => OpenFlags::SQLITE_OPEN_READ_ONLY,
-        Role::Executor | Role::Applier => OpenFlags::SQLITE_OPEN_READ_WRITE,
+        ConnectionRole::Reader => OpenFlags::SQLITE_OPEN_READ_ONLY,
+        ConnectionRole::Executor | ConnectionRole::Applier => OpenFlags::SQLITE_OPEN_READ_WRITE,
     };
     let conn = Connection::open_with_flags(path, access | OpenFlags::SQLITE_OPEN_NO_MUTEX)
         .map_err(|error| fault(&error))?;
-    if role != Role::Reader {
+    if role != ConnectionRole::Reader {
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
             .map_err(|error| fault(&error))?;
     }
     Ok(conn)
 }
 
-fn configure(conn: &Connection, role: Role) -> rusqlite::Result<()> {
-    conn.busy_timeout(BUSY)?;
+fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Result<()> {
+    conn.busy_timeout(BUSY_TIMEOUT)?;
     functions::install(conn)?;
-    if role != Role::Applier {
+    if role != ConnectionRole::Applier {
         // The applier has no limit: it must evaluate whatever another version's executor accepted.
         conn.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, LIKE_BYTES_MAX)?;
     }
-    if role != Role::Reader {
+    if role != ConnectionRole::Reader {
         // WAL mode is persistent, so this changes only a new file.
         conn.query_row("PRAGMA journal_mode = WAL", [], |_| Ok(()))?;
         conn.execute_batch("PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0")?;
@@ -189,22 +189,22 @@ fn configure(conn: &Connection, role: Role) -> rusqlite::Result<()> {
     conn.set_limit(Limit::SQLITE_LIMIT_WORKER_THREADS, 0)?;
     conn.set_prepared_statement_cache_capacity(super::statement::CACHED_MAX);
     match role {
-        Role::Executor => {
-            conn.execute_batch(&cache(share()))?;
+        ConnectionRole::Executor => {
+            conn.execute_batch(&cache_size_sql(share()))?;
             conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX)?;
             // Forbid direct writes to shadow tables and the schema.
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
         }
-        Role::Applier => {
+        ConnectionRole::Applier => {
             // The results of triggers and foreign key actions are already part of the effects.
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
             // The owner has already evaluated CHECK constraints.
-            conn.execute_batch(&cache(share()))?;
+            conn.execute_batch(&cache_size_sql(share()))?;
             conn.execute_batch("PRAGMA ignore_check_constraints = ON")?;
         }
-        Role::Reader => {
-            conn.execute_batch(&cache(READER_KIB.min(share())))?;
+        ConnectionRole::Reader => {
+            conn.execute_batch(&cache_size_sql(READER_KIB.min(share())))?;
             conn.execute_batch("PRAGMA query_only = ON")?;
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
         }
@@ -215,24 +215,24 @@ fn configure(conn: &Connection, role: Role) -> rusqlite::Result<()> {
 /// Upper limit on the total page cache of all writing connections. Each copy has two.
 const CACHES_KIB_MAX: u64 = 1024 * 1024;
 /// Those caches use at most this fraction (1/n) of the memory available to the process.
-const CACHES_PART: u64 = 4;
+const CACHE_MEMORY_DIVISOR: u64 = 4;
 /// The range of cache sizes for one writing connection.
 const CACHE_KIB: RangeInclusive<u64> = 1024..=32 * 1024;
 /// The maximum cache size of a read-only connection.
 const READER_KIB: u64 = 8 * 1024;
 
 /// The number of open copies.
-static COPIES: AtomicU64 = AtomicU64::new(0);
+static OPEN_COPIES: AtomicU64 = AtomicU64::new(0);
 
 /// A copy's share of the page cache budget. The more copies are open, the smaller each share.
-pub(super) struct Cached {
+pub(super) struct CacheShare {
     /// The cache size currently configured for each of its writing connections.
     kib: u64,
 }
 
-impl Cached {
+impl CacheShare {
     pub(super) fn new() -> Self {
-        COPIES.fetch_add(1, Ordering::Relaxed);
+        OPEN_COPIES.fetch_add(1, Ordering::Relaxed);
         Self { kib: share() }
     }
 
@@ -241,15 +241,15 @@ impl Cached {
         let share = share();
         if share * 2 <= self.kib || self.kib * 2 <= share {
             self.kib = share;
-            conns.iter().try_for_each(|conn| conn.execute_batch(&cache(share)))?;
+            conns.iter().try_for_each(|conn| conn.execute_batch(&cache_size_sql(share)))?;
         }
         Ok(())
     }
 }
 
-impl Drop for Cached {
+impl Drop for CacheShare {
     fn drop(&mut self) {
-        COPIES.fetch_sub(1, Ordering::Relaxed);
+        OPEN_COPIES.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -257,20 +257,20 @@ impl Drop for Cached {
 fn share() -> u64 {
     static ALL: OnceLock<u64> = OnceLock::new();
     let all = *ALL.get_or_init(|| {
-        let ours = memory_bytes().map_or(u64::MAX, |bytes| bytes / 1024 / CACHES_PART);
+        let ours = memory_bytes().map_or(u64::MAX, |bytes| bytes / 1024 / CACHE_MEMORY_DIVISOR);
         ours.min(CACHES_KIB_MAX)
     });
-    let share = all / 2 / COPIES.load(Ordering::Relaxed).max(1);
+    let share = all / 2 / OPEN_COPIES.load(Ordering::Relaxed).max(1);
     share.clamp(*CACHE_KIB.start(), *CACHE_KIB.end())
 }
 
 /// The pragma that sets a connection's cache size.
-fn cache(kib: u64) -> String {
+fn cache_size_sql(kib: u64) -> String {
     format!("PRAGMA cache_size = -{kib}")
 }
 
 /// The memory available to this process: the minimum of physical memory and the limits of its
-/// cgroup and that cgroup's ancestors. `None` if unknown.
+/// cgroup and that cgroup's ancestors. `NotNeeded` if unknown.
 fn memory_bytes() -> Option<u64> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
@@ -290,10 +290,10 @@ fn memory_bytes() -> Option<u64> {
 /// # Errors
 /// The file is not a copy, or has a different format.
 pub(super) fn check(conn: &Connection) -> Result<Meta, Fault> {
-    let ours: bool = conn
+    let has_meta: bool = conn
         .query_row("SELECT count(*) FROM sqlite_schema WHERE name = ?1", [META], |row| row.get(0))
         .map_err(|error| fault(&error))?;
-    if !ours {
+    if !has_meta {
         return Err(Fault::Corrupt(format!(
             "the file is a SQLite database but not a Quorate copy: it has no table {META}"
         )));
@@ -314,7 +314,7 @@ pub(super) fn check(conn: &Connection) -> Result<Meta, Fault> {
 ///
 /// # Errors
 /// [`Fault::Corrupt`] if the check fails, or another fault if the file cannot be read.
-pub(super) fn look_for_damage(conn: &Connection) -> Result<(), Fault> {
+pub(super) fn check_integrity(conn: &Connection) -> Result<(), Fault> {
     // Existing rows may violate CHECK constraints, which is not corruption.
     let checked = conn.execute_batch("PRAGMA ignore_check_constraints = ON").and_then(|()| {
         conn.query_row(
@@ -351,18 +351,18 @@ pub(super) fn write_meta(conn: &Connection, meta: &Meta) -> rusqlite::Result<()>
 }
 
 /// Reads all metadata records, ordered by key.
-pub(super) fn read_notes(conn: &Connection) -> rusqlite::Result<Vec<Note>> {
+pub(super) fn read_notes(conn: &Connection) -> rusqlite::Result<Vec<MetadataRecord>> {
     let mut statement = conn.prepare_cached(READ_NOTES)?;
     let note = |row: &rusqlite::Row<'_>| {
         let (key, value): (i64, Vec<u8>) = (row.get(0)?, row.get(1)?);
-        Ok(Note { key: key.cast_unsigned(), value: value.into() })
+        Ok(MetadataRecord { key: key.cast_unsigned(), value: value.into() })
     };
     statement.query_map([], note)?.collect()
 }
 
 /// Writes metadata records in the open transaction. An empty value deletes the record.
-pub(super) fn write_notes(conn: &Connection, notes: &[Note]) -> rusqlite::Result<()> {
-    for Note { key, value } in notes {
+pub(super) fn write_notes(conn: &Connection, notes: &[MetadataRecord]) -> rusqlite::Result<()> {
+    for MetadataRecord { key, value } in notes {
         let key = key.cast_signed();
         if value.is_empty() {
             conn.prepare_cached(DROP_NOTE)?.execute([key])?;
@@ -373,7 +373,7 @@ pub(super) fn write_notes(conn: &Connection, notes: &[Note]) -> rusqlite::Result
     Ok(())
 }
 
-/// Runs one of the [`OWN`] statements.
+/// Runs one of the [`INTERNAL_STATEMENTS`] statements.
 pub(super) fn run(conn: &Connection, sql: &str) -> rusqlite::Result<()> {
     conn.prepare_cached(sql)?.execute([])?;
     Ok(())
@@ -402,20 +402,20 @@ pub(crate) fn io_fault(path: &Path, error: &std::io::Error) -> Fault {
     let text = format!("{}: {error}", path.display());
     match error.kind() {
         ErrorKind::StorageFull => Fault::Full(text),
-        _ if lacks_descriptors(error) => Fault::Full(format!("{text}; {MORE_FILES}")),
+        _ if is_fd_exhaustion(error) => Fault::Full(format!("{text}; {FD_LIMIT_ADVICE}")),
         _ => Fault::Io(text),
     }
 }
 
 /// Advice for running out of file descriptors, which is transient and does not harm the file.
-pub(super) const MORE_FILES: &str = "raise the open file limit (LimitNOFILE, ulimit -n)";
+pub(super) const FD_LIMIT_ADVICE: &str = "raise the open file limit (LimitNOFILE, ulimit -n)";
 
-fn lacks_descriptors(error: &std::io::Error) -> bool {
+fn is_fd_exhaustion(error: &std::io::Error) -> bool {
     use rustix::io::Errno;
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
 /// Whether the process is currently out of file descriptors.
-pub(super) fn opens_nothing() -> bool {
-    std::fs::File::open("/dev/null").is_err_and(|error| lacks_descriptors(&error))
+pub(super) fn is_out_of_fds() -> bool {
+    std::fs::File::open("/dev/null").is_err_and(|error| is_fd_exhaustion(&error))
 }

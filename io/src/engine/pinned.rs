@@ -20,45 +20,45 @@ use rusqlite::{Connection, Error, ErrorCode};
 
 use super::errors::fault;
 use super::ffi::file;
-use super::open::{self, BEGIN, ROLLBACK, Role, read_meta, run};
+use super::open::{self, BEGIN, ConnectionRole, ROLLBACK, read_meta, run};
 
 /// How many attempts are made to catch the writer between two commits.
-const TRIES: u32 = 200;
+const ATTEMPTS: u32 = 200;
 /// The pause between attempts.
 const PAUSE: Duration = Duration::from_micros(500);
 
 /// A copy's database file, frozen at one position. The WAL grows with all writes in the meantime.
-pub struct Pinned {
+pub struct PinnedFile {
     /// Holds the read transaction that freezes the file.
     conn: Connection,
     /// Runs checkpoints and inspects the WAL.
-    mover: Connection,
+    checkpointer: Connection,
     at: Position,
     pages: u32,
     page_bytes: u32,
 }
 
-impl Pinned {
-    /// Freezes the file of the copy at `path`. Returns `None` if other readers or continuous writes
+impl PinnedFile {
+    /// Freezes the file of the copy at `path`. Returns `NotNeeded` if other readers or continuous writes
     /// prevent a complete checkpoint.
     ///
     /// # Errors
     /// The file is missing, is not a copy, or cannot be read.
     pub fn open(path: &Path) -> Result<Option<Self>, Fault> {
-        let conn = open::connect(path, Role::Reader)?;
+        let conn = open::connect(path, ConnectionRole::Reader)?;
         // Leave checkpointing to the engine when this connection closes.
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
             .map_err(|error| fault(&error))?;
-        let mover = open::connect(path, Role::Applier)?;
+        let checkpointer = open::connect(path, ConnectionRole::Applier)?;
         // Checkpoint most of the WAL first, to shorten the window in which no commit may occur.
-        is_all_moved(&mover)?;
-        for _ in 0..TRIES {
+        checkpoint_fully(&checkpointer)?;
+        for _ in 0..ATTEMPTS {
             let at = run(&conn, BEGIN).and_then(|()| read_meta(&conn));
             let at = at.map_err(|error| fault(&error))?.at;
-            if is_all_moved(&mover)? {
+            if checkpoint_fully(&checkpointer)? {
                 let size = pages(&conn).map_err(|error| fault(&error))?;
                 let (pages, page_bytes) = size;
-                return Ok(Some(Self { conn, mover, at, pages, page_bytes }));
+                return Ok(Some(Self { conn, checkpointer, at, pages, page_bytes }));
             }
             run(&conn, ROLLBACK).map_err(|error| fault(&error))?;
             std::thread::sleep(PAUSE);
@@ -94,20 +94,20 @@ impl Pinned {
     /// # Errors
     /// SQLite cannot report the size.
     pub fn wal_bytes(&self) -> Result<u64, Fault> {
-        let (frames, _) = file::wal_frames(&self.mover)
+        let (frames, _) = file::wal_frames(&self.checkpointer)
             .map_err(|code| fault(&Error::SqliteFailure(rusqlite::ffi::Error::new(code), None)))?;
         Ok(u64::from(frames) * u64::from(self.page_bytes))
     }
 }
 
 /// Runs a passive checkpoint and returns whether it covered the whole WAL.
-fn is_all_moved(mover: &Connection) -> Result<bool, Fault> {
+fn checkpoint_fully(checkpointer: &Connection) -> Result<bool, Fault> {
     let row = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
-    let told = mover.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], row);
-    match told {
-        Ok((busy, in_wal, moved)) => {
-            let (busy, in_wal, moved): (c_int, c_int, c_int) = (busy, in_wal, moved);
-            Ok(busy == 0 && in_wal >= 0 && in_wal == moved)
+    let result = checkpointer.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], row);
+    match result {
+        Ok((busy, in_wal, checkpointed)) => {
+            let (busy, in_wal, checkpointed): (c_int, c_int, c_int) = (busy, in_wal, checkpointed);
+            Ok(busy == 0 && in_wal >= 0 && in_wal == checkpointed)
         }
         // The engine is running a checkpoint itself.
         Err(Error::SqliteFailure(error, _)) if error.code == ErrorCode::DatabaseBusy => Ok(false),

@@ -13,12 +13,12 @@ use rusqlite::config::DbConfig;
 
 use super::authorizer::Authorizer;
 use super::counters::Counters;
-use super::describe::{described, writes};
-use super::errors::{Stop, fault, refusal};
+use super::describe::{strip_describe, writes};
+use super::errors::{ExecError, fault, refusal};
 use super::ffi::memory;
-use super::open::{self, BEGIN, Meta, ROLLBACK, Role, read_meta, run};
-use super::statement::{ResultBytes, Statements, bind, set_lengths};
-use super::watch::Watch;
+use super::open::{self, BEGIN, ConnectionRole, Meta, ROLLBACK, read_meta, run};
+use super::statement::{ResultBudget, StatementCache, bind, set_lengths};
+use super::watch::StatementWatch;
 
 /// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
 /// Needed because SQLite also reports a healthy file as corrupt when a full-text index fails to
@@ -26,24 +26,24 @@ use super::watch::Watch;
 ///
 /// # Errors
 /// [`Fault::Corrupt`] if the check fails, or another fault on a read error or timeout.
-pub(crate) fn look_through(
+pub(crate) fn check_copy_integrity(
     path: &Path,
     closing: &Arc<AtomicBool>,
     time_ms: u64,
 ) -> Result<Position, Fault> {
     let reader = SqliteReader::open(path)?;
-    reader.ends_with(Arc::clone(closing));
+    reader.interrupt_on(Arc::clone(closing));
     reader.watch.begin(time_ms);
-    open::look_for_damage(&reader.conn)?;
+    open::check_integrity(&reader.conn)?;
     read_meta(&reader.conn).map(|meta| meta.at).map_err(|error| fault(&error))
 }
 
 /// A read-only connection. Any number can run concurrently, each on its own thread.
 pub struct SqliteReader {
     conn: Connection,
-    statements: Statements,
+    statements: StatementCache,
     counters: Counters,
-    watch: Arc<Watch>,
+    watch: Arc<StatementWatch>,
     lengths_for: u64,
     /// The foreign key setting that was last applied to this connection.
     foreign_keys: Option<bool>,
@@ -58,11 +58,11 @@ impl SqliteReader {
     /// # Errors
     /// The file is missing or is not a copy.
     pub fn open(path: &Path) -> Result<Self, Fault> {
-        let mut conn = open::connect(path, Role::Reader)?;
+        let mut conn = open::connect(path, ConnectionRole::Reader)?;
         open::check(&conn)?;
-        let watch = Watch::over(&mut conn)?;
+        let watch = StatementWatch::install(&mut conn)?;
         let authorizer = Authorizer::install(&mut conn).map_err(|error| fault(&error))?;
-        let statements = Statements::new(authorizer, Arc::clone(&watch));
+        let statements = StatementCache::new(authorizer, Arc::clone(&watch));
         let counters = Counters::install(&conn).map_err(|error| fault(&error))?;
         Ok(Self {
             conn,
@@ -77,8 +77,8 @@ impl SqliteReader {
     }
 
     /// Interrupts running statements once `closing` is set.
-    pub fn ends_with(&self, closing: Arc<AtomicBool>) {
-        self.watch.ends_with(closing);
+    pub fn interrupt_on(&self, closing: Arc<AtomicBool>) {
+        self.watch.interrupt_on(closing);
     }
 
     /// Keeps the read transaction open between queries, so that they all see one state. SQLite ends
@@ -92,15 +92,15 @@ impl SqliteReader {
         transaction: &Transaction,
         limits: &SqlLimits,
     ) -> Result<Outcome, Fault> {
-        let mut bytes = ResultBytes::new(limits);
+        let mut bytes = ResultBudget::new(limits);
         let mut results = Vec::with_capacity(transaction.statements.len());
         let (statements, state) = ConnectionState::split(&transaction.statements);
         self.counters.load(state);
         for (at, statement) in statements.iter().enumerate() {
             match self.statement(statement, limits, &mut bytes) {
                 Ok(rows) => results.push(rows),
-                Err(Stop::Sql(error)) => return Ok(Err(SqlError { statement: at, ..error })),
-                Err(Stop::Fault(fault)) => return Err(fault),
+                Err(ExecError::Sql(error)) => return Ok(Err(SqlError { statement: at, ..error })),
+                Err(ExecError::Fault(fault)) => return Err(fault),
             }
         }
         if let Some(state) = state {
@@ -113,9 +113,9 @@ impl SqliteReader {
         &mut self,
         statement: &quorate_core::engine::Statement,
         limits: &SqlLimits,
-        bytes: &mut ResultBytes,
-    ) -> Result<Rows, Stop> {
-        if let Some(sql) = described(&statement.sql) {
+        bytes: &mut ResultBudget,
+    ) -> Result<Rows, ExecError> {
+        if let Some(sql) = strip_describe(&statement.sql) {
             return self.statements.describe(&self.conn, sql, limits);
         }
         let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
@@ -128,7 +128,7 @@ impl SqliteReader {
         bind(&mut prepared, statement, limits)?;
         let rows =
             self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, bytes))?;
-        if self.watch.is_late() {
+        if self.watch.is_timed_out() {
             return Err(refusal(
                 SqlErrorKind::Timeout,
                 format!("the transaction timed out: it ran longer than {} ms", limits.time_ms),
@@ -161,10 +161,10 @@ impl SqliteReader {
     ) -> Result<(Position, Outcome), Fault> {
         let at = self.begin(limits).map_err(|error| fault(&error))?;
         self.watch.begin(limits.time_ms);
-        self.statements.authorizer.guard(true);
+        self.statements.authorizer.set_enforcing(true);
         let outcome =
             memory::limited(limits.memory_bytes, || self.transaction(transaction, limits));
-        self.statements.authorizer.guard(false);
+        self.statements.authorizer.set_enforcing(false);
         self.watch.end();
         if self.holds_snapshot {
             // Hundreds of idle snapshots must not each keep a page cache.

@@ -3,9 +3,9 @@
 
 use quorate_core::engine::{Fault, Rows, SqlError, SqlErrorKind, SqlLimits};
 
-use super::errors::{Stop, fault, refusal};
+use super::errors::{ExecError, fault, refusal};
 use super::executor::Executor;
-use super::interactive::{Before, Interactive};
+use super::interactive::{InteractiveState, RollbackPoint};
 
 /// Maximum nesting depth. SQLite visits every savepoint whenever it first writes a page.
 const NESTED_MAX: usize = 100;
@@ -14,20 +14,20 @@ const NAME_BYTES_MAX: usize = 1000;
 /// An open savepoint and the state to roll back to.
 pub(super) struct Savepoint {
     name: String,
-    before: Before,
+    before: RollbackPoint,
 }
 
 /// A savepoint statement, with the savepoint's name.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Wish {
+pub(super) enum SavepointCommand {
     Set(String),
     Release(String),
-    Back(String),
+    RollbackTo(String),
 }
 
-impl Wish {
-    /// Returns `None` for any other statement, or for a malformed one, which SQLite then reports.
-    pub(super) fn of(sql: &str) -> Option<Self> {
+impl SavepointCommand {
+    /// Returns `NotNeeded` for any other statement, or for a malformed one, which SQLite then reports.
+    pub(super) fn parse(sql: &str) -> Option<Self> {
         let is =
             |word: &Word, keyword: &str| !word.quoted && word.text.eq_ignore_ascii_case(keyword);
         let mut words = Words(sql);
@@ -56,7 +56,7 @@ impl Wish {
                     [to, word] => is(to, "to") && is(word, "savepoint"),
                     _ => false,
                 };
-                to.then_some(Self::Back(name))
+                to.then_some(Self::RollbackTo(name))
             }
             _ => None,
         }
@@ -80,11 +80,11 @@ impl Iterator for Words<'_> {
         loop {
             let rest = self.0.trim_start_matches([' ', '\t', '\n', '\r', '\u{c}', '\u{feff}']);
             self.0 = if let Some(comment) = rest.strip_prefix("--") {
-                comment.split_once('\n').map_or("", |(_, behind)| behind)
+                comment.split_once('\n').map_or("", |(_, tail)| tail)
             } else if let Some(comment) = rest.strip_prefix("/*") {
-                comment.split_once("*/").map_or("", |(_, behind)| behind)
-            } else if let Some(behind) = rest.strip_prefix(';') {
-                behind
+                comment.split_once("*/").map_or("", |(_, tail)| tail)
+            } else if let Some(tail) = rest.strip_prefix(';') {
+                tail
             } else {
                 self.0 = rest;
                 break;
@@ -99,21 +99,21 @@ impl Iterator for Words<'_> {
             let mut text = String::new();
             let mut rest = &self.0[1..];
             loop {
-                let (part, behind) = rest.split_once(end)?;
+                let (part, tail) = rest.split_once(end)?;
                 text.push_str(part);
-                rest = behind;
+                rest = tail;
                 // A doubled quote is an escaped quote.
                 match rest.strip_prefix(end).filter(|_| end != ']') {
-                    Some(behind) => (text.push(end), rest = behind),
+                    Some(tail) => (text.push(end), rest = tail),
                     None => break,
                 };
             }
             self.0 = rest;
             return Some(Word { text, quoted: true });
         }
-        let of_a_name =
+        let is_name_char =
             |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii();
-        let end = self.0.find(|c| !of_a_name(c)).unwrap_or(self.0.len());
+        let end = self.0.find(|c| !is_name_char(c)).unwrap_or(self.0.len());
         let (text, rest) = self.0.split_at_checked(end).filter(|(text, _)| !text.is_empty())?;
         self.0 = rest;
         Some(Word { text: text.to_owned(), quoted: false })
@@ -124,24 +124,26 @@ impl Executor {
     /// Executes a savepoint statement.
     pub(super) fn savepoint(
         &mut self,
-        open: &mut Interactive,
-        wish: Wish,
+        open: &mut InteractiveState,
+        command: SavepointCommand,
     ) -> Result<Result<Rows, SqlError>, Fault> {
-        let done = self.in_time(open, |executor, open| match wish {
-            Wish::Set(name) => executor.set_savepoint(open, name),
-            Wish::Release(name) => {
+        let done = self.run_within_time_limit(open, |executor, open| match command {
+            SavepointCommand::Set(name) => executor.set_savepoint(open, name),
+            SavepointCommand::Release(name) => {
                 let at = open.find(&name)?;
                 open.savepoints.truncate(at);
-                open.memory.unlimited(|| executor.nested("RELEASE", at)).map_err(Stop::Fault)
+                open.memory
+                    .unlimited(|| executor.run_savepoint_sql("RELEASE", at))
+                    .map_err(ExecError::Fault)
             }
-            Wish::Back(name) => {
+            SavepointCommand::RollbackTo(name) => {
                 let at = open.find(&name)?;
                 open.savepoints.truncate(at + 1);
                 let before = open.savepoints[at].before.clone();
                 let (memory, sql) = (&mut open.memory, "ROLLBACK TO");
                 executor
-                    .go_back(memory, before, |executor| executor.nested(sql, at))
-                    .map_err(Stop::Fault)
+                    .rollback_to(memory, before, |executor| executor.run_savepoint_sql(sql, at))
+                    .map_err(ExecError::Fault)
             }
         });
         match done {
@@ -149,16 +151,16 @@ impl Executor {
                 open.count += 1;
                 Ok(Ok(Rows::default()))
             }
-            Err(Stop::Sql(error)) => Ok(Err(error)),
-            Err(Stop::Fault(fault)) => Err(fault),
+            Err(ExecError::Sql(error)) => Ok(Err(error)),
+            Err(ExecError::Fault(fault)) => Err(fault),
         }
     }
 
-    fn in_time(
+    fn run_within_time_limit(
         &mut self,
-        open: &mut Interactive,
-        work: impl FnOnce(&mut Self, &mut Interactive) -> Result<(), Stop>,
-    ) -> Result<(), Stop> {
+        open: &mut InteractiveState,
+        work: impl FnOnce(&mut Self, &mut InteractiveState) -> Result<(), ExecError>,
+    ) -> Result<(), ExecError> {
         let limits: SqlLimits = open.limits;
         self.watch.begin_at(open.begun, limits.time_ms);
         let late = self.check_time(&limits);
@@ -167,7 +169,11 @@ impl Executor {
         work(self, open)
     }
 
-    fn set_savepoint(&mut self, open: &mut Interactive, name: String) -> Result<(), Stop> {
+    fn set_savepoint(
+        &mut self,
+        open: &mut InteractiveState,
+        name: String,
+    ) -> Result<(), ExecError> {
         let at = open.savepoints.len();
         if name.len() > NAME_BYTES_MAX {
             let message =
@@ -178,22 +184,22 @@ impl Executor {
             let message = format!("too many open savepoints: the limit is {NESTED_MAX}");
             return Err(refusal(SqlErrorKind::TooLarge, message));
         }
-        let before = self.here();
-        open.memory.unlimited(|| self.nested("SAVEPOINT", at))?;
+        let before = self.rollback_point();
+        open.memory.unlimited(|| self.run_savepoint_sql("SAVEPOINT", at))?;
         open.savepoints.push(Savepoint { name, before });
         Ok(())
     }
 
     /// Runs a savepoint command in SQLite. Savepoints are named by depth, since client names are
     /// arbitrary.
-    fn nested(&self, what: &str, at: usize) -> Result<(), Fault> {
-        self.conn.execute_batch(&format!("{what} _quorate_{at}")).map_err(|error| fault(&error))
+    fn run_savepoint_sql(&self, verb: &str, at: usize) -> Result<(), Fault> {
+        self.conn.execute_batch(&format!("{verb} _quorate_{at}")).map_err(|error| fault(&error))
     }
 }
 
-impl Interactive {
+impl InteractiveState {
     /// The index of the innermost savepoint with this name.
-    fn find(&self, name: &str) -> Result<usize, Stop> {
+    fn find(&self, name: &str) -> Result<usize, ExecError> {
         let found = self.savepoints.iter().rposition(|one| one.name.eq_ignore_ascii_case(name));
         found.ok_or_else(|| refusal(SqlErrorKind::Statement, format!("no such savepoint: {name}")))
     }
@@ -201,14 +207,14 @@ impl Interactive {
 
 #[cfg(test)]
 mod tests {
-    use super::Wish::{self, Back, Release, Set};
+    use super::SavepointCommand::{self, Release, RollbackTo, Set};
 
     #[test]
     fn savepoint_statements_are_parsed_like_sqlite() {
         super::super::ffi::memory::install().unwrap();
         let conn = rusqlite::Connection::open_in_memory().unwrap();
-        type Asks = fn(String) -> Wish;
-        let cases: [(&str, Option<Asks>); 20] = [
+        type Constructor = fn(String) -> SavepointCommand;
+        let cases: [(&str, Option<Constructor>); 20] = [
             ("SAVEPOINT a", Some(Set)),
             (" savepoint -- one\n a;", Some(Set)),
             ("SAVEPOINT \"a\"", Some(Set)),
@@ -216,10 +222,10 @@ mod tests {
             ("RELEASE a", Some(Release)),
             ("release savepoint [a]", Some(Release)),
             ("RELEASE SAVEPOINT `a`;", Some(Release)),
-            ("ROLLBACK TO a", Some(Back)),
-            ("ROLLBACK TO SAVEPOINT a", Some(Back)),
-            ("rollback transaction to a;", Some(Back)),
-            ("ROLLBACK TRANSACTION TO SAVEPOINT a", Some(Back)),
+            ("ROLLBACK TO a", Some(RollbackTo)),
+            ("ROLLBACK TO SAVEPOINT a", Some(RollbackTo)),
+            ("rollback transaction to a;", Some(RollbackTo)),
+            ("ROLLBACK TRANSACTION TO SAVEPOINT a", Some(RollbackTo)),
             ("ROLLBACK", None),
             ("ROLLBACK TRANSACTION", None),
             ("ROLLBACK a", None),
@@ -231,9 +237,13 @@ mod tests {
             ("", None),
         ];
         for (sql, expected) in cases {
-            assert_eq!(Wish::of(sql), expected.map(|of| of("a".to_owned())), "{sql}");
+            assert_eq!(
+                SavepointCommand::parse(sql),
+                expected.map(|of| of("a".to_owned())),
+                "{sql}"
+            );
             assert!(expected.is_none() || conn.prepare(sql).is_ok(), "{sql}");
         }
-        assert_eq!(Wish::of("SAVEPOINT \"a\"\"b\""), Some(Set("a\"b".to_owned())));
+        assert_eq!(SavepointCommand::parse("SAVEPOINT \"a\"\"b\""), Some(Set("a\"b".to_owned())));
     }
 }

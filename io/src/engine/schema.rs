@@ -7,16 +7,16 @@ use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _, Row};
 
-use super::authorizer::{Info, OWN_PREFIX, is_own};
-use super::capture::Listen;
+use super::authorizer::{RESERVED_PREFIX, StatementInfo, is_reserved};
+use super::capture::CaptureMode;
 use super::catalog::Catalog;
 use super::effects;
-use super::errors::{Stop, refusal};
-use super::execute::Seen;
+use super::errors::{ExecError, refusal};
+use super::execute::TransactionFlags;
 use super::executor::Executor;
 use super::open::{COLUMNS_MAX, META, NOTES};
-use super::statement::{ResultBytes, bind};
-use super::tables::{Table, TableError, quoted};
+use super::statement::{ResultBudget, bind};
+use super::tables::{TableError, TableInfo, quoted};
 
 /// The name prefix of SQLite's table-valued pragma functions.
 const PRAGMA_PREFIX: &str = "pragma_";
@@ -29,25 +29,27 @@ impl Executor {
     pub(super) fn schema_statement(
         &mut self,
         statement: &Statement,
-        info: &Info,
+        info: &StatementInfo,
         limits: &SqlLimits,
-        bytes: &mut ResultBytes,
-    ) -> Result<Rows, Stop> {
-        let (before, listen) = self.unguarded(|executor| {
+        bytes: &mut ResultBudget,
+    ) -> Result<Rows, ExecError> {
+        let (before, mode) = self.unguarded(|executor| {
             // Flush first. Otherwise the DDL would flush virtual tables while changes are ignored.
             if executor.has_virtual_tables {
                 executor.flush_virtual_tables()?;
             }
             // Followers reproduce the statement's row changes by running it. The exception is a
             // DROP that changes other tables through foreign keys, which is rejected.
-            let listen = match &info.dropped {
-                Some(table) => Listen::Dropping(executor.sql(|e| with_parts(&e.conn, table))?),
-                None => Listen::Nothing,
+            let mode = match &info.dropped {
+                Some(table) => {
+                    CaptureMode::Dropping(executor.sql(|e| with_shadow_tables(&e.conn, table))?)
+                }
+                None => CaptureMode::Ignore,
             };
-            Ok((executor.schema_version()?, listen))
+            Ok((executor.schema_version()?, mode))
         })?;
         let catalog = self.unguarded(|executor| executor.catalog(info))?;
-        self.listen(listen);
+        self.set_capture_mode(mode);
         let rows = {
             let (mut prepared, _) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
             if prepared.parameter_count() > 0 && info.created.is_none() {
@@ -60,33 +62,35 @@ impl Executor {
             bind(&mut prepared, statement, limits)?;
             self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, bytes))?
         };
-        self.listen(Listen::Closed);
+        self.set_capture_mode(CaptureMode::Off);
         self.check_capture()?;
         let changed = self.unguarded(Self::schema_version)? != before;
         if changed {
             self.schema_changed = true;
-            self.statements.forget(&self.conn);
+            self.statements.clear(&self.conn);
             self.capture().forget_tables();
         }
-        self.unguarded(|executor| executor.note_schema(statement, info, catalog, changed))?;
+        self.unguarded(|executor| {
+            executor.capture_schema_change(statement, info, catalog, changed)
+        })?;
         Ok(rows)
     }
 
     /// The current schema, if the statement is an `ALTER TABLE`.
-    fn catalog(&mut self, info: &Info) -> Result<Option<Catalog>, Stop> {
+    fn catalog(&mut self, info: &StatementInfo) -> Result<Option<Catalog>, ExecError> {
         let table = info.altered.as_deref();
         self.sql(|executor| table.map(|table| Catalog::read(&executor.conn, table)).transpose())
     }
 
-    fn note_schema(
+    fn capture_schema_change(
         &mut self,
         statement: &Statement,
-        info: &Info,
+        info: &StatementInfo,
         before: Option<Catalog>,
         changed: bool,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), ExecError> {
         if info.analyzes {
-            return self.note_statistics();
+            return self.capture_statistics();
         }
         // Use the text as it was run. SQLite would store surrounding whitespace in the schema, or
         // treat it as part of a name.
@@ -95,7 +99,7 @@ impl Executor {
             self.capture().script(sql);
         } else if changed {
             match &info.created {
-                Some(table) => self.note_created(table)?,
+                Some(table) => self.capture_created_table(table)?,
                 None => {
                     let catalogs = before.zip(self.catalog(info)?);
                     let edit = catalogs.and_then(|(before, after)| before.script_to(&after));
@@ -103,7 +107,7 @@ impl Executor {
                 }
             }
             self.check_names()?;
-            self.sql(Self::look_for_virtual_tables)?;
+            self.sql(Self::detect_virtual_tables)?;
             if !self.sequences.exist() {
                 let exist = self.sql(|executor| {
                     super::sequences::Sequences::read(&executor.conn).map(|read| read.exist())
@@ -117,7 +121,7 @@ impl Executor {
     }
 
     /// Captures a new table as its stored definition, plus any rows from `AS SELECT`.
-    fn note_created(&mut self, name: &str) -> Result<(), Stop> {
+    fn capture_created_table(&mut self, name: &str) -> Result<(), ExecError> {
         let (name, sql): (String, String) = self.sql(|executor| {
             executor.conn.query_row(
                 "SELECT name, sql FROM sqlite_schema
@@ -126,21 +130,21 @@ impl Executor {
                 |row| Ok((row.get(0)?, row.get(1)?)),
             )
         })?;
-        self.settle_numbers(&name)?;
+        self.apply_numeric_affinity(&name)?;
         let table = Arc::new(self.load(&name)?);
         self.capture().script(&sql);
         let failed = {
             let mut statement =
-                self.all_of(&table).map_err(|error| self.statements.explain(&error))?;
+                self.select_all(&table).map_err(|error| self.statements.map_error(&error))?;
             let mut rows = statement.raw_query();
             loop {
                 match rows.next() {
                     Ok(None) => break None,
                     Ok(Some(row)) => {
-                        if let Err(error) = self.note_row(&table, row) {
+                        if let Err(error) = self.capture_row(&table, row) {
                             break Some(error);
                         }
-                        if self.watch.has_given_up() {
+                        if self.watch.is_too_large() {
                             break None;
                         }
                     }
@@ -149,7 +153,7 @@ impl Executor {
             }
         };
         match failed {
-            Some(error) => Err(self.statements.explain(&error)),
+            Some(error) => Err(self.statements.map_error(&error)),
             None => self.check_capture(),
         }
     }
@@ -157,7 +161,7 @@ impl Executor {
     /// Reapplies column affinity. SQLite declares a column from a `CAST` in a compound query as
     /// `NUM` but fills it with a different affinity, so the owner would store 5.0 where followers
     /// store 5.
-    fn settle_numbers(&mut self, name: &str) -> Result<(), Stop> {
+    fn apply_numeric_affinity(&mut self, name: &str) -> Result<(), ExecError> {
         let columns: Vec<String> = self.sql(|executor| {
             let mut columns = executor
                 .conn
@@ -165,7 +169,7 @@ impl Executor {
             let names = columns.query_map([name], |row| row.get(0))?;
             names.collect()
         })?;
-        self.listen(Listen::Nothing);
+        self.set_capture_mode(CaptureMode::Ignore);
         for column in &columns {
             let (table, column) = (quoted(name), quoted(column));
             self.sql(|executor| {
@@ -177,19 +181,19 @@ impl Executor {
                 )
             })?;
         }
-        self.listen(Listen::Closed);
+        self.set_capture_mode(CaptureMode::Off);
         Ok(())
     }
 
     /// Prepares a query for all rows of a table. The rowid may exceed the column limit by one.
-    fn all_of(&self, table: &Table) -> rusqlite::Result<rusqlite::Statement<'_>> {
+    fn select_all(&self, table: &TableInfo) -> rusqlite::Result<rusqlite::Statement<'_>> {
         self.conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX + 1)?;
         let statement = self.conn.prepare(&table.select());
         self.conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX)?;
         statement
     }
 
-    fn note_row(&self, table: &Arc<Table>, row: &Row<'_>) -> rusqlite::Result<()> {
+    fn capture_row(&self, table: &Arc<TableInfo>, row: &Row<'_>) -> rusqlite::Result<()> {
         let (rowid, first) = match &table.rowid {
             Some(_) => (Some(row.get(0)?), 1),
             None => (None, 0),
@@ -202,27 +206,27 @@ impl Executor {
     }
 
     /// Captures the statistics tables, since the result of ANALYZE depends on the physical layout.
-    fn note_statistics(&mut self) -> Result<(), Stop> {
+    fn capture_statistics(&mut self) -> Result<(), ExecError> {
         self.capture().forget_tables();
-        let put = self.sql(|executor| {
+        let encoded = self.sql(|executor| {
             let mut tables: Vec<(&str, usize, usize, Vec<u8>)> = Vec::new();
             for name in STATISTICS {
-                let there = executor
+                let exists = executor
                     .conn
                     .query_row("SELECT 1 FROM sqlite_schema WHERE name = ?1", [name], |_| Ok(()))
                     .optional()?
                     .is_some();
-                if there {
-                    let (rows, columns, bytes) = statistics_of(executor, name)?;
+                if exists {
+                    let (rows, columns, bytes) = encode_statistics(executor, name)?;
                     tables.push((name, rows, columns, bytes));
                 }
             }
             Ok(tables)
         })?;
-        if !put.is_empty() {
+        if !encoded.is_empty() {
             self.capture().add(|out| {
-                effects::put_statistics(out, put.len());
-                for (name, rows, columns, bytes) in &put {
+                effects::put_statistics(out, encoded.len());
+                for (name, rows, columns, bytes) in &encoded {
                     effects::put_statistics_table(out, name, *rows, *columns);
                     out.extend_from_slice(bytes);
                 }
@@ -238,16 +242,16 @@ impl Executor {
         value: Option<&str>,
         statement: &Statement,
         limits: &SqlLimits,
-        bytes: &mut ResultBytes,
-        seen: &mut Seen,
-    ) -> Result<Rows, Stop> {
+        bytes: &mut ResultBudget,
+        flags: &mut TransactionFlags,
+    ) -> Result<Rows, ExecError> {
         match (name, value) {
             ("foreign_keys", Some(value)) => {
-                self.note_foreign_keys(truth(value))?;
+                self.capture_foreign_keys(parse_bool(value))?;
                 return Ok(Rows::default());
             }
             ("optimize", _) => {
-                let info = Info { analyzes: true, ..Info::default() };
+                let info = StatementInfo { analyzes: true, ..StatementInfo::default() };
                 return self.schema_statement(statement, &info, limits, bytes);
             }
             _ => {}
@@ -257,7 +261,7 @@ impl Executor {
             self.statements.run(&mut prepared, bytes)?
         };
         match (name, value) {
-            ("defer_foreign_keys", Some(_)) => seen.defers = true,
+            ("defer_foreign_keys", Some(_)) => flags.defers = true,
             ("user_version" | "application_id", Some(_)) => {
                 let number: i64 = self.unguarded(|executor| {
                     executor.sql(|executor| {
@@ -272,42 +276,49 @@ impl Executor {
     }
 
     /// Checks all schema names, because ALTER can introduce names that the authorizer does not see.
-    fn check_names(&self) -> Result<(), Stop> {
-        let not_allowed = misnamed(&self.conn).map_err(|error| self.statements.explain(&error))?;
-        not_allowed.map_or(Ok(()), |why| Err(refusal(SqlErrorKind::Unsupported, why)))
+    fn check_names(&self) -> Result<(), ExecError> {
+        let not_allowed =
+            find_forbidden_name(&self.conn).map_err(|error| self.statements.map_error(&error))?;
+        not_allowed.map_or(Ok(()), |reason| Err(refusal(SqlErrorKind::Unsupported, reason)))
     }
 
-    fn load(&self, name: &str) -> Result<Table, Stop> {
-        Table::load_to_tell(&self.conn, name).map_err(|error| match error {
-            TableError::Refused(why) => refusal(SqlErrorKind::Unsupported, why),
-            TableError::Sql(error) => self.statements.explain(&error),
+    fn load(&self, name: &str) -> Result<TableInfo, ExecError> {
+        TableInfo::load_for_capture(&self.conn, name).map_err(|error| match error {
+            TableError::Unsupported(reason) => refusal(SqlErrorKind::Unsupported, reason),
+            TableError::Sql(error) => self.statements.map_error(&error),
         })
     }
 
-    fn schema_version(&mut self) -> Result<i64, Stop> {
+    fn schema_version(&mut self) -> Result<i64, ExecError> {
         self.sql(|executor| {
             executor.conn.prepare_cached("PRAGMA schema_version")?.query_row([], |row| row.get(0))
         })
     }
 
     /// Runs internal statements within a client transaction, with the authorizer's checks disabled.
-    fn unguarded<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
-        self.statements.authorizer.guard(false);
+    fn unguarded<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, ExecError>,
+    ) -> Result<T, ExecError> {
+        self.statements.authorizer.set_enforcing(false);
         let result = work(self);
-        self.statements.authorizer.guard(true);
+        self.statements.authorizer.set_enforcing(true);
         result
     }
 
-    fn sql<T>(&mut self, work: impl FnOnce(&mut Self) -> rusqlite::Result<T>) -> Result<T, Stop> {
-        work(self).map_err(|error| self.statements.explain(&error))
+    fn sql<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> rusqlite::Result<T>,
+    ) -> Result<T, ExecError> {
+        work(self).map_err(|error| self.statements.map_error(&error))
     }
 }
 
 /// The error message for the first schema object with a forbidden name, if any.
-pub(super) fn misnamed(conn: &Connection) -> rusqlite::Result<Option<String>> {
-    for look in [taken_name, refers_to_ours, taken_for_a_part] {
-        if let Some(why) = look(conn)? {
-            return Ok(Some(why));
+pub(super) fn find_forbidden_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
+    for find in [find_reserved_name, find_internal_foreign_key, find_shadow_table_clash] {
+        if let Some(reason) = find(conn)? {
+            return Ok(Some(reason));
         }
     }
     Ok(None)
@@ -315,7 +326,7 @@ pub(super) fn misnamed(conn: &Connection) -> rusqlite::Result<Option<String>> {
 
 /// The error message for an object that has a reserved name, is attached to an internal table, or
 /// shadows a table-valued pragma function.
-fn taken_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
+fn find_reserved_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
     conn.prepare_cached(
         "SELECT type, name, tbl_name FROM sqlite_schema
          WHERE (substr(name, 1, length(?1)) = ?1 COLLATE NOCASE AND name NOT IN (?2, ?3))
@@ -323,11 +334,13 @@ fn taken_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
             OR (type IN ('table', 'view') AND substr(name, 1, length(?4)) = ?4 COLLATE NOCASE)
          LIMIT 1",
     )?
-    .query_row((OWN_PREFIX, META, NOTES, PRAGMA_PREFIX), |row| {
+    .query_row((RESERVED_PREFIX, META, NOTES, PRAGMA_PREFIX), |row| {
         let (kind, name, table): (String, String, String) = (row.get(0)?, row.get(1)?, row.get(2)?);
-        Ok(if is_own(&name) {
-            format!("{kind} {name}: names that begin with {OWN_PREFIX} are reserved for Quorate")
-        } else if is_own(&table) {
+        Ok(if is_reserved(&name) {
+            format!(
+                "{kind} {name}: names that begin with {RESERVED_PREFIX} are reserved for Quorate"
+            )
+        } else if is_reserved(&table) {
             format!("{kind} {name} is defined on {table}, which is reserved for Quorate")
         } else {
             format!(
@@ -341,13 +354,13 @@ fn taken_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
 
 /// The error message for a foreign key that refers to an internal table. The authorizer does not
 /// see such references, and SQLite would check them on every commit.
-fn refers_to_ours(conn: &Connection) -> rusqlite::Result<Option<String>> {
+fn find_internal_foreign_key(conn: &Connection) -> rusqlite::Result<Option<String>> {
     conn.prepare_cached(
         "SELECT s.name, f.\"table\" FROM sqlite_schema AS s, pragma_foreign_key_list(s.name) AS f
          WHERE s.type = 'table' AND s.name NOT IN (?2, ?3) AND s.sql LIKE '%' || ?1 || '%'
            AND substr(f.\"table\", 1, length(?1)) = ?1 COLLATE NOCASE LIMIT 1",
     )?
-    .query_row((OWN_PREFIX, META, NOTES), |row| {
+    .query_row((RESERVED_PREFIX, META, NOTES), |row| {
         let (table, parent): (String, String) = (row.get(0)?, row.get(1)?);
         Ok(format!(
             "a foreign key of table {table} refers to {parent}, which is reserved for Quorate"
@@ -358,7 +371,7 @@ fn refers_to_ours(conn: &Connection) -> rusqlite::Result<Option<String>> {
 
 /// The error message for a user table that SQLite mistakes for the content table of a full-text
 /// index, which would make it read-only. A real content table has different columns.
-fn taken_for_a_part(conn: &Connection) -> rusqlite::Result<Option<String>> {
+fn find_shadow_table_clash(conn: &Connection) -> rusqlite::Result<Option<String>> {
     conn.prepare_cached(
         "SELECT t.name FROM pragma_table_list AS t, pragma_table_info(t.name) AS c
          WHERE t.schema = 'main' AND t.type = 'shadow' AND t.name GLOB '*_content'
@@ -376,7 +389,7 @@ fn taken_for_a_part(conn: &Connection) -> rusqlite::Result<Option<String>> {
 }
 
 /// A table and its shadow tables, which SQLite drops with it in separate internal statements.
-fn with_parts(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
+fn with_shadow_tables(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     let mut tables = vec![table.to_owned()];
     let mut shadows = conn.prepare_cached(
         "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'shadow'",
@@ -395,7 +408,10 @@ fn with_parts(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
 /// Larger than any entry. Statistics beyond this size are rejected anyway, so reading stops here.
 const STATISTICS_BYTES_MAX: usize = 16 << 20;
 
-fn statistics_of(executor: &Executor, table: &str) -> rusqlite::Result<(usize, usize, Vec<u8>)> {
+fn encode_statistics(
+    executor: &Executor,
+    table: &str,
+) -> rusqlite::Result<(usize, usize, Vec<u8>)> {
     let sql = format!("SELECT rowid, * FROM main.{} ORDER BY rowid", quoted(table));
     let mut statement = executor.conn.prepare(&sql)?;
     let columns = statement.column_count() - 1;
@@ -416,7 +432,7 @@ fn statistics_of(executor: &Executor, table: &str) -> rusqlite::Result<(usize, u
 }
 
 /// Parses a boolean pragma argument.
-fn truth(value: &str) -> bool {
+fn parse_bool(value: &str) -> bool {
     ["on", "yes", "true"].iter().any(|word| value.eq_ignore_ascii_case(word))
         || value.parse::<i64>().is_ok_and(|number| number != 0)
 }

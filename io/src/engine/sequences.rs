@@ -10,7 +10,7 @@ use rusqlite::{Connection, OptionalExtension as _, ToSql as _};
 use super::effects::{self, SequenceRow};
 
 /// A name and its rows, as pairs of rowid and value.
-type Named = (Value, Vec<(i64, Value)>);
+type NamedRows = (Value, Vec<(i64, Value)>);
 
 /// The content of `sqlite_sequence`.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct Sequences {
     exists: bool,
     /// Keyed by the encoded name. SQLite writes one row per text name, but client statements can
     /// write duplicates and other types.
-    names: BTreeMap<Vec<u8>, Named>,
+    names: BTreeMap<Vec<u8>, NamedRows>,
 }
 
 impl Sequences {

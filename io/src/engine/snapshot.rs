@@ -9,7 +9,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 
 use super::errors::fault;
-use super::open::{self, BEGIN, Role, io_fault, read_meta, run, sync_directory};
+use super::open::{self, BEGIN, ConnectionRole, io_fault, read_meta, run, sync_directory};
 
 /// Pages copied per step.
 const STEP_PAGES: i32 = 256;
@@ -74,7 +74,7 @@ fn copy(
     to: &Path,
     mut progress: impl FnMut(SnapshotProgress) -> bool,
 ) -> Result<Position, Fault> {
-    let source = open::connect(from, Role::Reader)?;
+    let source = open::connect(from, ConnectionRole::Reader)?;
     // Hold one read transaction across all steps, so that concurrent writes do not restart the
     // backup.
     run(&source, BEGIN).map_err(|error| fault(&error))?;
@@ -92,10 +92,10 @@ fn copy(
             let step = backup.step(STEP_PAGES).map_err(|error| fault(&error))?;
             let seen = backup.progress();
             let (total, left) = (pages(seen.pagecount), pages(seen.remaining));
-            let goes_on = progress(SnapshotProgress { done: total.saturating_sub(left), total });
+            let proceed = progress(SnapshotProgress { done: total.saturating_sub(left), total });
             match step {
                 StepResult::Done => break,
-                StepResult::More if goes_on => {}
+                StepResult::More if proceed => {}
                 StepResult::More => return Err(Fault::Io("the snapshot was cancelled".into())),
                 _ => return Err(Fault::Io("the snapshot is locked by another process".into())),
             }

@@ -8,46 +8,46 @@ use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{CachedStatement, Connection, Error, ffi};
 
-use super::authorizer::{Authorizer, Info};
+use super::authorizer::{Authorizer, StatementInfo};
 use super::describe::describe;
-use super::errors::{Stop, refusal, stop};
+use super::errors::{ExecError, exec_error, refusal};
 use super::ffi::memory;
-use super::open::OWN;
+use super::open::INTERNAL_STATEMENTS;
 use super::text;
-use super::watch::Watch;
+use super::watch::StatementWatch;
 
 /// The capacity of a connection's statement cache.
 pub(super) const CACHED_MAX: usize = 256;
 /// SQLite's own limit on the length of a value.
 const LENGTH_MAX: u64 = 1_000_000_000;
 /// Larger statements are evicted from the cache, since 256 of them would use too much memory.
-const KEPT_BYTES_MAX: usize = 64 * 1024;
+const CACHED_SQL_BYTES_MAX: usize = 64 * 1024;
 /// The overhead charged for each result value and column name.
 const VALUE_BYTES: usize = 16;
 
 /// A connection's statement cache, with the properties of each statement.
-pub(super) struct Statements {
+pub(super) struct StatementCache {
     pub(super) authorizer: Authorizer,
-    pub(super) watch: Arc<Watch>,
+    pub(super) watch: Arc<StatementWatch>,
     /// Covers at least every client statement in the connection's cache.
-    infos: HashMap<Box<str>, Arc<Info>>,
+    infos: HashMap<Box<str>, Arc<StatementInfo>>,
     /// The cache holds an oversized statement and must be flushed.
     oversized: bool,
 }
 
 /// A transaction's remaining budget for result bytes.
-pub(super) struct ResultBytes {
+pub(super) struct ResultBudget {
     pub(super) left: usize,
     pub(super) limit: usize,
 }
 
-impl Statements {
-    pub(super) fn new(authorizer: Authorizer, watch: Arc<Watch>) -> Self {
+impl StatementCache {
+    pub(super) fn new(authorizer: Authorizer, watch: Arc<StatementWatch>) -> Self {
         Self { authorizer, watch, infos: HashMap::new(), oversized: false }
     }
 
     /// Flushes the cache, for example after a schema change.
-    pub(super) fn forget(&mut self, conn: &Connection) {
+    pub(super) fn clear(&mut self, conn: &Connection) {
         self.infos.clear();
         self.oversized = false;
         conn.flush_prepared_statement_cache();
@@ -55,7 +55,7 @@ impl Statements {
 
     /// The total size of the cached SQL text.
     #[cfg(test)]
-    pub(super) fn kept_bytes(&self) -> usize {
+    pub(super) fn cached_sql_bytes(&self) -> usize {
         self.infos.keys().map(|sql| sql.len()).sum()
     }
 
@@ -65,33 +65,34 @@ impl Statements {
         conn: &'c Connection,
         sql: &str,
         limits: &SqlLimits,
-    ) -> Result<(CachedStatement<'c>, Arc<Info>), Stop> {
+    ) -> Result<(CachedStatement<'c>, Arc<StatementInfo>), ExecError> {
         // rusqlite trims its cache keys, and `infos` must use the same key.
         let sql = sql.trim();
         if let Some(info) = self.infos.get(sql) {
             self.authorizer.reset();
-            let statement = conn.prepare_cached(sql).map_err(|error| self.explain(&error))?;
+            let statement = conn.prepare_cached(sql).map_err(|error| self.map_error(&error))?;
             return Ok((statement, Arc::clone(info)));
         }
         check(sql, limits)?;
-        if self.infos.len() >= CACHED_MAX || self.oversized || OWN.contains(&sql) {
-            self.forget(conn);
+        if self.infos.len() >= CACHED_MAX || self.oversized || INTERNAL_STATEMENTS.contains(&sql) {
+            self.clear(conn);
         }
         let (mut statement, mut info) = self.compile(conn, sql)?;
-        if info == Info::default() && !statement.readonly() && statement.is_explain() == 0 {
+        if info == StatementInfo::default() && !statement.readonly() && statement.is_explain() == 0
+        {
             // The authorizer saw nothing, so the statement may have come from the cache. Recompile
             // it.
             drop(statement);
-            self.forget(conn);
+            self.clear(conn);
             (statement, info) = self.compile(conn, sql)?;
-            if info == Info::default() {
+            if info == StatementInfo::default() {
                 // For example, DROP … IF EXISTS of a missing object. Treat it as DDL, so that any
                 // schema change is still detected.
-                info.schema = true;
+                info.changes_schema = true;
             }
         }
         let info = Arc::new(info);
-        self.oversized = sql.len() > KEPT_BYTES_MAX;
+        self.oversized = sql.len() > CACHED_SQL_BYTES_MAX;
         self.infos.insert(sql.into(), Arc::clone(&info));
         Ok((statement, info))
     }
@@ -100,11 +101,11 @@ impl Statements {
         &self,
         conn: &'c Connection,
         sql: &str,
-    ) -> Result<(CachedStatement<'c>, Info), Stop> {
+    ) -> Result<(CachedStatement<'c>, StatementInfo), ExecError> {
         self.authorizer.reset();
-        let statement = conn.prepare_cached(sql).map_err(|error| self.explain(&error))?;
-        not_empty(&statement)?;
-        let info = what_it_is(&statement, self.authorizer.info(), sql);
+        let statement = conn.prepare_cached(sql).map_err(|error| self.map_error(&error))?;
+        reject_empty(&statement)?;
+        let info = refine_info(&statement, self.authorizer.info(), sql);
         Ok((statement, info))
     }
 
@@ -115,24 +116,24 @@ impl Statements {
         conn: &Connection,
         sql: &str,
         limits: &SqlLimits,
-    ) -> Result<Rows, Stop> {
+    ) -> Result<Rows, ExecError> {
         check(sql, limits)?;
         self.authorizer.reset();
-        let statement = conn.prepare(sql).map_err(|error| self.explain(&error))?;
-        not_empty(&statement)?;
-        let info = what_it_is(&statement, self.authorizer.info(), sql);
+        let statement = conn.prepare(sql).map_err(|error| self.map_error(&error))?;
+        reject_empty(&statement)?;
+        let info = refine_info(&statement, self.authorizer.info(), sql);
         Ok(describe(&statement, &info))
     }
 
     /// Converts a SQLite error, substituting the reason if the authorizer or a limit caused it.
-    pub(super) fn explain(&self, error: &Error) -> Stop {
-        let mut stop = stop(error);
-        let Stop::Sql(failure) = &mut stop else { return stop };
-        if let Some(reason) = self.authorizer.denied() {
+    pub(super) fn map_error(&self, error: &Error) -> ExecError {
+        let mut stop = exec_error(error);
+        let ExecError::Sql(failure) = &mut stop else { return stop };
+        if let Some(reason) = self.authorizer.take_denial() {
             failure.kind = SqlErrorKind::Unsupported;
             failure.message = reason;
         } else if failure.kind == SqlErrorKind::Timeout {
-            if self.watch.has_given_up() {
+            if self.watch.is_too_large() {
                 failure.kind = SqlErrorKind::TooLarge;
                 failure.message =
                     "transaction is too large: its changes exceed the maximum log entry size; \
@@ -143,7 +144,7 @@ impl Statements {
                     "the transaction timed out: it ran longer than its time limit".into();
             }
         } else if matches!(error, Error::MultipleStatement) {
-            failure.message = SECOND.into();
+            failure.message = MULTIPLE_STATEMENTS.into();
         }
         stop
     }
@@ -152,8 +153,8 @@ impl Statements {
     pub(super) fn run(
         &self,
         statement: &mut CachedStatement<'_>,
-        bytes: &mut ResultBytes,
-    ) -> Result<Rows, Stop> {
+        bytes: &mut ResultBudget,
+    ) -> Result<Rows, ExecError> {
         // Read the columns after the first step, which recompiles the statement if the schema
         // changed.
         let mut known = None;
@@ -169,7 +170,7 @@ impl Statements {
                         // SQLite may copy a text to NUL-terminate it. If that allocation failed,
                         // rusqlite would panic.
                         let value = memory::unlimited(|| row.get_ref(at));
-                        let value = value.map_err(|error| self.explain(&error))?;
+                        let value = value.map_err(|error| self.map_error(&error))?;
                         let length = match value {
                             ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len(),
                             _ => 0,
@@ -184,7 +185,7 @@ impl Statements {
                     }
                     rows.push(values);
                 }
-                Err(error) => return Err(self.explain(&error)),
+                Err(error) => return Err(self.map_error(&error)),
             }
         }
         drop(cursor);
@@ -196,12 +197,12 @@ impl Statements {
     }
 }
 
-impl ResultBytes {
+impl ResultBudget {
     pub(super) fn new(limits: &SqlLimits) -> Self {
         Self { left: limits.result_bytes, limit: limits.result_bytes }
     }
 
-    fn take(&mut self, size: usize) -> Result<(), Stop> {
+    fn take(&mut self, size: usize) -> Result<(), ExecError> {
         match self.left.checked_sub(size) {
             Some(left) => {
                 self.left = left;
@@ -218,7 +219,7 @@ impl ResultBytes {
     }
 }
 
-fn not_empty(statement: &rusqlite::Statement<'_>) -> Result<(), Stop> {
+fn reject_empty(statement: &rusqlite::Statement<'_>) -> Result<(), ExecError> {
     if statement.column_count() == 0 && statement.expanded_sql().is_none() {
         return Err(refusal(SqlErrorKind::Statement, "the text contains no SQL statement"));
     }
@@ -227,16 +228,20 @@ fn not_empty(statement: &rusqlite::Statement<'_>) -> Result<(), Stop> {
 
 /// Removes from `info` what the authorizer saw only because a virtual table accessed its shadow
 /// tables, or because the statement is an EXPLAIN.
-fn what_it_is(statement: &rusqlite::Statement<'_>, mut info: Info, sql: &str) -> Info {
+fn refine_info(
+    statement: &rusqlite::Statement<'_>,
+    mut info: StatementInfo,
+    sql: &str,
+) -> StatementInfo {
     let begins = |word: &str| Statement::first_word(sql).eq_ignore_ascii_case(word);
     if !begins("pragma") {
         info.pragma = None;
     }
     // Connecting to a virtual table may compile inserts into its shadow tables.
     let inserts = begins("insert") || begins("replace") || begins("with");
-    info.adds = inserts && info.inserts_directly || info.created.is_some() && info.selects;
+    info.adds_rows = inserts && info.inserts_directly || info.created.is_some() && info.selects;
     if statement.is_explain() != 0 || (statement.readonly() && info.pragma.is_none()) {
-        return Info::default();
+        return StatementInfo::default();
     }
     info
 }
@@ -253,7 +258,7 @@ pub(super) fn bind(
     prepared: &mut CachedStatement<'_>,
     statement: &Statement,
     limits: &SqlLimits,
-) -> Result<(), Stop> {
+) -> Result<(), ExecError> {
     let count = prepared.parameter_count();
     if statement.args.len() > count {
         return Err(refusal(
@@ -288,7 +293,7 @@ fn by_name<'n>(named: &'n [(String, Value)], name: &str) -> Option<&'n (String, 
     named.iter().find(|(given, _)| given == name || name.get(1..) == Some(given.as_str()))
 }
 
-fn check_names(prepared: &CachedStatement<'_>, named: &[(String, Value)]) -> Result<(), Stop> {
+fn check_names(prepared: &CachedStatement<'_>, named: &[(String, Value)]) -> Result<(), ExecError> {
     let count = prepared.parameter_count();
     for (given, _) in named {
         let known = (1..=count)
@@ -310,7 +315,7 @@ fn bind_one(
     value: &Value,
     name: Option<&str>,
     limits: &SqlLimits,
-) -> Result<(), Stop> {
+) -> Result<(), ExecError> {
     let value = match value {
         Value::Null => ValueRef::Null,
         Value::Integer(integer) => ValueRef::Integer(*integer),
@@ -331,7 +336,9 @@ fn bind_one(
             ),
         ));
     }
-    prepared.raw_bind_parameter(number, ToSqlOutput::Borrowed(value)).map_err(|error| stop(&error))
+    prepared
+        .raw_bind_parameter(number, ToSqlOutput::Borrowed(value))
+        .map_err(|error| exec_error(&error))
 }
 
 fn columns(statement: &rusqlite::Statement<'_>) -> Vec<Column> {
@@ -357,12 +364,12 @@ pub(super) fn owned(value: ValueRef<'_>) -> Value {
 
 /// A statement that makes the engine panic in tests. No real statement is known to do so.
 #[cfg(test)]
-pub(crate) const PANICS: &str = "SELECT 'a panic'";
+pub(crate) const PANIC_SQL: &str = "SELECT 'a panic'";
 
 /// Checks a statement's text before it is compiled.
-fn check(sql: &str, limits: &SqlLimits) -> Result<(), Stop> {
+fn check(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
     #[cfg(test)]
-    assert!(sql != PANICS, "panic requested by a test");
+    assert!(sql != PANIC_SQL, "panic requested by a test");
     if sql.len() > limits.effect_bytes {
         return Err(refusal(
             SqlErrorKind::TooLarge,
@@ -378,15 +385,15 @@ fn check(sql: &str, limits: &SqlLimits) -> Result<(), Stop> {
     }
     if text::statements(sql).len() > 1 {
         // Compiling would recurse once per statement, and one text can hold many thousands.
-        return Err(refusal(SqlErrorKind::Statement, SECOND));
+        return Err(refusal(SqlErrorKind::Statement, MULTIPLE_STATEMENTS));
     }
-    refuse_by_word(sql)
+    reject_by_keyword(sql)
 }
 
-const SECOND: &str = "the text contains more than one statement; send one at a time";
+const MULTIPLE_STATEMENTS: &str = "the text contains more than one statement; send one at a time";
 
 /// Rejects statements for which SQLite does not call the authorizer.
-fn refuse_by_word(sql: &str) -> Result<(), Stop> {
+fn reject_by_keyword(sql: &str) -> Result<(), ExecError> {
     let word = Statement::first_word(sql);
     if word.eq_ignore_ascii_case("vacuum") {
         return Err(refusal(

@@ -14,7 +14,7 @@
 //! copy must be reopened, which rewrites the whole WAL (see `wal`). Database pages are rewritten by
 //! the next checkpoint, because a complete checkpoint counts only once it is synced. The exception
 //! is a checkpoint that readers cut short; then reopening waits until no connection has the copy
-//! open ([`super::SqliteEngine::open_after_a_fault`]).
+//! open ([`super::SqliteEngine::open_after_fault`]).
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ use rusqlite::Connection;
 
 use super::errors::fault;
 use super::ffi::file;
-use super::open::{self, Role, io_fault, read_meta, sync_directory, with_suffix};
+use super::open::{self, ConnectionRole, io_fault, read_meta, sync_directory, with_suffix};
 
 /// Checkpoint once this many WAL pages are pending. SQLite's default, 4 MiB.
 const CHECKPOINT_PAGES: i64 = 1_000;
@@ -34,18 +34,18 @@ const CHECKPOINT_PAGES: i64 = 1_000;
 pub(super) const WAL_BYTES_MAX: u64 = 64 << 20;
 /// Above this size new reads wait until the WAL is truncated, because overlapping long queries
 /// would otherwise never allow it.
-const WAL_BYTES_FAR_TOO_MANY: u64 = 4 * WAL_BYTES_MAX;
+const WAL_BYTES_CRITICAL: u64 = 4 * WAL_BYTES_MAX;
 
 /// How long a truncation waits for readers while it blocks writes. Longer readers, such as snapshot
 /// transfers, limit the WAL's growth themselves or end.
-const PATIENCE: Duration = Duration::from_millis(100);
+const READER_WAIT: Duration = Duration::from_millis(100);
 
 /// Truncates the WAL of the copy at `path` while no query is running, blocking its writer only
 /// briefly. Returns false if another reader prevented that.
 ///
 /// # Errors
 /// The checkpoint failed. The WAL is unchanged.
-pub(crate) fn empty_wal(path: &Path) -> Result<bool, Fault> {
+pub(crate) fn truncate_wal(path: &Path) -> Result<bool, Fault> {
     let mut syncer = Syncer::open(path)?;
     // Do most of the work without blocking the writer.
     syncer.checkpoint("PASSIVE")?;
@@ -73,9 +73,9 @@ impl Syncer {
     /// # Errors
     /// The file is missing or is not a copy.
     pub fn open(path: &Path) -> Result<Self, Fault> {
-        let conn = open::connect(path, Role::Applier)?;
+        let conn = open::connect(path, ConnectionRole::Applier)?;
         open::check(&conn)?;
-        conn.busy_timeout(PATIENCE).map_err(|error| fault(&error))?;
+        conn.busy_timeout(READER_WAIT).map_err(|error| fault(&error))?;
         let wal = with_suffix(path, "-wal");
         let wal_file = File::open(&wal).map_err(|error| io_fault(&wal, &error))?;
         Ok(Self { conn, path: path.to_owned(), wal, wal_file, directory_synced: false })
@@ -92,7 +92,7 @@ impl Syncer {
             sync_directory(&self.path)?;
             self.directory_synced = true;
         }
-        if self.waiting_pages()? >= CHECKPOINT_PAGES {
+        if self.pending_pages()? >= CHECKPOINT_PAGES {
             // Frames that readers still need, or that are added meanwhile, remain for the next
             // checkpoint.
             self.checkpoint("PASSIVE")?;
@@ -113,8 +113,8 @@ impl Syncer {
     }
 
     /// Whether the WAL is so large that readers must have been blocking its truncation.
-    pub(super) fn is_overgrown(&self) -> bool {
-        self.wal_bytes() > WAL_BYTES_FAR_TOO_MANY
+    pub(super) fn is_wal_oversized(&self) -> bool {
+        self.wal_bytes() > WAL_BYTES_CRITICAL
     }
 
     /// Truncates the WAL of an idle copy. It would otherwise occupy disk space and be rewritten on
@@ -122,7 +122,7 @@ impl Syncer {
     ///
     /// # Errors
     /// A [`Fault`], as for [`Syncer::sync`].
-    pub(super) fn rest(&mut self) -> Result<(), Fault> {
+    pub(super) fn truncate_idle_wal(&mut self) -> Result<(), Fault> {
         if self.wal_bytes() > 0 {
             self.sync()?;
             // An active reader prevents this; it is retried when the copy is next idle.
@@ -137,9 +137,9 @@ impl Syncer {
 
     /// The number of WAL pages that are not checkpointed yet. The file size cannot tell, because a
     /// restarted WAL keeps its length.
-    fn waiting_pages(&mut self) -> Result<i64, Fault> {
-        let (in_wal, moved) = self.checkpoint("NOOP")?;
-        Ok(in_wal - moved)
+    fn pending_pages(&mut self) -> Result<i64, Fault> {
+        let (in_wal, checkpointed) = self.checkpoint("NOOP")?;
+        Ok(in_wal - checkpointed)
     }
 
     /// Runs a checkpoint, and returns the number of pages in the WAL and how many are checkpointed.

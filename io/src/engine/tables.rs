@@ -22,8 +22,8 @@ pub(super) struct Column {
 /// A primary key column of a WITHOUT ROWID table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct KeyColumn {
-    /// Its index in [`Table::columns`].
-    pub(super) place: usize,
+    /// Its index in [`TableInfo::columns`].
+    pub(super) index: usize,
     /// The column with the key's collation, as SQL. Under the column's own collation, one value
     /// might match several rows.
     pub(super) term: String,
@@ -31,16 +31,16 @@ pub(super) struct KeyColumn {
 
 /// A replicated table.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Table {
+pub(super) struct TableInfo {
     /// Its name as written in the schema.
     pub(super) name: String,
-    /// The SQL identifier for the rowid. `None` for a WITHOUT ROWID table.
+    /// The SQL identifier for the rowid. `NotNeeded` for a WITHOUT ROWID table.
     pub(super) rowid: Option<String>,
     /// The columns whose values are replicated.
     pub(super) columns: Vec<Column>,
     /// STORED generated columns. Each copy computes them, and checksums cover them.
     pub(super) stored: Vec<Column>,
-    /// Filled in by [`Self::load_to_tell`] only.
+    /// Filled in by [`Self::load_for_capture`] only.
     pub(super) expressions: Expressions,
     /// The primary key of a WITHOUT ROWID table; otherwise empty.
     pub(super) key: Vec<KeyColumn>,
@@ -50,7 +50,7 @@ pub(super) struct Table {
 #[derive(Debug)]
 pub(super) enum TableError {
     /// Its definition is unsupported. Contains the message for the user.
-    Refused(String),
+    Unsupported(String),
     /// SQLite failed, or the table does not exist.
     Sql(rusqlite::Error),
 }
@@ -75,7 +75,7 @@ struct RawColumn {
     hidden: i64,
 }
 
-impl Table {
+impl TableInfo {
     /// Loads table `name` from the schema of the main database.
     ///
     /// # Errors
@@ -106,7 +106,7 @@ impl Table {
                 .collect()
         };
         let (columns, stored) = (of_kind(0), of_kind(STORED));
-        let key = if without_rowid { key_of(conn, &name, &columns)? } else { Vec::new() };
+        let key = if without_rowid { primary_key(conn, &name, &columns)? } else { Vec::new() };
         Ok(Self { name, rowid, columns, stored, expressions: Expressions::default(), key })
     }
 
@@ -115,7 +115,7 @@ impl Table {
     ///
     /// # Errors
     /// See [`TableError`].
-    pub(super) fn load_to_tell(conn: &Connection, name: &str) -> Result<Self, TableError> {
+    pub(super) fn load_for_capture(conn: &Connection, name: &str) -> Result<Self, TableError> {
         let mut table = Self::load(conn, name)?;
         let raw = raw_columns(conn, name)?;
         let names: Vec<&str> = raw.iter().map(|column| column.name.as_str()).collect();
@@ -125,7 +125,7 @@ impl Table {
             if stored_columns(conn, name)? > raw.len() + 1 {
                 // Rows are stored key first. SQLite's preupdate hook reads only the table's column
                 // count plus one, and reports NULL for anything beyond that.
-                return Err(TableError::Refused(format!(
+                return Err(TableError::Unsupported(format!(
                     "table {name} cannot be replicated: its primary key repeats columns with \
                      different collations more than once; use separate UNIQUE indexes for those"
                 )));
@@ -143,26 +143,26 @@ impl Table {
     }
 
     /// The `WHERE` condition that identifies one row, with parameters numbered from `first`.
-    pub(super) fn is_row(&self, first: usize) -> String {
+    pub(super) fn row_condition(&self, first: usize) -> String {
         match &self.rowid {
             Some(rowid) => format!("{rowid} = ?{first}"),
             None => {
                 let key = self.key.iter().zip(first..);
                 let terms = key.map(|(column, number)| format!("{} = ?{number}", column.term));
-                all_of(&terms.collect::<Vec<_>>())
+                conjunction(&terms.collect::<Vec<_>>())
             }
         }
     }
 }
 
 /// Joins terms with AND as a balanced tree, because SQLite limits expression depth to 1,000.
-fn all_of(terms: &[String]) -> String {
+fn conjunction(terms: &[String]) -> String {
     match terms {
         [] => "1".to_owned(),
         [term] => term.clone(),
         _ => {
             let (left, right) = terms.split_at(terms.len() / 2);
-            format!("({} AND {})", all_of(left), all_of(right))
+            format!("({} AND {})", conjunction(left), conjunction(right))
         }
     }
 }
@@ -192,7 +192,11 @@ fn raw_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<RawColumn
 }
 
 /// The primary key of a WITHOUT ROWID table, as defined by its clustered index.
-fn key_of(conn: &Connection, table: &str, columns: &[Column]) -> rusqlite::Result<Vec<KeyColumn>> {
+fn primary_key(
+    conn: &Connection,
+    table: &str,
+    columns: &[Column],
+) -> rusqlite::Result<Vec<KeyColumn>> {
     let mut statement = conn.prepare_cached(
         "SELECT x.cid, x.coll FROM pragma_index_list(?1) AS i, pragma_index_xinfo(i.name) AS x
          WHERE i.origin = 'pk' AND x.key ORDER BY x.seqno",
@@ -203,9 +207,9 @@ fn key_of(conn: &Connection, table: &str, columns: &[Column]) -> rusqlite::Resul
         let (number, collation): (u16, String) = (row.get(0)?, row.get(1)?);
         let number = usize::from(number);
         let place = columns.iter().position(|column| column.number == number);
-        let place = place.ok_or(rusqlite::Error::InvalidColumnIndex(number))?;
-        let term = format!("{} COLLATE {}", columns[place].name, quoted(&collation));
-        key.push(KeyColumn { place, term });
+        let index = place.ok_or(rusqlite::Error::InvalidColumnIndex(number))?;
+        let term = format!("{} COLLATE {}", columns[index].name, quoted(&collation));
+        key.push(KeyColumn { index, term });
     }
     Ok(key)
 }
@@ -240,7 +244,7 @@ fn rowid_alias(
 }
 
 fn hidden_rowid(table: &str) -> TableError {
-    TableError::Refused(format!(
+    TableError::Unsupported(format!(
         "table {table} cannot be replicated: its columns rowid, oid and _rowid_ hide the rowid; \
          rename one of them, or declare an INTEGER PRIMARY KEY"
     ))

@@ -11,12 +11,12 @@ use rustix::fs::{Access, access};
 use tracing::warn;
 
 use super::ffi::temp;
-use crate::copies::Files;
+use crate::copies::CopyFiles;
 use crate::store::TEMP;
 
 /// The temporary directory, and the data directory of the first node in this process. Other nodes
 /// in the process are assumed to share its disk.
-static PLACES: OnceLock<(PathBuf, Files)> = OnceLock::new();
+static DIRECTORIES: OnceLock<(PathBuf, CopyFiles)> = OnceLock::new();
 
 /// Ensures that a temporary directory exists. Call before SQLite is used.
 ///
@@ -24,34 +24,34 @@ static PLACES: OnceLock<(PathBuf, Files)> = OnceLock::new();
 /// the system's directory is preferred, because filling it does not block this node's logs. If both
 /// are on one disk, statements must leave space for the logs.
 pub(crate) fn ensure(data: &Path) {
-    PLACES.get_or_init(|| {
+    DIRECTORIES.get_or_init(|| {
         // Search in the same order as SQLite.
         let named = ["SQLITE_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os);
         let usual = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(PathBuf::from);
         let found = named.map(PathBuf::from).chain(usual).find(|dir| is_usable(dir));
-        let dir = found.unwrap_or_else(|| make(data.join(TEMP)));
-        if let Err(error) = temp::bound(lacks_room) {
+        let dir = found.unwrap_or_else(|| create_fallback_dir(data.join(TEMP)));
+        if let Err(error) = temp::limit_writes(space_shortage) {
             warn!(error, "cannot limit SQLite temporary files; large statements may fill the disk");
         }
-        (dir, Files::new(data))
+        (dir, CopyFiles::new(data))
     });
 }
 
-fn make(dir: PathBuf) -> PathBuf {
+fn create_fallback_dir(dir: PathBuf) -> PathBuf {
     if let Err(error) = std::fs::create_dir_all(&dir) {
         warn!(path = %dir.display(), %error, "cannot create a directory for temporary files; large statements will fail");
     } else if let Ok(path) = CString::new(dir.as_os_str().as_bytes()) {
-        temp::put_into(path);
+        temp::set_directory(path);
     }
     dir
 }
 
 /// Returns a reason if further temporary file writes would use the space reserved for the node's
 /// logs.
-fn lacks_room() -> Option<String> {
-    let (dir, files) = PLACES.get()?;
-    let lacks = files.no_room_for_logs().filter(|_| files.are_beside(dir))?;
-    Some(format!("not enough disk space for the statement's temporary files: {lacks}"))
+fn space_shortage() -> Option<String> {
+    let (dir, files) = DIRECTORIES.get()?;
+    let shortage = files.log_space_shortage().filter(|_| files.shares_disk_with_logs(dir))?;
+    Some(format!("not enough disk space for the statement's temporary files: {shortage}"))
 }
 
 fn is_usable(dir: &Path) -> bool {

@@ -36,8 +36,8 @@ fn token(sql: &str) -> Option<(Token<'_>, &str)> {
             (|text| Token::Quoted(text), upto(end, 1))
         }
         '[' => (|text| Token::Quoted(text), upto(sql.find(']'), 1)),
-        _ if is_of_a_word(first) => {
-            let end = sql.find(|c: char| !is_of_a_word(c));
+        _ if is_word_char(first) => {
+            let end = sql.find(|c: char| !is_word_char(c));
             (|text| Token::Word(text), upto(end, 0))
         }
         _ => (|text| Token::Other(text.chars().next().unwrap_or(' ')), first.len_utf8()),
@@ -45,7 +45,7 @@ fn token(sql: &str) -> Option<(Token<'_>, &str)> {
     Some((token(&sql[..end]), &sql[end..]))
 }
 
-fn is_of_a_word(c: char) -> bool {
+fn is_word_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_' || c == '$' || (!c.is_ascii() && c != '\u{feff}')
 }
 
@@ -90,17 +90,17 @@ pub fn statements(script: &str) -> Vec<&str> {
     let mut found = Vec::new();
     let (mut state, mut begin, mut rest, mut empty) = (State::Start, script, script, true);
     let part = |begin: &'_ str, rest: &str| begin.len() - rest.len();
-    while let Some((token, behind)) = token(rest) {
+    while let Some((token, tail)) = token(rest) {
         state = state.after(token);
         if token == Token::Semicolon && state == State::Start {
             if !empty {
                 found.push(&begin[..part(begin, rest)]);
             }
-            (begin, empty) = (behind, true);
+            (begin, empty) = (tail, true);
         } else {
             empty &= token == Token::Space;
         }
-        rest = behind;
+        rest = tail;
     }
     if !empty {
         found.push(begin);
@@ -126,10 +126,10 @@ impl Scanner {
                 rest = &rest[at + end.len()..];
                 self.open = None;
             }
-            let Some((token, behind)) = token(rest) else { return };
+            let Some((token, tail)) = token(rest) else { return };
             self.state = self.state.after(token);
-            self.open = missing_delimiter(&rest[..rest.len() - behind.len()]);
-            rest = behind;
+            self.open = missing_delimiter(&rest[..rest.len() - tail.len()]);
+            rest = tail;
         }
     }
 

@@ -7,7 +7,7 @@ use quorate_core::wire::Content;
 use rusqlite::Connection;
 
 use super::errors::fault;
-use super::open::{self, BEGIN, Role, run};
+use super::open::{self, BEGIN, ConnectionRole, run};
 
 /// Shadow tables are excluded because an empty full-text index already has rows in them.
 const USER_TABLES: &str = "SELECT name FROM pragma_table_list \
@@ -16,7 +16,7 @@ const USER_TABLES: &str = "SELECT name FROM pragma_table_list \
 
 /// Whether the copy at `path` has user tables and rows. Reads at most one row per table.
 pub(crate) fn user_content(path: &Path) -> Result<Content, Fault> {
-    inspect(&open::connect(path, Role::Reader)?).map_err(|error| fault(&error))
+    inspect(&open::connect(path, ConnectionRole::Reader)?).map_err(|error| fault(&error))
 }
 
 fn inspect(conn: &Connection) -> rusqlite::Result<Content> {

@@ -8,27 +8,27 @@ use std::thread::{Builder, JoinHandle};
 use quorate_core::engine::{ContentHash, Fault, HashScope};
 use rusqlite::Connection;
 
-use super::errors::{fault, without_panic};
+use super::errors::{fault, panic_to_fault};
 use super::hash;
-use super::open::{self, BEGIN, Role, read_meta, run};
+use super::open::{self, BEGIN, ConnectionRole, read_meta, run};
 
 /// The number of SQLite VM instructions between checks for cancellation.
 const STEPS: i32 = 10_000;
 
 /// An open read transaction on a copy. The WAL grows while it exists.
-pub struct View {
+pub struct ReadView {
     conn: Connection,
     scope: HashScope,
     stop: Arc<AtomicBool>,
 }
 
-impl View {
+impl ReadView {
     /// Opens a view of the currently committed state of the copy at `path`.
     ///
     /// # Errors
     /// The file is missing or is not a copy.
     pub(super) fn open(path: &Path, scope: HashScope) -> Result<Self, Fault> {
-        let mut conn = open::connect(path, Role::Reader)?;
+        let mut conn = open::connect(path, ConnectionRole::Reader)?;
         let stop = Arc::new(AtomicBool::new(false));
         let stops = Arc::clone(&stop);
         conn.progress_handler(STEPS, Some(move || stops.load(Ordering::Relaxed)))
@@ -44,29 +44,29 @@ impl View {
     /// # Errors
     /// A [`Fault`].
     pub fn content_hash(&self) -> Result<ContentHash, Fault> {
-        hash::of_open(&self.conn, self.scope)
+        hash::hash_in_transaction(&self.conn, self.scope)
     }
 }
 
 /// A background thread that hashes a view. Dropping it cancels the hash.
-pub struct Hashing {
+pub struct HashTask {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Hashing {
+impl HashTask {
     /// Hashes `view` on a new thread and calls `done` there with the result.
     ///
     /// # Errors
     /// The thread could not be spawned. `done` is not called.
     pub fn start(
-        view: View,
+        view: ReadView,
         name: String,
         done: impl FnOnce(Result<ContentHash, Fault>) + Send + 'static,
     ) -> Result<Self, Fault> {
         let stop = Arc::clone(&view.stop);
         let thread =
-            Builder::new().name(name).spawn(move || done(without_panic(|| view.content_hash())));
+            Builder::new().name(name).spawn(move || done(panic_to_fault(|| view.content_hash())));
         let thread =
             thread.map_err(|error| Fault::Io(format!("cannot spawn the hash thread: {error}")))?;
         Ok(Self { stop, thread: Some(thread) })
@@ -79,7 +79,7 @@ impl Hashing {
     }
 }
 
-impl Drop for Hashing {
+impl Drop for HashTask {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {

@@ -22,11 +22,11 @@ use rusqlite::Connection;
 
 use super::errors::fault;
 use super::ffi::file;
-use super::open::{self, Role, io_fault, with_suffix};
+use super::open::{self, ConnectionRole, io_fault, with_suffix};
 
 const HEADER_BYTES: usize = 32;
 /// The size of the header that precedes each page.
-const FRAME_BYTES: usize = 24;
+const FRAME_HEADER_BYTES: usize = 24;
 /// Bytes rewritten at a time.
 const PIECE_BYTES: usize = 1 << 20;
 /// The header magic for checksums over little-endian words.
@@ -40,10 +40,10 @@ const BIG_ENDIAN: u32 = 0x377f_0683;
 /// # Errors
 /// The WAL cannot be written or fails verification. In the latter case the copy can be opened once
 /// all other connections are closed.
-pub(super) fn write_anew(conn: &Connection, path: &Path) -> Result<(), Fault> {
+pub(super) fn rewrite(conn: &Connection, path: &Path) -> Result<(), Fault> {
     // The first read makes SQLite open the WAL. Errors are reported later, when the content is
     // read.
-    let _whatever = conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
+    let _ignored = conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
     // An error here will also be reported by later reads.
     let (frames, _) = file::wal_frames(conn).unwrap_or_default();
     if frames == 0 {
@@ -52,9 +52,9 @@ pub(super) fn write_anew(conn: &Connection, path: &Path) -> Result<(), Fault> {
     let wal = with_suffix(path, "-wal");
     let failed = |error| io_fault(&wal, &error);
     let file = OpenOptions::new().read(true).write(true).open(&wal).map_err(failed)?;
-    let bytes = whole(&file, frames).map_err(failed)?;
+    let bytes = verify_frames(&file, frames).map_err(failed)?;
     conn.execute_batch("BEGIN IMMEDIATE").map_err(|error| fault(&error))?;
-    let written = write_over(&file, bytes).and_then(|()| file.sync_data());
+    let written = rewrite_in_place(&file, bytes).and_then(|()| file.sync_data());
     conn.execute_batch("ROLLBACK").map_err(|error| fault(&error))?;
     written.map_err(failed)
 }
@@ -65,15 +65,15 @@ pub(super) fn write_anew(conn: &Connection, path: &Path) -> Result<(), Fault> {
 ///
 /// # Errors
 /// The file cannot be opened.
-pub(super) fn is_partly_moved(path: &Path) -> Result<bool, Fault> {
-    let conn = open::connect_plainly(path, Role::Applier)?;
-    let _whatever = conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
-    let (frames, moved) = file::wal_frames(&conn).unwrap_or_default();
-    Ok((1..frames).contains(&moved))
+pub(super) fn has_partial_checkpoint(path: &Path) -> Result<bool, Fault> {
+    let conn = open::connect_unconfigured(path, ConnectionRole::Applier)?;
+    let _ignored = conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
+    let (frames, checkpointed) = file::wal_frames(&conn).unwrap_or_default();
+    Ok((1..frames).contains(&checkpointed))
 }
 
 /// Rewrites the first `bytes` of a file in place.
-fn write_over(file: &File, bytes: u64) -> std::io::Result<()> {
+fn rewrite_in_place(file: &File, bytes: u64) -> std::io::Result<()> {
     let mut piece = vec![0; PIECE_BYTES];
     let mut at = 0;
     while at < bytes {
@@ -87,32 +87,32 @@ fn write_over(file: &File, bytes: u64) -> std::io::Result<()> {
 }
 
 /// Verifies the checksums of the first `frames` frames, and returns their end offset.
-fn whole(file: &File, frames: u32) -> std::io::Result<u64> {
+fn verify_frames(file: &File, frames: u32) -> std::io::Result<u64> {
     let mut header = [0; HEADER_BYTES];
     file.read_exact_at(&mut header, 0)?;
-    let mut sums = Sums { little_endian: word(&header, 0) == LITTLE_ENDIAN, sums: (0, 0) };
+    let mut sums = WalChecksum { little_endian: word(&header, 0) == LITTLE_ENDIAN, sums: (0, 0) };
     sums.add(&header[..24]);
     let known = [LITTLE_ENDIAN, BIG_ENDIAN].contains(&word(&header, 0));
-    if !known || !sums.are_at(&header, 24) {
-        return Err(lost("the header"));
+    if !known || !sums.matches_at(&header, 24) {
+        return Err(lost_data_error("the header"));
     }
-    let mut frame = vec![0; FRAME_BYTES + word(&header, 8) as usize];
+    let mut frame = vec![0; FRAME_HEADER_BYTES + word(&header, 8) as usize];
     let mut at = HEADER_BYTES as u64;
     for number in 1..=frames {
         file.read_exact_at(&mut frame, at)?;
         sums.add(&frame[..8]);
-        sums.add(&frame[FRAME_BYTES..]);
-        if frame[8..16] != header[16..24] || !sums.are_at(&frame, 16) {
-            return Err(lost(&format!("frame {number} of {frames}")));
+        sums.add(&frame[FRAME_HEADER_BYTES..]);
+        if frame[8..16] != header[16..24] || !sums.matches_at(&frame, 16) {
+            return Err(lost_data_error(&format!("frame {number} of {frames}")));
         }
         at += frame.len() as u64;
     }
     Ok(at)
 }
 
-fn lost(what: &str) -> Error {
+fn lost_data_error(part: &str) -> Error {
     let text = format!(
-        "WAL data was lost on disk ({what}); the copy will be reopened once all readers have \
+        "WAL data was lost on disk ({part}); the copy will be reopened once all readers have \
          closed it, and will recover from its log"
     );
     Error::new(ErrorKind::InvalidData, text)
@@ -124,12 +124,12 @@ fn word(header: &[u8], at: usize) -> u32 {
 }
 
 /// The running WAL checksum, starting at the header.
-struct Sums {
+struct WalChecksum {
     little_endian: bool,
     sums: (u32, u32),
 }
 
-impl Sums {
+impl WalChecksum {
     fn add(&mut self, bytes: &[u8]) {
         let (mut first, mut second) = self.sums;
         for pair in bytes.chunks_exact(8) {
@@ -143,7 +143,7 @@ impl Sums {
         self.sums = (first, second);
     }
 
-    fn are_at(&self, header: &[u8], at: usize) -> bool {
+    fn matches_at(&self, header: &[u8], at: usize) -> bool {
         self.sums == (word(header, at), word(header, at + 4))
     }
 }

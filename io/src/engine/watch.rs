@@ -15,45 +15,46 @@ pub(super) const STEPS: i32 = 2_000;
 
 /// The limits of one connection's running statement, checked by the progress handler and the
 /// [`watchdog`].
-pub(super) struct Watch {
+pub(super) struct StatementWatch {
     interrupt: InterruptHandle,
     /// Held while interrupting, so that a late interrupt cannot hit the next statement.
-    limits: Mutex<()>,
+    interrupt_lock: Mutex<()>,
     start: Instant,
     /// Nanoseconds after `start`, or `u64::MAX` while no limit is active.
     deadline: AtomicU64,
-    given_up: AtomicBool,
+    too_large: AtomicBool,
     late: AtomicBool,
     /// Set when the copy is about to be closed.
     closing: OnceLock<Arc<AtomicBool>>,
 }
 
-impl Watch {
+impl StatementWatch {
     /// Installs the progress handler on `conn` and registers it with the watchdog.
     ///
     /// # Errors
     /// The watchdog thread cannot be started.
-    pub(super) fn over(conn: &mut Connection) -> Result<Arc<Self>, Fault> {
+    pub(super) fn install(conn: &mut Connection) -> Result<Arc<Self>, Fault> {
         let watch = Arc::new(Self {
             interrupt: conn.get_interrupt_handle(),
-            limits: Mutex::new(()),
+            interrupt_lock: Mutex::new(()),
             start: Instant::now(),
             deadline: AtomicU64::new(u64::MAX),
-            given_up: AtomicBool::new(false),
+            too_large: AtomicBool::new(false),
             late: AtomicBool::new(false),
             closing: OnceLock::new(),
         });
-        let stops = Arc::clone(&watch);
-        conn.progress_handler(STEPS, Some(move || stops.stops())).map_err(|error| fault(&error))?;
-        let guarded = watchdog::guard(&watch);
-        guarded.map_err(|error| {
+        let handler_watch = Arc::clone(&watch);
+        conn.progress_handler(STEPS, Some(move || handler_watch.should_interrupt()))
+            .map_err(|error| fault(&error))?;
+        let registered = watchdog::register(&watch);
+        registered.map_err(|error| {
             Fault::Io(format!("cannot start the statement watchdog thread: {error}"))
         })?;
         Ok(watch)
     }
 
     /// Treats every active deadline as expired once `closing` is set.
-    pub(super) fn ends_with(&self, closing: Arc<AtomicBool>) {
+    pub(super) fn interrupt_on(&self, closing: Arc<AtomicBool>) {
         // Called only once, after the copy is opened.
         let _ = self.closing.set(closing);
     }
@@ -67,46 +68,46 @@ impl Watch {
     pub(super) fn begin_at(&self, begun: Instant, time_ms: u64) {
         let deadline =
             begun.duration_since(self.start).saturating_add(Duration::from_millis(time_ms));
-        self.limit(u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX));
+        self.set_deadline(u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX));
         watchdog::wake();
     }
 
     /// Clears the deadline.
     pub(super) fn end(&self) {
-        self.limit(u64::MAX);
+        self.set_deadline(u64::MAX);
     }
 
-    fn limit(&self, deadline: u64) {
-        let _whoever_interrupts_has_done_so = self.limits.lock();
+    fn set_deadline(&self, deadline: u64) {
+        let _guard = self.interrupt_lock.lock();
         self.deadline.store(deadline, Ordering::Relaxed);
-        self.given_up.store(false, Ordering::Relaxed);
+        self.too_large.store(false, Ordering::Relaxed);
         self.late.store(false, Ordering::Relaxed);
     }
 
     /// Interrupts the connection if its deadline has passed. Returns whether a deadline is active.
-    pub(super) fn look(&self) -> bool {
-        let _nothing_else_begins = self.limits.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn interrupt_if_late(&self) -> bool {
+        let _guard = self.interrupt_lock.lock().unwrap_or_else(PoisonError::into_inner);
         if self.deadline.load(Ordering::Relaxed) == u64::MAX {
             return false;
         }
-        if self.is_late() {
+        if self.is_timed_out() {
             self.interrupt.interrupt();
         }
         true
     }
 
     /// Aborts the statement because its effects exceed the size limit.
-    pub(super) fn give_up(&self) {
-        self.given_up.store(true, Ordering::Relaxed);
+    pub(super) fn abort_too_large(&self) {
+        self.too_large.store(true, Ordering::Relaxed);
     }
 
     /// Whether the statement was aborted for exceeding the size limit.
-    pub(super) fn has_given_up(&self) -> bool {
-        self.given_up.load(Ordering::Relaxed)
+    pub(super) fn is_too_large(&self) -> bool {
+        self.too_large.load(Ordering::Relaxed)
     }
 
     /// Whether the deadline has passed. Reads the clock.
-    pub(super) fn is_late(&self) -> bool {
+    pub(super) fn is_timed_out(&self) -> bool {
         let deadline = self.deadline.load(Ordering::Relaxed);
         if deadline == u64::MAX {
             return false;
@@ -122,7 +123,7 @@ impl Watch {
     }
 
     /// The progress handler's result: whether to interrupt the statement.
-    pub(super) fn stops(&self) -> bool {
-        self.has_given_up() || self.is_late()
+    pub(super) fn should_interrupt(&self) -> bool {
+        self.is_too_large() || self.is_timed_out()
     }
 }

@@ -11,12 +11,12 @@ use std::thread::{Builder, Thread};
 use std::time::Duration;
 
 use super::ffi::memory;
-use super::watch::Watch;
+use super::watch::StatementWatch;
 
 /// The polling interval, and thus how far a statement can overrun its deadline.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-static WATCHED: Mutex<Vec<Weak<Watch>>> = Mutex::new(Vec::new());
+static WATCHED: Mutex<Vec<Weak<StatementWatch>>> = Mutex::new(Vec::new());
 static THREAD: OnceLock<Thread> = OnceLock::new();
 static ASLEEP: AtomicBool = AtomicBool::new(false);
 /// Set when idle copies have freed memory that should be returned to the operating system.
@@ -26,12 +26,12 @@ static FREED: AtomicBool = AtomicBool::new(false);
 ///
 /// # Errors
 /// The thread cannot be spawned.
-pub(super) fn guard(watch: &Arc<Watch>) -> std::io::Result<()> {
+pub(super) fn register(watch: &Arc<StatementWatch>) -> std::io::Result<()> {
     let mut watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
     watched.retain(|watch| watch.strong_count() > 0);
     watched.push(Arc::downgrade(watch));
     drop(watched);
-    prepare()
+    start()
 }
 
 /// Starts the thread if it is not running. Call early: no copy can be opened without it, and copies
@@ -39,17 +39,17 @@ pub(super) fn guard(watch: &Arc<Watch>) -> std::io::Result<()> {
 ///
 /// # Errors
 /// The thread cannot be spawned.
-pub(crate) fn prepare() -> std::io::Result<()> {
+pub(crate) fn start() -> std::io::Result<()> {
     // The lock prevents two threads from being spawned.
     let _watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
     if THREAD.get().is_none() {
-        let thread = Builder::new().name("sql-watchdog".to_owned()).spawn(look_after)?;
+        let thread = Builder::new().name("sql-watchdog".to_owned()).spawn(run)?;
         THREAD.get_or_init(|| thread.thread().clone());
     }
     Ok(())
 }
 
-/// Wakes the thread. Call after setting a [`Watch`]'s deadline.
+/// Wakes the thread. Call after setting a [`StatementWatch`]'s deadline.
 pub(super) fn wake() {
     if ASLEEP.load(Ordering::Relaxed)
         && ASLEEP.swap(false, Ordering::Relaxed)
@@ -60,36 +60,37 @@ pub(super) fn wake() {
 }
 
 /// Asks the thread to return freed memory to the operating system, once for all copies.
-pub(super) fn tidy_up() {
+pub(super) fn request_memory_trim() {
     let watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
     FREED.store(true, Ordering::Relaxed);
     drop(watched);
     wake();
 }
 
-fn look_after() {
+fn run() {
     loop {
         if FREED.swap(false, Ordering::Relaxed) {
-            memory::give_back();
+            memory::release_to_os();
         }
-        if !look() {
+        if !poll() {
             // No wakeup is lost: a new statement either sees this flag or is seen by the check
             // below, because both sides take the same watch's lock.
             ASLEEP.store(true, Ordering::Relaxed);
-            if look() || FREED.load(Ordering::Relaxed) {
+            if poll() || FREED.load(Ordering::Relaxed) {
                 ASLEEP.store(false, Ordering::Relaxed);
             }
             while ASLEEP.load(Ordering::Relaxed) {
                 std::thread::park();
             }
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Interrupts overdue statements, and returns whether any deadline is active.
-fn look() -> bool {
+fn poll() -> bool {
     let watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let running = watched.iter().filter_map(Weak::upgrade).filter(|watch| watch.look());
+    let running =
+        watched.iter().filter_map(Weak::upgrade).filter(|watch| watch.interrupt_if_late());
     running.count() > 0
 }

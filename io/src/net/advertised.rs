@@ -17,38 +17,38 @@ use super::bind::StartError;
 use super::config::NetConfig;
 use super::events::NetEvent;
 use super::interfaces::{self, HostAddress};
-use super::shared::Shared;
+use super::shared::TransportState;
 use crate::config::Patterns;
 
 /// Interval between scans of the host's interfaces.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the links have shown about the reachability of a local address. Ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Shown {
+pub(crate) enum Reachability {
     /// Another host has connected to this address.
-    Reached,
+    Inbound,
     /// This node has connected to another host from this address.
-    Used,
+    Outbound,
     /// No link has used this address.
-    Nothing,
+    Unknown,
 }
 
 /// The advertised address and the inputs for choosing it.
-pub(crate) struct Advertised {
-    /// The wildcard bind address and the interface filter, or `None` if the operator configured the
+pub(crate) struct AdvertisedAddress {
+    /// The wildcard bind address and the interface filter, or `NotNeeded` if the operator configured the
     /// address.
-    choice: Option<(IpAddr, Patterns)>,
+    auto_select: Option<(IpAddr, Patterns)>,
     state: Mutex<State>,
 }
 
 struct State {
     address: SocketAddr,
     /// The evidence for each local address. Bounded by the number of addresses of the host.
-    shown: BTreeMap<IpAddr, Shown>,
+    reachability: BTreeMap<IpAddr, Reachability>,
 }
 
-impl Advertised {
+impl AdvertisedAddress {
     /// Uses the configured public address, or else a specific bind address, or else the best
     /// address of this host.
     ///
@@ -57,19 +57,19 @@ impl Advertised {
     pub(crate) fn new(config: &NetConfig, local: SocketAddr) -> Result<Self, StartError> {
         let public = config.public_address.map(|public| public.with_bound_port(local.port()));
         let chosen = public.or_else(|| Some(local).filter(|local| !local.ip().is_unspecified()));
-        let (address, choice) = match chosen {
+        let (address, auto_select) = match chosen {
             Some(address) => (address, None),
             None => {
                 let all = interfaces::list().map_err(StartError::Interfaces)?;
                 let filter = config.interfaces.clone();
-                let best = interfaces::best(&all, local.ip(), &filter, |_| Shown::Nothing);
+                let best = interfaces::best(&all, local.ip(), &filter, |_| Reachability::Unknown);
                 let none = || StartError::NoInterface { filter: filter.to_string() };
                 let address = SocketAddr::new(best.ok_or_else(none)?, local.port());
                 (address, Some((local.ip(), filter)))
             }
         };
-        let state = Mutex::new(State { address, shown: BTreeMap::new() });
-        Ok(Self { choice, state })
+        let state = Mutex::new(State { address, reachability: BTreeMap::new() });
+        Ok(Self { auto_select, state })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -82,46 +82,53 @@ impl Advertised {
     }
 
     /// Whether the operator configured the address, in which case it never changes.
-    pub(crate) fn is_chosen(&self) -> bool {
-        self.choice.is_none()
+    pub(crate) fn is_configured(&self) -> bool {
+        self.auto_select.is_none()
     }
 
     /// Records a link between the local address `local` and `peer`. Returns whether the advertised
     /// address changed.
-    pub(crate) fn linked(&self, local: IpAddr, peer: IpAddr, shown: Shown) -> bool {
+    pub(crate) fn record_link(
+        &self,
+        local: IpAddr,
+        peer: IpAddr,
+        reachability: Reachability,
+    ) -> bool {
         let (local, peer) = (local.to_canonical(), peer.to_canonical());
         // A link within this host shows nothing about reachability from other hosts.
-        if self.is_chosen() || local.is_loopback() || local == peer {
+        if self.is_configured() || local.is_loopback() || local == peer {
             return false;
         }
         {
             let mut state = self.state();
-            let known = state.shown.entry(local).or_insert(Shown::Nothing);
-            if *known <= shown {
+            let known = state.reachability.entry(local).or_insert(Reachability::Unknown);
+            if *known <= reachability {
                 return false;
             }
-            *known = shown;
+            *known = reachability;
         }
-        interfaces::list().is_ok_and(|all| self.follow(&all))
+        interfaces::list().is_ok_and(|all| self.reselect(&all))
     }
 
     /// Chooses again among the host's current addresses and returns whether the choice changed. If
     /// the host has no address, the previous one is kept, because it is the most likely to come
     /// back.
-    fn follow(&self, all: &[HostAddress]) -> bool {
-        let Some((bind, filter)) = &self.choice else { return false };
+    fn reselect(&self, all: &[HostAddress]) -> bool {
+        let Some((bind, filter)) = &self.auto_select else { return false };
         let mut state = self.state();
-        state.shown.retain(|ip, _| all.iter().any(|host| host.ip == *ip));
-        let shown = |ip: IpAddr| state.shown.get(&ip).copied().unwrap_or(Shown::Nothing);
-        let best = interfaces::best(all, *bind, filter, shown).filter(|ip| !ip.is_loopback());
+        state.reachability.retain(|ip, _| all.iter().any(|host| host.ip == *ip));
+        let reachability =
+            |ip: IpAddr| state.reachability.get(&ip).copied().unwrap_or(Reachability::Unknown);
+        let best =
+            interfaces::best(all, *bind, filter, reachability).filter(|ip| !ip.is_loopback());
         let Some(best) = best.filter(|ip| *ip != state.address.ip()) else { return false };
         state.address.set_ip(best);
         true
     }
 
     /// Polls the interfaces until the transport stops.
-    pub(crate) async fn watch(shared: Arc<Shared>) {
-        let mut poll = interval(POLL);
+    pub(crate) async fn watch(shared: Arc<TransportState>) {
+        let mut poll = interval(POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -129,8 +136,8 @@ impl Advertised {
                 () = shared.stopped() => return,
             }
             match interfaces::list() {
-                Ok(all) if shared.advertised.follow(&all) => {
-                    let _ = shared.events.send(NetEvent::Moved).await;
+                Ok(all) if shared.advertised.reselect(&all) => {
+                    let _ = shared.events.send(NetEvent::AddressChanged).await;
                 }
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "cannot list network interfaces"),
@@ -152,20 +159,23 @@ mod tests {
         HostAddress { index, name: name.into(), ip, up: true, point_to_point: false }
     }
 
-    fn advertised(address: &str) -> Advertised {
-        let state = State { address: address.parse().unwrap(), shown: BTreeMap::new() };
-        Advertised { choice: Some((ANY, Patterns::default())), state: Mutex::new(state) }
+    fn advertised(address: &str) -> AdvertisedAddress {
+        let state = State { address: address.parse().unwrap(), reachability: BTreeMap::new() };
+        AdvertisedAddress {
+            auto_select: Some((ANY, Patterns::default())),
+            state: Mutex::new(state),
+        }
     }
 
     #[test]
     fn late_address_is_advertised_and_kept_while_absent() {
         let late = advertised("127.0.0.1:2434");
         let lo = host(1, "lo", "127.0.0.1");
-        assert!(!late.follow(std::slice::from_ref(&lo)));
-        assert!(late.follow(&[lo.clone(), host(2, "eth0", "10.0.0.7")]));
+        assert!(!late.reselect(std::slice::from_ref(&lo)));
+        assert!(late.reselect(&[lo.clone(), host(2, "eth0", "10.0.0.7")]));
         assert_eq!(late.address().to_string(), "10.0.0.7:2434");
-        assert!(!late.follow(std::slice::from_ref(&lo)));
-        assert!(late.follow(&[lo, host(2, "eth0", "10.1.0.7")]), "another network");
+        assert!(!late.reselect(std::slice::from_ref(&lo)));
+        assert!(late.reselect(&[lo, host(2, "eth0", "10.1.0.7")]), "another network");
         assert_eq!(late.address().to_string(), "10.1.0.7:2434");
     }
 
@@ -173,12 +183,15 @@ mod tests {
     fn address_used_by_links_is_preferred_over_the_first_interface() {
         let address = advertised("10.0.2.15:2434");
         let all = [host(2, "eth0", "10.0.2.15"), host(3, "eth1", "192.168.56.3")];
-        assert!(!address.follow(&all));
-        address.state().shown.insert("192.168.56.3".parse().unwrap(), Shown::Used);
-        assert!(address.follow(&all));
+        assert!(!address.reselect(&all));
+        address
+            .state()
+            .reachability
+            .insert("192.168.56.3".parse().unwrap(), Reachability::Outbound);
+        assert!(address.reselect(&all));
         assert_eq!(address.address().to_string(), "192.168.56.3:2434");
-        assert!(!address.follow(&all));
-        address.state().shown.insert("10.0.2.15".parse().unwrap(), Shown::Reached);
-        assert!(address.follow(&all));
+        assert!(!address.reselect(&all));
+        address.state().reachability.insert("10.0.2.15".parse().unwrap(), Reachability::Inbound);
+        assert!(address.reselect(&all));
     }
 }

@@ -35,7 +35,7 @@ pub enum StartError {
         "port {port} on {ip} is already in use; choose another with --port, or set \
          auto-increment=\"true\" in hazelcast.xml"
     )]
-    PortTaken {
+    PortInUse {
         /// The bind address.
         ip: IpAddr,
         /// The port.
@@ -83,7 +83,7 @@ pub enum StartError {
     },
     /// The configured group is not a multicast address.
     #[error("{0} is not a multicast address; use one from 224.0.0.0 to 239.255.255.255")]
-    NotAGroup(std::net::Ipv4Addr),
+    NotMulticast(std::net::Ipv4Addr),
 }
 
 /// Listens on the preferred port if it is free, or else on the first free port of the configured
@@ -110,7 +110,7 @@ pub(crate) fn listen(config: &NetConfig) -> Result<TcpListener, StartError> {
     }
     let (first, last) = ports.into_inner();
     if first == last {
-        return Err(StartError::PortTaken { ip, port: first });
+        return Err(StartError::PortInUse { ip, port: first });
     }
     Err(StartError::NoFreePort { ip, first, last })
 }
@@ -132,13 +132,13 @@ fn socket_for(addr: SocketAddr) -> io::Result<TcpSocket> {
 
 /// The source address and ports of outgoing connections.
 #[derive(Clone, Debug)]
-pub(crate) struct Outbound {
+pub(crate) struct OutboundConnector {
     bind: IpAddr,
     ports: Vec<RangeInclusive<u16>>,
     reuse: bool,
 }
 
-impl Outbound {
+impl OutboundConnector {
     pub(crate) fn new(config: &NetConfig) -> Self {
         let (bind, reuse) = (config.bind, config.reuse_address);
         Self { bind, ports: config.outbound_ports.clone(), reuse }
@@ -164,7 +164,7 @@ impl Outbound {
         for step in 0..ports.len() {
             let port = ports[start.wrapping_add(step) % ports.len()];
             match self.connect_from(port, to).await {
-                Err(e) if is_port_taken(&e) => last = e,
+                Err(e) if is_port_in_use(&e) => last = e,
                 connected => return connected,
             }
         }
@@ -194,6 +194,6 @@ impl Outbound {
     }
 }
 
-fn is_port_taken(error: &io::Error) -> bool {
+fn is_port_in_use(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable)
 }

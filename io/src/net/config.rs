@@ -37,7 +37,7 @@ pub struct NetConfig {
     pub public_address: Option<PublicAddress>,
     /// The local addresses that may be used (`<interfaces>`). Empty means all.
     pub interfaces: Patterns,
-    /// Multicast discovery, or `None` to disable it.
+    /// Multicast discovery, or `NotNeeded` to disable it.
     pub multicast: Option<MulticastConfig>,
     /// Limits and timeouts.
     pub limits: NetLimits,
@@ -48,7 +48,7 @@ pub struct NetConfig {
 pub struct PublicAddress {
     /// The IP address.
     pub ip: IpAddr,
-    /// The port. `None` means the listening port.
+    /// The port. `NotNeeded` means the listening port.
     pub port: Option<u16>,
 }
 
@@ -67,7 +67,7 @@ pub struct MulticastConfig {
     /// The source addresses whose datagrams are accepted (`<trusted-interfaces>`). Empty means all.
     pub trusted: Patterns,
     /// Interval between interface scans, which rejoin the group on an interface that has come back.
-    pub poll: Duration,
+    pub poll_interval: Duration,
 }
 
 impl Default for MulticastConfig {
@@ -79,7 +79,7 @@ impl Default for MulticastConfig {
             ttl: 32,
             loopback: true,
             trusted: Patterns::default(),
-            poll: Duration::from_secs(1),
+            poll_interval: Duration::from_secs(1),
         }
     }
 }
@@ -101,7 +101,7 @@ pub struct NetLimits {
     pub half_open_per_network_max: usize,
     /// Delay before rejecting a source's first failed handshake. It doubles with each further
     /// failure.
-    pub penalty_first: Duration,
+    pub penalty_initial: Duration,
     /// Maximum delay before rejecting a failed handshake.
     pub penalty_max: Duration,
     /// Maximum number of concurrent dials.
@@ -109,11 +109,11 @@ pub struct NetLimits {
     /// Maximum number of open links.
     pub links_max: usize,
     /// Soft limit on the bytes queued for one link. Above it, the link is closed if the peer has
-    /// not read for `unread_max`. At eight times the limit it is closed regardless. The effective
+    /// not read for `write_stall_timeout`. At eight times the limit it is closed regardless. The effective
     /// limit is at least two packets of maximum size.
     pub write_queue_bytes_max: usize,
     /// A peer that has accepted no data for this long is considered stalled.
-    pub unread_max: Duration,
+    pub write_stall_timeout: Duration,
     /// How long a closing link may take to deliver its queued packets.
     pub flush_timeout: Duration,
 }
@@ -126,12 +126,12 @@ impl Default for NetLimits {
             half_open_max: 256,
             half_open_per_source_max: 64,
             half_open_per_network_max: 192,
-            penalty_first: Duration::from_millis(100),
+            penalty_initial: Duration::from_millis(100),
             penalty_max: Duration::from_secs(1),
             dials_max: 512,
             links_max: 1_024,
             write_queue_bytes_max: 64 * 1024 * 1024,
-            unread_max: Duration::from_secs(1),
+            write_stall_timeout: Duration::from_secs(1),
             flush_timeout: Duration::from_secs(2),
         }
     }

@@ -48,7 +48,7 @@ struct Secrets {
     /// Hash of the encryption settings. It is mixed into the transcript and never sent.
     settings: Zeroizing<[u8; 32]>,
     /// A random value that identifies this process.
-    mark: [u8; 16],
+    process_id: [u8; 16],
 }
 
 impl Credentials {
@@ -68,11 +68,11 @@ impl Credentials {
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
             .hash_password_into(input.as_slice(), &salt, key.as_mut_slice())
             .unwrap_or_else(|e| unreachable!("constant lengths are valid for Argon2: {e}"));
-        let mut mark = [0; 16];
+        let mut process_id = [0; 16];
         // If the RNG fails, the id stays zero, and a duplicate of this node would be mistaken for
         // this process. Nothing else depends on it.
-        let _ = getrandom::fill(&mut mark);
-        Self { secrets: Arc::new(Secrets { key, settings, mark }) }
+        let _ = getrandom::fill(&mut process_id);
+        Self { secrets: Arc::new(Secrets { key, settings, process_id }) }
     }
 
     /// The SPAKE2 password.
@@ -83,8 +83,8 @@ impl Credentials {
     /// Identifies this process. A node that meets its own node id uses this to distinguish a
     /// connection to itself from a process that runs on a copy of its data directory. Only sent
     /// encrypted.
-    pub(crate) fn mark(&self) -> [u8; 16] {
-        self.secrets.mark
+    pub(crate) fn process_id(&self) -> [u8; 16] {
+        self.secrets.process_id
     }
 
     /// The hash of the encryption settings.

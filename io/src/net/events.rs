@@ -19,7 +19,7 @@ pub enum NetEvent {
         link: LinkId,
         /// The node at the other end.
         peer: NodeId,
-        /// The address that was dialed, or `None` for an incoming connection.
+        /// The address that was dialed, or `NotNeeded` for an incoming connection.
         dialed: Option<SocketAddr>,
         /// Whether both ends of the connection are on this host.
         same_host: bool,
@@ -58,15 +58,15 @@ pub enum NetEvent {
     /// The advertised address has changed. See [`Transport::advertised_addr`].
     ///
     /// [`Transport::advertised_addr`]: super::Transport::advertised_addr
-    Moved,
+    AddressChanged,
     /// A condition to log. It is not passed to the core.
-    Trouble(Trouble),
+    Notice(NetNotice),
 }
 
 /// A network condition for the operator's log. Reported when it starts, not every time it is
 /// observed.
 #[derive(Debug, Error)]
-pub enum Trouble {
+pub enum NetNotice {
     /// A peer uses a different handshake version.
     #[error(
         "incompatible node protocol: {peer} uses version {theirs} and this node uses version \
@@ -96,7 +96,7 @@ pub enum Trouble {
          detects this. If neither stops, stop the unwanted node and restart it with an empty data \
          directory"
     )]
-    SameNodeId {
+    DuplicateNodeId {
         /// The other process's address.
         peer: SocketAddr,
     },
@@ -159,13 +159,13 @@ pub enum Trouble {
     },
     /// Multicast started working on an interface, or recovered.
     #[error("multicast discovery is active on {interface}")]
-    MulticastWorks {
+    MulticastActive {
         /// The interface name and address.
         interface: String,
     },
     /// An interface used for multicast is down or was removed.
     #[error("interface {interface} is down or was removed; multicast resumes when it is back")]
-    InterfaceGone {
+    InterfaceDown {
         /// The interface name and address.
         interface: String,
     },
@@ -178,7 +178,7 @@ pub enum Trouble {
          has no IPv4 address other than loopback; list the nodes under <tcp-ip> in the --config \
          file"
     )]
-    AnnouncedHereAlone,
+    NoIpv4Interface,
 }
 
 /// Transport counters since startup.
@@ -187,9 +187,9 @@ pub struct NetCounters {
     /// Incoming connections that failed authentication.
     pub peers_refused: u64,
     /// Incoming connections rejected by the limit on concurrent handshakes.
-    pub handshakes_turned_away: u64,
+    pub handshakes_rejected: u64,
     /// Incoming handshakes that failed through a timeout, a lost connection or invalid data.
-    pub handshakes_broken: u64,
+    pub handshakes_failed: u64,
     /// Links closed because of a framing error.
     pub links_bad: u64,
     /// Links closed because the peer did not read fast enough.

@@ -14,11 +14,11 @@ use super::handshake::session::{
 };
 
 /// Size of a record's length prefix in bytes.
-pub const RECORD_HEAD_BYTES: usize = 2;
+pub const RECORD_HEADER_BYTES: usize = 2;
 /// Size of a packet's length prefix in bytes.
-pub const PACKET_HEAD_BYTES: usize = 4;
+pub const PACKET_HEADER_BYTES: usize = 4;
 /// Maximum bytes reserved in advance for a packet that has not fully arrived.
-const ROOM_BYTES_MAX: usize = 512 * 1024;
+const RESERVE_BYTES_MAX: usize = 512 * 1024;
 
 /// A framing error. The link must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -82,8 +82,8 @@ impl FrameWriter {
                 bytes = later;
                 continue;
             }
-            let room = PLAIN_BYTES_MAX - self.plain.len();
-            let (now, later) = bytes.split_at(bytes.len().min(room));
+            let space = PLAIN_BYTES_MAX - self.plain.len();
+            let (now, later) = bytes.split_at(bytes.len().min(space));
             self.plain.extend_from_slice(now);
             bytes = later;
             if self.plain.len() == PLAIN_BYTES_MAX {
@@ -128,12 +128,12 @@ impl FrameWriter {
     /// reallocation.
     pub fn reserve(&mut self, bytes: usize) {
         let records = bytes / PLAIN_BYTES_MAX + 1;
-        let heads = records * (RECORD_HEAD_BYTES + TAG_BYTES);
-        self.out.reserve(PACKET_HEAD_BYTES + bytes + heads);
+        let heads = records * (RECORD_HEADER_BYTES + TAG_BYTES);
+        self.out.reserve(PACKET_HEADER_BYTES + bytes + heads);
     }
 
     /// Clears the output after it has been written, and shrinks its buffer to `keep` bytes.
-    pub fn written(&mut self, keep: usize) {
+    pub fn clear_output(&mut self, keep: usize) {
         self.out.clear();
         self.out.shrink_to(keep);
     }
@@ -176,27 +176,28 @@ impl FrameReader {
     }
 
     fn open_record(&mut self) -> Result<bool, FrameError> {
-        let Some(head) = self.sealed.first_chunk::<RECORD_HEAD_BYTES>() else { return Ok(false) };
+        let Some(head) = self.sealed.first_chunk::<RECORD_HEADER_BYTES>() else { return Ok(false) };
         let length = usize::from(u16::from_be_bytes(*head));
         // Reject empty records: a peer could send them endlessly to consume CPU.
         if length <= TAG_BYTES {
             return Err(FrameError::RecordTooShort { bytes: length });
         }
-        let Some(record) = self.sealed.get(RECORD_HEAD_BYTES..RECORD_HEAD_BYTES + length) else {
+        let Some(record) = self.sealed.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + length)
+        else {
             return Ok(false);
         };
         let opener = &mut self.opener;
         // Providing space for the whole record, including its tag, allows decrypting in place.
         self.packets.fill(length, |plain| opener.open(record, plain))?;
-        self.sealed.advance(RECORD_HEAD_BYTES + length);
+        self.sealed.advance(RECORD_HEADER_BYTES + length);
         Ok(true)
     }
 
     /// Returns the number of buffered bytes, encrypted or not. This is at most one packet plus two
     /// records.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
-        self.sealed.len() + self.packets.held_bytes()
+    pub fn buffered_bytes(&self) -> usize {
+        self.sealed.len() + self.packets.buffered_bytes()
     }
 }
 
@@ -222,16 +223,16 @@ impl PacketReader {
         Ok(())
     }
 
-    /// Reserves `bytes` more, plus up to [`ROOM_BYTES_MAX`] for the rest of the current packet. A
+    /// Reserves `bytes` more, plus up to [`RESERVE_BYTES_MAX`] for the rest of the current packet. A
     /// large packet is then reallocated only a few times, while a false length costs little memory.
     fn reserve(&mut self, bytes: usize) {
         if self.plain.capacity() - self.plain.len() >= bytes {
             return;
         }
-        let head = self.plain.first_chunk::<PACKET_HEAD_BYTES>();
+        let head = self.plain.first_chunk::<PACKET_HEADER_BYTES>();
         let claimed = head.map_or(0, |head| u32::from_be_bytes(*head)) as usize;
-        let missing = (PACKET_HEAD_BYTES + claimed).saturating_sub(self.plain.len());
-        self.plain.reserve(bytes.max(missing.min(ROOM_BYTES_MAX) + bytes));
+        let missing = (PACKET_HEADER_BYTES + claimed).saturating_sub(self.plain.len());
+        self.plain.reserve(bytes.max(missing.min(RESERVE_BYTES_MAX) + bytes));
     }
 
     /// Appends decrypted bytes.
@@ -244,22 +245,22 @@ impl PacketReader {
     /// # Errors
     /// [`FrameError::PacketTooLong`], as soon as the length prefix is read.
     pub fn next_packet(&mut self) -> Result<Option<Bytes>, FrameError> {
-        let Some(head) = self.plain.first_chunk::<PACKET_HEAD_BYTES>() else { return Ok(None) };
+        let Some(head) = self.plain.first_chunk::<PACKET_HEADER_BYTES>() else { return Ok(None) };
         let claimed = u32::from_be_bytes(*head);
         let length = usize::try_from(claimed).unwrap_or(usize::MAX);
         if length > PACKET_BYTES_MAX {
             return Err(FrameError::PacketTooLong { bytes: length });
         }
-        if self.plain.len() < PACKET_HEAD_BYTES + length {
+        if self.plain.len() < PACKET_HEADER_BYTES + length {
             return Ok(None);
         }
-        self.plain.advance(PACKET_HEAD_BYTES);
+        self.plain.advance(PACKET_HEADER_BYTES);
         Ok(Some(self.plain.split_to(length).freeze()))
     }
 
     /// Returns the number of buffered bytes: at most one packet plus the bytes fed after it.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.plain.len()
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::advertised::Shown;
+use super::advertised::Reachability;
 use crate::config::Patterns;
 
 /// One address of one interface.
@@ -67,11 +67,11 @@ pub(crate) fn for_multicast(
         for host in all.iter().filter(|h| h.up && h.ip.is_loopback() == loopback) {
             let IpAddr::V4(ip) = host.ip else { continue };
             let seen = chosen.iter().any(|c: &MulticastInterface| c.index == host.index);
-            let fits = match bind {
+            let eligible = match bind {
                 IpAddr::V4(bound) if !bound.is_unspecified() && !loopback => bound == ip,
                 _ => loopback || (filter.allows(host.ip) && !host.point_to_point),
             };
-            if fits && !seen {
+            if eligible && !seen {
                 chosen.insert(MulticastInterface {
                     index: host.index,
                     ip,
@@ -95,12 +95,12 @@ pub(crate) fn for_multicast(
 /// tunnels, IPv4 over IPv6, and finally the first listed. IPv6 link-local addresses are never used,
 /// because their scope id differs from host to host.
 ///
-/// If no address qualifies, returns loopback when the filter is empty and `None` otherwise.
+/// If no address qualifies, returns loopback when the filter is empty and `NotNeeded` otherwise.
 pub(crate) fn best(
     all: &[HostAddress],
     bind: IpAddr,
     filter: &Patterns,
-    shown: impl Fn(IpAddr) -> Shown,
+    reachability: impl Fn(IpAddr) -> Reachability,
 ) -> Option<IpAddr> {
     let v4_only = bind.is_ipv4();
     let usable = |host: &&HostAddress| match host.ip {
@@ -109,8 +109,8 @@ pub(crate) fn best(
     };
     let rank = |host: &HostAddress| {
         let link_local = matches!(host.ip, IpAddr::V4(ip) if ip.is_link_local());
-        let bridge = is_of_containers(&host.name);
-        let works = (!host.up, shown(host.ip));
+        let bridge = is_container_interface(&host.name);
+        let works = (!host.up, reachability(host.ip));
         let kind = (host.point_to_point, host.ip.is_ipv6());
         (link_local, bridge, works, kind)
     };
@@ -137,15 +137,15 @@ pub fn loopback_only(filter: &Patterns) -> Option<IpAddr> {
 
 /// Whether the name suggests a bridge or virtual interface for local containers or virtual
 /// machines. These usually have the same address on every host.
-pub(crate) fn is_of_containers(name: &str) -> bool {
-    const BEGINNINGS: [&str; 12] = [
+pub(crate) fn is_container_interface(name: &str) -> bool {
+    const PREFIXES: [&str; 12] = [
         "docker", "veth", "virbr", "cni", "flannel", "podman", "nerdctl", "lxcbr", "lxdbr",
         "incusbr", "vboxnet", "vmnet",
     ];
     // Docker names its bridges "br-" plus 12 hex digits, unlike real ones such as br-lan or br-ex.
-    let is_number = |rest: &str| rest.len() == 12 && rest.bytes().all(|b| b.is_ascii_hexdigit());
-    BEGINNINGS.iter().any(|begins| name.starts_with(begins))
-        || name.strip_prefix("br-").is_some_and(is_number)
+    let is_docker_id = |rest: &str| rest.len() == 12 && rest.bytes().all(|b| b.is_ascii_hexdigit());
+    PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || name.strip_prefix("br-").is_some_and(is_docker_id)
 }
 
 #[cfg(test)]
@@ -155,13 +155,13 @@ mod tests {
     #[test]
     fn container_bridges_are_recognized_by_name() {
         for name in ["docker0", "br-0123456789ab", "lxcbr0", "vboxnet0", "veth12ab"] {
-            assert!(is_of_containers(name), "{name}");
+            assert!(is_container_interface(name), "{name}");
         }
         for name in ["br-lan", "br-ex", "br0", "eth0", "br-mgmt", "bond0"] {
-            assert!(!is_of_containers(name), "{name}");
+            assert!(!is_container_interface(name), "{name}");
         }
         let all = [host(2, "lxcbr0", "10.0.3.1"), host(3, "br-lan", "192.168.1.5")];
-        let best = best(&all, ANY, &Patterns::default(), |_| Shown::Nothing);
+        let best = best(&all, ANY, &Patterns::default(), |_| Reachability::Unknown);
         assert_eq!(best, "192.168.1.5".parse().ok());
     }
 
@@ -170,7 +170,7 @@ mod tests {
         // A second address, as added by `keepalived`.
         let all = [host(2, "eth0", "10.0.0.12"), host(2, "eth0", "10.0.0.5")];
         let none = Patterns::default();
-        assert_eq!(best(&all, ANY, &none, |_| Shown::Nothing), "10.0.0.12".parse().ok());
+        assert_eq!(best(&all, ANY, &none, |_| Reachability::Unknown), "10.0.0.12".parse().ok());
         let chosen: Vec<_> = for_multicast(&all, ANY, &none).into_iter().map(|i| i.ip).collect();
         assert_eq!(chosen, [Ipv4Addr::new(10, 0, 0, 12)]);
     }
@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn best_address_is_on_a_physical_network_allowed_by_the_filter() {
         let none = Patterns::default();
-        let best = |all: &[HostAddress], filter| best(all, ANY, filter, |_| Shown::Nothing);
+        let best = |all: &[HostAddress], filter| best(all, ANY, filter, |_| Reachability::Unknown);
         assert_eq!(best(&machine(), &none), "10.0.0.7".parse().ok());
         let (eth1, nowhere) = (filter("192.168.1.0-9"), filter("11.*.*.*"));
         assert_eq!(best(&machine(), &eth1), "192.168.1.2".parse().ok());

@@ -14,7 +14,7 @@ use super::config::NetLimits;
 /// Maximum number of sources whose failures are tracked.
 const FAILURES_MAX: usize = 1_024;
 /// A source's failures expire after this long without a new one.
-const FAILURES_FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
+const FAILURE_TTL: Duration = Duration::from_secs(30);
 
 /// The unit of rate limiting: an IPv4 address, or an IPv6 /64, because one party usually controls
 /// the whole /64.
@@ -51,18 +51,18 @@ struct State {
 }
 
 /// Limits concurrent incoming handshakes and computes the delay after a failed one.
-pub(crate) struct Gate {
+pub(crate) struct HandshakeLimiter {
     limits: NetLimits,
     state: Mutex<State>,
 }
 
 /// A slot for one handshake, released on drop.
-pub(crate) struct Ticket {
-    gate: Arc<Gate>,
+pub(crate) struct HandshakePermit {
+    limiter: Arc<HandshakeLimiter>,
     address: IpAddr,
 }
 
-impl Gate {
+impl HandshakeLimiter {
     pub(crate) fn new(limits: NetLimits) -> Arc<Self> {
         Arc::new(Self { limits, state: Mutex::default() })
     }
@@ -71,24 +71,24 @@ impl Gate {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Acquires a handshake slot. Returns `None` if the total, per-address or per-network limit is
+    /// Acquires a handshake slot. Returns `NotNeeded` if the total, per-address or per-network limit is
     /// reached.
-    pub(crate) fn enter(self: &Arc<Self>, from: IpAddr) -> Option<Ticket> {
+    pub(crate) fn try_acquire(self: &Arc<Self>, from: IpAddr) -> Option<HandshakePermit> {
         let (address, source) = (from.to_canonical(), Source::from(from));
         let limits = &self.limits;
         let mut state = self.state();
-        let of_address = state.by_address.get(&address).copied().unwrap_or(0);
-        let of_source = state.by_source.get(&source).copied().unwrap_or(0);
-        let crowded = address.is_ipv6() && of_source >= limits.half_open_per_network_max;
+        let address_count = state.by_address.get(&address).copied().unwrap_or(0);
+        let source_count = state.by_source.get(&source).copied().unwrap_or(0);
+        let network_full = address.is_ipv6() && source_count >= limits.half_open_per_network_max;
         let full = state.open >= limits.half_open_max;
-        if full || crowded || of_address >= limits.half_open_per_source_max {
+        if full || network_full || address_count >= limits.half_open_per_source_max {
             return None;
         }
         state.open += 1;
-        state.by_address.insert(address, of_address + 1);
-        state.by_source.insert(source, of_source + 1);
+        state.by_address.insert(address, address_count + 1);
+        state.by_source.insert(source, source_count + 1);
         debug_assert!(state.by_address.len() <= state.open);
-        Some(Ticket { gate: self.clone(), address })
+        Some(HandshakePermit { limiter: self.clone(), address })
     }
 
     /// Records a failed authentication and returns how long to delay the rejection.
@@ -97,18 +97,18 @@ impl Gate {
     /// try at most `half_open_per_source_max` passwords, and one IPv6 /64 at most
     /// `half_open_per_network_max`. A peer with the correct password is never delayed, even if it
     /// shares an address with an attacker.
-    pub(crate) fn failed(&self, from: IpAddr, now: Instant) -> Duration {
+    pub(crate) fn record_failure(&self, from: IpAddr, now: Instant) -> Duration {
         let source = Source::from(from);
         let mut state = self.state();
         let known = state.failures.get(&source).copied().filter(|f| f.expiry() > now);
         if known.is_none() {
-            make_room(&mut state.failures, FAILURES_MAX, now, Failures::expiry);
+            evict(&mut state.failures, FAILURES_MAX, now, Failures::expiry);
         }
         let count = known.map_or(0, |f| f.count).saturating_add(1);
         state.failures.insert(source, Failures { count, last: now });
         debug_assert!(state.failures.len() <= FAILURES_MAX);
         let doubled = 1_u32.checked_shl(count - 1).unwrap_or(u32::MAX);
-        self.limits.penalty_first.saturating_mul(doubled).min(self.limits.penalty_max)
+        self.limits.penalty_initial.saturating_mul(doubled).min(self.limits.penalty_max)
     }
 
     /// Returns the number of handshakes in progress.
@@ -119,13 +119,13 @@ impl Gate {
 
 impl Failures {
     fn expiry(&self) -> Instant {
-        self.last + FAILURES_FORGOTTEN_AFTER
+        self.last + FAILURE_TTL
     }
 }
 
 /// Frees a slot in a rate limiter's `table` if it holds `capacity` entries: drops the expired
 /// entries or, if there are none, the entry that expires first.
-pub fn make_room<K: Copy + Eq + Hash, V, T: Ord>(
+pub fn evict<K: Copy + Eq + Hash, V, T: Ord>(
     table: &mut HashMap<K, V>,
     capacity: usize,
     now: T,
@@ -141,21 +141,21 @@ pub fn make_room<K: Copy + Eq + Hash, V, T: Ord>(
     }
 }
 
-impl Drop for Ticket {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        let mut state = self.gate.state();
+        let mut state = self.limiter.state();
         debug_assert!(state.open > 0);
         state.open = state.open.saturating_sub(1);
-        one_less(&mut state.by_address, self.address);
-        one_less(&mut state.by_source, Source::from(self.address));
+        decrement(&mut state.by_address, self.address);
+        decrement(&mut state.by_source, Source::from(self.address));
     }
 }
 
-fn one_less<K: Eq + Hash>(counts: &mut HashMap<K, usize>, of: K) {
-    match counts.get_mut(&of) {
+fn decrement<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: K) {
+    match counts.get_mut(&key) {
         Some(count) if *count > 1 => *count -= 1,
         _ => {
-            counts.remove(&of);
+            counts.remove(&key);
         }
     }
 }
@@ -172,71 +172,82 @@ mod tests {
     async fn handshakes_are_limited_in_total_and_per_address() {
         let limits =
             NetLimits { half_open_max: 5, half_open_per_source_max: 2, ..Default::default() };
-        let gate = Gate::new(limits);
-        let mut tickets = vec![gate.enter(ip(1)).unwrap(), gate.enter(ip(1)).unwrap()];
-        assert!(gate.enter(ip(1)).is_none());
-        tickets.extend([2, 3, 4].map(|n| gate.enter(ip(n)).unwrap()));
-        assert!(gate.enter(ip(5)).is_none());
-        tickets.remove(0);
-        assert!(gate.enter(ip(1)).is_some());
-        drop(tickets);
-        assert_eq!(gate.half_open(), 0);
-        assert!(gate.state().by_source.is_empty());
-        assert!(gate.state().by_address.is_empty());
+        let limiter = HandshakeLimiter::new(limits);
+        let mut permits =
+            vec![limiter.try_acquire(ip(1)).unwrap(), limiter.try_acquire(ip(1)).unwrap()];
+        assert!(limiter.try_acquire(ip(1)).is_none());
+        permits.extend([2, 3, 4].map(|n| limiter.try_acquire(ip(n)).unwrap()));
+        assert!(limiter.try_acquire(ip(5)).is_none());
+        permits.remove(0);
+        assert!(limiter.try_acquire(ip(1)).is_some());
+        drop(permits);
+        assert_eq!(limiter.half_open(), 0);
+        assert!(limiter.state().by_source.is_empty());
+        assert!(limiter.state().by_address.is_empty());
     }
 
     #[tokio::test]
     async fn idle_connections_do_not_lock_out_their_ipv6_network() {
-        let gate = Gate::new(NetLimits::default());
+        let limiter = HandshakeLimiter::new(NetLimits::default());
         let at = |network: u16, host: u16| IpAddr::from([0x2001, 0xdb8, 0, network, 0, 0, 0, host]);
-        let all_of = |ip: IpAddr| std::iter::from_fn(|| gate.enter(ip)).collect::<Vec<_>>();
+        let all_of =
+            |ip: IpAddr| std::iter::from_fn(|| limiter.try_acquire(ip)).collect::<Vec<_>>();
         let mut idle = all_of(at(0, 1));
         idle.extend(all_of(at(0, 2)));
         assert_eq!(idle.len(), 128);
-        let member = gate.enter(at(0, 3));
+        let member = limiter.try_acquire(at(0, 3));
         assert!(member.is_some(), "another host in the same network is admitted");
         // An attacker with the whole /64 still leaves slots for other networks.
-        let strangers: Vec<_> = (4..1_000).filter_map(|host| gate.enter(at(0, host))).collect();
+        let strangers: Vec<_> =
+            (4..1_000).filter_map(|host| limiter.try_acquire(at(0, host))).collect();
         assert_eq!(idle.len() + strangers.len() + 1, 192);
-        assert!(gate.enter(at(1, 1)).is_some());
-        assert!(gate.enter(ip(1)).is_some());
+        assert!(limiter.try_acquire(at(1, 1)).is_some());
+        assert!(limiter.try_acquire(ip(1)).is_some());
     }
 
     #[tokio::test]
     async fn penalty_doubles_up_to_the_maximum() {
-        let gate = Gate::new(NetLimits::default());
+        let limiter = HandshakeLimiter::new(NetLimits::default());
         let now = Instant::now();
-        let held: Vec<u128> = (0..70).map(|_| gate.failed(ip(1), now).as_millis()).collect();
-        assert_eq!(held[..5], [100, 200, 400, 800, 1_000]);
-        assert_eq!(held[69], 1_000);
+        let delays: Vec<u128> =
+            (0..70).map(|_| limiter.record_failure(ip(1), now).as_millis()).collect();
+        assert_eq!(delays[..5], [100, 200, 400, 800, 1_000]);
+        assert_eq!(delays[69], 1_000);
         assert_eq!(
-            gate.failed(ip(2), now).as_millis(),
+            limiter.record_failure(ip(2), now).as_millis(),
             100,
             "another source starts at the initial penalty"
         );
-        let later = now + FAILURES_FORGOTTEN_AFTER;
-        assert_eq!(gate.failed(ip(1), later).as_millis(), 100, "failures expire");
+        let later = now + FAILURE_TTL;
+        assert_eq!(limiter.record_failure(ip(1), later).as_millis(), 100, "failures expire");
     }
 
     #[tokio::test]
     async fn failure_table_is_bounded_and_evicts_the_oldest() {
-        let gate = Gate::new(NetLimits::default());
+        let limiter = HandshakeLimiter::new(NetLimits::default());
         let now = Instant::now();
         for n in 0..5_000 {
-            gate.failed(ip(n), now + Duration::from_millis(n.into()));
+            limiter.record_failure(ip(n), now + Duration::from_millis(n.into()));
         }
         let at = now + Duration::from_secs(5);
-        assert_eq!(gate.state().failures.len(), FAILURES_MAX);
-        assert_eq!(gate.failed(ip(4_999), at).as_millis(), 200, "the latest is remembered");
-        assert_eq!(gate.failed(ip(0), at).as_millis(), 100, "the oldest is not");
+        assert_eq!(limiter.state().failures.len(), FAILURES_MAX);
+        assert_eq!(
+            limiter.record_failure(ip(4_999), at).as_millis(),
+            200,
+            "the latest is remembered"
+        );
+        assert_eq!(limiter.record_failure(ip(0), at).as_millis(), 100, "the oldest is not");
     }
 
     #[tokio::test]
     async fn ipv6_network_counts_as_one_source() {
-        let gate = Gate::new(NetLimits::default());
+        let limiter = HandshakeLimiter::new(NetLimits::default());
         let now = Instant::now();
-        gate.failed("2001:db8::1".parse().unwrap(), now);
-        assert_eq!(gate.failed("2001:db8::2".parse().unwrap(), now).as_millis(), 200);
-        assert_eq!(gate.failed("2001:db8:0:1::2".parse().unwrap(), now).as_millis(), 100);
+        limiter.record_failure("2001:db8::1".parse().unwrap(), now);
+        assert_eq!(limiter.record_failure("2001:db8::2".parse().unwrap(), now).as_millis(), 200);
+        assert_eq!(
+            limiter.record_failure("2001:db8:0:1::2".parse().unwrap(), now).as_millis(),
+            100
+        );
     }
 }

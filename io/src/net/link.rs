@@ -11,12 +11,12 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::events::{NetEvent, Trouble};
+use super::events::{NetEvent, NetNotice};
 use super::frame::{FrameError, FrameReader, FrameWriter};
 use super::handshake::session::Session;
-use super::links::{Abort, LinkEnds, Queue};
-use super::shared::Shared;
-use super::traffic::{Batch, PeerTraffic};
+use super::links::{AbortReason, LinkParts, WriteQueue};
+use super::shared::TransportState;
+use super::traffic::{BatchTally, PeerTraffic};
 
 /// Queued packets are coalesced into one write until it reaches this size.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -24,16 +24,16 @@ const BATCH_BYTES: usize = 256 * 1024;
 /// large packet.
 const WRITE_BUSY_BYTES: usize = 4 * BATCH_BYTES;
 /// Write buffer capacity retained while the link is idle.
-const WRITE_KEEP_BYTES: usize = 16 * 1024;
+const WRITE_IDLE_BYTES: usize = 16 * 1024;
 /// Bounds of the read size, which adapts to the link's traffic.
 const READ_BYTES_MIN: usize = 4 * 1024;
 const READ_BYTES_MAX: usize = 256 * 1024;
 
 /// The reason that a link ended.
 #[derive(Debug, Error)]
-enum End {
+enum CloseReason {
     #[error("closed locally")]
-    ClosedHere,
+    ClosedLocally,
     #[error("closed by the peer")]
     ClosedByPeer,
     #[error("transport stopped")]
@@ -46,35 +46,40 @@ enum End {
     Slow { queued_bytes: usize },
 }
 
-impl From<Abort> for End {
-    fn from(abort: Abort) -> Self {
+impl From<AbortReason> for CloseReason {
+    fn from(abort: AbortReason) -> Self {
         match abort {
-            Abort::Slow { queued_bytes } => Self::Slow { queued_bytes },
-            Abort::TooLong { bytes } => Self::Frame(FrameError::PacketTooLong { bytes }),
+            AbortReason::Slow { queued_bytes } => Self::Slow { queued_bytes },
+            AbortReason::TooLong { bytes } => Self::Frame(FrameError::PacketTooLong { bytes }),
         }
     }
 }
 
 /// Runs a link from its `LinkUp` event until it ends.
-pub(crate) async fn run(shared: Arc<Shared>, stream: TcpStream, session: Session, ends: LinkEnds) {
-    let LinkEnds { link, peer, queue, traffic, mut abort } = ends;
+pub(crate) async fn run(
+    shared: Arc<TransportState>,
+    stream: TcpStream,
+    session: Session,
+    ends: LinkParts,
+) {
+    let LinkParts { link, peer, queue, traffic, mut abort } = ends;
     let (mut from, to) = stream.into_split();
     let mut writing =
         tokio::spawn(write(to, FrameWriter::new(session.sealer), queue, traffic.clone()));
     let reader = FrameReader::new(session.opener);
     let end = tokio::select! {
         biased;
-        aborted = &mut abort => aborted.map_or(End::ClosedHere, End::from),
+        aborted = &mut abort => aborted.map_or(CloseReason::ClosedLocally, CloseReason::from),
         written = &mut writing => match written {
-            Ok(Ok(())) => End::ClosedHere,
+            Ok(Ok(())) => CloseReason::ClosedLocally,
             Ok(Err(end)) => end,
-            Err(_) => End::Stopped,
+            Err(_) => CloseReason::Stopped,
         },
         end = read(&mut from, reader, (link, &traffic), &shared.events) => end,
     };
     tracing::debug!(link = link.0, %peer, reason = %end, "peer connection closed");
     match end {
-        End::ClosedHere => {
+        CloseReason::ClosedLocally => {
             // Flush the queued packets, then read and discard incoming data. Closing a socket with
             // unread data sends a TCP reset, which could make the peer lose our last packets.
             let flushed = async {
@@ -87,19 +92,19 @@ pub(crate) async fn run(shared: Arc<Shared>, stream: TcpStream, session: Session
             writing.abort();
             return;
         }
-        End::Slow { queued_bytes } => {
+        CloseReason::Slow { queued_bytes } => {
             shared.count(|c| c.links_slow += 1);
-            shared.trouble(Trouble::SlowPeer { link, peer, queued_bytes });
+            shared.report_notice(NetNotice::SlowPeer { link, peer, queued_bytes });
         }
-        End::Frame(error) => {
+        CloseReason::Frame(error) => {
             shared.count(|c| c.links_bad += 1);
-            shared.trouble(Trouble::BadFrame { link, peer, error });
+            shared.report_notice(NetNotice::BadFrame { link, peer, error });
         }
-        End::ClosedByPeer | End::Io(_) | End::Stopped => {}
+        CloseReason::ClosedByPeer | CloseReason::Io(_) | CloseReason::Stopped => {}
     }
     writing.abort();
     drop(from);
-    shared.links.down(link).await;
+    shared.links.report_down(link).await;
 }
 
 /// Reads packets until the link ends. While the event channel is full nothing more is read, which
@@ -109,28 +114,28 @@ async fn read(
     mut frames: FrameReader,
     (link, traffic): (LinkId, &PeerTraffic),
     events: &mpsc::Sender<NetEvent>,
-) -> End {
-    let mut want = READ_BYTES_MIN;
+) -> CloseReason {
+    let mut read_size = READ_BYTES_MIN;
     loop {
         loop {
             match frames.next_packet() {
                 Ok(Some(bytes)) => {
                     traffic.received(&bytes);
                     if events.send(NetEvent::Packet { link, bytes }).await.is_err() {
-                        return End::Stopped;
+                        return CloseReason::Stopped;
                     }
                 }
                 Ok(None) => break,
-                Err(error) => return End::Frame(error),
+                Err(error) => return CloseReason::Frame(error),
             }
         }
-        frames.buffer().reserve(want);
+        frames.buffer().reserve(read_size);
         match from.read_buf(frames.buffer()).await {
-            Ok(0) => return End::ClosedByPeer,
-            Ok(bytes) if bytes >= want => want = (want * 2).min(READ_BYTES_MAX),
-            Ok(bytes) if bytes < want / 8 => want = (want / 2).max(READ_BYTES_MIN),
+            Ok(0) => return CloseReason::ClosedByPeer,
+            Ok(bytes) if bytes >= read_size => read_size = (read_size * 2).min(READ_BYTES_MAX),
+            Ok(bytes) if bytes < read_size / 8 => read_size = (read_size / 2).max(READ_BYTES_MIN),
             Ok(_) => {}
-            Err(error) => return End::Io(error),
+            Err(error) => return CloseReason::Io(error),
         }
     }
 }
@@ -139,18 +144,18 @@ async fn read(
 async fn write(
     mut to: OwnedWriteHalf,
     mut frames: FrameWriter,
-    mut queue: Queue,
+    mut queue: WriteQueue,
     traffic: Arc<PeerTraffic>,
-) -> Result<(), End> {
+) -> Result<(), CloseReason> {
     let mut next = queue.next().await;
     while let Some(first) = next {
         let (mut packets, mut bytes) = (1, first.len());
-        let mut batch = Batch::default();
+        let mut batch = BatchTally::default();
         batch.add(&first);
         frames.reserve(first.len());
         frames.push(&first)?;
         while frames.sealed().len() < BATCH_BYTES {
-            let Some(packet) = queue.next_now() else { break };
+            let Some(packet) = queue.try_next() else { break };
             packets += 1;
             bytes += packet.len();
             batch.add(&packet);
@@ -164,12 +169,12 @@ async fn write(
                 return Err(io::Error::from(io::ErrorKind::WriteZero).into());
             }
             rest = &rest[written..];
-            queue.moves();
+            queue.record_progress();
         }
-        queue.written(packets, bytes);
+        queue.record_written(packets, bytes);
         traffic.sent(&batch);
-        next = queue.next_now();
-        frames.written(if next.is_some() { WRITE_BUSY_BYTES } else { WRITE_KEEP_BYTES });
+        next = queue.try_next();
+        frames.clear_output(if next.is_some() { WRITE_BUSY_BYTES } else { WRITE_IDLE_BYTES });
         if next.is_none() {
             next = queue.next().await;
         }

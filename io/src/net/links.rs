@@ -11,98 +11,102 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_core::measures::{Tally, Traffic};
+use quorate_core::measures::{PacketCount, Traffic};
 use quorate_core::wire::{PACKET_BYTES_MAX, PacketKind};
 use quorate_core::{DialError, LinkId, NodeId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::config::NetLimits;
 use super::events::NetEvent;
-use super::traffic::{AllTraffic, PeerTraffic, one};
+use super::traffic::{PeerTraffic, TrafficTable, single_packet};
 
 /// Overhead charged per queued packet, so that empty packets also count against the limit.
 const PACKET_COST_BYTES: usize = 64;
 
 /// A link is closed when its queue exceeds this multiple of the limit, even if the peer is reading.
-const QUEUE_TIMES_MAX: usize = 8;
+const QUEUE_HARD_LIMIT_FACTOR: usize = 8;
 
 /// After this many bytes of priority packets, one bulk packet is sent. Snapshot transfers and log
 /// catch-up can run for a long time and would otherwise starve the bulk queue.
-const TURN_BYTES: usize = 1024 * 1024;
+const PRIORITY_BURST_BYTES: usize = 1024 * 1024;
 
 /// The table of open links and pending dials.
-pub(crate) struct Links {
+pub(crate) struct LinkTable {
     events: mpsc::Sender<NetEvent>,
     links_max: usize,
     dials_max: usize,
     queue_bytes_max: usize,
-    unread_max: Duration,
-    traffic: AllTraffic,
+    write_stall_timeout: Duration,
+    traffic: TrafficTable,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    last: u64,
+    last_link_id: u64,
     open: HashMap<LinkId, Entry>,
     dialing: BTreeSet<SocketAddr>,
     /// Links whose `LinkDown` may still be in the event channel. Bounded by the channel's capacity.
-    downs: VecDeque<LinkId>,
+    pending_downs: VecDeque<LinkId>,
     stopped: bool,
 }
 
 struct Entry {
     traffic: Arc<PeerTraffic>,
-    /// `None` if the link is shutting down and its `LinkDown` has not been sent yet.
-    handle: Option<Handle>,
+    /// `NotNeeded` if the link is shutting down and its `LinkDown` has not been sent yet.
+    handle: Option<LinkHandle>,
 }
 
 /// The table's handle to a link. Dropping it makes the link flush its queue and close.
-struct Handle {
-    prompt: mpsc::UnboundedSender<Bytes>,
-    bulky: mpsc::UnboundedSender<Bytes>,
-    waits: Arc<Waits>,
-    abort: oneshot::Sender<Abort>,
+struct LinkHandle {
+    priority: mpsc::UnboundedSender<Bytes>,
+    bulk: mpsc::UnboundedSender<Bytes>,
+    stats: Arc<QueueStats>,
+    abort: oneshot::Sender<AbortReason>,
 }
 
 /// The size and progress of a link's write queue.
-struct Waits {
+struct QueueStats {
     bytes: AtomicUsize,
     since: Instant,
     /// When the peer last accepted data or the queue became non-empty, in milliseconds after
     /// `since`.
-    moved: AtomicU64,
+    last_progress_ms: AtomicU64,
 }
 
-impl Waits {
+impl QueueStats {
     fn new() -> Self {
-        Self { bytes: AtomicUsize::new(0), since: Instant::now(), moved: AtomicU64::new(0) }
+        Self {
+            bytes: AtomicUsize::new(0),
+            since: Instant::now(),
+            last_progress_ms: AtomicU64::new(0),
+        }
     }
 
     /// Adds `bytes` to the queue size and returns the new size.
     fn add(&self, bytes: usize) -> usize {
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if before == 0 {
-            self.moves();
+            self.record_progress();
         }
         before + bytes
     }
 
-    fn moves(&self) {
+    fn record_progress(&self) {
         let ms = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.moved.store(ms, Ordering::Relaxed);
+        self.last_progress_ms.store(ms, Ordering::Relaxed);
     }
 
     /// Returns how long the queue has made no progress.
-    fn still_for(&self) -> Duration {
-        let moved = Duration::from_millis(self.moved.load(Ordering::Relaxed));
-        self.since.elapsed().saturating_sub(moved)
+    fn stalled_for(&self) -> Duration {
+        let last_progress_ms = Duration::from_millis(self.last_progress_ms.load(Ordering::Relaxed));
+        self.since.elapsed().saturating_sub(last_progress_ms)
     }
 }
 
 /// The reason for closing a link immediately, without flushing its queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Abort {
+pub(crate) enum AbortReason {
     /// The write queue exceeded its limit.
     Slow {
         /// The size of the queue in bytes.
@@ -116,104 +120,104 @@ pub(crate) enum Abort {
 }
 
 /// The state that a link's task takes ownership of.
-pub(crate) struct LinkEnds {
+pub(crate) struct LinkParts {
     pub(crate) link: LinkId,
     pub(crate) peer: NodeId,
-    pub(crate) queue: Queue,
+    pub(crate) queue: WriteQueue,
     pub(crate) traffic: Arc<PeerTraffic>,
-    /// Yields an [`Abort`], or an error if the link was closed normally.
-    pub(crate) abort: oneshot::Receiver<Abort>,
+    /// Yields an [`AbortReason`], or an error if the link was closed normally.
+    pub(crate) abort: oneshot::Receiver<AbortReason>,
 }
 
 /// The receiving end of a link's write queue. It is bounded by total bytes rather than by channel
 /// capacity. Bulk packets have lower priority than all others.
-pub(crate) struct Queue {
-    prompt: mpsc::UnboundedReceiver<Bytes>,
-    bulky: mpsc::UnboundedReceiver<Bytes>,
-    waits: Arc<Waits>,
+pub(crate) struct WriteQueue {
+    priority: mpsc::UnboundedReceiver<Bytes>,
+    bulk: mpsc::UnboundedReceiver<Bytes>,
+    stats: Arc<QueueStats>,
     /// Bytes of priority packets dequeued since the bulk queue's last turn.
-    turn: usize,
+    priority_bytes: usize,
     traffic: Arc<PeerTraffic>,
     /// Packets that were dequeued but are not yet confirmed as written.
-    taken: Tally,
+    unconfirmed: PacketCount,
 }
 
-impl Queue {
-    /// Waits for the next packet. Returns `None` once the link is closed and the queue is empty.
+impl WriteQueue {
+    /// Waits for the next packet. Returns `NotNeeded` once the link is closed and the queue is empty.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
-        if let Some(packet) = self.next_now() {
+        if let Some(packet) = self.try_next() {
             return Some(packet);
         }
         let packet = tokio::select! {
             biased;
-            Some(packet) = self.prompt.recv() => Some(packet),
-            Some(packet) = self.bulky.recv() => Some(packet),
+            Some(packet) = self.priority.recv() => Some(packet),
+            Some(packet) = self.bulk.recv() => Some(packet),
             else => None,
         };
-        self.take(packet)
+        self.track_dequeued(packet)
     }
 
     /// Returns the next packet without waiting.
-    pub(crate) fn next_now(&mut self) -> Option<Bytes> {
-        if self.turn >= TURN_BYTES {
-            self.turn = 0;
-            if let Ok(packet) = self.bulky.try_recv() {
-                return self.take(Some(packet));
+    pub(crate) fn try_next(&mut self) -> Option<Bytes> {
+        if self.priority_bytes >= PRIORITY_BURST_BYTES {
+            self.priority_bytes = 0;
+            if let Ok(packet) = self.bulk.try_recv() {
+                return self.track_dequeued(Some(packet));
             }
         }
-        let packet = match self.prompt.try_recv() {
+        let packet = match self.priority.try_recv() {
             Ok(packet) => {
-                self.turn += packet.len();
+                self.priority_bytes += packet.len();
                 Some(packet)
             }
-            Err(_) => self.bulky.try_recv().ok(),
+            Err(_) => self.bulk.try_recv().ok(),
         };
-        self.take(packet)
+        self.track_dequeued(packet)
     }
 
-    fn take(&mut self, packet: Option<Bytes>) -> Option<Bytes> {
+    fn track_dequeued(&mut self, packet: Option<Bytes>) -> Option<Bytes> {
         let packet = packet?;
-        self.taken = self.taken + one(packet.len());
+        self.unconfirmed = self.unconfirmed + single_packet(packet.len());
         Some(packet)
     }
 
     /// Records that the socket accepted some data.
-    pub(crate) fn moves(&self) {
-        self.waits.moves();
+    pub(crate) fn record_progress(&self) {
+        self.stats.record_progress();
     }
 
     /// Records that all dequeued packets were written, and subtracts them from the queue size.
-    pub(crate) fn written(&mut self, packets: usize, bytes: usize) {
-        self.taken = Tally::default();
-        self.waits.bytes.fetch_sub(bytes + packets * PACKET_COST_BYTES, Ordering::Relaxed);
+    pub(crate) fn record_written(&mut self, packets: usize, bytes: usize) {
+        self.unconfirmed = PacketCount::default();
+        self.stats.bytes.fetch_sub(bytes + packets * PACKET_COST_BYTES, Ordering::Relaxed);
     }
 }
 
-impl Drop for Queue {
+impl Drop for WriteQueue {
     fn drop(&mut self) {
         // Close the channels first, so that later sends fail and are counted as dropped by the
         // sender.
-        let mut lost = self.taken;
-        for packets in [&mut self.prompt, &mut self.bulky] {
+        let mut lost = self.unconfirmed;
+        for packets in [&mut self.priority, &mut self.bulk] {
             packets.close();
             while let Ok(packet) = packets.try_recv() {
-                lost = lost + one(packet.len());
+                lost = lost + single_packet(packet.len());
             }
         }
         self.traffic.dropped(lost);
     }
 }
 
-impl Links {
+impl LinkTable {
     pub(crate) fn new(events: mpsc::Sender<NetEvent>, limits: &NetLimits) -> Self {
-        let least = 2 * (PACKET_BYTES_MAX + PACKET_COST_BYTES);
+        let min_queue_bytes = 2 * (PACKET_BYTES_MAX + PACKET_COST_BYTES);
         Self {
             events,
             links_max: limits.links_max,
             dials_max: limits.dials_max,
-            queue_bytes_max: limits.write_queue_bytes_max.max(least),
-            unread_max: limits.unread_max,
-            traffic: AllTraffic::default(),
+            queue_bytes_max: limits.write_queue_bytes_max.max(min_queue_bytes),
+            write_stall_timeout: limits.write_stall_timeout,
+            traffic: TrafficTable::default(),
             state: Mutex::default(),
         }
     }
@@ -222,15 +226,15 @@ impl Links {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a link and sends `LinkUp`. Returns `None` if the link limit is reached or the
+    /// Registers a link and sends `LinkUp`. Returns `NotNeeded` if the link limit is reached or the
     /// transport has stopped. Outgoing links are exempt from the limit, because the core requested
     /// them.
-    pub(crate) async fn up(
+    pub(crate) async fn register(
         &self,
         peer: NodeId,
         dialed: Option<SocketAddr>,
         same_host: bool,
-    ) -> Option<LinkEnds> {
+    ) -> Option<LinkParts> {
         let permit = self.events.reserve().await.ok()?;
         let mut state = self.state();
         if let Some(addr) = dialed {
@@ -239,25 +243,26 @@ impl Links {
         if state.stopped || (dialed.is_none() && state.open.len() >= self.links_max) {
             return None;
         }
-        state.last += 1;
-        let link = LinkId(state.last);
-        let (prompt, prompt_packets) = mpsc::unbounded_channel();
-        let (bulky, bulky_packets) = mpsc::unbounded_channel();
+        state.last_link_id += 1;
+        let link = LinkId(state.last_link_id);
+        let (priority, priority_packets) = mpsc::unbounded_channel();
+        let (bulk, bulk_packets) = mpsc::unbounded_channel();
         let (abort, aborted) = oneshot::channel();
-        let waits = Arc::new(Waits::new());
-        let traffic = self.traffic.opened(peer);
-        let handle = Some(Handle { prompt, bulky, waits: waits.clone(), abort });
+        let stats = Arc::new(QueueStats::new());
+        let traffic = self.traffic.link_opened(peer);
+        let handle = Some(LinkHandle { priority, bulk, stats: stats.clone(), abort });
         let before = state.open.insert(link, Entry { traffic: traffic.clone(), handle });
         assert!(before.is_none(), "link ids are never reused");
         permit.send(NetEvent::LinkUp { link, peer, dialed, same_host });
-        let (counts, taken) = (traffic.clone(), Tally::default());
-        let (prompt, bulky) = (prompt_packets, bulky_packets);
-        let queue = Queue { prompt, bulky, waits, turn: 0, traffic: counts, taken };
-        Some(LinkEnds { link, peer, queue, traffic, abort: aborted })
+        let (counts, unconfirmed) = (traffic.clone(), PacketCount::default());
+        let (priority, bulk) = (priority_packets, bulk_packets);
+        let queue =
+            WriteQueue { priority, bulk, stats, priority_bytes: 0, traffic: counts, unconfirmed };
+        Some(LinkParts { link, peer, queue, traffic, abort: aborted })
     }
 
     /// Removes a link and sends `LinkDown`, unless it was closed locally in the meantime.
-    pub(crate) async fn down(&self, link: LinkId) {
+    pub(crate) async fn report_down(&self, link: LinkId) {
         // Stop accepting packets while waiting for capacity in the event channel.
         if let Some(entry) = self.state().open.get_mut(&link) {
             entry.handle = None;
@@ -265,10 +270,10 @@ impl Links {
         let Ok(permit) = self.events.reserve().await else { return };
         let mut state = self.state();
         if state.open.remove(&link).is_some() {
-            if state.downs.len() >= self.events.max_capacity() {
-                state.downs.pop_front();
+            if state.pending_downs.len() >= self.events.max_capacity() {
+                state.pending_downs.pop_front();
             }
-            state.downs.push_back(link);
+            state.pending_downs.push_back(link);
             permit.send(NetEvent::LinkDown { link });
         }
     }
@@ -279,27 +284,27 @@ impl Links {
         let mut state = self.state();
         let Some(entry) = state.open.get_mut(&link) else { return };
         let Entry { traffic, handle: open } = entry;
-        let packet = one(bytes.len());
-        traffic.handed_over(bytes.len());
+        let packet = single_packet(bytes.len());
+        traffic.submitted(bytes.len());
         let Some(handle) = open else {
             traffic.dropped(packet);
             return;
         };
         let cost = bytes.len() + PACKET_COST_BYTES;
         let abort = if bytes.len() > PACKET_BYTES_MAX {
-            Some(Abort::TooLong { bytes: bytes.len() })
+            Some(AbortReason::TooLong { bytes: bytes.len() })
         } else {
-            let queued_bytes = handle.waits.add(cost);
-            let much = queued_bytes > self.queue_bytes_max;
-            let unread = much && handle.waits.still_for() >= self.unread_max;
-            let far_too_much = queued_bytes / QUEUE_TIMES_MAX > self.queue_bytes_max;
-            (unread || far_too_much).then_some(Abort::Slow { queued_bytes })
+            let queued_bytes = handle.stats.add(cost);
+            let over_limit = queued_bytes > self.queue_bytes_max;
+            let stalled = over_limit && handle.stats.stalled_for() >= self.write_stall_timeout;
+            let over_hard_limit = queued_bytes / QUEUE_HARD_LIMIT_FACTOR > self.queue_bytes_max;
+            (stalled || over_hard_limit).then_some(AbortReason::Slow { queued_bytes })
         };
         match abort {
             // The send fails if the link has already ended. Its `LinkDown` then follows.
             None => {
-                let waits = PacketKind::of(&bytes).may_wait();
-                let queue = if waits { &handle.bulky } else { &handle.prompt };
+                let is_bulk = PacketKind::of(&bytes).is_low_priority();
+                let queue = if is_bulk { &handle.bulk } else { &handle.priority };
                 if queue.send(bytes).is_err() {
                     traffic.dropped(packet);
                 }
@@ -317,7 +322,7 @@ impl Links {
     pub(crate) fn close(&self, link: LinkId) {
         let mut state = self.state();
         drop(state.open.remove(&link));
-        state.downs.retain(|down| *down != link);
+        state.pending_downs.retain(|report_down| *report_down != link);
     }
 
     /// Closes all links and rejects new ones.
@@ -329,56 +334,56 @@ impl Links {
 
     /// Whether an event is still valid. It is stale if its link was closed locally while the event
     /// was in the channel.
-    pub(crate) fn admits(&self, event: &NetEvent) -> bool {
+    pub(crate) fn is_current(&self, event: &NetEvent) -> bool {
         let mut state = self.state();
         match event {
             NetEvent::Packet { link, .. } => {
-                state.open.contains_key(link) || state.downs.contains(link)
+                state.open.contains_key(link) || state.pending_downs.contains(link)
             }
             NetEvent::LinkDown { link } => {
-                let found = state.downs.iter().position(|down| down == link);
-                found.is_some_and(|at| state.downs.remove(at).is_some())
+                let found = state.pending_downs.iter().position(|report_down| report_down == link);
+                found.is_some_and(|at| state.pending_downs.remove(at).is_some())
             }
             _ => true,
         }
     }
 
     /// Registers a dial to `addr`, unless one is already in flight.
-    pub(crate) fn begin_dial(&self, addr: SocketAddr) -> Dial {
+    pub(crate) fn begin_dial(&self, addr: SocketAddr) -> DialStart {
         let mut state = self.state();
         if state.stopped || state.dialing.contains(&addr) {
-            return Dial::Merged;
+            return DialStart::Merged;
         }
         let full = state.dialing.len() >= self.dials_max;
         state.dialing.insert(addr);
-        if full { Dial::TooMany } else { Dial::Begun }
+        if full { DialStart::TooMany } else { DialStart::Started }
     }
 
     /// Completes a dial with a `DialFailed` event.
     pub(crate) async fn dial_failed(&self, addr: SocketAddr, error: DialError) {
         let Ok(permit) = self.events.reserve().await else { return };
         let mut state = self.state();
-        let was_under_way = state.dialing.remove(&addr);
-        debug_assert!(was_under_way, "each dial completes exactly once");
+        let was_in_flight = state.dialing.remove(&addr);
+        debug_assert!(was_in_flight, "each dial completes exactly once");
         permit.send(NetEvent::DialFailed { addr, error });
     }
 
     /// Returns the traffic counters of each peer.
     pub(crate) fn traffic(&self) -> Vec<(NodeId, Traffic)> {
-        self.traffic.told()
+        self.traffic.snapshot()
     }
 
     /// Returns the number of open links.
-    pub(crate) fn open(&self) -> usize {
+    pub(crate) fn open_count(&self) -> usize {
         self.state().open.len()
     }
 }
 
 /// The result of registering a dial.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Dial {
+pub(crate) enum DialStart {
     /// The caller must perform the dial.
-    Begun,
+    Started,
     /// A dial to this address is already in flight, or the transport has stopped.
     Merged,
     /// Too many dials are in flight. The caller must report a failure.

@@ -31,7 +31,7 @@ pub use config::{
     MulticastConfig, NetConfig, NetLimits, PORT_COUNT_DEFAULT, PORT_DEFAULT, PublicAddress,
 };
 pub use credentials::{Credentials, EncryptionSettings};
-pub use events::{NetCounters, NetEvent, Trouble};
+pub use events::{NetCounters, NetEvent, NetNotice};
 pub use interfaces::loopback_only;
-pub use limits::{Source, make_room};
+pub use limits::{Source, evict};
 pub use transport::Transport;

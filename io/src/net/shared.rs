@@ -11,58 +11,58 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::advertised::Advertised;
-use super::bind::Outbound;
+use super::advertised::AdvertisedAddress;
+use super::bind::OutboundConnector;
 use super::config::{NetConfig, NetLimits};
 use super::credentials::Credentials;
-use super::events::{NetCounters, NetEvent, Trouble};
-use super::limits::Gate;
-use super::links::Links;
+use super::events::{NetCounters, NetEvent, NetNotice};
+use super::limits::HandshakeLimiter;
+use super::links::LinkTable;
 
 /// Minimum interval between notices of the same kind about the same address.
-const TROUBLE_AGAIN: Duration = Duration::from_secs(60);
+const NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of (kind, address) pairs tracked for rate limiting.
-const TROUBLES_MAX: usize = 256;
+const TRACKED_NOTICES_MAX: usize = 256;
 
 /// State shared by all tasks of a transport.
-pub(crate) struct Shared {
+pub(crate) struct TransportState {
     pub(crate) me: NodeId,
     pub(crate) credentials: Credentials,
     pub(crate) limits: NetLimits,
-    pub(crate) outbound: Outbound,
-    pub(crate) advertised: Advertised,
+    pub(crate) outbound: OutboundConnector,
+    pub(crate) advertised: AdvertisedAddress,
     pub(crate) events: mpsc::Sender<NetEvent>,
-    pub(crate) links: Links,
-    pub(crate) gate: Arc<Gate>,
-    pub(crate) tasks: Tasks,
+    pub(crate) links: LinkTable,
+    pub(crate) limiter: Arc<HandshakeLimiter>,
+    pub(crate) tasks: TaskTracker,
     pub(crate) stop: watch::Receiver<bool>,
     counters: Mutex<NetCounters>,
-    said: Mutex<HashMap<(Discriminant<Trouble>, IpAddr), Instant>>,
+    last_reported: Mutex<HashMap<(Discriminant<NetNotice>, IpAddr), Instant>>,
 }
 
-impl Shared {
+impl TransportState {
     pub(crate) fn new(
         me: NodeId,
         config: &NetConfig,
-        advertised: Advertised,
+        advertised: AdvertisedAddress,
         events: mpsc::Sender<NetEvent>,
-        tasks: Tasks,
+        tasks: TaskTracker,
         stop: watch::Receiver<bool>,
     ) -> Self {
         let limits = config.limits.clone();
         Self {
             me,
             credentials: config.credentials.clone(),
-            outbound: Outbound::new(config),
+            outbound: OutboundConnector::new(config),
             advertised,
-            links: Links::new(events.clone(), &limits),
-            gate: Gate::new(limits.clone()),
+            links: LinkTable::new(events.clone(), &limits),
+            limiter: HandshakeLimiter::new(limits.clone()),
             limits,
             events,
             tasks,
             stop,
             counters: Mutex::default(),
-            said: Mutex::default(),
+            last_reported: Mutex::default(),
         }
     }
 
@@ -80,39 +80,39 @@ impl Shared {
     }
 
     /// Reports a notice without blocking. It is dropped if the event channel is full.
-    pub(crate) fn trouble(&self, trouble: Trouble) {
-        let _ = self.events.try_send(NetEvent::Trouble(trouble));
+    pub(crate) fn report_notice(&self, notice: NetNotice) {
+        let _ = self.events.try_send(NetEvent::Notice(notice));
     }
 
     /// Reports a notice at most once per minute for each kind and address.
-    pub(crate) fn trouble_with(&self, ip: IpAddr, trouble: Trouble) {
-        let key = (std::mem::discriminant(&trouble), ip.to_canonical());
+    pub(crate) fn report_rate_limited(&self, ip: IpAddr, notice: NetNotice) {
+        let key = (std::mem::discriminant(&notice), ip.to_canonical());
         let now = Instant::now();
-        let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-        if said.get(&key).is_some_and(|at| now.duration_since(*at) < TROUBLE_AGAIN) {
+        let mut last_reported = self.last_reported.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_reported.get(&key).is_some_and(|at| now.duration_since(*at) < NOTICE_INTERVAL) {
             return;
         }
-        if said.len() >= TROUBLES_MAX {
-            said.retain(|_, at| now.duration_since(*at) < TROUBLE_AGAIN);
+        if last_reported.len() >= TRACKED_NOTICES_MAX {
+            last_reported.retain(|_, at| now.duration_since(*at) < NOTICE_INTERVAL);
         }
-        if said.len() >= TROUBLES_MAX {
+        if last_reported.len() >= TRACKED_NOTICES_MAX {
             return;
         }
-        said.insert(key, now);
-        drop(said);
-        self.trouble(trouble);
+        last_reported.insert(key, now);
+        drop(last_reported);
+        self.report_notice(notice);
     }
 }
 
 /// Spawns tasks and tracks when all of them have finished.
-pub(crate) struct Tasks {
+pub(crate) struct TaskTracker {
     runtime: Handle,
     /// Each task holds a clone.
     alive: Mutex<Option<mpsc::Sender<()>>>,
 }
 
-impl Tasks {
-    /// The returned receiver yields `None` once the tracker is closed and all tasks have finished.
+impl TaskTracker {
+    /// The returned receiver yields `NotNeeded` once the tracker is closed and all tasks have finished.
     pub(crate) fn new(runtime: Handle) -> (Self, mpsc::Receiver<()>) {
         let (alive, ended) = mpsc::channel(1);
         (Self { runtime, alive: Mutex::new(Some(alive)) }, ended)

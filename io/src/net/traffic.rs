@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_core::NodeId;
-use quorate_core::measures::{Tally, Traffic};
+use quorate_core::measures::{PacketCount, Traffic};
 use quorate_core::wire::PacketKind;
 
 /// Maximum number of peers tracked. Beyond it, a peer without an open link is evicted.
@@ -13,18 +13,18 @@ const PEERS_MAX: usize = 256;
 
 /// Counters of all peers.
 #[derive(Debug, Default)]
-pub(crate) struct AllTraffic(Mutex<BTreeMap<NodeId, Arc<PeerTraffic>>>);
+pub(crate) struct TrafficTable(Mutex<BTreeMap<NodeId, Arc<PeerTraffic>>>);
 
-impl AllTraffic {
+impl TrafficTable {
     /// Records a new link and returns the peer's counters. If the table is full and nothing can be
     /// evicted, returns detached counters that are never reported.
-    pub(crate) fn opened(&self, peer: NodeId) -> Arc<PeerTraffic> {
+    pub(crate) fn link_opened(&self, peer: NodeId) -> Arc<PeerTraffic> {
         let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if peers.len() >= PEERS_MAX && !peers.contains_key(&peer) {
             let linked = |traffic: &Arc<PeerTraffic>| Arc::strong_count(traffic) > 1;
-            let forgotten = peers.iter().find(|(_, traffic)| !linked(traffic)).map(|(id, _)| *id);
-            match forgotten {
-                Some(forgotten) => drop(peers.remove(&forgotten)),
+            let evicted = peers.iter().find(|(_, traffic)| !linked(traffic)).map(|(id, _)| *id);
+            match evicted {
+                Some(evicted) => drop(peers.remove(&evicted)),
                 None => return Arc::default(),
             }
         }
@@ -34,9 +34,9 @@ impl AllTraffic {
     }
 
     /// Returns the current values of all counters.
-    pub(crate) fn told(&self) -> Vec<(NodeId, Traffic)> {
+    pub(crate) fn snapshot(&self) -> Vec<(NodeId, Traffic)> {
         let peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        peers.iter().map(|(peer, traffic)| (*peer, traffic.told())).collect()
+        peers.iter().map(|(peer, traffic)| (*peer, traffic.snapshot())).collect()
     }
 }
 
@@ -44,26 +44,26 @@ impl AllTraffic {
 /// packet.
 #[derive(Debug, Default)]
 pub(crate) struct PeerTraffic {
-    handed_over: Count,
-    sent: [Count; PacketKind::COUNT],
-    received: [Count; PacketKind::COUNT],
-    dropped: Count,
+    submitted: AtomicTally,
+    sent: [AtomicTally; PacketKind::COUNT],
+    received: [AtomicTally; PacketKind::COUNT],
+    dropped: AtomicTally,
     links: AtomicU64,
 }
 
 impl PeerTraffic {
     /// Records that a packet was submitted for sending.
-    pub(crate) fn handed_over(&self, bytes: usize) {
-        self.handed_over.add(one(bytes));
+    pub(crate) fn submitted(&self, bytes: usize) {
+        self.submitted.add(single_packet(bytes));
     }
 
     /// Records that submitted packets were discarded.
-    pub(crate) fn dropped(&self, packets: Tally) {
+    pub(crate) fn dropped(&self, packets: PacketCount) {
         self.dropped.add(packets);
     }
 
     /// Records that packets were written to the socket.
-    pub(crate) fn sent(&self, batch: &Batch) {
+    pub(crate) fn sent(&self, batch: &BatchTally) {
         for (count, packets) in self.sent.iter().zip(&batch.0) {
             if packets.messages > 0 {
                 count.add(*packets);
@@ -73,22 +73,22 @@ impl PeerTraffic {
 
     /// Records that a packet was read from the socket.
     pub(crate) fn received(&self, packet: &[u8]) {
-        self.received[PacketKind::of(packet) as usize].add(one(packet.len()));
+        self.received[PacketKind::of(packet) as usize].add(single_packet(packet.len()));
     }
 
-    fn told(&self) -> Traffic {
+    fn snapshot(&self) -> Traffic {
         // Read the sent and dropped counts before the submitted count, so that they never exceed
         // it.
-        let sent = self.sent.each_ref().map(Count::get);
+        let sent = self.sent.each_ref().map(AtomicTally::get);
         let dropped = self.dropped.get();
-        let gone = sent.iter().copied().sum::<Tally>() + dropped;
-        let handed_over = self.handed_over.get();
+        let completed = sent.iter().copied().sum::<PacketCount>() + dropped;
+        let submitted = self.submitted.get();
         Traffic {
             sent,
-            received: self.received.each_ref().map(Count::get),
-            queued: Tally {
-                messages: handed_over.messages.saturating_sub(gone.messages),
-                bytes: handed_over.bytes.saturating_sub(gone.bytes),
+            received: self.received.each_ref().map(AtomicTally::get),
+            queued: PacketCount {
+                messages: submitted.messages.saturating_sub(completed.messages),
+                bytes: submitted.bytes.saturating_sub(completed.bytes),
             },
             dropped,
             links: self.links.load(Ordering::Relaxed),
@@ -98,36 +98,36 @@ impl PeerTraffic {
 
 /// Counts by kind of the packets in one socket write.
 #[derive(Debug, Default)]
-pub(crate) struct Batch([Tally; PacketKind::COUNT]);
+pub(crate) struct BatchTally([PacketCount; PacketKind::COUNT]);
 
-impl Batch {
+impl BatchTally {
     pub(crate) fn add(&mut self, packet: &[u8]) {
         let kind = &mut self.0[PacketKind::of(packet) as usize];
-        *kind = *kind + one(packet.len());
+        *kind = *kind + single_packet(packet.len());
     }
 }
 
 #[derive(Debug, Default)]
-struct Count {
+struct AtomicTally {
     messages: AtomicU64,
     bytes: AtomicU64,
 }
 
-impl Count {
-    fn add(&self, packets: Tally) {
+impl AtomicTally {
+    fn add(&self, packets: PacketCount) {
         self.messages.fetch_add(packets.messages, Ordering::Relaxed);
         self.bytes.fetch_add(packets.bytes, Ordering::Relaxed);
     }
 
-    fn get(&self) -> Tally {
+    fn get(&self) -> PacketCount {
         let messages = self.messages.load(Ordering::Relaxed);
-        Tally { messages, bytes: self.bytes.load(Ordering::Relaxed) }
+        PacketCount { messages, bytes: self.bytes.load(Ordering::Relaxed) }
     }
 }
 
 /// The tally of one packet of `bytes` bytes.
-pub(crate) fn one(bytes: usize) -> Tally {
-    Tally { messages: 1, bytes: bytes as u64 }
+pub(crate) fn single_packet(bytes: usize) -> PacketCount {
+    PacketCount { messages: 1, bytes: bytes as u64 }
 }
 
 #[cfg(test)]
@@ -136,40 +136,40 @@ mod tests {
 
     #[test]
     fn queued_is_submitted_minus_sent_and_dropped() {
-        let all = AllTraffic::default();
-        let peer = all.opened(NodeId(1));
-        (0..5).for_each(|_| peer.handed_over(10));
-        let mut batch = Batch::default();
+        let all = TrafficTable::default();
+        let peer = all.link_opened(NodeId(1));
+        (0..5).for_each(|_| peer.submitted(10));
+        let mut batch = BatchTally::default();
         batch.add(&[5; 10]);
         batch.add(&[6; 10]);
         peer.sent(&batch);
-        peer.dropped(one(10));
+        peer.dropped(single_packet(10));
         peer.received(&[5; 7]);
-        let told = all.told();
-        let (of, traffic) = &told[0];
-        assert_eq!((*of, told.len(), traffic.links), (NodeId(1), 1, 1));
-        assert_eq!(traffic.queued, Tally { messages: 2, bytes: 20 });
-        assert_eq!(traffic.sent[PacketKind::Alive as usize], one(10));
-        assert_eq!(traffic.sent[PacketKind::Requests as usize], one(10));
-        assert_eq!(traffic.received[PacketKind::Alive as usize], one(7));
-        assert_eq!(traffic.dropped, one(10));
+        let snapshot = all.snapshot();
+        let (of, traffic) = &snapshot[0];
+        assert_eq!((*of, snapshot.len(), traffic.links), (NodeId(1), 1, 1));
+        assert_eq!(traffic.queued, PacketCount { messages: 2, bytes: 20 });
+        assert_eq!(traffic.sent[PacketKind::Alive as usize], single_packet(10));
+        assert_eq!(traffic.sent[PacketKind::Requests as usize], single_packet(10));
+        assert_eq!(traffic.received[PacketKind::Alive as usize], single_packet(7));
+        assert_eq!(traffic.dropped, single_packet(10));
     }
 
     #[test]
     fn counters_outlive_links_and_only_unlinked_peers_are_evicted() {
-        let all = AllTraffic::default();
-        let kept = all.opened(NodeId(0));
-        kept.handed_over(1);
-        all.opened(NodeId(1)).handed_over(1);
-        let again = all.opened(NodeId(1));
-        assert_eq!(again.told().links, 2);
-        assert_eq!(again.told().queued, one(1));
+        let all = TrafficTable::default();
+        let kept = all.link_opened(NodeId(0));
+        kept.submitted(1);
+        all.link_opened(NodeId(1)).submitted(1);
+        let again = all.link_opened(NodeId(1));
+        assert_eq!(again.snapshot().links, 2);
+        assert_eq!(again.snapshot().queued, single_packet(1));
         drop(again);
-        (2..1_000).for_each(|id| drop(all.opened(NodeId(id))));
-        let told = all.told();
-        assert_eq!(told.len(), PEERS_MAX);
-        assert_eq!(told[0].1.queued, one(1), "a peer with a link is not evicted");
-        let open: Vec<_> = (2_000..2_400).map(|id| all.opened(NodeId(id))).collect();
-        assert_eq!((all.told().len(), open.len()), (PEERS_MAX, 400));
+        (2..1_000).for_each(|id| drop(all.link_opened(NodeId(id))));
+        let snapshot = all.snapshot();
+        assert_eq!(snapshot.len(), PEERS_MAX);
+        assert_eq!(snapshot[0].1.queued, single_packet(1), "a peer with a link is not evicted");
+        let open: Vec<_> = (2_000..2_400).map(|id| all.link_opened(NodeId(id))).collect();
+        assert_eq!((all.snapshot().len(), open.len()), (PEERS_MAX, 400));
     }
 }

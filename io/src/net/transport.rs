@@ -14,28 +14,28 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::advertised::{Advertised, Shown};
+use super::advertised::{AdvertisedAddress, Reachability};
 use super::bind::{self, StartError};
 use super::config::NetConfig;
-use super::events::{NetCounters, NetEvent, Trouble};
+use super::events::{NetCounters, NetEvent, NetNotice};
 use super::handshake::{self, Established, HandshakeError};
-use super::limits::Ticket;
+use super::limits::HandshakePermit;
 use super::link;
-use super::links::Dial;
+use super::links::DialStart;
 use super::multicast::Multicast;
-use super::shared::{Shared, Tasks};
+use super::shared::{TaskTracker, TransportState};
 
 /// Delay before retrying after `accept` fails.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Owns all peer sockets of a node. Its methods do not block; their results arrive as
 /// [`NetEvent`]s.
 ///
 /// A link's first event is `LinkUp`. Its last is `LinkDown`, unless the link was closed locally.
 /// Events may still be in the channel when a link is closed, so check each one with
-/// [`Transport::admits`] before passing it to the core.
+/// [`Transport::is_current`] before passing it to the core.
 pub struct Transport {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     multicast: Option<Arc<Multicast>>,
     local: SocketAddr,
     stop: watch::Sender<bool>,
@@ -59,20 +59,21 @@ impl Transport {
         events: mpsc::Sender<NetEvent>,
     ) -> Result<Self, StartError> {
         let listener = bind::listen(&config)?;
-        let unnamed = |error| StartError::Listen { addr: (config.bind, config.port).into(), error };
-        let local = listener.local_addr().map_err(unnamed)?;
-        let advertised = Advertised::new(&config, local)?;
+        let listen_error =
+            |error| StartError::Listen { addr: (config.bind, config.port).into(), error };
+        let local = listener.local_addr().map_err(listen_error)?;
+        let advertised = AdvertisedAddress::new(&config, local)?;
         let (stop, stopped) = watch::channel(false);
-        let (tasks, ended) = Tasks::new(Handle::current());
-        let shared = Shared::new(node, &config, advertised, events, tasks, stopped);
+        let (tasks, ended) = TaskTracker::new(Handle::current());
+        let shared = TransportState::new(node, &config, advertised, events, tasks, stopped);
         let shared = Arc::new(shared);
         let NetConfig { bind, interfaces, multicast, .. } = config;
         let multicast = multicast
             .map(|multicast| Multicast::start(multicast, bind, interfaces, shared.clone()))
             .transpose()?;
         shared.tasks.spawn(accept(shared.clone(), listener));
-        if !shared.advertised.is_chosen() {
-            shared.tasks.spawn(Advertised::watch(shared.clone()));
+        if !shared.advertised.is_configured() {
+            shared.tasks.spawn(AdvertisedAddress::watch(shared.clone()));
         }
         Ok(Self { shared, multicast, local, stop, ended })
     }
@@ -85,7 +86,7 @@ impl Transport {
 
     /// Returns the address that peers should dial: the configured public address, or else a
     /// specific bind address, or else the best address of this host. The last can change, which
-    /// [`NetEvent::Moved`] reports.
+    /// [`NetEvent::AddressChanged`] reports.
     #[must_use]
     pub fn advertised_addr(&self) -> SocketAddr {
         self.shared.advertised.address()
@@ -93,8 +94,8 @@ impl Transport {
 
     /// Whether the operator configured the advertised address.
     #[must_use]
-    pub fn is_advertised_by_choice(&self) -> bool {
-        self.shared.advertised.is_chosen()
+    pub fn is_advertised_addr_configured(&self) -> bool {
+        self.shared.advertised.is_configured()
     }
 
     /// Opens a link. Exactly one `LinkUp` or `DialFailed` for this address follows. Concurrent
@@ -102,9 +103,9 @@ impl Transport {
     pub fn dial(&self, addr: SocketAddr) {
         let shared = self.shared.clone();
         match self.shared.links.begin_dial(addr) {
-            Dial::Merged => {}
-            Dial::Begun => self.shared.tasks.spawn(dial(shared, addr)),
-            Dial::TooMany => self.shared.tasks.spawn(async move {
+            DialStart::Merged => {}
+            DialStart::Started => self.shared.tasks.spawn(dial(shared, addr)),
+            DialStart::TooMany => self.shared.tasks.spawn(async move {
                 shared.links.dial_failed(addr, DialError::Unreachable).await;
             }),
         }
@@ -132,8 +133,8 @@ impl Transport {
     /// Whether a received event is still valid. Call this exactly once per event, and discard the
     /// event if the result is false: its link was closed while it was in the channel.
     #[must_use]
-    pub fn admits(&self, event: &NetEvent) -> bool {
-        self.shared.links.admits(event)
+    pub fn is_current(&self, event: &NetEvent) -> bool {
+        self.shared.links.is_current(event)
     }
 
     /// Returns the counters since startup.
@@ -151,14 +152,14 @@ impl Transport {
 
     /// Returns the number of open links and the number of incoming handshakes in progress.
     #[must_use]
-    pub fn open(&self) -> (usize, usize) {
-        (self.shared.links.open(), self.shared.gate.half_open())
+    pub fn connection_counts(&self) -> (usize, usize) {
+        (self.shared.links.open_count(), self.shared.limiter.half_open())
     }
 
     /// Flushes queued packets, waiting at most the flush timeout, and then closes all sockets.
     pub async fn shutdown(mut self) {
         self.signal_stop();
-        let grace = self.shared.limits.flush_timeout + ACCEPT_PAUSE;
+        let grace = self.shared.limits.flush_timeout + ACCEPT_RETRY_DELAY;
         let _ = timeout(grace, self.ended.recv()).await;
     }
 
@@ -176,7 +177,7 @@ impl Drop for Transport {
 }
 
 /// Accepts connections until the transport stops.
-async fn accept(shared: Arc<Shared>, listener: TcpListener) {
+async fn accept(shared: Arc<TransportState>, listener: TcpListener) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -186,27 +187,33 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
             Ok((stream, from)) => {
                 // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
                 let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-                match shared.gate.enter(from.ip()) {
-                    Some(ticket) => {
-                        shared.tasks.spawn(answer(shared.clone(), stream, from, ticket));
+                match shared.limiter.try_acquire(from.ip()) {
+                    Some(permit) => {
+                        shared.tasks.spawn(handle_incoming(shared.clone(), stream, from, permit));
                     }
                     None => {
-                        shared.count(|c| c.handshakes_turned_away += 1);
-                        shared.trouble_with(from.ip(), Trouble::TooManyHandshakes { from });
+                        shared.count(|c| c.handshakes_rejected += 1);
+                        shared
+                            .report_rate_limited(from.ip(), NetNotice::TooManyHandshakes { from });
                     }
                 }
             }
             Err(error) => {
-                let nobody = IpAddr::from([0, 0, 0, 0]);
-                shared.trouble_with(nobody, Trouble::Accept { error });
-                sleep(ACCEPT_PAUSE).await;
+                let no_address = IpAddr::from([0, 0, 0, 0]);
+                shared.report_rate_limited(no_address, NetNotice::Accept { error });
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
 /// Runs an accepted connection from the handshake until its link ends.
-async fn answer(shared: Arc<Shared>, mut stream: TcpStream, from: SocketAddr, ticket: Ticket) {
+async fn handle_incoming(
+    shared: Arc<TransportState>,
+    mut stream: TcpStream,
+    from: SocketAddr,
+    permit: HandshakePermit,
+) {
     let outcome = tokio::select! {
         outcome = respond(&shared, &mut stream) => outcome,
         () = shared.stopped() => return,
@@ -215,26 +222,31 @@ async fn answer(shared: Arc<Shared>, mut stream: TcpStream, from: SocketAddr, ti
         // A connection to ourselves. The dialing side reports it to the core.
         Ok(established) if is_self(&shared, &established) => {}
         Ok(established) => {
-            drop(ticket);
-            go_on(shared, stream, established, None, from).await;
+            drop(permit);
+            run_link(shared, stream, established, None, from).await;
         }
-        Err(HandshakeError::Refused) => refuse(shared, stream, from, ticket).await,
+        Err(HandshakeError::Refused) => refuse(shared, stream, from, permit).await,
         Err(error) => {
-            shared.count(|c| c.handshakes_broken += 1);
-            report(&shared, from, error);
+            shared.count(|c| c.handshakes_failed += 1);
+            report_handshake_error(&shared, from, error);
             linger(&mut stream).await;
         }
     }
 }
 
 /// Rejects a peer that failed authentication, after the rate-limiting delay.
-async fn refuse(shared: Arc<Shared>, mut stream: TcpStream, from: SocketAddr, ticket: Ticket) {
+async fn refuse(
+    shared: Arc<TransportState>,
+    mut stream: TcpStream,
+    from: SocketAddr,
+    permit: HandshakePermit,
+) {
     shared.count(|c| c.peers_refused += 1);
-    let held_back = shared.gate.failed(from.ip(), Instant::now());
-    let told = async {
+    let delay = shared.limiter.record_failure(from.ip(), Instant::now());
+    let rejection = async {
         let _ = shared.events.send(NetEvent::PeerRefused { from }).await;
         // Keep the handshake slot even if the peer disconnects, so that it cannot guess faster.
-        sleep(held_back).await;
+        sleep(delay).await;
         let refusal = handshake::messages::refusal();
         let answered = stream.write_all(&refusal);
         if matches!(timeout(shared.limits.handshake_timeout, answered).await, Ok(Ok(()))) {
@@ -242,10 +254,10 @@ async fn refuse(shared: Arc<Shared>, mut stream: TcpStream, from: SocketAddr, ti
         }
     };
     tokio::select! {
-        () = told => {}
+        () = rejection => {}
         () = shared.stopped() => {}
     }
-    drop(ticket);
+    drop(permit);
 }
 
 /// Shuts down writing and discards pending input, because closing a socket with unread data sends a
@@ -256,20 +268,25 @@ async fn linger(stream: &mut TcpStream) {
     let _ = stream.try_read(&mut rest);
 }
 
-async fn respond(shared: &Shared, stream: &mut TcpStream) -> Result<Established, HandshakeError> {
+async fn respond(
+    shared: &TransportState,
+    stream: &mut TcpStream,
+) -> Result<Established, HandshakeError> {
     stream.set_nodelay(true)?;
     let responded = handshake::respond(stream, &shared.credentials, shared.me);
-    timeout(shared.limits.handshake_timeout, responded).await.unwrap_or_else(|_| late())
+    timeout(shared.limits.handshake_timeout, responded)
+        .await
+        .unwrap_or_else(|_| handshake_timed_out())
 }
 
-fn late() -> Result<Established, HandshakeError> {
+fn handshake_timed_out() -> Result<Established, HandshakeError> {
     Err(io::Error::from(io::ErrorKind::TimedOut).into())
 }
 
 /// Runs an outgoing connection from the dial until its link ends.
-async fn dial(shared: Arc<Shared>, addr: SocketAddr) {
+async fn dial(shared: Arc<TransportState>, addr: SocketAddr) {
     if shared.outbound.is_beyond_loopback(addr.ip()) {
-        shared.trouble_with(addr.ip(), Trouble::BeyondLoopback { peer: addr });
+        shared.report_rate_limited(addr.ip(), NetNotice::BeyondLoopback { peer: addr });
         return shared.links.dial_failed(addr, DialError::Unreachable).await;
     }
     let outcome = tokio::select! {
@@ -279,19 +296,19 @@ async fn dial(shared: Arc<Shared>, addr: SocketAddr) {
     let error = match outcome {
         Ok((_, established)) if is_self(&shared, &established) => DialError::Myself,
         Ok((stream, established)) => {
-            return go_on(shared, stream, established, Some(addr), addr).await;
+            return run_link(shared, stream, established, Some(addr), addr).await;
         }
         Err(HandshakeError::Refused) => {
             // Each dial lets the remote side test one password, so apply the same delay as for
             // incoming connections.
-            let held_back = shared.gate.failed(addr.ip(), Instant::now());
+            let delay = shared.limiter.record_failure(addr.ip(), Instant::now());
             tokio::select! {
-                () = sleep(held_back) => DialError::Refused,
+                () = sleep(delay) => DialError::Refused,
                 () = shared.stopped() => return,
             }
         }
         Err(error) => {
-            report(&shared, addr, error);
+            report_handshake_error(&shared, addr, error);
             DialError::Unreachable
         }
     };
@@ -299,7 +316,7 @@ async fn dial(shared: Arc<Shared>, addr: SocketAddr) {
 }
 
 async fn connect(
-    shared: &Shared,
+    shared: &TransportState,
     addr: SocketAddr,
 ) -> Result<(TcpStream, Established), HandshakeError> {
     let mut random = [0; 8];
@@ -310,58 +327,61 @@ async fn connect(
     let mut stream = connected.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     let proven = handshake::initiate(&mut stream, &shared.credentials, shared.me);
     let proven = timeout(shared.limits.handshake_timeout, proven);
-    let established = proven.await.unwrap_or_else(|_| late())?;
+    let established = proven.await.unwrap_or_else(|_| handshake_timed_out())?;
     Ok((stream, established))
 }
 
 /// Registers an authenticated connection as a link and runs it.
-async fn go_on(
-    shared: Arc<Shared>,
+async fn run_link(
+    shared: Arc<TransportState>,
     stream: TcpStream,
     established: Established,
     dialed: Option<SocketAddr>,
-    at: SocketAddr,
+    remote: SocketAddr,
 ) {
     let Established { peer, session, .. } = established;
     if peer == shared.me {
-        shared.trouble_with(at.ip(), Trouble::SameNodeId { peer: at });
+        shared.report_rate_limited(remote.ip(), NetNotice::DuplicateNodeId { peer: remote });
     }
-    let shown = if dialed.is_some() { Shown::Used } else { Shown::Reached };
+    let reachability =
+        if dialed.is_some() { Reachability::Outbound } else { Reachability::Inbound };
     let ends = stream.local_addr().ok().zip(stream.peer_addr().ok());
-    if ends.is_some_and(|(here, there)| shared.advertised.linked(here.ip(), there.ip(), shown)) {
+    if ends.is_some_and(|(local_addr, peer_addr)| {
+        shared.advertised.record_link(local_addr.ip(), peer_addr.ip(), reachability)
+    }) {
         // Send this before `LinkUp`, so that the node announces its new address on the link.
-        let _ = shared.events.send(NetEvent::Moved).await;
+        let _ = shared.events.send(NetEvent::AddressChanged).await;
     }
-    let same_host = ends.is_some_and(|(here, there)| {
-        there.ip().to_canonical().is_loopback() || here.ip() == there.ip()
+    let same_host = ends.is_some_and(|(local_addr, peer_addr)| {
+        peer_addr.ip().to_canonical().is_loopback() || local_addr.ip() == peer_addr.ip()
     });
-    match shared.links.up(peer, dialed, same_host).await {
+    match shared.links.register(peer, dialed, same_host).await {
         Some(ends) => {
             shared.count(|c| c.links_opened += 1);
             link::run(shared, stream, session, ends).await;
         }
         None => {
             let max = shared.limits.links_max;
-            shared.trouble_with(at.ip(), Trouble::TooManyLinks { peer: at, max });
+            shared.report_rate_limited(remote.ip(), NetNotice::TooManyLinks { peer: remote, max });
         }
     }
 }
 
-fn is_self(shared: &Shared, met: &Established) -> bool {
-    met.peer == shared.me && met.same_process
+fn is_self(shared: &TransportState, established: &Established) -> bool {
+    established.peer == shared.me && established.same_process
 }
 
-fn report(shared: &Shared, peer: SocketAddr, error: HandshakeError) {
-    let trouble = match error {
+fn report_handshake_error(shared: &TransportState, peer: SocketAddr, error: HandshakeError) {
+    let notice = match error {
         HandshakeError::VersionMismatch { theirs, ours } => {
-            Trouble::VersionMismatch { peer, theirs, ours }
+            NetNotice::VersionMismatch { peer, theirs, ours }
         }
-        HandshakeError::NotQuorate => Trouble::NotQuorate { peer },
+        HandshakeError::NotQuorate => NetNotice::NotQuorate { peer },
         HandshakeError::Io(error) => {
             tracing::debug!(%peer, %error, "peer handshake failed");
             return;
         }
         HandshakeError::Refused => return,
     };
-    shared.trouble_with(peer.ip(), trouble);
+    shared.report_rate_limited(peer.ip(), notice);
 }

@@ -11,28 +11,28 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
-use quorate_core::copies::{CopyAnswer, CopyCall};
+use quorate_core::copies::{CopyCall, CopyResult};
 use quorate_core::engine::Fault;
 use quorate_core::{Generation, LogId};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use self::taken::Receivers;
-pub(super) use self::taken::leave_room;
-use super::engines::Threads;
-use super::handle::{NoSnapshot, SnapshotBegun, UploadBegun};
-use super::snapshot::{Snapshot, hand_out};
-use crate::copies::{Files, Given, Outgoing, Spares, UploadFile};
+use self::taken::ReceivePool;
+pub(super) use self::taken::reserve_log_space;
+use super::engines::EngineThreads;
+use super::handle::{SnapshotError, SnapshotResult, UploadResult};
+use super::snapshot::{Snapshot, stream_chunks};
+use crate::copies::{CopyFiles, EvictionPolicy, OutgoingFile, SnapshotSource, UploadFile};
 
 /// The result of a [`CopyCall`], tagged with its shard's log.
-pub(super) type CopyAnswered = (LogId, CopyAnswer);
+pub(super) type CopyResponse = (LogId, CopyResult);
 
 type Call = (LogId, CopyCall);
 
 /// Interval for maintaining an idle outgoing snapshot, and for reporting that a snapshot is still
 /// being created.
-const TEND: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Export {
     calls: mpsc::Sender<Call>,
@@ -42,7 +42,7 @@ struct Export {
 
 /// The data that an export sends.
 #[derive(Clone, Copy)]
-enum Source {
+enum ExportSource {
     /// The shard's live copy.
     Live(Generation),
     /// A file that was uploaded to this node.
@@ -50,61 +50,64 @@ enum Source {
 }
 
 /// All snapshot transfers of a node.
-pub(super) struct Copies {
-    files: Files,
-    answers: UnboundedSender<CopyAnswered>,
-    receivers: Receivers,
+pub(super) struct Transfers {
+    files: CopyFiles,
+    responses: UnboundedSender<CopyResponse>,
+    receivers: ReceivePool,
     exports: BTreeMap<u64, Export>,
     /// The id of the next local snapshot (backup). It counts down from `u64::MAX` to stay clear of
     /// the core's export ids.
-    own: u64,
+    next_local_id: u64,
 }
 
-impl Copies {
+impl Transfers {
     /// Starts the receive pool for the data directory `dir`, and removes snapshot files left by an
     /// earlier process.
     ///
     /// # Errors
     /// A thread could not be spawned.
-    pub(super) fn new(dir: &Path, answers: UnboundedSender<CopyAnswered>) -> std::io::Result<Self> {
-        let files = Files::new(dir);
-        if let Err(fault) = files.sweep() {
+    pub(super) fn new(
+        dir: &Path,
+        responses: UnboundedSender<CopyResponse>,
+    ) -> std::io::Result<Self> {
+        let files = CopyFiles::new(dir);
+        if let Err(fault) = files.remove_temporary_files() {
             warn!(%fault, "cannot remove leftover snapshot files");
         }
-        let receivers = Receivers::new(files.clone(), answers.clone())?;
-        Ok(Self { files, answers, receivers, exports: BTreeMap::new(), own: u64::MAX })
+        let receivers = ReceivePool::new(files.clone(), responses.clone())?;
+        Ok(Self { files, responses, receivers, exports: BTreeMap::new(), next_local_id: u64::MAX })
     }
 
     /// Dispatches a call from the core. The result arrives on the response channel.
     pub(super) fn call(&mut self, log: LogId, call: CopyCall) {
         match call {
-            CopyCall::Export { export, live } => self.export(log, export, Source::Live(live)),
+            CopyCall::Export { export, live } => self.export(log, export, ExportSource::Live(live)),
             CopyCall::ExportUpload { export, upload } => {
-                self.export(log, export, Source::Upload(upload));
+                self.export(log, export, ExportSource::Upload(upload));
             }
             CopyCall::Read { export, .. } => {
-                if let Some(held) = self.exports.get(&export) {
+                if let Some(active) = self.exports.get(&export) {
                     // If the thread has exited, it has already reported its failure.
-                    let _ = held.calls.send((log, call));
+                    let _ = active.calls.send((log, call));
                 }
             }
             CopyCall::EndExport { export } => {
-                if let Some(held) = self.exports.remove(&export) {
+                if let Some(active) = self.exports.remove(&export) {
                     // The thread exits on its own and is not joined.
-                    held.stop.store(true, Ordering::Relaxed);
+                    active.stop.store(true, Ordering::Relaxed);
                 }
             }
             CopyCall::Receive { .. }
             | CopyCall::Write { .. }
             | CopyCall::Finish { .. }
             | CopyCall::FinishStage { .. }
-            | CopyCall::StageOwn { .. }
-            | CopyCall::Place { .. }
-            | CopyCall::Fits { .. }
+            | CopyCall::StageUpload { .. }
+            | CopyCall::InstallStaged { .. }
+            | CopyCall::CheckSpace { .. }
             | CopyCall::CheckRows { .. }
             | CopyCall::Import { .. }
             | CopyCall::Unstage(_)
-            | CopyCall::Tidy { .. } => self.receivers.call(log, call),
+            | CopyCall::Cleanup { .. } => self.receivers.call(log, call),
         }
     }
 
@@ -113,32 +116,39 @@ impl Copies {
         &mut self,
         log: LogId,
         live: Generation,
-        answer: oneshot::Sender<SnapshotBegun>,
+        answer: oneshot::Sender<SnapshotResult>,
     ) {
-        let (files, number) = (self.files.clone(), self.own);
-        self.own -= 1;
-        let take = move || {
-            let wanted = || !answer.is_closed();
-            let given = match Given::hold(&files, log, live, number, Spares::Stay, wanted) {
-                Ok(given) => given,
+        let (files, number) = (self.files.clone(), self.next_local_id);
+        self.next_local_id -= 1;
+        let run = move || {
+            let is_wanted = || !answer.is_closed();
+            let snapshot_source = match SnapshotSource::pin(
+                &files,
+                log,
+                live,
+                number,
+                EvictionPolicy::Keep,
+                is_wanted,
+            ) {
+                Ok(snapshot_source) => snapshot_source,
                 Err(fault) => {
-                    let _ = answer.send(Err(NoSnapshot::Failed(fault)));
+                    let _ = answer.send(Err(SnapshotError::Failed(fault)));
                     return;
                 }
             };
-            let (snapshot, parts) = Snapshot::of(&given);
+            let (snapshot, parts) = Snapshot::from_source(&snapshot_source);
             if answer.send(Ok(snapshot)).is_ok() {
-                hand_out(given, &parts);
+                stream_chunks(snapshot_source, &parts);
             }
         };
-        if let Err(error) = Builder::new().name(format!("backup-{}", log.0)).spawn(take) {
+        if let Err(error) = Builder::new().name(format!("backup-{}", log.0)).spawn(run) {
             // The reply channel was dropped, so the caller sees `Stopped`.
             warn!(%error, "cannot spawn a snapshot thread");
         }
     }
 
     /// Creates an empty file into which a local caller uploads a database for a shard.
-    pub(super) fn upload(&self, log: LogId, answer: oneshot::Sender<UploadBegun>) {
+    pub(super) fn upload(&self, log: LogId, answer: oneshot::Sender<UploadResult>) {
         let mut number = [0; 8];
         let begun = match getrandom::fill(&mut number) {
             Ok(()) => UploadFile::begin(&self.files, log, u64::from_le_bytes(number)),
@@ -147,34 +157,35 @@ impl Copies {
             ))),
         };
         // If the caller is gone, dropping the file removes it.
-        let _ = answer.send(begun.map_err(NoSnapshot::Failed));
+        let _ = answer.send(begun.map_err(SnapshotError::Failed));
     }
 
-    fn export(&mut self, log: LogId, export: u64, source: Source) {
+    fn export(&mut self, log: LogId, export: u64, source: ExportSource) {
         let (calls, queue) = mpsc::channel();
         let stop = Arc::new(AtomicBool::new(false));
-        let (files, answers, stopped) = (self.files.clone(), self.answers.clone(), stop.clone());
-        let work = move || give(&files, (log, export, source), &queue, &answers, &stopped);
+        let (files, responses, stopped) =
+            (self.files.clone(), self.responses.clone(), stop.clone());
+        let work = move || run_export(&files, (log, export, source), &queue, &responses, &stopped);
         match Builder::new().name(format!("export-{}", log.0)).spawn(work) {
             Ok(thread) => {
                 self.exports.insert(export, Export { calls, stop, thread });
             }
             Err(error) => {
                 let fault = Fault::Io(format!("cannot spawn a snapshot thread: {error}"));
-                let _ = self.answers.send((log, CopyAnswer::ExportFailed { export, fault }));
+                let _ = self.responses.send((log, CopyResult::ExportFailed { export, fault }));
             }
         }
     }
 
     /// Delays later file operations on the shard, such as archiving or replacing its copy, until
     /// these engine threads have exited.
-    pub(super) fn after(&mut self, log: LogId, threads: Threads) {
-        self.receivers.after(log, threads);
+    pub(super) fn wait_for_threads(&mut self, log: LogId, threads: EngineThreads) {
+        self.receivers.wait_for_threads(log, threads);
     }
 
     /// Stops all transfer threads and waits for them.
     pub(super) fn shutdown(&mut self) {
-        let mut threads = self.receivers.end();
+        let mut threads = self.receivers.shutdown();
         for export in std::mem::take(&mut self.exports).into_values() {
             export.stop.store(true, Ordering::Relaxed);
             drop(export.calls);
@@ -188,65 +199,73 @@ impl Copies {
     }
 }
 
-impl Drop for Copies {
+impl Drop for Transfers {
     fn drop(&mut self) {
         self.shutdown();
     }
 }
 
 /// The body of an export thread: opens the source and serves chunk reads until the export ends.
-fn give(
-    files: &Files,
-    (log, export, source): (LogId, u64, Source),
+fn run_export(
+    files: &CopyFiles,
+    (log, export, source): (LogId, u64, ExportSource),
     queue: &mpsc::Receiver<Call>,
-    answers: &UnboundedSender<CopyAnswered>,
+    responses: &UnboundedSender<CopyResponse>,
     stopped: &AtomicBool,
 ) {
-    let mut told = Instant::now();
-    let goes_on = || {
-        if told.elapsed() >= TEND {
-            told = Instant::now();
-            let _ = answers.send((log, CopyAnswer::Exporting { export }));
+    let mut last_report = Instant::now();
+    let should_continue = || {
+        if last_report.elapsed() >= MAINTENANCE_INTERVAL {
+            last_report = Instant::now();
+            let _ = responses.send((log, CopyResult::Exporting { export }));
         }
         !stopped.load(Ordering::Relaxed)
     };
-    let taken = match source {
-        Source::Live(live) => Given::hold(files, log, live, export, Spares::Go, goes_on),
-        Source::Upload(upload) => Outgoing::of_upload(files, log, upload).map(Given::file),
+    let opened = match source {
+        ExportSource::Live(live) => {
+            SnapshotSource::pin(files, log, live, export, EvictionPolicy::Evict, should_continue)
+        }
+        ExportSource::Upload(upload) => {
+            OutgoingFile::from_upload(files, log, upload).map(SnapshotSource::file)
+        }
     };
-    let mut given = match taken {
-        Ok(given) => given,
+    let mut snapshot_source = match opened {
+        Ok(snapshot_source) => snapshot_source,
         Err(fault) => {
-            let _ = answers.send((log, CopyAnswer::ExportFailed { export, fault }));
+            let _ = responses.send((log, CopyResult::ExportFailed { export, fault }));
             return;
         }
     };
-    let (at, bytes) = (given.position(), given.bytes());
-    let _ = answers.send((log, CopyAnswer::Exported { export, at, bytes }));
+    let (at, bytes) = (snapshot_source.position(), snapshot_source.bytes());
+    let _ = responses.send((log, CopyResult::Exported { export, at, bytes }));
     loop {
-        let answer = match next_call(&mut given, queue) {
-            Ok(Some((_, CopyCall::Read { at, len, known, pack, .. }))) => {
-                match given.read(at, len, known, pack) {
-                    Ok((hash, data)) => CopyAnswer::Read { export, hash, data },
-                    Err(fault) => CopyAnswer::ExportFailed { export, fault },
+        let answer = match next_call(&mut snapshot_source, queue) {
+            Ok(Some((_, CopyCall::Read { at, len, known, compress, .. }))) => {
+                match snapshot_source.read(at, len, known, compress) {
+                    Ok((hash, data)) => CopyResult::Read { export, hash, data },
+                    Err(fault) => CopyResult::ExportFailed { export, fault },
                 }
             }
             Ok(Some(_)) => continue,
             Ok(None) => return,
-            Err(fault) => CopyAnswer::ExportFailed { export, fault },
+            Err(fault) => CopyResult::ExportFailed { export, fault },
         };
-        let over = matches!(answer, CopyAnswer::ExportFailed { .. });
-        if answers.send((log, answer)).is_err() || over {
+        let is_final = matches!(answer, CopyResult::ExportFailed { .. });
+        if responses.send((log, answer)).is_err() || is_final {
             return;
         }
     }
 }
 
-/// Waits for the next call, doing the snapshot's maintenance in the meantime. Returns `None` when
+/// Waits for the next call, doing the snapshot's maintenance in the meantime. Returns `NotNeeded` when
 /// the channel is closed.
-fn next_call(given: &mut Given, queue: &mpsc::Receiver<Call>) -> Result<Option<Call>, Fault> {
+fn next_call(
+    snapshot_source: &mut SnapshotSource,
+    queue: &mpsc::Receiver<Call>,
+) -> Result<Option<Call>, Fault> {
     loop {
-        let wait = if given.tend()? { Duration::ZERO } else { TEND };
+        let wait =
+            if snapshot_source.limit_wal_growth()? { Duration::ZERO } else { MAINTENANCE_INTERVAL };
         match queue.recv_timeout(wait) {
             Ok(call) => return Ok(Some(call)),
             Err(RecvTimeoutError::Timeout) => {}

@@ -18,33 +18,33 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use super::copies::{Copies, CopyAnswered, leave_room};
-use super::engines::{Answered, Engines};
-use super::entries::{Entries, EntryReader};
-use super::handle::{Ask, Inbox, NoSnapshot, SqlAnswer};
-use super::narrator::Narrator;
-use crate::copies::Files;
+use super::copies::{CopyResponse, Transfers, reserve_log_space};
+use super::engines::{Engines, TaggedResponse};
+use super::entries::{EntryReader, LogReadResponse};
+use super::handle::{Inbox, NodeRequest, SnapshotError, SqlResponse};
+use super::narrator::EventLogger;
+use crate::copies::CopyFiles;
 use crate::discovery::{self, SeedUpdate, Sources};
 use crate::engine::{ensure_temp_dir, prepare_watchdog};
-use crate::lull::Lull;
-use crate::net::{NetConfig, NetEvent, StartError, Transport, Trouble};
+use crate::lull::SpinWait;
+use crate::net::{NetConfig, NetEvent, NetNotice, StartError, Transport};
 use crate::store::{Completion, DataDir, Options, Store, StoreError};
 
 /// Capacity of the network event channel. Each event can hold a packet of up to 8 MiB.
 const NETWORK_EVENTS_MAX: usize = 256;
 /// The loop yields to other tasks on this thread after this many consecutive events.
-const TURN_MAX: usize = 64;
+const EVENTS_PER_YIELD: usize = 64;
 
 /// Timeout for rolling back an unclaimed transaction. After this long the owner has aborted it
 /// anyway.
-const UNDONE_WITHIN: Duration = Duration::from_secs(10);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long shutdown waits for file operations on the copies to finish.
-const FILES_MAX_WAIT: Duration = Duration::from_secs(30);
+const FILE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The configuration that a [`Runtime`] starts with.
 #[derive(Debug)]
-pub struct Setup {
+pub struct RuntimeConfig {
     /// The core's configuration. Its addresses are filled in once the port is bound.
     pub node: NodeConfig,
     /// The transport's configuration.
@@ -78,52 +78,52 @@ pub enum RuntimeError {
 /// A node with its log store and sockets open, ready for [`Runtime::run`].
 pub struct Runtime {
     node: Node,
-    narrator: Narrator,
+    event_logger: EventLogger,
     clock: Clock,
     store: Store,
-    durable: mpsc::UnboundedReceiver<Completion>,
+    completions: mpsc::UnboundedReceiver<Completion>,
     transport: Transport,
-    /// The HTTP and native client addresses, as in [`Setup`].
+    /// The HTTP and native client addresses, as in [`RuntimeConfig`].
     listening: (Option<SocketAddr>, Option<SocketAddr>),
     network: mpsc::Receiver<NetEvent>,
     seeds: mpsc::Receiver<SeedUpdate>,
     resolver: JoinHandle<()>,
     engines: Engines,
-    engine_answers: mpsc::UnboundedReceiver<Answered>,
+    engine_responses: mpsc::UnboundedReceiver<TaggedResponse>,
     entry_reader: EntryReader,
-    entries: mpsc::UnboundedReceiver<Entries>,
-    copies: Copies,
-    copy_answers: mpsc::UnboundedReceiver<CopyAnswered>,
+    entries: mpsc::UnboundedReceiver<LogReadResponse>,
+    copies: Transfers,
+    copy_responses: mpsc::UnboundedReceiver<CopyResponse>,
     replies: BTreeMap<CommandId, oneshot::Sender<Reply>>,
-    sql_replies: BTreeMap<CommandId, Asked>,
+    sql_replies: BTreeMap<CommandId, PendingSql>,
     /// Rollback requests for transactions whose caller was gone when they began. Each would
     /// otherwise block all writes to its shard until it timed out.
     unclaimed: Vec<SqlRequest>,
-    commands: u64,
+    last_command_id: u64,
     /// The index of the event source that was polled last.
-    source: usize,
+    last_source: usize,
     /// The error with which the store rejected a batch, to be reported to the core.
-    unstored: Option<String>,
+    submit_error: Option<String>,
     /// Whether the core has requested the traffic counters.
-    counting: bool,
+    traffic_requested: bool,
 }
 
 /// The caller of an SQL request that is in flight.
-struct Asked {
-    answer: oneshot::Sender<SqlAnswer>,
+struct PendingSql {
+    answer: oneshot::Sender<SqlResponse>,
     /// The database and shard, if the request begins an interactive transaction.
     begins: Option<(String, Option<String>)>,
 }
 
 /// An event from one of the runtime's sources.
-enum Happened {
-    Due,
+enum RuntimeEvent {
+    Timer,
     Network(NetEvent),
-    Durable(Completion),
-    Engine(Answered),
-    Entries(Entries),
-    Copy(CopyAnswered),
-    Ask(Ask),
+    Persisted(Completion),
+    Engine(TaggedResponse),
+    Entries(LogReadResponse),
+    Copy(CopyResponse),
+    Request(NodeRequest),
     Seeds(SeedUpdate),
 }
 
@@ -132,7 +132,7 @@ const SOURCES: usize = 7;
 
 /// The result of [`Runtime::run`].
 #[derive(Debug)]
-pub struct Ended {
+pub struct RunOutcome {
     /// Why the node stopped.
     pub reason: StopReason,
     /// The node's name.
@@ -166,21 +166,21 @@ impl Runtime {
     ///
     /// # Panics
     /// If called outside a Tokio runtime.
-    pub fn open(setup: Setup, dir: DataDir) -> Result<Self, RuntimeError> {
-        let Setup { node: mut config, net, discovery, http, client } = setup;
-        let (completed, durable) = mpsc::unbounded_channel();
+    pub fn open(setup: RuntimeConfig, dir: DataDir) -> Result<Self, RuntimeError> {
+        let RuntimeConfig { node: mut config, net, discovery, http, client } = setup;
+        let (completed, completions) = mpsc::unbounded_channel();
         let complete = move |completion| {
             // The receiver is gone once the node has stopped.
             let _ = completed.send(completion);
         };
-        let (answers, engine_answers) = mpsc::unbounded_channel();
+        let (answers, engine_responses) = mpsc::unbounded_channel();
         ensure_temp_dir(dir.path());
         prepare_watchdog().map_err(RuntimeError::Thread)?;
         let engines = Engines::new(dir.path(), answers);
-        let (copied, copy_answers) = mpsc::unbounded_channel();
-        let copies = Copies::new(dir.path(), copied).map_err(RuntimeError::Thread)?;
+        let (copied, copy_responses) = mpsc::unbounded_channel();
+        let copies = Transfers::new(dir.path(), copied).map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
-        leave_room(&Files::new(dir.path()));
+        reserve_log_space(&CopyFiles::new(dir.path()));
         let (store, recovered) = dir.open(Options::default(), complete)?;
         let (read, entries) = mpsc::unbounded_channel();
         let entry_reader =
@@ -189,36 +189,36 @@ impl Runtime {
         let (events, network) = mpsc::channel(NETWORK_EVENTS_MAX);
         let transport = Transport::start(net, id, events)?;
         config.addresses = addresses(transport.advertised_addr(), (http, client));
-        config.found_where_heard = !transport.is_advertised_by_choice();
+        config.use_announce_source_ip = !transport.is_advertised_addr_configured();
         config.seed_sources = discovery.pending();
         let (seed_updates, seeds) = mpsc::channel(1);
         let resolver = tokio::spawn(discovery::poll(discovery, config.seeds.clone(), seed_updates));
         let clock = Clock(Instant::now());
         let node = new_node(config, recovered, clock.now())?;
         Ok(Self {
-            narrator: Narrator::new(id),
+            event_logger: EventLogger::new(id),
             node,
             clock,
             store,
-            durable,
+            completions,
             transport,
             listening: (http, client),
             network,
             seeds,
             resolver,
             engines,
-            engine_answers,
+            engine_responses,
             entry_reader,
             entries,
             copies,
-            copy_answers,
+            copy_responses,
             replies: BTreeMap::new(),
             sql_replies: BTreeMap::new(),
             unclaimed: Vec::new(),
-            commands: 0,
-            source: 0,
-            unstored: None,
-            counting: false,
+            last_command_id: 0,
+            last_source: 0,
+            submit_error: None,
+            traffic_requested: false,
         })
     }
 
@@ -253,41 +253,41 @@ impl Runtime {
     }
 
     /// Runs the node until it stops. Queued packets and log writes are flushed before this returns.
-    pub async fn run(mut self, inbox: &mut Inbox) -> Ended {
-        inbox.forget_layout();
-        let mut in_a_row = 0;
-        let mut lull = Lull::default();
+    pub async fn run(mut self, inbox: &mut Inbox) -> RunOutcome {
+        inbox.reset_layout();
+        let mut consecutive = 0;
+        let mut spin_wait = SpinWait::default();
         let reason = loop {
-            if let Some(reason) = self.drain(inbox) {
+            if let Some(reason) = self.drain_outputs(inbox) {
                 break reason;
             }
-            let input = if let Some(reason) = self.unstored.take() {
+            let input = if let Some(reason) = self.submit_error.take() {
                 Some(Input::StorageFailed { reason })
-            } else if std::mem::take(&mut self.counting) {
+            } else if std::mem::take(&mut self.traffic_requested) {
                 Some(Input::Traffic { traffic: self.transport.traffic() })
             } else if let Some(request) = self.unclaimed.pop() {
-                self.commands += 1;
-                Some(Input::Sql { id: CommandId(self.commands), request })
+                self.last_command_id += 1;
+                Some(Input::Sql { id: CommandId(self.last_command_id), request })
             } else {
-                if in_a_row == TURN_MAX {
-                    in_a_row = 0;
+                if consecutive == EVENTS_PER_YIELD {
+                    consecutive = 0;
                     tokio::task::yield_now().await;
                 }
-                in_a_row += 1;
-                let happened = match self.at_hand(inbox) {
-                    Some(happened) => happened,
+                consecutive += 1;
+                let event = match self.poll_sources(inbox) {
+                    Some(event) => event,
                     None => {
-                        in_a_row = 0;
+                        consecutive = 0;
                         let began = Instant::now();
-                        let happened = match self.linger(inbox, &lull, began).await {
-                            Some(happened) => happened,
+                        let event = match self.spin_for_event(inbox, &spin_wait, began).await {
+                            Some(event) => event,
                             None => self.wait(inbox).await,
                         };
-                        lull.ended(began.into_std());
-                        happened
+                        spin_wait.finish_wait(began.into_std());
+                        event
                     }
                 };
-                self.input(happened)
+                self.convert_event(event)
             };
             // Events that never reach the core, such as status requests, must not starve its
             // timers.
@@ -312,28 +312,28 @@ impl Runtime {
         if let StopReason::Dissolved { .. } = reason {
             // The data directory is about to be archived, so wait until its files are closed.
             let _ = files.await;
-        } else if tokio::time::timeout(FILES_MAX_WAIT, files).await.is_err() {
+        } else if tokio::time::timeout(FILE_SHUTDOWN_TIMEOUT, files).await.is_err() {
             warn!(
                 "shutdown timed out waiting for file operations on copies; they restart at the \
                  next start"
             );
         }
-        Ended { reason, name, dir: self.store.close() }
+        RunOutcome { reason, name, dir: self.store.close() }
     }
 
     /// Polls the event sources in round-robin order without waiting. The timer is not polled,
     /// because the core checks its deadlines on every input.
-    fn at_hand(&mut self, inbox: &mut Inbox) -> Option<Happened> {
+    fn poll_sources(&mut self, inbox: &mut Inbox) -> Option<RuntimeEvent> {
         for _ in 0..SOURCES {
-            self.source = (self.source + 1) % SOURCES;
-            let found = match self.source {
-                0 => self.network.try_recv().ok().map(Happened::Network),
-                1 => self.durable.try_recv().ok().map(Happened::Durable),
-                2 => self.engine_answers.try_recv().ok().map(Happened::Engine),
-                3 => self.entries.try_recv().ok().map(Happened::Entries),
-                4 => self.copy_answers.try_recv().ok().map(Happened::Copy),
-                5 => inbox.next_now().map(Happened::Ask),
-                _ => self.seeds.try_recv().ok().map(Happened::Seeds),
+            self.last_source = (self.last_source + 1) % SOURCES;
+            let found = match self.last_source {
+                0 => self.network.try_recv().ok().map(RuntimeEvent::Network),
+                1 => self.completions.try_recv().ok().map(RuntimeEvent::Persisted),
+                2 => self.engine_responses.try_recv().ok().map(RuntimeEvent::Engine),
+                3 => self.entries.try_recv().ok().map(RuntimeEvent::Entries),
+                4 => self.copy_responses.try_recv().ok().map(RuntimeEvent::Copy),
+                5 => inbox.try_next().map(RuntimeEvent::Request),
+                _ => self.seeds.try_recv().ok().map(RuntimeEvent::Seeds),
             };
             if found.is_some() {
                 return found;
@@ -344,18 +344,23 @@ impl Runtime {
 
     /// Spin-waits for an event if recent waits were short. Yields between polls, because the link
     /// and HTTP tasks run on this thread.
-    async fn linger(&mut self, inbox: &mut Inbox, lull: &Lull, began: Instant) -> Option<Happened> {
-        let patience = lull.patience()?;
+    async fn spin_for_event(
+        &mut self,
+        inbox: &mut Inbox,
+        spin_wait: &SpinWait,
+        began: Instant,
+    ) -> Option<RuntimeEvent> {
+        let spin_duration = spin_wait.spin_duration()?;
         let due = self.node.next_timeout();
         loop {
             tokio::task::yield_now().await;
-            if let Some(happened) = self.at_hand(inbox) {
-                return Some(happened);
+            if let Some(event) = self.poll_sources(inbox) {
+                return Some(event);
             }
             if due.is_some_and(|due| self.clock.now() >= due) {
-                return Some(Happened::Due);
+                return Some(RuntimeEvent::Timer);
             }
-            if began.elapsed() >= patience {
+            if began.elapsed() >= spin_duration {
                 return None;
             }
             std::thread::yield_now();
@@ -363,7 +368,7 @@ impl Runtime {
     }
 
     /// Waits for the next event or timer.
-    async fn wait(&mut self, inbox: &mut Inbox) -> Happened {
+    async fn wait(&mut self, inbox: &mut Inbox) -> RuntimeEvent {
         let due = self.node.next_timeout().map(|time| self.clock.instant(time));
         let timer = async {
             match due {
@@ -372,38 +377,40 @@ impl Runtime {
             }
         };
         tokio::select! {
-            () = timer => Happened::Due,
-            Some(event) = self.network.recv() => Happened::Network(event),
-            Some(completion) = self.durable.recv() => Happened::Durable(completion),
-            Some(answered) = self.engine_answers.recv() => Happened::Engine(answered),
-            Some(entries) = self.entries.recv() => Happened::Entries(entries),
-            Some(answered) = self.copy_answers.recv() => Happened::Copy(answered),
-            Some(ask) = inbox.next() => Happened::Ask(ask),
-            Some(update) = self.seeds.recv() => Happened::Seeds(update),
+            () = timer => RuntimeEvent::Timer,
+            Some(event) = self.network.recv() => RuntimeEvent::Network(event),
+            Some(completion) = self.completions.recv() => RuntimeEvent::Persisted(completion),
+            Some(response) = self.engine_responses.recv() => RuntimeEvent::Engine(response),
+            Some(entries) = self.entries.recv() => RuntimeEvent::Entries(entries),
+            Some(response) = self.copy_responses.recv() => RuntimeEvent::Copy(response),
+            Some(request) = inbox.next() => RuntimeEvent::Request(request),
+            Some(update) = self.seeds.recv() => RuntimeEvent::Seeds(update),
         }
     }
 
-    /// Converts an event to an input for the core, or handles it here and returns `None`.
-    fn input(&mut self, happened: Happened) -> Option<Input> {
+    /// Converts an event to an input for the core, or handles it here and returns `NotNeeded`.
+    fn convert_event(&mut self, happened: RuntimeEvent) -> Option<Input> {
         match happened {
-            Happened::Due => Some(Input::Timer),
-            Happened::Network(event) => self.network_input(event),
-            Happened::Durable(Completion { id, result }) => Some(match result {
+            RuntimeEvent::Timer => Some(Input::Timer),
+            RuntimeEvent::Network(event) => self.network_input(event),
+            RuntimeEvent::Persisted(Completion { id, result }) => Some(match result {
                 Ok(()) => Input::Persisted { id },
                 Err(error) => Input::StorageFailed { reason: error.to_string() },
             }),
-            Happened::Engine((log, epoch, answer)) => Some(Input::Engine { log, epoch, answer }),
-            Happened::Entries((log, id, result)) => Some(Input::LogRead { log, id, result }),
-            Happened::Copy((log, answer)) => Some(Input::Copy { log, answer }),
-            Happened::Ask(ask) => self.answer(ask),
-            Happened::Seeds(SeedUpdate { addrs, sources, join_targets }) => {
+            RuntimeEvent::Engine((log, epoch, answer)) => {
+                Some(Input::Engine { log, epoch, answer })
+            }
+            RuntimeEvent::Entries((log, id, result)) => Some(Input::LogRead { log, id, result }),
+            RuntimeEvent::Copy((log, answer)) => Some(Input::Copy { log, answer }),
+            RuntimeEvent::Request(request) => self.handle_request(request),
+            RuntimeEvent::Seeds(SeedUpdate { addrs, sources, join_targets }) => {
                 Some(Input::Seeds { addrs, sources, join_targets })
             }
         }
     }
 
     fn network_input(&self, event: NetEvent) -> Option<Input> {
-        if !self.transport.admits(&event) {
+        if !self.transport.is_current(&event) {
             return None;
         }
         Some(match event {
@@ -415,118 +422,122 @@ impl Runtime {
             NetEvent::PeerRefused { from } => Input::PeerRefused { from },
             NetEvent::Packet { link, bytes } => Input::Packet { link, bytes },
             NetEvent::Datagram { from, bytes } => Input::Datagram { from, bytes },
-            NetEvent::Moved => {
+            NetEvent::AddressChanged => {
                 let address = self.transport.advertised_addr();
                 info!(%address, "advertised address changed");
-                Input::Moved { addresses: addresses(address, self.listening) }
+                Input::AddressesChanged { addresses: addresses(address, self.listening) }
             }
-            NetEvent::Trouble(trouble) => {
-                match trouble {
-                    Trouble::MulticastWorks { .. } => info!("{trouble}"),
-                    _ => warn!("{trouble}"),
+            NetEvent::Notice(notice) => {
+                match notice {
+                    NetNotice::MulticastActive { .. } => info!("{notice}"),
+                    _ => warn!("{notice}"),
                 }
                 return None;
             }
         })
     }
 
-    fn answer(&mut self, ask: Ask) -> Option<Input> {
+    fn handle_request(&mut self, ask: NodeRequest) -> Option<Input> {
         match ask {
-            Ask::Status(answer) => {
+            NodeRequest::Status(answer) => {
                 // The caller may be gone.
                 let _ = answer.send(self.node.status(self.clock.now()));
                 None
             }
-            Ask::Readiness(traffic, database, answer) => {
+            NodeRequest::Readiness(traffic, database, answer) => {
                 let _ = answer.send(self.node.readiness(traffic, database.as_deref()));
                 None
             }
-            Ask::Advertise(ip, http, client) => {
+            NodeRequest::Advertise(ip, http, client) => {
                 let mut node = self.transport.advertised_addr();
                 node.set_ip(ip.unwrap_or(node.ip()));
                 self.listening = (http, client);
-                Some(Input::Moved { addresses: addresses(node, self.listening) })
+                Some(Input::AddressesChanged { addresses: addresses(node, self.listening) })
             }
-            Ask::Measures(answer) => {
-                let measures = self.node.measures(self.clock.now(), self.transport.traffic());
+            NodeRequest::Stats(answer) => {
+                let measures = self.node.stats(self.clock.now(), self.transport.traffic());
                 let _ = answer.send(measures);
                 None
             }
-            Ask::Command(command, answer) => Some(self.command(*command, answer)),
-            Ask::Snapshot { database, shard, answer } => {
-                match self.held(&database, &shard) {
+            NodeRequest::Command(command, answer) => Some(self.command(*command, answer)),
+            NodeRequest::Snapshot { database, shard, answer } => {
+                match self.backup_source(&database, &shard) {
                     Ok((log, live)) => self.copies.snapshot(log, live, answer),
-                    Err(why) => {
-                        let _ = answer.send(Err(why));
+                    Err(error) => {
+                        let _ = answer.send(Err(error));
                     }
                 }
                 None
             }
-            Ask::Upload { database, shard, answer } => {
+            NodeRequest::Upload { database, shard, answer } => {
                 match self.log_of(&database, &shard) {
                     Ok(log) => self.copies.upload(log, answer),
-                    Err(why) => {
-                        let _ = answer.send(Err(why));
+                    Err(error) => {
+                        let _ = answer.send(Err(error));
                     }
                 }
                 None
             }
-            Ask::Sql(request, answer) => {
-                self.commands += 1;
-                let id = CommandId(self.commands);
+            NodeRequest::Sql(request, answer) => {
+                self.last_command_id += 1;
+                let id = CommandId(self.last_command_id);
                 let begins = matches!(request.kind, SqlKind::Begin)
                     .then(|| (request.database.clone(), request.shard.clone()));
-                self.sql_replies.insert(id, Asked { answer, begins });
+                self.sql_replies.insert(id, PendingSql { answer, begins });
                 Some(Input::Sql { id, request: *request })
             }
         }
     }
 
-    fn log_of(&self, database: &str, shard: &str) -> Result<LogId, NoSnapshot> {
+    fn log_of(&self, database: &str, shard: &str) -> Result<LogId, SnapshotError> {
         let found = self
             .node
             .configuration()
-            .and_then(|held| held.shard(database, shard).map(|shard| shard.shard.log));
+            .and_then(|config| config.shard(database, shard).map(|shard| shard.shard.log));
         let Some(log) = found else {
             let (database, shard) = (database.to_owned(), shard.to_owned());
-            return Err(NoSnapshot::Unknown { database, shard });
+            return Err(SnapshotError::UnknownShard { database, shard });
         };
         Ok(log)
     }
 
     /// The local copy of a shard, if it can be backed up now.
-    fn held(&self, database: &str, shard: &str) -> Result<(LogId, Generation), NoSnapshot> {
+    fn backup_source(
+        &self,
+        database: &str,
+        shard: &str,
+    ) -> Result<(LogId, Generation), SnapshotError> {
         let log = self.log_of(database, shard)?;
-        let live = self.node.backup_source(log).ok_or(NoSnapshot::NotHere)?;
+        let live = self.node.backup_source(log).ok_or(SnapshotError::NoLocalCopy)?;
         Ok((log, live))
     }
 
     fn command(&mut self, command: Command, answer: oneshot::Sender<Reply>) -> Input {
-        self.commands += 1;
-        let id = CommandId(self.commands);
+        self.last_command_id += 1;
+        let id = CommandId(self.last_command_id);
         self.replies.insert(id, answer);
         Input::Command { id, command }
     }
 
     /// Executes all pending outputs in order. Returns the stop reason if the node has stopped.
-    fn drain(&mut self, inbox: &Inbox) -> Option<StopReason> {
+    fn drain_outputs(&mut self, inbox: &Inbox) -> Option<StopReason> {
         // Publish owner changes in one batch. A failover can change thousands of owners, and
         // subscribers process the whole layout on every update.
         let mut owners = Vec::new();
-        let ended = self.carry_out(inbox, &mut owners);
+        let ended = self.execute_outputs(inbox, &mut owners);
         if !owners.is_empty() {
             inbox.publish(|layout| layout.owners.extend(owners));
         }
         ended
     }
 
-    fn carry_out(&mut self, inbox: &Inbox, owners: &mut Vec<Owner>) -> Option<StopReason> {
+    fn execute_outputs(&mut self, inbox: &Inbox, owners: &mut Vec<Owner>) -> Option<StopReason> {
         while let Some(output) = self.node.poll_output() {
             match output {
                 Output::Persist { id, ops } => {
                     if let Err(error) = self.store.submit(id, &ops) {
                         // Report this as the next input, after all outputs are drained.
-                        self.unstored.get_or_insert(error.to_string());
+                        self.submit_error.get_or_insert(error.to_string());
                     }
                 }
                 Output::Datagram { bytes } => self.transport.multicast(&bytes),
@@ -538,40 +549,40 @@ impl Runtime {
                         let _ = answer.send(reply);
                     }
                 }
-                Output::SqlReply { id, reply, of } => {
-                    let Some(Asked { answer, begins }) = self.sql_replies.remove(&id) else {
+                Output::SqlReply { id, reply, shard: of } => {
+                    let Some(PendingSql { answer, begins }) = self.sql_replies.remove(&id) else {
                         continue;
                     };
-                    if let (Err(SqlAnswer { reply: Began { transaction }, .. }), Some(at)) =
-                        (answer.send(SqlAnswer { reply, of }), begins)
+                    if let (Err(SqlResponse { reply: Began { transaction }, .. }), Some(at)) =
+                        (answer.send(SqlResponse { reply, shard: of }), begins)
                     {
                         let (database, shard) = at;
                         self.unclaimed.push(SqlRequest::abandon(
                             transaction,
                             database,
                             shard,
-                            UNDONE_WITHIN,
+                            ROLLBACK_TIMEOUT,
                         ));
                     }
                 }
                 Output::Engine { log, call } => self.engines.call(log, call),
-                Output::ReadLog { log, read } => self.entry_reader.ask(log, read),
+                Output::ReadLog { log, read } => self.entry_reader.request_read(log, read),
                 Output::Copy { log, call } => self.copies.call(log, call),
                 Output::CloseEngine { log } => {
                     if let Some(threads) = self.engines.close(log) {
-                        self.copies.after(log, threads);
+                        self.copies.wait_for_threads(log, threads);
                     }
                 }
-                Output::CountTraffic => self.counting = true,
-                Output::Event(event) => self.report(event, inbox, owners),
+                Output::CountTraffic => self.traffic_requested = true,
+                Output::Event(event) => self.handle_core_event(event, inbox, owners),
                 Output::Stop(reason) => return Some(reason),
             }
         }
         None
     }
 
-    fn report(&mut self, event: Event, inbox: &Inbox, owners: &mut Vec<Owner>) {
-        self.narrator.tell(&event);
+    fn handle_core_event(&mut self, event: Event, inbox: &Inbox, owners: &mut Vec<Owner>) {
+        self.event_logger.log(&event);
         match event {
             Event::Configuration(configuration) => inbox.publish(|layout| {
                 layout.owners.extend(owners.drain(..));
@@ -597,11 +608,11 @@ type Owner = (LogId, (NodeId, Term));
 /// Builds the advertised addresses. `listening` holds the HTTP and native client addresses.
 fn addresses(node: SocketAddr, listening: (Option<SocketAddr>, Option<SocketAddr>)) -> Addresses {
     let (http, client) = listening;
-    let reached = |at: SocketAddr| match at.ip().is_unspecified() {
+    let advertised = |at: SocketAddr| match at.ip().is_unspecified() {
         true => SocketAddr::new(node.ip(), at.port()),
         false => at,
     };
-    Addresses { node, client: client.map(reached), http: http.map(reached) }
+    Addresses { node, client: client.map(advertised), http: http.map(advertised) }
 }
 
 fn new_node(config: NodeConfig, recovered: Recovered, now: Time) -> Result<Node, RuntimeError> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::copies::CopyReport;
 use quorate_core::engine::Fault;
-use quorate_core::measures::Measures;
+use quorate_core::measures::NodeStats;
 use quorate_core::node::{LocalPeers, NotReady, ReadyFor, SqlRequest};
 use quorate_core::shard::{Reply as SqlReply, ShardId};
 use quorate_core::{Command, LogId, NodeId, Reply, Status, StopReason, Term};
@@ -20,7 +20,7 @@ use super::snapshot::Snapshot;
 use crate::copies::UploadFile;
 
 /// Capacity of the request channel. Further callers wait.
-const ASKS_MAX: usize = 64;
+const QUEUED_REQUESTS_MAX: usize = 64;
 /// A subscriber that lags by more than this many layout changes skips to the latest.
 const CHANGES_MAX: usize = 64;
 
@@ -48,39 +48,39 @@ pub struct Stopped;
 
 /// The response to an SQL request.
 #[derive(Clone, PartialEq, Debug)]
-pub struct SqlAnswer {
+pub struct SqlResponse {
     /// The outcome of the request.
     pub reply: SqlReply,
-    /// The shard that handled the request. `None` if it reached no shard, or if the node has since
+    /// The shard that handled the request. `NotNeeded` if it reached no shard, or if the node has since
     /// joined another cluster.
-    pub of: Option<ShardId>,
+    pub shard: Option<ShardId>,
 }
 
-pub(super) enum Ask {
+pub(super) enum NodeRequest {
     Advertise(Option<IpAddr>, Option<SocketAddr>, Option<SocketAddr>),
     Status(oneshot::Sender<Status>),
     Readiness(ReadyFor, Option<String>, oneshot::Sender<Result<(), NotReady>>),
-    Measures(oneshot::Sender<Measures>),
+    Stats(oneshot::Sender<NodeStats>),
     Command(Box<Command>, oneshot::Sender<Reply>),
-    Sql(Box<SqlRequest>, oneshot::Sender<SqlAnswer>),
-    Snapshot { database: String, shard: String, answer: oneshot::Sender<SnapshotBegun> },
-    Upload { database: String, shard: String, answer: oneshot::Sender<UploadBegun> },
+    Sql(Box<SqlRequest>, oneshot::Sender<SqlResponse>),
+    Snapshot { database: String, shard: String, answer: oneshot::Sender<SnapshotResult> },
+    Upload { database: String, shard: String, answer: oneshot::Sender<UploadResult> },
 }
 
 /// The response to a snapshot request.
-pub(super) type SnapshotBegun = Result<Snapshot, NoSnapshot>;
+pub(super) type SnapshotResult = Result<Snapshot, SnapshotError>;
 
 /// The response to an upload request: an empty file to write the database to.
-pub(super) type UploadBegun = Result<UploadFile, NoSnapshot>;
+pub(super) type UploadResult = Result<UploadFile, SnapshotError>;
 
 /// An error while starting a snapshot or an upload.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-pub enum NoSnapshot {
+pub enum SnapshotError {
     /// The shard does not exist.
     #[error(
         "no shard '{shard}' in database '{database}'; list the databases with `quorate db list`"
     )]
-    Unknown {
+    UnknownShard {
         /// The requested database name.
         database: String,
         /// The requested shard name.
@@ -88,7 +88,7 @@ pub enum NoSnapshot {
     },
     /// This node has no usable copy of the shard at the moment.
     #[error("this node has no usable copy of the shard; try another server")]
-    NotHere,
+    NoLocalCopy,
     /// The file could not be created.
     #[error("cannot create the file: {0}")]
     Failed(Fault),
@@ -98,7 +98,7 @@ pub enum NoSnapshot {
 /// node gets a new identity.
 #[derive(Clone, Debug)]
 pub struct Handle {
-    asks: mpsc::Sender<Ask>,
+    requests: mpsc::Sender<NodeRequest>,
     layout: watch::Receiver<Layout>,
     changes: broadcast::Sender<Layout>,
     stopped: watch::Receiver<Option<StopReason>>,
@@ -108,7 +108,7 @@ pub struct Handle {
 /// identity.
 #[derive(Debug)]
 pub struct Inbox {
-    asks: mpsc::Receiver<Ask>,
+    requests: mpsc::Receiver<NodeRequest>,
     layout: watch::Sender<Layout>,
     changes: broadcast::Sender<Layout>,
     stopped: watch::Sender<Option<StopReason>>,
@@ -117,31 +117,35 @@ pub struct Inbox {
 /// Creates a connected handle and inbox.
 #[must_use]
 pub fn channel() -> (Handle, Inbox) {
-    let (asks, asks_in) = mpsc::channel(ASKS_MAX);
+    let (requests, requests_in) = mpsc::channel(QUEUED_REQUESTS_MAX);
     let (layout, layout_in) = watch::channel(Layout::default());
     let (changes, _) = broadcast::channel(CHANGES_MAX);
     let (stopped, stopped_in) = watch::channel(None);
-    let handle = Handle { asks, layout: layout_in, changes: changes.clone(), stopped: stopped_in };
-    (handle, Inbox { asks: asks_in, layout, changes, stopped })
+    let handle =
+        Handle { requests, layout: layout_in, changes: changes.clone(), stopped: stopped_in };
+    (handle, Inbox { requests: requests_in, layout, changes, stopped })
 }
 
 impl Handle {
     /// Replaces the advertised addresses: the node's IP if given, and `http` and `client` as in
-    /// [`super::Setup`]. Does nothing if the node has stopped.
+    /// [`super::RuntimeConfig`]. Does nothing if the node has stopped.
     pub async fn advertise(
         &self,
         node: Option<IpAddr>,
         http: Option<SocketAddr>,
         client: Option<SocketAddr>,
     ) {
-        let _ = self.asks.send(Ask::Advertise(node, http, client)).await;
+        let _ = self.requests.send(NodeRequest::Advertise(node, http, client)).await;
     }
 
     /// Sends a request to the node and waits for the reply.
-    async fn request<T>(&self, ask: impl FnOnce(oneshot::Sender<T>) -> Ask) -> Result<T, Stopped> {
-        let (answer, answered) = oneshot::channel();
-        self.asks.send(ask(answer)).await.map_err(|_| Stopped)?;
-        answered.await.map_err(|_| Stopped)
+    async fn request<T>(
+        &self,
+        node_request: impl FnOnce(oneshot::Sender<T>) -> NodeRequest,
+    ) -> Result<T, Stopped> {
+        let (answer, response) = oneshot::channel();
+        self.requests.send(node_request(answer)).await.map_err(|_| Stopped)?;
+        response.await.map_err(|_| Stopped)
     }
 
     /// Returns the node's current status.
@@ -149,7 +153,7 @@ impl Handle {
     /// # Errors
     /// [`Stopped`] if the node has stopped.
     pub async fn status(&self) -> Result<Status, Stopped> {
-        self.request(Ask::Status).await
+        self.request(NodeRequest::Status).await
     }
 
     /// Whether the node can serve `traffic`, in general or for one database.
@@ -161,15 +165,15 @@ impl Handle {
         traffic: ReadyFor,
         database: Option<String>,
     ) -> Result<Result<(), NotReady>, Stopped> {
-        self.request(|answer| Ask::Readiness(traffic, database, answer)).await
+        self.request(|answer| NodeRequest::Readiness(traffic, database, answer)).await
     }
 
     /// Returns this node's statistics.
     ///
     /// # Errors
     /// [`Stopped`] if the node has stopped.
-    pub async fn measures(&self) -> Result<Measures, Stopped> {
-        self.request(Ask::Measures).await
+    pub async fn stats(&self) -> Result<NodeStats, Stopped> {
+        self.request(NodeRequest::Stats).await
     }
 
     /// Runs an SQL request, locally or by forwarding it to another node, and waits for the
@@ -177,8 +181,8 @@ impl Handle {
     ///
     /// # Errors
     /// [`Stopped`] if the node stopped before it responded. A write may have been applied.
-    pub async fn sql(&self, request: SqlRequest) -> Result<SqlAnswer, Stopped> {
-        self.request(|answer| Ask::Sql(Box::new(request), answer)).await
+    pub async fn sql(&self, request: SqlRequest) -> Result<SqlResponse, Stopped> {
+        self.request(|answer| NodeRequest::Sql(Box::new(request), answer)).await
     }
 
     /// Takes a snapshot of this node's copy of a shard, without blocking writes.
@@ -189,9 +193,9 @@ impl Handle {
         &self,
         database: &str,
         shard: &str,
-    ) -> Result<Result<Snapshot, NoSnapshot>, Stopped> {
+    ) -> Result<Result<Snapshot, SnapshotError>, Stopped> {
         let (database, shard) = (database.to_owned(), shard.to_owned());
-        self.request(|answer| Ask::Snapshot { database, shard, answer }).await
+        self.request(|answer| NodeRequest::Snapshot { database, shard, answer }).await
     }
 
     /// Creates a file into which to upload a database for [`SqlKind::Restore`]. The node need not
@@ -205,9 +209,9 @@ impl Handle {
         &self,
         database: &str,
         shard: &str,
-    ) -> Result<Result<UploadFile, NoSnapshot>, Stopped> {
+    ) -> Result<Result<UploadFile, SnapshotError>, Stopped> {
         let (database, shard) = (database.to_owned(), shard.to_owned());
-        self.request(|answer| Ask::Upload { database, shard, answer }).await
+        self.request(|answer| NodeRequest::Upload { database, shard, answer }).await
     }
 
     /// Runs `command` and waits for its reply. After [`Command::Stop`] the node may exit without
@@ -216,7 +220,7 @@ impl Handle {
     /// # Errors
     /// [`Stopped`] if the node stopped before it replied.
     pub async fn command(&self, command: Command) -> Result<Reply, Stopped> {
-        self.request(|answer| Ask::Command(Box::new(command), answer)).await
+        self.request(|answer| NodeRequest::Command(Box::new(command), answer)).await
     }
 
     /// Returns the current layout.
@@ -248,23 +252,23 @@ impl Handle {
         self.changes.subscribe()
     }
 
-    /// Calls `told` with the current layout and then with each change, until the node stops. If the
+    /// Calls `on_change` with the current layout and then with each change, until the node stops. If the
     /// callback lags, it skips to the latest layout.
-    pub async fn follow(self, mut told: impl FnMut(&Layout)) {
+    pub async fn follow_layout(self, mut on_change: impl FnMut(&Layout)) {
         // Subscribe before reading the current layout, so that no change is missed.
         let mut changes = self.changes();
-        told(&self.layout());
+        on_change(&self.layout());
         loop {
             let change = tokio::select! {
                 change = changes.recv() => change,
                 _ = self.stopped() => return,
             };
             match change {
-                Ok(layout) => told(&layout),
+                Ok(layout) => on_change(&layout),
                 Err(RecvError::Lagged(_)) => {
                     // Discard the queued changes, which are older than the current layout.
                     changes = changes.resubscribe();
-                    told(&self.layout());
+                    on_change(&self.layout());
                 }
                 Err(RecvError::Closed) => return,
             }
@@ -290,13 +294,13 @@ impl Inbox {
         self.stopped.send_replace(Some(reason));
     }
 
-    pub(super) async fn next(&mut self) -> Option<Ask> {
-        self.asks.recv().await
+    pub(super) async fn next(&mut self) -> Option<NodeRequest> {
+        self.requests.recv().await
     }
 
     /// Returns the next request without waiting.
-    pub(super) fn next_now(&mut self) -> Option<Ask> {
-        self.asks.try_recv().ok()
+    pub(super) fn try_next(&mut self) -> Option<NodeRequest> {
+        self.requests.try_recv().ok()
     }
 
     /// Modifies the layout and notifies the subscribers.
@@ -306,7 +310,7 @@ impl Inbox {
         let _ = self.changes.send(self.layout.borrow().clone());
     }
 
-    pub(super) fn forget_layout(&self) {
+    pub(super) fn reset_layout(&self) {
         self.layout.send_replace(Layout::default());
     }
 }

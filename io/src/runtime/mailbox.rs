@@ -7,41 +7,41 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::lull::Lull;
+use crate::lull::SpinWait;
 
 struct Queue<T> {
-    waiting: VecDeque<T>,
+    items: VecDeque<T>,
     /// Whether the receiver is blocked on the condition variable.
-    asleep: bool,
+    receiver_parked: bool,
     /// Whether the sender or the receiver has been dropped.
     closed: bool,
 }
 
 struct Shared<T> {
     queue: Mutex<Queue<T>>,
-    bell: Condvar,
+    not_empty: Condvar,
 }
 
-/// The sending end. After it is dropped, the receiver drains the queue and then gets `None`.
+/// The sending end. After it is dropped, the receiver drains the queue and then gets `NotNeeded`.
 pub(super) struct Sender<T>(Arc<Shared<T>>);
 
 /// The receiving end.
 pub(super) struct Receiver<T> {
     shared: Arc<Shared<T>>,
-    lull: Lull,
+    spin_wait: SpinWait,
 }
 
 /// An additional, non-blocking consumer of the queue.
 pub(super) struct Helper<T>(Arc<Shared<T>>);
 
 /// No item arrived before the timeout.
-struct NothingCame;
+struct RecvTimeout;
 
 /// Creates an unbounded mailbox. The sender is responsible for limiting its size.
 pub(super) fn mailbox<T>() -> (Sender<T>, Receiver<T>) {
-    let queue = Queue { waiting: VecDeque::new(), asleep: false, closed: false };
-    let shared = Arc::new(Shared { queue: Mutex::new(queue), bell: Condvar::new() });
-    (Sender(Arc::clone(&shared)), Receiver { shared, lull: Lull::default() })
+    let queue = Queue { items: VecDeque::new(), receiver_parked: false, closed: false };
+    let shared = Arc::new(Shared { queue: Mutex::new(queue), not_empty: Condvar::new() });
+    (Sender(Arc::clone(&shared)), Receiver { shared, spin_wait: SpinWait::default() })
 }
 
 impl<T> Shared<T> {
@@ -49,13 +49,13 @@ impl<T> Shared<T> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Queue<T>)) {
+    fn update(&self, change: impl FnOnce(&mut Queue<T>)) {
         let mut queue = self.lock();
         change(&mut queue);
-        let asleep = queue.asleep;
+        let receiver_parked = queue.receiver_parked;
         drop(queue);
-        if asleep {
-            self.bell.notify_one();
+        if receiver_parked {
+            self.not_empty.notify_one();
         }
     }
 }
@@ -63,9 +63,9 @@ impl<T> Shared<T> {
 impl<T> Sender<T> {
     /// Enqueues an item, or drops it if the receiver is gone.
     pub(super) fn send(&self, item: T) {
-        self.0.change(|queue| {
+        self.0.update(|queue| {
             if !queue.closed {
-                queue.waiting.push_back(item);
+                queue.items.push_back(item);
             }
         });
     }
@@ -77,54 +77,58 @@ impl<T> Sender<T> {
 }
 
 impl<T> Helper<T> {
-    /// Takes the first item if it satisfies `fits`. Never blocks.
-    pub(super) fn take_if(&self, fits: impl FnOnce(&T) -> bool) -> Option<T> {
+    /// Takes the first item if it satisfies `predicate`. Never blocks.
+    pub(super) fn take_if(&self, predicate: impl FnOnce(&T) -> bool) -> Option<T> {
         let mut queue = self.0.lock();
-        if queue.waiting.front().is_some_and(fits) { queue.waiting.pop_front() } else { None }
+        if queue.items.front().is_some_and(predicate) { queue.items.pop_front() } else { None }
     }
 }
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        self.0.change(|queue| queue.closed = true);
+        self.0.update(|queue| queue.closed = true);
     }
 }
 
 impl<T> Receiver<T> {
-    /// Waits for the next item, or returns `None` once the mailbox is closed and empty. Calls
-    /// `rest` once if nothing arrives within `patience`, and then keeps waiting.
-    pub(super) fn receive_or(&mut self, patience: Duration, rest: impl FnOnce()) -> Option<T> {
+    /// Waits for the next item, or returns `NotNeeded` once the mailbox is closed and empty. Calls
+    /// `on_idle` once if nothing arrives within `idle_timeout`, and then keeps waiting.
+    pub(super) fn recv_or_idle(
+        &mut self,
+        idle_timeout: Duration,
+        on_idle: impl FnOnce(),
+    ) -> Option<T> {
         let began = Instant::now();
-        let at_once = self.lull.look(began, || {
+        let spun = self.spin_wait.spin(began, || {
             let mut queue = self.shared.lock();
-            let next = queue.waiting.pop_front();
+            let next = queue.items.pop_front();
             (next.is_some() || queue.closed).then_some(next)
         });
-        let next = at_once.unwrap_or_else(|| self.sleep(patience, rest));
-        self.lull.ended(began);
+        let next = spun.unwrap_or_else(|| self.park(idle_timeout, on_idle));
+        self.spin_wait.finish_wait(began);
         next
     }
 
-    fn sleep(&self, patience: Duration, rest: impl FnOnce()) -> Option<T> {
-        let mut rest = Some(rest);
+    fn park(&self, idle_timeout: Duration, on_idle: impl FnOnce()) -> Option<T> {
+        let mut on_idle = Some(on_idle);
         loop {
-            let at_most = if rest.is_some() { patience } else { Duration::MAX };
-            match (self.sleep_for(at_most), rest.take()) {
+            let timeout = if on_idle.is_some() { idle_timeout } else { Duration::MAX };
+            match (self.park_timeout(timeout), on_idle.take()) {
                 (Ok(next), _) => return next,
-                (Err(NothingCame), Some(rest)) => rest(),
-                (Err(NothingCame), None) => {}
+                (Err(RecvTimeout), Some(on_idle)) => on_idle(),
+                (Err(RecvTimeout), None) => {}
             }
         }
     }
 
-    fn sleep_for(&self, at_most: Duration) -> Result<Option<T>, NothingCame> {
-        let idle = |queue: &mut Queue<T>| queue.waiting.is_empty() && !queue.closed;
+    fn park_timeout(&self, timeout: Duration) -> Result<Option<T>, RecvTimeout> {
+        let idle = |queue: &mut Queue<T>| queue.items.is_empty() && !queue.closed;
         let mut queue = self.shared.lock();
-        queue.asleep = idle(&mut queue);
-        let slept = self.shared.bell.wait_timeout_while(queue, at_most, idle);
+        queue.receiver_parked = idle(&mut queue);
+        let slept = self.shared.not_empty.wait_timeout_while(queue, timeout, idle);
         let (mut queue, waited) = slept.unwrap_or_else(PoisonError::into_inner);
-        queue.asleep = false;
-        if waited.timed_out() { Err(NothingCame) } else { Ok(queue.waiting.pop_front()) }
+        queue.receiver_parked = false;
+        if waited.timed_out() { Err(RecvTimeout) } else { Ok(queue.items.pop_front()) }
     }
 }
 
@@ -132,9 +136,9 @@ impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         let mut queue = self.shared.lock();
         queue.closed = true;
-        let waiting = std::mem::take(&mut queue.waiting);
+        let items = std::mem::take(&mut queue.items);
         drop(queue);
-        drop(waiting);
+        drop(items);
     }
 }
 
@@ -146,7 +150,7 @@ mod tests {
     use super::*;
 
     fn next<T>(receiver: &mut Receiver<T>) -> Option<T> {
-        receiver.receive_or(Duration::MAX, || ())
+        receiver.recv_or_idle(Duration::MAX, || ())
     }
 
     #[test]
@@ -196,11 +200,14 @@ mod tests {
     fn idle_callback_runs_once_and_waiting_continues() {
         let (sender, mut receiver) = mailbox();
         sender.send(1);
-        let patience = Duration::from_millis(1);
-        assert_eq!(receiver.receive_or(patience, || unreachable!("an item is queued")), Some(1));
+        let idle_timeout = Duration::from_millis(1);
+        assert_eq!(
+            receiver.recv_or_idle(idle_timeout, || unreachable!("an item is queued")),
+            Some(1)
+        );
         let thread = thread::spawn(move || {
-            let mut rests = 0;
-            (receiver.receive_or(patience, || rests += 1), rests)
+            let mut idle_calls = 0;
+            (receiver.recv_or_idle(idle_timeout, || idle_calls += 1), idle_calls)
         });
         thread::sleep(Duration::from_millis(20));
         sender.send(2);

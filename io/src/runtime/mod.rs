@@ -23,8 +23,8 @@ mod readers;
 mod refusals;
 mod snapshot;
 
-pub use driver::{Ended, Runtime, RuntimeError, Setup};
-pub use handle::{Handle, Inbox, Layout, NoSnapshot, SqlAnswer, Stopped, channel};
+pub use driver::{RunOutcome, Runtime, RuntimeConfig, RuntimeError};
+pub use handle::{Handle, Inbox, Layout, SnapshotError, SqlResponse, Stopped, channel};
 pub use snapshot::Snapshot;
 
 #[cfg(test)]

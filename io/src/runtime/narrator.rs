@@ -8,56 +8,56 @@ use quorate_core::{ConfigVersion, Event, LogId, NoQuorum, NodeId, State};
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
-use super::refusals::Refusals;
+use super::refusals::LogThrottle;
 
 /// Logs core events. Keeps the previous cluster configuration to log what changed and to map node
 /// ids to names.
 #[derive(Debug)]
-pub(super) struct Narrator {
+pub(super) struct EventLogger {
     me: NodeId,
-    held: Option<Arc<Configuration>>,
+    last_config: Option<Arc<Configuration>>,
     state: Option<State>,
-    refused: Refusals,
+    auth_failure: LogThrottle,
 }
 
-impl Narrator {
+impl EventLogger {
     pub(super) fn new(me: NodeId) -> Self {
-        Self { me, held: None, state: None, refused: Refusals::default() }
+        Self { me, last_config: None, state: None, auth_failure: LogThrottle::default() }
     }
 
     /// Logs one event.
-    pub(super) fn tell(&mut self, event: &Event) {
+    pub(super) fn log(&mut self, event: &Event) {
         match event {
-            Event::Configuration(configuration) => self.configuration(configuration),
-            Event::State(state) => self.life(*state),
-            Event::Coordinator { node, term } => self.coordinator(*node, term.0),
-            Event::Refused { peer } => self.refused(*peer),
+            Event::Configuration(configuration) => self.log_configuration(configuration),
+            Event::State(state) => self.log_state(*state),
+            Event::Coordinator { node, term } => self.log_coordinator(*node, term.0),
+            Event::Refused { peer } => self.auth_failure(*peer),
             Event::PeerNotAdmitted { peer } => {
-                if self.refused.due(peer.ip(), Instant::now()).is_some() {
+                if self.auth_failure.should_log(peer.ip(), Instant::now()).is_some() {
                     warn!(%peer, reason = %Rejection::DefaultPassword, "node not admitted");
                 }
             }
             Event::JoinRefused(rejection) => {
                 warn!(reason = %rejection, "join request rejected; retrying");
             }
-            Event::NoQuorum(no_quorum) => no_quorum_lost(no_quorum),
+            Event::NoQuorum(no_quorum) => log_no_quorum(no_quorum),
             Event::QuorumRestored => info!("quorum restored"),
-            Event::Split { other, clash } => error!(
-                %other, reason = clash.as_ref().map(ToString::to_string),
+            Event::Split { other, conflict } => error!(
+                %other, reason = conflict.as_ref().map(ToString::to_string),
                 "SPLIT: another cluster of this group also holds databases, and both keep \
                  serving; to merge this cluster into the other and archive its conflicting \
                  databases, run `quorate merge --into {}` on one of this cluster's masters",
                 other.short()
             ),
-            Event::Bringing { into } => warn!(
+            Event::ImportStarted { into } => warn!(
                 %into,
                 "merging this single-server cluster into another; writes are paused until its \
                  databases are imported"
             ),
-            Event::Brought { database, shard } => info!(
+            Event::ShardImported { database, shard } => info!(
                 %database, %shard, "shard imported"
             ),
-            Event::NotBrought { database, shard, reason } => error!(
+            Event::ImportFailed { database, shard, reason } => error!(
                 %database, %shard, %reason,
                 "shard import failed; retrying. Do not remove backup/clusters, which holds the \
                  only copy"
@@ -73,19 +73,19 @@ impl Narrator {
             Event::Owner { log, node, term } => {
                 debug!(log = log.0, owner = self.name(*node), term = term.0, "shard owner changed")
             }
-            Event::CopyBegan { database, shard, donor, why } => info!(
+            Event::TransferStarted { database, shard, donor, reason: why } => info!(
                 %database, %shard, donor = self.name(*donor), reason = %why,
                 "snapshot transfer started"
             ),
-            Event::CopyDone { database, shard, donor, bytes, kept, ms } => info!(
-                %database, %shard, donor = self.name(*donor), bytes, reused_bytes = kept, ms,
+            Event::TransferCompleted { database, shard, donor, bytes, resumed_bytes, ms } => info!(
+                %database, %shard, donor = self.name(*donor), bytes, reused_bytes = resumed_bytes, ms,
                 "snapshot transfer completed"
             ),
-            Event::CopyFailed { database, shard, donor: Some(donor), reason } => warn!(
+            Event::TransferFailed { database, shard, donor: Some(donor), reason } => warn!(
                 %database, %shard, donor = self.name(*donor), %reason,
                 "snapshot transfer failed; resuming from another donor"
             ),
-            Event::CopyFailed { database, shard, donor: None, reason } => warn!(
+            Event::TransferFailed { database, shard, donor: None, reason } => warn!(
                 %database, %shard, %reason,
                 "cannot write the received snapshot; retrying. Check the data directory's disk"
             ),
@@ -113,8 +113,8 @@ impl Narrator {
         }
     }
 
-    fn refused(&mut self, peer: SocketAddr) {
-        if let Some(not_logged) = self.refused.due(peer.ip(), Instant::now()) {
+    fn auth_failure(&mut self, peer: SocketAddr) {
+        if let Some(not_logged) = self.auth_failure.should_log(peer.ip(), Instant::now()) {
             warn!(
                 %peer,
                 not_logged,
@@ -124,7 +124,7 @@ impl Narrator {
         }
     }
 
-    fn life(&mut self, state: State) {
+    fn log_state(&mut self, state: State) {
         if self.state.replace(state) == Some(state) {
             return;
         }
@@ -139,7 +139,7 @@ impl Narrator {
         }
     }
 
-    fn coordinator(&self, node: Option<NodeId>, term: u64) {
+    fn log_coordinator(&self, node: Option<NodeId>, term: u64) {
         match node {
             Some(node) if node == self.me => info!(term, "this node is the coordinator"),
             Some(node) => info!(term, coordinator = self.name(node), "coordinator elected"),
@@ -147,8 +147,8 @@ impl Narrator {
         }
     }
 
-    fn configuration(&mut self, new: &Arc<Configuration>) {
-        let old = self.held.replace(Arc::clone(new));
+    fn log_configuration(&mut self, new: &Arc<Configuration>) {
+        let old = self.last_config.replace(Arc::clone(new));
         // The first configuration after a start or join is logged as one line. Later changes get
         // one line each.
         let Some(old) = old.filter(|old| old.cluster == new.cluster) else {
@@ -160,12 +160,12 @@ impl Narrator {
         let version = new.version;
         for (id, server) in &new.servers {
             match old.servers.get(id) {
-                None => joined(version, *id, server, &old),
-                Some(before) => changed(version, before, server),
+                None => log_server_joined(version, *id, server, &old),
+                Some(before) => log_server_changes(version, before, server),
             }
         }
         for (id, server) in old.servers.iter().filter(|(id, _)| !new.servers.contains_key(*id)) {
-            let renewed = new.servers.values().any(|s| s.replaces == Some(*id));
+            let replaced = new.servers.values().any(|s| s.replaces == Some(*id));
             if *id == self.me && self.state == Some(State::Leaving) {
                 info!(
                     version = version.0,
@@ -173,19 +173,19 @@ impl Narrator {
                 );
             } else if *id == self.me {
                 warn!(version = version.0, "this node was removed from the cluster");
-            } else if !renewed {
+            } else if !replaced {
                 warn!(version = version.0, server = server.name, %id, "server removed");
             }
         }
-        databases_and_clusters(&old, new);
+        log_databases_and_merges(&old, new);
     }
 
     fn name(&self, node: NodeId) -> String {
-        self.held.as_ref().map_or_else(|| node.short(), |c| c.name_of(node))
+        self.last_config.as_ref().map_or_else(|| node.short(), |c| c.name_of(node))
     }
 }
 
-fn no_quorum_lost(no_quorum: &NoQuorum) {
+fn log_no_quorum(no_quorum: &NoQuorum) {
     if no_quorum.missing.is_empty() {
         debug!(voters = no_quorum.voters, "election in progress");
         return;
@@ -199,7 +199,7 @@ fn no_quorum_lost(no_quorum: &NoQuorum) {
     );
 }
 
-fn joined(version: ConfigVersion, id: NodeId, server: &Server, old: &Configuration) {
+fn log_server_joined(version: ConfigVersion, id: NodeId, server: &Server, old: &Configuration) {
     let (name, at) = (&server.name, server.addresses.node);
     let (role, registration) = (server.role, server.registration);
     if let Some(before) = server.replaces.filter(|before| old.servers.contains_key(before)) {
@@ -209,7 +209,7 @@ fn joined(version: ConfigVersion, id: NodeId, server: &Server, old: &Configurati
     info!(version = version.0, server = name, %id, addr = %at, ?role, ?registration, "server joined");
 }
 
-fn changed(version: ConfigVersion, before: &Server, now: &Server) {
+fn log_server_changes(version: ConfigVersion, before: &Server, now: &Server) {
     let (version, server) = (version.0, &now.name);
     match (before.status, now.status) {
         (ServerStatus::Online, ServerStatus::Away) => {
@@ -234,7 +234,7 @@ fn changed(version: ConfigVersion, before: &Server, now: &Server) {
     }
 }
 
-fn databases_and_clusters(old: &Configuration, new: &Configuration) {
+fn log_databases_and_merges(old: &Configuration, new: &Configuration) {
     let version = new.version.0;
     for name in new.databases.keys().filter(|name| !old.databases.contains_key(*name)) {
         info!(version, database = name, "database created");

@@ -15,27 +15,27 @@ use quorate_core::LogId;
 use quorate_core::engine::{
     Fault, Outcome, Position, Reader as _, SqlError, SqlErrorKind, SqlLimits, Transaction,
 };
-use quorate_core::shard::{Answer, RequestId};
+use quorate_core::shard::{EngineResponse, RequestId};
 use quorate_core::snapshot_read::SnapshotKey;
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
 
-use super::engines::{Answered, IDLE};
+use super::engines::{IDLE_TIMEOUT, TaggedResponse};
 use super::mailbox::{Helper, Receiver, Sender, mailbox};
-use crate::engine::{SqliteReader, empty_wal, look_through, without_panic};
+use crate::engine::{SqliteReader, check_copy_integrity, panic_to_fault, truncate_wal};
 
 /// Maximum number of concurrent queries on one copy.
-const AT_ONCE_MAX: usize = 4;
+const CONCURRENT_QUERIES_MAX: usize = 4;
 /// A helper takes a query that has waited this long. This is also its polling interval.
-const WAITED: Duration = Duration::from_millis(5);
+const HELPER_DELAY: Duration = Duration::from_millis(5);
 /// A helper exits after this many consecutive polls without work.
-const LOOKS: u32 = 60;
+const HELPER_IDLE_POLLS: u32 = 60;
 /// Backoff after a failed attempt to truncate the WAL.
-const AGAIN: Duration = Duration::from_secs(60);
+const TRUNCATE_BACKOFF: Duration = Duration::from_secs(60);
 /// Time limit of the integrity check that runs when a query reports corruption.
-const LOOKS_THROUGH_MS: u64 = 60_000;
+const INTEGRITY_CHECK_TIMEOUT_MS: u64 = 60_000;
 /// How long WAL truncation waits for running queries. This exceeds the time limit of a query.
-const LONGEST: Duration = Duration::from_secs(11);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(11);
 
 /// A queued query.
 pub(super) struct Query {
@@ -45,15 +45,15 @@ pub(super) struct Query {
     pub(super) path: PathBuf,
     pub(super) id: RequestId,
     pub(super) transaction: Transaction,
-    /// The snapshot to read from; `None` for the current state.
+    /// The snapshot to read from; `NotNeeded` for the current state.
     pub(super) snapshot: Option<SnapshotSlot>,
 }
 
 /// The connection that holds a snapshot's read transaction. Its first query opens it.
 #[derive(Clone, Default)]
-pub(super) struct SnapshotSlot(Arc<Mutex<Option<Open>>>);
+pub(super) struct SnapshotSlot(Arc<Mutex<Option<OpenReader>>>);
 
-enum Reading {
+enum ReaderJob {
     /// Closes a snapshot's connection, so that the node's thread does not have to.
     Release(SnapshotSlot),
     Query(Query, Instant),
@@ -63,40 +63,40 @@ enum Reading {
 }
 
 /// An open read-only connection.
-struct Open {
+struct OpenReader {
     /// The epoch in which it was opened. A later epoch may use a different file.
     epoch: u64,
     reader: SqliteReader,
 }
 
 /// The reader threads of one copy.
-pub(super) struct Readers {
-    desk: Desk,
-    queue: Sender<Reading>,
+pub(super) struct ReaderPool {
+    state: ReaderPoolState,
+    queue: Sender<ReaderJob>,
     /// The threads that may still be running.
     threads: Vec<JoinHandle<()>>,
 }
 
 /// State shared by the reader threads of one copy.
 #[derive(Clone)]
-struct Desk {
+struct ReaderPoolState {
     log: LogId,
-    answers: UnboundedSender<Answered>,
+    responses: UnboundedSender<TaggedResponse>,
     /// The number of queries that are queued or running.
-    open: Arc<AtomicUsize>,
+    pending: Arc<AtomicUsize>,
     helpers: Arc<AtomicUsize>,
     /// Set when the copy is closing, which interrupts running queries.
     closing: Arc<AtomicBool>,
     /// Set when the WAL has grown too large. No query starts until truncation has been attempted.
-    overgrown: Arc<AtomicBool>,
+    wal_too_large: Arc<AtomicBool>,
     /// When truncation last failed. The lock also serializes truncation attempts.
-    emptying: Arc<Mutex<Option<Instant>>>,
+    last_failed_truncate: Arc<Mutex<Option<Instant>>>,
     /// The number of running queries.
-    reading: Arc<AtomicUsize>,
+    running: Arc<AtomicUsize>,
     snapshots: Arc<Mutex<BTreeMap<SnapshotKey, SnapshotSlot>>>,
 }
 
-impl Readers {
+impl ReaderPool {
     /// Starts the first reader thread.
     ///
     /// # Errors
@@ -104,100 +104,100 @@ impl Readers {
     pub(super) fn start(
         log: LogId,
         closing: Arc<AtomicBool>,
-        answers: UnboundedSender<Answered>,
+        responses: UnboundedSender<TaggedResponse>,
     ) -> std::io::Result<Self> {
         let (queue, queries) = mailbox();
-        let desk = Desk {
+        let state = ReaderPoolState {
             log,
-            answers,
-            open: Arc::default(),
+            responses,
+            pending: Arc::default(),
             helpers: Arc::default(),
             closing,
-            overgrown: Arc::default(),
-            emptying: Arc::default(),
-            reading: Arc::default(),
+            wal_too_large: Arc::default(),
+            last_failed_truncate: Arc::default(),
+            running: Arc::default(),
             snapshots: Arc::default(),
         };
-        let at = desk.clone();
+        let at = state.clone();
         let name = format!("shard-{}-read", log.0);
-        let first = Builder::new().name(name).spawn(move || at.read(queries))?;
-        Ok(Self { desk, queue, threads: vec![first] })
+        let first = Builder::new().name(name).spawn(move || at.run_main(queries))?;
+        Ok(Self { state, queue, threads: vec![first] })
     }
 
     /// Returns the flag that the writer sets when the WAL has grown too large.
-    pub(super) fn overgrown(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.desk.overgrown)
+    pub(super) fn wal_too_large(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.state.wal_too_large)
     }
 
-    pub(super) fn ask(&mut self, query: Query) {
-        let open = self.desk.open.fetch_add(1, Ordering::Relaxed) + 1;
-        self.queue.send(Reading::Query(query, Instant::now()));
-        let at_work = 1 + self.desk.helpers.load(Ordering::Relaxed);
-        if open > at_work && at_work < AT_ONCE_MAX {
+    pub(super) fn submit(&mut self, query: Query) {
+        let open = self.state.pending.fetch_add(1, Ordering::Relaxed) + 1;
+        self.queue.send(ReaderJob::Query(query, Instant::now()));
+        let active_threads = 1 + self.state.helpers.load(Ordering::Relaxed);
+        if open > active_threads && active_threads < CONCURRENT_QUERIES_MAX {
             self.threads.retain(|thread| !thread.is_finished());
-            let (desk, queue) = (self.desk.clone(), self.queue.helper());
-            let name = format!("shard-{}-helper", desk.log.0);
-            desk.helpers.fetch_add(1, Ordering::Relaxed);
-            match Builder::new().name(name).spawn(move || desk.help(&queue)) {
+            let (state, queue) = (self.state.clone(), self.queue.helper());
+            let name = format!("shard-{}-helper", state.log.0);
+            state.helpers.fetch_add(1, Ordering::Relaxed);
+            match Builder::new().name(name).spawn(move || state.run_helper(&queue)) {
                 Ok(thread) => self.threads.push(thread),
                 // Continue without this helper.
-                Err(_) => _ = self.desk.helpers.fetch_sub(1, Ordering::Relaxed),
+                Err(_) => _ = self.state.helpers.fetch_sub(1, Ordering::Relaxed),
             }
         }
     }
 
     /// The slot of a snapshot, created on first use.
     pub(super) fn snapshot(&self, key: SnapshotKey) -> SnapshotSlot {
-        lock(&self.desk.snapshots).entry(key).or_default().clone()
+        lock(&self.state.snapshots).entry(key).or_default().clone()
     }
 
     /// Releases a snapshot once its pending queries have finished.
     pub(super) fn close_snapshot(&self, key: SnapshotKey) {
-        if let Some(slot) = lock(&self.desk.snapshots).remove(&key) {
-            self.queue.send(Reading::Release(slot));
+        if let Some(slot) = lock(&self.state.snapshots).remove(&key) {
+            self.queue.send(ReaderJob::Release(slot));
         }
     }
 
     /// Closes the connection before any later query runs.
     pub(super) fn close(&self) {
-        self.queue.send(Reading::Close);
+        self.queue.send(ReaderJob::Close);
     }
 
     /// Closes the mailbox and returns the threads, which then exit.
-    pub(super) fn end(self) -> Vec<JoinHandle<()>> {
+    pub(super) fn into_threads(self) -> Vec<JoinHandle<()>> {
         self.threads
     }
 }
 
-impl Desk {
-    fn read(&self, mut queries: Receiver<Reading>) {
-        let mut open: Option<Open> = None;
-        while let Some(asked) = queries.receive_or(IDLE, || open = None) {
-            match asked {
-                Reading::Close => open = None,
-                Reading::Release(slot) => drop(slot),
-                Reading::Query(query, _) => open = self.answer(query, open.take()),
+impl ReaderPoolState {
+    fn run_main(&self, mut queries: Receiver<ReaderJob>) {
+        let mut open: Option<OpenReader> = None;
+        while let Some(job) = queries.recv_or_idle(IDLE_TIMEOUT, || open = None) {
+            match job {
+                ReaderJob::Close => open = None,
+                ReaderJob::Release(slot) => drop(slot),
+                ReaderJob::Query(query, _) => open = self.run_query(query, open.take()),
             }
         }
     }
 
     /// The body of a helper thread. It closes its connection between bursts, because reopening the
     /// copy cannot wait for helpers.
-    fn help(&self, queue: &Helper<Reading>) {
-        let has_waited = |next: &Reading| match next {
-            Reading::Query(_, asked) => asked.elapsed() >= WAITED,
-            Reading::Release(_) => true,
-            Reading::Close => false,
+    fn run_helper(&self, queue: &Helper<ReaderJob>) {
+        let has_waited = |next: &ReaderJob| match next {
+            ReaderJob::Query(_, queued_at) => queued_at.elapsed() >= HELPER_DELAY,
+            ReaderJob::Release(_) => true,
+            ReaderJob::Close => false,
         };
-        let mut in_vain = 0;
-        while in_vain < LOOKS && !self.closing.load(Ordering::Relaxed) {
-            std::thread::sleep(WAITED);
-            in_vain += 1;
+        let mut idle_polls = 0;
+        while idle_polls < HELPER_IDLE_POLLS && !self.closing.load(Ordering::Relaxed) {
+            std::thread::sleep(HELPER_DELAY);
+            idle_polls += 1;
             let mut open = None;
             while let Some(next) = queue.take_if(has_waited) {
-                let Reading::Query(query, _) = next else { continue };
-                open = self.answer(query, open.take());
-                in_vain = 0;
+                let ReaderJob::Query(query, _) = next else { continue };
+                open = self.run_query(query, open.take());
+                idle_polls = 0;
             }
         }
         self.helpers.fetch_sub(1, Ordering::Relaxed);
@@ -205,67 +205,68 @@ impl Desk {
 
     /// Waits for running queries to finish and truncates the WAL. New queries block in the
     /// meantime.
-    fn empty_wal(&self, path: &Path) {
-        let mut in_vain = self.emptying.lock().unwrap_or_else(PoisonError::into_inner);
-        if !self.overgrown.load(Ordering::SeqCst) {
+    fn truncate_wal_when_idle(&self, path: &Path) {
+        let mut last_failure =
+            self.last_failed_truncate.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.wal_too_large.load(Ordering::SeqCst) {
             return;
         }
         let began = Instant::now();
         // Back off after a failure, because a hash or a backup may hold a long read transaction.
-        if in_vain.is_none_or(|last| began.duration_since(last) >= AGAIN) {
-            while self.reading.load(Ordering::SeqCst) > 0 && began.elapsed() < LONGEST {
-                std::thread::sleep(WAITED);
+        if last_failure.is_none_or(|last| began.duration_since(last) >= TRUNCATE_BACKOFF) {
+            while self.running.load(Ordering::SeqCst) > 0 && began.elapsed() < DRAIN_TIMEOUT {
+                std::thread::sleep(HELPER_DELAY);
             }
             // Overlapping snapshots would otherwise let the WAL grow without bound.
             let slots: Vec<SnapshotSlot> = lock(&self.snapshots).values().cloned().collect();
             for slot in slots {
                 *lock(&slot.0) = None;
             }
-            let emptied = empty_wal(path).unwrap_or_else(|fault| {
+            let emptied = truncate_wal(path).unwrap_or_else(|fault| {
                 warn!(log = self.log.0, %fault, "cannot truncate the WAL");
                 false
             });
-            *in_vain = (!emptied).then(Instant::now);
+            *last_failure = (!emptied).then(Instant::now);
         }
         // If the WAL is still too large, the next sync sets the flag again.
-        self.overgrown.store(false, Ordering::SeqCst);
+        self.wal_too_large.store(false, Ordering::SeqCst);
     }
 
     /// Runs a query and sends its response. Reuses the connection `open` if it is current, and
     /// returns the connection for reuse unless it failed.
-    fn answer(&self, query: Query, mut open: Option<Open>) -> Option<Open> {
+    fn run_query(&self, query: Query, mut open: Option<OpenReader>) -> Option<OpenReader> {
         let Query { epoch, path, id, transaction, snapshot } = query;
-        self.reading.fetch_add(1, Ordering::SeqCst);
-        while self.overgrown.load(Ordering::SeqCst) {
-            self.reading.fetch_sub(1, Ordering::SeqCst);
-            self.empty_wal(&path);
-            self.reading.fetch_add(1, Ordering::SeqCst);
+        self.running.fetch_add(1, Ordering::SeqCst);
+        while self.wal_too_large.load(Ordering::SeqCst) {
+            self.running.fetch_sub(1, Ordering::SeqCst);
+            self.truncate_wal_when_idle(&path);
+            self.running.fetch_add(1, Ordering::SeqCst);
         }
         let mut pinned = snapshot.as_ref().map(|slot| lock(&slot.0));
-        let kept = pinned.as_deref_mut().unwrap_or(&mut open);
-        let reader = match kept.take().filter(|open| open.epoch == epoch) {
+        let connection = pinned.as_deref_mut().unwrap_or(&mut open);
+        let reader = match connection.take().filter(|open| open.epoch == epoch) {
             Some(open) => Ok(open.reader),
             None => SqliteReader::open(&path)
-                .inspect(|reader| reader.ends_with(Arc::clone(&self.closing))),
+                .inspect(|reader| reader.interrupt_on(Arc::clone(&self.closing))),
         };
         let result = reader.and_then(|mut reader| {
             if snapshot.is_some() {
                 reader.hold_snapshot();
             }
-            let result = without_panic(|| reader.query(&transaction, &SqlLimits::default()));
-            if let Err(Fault::Corrupt(said)) = &result {
+            let result = panic_to_fault(|| reader.query(&transaction, &SqlLimits::default()));
+            if let Err(Fault::Corrupt(cause)) = &result {
                 // A full-text index also reports corruption when it cannot prepare an internal
                 // statement.
-                return not_damaged(&path, &self.closing, said);
+                return verify_reported_corruption(&path, &self.closing, cause);
             }
             let result = result?;
-            *kept = Some(Open { epoch, reader });
+            *connection = Some(OpenReader { epoch, reader });
             Ok(result)
         });
-        self.reading.fetch_sub(1, Ordering::SeqCst);
-        self.open.fetch_sub(1, Ordering::Relaxed);
+        self.running.fetch_sub(1, Ordering::SeqCst);
+        self.pending.fetch_sub(1, Ordering::Relaxed);
         // The receiver is gone if the node has stopped.
-        let _ = self.answers.send((self.log, epoch, Answer::Queried(id, result)));
+        let _ = self.responses.send((self.log, epoch, EngineResponse::Queried(id, result)));
         open
     }
 }
@@ -276,16 +277,21 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Runs an integrity check after SQLite reported corruption on a query. Returns a fault if the copy
 /// is corrupt, and otherwise an SQL error for the client.
-fn not_damaged(
+fn verify_reported_corruption(
     path: &Path,
     closing: &Arc<AtomicBool>,
-    said: &str,
+    cause: &str,
 ) -> Result<(Position, Outcome), Fault> {
-    let at = look_through(path, closing, LOOKS_THROUGH_MS).map_err(|fault| match fault {
-        Fault::Corrupt(_) => Fault::Corrupt(said.to_owned()),
-        other => Fault::Io(format!("{said}; the integrity check could not be completed: {other}")),
-    })?;
-    let message = format!("{said}, but an integrity check found no corruption");
+    let at =
+        check_copy_integrity(path, closing, INTEGRITY_CHECK_TIMEOUT_MS).map_err(
+            |fault| match fault {
+                Fault::Corrupt(_) => Fault::Corrupt(cause.to_owned()),
+                other => Fault::Io(format!(
+                    "{cause}; the integrity check could not be completed: {other}"
+                )),
+            },
+        )?;
+    let message = format!("{cause}, but an integrity check found no corruption");
     let error = SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 };
     Ok((at, Err(error)))
 }

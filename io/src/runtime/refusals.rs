@@ -8,31 +8,31 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Minimum interval between log lines about one host.
-const AGAIN: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of hosts tracked. While the table is full, further hosts are not logged.
 const HOSTS_MAX: usize = 64;
 
 /// Tracks when each host was last logged and how many rejections were suppressed since.
 #[derive(Debug, Default)]
-pub(super) struct Refusals {
+pub(super) struct LogThrottle {
     hosts: BTreeMap<IpAddr, (Instant, u32)>,
 }
 
-impl Refusals {
+impl LogThrottle {
     /// Records a rejection of `host`. Returns the number of suppressed rejections if this one
-    /// should be logged, and `None` otherwise.
-    pub(super) fn due(&mut self, host: IpAddr, now: Instant) -> Option<u32> {
-        let recent = |said: Instant| now.duration_since(said) < AGAIN;
+    /// should be logged, and `NotNeeded` otherwise.
+    pub(super) fn should_log(&mut self, host: IpAddr, now: Instant) -> Option<u32> {
+        let recent = |logged_at: Instant| now.duration_since(logged_at) < LOG_INTERVAL;
         let not_logged = match self.hosts.get_mut(&host) {
-            Some((said, times)) if recent(*said) => {
-                *times = times.saturating_add(1);
+            Some((logged_at, suppressed)) if recent(*logged_at) => {
+                *suppressed = suppressed.saturating_add(1);
                 return None;
             }
-            Some((_, times)) => *times,
+            Some((_, suppressed)) => *suppressed,
             None => 0,
         };
         if self.hosts.len() >= HOSTS_MAX {
-            self.hosts.retain(|_, (said, _)| recent(*said));
+            self.hosts.retain(|_, (logged_at, _)| recent(*logged_at));
         }
         if self.hosts.len() >= HOSTS_MAX {
             return None;
@@ -48,14 +48,14 @@ mod tests {
 
     #[test]
     fn repeated_rejections_are_logged_once_a_minute_with_a_count() {
-        let (mut refusals, begin) = (Refusals::default(), Instant::now());
+        let (mut throttle, begin) = (LogThrottle::default(), Instant::now());
         let host = IpAddr::from([10, 0, 0, 7]);
         let logged: Vec<(u64, u32)> = (0..180)
-            .filter_map(|s| Some((s, refusals.due(host, begin + Duration::from_secs(s))?)))
+            .filter_map(|s| Some((s, throttle.should_log(host, begin + Duration::from_secs(s))?)))
             .collect();
         assert_eq!(logged, [(0, 0), (60, 59), (120, 59)]);
         assert_eq!(
-            refusals.due(IpAddr::from([10, 0, 0, 8]), begin),
+            throttle.should_log(IpAddr::from([10, 0, 0, 8]), begin),
             Some(0),
             "other hosts are still logged"
         );
@@ -63,11 +63,11 @@ mod tests {
 
     #[test]
     fn tracked_hosts_are_bounded_and_expire() {
-        let (mut refusals, begin) = (Refusals::default(), Instant::now());
+        let (mut throttle, begin) = (LogThrottle::default(), Instant::now());
         let host = |n: u32| IpAddr::from(n.to_be_bytes());
-        let logged = (0..10_000).filter(|n| refusals.due(host(*n), begin).is_some()).count();
-        assert_eq!((logged, refusals.hosts.len()), (HOSTS_MAX, HOSTS_MAX));
-        assert_eq!(refusals.due(host(20_000), begin + AGAIN), Some(0));
-        assert_eq!(refusals.hosts.len(), 1);
+        let logged = (0..10_000).filter(|n| throttle.should_log(host(*n), begin).is_some()).count();
+        assert_eq!((logged, throttle.hosts.len()), (HOSTS_MAX, HOSTS_MAX));
+        assert_eq!(throttle.should_log(host(20_000), begin + LOG_INTERVAL), Some(0));
+        assert_eq!(throttle.hosts.len(), 1);
     }
 }

@@ -12,14 +12,14 @@ use quorate_core::engine::{Fault, Position};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-use crate::copies::Given;
+use crate::copies::SnapshotSource;
 
 /// The size of one chunk.
-const PART_BYTES: u32 = 256 * 1024;
+const CHUNK_BYTES: u32 = 256 * 1024;
 /// The number of chunks buffered for the consumer.
-const PARTS_MAX: usize = 16;
+const BUFFERED_CHUNKS: usize = 16;
 /// Polling interval while the buffer is full.
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A consistent snapshot of a copy, read chunk by chunk. Writes to the copy continue. Dropping the
 /// snapshot stops the reader thread.
@@ -27,14 +27,14 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub struct Snapshot {
     at: Position,
     bytes: u64,
-    parts: Receiver<Result<Bytes, Fault>>,
+    chunks: Receiver<Result<Bytes, Fault>>,
 }
 
 impl Snapshot {
-    /// Creates the snapshot for `given`, and the sender for its chunks.
-    pub(super) fn of(given: &Given) -> (Self, Sender<Result<Bytes, Fault>>) {
-        let (sender, parts) = channel(PARTS_MAX);
-        (Self { at: given.position(), bytes: given.bytes(), parts }, sender)
+    /// Creates the snapshot for `source`, and the sender for its chunks.
+    pub(super) fn from_source(source: &SnapshotSource) -> (Self, Sender<Result<Bytes, Fault>>) {
+        let (sender, chunks) = channel(BUFFERED_CHUNKS);
+        (Self { at: source.position(), bytes: source.bytes(), chunks }, sender)
     }
 
     /// Returns the log position that the snapshot reflects.
@@ -49,38 +49,41 @@ impl Snapshot {
         self.bytes
     }
 
-    /// Returns the next chunk, or `None` at the end. No chunks follow an error.
+    /// Returns the next chunk, or `NotNeeded` at the end. No chunks follow an error.
     pub async fn next(&mut self) -> Option<Result<Bytes, Fault>> {
-        self.parts.recv().await
+        self.chunks.recv().await
     }
 }
 
-/// Sends all chunks of `given`, stopping early if the consumer is gone.
-pub(super) fn hand_out(mut given: Given, parts: &Sender<Result<Bytes, Fault>>) {
-    if let Err(fault) = try_hand_out(&mut given, parts) {
+/// Sends all chunks of `source`, stopping early if the consumer is gone.
+pub(super) fn stream_chunks(mut source: SnapshotSource, chunks: &Sender<Result<Bytes, Fault>>) {
+    if let Err(fault) = try_stream_chunks(&mut source, chunks) {
         // The consumer may be gone.
-        let _ = parts.blocking_send(Err(fault));
+        let _ = chunks.blocking_send(Err(fault));
     }
 }
 
-fn try_hand_out(given: &mut Given, parts: &Sender<Result<Bytes, Fault>>) -> Result<(), Fault> {
+fn try_stream_chunks(
+    source: &mut SnapshotSource,
+    chunks: &Sender<Result<Bytes, Fault>>,
+) -> Result<(), Fault> {
     let mut at = 0;
-    while at < given.bytes() {
-        let has_more_to_do = given.tend()?;
-        let place = match parts.try_reserve() {
-            Ok(place) => place,
+    while at < source.bytes() {
+        let has_more_to_do = source.limit_wal_growth()?;
+        let permit = match chunks.try_reserve() {
+            Ok(permit) => permit,
             Err(TrySendError::Closed(())) => return Ok(()),
             Err(TrySendError::Full(())) => {
                 if !has_more_to_do {
-                    std::thread::sleep(PAUSE);
+                    std::thread::sleep(POLL_INTERVAL);
                 }
                 continue;
             }
         };
-        let left = u32::try_from(given.bytes() - at).unwrap_or(u32::MAX);
-        let len = left.min(PART_BYTES);
-        match given.read(at, len, None, false)? {
-            (_, ChunkData::Plain(part)) => place.send(Ok(part)),
+        let left = u32::try_from(source.bytes() - at).unwrap_or(u32::MAX);
+        let len = left.min(CHUNK_BYTES);
+        match source.read(at, len, None, false)? {
+            (_, ChunkData::Plain(chunk)) => permit.send(Ok(chunk)),
             _ => {
                 return Err(Fault::Io(
                     "internal error: snapshot chunk has an unexpected encoding".into(),

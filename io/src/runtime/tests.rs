@@ -18,27 +18,27 @@ use super::*;
 use crate::net::{Credentials, NetConfig};
 use crate::store::{DataDir, StoreError};
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn setup(seeds: Vec<SocketAddr>) -> Setup {
+fn setup(seeds: Vec<SocketAddr>) -> RuntimeConfig {
     let mut net = NetConfig::new(Credentials::derive("runtime tests", "secret", None));
     net.bind = IpAddr::V4(Ipv4Addr::LOCALHOST);
     net.port = 0;
     net.multicast = None;
     let mut node = NodeConfig::loopback("runtime tests", 0);
     node.multicast = false;
-    node.timings.found_wait = Duration::from_millis(if seeds.is_empty() { 0 } else { 5_000 });
+    node.timings.bootstrap_wait = Duration::from_millis(if seeds.is_empty() { 0 } else { 5_000 });
     node.seeds = seeds;
-    Setup { node, net, discovery: Default::default(), http: None, client: None }
+    RuntimeConfig { node, net, discovery: Default::default(), http: None, client: None }
 }
 
 struct Running {
     handle: Handle,
     address: SocketAddr,
-    task: JoinHandle<Ended>,
+    task: JoinHandle<RunOutcome>,
 }
 
-fn start(setup: Setup, dir: DataDir) -> Running {
+fn start(setup: RuntimeConfig, dir: DataDir) -> Running {
     let runtime = Runtime::open(setup, dir).expect("the runtime opens");
     let address = runtime.address();
     let (handle, mut inbox) = channel();
@@ -50,7 +50,11 @@ fn start(setup: Setup, dir: DataDir) -> Running {
     Running { handle, address, task }
 }
 
-async fn until(handle: &Handle, what: &str, test: impl Fn(&Status) -> bool) -> Status {
+async fn wait_for_status(
+    handle: &Handle,
+    description: &str,
+    test: impl Fn(&Status) -> bool,
+) -> Status {
     let waiting = async {
         loop {
             let status = handle.status().await.expect("the node is running");
@@ -60,7 +64,7 @@ async fn until(handle: &Handle, what: &str, test: impl Fn(&Status) -> bool) -> S
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(LIMIT, waiting).await.unwrap_or_else(|_| panic!("{what}"))
+    timeout(TEST_TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("{description}"))
 }
 
 #[tokio::test]
@@ -68,7 +72,7 @@ async fn single_node_bootstraps_serves_and_returns_its_locked_directory() {
     let scratch = TempDir::new().unwrap();
     let dir = DataDir::lock(scratch.path()).unwrap();
     let node = start(setup(vec![]), dir);
-    let status = until(&node.handle, "the node becomes coordinator", |s| {
+    let status = wait_for_status(&node.handle, "the node becomes coordinator", |s| {
         s.state == State::Member && s.coordinator == Some(s.node)
     })
     .await;
@@ -83,12 +87,12 @@ async fn single_node_bootstraps_serves_and_returns_its_locked_directory() {
     assert_eq!(layout.configuration.map(|c| c.version), Some(ConfigVersion(1)));
 
     let unknown = Command::RemoveServer { server: "nobody".to_owned() };
-    let reply = timeout(LIMIT, node.handle.command(unknown)).await.unwrap().unwrap();
+    let reply = timeout(TEST_TIMEOUT, node.handle.command(unknown)).await.unwrap().unwrap();
     assert!(matches!(reply, Reply::Failed(CommandError::Refused(_))), "{reply:?}");
 
     // The reply may be lost during shutdown, but the node still stops.
     let _ = node.handle.command(Command::Stop).await;
-    let ended = timeout(LIMIT, node.task).await.unwrap().unwrap();
+    let ended = timeout(TEST_TIMEOUT, node.task).await.unwrap().unwrap();
     assert_eq!(node.handle.stopped().await, Some(ended.reason));
     assert!(node.handle.status().await.is_err(), "the node has stopped");
     let other = DataDir::lock(scratch.path());
@@ -101,14 +105,14 @@ async fn single_node_bootstraps_serves_and_returns_its_locked_directory() {
 async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
     let scratch = [TempDir::new().unwrap(), TempDir::new().unwrap()];
     let first = start(setup(vec![]), DataDir::lock(scratch[0].path()).unwrap());
-    until(&first.handle, "the first node bootstraps", |s| s.state == State::Member).await;
+    wait_for_status(&first.handle, "the first node bootstraps", |s| s.state == State::Member).await;
     let mut changes = first.handle.changes();
     let listed = setup(vec![first.address]);
     let second = start(listed, DataDir::lock(scratch[1].path()).unwrap());
     let both = |s: &Status| s.configuration.as_ref().is_some_and(|c| c.servers.len() == 2);
-    let joined = until(&second.handle, "the second node joins", both).await;
-    until(&first.handle, "the first node sees the second", both).await;
-    let told = timeout(LIMIT, async {
+    let joined = wait_for_status(&second.handle, "the second node joins", both).await;
+    wait_for_status(&first.handle, "the first node sees the second", both).await;
+    let notified = timeout(TEST_TIMEOUT, async {
         loop {
             let layout = changes.recv().await.unwrap();
             if layout.configuration.is_some_and(|c| c.servers.contains_key(&joined.node)) {
@@ -116,12 +120,12 @@ async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
             }
         }
     });
-    told.await.expect("subscribers are notified");
+    notified.await.expect("subscribers are notified");
 
     let _ = second.handle.command(Command::Stop).await;
-    let ended = timeout(LIMIT, second.task).await.unwrap().unwrap();
+    let ended = timeout(TEST_TIMEOUT, second.task).await.unwrap().unwrap();
     assert_eq!(ended.reason, StopReason::Left);
-    until(&first.handle, "the first node marks the second as away", |s| {
+    wait_for_status(&first.handle, "the first node marks the second as away", |s| {
         use quorate_core::configuration::ServerStatus::Away;
         let server = s.configuration.as_ref().and_then(|c| c.servers.get(&joined.node));
         server.is_some_and(|s| s.status == Away)
@@ -133,7 +137,7 @@ async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
 fn sql(kind: SqlKind, text: &str) -> SqlRequest {
     let transaction = Transaction { statements: vec![Statement::new(text)] };
     let database = "demo".to_owned();
-    SqlRequest { database, shard: None, transaction, kind, timeout: LIMIT }
+    SqlRequest { database, shard: None, transaction, kind, timeout: TEST_TIMEOUT }
 }
 
 /// Starts a single node with a table in the database `demo`.
@@ -142,7 +146,10 @@ async fn with_table() -> (TempDir, Running) {
     let mut setup = setup(vec![]);
     setup.node.shards = Some(ShardLimits::default());
     let node = start(setup, DataDir::lock(scratch.path()).unwrap());
-    until(&node.handle, "the node becomes coordinator", |s| s.coordinator == Some(s.node)).await;
+    wait_for_status(&node.handle, "the node becomes coordinator", |s| {
+        s.coordinator == Some(s.node)
+    })
+    .await;
     let create = ConfigCommand::create_database("demo", DatabaseId(7));
     let reply = node.handle.command(Command::Change(create)).await.unwrap();
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
@@ -164,13 +171,13 @@ async fn unclaimed_transaction_is_rolled_back_immediately() {
         assert!(timeout(Duration::from_millis(20), node.handle.sql(begin())).await.is_err());
     }
     let began = Instant::now();
-    node.handle.sql(sql(SqlKind::Abandon(transaction), "")).await.unwrap();
+    node.handle.sql(sql(SqlKind::Rollback(transaction), "")).await.unwrap();
     let insert = sql(SqlKind::Write, "INSERT INTO t VALUES (1)");
     let done = node.handle.sql(insert).await.unwrap().reply;
     assert!(matches!(done, quorate_core::shard::Reply::Done { .. }), "{done:?}");
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     let _ = node.handle.command(Command::Stop).await;
-    timeout(LIMIT, node.task).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, node.task).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -192,13 +199,13 @@ async fn dropping_a_database_interrupts_long_statements() {
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     // The files are archived once the engine threads have exited.
     let (shards, backups) = (scratch.path().join("shards"), "backup/databases/demo");
-    let put_away = async {
+    let archived = async {
         while std::fs::read_dir(&shards).unwrap().next().is_some() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(5), put_away).await.expect("the files are archived");
+    timeout(Duration::from_secs(5), archived).await.expect("the files are archived");
     assert_eq!(std::fs::read_dir(scratch.path().join(backups)).unwrap().count(), 1);
     let _ = node.handle.command(Command::Stop).await;
-    timeout(LIMIT, node.task).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, node.task).await.unwrap().unwrap();
 }

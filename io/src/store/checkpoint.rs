@@ -9,56 +9,56 @@ use quorate_core::{LogId, StorageOp};
 
 use super::Options;
 use super::error::StoreError;
-use super::item::{Batch, Checkpoint, Kept, decode_entry, decode_snapshot};
-use super::shared::Shared;
+use super::item::{Batch, Checkpoint, RetainedSegment, decode_entry, decode_snapshot};
+use super::shared::DurableState;
 
 /// A checkpoint starts a new frame once the current one reaches this size.
 const FRAME_BYTES: usize = 4 * 1024 * 1024;
 
 /// A planned checkpoint.
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct CheckpointPlan {
     /// The segments that become obsolete once the checkpoint is durable.
-    pub(super) gone: Vec<u64>,
+    pub(super) obsolete: Vec<u64>,
     /// The segments that remain needed.
-    kept: Vec<Kept>,
+    retained: Vec<RetainedSegment>,
     /// The live entries of the obsolete segments.
     carried: Vec<Batch>,
     /// The snapshots of all logs.
     snapshots: Vec<Batch>,
 }
 
-/// Plans a checkpoint, or returns `None` if it would free too little or write more than a quarter
+/// Plans a checkpoint, or returns `NotNeeded` if it would free too little or write more than a quarter
 /// of what it frees.
 ///
 /// A corrupt segment must be removed by the checkpoint. The checkpoint does not repeat the log drop
 /// that repaired the corruption, so a retained corrupt segment would mark the log as corrupt again.
 /// Unrepaired corruption is recorded in the new segment.
-pub(super) fn plan(shared: &Shared, options: &Options) -> Option<Plan> {
+pub(super) fn plan(shared: &DurableState, options: &Options) -> Option<CheckpointPlan> {
     let live = shared.state.live_bytes();
-    let mut little: Vec<(bool, u64, u64, u64)> = shared
+    let mut candidates: Vec<(bool, u64, u64, u64)> = shared
         .segments
         .iter()
-        .map(|(number, held)| {
-            (!held.rotten, live.get(number).copied().unwrap_or(0), *number, held.size)
+        .map(|(number, current)| {
+            (!current.is_corrupt, live.get(number).copied().unwrap_or(0), *number, current.size)
         })
-        .filter(|(sound, live, _, size)| !sound || *live <= size / 4)
+        .filter(|(intact, live, _, size)| !intact || *live <= size / 4)
         .collect();
     // Corrupt segments sort first and are exempt from the carry limit, but count towards the total
     // cost.
-    little.sort_unstable();
+    candidates.sort_unstable();
     let mut cost = 0;
-    little.retain(|(sound, live, ..)| {
-        cost += if *sound { *live } else { 0 };
-        !sound || cost <= options.carry_bytes_max
+    candidates.retain(|(intact, live, ..)| {
+        cost += if *intact { *live } else { 0 };
+        !intact || cost <= options.carry_bytes_max
     });
-    let freed: u64 = little.iter().map(|(.., size)| size).sum();
-    let carried: u64 = little.iter().map(|(_, live, ..)| live).sum();
-    let cost = carried + shared.state.small_bytes();
+    let freed: u64 = candidates.iter().map(|(.., size)| size).sum();
+    let carried: u64 = candidates.iter().map(|(_, live, ..)| live).sum();
+    let cost = carried + shared.state.metadata_bytes();
     if freed < options.checkpoint_bytes_min || cost > freed / 4 {
         return None;
     }
-    let mut plan = Plan::default();
+    let mut plan = CheckpointPlan::default();
     match snapshots(shared) {
         Ok(snapshots) => plan.snapshots = snapshots,
         // Keep all segments until a newer snapshot of that log replaces the unreadable one.
@@ -67,38 +67,43 @@ pub(super) fn plan(shared: &Shared, options: &Options) -> Option<Plan> {
             return None;
         }
     }
-    for (sound, _, number, _) in little {
-        match carry(shared, number) {
+    for (intact, _, number, _) in candidates {
+        match read_live_entries(shared, number) {
             Ok(batches) => {
                 plan.carried.extend(batches);
-                plan.gone.push(number);
+                plan.obsolete.push(number);
             }
             // Retain the segment, so that a later read of the entry reports the error.
             Err(error) => {
                 tracing::error!(%error, "cannot read live entries of an old log segment; keeping it");
-                if !sound {
+                if !intact {
                     return None;
                 }
             }
         }
     }
-    let stays = |number: &u64| !plan.gone.contains(number);
-    let kept = shared.segments.iter().filter(|(number, _)| stays(number));
-    plan.kept = kept
-        .map(|(number, segment)| Kept { number: *number, salt: segment.salt, end: segment.end })
+    let is_retained = |number: &u64| !plan.obsolete.contains(number);
+    let retained = shared.segments.iter().filter(|(number, _)| is_retained(number));
+    plan.retained = retained
+        .map(|(number, segment)| RetainedSegment {
+            number: *number,
+            salt: segment.salt,
+            end: segment.end,
+        })
         .collect();
-    (!plan.gone.is_empty()).then_some(plan)
+    (!plan.obsolete.is_empty()).then_some(plan)
 }
 
 /// Reads the live entries of a segment into batches, verifying each checksum.
-fn carry(shared: &Shared, segment: u64) -> Result<Vec<Batch>, StoreError> {
+fn read_live_entries(shared: &DurableState, segment: u64) -> Result<Vec<Batch>, StoreError> {
     let mut batches = Vec::new();
     let mut batch = Batch::default();
-    for (log, held) in &shared.state.logs {
-        for (mark, place) in held.entries.in_segment(segment) {
-            let unreadable = || shared.unreadable(*log, mark.index, place);
-            let found = decode_entry(&shared.item(place)?);
-            let found = found.filter(|(of, entry)| of == log && entry.index == mark.index);
+    for (log, current) in &shared.state.logs {
+        for (meta, location) in current.entries.in_segment(segment) {
+            let unreadable = || shared.unreadable_error(*log, meta.index, location);
+            let found = decode_entry(&shared.item(location)?);
+            let found =
+                found.filter(|(owner_log, entry)| owner_log == log && entry.index == meta.index);
             let (_, entry) = found.ok_or_else(unreadable)?;
             batch.push_carried(*log, &entry).map_err(|_| unreadable())?;
             if batch.bytes.len() >= FRAME_BYTES {
@@ -112,22 +117,22 @@ fn carry(shared: &Shared, segment: u64) -> Result<Vec<Batch>, StoreError> {
 
 /// Emits the checkpoint as batches whose replay rebuilds the state.
 pub(super) fn write(
-    shared: &Shared,
-    plan: &Plan,
+    shared: &DurableState,
+    plan: &CheckpointPlan,
     mut frame: impl FnMut(&Batch) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let state = &shared.state;
     let mut batch = Batch::default();
     // Ignore entries after a gap. Otherwise the retained segments could fill the gap with truncated
     // entries.
-    let logs = state.logs.iter().map(|(log, held)| {
-        let base = held.snapshot.map(|(index, _)| index).unwrap_or_default();
-        (*log, held.entries.last_after(base))
+    let logs = state.logs.iter().map(|(log, current)| {
+        let base = current.snapshot.map(|(index, _)| index).unwrap_or_default();
+        (*log, current.entries.last_contiguous(base))
     });
-    let checkpoint = Checkpoint { kept: plan.kept.clone(), logs: logs.collect() };
+    let checkpoint = Checkpoint { retained: plan.retained.clone(), logs: logs.collect() };
     // Cannot exceed the batch limit: it takes a few bytes per segment and log.
     batch.push_checkpoint(checkpoint).unwrap_or_default();
-    batch.extend(&Batch::encode(&small(shared)).unwrap_or_default());
+    batch.extend(&Batch::encode(&metadata_ops(shared)).unwrap_or_default());
     for snapshot in &plan.snapshots {
         batch.extend(snapshot);
         if batch.bytes.len() >= FRAME_BYTES {
@@ -139,13 +144,15 @@ pub(super) fn write(
 }
 
 /// Reads back the snapshot of each log that has one.
-fn snapshots(shared: &Shared) -> Result<Vec<Batch>, StoreError> {
+fn snapshots(shared: &DurableState) -> Result<Vec<Batch>, StoreError> {
     let mut batches = Vec::new();
-    for (log, held) in &shared.state.logs {
-        let Some((index, place)) = held.snapshot else { continue };
-        let found = decode_snapshot(&shared.item(place)?);
-        let found = found.filter(|(of, snapshot)| of == log && snapshot.index == index);
-        let (log, snapshot) = found.ok_or_else(|| shared.unreadable(*log, index, place))?;
+    for (log, current) in &shared.state.logs {
+        let Some((index, location)) = current.snapshot else { continue };
+        let found = decode_snapshot(&shared.item(location)?);
+        let found =
+            found.filter(|(owner_log, snapshot)| owner_log == log && snapshot.index == index);
+        let (log, snapshot) =
+            found.ok_or_else(|| shared.unreadable_error(*log, index, location))?;
         // Clear `reset`: replaying it here would discard the entries in the retained segments.
         let op = StorageOp::Snapshot { log, snapshot, reset: false };
         batches.push(Batch::encode(&[op]).unwrap_or_default());
@@ -153,17 +160,17 @@ fn snapshots(shared: &Shared) -> Result<Vec<Batch>, StoreError> {
     Ok(batches)
 }
 
-fn small(shared: &Shared) -> Vec<StorageOp> {
+fn metadata_ops(shared: &DurableState) -> Vec<StorageOp> {
     let state = &shared.state;
     let mut ops: Vec<StorageOp> = Vec::new();
     ops.extend(state.identity.clone().map(StorageOp::Identity));
     for (peer, start) in &state.peer_starts {
-        ops.push(StorageOp::PeerStart { peer: *peer, start: *start });
+        ops.push(StorageOp::PeerIncarnation { peer: *peer, incarnation: *start });
     }
-    for (log, held) in &state.logs {
+    for (log, current) in &state.logs {
         let log: LogId = *log;
-        ops.push(StorageOp::HardState { log, state: held.hard_state });
-        ops.extend(held.copy.map(|generation| StorageOp::Copy { log, generation }));
+        ops.push(StorageOp::HardState { log, state: current.hard_state });
+        ops.extend(current.copy.map(|generation| StorageOp::Copy { log, generation }));
     }
     ops
 }

@@ -13,15 +13,15 @@ use quorate_core::{ClusterId, Identity, NodeId, Recovered, StorageOp, Window};
 use super::error::StoreError;
 use super::fs::{FileSystem, RealFs, read_full, write_all};
 use super::item::Batch;
-use super::log::{Log, random_u64, read_only as read_log};
-use super::scan::Finding;
+use super::log::{SegmentedLog, random_u64, read_only as read_log};
+use super::scan::CorruptionFinding;
 use super::{Completion, Options, Reader, Store};
 
 const LOCK: &str = "lock";
 const FORMAT: &str = "FORMAT";
 /// The format version of the data directory, stored in FORMAT. Since version 2, each incarnation
 /// records the protocol versions that its release supports.
-pub(super) const VERSION: &str = "quorate 2";
+pub(super) const FORMAT_VERSION: &str = "quorate 2";
 pub(crate) const LOG: &str = "log";
 const BACKUP: &str = "backup";
 /// The archive directory, normally inside [`BACKUP`]. Archiving only renames, so if that is on
@@ -31,14 +31,14 @@ const CLUSTERS: &str = "clusters";
 /// Exists if the directory is the root of a file system. Only root can move it.
 const LOST_AND_FOUND: &str = "lost+found";
 /// Marker file that holds the archive's name while archiving is in progress.
-const MOVING: &str = "MOVING";
-/// Marker file with the [`Follows`] record for the next node. It exists from before archiving
+const MOVING_FILE: &str = "MOVING";
+/// Marker file with the [`Predecessor`] record for the next node. It exists from before archiving
 /// starts until the new node has stored the record in its identity.
-const FOLLOWS: &str = "FOLLOWS";
+const PREDECESSOR_FILE: &str = "FOLLOWS";
 /// SQLite's temporary directory if the system has none. It belongs to the process, so it is not
 /// archived with the node.
 pub(crate) const TEMP: &str = "tmp";
-const UNFINISHED: &str = ".tmp";
+const TEMP_SUFFIX: &str = ".tmp";
 
 /// A data directory that this process has locked. Dropping it releases the lock.
 #[derive(Debug)]
@@ -49,24 +49,24 @@ pub struct DataDir {
 
 /// Information that a new node inherits from the previous node of its data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Follows {
+pub struct Predecessor {
     /// The previous node's id.
-    pub was: NodeId,
+    pub node_id: NodeId,
     /// The previous node's name.
     pub name: String,
     /// The previous node's cluster, if it ended by a committed dissolution.
-    pub from: Option<ClusterId>,
+    pub dissolved_cluster: Option<ClusterId>,
     /// Whether the new node imports the previous node's databases into its new cluster.
-    pub brings: bool,
+    pub imports_databases: bool,
 }
 
 /// The contents of a stopped node's data directory.
 #[derive(Debug, Clone)]
-pub struct View {
+pub struct OfflineView {
     /// The state that the node would recover.
     pub recovered: Recovered,
     /// The corruption found. Empty if the store is intact.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<CorruptionFinding>,
     /// The size of the log store on disk in bytes.
     pub log_bytes: u64,
     /// Reads the older entries that `recovered` omits.
@@ -126,12 +126,12 @@ impl DataDir {
     /// Durably appends operations to the store of a stopped node.
     ///
     /// # Errors
-    /// As [`DataDir::open`], and [`StoreError::Absent`] if the directory holds no node.
+    /// As [`DataDir::open`], and [`StoreError::NoNode`] if the directory holds no node.
     pub fn append_offline(&self, ops: &[StorageOp]) -> Result<(), StoreError> {
         let id = quorate_core::PersistId::default();
-        let batch = Batch::encode(ops).map_err(|why| StoreError::BadBatch { id, why })?;
+        let batch = Batch::encode(ops).map_err(|reason| StoreError::BadBatch { id, reason })?;
         if !has_node(&RealFs, &self.path)? {
-            return Err(StoreError::Absent { dir: self.path.clone() });
+            return Err(StoreError::NoNode { dir: self.path.clone() });
         }
         let (mut log, _) = open_log(Arc::new(RealFs), &self.path, Options::default())?;
         log.append(&batch)?;
@@ -140,44 +140,50 @@ impl DataDir {
 
     /// Moves everything except the lock and earlier backups to `backup/clusters/<time>-<id>/`, or
     /// to `clusters/<time>-<id>/` if `backup` is on another file system. Returns that path, or
-    /// `None` if there was nothing to move. Nothing is deleted.
+    /// `NotNeeded` if there was nothing to move. Nothing is deleted.
     ///
     /// # Errors
     /// [`StoreError::Io`]. After an error or a crash, the next call or the next open completes the
     /// move.
-    pub fn move_aside(&self) -> Result<Option<PathBuf>, StoreError> {
-        move_aside(&RealFs, &self.path, SystemTime::now())
+    pub fn archive_contents(&self) -> Result<Option<PathBuf>, StoreError> {
+        archive_contents(&RealFs, &self.path, SystemTime::now())
     }
 
     /// Archives the contents and creates a new node with a new id. Returns that id and the
     /// archive's path.
     ///
     /// # Errors
-    /// As [`DataDir::move_aside`] and [`DataDir::open`].
+    /// As [`DataDir::archive_contents`] and [`DataDir::open`].
     pub fn new_identity(&self) -> Result<(NodeId, Option<PathBuf>), StoreError> {
-        let aside = self.move_aside()?;
+        let archive = self.archive_contents()?;
         // Remove the record only after archiving succeeded, because it may describe databases that
         // are still to be imported.
-        remove_note(&RealFs, &self.path)?;
-        self.begin(aside)
+        remove_predecessor(&RealFs, &self.path)?;
+        self.create_node(archive)
     }
 
     /// Like [`DataDir::new_identity`], for a node whose cluster has dissolved. The new node's
-    /// identity includes `follows` from the start, even if this call is interrupted by a crash.
+    /// identity includes `predecessor` from the start, even if this call is interrupted by a crash.
     ///
     /// # Errors
     /// As [`DataDir::new_identity`].
-    pub fn follow(&self, follows: &Follows) -> Result<(NodeId, Option<PathBuf>), StoreError> {
-        write_small(&RealFs, &self.path, FOLLOWS, &follows.to_text())?;
-        let aside = self.move_aside()?;
-        self.begin(aside)
+    pub fn new_identity_after_merge(
+        &self,
+        predecessor: &Predecessor,
+    ) -> Result<(NodeId, Option<PathBuf>), StoreError> {
+        write_small(&RealFs, &self.path, PREDECESSOR_FILE, &predecessor.to_text())?;
+        let archive = self.archive_contents()?;
+        self.create_node(archive)
     }
 
-    fn begin(&self, aside: Option<PathBuf>) -> Result<(NodeId, Option<PathBuf>), StoreError> {
+    fn create_node(
+        &self,
+        archive: Option<PathBuf>,
+    ) -> Result<(NodeId, Option<PathBuf>), StoreError> {
         let (mut log, _) = open_log(Arc::new(RealFs), &self.path, Options::default())?;
         log.seal(true)?;
         let recovered = super::read_shared(&log.shared()).recovered()?;
-        Ok((recovered.identity.node, aside))
+        Ok((recovered.identity.node, archive))
     }
 }
 
@@ -185,9 +191,9 @@ impl DataDir {
 /// newest entries of each shard's log are loaded.
 ///
 /// # Errors
-/// [`StoreError::Locked`] if a node is running, [`StoreError::Absent`] if the directory holds no
+/// [`StoreError::Locked`] if a node is running, [`StoreError::NoNode`] if the directory holds no
 /// node, and the errors of [`DataDir::open`].
-pub fn read_only(dir: &Path, window: Window) -> Result<View, StoreError> {
+pub fn read_only(dir: &Path, window: Window) -> Result<OfflineView, StoreError> {
     let name = dir.join(LOCK);
     let lock = match File::open(&name) {
         Ok(lock) => Some(lock),
@@ -198,36 +204,36 @@ pub fn read_only(dir: &Path, window: Window) -> Result<View, StoreError> {
         try_lock(dir, lock, File::try_lock_shared)?;
     }
     if !has_node(&RealFs, dir)? {
-        return Err(StoreError::Absent { dir: dir.to_owned() });
+        return Err(StoreError::NoNode { dir: dir.to_owned() });
     }
     let format = read_format(&RealFs, dir)?;
     let found = read_log(&RealFs, &dir.join(LOG), window)?;
     let node = found.as_ref().map(|(recovered, ..)| recovered.identity.node);
     check_format(dir, format, node)?;
     let Some((recovered, findings, shared)) = found else {
-        return Err(StoreError::Absent { dir: dir.to_owned() });
+        return Err(StoreError::NoNode { dir: dir.to_owned() });
     };
     let log_bytes = shared.segments.values().map(|segment| segment.size).sum();
     let reader = Reader { shared: Arc::new(RwLock::new(shared)) };
-    Ok(View { recovered, findings, log_bytes, reader })
+    Ok(OfflineView { recovered, findings, log_bytes, reader })
 }
 
-/// Returns the id of the process that holds the directory's lock (0 if unknown), or `None` if it is
+/// Returns the id of the process that holds the directory's lock (0 if unknown), or `NotNeeded` if it is
 /// not locked.
 ///
 /// # Errors
 /// The lock file cannot be opened or tested, for example because it does not exist.
-pub fn holder(dir: &Path) -> std::io::Result<Option<u32>> {
+pub fn lock_holder(dir: &Path) -> std::io::Result<Option<u32>> {
     let mut lock = File::open(dir.join(LOCK))?;
     match lock.try_lock_shared() {
         Ok(()) => Ok(None),
-        Err(TryLockError::WouldBlock) => Ok(Some(written_holder(&mut lock).unwrap_or(0))),
+        Err(TryLockError::WouldBlock) => Ok(Some(read_holder_pid(&mut lock).unwrap_or(0))),
         Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
 /// Reads the process id from the lock file.
-fn written_holder(lock: &mut impl Read) -> Option<u32> {
+fn read_holder_pid(lock: &mut impl Read) -> Option<u32> {
     let mut text = String::new();
     lock.take(32).read_to_string(&mut text).ok()?;
     text.trim().parse().ok()
@@ -235,24 +241,24 @@ fn written_holder(lock: &mut impl Read) -> Option<u32> {
 
 /// How long to retry a contended lock. A released lock can linger briefly, because a forked child
 /// process holds all open files until it calls exec.
-const LINGERING: Duration = Duration::from_millis(200);
+const LOCK_RETRY_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn try_lock(
     dir: &Path,
     lock: &File,
-    how: impl Fn(&File) -> Result<(), TryLockError>,
+    lock_fn: impl Fn(&File) -> Result<(), TryLockError>,
 ) -> Result<(), StoreError> {
     let begin = Instant::now();
-    let mut tried = how(lock);
-    while matches!(tried, Err(TryLockError::WouldBlock)) && begin.elapsed() < LINGERING {
-        std::thread::sleep(LINGERING / 20);
-        tried = how(lock);
+    let mut tried = lock_fn(lock);
+    while matches!(tried, Err(TryLockError::WouldBlock)) && begin.elapsed() < LOCK_RETRY_TIMEOUT {
+        std::thread::sleep(LOCK_RETRY_TIMEOUT / 20);
+        tried = lock_fn(lock);
     }
     match tried {
         Ok(()) => Ok(()),
         Err(TryLockError::WouldBlock) => {
-            let holder = written_holder(&mut { lock });
-            Err(StoreError::Locked { dir: dir.to_owned(), holder })
+            let lock_holder = read_holder_pid(&mut { lock });
+            Err(StoreError::Locked { dir: dir.to_owned(), holder: lock_holder })
         }
         Err(TryLockError::Error(e)) => Err(StoreError::io("lock", dir)(e)),
     }
@@ -263,7 +269,7 @@ pub(super) fn open_log(
     fs: Arc<dyn FileSystem>,
     dir: &Path,
     options: Options,
-) -> Result<(Log, Vec<Finding>), StoreError> {
+) -> Result<(SegmentedLog, Vec<CorruptionFinding>), StoreError> {
     finish_move(&*fs, dir)?;
     let log_dir = dir.join(LOG);
     let format = read_format(&*fs, dir)?;
@@ -273,27 +279,29 @@ pub(super) fn open_log(
         fs.make_dir(&log_dir).map_err(StoreError::io("create directory", &log_dir))?;
         fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
     }
-    let (log, findings) = match Log::open(Arc::clone(&fs), &log_dir, format, options.clone())? {
-        Some(found) => found,
-        None => {
-            check_format(dir, format, None)?;
-            let node = (u128::from(random_u64()?) << 64) | u128::from(random_u64()?);
-            let mut identity = Identity::new(NodeId(node));
-            if let Some(follows) = read_note(&*fs, dir)? {
-                identity.dissolved_from = follows.from;
-                identity.brings = follows.brings.then_some(follows.was);
-                identity.name = Some(follows.name);
+    let (log, findings) =
+        match SegmentedLog::open(Arc::clone(&fs), &log_dir, format, options.clone())? {
+            Some(found) => found,
+            None => {
+                check_format(dir, format, None)?;
+                let node = (u128::from(random_u64()?) << 64) | u128::from(random_u64()?);
+                let mut identity = Identity::new(NodeId(node));
+                if let Some(predecessor) = read_predecessor(&*fs, dir)? {
+                    identity.dissolved_from = predecessor.dissolved_cluster;
+                    identity.imports_from =
+                        predecessor.imports_databases.then_some(predecessor.node_id);
+                    identity.name = Some(predecessor.name);
+                }
+                (SegmentedLog::create(Arc::clone(&fs), &log_dir, identity, options)?, Vec::new())
             }
-            (Log::create(Arc::clone(&fs), &log_dir, identity, options)?, Vec::new())
-        }
-    };
+        };
     if format.is_none() {
         // FORMAT is written last, so its presence guarantees that the log exists.
         write_format(&*fs, dir, log.node())?;
     }
     // The record is still needed while the previous node occupies the directory.
-    if read_note(&*fs, dir)?.is_some_and(|follows| follows.was != log.node()) {
-        remove_note(&*fs, dir)?;
+    if read_predecessor(&*fs, dir)?.is_some_and(|predecessor| predecessor.node_id != log.node()) {
+        remove_predecessor(&*fs, dir)?;
     }
     Ok((log, findings))
 }
@@ -304,16 +312,16 @@ fn has_node(fs: &dyn FileSystem, dir: &Path) -> Result<bool, StoreError> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(false),
         Err(e) => return Err(StoreError::io("list", dir)(e)),
     };
-    Ok(names.iter().any(|name| name == LOG) && !names.iter().any(|name| name == MOVING))
+    Ok(names.iter().any(|name| name == LOG) && !names.iter().any(|name| name == MOVING_FILE))
 }
 
-/// Returns the node id in FORMAT, or `None` if the file does not exist.
+/// Returns the node id in FORMAT, or `NotNeeded` if the file does not exist.
 fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreError> {
     let path = dir.join(FORMAT);
     let Some(text) = read_small(fs, &path)? else { return Ok(None) };
     let mut lines = text.lines();
     let version = lines.next().unwrap_or_default();
-    if version != VERSION {
+    if version != FORMAT_VERSION {
         let found = version.chars().take(40).collect();
         return Err(StoreError::Format { dir: dir.to_owned(), found });
     }
@@ -322,14 +330,17 @@ fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreE
 }
 
 fn write_format(fs: &dyn FileSystem, dir: &Path, node: NodeId) -> Result<(), StoreError> {
-    write_small(fs, dir, FORMAT, &format!("{VERSION}\nnode {node}\n"))
+    write_small(fs, dir, FORMAT, &format!("{FORMAT_VERSION}\nnode {node}\n"))
 }
 
-impl Follows {
+impl Predecessor {
     fn to_text(&self) -> String {
-        let from = self.from.map_or_else(|| "-".to_owned(), |from| from.to_string());
-        let brings = if self.brings { "brings" } else { "-" };
-        format!("quorate 1\nwas {}\nfrom {from}\n{brings}\nname {}\n", self.was, self.name)
+        let from = self.dissolved_cluster.map_or_else(|| "-".to_owned(), |from| from.to_string());
+        let imports_databases = if self.imports_databases { "brings" } else { "-" };
+        format!(
+            "quorate 1\nwas {}\nfrom {from}\n{imports_databases}\nname {}\n",
+            self.node_id, self.name
+        )
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -338,30 +349,32 @@ impl Follows {
         if line()? != "quorate 1" {
             return None;
         }
-        let was = NodeId::parse(line()?.strip_prefix("was ")?)?;
+        let node_id = NodeId::parse(line()?.strip_prefix("was ")?)?;
         let from = line()?.strip_prefix("from ")?;
-        let from = if from == "-" { None } else { Some(ClusterId::parse(from)?) };
-        let brings = line()? == "brings";
+        let dissolved_cluster = if from == "-" { None } else { Some(ClusterId::parse(from)?) };
+        let imports_databases = line()? == "brings";
         let name = line()?.strip_prefix("name ")?.to_owned();
-        Some(Self { was, name, from, brings })
+        Some(Self { node_id, name, dissolved_cluster, imports_databases })
     }
 }
 
 /// Reads the predecessor record, if there is one.
-fn read_note(fs: &dyn FileSystem, dir: &Path) -> Result<Option<Follows>, StoreError> {
-    let Some(text) = read_small(fs, &dir.join(FOLLOWS))? else { return Ok(None) };
+fn read_predecessor(fs: &dyn FileSystem, dir: &Path) -> Result<Option<Predecessor>, StoreError> {
+    let Some(text) = read_small(fs, &dir.join(PREDECESSOR_FILE))? else { return Ok(None) };
     // An unparsable record is an error: ignoring it could lose databases that are still to be
     // imported.
     let found = text.chars().take(40).collect();
-    Follows::parse(&text).map(Some).ok_or(StoreError::Format { dir: dir.join(FOLLOWS), found })
+    Predecessor::parse(&text)
+        .map(Some)
+        .ok_or(StoreError::Format { dir: dir.join(PREDECESSOR_FILE), found })
 }
 
-fn remove_note(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
-    let note = dir.join(FOLLOWS);
-    if read_small(fs, &note)?.is_none() {
+fn remove_predecessor(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
+    let marker = dir.join(PREDECESSOR_FILE);
+    if read_small(fs, &marker)?.is_none() {
         return Ok(());
     }
-    fs.remove(&note).map_err(StoreError::io("remove", &note))?;
+    fs.remove(&marker).map_err(StoreError::io("remove", &marker))?;
     fs.sync_dir(dir).map_err(StoreError::io("sync", dir))
 }
 
@@ -370,7 +383,7 @@ fn remove_note(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
 ///
 /// # Errors
 /// The archives cannot be listed.
-pub fn put_aside(dir: &Path, node: NodeId) -> Result<Option<PathBuf>, StoreError> {
+pub fn find_archive(dir: &Path, node: NodeId) -> Result<Option<PathBuf>, StoreError> {
     let mut found: Vec<(String, PathBuf)> = Vec::new();
     for clusters in [dir.join(CLUSTERS), dir.join(BACKUP).join(CLUSTERS)] {
         match RealFs.list(&clusters) {
@@ -401,7 +414,7 @@ pub(super) fn check_format(
     }
 }
 
-/// Reads up to 4 KiB of a file. Returns `None` if it does not exist.
+/// Reads up to 4 KiB of a file. Returns `NotNeeded` if it does not exist.
 fn read_small(fs: &dyn FileSystem, path: &Path) -> Result<Option<String>, StoreError> {
     let file = match fs.open(path, false) {
         Ok(file) => file,
@@ -415,7 +428,7 @@ fn read_small(fs: &dyn FileSystem, path: &Path) -> Result<Option<String>, StoreE
 
 /// Writes a small file atomically and durably.
 fn write_small(fs: &dyn FileSystem, dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
-    let unfinished = dir.join(format!("{name}{UNFINISHED}"));
+    let unfinished = dir.join(format!("{name}{TEMP_SUFFIX}"));
     let path = dir.join(name);
     if fs.open(&unfinished, false).is_ok() {
         fs.remove(&unfinished).map_err(StoreError::io("remove", &unfinished))?;
@@ -428,14 +441,14 @@ fn write_small(fs: &dyn FileSystem, dir: &Path, name: &str, text: &str) -> Resul
 }
 
 /// Whether a directory entry is excluded from archiving.
-fn stays(name: &str) -> bool {
-    [LOCK, BACKUP, CLUSTERS, LOST_AND_FOUND, MOVING, FOLLOWS, TEMP].contains(&name)
+fn is_excluded(name: &str) -> bool {
+    [LOCK, BACKUP, CLUSTERS, LOST_AND_FOUND, MOVING_FILE, PREDECESSOR_FILE, TEMP].contains(&name)
 }
 
 /// Archives the directory's contents: writes a durable marker with the destination, moves the
 /// files, and removes the marker. After a crash at any step the move is resumed, so a partly moved
 /// directory is never opened as a node.
-pub(super) fn move_aside(
+pub(super) fn archive_contents(
     fs: &dyn FileSystem,
     dir: &Path,
     now: SystemTime,
@@ -444,13 +457,13 @@ pub(super) fn move_aside(
         return Ok(Some(resumed));
     }
     let names = fs.list(dir).map_err(StoreError::io("list", dir))?;
-    if names.iter().all(|name| stays(name) || is_cleared(fs, &dir.join(name))) {
+    if names.iter().all(|name| is_excluded(name) || has_nothing_to_archive(fs, &dir.join(name))) {
         return Ok(None);
     }
     // Archive the directory even if its FORMAT is unreadable.
     let node = read_format(fs, dir).ok().flatten();
     let id = node.map_or_else(|| "unknown".to_owned(), |node| node.short());
-    let stem = format!("{}-{id}", utc(now));
+    let stem = format!("{}-{id}", utc_timestamp(now));
     let backup = dir.join(BACKUP);
     let clusters = backup.join(CLUSTERS);
     for (made, parent) in [(&backup, dir), (&clusters, backup.as_path())] {
@@ -464,14 +477,14 @@ pub(super) fn move_aside(
         copy += 1;
         name = format!("{stem}-{copy}");
     }
-    write_small(fs, dir, MOVING, &name)?;
+    write_small(fs, dir, MOVING_FILE, &name)?;
     finish_move(fs, dir)
 }
 
-/// Completes the move that the marker describes. Returns `None` if there is no marker.
+/// Completes the move that the marker describes. Returns `NotNeeded` if there is no marker.
 fn finish_move(fs: &dyn FileSystem, dir: &Path) -> Result<Option<PathBuf>, StoreError> {
-    let note = dir.join(MOVING);
-    let Some(name) = read_small(fs, &note)? else { return Ok(None) };
+    let marker = dir.join(MOVING_FILE);
+    let Some(name) = read_small(fs, &marker)? else { return Ok(None) };
     let backup = dir.join(BACKUP).join(CLUSTERS);
     // Use only the last path component, so that a tampered marker cannot point outside the
     // directory.
@@ -486,7 +499,7 @@ fn finish_move(fs: &dyn FileSystem, dir: &Path) -> Result<Option<PathBuf>, Store
         moved => moved?,
     };
     fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
-    fs.remove(&note).map_err(StoreError::io("remove", &note))?;
+    fs.remove(&marker).map_err(StoreError::io("remove", &marker))?;
     fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
     Ok(Some(target))
 }
@@ -501,7 +514,7 @@ fn move_contents(
     fs.make_dir(&target).map_err(StoreError::io("create directory", &target))?;
     fs.sync_dir(clusters).map_err(StoreError::io("sync", clusters))?;
     for moved in fs.list(dir).map_err(StoreError::io("list", dir))? {
-        if stays(&moved) {
+        if is_excluded(&moved) {
             continue;
         }
         let (from, to) = (dir.join(&moved), target.join(&moved));
@@ -509,7 +522,7 @@ fn move_contents(
             // `from` is a mount point. The error is `NotADirectory` if an earlier attempt already
             // created the link.
             Err(e) if matches!(e.kind(), ErrorKind::ResourceBusy | ErrorKind::NotADirectory) => {
-                move_within(fs, &from, name, &to)?;
+                archive_mount_point(fs, &from, name, &to)?;
             }
             done => done.map_err(StoreError::io("move", &from))?,
         }
@@ -521,7 +534,7 @@ fn move_contents(
 /// Archives a mount point, which cannot be renamed and whose files cannot be renamed out of it.
 /// Moves its contents to `clusters/<name>/` inside it, and creates the symlink `link` to them in
 /// the main archive.
-fn move_within(
+fn archive_mount_point(
     fs: &dyn FileSystem,
     mount: &Path,
     name: &str,
@@ -534,7 +547,7 @@ fn move_within(
         fs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
     }
     for moved in fs.list(mount).map_err(StoreError::io("list", mount))? {
-        if !stays(&moved) {
+        if !is_excluded(&moved) {
             let from = mount.join(&moved);
             fs.rename(&from, &target.join(&moved)).map_err(StoreError::io("move", &from))?;
         }
@@ -547,13 +560,13 @@ fn move_within(
 
 /// Whether `path` is a directory with nothing left to archive, such as a mount point after
 /// archiving.
-fn is_cleared(fs: &dyn FileSystem, path: &Path) -> bool {
-    fs.list(path).is_ok_and(|names| names.iter().all(|name| stays(name)))
+fn has_nothing_to_archive(fs: &dyn FileSystem, path: &Path) -> bool {
+    fs.list(path).is_ok_and(|names| names.iter().all(|name| is_excluded(name)))
 }
 
 /// Formats a time as `20260131T235959Z`, which sorts chronologically. The date algorithm is from
 /// <https://howardhinnant.github.io/date_algorithms.html>.
-pub(crate) fn utc(now: SystemTime) -> String {
+pub(crate) fn utc_timestamp(now: SystemTime) -> String {
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
     let shifted = days + 719_468;
@@ -574,5 +587,7 @@ pub(crate) fn utc(now: SystemTime) -> String {
 /// gone, so the two marker files count too.
 #[must_use]
 pub fn is_data_dir(dir: &Path) -> bool {
-    [FORMAT, MOVING, FOLLOWS].iter().any(|name| fs::exists(dir.join(name)).unwrap_or(false))
+    [FORMAT, MOVING_FILE, PREDECESSOR_FILE]
+        .iter()
+        .any(|name| fs::exists(dir.join(name)).unwrap_or(false))
 }

@@ -6,30 +6,30 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use quorate_core::Term;
 use quorate_core::raft::Index;
 
-use super::item::Mark;
-use super::state::Place;
+use super::item::EntryMeta;
+use super::state::ItemLocation;
 
 /// A run of consecutive entries that have the same term and are in the same segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Stretch {
+struct Extent {
     segment: u64,
     term: Term,
     /// The offset and length of each entry. Segments are much smaller than 4 GiB.
     slots: VecDeque<(u32, u32)>,
 }
 
-impl Stretch {
-    fn place(&self, at: usize) -> Option<Place> {
+impl Extent {
+    fn location(&self, at: usize) -> Option<ItemLocation> {
         let (offset, len) = *self.slots.get(at)?;
-        Some(Place { segment: self.segment, offset: u64::from(offset), len })
+        Some(ItemLocation { segment: self.segment, offset: u64::from(offset), len })
     }
 }
 
 /// Maps the indexes of one log to the locations of their entries.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(super) struct Entries {
+pub(super) struct EntryIndex {
     /// Extents by their first index. They are non-empty and do not overlap.
-    stretches: BTreeMap<u64, Stretch>,
+    extents: BTreeMap<u64, Extent>,
     memberships: BTreeSet<Index>,
 }
 
@@ -37,58 +37,58 @@ fn distance(from: u64, to: u64) -> usize {
     usize::try_from(to - from).unwrap_or(usize::MAX)
 }
 
-impl Entries {
+impl EntryIndex {
     /// Appends an entry, first removing all entries at or after its index.
-    pub(super) fn append(&mut self, mark: Mark, place: Place) {
-        self.truncate(mark.index);
-        self.insert(mark, place);
+    pub(super) fn append(&mut self, meta: EntryMeta, location: ItemLocation) {
+        self.truncate(meta.index);
+        self.insert(meta, location);
     }
 
     /// Sets the location of one entry without affecting the others.
-    pub(super) fn set(&mut self, mark: Mark, place: Place) {
-        let index = mark.index.0;
-        let behind = self.cut(index + 1);
-        self.cut(index);
-        self.stretches.remove(&index);
-        debug_assert!(!behind || self.stretches.contains_key(&(index + 1)));
-        self.memberships.remove(&mark.index);
-        self.insert(mark, place);
+    pub(super) fn set(&mut self, meta: EntryMeta, location: ItemLocation) {
+        let index = meta.index.0;
+        let has_successor = self.split_at(index + 1);
+        self.split_at(index);
+        self.extents.remove(&index);
+        debug_assert!(!has_successor || self.extents.contains_key(&(index + 1)));
+        self.memberships.remove(&meta.index);
+        self.insert(meta, location);
     }
 
     /// Inserts an entry at an unoccupied index.
-    fn insert(&mut self, mark: Mark, place: Place) {
-        let Ok(offset) = u32::try_from(place.offset) else {
+    fn insert(&mut self, meta: EntryMeta, location: ItemLocation) {
+        let Ok(offset) = u32::try_from(location.offset) else {
             unreachable!("segments are smaller than 4 GiB")
         };
-        let index = mark.index.0;
-        if mark.membership {
-            self.memberships.insert(mark.index);
+        let index = meta.index.0;
+        if meta.membership {
+            self.memberships.insert(meta.index);
         }
-        if let Some((first, last)) = self.stretches.range_mut(..index).next_back() {
+        if let Some((first, last)) = self.extents.range_mut(..index).next_back() {
             let follows = *first + last.slots.len() as u64 == index;
-            if follows && last.segment == place.segment && last.term == mark.term {
-                last.slots.push_back((offset, place.len));
+            if follows && last.segment == location.segment && last.term == meta.term {
+                last.slots.push_back((offset, location.len));
                 return;
             }
         }
-        let slots = VecDeque::from([(offset, place.len)]);
-        let stretch = Stretch { segment: place.segment, term: mark.term, slots };
-        self.stretches.insert(index, stretch);
+        let slots = VecDeque::from([(offset, location.len)]);
+        let extent = Extent { segment: location.segment, term: meta.term, slots };
+        self.extents.insert(index, extent);
     }
 
     /// Splits the extent that contains `index`, so that `index` starts an extent. Returns whether
     /// the entry exists.
-    fn cut(&mut self, index: u64) -> bool {
-        let Some((first, stretch)) = self.stretches.range_mut(..index).next_back() else {
-            return self.stretches.contains_key(&index);
+    fn split_at(&mut self, index: u64) -> bool {
+        let Some((first, extent)) = self.extents.range_mut(..index).next_back() else {
+            return self.extents.contains_key(&index);
         };
         let before = distance(*first, index);
-        if before >= stretch.slots.len() {
-            return self.stretches.contains_key(&index);
+        if before >= extent.slots.len() {
+            return self.extents.contains_key(&index);
         }
-        let slots = stretch.slots.split_off(before);
-        let rest = Stretch { segment: stretch.segment, term: stretch.term, slots };
-        self.stretches.insert(index, rest);
+        let slots = extent.slots.split_off(before);
+        let rest = Extent { segment: extent.segment, term: extent.term, slots };
+        self.extents.insert(index, rest);
         true
     }
 
@@ -97,52 +97,55 @@ impl Entries {
         if self.last().is_none_or(|last| last < from) {
             return;
         }
-        self.cut(from.0);
-        self.stretches.split_off(&from.0);
+        self.split_at(from.0);
+        self.extents.split_off(&from.0);
         self.memberships.split_off(&from);
     }
 
     /// Removes the entries up to and including `index`.
-    pub(super) fn drop_to(&mut self, index: Index) {
-        self.cut(index.0 + 1);
-        self.stretches = self.stretches.split_off(&(index.0 + 1));
+    pub(super) fn compact_to(&mut self, index: Index) {
+        self.split_at(index.0 + 1);
+        self.extents = self.extents.split_off(&(index.0 + 1));
         self.memberships = self.memberships.split_off(&index.next());
-        if let Some(mut first) = self.stretches.first_entry() {
+        if let Some(mut first) = self.extents.first_entry() {
             first.get_mut().slots.shrink_to_fit();
         }
     }
 
     /// Returns the location of the entry at `index`.
-    pub(super) fn get(&self, index: Index) -> Option<Place> {
-        let (first, stretch) = self.stretches.range(..=index.0).next_back()?;
-        stretch.place(distance(*first, index.0))
+    pub(super) fn get(&self, index: Index) -> Option<ItemLocation> {
+        let (first, extent) = self.extents.range(..=index.0).next_back()?;
+        extent.location(distance(*first, index.0))
     }
 
     /// Returns the last index.
     pub(super) fn last(&self) -> Option<Index> {
-        let (first, stretch) = self.stretches.last_key_value()?;
-        Some(Index(first + stretch.slots.len() as u64 - 1))
+        let (first, extent) = self.extents.last_key_value()?;
+        Some(Index(first + extent.slots.len() as u64 - 1))
     }
 
-    /// Iterates over the entries from `from` onwards.
-    pub(super) fn from(&self, from: Index) -> impl Iterator<Item = (Index, Place)> + '_ {
-        let first = self.stretches.range(..=from.0).next_back().map_or(from.0, |(first, _)| *first);
-        let all = self.stretches.range(first..).flat_map(|(first, stretch)| {
-            let places = (0..stretch.slots.len()).filter_map(|at| stretch.place(at));
-            (*first..).map(Index).zip(places)
+    /// Iterates over the entries from `iter_from` onwards.
+    pub(super) fn iter_from(
+        &self,
+        from: Index,
+    ) -> impl Iterator<Item = (Index, ItemLocation)> + '_ {
+        let first = self.extents.range(..=from.0).next_back().map_or(from.0, |(first, _)| *first);
+        let all = self.extents.range(first..).flat_map(|(first, extent)| {
+            let locations = (0..extent.slots.len()).filter_map(|at| extent.location(at));
+            (*first..).map(Index).zip(locations)
         });
         all.skip_while(move |(index, _)| *index < from)
     }
 
     /// Returns the last index of the gap-free sequence that follows `base`, or `base` if there is
     /// none.
-    pub(super) fn last_after(&self, base: Index) -> Index {
+    pub(super) fn last_contiguous(&self, base: Index) -> Index {
         let mut next = base.next();
-        for (first, stretch) in &self.stretches {
+        for (first, extent) in &self.extents {
             if *first != next.0 {
                 break;
             }
-            next = Index(first + stretch.slots.len() as u64);
+            next = Index(first + extent.slots.len() as u64);
         }
         next.previous()
     }
@@ -150,9 +153,9 @@ impl Entries {
     /// Returns the first index and the term of each run of entries with the same term.
     pub(super) fn runs(&self) -> Vec<(Index, Term)> {
         let mut runs: Vec<(Index, Term)> = Vec::new();
-        for (first, stretch) in &self.stretches {
-            if runs.last().is_none_or(|(_, term)| *term != stretch.term) {
-                runs.push((Index(*first), stretch.term));
+        for (first, extent) in &self.extents {
+            if runs.last().is_none_or(|(_, term)| *term != extent.term) {
+                runs.push((Index(*first), extent.term));
             }
         }
         runs
@@ -165,19 +168,22 @@ impl Entries {
 
     /// Iterates over the segment number and size in bytes of each extent.
     pub(super) fn bytes_by_segment(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.stretches.values().map(|stretch| {
-            (stretch.segment, stretch.slots.iter().map(|(_, len)| u64::from(*len)).sum())
+        self.extents.values().map(|extent| {
+            (extent.segment, extent.slots.iter().map(|(_, len)| u64::from(*len)).sum())
         })
     }
 
     /// Iterates over the entries stored in `segment`, in order.
-    pub(super) fn in_segment(&self, segment: u64) -> impl Iterator<Item = (Mark, Place)> + '_ {
-        let here = self.stretches.iter().filter(move |(_, stretch)| stretch.segment == segment);
-        here.flat_map(|(first, stretch)| {
-            let places = (0..stretch.slots.len()).filter_map(|at| stretch.place(at));
-            (*first..).map(Index).zip(places).map(|(index, place)| {
+    pub(super) fn in_segment(
+        &self,
+        segment: u64,
+    ) -> impl Iterator<Item = (EntryMeta, ItemLocation)> + '_ {
+        let here = self.extents.iter().filter(move |(_, extent)| extent.segment == segment);
+        here.flat_map(|(first, extent)| {
+            let locations = (0..extent.slots.len()).filter_map(|at| extent.location(at));
+            (*first..).map(Index).zip(locations).map(|(index, location)| {
                 let membership = self.memberships.contains(&index);
-                (Mark { index, term: stretch.term, membership }, place)
+                (EntryMeta { index, term: extent.term, membership }, location)
             })
         })
     }
@@ -190,39 +196,40 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Debug)]
-    enum Step {
+    enum Op {
         Append(u64, u64, u64),
         Set(u64, u64, u64),
         Truncate(u64),
         DropTo(u64),
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn step() -> impl Strategy<Value = Op> {
         prop_oneof![
-            6 => (1..30u64, 1..3u64, 0..3u64).prop_map(|(i, s, t)| Step::Append(i, s, t)),
-            2 => (1..30u64, 1..3u64, 0..3u64).prop_map(|(i, s, t)| Step::Set(i, s, t)),
-            1 => (1..30u64).prop_map(Step::Truncate),
-            1 => (0..30u64).prop_map(Step::DropTo),
+            6 => (1..30u64, 1..3u64, 0..3u64).prop_map(|(i, s, t)| Op::Append(i, s, t)),
+            2 => (1..30u64, 1..3u64, 0..3u64).prop_map(|(i, s, t)| Op::Set(i, s, t)),
+            1 => (1..30u64).prop_map(Op::Truncate),
+            1 => (0..30u64).prop_map(Op::DropTo),
         ]
     }
 
-    type Model = BTreeMap<Index, (Mark, Place)>;
+    type Model = BTreeMap<Index, (EntryMeta, ItemLocation)>;
 
-    fn check(entries: &Entries, model: &Model) {
-        let all: Vec<(Index, Place)> = entries.from(Index::ZERO).collect();
-        let expected: Vec<(Index, Place)> = model.iter().map(|(i, (_, p))| (*i, *p)).collect();
+    fn check(entries: &EntryIndex, model: &Model) {
+        let all: Vec<(Index, ItemLocation)> = entries.iter_from(Index::ZERO).collect();
+        let expected: Vec<(Index, ItemLocation)> =
+            model.iter().map(|(i, (_, p))| (*i, *p)).collect();
         assert_eq!(all, expected);
         assert_eq!(entries.last(), model.keys().next_back().copied());
         for index in (0..32).map(Index) {
-            assert_eq!(entries.get(index), model.get(&index).map(|(_, place)| *place));
-            let from: Vec<_> = entries.from(index).map(|(i, _)| i).collect();
+            assert_eq!(entries.get(index), model.get(&index).map(|(_, location)| *location));
+            let from: Vec<_> = entries.iter_from(index).map(|(i, _)| i).collect();
             assert_eq!(from, model.range(index..).map(|(i, _)| *i).collect::<Vec<_>>());
             let mut last = index;
             while model.contains_key(&last.next()) {
                 last = last.next();
             }
             if model.keys().all(|held| *held > index) {
-                assert_eq!(entries.last_after(index), last);
+                assert_eq!(entries.last_contiguous(index), last);
             }
         }
         let memberships: Vec<Index> =
@@ -238,9 +245,9 @@ mod tests {
             assert_eq!(bytes, expected.iter().map(|(_, p)| u64::from(p.len)).sum::<u64>());
         }
         let mut runs: Vec<(Index, Term)> = Vec::new();
-        for (mark, _) in model.values() {
-            if runs.last().is_none_or(|(_, term)| *term != mark.term) {
-                runs.push((mark.index, mark.term));
+        for (meta, _) in model.values() {
+            if runs.last().is_none_or(|(_, term)| *term != meta.term) {
+                runs.push((meta.index, meta.term));
             }
         }
         assert_eq!(entries.runs(), runs);
@@ -249,32 +256,32 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_btree_map(steps in prop::collection::vec(step(), 1..60)) {
-            let (mut entries, mut model) = (Entries::default(), Model::new());
+            let (mut entries, mut model) = (EntryIndex::default(), Model::new());
             for (at, step) in steps.into_iter().enumerate() {
                 let of = |i: u64, segment: u64, term: u64| {
                     let membership = (i + term).is_multiple_of(4);
                     let len = u32::try_from(at).expect("few") + 1;
-                    let mark = Mark { index: Index(i), term: Term(term), membership };
-                    (mark, Place { segment, offset: at as u64 * 10, len })
+                    let meta = EntryMeta { index: Index(i), term: Term(term), membership };
+                    (meta, ItemLocation { segment, offset: at as u64 * 10, len })
                 };
                 match step {
-                    Step::Append(i, s, t) => {
-                        let (mark, place) = of(i, s, t);
-                        entries.append(mark, place);
-                        model.split_off(&mark.index);
-                        model.insert(mark.index, (mark, place));
+                    Op::Append(i, s, t) => {
+                        let (meta, location) = of(i, s, t);
+                        entries.append(meta, location);
+                        model.split_off(&meta.index);
+                        model.insert(meta.index, (meta, location));
                     }
-                    Step::Set(i, s, t) => {
-                        let (mark, place) = of(i, s, t);
-                        entries.set(mark, place);
-                        model.insert(mark.index, (mark, place));
+                    Op::Set(i, s, t) => {
+                        let (meta, location) = of(i, s, t);
+                        entries.set(meta, location);
+                        model.insert(meta.index, (meta, location));
                     }
-                    Step::Truncate(i) => {
+                    Op::Truncate(i) => {
                         entries.truncate(Index(i));
                         model.split_off(&Index(i));
                     }
-                    Step::DropTo(i) => {
-                        entries.drop_to(Index(i));
+                    Op::DropTo(i) => {
+                        entries.compact_to(Index(i));
                         model = model.split_off(&Index(i + 1));
                     }
                 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quorate_core::{LogId, NodeId, PersistId};
 use thiserror::Error;
 
-use super::directory::VERSION;
+use super::directory::FORMAT_VERSION;
 
 /// An error that makes a data directory unusable.
 #[derive(Debug, Clone, Error)]
@@ -29,7 +29,7 @@ pub enum StoreError {
     /// The directory holds no node. Only offline operations such as [`super::read_only`] and
     /// [`super::append_offline`] return this.
     #[error("{} is not a Quorate data directory: it contains no log store", dir.display())]
-    Absent {
+    NoNode {
         /// The directory.
         dir: PathBuf,
     },
@@ -38,7 +38,7 @@ pub enum StoreError {
         "unsupported data directory format: {} has format {found:?}, but this release reads {:?}; \
          run the Quorate release that wrote it",
         dir.display(),
-        VERSION
+        FORMAT_VERSION
     )]
     Format {
         /// The directory.
@@ -59,12 +59,12 @@ pub enum StoreError {
         dir: PathBuf,
         /// The node id in the FORMAT file.
         expected: NodeId,
-        /// The node id in the log, or `None` if there is no log.
+        /// The node id in the log, or `NotNeeded` if there is no log.
         found: Option<NodeId>,
     },
     /// A record that may hold the node's identity is corrupt. Nothing was changed.
     #[error(
-        "cannot read the node identity in {}: {why}. Nothing was changed. Repair the disk or \
+        "cannot read the node identity in {}: {reason}. Nothing was changed. Repair the disk or \
          restore the file if you can, or run `quorate start --new-identity` to archive the \
          contents and rejoin with a new id",
         dir.display()
@@ -73,7 +73,7 @@ pub enum StoreError {
         /// The directory.
         dir: PathBuf,
         /// A description of the corruption.
-        why: String,
+        reason: String,
     },
     /// A record has a valid checksum but an unknown format, so a newer release wrote it. Nothing
     /// was changed.
@@ -82,7 +82,7 @@ pub enum StoreError {
          that release instead. Nothing was changed",
         path.display()
     )]
-    LaterRelease {
+    NewerRelease {
         /// The segment file.
         path: PathBuf,
         /// The offset of the record's frame.
@@ -110,16 +110,16 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// A batch violates the contract of [`quorate_core::StorageOp`]. This is a bug in the caller.
-    #[error("internal error: invalid log store batch {}: {why}", id.0)]
+    #[error("internal error: invalid log store batch {}: {reason}", id.0)]
     BadBatch {
         /// The batch's id.
         id: PersistId,
         /// The rule that it violates.
-        why: &'static str,
+        reason: &'static str,
     },
     /// An earlier failure has poisoned the store, so nothing more is written.
     #[error("the log store rejects writes after an earlier failure: {0}")]
-    Failed(Arc<StoreError>),
+    Poisoned(Arc<StoreError>),
     /// The store has been closed.
     #[error("the log store is closed")]
     Closed,

@@ -26,7 +26,7 @@
 
 use quorate_core::{LogId, NodeId};
 
-use super::item::Touched;
+use super::item::WriteSet;
 
 /// The alignment of segment headers and frames.
 pub(super) const BLOCK: u64 = 4096;
@@ -56,7 +56,7 @@ pub(super) struct SegmentHeader {
     /// The number of its first frame. All lower frames were durable in earlier segments.
     pub(super) first_frame: u64,
     /// The number of frames that were synced before the segment was renamed to its final name.
-    pub(super) born_with: u64,
+    pub(super) initial_frames: u64,
     /// The salt of the previous segment, or 0 for the first.
     pub(super) previous_salt: u64,
     /// The file's size in bytes when it got its final name. The file never shrinks.
@@ -79,7 +79,7 @@ impl SegmentHeader {
             self.number,
             self.salt,
             self.first_frame,
-            self.born_with,
+            self.initial_frames,
             self.previous_salt,
             self.size,
         ] {
@@ -93,16 +93,17 @@ impl SegmentHeader {
         out
     }
 
-    /// Returns `None` if the block is not an intact segment header.
+    /// Returns `NotNeeded` if the block is not an intact segment header.
     pub(super) fn decode(block: &[u8]) -> Option<Self> {
         let bytes = block.get(..SEGMENT_HEADER_BYTES)?;
-        let sound = bytes[..8] == SEGMENT_MAGIC && crc32c::crc32c(&bytes[12..]) == u32_at(bytes, 8);
+        let intact =
+            bytes[..8] == SEGMENT_MAGIC && crc32c::crc32c(&bytes[12..]) == u32_at(bytes, 8);
         let node = u128::from_le_bytes(bytes.get(64..80)?.try_into().ok()?);
-        sound.then(|| Self {
+        intact.then(|| Self {
             number: u64_at(bytes, 16),
             salt: u64_at(bytes, 24),
             first_frame: u64_at(bytes, 32),
-            born_with: u64_at(bytes, 40),
+            initial_frames: u64_at(bytes, 40),
             previous_salt: u64_at(bytes, 48),
             size: u64_at(bytes, 56),
             checkpoint: u32_at(bytes, 12) & FLAG_CHECKPOINT != 0,
@@ -113,7 +114,7 @@ impl SegmentHeader {
 
 /// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
+pub(super) enum FrameKind {
     /// A frame that contains batches.
     Data,
     /// An empty frame, written at the position of the next one, which proves that all earlier
@@ -124,7 +125,7 @@ pub(super) enum Kind {
 /// The header of a frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct FrameHeader {
-    pub(super) kind: Kind,
+    pub(super) kind: FrameKind,
     pub(super) segment: u64,
     pub(super) salt: u64,
     /// The frame's offset in the segment in bytes.
@@ -134,7 +135,7 @@ pub(super) struct FrameHeader {
     /// All frames with a lower number had been synced when this one was written.
     pub(super) synced: u64,
     /// The state that is affected if this frame is lost.
-    pub(super) touched: Touched,
+    pub(super) write_set: WriteSet,
     pub(super) payload_crc: u32,
     pub(super) payload_bytes: u32,
     /// The size of the header, which is also the offset of the payload within the frame.
@@ -147,7 +148,7 @@ impl FrameHeader {
         (u64::from(self.header_bytes) + u64::from(self.payload_bytes)).next_multiple_of(BLOCK)
     }
 
-    /// Decodes the frame header at `offset`. Returns `None` if there is no intact header, or if it
+    /// Decodes the frame header at `offset`. Returns `NotNeeded` if there is no intact header, or if it
     /// belongs to another segment or offset.
     pub(super) fn decode(segment: &SegmentHeader, bytes: &[u8], offset: u64) -> Option<Self> {
         let frame = bytes.get(usize::try_from(offset).ok()?..)?;
@@ -168,16 +169,16 @@ impl FrameHeader {
         let logs = header[FRAME_HEADER_BYTES..].chunks_exact(8).map(|c| LogId(u64_at(c, 0)));
         let found = Self {
             kind: if flags & FLAG_SEAL == 0 {
-                Kind::Data
+                FrameKind::Data
             } else {
-                Kind::Seal { continues: flags & FLAG_CONTINUES != 0 }
+                FrameKind::Seal { continues: flags & FLAG_CONTINUES != 0 }
             },
             segment: u64_at(fixed, 24),
             salt: u64_at(fixed, 56),
             offset: u64_at(fixed, 32),
             number: u64_at(fixed, 40),
             synced: u64_at(fixed, 48),
-            touched: Touched {
+            write_set: WriteSet {
                 identity: flags & FLAG_IDENTITY != 0,
                 everything: flags & FLAG_EVERYTHING != 0,
                 peers: flags & FLAG_PEERS != 0,
@@ -187,8 +188,8 @@ impl FrameHeader {
             payload_bytes: u32_at(fixed, 12),
             header_bytes,
         };
-        let here = found.segment == segment.number && found.salt == segment.salt;
-        (here && found.offset == offset).then_some(found)
+        let same_segment = found.segment == segment.number && found.salt == segment.salt;
+        (same_segment && found.offset == offset).then_some(found)
     }
 
     /// Returns the frame's payload if it is complete and its checksum matches.
@@ -202,7 +203,7 @@ impl FrameHeader {
 
 /// The position and sequence numbers to record in a new frame's header.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Position {
+pub(super) struct FramePosition {
     pub(super) segment: u64,
     pub(super) salt: u64,
     pub(super) offset: u64,
@@ -219,22 +220,22 @@ pub(super) fn frame_bytes_max(payload: usize) -> u64 {
 /// payload within it. The payload must be smaller than 4 GiB.
 pub(super) fn encode_frame(
     out: &mut Vec<u8>,
-    at: Position,
-    kind: Kind,
-    touched: &Touched,
+    at: FramePosition,
+    kind: FrameKind,
+    write_set: &WriteSet,
     payload: &[u8],
 ) -> u64 {
     debug_assert!(at.offset.is_multiple_of(BLOCK) && at.synced <= at.number);
-    let listed = touched.logs.len() <= TOUCHED_MAX;
+    let listed = write_set.logs.len() <= TOUCHED_MAX;
     let mut flags = match kind {
-        Kind::Data => 0,
-        Kind::Seal { continues: false } => FLAG_SEAL,
-        Kind::Seal { continues: true } => FLAG_SEAL | FLAG_CONTINUES,
+        FrameKind::Data => 0,
+        FrameKind::Seal { continues: false } => FLAG_SEAL,
+        FrameKind::Seal { continues: true } => FLAG_SEAL | FLAG_CONTINUES,
     };
-    flags |= if touched.identity { FLAG_IDENTITY } else { 0 };
-    flags |= if touched.everything || !listed { FLAG_EVERYTHING } else { 0 };
-    flags |= if touched.peers { FLAG_PEERS } else { 0 };
-    let logs = if listed { touched.logs.len() } else { 0 };
+    flags |= if write_set.identity { FLAG_IDENTITY } else { 0 };
+    flags |= if write_set.everything || !listed { FLAG_EVERYTHING } else { 0 };
+    flags |= if write_set.peers { FLAG_PEERS } else { 0 };
+    let logs = if listed { write_set.logs.len() } else { 0 };
     let header_bytes = FRAME_HEADER_BYTES + 8 * logs;
     out.clear();
     out.extend_from_slice(&FRAME_MAGIC);
@@ -247,7 +248,7 @@ pub(super) fn encode_frame(
     for field in [at.segment, at.offset, at.number, at.synced, at.salt] {
         out.extend_from_slice(&field.to_le_bytes());
     }
-    for log in touched.logs.iter().take(logs) {
+    for log in write_set.logs.iter().take(logs) {
         out.extend_from_slice(&log.0.to_le_bytes());
     }
     debug_assert_eq!(out.len(), header_bytes);

@@ -81,13 +81,13 @@ pub(super) fn read_full(file: &dyn StoreFile, buf: &mut [u8], offset: u64) -> io
 
 /// Gives a file created by root the owner of its directory, so that a command run with `sudo` does
 /// not lock the node out of its own files.
-fn belongs_with_others(path: &Path) -> io::Result<()> {
+fn inherit_owner(path: &Path) -> io::Result<()> {
     let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) else { return Ok(()) };
-    let (own, around) = (path.metadata()?, dir.metadata()?);
-    if own.uid() == around.uid() || own.uid() != 0 {
+    let (own, parent) = (path.metadata()?, dir.metadata()?);
+    if own.uid() == parent.uid() || own.uid() != 0 {
         return Ok(());
     }
-    chown(path, Some(around.uid()), Some(around.gid()))
+    chown(path, Some(parent.uid()), Some(parent.gid()))
 }
 
 /// The operating system's file system.
@@ -116,7 +116,7 @@ impl FileSystem for RealFs {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn StoreFile>> {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create_new(true).mode(0o600).open(path)?;
-        belongs_with_others(path)?;
+        inherit_owner(path)?;
         Ok(Arc::new(file))
     }
 
@@ -128,7 +128,7 @@ impl FileSystem for RealFs {
         match DirBuilder::new().mode(0o700).create(path) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
             Err(e) => Err(e),
-            Ok(()) => belongs_with_others(path),
+            Ok(()) => inherit_owner(path),
         }
     }
 

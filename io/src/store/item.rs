@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::raft::{Entry, Index, Payload, Snapshot};
-use quorate_core::{Generation, HardState, Identity, LogId, NodeId, Start, StorageOp, Term};
+use quorate_core::{Generation, HardState, Identity, Incarnation, LogId, NodeId, StorageOp, Term};
 use serde::{Deserialize, Serialize};
 
 use super::state::Damage;
@@ -37,7 +37,7 @@ enum Item {
 
 /// An older segment that a checkpoint retains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(super) struct RetainedSegment {
     pub(super) number: u64,
     pub(super) salt: u64,
     /// The frame number that follows its last frame.
@@ -49,7 +49,8 @@ pub(super) struct Kept {
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
     /// The earlier segments whose live entries are not carried over, oldest first.
-    pub(super) kept: Vec<Kept>,
+    #[serde(rename = "kept")]
+    pub(super) retained: Vec<RetainedSegment>,
     /// Each existing log with its last index, or with its snapshot's index if it has no entries.
     pub(super) logs: Vec<(LogId, Index)>,
 }
@@ -67,12 +68,12 @@ pub(super) struct Span {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Change {
     Identity(Box<Identity>),
-    PeerStart(NodeId, Start),
+    PeerStart(NodeId, Incarnation),
     HardState(LogId, HardState),
     /// Appends one entry, truncating any entries at or after its index.
-    Entry(LogId, Mark, Span),
+    Entry(LogId, EntryMeta, Span),
     /// Relocates one entry without affecting later ones.
-    Carried(LogId, Mark, Span),
+    Carried(LogId, EntryMeta, Span),
     /// Discards all logs and entries that the checkpoint does not cover.
     Checkpoint(Checkpoint),
     /// Corruption that was found earlier. It stays known after the corrupt segment is removed.
@@ -92,15 +93,15 @@ pub(super) enum Change {
 
 /// An entry's metadata, without its payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Mark {
+pub(super) struct EntryMeta {
     pub(super) index: Index,
     pub(super) term: Term,
     /// Whether it is a membership entry.
     pub(super) membership: bool,
 }
 
-impl Mark {
-    pub(super) fn of(entry: &Entry) -> Self {
+impl EntryMeta {
+    pub(super) fn from_entry(entry: &Entry) -> Self {
         let membership = matches!(entry.payload, Payload::Membership(_));
         Self { index: entry.index, term: entry.term, membership }
     }
@@ -109,7 +110,7 @@ impl Mark {
 /// The parts of the state that a batch or frame modifies, and that are therefore affected if it is
 /// lost.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(super) struct Touched {
+pub(super) struct WriteSet {
     /// Whether it modifies the node's identity.
     pub(super) identity: bool,
     /// Whether the affected logs are unknown or too many to list.
@@ -120,13 +121,13 @@ pub(super) struct Touched {
     pub(super) logs: BTreeSet<LogId>,
 }
 
-impl Touched {
+impl WriteSet {
     /// A write set that covers all state.
     pub(super) fn unknown() -> Self {
         Self { identity: true, everything: true, peers: true, logs: BTreeSet::new() }
     }
 
-    pub(super) fn note(&mut self, change: &Change) {
+    pub(super) fn record(&mut self, change: &Change) {
         match change {
             Change::Identity(_) => self.identity = true,
             Change::PeerStart(..) => self.peers = true,
@@ -160,7 +161,7 @@ impl Touched {
 pub(super) struct Batch {
     pub(super) bytes: Vec<u8>,
     pub(super) changes: Vec<Change>,
-    pub(super) touched: Touched,
+    pub(super) write_set: WriteSet,
 }
 
 impl Batch {
@@ -178,12 +179,12 @@ impl Batch {
                     }
                     for entry in entries {
                         let span = batch.push(&ItemRef::Entry(*log, entry))?;
-                        batch.note(Change::Entry(*log, Mark::of(entry), span));
+                        batch.record(Change::Entry(*log, EntryMeta::from_entry(entry), span));
                     }
                 }
                 _ => {
                     let span = batch.push(&ItemRef::Op(op))?;
-                    batch.note(change_of(op.clone(), span));
+                    batch.record(change_of(op.clone(), span));
                 }
             }
         }
@@ -193,7 +194,7 @@ impl Batch {
     /// Appends the first item of a checkpoint.
     pub(super) fn push_checkpoint(&mut self, checkpoint: Checkpoint) -> Result<(), &'static str> {
         self.push(&ItemRef::Checkpoint(&checkpoint))?;
-        self.note(Change::Checkpoint(checkpoint));
+        self.record(Change::Checkpoint(checkpoint));
         Ok(())
     }
 
@@ -203,15 +204,15 @@ impl Batch {
     pub(super) fn damaged(damage: &Damage, logs: BTreeSet<LogId>) -> Result<Self, &'static str> {
         let mut batch = Self::default();
         batch.push(&ItemRef::Damaged(damage))?;
-        batch.note(Change::Damaged(damage.clone()));
-        batch.touched = Touched { peers: damage.peers, logs, ..Touched::default() };
+        batch.record(Change::Damaged(damage.clone()));
+        batch.write_set = WriteSet { peers: damage.peers, logs, ..WriteSet::default() };
         Ok(batch)
     }
 
     /// Appends an entry that is carried over from an older segment.
     pub(super) fn push_carried(&mut self, log: LogId, entry: &Entry) -> Result<(), &'static str> {
         let span = self.push(&ItemRef::Carried(log, entry))?;
-        self.note(Change::Carried(log, Mark::of(entry), span));
+        self.record(Change::Carried(log, EntryMeta::from_entry(entry), span));
         Ok(())
     }
 
@@ -219,7 +220,7 @@ impl Batch {
     pub(super) fn clear(&mut self) {
         self.bytes.clear();
         self.changes.clear();
-        self.touched = Touched::default();
+        self.write_set = WriteSet::default();
     }
 
     /// Appends another batch.
@@ -227,11 +228,11 @@ impl Batch {
         let base = self.bytes.len() as u64;
         self.bytes.extend_from_slice(&other.bytes);
         self.changes.extend(other.changes.iter().map(|change| change.shifted(base)));
-        self.touched.merge(&other.touched);
+        self.write_set.merge(&other.write_set);
     }
 
-    fn note(&mut self, change: Change) {
-        self.touched.note(&change);
+    fn record(&mut self, change: Change) {
+        self.write_set.record(&change);
         self.changes.push(change);
     }
 
@@ -258,8 +259,8 @@ impl Change {
     fn shifted(&self, base: u64) -> Self {
         let moved = |span: &Span| Span { at: span.at + base, len: span.len };
         match self {
-            Self::Entry(log, mark, span) => Self::Entry(*log, *mark, moved(span)),
-            Self::Carried(log, mark, span) => Self::Carried(*log, *mark, moved(span)),
+            Self::Entry(log, meta, span) => Self::Entry(*log, *meta, moved(span)),
+            Self::Carried(log, meta, span) => Self::Carried(*log, *meta, moved(span)),
             Self::Snapshot { log, index, reset, span } => {
                 Self::Snapshot { log: *log, index: *index, reset: *reset, span: moved(span) }
             }
@@ -271,7 +272,7 @@ impl Change {
 fn change_of(op: StorageOp, span: Span) -> Change {
     match op {
         StorageOp::Identity(identity) => Change::Identity(Box::new(identity)),
-        StorageOp::PeerStart { peer, start } => Change::PeerStart(peer, start),
+        StorageOp::PeerIncarnation { peer, incarnation } => Change::PeerStart(peer, incarnation),
         StorageOp::HardState { log, state } => Change::HardState(log, state),
         StorageOp::Append { log, .. } => Change::Touch(log),
         StorageOp::Truncate { log, from } => Change::Truncate(log, from),
@@ -283,7 +284,7 @@ fn change_of(op: StorageOp, span: Span) -> Change {
     }
 }
 
-/// Returns the body and total size of the item at the start of `bytes`, or `None` if it is
+/// Returns the body and total size of the item at the start of `bytes`, or `NotNeeded` if it is
 /// truncated or its checksum fails.
 fn split_item(bytes: &[u8]) -> Option<(&[u8], usize)> {
     let length = u32::from_le_bytes(bytes.get(0..4)?.try_into().ok()?);
@@ -293,7 +294,7 @@ fn split_item(bytes: &[u8]) -> Option<(&[u8], usize)> {
     (crc32c::crc32c(body) == crc).then_some((body, end))
 }
 
-/// Decodes all items of a frame's payload. Returns `None` if any is corrupt or unknown.
+/// Decodes all items of a frame's payload. Returns `NotNeeded` if any is corrupt or unknown.
 pub(super) fn decode_changes(payload: &[u8]) -> Option<Vec<Change>> {
     let mut changes = Vec::new();
     let mut at = 0;
@@ -306,8 +307,12 @@ pub(super) fn decode_changes(payload: &[u8]) -> Option<Vec<Change>> {
                 StorageOp::Append { ref entries, .. } if !entries.is_empty() => return None,
                 op => change_of(op, span),
             },
-            Ok((Item::Entry(log, entry), [])) => Change::Entry(log, Mark::of(&entry), span),
-            Ok((Item::Carried(log, entry), [])) => Change::Carried(log, Mark::of(&entry), span),
+            Ok((Item::Entry(log, entry), [])) => {
+                Change::Entry(log, EntryMeta::from_entry(&entry), span)
+            }
+            Ok((Item::Carried(log, entry), [])) => {
+                Change::Carried(log, EntryMeta::from_entry(&entry), span)
+            }
             Ok((Item::Checkpoint(checkpoint), [])) => Change::Checkpoint(checkpoint),
             Ok((Item::Damaged(damage), [])) => Change::Damaged(damage),
             _ => return None,

@@ -1,7 +1,7 @@
 //! The segmented log on disk: appending frames, rolling to a new segment, and writing checkpoints.
 //!
 //! All calls are synchronous and made by one thread (see [`super::writer`]). Other threads read
-//! through [`Shared`].
+//! through [`DurableState`].
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -9,22 +9,22 @@ use std::sync::{Arc, PoisonError, RwLock};
 use quorate_core::{Identity, NodeId, Recovered, Window};
 
 use super::Options;
-use super::checkpoint::{self, Plan};
+use super::checkpoint::{self, CheckpointPlan};
 use super::directory::check_format;
 use super::error::StoreError;
-use super::frame::{BLOCK, Kind, Position, SegmentHeader, encode_frame, frame_bytes_max};
+use super::frame::{BLOCK, FrameKind, FramePosition, SegmentHeader, encode_frame, frame_bytes_max};
 use super::fs::FileSystem;
-use super::item::{Batch, Touched};
-use super::scan::{Finding, Scan, Unproven, scan};
+use super::item::{Batch, WriteSet};
+use super::scan::{CorruptionFinding, ScanResult, UnprovenFrame, scan};
 use super::segment::{self, Segment};
-use super::shared::Shared;
-use super::state::{Base, Placed, State};
+use super::shared::DurableState;
+use super::state::{FrameChanges, PayloadLocation, StoreState};
 
 /// Maximum number of quarantined segments kept while corruption is unrepaired. The newest are kept.
-const UNREAD_MAX: usize = 32;
+const QUARANTINED_MAX: usize = 32;
 
 /// The segment that is being written.
-struct Active {
+struct ActiveSegment {
     header: SegmentHeader,
     segment: Segment,
     /// The offset of the next frame.
@@ -32,30 +32,30 @@ struct Active {
 }
 
 /// The log, open for writing.
-pub(super) struct Log {
+pub(super) struct SegmentedLog {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     options: Options,
-    shared: Arc<RwLock<Shared>>,
-    active: Active,
+    shared: Arc<RwLock<DurableState>>,
+    active: ActiveSegment,
     next_frame: u64,
     sealed: bool,
-    failed: Option<Arc<StoreError>>,
+    poisoned_by: Option<Arc<StoreError>>,
     buffer: Vec<u8>,
 }
 
 /// A segment under construction. It is written, synced and renamed before anything depends on it.
-struct Born {
+struct NewSegment {
     segment: Segment,
     header: SegmentHeader,
     offset: u64,
     next_frame: u64,
     /// The changes and locations of its frames.
-    changes: Vec<Placed>,
+    changes: Vec<FrameChanges>,
     buffer: Vec<u8>,
 }
 
-impl Log {
+impl SegmentedLog {
     /// Creates the log of a new data directory, containing only the identity.
     pub(super) fn create(
         fs: Arc<dyn FileSystem>,
@@ -69,19 +69,19 @@ impl Log {
             number: 1,
             salt: random_u64()?,
             first_frame: 0,
-            born_with: 0,
+            initial_frames: 0,
             previous_salt: 0,
             size: 0,
             checkpoint: true,
             node,
         };
-        let state = State { identity: Some(identity), ..State::default() };
-        let mut shared = Shared { state, ..Shared::default() };
-        let mut born = Born::new(&*fs, dir, header)?;
-        born.checkpoint(&shared, &Plan::default())?;
-        let next_frame = born.next_frame;
-        let (active, changes) = born.finish(&*fs, dir, &options)?;
-        shared.begin(&active.segment, header.number, &changes);
+        let state = StoreState { identity: Some(identity), ..StoreState::default() };
+        let mut shared = DurableState { state, ..DurableState::default() };
+        let mut new_segment = NewSegment::new(&*fs, dir, header)?;
+        new_segment.write_checkpoint(&shared, &CheckpointPlan::default())?;
+        let next_frame = new_segment.next_frame;
+        let (active, changes) = new_segment.finish(&*fs, dir, &options)?;
+        shared.add_segment(&active.segment, header.number, &changes);
         let shared = Arc::new(RwLock::new(shared));
         let dir = dir.to_owned();
         let buffer = Vec::new();
@@ -93,40 +93,40 @@ impl Log {
             active,
             next_frame,
             sealed: true,
-            failed: None,
+            poisoned_by: None,
             buffer,
         })
     }
 
-    /// Recovers the log in `dir` and starts a new segment. Returns `None` if there is no log. Fails
+    /// Recovers the log in `dir` and starts a new segment. Returns `NotNeeded` if there is no log. Fails
     /// if the log belongs to a node other than `expected`.
     pub(super) fn open(
         fs: Arc<dyn FileSystem>,
         dir: &Path,
         expected: Option<NodeId>,
         options: Options,
-    ) -> Result<Option<(Self, Vec<Finding>)>, StoreError> {
+    ) -> Result<Option<(Self, Vec<CorruptionFinding>)>, StoreError> {
         let Some(found) = scan(&*fs, dir)? else { return Ok(None) };
         check_format(dir, expected, Some(found.node))?;
-        if let Some((path, offset)) = found.later {
-            return Err(StoreError::LaterRelease { path, offset });
+        if let Some((path, offset)) = found.newer_release_at {
+            return Err(StoreError::NewerRelease { path, offset });
         }
         check_identity(dir, &found)?;
         // What was just read may exist only in the page cache. Sync the directory entries here; the
         // last frame is made durable by rewriting it below.
         remove_unfinished(&*fs, dir)?;
         fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
-        let Scan { node, state, findings, segments, mut leftovers, .. } = found;
-        let Scan { next_frame, unproven, tail, unmarked, found_anew, .. } = found;
+        let ScanResult { node, state, findings, segments, mut leftovers, .. } = found;
+        let ScanResult { next_frame, unproven, tail, unmarked, has_new_damage, .. } = found;
         let number = segments.keys().next_back().map_or(1, |last| last + 1);
         let window = options.window;
-        let mut shared = Shared { state, segments, window };
+        let mut shared = DurableState { state, segments, window };
         // If new corruption was found, keep the leftovers: the checkpoint that replaced them may be
         // the corrupt part.
-        if !found_anew {
+        if !has_new_damage {
             // One of them may have been due for quarantine when the process crashed.
             let is_damaged = shared.state.damage.any();
-            leftovers.iter_mut().for_each(|segment| segment.refused |= is_damaged);
+            leftovers.iter_mut().for_each(|segment| segment.had_read_errors |= is_damaged);
             remove_segments(&*fs, dir, leftovers);
         }
         let end = next_frame;
@@ -134,7 +134,7 @@ impl Log {
             number,
             salt: random_u64()?,
             first_frame: next_frame - u64::from(unproven.is_some()),
-            born_with: 0,
+            initial_frames: 0,
             previous_salt: tail.map_or(0, |tail| tail.header.salt),
             size: 0,
             checkpoint: false,
@@ -145,25 +145,25 @@ impl Log {
         }
         let plan = checkpoint::plan(&shared, &options);
         header.checkpoint = plan.is_some();
-        let mut born = Born::new(&*fs, dir, header)?;
+        let mut new_segment = NewSegment::new(&*fs, dir, header)?;
         if let Some(plan) = &plan {
-            born.checkpoint(&shared, plan)?;
+            new_segment.write_checkpoint(&shared, plan)?;
         }
-        born.note_damage(&shared.state)?;
-        if let Some(Unproven { payload: bytes, changes, touched, .. }) = unproven {
-            born.frame(&Batch { bytes, changes, touched })?;
+        new_segment.write_damage_record(&shared.state)?;
+        if let Some(UnprovenFrame { payload: bytes, changes, write_set, .. }) = unproven {
+            new_segment.write_frame(&Batch { bytes, changes, write_set })?;
         }
-        let next_frame = born.next_frame;
-        let (active, changes) = born.finish(&*fs, dir, &options)?;
-        let gone = plan.map(|plan| plan.gone).unwrap_or_default();
+        let next_frame = new_segment.next_frame;
+        let (active, changes) = new_segment.finish(&*fs, dir, &options)?;
+        let obsolete = plan.map(|plan| plan.obsolete).unwrap_or_default();
         let ends = unmarked.into_iter().chain(tail.map(|tail| (tail, end)));
-        for (tail, end) in ends.filter(|(tail, _)| !gone.contains(&tail.header.number)) {
+        for (tail, end) in ends.filter(|(tail, _)| !obsolete.contains(&tail.header.number)) {
             mark_continued(&*fs, dir, &tail.header, tail.offset, end)?;
         }
-        shared.begin(&active.segment, number, &changes);
+        shared.add_segment(&active.segment, number, &changes);
         // Prune earlier quarantined segments before this start adds new ones.
-        remove_unread(&*fs, dir, shared.state.damage.any());
-        remove_segments(&*fs, dir, shared.forget(&gone));
+        prune_quarantined(&*fs, dir, shared.state.damage.any());
+        remove_segments(&*fs, dir, shared.take_segments(&obsolete));
         let shared = Arc::new(RwLock::new(shared));
         let dir = dir.to_owned();
         let buffer = Vec::new();
@@ -175,7 +175,7 @@ impl Log {
             active,
             next_frame,
             sealed: true,
-            failed: None,
+            poisoned_by: None,
             buffer,
         };
         Ok(Some((log, findings)))
@@ -187,37 +187,37 @@ impl Log {
     }
 
     /// Returns the state that other threads read.
-    pub(super) fn shared(&self) -> Arc<RwLock<Shared>> {
+    pub(super) fn shared(&self) -> Arc<RwLock<DurableState>> {
         Arc::clone(&self.shared)
     }
 
     /// Writes `group` as one frame, with one write and one sync. The first error poisons the log,
     /// because the contents on disk are unknown after a failed sync.
     pub(super) fn append(&mut self, group: &Batch) -> Result<(), StoreError> {
-        if let Some(earlier) = &self.failed {
-            return Err(StoreError::Failed(Arc::clone(earlier)));
+        if let Some(earlier) = &self.poisoned_by {
+            return Err(StoreError::Poisoned(Arc::clone(earlier)));
         }
         let result = self.try_append(group);
-        self.note_failure(result)
+        self.poison_on_error(result)
     }
 
     /// Makes every later append fail with this reason.
     pub(super) fn poison(&mut self, reason: &StoreError) {
-        self.failed.get_or_insert_with(|| Arc::new(reason.clone()));
+        self.poisoned_by.get_or_insert_with(|| Arc::new(reason.clone()));
     }
 
     /// Writes a seal, which proves that the last frame was synced so that its later corruption is
     /// detected. Without `sync` this is one write to the page cache. A crash before writeback
     /// merely leaves the last frame unproven.
     pub(super) fn seal(&mut self, sync: bool) -> Result<(), StoreError> {
-        if self.failed.is_some() || (self.sealed && !sync) {
+        if self.poisoned_by.is_some() || (self.sealed && !sync) {
             return Ok(());
         }
         let result = self.try_seal(sync);
-        self.note_failure(result)
+        self.poison_on_error(result)
     }
 
-    fn note_failure(&mut self, result: Result<(), StoreError>) -> Result<(), StoreError> {
+    fn poison_on_error(&mut self, result: Result<(), StoreError>) -> Result<(), StoreError> {
         if let Err(error) = &result {
             self.poison(error);
         }
@@ -230,7 +230,8 @@ impl Log {
             self.roll()?;
         }
         let at = self.position();
-        let header = encode_frame(&mut self.buffer, at, Kind::Data, &group.touched, &group.bytes);
+        let header =
+            encode_frame(&mut self.buffer, at, FrameKind::Data, &group.write_set, &group.bytes);
         let end = at.offset + self.buffer.len() as u64;
         if end > self.active.segment.size {
             let wanted = self.options.allocation(end);
@@ -241,7 +242,7 @@ impl Log {
         self.active.offset = end;
         self.next_frame += 1;
         self.sealed = false;
-        let base = Base { segment: at.segment, offset: at.offset + header };
+        let base = PayloadLocation { segment: at.segment, offset: at.offset + header };
         let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
         group.changes.iter().for_each(|change| shared.state.apply(change, base));
         drop(shared);
@@ -251,8 +252,8 @@ impl Log {
 
     fn try_seal(&mut self, sync: bool) -> Result<(), StoreError> {
         let at = self.position();
-        let kind = Kind::Seal { continues: false };
-        encode_frame(&mut self.buffer, at, kind, &Touched::default(), &[]);
+        let kind = FrameKind::Seal { continues: false };
+        encode_frame(&mut self.buffer, at, kind, &WriteSet::default(), &[]);
         self.active.segment.write(&self.buffer, at.offset)?;
         if sync {
             self.active.segment.sync()?;
@@ -261,8 +262,8 @@ impl Log {
         Ok(())
     }
 
-    fn position(&self) -> Position {
-        Position {
+    fn position(&self) -> FramePosition {
+        FramePosition {
             segment: self.active.header.number,
             salt: self.active.header.salt,
             offset: self.active.offset,
@@ -277,7 +278,7 @@ impl Log {
             number: self.active.header.number + 1,
             salt: random_u64()?,
             first_frame: self.next_frame,
-            born_with: 0,
+            initial_frames: 0,
             previous_salt: self.active.header.salt,
             size: 0,
             checkpoint: false,
@@ -294,73 +295,79 @@ impl Log {
         let shared = self.shared.read().unwrap_or_else(PoisonError::into_inner);
         let plan = checkpoint::plan(&shared, &self.options);
         header.checkpoint = plan.is_some();
-        let mut born = Born::new(&*self.fs, &self.dir, header)?;
+        let mut new_segment = NewSegment::new(&*self.fs, &self.dir, header)?;
         if let Some(plan) = &plan {
-            born.checkpoint(&shared, plan)?;
-            born.note_damage(&shared.state)?;
+            new_segment.write_checkpoint(&shared, plan)?;
+            new_segment.write_damage_record(&shared.state)?;
         }
         drop(shared);
-        self.next_frame = born.next_frame;
-        let (next, changes) = born.finish(&*self.fs, &self.dir, &self.options)?;
-        let gone = plan.map(|plan| plan.gone).unwrap_or_default();
+        self.next_frame = new_segment.next_frame;
+        let (next, changes) = new_segment.finish(&*self.fs, &self.dir, &self.options)?;
+        let obsolete = plan.map(|plan| plan.obsolete).unwrap_or_default();
         let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
-        shared.begin(&next.segment, next.header.number, &changes);
-        let superfluous = shared.forget(&gone);
+        shared.add_segment(&next.segment, next.header.number, &changes);
+        let removed = shared.take_segments(&obsolete);
         drop(shared);
         let before = std::mem::replace(&mut self.active, next);
         self.sealed = true;
-        if !gone.contains(&before.header.number) {
+        if !obsolete.contains(&before.header.number) {
             let end = self.active.header.first_frame;
             mark_continued(&*self.fs, &self.dir, &before.header, before.offset, end)?;
         }
-        remove_segments(&*self.fs, &self.dir, superfluous);
+        remove_segments(&*self.fs, &self.dir, removed);
         Ok(())
     }
 }
 
-impl Born {
+impl NewSegment {
     fn new(fs: &dyn FileSystem, dir: &Path, header: SegmentHeader) -> Result<Self, StoreError> {
         let path = segment::unfinished_path(dir, header.number);
         let file = fs.create(&path).map_err(StoreError::io("create", &path))?;
         let (salt, end) = (header.salt, 0);
-        let segment = Segment { path, file, size: 0, salt, end, rotten: false, refused: false };
+        let segment =
+            Segment { path, file, size: 0, salt, end, is_corrupt: false, had_read_errors: false };
         let next_frame = header.first_frame;
         let (changes, buffer) = (Vec::new(), Vec::new());
         Ok(Self { segment, header, offset: BLOCK, next_frame, changes, buffer })
     }
 
     /// Writes one of the segment's initial frames.
-    fn frame(&mut self, batch: &Batch) -> Result<(), StoreError> {
-        let at = Position {
+    fn write_frame(&mut self, batch: &Batch) -> Result<(), StoreError> {
+        let at = FramePosition {
             segment: self.header.number,
             salt: self.header.salt,
             offset: self.offset,
             number: self.next_frame,
             synced: self.next_frame,
         };
-        let header = encode_frame(&mut self.buffer, at, Kind::Data, &batch.touched, &batch.bytes);
+        let header =
+            encode_frame(&mut self.buffer, at, FrameKind::Data, &batch.write_set, &batch.bytes);
         self.segment.write(&self.buffer, at.offset)?;
-        let base = Base { segment: at.segment, offset: at.offset + header };
+        let base = PayloadLocation { segment: at.segment, offset: at.offset + header };
         self.changes.push((base, batch.changes.clone()));
         self.offset += self.buffer.len() as u64;
         self.next_frame += 1;
-        self.header.born_with += 1;
+        self.header.initial_frames += 1;
         Ok(())
     }
 
     /// Writes the planned checkpoint.
-    fn checkpoint(&mut self, shared: &Shared, plan: &Plan) -> Result<(), StoreError> {
-        checkpoint::write(shared, plan, |batch| self.frame(batch))
+    fn write_checkpoint(
+        &mut self,
+        shared: &DurableState,
+        plan: &CheckpointPlan,
+    ) -> Result<(), StoreError> {
+        checkpoint::write(shared, plan, |batch| self.write_frame(batch))
     }
 
     /// Records known corruption, so that it stays known after the corrupt segments are removed.
-    fn note_damage(&mut self, state: &State) -> Result<(), StoreError> {
+    fn write_damage_record(&mut self, state: &StoreState) -> Result<(), StoreError> {
         if !state.damage.any() {
             return Ok(());
         }
         // Cannot exceed the batch limit: it takes a few bytes per log.
-        let noted = Batch::damaged(&state.damage, state.damaged_logs()).unwrap_or_default();
-        self.frame(&noted)
+        let record = Batch::damaged(&state.damage, state.damaged_logs()).unwrap_or_default();
+        self.write_frame(&record)
     }
 
     /// Syncs the segment and renames it to its final name. A crash before that leaves a temporary
@@ -370,7 +377,7 @@ impl Born {
         fs: &dyn FileSystem,
         dir: &Path,
         options: &Options,
-    ) -> Result<(Active, Vec<Placed>), StoreError> {
+    ) -> Result<(ActiveSegment, Vec<FrameChanges>), StoreError> {
         self.header.size = options.allocation(self.offset);
         self.segment.write(&self.header.encode(), 0)?;
         self.segment.size = self.offset;
@@ -380,7 +387,8 @@ impl Born {
         fs.rename(&self.segment.path, &path).map_err(StoreError::io("rename", &path))?;
         fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
         self.segment.path = path;
-        let active = Active { header: self.header, segment: self.segment, offset: self.offset };
+        let active =
+            ActiveSegment { header: self.header, segment: self.segment, offset: self.offset };
         Ok((active, self.changes))
     }
 }
@@ -390,28 +398,29 @@ pub(super) fn read_only(
     fs: &dyn FileSystem,
     dir: &Path,
     window: Window,
-) -> Result<Option<(Recovered, Vec<Finding>, Shared)>, StoreError> {
+) -> Result<Option<(Recovered, Vec<CorruptionFinding>, DurableState)>, StoreError> {
     let Some(mut found) = scan(fs, dir)? else { return Ok(None) };
     check_identity(dir, &found)?;
     apply_unproven(&mut found.state, found.unproven.as_ref());
-    let shared = Shared { state: found.state, segments: found.segments, window };
+    let shared = DurableState { state: found.state, segments: found.segments, window };
     Ok(Some((shared.recovered()?, found.findings, shared)))
 }
 
-fn apply_unproven(state: &mut State, unproven: Option<&Unproven>) {
+fn apply_unproven(state: &mut StoreState, unproven: Option<&UnprovenFrame>) {
     if let Some(frame) = unproven {
         frame.changes.iter().for_each(|change| state.apply(change, frame.base));
     }
 }
 
 /// Fails if the latest identity record may have been lost.
-fn check_identity(dir: &Path, found: &Scan) -> Result<(), StoreError> {
-    let renewed = found.unproven.as_ref().is_some_and(|frame| frame.touched.identity);
-    if renewed || (found.state.identity.is_some() && !found.state.identity_doubtful) {
+fn check_identity(dir: &Path, found: &ScanResult) -> Result<(), StoreError> {
+    let has_newer_identity = found.unproven.as_ref().is_some_and(|frame| frame.write_set.identity);
+    if has_newer_identity || (found.state.identity.is_some() && !found.state.identity_may_be_stale)
+    {
         return Ok(());
     }
-    let why: Vec<String> = found.findings.iter().map(ToString::to_string).collect();
-    Err(StoreError::IdentityUnreadable { dir: dir.to_owned(), why: why.join("; ") })
+    let reasons: Vec<String> = found.findings.iter().map(ToString::to_string).collect();
+    Err(StoreError::IdentityUnreadable { dir: dir.to_owned(), reason: reasons.join("; ") })
 }
 
 /// Writes a seal at the end of a segment, in the position of frame `end`, to record that a later
@@ -424,10 +433,15 @@ fn mark_continued(
     end: u64,
 ) -> Result<(), StoreError> {
     let segment = segment::open(fs, dir, header.number, true)?;
-    let at =
-        Position { segment: header.number, salt: header.salt, offset, number: end, synced: end };
+    let at = FramePosition {
+        segment: header.number,
+        salt: header.salt,
+        offset,
+        number: end,
+        synced: end,
+    };
     let mut seal = Vec::new();
-    encode_frame(&mut seal, at, Kind::Seal { continues: true }, &Touched::default(), &[]);
+    encode_frame(&mut seal, at, FrameKind::Seal { continues: true }, &WriteSet::default(), &[]);
     segment.write(&seal, offset)?;
     segment.sync()
 }
@@ -435,16 +449,17 @@ fn mark_continued(
 /// Removes segments that a checkpoint has made obsolete. Failures are retried at the next start. A
 /// segment with read errors is quarantined instead, because it may hold the only copy of some data
 /// and may be readable once the disk is repaired.
-fn remove_segments(fs: &dyn FileSystem, dir: &Path, superfluous: Vec<Segment>) {
-    let mut is_aside = false;
-    for Segment { path, refused, .. } in superfluous {
-        let aside = segment::unread_path(&path);
-        let done = if refused { fs.rename(&path, &aside) } else { fs.remove(&path) };
+fn remove_segments(fs: &dyn FileSystem, dir: &Path, removed: Vec<Segment>) {
+    let mut quarantined_any = false;
+    for Segment { path, had_read_errors, .. } in removed {
+        let quarantine_path = segment::quarantine_path_of(&path);
+        let done =
+            if had_read_errors { fs.rename(&path, &quarantine_path) } else { fs.remove(&path) };
         match done {
-            Ok(()) if refused => {
-                is_aside = true;
+            Ok(()) if had_read_errors => {
+                quarantined_any = true;
                 tracing::error!(
-                    path = %aside.display(),
+                    path = %quarantine_path.display(),
                     "quarantined a log segment with read errors; it is removed at the next start \
                      that finds no corruption"
                 );
@@ -456,19 +471,19 @@ fn remove_segments(fs: &dyn FileSystem, dir: &Path, superfluous: Vec<Segment>) {
         }
     }
     // Make the rename durable. Under its old name, the next start would remove the segment.
-    if is_aside && let Err(error) = fs.sync_dir(dir) {
+    if quarantined_any && let Err(error) = fs.sync_dir(dir) {
         tracing::warn!(path = %dir.display(), %error, "cannot sync the log directory");
     }
 }
 
 /// Removes segments quarantined by earlier starts: all of them if no corruption remains, and
-/// otherwise the oldest beyond [`UNREAD_MAX`].
-fn remove_unread(fs: &dyn FileSystem, dir: &Path, is_damaged: bool) {
+/// otherwise the oldest beyond [`QUARANTINED_MAX`].
+fn prune_quarantined(fs: &dyn FileSystem, dir: &Path, is_damaged: bool) {
     // If listing fails, a later start cleans up.
-    let mut unread = fs.list(dir).unwrap_or_default();
-    unread.retain(|name| name.ends_with(segment::UNREAD));
-    let stay = if is_damaged { UNREAD_MAX } else { 0 };
-    for name in unread.iter().take(unread.len().saturating_sub(stay)) {
+    let mut quarantined = fs.list(dir).unwrap_or_default();
+    quarantined.retain(|name| name.ends_with(segment::QUARANTINE_SUFFIX));
+    let keep = if is_damaged { QUARANTINED_MAX } else { 0 };
+    for name in quarantined.iter().take(quarantined.len().saturating_sub(keep)) {
         let path = dir.join(name);
         match fs.remove(&path) {
             Ok(()) => tracing::info!(path = %path.display(), "removed a quarantined log segment"),
@@ -481,7 +496,7 @@ fn remove_unread(fs: &dyn FileSystem, dir: &Path, is_damaged: bool) {
 
 fn remove_unfinished(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
     for name in fs.list(dir).map_err(StoreError::io("list", dir))? {
-        if name.ends_with(segment::UNFINISHED) {
+        if name.ends_with(segment::UNFINISHED_SUFFIX) {
             let path = dir.join(name);
             fs.remove(&path).map_err(StoreError::io("remove", &path))?;
         }

@@ -153,17 +153,19 @@ use std::time::Duration;
 use quorate_core::raft::{Entry, Index};
 use quorate_core::{LogId, NodeId, PersistId, Recovered, StorageOp, Window};
 
-pub use directory::{DataDir, Follows, View, holder, is_data_dir, put_aside, read_only};
+pub use directory::{
+    DataDir, OfflineView, Predecessor, find_archive, is_data_dir, lock_holder, read_only,
+};
 #[cfg(feature = "node")]
-pub(crate) use directory::{LOG, TEMP, utc};
+pub(crate) use directory::{LOG, TEMP, utc_timestamp};
 pub use error::StoreError;
-pub use scan::Finding;
+pub use scan::CorruptionFinding;
 pub use writer::Completion;
 
-use log::Log;
+use log::SegmentedLog;
 use segment::Segment;
-use shared::Shared;
-use state::Place;
+use shared::DurableState;
+use state::ItemLocation;
 use writer::Writer;
 
 /// Sizes and limits of the log store. The defaults are for production; tests use small values.
@@ -212,8 +214,8 @@ impl Options {
 pub struct Store {
     // Declared before `dir`, so that the writer is dropped before the lock is released.
     writer: Writer,
-    shared: Arc<RwLock<Shared>>,
-    findings: Vec<Finding>,
+    shared: Arc<RwLock<DurableState>>,
+    findings: Vec<CorruptionFinding>,
     dir: DataDir,
 }
 
@@ -238,12 +240,12 @@ pub fn append_offline(dir: &Path, ops: &[StorageOp]) -> Result<(), StoreError> {
     lock_existing(dir)?.append_offline(ops)
 }
 
-/// Locks a stopped node's directory and calls [`DataDir::move_aside`].
+/// Locks a stopped node's directory and calls [`DataDir::archive_contents`].
 ///
 /// # Errors
 /// As that function and [`DataDir::lock`].
-pub fn move_aside(dir: &Path) -> Result<Option<PathBuf>, StoreError> {
-    lock_existing(dir)?.move_aside()
+pub fn archive_contents(dir: &Path) -> Result<Option<PathBuf>, StoreError> {
+    lock_existing(dir)?.archive_contents()
 }
 
 /// Locks a stopped node's directory and calls [`DataDir::new_identity`].
@@ -256,7 +258,7 @@ pub fn new_identity(dir: &Path) -> Result<(NodeId, Option<PathBuf>), StoreError>
 
 fn lock_existing(dir: &Path) -> Result<DataDir, StoreError> {
     if !dir.is_dir() {
-        return Err(StoreError::Absent { dir: dir.to_owned() });
+        return Err(StoreError::NoNode { dir: dir.to_owned() });
     }
     DataDir::lock(dir)
 }
@@ -264,8 +266,8 @@ fn lock_existing(dir: &Path) -> Result<DataDir, StoreError> {
 impl Store {
     fn start(
         dir: DataDir,
-        log: Log,
-        findings: Vec<Finding>,
+        log: SegmentedLog,
+        findings: Vec<CorruptionFinding>,
         options: Options,
         complete: impl FnMut(Completion) + Send + 'static,
     ) -> Result<Self, StoreError> {
@@ -293,8 +295,8 @@ impl Store {
 
     /// Returns the number of batches that the writer thread has not taken yet.
     #[must_use]
-    pub fn waiting(&self) -> usize {
-        self.writer.waiting()
+    pub fn queued_batches(&self) -> usize {
+        self.writer.queued_batches()
     }
 
     /// Reads the existing, durable entries of `log` in `range`, in order.
@@ -313,7 +315,7 @@ impl Store {
 
     /// Returns the corruption that was found when the store was opened.
     #[must_use]
-    pub fn findings(&self) -> &[Finding] {
+    pub fn findings(&self) -> &[CorruptionFinding] {
         &self.findings
     }
 
@@ -339,13 +341,13 @@ impl Store {
 }
 
 /// Maximum number of adjacent entries fetched with one read.
-const READ_TOGETHER_MAX: usize = 256;
+const COALESCED_READS_MAX: usize = 256;
 
 /// Reads entries from a store. It remains usable after the store is closed and then sees its final
 /// state.
 #[derive(Clone)]
 pub struct Reader {
-    shared: Arc<RwLock<Shared>>,
+    shared: Arc<RwLock<DurableState>>,
 }
 
 impl std::fmt::Debug for Reader {
@@ -367,25 +369,27 @@ impl Reader {
         range: Range<Index>,
         bytes_max: usize,
     ) -> Result<Vec<Entry>, StoreError> {
-        let places = read_shared(&self.shared).places(log, range, bytes_max);
-        let mut entries = Vec::with_capacity(places.len());
-        let rows = places.chunk_by(|(_, a, _), (_, b, _)| a.is_followed_by(*b));
-        for together in rows.flat_map(|row| row.chunks(READ_TOGETHER_MAX)) {
-            let Some((_, first, segment)) = together.first() else { continue };
-            let len = together.iter().map(|(_, place, _)| place.len).sum();
+        let locations = read_shared(&self.shared).locations(log, range, bytes_max);
+        let mut entries = Vec::with_capacity(locations.len());
+        let rows = locations.chunk_by(|(_, a, _), (_, b, _)| a.is_followed_by(*b));
+        for adjacent in rows.flat_map(|row| row.chunks(COALESCED_READS_MAX)) {
+            let Some((_, first, segment)) = adjacent.first() else { continue };
+            let len = adjacent.iter().map(|(_, location, _)| location.len).sum();
             let bytes = match segment.read_at(first.offset, len) {
                 // Retry one by one, so that a bad sector affects only the entries stored on it.
-                Err(_) if together.len() > 1 => each_alone(segment, together),
+                Err(_) if adjacent.len() > 1 => read_individually(segment, adjacent),
                 Err(_) if !entries.is_empty() => return Ok(entries),
                 read => read?,
             };
             let mut rest = &bytes[..];
-            for (index, place, _) in together {
-                let len = usize::try_from(place.len).unwrap_or(usize::MAX).min(rest.len());
-                let (item, behind) = rest.split_at(len);
-                rest = behind;
+            for (index, location, _) in adjacent {
+                let len = usize::try_from(location.len).unwrap_or(usize::MAX).min(rest.len());
+                let (item, remaining) = rest.split_at(len);
+                rest = remaining;
                 match item::decode_entry(item) {
-                    Some((of, entry)) if of == log && entry.index == *index => entries.push(entry),
+                    Some((owner_log, entry)) if owner_log == log && entry.index == *index => {
+                        entries.push(entry)
+                    }
                     // Return the intact entries that precede it.
                     _ if !entries.is_empty() => return Ok(entries),
                     _ => {
@@ -400,17 +404,17 @@ impl Reader {
 }
 
 /// Reads adjacent items one by one, substituting zeros for those that cannot be read.
-fn each_alone(segment: &Segment, together: &[(Index, Place, Segment)]) -> Vec<u8> {
+fn read_individually(segment: &Segment, adjacent: &[(Index, ItemLocation, Segment)]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for (_, place, _) in together {
-        let end = bytes.len() + usize::try_from(place.len).unwrap_or(0);
-        bytes.extend(segment.read_at(place.offset, place.len).unwrap_or_default());
+    for (_, location, _) in adjacent {
+        let end = bytes.len() + usize::try_from(location.len).unwrap_or(0);
+        bytes.extend(segment.read_at(location.offset, location.len).unwrap_or_default());
         bytes.resize(end, 0);
     }
     bytes
 }
 
 /// Ignores lock poisoning, because the writer thread keeps the state consistent at every step.
-fn read_shared(shared: &RwLock<Shared>) -> RwLockReadGuard<'_, Shared> {
+fn read_shared(shared: &RwLock<DurableState>) -> RwLockReadGuard<'_, DurableState> {
     shared.read().unwrap_or_else(PoisonError::into_inner)
 }

@@ -8,28 +8,28 @@ use std::path::{Path, PathBuf};
 use quorate_core::{LogId, NodeId};
 
 use super::error::StoreError;
-use super::frame::{BLOCK, FrameHeader, Kind, SegmentHeader};
+use super::frame::{BLOCK, FrameHeader, FrameKind, SegmentHeader};
 use super::fs::FileSystem;
-use super::item::{Change, Kept, Touched, decode_changes};
-use super::segment::{self, Patience, Read, Segment};
-use super::state::{Base, Damage, State};
+use super::item::{Change, RetainedSegment, WriteSet, decode_changes};
+use super::segment::{self, RetryBudget, Segment, SegmentData};
+use super::state::{Damage, PayloadLocation, StoreState};
 
 /// Describes durable data that is corrupt or missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Finding {
+pub struct CorruptionFinding {
     /// The segment file.
     pub path: PathBuf,
     /// The offset in bytes.
     pub offset: u64,
     /// A description of the problem.
-    pub what: &'static str,
-    /// The affected logs, or `None` if they cannot be determined.
+    pub problem: &'static str,
+    /// The affected logs, or `NotNeeded` if they cannot be determined.
     pub logs: Option<Vec<LogId>>,
 }
 
-impl std::fmt::Display for Finding {
+impl std::fmt::Display for CorruptionFinding {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} at byte {}: {}", self.path.display(), self.offset, self.what)?;
+        write!(f, "{} at byte {}: {}", self.path.display(), self.offset, self.problem)?;
         match &self.logs {
             Some(logs) if logs.is_empty() => {
                 f.write_str("; affects the node identity or peer incarnations")
@@ -45,11 +45,11 @@ impl std::fmt::Display for Finding {
 
 /// The last data frame, if nothing proves that it was synced.
 #[derive(Clone, Debug)]
-pub(super) struct Unproven {
+pub(super) struct UnprovenFrame {
     pub(super) payload: Vec<u8>,
     pub(super) changes: Vec<Change>,
-    pub(super) touched: Touched,
-    pub(super) base: Base,
+    pub(super) write_set: WriteSet,
+    pub(super) base: PayloadLocation,
 }
 
 /// The end of the last readable segment.
@@ -61,15 +61,15 @@ pub(super) struct Tail {
 }
 
 /// The result of scanning a log directory.
-pub(super) struct Scan {
+pub(super) struct ScanResult {
     /// The node id in the segment headers.
     pub(super) node: NodeId,
     /// The state after applying all frames except the unproven one.
-    pub(super) state: State,
-    pub(super) findings: Vec<Finding>,
+    pub(super) state: StoreState,
+    pub(super) findings: Vec<CorruptionFinding>,
     /// Whether any corruption is visible in the files themselves, rather than known only from an
     /// earlier damage record.
-    pub(super) found_anew: bool,
+    pub(super) has_new_damage: bool,
     /// The segments from the last checkpoint onwards, and those that it retains.
     pub(super) segments: BTreeMap<u64, Segment>,
     /// Obsolete segments that a crash left behind.
@@ -77,69 +77,70 @@ pub(super) struct Scan {
     /// The frame number that follows the last frame.
     pub(super) next_frame: u64,
     /// The last frame, if it must be rewritten. Its number is `next_frame - 1`.
-    pub(super) unproven: Option<Unproven>,
-    /// `None` if the newest segment has no readable header.
+    pub(super) unproven: Option<UnprovenFrame>,
+    /// `NotNeeded` if the newest segment has no readable header.
     pub(super) tail: Option<Tail>,
     /// Older segments that lack the seal marking a successor because of a crash, each with its next
     /// frame number.
     pub(super) unmarked: Vec<(Tail, u64)>,
     /// The location of the first frame that was presumably written by a newer release.
-    pub(super) later: Option<(PathBuf, u64)>,
+    pub(super) newer_release_at: Option<(PathBuf, u64)>,
 }
 
-/// Scans all segments in `dir`. Returns `None` if there are none.
-pub(super) fn scan(fs: &dyn FileSystem, dir: &Path) -> Result<Option<Scan>, StoreError> {
+/// Scans all segments in `dir`. Returns `NotNeeded` if there are none.
+pub(super) fn scan(fs: &dyn FileSystem, dir: &Path) -> Result<Option<ScanResult>, StoreError> {
     let names = fs.list(dir).map_err(StoreError::io("list", dir))?;
     let numbers: Vec<u64> = names.iter().filter_map(|name| segment::parse_name(name)).collect();
     let mut all = BTreeMap::new();
-    let mut patience = Patience::new(fs);
+    let mut retries = RetryBudget::new(fs);
     for number in numbers {
         let mut segment = segment::open(fs, dir, number, false)?;
         // Treat a header that does not match its file name as missing.
-        let header = segment.header(&mut patience)?.filter(|header| header.number == number);
+        let header = segment.header(&mut retries)?.filter(|header| header.number == number);
         segment.salt = header.map_or(0, |header| header.salt);
         all.insert(number, (segment, header));
     }
     if all.is_empty() {
         return Ok(None);
     }
-    let whole =
+    let has_checkpoint =
         |(_, header): &(Segment, Option<SegmentHeader>)| header.is_some_and(|h| h.checkpoint);
-    let Some(base) = all.iter().rev().find(|(_, s)| whole(s)).map(|(number, _)| *number) else {
+    let Some(base) = all.iter().rev().find(|(_, s)| has_checkpoint(s)).map(|(number, _)| *number)
+    else {
         return Err(StoreError::IdentityUnreadable {
             dir: dir.to_owned(),
-            why: "no segment has a readable checkpoint".to_owned(),
+            reason: "no segment has a readable checkpoint".to_owned(),
         });
     };
     let mut used = all.split_off(&base);
-    let (kept, checkpoint) = kept_by(used.get(&base), &mut patience)?;
-    for Kept { number, .. } in &kept {
+    let (retained, checkpoint) = retained_by(used.get(&base), &mut retries)?;
+    for RetainedSegment { number, .. } in &retained {
         used.extend(all.remove(number).map(|segment| (*number, segment)));
     }
     let leftovers = all.into_values().map(|(segment, _)| segment).collect();
-    Scanner::new(dir, &used, base, kept, checkpoint, patience).run(used, leftovers).map(Some)
+    Scanner::new(dir, &used, base, retained, checkpoint, retries).run(used, leftovers).map(Some)
 }
 
 /// Returns the older segments that a checkpoint retains, or an empty list if it is unreadable.
 ///
 /// If there were read errors, also returns the data as read, which the main pass must use. A second
 /// read might succeed, and the pass would then not notice that the list was incomplete.
-fn kept_by(
+fn retained_by(
     checkpoint: Option<&(Segment, Option<SegmentHeader>)>,
-    patience: &mut Patience<'_>,
-) -> Result<(Vec<Kept>, Option<Read>), StoreError> {
+    retries: &mut RetryBudget<'_>,
+) -> Result<(Vec<RetainedSegment>, Option<SegmentData>), StoreError> {
     let Some((segment, Some(header))) = checkpoint else { return Ok((Vec::new(), None)) };
-    let read = segment.read(patience)?;
-    let content = Content { header: *header, read, end: None, newest: false };
-    let said = match content.at(BLOCK, header.first_frame) {
-        Found::Frame(_, changes) => changes.into_iter().find_map(|change| match change {
-            Change::Checkpoint(checkpoint) => Some(checkpoint.kept),
+    let read = segment.read(retries)?;
+    let content = LoadedSegment { header: *header, read, end: None, newest: false };
+    let listed = match content.inspect(BLOCK, header.first_frame) {
+        FrameSlot::Frame(_, changes) => changes.into_iter().find_map(|change| match change {
+            Change::Checkpoint(checkpoint) => Some(checkpoint.retained),
             _ => None,
         }),
         _ => None,
     };
-    let refused = !content.read.refused.is_empty();
-    Ok((said.unwrap_or_default(), refused.then_some(content.read)))
+    let had_read_errors = !content.read.bad_blocks.is_empty();
+    Ok((listed.unwrap_or_default(), had_read_errors.then_some(content.read)))
 }
 
 /// The main pass over the retained segments and all segments from the last checkpoint onwards.
@@ -149,24 +150,24 @@ struct Scanner<'a> {
     /// The number of the segment with the last checkpoint.
     base: u64,
     /// The earlier segments that the checkpoint retains. `ends` has the end frame of each.
-    kept: Vec<Kept>,
+    retained: Vec<RetainedSegment>,
     ends: BTreeMap<u64, u64>,
     /// The checkpoint segment as first read, if that read had errors.
-    checkpoint: Option<Read>,
-    patience: Patience<'a>,
-    state: State,
-    findings: Vec<Finding>,
+    checkpoint: Option<SegmentData>,
+    retries: RetryBudget<'a>,
+    state: StoreState,
+    findings: Vec<CorruptionFinding>,
     /// The files in which corruption was found.
-    shown: BTreeSet<PathBuf>,
+    corrupt_files: BTreeSet<PathBuf>,
     next_frame: u64,
-    unproven: Option<Unproven>,
+    unproven: Option<UnprovenFrame>,
     tail: Option<Tail>,
     unmarked: Vec<(Tail, u64)>,
-    later: Option<(PathBuf, u64)>,
+    newer_release_at: Option<(PathBuf, u64)>,
 }
 
 /// What was found at a position where a frame is expected.
-enum Found {
+enum FrameSlot {
     Frame(FrameHeader, Vec<Change>),
     Seal {
         continues: bool,
@@ -184,26 +185,26 @@ impl<'a> Scanner<'a> {
         dir: &'a Path,
         used: &BTreeMap<u64, (Segment, Option<SegmentHeader>)>,
         base: u64,
-        kept: Vec<Kept>,
-        checkpoint: Option<Read>,
-        patience: Patience<'a>,
+        retained: Vec<RetainedSegment>,
+        checkpoint: Option<SegmentData>,
+        retries: RetryBudget<'a>,
     ) -> Self {
         Self {
             dir,
             base,
-            ends: kept.iter().map(|kept| (kept.number, kept.end)).collect(),
-            kept,
+            ends: retained.iter().map(|retained| (retained.number, retained.end)).collect(),
+            retained,
             checkpoint,
-            patience,
+            retries,
             headers: used.iter().map(|(number, (_, header))| (*number, *header)).collect(),
-            state: State::default(),
+            state: StoreState::default(),
             findings: Vec::new(),
-            shown: BTreeSet::new(),
+            corrupt_files: BTreeSet::new(),
             next_frame: 0,
             unproven: None,
             tail: None,
             unmarked: Vec::new(),
-            later: None,
+            newer_release_at: None,
         }
     }
 
@@ -211,26 +212,26 @@ impl<'a> Scanner<'a> {
         mut self,
         used: BTreeMap<u64, (Segment, Option<SegmentHeader>)>,
         leftovers: Vec<Segment>,
-    ) -> Result<Scan, StoreError> {
+    ) -> Result<ScanResult, StoreError> {
         let mut segments = BTreeMap::new();
         let mut previous: Option<(u64, Option<SegmentHeader>)> = None;
         let first = self.headers.values().flatten().next();
         let node = first.map_or(NodeId(0), |header| header.node);
         for (number, (mut segment, header)) in used {
             if number == self.base {
-                self.check_kept();
+                self.check_retained();
             }
             self.check_link(&segment, number, header, previous);
             match header {
-                Some(header) => self.segment(&mut segment, header)?,
+                Some(header) => self.scan_segment(&mut segment, header)?,
                 None => {
-                    self.lose(&segment.path, 0, "segment header is unreadable", None);
+                    self.record_loss(&segment.path, 0, "segment header is unreadable", None);
                     self.tail = None;
                 }
             }
             previous = Some((number, header));
             segment.end = self.end_of(number).unwrap_or(self.next_frame);
-            segment.rotten = self.shown.contains(&segment.path);
+            segment.is_corrupt = self.corrupt_files.contains(&segment.path);
             segments.insert(number, segment);
         }
         if self.tail.is_none() {
@@ -238,12 +239,12 @@ impl<'a> Scanner<'a> {
             // hold.
             self.next_frame += 1 << 32;
         }
-        Ok(Scan {
+        Ok(ScanResult {
             node,
             state: self.state,
             findings: self.findings,
-            found_anew: !self.shown.is_empty(),
-            later: self.later,
+            has_new_damage: !self.corrupt_files.is_empty(),
+            newer_release_at: self.newer_release_at,
             segments,
             leftovers,
             next_frame: self.next_frame,
@@ -254,13 +255,13 @@ impl<'a> Scanner<'a> {
     }
 
     /// Detects retained segments that are missing or were substituted.
-    fn check_kept(&mut self) {
-        for Kept { number, salt, .. } in std::mem::take(&mut self.kept) {
+    fn check_retained(&mut self) {
+        for RetainedSegment { number, salt, .. } in std::mem::take(&mut self.retained) {
             let path = segment::segment_path(self.dir, number);
             match self.headers.get(&number) {
-                None => self.lose(&path, 0, "a required segment is missing", None),
+                None => self.record_loss(&path, 0, "a required segment is missing", None),
                 Some(Some(header)) if header.salt != salt => {
-                    self.lose(
+                    self.record_loss(
                         &path,
                         0,
                         "segment does not match the one recorded in the checkpoint",
@@ -275,8 +276,8 @@ impl<'a> Scanner<'a> {
     /// Returns the frame number that follows a segment's last frame, if the checkpoint or a later
     /// segment records it.
     fn end_of(&self, number: u64) -> Option<u64> {
-        if let Some(kept) = self.ends.get(&number) {
-            return Some(*kept);
+        if let Some(retained) = self.ends.get(&number) {
+            return Some(*retained);
         }
         let later = self.headers.range(number + 1..);
         later.filter_map(|(_, h)| h.as_ref()).map(|h| h.first_frame).next()
@@ -299,39 +300,48 @@ impl<'a> Scanner<'a> {
             // Retained segments were already checked against the checkpoint.
         } else if before + 1 != number {
             let path = segment::segment_path(self.dir, before + 1);
-            self.lose(&path, 0, "segment is missing", None);
+            self.record_loss(&path, 0, "segment is missing", None);
         } else if let (Some(before), Some(header)) = (before_header, header)
             && before.salt != header.previous_salt
         {
-            self.lose(&segment.path, 0, "segment does not follow the previous segment", None);
+            self.record_loss(
+                &segment.path,
+                0,
+                "segment does not follow the previous segment",
+                None,
+            );
         }
         if let Some(header) = header {
             self.next_frame = header.first_frame;
         }
     }
 
-    fn segment(&mut self, segment: &mut Segment, header: SegmentHeader) -> Result<(), StoreError> {
+    fn scan_segment(
+        &mut self,
+        segment: &mut Segment,
+        header: SegmentHeader,
+    ) -> Result<(), StoreError> {
         let before = if header.number == self.base { self.checkpoint.take() } else { None };
         let read = match before {
             Some(read) => read,
-            None => segment.read(&mut self.patience)?,
+            None => segment.read(&mut self.retries)?,
         };
-        segment.refused |= !read.refused.is_empty();
+        segment.had_read_errors |= !read.bad_blocks.is_empty();
         let length = read.bytes.len() as u64;
         // The next readable segment durably records where this segment's frames end.
         let end = self.end_of(header.number);
         let newest = self.headers.keys().next_back() == Some(&header.number);
-        let content = Content { header, read, end, newest };
+        let content = LoadedSegment { header, read, end, newest };
         let mut offset = BLOCK;
         self.next_frame = header.first_frame;
         while end.is_none_or(|end| self.next_frame < end) {
-            match self.step(segment, &content, offset) {
+            match self.scan_frame(segment, &content, offset) {
                 Some(next) => offset = next,
                 None => break,
             }
         }
-        let seal = match content.at(offset, self.next_frame) {
-            Found::Seal { continues } => Some(continues),
+        let seal = match content.inspect(offset, self.next_frame) {
+            FrameSlot::Seal { continues } => Some(continues),
             _ => None,
         };
         // Only the newest segment needs this check, because the others have a known frame count.
@@ -339,7 +349,7 @@ impl<'a> Scanner<'a> {
         // latest.
         if newest && seal.is_none() && length < header.size {
             self.unproven = None;
-            self.lose(&segment.path, length, "segment is truncated", None);
+            self.record_loss(&segment.path, length, "segment is truncated", None);
         }
         let tail = Tail { header, offset };
         if end == Some(self.next_frame) && seal != Some(true) {
@@ -349,63 +359,70 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Processes the frame at `offset`. Returns the offset of the next one, or `None` at the end.
-    fn step(&mut self, segment: &Segment, content: &Content, offset: u64) -> Option<u64> {
+    /// Processes the frame at `offset`. Returns the offset of the next one, or `NotNeeded` at the end.
+    fn scan_frame(
+        &mut self,
+        segment: &Segment,
+        content: &LoadedSegment,
+        offset: u64,
+    ) -> Option<u64> {
         let expected = self.next_frame;
-        let proven = || content.proves(expected, offset + BLOCK);
-        match content.at(offset, expected) {
-            Found::Frame(frame, changes) => {
+        let proven = || content.proves_synced(expected, offset + BLOCK);
+        match content.inspect(offset, expected) {
+            FrameSlot::Frame(frame, changes) => {
                 let next = offset + frame.stride();
                 let payload_at = offset + u64::from(frame.header_bytes);
-                let base = Base { segment: frame.segment, offset: payload_at };
-                if let [Change::Damaged(noted)] = &changes[..] {
-                    self.recall(segment, base, offset, noted);
+                let base = PayloadLocation { segment: frame.segment, offset: payload_at };
+                if let [Change::Damaged(recorded)] = &changes[..] {
+                    self.apply_damage_record(segment, base, offset, recorded);
                 } else if frame.segment < self.base {
-                    changes.iter().for_each(|change| self.state.apply_kept(change, base));
-                } else if content.proves(expected, next) {
+                    changes.iter().for_each(|change| self.state.apply_retained(change, base));
+                } else if content.proves_synced(expected, next) {
                     changes.iter().for_each(|change| self.state.apply(change, base));
                 } else {
                     let payload = frame.payload(&content.read.bytes).unwrap_or_default().to_vec();
-                    let touched = frame.touched;
-                    self.unproven = Some(Unproven { payload, changes, touched, base });
+                    let write_set = frame.write_set;
+                    self.unproven = Some(UnprovenFrame { payload, changes, write_set, base });
                 }
                 self.next_frame += 1;
                 Some(next)
             }
-            Found::BadPayload(frame) if content.refuses(frame.offset, frame.stride()) => {
-                Some(self.skip(segment, &frame, "disk read error within a frame"))
+            FrameSlot::BadPayload(frame)
+                if content.has_read_error(frame.offset, frame.stride()) =>
+            {
+                Some(self.skip_corrupt_frame(segment, &frame, "disk read error within a frame"))
             }
-            Found::BadPayload(frame) if proven() => {
-                Some(self.skip(segment, &frame, "frame checksum mismatch"))
+            FrameSlot::BadPayload(frame) if proven() => {
+                Some(self.skip_corrupt_frame(segment, &frame, "frame checksum mismatch"))
             }
-            Found::Undecodable(frame) => {
-                self.later.get_or_insert_with(|| (segment.path.clone(), frame.offset));
-                Some(self.skip(
+            FrameSlot::Undecodable(frame) => {
+                self.newer_release_at.get_or_insert_with(|| (segment.path.clone(), frame.offset));
+                Some(self.skip_corrupt_frame(
                     segment,
                     &frame,
                     "frame is intact but cannot be decoded by this release",
                 ))
             }
             // The next segment exists, although its header is unreadable.
-            Found::Seal { continues: true } if !content.newest && content.end.is_none() => None,
-            Found::Seal { continues } if !proven() => {
+            FrameSlot::Seal { continues: true } if !content.newest && content.end.is_none() => None,
+            FrameSlot::Seal { continues } if !proven() => {
                 if continues {
                     let path = segment::segment_path(self.dir, content.header.number + 1);
-                    self.lose(&path, 0, "the newest segment is missing", None);
+                    self.record_loss(&path, 0, "the newest segment is missing", None);
                 }
                 None
             }
             // The block may have held a frame, possibly the last one that was synced.
-            Found::Nothing if content.refuses(offset, BLOCK) => {
-                let what = "disk read error where a frame may start";
-                self.lose(&segment.path, offset, what, None);
-                let next = content.valid_behind(offset + BLOCK, expected)?;
+            FrameSlot::Nothing if content.has_read_error(offset, BLOCK) => {
+                let problem = "disk read error where a frame may start";
+                self.record_loss(&segment.path, offset, problem, None);
+                let next = content.find_later_frame(offset + BLOCK, expected)?;
                 self.next_frame = next.number;
                 Some(next.offset)
             }
             _ if proven() => {
-                self.lose(&segment.path, offset, "frame is missing or corrupt", None);
-                let next = content.valid_behind(offset + BLOCK, expected)?;
+                self.record_loss(&segment.path, offset, "frame is missing or corrupt", None);
+                let next = content.find_later_frame(offset + BLOCK, expected)?;
                 self.next_frame = next.number;
                 Some(next.offset)
             }
@@ -416,18 +433,23 @@ impl<'a> Scanner<'a> {
 
     /// Records the loss of a frame whose header is intact, and returns the offset of the next
     /// frame.
-    fn skip(&mut self, segment: &Segment, frame: &FrameHeader, what: &'static str) -> u64 {
-        let mut touched = frame.touched.clone();
+    fn skip_corrupt_frame(
+        &mut self,
+        segment: &Segment,
+        frame: &FrameHeader,
+        problem: &'static str,
+    ) -> u64 {
+        let mut write_set = frame.write_set.clone();
         let mut is_needed = true;
         if frame.segment < self.base {
             // Only the entries of a retained segment matter, and the first frame of a checkpoint
             // has none.
-            (touched.identity, touched.peers) = (false, false);
+            (write_set.identity, write_set.peers) = (false, false);
             let header = self.headers.get(&frame.segment).copied().flatten();
             is_needed = !header.is_some_and(|h| h.checkpoint && h.first_frame == frame.number);
         }
         if is_needed {
-            self.lose(&segment.path, frame.offset, what, Some(&touched));
+            self.record_loss(&segment.path, frame.offset, problem, Some(&write_set));
         }
         self.next_frame += 1;
         frame.offset + frame.stride()
@@ -436,56 +458,68 @@ impl<'a> Scanner<'a> {
     /// Applies a damage record from an earlier open, and reports it unless the scan has already
     /// found all of that damage. Records from before the last checkpoint are ignored, because
     /// unrepaired damage was recorded again after it.
-    fn recall(&mut self, segment: &Segment, base: Base, offset: u64, noted: &Damage) {
+    fn apply_damage_record(
+        &mut self,
+        segment: &Segment,
+        base: PayloadLocation,
+        offset: u64,
+        recorded: &Damage,
+    ) {
         if base.segment < self.base {
             return;
         }
-        let shown = self.state.damage.clone();
-        self.state.damage.merge(noted);
-        if self.state.damage != shown {
-            let (path, what) =
+        let known_before = self.state.damage.clone();
+        self.state.damage.merge(recorded);
+        if self.state.damage != known_before {
+            let (path, problem) =
                 (segment.path.clone(), "corruption was found earlier in an older segment");
-            let logs = (!noted.all).then(|| noted.named().collect());
-            self.findings.push(Finding { path, offset, what, logs });
+            let logs = (!recorded.all).then(|| recorded.known_logs().collect());
+            self.findings.push(CorruptionFinding { path, offset, problem, logs });
         }
     }
 
-    fn lose(&mut self, path: &Path, offset: u64, what: &'static str, touched: Option<&Touched>) {
-        self.shown.insert(path.to_owned());
-        self.state.lose(touched.unwrap_or(&Touched::unknown()));
-        let known = touched.filter(|touched| !touched.everything);
-        let logs = known.map(|touched| touched.logs.iter().copied().collect());
-        self.findings.push(Finding { path: path.to_owned(), offset, what, logs });
+    fn record_loss(
+        &mut self,
+        path: &Path,
+        offset: u64,
+        problem: &'static str,
+        write_set: Option<&WriteSet>,
+    ) {
+        self.corrupt_files.insert(path.to_owned());
+        self.state.record_loss(write_set.unwrap_or(&WriteSet::unknown()));
+        let known = write_set.filter(|write_set| !write_set.everything);
+        let logs = known.map(|write_set| write_set.logs.iter().copied().collect());
+        self.findings.push(CorruptionFinding { path: path.to_owned(), offset, problem, logs });
     }
 }
 
 /// A segment loaded into memory, with what the other segments record about it.
-struct Content {
+struct LoadedSegment {
     header: SegmentHeader,
-    read: Read,
+    read: SegmentData,
     /// The first frame number of the next readable segment.
     end: Option<u64>,
     newest: bool,
 }
 
-impl Content {
+impl LoadedSegment {
     /// Whether there was a read error in the `bytes` bytes at `offset`. A torn write does not cause
     /// read errors.
-    fn refuses(&self, offset: u64, bytes: u64) -> bool {
-        self.read.refused.range(offset..offset + bytes).next().is_some()
+    fn has_read_error(&self, offset: u64, bytes: u64) -> bool {
+        self.read.bad_blocks.range(offset..offset + bytes).next().is_some()
     }
 
     /// Whether there is proof that frame `number` was synced: a later segment, this segment's
     /// header, or an intact frame header at or after offset `from`.
-    fn proves(&self, number: u64, from: u64) -> bool {
+    fn proves_synced(&self, number: u64, from: u64) -> bool {
         !self.newest
-            || number < self.header.first_frame + self.header.born_with
-            || self.valid_behind(from, number).is_some()
+            || number < self.header.first_frame + self.header.initial_frames
+            || self.find_later_frame(from, number).is_some()
     }
 
     /// Returns the first frame header at or after offset `from` that was written after frame
     /// `number` was synced.
-    fn valid_behind(&self, from: u64, number: u64) -> Option<FrameHeader> {
+    fn find_later_frame(&self, from: u64, number: u64) -> Option<FrameHeader> {
         let mut offset = from.next_multiple_of(BLOCK);
         while offset < self.read.bytes.len() as u64 {
             let found = FrameHeader::decode(&self.header, &self.read.bytes, offset);
@@ -498,17 +532,17 @@ impl Content {
     }
 
     /// Inspects `offset`, where frame `expected` should be.
-    fn at(&self, offset: u64, expected: u64) -> Found {
+    fn inspect(&self, offset: u64, expected: u64) -> FrameSlot {
         let found = FrameHeader::decode(&self.header, &self.read.bytes, offset);
         let Some(frame) = found.filter(|frame| frame.number == expected) else {
-            return Found::Nothing;
+            return FrameSlot::Nothing;
         };
         match (frame.kind, frame.payload(&self.read.bytes)) {
-            (Kind::Seal { continues }, _) => Found::Seal { continues },
-            (Kind::Data, None) => Found::BadPayload(frame),
-            (Kind::Data, Some(payload)) => match decode_changes(payload) {
-                Some(changes) => Found::Frame(frame, changes),
-                None => Found::Undecodable(frame),
+            (FrameKind::Seal { continues }, _) => FrameSlot::Seal { continues },
+            (FrameKind::Data, None) => FrameSlot::BadPayload(frame),
+            (FrameKind::Data, Some(payload)) => match decode_changes(payload) {
+                Some(changes) => FrameSlot::Frame(frame, changes),
+                None => FrameSlot::Undecodable(frame),
             },
         }
     }

@@ -15,17 +15,17 @@ use super::fs::{FileSystem, StoreFile, read_full, write_all};
 /// Maximum size of a segment that is read. The store never writes a larger file.
 const SEGMENT_BYTES_MAX: u64 = 1 << 33;
 /// Zeros are written in chunks of this size.
-const ZEROS: usize = 256 * 1024;
+const ZERO_CHUNK_BYTES: usize = 256 * 1024;
 
 const SUFFIX: &str = ".seg";
 /// The suffix of a segment under construction. Such files are removed at the next start.
-pub(super) const UNFINISHED: &str = ".seg.tmp";
+pub(super) const UNFINISHED_SUFFIX: &str = ".seg.tmp";
 /// The suffix of an obsolete segment that was quarantined because of read errors.
-pub(super) const UNREAD: &str = ".seg.unread";
+pub(super) const QUARANTINE_SUFFIX: &str = ".seg.unread";
 
 /// Delays between retries after a read error. A transient loss of the path to the disk gives the
 /// same error as a bad sector.
-const PAUSES: [Duration; 4] = [
+const RETRY_DELAYS: [Duration; 4] = [
     Duration::from_millis(250),
     Duration::from_millis(500),
     Duration::from_secs(1),
@@ -44,26 +44,26 @@ pub(super) struct Segment {
     /// The frame number that follows its last frame. Valid once a later segment exists.
     pub(super) end: u64,
     /// Whether the recovery scan found corruption in it.
-    pub(super) rotten: bool,
+    pub(super) is_corrupt: bool,
     /// Whether the recovery scan had read errors in it. It may be intact once the disk is repaired.
-    pub(super) refused: bool,
+    pub(super) had_read_errors: bool,
 }
 
 /// The read retries that remain for one recovery scan. All segments share one budget, because a
 /// lost disk path affects them all.
-pub(super) struct Patience<'a> {
+pub(super) struct RetryBudget<'a> {
     fs: &'a dyn FileSystem,
-    left: std::slice::Iter<'static, Duration>,
+    delays: std::slice::Iter<'static, Duration>,
 }
 
-impl<'a> Patience<'a> {
+impl<'a> RetryBudget<'a> {
     pub(super) fn new(fs: &'a dyn FileSystem) -> Self {
-        Self { fs, left: PAUSES.iter() }
+        Self { fs, delays: RETRY_DELAYS.iter() }
     }
 
     /// Sleeps before a retry. Returns `false` if the budget is exhausted.
     fn wait(&mut self, path: &Path) -> bool {
-        let Some(pause) = self.left.next() else { return false };
+        let Some(pause) = self.delays.next() else { return false };
         tracing::warn!(path = %path.display(), delay_ms = pause.as_millis(), "log segment read error; retrying");
         self.fs.pause(*pause);
         true
@@ -75,15 +75,15 @@ pub(super) fn segment_path(dir: &Path, number: u64) -> PathBuf {
 }
 
 pub(super) fn unfinished_path(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("{number:016x}{UNFINISHED}"))
+    dir.join(format!("{number:016x}{UNFINISHED_SUFFIX}"))
 }
 
 /// Returns the path under which a segment is quarantined.
-pub(super) fn unread_path(segment: &Path) -> PathBuf {
-    segment.with_extension(&UNREAD[1..])
+pub(super) fn quarantine_path_of(segment: &Path) -> PathBuf {
+    segment.with_extension(&QUARANTINE_SUFFIX[1..])
 }
 
-/// Parses a segment's number from its file name. Returns `None` for other files.
+/// Parses a segment's number from its file name. Returns `NotNeeded` for other files.
 pub(super) fn parse_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(SUFFIX)?;
     let plain = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
@@ -100,26 +100,26 @@ pub(super) fn open(
     let path = segment_path(dir, number);
     let file = fs.open(&path, write).map_err(StoreError::io("open", &path))?;
     let size = file.size().map_err(StoreError::io("read the size of", &path))?;
-    Ok(Segment { path, file, size, salt: 0, end: 0, rotten: false, refused: false })
+    Ok(Segment { path, file, size, salt: 0, end: 0, is_corrupt: false, had_read_errors: false })
 }
 
 /// The contents of a segment.
-pub(super) struct Read {
+pub(super) struct SegmentData {
     /// The bytes, with zeros in place of unreadable blocks.
     pub(super) bytes: Vec<u8>,
     /// The offsets of the blocks that had read errors.
-    pub(super) refused: BTreeSet<u64>,
+    pub(super) bad_blocks: BTreeSet<u64>,
 }
 
 /// Whether `error` is EIO, as returned for a bad sector.
-fn is_refusal(error: &io::Error) -> bool {
+fn is_eio(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::IO)
 }
 
 impl Segment {
     /// Reads the whole segment. Blocks that still fail after the retries are reported as such, so
     /// that they are not mistaken for unused space.
-    pub(super) fn read(&self, patience: &mut Patience<'_>) -> Result<Read, StoreError> {
+    pub(super) fn read(&self, retries: &mut RetryBudget<'_>) -> Result<SegmentData, StoreError> {
         let too_long = || std::io::Error::from(std::io::ErrorKind::FileTooLarge);
         if self.size > SEGMENT_BYTES_MAX {
             return Err(StoreError::io("read", &self.path)(too_long()));
@@ -130,10 +130,10 @@ impl Segment {
             match read_full(&*self.file, &mut bytes, 0) {
                 Ok(read) => {
                     bytes.truncate(read);
-                    return Ok(Read { bytes, refused: BTreeSet::new() });
+                    return Ok(SegmentData { bytes, bad_blocks: BTreeSet::new() });
                 }
-                Err(error) if is_refusal(&error) => {
-                    if !patience.wait(&self.path) {
+                Err(error) if is_eio(&error) => {
+                    if !retries.wait(&self.path) {
                         return self.read_by_block(bytes);
                     }
                 }
@@ -143,34 +143,34 @@ impl Segment {
     }
 
     /// Reads block by block to salvage everything that is readable.
-    fn read_by_block(&self, mut bytes: Vec<u8>) -> Result<Read, StoreError> {
-        let mut refused = BTreeSet::new();
+    fn read_by_block(&self, mut bytes: Vec<u8>) -> Result<SegmentData, StoreError> {
+        let mut bad_blocks = BTreeSet::new();
         let blocks = bytes.chunks_mut(usize::try_from(BLOCK).unwrap_or(usize::MAX));
         for (at, block) in (0..).step_by(usize::try_from(BLOCK).unwrap_or(1)).zip(blocks) {
             match read_full(&*self.file, block, at) {
                 Ok(_) => {}
-                Err(error) if is_refusal(&error) => {
+                Err(error) if is_eio(&error) => {
                     block.fill(0);
-                    refused.insert(at);
+                    bad_blocks.insert(at);
                 }
                 Err(error) => return Err(StoreError::io("read", &self.path)(error)),
             }
         }
-        Ok(Read { bytes, refused })
+        Ok(SegmentData { bytes, bad_blocks })
     }
 
-    /// Reads the header. Returns `None` if it is corrupt or unreadable.
+    /// Reads the header. Returns `NotNeeded` if it is corrupt or unreadable.
     pub(super) fn header(
         &mut self,
-        patience: &mut Patience<'_>,
+        retries: &mut RetryBudget<'_>,
     ) -> Result<Option<SegmentHeader>, StoreError> {
         let mut block = vec![0; usize::try_from(BLOCK.min(self.size)).unwrap_or(0)];
         loop {
             match read_full(&*self.file, &mut block, 0) {
                 Ok(read) => return Ok(SegmentHeader::decode(&block[..read])),
-                Err(error) if is_refusal(&error) => {
-                    if !patience.wait(&self.path) {
-                        self.refused = true;
+                Err(error) if is_eio(&error) => {
+                    if !retries.wait(&self.path) {
+                        self.had_read_errors = true;
                         return Ok(None);
                     }
                 }
@@ -199,10 +199,13 @@ impl Segment {
     /// Extends the file with zeros up to `size`, so that later syncs need not update its metadata.
     /// The next sync makes this durable.
     pub(super) fn extend(&mut self, size: u64) -> Result<(), StoreError> {
-        static NOTHING: [u8; ZEROS] = [0; ZEROS];
+        static ZERO_CHUNK: [u8; ZERO_CHUNK_BYTES] = [0; ZERO_CHUNK_BYTES];
         while self.size < size {
-            let step = (size - self.size).min(ZEROS as u64);
-            self.write(&NOTHING[..usize::try_from(step).unwrap_or(ZEROS)], self.size)?;
+            let step = (size - self.size).min(ZERO_CHUNK_BYTES as u64);
+            self.write(
+                &ZERO_CHUNK[..usize::try_from(step).unwrap_or(ZERO_CHUNK_BYTES)],
+                self.size,
+            )?;
             self.size += step;
         }
         Ok(())

@@ -5,26 +5,26 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use quorate_core::raft::{Entry, Index, Payload, Snapshot, size_of_entry};
-use quorate_core::{Identity, LogId, NodeId, OnDisk, Recovered, RecoveredLog, Window};
+use quorate_core::{Identity, LogId, NodeId, Recovered, RecoveredLog, UnloadedEntries, Window};
 
 use super::error::StoreError;
 use super::item::{decode_entry, decode_snapshot};
 use super::segment::Segment;
-use super::state::{Place, Placed, State};
+use super::state::{FrameChanges, ItemLocation, StoreState};
 
 /// The durable state and the segments that hold it. The writer thread updates it after each sync,
 /// and any thread may read it.
 #[derive(Default)]
-pub(super) struct Shared {
-    pub(super) state: State,
+pub(super) struct DurableState {
+    pub(super) state: StoreState,
     pub(super) segments: BTreeMap<u64, Segment>,
     /// How much of each shard's log is loaded into memory at recovery.
     pub(super) window: Window,
 }
 
-impl Shared {
+impl DurableState {
     /// Adds a new segment and applies the changes of its initial frames.
-    pub(super) fn begin(&mut self, segment: &Segment, number: u64, changes: &[Placed]) {
+    pub(super) fn add_segment(&mut self, segment: &Segment, number: u64, changes: &[FrameChanges]) {
         for (base, changes) in changes {
             changes.iter().for_each(|change| self.state.apply(change, *base));
         }
@@ -32,8 +32,8 @@ impl Shared {
     }
 
     /// Removes obsolete segments and returns them, so that the caller can delete their files.
-    pub(super) fn forget(&mut self, gone: &[u64]) -> Vec<Segment> {
-        gone.iter().filter_map(|number| self.segments.remove(number)).collect()
+    pub(super) fn take_segments(&mut self, obsolete: &[u64]) -> Vec<Segment> {
+        obsolete.iter().filter_map(|number| self.segments.remove(number)).collect()
     }
 
     /// Reads back the state for the core. For a shard's log only the newest entries are loaded.
@@ -46,34 +46,34 @@ impl Shared {
         }
         // Also report damaged logs of which nothing is left, and the configuration log, which every
         // node has.
-        for log in self.state.damage.named().chain([LogId::CONFIGURATION]) {
-            if self.state.damage.hits(log) {
+        for log in self.state.damage.known_logs().chain([LogId::CONFIGURATION]) {
+            if self.state.damage.affects(log) {
                 logs.entry(log).or_default().damaged = true;
             }
         }
-        Ok(Recovered { identity, peer_starts: self.state.peer_starts.clone(), logs })
+        Ok(Recovered { identity, peer_incarnations: self.state.peer_starts.clone(), logs })
     }
 
     fn recovered_log(&self, log: LogId) -> Result<RecoveredLog, StoreError> {
-        let mut damaged = self.state.damage.hits(log);
-        let Some(held) = self.state.logs.get(&log) else { return Ok(RecoveredLog::default()) };
-        let snapshot = match held.snapshot {
-            Some((_, place)) => self.snapshot(log, place)?,
+        let mut damaged = self.state.damage.affects(log);
+        let Some(stored) = self.state.logs.get(&log) else { return Ok(RecoveredLog::default()) };
+        let snapshot = match stored.snapshot {
+            Some((_, location)) => self.snapshot(log, location)?,
             None => Snapshot::default(),
         };
         // The core requires contiguous entries. A gap can only result from corruption.
-        let last = held.entries.last_after(snapshot.index);
-        damaged |= held.entries.last().is_some_and(|held| held != last);
+        let last = stored.entries.last_contiguous(snapshot.index);
+        damaged |= stored.entries.last().is_some_and(|stored| stored != last);
         let window = match log {
-            LogId::CONFIGURATION => Window::WHOLE,
+            LogId::CONFIGURATION => Window::UNLIMITED,
             _ => self.window.shared_by(self.state.logs.len()),
         };
-        let commit = held.hard_state.commit;
+        let commit = stored.hard_state.commit;
         let mut entries: Vec<Entry> = Vec::new();
         let (mut bytes, mut index) = (0, last);
         while index > snapshot.index {
-            let Some(place) = held.entries.get(index) else { break };
-            let entry = self.entry(log, index, place)?;
+            let Some(location) = stored.entries.get(index) else { break };
+            let entry = self.entry(log, index, location)?;
             bytes += size_of_entry(&entry);
             let fits = entries.len() < window.entries_max && bytes <= window.bytes_max;
             if !(entries.is_empty() || fits || index > commit) {
@@ -85,79 +85,87 @@ impl Shared {
         entries.reverse();
         let on_disk = self.on_disk(log, snapshot.index, index)?;
         Ok(RecoveredLog {
-            hard_state: held.hard_state,
+            hard_state: stored.hard_state,
             snapshot,
             on_disk,
             entries,
-            copy: held.copy,
+            copy: stored.copy,
             damaged,
         })
     }
 
     /// Summarizes the entries after `base` and up to `last` that are not loaded into memory.
-    fn on_disk(&self, log: LogId, base: Index, last: Index) -> Result<OnDisk, StoreError> {
-        let mut found = OnDisk::default();
-        let Some(held) = self.state.logs.get(&log).filter(|_| last > base) else {
+    fn on_disk(&self, log: LogId, base: Index, last: Index) -> Result<UnloadedEntries, StoreError> {
+        let mut found = UnloadedEntries::default();
+        let Some(stored) = self.state.logs.get(&log).filter(|_| last > base) else {
             return Ok(found);
         };
-        found.runs = held.entries.runs();
+        found.runs = stored.entries.runs();
         found.runs.retain(|(first, _)| *first <= last);
-        for index in held.entries.memberships().filter(|index| *index <= last) {
-            let Some(place) = held.entries.get(index) else { continue };
-            if let Payload::Membership(membership) = self.entry(log, index, place)?.payload {
+        for index in stored.entries.memberships().filter(|index| *index <= last) {
+            let Some(location) = stored.entries.get(index) else { continue };
+            if let Payload::Membership(membership) = self.entry(log, index, location)?.payload {
                 found.memberships.push((index, membership));
             }
         }
-        let all = held.entries.from(base.next()).take_while(|(index, _)| *index <= last);
-        found.bytes = all.map(|(_, place)| u64::from(place.len)).sum();
+        let all = stored.entries.iter_from(base.next()).take_while(|(index, _)| *index <= last);
+        found.bytes = all.map(|(_, location)| u64::from(location.len)).sum();
         Ok(found)
     }
 
     /// Returns the location and segment of each entry in `range`, up to `bytes_max` but at least
     /// one.
-    pub(super) fn places(
+    pub(super) fn locations(
         &self,
         log: LogId,
         range: Range<Index>,
         bytes_max: usize,
-    ) -> Vec<(Index, Place, Segment)> {
-        let Some(held) = self.state.logs.get(&log) else { return Vec::new() };
-        let mut places = Vec::new();
+    ) -> Vec<(Index, ItemLocation, Segment)> {
+        let Some(stored) = self.state.logs.get(&log) else { return Vec::new() };
+        let mut locations = Vec::new();
         let mut bytes = 0;
-        for (index, place) in held.entries.from(range.start) {
-            bytes += usize::try_from(place.len).unwrap_or(usize::MAX);
-            if index >= range.end || (bytes > bytes_max && !places.is_empty()) {
+        for (index, location) in stored.entries.iter_from(range.start) {
+            bytes += usize::try_from(location.len).unwrap_or(usize::MAX);
+            if index >= range.end || (bytes > bytes_max && !locations.is_empty()) {
                 break;
             }
-            if let Some(segment) = self.segments.get(&place.segment) {
-                places.push((index, place, segment.clone()));
+            if let Some(segment) = self.segments.get(&location.segment) {
+                locations.push((index, location, segment.clone()));
             }
         }
-        places
+        locations
     }
 
     /// Reads the raw bytes of an item.
-    pub(super) fn item(&self, place: Place) -> Result<Vec<u8>, StoreError> {
-        match self.segments.get(&place.segment) {
-            Some(segment) => segment.read_at(place.offset, place.len),
+    pub(super) fn item(&self, location: ItemLocation) -> Result<Vec<u8>, StoreError> {
+        match self.segments.get(&location.segment) {
+            Some(segment) => segment.read_at(location.offset, location.len),
             None => Ok(Vec::new()),
         }
     }
 
-    fn entry(&self, log: LogId, index: Index, place: Place) -> Result<Entry, StoreError> {
-        let found = decode_entry(&self.item(place)?);
-        let found = found.filter(|(of, entry)| *of == log && entry.index == index);
-        found.map(|(_, entry)| entry).ok_or_else(|| self.unreadable(log, index, place))
+    fn entry(&self, log: LogId, index: Index, location: ItemLocation) -> Result<Entry, StoreError> {
+        let found = decode_entry(&self.item(location)?);
+        let found = found.filter(|(owner_log, entry)| *owner_log == log && entry.index == index);
+        found.map(|(_, entry)| entry).ok_or_else(|| self.unreadable_error(log, index, location))
     }
 
-    fn snapshot(&self, log: LogId, place: Place) -> Result<Snapshot, StoreError> {
-        let found = decode_snapshot(&self.item(place)?).filter(|(of, _)| *of == log);
+    fn snapshot(&self, log: LogId, location: ItemLocation) -> Result<Snapshot, StoreError> {
+        let found =
+            decode_snapshot(&self.item(location)?).filter(|(owner_log, _)| *owner_log == log);
         let index = self.state.logs.get(&log).and_then(|l| l.snapshot).map_or(Index::ZERO, |s| s.0);
-        found.map(|(_, snapshot)| snapshot).ok_or_else(|| self.unreadable(log, index, place))
+        found
+            .map(|(_, snapshot)| snapshot)
+            .ok_or_else(|| self.unreadable_error(log, index, location))
     }
 
-    pub(super) fn unreadable(&self, log: LogId, index: Index, place: Place) -> StoreError {
-        let path = self.segments.get(&place.segment).map(|s| s.path.clone()).unwrap_or_default();
+    pub(super) fn unreadable_error(
+        &self,
+        log: LogId,
+        index: Index,
+        location: ItemLocation,
+    ) -> StoreError {
+        let path = self.segments.get(&location.segment).map(|s| s.path.clone()).unwrap_or_default();
         StoreError::EntryUnreadable { log, index: index.0, path }
     }
 }

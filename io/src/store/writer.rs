@@ -10,8 +10,8 @@ use quorate_core::{PersistId, StorageOp};
 use super::Options;
 use super::error::StoreError;
 use super::item::Batch;
-use super::log::Log;
-use crate::lull::Lull;
+use super::log::SegmentedLog;
+use crate::lull::SpinWait;
 
 /// The outcome of a submitted batch: it is durable, or it has failed.
 #[derive(Debug, Clone)]
@@ -23,12 +23,12 @@ pub struct Completion {
 }
 
 /// A queued batch. One that failed to encode is queued too, so that no later batch becomes durable.
-struct Waiting {
+struct QueuedBatch {
     id: PersistId,
     batch: Result<Batch, StoreError>,
 }
 
-impl Waiting {
+impl QueuedBatch {
     fn bytes(&self) -> usize {
         self.batch.as_ref().map_or(0, |batch| batch.bytes.len())
     }
@@ -36,7 +36,7 @@ impl Waiting {
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<Waiting>,
+    batches: VecDeque<QueuedBatch>,
     /// No further batches are accepted, and the thread exits once the queue is empty.
     closing: bool,
     /// The thread has exited.
@@ -45,13 +45,13 @@ struct Queue {
 
 /// The handle to the writer thread and its queue.
 pub(super) struct Writer {
-    gate: Arc<Gate>,
+    shared: Arc<WriterQueue>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct Gate {
+struct WriterQueue {
     queue: Mutex<Queue>,
-    work: Condvar,
+    work_available: Condvar,
     options: Options,
 }
 
@@ -59,42 +59,42 @@ impl Writer {
     /// Starts the thread. It calls `complete` for every batch, in order, so `complete` must not
     /// block.
     pub(super) fn start(
-        log: Log,
+        log: SegmentedLog,
         options: Options,
         complete: impl FnMut(Completion) + Send + 'static,
     ) -> std::io::Result<Self> {
-        let (queue, work) = Default::default();
-        let gate = Arc::new(Gate { queue, work, options });
-        let theirs = Arc::clone(&gate);
+        let (queue, work_available) = Default::default();
+        let shared = Arc::new(WriterQueue { queue, work_available, options });
+        let for_thread = Arc::clone(&shared);
         let thread = thread::Builder::new()
             .name("quorate-store".to_owned())
-            .spawn(move || run(&theirs, log, complete))?;
-        Ok(Self { gate, thread: Some(thread) })
+            .spawn(move || run(&for_thread, log, complete))?;
+        Ok(Self { shared, thread: Some(thread) })
     }
 
     /// Encodes and queues a batch.
     pub(super) fn submit(&self, id: PersistId, ops: &[StorageOp]) -> Result<(), StoreError> {
-        let batch = Batch::encode(ops).map_err(|why| StoreError::BadBatch { id, why });
-        let waiting = Waiting { id, batch };
-        let mut queue = self.gate.lock();
+        let batch = Batch::encode(ops).map_err(|reason| StoreError::BadBatch { id, reason });
+        let waiting = QueuedBatch { id, batch };
+        let mut queue = self.shared.lock();
         if queue.ended || queue.closing {
             return Err(StoreError::Closed);
         }
-        queue.waiting.push_back(waiting);
+        queue.batches.push_back(waiting);
         drop(queue);
-        self.gate.work.notify_one();
+        self.shared.work_available.notify_one();
         Ok(())
     }
 
     /// Returns the number of batches that the thread has not taken yet.
-    pub(super) fn waiting(&self) -> usize {
-        self.gate.lock().waiting.len()
+    pub(super) fn queued_batches(&self) -> usize {
+        self.shared.lock().batches.len()
     }
 
     /// Writes the queued batches, seals the log, and joins the thread.
     pub(super) fn close(&mut self) {
-        self.gate.lock().closing = true;
-        self.gate.work.notify_one();
+        self.shared.lock().closing = true;
+        self.shared.work_available.notify_one();
         if let Some(thread) = self.thread.take() {
             // If the callback panicked, the thread has already printed the panic.
             let _ = thread.join();
@@ -110,66 +110,66 @@ impl Drop for Writer {
 
 impl Queue {
     /// Dequeues as many batches as fit in one frame, and at least one if there is any.
-    fn take_group(&mut self, options: &Options) -> Vec<Waiting> {
-        let mut group: Vec<Waiting> = Vec::new();
+    fn take_group(&mut self, options: &Options) -> Vec<QueuedBatch> {
+        let mut group: Vec<QueuedBatch> = Vec::new();
         let mut bytes = 0;
-        while let Some(next) = self.waiting.front() {
+        while let Some(next) = self.batches.front() {
             if !group.is_empty() && bytes + next.bytes() > options.group_bytes_max {
                 break;
             }
             bytes += next.bytes();
-            group.extend(self.waiting.pop_front());
+            group.extend(self.batches.pop_front());
         }
         group
     }
 }
 
-impl Gate {
+impl WriterQueue {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for batches. Returns `None` if the log has been idle long enough to be sealed, and an
+    /// Waits for batches. Returns `NotNeeded` if the log has been idle long enough to be sealed, and an
     /// empty group when closing.
-    fn next(&self, sealed: bool, lull: &mut Lull) -> Option<Vec<Waiting>> {
+    fn next_group(&self, sealed: bool, spin_wait: &mut SpinWait) -> Option<Vec<QueuedBatch>> {
         let began = Instant::now();
-        lull.look(began, || (!self.lock().waiting.is_empty()).then_some(()));
+        spin_wait.spin(began, || (!self.lock().batches.is_empty()).then_some(()));
         let mut queue = self.lock();
-        while queue.waiting.is_empty() && !queue.closing {
+        while queue.batches.is_empty() && !queue.closing {
             if sealed {
-                queue = self.work.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                queue = self.work_available.wait(queue).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
-            let waited = self.work.wait_timeout(queue, self.options.seal_after);
-            let (held, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-            queue = held;
-            if timeout.timed_out() && queue.waiting.is_empty() && !queue.closing {
+            let waited = self.work_available.wait_timeout(queue, self.options.seal_after);
+            let (guard, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
+            queue = guard;
+            if timeout.timed_out() && queue.batches.is_empty() && !queue.closing {
                 return None;
             }
         }
         let group = queue.take_group(&self.options);
         drop(queue);
-        lull.ended(began);
+        spin_wait.finish_wait(began);
         Some(group)
     }
 }
 
 /// Marks the queue as ended when the thread exits, even by a panic, so that later submissions fail.
-struct Ended<'a>(&'a Gate);
+struct ExitGuard<'a>(&'a WriterQueue);
 
-impl Drop for Ended<'_> {
+impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
         self.0.lock().ended = true;
     }
 }
 
-fn run(gate: &Gate, mut log: Log, mut complete: impl FnMut(Completion)) {
-    let _ended = Ended(gate);
+fn run(shared: &WriterQueue, mut log: SegmentedLog, mut complete: impl FnMut(Completion)) {
+    let _exit_guard = ExitGuard(shared);
     let mut sealed = true;
-    let mut lull = Lull::default();
-    let mut whole = Batch::default();
+    let mut spin_wait = SpinWait::default();
+    let mut merged = Batch::default();
     loop {
-        let Some(group) = gate.next(sealed, &mut lull) else {
+        let Some(group) = shared.next_group(sealed, &mut spin_wait) else {
             // A failure poisons the log and is reported to the next batch.
             let _ = log.seal(false);
             sealed = true;
@@ -178,7 +178,7 @@ fn run(gate: &Gate, mut log: Log, mut complete: impl FnMut(Completion)) {
         if group.is_empty() {
             break;
         }
-        write_group(&mut log, group, &mut whole, &mut complete);
+        write_group(&mut log, group, &mut merged, &mut complete);
         sealed = false;
     }
     if let Err(error) = log.seal(true) {
@@ -188,25 +188,25 @@ fn run(gate: &Gate, mut log: Log, mut complete: impl FnMut(Completion)) {
 
 /// Writes a group's batches up to the first invalid one, and completes all of them.
 fn write_group(
-    log: &mut Log,
-    group: Vec<Waiting>,
-    whole: &mut Batch,
+    log: &mut SegmentedLog,
+    group: Vec<QueuedBatch>,
+    merged: &mut Batch,
     complete: &mut impl FnMut(Completion),
 ) {
-    whole.clear();
+    merged.clear();
     let mut good = Vec::with_capacity(group.len());
     let mut rest = group.into_iter().peekable();
     while let Some(Ok(batch)) = rest.peek().map(|waiting| &waiting.batch) {
-        whole.extend(batch);
+        merged.extend(batch);
         good.extend(rest.next().map(|waiting| waiting.id));
     }
     if !good.is_empty() {
-        let result = log.append(whole);
+        let result = log.append(merged);
         for id in good {
             complete(Completion { id, result: result.clone() });
         }
     }
-    for Waiting { id, batch } in rest {
+    for QueuedBatch { id, batch } in rest {
         let error = match batch {
             Err(error) => error,
             Ok(batch) => match log.append(&batch) {

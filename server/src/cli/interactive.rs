@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::DATA_DEFAULT;
-use crate::playground::Plan;
-use crate::shell::Mode;
+use crate::playground::Script;
+use crate::shell::OutputMode;
 
 /// Arguments of `quorate shell`.
 #[derive(Args, Debug)]
@@ -39,8 +39,8 @@ pub(crate) struct Shell {
     #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
     pub(crate) tls_ca: Option<PathBuf>,
     /// Output format for results
-    #[arg(long, value_enum, default_value_t = Mode::Table)]
-    pub(crate) mode: Mode,
+    #[arg(long, value_enum, default_value_t = OutputMode::Table)]
+    pub(crate) mode: OutputMode,
 }
 
 /// Arguments of `quorate playground`.
@@ -65,5 +65,5 @@ pub(crate) struct Playground {
     pub(crate) dir: Option<PathBuf>,
     /// Run these `;`-separated commands and print events, instead of the interactive screen
     #[arg(long, value_name = "COMMANDS")]
-    pub(crate) script: Option<Plan>,
+    pub(crate) script: Option<Script>,
 }

@@ -96,7 +96,7 @@ Examples:
         name: Option<String>,
         /// Lifetime: a number followed by s, m, h, d or w [default: never expires]
         #[arg(long, value_name = "SPAN")]
-        expires: Option<Span>,
+        expires: Option<TokenLifetime>,
         #[command(flatten)]
         target: Target,
     },
@@ -125,9 +125,9 @@ pub(crate) enum UserRole {
 
 /// A token lifetime in seconds, parsed from text such as `90d`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Span(pub(crate) u64);
+pub(crate) struct TokenLifetime(pub(crate) u64);
 
-impl std::str::FromStr for Span {
+impl std::str::FromStr for TokenLifetime {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -136,9 +136,9 @@ impl std::str::FromStr for Span {
             let number: u64 = text.strip_suffix(*unit)?.parse().ok()?;
             number.checked_mul(*seconds)
         });
-        let most = crate::http::EXPIRES_MAX.as_secs();
+        let max = crate::http::EXPIRES_MAX.as_secs();
         parsed
-            .filter(|seconds| (1..=most).contains(seconds))
+            .filter(|seconds| (1..=max).contains(seconds))
             .map(Self)
             .ok_or("expected a number followed by s, m, h, d or w, such as 90d, up to 100 years")
     }
@@ -153,10 +153,10 @@ mod tests {
         for (text, seconds) in
             [("1s", 1), ("5m", 300), ("2h", 7200), ("90d", 7_776_000), ("1w", 604_800)]
         {
-            assert_eq!(text.parse(), Ok(Span(seconds)));
+            assert_eq!(text.parse(), Ok(TokenLifetime(seconds)));
         }
         for wrong in ["", "0d", "90", "d", "-1d", "1.5d", "1y", "36501d", "99999999999999999999d"] {
-            assert!(wrong.parse::<Span>().is_err(), "{wrong}");
+            assert!(wrong.parse::<TokenLifetime>().is_err(), "{wrong}");
         }
     }
 }

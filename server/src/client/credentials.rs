@@ -12,7 +12,7 @@ use crate::exit::Failure;
 use crate::token;
 
 /// Environment variable that is checked for a password before prompting.
-pub(crate) const PASSWORD: &str = "QUORATE_PASSWORD";
+pub(crate) const PASSWORD_ENV: &str = "QUORATE_PASSWORD";
 
 /// The credentials available to a command.
 #[derive(PartialEq, Debug)]
@@ -20,17 +20,17 @@ pub(super) enum Authorization {
     /// The value of the `Authorization` header.
     Header(String),
     /// No credentials.
-    Nothing,
+    Missing,
     /// The node's admin token cannot be read; holds the path and the error. Not fatal, because many
     /// requests need no credentials.
-    Unread(String),
+    Unreadable(String),
 }
 
 impl Authorization {
     pub(super) fn header(&self) -> Option<&str> {
         match self {
             Self::Header(header) => Some(header),
-            Self::Nothing | Self::Unread(_) => None,
+            Self::Missing | Self::Unreadable(_) => None,
         }
     }
 }
@@ -58,26 +58,26 @@ pub(super) fn authorization(target: &Target, local: bool) -> Result<Authorizatio
     }
     // Never send the local node's admin token to another node.
     if !local {
-        return Ok(Authorization::Nothing);
+        return Ok(Authorization::Missing);
     }
     let file = token::path(&target.data);
     match fs::read_to_string(&file) {
         Ok(text) => bearer("admin.token", text.trim()),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Authorization::Nothing),
-        Err(error) => Ok(Authorization::Unread(format!("{}: {error}", file.display()))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Authorization::Missing),
+        Err(error) => Ok(Authorization::Unreadable(format!("{}: {error}", file.display()))),
     }
 }
 
-/// Like [`authorization`], but returns the bare token. `None` if there is no token or `target`
+/// Like [`authorization`], but returns the bare token. `NotNeeded` if there is no token or `target`
 /// names a user.
 ///
 /// # Errors
 /// See [`authorization`]. Also fails if the node's admin token cannot be read.
-pub(crate) fn token_of(target: &Target, local: bool) -> Result<Option<String>, Failure> {
+pub(crate) fn resolve_token(target: &Target, local: bool) -> Result<Option<String>, Failure> {
     match authorization(target, local)? {
         Authorization::Header(header) => Ok(header.strip_prefix("Bearer ").map(str::to_owned)),
-        Authorization::Nothing => Ok(None),
-        Authorization::Unread(why) => Err(Failure::Usage(format!(
+        Authorization::Missing => Ok(None),
+        Authorization::Unreadable(why) => Err(Failure::Usage(format!(
             "cannot read the node's admin token: {why}. Pass a token with QUORATE_TOKEN, --token \
              or --token-file"
         ))),
@@ -96,32 +96,37 @@ fn bearer(from: &str, token: &str) -> Result<Authorization, Failure> {
 
 /// Returns the user's password. It is cached so that a command that polls prompts only once.
 fn password_of(user: &str) -> Result<&'static str, Failure> {
-    static KNOWN: OnceLock<String> = OnceLock::new();
-    if let Some(known) = KNOWN.get() {
+    static CACHED: OnceLock<String> = OnceLock::new();
+    if let Some(known) = CACHED.get() {
         return Ok(known);
     }
     if user.contains(':') {
         return Err(Failure::Usage(format!("--user {user}: a user name cannot contain a colon")));
     }
-    let password = match std::env::var(PASSWORD) {
+    let password = match std::env::var(PASSWORD_ENV) {
         Ok(password) => password,
-        Err(_) => asked(
+        Err(_) => prompt_for_password(
             &format!("Password for {user}: "),
-            &format!("cannot prompt for the password of {user} without a terminal; set {PASSWORD}"),
+            &format!(
+                "cannot prompt for the password of {user} without a terminal; set {PASSWORD_ENV}"
+            ),
         )?,
     };
-    Ok(KNOWN.get_or_init(|| password))
+    Ok(CACHED.get_or_init(|| password))
 }
 
 /// Prompts for a password without echoing it.
 ///
 /// # Errors
-/// [`Failure::Usage`] with the message `otherwise` if standard input is not a terminal.
-pub(crate) fn asked(question: &str, otherwise: &str) -> Result<String, Failure> {
+/// [`Failure::Usage`] with the message `no_terminal_error` if standard input is not a terminal.
+pub(crate) fn prompt_for_password(
+    prompt: &str,
+    no_terminal_error: &str,
+) -> Result<String, Failure> {
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::Usage(otherwise.to_owned()));
+        return Err(Failure::Usage(no_terminal_error.to_owned()));
     }
-    rpassword::prompt_password(question)
+    rpassword::prompt_password(prompt)
         .map_err(|error| Failure::Usage(format!("cannot read the password: {error}")))
 }
 
@@ -133,26 +138,29 @@ mod tests {
     fn admin_token_is_sent_only_to_local_node() {
         let data = tempfile::tempdir().unwrap();
         fs::write(token::path(data.path()), "own-token\n").unwrap();
-        let target = Target::of(data.path());
+        let target = Target::for_data_dir(data.path());
         let shown = |local| authorization(&target, local).unwrap();
         assert_eq!(shown(true).header(), Some("Bearer own-token"));
-        assert_eq!(shown(false), Authorization::Nothing);
+        assert_eq!(shown(false), Authorization::Missing);
     }
 
     #[test]
     fn unreadable_token_file_is_named_in_error() {
         let data = tempfile::tempdir().unwrap();
-        let target = Target::of(data.path());
-        assert_eq!(authorization(&target, true).unwrap(), Authorization::Nothing);
+        let target = Target::for_data_dir(data.path());
+        assert_eq!(authorization(&target, true).unwrap(), Authorization::Missing);
         // Use a directory, because root can read a file regardless of its permissions.
         let file = token::path(data.path());
         fs::create_dir(&file).unwrap();
-        let Authorization::Unread(said) = authorization(&target, true).unwrap() else {
+        let Authorization::Unreadable(message) = authorization(&target, true).unwrap() else {
             panic!("the token file was readable")
         };
-        assert!(said.contains(file.to_str().unwrap()) && said.contains("directory"), "{said}");
-        assert!(token_of(&target, true).is_err());
-        assert_eq!(token_of(&target, false).unwrap(), None);
+        assert!(
+            message.contains(file.to_str().unwrap()) && message.contains("directory"),
+            "{message}"
+        );
+        assert!(resolve_token(&target, true).is_err());
+        assert_eq!(resolve_token(&target, false).unwrap(), None);
     }
 
     #[test]
@@ -161,7 +169,7 @@ mod tests {
         fs::write(token::path(data.path()), "own-token").unwrap();
         let file = data.path().join("other");
         fs::write(&file, " from-a-file \n").unwrap();
-        let mut target = Target::of(data.path());
+        let mut target = Target::for_data_dir(data.path());
         target.token_file = Some(file.clone());
         let shown = |target: &Target| {
             authorization(target, true).unwrap().header().unwrap_or_default().to_owned()

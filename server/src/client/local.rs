@@ -4,7 +4,7 @@ use std::path::Path;
 
 use quorate_io::client::Options;
 
-use super::{reached, running};
+use super::{connect_address, running_node};
 use crate::exit::Failure;
 
 /// Client options for the node that runs on `data`. The caller adds the token.
@@ -12,7 +12,7 @@ use crate::exit::Failure;
 /// # Errors
 /// [`Failure::NoNode`] if the node is not running or has no client port.
 pub(crate) fn local_node_options(data: &Path) -> Result<Options, Failure> {
-    let present = running(data)?;
+    let present = running_node(data)?;
     let shown = data.display();
     let Some(listening) = present.client else {
         return Err(Failure::NoNode(format!(
@@ -21,9 +21,9 @@ pub(crate) fn local_node_options(data: &Path) -> Result<Options, Failure> {
             present.pid
         )));
     };
-    let at = reached(listening);
+    let at = connect_address(listening);
     let mut options = Options::new(vec![(at.ip().to_string(), at.port())]);
-    (options.tls, options.own) = (present.tls, Some(at));
+    (options.tls, options.trusted_local_server) = (present.tls, Some(at));
     options.token_is_local = true;
     Ok(options)
 }

@@ -20,33 +20,33 @@ use ureq::{Agent, Error, Timeout};
 
 /// `TCP_USER_TIMEOUT`: the connection fails if the peer acknowledges nothing for this long.
 #[cfg(target_os = "linux")]
-const GONE: Duration = Duration::from_secs(60);
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between keepalive probes on an idle connection.
-const ASK: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum gap between reads once a response has started. Detects a hung node.
-const SILENT: Duration = Duration::from_secs(60);
+const READ_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether the last request's connection was established, including the TLS handshake. If not,
 /// nothing was sent.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Connected(Arc<AtomicBool>);
+pub(super) struct ConnectedFlag(Arc<AtomicBool>);
 
-impl Connected {
-    pub(super) fn is_so(&self) -> bool {
+impl ConnectedFlag {
+    pub(super) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// Builds an agent that uses this transport.
-pub(super) fn agent(config: Config) -> (Agent, Connected) {
-    let connected = Connected::default();
+pub(super) fn agent(config: Config) -> (Agent, ConnectedFlag) {
+    let connected = ConnectedFlag::default();
     let connector =
         Dialer(connected.clone()).chain(RustlsConnector::default()).chain(connected.clone());
     (Agent::with_parts(config, connector, DefaultResolver::default()), connected)
 }
 
 /// Last connector in the chain, so it runs only if all others succeeded.
-impl<In: Transport> Connector<In> for Connected {
+impl<In: Transport> Connector<In> for ConnectedFlag {
     type Out = In;
 
     fn connect(&self, _: &ConnectionDetails, made: Option<In>) -> Result<Option<In>, Error> {
@@ -57,7 +57,7 @@ impl<In: Transport> Connector<In> for Connected {
 
 /// First connector in the chain: opens the TCP connection.
 #[derive(Debug)]
-struct Dialer(Connected);
+struct Dialer(ConnectedFlag);
 
 impl Connector for Dialer {
     type Out = Socket;
@@ -67,11 +67,17 @@ impl Connector for Dialer {
         let stream = dial(to)?;
         stream.set_nodelay(true)?;
         let socket = SockRef::from(&stream);
-        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(ASK).with_interval(ASK))?;
+        socket.set_tcp_keepalive(
+            &TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL),
+        )?;
         #[cfg(target_os = "linux")]
-        socket.set_tcp_user_timeout(Some(GONE))?;
+        socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT))?;
         let (input, output) = (to.config.input_buffer_size(), to.config.output_buffer_size());
-        Ok(Some(Socket { stream, buffers: LazyBuffers::new(input, output), answering: false }))
+        Ok(Some(Socket {
+            stream,
+            buffers: LazyBuffers::new(input, output),
+            response_started: false,
+        }))
     }
 }
 
@@ -100,7 +106,7 @@ struct Socket {
     stream: TcpStream,
     buffers: LazyBuffers,
     /// Part of the response to the last request has arrived.
-    answering: bool,
+    response_started: bool,
 }
 
 impl Transport for Socket {
@@ -109,24 +115,24 @@ impl Transport for Socket {
     }
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
-        self.answering = false;
-        self.stream.set_write_timeout(left(timeout)?)?;
+        self.response_started = false;
+        self.stream.set_write_timeout(remaining(timeout)?)?;
         let written = self.stream.write_all(&self.buffers.output()[..amount]);
-        written.map_err(|error| in_time(error, timeout))
+        written.map_err(|error| map_io_error(error, timeout))
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
-        let silent = self.answering.then_some(SILENT);
-        let limit = left(timeout)?.into_iter().chain(silent).min();
+        let silent = self.response_started.then_some(READ_STALL_TIMEOUT);
+        let limit = remaining(timeout)?.into_iter().chain(silent).min();
         self.stream.set_read_timeout(limit)?;
         let read = loop {
             match self.stream.read(self.buffers.input_append_buf()) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                read => break read.map_err(|error| in_time(error, timeout))?,
+                read => break read.map_err(|error| map_io_error(error, timeout))?,
             }
         };
         self.buffers.input_appended(read);
-        self.answering = true;
+        self.response_started = true;
         Ok(read > 0)
     }
 
@@ -142,17 +148,17 @@ impl Transport for Socket {
     }
 }
 
-/// Returns the time remaining, or `None` if there is no timeout.
-fn left(timeout: NextTimeout) -> Result<Option<Duration>, Error> {
+/// Returns the time remaining, or `NotNeeded` if there is no timeout.
+fn remaining(timeout: NextTimeout) -> Result<Option<Duration>, Error> {
     match timeout.after.is_zero() {
         true => Err(Error::Timeout(timeout.reason)),
-        false => Ok(timeout.not_zero().map(|left| *left)),
+        false => Ok(timeout.not_zero().map(|remaining| *remaining)),
     }
 }
 
 /// Maps an expired socket timeout (`WouldBlock`) to a request timeout. `TimedOut` means that the
 /// peer is dead and remains an I/O error.
-fn in_time(error: io::Error, timeout: NextTimeout) -> Error {
+fn map_io_error(error: io::Error, timeout: NextTimeout) -> Error {
     match error.kind() {
         ErrorKind::WouldBlock => Error::Timeout(timeout.reason),
         _ => Error::Io(error),

@@ -12,29 +12,29 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::http::certificates;
-use crate::presence::{self, Presence};
+use crate::presence::{self, NodeInfo};
 
 /// The verifier's error name for a CA certificate presented as a server certificate.
-const AUTHORITY_ITSELF: &str = "CaUsedAsEndEntity";
+const CA_AS_END_ENTITY: &str = "CaUsedAsEndEntity";
 
 /// A node's HTTP endpoint.
-pub(super) struct Way {
+pub(super) struct Endpoint {
     /// Base URL, including the scheme.
     pub(super) url: String,
     /// The address or data directory as the user specified it, for messages.
-    pub(super) at: String,
+    pub(super) label: String,
     /// The endpoint belongs to the node running on the `--data` directory.
     pub(super) local: bool,
     /// The address was read from the data directory.
-    found: bool,
+    from_data_dir: bool,
 }
 
-impl Way {
+impl Endpoint {
     /// The endpoint for an explicit `--http` address.
     ///
     /// # Errors
     /// [`Failure::Usage`] if an `http://` address is combined with TLS flags.
-    pub(super) fn to(address: &str, target: &Target) -> Result<Self, Failure> {
+    pub(super) fn from_address(address: &str, target: &Target) -> Result<Self, Failure> {
         let tls = target.tls || target.tls_ca.is_some();
         let url = address.trim_end_matches('/');
         let url = match url.split_once("://") {
@@ -50,24 +50,24 @@ impl Way {
         let uri = url.parse::<Uri>().ok();
         let port = uri.as_ref().and_then(Uri::port_u16);
         // Check the port: another local process could listen on it to capture the admin token.
-        let is_its_own = || match running(&target.data) {
+        let is_node_port = || match running_node(&target.data) {
             Ok(present) => present.http.is_some_and(|http| Some(http.port()) == port),
             // Treat an unreadable directory as local, so that the permission error is reported.
             Err(_) => std::fs::read_dir(&target.data)
                 .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied),
         };
         let host = uri.as_ref().and_then(Uri::host);
-        let local = host.is_some_and(is_here) && is_its_own();
-        Ok(Self { url, at: address.to_owned(), local, found: false })
+        let local = host.is_some_and(is_loopback_host) && is_node_port();
+        Ok(Self { url, label: address.to_owned(), local, from_data_dir: false })
     }
 
     /// The endpoint of the node running on `data`.
     ///
     /// # Errors
     /// [`Failure::NoNode`] if the node is not running or does not serve HTTP.
-    pub(super) fn in_directory(data: &Path) -> Result<Self, Failure> {
+    pub(super) fn for_data_dir(data: &Path) -> Result<Self, Failure> {
         let shown = data.display();
-        let present = running(data)?;
+        let present = running_node(data)?;
         let Some(http) = present.http else {
             return Err(Failure::NoNode(format!(
                 "the node on {shown} (process {}) was started with --http off and accepts only \
@@ -76,8 +76,8 @@ impl Way {
             )));
         };
         let scheme = if present.tls { "https" } else { "http" };
-        let url = format!("{scheme}://{}", reached(http));
-        Ok(Self { url, at: shown.to_string(), local: true, found: true })
+        let url = format!("{scheme}://{}", connect_address(http));
+        Ok(Self { url, label: shown.to_string(), local: true, from_data_dir: true })
     }
 
     /// Builds the TLS configuration.
@@ -99,7 +99,7 @@ impl Way {
         // An address read from the data directory is trusted and belongs to this host, so the
         // traffic cannot be intercepted. Skip verification, because the certificate need not cover
         // that address.
-        let own = self.found && self.local;
+        let own = self.from_data_dir && self.local;
         Ok(config.root_certs(RootCerts::PlatformVerifier).disable_verification(own).build())
     }
 }
@@ -108,7 +108,7 @@ impl Way {
 ///
 /// # Errors
 /// [`Failure::NoNode`] if no node is running on `data`.
-pub(crate) fn running(data: &Path) -> Result<Presence, Failure> {
+pub(crate) fn running_node(data: &Path) -> Result<NodeInfo, Failure> {
     let shown = data.display();
     if !data.is_dir() {
         return Err(Failure::NoNode(format!(
@@ -116,7 +116,7 @@ pub(crate) fn running(data: &Path) -> Result<Presence, Failure> {
              http://HOST:PORT"
         )));
     }
-    let present = Presence::read(data).map_err(|error| {
+    let present = NodeInfo::read(data).map_err(|error| {
         Failure::NoNode(format!("cannot read {}: {error}", presence::path(data).display()))
     })?;
     let Some(present) = present else {
@@ -135,7 +135,7 @@ pub(crate) fn running(data: &Path) -> Result<Presence, Failure> {
 }
 
 /// Returns the address to connect to for a listen address: a wildcard maps to loopback.
-pub(crate) fn reached(listening: SocketAddr) -> SocketAddr {
+pub(crate) fn connect_address(listening: SocketAddr) -> SocketAddr {
     let loopback: IpAddr = match listening.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => std::net::Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => std::net::Ipv6Addr::LOCALHOST.into(),
@@ -144,13 +144,13 @@ pub(crate) fn reached(listening: SocketAddr) -> SocketAddr {
     SocketAddr::new(loopback, listening.port())
 }
 
-fn is_here(host: &str) -> bool {
+fn is_loopback_host(host: &str) -> bool {
     let ip = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     host == "localhost" || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// Explains `error` if it is a TLS error; returns `None` otherwise.
-pub(super) fn insecure(at: &str, url: &str, error: &ureq::Error) -> Option<Failure> {
+/// Explains `error` if it is a TLS error; returns `NotNeeded` otherwise.
+pub(super) fn tls_failure(at: &str, url: &str, error: &ureq::Error) -> Option<Failure> {
     let problem = match error {
         ureq::Error::Io(error) => error.get_ref()?.downcast_ref::<rustls::Error>()?,
         ureq::Error::Rustls(error) => error,
@@ -160,7 +160,7 @@ pub(super) fn insecure(at: &str, url: &str, error: &ureq::Error) -> Option<Failu
         _ => return None,
     };
     let host = url.trim_start_matches("https://");
-    let said = match problem {
+    let reason = match problem {
         rustls::Error::InvalidMessage(_) => {
             return Some(Failure::Usage(format!(
                 "the node at {at} does not use TLS: use http:// without --tls and --tls-ca, or \
@@ -184,7 +184,7 @@ pub(super) fn insecure(at: &str, url: &str, error: &ureq::Error) -> Option<Failu
                     .to_owned()
             }
             // `openssl req -x509` creates a CA certificate by default.
-            CertificateError::Other(other) if format!("{other:?}").contains(AUTHORITY_ITSELF) => {
+            CertificateError::Other(other) if format!("{other:?}").contains(CA_AS_END_ENTITY) => {
                 "is a CA certificate, not a server certificate; create one with \
                  basicConstraints=CA:FALSE"
                     .to_owned()
@@ -197,7 +197,9 @@ pub(super) fn insecure(at: &str, url: &str, error: &ureq::Error) -> Option<Failu
             )));
         }
     };
-    Some(Failure::NotAllowed(format!("nothing was sent to {at}: the node's certificate {said}")))
+    Some(Failure::PermissionDenied(format!(
+        "nothing was sent to {at}: the node's certificate {reason}"
+    )))
 }
 
 #[cfg(test)]
@@ -218,16 +220,18 @@ mod tests {
 
     #[test]
     fn address_determines_scheme_and_locality() {
-        let way =
-            |address: &str, tls| Way::to(address, &target(tls)).map(|way| (way.url, way.local));
+        let endpoint = |address: &str, tls| {
+            Endpoint::from_address(address, &target(tls))
+                .map(|endpoint| (endpoint.url, endpoint.local))
+        };
         // No node runs on the data directory, so none of these endpoints is local.
         let is = |url: &str| Some((url.to_owned(), false));
-        assert_eq!(way("127.0.0.1:1", false).ok(), is("http://127.0.0.1:1"));
-        assert_eq!(way("db1:1", true).ok(), is("https://db1:1"));
-        assert_eq!(way("https://localhost:1/", false).ok(), is("https://localhost:1"));
-        assert!(matches!(way("http://db1:1", true), Err(Failure::Usage(_))));
-        assert!(["127.0.0.1", "localhost", "[::1]"].into_iter().all(is_here));
-        assert!(!is_here("127.0.0.1.example.com") && !is_here("db1"));
+        assert_eq!(endpoint("127.0.0.1:1", false).ok(), is("http://127.0.0.1:1"));
+        assert_eq!(endpoint("db1:1", true).ok(), is("https://db1:1"));
+        assert_eq!(endpoint("https://localhost:1/", false).ok(), is("https://localhost:1"));
+        assert!(matches!(endpoint("http://db1:1", true), Err(Failure::Usage(_))));
+        assert!(["127.0.0.1", "localhost", "[::1]"].into_iter().all(is_loopback_host));
+        assert!(!is_loopback_host("127.0.0.1.example.com") && !is_loopback_host("db1"));
     }
 
     #[test]
@@ -239,7 +243,7 @@ mod tests {
             ("127.0.0.2:1", "127.0.0.2:1"),
         ] {
             let listening: SocketAddr = listening.parse().unwrap();
-            assert_eq!(reached(listening).to_string(), expected);
+            assert_eq!(connect_address(listening).to_string(), expected);
         }
     }
 }

@@ -5,63 +5,63 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use quorate_core::client::{self, NumberInUse, Rights, Service, ToClient, ToServer};
+use quorate_core::client::{self, AccessLevel, DuplicateRequestId, Service, ToClient, ToServer};
 use quorate_core::node::SqlRequest;
 use quorate_io::client::wire::{
-    self, HELLO_BYTES_MAX, Hello, Incoming, MAGIC, REQUEST_BYTES_MAX, WireError,
+    self, HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
 };
-use quorate_io::runtime::{Handle, SqlAnswer, Stopped};
+use quorate_io::runtime::{Handle, SqlResponse, Stopped};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::layouts::{Layouts, Told};
-use super::{END_MAX_WAIT, HELLO_MAX_WAIT};
-use crate::http::{App, Peer, UNREAD_MAX_WAIT, Who, authenticate_client, client_rights};
+use super::layouts::{LayoutFrames, LayoutReceiver};
+use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
+use crate::http::{App, Peer, Principal, WRITE_TIMEOUT, authenticate_client, client_rights};
 
 #[cfg(test)]
 mod tests;
 
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
-const UNREAD_BYTES_MAX: usize = 1024 * 1024;
+const BACKPRESSURE_BYTES: usize = 1024 * 1024;
 /// Bounds the memory that a slow client can hold. With N times this many bytes unsent, the client
-/// is disconnected once it has read nothing for [`UNREAD_END`] / N. At N = [`UNREAD_TIMES_MAX`] it
+/// is disconnected once it has read nothing for [`SLOW_CLIENT_TIMEOUT`] / N. At N = [`SLOW_CLIENT_FACTOR_MAX`] it
 /// is disconnected however fast it reads.
-const UNREAD_BYTES_END: usize = 32 * 1024 * 1024;
-const UNREAD_END: Duration = Duration::from_secs(1);
-const UNREAD_TIMES_MAX: usize = 8;
+const SLOW_CLIENT_BYTES: usize = 32 * 1024 * 1024;
+const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
+const SLOW_CLIENT_FACTOR_MAX: usize = 8;
 /// A client that sends nothing for this long is disconnected. Clients ping every 500 ms, and part
 /// of a long request counts as activity.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between timeout and authorization checks. Authorization is also checked on every layout
 /// change.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Response to a client that sends HTTP to this port.
-const NOT_HTTP: &[u8] =
+const WRONG_PORT_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
     this port serves Quorate's native client protocol; use the HTTP port (usually 2480)\n";
 
 /// The reason a client connection was closed.
 #[derive(Debug, Error)]
-pub(super) enum Served {
+pub(super) enum ConnectionError {
     #[error("TLS handshake failed: {0}")]
-    NoTls(String),
+    Tls(String),
     #[error("client handshake timed out")]
-    NoHello,
+    HandshakeTimeout,
     #[error("client uses an incompatible protocol version")]
-    OtherHello,
+    VersionMismatch,
     #[error("client connection failed: {0}")]
     Wire(#[from] WireError),
     #[error("client protocol violation: {0}")]
-    Protocol(#[from] NumberInUse),
+    Protocol(#[from] DuplicateRequestId),
     #[error("client connection failed: {0}")]
     Io(#[from] std::io::Error),
     #[error("client is not reading its responses")]
-    Unread,
+    SlowClient,
     #[error("client idle timeout")]
-    Silent,
+    IdleTimeout,
 }
 
 /// Serves a client until it disconnects or the node shuts down.
@@ -69,105 +69,117 @@ pub(super) async fn serve(
     app: App,
     stream: impl AsyncRead + AsyncWrite,
     peer: Peer,
-    layouts: Layouts,
+    layouts: LayoutReceiver,
     ended: watch::Receiver<bool>,
-) -> Result<(), Served> {
+) -> Result<(), ConnectionError> {
     let (reader, writer) = tokio::io::split(stream);
     let (reader, mut writer) = (std::pin::pin!(reader), std::pin::pin!(writer));
-    let mut incoming = Incoming::<_, Hello>::new(reader, HELLO_BYTES_MAX);
-    let hello = tokio::time::timeout(HELLO_MAX_WAIT, incoming.next()).await;
-    let hello = match hello.map_err(|_| Served::NoHello)? {
+    let mut incoming = MessageReader::<_, Hello>::new(reader, HELLO_BYTES_MAX);
+    let hello = tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming.next()).await;
+    let hello = match hello.map_err(|_| ConnectionError::HandshakeTimeout)? {
         None => return Ok(()),
         Some(Ok(hello)) if hello.magic == MAGIC => hello,
-        Some(Ok(_)) | Some(Err(WireError::Unreadable)) => {
+        Some(Ok(_)) | Some(Err(WireError::Malformed)) => {
             refuse(&mut writer, "the client uses an incompatible protocol version", true).await?;
-            return Err(Served::OtherHello);
+            return Err(ConnectionError::VersionMismatch);
         }
         Some(Err(error @ WireError::TooLong)) => {
             // The length prefix is probably the start of an HTTP request.
-            in_time(writer.write_all(NOT_HTTP)).await?;
+            with_close_timeout(writer.write_all(WRONG_PORT_RESPONSE)).await?;
             return Err(error.into());
         }
         Some(Err(error)) => return Err(error.into()),
     };
-    let who = match authenticate_client(&app, peer, hello.token.as_deref()) {
-        Ok(who) => who,
+    let principal = match authenticate_client(&app, peer, hello.token.as_deref()) {
+        Ok(principal) => principal,
         Err((reason, final_)) => return Ok(refuse(&mut writer, &reason, final_).await?),
     };
     let node = match app.handle().status().await {
         Ok(status) => status.node,
         Err(Stopped) => return Ok(()),
     };
-    let incoming = incoming.then::<ToServer>(REQUEST_BYTES_MAX);
+    let incoming = incoming.switch_to::<ToServer>(REQUEST_BYTES_MAX);
     let mut out = BytesMut::new();
     wire::frame(&client::greeting(node), &mut out);
     let counted = app.clone();
-    let _here = counted.served().client();
+    let _client_guard = counted.client_metrics().track_connection();
     let now = Instant::now();
-    let (service, sent, heard) = (Service::default(), Told::default(), now);
-    let (kept, taken, part) = (false, now, 0);
-    let conversation =
-        Conversation { app, who, layouts, service, out, kept, sent, heard, part, taken };
+    let (service, sent, last_read) = (Service::default(), LayoutFrames::default(), now);
+    let (needs_flush, last_write, partial_bytes) = (false, now, 0);
+    let conversation = ClientConnection {
+        app,
+        principal,
+        layouts,
+        service,
+        out,
+        needs_flush,
+        sent,
+        last_read,
+        partial_bytes,
+        last_write,
+    };
     conversation.run(incoming, writer, ended).await
 }
 
 async fn refuse(
     writer: &mut (impl AsyncWrite + Unpin),
     reason: &str,
-    final_: bool,
+    permanent: bool,
 ) -> std::io::Result<()> {
     let mut out = BytesMut::new();
-    wire::frame(&ToClient::Refused { reason: reason.to_owned(), final_ }, &mut out);
-    let said = async {
+    wire::frame(&ToClient::Refused { reason: reason.to_owned(), permanent }, &mut out);
+    let write = async {
         writer.write_all(&out).await?;
         writer.shutdown().await
     };
-    in_time(said).await
+    with_close_timeout(write).await
 }
 
 /// Runs the final write to a client, giving up after a timeout if the client does not read.
-async fn in_time(said: impl Future<Output = std::io::Result<()>>) -> std::io::Result<()> {
-    tokio::time::timeout(END_MAX_WAIT, said).await.unwrap_or(Ok(()))
+async fn with_close_timeout(
+    write: impl Future<Output = std::io::Result<()>>,
+) -> std::io::Result<()> {
+    tokio::time::timeout(DRAIN_TIMEOUT, write).await.unwrap_or(Ok(()))
 }
 
-struct Conversation {
+struct ClientConnection {
     app: App,
-    who: Who,
-    layouts: Layouts,
+    principal: Principal,
+    layouts: LayoutReceiver,
     service: Service,
     /// Bytes waiting to be written to the client.
     out: BytesMut,
     /// Written bytes may still be buffered in the writer; see [`wire::write`].
-    kept: bool,
+    needs_flush: bool,
     /// The layout last sent to the client.
-    sent: Told,
+    sent: LayoutFrames,
     /// When data last arrived from the client.
-    heard: Instant,
+    last_read: Instant,
     /// Bytes of the next message that had arrived at the last check.
-    part: usize,
+    partial_bytes: usize,
     /// When a write last made progress, or there was nothing to write.
-    taken: Instant,
+    last_write: Instant,
 }
 
-impl Conversation {
+impl ClientConnection {
     async fn run<R: AsyncRead + Unpin>(
         mut self,
-        mut incoming: Incoming<R, ToServer>,
+        mut incoming: MessageReader<R, ToServer>,
         mut writer: impl AsyncWrite + Unpin,
         mut ended: watch::Receiver<bool>,
-    ) -> Result<(), Served> {
-        let mut under_way = FuturesUnordered::new();
-        let mut look = tokio::time::interval(LOOK);
-        let mut ending = None;
+    ) -> Result<(), ConnectionError> {
+        let mut in_flight = FuturesUnordered::new();
+        let mut check = tokio::time::interval(CHECK_INTERVAL);
+        let mut close_deadline = None;
         loop {
             // Send the layout only when the buffer is empty, so a slow client skips to the latest.
             if self.out.is_empty() {
-                if !self.kept {
-                    self.taken = Instant::now();
+                if !self.needs_flush {
+                    self.last_write = Instant::now();
                 }
                 let newest = self.layouts.borrow_and_update().clone();
                 if newest != self.sent {
-                    if !self.is_let_in(&mut writer).await? {
+                    if !self.reauthorize(&mut writer).await? {
                         return Ok(());
                     }
                     if newest.layout != self.sent.layout {
@@ -179,69 +191,72 @@ impl Conversation {
                     self.sent = newest;
                 }
             }
-            if ending.is_some() && self.out.is_empty() && under_way.is_empty() {
-                return Ok(in_time(writer.shutdown()).await?);
+            if close_deadline.is_some() && self.out.is_empty() && in_flight.is_empty() {
+                return Ok(with_close_timeout(writer.shutdown()).await?);
             }
             tokio::select! {
-                written = wire::write(&mut writer, &mut self.out, &mut self.kept),
-                    if self.kept || !self.out.is_empty() =>
+                written = wire::write(&mut writer, &mut self.out, &mut self.needs_flush),
+                    if self.needs_flush || !self.out.is_empty() =>
                 {
                     if written? > 0 {
-                        self.taken = Instant::now();
+                        self.last_write = Instant::now();
                     }
                 }
-                Some((id, answer)) = under_way.next(), if !under_way.is_empty() => {
-                    let Ok(SqlAnswer { reply, of }) = answer else { return Ok(()) };
-                    if let Some(message) = self.service.replied(id, reply, of) {
-                        if self.out.is_empty() && !self.kept {
-                            self.taken = Instant::now();
+                Some((id, answer)) = in_flight.next(), if !in_flight.is_empty() => {
+                    let Ok(SqlResponse { reply, shard }) = answer else { return Ok(()) };
+                    if let Some(message) = self.service.on_reply(id, reply, shard) {
+                        if self.out.is_empty() && !self.needs_flush {
+                            self.last_write = Instant::now();
                         }
                         wire::frame(&message, &mut self.out);
                     }
                     if self.is_far_behind() {
-                        return Err(Served::Unread);
+                        return Err(ConnectionError::SlowClient);
                     }
                 }
                 message = incoming.next(),
-                    if ending.is_none() && self.listens() =>
+                    if close_deadline.is_none() && self.accepts_requests() =>
                 {
                     let Some(message) = message else { return Ok(()) };
-                    self.heard = Instant::now();
-                    if let Some((id, request)) = self.received(message?)? {
+                    self.last_read = Instant::now();
+                    if let Some((id, request)) = self.handle_message(message?)? {
                         let handle = self.app.handle().clone();
-                        under_way.push(ask(handle, id, request));
+                        in_flight.push(run_sql(handle, id, request));
                     }
                 }
-                changed = self.layouts.changed(), if self.out.is_empty() && ending.is_none() => {
+                changed = self.layouts.changed(), if self.out.is_empty() && close_deadline.is_none() => {
                     // The sender is dropped when the node stops.
                     if changed.is_err() {
-                        ending = Some(Instant::now() + END_MAX_WAIT);
+                        close_deadline = Some(Instant::now() + DRAIN_TIMEOUT);
                     }
                 }
-                _ = look.tick() => {
-                    self.is_in_order(incoming.part())?;
-                    if !self.is_let_in(&mut writer).await? {
+                _ = check.tick() => {
+                    self.check_timeouts(incoming.buffered_bytes())?;
+                    if !self.reauthorize(&mut writer).await? {
                         return Ok(());
                     }
                 }
-                () = ends(&mut ended), if ending.is_none() => {
-                    ending = Some(Instant::now() + END_MAX_WAIT);
+                () = wait_for_shutdown(&mut ended), if close_deadline.is_none() => {
+                    close_deadline = Some(Instant::now() + DRAIN_TIMEOUT);
                 }
-                () = tokio::time::sleep_until(ending.unwrap_or(self.heard)), if ending.is_some() => {
+                () = tokio::time::sleep_until(close_deadline.unwrap_or(self.last_read)), if close_deadline.is_some() => {
                     return Ok(());
                 }
             }
         }
     }
 
-    fn received(&mut self, message: ToServer) -> Result<Option<(u64, SqlRequest)>, NumberInUse> {
-        let rights = client_rights(&self.app, &self.who).unwrap_or(Rights::Look);
-        match self.service.received(message, rights)? {
-            client::Served::Ask(id, request) => {
-                self.app.served().request();
+    fn handle_message(
+        &mut self,
+        message: ToServer,
+    ) -> Result<Option<(u64, SqlRequest)>, DuplicateRequestId> {
+        let rights = client_rights(&self.app, &self.principal).unwrap_or(AccessLevel::Observe);
+        match self.service.on_message(message, rights)? {
+            client::ServiceAction::Execute(id, request) => {
+                self.app.client_metrics().count_request();
                 Ok(Some((id, request)))
             }
-            client::Served::Send(message) => {
+            client::ServiceAction::Send(message) => {
                 wire::frame(&message, &mut self.out);
                 Ok(None)
             }
@@ -249,38 +264,40 @@ impl Conversation {
     }
 
     /// Whether to read more requests. False while too many bytes are unsent.
-    fn listens(&self) -> bool {
-        self.out.len() <= UNREAD_BYTES_MAX
+    fn accepts_requests(&self) -> bool {
+        self.out.len() <= BACKPRESSURE_BYTES
     }
 
-    /// Whether the client is so far behind that it must be disconnected; see [`UNREAD_BYTES_END`].
+    /// Whether the client is so far behind that it must be disconnected; see [`SLOW_CLIENT_BYTES`].
     fn is_far_behind(&self) -> bool {
-        let waits = self.out.len() / UNREAD_BYTES_END;
-        let patience = UNREAD_END.checked_div(u32::try_from(waits).unwrap_or(u32::MAX));
-        waits >= UNREAD_TIMES_MAX || patience.is_some_and(|max| self.taken.elapsed() >= max)
+        let waits = self.out.len() / SLOW_CLIENT_BYTES;
+        let timeout = SLOW_CLIENT_TIMEOUT.checked_div(u32::try_from(waits).unwrap_or(u32::MAX));
+        waits >= SLOW_CLIENT_FACTOR_MAX
+            || timeout.is_some_and(|max| self.last_write.elapsed() >= max)
     }
 
-    /// Enforces the write and idle timeouts. `part` is the number of bytes received of the next
+    /// Enforces the write and idle timeouts. `partial_bytes` is the number of bytes received of the next
     /// message.
-    fn is_in_order(&mut self, part: usize) -> Result<(), Served> {
-        let owed = self.kept || !self.out.is_empty();
-        if owed && self.taken.elapsed() >= UNREAD_MAX_WAIT {
-            return Err(Served::Unread);
+    fn check_timeouts(&mut self, partial_bytes: usize) -> Result<(), ConnectionError> {
+        let has_unsent = self.needs_flush || !self.out.is_empty();
+        if has_unsent && self.last_write.elapsed() >= WRITE_TIMEOUT {
+            return Err(ConnectionError::SlowClient);
         }
-        let more = std::mem::replace(&mut self.part, part) != part && part > 0;
-        if more || !self.listens() {
-            self.heard = Instant::now();
+        let more = std::mem::replace(&mut self.partial_bytes, partial_bytes) != partial_bytes
+            && partial_bytes > 0;
+        if more || !self.accepts_requests() {
+            self.last_read = Instant::now();
         }
-        if self.heard.elapsed() >= SILENCE_MAX {
-            return Err(Served::Silent);
+        if self.last_read.elapsed() >= IDLE_TIMEOUT {
+            return Err(ConnectionError::IdleTimeout);
         }
         Ok(())
     }
 
     /// Returns whether the client is still authorized, and notifies it if not. Its token may have
     /// been revoked or have expired.
-    async fn is_let_in(&self, writer: &mut (impl AsyncWrite + Unpin)) -> std::io::Result<bool> {
-        if client_rights(&self.app, &self.who).is_some() {
+    async fn reauthorize(&self, writer: &mut (impl AsyncWrite + Unpin)) -> std::io::Result<bool> {
+        if client_rights(&self.app, &self.principal).is_some() {
             return Ok(true);
         }
         let reason = "this connection's user or token is no longer valid";
@@ -291,10 +308,14 @@ impl Conversation {
     }
 }
 
-async fn ends(ended: &mut watch::Receiver<bool>) {
+async fn wait_for_shutdown(ended: &mut watch::Receiver<bool>) {
     let _ = ended.wait_for(|ended| *ended).await;
 }
 
-async fn ask(handle: Handle, id: u64, request: SqlRequest) -> (u64, Result<SqlAnswer, Stopped>) {
+async fn run_sql(
+    handle: Handle,
+    id: u64,
+    request: SqlRequest,
+) -> (u64, Result<SqlResponse, Stopped>) {
     (id, handle.sql(request).await)
 }

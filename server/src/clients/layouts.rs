@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 /// The latest layout and copy status, as encoded frames.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Told {
+pub(super) struct LayoutFrames {
     /// The layout. Empty until the node has joined a cluster.
     pub(super) layout: Bytes,
     /// The incomplete copies. Empty if there has never been one.
@@ -16,20 +16,21 @@ pub(super) struct Told {
 }
 
 /// Receives the latest frames. A slow receiver skips intermediate values.
-pub(super) type Layouts = watch::Receiver<Told>;
+pub(super) type LayoutReceiver = watch::Receiver<LayoutFrames>;
 
 /// Spawns a task that publishes layout changes until the node stops. If the port is `on_loopback`,
 /// every client is local and also receives the loopback ports of other servers.
-pub(super) fn follow(handle: Handle, on_loopback: bool) -> Layouts {
-    let (tell, layouts) = watch::channel(Told::default());
-    tokio::spawn(handle.follow(move |known| {
+pub(super) fn spawn_publisher(handle: Handle, on_loopback: bool) -> LayoutReceiver {
+    let (sender, layouts) = watch::channel(LayoutFrames::default());
+    tokio::spawn(handle.follow_layout(move |known| {
         // Encode outside `send_if_modified`, so that readers do not wait on its lock.
-        let never = tell.borrow().copies.is_empty();
-        let next = Told { layout: layout(known, on_loopback), copies: copies(known, never) };
-        tell.send_if_modified(|told| {
-            let is_new = *told != next;
+        let never_sent = sender.borrow().copies.is_empty();
+        let next =
+            LayoutFrames { layout: layout(known, on_loopback), copies: copies(known, never_sent) };
+        sender.send_if_modified(|current| {
+            let is_new = *current != next;
             if is_new {
-                *told = next;
+                *current = next;
             }
             is_new
         });
@@ -39,8 +40,8 @@ pub(super) fn follow(handle: Handle, on_loopback: bool) -> Layouts {
 
 fn layout(known: &Known, on_loopback: bool) -> Bytes {
     let mut frame = BytesMut::new();
-    if let Some(document) = &known.configuration {
-        let mut layout = Layout::of(document, &known.owners);
+    if let Some(config) = &known.configuration {
+        let mut layout = Layout::from_config(config, &known.owners);
         if on_loopback {
             for server in &mut layout.servers {
                 server.address = server.address.or(known.local_peers.client_address(server.node));
@@ -51,10 +52,10 @@ fn layout(known: &Known, on_loopback: bool) -> Bytes {
     frame.freeze()
 }
 
-/// Encodes the incomplete copies. If `never` is set, no list has been sent yet, so an empty one is
+/// Encodes the incomplete copies. If `never_sent` is set, no list has been sent yet, so an empty one is
 /// omitted.
-fn copies(known: &Known, never: bool) -> Bytes {
-    if known.copies.is_empty() && never {
+fn copies(known: &Known, never_sent: bool) -> Bytes {
+    if known.copies.is_empty() && never_sent {
         return Bytes::new();
     }
     let mut frame = BytesMut::new();

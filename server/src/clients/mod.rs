@@ -14,28 +14,29 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use crate::http::{App, Peer, accept};
-use crate::listening::Listening;
-use connection::Served;
+use crate::listening::BoundListener;
+use connection::ConnectionError;
 
 /// Maximum number of concurrent clients. Further connections wait in the listen backlog.
 const CLIENTS_MAX: u32 = 4096;
 /// Timeout for the TLS handshake, and separately for the hello message.
-const HELLO_MAX_WAIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for in-flight responses after the node stops.
-const END_MAX_WAIT: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves clients until `ended` is set, then drains in-flight requests for up to one second.
 pub(crate) async fn serve(
-    listening: Listening,
+    listening: BoundListener,
     app: App,
     tls: Option<TlsAcceptor>,
     ended: watch::Receiver<bool>,
 ) {
-    let layouts = layouts::follow(app.handle().clone(), listening.address.ip().is_loopback());
+    let layouts =
+        layouts::spawn_publisher(app.handle().clone(), listening.address.ip().is_loopback());
     let connection = |stream, from| {
         client(app.clone(), stream, from, tls.clone(), layouts.clone(), ended.clone())
     };
-    listening.serve_each(CLIENTS_MAX, END_MAX_WAIT, ended.clone(), connection).await;
+    listening.serve_each(CLIENTS_MAX, DRAIN_TIMEOUT, ended.clone(), connection).await;
 }
 
 async fn client(
@@ -43,16 +44,16 @@ async fn client(
     stream: TcpStream,
     from: SocketAddr,
     tls: Option<TlsAcceptor>,
-    layouts: layouts::Layouts,
+    layouts: layouts::LayoutReceiver,
     ended: watch::Receiver<bool>,
 ) {
     let peer = Peer::new(from, stream.local_addr().ok());
     let served = match tls {
         None => connection::serve(app, stream, peer, layouts, ended).await,
-        Some(tls) => match tokio::time::timeout(HELLO_MAX_WAIT, accept(&tls, stream)).await {
+        Some(tls) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(&tls, stream)).await {
             Ok(Ok(stream)) => connection::serve(app, stream, peer, layouts, ended).await,
-            Ok(Err(error)) => Err(Served::NoTls(error.to_string())),
-            Err(_) => Err(Served::NoHello),
+            Ok(Err(error)) => Err(ConnectionError::Tls(error.to_string())),
+            Err(_) => Err(ConnectionError::HandshakeTimeout),
         },
     };
     if let Err(why) = served {

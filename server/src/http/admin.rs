@@ -8,7 +8,7 @@ use quorate_core::wire::BarrierScope;
 use quorate_core::{ClusterId, Command, CommandError, Reply, StopReason};
 use serde::{Deserialize, Serialize};
 
-use super::body::Given;
+use super::body::JsonBody;
 use super::{App, barrier};
 
 /// The body of `/admin/server`.
@@ -18,13 +18,13 @@ pub(crate) struct ChangeRequest {
     /// Server name or ID.
     pub(crate) server: String,
     /// The action to perform.
-    pub(crate) todo: ToDo,
+    pub(crate) todo: ServerAction,
 }
 
 /// An action on a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum ToDo {
+pub(crate) enum ServerAction {
     /// Remove it from the cluster.
     Remove,
     /// Make it a master.
@@ -40,7 +40,7 @@ pub(crate) enum ToDo {
 /// The outcome of a configuration change. Always sent with status 200.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "kebab-case")]
-pub(crate) enum ChangeAnswer {
+pub(crate) enum ChangeResponse {
     /// Committed.
     Done {
         /// The new version of the cluster configuration.
@@ -68,7 +68,7 @@ pub(crate) enum ChangeAnswer {
 
 /// The response of `/admin/stop`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct StopAnswer {
+pub(crate) struct StopResponse {
     /// Whether the cluster recorded a graceful departure.
     pub(crate) in_good_order: bool,
     /// Why the node stopped.
@@ -77,15 +77,17 @@ pub(crate) struct StopAnswer {
 
 pub(super) async fn change(
     State(app): State<App>,
-    Given(ChangeRequest { server, todo }): Given<ChangeRequest>,
+    JsonBody(ChangeRequest { server, todo }): JsonBody<ChangeRequest>,
 ) -> Response {
     tracing::info!(server, ?todo, "server change requested");
     let command = match todo {
-        ToDo::Remove => Command::RemoveServer { server },
-        ToDo::SetMaster => Command::SetRole { server, role: Role::Master },
-        ToDo::SetReplica => Command::SetRole { server, role: Role::Replica },
-        ToDo::SetStatic => Command::SetRegistration { server, registration: Registration::Static },
-        ToDo::SetDynamic => {
+        ServerAction::Remove => Command::RemoveServer { server },
+        ServerAction::SetMaster => Command::SetRole { server, role: Role::Master },
+        ServerAction::SetReplica => Command::SetRole { server, role: Role::Replica },
+        ServerAction::SetStatic => {
+            Command::SetRegistration { server, registration: Registration::Static }
+        }
+        ServerAction::SetDynamic => {
             Command::SetRegistration { server, registration: Registration::Dynamic }
         }
     };
@@ -102,14 +104,14 @@ pub(crate) struct MergeRequest {
 
 pub(super) async fn merge(
     State(app): State<App>,
-    Given(request): Given<MergeRequest>,
-) -> Json<ChangeAnswer> {
+    JsonBody(request): JsonBody<MergeRequest>,
+) -> Json<ChangeResponse> {
     let Some(into) = ClusterId::parse(&request.into) else {
         let error = "invalid cluster id: expected 32 hexadecimal digits".to_owned();
-        return Json(ChangeAnswer::Refused { error });
+        return Json(ChangeResponse::Refused { error });
     };
     let reply = app.handle.command(Command::Merge { into }).await;
-    Json(answer(reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown))))
+    Json(change_response(reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown))))
 }
 
 pub(super) async fn archives(State(app): State<App>) -> Response {
@@ -117,18 +119,18 @@ pub(super) async fn archives(State(app): State<App>) -> Response {
 }
 
 /// Converts the node's reply to a command into a response body.
-pub(super) fn answer(reply: Reply) -> ChangeAnswer {
+pub(super) fn change_response(reply: Reply) -> ChangeResponse {
     match reply {
-        Reply::Done { version } => ChangeAnswer::Done { version: version.0, pending: Vec::new() },
+        Reply::Done { version } => ChangeResponse::Done { version: version.0, pending: Vec::new() },
         Reply::Failed(error @ CommandError::NoQuorum(_)) => {
-            ChangeAnswer::NoQuorum { error: error.to_string() }
+            ChangeResponse::NoQuorum { error: error.to_string() }
         }
         Reply::Failed(error @ CommandError::OutcomeUnknown) => {
-            ChangeAnswer::OutcomeUnknown { error: error.to_string() }
+            ChangeResponse::OutcomeUnknown { error: error.to_string() }
         }
-        Reply::Failed(error) => ChangeAnswer::Refused { error: error.to_string() },
-        Reply::Syncing { .. } | Reply::Measured { .. } | Reply::Barrier { .. } => {
-            ChangeAnswer::OutcomeUnknown {
+        Reply::Failed(error) => ChangeResponse::Refused { error: error.to_string() },
+        Reply::Syncing { .. } | Reply::Stats { .. } | Reply::Barrier { .. } => {
+            ChangeResponse::OutcomeUnknown {
                 error: "internal error: unexpected reply type".to_owned(),
             }
         }
@@ -142,5 +144,5 @@ pub(super) async fn stop(State(app): State<App>) -> Response {
     let reason = app.handle.stopped().await;
     let in_good_order = matches!(reason, Some(StopReason::Left));
     let reason = reason.map_or_else(|| "the process has exited".to_owned(), |r| r.to_string());
-    Json(StopAnswer { in_good_order, reason }).into_response()
+    Json(StopResponse { in_good_order, reason }).into_response()
 }

@@ -3,11 +3,11 @@
 use quorate_core::NodeId;
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Reply, ShardError, ShardId, SqlKind};
-use quorate_io::runtime::SqlAnswer;
+use quorate_io::runtime::SqlResponse;
 use thiserror::Error;
 
 use super::App;
-use super::proxy::Caller;
+use super::proxy::ProxyCaller;
 
 /// The destination of SQL requests.
 #[derive(Clone)]
@@ -15,29 +15,29 @@ pub(super) enum Backend {
     /// The node in this process.
     Node(App),
     /// A remote cluster, which authorizes the caller itself.
-    Cluster(Caller),
+    Cluster(ProxyCaller),
 }
 
 /// The response to an SQL request.
-pub(super) struct Answer {
+pub(super) struct BackendResponse {
     /// Never [`Reply::Failed`].
-    pub(super) result: Result<Reply, Undone>,
+    pub(super) result: Result<Reply, BackendError>,
     /// The shard that handled the request, if known.
-    pub(super) of: Option<ShardId>,
+    pub(super) shard: Option<ShardId>,
 }
 
 /// The reason an SQL request failed or has an unknown outcome.
 #[derive(Clone, PartialEq, Debug, Error)]
-pub(super) enum Undone {
+pub(super) enum BackendError {
     /// An error from the shard.
     #[error(transparent)]
     Shard(#[from] ShardError),
     /// The cluster rejected the credentials. Nothing was applied.
     #[error("the cluster rejected this client: {0}")]
-    NotLetIn(String),
+    Unauthenticated(String),
     /// The caller lacks the required role. Nothing was applied.
     #[error("{0}; no changes were made")]
-    Denied(String),
+    PermissionDenied(String),
     /// The request timed out and was not applied.
     #[error("request timed out and was not applied: {0}")]
     TimedOut(String),
@@ -48,23 +48,25 @@ pub(super) enum Undone {
 
 impl Backend {
     /// Runs an SQL request and returns within its timeout.
-    pub(super) async fn sql(&self, request: SqlRequest) -> Answer {
-        let reads = matches!(request.kind, SqlKind::Read(_));
+    pub(super) async fn sql(&self, request: SqlRequest) -> BackendResponse {
+        let is_read = matches!(request.kind, SqlKind::Read(_));
         match self {
             Self::Cluster(caller) => caller.sql(request).await,
             Self::Node(app) => match app.handle().sql(request).await {
-                Ok(SqlAnswer { reply: Reply::Failed(error), of }) => {
-                    Answer { result: Err(error.into()), of }
+                Ok(SqlResponse { reply: Reply::Failed(error), shard }) => {
+                    BackendResponse { result: Err(error.into()), shard }
                 }
-                Ok(SqlAnswer { reply, of }) => Answer { result: Ok(reply), of },
-                Err(_) => Answer { result: Err(stopped(reads).into()), of: None },
+                Ok(SqlResponse { reply, shard }) => BackendResponse { result: Ok(reply), shard },
+                Err(_) => {
+                    BackendResponse { result: Err(stopped_error(is_read).into()), shard: None }
+                }
             },
         }
     }
 
     /// Formats an error, resolving node IDs to server names.
-    pub(super) fn in_words(&self, error: &Undone) -> String {
-        let Undone::Shard(ShardError::NoQuorum { missing, needed, voters }) = error else {
+    pub(super) fn describe_error(&self, error: &BackendError) -> String {
+        let BackendError::Shard(ShardError::NoQuorum { missing, needed, voters }) = error else {
             return error.to_string();
         };
         let names: Vec<String> = missing.iter().map(|node| self.name_of(*node)).collect();
@@ -80,7 +82,7 @@ impl Backend {
     pub(super) fn name_of(&self, node: NodeId) -> String {
         match self {
             Self::Node(app) => match app.handle().configuration() {
-                Some(document) => document.name_of(node),
+                Some(config) => config.name_of(node),
                 None => node.short(),
             },
             Self::Cluster(caller) => caller.name_of(node),
@@ -88,8 +90,8 @@ impl Backend {
     }
 }
 
-fn stopped(reads: bool) -> ShardError {
-    match reads {
+fn stopped_error(is_read: bool) -> ShardError {
+    match is_read {
         true => ShardError::Unavailable("this node has stopped".to_owned()),
         false => ShardError::OutcomeUnknown,
     }

@@ -6,19 +6,19 @@ use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, CommandError, ConfigVersion, Reply};
 
 use super::App;
-use super::admin::{ChangeAnswer, answer};
+use super::admin::{ChangeResponse, change_response};
 
 /// After this time the response lists the servers that are not ready.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Commits a configuration change and waits for it to take effect.
-pub(super) async fn commit(app: &App, command: Command, scope: BarrierScope) -> ChangeAnswer {
+pub(super) async fn commit(app: &App, command: Command, scope: BarrierScope) -> ChangeResponse {
     match app.handle.command(command).await {
         Ok(Reply::Done { version }) => {
-            ChangeAnswer::Done { version: version.0, pending: wait(app, version, scope).await }
+            ChangeResponse::Done { version: version.0, pending: wait(app, version, scope).await }
         }
-        Ok(reply) => answer(reply),
-        Err(_) => answer(Reply::Failed(CommandError::OutcomeUnknown)),
+        Ok(reply) => change_response(reply),
+        Err(_) => change_response(Reply::Failed(CommandError::OutcomeUnknown)),
     }
 }
 

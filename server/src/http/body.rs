@@ -6,33 +6,33 @@ use axum::extract::{FromRequest, OptionalFromRequest, Request};
 use axum::response::Response;
 use serde::de::DeserializeOwned;
 
-use super::refuse;
+use super::error_response;
 
 /// A required JSON body.
-pub(super) struct Given<T>(pub(super) T);
+pub(super) struct JsonBody<T>(pub(super) T);
 
 /// An optional JSON body.
-pub(super) struct GivenOrDefault<T>(pub(super) T);
+pub(super) struct JsonBodyOrDefault<T>(pub(super) T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Given<T> {
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = Response;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
-        let given = <Json<T> as FromRequest<S>>::from_request(request, state).await;
-        given.map(|Json(body)| Self(body)).map_err(|rejection| refused(&rejection))
+        let parsed = <Json<T> as FromRequest<S>>::from_request(request, state).await;
+        parsed.map(|Json(body)| Self(body)).map_err(|rejection| rejection_response(&rejection))
     }
 }
 
-impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for GivenOrDefault<T> {
+impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for JsonBodyOrDefault<T> {
     type Rejection = Response;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
-        let given = <Json<T> as OptionalFromRequest<S>>::from_request(request, state).await;
-        let given = given.map(|body| body.map(|Json(body)| body).unwrap_or_default());
-        given.map(Self).map_err(|rejection| refused(&rejection))
+        let parsed = <Json<T> as OptionalFromRequest<S>>::from_request(request, state).await;
+        let parsed = parsed.map(|body| body.map(|Json(body)| body).unwrap_or_default());
+        parsed.map(Self).map_err(|rejection| rejection_response(&rejection))
     }
 }
 
-pub(super) fn refused(rejection: &JsonRejection) -> Response {
-    refuse(rejection.status(), &rejection.body_text())
+pub(super) fn rejection_response(rejection: &JsonRejection) -> Response {
+    error_response(rejection.status(), &rejection.body_text())
 }

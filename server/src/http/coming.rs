@@ -14,23 +14,23 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::Sleep;
 
 /// Maximum time without progress while reading a body. Same as the write timeout.
-pub(super) const SILENT_MAX_WAIT: Duration = super::UNREAD_MAX_WAIT;
+pub(super) const BODY_READ_TIMEOUT: Duration = super::WRITE_TIMEOUT;
 
 /// A body that fails if no data arrives for `max_wait`. A slow but steady sender is not affected.
-pub(super) struct Coming<B = Incoming> {
+pub(super) struct BodyReadTimeout<B = Incoming> {
     body: B,
     max_wait: Duration,
     /// Timer, started by the first pending read after the last data.
-    waiting: Option<Pin<Box<Sleep>>>,
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<B> Coming<B> {
+impl<B> BodyReadTimeout<B> {
     pub(super) fn new(body: B, max_wait: Duration) -> Self {
-        Self { body, max_wait, waiting: None }
+        Self { body, max_wait, timer: None }
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Body for Coming<B>
+impl<B: Body<Data = Bytes> + Unpin> Body for BodyReadTimeout<B>
 where
     B::Error: Into<BoxError>,
 {
@@ -42,14 +42,15 @@ where
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
-            self.waiting = None;
+            self.timer = None;
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
         let max_wait = self.max_wait;
-        let waiting = self.waiting.get_or_insert_with(|| Box::pin(tokio::time::sleep(max_wait)));
-        ready!(waiting.as_mut().poll(context));
-        let silent = io::Error::new(io::ErrorKind::TimedOut, "timed out reading the request body");
-        Poll::Ready(Some(Err(silent.into())))
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(max_wait)));
+        ready!(timer.as_mut().poll(context));
+        let timed_out =
+            io::Error::new(io::ErrorKind::TimedOut, "timed out reading the request body");
+        Poll::Ready(Some(Err(timed_out.into())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -82,7 +83,7 @@ mod tests {
                     (Ok::<_, Infallible>(part), at + 1)
                 })
             };
-            Coming::new(StreamBody::new(Box::pin(stream::unfold(0, part))), max_wait)
+            BodyReadTimeout::new(StreamBody::new(Box::pin(stream::unfold(0, part))), max_wait)
         };
         let whole = parts(max_wait / 4).collect().await.unwrap();
         assert_eq!(whole.to_bytes().len(), 32);

@@ -13,20 +13,20 @@ use quorate_core::configuration::{Configuration, MAIN};
 use quorate_core::engine::{Position, Statement, Transaction};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply as SqlReply, SqlKind};
-use quorate_core::{Command, CommandError, Reply, Status, SyncStart};
-use quorate_io::runtime::{NoSnapshot, Snapshot, Stopped};
+use quorate_core::{Command, CommandError, Reply, Status, SyncMethod};
+use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
 use serde::{Deserialize, Serialize};
 
-use super::admin::answer;
-use super::body::GivenOrDefault;
-use super::databases::in_no_cluster;
-use super::sql::OfShard;
-use super::{App, refuse};
-use crate::copy_status::{CopyNews, news};
+use super::admin::change_response;
+use super::body::JsonBodyOrDefault;
+use super::databases::not_in_cluster;
+use super::sql::ShardParam;
+use super::{App, error_response};
+use crate::copy_status::{CopyStatusView, copy_views};
 
 /// Timeout for each of the two steps before a backup: finding the latest acknowledged position, and
 /// catching up to it.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The body of `/sync`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -45,12 +45,12 @@ pub(crate) struct SyncBody {
 
 /// How the sync of one shard was started.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct SyncNews {
+pub(crate) struct SyncStarted {
     /// Shard name.
     pub(crate) shard: String,
     /// The kind of sync, or the reason there is none.
     #[serde(flatten)]
-    pub(crate) start: SyncStart,
+    pub(crate) start: SyncMethod,
 }
 
 pub(super) async fn list(
@@ -58,21 +58,21 @@ pub(super) async fn list(
     Path(database): Path<String>,
 ) -> Result<Response, Response> {
     let status = app.status().await?;
-    let configuration = status.configuration.as_deref().ok_or_else(in_no_cluster)?;
+    let configuration = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
     if !configuration.databases.contains_key(&database) {
         let message = format!(
             "database '{database}' does not exist; run `quorate db list` to see all databases"
         );
-        return Err(refuse(StatusCode::NOT_FOUND, &message));
+        return Err(error_response(StatusCode::NOT_FOUND, &message));
     }
-    let mut all = news(configuration, &status.copies, &status.unreachable);
+    let mut all = copy_views(configuration, &status.copies, &status.unreachable);
     all.retain(|copy| copy.database == database);
-    add_own(&mut all, configuration, &status);
+    add_local_fields(&mut all, configuration, &status);
     Ok(Json(all).into_response())
 }
 
 /// Adds the fields that are known only for this node's copies.
-fn add_own(all: &mut [CopyNews], configuration: &Configuration, status: &Status) {
+fn add_local_fields(all: &mut [CopyStatusView], configuration: &Configuration, status: &Status) {
     let me = configuration.name_of(status.node);
     for copy in all.iter_mut().filter(|copy| copy.server == me) {
         let database = configuration.databases.get(&copy.database);
@@ -87,34 +87,34 @@ fn add_own(all: &mut [CopyNews], configuration: &Configuration, status: &Status)
 pub(super) async fn sync(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<OfShard>,
-    GivenOrDefault(SyncBody { shard, full, force }): GivenOrDefault<SyncBody>,
+    Query(of): Query<ShardParam>,
+    JsonBodyOrDefault(SyncBody { shard, full, force }): JsonBodyOrDefault<SyncBody>,
 ) -> Response {
     let shard = of.shard.or(shard);
     let command = Command::Sync { database, shard, full, force };
     let reply = app.handle.command(command).await;
     match reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown)) {
         Reply::Syncing { shards } => {
-            let news = shards.into_iter().map(|(shard, start)| SyncNews { shard, start });
-            Json(news.collect::<Vec<_>>()).into_response()
+            let started = shards.into_iter().map(|(shard, start)| SyncStarted { shard, start });
+            Json(started.collect::<Vec<_>>()).into_response()
         }
         Reply::Failed(error @ CommandError::Refused(_)) => {
-            refuse(StatusCode::NOT_FOUND, &error.to_string())
+            error_response(StatusCode::NOT_FOUND, &error.to_string())
         }
-        Reply::Failed(error) => refuse(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
-        reply @ (Reply::Done { .. } | Reply::Measured { .. } | Reply::Barrier { .. }) => {
-            Json(answer(reply)).into_response()
+        Reply::Failed(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
+        reply @ (Reply::Done { .. } | Reply::Stats { .. } | Reply::Barrier { .. }) => {
+            Json(change_response(reply)).into_response()
         }
     }
 }
 
 /// Maps the result of a snapshot request to an HTTP status and message.
-pub(super) fn of_copy<T>(
-    given: Result<Result<T, NoSnapshot>, Stopped>,
+pub(super) fn snapshot_result<T>(
+    result: Result<Result<T, SnapshotError>, Stopped>,
 ) -> Result<T, (StatusCode, String)> {
-    match given {
-        Ok(Ok(given)) => Ok(given),
-        Ok(Err(error @ NoSnapshot::Unknown { .. })) => {
+    match result {
+        Ok(Ok(result)) => Ok(result),
+        Ok(Err(error @ SnapshotError::UnknownShard { .. })) => {
             Err((StatusCode::NOT_FOUND, error.to_string()))
         }
         Ok(Err(error)) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
@@ -126,16 +126,16 @@ pub(super) fn of_copy<T>(
 pub(super) async fn backup(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<OfShard>,
+    Query(of): Query<ShardParam>,
 ) -> Response {
     let shard = of.shard.unwrap_or_else(|| MAIN.to_owned());
-    let not_given = |code, problem: &str| {
-        refuse(code, &format!("{problem}{}", holders(&app, &database, &shard)))
+    let reject = |code, problem: &str| {
+        error_response(code, &format!("{problem}{}", holders_hint(&app, &database, &shard)))
     };
     let newest = catch_up(&app, &database, &shard).await;
-    let snapshot = match of_copy(app.handle.snapshot(&database, &shard).await) {
+    let snapshot = match snapshot_result(app.handle.snapshot(&database, &shard).await) {
         Ok(snapshot) => snapshot,
-        Err((code, problem)) => return not_given(code, &problem),
+        Err((code, problem)) => return reject(code, &problem),
     };
     let (lsn, bytes) = (snapshot.position().index.0, snapshot.bytes());
     let may_lack_writes = newest.is_none_or(|newest| lsn < newest.index.0);
@@ -144,7 +144,7 @@ pub(super) async fn backup(
         // good backup.
         let problem = "cannot back up: this node's copy is empty, and the node could not confirm that it is \
              up to date";
-        return not_given(StatusCode::SERVICE_UNAVAILABLE, problem);
+        return reject(StatusCode::SERVICE_UNAVAILABLE, problem);
     }
     let headers = [
         (header::CONTENT_TYPE, "application/vnd.sqlite3".to_owned()),
@@ -152,16 +152,16 @@ pub(super) async fn backup(
         (HeaderName::from_static("x-quorate-lsn"), lsn.to_string()),
         (HeaderName::from_static("x-quorate-may-lack-writes"), may_lack_writes.to_string()),
     ];
-    (headers, parts(snapshot)).into_response()
+    (headers, snapshot_body(snapshot)).into_response()
 }
 
 /// Returns a message suffix that lists the servers with a non-empty copy of the shard.
-fn holders(app: &App, database: &str, shard: &str) -> String {
+fn holders_hint(app: &App, database: &str, shard: &str) -> String {
     let document = app.handle.configuration();
     let Some(shard) = document.as_ref().and_then(|document| document.shard(database, shard)) else {
         return String::new();
     };
-    let names: Vec<_> = shard.holders().map(|node| shard.document.name_of(node)).collect();
+    let names: Vec<_> = shard.holders().map(|node| shard.config.name_of(node)).collect();
     if names.is_empty() { String::new() } else { format!(" (copies are on: {})", names.join(", ")) }
 }
 
@@ -174,7 +174,7 @@ async fn catch_up(app: &App, database: &str, shard: &str) -> Option<Position> {
         shard: Some(shard.to_owned()),
         transaction: Transaction { statements: vec![Statement::new("SELECT 1")] },
         kind: SqlKind::Read(consistency),
-        timeout: CATCH_UP,
+        timeout: CATCH_UP_TIMEOUT,
     };
     let at = async |consistency| match app.handle.sql(read(consistency)).await.ok()?.reply {
         SqlReply::Done { at, .. } => Some(at),
@@ -187,7 +187,7 @@ async fn catch_up(app: &App, database: &str, shard: &str) -> Option<Position> {
 }
 
 /// Streams the snapshot in chunks.
-fn parts(snapshot: Snapshot) -> Body {
+fn snapshot_body(snapshot: Snapshot) -> Body {
     Body::from_stream(stream::unfold(snapshot, |mut snapshot| async move {
         let part = snapshot.next().await?;
         Some((part.map_err(std::io::Error::other), snapshot))

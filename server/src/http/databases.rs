@@ -15,11 +15,11 @@ use quorate_core::{Command, DatabaseId, LogId, NodeId};
 use quorate_io::config::DatabaseConfig;
 use serde::{Deserialize, Serialize};
 
-use super::admin::ChangeAnswer;
-use super::body::Given;
+use super::admin::ChangeResponse;
+use super::body::JsonBody;
 use super::preview::{self, Preview};
-use super::written::Written;
-use super::{App, barrier, refuse};
+use super::written::DbConfigJson;
+use super::{App, barrier, error_response};
 use crate::copy_status::copy_status;
 
 /// The body of `/admin/db` and of `/admin/db/preview`.
@@ -49,7 +49,7 @@ pub(crate) enum DatabaseRequest {
         /// The changes that `/admin/db/preview` returned. The request is rejected if its effect
         /// would now differ.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        shown: Option<preview::Moves>,
+        shown: Option<preview::PlannedChanges>,
     },
     /// Set or clear a shard's static owner.
     SetOwner {
@@ -96,7 +96,7 @@ pub(crate) struct DatabaseView {
     pub(crate) awaited_from: Option<String>,
     /// The configuration in OrientDB's JSON format (`GET /db/{db}` only).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) config: Option<Written>,
+    pub(crate) config: Option<DbConfigJson>,
 }
 
 /// One shard of a database.
@@ -119,7 +119,7 @@ pub(crate) struct ShardView {
 
 pub(super) async fn list(State(app): State<App>) -> Result<Response, Response> {
     let status = app.status().await?;
-    let configuration = status.configuration.ok_or_else(in_no_cluster)?;
+    let configuration = status.configuration.ok_or_else(not_in_cluster)?;
     Ok(Json(views(&configuration, &status.unreachable)).into_response())
 }
 
@@ -128,21 +128,21 @@ pub(super) async fn show(
     Path(name): Path<String>,
 ) -> Result<Response, Response> {
     let status = app.status().await?;
-    let configuration = status.configuration.ok_or_else(in_no_cluster)?;
+    let configuration = status.configuration.ok_or_else(not_in_cluster)?;
     let view =
         views(&configuration, &status.unreachable).into_iter().find(|view| view.name == name);
-    let (Some(mut view), Some(held)) = (view, configuration.databases.get(&name)) else {
-        return Err(refuse(StatusCode::NOT_FOUND, &unknown(&name).to_string()));
+    let (Some(mut view), Some(existing)) = (view, configuration.databases.get(&name)) else {
+        return Err(error_response(StatusCode::NOT_FOUND, &unknown_database(&name).to_string()));
     };
-    view.config = Some(Written::of(&DatabaseRules::of(held), configuration.version.0));
+    view.config = Some(DbConfigJson::of(&DatabaseRules::of(existing), configuration.version.0));
     Ok(Json(view).into_response())
 }
 
-pub(super) fn in_no_cluster() -> Response {
-    refuse(StatusCode::SERVICE_UNAVAILABLE, "this node has not joined a cluster yet")
+pub(super) fn not_in_cluster() -> Response {
+    error_response(StatusCode::SERVICE_UNAVAILABLE, "this node has not joined a cluster yet")
 }
 
-fn unknown(name: &str) -> Rejection {
+fn unknown_database(name: &str) -> Rejection {
     Rejection::UnknownDatabase { name: name.chars().take(80).collect() }
 }
 
@@ -159,7 +159,7 @@ fn views(configuration: &Configuration, unreachable: &[NodeId]) -> Vec<DatabaseV
         view.shards.insert(shard.name.to_owned(), shard_view(shard, unreachable));
     }
     // Pending imports reserve their names, so they cannot collide with existing databases.
-    views.extend(configuration.bringing.values().flat_map(|bringing| {
+    views.extend(configuration.reservations.values().flat_map(|bringing| {
         bringing.databases.iter().map(|database| {
             let view = DatabaseView {
                 name: database.name.clone(),
@@ -175,7 +175,7 @@ fn views(configuration: &Configuration, unreachable: &[NodeId]) -> Vec<DatabaseV
 }
 
 fn shard_view(shard: ShardRef<'_>, unreachable: &[NodeId]) -> ShardView {
-    let name = |node| shard.document.name_of(node);
+    let name = |node| shard.config.name_of(node);
     let copies = shard
         .shard
         .copies
@@ -188,20 +188,20 @@ fn shard_view(shard: ShardRef<'_>, unreachable: &[NodeId]) -> ShardView {
         static_owner: shard.shard.owner.clone(),
         caretaker: caretaker.map(name),
         copies: copies.collect(),
-        awaited: shard.awaited().map(str::to_owned).collect(),
+        awaited: shard.missing_servers().map(str::to_owned).collect(),
     }
 }
 
 pub(super) async fn change(
     State(app): State<App>,
-    Given(request): Given<DatabaseRequest>,
+    JsonBody(request): JsonBody<DatabaseRequest>,
 ) -> Response {
     tracing::info!(?request, "database change requested");
-    let Some(configuration) = app.handle.layout().configuration else { return in_no_cluster() };
+    let Some(configuration) = app.handle.layout().configuration else { return not_in_cluster() };
     let command = match command(&app, &configuration, &request) {
         Ok(command) => command,
-        Err(Unasked::Refused(problem)) => return refused(&[problem]),
-        Err(Unasked::Wrong(code, problem)) => return refuse(code, &problem),
+        Err(RequestError::Refused(problem)) => return refused(&[problem]),
+        Err(RequestError::Invalid(code, problem)) => return error_response(code, &problem),
     };
     if let DatabaseRequest::Configure { shown, .. } = &request {
         // Report all problems at once; applying the command would stop at the first.
@@ -230,30 +230,30 @@ pub(super) async fn change(
 
 pub(super) async fn preview(
     State(app): State<App>,
-    Given(request): Given<DatabaseRequest>,
+    JsonBody(request): JsonBody<DatabaseRequest>,
 ) -> Response {
-    let Some(configuration) = app.handle.layout().configuration else { return in_no_cluster() };
+    let Some(configuration) = app.handle.layout().configuration else { return not_in_cluster() };
     match command(&app, &configuration, &request) {
         Ok(command) => {
             Json(preview::of(&app, &configuration, &request, &command).await).into_response()
         }
-        Err(Unasked::Refused(problem)) => {
+        Err(RequestError::Refused(problem)) => {
             Json(Preview::Refused { errors: vec![problem] }).into_response()
         }
-        Err(Unasked::Wrong(code, problem)) => refuse(code, &problem),
+        Err(RequestError::Invalid(code, problem)) => error_response(code, &problem),
     }
 }
 
 fn refused(problems: &[String]) -> Response {
-    Json(ChangeAnswer::Refused { error: problems.join("\n") }).into_response()
+    Json(ChangeResponse::Refused { error: problems.join("\n") }).into_response()
 }
 
 /// The reason a request was rejected before it was proposed.
-enum Unasked {
+enum RequestError {
     /// The cluster would reject it.
     Refused(String),
     /// The request is invalid, or this node cannot process it.
-    Wrong(StatusCode, String),
+    Invalid(StatusCode, String),
 }
 
 /// Builds the configuration command for `request`.
@@ -261,14 +261,14 @@ fn command(
     app: &App,
     configuration: &Configuration,
     request: &DatabaseRequest,
-) -> Result<ConfigCommand, Unasked> {
+) -> Result<ConfigCommand, RequestError> {
     let id = |name: &str| match configuration.databases.get(name) {
-        Some(held) => Ok(held.id),
-        None => Err(Unasked::Refused(unknown(name).to_string())),
+        Some(existing) => Ok(existing.id),
+        None => Err(RequestError::Refused(unknown_database(name).to_string())),
     };
     let read = |text: &Option<String>| match text.as_deref().map(rules).transpose() {
         Ok(rules) => Ok(rules),
-        Err(problem) => Err(Unasked::Wrong(StatusCode::BAD_REQUEST, problem)),
+        Err(problem) => Err(RequestError::Invalid(StatusCode::BAD_REQUEST, problem)),
     };
     Ok(match request.clone() {
         DatabaseRequest::Create { name, config } => {
@@ -277,14 +277,14 @@ fn command(
         }
         DatabaseRequest::Configure { name, config, drop, .. } => {
             let id = id(&name)?;
-            let as_it_is = || {
+            let current_rules = || {
                 let mut rules = configuration.databases.get(&name).map(|d| DatabaseRules::of(d));
                 if let Some(rules) = &mut rules {
                     rules.shards.retain(|shard, _| !drop.contains(shard));
                 }
                 rules.unwrap_or_default()
             };
-            let rules = Box::new(read(&config)?.unwrap_or_else(as_it_is));
+            let rules = Box::new(read(&config)?.unwrap_or_else(current_rules));
             ConfigCommand::Configure { name, id, rules, drop }
         }
         DatabaseRequest::SetOwner { name, shard, owner } => {
@@ -294,7 +294,8 @@ fn command(
         DatabaseRequest::SetOffline { name, shard, server, offline } => {
             let (_, shard) = (id(&name)?, shard.unwrap_or_else(|| MAIN.to_owned()));
             let found = find_copy(configuration, (&name, &shard), &server);
-            let (log, node) = found.map_err(|rejection| Unasked::Refused(rejection.to_string()))?;
+            let (log, node) =
+                found.map_err(|rejection| RequestError::Refused(rejection.to_string()))?;
             ConfigCommand::SetOffline { log, node, offline }
         }
         DatabaseRequest::Drop { name } => ConfigCommand::DropDatabase { name },
@@ -313,21 +314,21 @@ fn find_copy(
     let node = node.ok_or_else(|| Rejection::UnknownServer { server: server.to_owned() })?;
     let found = configuration.shard(database, name);
     let (database, shard) = (database.to_owned(), name.to_owned());
-    let Some(held) = found else {
+    let Some(existing) = found else {
         return Err(Rejection::UnknownShard { database, shard });
     };
     let server = configuration.name_of(node);
-    if !held.shard.copies.contains_key(&node) {
+    if !existing.shard.copies.contains_key(&node) {
         return Err(Rejection::NoCopy { server, database, shard });
     }
-    Ok((held.shard.log, node))
+    Ok((existing.shard.log, node))
 }
 
-fn new_id() -> Result<DatabaseId, Unasked> {
+fn new_id() -> Result<DatabaseId, RequestError> {
     let mut id = [0; 16];
     getrandom::fill(&mut id).map_err(|error| {
         let problem = format!("the OS random number generator failed: {error}");
-        Unasked::Wrong(StatusCode::INTERNAL_SERVER_ERROR, problem)
+        RequestError::Invalid(StatusCode::INTERNAL_SERVER_ERROR, problem)
     })?;
     Ok(DatabaseId(u128::from_le_bytes(id)))
 }

@@ -13,68 +13,71 @@ use futures_util::stream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::broadcast::{self, error::RecvError};
 
-use super::access::{self, Who};
-use super::news::Told;
-use super::{App, EVENTS_MAX, refuse};
+use super::access::{self, Principal};
+use super::news::LayoutUpdate;
+use super::{App, EVENTS_MAX, error_response};
 
 /// Keep-alive interval, so that both ends detect a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-struct Listener {
+struct EventSubscriber {
     app: App,
-    changes: broadcast::Receiver<Arc<Told>>,
+    changes: broadcast::Receiver<Arc<LayoutUpdate>>,
     /// The current layout, to be sent first. Set on subscription and after lagging.
-    next: Option<Arc<Told>>,
+    next: Option<Arc<LayoutUpdate>>,
     /// Releases the subscriber slot on drop.
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Streams the current layout and then every change. The queue is bounded: a slow subscriber skips
 /// to the latest version.
-pub(super) async fn serve(State(app): State<App>, Extension(who): Extension<Who>) -> Response {
-    let Ok(place) = app.listeners.clone().try_acquire_owned() else {
+pub(super) async fn serve(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+) -> Response {
+    let Ok(permit) = app.subscriber_slots.clone().try_acquire_owned() else {
         let message =
             format!("too many event subscribers (limit {EVENTS_MAX}); use another server");
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, &message);
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, &message);
     };
-    let listener = Listener::new(app, place);
-    let events = stream::unfold((listener, who), |(mut listener, who)| async move {
-        let told = listener.next_for(&who).await?;
-        Some((Ok::<_, Infallible>(event(&told)), (listener, who)))
+    let listener = EventSubscriber::new(app, permit);
+    let events = stream::unfold((listener, principal), |(mut listener, principal)| async move {
+        let update = listener.next_for(&principal).await?;
+        Some((Ok::<_, Infallible>(event(&update)), (listener, principal)))
     });
     let keep_alive = KeepAlive::new().interval(KEEP_ALIVE).text("alive");
     Sse::new(events).keep_alive(keep_alive).into_response()
 }
 
-impl Listener {
-    fn new(app: App, place: OwnedSemaphorePermit) -> Self {
+impl EventSubscriber {
+    fn new(app: App, permit: OwnedSemaphorePermit) -> Self {
         // Subscribe before reading the current state, so that no change is missed.
-        let changes = app.news.changes();
-        let next = app.news.newest();
-        Self { app, changes, next, _place: place }
+        let changes = app.layout_feed.changes();
+        let next = app.layout_feed.newest();
+        Self { app, changes, next, _permit: permit }
     }
 
-    /// Returns the next layout, or `None` once `who` has lost access: its token was revoked or has
+    /// Returns the next layout, or `NotNeeded` once `principal` has lost access: its token was revoked or has
     /// expired, or it is anonymous and users now exist.
-    async fn next_for(&mut self, who: &Who) -> Option<Arc<Told>> {
+    async fn next_for(&mut self, principal: &Principal) -> Option<Arc<LayoutUpdate>> {
         loop {
             // Wake up periodically, because token expiry causes no event.
             let next = tokio::time::timeout(KEEP_ALIVE, self.next()).await;
-            let document = match &next {
-                Ok(told) => Some(Arc::clone(&told.as_ref()?.configuration)),
+            let config = match &next {
+                Ok(update) => Some(Arc::clone(&update.as_ref()?.configuration)),
                 Err(_) => self.app.handle.configuration(),
             };
-            document.filter(|document| access::still(who, document))?;
-            if let Ok(told) = next {
-                return told;
+            config.filter(|config| access::may_view(principal, config))?;
+            if let Ok(update) = next {
+                return update;
             }
         }
     }
 
-    async fn next(&mut self) -> Option<Arc<Told>> {
+    async fn next(&mut self) -> Option<Arc<LayoutUpdate>> {
         loop {
-            if let Some(told) = self.next.take() {
-                return Some(told);
+            if let Some(update) = self.next.take() {
+                return Some(update);
             }
             let change = tokio::select! {
                 change = self.changes.recv() => change,
@@ -82,10 +85,10 @@ impl Listener {
                 _ = self.app.handle.stopped() => return None,
             };
             match change {
-                Ok(told) => return Some(told),
+                Ok(update) => return Some(update),
                 Err(RecvError::Lagged(_)) => {
-                    self.changes = self.app.news.changes();
-                    self.next = self.app.news.newest();
+                    self.changes = self.app.layout_feed.changes();
+                    self.next = self.app.layout_feed.newest();
                 }
                 Err(RecvError::Closed) => return None,
             }
@@ -93,9 +96,9 @@ impl Listener {
     }
 }
 
-fn event(told: &Told) -> Event {
-    let version = told.configuration.version.0;
-    Event::default().event("layout").id(version.to_string()).data(&told.json)
+fn event(update: &LayoutUpdate) -> Event {
+    let version = update.configuration.version.0;
+    Event::default().event("layout").id(version.to_string()).data(&update.json)
 }
 
 #[cfg(test)]
@@ -116,10 +119,10 @@ mod tests {
             servers: Default::default(),
             defaults: Defaults::default(),
             expect_met: true,
-            turns: Vec::new(),
+            owner_slots: Vec::new(),
             databases: Default::default(),
             last_log: quorate_core::LogId::CONFIGURATION,
-            bringing: std::collections::BTreeMap::new(),
+            reservations: std::collections::BTreeMap::new(),
             absorbed: Default::default(),
             expelled: Default::default(),
             departed: Default::default(),
@@ -129,7 +132,7 @@ mod tests {
         |layout| layout.configuration = Some(Arc::new(configuration))
     }
 
-    async fn next(listener: &mut Listener) -> u64 {
+    async fn next(listener: &mut EventSubscriber) -> u64 {
         listener.next().await.unwrap().configuration.version.0
     }
 
@@ -137,13 +140,13 @@ mod tests {
     async fn subscriber_gets_every_version_and_slow_one_skips_to_latest() {
         let (handle, inbox) = channel();
         let dir = tempfile::tempdir().unwrap();
-        let admin = crate::token::Token::of(dir.path()).unwrap();
+        let admin = crate::token::AdminToken::load_or_generate(dir.path()).unwrap();
         let app = App::new(handle, admin, Vec::new(), Default::default(), None).unwrap();
-        let places = Arc::new(Semaphore::new(2));
-        let place = || places.clone().try_acquire_owned().unwrap();
-        let mut early = Listener::new(app.clone(), place());
+        let permits = Arc::new(Semaphore::new(2));
+        let permit = || permits.clone().try_acquire_owned().unwrap();
+        let mut early = EventSubscriber::new(app.clone(), permit());
         inbox.publish(version(1));
-        let mut quick = Listener::new(app.clone(), place());
+        let mut quick = EventSubscriber::new(app.clone(), permit());
         assert_eq!((next(&mut early).await, next(&mut quick).await), (1, 1));
         for n in 2..=200 {
             inbox.publish(version(n));
@@ -155,6 +158,6 @@ mod tests {
         inbox.close(quorate_core::StopReason::Left);
         assert!(early.next().await.is_none(), "the stream ends when the node stops");
         drop((early, quick));
-        assert_eq!(places.available_permits(), 2, "the subscriber slots are released");
+        assert_eq!(permits.available_permits(), 2, "the subscriber slots are released");
     }
 }

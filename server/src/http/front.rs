@@ -21,22 +21,22 @@ use hyper_util::service::TowerToHyperService;
 
 use super::access::{self, Peer};
 use super::backend::Backend;
-use super::coming::Coming;
+use super::coming::BodyReadTimeout;
 use super::hrana;
-use super::sql::{self, Access, SQL_BYTES_MAX, SqlBody};
-use super::{App, refuse, router};
+use super::sql::{self, SQL_BYTES_MAX, SqlAccess, SqlBody};
+use super::{App, error_response, router};
 
-type Answering = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
 
 /// The service for one connection. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Front {
+pub(super) struct FastPath {
     app: App,
     router: TowerToHyperService<Router>,
     peer: Peer,
 }
 
-impl Front {
+impl FastPath {
     /// Creates the service for a connection from `peer`. `router` comes from [`routes`].
     pub(super) fn new(app: App, router: TowerToHyperService<Router>, peer: Peer) -> Self {
         Self { app, router, peer }
@@ -44,27 +44,32 @@ impl Front {
 
     async fn transaction(
         self,
-        request: Request<Coming>,
+        request: Request<BodyReadTimeout>,
         database: String,
-        access: Access,
+        access: SqlAccess,
     ) -> Result<Response, Infallible> {
         let (parts, body) = request.into_parts();
-        let judged_by = self.app.handle.configuration();
+        let config_before = self.app.handle.configuration();
         let Ok(body) = body.collect().await else {
-            return Ok(refuse(
+            return Ok(error_response(
                 StatusCode::BAD_REQUEST,
                 "incomplete request body; no changes were made",
             ));
         };
         let body: Bytes = body.to_bytes();
         // Authorize again if the configuration changed while the body was being read.
-        let may = || {
+        let is_authorized = || {
             let now = self.app.handle.configuration();
-            let same = now.as_ref().map(Arc::as_ptr) == judged_by.as_ref().map(Arc::as_ptr);
-            same || access::at_once(&self.app, self.peer, &parts.headers, access.need())
+            let same = now.as_ref().map(Arc::as_ptr) == config_before.as_ref().map(Arc::as_ptr);
+            same || access::is_authorized_now(
+                &self.app,
+                self.peer,
+                &parts.headers,
+                access.required_role(),
+            )
         };
         match serde_json::from_slice::<SqlBody>(&body) {
-            Ok(body) if may() => {
+            Ok(body) if is_authorized() => {
                 let node = Backend::Node(self.app.clone());
                 Ok(sql::run(&node, database, None, body, access).await)
             }
@@ -82,25 +87,30 @@ pub(super) fn routes(app: App) -> TowerToHyperService<Router> {
     TowerToHyperService::new(router(app))
 }
 
-impl Service<Request<Coming>> for Front {
+impl Service<Request<BodyReadTimeout>> for FastPath {
     type Response = Response;
     type Error = Infallible;
-    type Future = Answering;
+    type Future = ResponseFuture;
 
-    fn call(&self, mut request: Request<Coming>) -> Answering {
+    fn call(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
         let length = request.body().size_hint().exact();
         let bounded = length.is_some_and(|bytes| bytes <= SQL_BYTES_MAX as u64);
-        let may = |access: Access| {
-            access::at_once(&self.app, self.peer, request.headers(), access.need())
+        let is_authorized = |access: SqlAccess| {
+            access::is_authorized_now(
+                &self.app,
+                self.peer,
+                request.headers(),
+                access.required_role(),
+            )
         };
-        match asked(&request).filter(|(_, access)| bounded && may(*access)) {
+        match match_sql_route(&request).filter(|(_, access)| bounded && is_authorized(*access)) {
             Some((database, access)) => {
                 let database = database.to_owned();
                 Box::pin(self.clone().transaction(request, database, access))
             }
-            None => match hrana::asked(request.uri().path()) {
-                Some(asked) => {
-                    let serve = hrana::serve(self.app.clone(), self.peer, asked, request);
+            None => match hrana::parse_route(request.uri().path()) {
+                Some(route) => {
+                    let serve = hrana::serve(self.app.clone(), self.peer, route, request);
                     Box::pin(async { Ok(serve.await) })
                 }
                 None => {
@@ -113,22 +123,23 @@ impl Service<Request<Coming>> for Front {
 }
 
 /// Returns the database and kind of access if the request qualifies for the fast path.
-fn asked<B>(request: &Request<B>) -> Option<(&str, Access)> {
+fn match_sql_route<B>(request: &Request<B>) -> Option<(&str, SqlAccess)> {
     let json = request.headers().get(header::CONTENT_TYPE);
     let plain = request.method() == Method::POST
         && request.uri().query().is_none()
         && json.is_some_and(|json| json == "application/json");
     let path = request.uri().path().strip_prefix("/db/").filter(|_| plain)?;
-    let (database, what) = path.split_once('/')?;
-    let access = match what {
-        "execute" => Access::Write,
-        "query" => Access::Read,
+    let (database, action) = path.split_once('/')?;
+    let access = match action {
+        "execute" => SqlAccess::Write,
+        "query" => SqlAccess::Read,
         _ => return None,
     };
     // Percent-encoded names are left to the router. `/db/v1/execute` comes from a libSQL driver
     // that dropped the database name because its URL has no trailing slash.
-    let lost = (database, what) == ("v1", "execute");
-    (!database.is_empty() && !database.contains('%') && !lost).then_some((database, access))
+    let name_was_dropped = (database, action) == ("v1", "execute");
+    (!database.is_empty() && !database.contains('%') && !name_was_dropped)
+        .then_some((database, access))
 }
 
 #[cfg(test)]
@@ -147,8 +158,8 @@ mod tests {
     fn only_simple_sql_requests_take_fast_path() {
         let json = Some("application/json");
         let plain = |target| request(Method::POST, target, json);
-        assert_eq!(asked(&plain("/db/demo/execute")), Some(("demo", Access::Write)));
-        assert_eq!(asked(&plain("/db/demo/query")), Some(("demo", Access::Read)));
+        assert_eq!(match_sql_route(&plain("/db/demo/execute")), Some(("demo", SqlAccess::Write)));
+        assert_eq!(match_sql_route(&plain("/db/demo/query")), Some(("demo", SqlAccess::Read)));
         for target in [
             "/db/v1/execute",
             "/db/demo/query?shard=usa",
@@ -161,11 +172,11 @@ mod tests {
             "/db/demo",
             "/admin/db",
         ] {
-            assert_eq!(asked(&plain(target)), None, "{target}");
+            assert_eq!(match_sql_route(&plain(target)), None, "{target}");
         }
-        assert_eq!(asked(&request(Method::GET, "/db/demo/query", json)), None);
-        assert_eq!(asked(&request(Method::POST, "/db/demo/query", None)), None);
+        assert_eq!(match_sql_route(&request(Method::GET, "/db/demo/query", json)), None);
+        assert_eq!(match_sql_route(&request(Method::POST, "/db/demo/query", None)), None);
         let text = Some("text/plain");
-        assert_eq!(asked(&request(Method::POST, "/db/demo/query", text)), None);
+        assert_eq!(match_sql_route(&request(Method::POST, "/db/demo/query", text)), None);
     }
 }

@@ -17,36 +17,36 @@ use tokio::time::Sleep;
 /// Set from the end of a request's headers until its response is ready. Data read in that time is
 /// the body or a pipelined request.
 #[derive(Clone, Default)]
-pub(super) struct Answering(Arc<AtomicBool>);
+pub(super) struct RequestInProgress(Arc<AtomicBool>);
 
-impl Answering {
-    pub(super) fn begins(&self) {
+impl RequestInProgress {
+    pub(super) fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn ends(&self) {
+    pub(super) fn clear(&self) {
         self.0.store(false, Ordering::Relaxed);
     }
 }
 
 /// A stream whose reads fail if a request's headers are not complete within `max_wait`. For the
 /// first request, the timer starts when the connection is accepted.
-pub(super) struct Heads<S> {
+pub(super) struct HeaderReadTimeout<S> {
     stream: S,
-    answering: Answering,
+    in_progress: RequestInProgress,
     max_wait: Duration,
     /// Timer, running while headers are being read.
-    waiting: Option<Pin<Box<Sleep>>>,
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Heads<S> {
-    pub(super) fn new(stream: S, answering: Answering, max_wait: Duration) -> Self {
-        let waiting = Some(Box::pin(tokio::time::sleep(max_wait)));
-        Self { stream, answering, max_wait, waiting }
+impl<S> HeaderReadTimeout<S> {
+    pub(super) fn new(stream: S, in_progress: RequestInProgress, max_wait: Duration) -> Self {
+        let timer = Some(Box::pin(tokio::time::sleep(max_wait)));
+        Self { stream, in_progress, max_wait, timer }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Heads<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for HeaderReadTimeout<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -54,23 +54,23 @@ impl<S: AsyncRead + Unpin> AsyncRead for Heads<S> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if self.answering.0.load(Ordering::Relaxed) {
-            self.waiting = None;
+        if self.in_progress.0.load(Ordering::Relaxed) {
+            self.timer = None;
             return read;
         }
         if read.is_ready() {
-            if buffer.filled().len() > before && self.waiting.is_none() {
-                self.waiting = Some(Box::pin(tokio::time::sleep(self.max_wait)));
+            if buffer.filled().len() > before && self.timer.is_none() {
+                self.timer = Some(Box::pin(tokio::time::sleep(self.max_wait)));
             }
             return read;
         }
-        let Some(waiting) = &mut self.waiting else { return Poll::Pending };
-        ready!(waiting.as_mut().poll(context));
+        let Some(timer) = &mut self.timer else { return Poll::Pending };
+        ready!(timer.as_mut().poll(context));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Heads<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderReadTimeout<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -109,12 +109,12 @@ mod tests {
     #[tokio::test]
     async fn header_timeout_does_not_apply_between_requests() {
         let (near, mut far) = tokio::io::duplex(100);
-        let (answering, max_wait) = (Answering::default(), Duration::from_millis(50));
-        let mut near = Heads::new(near, answering.clone(), max_wait);
+        let (in_progress, max_wait) = (RequestInProgress::default(), Duration::from_millis(50));
+        let mut near = HeaderReadTimeout::new(near, in_progress.clone(), max_wait);
         for _ in 0..3 {
             far.write_all(b"head").await.unwrap();
             near.read_exact(&mut [0; 4]).await.unwrap();
-            answering.begins();
+            in_progress.set();
             // A slow body.
             let body = async {
                 tokio::time::sleep(max_wait * 3).await;
@@ -122,7 +122,7 @@ mod tests {
             };
             let (read, ()) = tokio::join!(near.read_u32(), body);
             read.unwrap();
-            answering.ends();
+            in_progress.clear();
             let silent = tokio::time::timeout(max_wait * 4, near.read_u8()).await;
             assert!(silent.is_err(), "an idle connection stays open");
         }
@@ -134,7 +134,8 @@ mod tests {
     #[tokio::test]
     async fn silent_new_connection_times_out() {
         let (near, _far) = tokio::io::duplex(100);
-        let mut near = Heads::new(near, Answering::default(), Duration::from_millis(50));
+        let mut near =
+            HeaderReadTimeout::new(near, RequestInProgress::default(), Duration::from_millis(50));
         assert_eq!(near.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

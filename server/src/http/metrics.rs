@@ -17,18 +17,18 @@ use prometheus_client::registry::Registry;
 use quorate_core::State as Life;
 use quorate_io::runtime::Stopped;
 
-use super::{App, Served, refuse};
+use super::{App, ClientMetrics, error_response};
 use crate::view::StatusView;
 
 pub(super) async fn serve(State(app): State<App>) -> Result<Response, Response> {
     let view = app.view().await?;
     let unavailable =
-        |stopped: Stopped| refuse(StatusCode::SERVICE_UNAVAILABLE, &stopped.to_string());
-    let measures = app.handle.measures().await.map_err(unavailable)?;
+        |stopped: Stopped| error_response(StatusCode::SERVICE_UNAVAILABLE, &stopped.to_string());
+    let stats = app.handle.stats().await.map_err(unavailable)?;
     let configuration = app.handle.configuration();
     let mut metrics = Metrics::new();
-    of_node(&mut metrics, &view, &app.served);
-    between::servers(&mut metrics, configuration.as_deref(), &measures);
+    node_metrics(&mut metrics, &view, &app.client_metrics);
+    between::peer_metrics(&mut metrics, configuration.as_deref(), &stats);
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], metrics.encode()).into_response())
 }
 
@@ -88,7 +88,7 @@ impl<V: EncodeCounterValue + EncodeGaugeValue + Debug + Send + Sync + 'static> C
     }
 }
 
-fn of_node(metrics: &mut Metrics, view: &StatusView, served: &Served) {
+fn node_metrics(metrics: &mut Metrics, view: &StatusView, served: &ClientMetrics) {
     let mut one = |name, help, value: u64| metrics.family(name, help, vec![(vec![], value)]);
     let coordinates = view.coordinator.as_deref() == Some(view.node.as_str());
     let servers = u64::try_from(view.servers.len()).unwrap_or(u64::MAX);

@@ -33,13 +33,13 @@
 //!
 //! Limits:
 //! - Connections: [`server::CONNECTIONS_MAX`]. Event subscribers: [`EVENTS_MAX`].
-//! - Headers must arrive within [`server::HEAD_MAX_WAIT`] of their first byte, and the next request
-//!   within [`server::IDLE_MAX_WAIT`].
-//! - A request body may stall for [`coming::SILENT_MAX_WAIT`], and a response for
-//!   [`unread::UNREAD_MAX_WAIT`].
+//! - Headers must arrive within [`server::HEADER_TIMEOUT`] of their first byte, and the next request
+//!   within [`server::IDLE_TIMEOUT`].
+//! - A request body may stall for [`coming::BODY_READ_TIMEOUT`], and a response for
+//!   [`unread::WRITE_TIMEOUT`].
 //! - Body size: [`BODY_BYTES_MAX`], [`sql::SQL_BYTES_MAX`] for SQL, or
 //!   [`quorate_io::copies::UPLOAD_BYTES_MAX`] for a restore.
-//! - Status routes respond within [`ANSWER_MAX_WAIT`].
+//! - Status routes respond within [`HANDLER_TIMEOUT`].
 
 mod access;
 mod admin;
@@ -87,75 +87,73 @@ use quorate_io::runtime::Handle;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-pub(crate) use access::{
-    Password, Peer, Who, client as authenticate_client, rights as client_rights,
-};
-pub(crate) use admin::{ChangeAnswer, ChangeRequest, MergeRequest, StopAnswer, ToDo};
-pub(crate) use copies::{SyncBody, SyncNews};
+pub(crate) use access::{Password, Peer, Principal, authenticate_client, client_rights};
+pub(crate) use admin::{ChangeRequest, ChangeResponse, MergeRequest, ServerAction, StopResponse};
+pub(crate) use copies::{SyncBody, SyncStarted};
 pub(crate) use databases::{DatabaseRequest, DatabaseView};
 pub(crate) use hrana::sets_foreign_keys;
-pub(crate) use preview::{Preview, WouldDo};
+pub(crate) use preview::{ChangePlan, Preview};
 pub(crate) use proxy::{Proxy, serve as serve_proxy};
-pub(crate) use restore::Restored;
+pub(crate) use restore::RestoreResponse;
 pub(crate) use server::serve;
-pub(crate) use sql::{Args, ConsistencyBody, OWNER_AWAY, SqlAnswer, SqlBody, StatementBody};
+pub(crate) use sql::{Args, ConsistencyBody, OWNER_AWAY, SqlBody, SqlResponse, StatementBody};
 pub(crate) use tls::{Tls, accept, certificates};
-pub(crate) use unread::UNREAD_MAX_WAIT;
-pub(crate) use users::{EXPIRES_MAX, TokenView, UserAnswer, UserRequest, UserView};
+pub(crate) use unread::WRITE_TIMEOUT;
+pub(crate) use users::{EXPIRES_MAX, TokenView, UserRequest, UserResponse, UserView};
 pub(crate) use verify::{Comparison, VerifyBody};
 
-use crate::token::Token;
+use crate::token::AdminToken;
 use crate::view::{LayoutView, StatusView};
-use access::Access;
-use hrana::Hrana;
-use news::News;
+use access::Authenticator;
+use hrana::HranaState;
+use news::LayoutFeed;
 
 /// Default maximum request body size in bytes.
 pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of concurrent `/events` subscribers.
 pub(crate) const EVENTS_MAX: usize = 2048;
 /// Timeout for the status and health routes.
-pub(crate) const ANSWER_MAX_WAIT: Duration = Duration::from_secs(5);
+pub(crate) const HANDLER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State shared by all handlers. It is an `Arc` because the router clones it several times per
 /// request.
 #[derive(Clone)]
-pub(crate) struct App(Arc<Parts>);
+pub(crate) struct App(Arc<AppState>);
 
 /// The contents of an [`App`].
-pub(crate) struct Parts {
+pub(crate) struct AppState {
     handle: Handle,
-    access: Access,
-    hrana: Arc<Hrana>,
+    access: Authenticator,
+    hrana: Arc<HranaState>,
     warnings: Vec<String>,
     /// Default rules for databases created without a configuration.
     rules: DatabaseRules,
-    listeners: Arc<Semaphore>,
-    news: News,
-    served: Served,
+    subscriber_slots: Arc<Semaphore>,
+    layout_feed: LayoutFeed,
+    client_metrics: ClientMetrics,
     /// The permanent archives found when the node last started or joined.
     pub(crate) archives: tokio::sync::watch::Sender<Vec<crate::merge::ArchiveView>>,
 }
 
 /// Counters for the native-protocol client port.
 #[derive(Default)]
-pub(crate) struct Served {
+pub(crate) struct ClientMetrics {
     /// Open connections.
     clients: AtomicU64,
     requests: AtomicU64,
 }
 
-impl Served {
+impl ClientMetrics {
     /// Counts an open connection until the returned guard is dropped.
-    pub(crate) fn client(&self) -> impl Drop + '_ {
-        struct Here<'a>(&'a AtomicU64);
-        impl Drop for Here<'_> {
+    pub(crate) fn track_connection(&self) -> impl Drop + '_ {
+        struct ConnectionGuard<'a>(&'a AtomicU64);
+        impl Drop for ConnectionGuard<'_> {
             fn drop(&mut self) {
                 self.0.fetch_sub(1, Ordering::Relaxed);
             }
         }
         self.clients.fetch_add(1, Ordering::Relaxed);
-        Here(&self.clients)
+        ConnectionGuard(&self.clients)
     }
 
     /// Returns the open connections and the total requests.
@@ -164,15 +162,15 @@ impl Served {
     }
 
     /// Counts a request.
-    pub(crate) fn request(&self) {
+    pub(crate) fn count_request(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 impl Deref for App {
-    type Target = Parts;
+    type Target = AppState;
 
-    fn deref(&self) -> &Parts {
+    fn deref(&self) -> &AppState {
         &self.0
     }
 }
@@ -184,8 +182,8 @@ impl App {
     }
 
     /// The client port's counters.
-    pub(crate) fn served(&self) -> &Served {
-        &self.served
+    pub(crate) fn client_metrics(&self) -> &ClientMetrics {
+        &self.client_metrics
     }
 
     /// Creates the state for the node behind `handle`. `warnings` are shown in its status, `rules`
@@ -196,23 +194,34 @@ impl App {
     /// The OS random number generator failed.
     pub(crate) fn new(
         handle: Handle,
-        admin: Token,
+        admin: AdminToken,
         warnings: Vec<String>,
         rules: DatabaseRules,
         database: Option<String>,
     ) -> io::Result<Self> {
-        let listeners = Arc::new(Semaphore::new(EVENTS_MAX));
-        let (access, hrana) = (Access::new(admin)?, Arc::new(Hrana::new(database)?));
-        let news = News::follow(handle.clone());
-        let (served, archives) = Default::default();
-        let parts =
-            Parts { handle, access, hrana, warnings, rules, listeners, news, served, archives };
+        let subscriber_slots = Arc::new(Semaphore::new(EVENTS_MAX));
+        let (access, hrana) = (Authenticator::new(admin)?, Arc::new(HranaState::new(database)?));
+        let layout_feed = LayoutFeed::spawn(handle.clone());
+        let (client_metrics, archives) = Default::default();
+        let parts = AppState {
+            handle,
+            access,
+            hrana,
+            warnings,
+            rules,
+            subscriber_slots,
+            layout_feed,
+            client_metrics,
+            archives,
+        };
         Ok(Self(Arc::new(parts)))
     }
 
     async fn status(&self) -> Result<Status, Response> {
         let status = self.handle.status().await;
-        status.map_err(|stopped| refuse(StatusCode::SERVICE_UNAVAILABLE, &stopped.to_string()))
+        status.map_err(|stopped| {
+            error_response(StatusCode::SERVICE_UNAVAILABLE, &stopped.to_string())
+        })
     }
 
     async fn view(&self) -> Result<StatusView, Response> {
@@ -221,7 +230,7 @@ impl App {
 }
 
 /// Builds the standard error response, `{"error": "..."}`.
-fn refuse(code: StatusCode, message: &str) -> Response {
+fn error_response(code: StatusCode, message: &str) -> Response {
     (code, Json(json!({ "error": message }))).into_response()
 }
 
@@ -229,15 +238,18 @@ fn router(app: App) -> Router {
     let open = Router::new()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readiness::serve))
-        .layer(middleware::from_fn(in_time));
+        .layer(middleware::from_fn(with_timeout));
     // Each group has its own authorization layer, so a new route inherits the requirement of its
     // group. The fallback is protected too.
-    let guarded = looking(&app).merge(querying(&app)).merge(writing(&app)).merge(commanding(&app));
+    let guarded = status_routes(&app)
+        .merge(query_routes(&app))
+        .merge(write_routes(&app))
+        .merge(admin_routes(&app));
     open.merge(guarded).with_state(app)
 }
 
 /// Status routes, open to readers and, while there are no users, to local connections.
-fn looking(app: &App) -> Router<App> {
+fn status_routes(app: &App) -> Router<App> {
     let quick = Router::new()
         .route("/status", get(status::serve))
         .route("/layout", get(layout))
@@ -245,33 +257,33 @@ fn looking(app: &App) -> Router<App> {
         .route("/db/{db}", get(databases::show))
         .route("/db/{db}/copies", get(copies::list))
         .route("/metrics", get(metrics::serve))
-        .layer(middleware::from_fn(in_time))
+        .layer(middleware::from_fn(with_timeout))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
     quick
         .route("/events", get(events::serve))
-        .fallback(nowhere)
-        .layer(middleware::from_fn_with_state(app.clone(), access::look))
+        .fallback(not_found)
+        .layer(middleware::from_fn_with_state(app.clone(), access::require_view))
 }
 
 /// Routes that require the reader role.
-fn querying(app: &App) -> Router<App> {
+fn query_routes(app: &App) -> Router<App> {
     Router::new()
         .route("/db/{db}/query", post(sql::query))
         .layer(DefaultBodyLimit::max(sql::SQL_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(app.clone(), access::query))
+        .layer(middleware::from_fn_with_state(app.clone(), access::require_query))
 }
 
 /// Routes that require the writer role.
-fn writing(app: &App) -> Router<App> {
+fn write_routes(app: &App) -> Router<App> {
     Router::new()
         .route("/db/{db}/execute", post(sql::execute))
         .route("/db/{db}/session", post(session::open))
         .layer(DefaultBodyLimit::max(sql::SQL_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(app.clone(), access::write))
+        .layer(middleware::from_fn_with_state(app.clone(), access::require_write))
 }
 
 /// Routes that require the admin role.
-fn commanding(app: &App) -> Router<App> {
+fn admin_routes(app: &App) -> Router<App> {
     let commands = Router::new()
         .route("/admin/stop", post(admin::stop))
         .route("/admin/merge", post(admin::merge))
@@ -287,18 +299,20 @@ fn commanding(app: &App) -> Router<App> {
         .route("/db/{db}/backup", get(copies::backup))
         .route("/db/{db}/restore", post(restore::restore))
         .layer(DefaultBodyLimit::max(sql::SQL_BYTES_MAX));
-    commands.merge(databases).layer(middleware::from_fn_with_state(app.clone(), access::admin))
+    commands
+        .merge(databases)
+        .layer(middleware::from_fn_with_state(app.clone(), access::require_admin))
 }
 
-async fn in_time(request: axum::extract::Request, next: middleware::Next) -> Response {
-    match tokio::time::timeout(ANSWER_MAX_WAIT, next.run(request)).await {
+async fn with_timeout(request: axum::extract::Request, next: middleware::Next) -> Response {
+    match tokio::time::timeout(HANDLER_TIMEOUT, next.run(request)).await {
         Ok(response) => response,
-        Err(_) => refuse(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the node"),
+        Err(_) => error_response(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the node"),
     }
 }
 
-async fn nowhere() -> Response {
-    refuse(
+async fn not_found() -> Response {
+    error_response(
         StatusCode::NOT_FOUND,
         "no such path; available paths include /status /layout /events /db /healthz /readyz \
          /metrics",
@@ -307,13 +321,13 @@ async fn nowhere() -> Response {
 
 async fn layout(State(app): State<App>) -> Response {
     let layout = app.handle.layout();
-    let Some(configuration) = &layout.configuration else { return databases::in_no_cluster() };
+    let Some(configuration) = &layout.configuration else { return databases::not_in_cluster() };
     Json(LayoutView::of(configuration, &layout)).into_response()
 }
 
 async fn healthz(State(app): State<App>) -> Response {
     if app.handle.has_stopped() {
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, "the node has stopped");
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, "the node has stopped");
     }
     (StatusCode::OK, [(header::CONTENT_TYPE, "text/plain")], "ok\n").into_response()
 }

@@ -13,7 +13,7 @@ const CHANGES_MAX: usize = 64;
 
 /// One version of the layout.
 #[derive(Debug)]
-pub(super) struct Told {
+pub(super) struct LayoutUpdate {
     /// The cluster configuration that the layout is derived from.
     pub(super) configuration: Arc<Configuration>,
     /// The serialized layout.
@@ -22,41 +22,41 @@ pub(super) struct Told {
 
 /// The latest layout and a channel of its changes.
 #[derive(Debug)]
-pub(super) struct News {
-    newest: watch::Receiver<Option<Arc<Told>>>,
-    changes: broadcast::Sender<Arc<Told>>,
+pub(super) struct LayoutFeed {
+    newest: watch::Receiver<Option<Arc<LayoutUpdate>>>,
+    changes: broadcast::Sender<Arc<LayoutUpdate>>,
 }
 
-impl News {
+impl LayoutFeed {
     /// Spawns a task that publishes layout changes until the node stops.
-    pub(super) fn follow(handle: Handle) -> Self {
-        let (tell, newest) = watch::channel(None);
+    pub(super) fn spawn(handle: Handle) -> Self {
+        let (latest, newest) = watch::channel(None);
         let (changes, _) = broadcast::channel(CHANGES_MAX);
         let all = changes.clone();
-        tokio::spawn(handle.follow(move |layout| {
-            let Some(told) = told(layout) else { return };
-            tell.send_replace(Some(Arc::clone(&told)));
+        tokio::spawn(handle.follow_layout(move |layout| {
+            let Some(update) = update(layout) else { return };
+            latest.send_replace(Some(Arc::clone(&update)));
             // It is fine if there are no subscribers.
-            let _ = all.send(told);
+            let _ = all.send(update);
         }));
         Self { newest, changes }
     }
 
     /// Subscribes to future changes.
-    pub(super) fn changes(&self) -> broadcast::Receiver<Arc<Told>> {
+    pub(super) fn changes(&self) -> broadcast::Receiver<Arc<LayoutUpdate>> {
         self.changes.subscribe()
     }
 
-    /// The latest layout. `None` until the node has joined a cluster.
-    pub(super) fn newest(&self) -> Option<Arc<Told>> {
+    /// The latest layout. `NotNeeded` until the node has joined a cluster.
+    pub(super) fn newest(&self) -> Option<Arc<LayoutUpdate>> {
         self.newest.borrow().clone()
     }
 }
 
-fn told(layout: &Layout) -> Option<Arc<Told>> {
+fn update(layout: &Layout) -> Option<Arc<LayoutUpdate>> {
     let configuration = Arc::clone(layout.configuration.as_ref()?);
     let view = LayoutView::of(&configuration, layout);
     // Serializing a view cannot fail.
     let json = serde_json::to_string(&view).unwrap_or_default();
-    Some(Arc::new(Told { configuration, json }))
+    Some(Arc::new(LayoutUpdate { configuration, json }))
 }

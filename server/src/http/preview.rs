@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_core::configuration::{self, ConfigCommand, Configuration, DatabaseRules, Presence};
+use quorate_core::configuration::{
+    self, ConfigCommand, Configuration, DatabaseRules, ShardPresence,
+};
 use quorate_core::engine::{Statement, Transaction, Value};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, SqlKind};
@@ -11,19 +13,19 @@ use serde::{Deserialize, Serialize};
 
 use super::App;
 use super::databases::DatabaseRequest;
-use super::written::Written;
+use super::written::DbConfigJson;
 
 /// Timeout for each query that summarizes a shard to be dropped.
-const LOOK_MAX: Duration = Duration::from_secs(2);
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of dropped shards whose contents are summarized.
-const LOOKS_MAX: usize = 16;
+const INSPECTED_SHARDS_MAX: usize = 16;
 
 /// The result of a preview.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "kebab-case")]
 pub(crate) enum Preview {
     /// The change would be accepted.
-    WouldDo(WouldDo),
+    WouldDo(ChangePlan),
     /// The change would be rejected.
     Refused {
         /// Every reason for the rejection.
@@ -33,9 +35,9 @@ pub(crate) enum Preview {
 
 /// The effect of an acceptable change.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct WouldDo {
+pub(crate) struct ChangePlan {
     /// The changes. Send them with the real request, which is rejected if its effect would differ.
-    pub(crate) moves: Moves,
+    pub(crate) moves: PlannedChanges,
     /// A description of the data lost with each dropped shard.
     pub(crate) lost: Vec<String>,
     /// Other warnings for the operator.
@@ -44,41 +46,41 @@ pub(crate) struct WouldDo {
 
 /// Human-readable lists of changes.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub(crate) struct Moves {
+pub(crate) struct PlannedChanges {
     /// Changed configuration keys, with old and new values.
     pub(crate) settings: Vec<String>,
     /// Shards that are created, dropped, moved or get a new owner.
     pub(crate) shards: Vec<String>,
 }
 
-impl Moves {
+impl PlannedChanges {
     /// Whether there are no changes.
-    pub(crate) fn is_nothing(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.settings.is_empty() && self.shards.is_empty()
     }
 }
 
 /// Every reason why `command` would be rejected.
-pub(super) fn problems(document: &Configuration, command: &ConfigCommand) -> Vec<String> {
-    configuration::problems(document, command).iter().map(ToString::to_string).collect()
+pub(super) fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<String> {
+    configuration::problems(config, command).iter().map(ToString::to_string).collect()
 }
 
 /// The changes that a valid command makes.
-pub(super) fn moves(document: &Configuration, command: &ConfigCommand) -> Moves {
-    let moves = configuration::preview(document, command).unwrap_or_default();
-    let mut after = Some(document.clone());
+pub(super) fn moves(config: &Configuration, command: &ConfigCommand) -> PlannedChanges {
+    let moves = configuration::preview(config, command).unwrap_or_default();
+    let mut after = Some(config.clone());
     // The caller has validated the command, and a rejected one changes nothing.
     let _ = configuration::apply(&mut after, command);
     let name = match command {
         ConfigCommand::Configure { name, .. } | ConfigCommand::SetOwner { name, .. } => Some(name),
         _ => None,
     };
-    let written = |document: &Configuration| {
-        let held = document.databases.get(name?)?;
-        Some(Written::of(&DatabaseRules::of(held), 0))
+    let written = |config: &Configuration| {
+        let database_config = config.databases.get(name?)?;
+        Some(DbConfigJson::of(&DatabaseRules::of(database_config), 0))
     };
-    let settings = written(document).zip(after.as_ref().and_then(written));
-    Moves {
+    let settings = written(config).zip(after.as_ref().and_then(written));
+    PlannedChanges {
         settings: settings.map(|(before, after)| before.changes(&after)).unwrap_or_default(),
         shards: moves.iter().map(ToString::to_string).collect(),
     }
@@ -86,27 +88,27 @@ pub(super) fn moves(document: &Configuration, command: &ConfigCommand) -> Moves 
 
 pub(super) async fn of(
     app: &App,
-    document: &Configuration,
+    config: &Configuration,
     request: &DatabaseRequest,
     command: &ConfigCommand,
 ) -> Preview {
-    let errors = problems(document, command);
+    let errors = problems(config, command);
     if !errors.is_empty() {
         return Preview::Refused { errors };
     }
-    let lost = lost(app, document, command).await;
-    let notes = notes(document, request);
-    Preview::WouldDo(WouldDo { moves: moves(document, command), lost, notes })
+    let lost = lost(app, config, command).await;
+    let notes = notes(config, request);
+    Preview::WouldDo(ChangePlan { moves: moves(config, command), lost, notes })
 }
 
 /// Describes the data in the shards that `command` drops.
-async fn lost(app: &App, document: &Configuration, command: &ConfigCommand) -> Vec<String> {
-    let moves = configuration::preview(document, command).unwrap_or_default();
-    let dropped = moves.into_iter().filter(|moves| moves.presence == Presence::Dropped);
+async fn lost(app: &App, config: &Configuration, command: &ConfigCommand) -> Vec<String> {
+    let moves = configuration::preview(config, command).unwrap_or_default();
+    let dropped = moves.into_iter().filter(|moves| moves.presence == ShardPresence::Dropped);
     let mut lost = Vec::new();
     for (number, moves) in dropped.enumerate() {
-        let holds = match number < LOOKS_MAX {
-            true => content(app, &moves.database, &moves.shard).await,
+        let holds = match number < INSPECTED_SHARDS_MAX {
+            true => summarize_shard(app, &moves.database, &moves.shard).await,
             false => "was not inspected".to_owned(),
         };
         let at = match moves.loses.is_empty() {
@@ -120,11 +122,11 @@ async fn lost(app: &App, document: &Configuration, command: &ConfigCommand) -> V
 }
 
 /// Summarizes a shard's tables and row count, using the nearest copy.
-async fn content(app: &App, database: &str, shard: &str) -> String {
+async fn summarize_shard(app: &App, database: &str, shard: &str) -> String {
     let tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 \
                   AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
                   AND name NOT LIKE '\\_quorate%' ESCAPE '\\' ORDER BY name LIMIT 400";
-    let tables = match ask(app, database, shard, tables).await {
+    let tables = match query(app, database, shard, tables).await {
         Ok(rows) => rows,
         Err(why) => return format!("could not be inspected ({why})"),
     };
@@ -140,7 +142,7 @@ async fn content(app: &App, database: &str, shard: &str) -> String {
     }
     let of = |name: &String| format!("(SELECT count(*) FROM \"{}\")", name.replace('"', "\"\""));
     let sum = names.iter().map(of).collect::<Vec<_>>().join(" + ");
-    let count = match ask(app, database, shard, &format!("SELECT {sum}")).await {
+    let count = match query(app, database, shard, &format!("SELECT {sum}")).await {
         Ok(rows) => match rows.first().and_then(|row| row.first()) {
             Some(Value::Integer(1)) => "1 row".to_owned(),
             Some(Value::Integer(count)) => format!("{count} rows"),
@@ -152,13 +154,18 @@ async fn content(app: &App, database: &str, shard: &str) -> String {
     format!("holds {count} in {} {tables}: {}", names.len(), names.join(", "))
 }
 
-async fn ask(app: &App, database: &str, shard: &str, sql: &str) -> Result<Vec<Vec<Value>>, String> {
+async fn query(
+    app: &App,
+    database: &str,
+    shard: &str,
+    sql: &str,
+) -> Result<Vec<Vec<Value>>, String> {
     let request = SqlRequest {
         database: database.to_owned(),
         shard: Some(shard.to_owned()),
         transaction: Transaction { statements: vec![Statement::new(sql)] },
         kind: SqlKind::Read(Consistency::Local),
-        timeout: LOOK_MAX,
+        timeout: INSPECT_TIMEOUT,
     };
     match app.handle.sql(request).await.map(|answer| answer.reply) {
         Ok(Reply::Done { rows, .. }) => {
@@ -204,10 +211,10 @@ fn notes(document: &Configuration, request: &DatabaseRequest) -> Vec<String> {
         }
     }
     if let DatabaseRequest::Configure { name, drop, .. } = request
-        && let Some(held) = document.databases.get(name)
+        && let Some(database_config) = document.databases.get(name)
     {
         let named = read.rules().shards;
-        let left_out = held.shards.keys().filter(|shard| {
+        let left_out = database_config.shards.keys().filter(|shard| {
             *shard != configuration::MAIN && !named.contains_key(*shard) && !drop.contains(*shard)
         });
         notes.extend(left_out.map(|shard| {

@@ -9,7 +9,7 @@ use quorate_core::node::ReadyFor;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{App, refuse};
+use super::{App, error_response};
 
 /// The query parameters.
 #[derive(Debug, Default, Deserialize)]
@@ -25,7 +25,7 @@ pub(super) async fn serve(
 ) -> Response {
     let probe = match probe {
         Ok(Query(probe)) => probe,
-        Err(rejection) => return refuse(StatusCode::BAD_REQUEST, &rejection.body_text()),
+        Err(rejection) => return error_response(StatusCode::BAD_REQUEST, &rejection.body_text()),
     };
     let reason = match app.handle.readiness(probe.mode, probe.db).await {
         Ok(Ok(())) => return Json(json!({ "ready": true })).into_response(),

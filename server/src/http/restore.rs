@@ -15,31 +15,31 @@ use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{ConfigVersion, NodeId};
 use quorate_io::copies::UploadFile;
-use quorate_io::engine::NotAdopted;
+use quorate_io::engine::AdoptError;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use super::copies::of_copy;
-use super::sql::failed;
-use super::{App, barrier, refuse};
+use super::copies::snapshot_result;
+use super::sql::shard_error_response;
+use super::{App, barrier, error_response};
 
 /// Default and maximum timeout, counted from the end of the upload.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 /// The upload is written to disk in chunks of this many bytes.
-const PART: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// The query parameters.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Asked {
+pub(super) struct RestoreParams {
     shard: Option<String>,
     timeout_ms: Option<u64>,
 }
 
 /// The response to a successful restore.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct Restored {
+pub(crate) struct RestoreResponse {
     /// Shard name.
     pub(crate) shard: String,
     /// Index of the log entry at which the restore took effect.
@@ -57,22 +57,22 @@ pub(crate) struct Restored {
 pub(super) async fn restore(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(params): Query<RestoreParams>,
     body: Body,
 ) -> Response {
-    let shard = asked.shard.unwrap_or_else(|| MAIN.to_owned());
-    let file = match of_copy(app.handle.upload(&database, &shard).await) {
+    let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
+    let file = match snapshot_result(app.handle.upload(&database, &shard).await) {
         Ok(file) => file,
-        Err((code, problem)) => return refuse(code, &problem),
+        Err((code, problem)) => return error_response(code, &problem),
     };
     let file = file.with_foreign_keys(enforces_foreign_keys(&app, &database, &shard).await);
-    let file = match received(file, body).await {
+    let file = match receive_upload(file, body).await {
         Ok(file) => file,
         Err(refusal) => return refusal,
     };
     let (bytes, number) = (file.bytes(), file.number());
     info!(database, shard, bytes, "restore started");
-    let timeout = asked.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
+    let timeout = params.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
     let request = SqlRequest {
         database: database.clone(),
         shard: Some(shard.clone()),
@@ -83,10 +83,10 @@ pub(super) async fn restore(
     };
     let stuck = app.handle.status().await.map(|status| status.stuck).unwrap_or_default();
     let recovered_from = StuckShard::find(&stuck, &database, &shard);
-    let answered = app.handle.sql(request).await;
+    let response = app.handle.sql(request).await;
     drop(file);
-    let log = answered.as_ref().ok().and_then(|answer| answer.of).map(|shard| shard.log);
-    match answered.map(|answer| answer.reply) {
+    let log = response.as_ref().ok().and_then(|answer| answer.shard).map(|shard| shard.log);
+    match response.map(|answer| answer.reply) {
         Ok(Reply::Done { at, .. }) => {
             let lsn = at.index.0;
             info!(database, shard, lsn, "restore completed");
@@ -98,11 +98,11 @@ pub(super) async fn restore(
             let entry = |log| BarrierScope::Entry { log, index: at.index };
             let scope = log.map_or(BarrierScope::Configuration, entry);
             let pending = barrier::wait(&app, version, scope).await;
-            Json(Restored { shard, lsn, bytes, recovered_from, pending }).into_response()
+            Json(RestoreResponse { shard, lsn, bytes, recovered_from, pending }).into_response()
         }
         Ok(Reply::Failed(error)) => {
             warn!(database, shard, %error, "restore failed or its outcome is unknown");
-            failed(&app, &error)
+            shard_error_response(&app, &error)
         }
         Ok(
             Reply::Compared { .. }
@@ -110,7 +110,7 @@ pub(super) async fn restore(
             | Reply::Began { .. }
             | Reply::Stepped { .. },
         )
-        | Err(_) => failed(&app, &ShardError::OutcomeUnknown),
+        | Err(_) => shard_error_response(&app, &ShardError::OutcomeUnknown),
     }
 }
 
@@ -134,29 +134,29 @@ async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
 
 /// Writes the body to `file` and validates it. If the disk is full, the rest of the body is still
 /// read, so that the client receives the error.
-async fn received(mut file: UploadFile, body: Body) -> Result<UploadFile, Response> {
+async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, Response> {
     let mut parts = body.into_data_stream();
-    let (mut gathered, mut full): (Vec<Bytes>, Option<Fault>) = (Vec::new(), None);
+    let (mut buffered, mut full): (Vec<Bytes>, Option<Fault>) = (Vec::new(), None);
     let mut length = 0;
     loop {
         let part = match parts.next().await {
             Some(Ok(part)) => Some(part),
             Some(Err(error)) => {
-                let said =
+                let message =
                     format!("restore failed and nothing was changed: incomplete upload: {error}");
-                return Err(refuse(StatusCode::BAD_REQUEST, &said));
+                return Err(error_response(StatusCode::BAD_REQUEST, &message));
             }
             None => None,
         };
-        let over = part.is_none();
+        let at_end = part.is_none();
         if let Some(part) = part.filter(|_| full.is_none()) {
             length += part.len();
-            gathered.push(part);
+            buffered.push(part);
         }
-        if length >= PART || over {
+        if length >= CHUNK_BYTES || at_end {
             length = 0;
-            let some = std::mem::take(&mut gathered);
-            let (returned, written) = beside(move || {
+            let some = std::mem::take(&mut buffered);
+            let (returned, written) = run_blocking(move || {
                 let written = some.iter().try_for_each(|part| file.write(part));
                 (file, written)
             })
@@ -164,35 +164,35 @@ async fn received(mut file: UploadFile, body: Body) -> Result<UploadFile, Respon
             file = returned;
             full = full.or(written.err());
         }
-        if over {
+        if at_end {
             break;
         }
     }
     if let Some(fault) = full {
-        let said =
+        let message =
             format!("restore failed and nothing was changed: cannot store the upload: {fault}");
-        return Err(refuse(StatusCode::INSUFFICIENT_STORAGE, &said));
+        return Err(error_response(StatusCode::INSUFFICIENT_STORAGE, &message));
     }
-    let (file, checked) = beside(move || {
+    let (file, checked) = run_blocking(move || {
         let checked = file.check();
         (file, checked)
     })
     .await?;
     checked.map(|()| file).map_err(|why| {
         let code = match why {
-            NotAdopted::Failed(_) => StatusCode::INSUFFICIENT_STORAGE,
+            AdoptError::Failed(_) => StatusCode::INSUFFICIENT_STORAGE,
             _ => StatusCode::UNPROCESSABLE_ENTITY,
         };
-        refuse(code, &format!("restore failed and nothing was changed: {why}"))
+        error_response(code, &format!("restore failed and nothing was changed: {why}"))
     })
 }
 
 /// Runs disk I/O on a blocking thread.
-async fn beside<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Response> {
     tokio::task::spawn_blocking(work).await.map_err(|error| {
-        let said = format!("restore failed and nothing was changed: {error}");
-        refuse(StatusCode::INTERNAL_SERVER_ERROR, &said)
+        let message = format!("restore failed and nothing was changed: {error}");
+        error_response(StatusCode::INTERNAL_SERVER_ERROR, &message)
     })
 }

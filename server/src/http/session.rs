@@ -7,13 +7,13 @@ use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
 use quorate_core::engine::{Position, Transaction};
 use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Once, Reply, SessionId, ShardError, SqlKind};
+use quorate_core::shard::{IdempotencyKey, Reply, SessionId, ShardError, SqlKind};
 use quorate_core::{ClusterId, Index, LogId, Term};
-use quorate_io::runtime::SqlAnswer;
+use quorate_io::runtime::SqlResponse;
 use serde::{Deserialize, Serialize};
 
 use super::App;
-use super::sql::{OfShard, failed};
+use super::sql::{ShardParam, shard_error_response};
 
 /// Timeout for opening a session.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ impl OnceBody {
     ///
     /// # Errors
     /// A message for the client.
-    pub(super) fn read(&self) -> Result<Once, String> {
+    pub(super) fn parse(&self) -> Result<IdempotencyKey, String> {
         let Self { session, sequence, acknowledged } = self;
         let (sequence, acknowledged) = (*sequence, *acknowledged);
         if sequence <= acknowledged {
@@ -52,8 +52,8 @@ impl OnceBody {
                 "\"sequence\" is {sequence} and must be above \"acknowledged\", {acknowledged}"
             ));
         }
-        let ((cluster, log), session) = read(session)?;
-        Ok(Once { cluster, log, session, sequence, acknowledged })
+        let ((cluster, log), session) = parse_session(session)?;
+        Ok(IdempotencyKey { cluster, log, session, sequence, acknowledged })
     }
 }
 
@@ -63,25 +63,26 @@ fn text((cluster, log): (ClusterId, LogId), session: SessionId) -> String {
     format!("{cluster}.{}.{}.{}.{number}", log.0, at.index.0, at.term.0)
 }
 
-fn read(text: &str) -> Result<((ClusterId, LogId), SessionId), String> {
+fn parse_session(text: &str) -> Result<((ClusterId, LogId), SessionId), String> {
     let parts: Vec<&str> = text.split('.').collect();
-    let read = || {
+    let parse_session = || {
         let [cluster, log, index, term, number] = parts.as_slice() else { return None };
         let at = Position { index: Index(index.parse().ok()?), term: Term(term.parse().ok()?) };
         // No log grows this long, and larger indexes would collide with other sessions.
-        let sound = at.index.0 < 1 << 55;
+        let in_range = at.index.0 < 1 << 55;
         let session = SessionId { at, number: number.parse().ok()? };
         let of = (ClusterId::parse(cluster)?, LogId(log.parse().ok()?));
-        sound.then_some((of, session))
+        in_range.then_some((of, session))
     };
     let shown: String = text.chars().take(80).collect();
-    read().ok_or_else(|| format!("invalid session '{shown}': use the value returned by /session"))
+    parse_session()
+        .ok_or_else(|| format!("invalid session '{shown}': use the value returned by /session"))
 }
 
 pub(super) async fn open(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<OfShard>,
+    Query(of): Query<ShardParam>,
 ) -> Response {
     let request = SqlRequest {
         database,
@@ -91,12 +92,12 @@ pub(super) async fn open(
         timeout: TIMEOUT,
     };
     match app.handle.sql(request).await {
-        Ok(SqlAnswer { reply: Reply::Session { session }, of: Some(of) }) => {
+        Ok(SqlResponse { reply: Reply::Session { session }, shard: Some(of) }) => {
             let session = text((of.cluster, of.log), session);
             Json(SessionBody { session }).into_response()
         }
-        Ok(SqlAnswer { reply: Reply::Failed(error), .. }) => failed(&app, &error),
-        _ => failed(&app, &ShardError::TimedOut),
+        Ok(SqlResponse { reply: Reply::Failed(error), .. }) => shard_error_response(&app, &error),
+        _ => shard_error_response(&app, &ShardError::TimedOut),
     }
 }
 
@@ -109,20 +110,20 @@ mod tests {
         let at = Position { index: Index((1 << 55) - 1), term: Term(u64::MAX) };
         let session = SessionId { at, number: 255 };
         let of = (ClusterId(u128::MAX - 5), LogId(7));
-        assert_eq!(read(&text(of, session)), Ok((of, session)));
+        assert_eq!(parse_session(&text(of, session)), Ok((of, session)));
         let cluster = of.0;
         let parts = ["", "1.2.3", "1.2.3.256", "1.2.3.4.5", "1.36028797018963968.3.4", "1.-2.3.4"];
         for wrong in parts.map(|parts| format!("{cluster}.{parts}")) {
-            assert!(read(&wrong).is_err(), "{wrong}");
+            assert!(parse_session(&wrong).is_err(), "{wrong}");
         }
-        assert!(read("1.2.3.4").is_err() && read("7.1.2.3.4").is_err());
+        assert!(parse_session("1.2.3.4").is_err() && parse_session("7.1.2.3.4").is_err());
     }
 
     #[test]
     fn sequence_must_exceed_acknowledged() {
         let once = |sequence, acknowledged| {
             let session = format!("{}.1.2.3.4", ClusterId(7));
-            OnceBody { session, sequence, acknowledged }.read()
+            OnceBody { session, sequence, acknowledged }.parse()
         };
         assert!(once(1, 0).is_ok() && once(9, 8).is_ok());
         for (sequence, acknowledged) in [(0, 0), (3, 3), (3, 4)] {

@@ -13,17 +13,17 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_core::engine::{Position, Rows, SqlErrorKind, Statement, Transaction, Value};
 use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, Reply, ShardError, ShardId, SqlKind, Token};
+use quorate_core::shard::{Consistency, ConsistencyToken, Reply, ShardError, ShardId, SqlKind};
 use quorate_core::{DatabaseId, Index, LogId, Term};
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use super::access::Need;
-use super::backend::{Backend, Undone};
-use super::body::refused;
+use super::access::RequiredRole;
+use super::backend::{Backend, BackendError};
+use super::body::rejection_response;
 use super::session::OnceBody;
-use super::{App, refuse};
+use super::{App, error_response};
 
 /// Maximum body size of an SQL request in bytes.
 pub(super) const SQL_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -129,13 +129,13 @@ pub(crate) enum ConsistencyBody {
 
 /// The `?shard=` query parameter.
 #[derive(Debug, Deserialize)]
-pub(super) struct OfShard {
+pub(super) struct ShardParam {
     pub(super) shard: Option<String>,
 }
 
 /// The response to a successful transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct SqlAnswer {
+pub(crate) struct SqlResponse {
     /// The log index that the results reflect.
     pub(crate) lsn: u64,
     /// A consistency token. A later query with it, on any node, sees at least this state.
@@ -161,19 +161,19 @@ pub(crate) struct ResultBody {
 
 /// Whether a transaction may write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Access {
+pub(super) enum SqlAccess {
     /// `/execute`.
     Write,
     /// `/query`.
     Read,
 }
 
-impl Access {
+impl SqlAccess {
     /// The access level that the route requires.
-    pub(super) fn need(self) -> Need {
+    pub(super) fn required_role(self) -> RequiredRole {
         match self {
-            Self::Write => Need::Write,
-            Self::Read => Need::Query,
+            Self::Write => RequiredRole::Write,
+            Self::Read => RequiredRole::Query,
         }
     }
 }
@@ -181,28 +181,28 @@ impl Access {
 pub(super) async fn execute(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<OfShard>,
+    Query(of): Query<ShardParam>,
     body: Result<Json<SqlBody>, JsonRejection>,
 ) -> Response {
-    read_and_run(&Backend::Node(app), database, of, body, Access::Write).await
+    parse_and_run(&Backend::Node(app), database, of, body, SqlAccess::Write).await
 }
 
 pub(super) async fn query(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<OfShard>,
+    Query(of): Query<ShardParam>,
     body: Result<Json<SqlBody>, JsonRejection>,
 ) -> Response {
-    read_and_run(&Backend::Node(app), database, of, body, Access::Read).await
+    parse_and_run(&Backend::Node(app), database, of, body, SqlAccess::Read).await
 }
 
 /// Runs the transaction in `body`, or returns the parse error.
-pub(super) async fn read_and_run(
+pub(super) async fn parse_and_run(
     backend: &Backend,
     database: String,
-    of: OfShard,
+    of: ShardParam,
     body: Result<Json<SqlBody>, JsonRejection>,
-    access: Access,
+    access: SqlAccess,
 ) -> Response {
     match body {
         Ok(Json(body)) => run(backend, database, of.shard, body, access).await,
@@ -210,9 +210,9 @@ pub(super) async fn read_and_run(
             let problem = format!(
                 "request is longer than {SQL_BYTES_MAX} bytes; split it. No changes were made"
             );
-            refuse(StatusCode::PAYLOAD_TOO_LARGE, &problem)
+            error_response(StatusCode::PAYLOAD_TOO_LARGE, &problem)
         }
-        Err(rejection) => refused(&rejection),
+        Err(rejection) => rejection_response(&rejection),
     }
 }
 
@@ -222,40 +222,40 @@ pub(super) async fn run(
     database: String,
     shard: Option<String>,
     body: SqlBody,
-    access: Access,
+    access: SqlAccess,
 ) -> Response {
     if body.once.is_some() && matches!(backend, Backend::Cluster(_)) {
-        let said = "\"once\" is not allowed on a proxy, which already applies each write exactly once; \
+        let message = "\"once\" is not allowed on a proxy, which already applies each write exactly once; \
              no changes were made";
-        return refuse(StatusCode::BAD_REQUEST, said);
+        return error_response(StatusCode::BAD_REQUEST, message);
     }
     let kind = match kind_of(&body, access) {
         Ok(kind) => kind,
-        Err(problem) => return refuse(StatusCode::BAD_REQUEST, &problem),
+        Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
     };
     let timeout = body.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
     let transaction = match transaction(body) {
         Ok(transaction) => transaction,
-        Err(problem) => return refuse(StatusCode::BAD_REQUEST, &problem),
+        Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
     };
     let request = SqlRequest { database, shard, transaction, kind, timeout };
     let answer = backend.sql(request).await;
     match answer.result {
         Ok(Reply::Done { at, rows }) => {
-            let token = answer.of.map(|of| token(of, at));
+            let token = answer.shard.map(|of| token(of, at));
             let results = rows.into_iter().map(result).collect();
-            Json(SqlAnswer { lsn: at.index.0, token, results }).into_response()
+            Json(SqlResponse { lsn: at.index.0, token, results }).into_response()
         }
-        Ok(_) => undone(backend, &ShardError::OutcomeUnknown.into()),
-        Err(error) => undone(backend, &error),
+        Ok(_) => backend_error_response(backend, &ShardError::OutcomeUnknown.into()),
+        Err(error) => backend_error_response(backend, &error),
     }
 }
 
-fn kind_of(body: &SqlBody, access: Access) -> Result<SqlKind, String> {
-    if access == Access::Write {
+fn kind_of(body: &SqlBody, access: SqlAccess) -> Result<SqlKind, String> {
+    if access == SqlAccess::Write {
         return match (body.consistency.is_some() || body.token.is_some(), &body.once) {
             (true, _) => Err("\"consistency\" and \"token\" are valid only for /query".to_owned()),
-            (false, Some(once)) => Ok(SqlKind::Once(once.read()?)),
+            (false, Some(once)) => Ok(SqlKind::IdempotentWrite(once.parse()?)),
             (false, None) => Ok(SqlKind::Write),
         };
     }
@@ -268,7 +268,7 @@ fn kind_of(body: &SqlBody, access: Access) -> Result<SqlKind, String> {
         (Some(_), Some(_)) => {
             return Err("specify \"token\" or \"consistency\", not both".to_owned());
         }
-        (Some(token), None) => Consistency::Since(read_token(token)?),
+        (Some(token), None) => Consistency::Since(parse_token(token)?),
         (None, Some(ConsistencyBody::Linearizable)) => Consistency::Linearizable,
         (None, Some(ConsistencyBody::Local)) => Consistency::Local,
         (None, None) => Consistency::AsConfigured,
@@ -280,13 +280,13 @@ fn token(ShardId { database, log, .. }: ShardId, at: Position) -> String {
     format!("{:032x}.{}.{}.{}", database.0, log.0, at.index.0, at.term.0)
 }
 
-fn read_token(text: &str) -> Result<Token, String> {
+fn parse_token(text: &str) -> Result<ConsistencyToken, String> {
     let parts: Vec<&str> = text.split('.').collect();
     let read = || {
         let [database, log, index, term] = parts.as_slice() else { return None };
         let database = DatabaseId(u128::from_str_radix(database, 16).ok()?);
         let at = Position { index: Index(index.parse().ok()?), term: Term(term.parse().ok()?) };
-        Some(Token { database, log: LogId(log.parse().ok()?), at })
+        Some(ConsistencyToken { database, log: LogId(log.parse().ok()?), at })
     };
     let shown: String = text.chars().take(80).collect();
     read().ok_or_else(|| {
@@ -351,13 +351,17 @@ fn value(given: serde_json::Value) -> Result<Value, String> {
 fn result(rows: Rows) -> ResultBody {
     ResultBody {
         columns: rows.columns.into_iter().map(|column| column.name).collect(),
-        rows: rows.rows.into_iter().map(|row| row.into_iter().map(told).collect()).collect(),
+        rows: rows
+            .rows
+            .into_iter()
+            .map(|row| row.into_iter().map(value_to_json).collect())
+            .collect(),
         affected: rows.affected,
         last_insert_rowid: rows.last_insert_rowid,
     }
 }
 
-fn told(value: Value) -> serde_json::Value {
+fn value_to_json(value: Value) -> serde_json::Value {
     match value {
         Value::Null => serde_json::Value::Null,
         Value::Integer(integer) => integer.into(),
@@ -369,24 +373,24 @@ fn told(value: Value) -> serde_json::Value {
     }
 }
 
-/// Like [`undone`], for an error from the local node.
-pub(super) fn failed(app: &App, error: &ShardError) -> Response {
-    undone(&Backend::Node(app.clone()), &error.clone().into())
+/// Like [`backend_error_response`], for an error from the local node.
+pub(super) fn shard_error_response(app: &App, error: &ShardError) -> Response {
+    backend_error_response(&Backend::Node(app.clone()), &error.clone().into())
 }
 
 /// Builds an error response. Its `outcome` field says whether the request was applied:
 /// `nothing-done`, `done` or `unknown`.
-fn undone(backend: &Backend, error: &Undone) -> Response {
+fn backend_error_response(backend: &Backend, error: &BackendError) -> Response {
     let (code, outcome) = match error {
-        Undone::Shard(error) => outcome(error),
-        Undone::NotLetIn(_) => (StatusCode::UNAUTHORIZED, "nothing-done"),
-        Undone::Denied(_) => (StatusCode::FORBIDDEN, "nothing-done"),
-        Undone::TimedOut(_) => (StatusCode::SERVICE_UNAVAILABLE, "nothing-done"),
-        Undone::OutcomeUnknown(_) => (StatusCode::GATEWAY_TIMEOUT, "unknown"),
+        BackendError::Shard(error) => outcome(error),
+        BackendError::Unauthenticated(_) => (StatusCode::UNAUTHORIZED, "nothing-done"),
+        BackendError::PermissionDenied(_) => (StatusCode::FORBIDDEN, "nothing-done"),
+        BackendError::TimedOut(_) => (StatusCode::SERVICE_UNAVAILABLE, "nothing-done"),
+        BackendError::OutcomeUnknown(_) => (StatusCode::GATEWAY_TIMEOUT, "unknown"),
     };
-    let said = backend.in_words(error);
-    let mut body = json!({ "error": said, "outcome": outcome, "kind": kind(error) });
-    if let Undone::Shard(ShardError::Sql(sql)) = error {
+    let message = backend.describe_error(error);
+    let mut body = json!({ "error": message, "outcome": outcome, "kind": kind(error) });
+    if let BackendError::Shard(ShardError::Sql(sql)) = error {
         body["statement"] = sql.statement.into();
         body["code"] = sql.code.into();
     }
@@ -427,13 +431,13 @@ fn outcome(error: &ShardError) -> (StatusCode, &'static str) {
 }
 
 /// The machine-readable `kind` of an error.
-pub(super) fn kind(error: &Undone) -> &'static str {
+pub(super) fn kind(error: &BackendError) -> &'static str {
     let error = match error {
-        Undone::Shard(error) => error,
-        Undone::NotLetIn(_) => return "not-let-in",
-        Undone::Denied(_) => return "denied",
-        Undone::TimedOut(_) => return "timed-out",
-        Undone::OutcomeUnknown(_) => return "outcome-unknown",
+        BackendError::Shard(error) => error,
+        BackendError::Unauthenticated(_) => return "not-let-in",
+        BackendError::PermissionDenied(_) => return "denied",
+        BackendError::TimedOut(_) => return "timed-out",
+        BackendError::OutcomeUnknown(_) => return "outcome-unknown",
     };
     match error {
         ShardError::Sql(_) => "sql",
@@ -475,7 +479,7 @@ mod tests {
             let read = value(text.clone()).unwrap();
             assert_eq!(read, expected);
             if text != json!(true) {
-                assert_eq!(told(read), text);
+                assert_eq!(value_to_json(read), text);
             }
         }
         for wrong in [json!([1]), json!({ "base64": 1 }), json!({ "base64": "?" }), json!({})] {
@@ -497,10 +501,10 @@ mod tests {
         let text = format!("{:032x}.7.12.3", u128::MAX - 5);
         let at = Position { index: Index(12), term: Term(3) };
         let database = DatabaseId(u128::MAX - 5);
-        assert_eq!(read_token(&text), Ok(Token { database, log: LogId(7), at }));
+        assert_eq!(parse_token(&text), Ok(ConsistencyToken { database, log: LogId(7), at }));
         for wrong in ["", "1.2.3", "1.2.3.4.5", "x.2.3.4", "1.2.-3.4", "1.2.3.99999999999999999999"]
         {
-            assert!(read_token(wrong).is_err(), "{wrong}");
+            assert!(parse_token(wrong).is_err(), "{wrong}");
         }
     }
 

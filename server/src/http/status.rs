@@ -19,17 +19,17 @@ use axum::response::{IntoResponse, Response};
 use quorate_core::{Command, CommandError, Reply};
 use serde::Deserialize;
 
-use super::{App, refuse};
-use crate::gathered::{Gathered, Parts, Told};
+use super::{App, error_response};
+use crate::gathered::{ClusterStats, ClusterStatsBuilder, StatsSections};
 use crate::view::StatusView;
 
 /// Timeout for the other servers' statistics.
-const GATHER_MAX_WAIT: Duration = Duration::from_secs(2);
+const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The query parameters.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Asked {
+pub(super) struct StatusParams {
     db: Option<String>,
     latency: bool,
     messages: bool,
@@ -37,53 +37,56 @@ pub(super) struct Asked {
 
 pub(super) async fn serve(
     State(app): State<App>,
-    asked: Result<Query<Asked>, QueryRejection>,
+    params: Result<Query<StatusParams>, QueryRejection>,
 ) -> Response {
-    let asked = match asked {
-        Ok(Query(asked)) => asked,
+    let params = match params {
+        Ok(Query(params)) => params,
         Err(rejection) => {
-            let known = "valid parameters are db=NAME, db=, latency=true and messages=true";
-            let problem = format!("{}; {known}", rejection.body_text());
-            return refuse(StatusCode::BAD_REQUEST, &problem);
+            let hint = "valid parameters are db=NAME, db=, latency=true and messages=true";
+            let problem = format!("{}; {hint}", rejection.body_text());
+            return error_response(StatusCode::BAD_REQUEST, &problem);
         }
     };
-    let database = asked.db.map(|name| Some(name).filter(|name| !name.is_empty()));
-    let parts = Parts { shards: database, latency: asked.latency, messages: asked.messages };
-    view(&app, &parts).await.map(Json).into_response()
+    let database = params.db.map(|name| Some(name).filter(|name| !name.is_empty()));
+    let sections =
+        StatsSections { shards: database, latency: params.latency, messages: params.messages };
+    view(&app, &sections).await.map(Json).into_response()
 }
 
-async fn view(app: &App, parts: &Parts) -> Result<StatusView, Response> {
-    if *parts == Parts::default() {
+async fn view(app: &App, sections: &StatsSections) -> Result<StatusView, Response> {
+    if *sections == StatsSections::default() {
         return app.view().await;
     }
-    let command = Command::Measure { timeout: GATHER_MAX_WAIT };
+    let command = Command::CollectStats { timeout: STATS_TIMEOUT };
     let servers = match app.handle.command(command).await {
-        Ok(Reply::Measured { servers }) => servers,
+        Ok(Reply::Stats { servers }) => servers,
         Ok(Reply::Failed(CommandError::Busy)) => {
             let busy = "too many concurrent statistics requests; try again shortly";
-            return Err(refuse(StatusCode::SERVICE_UNAVAILABLE, busy));
+            return Err(error_response(StatusCode::SERVICE_UNAVAILABLE, busy));
         }
         Ok(_) | Err(_) => {
             let stopped = "the node has stopped";
-            return Err(refuse(StatusCode::SERVICE_UNAVAILABLE, stopped));
+            return Err(error_response(StatusCode::SERVICE_UNAVAILABLE, stopped));
         }
     };
     // Read the local status after the responses, so that it is at least as new.
     let status = app.status().await?;
     let mut view = StatusView::new(&status, app.warnings.clone());
-    if let Some(Some(name)) = &parts.shards
+    if let Some(Some(name)) = &sections.shards
         && !view.databases.contains(name)
     {
         let problem =
             format!("database '{name}' does not exist; run `quorate db list` to see all databases");
-        return Err(refuse(StatusCode::NOT_FOUND, &problem));
+        return Err(error_response(StatusCode::NOT_FOUND, &problem));
     }
     view.gathered = match &status.configuration {
-        Some(configuration) => Told::new(configuration, &status, servers).shown(parts),
-        None => Gathered {
-            shards: parts.shards.as_ref().map(|_| Vec::new()),
-            latency: parts.latency.then(Vec::new),
-            messages: parts.messages.then(Vec::new),
+        Some(configuration) => {
+            ClusterStatsBuilder::new(configuration, &status, servers).build(sections)
+        }
+        None => ClusterStats {
+            shards: sections.shards.as_ref().map(|_| Vec::new()),
+            latency: sections.latency.then(Vec::new),
+            messages: sections.messages.then(Vec::new),
             unanswered: Vec::new(),
         },
     };

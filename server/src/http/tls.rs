@@ -22,7 +22,7 @@ use tracing::{info, warn};
 use crate::exit::Failure;
 
 /// Interval between checks for changed files.
-const LOOK: Duration = Duration::from_secs(5);
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Size limit for a certificate or key file.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -31,7 +31,7 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 pub(crate) struct Tls {
     files: Files,
     provider: Arc<CryptoProvider>,
-    shown: RwLock<Arc<CertifiedKey>>,
+    current: RwLock<Arc<CertifiedKey>>,
 }
 
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ struct Files {
 }
 
 /// Inode, modification time and size, used to detect a changed file.
-type Stamp = Option<(u64, i64, i64, u64)>;
+type FileStamp = Option<(u64, i64, i64, u64)>;
 
 /// Performs a TLS handshake.
 ///
@@ -70,13 +70,13 @@ impl Tls {
     pub(crate) fn load(certificate: &Path, key: &Path) -> Result<Arc<Self>, Failure> {
         let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
         let provider = Arc::new(ring::default_provider());
-        let shown = files.read(&provider).map_err(Failure::Usage)?;
+        let current = files.read(&provider).map_err(Failure::Usage)?;
         if let Ok(meta) = fs::metadata(key)
             && meta.permissions().mode() & 0o077 != 0
         {
             warn!(file = %key.display(), "TLS key is accessible to other users; restrict it with chmod 600");
         }
-        Ok(Arc::new(Self { files, provider, shown: RwLock::new(Arc::new(shown)) }))
+        Ok(Arc::new(Self { files, provider, current: RwLock::new(Arc::new(current)) }))
     }
 
     /// Builds an acceptor that always presents the current certificate.
@@ -105,32 +105,33 @@ impl Tls {
         tokio::spawn(async move {
             let mut seen = tls.stamps();
             loop {
-                let asked = tokio::select! {
-                    () = tokio::time::sleep(LOOK) => false,
+                let forced = tokio::select! {
+                    () = tokio::time::sleep(RELOAD_CHECK_INTERVAL) => false,
                     _ = hangup.recv() => true,
                 };
                 // File system calls can block, which must not stall the node's thread.
                 let tls = Arc::clone(&tls);
-                let looked = tokio::task::spawn_blocking(move || tls.look(seen, asked));
+                let looked =
+                    tokio::task::spawn_blocking(move || tls.reload_if_changed(seen, forced));
                 seen = looked.await.unwrap_or(seen);
             }
         });
         Ok(())
     }
 
-    /// Reloads if the files differ from `seen` or `asked` is set, and returns their current stamps.
+    /// Reloads if the files differ from `seen` or `forced` is set, and returns their current stamps.
     ///
     /// A renewal writes the two files in turn. A reload in between fails, and the second write
     /// triggers another.
-    fn look(&self, seen: [Stamp; 2], asked: bool) -> [Stamp; 2] {
+    fn reload_if_changed(&self, seen: [FileStamp; 2], forced: bool) -> [FileStamp; 2] {
         let now = self.stamps();
-        if asked || now != seen {
+        if forced || now != seen {
             self.reload();
         }
         now
     }
 
-    fn stamps(&self) -> [Stamp; 2] {
+    fn stamps(&self) -> [FileStamp; 2] {
         [&self.files.certificate, &self.files.key].map(|file| {
             let meta = fs::metadata(file).ok()?;
             Some((meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len()))
@@ -141,11 +142,11 @@ impl Tls {
         let certificate = self.files.certificate.display();
         match self.files.read(&self.provider) {
             Ok(read) => {
-                let mut shown = self.shown.write().unwrap_or_else(PoisonError::into_inner);
-                if shown.cert != read.cert {
+                let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+                if current.cert != read.cert {
                     info!(%certificate, "TLS certificate reloaded");
                 }
-                *shown = Arc::new(read);
+                *current = Arc::new(read);
             }
             Err(problem) => {
                 warn!(error = %problem, "TLS reload failed; keeping the previous certificate");
@@ -156,7 +157,7 @@ impl Tls {
 
 impl ResolvesServerCert for Tls {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.shown.read().unwrap_or_else(PoisonError::into_inner).clone())
+        Some(self.current.read().unwrap_or_else(PoisonError::into_inner).clone())
     }
 }
 
@@ -164,23 +165,23 @@ impl Files {
     /// Loads the key pair. Errors name the flag and the file.
     fn read(&self, provider: &CryptoProvider) -> Result<CertifiedKey, String> {
         let (flag, file) = ("--tls-cert", self.certificate.as_path());
-        let chain = certificates(file).map_err(|problem| named(flag, file, &problem))?;
+        let chain = certificates(file).map_err(|problem| file_error(flag, file, &problem))?;
         let (key_flag, key_file) = ("--tls-key", self.key.as_path());
-        let key = key(key_file).map_err(|problem| named(key_flag, key_file, &problem))?;
+        let key = key(key_file).map_err(|problem| file_error(key_flag, key_file, &problem))?;
         CertifiedKey::from_der(chain, key, provider).map_err(|error| match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
                 let other = format!("the key does not match the certificate in {}", file.display());
-                named(key_flag, key_file, &other)
+                file_error(key_flag, key_file, &other)
             }
             rustls::Error::InvalidCertificate(problem) => {
-                named(flag, file, &format!("cannot parse the first certificate: {problem}"))
+                file_error(flag, file, &format!("cannot parse the first certificate: {problem}"))
             }
-            other => named(key_flag, key_file, &format!("unusable key: {other}")),
+            other => file_error(key_flag, key_file, &format!("unusable key: {other}")),
         })
     }
 }
 
-fn named(flag: &str, file: &Path, problem: &str) -> String {
+fn file_error(flag: &str, file: &Path, problem: &str) -> String {
     format!("{flag} {}: {problem}", file.display())
 }
 

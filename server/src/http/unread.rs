@@ -11,14 +11,14 @@ use tokio_io_timeout::TimeoutWriter;
 
 /// A client that reads nothing for this long while data is pending is disconnected. Also used on
 /// the client port.
-pub(crate) const UNREAD_MAX_WAIT: Duration = Duration::from_secs(15);
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A stream whose writes fail after `max_wait` without progress. A slow but steady reader is not
 /// affected.
-pub(super) type Unread<S> = Pin<Box<TimeoutWriter<S>>>;
+pub(super) type WriteTimeout<S> = Pin<Box<TimeoutWriter<S>>>;
 
 /// Wraps `stream` so that a write fails after `max_wait` without progress.
-pub(super) fn with_write_timeout<S: AsyncWrite>(stream: S, max_wait: Duration) -> Unread<S> {
+pub(super) fn with_write_timeout<S: AsyncWrite>(stream: S, max_wait: Duration) -> WriteTimeout<S> {
     let mut stream = TimeoutWriter::new(stream);
     stream.set_timeout(Some(max_wait));
     Box::pin(stream)

@@ -13,11 +13,11 @@ use quorate_core::configuration::{
 use quorate_core::wire::BarrierScope;
 use serde::{Deserialize, Serialize};
 
-use super::access::{self, Password, Who, is_over};
-use super::admin::ChangeAnswer;
-use super::body::Given;
-use super::databases::in_no_cluster;
-use super::{App, barrier, refuse};
+use super::access::{self, Password, Principal, is_expired};
+use super::admin::ChangeResponse;
+use super::body::JsonBody;
+use super::databases::not_in_cluster;
+use super::{App, barrier, error_response};
 
 /// Maximum token lifetime: 100 years.
 pub(crate) const EXPIRES_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -91,10 +91,10 @@ impl UserRequest {
 
 /// The response of `POST /users`.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct UserAnswer {
+pub(crate) struct UserResponse {
     /// The outcome of the change.
     #[serde(flatten)]
-    pub(crate) change: ChangeAnswer,
+    pub(crate) change: ChangeResponse,
     /// The new token. It cannot be retrieved again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<String>,
@@ -131,7 +131,7 @@ pub(crate) struct TokenView {
 }
 
 pub(super) async fn list(State(app): State<App>) -> Response {
-    let Some(configuration) = app.handle.configuration() else { return in_no_cluster() };
+    let Some(configuration) = app.handle.configuration() else { return not_in_cluster() };
     let now = SystemTime::now();
     let views: Vec<UserView> =
         configuration.users.iter().map(|(name, user)| view(name, user, now)).collect();
@@ -141,9 +141,9 @@ pub(super) async fn list(State(app): State<App>) -> Response {
 fn view(name: &str, user: &User, now: SystemTime) -> UserView {
     let token = |(name, token): (&String, &AccessToken)| TokenView {
         name: name.clone(),
-        made: token.made,
+        made: token.created,
         expires: token.expires,
-        expired: is_over(token, now),
+        expired: is_expired(token, now),
     };
     UserView {
         user: name.to_owned(),
@@ -155,44 +155,44 @@ fn view(name: &str, user: &User, now: SystemTime) -> UserView {
 
 pub(super) async fn change(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
-    Given(request): Given<UserRequest>,
+    Extension(principal): Extension<Principal>,
+    JsonBody(request): JsonBody<UserRequest>,
 ) -> Response {
     // `Password` is redacted in `Debug` output.
-    tracing::info!(by = who.name(), ?request, "user change requested");
-    let Some(configuration) = app.handle.configuration() else { return in_no_cluster() };
+    tracing::info!(by = principal.name(), ?request, "user change requested");
+    let Some(configuration) = app.handle.configuration() else { return not_in_cluster() };
     let user = request.user().to_owned();
     if let UserRequest::AddToken { name, .. } = &request {
-        let over = expired(configuration.users.get(&user), name.as_deref());
-        for token in over {
+        let blocking = expired(configuration.users.get(&user), name.as_deref());
+        for token in blocking {
             let change = UserChange::DropToken { name: token };
             let command = ConfigCommand::User { name: user.clone(), change };
             // If this fails, adding the new token reports the conflict.
             let _ = app.handle.command(Command::Change(command)).await;
         }
     }
-    let made = match of(&app, &configuration, request).await {
+    let made = match prepare_change(&app, &configuration, request).await {
         Ok(made) => made,
         Err(response) => return response,
     };
     let command = ConfigCommand::User { name: user, change: made.change };
     let change = barrier::commit(&app, Command::Change(command), BarrierScope::Configuration).await;
-    let done = matches!(change, ChangeAnswer::Done { .. });
+    let done = matches!(change, ChangeResponse::Done { .. });
     let (token, name) = made.token.filter(|_| done).unzip();
-    Json(UserAnswer { change, token, name }).into_response()
+    Json(UserResponse { change, token, name }).into_response()
 }
 
 /// A user change and, for `AddToken`, the new token and its name.
-struct Made {
+struct PreparedChange {
     change: UserChange,
     token: Option<(String, String)>,
 }
 
-async fn of(
+async fn prepare_change(
     app: &App,
     configuration: &Configuration,
     request: UserRequest,
-) -> Result<Made, Response> {
+) -> Result<PreparedChange, Response> {
     let hash = async |password: Option<Password>| match password {
         Some(password) => app.access.hash(password).await.map(Some),
         None => Ok(None),
@@ -206,11 +206,12 @@ async fn of(
         UserRequest::SetPassword { password, .. } => UserChange::Password(hash(password).await?),
         UserRequest::AddToken { user, name, expires_seconds } => {
             let name = name.unwrap_or_else(|| free_name(configuration.users.get(&user)));
-            return new_token(name, expires_seconds).map_err(|(code, why)| refuse(code, &why));
+            return new_token(name, expires_seconds)
+                .map_err(|(code, why)| error_response(code, &why));
         }
         UserRequest::DropToken { name, .. } => UserChange::DropToken { name },
     };
-    Ok(Made { change, token: None })
+    Ok(PreparedChange { change, token: None })
 }
 
 /// Expired tokens that block a new one, because they have its name or the user is at the token
@@ -219,8 +220,11 @@ fn expired(user: Option<&std::sync::Arc<User>>, name: Option<&str>) -> Vec<Strin
     let Some(user) = user else { return Vec::new() };
     let now = now();
     let is_full = user.tokens.len() >= User::TOKENS_MAX;
-    let over = user.tokens.iter().filter(|(_, token)| token.expires.is_some_and(|at| at <= now));
-    let names = over.map(|(name, _)| name).filter(|held| is_full || Some(held.as_str()) == name);
+    let blocking =
+        user.tokens.iter().filter(|(_, token)| token.expires.is_some_and(|at| at <= now));
+    let names = blocking
+        .map(|(name, _)| name)
+        .filter(|existing| is_full || Some(existing.as_str()) == name);
     names.cloned().collect()
 }
 
@@ -236,7 +240,10 @@ fn free_name(user: Option<&std::sync::Arc<User>>) -> String {
     names.find(|name| !taken(name)).unwrap_or_default()
 }
 
-fn new_token(name: String, expires_seconds: Option<u64>) -> Result<Made, (StatusCode, String)> {
+fn new_token(
+    name: String,
+    expires_seconds: Option<u64>,
+) -> Result<PreparedChange, (StatusCode, String)> {
     if expires_seconds.is_some_and(|seconds| seconds == 0 || seconds > EXPIRES_MAX.as_secs()) {
         let problem = "\"expires_seconds\" must be between 1 and 3153600000 (100 years); omit it for a \
              token that does not expire";
@@ -246,11 +253,11 @@ fn new_token(name: String, expires_seconds: Option<u64>) -> Result<Made, (Status
         let problem = format!("the OS random number generator failed: {error}");
         (StatusCode::INTERNAL_SERVER_ERROR, problem)
     })?;
-    let made = now();
-    let expires = expires_seconds.map(|seconds| made + seconds);
-    let value = AccessToken { hash, made, expires };
+    let created = now();
+    let expires = expires_seconds.map(|seconds| created + seconds);
+    let value = AccessToken { hash, created, expires };
     let change = UserChange::AddToken { name: name.clone(), token: value };
-    Ok(Made { change, token: Some((token.to_string(), name)) })
+    Ok(PreparedChange { change, token: Some((token.to_string(), name)) })
 }
 
 #[cfg(test)]
@@ -275,7 +282,7 @@ mod tests {
 
     #[test]
     fn unnamed_token_gets_first_unused_name() {
-        let token = AccessToken { hash: TokenHash([0; 32]), made: 0, expires: None };
+        let token = AccessToken { hash: TokenHash([0; 32]), created: 0, expires: None };
         let tokens = ["token-1", "token-3", "ci"].map(|name| (name.to_owned(), token));
         let user = User { role: UserRole::Reader, password: None, tokens: tokens.into() };
         assert_eq!(free_name(Some(&Arc::new(user.clone()))), "token-2");
@@ -286,16 +293,16 @@ mod tests {
 
     #[test]
     fn expired_tokens_are_dropped_when_blocking_a_new_one() {
-        let token = |expires| AccessToken { hash: TokenHash([0; 32]), made: 0, expires };
+        let token = |expires| AccessToken { hash: TokenHash([0; 32]), created: 0, expires };
         let tokens = [("ci", Some(5)), ("old", Some(6)), ("new", Some(u64::MAX)), ("always", None)];
         let tokens = tokens.map(|(name, expires)| (name.to_owned(), token(expires)));
         let mut user = User { role: UserRole::Reader, password: None, tokens: tokens.into() };
-        let over = |user: &User, name| expired(Some(&Arc::new(user.clone())), name);
-        assert_eq!(over(&user, Some("ci")), ["ci"]);
-        assert!(over(&user, Some("new")).is_empty() && over(&user, None).is_empty());
+        let blocking = |user: &User, name| expired(Some(&Arc::new(user.clone())), name);
+        assert_eq!(blocking(&user, Some("ci")), ["ci"]);
+        assert!(blocking(&user, Some("new")).is_empty() && blocking(&user, None).is_empty());
         let more = (0..User::TOKENS_MAX).map(|n| (format!("t{n}"), token(None)));
         user.tokens.extend(more);
-        assert_eq!(over(&user, None), ["ci", "old"]);
+        assert_eq!(blocking(&user, None), ["ci", "old"]);
     }
 
     #[test]
@@ -305,16 +312,17 @@ mod tests {
         }
         let made = new_token("t".to_owned(), Some(60)).unwrap_or_else(|_| panic!());
         let UserChange::AddToken { token, .. } = made.change else { panic!() };
-        assert_eq!(token.expires, Some(token.made + 60));
+        assert_eq!(token.expires, Some(token.created + 60));
     }
 
     #[test]
     fn response_with_token_round_trips() {
-        let change = ChangeAnswer::Done { version: 3, pending: Vec::new() };
-        let told = UserAnswer { change, token: Some("x".to_owned()), name: Some("t".to_owned()) };
-        let text = serde_json::to_string(&told).unwrap();
+        let change = ChangeResponse::Done { version: 3, pending: Vec::new() };
+        let response =
+            UserResponse { change, token: Some("x".to_owned()), name: Some("t".to_owned()) };
+        let text = serde_json::to_string(&response).unwrap();
         assert_eq!(text, r#"{"outcome":"done","version":3,"token":"x","name":"t"}"#);
-        let read: UserAnswer = serde_json::from_str(&text).unwrap();
+        let read: UserResponse = serde_json::from_str(&text).unwrap();
         assert_eq!(read.token.as_deref(), Some("x"));
     }
 }

@@ -9,12 +9,12 @@ use axum::response::{IntoResponse, Response};
 use quorate_core::configuration::{Configuration, Role, ShardRef};
 use quorate_core::engine::{ContentHash, Transaction};
 use quorate_core::node::SqlRequest;
-use quorate_core::shard::{CopyHash, Hashed, Reply, ShardError, SqlKind};
+use quorate_core::shard::{CopyHash, HashResult, Reply, ShardError, SqlKind};
 use serde::{Deserialize, Serialize};
 
 use super::App;
-use super::body::GivenOrDefault;
-use super::sql::{OfShard, failed};
+use super::body::JsonBodyOrDefault;
+use super::sql::{ShardParam, shard_error_response};
 
 /// Default and maximum time to wait for the hashes.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,8 +58,8 @@ pub(crate) struct CopyView {
 pub(super) async fn verify(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<OfShard>,
-    GivenOrDefault(body): GivenOrDefault<VerifyBody>,
+    Query(of): Query<ShardParam>,
+    JsonBodyOrDefault(body): JsonBodyOrDefault<VerifyBody>,
 ) -> Response {
     let timeout = body.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
     let request = SqlRequest {
@@ -71,7 +71,7 @@ pub(super) async fn verify(
     };
     let copies = match app.handle.sql(request).await.map(|answer| answer.reply) {
         Ok(Reply::Compared { copies }) => copies,
-        Ok(Reply::Failed(error)) => return failed(&app, &error),
+        Ok(Reply::Failed(error)) => return shard_error_response(&app, &error),
         Ok(
             Reply::Done { .. }
             | Reply::Session { .. }
@@ -79,7 +79,7 @@ pub(super) async fn verify(
             | Reply::Stepped { .. },
         )
         | Err(_) => {
-            return failed(&app, &ShardError::TimedOut);
+            return shard_error_response(&app, &ShardError::TimedOut);
         }
     };
     let shard = of.shard.unwrap_or_else(|| quorate_core::configuration::MAIN.to_owned());
@@ -93,28 +93,32 @@ fn comparison(
     shard: String,
     copies: &[CopyHash],
 ) -> Comparison {
-    let held = configuration.and_then(|configuration| configuration.shard(database, &shard));
-    let right = right(copies);
-    let equal = copies.iter().all(|copy| copy.hashed.as_ref().ok() == right);
+    let shard_ref = configuration.and_then(|configuration| configuration.shard(database, &shard));
+    let majority = majority_hash(copies);
+    let equal = copies.iter().all(|copy| copy.hashed.as_ref().ok() == majority);
     let copies = copies.iter().map(|copy| {
         let name = configuration.map_or_else(|| copy.node.short(), |c| c.name_of(copy.node));
-        (name, view(held, copy, right))
+        (name, view(shard_ref, copy, majority))
     });
-    Comparison { shard, equal: equal && right.is_some(), copies: copies.collect() }
+    Comparison { shard, equal: equal && majority.is_some(), copies: copies.collect() }
 }
 
 /// The hash reported by more than half of the responding copies.
-fn right(copies: &[CopyHash]) -> Option<&ContentHash> {
-    let told: Vec<&ContentHash> = copies.iter().filter_map(|c| c.hashed.as_ref().ok()).collect();
-    let count = |hash: &ContentHash| told.iter().filter(|other| ***other == *hash).count();
-    told.iter().copied().find(|hash| count(hash) * 2 > told.len())
+fn majority_hash(copies: &[CopyHash]) -> Option<&ContentHash> {
+    let hashes: Vec<&ContentHash> = copies.iter().filter_map(|c| c.hashed.as_ref().ok()).collect();
+    let count = |hash: &ContentHash| hashes.iter().filter(|other| ***other == *hash).count();
+    hashes.iter().copied().find(|hash| count(hash) * 2 > hashes.len())
 }
 
-fn view(held: Option<ShardRef<'_>>, copy: &CopyHash, right: Option<&ContentHash>) -> CopyView {
-    let server = held.and_then(|held| held.document.servers.get(&copy.node));
-    let role = held.zip(server).map(|(held, server)| held.database.role_of(server));
-    let status = held.and_then(|held| held.shard.copies.get(&copy.node));
-    let hash: &Hashed = &copy.hashed;
+fn view(
+    shard_ref: Option<ShardRef<'_>>,
+    copy: &CopyHash,
+    majority: Option<&ContentHash>,
+) -> CopyView {
+    let server = shard_ref.and_then(|shard_ref| shard_ref.config.servers.get(&copy.node));
+    let role = shard_ref.zip(server).map(|(shard_ref, server)| shard_ref.database.role_of(server));
+    let status = shard_ref.and_then(|shard_ref| shard_ref.shard.copies.get(&copy.node));
+    let hash: &HashResult = &copy.hashed;
     CopyView {
         role: match role {
             Some(Role::Master) => "master",
@@ -126,7 +130,7 @@ fn view(held: Option<ShardRef<'_>>, copy: &CopyHash, right: Option<&ContentHash>
         lsn: hash.as_ref().ok().map(|hash| hash.at.index.0),
         hash: hash.as_ref().ok().map(|hash| hash.hash.iter().map(|b| format!("{b:02x}")).collect()),
         verdict: match hash {
-            Ok(hash) if Some(hash) == right => "equal".to_owned(),
+            Ok(hash) if Some(hash) == majority => "equal".to_owned(),
             Ok(_) => "DIFFERENT".to_owned(),
             Err(why) => format!("no answer: {why}"),
         },
@@ -136,7 +140,7 @@ fn view(held: Option<ShardRef<'_>>, copy: &CopyHash, right: Option<&ContentHash>
 #[cfg(test)]
 mod tests {
     use quorate_core::engine::Position;
-    use quorate_core::shard::NoHash;
+    use quorate_core::shard::HashUnavailable;
     use quorate_core::{Index, NodeId, Term};
 
     use super::*;
@@ -145,7 +149,7 @@ mod tests {
         let at = Position { index: Index(9), term: Term(2) };
         let hashed = |hash: &Option<u8>| match hash {
             Some(byte) => Ok(ContentHash { at, hash: [*byte; 32] }),
-            None => Err(NoHash::OutOfReach),
+            None => Err(HashUnavailable::Unreachable),
         };
         // Without a configuration, nodes are named by the first digits of their IDs.
         let nodes = (1..).map(|number| NodeId(number << 120));
@@ -153,8 +157,8 @@ mod tests {
     }
 
     fn verdicts(hashes: &[Option<u8>]) -> (bool, Vec<String>) {
-        let told = comparison(None, "demo", "main".to_owned(), &copies(hashes));
-        (told.equal, told.copies.into_values().map(|copy| copy.verdict).collect())
+        let result = comparison(None, "demo", "main".to_owned(), &copies(hashes));
+        (result.equal, result.copies.into_values().map(|copy| copy.verdict).collect())
     }
 
     #[test]

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use quorate_core::configuration::{
-    DatabaseRules, EVERY, ExecutionMode, PlaceRule, QuorumRule, Role, ShardRules,
+    DatabaseRules, ExecutionMode, PlacementRule, QuorumRule, Role, ShardRules, WILDCARD,
 };
 use serde::{Deserialize, Serialize};
 
 /// The whole configuration file, with keys in OrientDB's order.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Written {
+pub(crate) struct DbConfigJson {
     version: u64,
     auto_deploy: bool,
     execution_mode: String,
@@ -20,20 +20,20 @@ pub(crate) struct Written {
     read_your_writes: bool,
     servers: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    data_centers: BTreeMap<String, WrittenCenter>,
-    clusters: BTreeMap<String, WrittenShard>,
+    data_centers: BTreeMap<String, DataCenterJson>,
+    clusters: BTreeMap<String, ShardJson>,
 }
 
 /// One entry of `dataCenters`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-struct WrittenCenter {
+struct DataCenterJson {
     servers: Vec<String>,
 }
 
 /// One entry of `clusters`, OrientDB's term for shards.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct WrittenShard {
+struct ShardJson {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     servers: Option<Vec<String>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -54,7 +54,7 @@ enum Quorum {
     Word(String),
 }
 
-impl Written {
+impl DbConfigJson {
     /// Converts `rules`, taken from this `version` of the cluster configuration.
     pub(crate) fn of(rules: &DatabaseRules, version: u64) -> Self {
         let settings = &rules.settings;
@@ -68,13 +68,13 @@ impl Written {
             Role::Replica => "replica".to_owned(),
         };
         let every = ShardRules {
-            places: Some(settings.places.clone()),
+            placements: Some(settings.placements.clone()),
             owner: settings.owner.clone(),
             ..ShardRules::default()
         };
-        let mut clusters: BTreeMap<String, WrittenShard> =
+        let mut clusters: BTreeMap<String, ShardJson> =
             rules.shards.iter().map(|(name, rules)| (name.clone(), shard(rules))).collect();
-        clusters.insert(EVERY.to_owned(), shard(&every));
+        clusters.insert(WILDCARD.to_owned(), shard(&every));
         Self {
             version,
             auto_deploy: settings.auto_deploy,
@@ -86,7 +86,7 @@ impl Written {
             data_centers: settings
                 .data_centers
                 .iter()
-                .map(|(name, servers)| (name.clone(), WrittenCenter { servers: servers.clone() }))
+                .map(|(name, servers)| (name.clone(), DataCenterJson { servers: servers.clone() }))
                 .collect(),
             clusters,
         }
@@ -98,13 +98,13 @@ impl Written {
         let (before, after) =
             (Self { version: 0, ..self.clone() }, Self { version: 0, ..after.clone() });
         let tree = |written: &Self| serde_json::to_value(written).unwrap_or_default();
-        differ("", &tree(&before), &tree(&after), &mut changes);
+        diff_values("", &tree(&before), &tree(&after), &mut changes);
         changes
     }
 }
 
 /// Recursively collects the differences between two JSON values.
-fn differ(
+fn diff_values(
     path: &str,
     before: &serde_json::Value,
     after: &serde_json::Value,
@@ -121,7 +121,7 @@ fn differ(
             let of = |object: &serde_json::Map<String, Value>| {
                 object.get(name).cloned().unwrap_or_default()
             };
-            differ(&path, &of(old), &of(new), changes);
+            diff_values(&path, &of(old), &of(new), changes);
         }
         return;
     }
@@ -132,13 +132,13 @@ fn differ(
     changes.push(format!("{path}: {} (was {})", shown(after), shown(before)));
 }
 
-fn shard(rules: &ShardRules) -> WrittenShard {
-    let place = |place: &PlaceRule| match place {
-        PlaceRule::Server(name) => name.clone(),
-        PlaceRule::NewNode => "<NEW_NODE>".to_owned(),
+fn shard(rules: &ShardRules) -> ShardJson {
+    let place = |place: &PlacementRule| match place {
+        PlacementRule::Server(name) => name.clone(),
+        PlacementRule::NewNode => "<NEW_NODE>".to_owned(),
     };
-    WrittenShard {
-        servers: rules.places.as_ref().map(|places| places.iter().map(place).collect()),
+    ShardJson {
+        servers: rules.placements.as_ref().map(|places| places.iter().map(place).collect()),
         owner: rules.owner.clone(),
         write_quorum: rules.write_quorum.map(quorum),
         read_quorum: rules.read_quorum.map(quorum),
@@ -177,17 +177,18 @@ mod tests {
         ];
         for file in files {
             let rules = read(file);
-            let written = Written::of(&rules, 7);
+            let written = DbConfigJson::of(&rules, 7);
             let text = serde_json::to_string_pretty(&written).unwrap();
             assert_eq!(read(&text), rules, "{text}");
-            assert_eq!(serde_json::from_str::<Written>(&text).unwrap(), written);
+            assert_eq!(serde_json::from_str::<DbConfigJson>(&text).unwrap(), written);
         }
     }
 
     #[test]
     fn changes_list_key_with_old_and_new_value() {
-        let before = Written::of(&read(r#"{"clusters": {"usa": {"servers": ["a"]}}}"#), 3);
-        let after = Written::of(&read(r#"{"writeQuorum": "all", "clusters": {"usa": {}}}"#), 4);
+        let before = DbConfigJson::of(&read(r#"{"clusters": {"usa": {"servers": ["a"]}}}"#), 3);
+        let after =
+            DbConfigJson::of(&read(r#"{"writeQuorum": "all", "clusters": {"usa": {}}}"#), 4);
         assert_eq!(
             before.changes(&after),
             [

@@ -12,52 +12,56 @@ use quorate_core::configuration::UserRole;
 use quorate_io::client::Options;
 
 use super::DATABASE;
-use super::nodes::{Node, Process};
+use super::nodes::{NodeProcess, ProcessState};
 use super::ports;
 use crate::cli::Target;
 use crate::client::Client;
-use crate::commands::changed;
+use crate::commands::committed_version;
 use crate::exit::Failure;
-use crate::http::{ChangeAnswer, DatabaseRequest, UserAnswer, UserRequest};
+use crate::http::{ChangeResponse, DatabaseRequest, UserRequest, UserResponse};
 use crate::view::{ServerHealth, StatusView};
 
 /// Timeout for the nodes to form a cluster.
-const FORM_MAX: Duration = Duration::from_secs(60);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for one status request.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The writer's user name.
 const USER: &str = "playground";
 
 /// Starts `count` nodes in `dir` and waits until they form a cluster.
 ///
 /// # Errors
-/// A node failed or the cluster did not form in time; [`Failure::Killed`] if `over` is set first.
-pub(super) fn start(dir: &Path, count: usize, over: &AtomicBool) -> Result<Vec<Node>, Failure> {
-    let mut nodes = made(dir, count)?;
+/// A node failed or the cluster did not form in time; [`Failure::Killed`] if `interrupted` is set first.
+pub(super) fn start(
+    dir: &Path,
+    count: usize,
+    interrupted: &AtomicBool,
+) -> Result<Vec<NodeProcess>, Failure> {
+    let mut nodes = prepare_nodes(dir, count)?;
     for node in &mut nodes {
         node.start().map_err(|error| Failure::Refused(format!("{}: {error}", node.name)))?;
     }
-    let deadline = Instant::now() + FORM_MAX;
+    let deadline = Instant::now() + FORMATION_TIMEOUT;
     loop {
-        if over.load(Ordering::Relaxed) {
+        if interrupted.load(Ordering::Relaxed) {
             return Err(Failure::Killed("interrupted".to_owned()));
         }
         if let Some(ended) = nodes.iter_mut().find_map(|node| {
-            node.tend();
-            (node.process == Process::Ended).then_some(node)
+            node.poll();
+            (node.process == ProcessState::Exited).then_some(node)
         }) {
-            return Err(ended.post_mortem());
+            return Err(ended.exit_failure());
         }
-        let seen = Client::find(&Target::of(&nodes[0].data))
-            .and_then(|client| client.get_within::<StatusView>("/status", ANSWER_MAX));
+        let seen = Client::find(&Target::for_data_dir(&nodes[0].data))
+            .and_then(|client| client.get_with_timeout::<StatusView>("/status", STATUS_TIMEOUT));
         match seen {
-            Ok(view) if is_whole(&view, count) => return Ok(nodes),
+            Ok(view) if is_formed(&view, count) => return Ok(nodes),
             _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(50)),
             Ok(_) => {
                 return Err(Failure::Refused(format!(
                     "the nodes did not form a cluster within {} s; their logs are in {} (use \
                      --dir to keep them)",
-                    FORM_MAX.as_secs(),
+                    FORMATION_TIMEOUT.as_secs(),
                     dir.display()
                 )));
             }
@@ -66,7 +70,7 @@ pub(super) fn start(dir: &Path, count: usize, over: &AtomicBool) -> Result<Vec<N
     }
 }
 
-fn is_whole(view: &StatusView, count: usize) -> bool {
+fn is_formed(view: &StatusView, count: usize) -> bool {
     view.state == State::Member
         && view.servers.len() == count
         && view.servers.iter().all(|server| server.voter && server.status == ServerHealth::Online)
@@ -76,17 +80,17 @@ fn is_whole(view: &StatusView, count: usize) -> bool {
 
 /// Writes the configuration and returns the nodes, not yet started. They find each other through a
 /// static member list on loopback.
-fn made(dir: &Path, count: usize) -> Result<Vec<Node>, Failure> {
-    let unwritten = |error: std::io::Error| {
+fn prepare_nodes(dir: &Path, count: usize) -> Result<Vec<NodeProcess>, Failure> {
+    let write_error = |error: std::io::Error| {
         Failure::Storage(format!("cannot write to {}: {error}", dir.display()))
     };
     let ports = ports::free(3 * count)?;
     let (password, config) = (dir.join("password"), dir.join("hazelcast.xml"));
     let mut file = fs::OpenOptions::new();
     let mut file =
-        file.write(true).create_new(true).mode(0o600).open(&password).map_err(unwritten)?;
-    writeln!(file, "{}", random()?).map_err(unwritten)?;
-    fs::write(&config, members(&ports[..count])).map_err(unwritten)?;
+        file.write(true).create_new(true).mode(0o600).open(&password).map_err(write_error)?;
+    writeln!(file, "{}", random()?).map_err(write_error)?;
+    fs::write(&config, members(&ports[..count])).map_err(write_error)?;
     let text = |path: &Path| {
         let text = path.to_str().map(str::to_owned);
         text.ok_or_else(|| {
@@ -108,7 +112,7 @@ fn made(dir: &Path, count: usize) -> Result<Vec<Node>, Failure> {
             ("--expect", count.to_string()),
         ];
         let args = args.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
-        Node::new(format!("n{}", at + 1), dir, client, args)
+        NodeProcess::new(format!("n{}", at + 1), dir, client, args)
     };
     Ok((0..count).map(node).collect())
 }
@@ -133,20 +137,20 @@ fn members(ports: &[u16]) -> String {
 ///
 /// # Errors
 /// One of the admin requests failed.
-pub(super) fn furnish(nodes: &[Node]) -> Result<Options, Failure> {
-    let client = Client::find(&Target::of(&nodes[0].data))?;
+pub(super) fn provision(nodes: &[NodeProcess]) -> Result<Options, Failure> {
+    let client = Client::find(&Target::for_data_dir(&nodes[0].data))?;
     let request = DatabaseRequest::Create { name: DATABASE.to_owned(), config: None };
-    changed(client.post::<ChangeAnswer>("/admin/db", &request)?)?;
+    committed_version(client.post::<ChangeResponse>("/admin/db", &request)?)?;
     // The first user must be an admin. This one has no password or token, so it cannot be used.
     for (user, role) in [("admin", UserRole::Admin), (USER, UserRole::Writer)] {
         let request = UserRequest::Add { user: user.to_owned(), role, password: None };
-        changed(client.post::<UserAnswer>("/users", &request)?.change)?;
+        committed_version(client.post::<UserResponse>("/users", &request)?.change)?;
     }
     let user = USER.to_owned();
     let request = UserRequest::AddToken { user, name: None, expires_seconds: None };
-    let answer: UserAnswer = client.post("/users", &request)?;
-    changed(answer.change)?;
-    let at = |node: &Node| ("127.0.0.1".to_owned(), node.client);
+    let answer: UserResponse = client.post("/users", &request)?;
+    committed_version(answer.change)?;
+    let at = |node: &NodeProcess| ("127.0.0.1".to_owned(), node.client);
     let mut options = Options::new(nodes.iter().map(at).collect());
     options.token = answer.token;
     options.timeout = Duration::from_secs(30);

@@ -25,12 +25,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::Playground as Args;
 use crate::exit::Failure;
-use crate::shell::unconnected;
-use board::{Board, Tally};
-use nodes::Node;
-use observer::Looker;
-pub(crate) use plan::Plan;
-use plan::Step;
+use crate::shell::connect_failure;
+use board::{Board, WriterStats};
+use nodes::NodeProcess;
+use observer::StatusPoller;
+pub(crate) use plan::Script;
+use plan::ScriptStep;
 use writer::Writer;
 
 /// Name of the playground's database.
@@ -41,8 +41,8 @@ const TICK: Duration = Duration::from_millis(20);
 const STATUS_EVERY: Duration = Duration::from_secs(1);
 /// Time allowed for in-flight writes at exit. It is longer after a script, whose nodes may have
 /// just restarted, than in interactive mode.
-const END_OF_SCRIPT: Duration = Duration::from_secs(30);
-const END_OF_SCREEN: Duration = Duration::from_secs(3);
+const SCRIPT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+const INTERACTIVE_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs `quorate playground`.
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
@@ -54,39 +54,40 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         )));
     }
     if args.script.is_none() {
-        terminal::required()?;
+        terminal::require_terminal()?;
     }
-    let place = Place::of(args.dir.as_deref())?;
+    let work_dir = WorkDir::of(args.dir.as_deref())?;
     let runtime = crate::terminal::runtime()?;
-    let over = Arc::new(AtomicBool::new(false));
-    listen(&runtime, &over)?;
+    let interrupted = Arc::new(AtomicBool::new(false));
+    watch_signals(&runtime, &interrupted)?;
     let mut playground =
-        Playground::begin(place.path(), count, runtime, over, args.script.is_some())?;
+        Playground::start(work_dir.path(), count, runtime, interrupted, args.script.is_some())?;
     let ended = match &args.script {
-        Some(plan) => playground.follow(plan),
+        Some(plan) => playground.run_script(plan),
         None => terminal::run(&mut playground),
     };
     // An interactive user may have killed all nodes, and an interrupted run should exit quickly.
     let strict = args.script.is_some() && ended.is_ok();
-    let tally = playground.end(if strict { END_OF_SCRIPT } else { END_OF_SCREEN }, strict);
+    let stats = playground
+        .shut_down(if strict { SCRIPT_DRAIN_TIMEOUT } else { INTERACTIVE_DRAIN_TIMEOUT }, strict);
     // The nodes have exited, so the directory can be removed.
-    drop(place);
-    let summed_up = sum_up(&tally);
+    drop(work_dir);
+    let summary = summarize(&stats);
     ended?;
-    summed_up
+    summary
 }
 
-/// Sets `over` on SIGINT, SIGTERM or SIGHUP, which triggers a graceful exit.
-fn listen(runtime: &Runtime, over: &Arc<AtomicBool>) -> Result<(), Failure> {
+/// Sets `interrupted` on SIGINT, SIGTERM or SIGHUP, which triggers a graceful exit.
+fn watch_signals(runtime: &Runtime, interrupted: &Arc<AtomicBool>) -> Result<(), Failure> {
     let _inside = runtime.enter();
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
         let mut signals = signal(kind).map_err(|error| {
             Failure::Refused(format!("cannot install signal handlers: {error}"))
         })?;
-        let over = Arc::clone(over);
+        let interrupted = Arc::clone(interrupted);
         runtime.spawn(async move {
             while signals.recv().await.is_some() {
-                over.store(true, Ordering::Relaxed);
+                interrupted.store(true, Ordering::Relaxed);
             }
         });
     }
@@ -94,15 +95,15 @@ fn listen(runtime: &Runtime, over: &Arc<AtomicBool>) -> Result<(), Failure> {
 }
 
 /// Prints a one-line summary and converts it to the command's result.
-fn sum_up(tally: &Tally) -> Result<(), Failure> {
-    let Tally { written, errors, refused, lost, twice, .. } = tally;
-    line(&format!(
-        "{written} writes, {errors} errors, {lost} lost, {twice} duplicated; {refused} refused without \
+fn summarize(stats: &WriterStats) -> Result<(), Failure> {
+    let WriterStats { written, errors, refused, lost, duplicated, .. } = stats;
+    print_line(&format!(
+        "{written} writes, {errors} errors, {lost} lost, {duplicated} duplicated; {refused} refused without \
          quorum; longest wait {}",
-        screen::span(tally.longest)
+        screen::format_duration(stats.longest)
     ));
-    if *errors > 0 || *lost > 0 || *twice > 0 {
-        let last = tally.last_error.as_deref().unwrap_or("see above");
+    if *errors > 0 || *lost > 0 || *duplicated > 0 {
+        let last = stats.last_error.as_deref().unwrap_or("see above");
         return Err(Failure::Refused(format!(
             "some writes failed, were lost or were duplicated; last error: {last}"
         )));
@@ -118,20 +119,20 @@ fn sum_up(tally: &Tally) -> Result<(), Failure> {
 }
 
 /// Prints a line, ignoring errors so that the nodes are still cleaned up if the pipe is closed.
-fn line(text: &str) {
+fn print_line(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
 /// The directory that holds the nodes' data.
-enum Place {
+enum WorkDir {
     /// A temporary directory, removed on drop.
-    Scratch(TempDir),
+    Temporary(TempDir),
     /// The `--dir` directory, which is kept.
-    Given(PathBuf),
+    Persistent(PathBuf),
 }
 
-impl Place {
+impl WorkDir {
     fn of(given: Option<&Path>) -> Result<Self, Failure> {
         let Some(dir) = given else {
             let made = tempfile::Builder::new().prefix("quorate-playground-").tempdir();
@@ -140,7 +141,7 @@ impl Place {
                     "cannot create a temporary directory (specify one with --dir): {error}"
                 ))
             })?;
-            return Ok(Self::Scratch(made));
+            return Ok(Self::Temporary(made));
         };
         let unusable =
             |error: std::io::Error| Failure::Storage(format!("--dir {}: {error}", dir.display()));
@@ -151,73 +152,73 @@ impl Place {
                 dir.display()
             )));
         }
-        Ok(Self::Given(fs::canonicalize(dir).map_err(unusable)?))
+        Ok(Self::Persistent(fs::canonicalize(dir).map_err(unusable)?))
     }
 
     fn path(&self) -> &Path {
         match self {
-            Self::Scratch(dir) => dir.path(),
-            Self::Given(dir) => dir,
+            Self::Temporary(dir) => dir.path(),
+            Self::Persistent(dir) => dir,
         }
     }
 }
 
 /// A running playground. Dropping it kills the nodes.
 pub(super) struct Playground {
-    nodes: Vec<Node>,
+    nodes: Vec<NodeProcess>,
     board: Arc<Board>,
     // Stopped before the nodes are.
-    looker: Option<Looker>,
+    poller: Option<StatusPoller>,
     writer: Option<Writer>,
     runtime: Runtime,
-    over: Arc<AtomicBool>,
+    interrupted: Arc<AtomicBool>,
 }
 
 impl Playground {
     /// Starts the nodes and the writer.
-    fn begin(
+    fn start(
         dir: &Path,
         count: usize,
         runtime: Runtime,
-        over: Arc<AtomicBool>,
+        interrupted: Arc<AtomicBool>,
         echo: bool,
     ) -> Result<Self, Failure> {
-        line(&format!("starting {count} nodes in {}", dir.display()));
-        let nodes = cluster::start(dir, count, &over)?;
-        let options = cluster::furnish(&nodes)?;
+        print_line(&format!("starting {count} nodes in {}", dir.display()));
+        let nodes = cluster::start(dir, count, &interrupted)?;
+        let options = cluster::provision(&nodes)?;
         let names = nodes.iter().map(|node| node.name.clone()).collect();
         let board = Arc::new(Board::new(names, writer::LANES, echo));
         let writer = runtime.block_on(async {
-            let client = Client::with(options, DATABASE, None).await;
-            let client = client.map_err(|error| unconnected(&error))?;
+            let client = Client::connect_with(options, DATABASE, None).await;
+            let client = client.map_err(|error| connect_failure(&error))?;
             tokio::spawn(observer::follow(client.clone(), Arc::clone(&board)));
-            Writer::begin(client, Arc::clone(&board)).await
+            Writer::start(client, Arc::clone(&board)).await
         })?;
         let data = nodes.iter().map(|node| node.data.clone()).collect();
-        let looker = Looker::begin(data, Arc::clone(&board))
+        let poller = StatusPoller::spawn(data, Arc::clone(&board))
             .map_err(|error| Failure::Refused(format!("cannot start a thread: {error}")))?;
-        board.tell("writer started");
-        Ok(Self { nodes, board, looker: Some(looker), writer: Some(writer), runtime, over })
+        board.event("writer started");
+        Ok(Self { nodes, board, poller: Some(poller), writer: Some(writer), runtime, interrupted })
     }
 
     /// Whether a signal has requested an exit.
-    fn is_over(&self) -> bool {
-        self.over.load(Ordering::Relaxed)
+    fn is_interrupted(&self) -> bool {
+        self.interrupted.load(Ordering::Relaxed)
     }
 
     /// Runs a script.
-    fn follow(&mut self, plan: &Plan) -> Result<(), Failure> {
+    fn run_script(&mut self, plan: &Script) -> Result<(), Failure> {
         let mut next_status = Instant::now();
         for step in &plan.0 {
             match *step {
-                Step::Quit => break,
-                Step::Wait(span) => {
+                ScriptStep::Quit => break,
+                ScriptStep::Wait(span) => {
                     let until = Instant::now() + span;
-                    while Instant::now() < until && !self.is_over() {
-                        self.tend();
+                    while Instant::now() < until && !self.is_interrupted() {
+                        self.poll_nodes();
                         if Instant::now() >= next_status {
                             next_status = Instant::now() + STATUS_EVERY;
-                            self.say();
+                            self.print_status();
                         }
                         std::thread::sleep(
                             TICK.min(until.saturating_duration_since(Instant::now())),
@@ -226,7 +227,7 @@ impl Playground {
                 }
                 step => self.step(step).map_err(Failure::Refused)?,
             }
-            if self.is_over() {
+            if self.is_interrupted() {
                 return Err(Failure::Killed("interrupted".to_owned()));
             }
         }
@@ -237,34 +238,36 @@ impl Playground {
     ///
     /// # Errors
     /// A message if the node is in the wrong state or the operation fails.
-    fn step(&mut self, step: Step) -> Result<(), String> {
+    fn step(&mut self, step: ScriptStep) -> Result<(), String> {
         let Some(node) = step.node().and_then(|at| self.nodes.get_mut(at)) else { return Ok(()) };
-        let is_there = node.process.is_there();
-        if is_there == matches!(step, Step::Start(_)) {
+        let is_alive = node.process.is_alive();
+        if is_alive == matches!(step, ScriptStep::Start(_)) {
             let problem =
-                if is_there { "is already running" } else { "is not running; press s to start it" };
+                if is_alive { "is already running" } else { "is not running; press s to start it" };
             return Err(format!("{} {problem}", node.name));
         }
         let text = match step {
-            Step::Kill(_) => "was killed".to_owned(),
-            Step::Stop(_) => "is shutting down gracefully".to_owned(),
-            Step::Start(_) => "was restarted".to_owned(),
-            Step::Freeze(_, Some(span)) => format!("is frozen for {}", screen::span(span)),
-            Step::Freeze(_, None) => "is frozen".to_owned(),
-            Step::Thaw(_) | Step::Wait(_) | Step::Quit => "resumed".to_owned(),
+            ScriptStep::Kill(_) => "was killed".to_owned(),
+            ScriptStep::Stop(_) => "is shutting down gracefully".to_owned(),
+            ScriptStep::Start(_) => "was restarted".to_owned(),
+            ScriptStep::Freeze(_, Some(span)) => {
+                format!("is frozen for {}", screen::format_duration(span))
+            }
+            ScriptStep::Freeze(_, None) => "is frozen".to_owned(),
+            ScriptStep::Thaw(_) | ScriptStep::Wait(_) | ScriptStep::Quit => "resumed".to_owned(),
         };
         // Record the event first, so that it precedes its effects and they are timed from here.
-        self.board.tell(format!("{} {text}", node.name));
-        if matches!(step, Step::Kill(_) | Step::Freeze(..) | Step::Stop(_)) {
-            self.board.blow(&node.name);
+        self.board.event(format!("{} {text}", node.name));
+        if matches!(step, ScriptStep::Kill(_) | ScriptStep::Freeze(..) | ScriptStep::Stop(_)) {
+            self.board.record_fault(&node.name);
         }
         let done = match step {
-            Step::Kill(_) => node.kill(),
-            Step::Stop(_) => node.stop(),
-            Step::Start(_) => node.start(),
-            Step::Freeze(_, span) => node.freeze(span),
-            Step::Thaw(_) => node.thaw(),
-            Step::Wait(_) | Step::Quit => Ok(()),
+            ScriptStep::Kill(_) => node.kill(),
+            ScriptStep::Stop(_) => node.stop(),
+            ScriptStep::Start(_) => node.start(),
+            ScriptStep::Freeze(_, span) => node.freeze(span),
+            ScriptStep::Thaw(_) => node.thaw(),
+            ScriptStep::Wait(_) | ScriptStep::Quit => Ok(()),
         };
         done.map_err(|error| format!("{}: {error}", node.name))?;
         self.show_processes();
@@ -272,10 +275,10 @@ impl Playground {
     }
 
     /// Polls the node processes and records their state changes.
-    fn tend(&mut self) {
-        let news: Vec<String> = self.nodes.iter_mut().filter_map(Node::tend).collect();
-        for text in news {
-            self.board.tell(text);
+    fn poll_nodes(&mut self) {
+        let events: Vec<String> = self.nodes.iter_mut().filter_map(NodeProcess::poll).collect();
+        for text in events {
+            self.board.event(text);
         }
         self.show_processes();
     }
@@ -288,39 +291,39 @@ impl Playground {
     }
 
     /// Prints a one-line status.
-    fn say(&self) {
+    fn print_status(&self) {
         let state = self.board.lock();
-        let node = |row: &board::Row| {
+        let node = |row: &board::NodeRow| {
             let owns = if row.owns { " X" } else { "" };
             let copy = row.copy.map_or_else(|| "-".to_owned(), |copy| copy.to_string());
             let lsn = row.lsn.map_or_else(|| "-".to_owned(), |lsn| lsn.to_string());
-            format!("{} {}{owns} {copy} {lsn}", row.name, row.process.shown())
+            format!("{} {}{owns} {copy} {lsn}", row.name, row.process.label())
         };
         let nodes: Vec<String> = state.rows.iter().map(node).collect();
-        let Tally { written, errors, lost, .. } = state.tally;
-        line(&format!(
+        let WriterStats { written, errors, lost, .. } = state.stats;
+        print_line(&format!(
             "{:8.3} s  {} | {written} written, {errors} errors, {lost} lost, longest {}",
             self.board.began.elapsed().as_secs_f64(),
             nodes.join(" | "),
-            screen::span(state.tally.longest)
+            screen::format_duration(state.stats.longest)
         ));
     }
 
     /// Stops the writer after a final read-back, then kills the nodes. If `strict` is set, writes
     /// still pending after `within` and a failed read-back count as errors.
-    fn end(mut self, within: Duration, strict: bool) -> Tally {
+    fn shut_down(mut self, within: Duration, strict: bool) -> WriterStats {
         for node in &mut self.nodes {
-            if node.process == nodes::Process::Frozen {
+            if node.process == nodes::ProcessState::Frozen {
                 // Resume the node so that it can respond. If that fails, it is killed below anyway.
                 let _ = node.thaw();
             }
         }
         if let Some(writer) = self.writer.take() {
-            self.runtime.block_on(writer.end(within, strict));
+            self.runtime.block_on(writer.finish(within, strict));
         }
-        drop(self.looker.take());
+        drop(self.poller.take());
         self.nodes.clear();
-        self.board.lock().tally.clone()
+        self.board.lock().stats.clone()
     }
 }
 
@@ -330,12 +333,12 @@ mod tests {
 
     #[test]
     fn exit_code_reflects_writer_stats() {
-        let tally = Tally { written: 9, ..Tally::default() };
-        let code = |tally: Tally| sum_up(&tally).map_err(|failure| failure.code());
-        assert_eq!(code(tally.clone()), Ok(()));
-        assert_eq!(code(Tally { errors: 1, ..tally.clone() }), Err(1));
-        assert_eq!(code(Tally { lost: 1, refused: 1, ..tally.clone() }), Err(1));
-        assert_eq!(code(Tally { twice: 1, ..tally.clone() }), Err(1));
-        assert_eq!(code(Tally { refused: 1, ..tally }), Err(4));
+        let stats = WriterStats { written: 9, ..WriterStats::default() };
+        let code = |stats: WriterStats| summarize(&stats).map_err(|failure| failure.code());
+        assert_eq!(code(stats.clone()), Ok(()));
+        assert_eq!(code(WriterStats { errors: 1, ..stats.clone() }), Err(1));
+        assert_eq!(code(WriterStats { lost: 1, refused: 1, ..stats.clone() }), Err(1));
+        assert_eq!(code(WriterStats { duplicated: 1, ..stats.clone() }), Err(1));
+        assert_eq!(code(WriterStats { refused: 1, ..stats }), Err(4));
     }
 }

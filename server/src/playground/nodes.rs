@@ -16,7 +16,7 @@ const TAIL_BYTES: i64 = 2_000;
 
 /// The state of a node's process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Process {
+pub(super) enum ProcessState {
     Running,
     /// Suspended with `SIGSTOP`.
     Frozen,
@@ -25,45 +25,54 @@ pub(super) enum Process {
     Killed,
     Stopped,
     /// Exited unexpectedly.
-    Ended,
+    Exited,
 }
 
-impl Process {
-    pub(super) fn shown(self) -> &'static str {
+impl ProcessState {
+    pub(super) fn label(self) -> &'static str {
         match self {
             Self::Running => "running",
             Self::Frozen => "frozen",
             Self::Leaving => "leaving",
             Self::Killed => "killed",
             Self::Stopped => "stopped",
-            Self::Ended => "ended",
+            Self::Exited => "ended",
         }
     }
 
     /// Whether the process exists.
-    pub(super) fn is_there(self) -> bool {
+    pub(super) fn is_alive(self) -> bool {
         matches!(self, Self::Running | Self::Frozen | Self::Leaving)
     }
 }
 
 /// One node. Dropping it kills the process.
-pub(super) struct Node {
+pub(super) struct NodeProcess {
     pub(super) name: String,
     pub(super) data: PathBuf,
     /// Its client port.
     pub(super) client: u16,
-    pub(super) process: Process,
+    pub(super) process: ProcessState,
     args: Vec<String>,
     log: PathBuf,
     child: Option<Child>,
     /// When a timed freeze ends.
-    thaws: Option<Instant>,
+    thaw_at: Option<Instant>,
 }
 
-impl Node {
+impl NodeProcess {
     pub(super) fn new(name: String, dir: &std::path::Path, client: u16, args: Vec<String>) -> Self {
         let (data, log) = (dir.join(&name), dir.join(format!("{name}.log")));
-        Self { name, data, client, process: Process::Stopped, args, log, child: None, thaws: None }
+        Self {
+            name,
+            data,
+            client,
+            process: ProcessState::Stopped,
+            args,
+            log,
+            child: None,
+            thaw_at: None,
+        }
     }
 
     /// Starts the process.
@@ -88,7 +97,7 @@ impl Node {
         command.process_group(0);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.child = Some(command.spawn()?);
-        self.process = Process::Running;
+        self.process = ProcessState::Running;
         Ok(())
     }
 
@@ -107,32 +116,33 @@ impl Node {
     pub(super) fn kill(&mut self) -> io::Result<()> {
         let mut child =
             self.child.take().ok_or_else(|| io::Error::other("process is not running"))?;
-        (self.process, self.thaws) = (Process::Killed, None);
+        (self.process, self.thaw_at) = (ProcessState::Killed, None);
         child.kill()?;
         child.wait()?;
         Ok(())
     }
 
-    /// Starts a graceful shutdown. [`Node::tend`] detects the exit.
+    /// Starts a graceful shutdown. [`NodeProcess::poll`] detects the exit.
     ///
     /// # Errors
     /// The process is not running.
     pub(super) fn stop(&mut self) -> io::Result<()> {
-        if self.process == Process::Frozen {
+        if self.process == ProcessState::Frozen {
             self.thaw()?;
         }
         self.signal(Signal::TERM)?;
-        self.process = Process::Leaving;
+        self.process = ProcessState::Leaving;
         Ok(())
     }
 
-    /// Suspends the process, leaving its connections open, for `span` or until [`Node::thaw`].
+    /// Suspends the process, leaving its connections open, for `span` or until [`NodeProcess::thaw`].
     ///
     /// # Errors
     /// The process is not running.
     pub(super) fn freeze(&mut self, span: Option<Duration>) -> io::Result<()> {
         self.signal(Signal::STOP)?;
-        (self.process, self.thaws) = (Process::Frozen, span.map(|span| Instant::now() + span));
+        (self.process, self.thaw_at) =
+            (ProcessState::Frozen, span.map(|span| Instant::now() + span));
         Ok(())
     }
 
@@ -142,24 +152,24 @@ impl Node {
     /// The process is not running.
     pub(super) fn thaw(&mut self) -> io::Result<()> {
         self.signal(Signal::CONT)?;
-        (self.process, self.thaws) = (Process::Running, None);
+        (self.process, self.thaw_at) = (ProcessState::Running, None);
         Ok(())
     }
 
     /// Detects an exit and ends an expired freeze. Returns an event message if the state changed.
-    pub(super) fn tend(&mut self) -> Option<String> {
+    pub(super) fn poll(&mut self) -> Option<String> {
         let ended = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
         if let Some(status) = ended {
             self.child = None;
-            self.thaws = None;
-            if self.process == Process::Leaving {
-                self.process = Process::Stopped;
+            self.thaw_at = None;
+            if self.process == ProcessState::Leaving {
+                self.process = ProcessState::Stopped;
                 return Some(format!("{} has left and stopped ({status})", self.name));
             }
-            self.process = Process::Ended;
+            self.process = ProcessState::Exited;
             return Some(format!("{} exited unexpectedly ({status})", self.name));
         }
-        if self.thaws.is_some_and(|at| Instant::now() >= at) {
+        if self.thaw_at.is_some_and(|at| Instant::now() >= at) {
             return Some(match self.thaw() {
                 Ok(()) => format!("{} resumed", self.name),
                 Err(error) => format!("cannot resume {}: {error}", self.name),
@@ -169,7 +179,7 @@ impl Node {
     }
 
     /// The error for an unexpected exit, including the end of the node's log.
-    pub(super) fn post_mortem(&self) -> Failure {
+    pub(super) fn exit_failure(&self) -> Failure {
         let read = || -> io::Result<String> {
             let mut file = File::open(&self.log)?;
             let from = i64::try_from(file.metadata()?.len()).unwrap_or(i64::MAX).min(TAIL_BYTES);
@@ -183,7 +193,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for NodeProcess {
     fn drop(&mut self) {
         // Fails harmlessly if the process is not running.
         let _ = self.kill();

@@ -11,53 +11,53 @@ use quorate_io::client::Client as Application;
 
 use super::DATABASE;
 use super::board::Board;
-use super::nodes::Process;
+use super::nodes::ProcessState;
 use crate::cli::Target;
 use crate::client::Client;
-use crate::copy_status::CopyNews;
+use crate::copy_status::CopyStatusView;
 
 /// Interval and timeout for polling each node's log position.
-const LOOK_EVERY: Duration = Duration::from_millis(300);
-const LOOK_MAX: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Updates the board on every layout change, until the client is closed.
 pub(super) async fn follow(client: Application, board: Arc<Board>) {
     let mut view = client.watch();
     // Holding the client would keep the channel open forever.
     drop(client);
-    board.seen(&view.borrow_and_update().clone());
+    board.update(&view.borrow_and_update().clone());
     while view.changed().await.is_ok() {
         let seen = view.borrow_and_update().clone();
-        board.seen(&seen);
+        board.update(&seen);
     }
 }
 
 /// A thread that polls each node's log position until it is dropped.
-pub(super) struct Looker {
-    over: Arc<AtomicBool>,
+pub(super) struct StatusPoller {
+    stopped: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Looker {
-    pub(super) fn begin(nodes: Vec<PathBuf>, board: Arc<Board>) -> std::io::Result<Self> {
-        let over = Arc::new(AtomicBool::new(false));
-        let stop = Arc::clone(&over);
-        let look = move || {
+impl StatusPoller {
+    pub(super) fn spawn(nodes: Vec<PathBuf>, board: Arc<Board>) -> std::io::Result<Self> {
+        let stopped = Arc::new(AtomicBool::new(false));
+        let stop = Arc::clone(&stopped);
+        let poll_loop = move || {
             while !stop.load(Ordering::Relaxed) {
-                for (at, data) in nodes.iter().enumerate() {
-                    look(at, data, &board);
+                for (index, data) in nodes.iter().enumerate() {
+                    poll_node(index, data, &board);
                 }
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(POLL_INTERVAL);
             }
         };
-        let thread = std::thread::Builder::new().name("looker".to_owned()).spawn(look)?;
-        Ok(Self { over, thread: Some(thread) })
+        let thread = std::thread::Builder::new().name("looker".to_owned()).spawn(poll_loop)?;
+        Ok(Self { stopped, thread: Some(thread) })
     }
 }
 
-impl Drop for Looker {
+impl Drop for StatusPoller {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -65,15 +65,16 @@ impl Drop for Looker {
 }
 
 /// Polls one node, keeping the previous value if it does not respond.
-fn look(at: usize, data: &std::path::Path, board: &Board) {
-    if board.lock().rows[at].process != Process::Running {
+fn poll_node(index: usize, data: &std::path::Path, board: &Board) {
+    if board.lock().rows[index].process != ProcessState::Running {
         return;
     }
     let path = format!("/db/{DATABASE}/copies");
-    let told = Client::find(&Target::of(data))
-        .and_then(|client| client.get_within::<Vec<CopyNews>>(&path, LOOK_MAX));
+    let response = Client::find(&Target::for_data_dir(data))
+        .and_then(|client| client.get_with_timeout::<Vec<CopyStatusView>>(&path, POLL_TIMEOUT));
     let mut state = board.lock();
-    let row = &mut state.rows[at];
-    let own = told.ok().and_then(|copies| copies.into_iter().find(|copy| copy.server == row.name));
+    let row = &mut state.rows[index];
+    let own =
+        response.ok().and_then(|copies| copies.into_iter().find(|copy| copy.server == row.name));
     row.lsn = own.map(|own| own.lsn).or(row.lsn);
 }

@@ -11,7 +11,7 @@ const STEPS_MAX: usize = 10_000;
 
 /// One playground action. Nodes are indexed from 0 here and numbered from 1 in the UI.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) enum Step {
+pub(super) enum ScriptStep {
     /// Send `SIGKILL`.
     Kill(usize),
     /// Shut down gracefully.
@@ -28,7 +28,7 @@ pub(super) enum Step {
     Quit,
 }
 
-impl Step {
+impl ScriptStep {
     /// The index of the affected node.
     pub(super) fn node(self) -> Option<usize> {
         match self {
@@ -41,9 +41,9 @@ impl Step {
 
 /// A parsed `--script`.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Plan(pub(super) Vec<Step>);
+pub(crate) struct Script(pub(super) Vec<ScriptStep>);
 
-impl Plan {
+impl Script {
     /// The highest node number in the script, counting from 1.
     pub(super) fn highest(&self) -> usize {
         self.0.iter().filter_map(|step| step.node()).map(|at| at + 1).max().unwrap_or(0)
@@ -52,9 +52,9 @@ impl Plan {
 
 /// A script parse error.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Wrong(String);
+pub(crate) struct ScriptError(String);
 
-impl fmt::Display for Wrong {
+impl fmt::Display for ScriptError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -65,47 +65,47 @@ impl fmt::Display for Wrong {
     }
 }
 
-impl std::error::Error for Wrong {}
+impl std::error::Error for ScriptError {}
 
-impl FromStr for Plan {
-    type Err = Wrong;
+impl FromStr for Script {
+    type Err = ScriptError;
 
-    fn from_str(text: &str) -> Result<Self, Wrong> {
+    fn from_str(text: &str) -> Result<Self, ScriptError> {
         let pieces = text.split([';', '\n']).map(str::trim).filter(|piece| !piece.is_empty());
         let steps = pieces.map(step).collect::<Result<Vec<_>, _>>()?;
         match steps.len() {
-            0 => Err(Wrong("the script is empty".to_owned())),
+            0 => Err(ScriptError("the script is empty".to_owned())),
             1..=STEPS_MAX => Ok(Self(steps)),
-            _ => Err(Wrong(format!("the script has more than {STEPS_MAX} steps"))),
+            _ => Err(ScriptError(format!("the script has more than {STEPS_MAX} steps"))),
         }
     }
 }
 
-fn step(text: &str) -> Result<Step, Wrong> {
+fn step(text: &str) -> Result<ScriptStep, ScriptError> {
     let words: Vec<&str> = text.split_whitespace().collect();
-    let (what, rest) = (words[0], &words[1..]);
-    let step = match (what, rest) {
-        ("kill", [node]) => Step::Kill(number(node)?),
-        ("stop", [node]) => Step::Stop(number(node)?),
-        ("start" | "restart", [node]) => Step::Start(number(node)?),
-        ("freeze", [node]) => Step::Freeze(number(node)?, None),
-        ("freeze", [node, span]) => Step::Freeze(number(node)?, Some(seconds(span)?)),
-        ("thaw", [node]) => Step::Thaw(number(node)?),
-        ("wait", [span]) => Step::Wait(seconds(span)?),
-        ("quit", []) => Step::Quit,
-        _ => return Err(Wrong(format!("invalid command '{text}'"))),
+    let (command, rest) = (words[0], &words[1..]);
+    let step = match (command, rest) {
+        ("kill", [node]) => ScriptStep::Kill(number(node)?),
+        ("stop", [node]) => ScriptStep::Stop(number(node)?),
+        ("start" | "restart", [node]) => ScriptStep::Start(number(node)?),
+        ("freeze", [node]) => ScriptStep::Freeze(number(node)?, None),
+        ("freeze", [node, span]) => ScriptStep::Freeze(number(node)?, Some(seconds(span)?)),
+        ("thaw", [node]) => ScriptStep::Thaw(number(node)?),
+        ("wait", [span]) => ScriptStep::Wait(seconds(span)?),
+        ("quit", []) => ScriptStep::Quit,
+        _ => return Err(ScriptError(format!("invalid command '{text}'"))),
     };
     Ok(step)
 }
 
-fn number(text: &str) -> Result<usize, Wrong> {
+fn number(text: &str) -> Result<usize, ScriptError> {
     let number = text.trim_start_matches('n').parse::<usize>().ok();
     let at = number.filter(|number| (1..=9).contains(number)).map(|number| number - 1);
-    at.ok_or_else(|| Wrong(format!("invalid node number '{text}' (must be 1 to 9)")))
+    at.ok_or_else(|| ScriptError(format!("invalid node number '{text}' (must be 1 to 9)")))
 }
 
-fn seconds(text: &str) -> Result<Duration, Wrong> {
-    let wrong = || Wrong(format!("invalid duration '{text}' (must be 0 to 3600 seconds)"));
+fn seconds(text: &str) -> Result<Duration, ScriptError> {
+    let wrong = || ScriptError(format!("invalid duration '{text}' (must be 0 to 3600 seconds)"));
     let seconds = text.trim_end_matches('s').parse::<f64>().map_err(|_| wrong())?;
     let fits = (0.0..=SECONDS_MAX).contains(&seconds);
     fits.then(|| Duration::from_secs_f64(seconds)).ok_or_else(wrong)
@@ -117,16 +117,16 @@ mod tests {
 
     #[test]
     fn script_parses_to_steps_in_order() {
-        let plan: Plan =
+        let plan: Script =
             "kill 2; wait 0.5; start n2\nfreeze 1 4;thaw 1 ; stop 3; quit;".parse().unwrap();
         let expected = [
-            Step::Kill(1),
-            Step::Wait(Duration::from_millis(500)),
-            Step::Start(1),
-            Step::Freeze(0, Some(Duration::from_secs(4))),
-            Step::Thaw(0),
-            Step::Stop(2),
-            Step::Quit,
+            ScriptStep::Kill(1),
+            ScriptStep::Wait(Duration::from_millis(500)),
+            ScriptStep::Start(1),
+            ScriptStep::Freeze(0, Some(Duration::from_secs(4))),
+            ScriptStep::Thaw(0),
+            ScriptStep::Stop(2),
+            ScriptStep::Quit,
         ];
         assert_eq!((plan.0.as_slice(), plan.highest()), (expected.as_slice(), 3));
     }
@@ -137,9 +137,9 @@ mod tests {
             "", ";", "kill", "kill 0", "kill x", "wait -1", "wait NaN", "wait 1e9", "dance 1",
             "quit 1",
         ] {
-            let error = wrong.parse::<Plan>().unwrap_err().to_string();
+            let error = wrong.parse::<Script>().unwrap_err().to_string();
             assert!(error.contains("expected kill N"), "{wrong}: {error}");
         }
-        assert!("kill 0".parse::<Plan>().unwrap_err().to_string().contains("'0'"));
+        assert!("kill 0".parse::<Script>().unwrap_err().to_string().contains("'0'"));
     }
 }

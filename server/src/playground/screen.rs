@@ -10,25 +10,25 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Cell, Paragraph, Row as Shown, Table};
 
 use super::DATABASE;
-use super::board::{Board, Row, State, Tally};
-use super::nodes::Process;
+use super::board::{Board, BoardState, NodeRow, WriterStats};
+use super::nodes::ProcessState;
 
 /// Height of the writer panel, including its border.
-const FIGURES: u16 = 6;
+const STATS_HEIGHT: u16 = 6;
 
-/// Draws the whole screen. `chosen` is the selected node.
-pub(super) fn draw(frame: &mut Frame<'_>, board: &Board, chosen: usize, note: &str) {
+/// Draws the whole screen. `selected` is the selected node.
+pub(super) fn draw(frame: &mut Frame<'_>, board: &Board, selected: usize, note: &str) {
     let state = board.lock();
     let nodes = u16::try_from(state.rows.len()).unwrap_or(u16::MAX).saturating_add(3);
     let parts = [
         Constraint::Length(nodes),
-        Constraint::Length(FIGURES),
+        Constraint::Length(STATS_HEIGHT),
         Constraint::Min(3),
         Constraint::Length(1),
     ];
     let [above, middle, below, keys] = Layout::vertical(parts).areas(frame.area());
-    draw_nodes(frame, above, &state, chosen);
-    draw_figures(frame, middle, &state);
+    draw_nodes(frame, above, &state, selected);
+    draw_stats(frame, middle, &state);
     draw_events(frame, below, &state);
     let keys_shown = "1-9 select  k kill  f freeze/resume  s start  t stop  q quit";
     let shown =
@@ -36,7 +36,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, board: &Board, chosen: usize, note: &s
     frame.render_widget(Paragraph::new(shown), keys);
 }
 
-fn draw_nodes(frame: &mut Frame<'_>, area: Rect, state: &State, chosen: usize) {
+fn draw_nodes(frame: &mut Frame<'_>, area: Rect, state: &BoardState, selected: usize) {
     let head = ["", "NODE", "PROCESS", "SERVER", "OWNER", "COPY", "LSN", ""];
     let widths = [
         Constraint::Length(2),
@@ -48,18 +48,18 @@ fn draw_nodes(frame: &mut Frame<'_>, area: Rect, state: &State, chosen: usize) {
         Constraint::Length(9),
         Constraint::Min(6),
     ];
-    let rows = state.rows.iter().enumerate().map(|(at, row)| shown(row, at == chosen));
+    let rows = state.rows.iter().enumerate().map(|(at, row)| shown(row, at == selected));
     let table = Table::new(rows, widths)
         .header(Shown::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
         .block(Block::bordered().title(format!(" quorate playground: database {DATABASE} ")));
     frame.render_widget(table, area);
 }
 
-fn shown(row: &Row, chosen: bool) -> Shown<'static> {
+fn shown(row: &NodeRow, selected: bool) -> Shown<'static> {
     let color = match row.process {
-        Process::Running => Color::Green,
-        Process::Frozen | Process::Leaving => Color::Yellow,
-        Process::Killed | Process::Stopped | Process::Ended => Color::Red,
+        ProcessState::Running => Color::Green,
+        ProcessState::Frozen | ProcessState::Leaving => Color::Yellow,
+        ProcessState::Killed | ProcessState::Stopped | ProcessState::Exited => Color::Red,
     };
     let server = match row.online {
         Some(true) => "ONLINE",
@@ -69,69 +69,70 @@ fn shown(row: &Row, chosen: bool) -> Shown<'static> {
     let copy = row.copy.map_or_else(|| "-".to_owned(), |status| status.to_string());
     let whole = row.copy == Some(CopyStatus::Online);
     let cells = [
-        Cell::from(if chosen { ">" } else { "" }),
+        Cell::from(if selected { ">" } else { "" }),
         Cell::from(row.name.clone()),
-        Cell::from(row.process.shown()).style(Style::new().fg(color)),
+        Cell::from(row.process.label()).style(Style::new().fg(color)),
         Cell::from(server),
         Cell::from(if row.owns { "X" } else { "" }),
         Cell::from(copy).style(if whole { Style::new() } else { Style::new().fg(Color::Yellow) }),
         Cell::from(row.lsn.map_or_else(|| "-".to_owned(), |lsn| lsn.to_string())),
-        Cell::from(if row.used { "<- writer" } else { "" }),
+        Cell::from(if row.has_writer { "<- writer" } else { "" }),
     ];
-    let style = if chosen { Style::new().add_modifier(Modifier::BOLD) } else { Style::new() };
+    let style = if selected { Style::new().add_modifier(Modifier::BOLD) } else { Style::new() };
     Shown::new(cells).style(style)
 }
 
-fn draw_figures(frame: &mut Frame<'_>, area: Rect, state: &State) {
-    let tally = &state.tally;
+fn draw_stats(frame: &mut Frame<'_>, area: Rect, state: &BoardState) {
+    let stats = &state.stats;
     let good = |number: u64| {
         let text = number.to_string();
         if number == 0 { text.green().bold() } else { text.red().bold() }
     };
     let waiting = state.waiting.iter().flatten().map(std::time::Instant::elapsed).max();
     let waiting = waiting.filter(|waiting| *waiting >= super::board::STALL);
-    let waiting = waiting.map_or_else(String::new, |w| format!(", now waiting {}", span(w)));
-    let refused = match tally.refused {
+    let waiting =
+        waiting.map_or_else(String::new, |w| format!(", now waiting {}", format_duration(w)));
+    let refused = match stats.refused {
         0 => String::new(),
         refused => format!("   refused without quorum {refused}"),
     };
     let lines = vec![
         Line::from(vec![
-            Span::from(format!("written {}   errors ", tally.written)),
-            good(tally.errors),
+            Span::from(format!("written {}   errors ", stats.written)),
+            good(stats.errors),
             Span::from(refused).yellow(),
         ]),
         Line::from(vec![
-            Span::from(format!("read back {} of {}   lost ", tally.found, tally.expected)),
-            good(tally.lost),
+            Span::from(format!("read back {} of {}   lost ", stats.found, stats.expected)),
+            good(stats.lost),
             Span::from("   duplicated "),
-            good(tally.twice),
+            good(stats.duplicated),
         ]),
         Line::from(format!(
             "longest wait {}, last stall {}{waiting}",
-            span(tally.longest),
-            span(tally.last_stall)
+            format_duration(stats.longest),
+            format_duration(stats.last_stall)
         )),
-        Line::from(error(tally)).red(),
+        Line::from(error(stats)).red(),
     ];
     frame.render_widget(Paragraph::new(lines).block(Block::bordered().title(" writer ")), area);
 }
 
-fn error(tally: &Tally) -> String {
-    tally.last_error.as_ref().map_or_else(String::new, |error| format!("last error: {error}"))
+fn error(stats: &WriterStats) -> String {
+    stats.last_error.as_ref().map_or_else(String::new, |error| format!("last error: {error}"))
 }
 
 /// Formats a duration in milliseconds or seconds.
-pub(super) fn span(time: Duration) -> String {
+pub(super) fn format_duration(time: Duration) -> String {
     match time.as_millis() {
         0..1_000 => format!("{} ms", time.as_millis()),
         _ => format!("{:.1} s", time.as_secs_f64()),
     }
 }
 
-fn draw_events(frame: &mut Frame<'_>, area: Rect, state: &State) {
-    let room = usize::from(area.height.saturating_sub(2));
-    let from = state.events.len().saturating_sub(room);
+fn draw_events(frame: &mut Frame<'_>, area: Rect, state: &BoardState) {
+    let height = usize::from(area.height.saturating_sub(2));
+    let from = state.events.len().saturating_sub(height);
     let event =
         |(at, text): &(Duration, String)| Line::from(format!("{:7.1} s  {text}", at.as_secs_f64()));
     let lines: Vec<Line<'_>> = state.events.iter().skip(from).map(event).collect();
@@ -156,13 +157,14 @@ mod tests {
         {
             let mut state = board.lock();
             let row = &mut state.rows[0];
-            (row.online, row.owns, row.used, row.lsn) = (Some(true), true, true, Some(123_456));
+            (row.online, row.owns, row.has_writer, row.lsn) =
+                (Some(true), true, true, Some(123_456));
             row.copy = Some(CopyStatus::Synchronizing);
-            state.rows[1].process = Process::Killed;
-            state.tally.written = 4_711;
-            state.tally.longest = Duration::from_millis(412);
+            state.rows[1].process = ProcessState::Killed;
+            state.stats.written = 4_711;
+            state.stats.longest = Duration::from_millis(412);
         }
-        board.tell("n2 was killed");
+        board.event("n2 was killed");
         board
     }
 
@@ -197,7 +199,7 @@ mod tests {
     fn newest_events_are_shown() {
         let board = board(3);
         for number in 0..100 {
-            board.tell(format!("event {number}."));
+            board.event(format!("event {number}."));
         }
         let screen = drawn(&board, (80, 24));
         assert!(screen.contains("event 99.") && !screen.contains("event 0."), "{screen}");

@@ -5,26 +5,26 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_core::shard::ShardError;
-use quorate_io::client::{Client, Error, Reading, Value};
+use quorate_io::client::{Client, Error, ReadConsistency, Value};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::board::{Board, STALL};
 use crate::exit::Failure;
-use crate::shell::undone;
+use crate::shell::describe_client_error;
 
 /// Number of concurrent writers. With [`PACE`], they make 200 writes per second.
 pub(super) const LANES: usize = 4;
 /// Minimum interval between the writes of one lane.
 const PACE: Duration = Duration::from_millis(20);
 /// Write timeout, long enough for the user to kill and restart all nodes.
-const WRITE_MAX: Duration = Duration::from_secs(600);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Delay before retrying a write that was rejected for lack of a quorum.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Interval and timeout of the read-back check.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
-const CHECK_MAX: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of failed writes recorded per lane.
 const FAILED_MAX: usize = 1_000;
 
@@ -56,29 +56,31 @@ impl Writer {
     ///
     /// # Errors
     /// The table cannot be created.
-    pub(super) async fn begin(client: Client, board: Arc<Board>) -> Result<Self, Failure> {
+    pub(super) async fn start(client: Client, board: Arc<Board>) -> Result<Self, Failure> {
         for sql in [
             // No unique key, so that a write applied twice shows up as two rows.
             "CREATE TABLE writes (lane INTEGER, number INTEGER)",
             "CREATE INDEX writes_by_lane ON writes (lane, number)",
         ] {
             let done = client.execute(sql, ()).await;
-            done.map_err(|error| Failure::Refused(undone(&error, &client.layout())))?;
+            done.map_err(|error| {
+                Failure::Refused(describe_client_error(&error, &client.layout()))
+            })?;
         }
         let lanes = Arc::new(Mutex::new(vec![Lane::default(); LANES]));
         let (stop, stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
-        for at in 0..LANES {
-            let lane = Writing {
-                at,
-                client: client.timeout(WRITE_MAX),
+        for index in 0..LANES {
+            let lane = LaneWriter {
+                index,
+                client: client.timeout(WRITE_TIMEOUT),
                 board: Arc::clone(&board),
                 lanes: Arc::clone(&lanes),
             };
             tasks.spawn(lane.run(stopped.clone()));
         }
-        let checking = check_again_and_again(
-            client.timeout(CHECK_MAX),
+        let checking = check_periodically(
+            client.timeout(CHECK_TIMEOUT),
             Arc::clone(&board),
             Arc::clone(&lanes),
             stopped,
@@ -89,12 +91,12 @@ impl Writer {
 
     /// Stops writing, waits for in-flight writes and runs a final read-back. If `strict` is set, a
     /// timeout or failed read-back counts as an error.
-    pub(super) async fn end(mut self, within: Duration, strict: bool) {
+    pub(super) async fn finish(mut self, within: Duration, strict: bool) {
         let _ = self.stop.send(true);
         let deadline = tokio::time::Instant::now() + within;
         while let Ok(Some(done)) = tokio::time::timeout_at(deadline, self.tasks.join_next()).await {
             if let Err(error) = done {
-                self.failed(&format!("a writer task failed: {error}"), true);
+                self.report(&format!("a writer task failed: {error}"), true);
             }
         }
         let unanswered = self.board.lock().waiting.iter().flatten().count();
@@ -102,32 +104,32 @@ impl Writer {
         if unanswered > 0 {
             let within = within.as_secs();
             let problem = format!("{unanswered} writes did not complete within {within} s");
-            self.failed(&problem, strict);
+            self.report(&problem, strict);
         }
-        let client = self.client.timeout(within.max(CHECK_MAX));
+        let client = self.client.timeout(within.max(CHECK_TIMEOUT));
         if let Err(problem) = check(&client, &self.board, &self.lanes).await {
             let problem = format!("the final read-back failed: {problem}");
-            self.failed(&problem, strict);
+            self.report(&problem, strict);
         }
     }
 
-    fn failed(&self, problem: &str, counts: bool) {
+    fn report(&self, problem: &str, counts: bool) {
         if !counts {
-            return super::line(&format!("warning: {problem}"));
+            return super::print_line(&format!("warning: {problem}"));
         }
-        self.board.failed(problem);
+        self.board.record_error(problem);
     }
 }
 
 /// The task that writes one lane.
-struct Writing {
-    at: usize,
+struct LaneWriter {
+    index: usize,
     client: Client,
     board: Arc<Board>,
     lanes: Arc<Mutex<Vec<Lane>>>,
 }
 
-impl Writing {
+impl LaneWriter {
     async fn run(self, stop: watch::Receiver<bool>) {
         let mut pace = tokio::time::interval(PACE);
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -135,15 +137,15 @@ impl Writing {
         while !*stop.borrow() {
             pace.tick().await;
             let began = Instant::now();
-            self.board.lock().waiting[self.at] = Some(began);
+            self.board.lock().waiting[self.index] = Some(began);
             while !self.write(number).await {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 if *stop.borrow() {
-                    self.board.lock().waiting[self.at] = None;
+                    self.board.lock().waiting[self.index] = None;
                     return;
                 }
             }
-            self.took(began.elapsed());
+            self.record_latency(began.elapsed());
             number += 1;
         }
     }
@@ -151,7 +153,7 @@ impl Writing {
     /// Attempts one write. Returns `false` if it was not applied and should be retried.
     async fn write(&self, number: u64) -> bool {
         let parameters =
-            (i64::try_from(self.at).unwrap_or(-1), i64::try_from(number).unwrap_or(i64::MAX));
+            (i64::try_from(self.index).unwrap_or(-1), i64::try_from(number).unwrap_or(i64::MAX));
         let done = self
             .client
             .execute("INSERT INTO writes (lane, number) VALUES (?, ?)", parameters)
@@ -160,40 +162,40 @@ impl Writing {
         let mut state = self.board.lock();
         match done {
             Ok(_) => {
-                lanes[self.at].last = number;
-                state.tally.written += 1;
+                lanes[self.index].last = number;
+                state.stats.written += 1;
                 true
             }
             // The write was definitely not applied.
             Err(Error::Shard(ShardError::NoQuorum { .. })) => {
-                state.tally.refused += 1;
+                state.stats.refused += 1;
                 false
             }
             Err(error) => {
-                let lane = &mut lanes[self.at];
+                let lane = &mut lanes[self.index];
                 lane.last = number;
                 if lane.failed.len() < FAILED_MAX {
                     lane.failed.push(number);
                 }
-                let problem = undone(&error, &self.client.layout());
+                let problem = describe_client_error(&error, &self.client.layout());
                 drop(state);
-                self.board.failed(&problem);
+                self.board.record_error(&problem);
                 true
             }
         }
     }
 
-    fn took(&self, time: Duration) {
+    fn record_latency(&self, time: Duration) {
         let mut state = self.board.lock();
-        state.waiting[self.at] = None;
-        state.tally.longest = state.tally.longest.max(time);
+        state.waiting[self.index] = None;
+        state.stats.longest = state.stats.longest.max(time);
         if time >= STALL {
-            state.tally.last_stall = time;
+            state.stats.last_stall = time;
         }
     }
 }
 
-async fn check_again_and_again(
+async fn check_periodically(
     client: Client,
     board: Arc<Board>,
     lanes: Arc<Mutex<Vec<Lane>>>,
@@ -202,7 +204,7 @@ async fn check_again_and_again(
     loop {
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
-            () = tokio::time::sleep(CHECK_EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
         // A check may fail while the cluster is down. Only the final one must succeed.
         let _ = check(&client, &board, &lanes).await;
@@ -213,32 +215,33 @@ async fn check_again_and_again(
 /// them.
 async fn check(client: &Client, board: &Board, lanes: &Mutex<Vec<Lane>>) -> Result<(), String> {
     let written = lanes.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let client = client.reading(Reading::Linearizable);
-    let (mut expected, mut found, mut twice) = (0, 0, 0);
-    for (at, lane) in written.iter().enumerate() {
-        let but: Vec<String> = lane.failed.iter().map(u64::to_string).collect();
+    let client = client.read_consistency(ReadConsistency::Linearizable);
+    let (mut expected, mut found, mut duplicated) = (0, 0, 0);
+    for (index, lane) in written.iter().enumerate() {
+        let excluded: Vec<String> = lane.failed.iter().map(u64::to_string).collect();
         let sql = format!(
             "SELECT count(*), count(DISTINCT number) FROM writes \
              WHERE lane = ? AND number <= ? AND number NOT IN ({})",
-            but.join(",")
+            excluded.join(",")
         );
         let of = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         let parameters =
-            vec![Value::Integer(i64::try_from(at).unwrap_or(-1)), Value::Integer(of(lane.last))];
+            vec![Value::Integer(i64::try_from(index).unwrap_or(-1)), Value::Integer(of(lane.last))];
         let read = client.fetch_one::<(u64, u64)>(&sql, parameters).await;
-        let (rows, different) = read.map_err(|error| undone(&error, &client.layout()))?;
+        let (rows, different) =
+            read.map_err(|error| describe_client_error(&error, &client.layout()))?;
         expected += lane.acknowledged();
         found += different;
-        twice += rows - different;
+        duplicated += rows - different;
     }
     let mut state = board.lock();
-    let before = (state.tally.lost, state.tally.twice);
+    let before = (state.stats.lost, state.stats.duplicated);
     let lost = expected.saturating_sub(found);
-    (state.tally.expected, state.tally.found) = (expected, found);
-    (state.tally.lost, state.tally.twice) = (lost, twice);
+    (state.stats.expected, state.stats.found) = (expected, found);
+    (state.stats.lost, state.stats.duplicated) = (lost, duplicated);
     drop(state);
-    if (lost, twice) != before {
-        board.tell(format!("READ-BACK: {lost} writes lost, {twice} duplicated"));
+    if (lost, duplicated) != before {
+        board.event(format!("READ-BACK: {lost} writes lost, {duplicated} duplicated"));
     }
     Ok(())
 }

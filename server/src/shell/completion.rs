@@ -1,7 +1,7 @@
 //! Tab completion for dot commands, databases, keywords, tables and columns.
 
 use super::dot::COMMANDS;
-use super::output::Mode;
+use super::output::OutputMode;
 
 /// Maximum number of names loaded from a database.
 pub(super) const NAMES_MAX: usize = 5_000;
@@ -21,24 +21,24 @@ const KEYWORDS: [&str; 85] = [
 
 /// The names available for completion.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Names {
+pub(super) struct CompletionNames {
     /// Tables and views, each with its columns.
     pub(super) tables: Vec<(String, Vec<String>)>,
     /// `DB` and `DB/SHARD`.
-    pub(super) places: Vec<String>,
+    pub(super) databases: Vec<String>,
 }
 
 /// Returns the start offset of the word to complete, and the candidates.
-pub(super) fn complete(names: &Names, line: &str) -> (usize, Vec<String>) {
+pub(super) fn complete(names: &CompletionNames, line: &str) -> (usize, Vec<String>) {
     if line.starts_with('.') {
-        return of_command(names, line);
+        return complete_command(names, line);
     }
     let begin = line.rfind(|c: char| !(c.is_alphanumeric() || c == '_' || c == '.'));
     let begin = begin.map_or(0, |at| at + line[at..].chars().next().map_or(1, char::len_utf8));
     let word = &line[begin..];
     if let Some((table, column)) = word.rsplit_once('.') {
         let at = begin + table.len() + 1;
-        return (at, columns_of(names, table).filter(|name| begins(name, column)).collect());
+        return (at, columns_of(names, table).filter(|name| has_prefix(name, column)).collect());
     }
     if word.is_empty() {
         return (begin, Vec::new());
@@ -47,44 +47,46 @@ pub(super) fn complete(names: &Names, line: &str) -> (usize, Vec<String>) {
     // List tables and columns before keywords, since they are more useful.
     let tables = names.tables.iter().map(|(table, _)| table);
     let columns = names.tables.iter().flat_map(|(_, columns)| columns);
-    found.extend(tables.chain(columns).filter(|name| begins(name, word)).map(|name| quoted(name)));
+    found.extend(
+        tables.chain(columns).filter(|name| has_prefix(name, word)).map(|name| quoted(name)),
+    );
     found.sort_unstable();
     found.dedup();
-    let small = word.chars().all(|c| !c.is_ascii_uppercase());
-    let keywords = KEYWORDS.iter().filter(|keyword| begins(keyword, word));
-    found.extend(
-        keywords.map(
-            |keyword| {
-                if small { keyword.to_ascii_lowercase() } else { (*keyword).to_owned() }
-            },
-        ),
-    );
+    let lowercase = word.chars().all(|c| !c.is_ascii_uppercase());
+    let keywords = KEYWORDS.iter().filter(|keyword| has_prefix(keyword, word));
+    found.extend(keywords.map(|keyword| {
+        if lowercase { keyword.to_ascii_lowercase() } else { (*keyword).to_owned() }
+    }));
     (begin, found)
 }
 
-fn columns_of<'a>(names: &'a Names, table: &str) -> impl Iterator<Item = String> + use<'a> {
+fn columns_of<'a>(
+    names: &'a CompletionNames,
+    table: &str,
+) -> impl Iterator<Item = String> + use<'a> {
     let table = table.to_owned();
     let of = names.tables.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(&table));
     of.flat_map(|(_, columns)| columns.iter().map(|name| quoted(name)))
 }
 
-fn of_command(names: &Names, line: &str) -> (usize, Vec<String>) {
+fn complete_command(names: &CompletionNames, line: &str) -> (usize, Vec<String>) {
     let begin = line.rfind(' ').map_or(0, |at| at + 1);
     let word = &line[begin..];
-    let fitting = |all: Vec<String>| (begin, all.into_iter().filter(|n| begins(n, word)).collect());
+    let fitting =
+        |all: Vec<String>| (begin, all.into_iter().filter(|n| has_prefix(n, word)).collect());
     if begin == 0 {
         return fitting(COMMANDS.iter().map(|(name, ..)| (*name).to_owned()).collect());
     }
     match line.split(' ').next().unwrap_or_default() {
-        ".use" => fitting(names.places.clone()),
-        ".mode" => fitting(Mode::NAMES.map(str::to_owned).to_vec()),
+        ".use" => fitting(names.databases.clone()),
+        ".mode" => fitting(OutputMode::NAMES.map(str::to_owned).to_vec()),
         ".timer" => fitting(vec!["on".to_owned(), "off".to_owned()]),
         ".schema" => fitting(names.tables.iter().map(|(table, _)| table.clone()).collect()),
         _ => (begin, Vec::new()),
     }
 }
 
-fn begins(name: &str, word: &str) -> bool {
+fn has_prefix(name: &str, word: &str) -> bool {
     name.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
 }
 
@@ -100,13 +102,13 @@ fn quoted(name: &str) -> String {
 mod tests {
     use super::*;
 
-    fn names() -> Names {
+    fn names() -> CompletionNames {
         let table = |name: &str, columns: &[&str]| {
             (name.to_owned(), columns.iter().map(|&c| c.to_owned()).collect())
         };
-        Names {
+        CompletionNames {
             tables: vec![table("person", &["id", "name"]), table("order", &["id", "big sum"])],
-            places: vec!["demo".to_owned(), "demo/usa".to_owned()],
+            databases: vec!["demo".to_owned(), "demo/usa".to_owned()],
         }
     }
 

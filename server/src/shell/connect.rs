@@ -4,16 +4,16 @@ use std::path::PathBuf;
 
 use quorate_io::client::{Client, Options};
 
-use super::errors::unconnected;
+use super::errors::connect_failure;
 use crate::cli::{Shell, Target};
-use crate::client::{local_node_options, token_of};
-use crate::databases::named;
+use crate::client::{local_node_options, resolve_token};
+use crate::databases::parse_database_name;
 use crate::exit::Failure;
 
 /// A connected client and the requested database.
-pub(super) struct Connected {
+pub(super) struct ShellConnection {
     pub(super) client: Client,
-    /// `None` if no database was specified.
+    /// `NotNeeded` if no database was specified.
     pub(super) database: Option<String>,
     pub(super) shard: Option<String>,
     /// The local node's data directory, if the shell connected through it.
@@ -24,15 +24,15 @@ pub(super) struct Connected {
 ///
 /// # Errors
 /// Invalid arguments, rejected credentials, or no reachable server.
-pub(super) async fn connect(args: &Shell) -> Result<Connected, Failure> {
-    let wanted = args.database.as_deref().map(named).transpose()?;
+pub(super) async fn connect(args: &Shell) -> Result<ShellConnection, Failure> {
+    let wanted = args.database.as_deref().map(parse_database_name).transpose()?;
     let mut database = wanted.map(|(database, _)| database.to_owned());
     let mut shard = wanted.and_then(|(_, shard)| shard.map(str::to_owned));
     let (mut options, data) = match &args.url {
         Some(url) => {
-            let url = wanted.map_or_else(|| url.clone(), |_| for_database(url, args));
+            let url = wanted.map_or_else(|| url.clone(), |_| url_with_database(url, args));
             let (options, of_url, shard_of_url) =
-                Options::parse(&url).map_err(|error| unconnected(&error))?;
+                Options::parse(&url).map_err(|error| connect_failure(&error))?;
             database.get_or_insert(of_url);
             shard = shard.or(shard_of_url);
             (options, None)
@@ -50,20 +50,20 @@ pub(super) async fn connect(args: &Shell) -> Result<Connected, Failure> {
     };
     // A token in the URL takes precedence over the flags and the environment.
     if options.token.is_none() {
-        options.token = token_of(&target, data.is_some())?;
+        options.token = resolve_token(&target, data.is_some())?;
         options.token_is_local &= args.token.is_none() && args.token_file.is_none();
     }
     if let Some(file) = &args.tls_ca {
         (options.tls, options.tls_ca) = (true, Some(file.clone()));
     }
     let name = database.as_deref().unwrap_or_default();
-    let client = Client::with(options, name, shard.as_deref()).await;
-    let client = client.map_err(|error| unconnected(&error))?;
-    Ok(Connected { client, database, shard, data })
+    let client = Client::connect_with(options, name, shard.as_deref()).await;
+    let client = client.map_err(|error| connect_failure(&error))?;
+    Ok(ShellConnection { client, database, shard, data })
 }
 
 /// Replaces the database in `url` with the one on the command line.
-fn for_database(url: &str, args: &Shell) -> String {
+fn url_with_database(url: &str, args: &Shell) -> String {
     let database = args.database.as_deref().unwrap_or_default();
     let (rest, query) = match url.split_once('?') {
         Some((rest, query)) => (rest, format!("?{query}")),
@@ -89,13 +89,13 @@ mod tests {
             token: None,
             token_file: None,
             tls_ca: None,
-            mode: super::super::output::Mode::Table,
+            mode: super::super::output::OutputMode::Table,
         }
     }
 
     #[test]
     fn database_argument_overrides_url() {
-        let of = |url: &str| for_database(url, &shell("demo/usa"));
+        let of = |url: &str| url_with_database(url, &shell("demo/usa"));
         assert_eq!(of("quorate://a,b:1"), "quorate://a,b:1/demo/usa");
         assert_eq!(of("quorate://a/other/x?token=t/t"), "quorate://a/demo/usa?token=t/t");
         // An invalid URL is left for the parser to reject.

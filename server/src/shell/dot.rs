@@ -1,10 +1,10 @@
 //! The shell's dot commands.
 
-use super::errors::Problem;
-use super::output::Mode;
+use super::errors::ShellError;
+use super::output::OutputMode;
 use super::session::Session;
 use super::tell;
-use crate::databases::{named, table};
+use crate::databases::{parse_database_name, table};
 use crate::terminal::printable;
 
 /// Name, arguments and help text of each command.
@@ -24,11 +24,11 @@ pub(super) const COMMANDS: [(&str, &str, &str); 12] = [
 ];
 
 /// SQL condition that excludes SQLite's and Quorate's internal tables.
-const OF_THE_USER: &str =
+const USER_OBJECTS: &str =
     "name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name NOT LIKE '\\_quorate%' ESCAPE '\\'";
 
 /// The result of a dot command.
-pub(super) enum Next {
+pub(super) enum DotOutcome {
     /// Print this text and continue.
     Show(String),
     /// Exit the shell.
@@ -39,11 +39,11 @@ pub(super) enum Next {
 ///
 /// # Errors
 /// The command is unknown, has invalid arguments, or failed.
-pub(super) fn run(session: &mut Session, line: &str) -> Result<Next, Problem> {
+pub(super) fn run(session: &mut Session, line: &str) -> Result<DotOutcome, ShellError> {
     let mut words = line.split_whitespace();
     let command = words.next().unwrap_or_default();
     let rest: Vec<&str> = words.map(|word| word.trim_end_matches(';')).collect();
-    let shown = match (meant(command)?, rest.as_slice()) {
+    let shown = match (resolve_command(command)?, rest.as_slice()) {
         (".databases", []) => tell::databases(&session.layout()),
         (".servers", []) => tell::servers(&session.layout(), session.node().as_deref()),
         (".layout", []) => tell::layout(&session.layout()),
@@ -52,14 +52,15 @@ pub(super) fn run(session: &mut Session, line: &str) -> Result<Next, Problem> {
         (".schema", []) => schema(session, None)?,
         (".schema", [name]) => schema(session, Some(name))?,
         (".use", [place]) => {
-            let (database, shard) = named(place).map_err(|failure| failure.to_string())?;
+            let (database, shard) =
+                parse_database_name(place).map_err(|failure| failure.to_string())?;
             session.use_shard(database, shard)?;
             String::new()
         }
         (".mode", []) => format!("{}\n", session.mode.name()),
         (".mode", [name]) => {
-            let all = Mode::NAMES.join(", ");
-            session.mode = Mode::named(name)
+            let all = OutputMode::NAMES.join(", ");
+            session.mode = OutputMode::from_name(name)
                 .ok_or_else(|| format!("unknown mode '{name}'; expected one of {all}"))?;
             String::new()
         }
@@ -69,14 +70,14 @@ pub(super) fn run(session: &mut Session, line: &str) -> Result<Next, Problem> {
         }
         (".help", []) => help(),
         (".version", []) => format!("quorate {}\n", env!("CARGO_PKG_VERSION")),
-        (".quit", []) => return Ok(Next::Quit),
+        (".quit", []) => return Ok(DotOutcome::Quit),
         (command, _) => return Err(usage(command).into()),
     };
-    Ok(Next::Show(shown))
+    Ok(DotOutcome::Show(shown))
 }
 
 /// Resolves a command name or an unambiguous prefix of one.
-fn meant(given: &str) -> Result<&'static str, String> {
+fn resolve_command(given: &str) -> Result<&'static str, String> {
     let all = || COMMANDS.iter().map(|(name, ..)| *name);
     if let Some(exactly) = all().find(|name| *name == given) {
         return Ok(exactly);
@@ -95,34 +96,34 @@ fn usage(command: &str) -> String {
     let found = COMMANDS.iter().find(|(name, ..)| *name == command);
     match found {
         Some((name, "", _)) => format!("{name} takes no arguments"),
-        Some((name, takes, _)) => format!("usage: {name} {takes}"),
+        Some((name, arguments, _)) => format!("usage: {name} {arguments}"),
         None => "unknown command; see .help".to_owned(),
     }
 }
 
 fn help() -> String {
     let mut text = String::new();
-    for (name, takes, does) in COMMANDS {
-        text += &format!("{:<22} {does}\n", format!("{name} {takes}"));
+    for (name, arguments, description) in COMMANDS {
+        text += &format!("{:<22} {description}\n", format!("{name} {arguments}"));
     }
     text + "Any other input is SQL and ends with a semicolon. Each statement is its own transaction \
          and is applied exactly once, even if a node fails.\n"
 }
 
-fn tables(session: &Session) -> Result<String, Problem> {
+fn tables(session: &Session) -> Result<String, ShellError> {
     let sql = format!(
-        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {OF_THE_USER} ORDER BY name"
+        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {USER_OBJECTS} ORDER BY name"
     );
     let rows = session.run(&sql)?.0;
     let name = |row: &quorate_io::client::Row| row.get::<String>(0).unwrap_or_default();
     Ok(rows.iter().map(|row| printable(&name(row)) + "\n").collect())
 }
 
-fn schema(session: &Session, of: Option<&str>) -> Result<String, Problem> {
+fn schema(session: &Session, of: Option<&str>) -> Result<String, ShellError> {
     let one =
         of.map(|name| format!(" AND lower(tbl_name) = lower('{}')", name.replace('\'', "''")));
     let sql = format!(
-        "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND {OF_THE_USER}{} ORDER BY rowid",
+        "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND {USER_OBJECTS}{} ORDER BY rowid",
         one.unwrap_or_default()
     );
     let rows = session.run(&sql)?.0;
@@ -138,11 +139,11 @@ fn schema(session: &Session, of: Option<&str>) -> Result<String, Problem> {
 /// Runs `.sync`. Uses the local node's HTTP API, which includes transfer progress, and falls back
 /// to the layout.
 fn sync(session: &Session) -> Result<String, String> {
-    let Some((database, _)) = session.place() else {
+    let Some((database, _)) = session.current_shard() else {
         return Err("no database selected; choose one with .use DATABASE".to_owned());
     };
-    let told = session.data.as_deref().and_then(|data| tell::asked(data, database));
-    if let Some(copies) = told {
+    let reported = session.data.as_deref().and_then(|data| tell::fetch_copies(data, database));
+    if let Some(copies) = reported {
         return Ok(tell::copies(&copies));
     }
     let layout = session.layout();
@@ -161,18 +162,18 @@ mod tests {
 
     #[test]
     fn commands_accept_unambiguous_prefixes() {
-        assert_eq!(meant(".q"), Ok(".quit"));
-        assert_eq!(meant(".exit"), Ok(".quit"));
-        assert_eq!(meant(".sc"), Ok(".schema"));
-        assert!(meant(".s").unwrap_err().contains(".schema or .servers or .sync"));
-        assert!(meant(".").unwrap_err().contains(".help"));
-        assert!(meant(".nope").unwrap_err().contains("'.nope'"));
+        assert_eq!(resolve_command(".q"), Ok(".quit"));
+        assert_eq!(resolve_command(".exit"), Ok(".quit"));
+        assert_eq!(resolve_command(".sc"), Ok(".schema"));
+        assert!(resolve_command(".s").unwrap_err().contains(".schema or .servers or .sync"));
+        assert!(resolve_command(".").unwrap_err().contains(".help"));
+        assert!(resolve_command(".nope").unwrap_err().contains("'.nope'"));
     }
 
     #[test]
     fn every_command_has_usage_and_help() {
-        for (name, takes, _) in COMMANDS {
-            assert!(usage(name).contains(takes) && help().contains(name), "{name}");
+        for (name, arguments, _) in COMMANDS {
+            assert!(usage(name).contains(arguments) && help().contains(name), "{name}");
         }
     }
 }

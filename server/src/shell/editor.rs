@@ -12,7 +12,7 @@ use rustyline::history::FileHistory;
 use rustyline::validate::{ValidationContext, ValidationResult, Validator};
 use rustyline::{Config, Context, Editor, Helper};
 
-use super::completion::{self, Names};
+use super::completion::{self, CompletionNames};
 use super::statement::is_complete;
 use crate::exit::Failure;
 
@@ -20,22 +20,22 @@ use crate::exit::Failure;
 const HISTORY_MAX: usize = 10_000;
 
 /// The result of reading input.
-pub(super) enum Typed {
+pub(super) enum Input {
     /// A dot command or complete statements.
-    Line(String),
+    Text(String),
     /// Ctrl-C discarded the input.
-    Nothing,
+    Interrupted,
     /// Ctrl-D was pressed.
-    End,
+    Eof,
 }
 
 /// The editor and the path of its history file.
-pub(super) struct Line {
-    editor: Editor<Help, FileHistory>,
+pub(super) struct LineEditor {
+    editor: Editor<EditorHelper, FileHistory>,
     history: Option<PathBuf>,
 }
 
-impl Line {
+impl LineEditor {
     /// Creates an editor and loads the history. A history problem is returned as a warning, not an
     /// error.
     ///
@@ -43,15 +43,16 @@ impl Line {
     /// The terminal cannot be initialized.
     pub(super) fn new() -> Result<(Self, Option<String>), Failure> {
         let config = Config::builder().max_history_size(HISTORY_MAX);
-        let config = config.and_then(|config| config.history_ignore_dups(true)).map_err(failed)?;
+        let config =
+            config.and_then(|config| config.history_ignore_dups(true)).map_err(terminal_error)?;
         // List all completion candidates instead of cycling through them.
         let config = config.completion_type(rustyline::CompletionType::List).build();
-        let mut editor = Editor::with_config(config).map_err(failed)?;
-        editor.set_helper(Some(Help { names: Names::default() }));
+        let mut editor = Editor::with_config(config).map_err(terminal_error)?;
+        editor.set_helper(Some(EditorHelper { names: CompletionNames::default() }));
         let mut line = Self { editor, history: None };
-        let trouble = match history_file() {
+        let warning = match history_file() {
             None => None,
-            Some(file) => match private(&file)
+            Some(file) => match ensure_private(&file)
                 .and_then(|()| line.editor.load_history(&file).map_err(std::io::Error::other))
             {
                 Ok(()) => {
@@ -61,11 +62,11 @@ impl Line {
                 Err(error) => Some(format!("history is disabled: {}: {error}", file.display())),
             },
         };
-        Ok((line, trouble))
+        Ok((line, warning))
     }
 
     /// Sets the names used for completion.
-    pub(super) fn offer(&mut self, names: Names) {
+    pub(super) fn set_completions(&mut self, names: CompletionNames) {
         if let Some(helper) = self.editor.helper_mut() {
             helper.names = names;
         }
@@ -75,7 +76,7 @@ impl Line {
     ///
     /// # Errors
     /// The terminal is unavailable.
-    pub(super) fn read(&mut self, prompt: &str) -> Result<Typed, Failure> {
+    pub(super) fn read(&mut self, prompt: &str) -> Result<Input, Failure> {
         match self.editor.readline(prompt) {
             Ok(text) => {
                 if !text.trim().is_empty() {
@@ -85,16 +86,16 @@ impl Line {
                         let _ = self.editor.append_history(file);
                     }
                 }
-                Ok(Typed::Line(text))
+                Ok(Input::Text(text))
             }
-            Err(ReadlineError::Interrupted) => Ok(Typed::Nothing),
-            Err(ReadlineError::Eof) => Ok(Typed::End),
-            Err(error) => Err(failed(error)),
+            Err(ReadlineError::Interrupted) => Ok(Input::Interrupted),
+            Err(ReadlineError::Eof) => Ok(Input::Eof),
+            Err(error) => Err(terminal_error(error)),
         }
     }
 }
 
-fn failed(error: ReadlineError) -> Failure {
+fn terminal_error(error: ReadlineError) -> Failure {
     Failure::Refused(format!("terminal error: {error}"))
 }
 
@@ -109,7 +110,7 @@ fn history_file() -> Option<PathBuf> {
 }
 
 /// Creates the file if needed and restricts it to its owner, since statements may contain secrets.
-fn private(file: &Path) -> std::io::Result<()> {
+fn ensure_private(file: &Path) -> std::io::Result<()> {
     if let Some(directory) = file.parent() {
         fs::create_dir_all(directory)?;
     }
@@ -121,18 +122,18 @@ fn private(file: &Path) -> std::io::Result<()> {
 }
 
 /// Provides completion and multi-line validation to the editor.
-struct Help {
-    names: Names,
+struct EditorHelper {
+    names: CompletionNames,
 }
 
-impl Helper for Help {}
-impl Highlighter for Help {}
+impl Helper for EditorHelper {}
+impl Highlighter for EditorHelper {}
 
-impl Hinter for Help {
+impl Hinter for EditorHelper {
     type Hint = String;
 }
 
-impl Completer for Help {
+impl Completer for EditorHelper {
     type Candidate = String;
 
     fn complete(
@@ -145,7 +146,7 @@ impl Completer for Help {
     }
 }
 
-impl Validator for Help {
+impl Validator for EditorHelper {
     fn validate(&self, ctx: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
         let input = ctx.input();
         let whole = input.trim_start().starts_with('.') || is_complete(input);
@@ -162,11 +163,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("a/b/history");
         let mode = || fs::metadata(&file).unwrap().permissions().mode() & 0o777;
-        private(&file).unwrap();
+        ensure_private(&file).unwrap();
         assert_eq!(mode(), 0o600);
         fs::write(&file, "SELECT 1;\n").unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
-        private(&file).unwrap();
+        ensure_private(&file).unwrap();
         assert_eq!(mode(), 0o600);
         assert_eq!(fs::read_to_string(&file).unwrap(), "SELECT 1;\n", "the contents are preserved");
     }

@@ -9,36 +9,36 @@ use crate::exit::Failure;
 /// A shell error: its message, and the [`Failure`] variant that sets the exit code if it ends a
 /// script.
 #[derive(Debug)]
-pub(super) struct Problem {
-    pub(super) said: String,
+pub(super) struct ShellError {
+    pub(super) message: String,
     kind: fn(String) -> Failure,
 }
 
-impl Problem {
+impl ShellError {
     /// The error for a failed statement.
-    pub(super) fn of(error: &Error, layout: &Layout) -> Self {
-        Self { said: undone(error, layout), kind: kind(error) }
+    pub(super) fn from_client(error: &Error, layout: &Layout) -> Self {
+        Self { message: describe_client_error(error, layout), kind: kind(error) }
     }
 
     /// An error whose outcome is unknown.
-    pub(super) fn unknown(said: &str) -> Self {
-        Self { said: said.to_owned(), kind: Failure::OutcomeUnknown }
+    pub(super) fn outcome_unknown(message: &str) -> Self {
+        Self { message: message.to_owned(), kind: Failure::OutcomeUnknown }
     }
 
     /// Prefixes the message with a script line number.
     pub(super) fn on_line(self, line: usize) -> Self {
-        Self { said: format!("line {line}: {}", self.said), ..self }
+        Self { message: format!("line {line}: {}", self.message), ..self }
     }
 
-    pub(super) fn failure(self) -> Failure {
-        (self.kind)(self.said)
+    pub(super) fn into_failure(self) -> Failure {
+        (self.kind)(self.message)
     }
 }
 
 /// An error raised by the shell itself.
-impl From<String> for Problem {
-    fn from(said: String) -> Self {
-        Self { said, kind: Failure::Refused }
+impl From<String> for ShellError {
+    fn from(message: String) -> Self {
+        Self { message, kind: Failure::Refused }
     }
 }
 
@@ -51,7 +51,7 @@ fn kind(error: &Error) -> fn(String) -> Failure {
             ShardError::OutcomeUnknown | ShardError::SessionExpired | ShardError::Superseded,
         ) => Failure::OutcomeUnknown,
         Error::Shard(ShardError::CommittedBelowQuorum { .. } | ShardError::AlreadyDone { .. }) => {
-            Failure::Done
+            Failure::UnderReplicated
         }
         Error::Shard(ShardError::OwnerAway { .. }) => Failure::OwnerAway,
         Error::Shard(
@@ -61,20 +61,22 @@ fn kind(error: &Error) -> fn(String) -> Failure {
             | ShardError::TimedOut,
         )
         | Error::TimedOut { .. } => Failure::NoQuorum,
-        Error::Denied(_) | Error::Refused(_) => Failure::NotAllowed,
+        Error::PermissionDenied(_) | Error::Refused(_) => Failure::PermissionDenied,
         _ => Failure::Refused,
     }
 }
 
 /// Converts a connection error, adding advice.
-pub(crate) fn unconnected(error: &ConnectError) -> Failure {
+pub(crate) fn connect_failure(error: &ConnectError) -> Failure {
     match error {
-        ConnectError::Url { .. } | ConnectError::Tls { .. } => Failure::Usage(error.to_string()),
-        ConnectError::Refused { reason } => Failure::NotAllowed(format!(
+        ConnectError::InvalidUrl { .. } | ConnectError::Tls { .. } => {
+            Failure::Usage(error.to_string())
+        }
+        ConnectError::Refused { reason } => Failure::PermissionDenied(format!(
             "the cluster rejected this client: {reason}. Pass a user token with QUORATE_TOKEN, \
              --token or --token-file, or use --data on a node's host"
         )),
-        ConnectError::Names { .. } | ConnectError::NoServer { .. } => Failure::NoNode(format!(
+        ConnectError::Resolve { .. } | ConnectError::NoServer { .. } => Failure::NoNode(format!(
             "{error}. Check that the nodes are running (`quorate status`) and that this is their \
              client address (`quorate start --client`, port 2424 by default)"
         )),
@@ -83,7 +85,7 @@ pub(crate) fn unconnected(error: &ConnectError) -> Failure {
 }
 
 /// Describes why a statement failed.
-pub(crate) fn undone(error: &Error, layout: &Layout) -> String {
+pub(crate) fn describe_client_error(error: &Error, layout: &Layout) -> String {
     match error {
         Error::Sql(sql) => match sql.kind {
             SqlErrorKind::Timeout => format!("{sql}. No changes were made"),
@@ -101,13 +103,15 @@ pub(crate) fn undone(error: &Error, layout: &Layout) -> String {
         Error::Shard(ShardError::CommittedBelowQuorum { .. } | ShardError::AlreadyDone { .. }) => {
             format!("{error}. The write was applied; do not retry it")
         }
-        Error::OutcomeUnknown { last } => {
+        Error::OutcomeUnknown { last_error } => {
             format!(
-                "outcome unknown: {last}. Check whether the statement was applied before retrying"
+                "outcome unknown: {last_error}. Check whether the statement was applied before retrying"
             )
         }
-        Error::TimedOut { last } => format!("statement timed out and was not applied: {last}"),
-        Error::Denied(reason) => format!(
+        Error::TimedOut { last_error } => {
+            format!("statement timed out and was not applied: {last_error}")
+        }
+        Error::PermissionDenied(reason) => format!(
             "{reason}. No changes were made. An admin token is valid only on its node's host; a \
              user's token (`quorate user token add NAME`) is valid everywhere"
         ),

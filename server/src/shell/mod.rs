@@ -19,20 +19,20 @@ use crate::cli::Shell;
 use crate::databases::print;
 use crate::exit::Failure;
 use crate::terminal::printable;
-use completion::{NAMES_MAX, Names};
-use dot::Next;
-use editor::{Line, Typed};
-use errors::Problem;
-pub(crate) use errors::{unconnected, undone};
-pub(crate) use output::Mode;
-use script::{Step, ToDo};
+use completion::{CompletionNames, NAMES_MAX};
+use dot::DotOutcome;
+use editor::{Input, LineEditor};
+use errors::ShellError;
+pub(crate) use errors::{connect_failure, describe_client_error};
+pub(crate) use output::OutputMode;
+use script::{ScriptCommand, ScriptItem};
 use session::Session;
-pub(crate) use used::Used;
+pub(crate) use used::ServerTracker;
 
 /// Maximum time that loading completion names may delay the prompt.
-const NAMES_MAX_WAIT: Duration = Duration::from_millis(300);
+const COMPLETION_TIMEOUT: Duration = Duration::from_millis(300);
 /// Completion names are reloaded after this long, since other clients also change the schema.
-const NAMES_AGE_MAX: Duration = Duration::from_secs(20);
+const COMPLETION_TTL: Duration = Duration::from_secs(20);
 
 /// Runs `quorate shell`.
 pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
@@ -40,61 +40,65 @@ pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
     let runtime = crate::terminal::runtime()?;
     let connected = runtime.block_on(connect::connect(args))?;
     let mut session = Session::new(runtime, connected, args.mode)?;
-    if crate::terminal::is_there() { interactive(&mut session) } else { from_input(&mut session) }
+    if crate::terminal::is_interactive() {
+        interactive(&mut session)
+    } else {
+        run_script(&mut session)
+    }
 }
 
-fn from_input(session: &mut Session) -> Result<(), Failure> {
-    let done = script::read(io::stdin().lock(), |Step { todo, .. }| {
+fn run_script(session: &mut Session) -> Result<(), Failure> {
+    let done = script::read(io::stdin().lock(), |ScriptItem { command: todo, .. }| {
         let done = match todo {
-            ToDo::Sql(sql) => statement(session, &sql).map(|()| true),
-            ToDo::Dot(line) => command(session, &line),
+            ScriptCommand::Sql(sql) => statement(session, &sql).map(|()| true),
+            ScriptCommand::Dot(line) => command(session, &line),
         };
-        if let Some(switched) = session.switched() {
+        if let Some(switched) = session.failover_notice() {
             eprintln!("quorate: {switched}");
         }
         done
     });
-    done.map_err(Problem::failure)
+    done.map_err(ShellError::into_failure)
 }
 
 fn interactive(session: &mut Session) -> Result<(), Failure> {
     session.interruptible = true;
-    let (mut line, trouble) = Line::new()?;
+    let (mut line, warning) = LineEditor::new()?;
     println!("quorate {}; .help for help, .quit or Ctrl-D to exit", env!("CARGO_PKG_VERSION"));
-    if let Some(trouble) = trouble {
-        println!("{trouble}");
+    if let Some(warning) = warning {
+        println!("{warning}");
     }
-    let mut looked: Option<Instant> = None;
+    let mut names_loaded_at: Option<Instant> = None;
     loop {
-        if let Some(switched) = session.switched() {
+        if let Some(switched) = session.failover_notice() {
             println!("{switched}");
         }
-        if looked.is_none_or(|at| at.elapsed() > NAMES_AGE_MAX) {
-            line.offer(names(session));
-            looked = Some(Instant::now());
+        if names_loaded_at.is_none_or(|at| at.elapsed() > COMPLETION_TTL) {
+            line.set_completions(names(session));
+            names_loaded_at = Some(Instant::now());
         }
         let text = match line.read(&session.prompt())? {
-            Typed::Line(text) => text,
-            Typed::Nothing => continue,
-            Typed::End => return Ok(()),
+            Input::Text(text) => text,
+            Input::Interrupted => continue,
+            Input::Eof => return Ok(()),
         };
         let trimmed = text.trim();
         if trimmed.starts_with('.') {
-            looked = looked.filter(|_| !trimmed.starts_with(".u"));
+            names_loaded_at = names_loaded_at.filter(|_| !trimmed.starts_with(".u"));
             match command(session, trimmed) {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
-                Err(problem) => eprintln!("{}", problem.said),
+                Err(problem) => eprintln!("{}", problem.message),
             }
             continue;
         }
         for one in statement::split(&text) {
             let first = statement::first_word(one.text);
             if matches!(first.as_str(), "CREATE" | "DROP" | "ALTER") {
-                looked = None;
+                names_loaded_at = None;
             }
             if let Err(problem) = statement(session, one.text) {
-                eprintln!("error: {}", printable(&problem.said));
+                eprintln!("error: {}", printable(&problem.message));
                 // Later statements may depend on this one.
                 break;
             }
@@ -103,9 +107,9 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
 }
 
 /// Runs a statement and prints its result.
-fn statement(session: &Session, sql: &str) -> Result<(), Problem> {
+fn statement(session: &Session, sql: &str) -> Result<(), ShellError> {
     let (rows, took) = session.run(sql)?;
-    show(&session.mode.written(&rows))?;
+    show(&session.mode.format(&rows))?;
     if session.timer {
         let ms = took.as_secs_f64() * 1_000.0;
         show(&format!("took {ms:.1} ms\n"))?;
@@ -114,10 +118,10 @@ fn statement(session: &Session, sql: &str) -> Result<(), Problem> {
 }
 
 /// Runs a dot command and returns whether to continue.
-fn command(session: &mut Session, line: &str) -> Result<bool, Problem> {
+fn command(session: &mut Session, line: &str) -> Result<bool, ShellError> {
     match dot::run(session, line)? {
-        Next::Show(text) => Ok(show(&text).map(|()| true)?),
-        Next::Quit => Ok(false),
+        DotOutcome::Show(text) => Ok(show(&text).map(|()| true)?),
+        DotOutcome::Quit => Ok(false),
     }
 }
 
@@ -127,19 +131,20 @@ fn show(text: &str) -> Result<(), String> {
 }
 
 /// Loads the names for completion, on a best-effort basis.
-fn names(session: &Session) -> Names {
+fn names(session: &Session) -> CompletionNames {
     let layout = session.layout();
-    let mut places: Vec<String> =
+    let mut databases: Vec<String> =
         layout.shards.iter().map(|shard| shard.database.clone()).collect();
-    places.extend(layout.shards.iter().map(|shard| format!("{}/{}", shard.database, shard.name)));
-    places.sort_unstable();
-    places.dedup();
+    databases
+        .extend(layout.shards.iter().map(|shard| format!("{}/{}", shard.database, shard.name)));
+    databases.sort_unstable();
+    databases.dedup();
     let sql = format!(
         "SELECT m.name, c.name FROM sqlite_schema m, pragma_table_xinfo(m.name) c \
          WHERE m.type IN ('table', 'view') AND m.name NOT LIKE '\\_quorate%' ESCAPE '\\' LIMIT {NAMES_MAX}"
     );
     let mut tables: Vec<(String, Vec<String>)> = Vec::new();
-    for row in session.look(&sql, NAMES_MAX_WAIT).into_iter().flatten() {
+    for row in session.try_query(&sql, COMPLETION_TIMEOUT).into_iter().flatten() {
         let (Ok(table), Ok(column)) = (row.get::<String>(0), row.get::<String>(1)) else {
             continue;
         };
@@ -148,5 +153,5 @@ fn names(session: &Session) -> Names {
             None => tables.push((table, vec![column])),
         }
     }
-    Names { tables, places }
+    CompletionNames { tables, databases }
 }

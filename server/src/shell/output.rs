@@ -11,7 +11,7 @@ use crate::terminal::printable;
 
 /// The output format for results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
-pub(crate) enum Mode {
+pub(crate) enum OutputMode {
     /// Human-readable table.
     #[default]
     Table,
@@ -21,11 +21,11 @@ pub(crate) enum Mode {
     Csv,
 }
 
-impl Mode {
+impl OutputMode {
     /// The names of all modes.
     pub(super) const NAMES: [&str; 3] = ["table", "json", "csv"];
 
-    pub(super) fn named(name: &str) -> Option<Self> {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
         match name {
             "table" => Some(Self::Table),
             "json" => Some(Self::Json),
@@ -44,10 +44,12 @@ impl Mode {
 
     /// Formats a statement's result. A statement without columns produces output only in table
     /// mode.
-    pub(super) fn written(self, rows: &Rows) -> String {
+    pub(super) fn format(self, rows: &Rows) -> String {
         let columns: Vec<&str> = rows.columns().collect();
         match self {
-            Self::Table if columns.is_empty() => format!("{} affected\n", counted(rows.affected())),
+            Self::Table if columns.is_empty() => {
+                format!("{} affected\n", row_count(rows.rows_affected()))
+            }
             Self::Table => as_table(&columns, rows),
             Self::Json | Self::Csv if columns.is_empty() => String::new(),
             Self::Json => as_json(&columns, rows),
@@ -56,7 +58,7 @@ impl Mode {
     }
 }
 
-fn counted(rows: u64) -> String {
+fn row_count(rows: u64) -> String {
     if rows == 1 { "1 row".to_owned() } else { format!("{rows} rows") }
 }
 
@@ -66,7 +68,7 @@ fn as_table(columns: &[&str], rows: &Rows) -> String {
         shown.add_row(row.values().iter().map(cell));
     }
     let count = u64::try_from(rows.len()).unwrap_or(u64::MAX);
-    format!("{}\n{}\n", shown.trim_fmt(), counted(count))
+    format!("{}\n{}\n", shown.trim_fmt(), row_count(count))
 }
 
 /// Formats a value for a table. Control characters are escaped so that they cannot affect the
@@ -177,9 +179,9 @@ mod tests {
 
     #[test]
     fn every_mode_has_a_name() {
-        for name in Mode::NAMES {
-            assert_eq!(Mode::named(name).map(Mode::name), Some(name));
+        for name in OutputMode::NAMES {
+            assert_eq!(OutputMode::from_name(name).map(OutputMode::name), Some(name));
         }
-        assert_eq!(Mode::named("xml"), None);
+        assert_eq!(OutputMode::from_name("xml"), None);
     }
 }

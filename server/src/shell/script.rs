@@ -4,7 +4,7 @@ use std::io::BufRead;
 
 use quorate_io::engine::text::Scanner;
 
-use super::errors::Problem;
+use super::errors::ShellError;
 use super::statement::split;
 
 /// Maximum bytes buffered without finding the end of a statement. It exceeds the server's request
@@ -13,14 +13,14 @@ const STATEMENT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// One item of a script and its starting line, counted from 1.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Step {
+pub(super) struct ScriptItem {
     pub(super) line: usize,
-    pub(super) todo: ToDo,
+    pub(super) command: ScriptCommand,
 }
 
 /// A statement or dot command.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum ToDo {
+pub(super) enum ScriptCommand {
     /// An SQL statement.
     Sql(String),
     /// A dot command.
@@ -34,9 +34,9 @@ pub(super) enum ToDo {
 /// A read error or an error from `step`, with its line number.
 pub(super) fn read(
     mut input: impl BufRead,
-    mut step: impl FnMut(Step) -> Result<bool, Problem>,
-) -> Result<(), Problem> {
-    let (mut gathered, mut begins, mut number) = (String::new(), 1, 0);
+    mut step: impl FnMut(ScriptItem) -> Result<bool, ShellError>,
+) -> Result<(), ShellError> {
+    let (mut buffer, mut start_line, mut number) = (String::new(), 1, 0);
     let mut scanner = Scanner::default();
     loop {
         let mut line = Vec::new();
@@ -45,34 +45,34 @@ pub(super) fn read(
         number += 1;
         let line = String::from_utf8(line).map_err(|_| format!("line {number} is not UTF-8"))?;
         if line.starts_with('.') && scanner.is_between() {
-            gathered.clear();
-            let todo = ToDo::Dot(line.trim_end().to_owned());
-            if !told(&mut step, Step { line: number, todo })? {
+            buffer.clear();
+            let command = ScriptCommand::Dot(line.trim_end().to_owned());
+            if !run_item(&mut step, ScriptItem { line: number, command })? {
                 return Ok(());
             }
             continue;
         }
-        if gathered.is_empty() {
-            begins = number;
+        if buffer.is_empty() {
+            start_line = number;
         }
-        gathered += &line;
+        buffer += &line;
         scanner.feed(&line);
-        if gathered.len() > STATEMENT_BYTES_MAX {
+        if buffer.len() > STATEMENT_BYTES_MAX {
             return Err(format!(
-                "line {begins}: statement exceeds {STATEMENT_BYTES_MAX} bytes; a semicolon or \
+                "line {start_line}: statement exceeds {STATEMENT_BYTES_MAX} bytes; a semicolon or \
                  closing quote may be missing"
             )
             .into());
         }
         if read == 0 || scanner.is_between() {
-            for statement in split(&gathered) {
-                let line = begins + statement.lines_before;
-                let todo = ToDo::Sql(statement.text.to_owned());
-                if !told(&mut step, Step { line, todo })? {
+            for statement in split(&buffer) {
+                let line = start_line + statement.lines_before;
+                let command = ScriptCommand::Sql(statement.text.to_owned());
+                if !run_item(&mut step, ScriptItem { line, command })? {
                     return Ok(());
                 }
             }
-            gathered.clear();
+            buffer.clear();
         }
         if read == 0 {
             return Ok(());
@@ -80,7 +80,10 @@ pub(super) fn read(
     }
 }
 
-fn told(step: &mut impl FnMut(Step) -> Result<bool, Problem>, next: Step) -> Result<bool, Problem> {
+fn run_item(
+    step: &mut impl FnMut(ScriptItem) -> Result<bool, ShellError>,
+    next: ScriptItem,
+) -> Result<bool, ShellError> {
     let line = next.line;
     step(next).map_err(|problem| problem.on_line(line))
 }
@@ -92,9 +95,9 @@ mod tests {
     fn steps(text: &str) -> Vec<(usize, String)> {
         let mut all = Vec::new();
         read(text.as_bytes(), |step| {
-            all.push(match step.todo {
-                ToDo::Sql(text) => (step.line, text),
-                ToDo::Dot(text) => (step.line, format!("dot {text}")),
+            all.push(match step.command {
+                ScriptCommand::Sql(text) => (step.line, text),
+                ScriptCommand::Dot(text) => (step.line, format!("dot {text}")),
             });
             Ok(true)
         })
@@ -122,22 +125,22 @@ mod tests {
         let mut done = 0;
         let error = read("SELECT 1;\n\nSELECT 2;\nSELECT 3;".as_bytes(), |step| {
             if step.line == 3 {
-                return Err(Problem::unknown("no"));
+                return Err(ShellError::outcome_unknown("no"));
             }
             done += 1;
             Ok(true)
         });
-        let failure = error.unwrap_err().failure();
+        let failure = error.unwrap_err().into_failure();
         assert_eq!((failure.to_string().as_str(), done), ("line 3: no", 1));
         assert_eq!(failure.code(), 5, "the error kind is preserved");
         let error = read(&b"SELECT 1;\n\xff;"[..], |_| Ok(true)).unwrap_err();
-        assert_eq!(error.said, "line 2 is not UTF-8");
+        assert_eq!(error.message, "line 2 is not UTF-8");
     }
 
     #[test]
     fn unterminated_statement_is_bounded() {
         let endless = format!("SELECT 1;\nSELECT '{}", "x\n".repeat(STATEMENT_BYTES_MAX / 2));
-        let error = read(endless.as_bytes(), |_| Ok(true)).unwrap_err().said;
+        let error = read(endless.as_bytes(), |_| Ok(true)).unwrap_err().message;
         assert!(error.starts_with("line 2: ") && error.contains("missing"), "{error}");
     }
 }

@@ -11,27 +11,28 @@ use quorate_core::engine::ConnectionState;
 use quorate_io::client::{Client, Error, Rows, SqlErrorKind};
 use tokio::runtime::Runtime;
 
-use super::connect::Connected;
-use super::errors::Problem;
-use super::output::Mode;
+use super::connect::ShellConnection;
+use super::errors::ShellError;
+use super::output::OutputMode;
 use super::statement::first_word;
-use super::used::Used;
+use super::used::ServerTracker;
 use crate::exit::Failure;
 use crate::http::sets_foreign_keys;
 use crate::terminal::printable;
 
 /// Timeout for the first layout.
-const LAYOUT_MAX_WAIT: Duration = Duration::from_secs(2);
+const LAYOUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A notice is printed if a statement takes longer than this.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// First keywords of statements that are tried as reads.
-const READS: [&str; 5] = ["SELECT", "WITH", "VALUES", "EXPLAIN", "PRAGMA"];
+const READ_KEYWORDS: [&str; 5] = ["SELECT", "WITH", "VALUES", "EXPLAIN", "PRAGMA"];
 /// First keywords of transaction control statements.
-const OF_TRANSACTIONS: [&str; 6] = ["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"];
-const BY_ITSELF: &str = "transactions are not supported in the shell, which commits each statement separately. To run \
+const TRANSACTION_KEYWORDS: [&str; 6] =
+    ["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"];
+const TRANSACTIONS_UNSUPPORTED: &str = "transactions are not supported in the shell, which commits each statement separately. To run \
      several statements atomically, use `quorate sql DATABASE STATEMENT STATEMENT ...`; to load a \
      whole SQLite database, use `quorate restore DATABASE FILE`";
-const FOREIGN_KEYS: &str = "foreign_keys is a database-wide setting and cannot be set in the shell; nothing was changed. \
+const FOREIGN_KEYS_UNSUPPORTED: &str = "foreign_keys is a database-wide setting and cannot be set in the shell; nothing was changed. \
      To change it for all clients, use `quorate sql DATABASE \"PRAGMA foreign_keys = off\"`; to \
      load a whole SQLite database, use `quorate restore DATABASE FILE`";
 
@@ -44,25 +45,29 @@ pub(super) struct Session {
     /// The current database, if one is selected.
     database: Option<String>,
     shard: Option<String>,
-    pub(super) mode: Mode,
+    pub(super) mode: OutputMode,
     pub(super) timer: bool,
     /// Ctrl-C interrupts the running statement instead of exiting.
     pub(super) interruptible: bool,
-    used: Used,
+    tracker: ServerTracker,
     /// The change counters of the statements run since the database was selected.
     connection: Cell<ConnectionState>,
 }
 
 impl Session {
-    pub(super) fn new(runtime: Runtime, connected: Connected, mode: Mode) -> Result<Self, Failure> {
-        let Connected { client, database, shard, data } = connected;
+    pub(super) fn new(
+        runtime: Runtime,
+        connected: ShellConnection,
+        mode: OutputMode,
+    ) -> Result<Self, Failure> {
+        let ShellConnection { client, database, shard, data } = connected;
         let mut watch = client.watch();
         let known = async {
             let known = watch.wait_for(|view| view.layout.cluster.is_some());
-            _ = tokio::time::timeout(LAYOUT_MAX_WAIT, known).await;
+            _ = tokio::time::timeout(LAYOUT_TIMEOUT, known).await;
         };
         runtime.block_on(known);
-        let used = Used::new(&client.view());
+        let tracker = ServerTracker::new(&client.view());
         let mut session = Self {
             runtime,
             client,
@@ -72,20 +77,20 @@ impl Session {
             mode,
             timer: false,
             interruptible: false,
-            used,
+            tracker,
             connection: Cell::default(),
         };
         match database {
             Some(database) => {
                 session.use_shard(&database, shard.as_deref()).map_err(Failure::Refused)?;
             }
-            None => session.use_only(),
+            None => session.select_only_database(),
         }
         Ok(session)
     }
 
     /// Selects the only database, if there is exactly one.
-    fn use_only(&mut self) {
+    fn select_only_database(&mut self) {
         let layout = self.layout();
         let mut names: Vec<&str> = layout.shards.iter().map(|s| s.database.as_str()).collect();
         names.dedup();
@@ -102,7 +107,7 @@ impl Session {
     pub(super) fn use_shard(&mut self, database: &str, shard: Option<&str>) -> Result<(), String> {
         let layout = self.layout();
         if layout.cluster.is_some() && layout.shard(database, shard).is_none() {
-            return Err(missing(&layout, database, shard));
+            return Err(not_found_message(&layout, database, shard));
         }
         self.connection.take();
         let client = self.client.database(database);
@@ -116,7 +121,7 @@ impl Session {
     }
 
     /// The current database and shard.
-    pub(super) fn place(&self) -> Option<(&str, &str)> {
+    pub(super) fn current_shard(&self) -> Option<(&str, &str)> {
         Some((self.database.as_deref()?, self.shard.as_deref().unwrap_or(MAIN)))
     }
 
@@ -126,8 +131,8 @@ impl Session {
     }
 
     /// Returns a notice if the connected node has changed since the last call.
-    pub(super) fn switched(&mut self) -> Option<String> {
-        self.used.follow(&self.client.view())
+    pub(super) fn failover_notice(&mut self) -> Option<String> {
+        self.tracker.update(&self.client.view())
     }
 
     /// The interactive prompt.
@@ -145,25 +150,25 @@ impl Session {
     ///
     /// # Errors
     /// The statement failed or is not supported in the shell.
-    pub(super) fn run(&self, sql: &str) -> Result<(Rows, Duration), Problem> {
+    pub(super) fn run(&self, sql: &str) -> Result<(Rows, Duration), ShellError> {
         if self.database.is_none() {
-            return Err(none_in_use(&self.layout()).into());
+            return Err(no_database_message(&self.layout()).into());
         }
-        if OF_TRANSACTIONS.contains(&first_word(sql).as_str()) {
-            return Err(BY_ITSELF.to_owned().into());
+        if TRANSACTION_KEYWORDS.contains(&first_word(sql).as_str()) {
+            return Err(TRANSACTIONS_UNSUPPORTED.to_owned().into());
         }
         if sets_foreign_keys(sql) {
             // SQLite dumps start with this pragma and expect it to affect only their connection.
-            return Err(FOREIGN_KEYS.to_owned().into());
+            return Err(FOREIGN_KEYS_UNSUPPORTED.to_owned().into());
         }
         let began = Instant::now();
         let mut state = self.connection.get();
         let rows = self.runtime.block_on(async {
             tokio::select! {
-                rows = ask(&self.client, &mut state, sql) => {
-                    rows.map_err(|error| Problem::of(&error, &self.layout()))
+                rows = execute(&self.client, &mut state, sql) => {
+                    rows.map_err(|error| ShellError::from_client(&error, &self.layout()))
                 }
-                () = self.waited(), if self.interruptible => Err(Problem::unknown(
+                () = self.wait_for_interrupt(), if self.interruptible => Err(ShellError::outcome_unknown(
                     "interrupted: outcome unknown; the statement may have been applied, or may \
                      still be"
                 )),
@@ -174,7 +179,7 @@ impl Session {
     }
 
     /// Completes on Ctrl-C. Prints a notice if the wait is long.
-    async fn waited(&self) {
+    async fn wait_for_interrupt(&self) {
         let mut interrupted = std::pin::pin!(async {
             if tokio::signal::ctrl_c().await.is_err() {
                 std::future::pending::<()>().await;
@@ -182,10 +187,10 @@ impl Session {
         });
         tokio::select! {
             () = &mut interrupted => return,
-            () = tokio::time::sleep(PATIENCE) => {}
+            () = tokio::time::sleep(WAIT_NOTICE_DELAY) => {}
         }
         let view = self.client.view();
-        let why = match (&view.using, view.problems().as_str()) {
+        let why = match (&view.current_server, view.connection_errors().as_str()) {
             (Some(_), _) => String::new(),
             (None, "") => ": no node is reachable".to_owned(),
             (None, problems) => format!(": no node is reachable ({problems})"),
@@ -195,7 +200,7 @@ impl Session {
     }
 
     /// Runs an internal query with a short timeout, ignoring errors.
-    pub(super) fn look(&self, sql: &str, within: Duration) -> Option<Rows> {
+    pub(super) fn try_query(&self, sql: &str, within: Duration) -> Option<Rows> {
         self.database.as_ref()?;
         let client = self.client.timeout(within);
         self.runtime.block_on(client.query(sql, ())).ok()
@@ -203,20 +208,20 @@ impl Session {
 }
 
 /// Runs `sql` as a read if it looks like one, and retries it as a write if it turns out to write.
-async fn ask(client: &Client, state: &mut ConnectionState, sql: &str) -> Result<Rows, Error> {
-    if READS.contains(&first_word(sql).as_str()) {
+async fn execute(client: &Client, state: &mut ConnectionState, sql: &str) -> Result<Rows, Error> {
+    if READ_KEYWORDS.contains(&first_word(sql).as_str()) {
         match client.run_with_state(state, sql, false).await {
             Err(Error::Sql(error)) if error.kind == SqlErrorKind::ReadOnly => {}
             // The local copy may lag and lack a new column.
             Err(Error::Sql(error))
                 if error.kind == SqlErrorKind::Statement && first_word(sql) == "WITH" => {}
-            answered => return answered,
+            result => return result,
         }
     }
     client.run_with_state(state, sql, true).await
 }
 
-fn missing(layout: &Layout, database: &str, shard: Option<&str>) -> String {
+fn not_found_message(layout: &Layout, database: &str, shard: Option<&str>) -> String {
     let shards: Vec<&LayoutShard> =
         layout.shards.iter().filter(|shard| shard.database == database).collect();
     match shard {
@@ -225,15 +230,15 @@ fn missing(layout: &Layout, database: &str, shard: Option<&str>) -> String {
             let names = names.join(", ");
             format!("database '{database}' has no shard '{shard}'; available shards: {names}")
         }
-        _ => format!("database '{database}' does not exist; {}", those_there_are(layout)),
+        _ => format!("database '{database}' does not exist; {}", available_databases(layout)),
     }
 }
 
-fn none_in_use(layout: &Layout) -> String {
-    format!("no database selected; choose one with .use DATABASE; {}", those_there_are(layout))
+fn no_database_message(layout: &Layout) -> String {
+    format!("no database selected; choose one with .use DATABASE; {}", available_databases(layout))
 }
 
-fn those_there_are(layout: &Layout) -> String {
+fn available_databases(layout: &Layout) -> String {
     let mut names: Vec<&str> = layout.shards.iter().map(|shard| shard.database.as_str()).collect();
     names.dedup();
     match names.as_slice() {

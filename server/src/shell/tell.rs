@@ -9,7 +9,7 @@ use quorate_core::configuration::CopyStatus;
 
 use crate::cli::Target;
 use crate::client::Client;
-use crate::copy_status::CopyNews;
+use crate::copy_status::CopyStatusView;
 use crate::databases::table;
 
 fn owner(layout: &Layout, shard: &LayoutShard) -> String {
@@ -81,23 +81,29 @@ fn mark(shard: &LayoutShard, server: NodeId) -> String {
 }
 
 /// Fetches a database's copy status from the node running on `data`, if it responds.
-pub(super) fn asked(data: &Path, database: &str) -> Option<Vec<CopyNews>> {
-    let target = Target::of(data);
+pub(super) fn fetch_copies(data: &Path, database: &str) -> Option<Vec<CopyStatusView>> {
+    let target = Target::for_data_dir(data);
     Client::find(&target).and_then(|client| client.get(&format!("/db/{database}/copies"))).ok()
 }
 
 /// The output of `.sync`.
-pub(super) fn copies(copies: &[CopyNews]) -> String {
+pub(super) fn copies(copies: &[CopyStatusView]) -> String {
     let mut shown = table(&["SHARD", "SERVER", "STATUS", "LSN", ""]);
     for copy in copies {
         let lsn = copy.lsn.to_string();
-        shown.add_row([copy.shard.as_str(), &copy.server, &copy.status, &lsn, &what(copy)]);
+        shown.add_row([
+            copy.shard.as_str(),
+            &copy.server,
+            &copy.status,
+            &lsn,
+            &progress_note(copy),
+        ]);
     }
     format!("{}\n", shown.trim_fmt())
 }
 
 /// Describes the progress of an incomplete copy.
-fn what(copy: &CopyNews) -> String {
+fn progress_note(copy: &CopyStatusView) -> String {
     match (&copy.progress, &copy.lacks) {
         (Some(progress), _) => {
             let left = progress.seconds_left.map(|s| format!(", {s} s left")).unwrap_or_default();

@@ -1,40 +1,44 @@
 //! Tracks which node a client is connected to, in order to report failovers.
 
 use quorate_core::NodeId;
-use quorate_io::client::View;
+use quorate_io::client::ClusterView;
 
 /// The node that the client was last seen connected to.
-pub(crate) struct Used {
+pub(crate) struct ServerTracker {
     node: Option<NodeId>,
     name: String,
     /// The loss of the connection has already been reported.
-    without: bool,
+    disconnected: bool,
 }
 
-impl Used {
-    pub(crate) fn new(view: &View) -> Self {
-        Self { node: view.using, name: name(view).unwrap_or_default(), without: false }
+impl ServerTracker {
+    pub(crate) fn new(view: &ClusterView) -> Self {
+        Self {
+            node: view.current_server,
+            name: name(view).unwrap_or_default(),
+            disconnected: false,
+        }
     }
 
     /// Returns a one-line notice if the client has switched nodes, disconnected or reconnected.
-    pub(crate) fn follow(&mut self, view: &View) -> Option<String> {
-        let Some(using) = view.using else {
-            if self.without {
+    pub(crate) fn update(&mut self, view: &ClusterView) -> Option<String> {
+        let Some(using) = view.current_server else {
+            if self.disconnected {
                 return None;
             }
-            self.without = true;
-            let problems = view.problems();
+            self.disconnected = true;
+            let problems = view.connection_errors();
             let why = if problems.is_empty() { "" } else { ": " };
             let gone = if self.name.is_empty() { "the node" } else { &self.name };
             return Some(format!(
                 "{gone} is unavailable; no other node is reachable yet{why}{problems}"
             ));
         };
-        let without = std::mem::take(&mut self.without);
+        let disconnected = std::mem::take(&mut self.disconnected);
         let now = name(view).unwrap_or_else(|| using.short());
         let before = std::mem::replace(&mut self.name, now.clone());
         let same = self.node.replace(using) == Some(using);
-        match (same, without) {
+        match (same, disconnected) {
             (true, false) => None,
             (true, true) => Some(format!("reconnected to {now}")),
             (false, _) if before.is_empty() => Some(format!("now using {now}")),
@@ -44,8 +48,8 @@ impl Used {
 }
 
 /// The name of the connected node.
-pub(crate) fn name(view: &View) -> Option<String> {
-    view.using.map(|using| view.layout.name_of(using))
+pub(crate) fn name(view: &ClusterView) -> Option<String> {
+    view.current_server.map(|using| view.layout.name_of(using))
 }
 
 #[cfg(test)]
@@ -56,7 +60,7 @@ mod tests {
 
     use super::*;
 
-    fn view(using: Option<u8>) -> View {
+    fn view(using: Option<u8>) -> ClusterView {
         let server = |number: u8| LayoutServer {
             node: NodeId(u128::from(number)),
             name: format!("n{number}"),
@@ -65,26 +69,32 @@ mod tests {
             is_online: true,
         };
         let layout = Layout { servers: vec![server(1), server(2)], ..Layout::default() };
-        let using = using.map(|number| NodeId(u128::from(number)));
-        View { layout: Arc::new(layout), using, ..View::default() }
+        let current_server = using.map(|number| NodeId(u128::from(number)));
+        ClusterView { layout: Arc::new(layout), current_server, ..ClusterView::default() }
     }
 
     #[test]
     fn failover_is_reported_once_with_both_names() {
-        let mut used = Used::new(&view(Some(1)));
-        assert_eq!(used.follow(&view(Some(1))), None);
-        assert_eq!(used.follow(&view(Some(2))).as_deref(), Some("n1 is unavailable; now using n2"));
-        assert_eq!(used.follow(&view(Some(2))), None);
+        let mut tracker = ServerTracker::new(&view(Some(1)));
+        assert_eq!(tracker.update(&view(Some(1))), None);
+        assert_eq!(
+            tracker.update(&view(Some(2))).as_deref(),
+            Some("n1 is unavailable; now using n2")
+        );
+        assert_eq!(tracker.update(&view(Some(2))), None);
     }
 
     #[test]
     fn disconnect_and_reconnect_are_reported_once() {
-        let mut used = Used::new(&view(Some(1)));
-        let said = used.follow(&view(None)).unwrap();
-        assert!(said.starts_with("n1 is unavailable; no other"), "{said}");
-        assert_eq!(used.follow(&view(None)), None);
-        assert_eq!(used.follow(&view(Some(1))).as_deref(), Some("reconnected to n1"));
-        assert!(used.follow(&view(None)).is_some());
-        assert_eq!(used.follow(&view(Some(2))).as_deref(), Some("n1 is unavailable; now using n2"));
+        let mut tracker = ServerTracker::new(&view(Some(1)));
+        let notice = tracker.update(&view(None)).unwrap();
+        assert!(notice.starts_with("n1 is unavailable; no other"), "{notice}");
+        assert_eq!(tracker.update(&view(None)), None);
+        assert_eq!(tracker.update(&view(Some(1))).as_deref(), Some("reconnected to n1"));
+        assert!(tracker.update(&view(None)).is_some());
+        assert_eq!(
+            tracker.update(&view(Some(2))).as_deref(),
+            Some("n1 is unavailable; now using n2")
+        );
     }
 }

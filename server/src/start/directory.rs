@@ -15,7 +15,7 @@ use crate::exit::Failure;
 
 /// Entries allowed in an uninitialized data directory. They are left by an interrupted first start,
 /// a backup or a fresh file system.
-const OURS: [&str; 17] = [
+const ALLOWED_ENTRIES: [&str; 17] = [
     "lock",
     "log",
     "shards",
@@ -41,7 +41,7 @@ const OURS: [&str; 17] = [
 ///
 /// # Errors
 /// [`Failure::Refused`] if the owner cannot execute this program.
-pub(crate) fn become_its_owner(data: &Path) -> Result<(), Failure> {
+pub(crate) fn switch_to_owner(data: &Path) -> Result<(), Failure> {
     let owner = match data.metadata() {
         Ok(found) if geteuid().is_root() && found.uid() != 0 => found,
         _ => {
@@ -107,7 +107,7 @@ fn refuse_foreign(data: &Path) -> Result<(), Failure> {
     };
     let foreign = entries
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-        .find(|name| !OURS.contains(&name.as_str()));
+        .find(|name| !ALLOWED_ENTRIES.contains(&name.as_str()));
     match foreign {
         None => Ok(()),
         Some(name) => Err(Failure::Usage(format!(

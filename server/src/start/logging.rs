@@ -10,7 +10,7 @@ use crate::cli::LogFormat;
 use crate::exit::Failure;
 
 /// Maximum number of buffered lines. Further lines are dropped.
-const WAITING_MAX: usize = 10_000;
+const BUFFERED_LINES_MAX: usize = 10_000;
 
 /// Starts logging until the returned guard is dropped. A separate thread writes the lines, so that
 /// a paused terminal or full pipe cannot block the node.
@@ -20,7 +20,7 @@ const WAITING_MAX: usize = 10_000;
 pub(crate) fn start(log: &str, format: LogFormat) -> Result<WorkerGuard, Failure> {
     let filter = filter(log)?;
     let (writer, guard) =
-        NonBlockingBuilder::default().buffered_lines_limit(WAITING_MAX).finish(io::stderr());
+        NonBlockingBuilder::default().buffered_lines_limit(BUFFERED_LINES_MAX).finish(io::stderr());
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(writer)

@@ -17,7 +17,7 @@ const FILE: &str = "ports.json";
 
 /// The ports of the last start, which are tried first.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub(super) struct Ports {
+pub(super) struct SavedPorts {
     /// The node-to-node port.
     pub(super) node: Option<u16>,
     /// The HTTP port.
@@ -27,7 +27,7 @@ pub(super) struct Ports {
     pub(super) client: Option<u16>,
 }
 
-impl Ports {
+impl SavedPorts {
     /// Reads the file. The ports are only a hint, so any error yields the empty default.
     pub(super) fn read(data: &Path) -> Self {
         let read = || Ok(serde_json::from_slice(&fs::read(data.join(FILE))?)?);
@@ -56,13 +56,13 @@ mod tests {
     #[test]
     fn ports_round_trip_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Ports::read(dir.path()), Ports::default());
-        let ports = Ports { node: Some(2435), http: Some(2481), client: None };
+        assert_eq!(SavedPorts::read(dir.path()), SavedPorts::default());
+        let ports = SavedPorts { node: Some(2435), http: Some(2481), client: None };
         ports.write(dir.path()).unwrap();
-        assert_eq!(Ports::read(dir.path()), ports);
+        assert_eq!(SavedPorts::read(dir.path()), ports);
         fs::write(dir.path().join(FILE), "{ \"node\": 24").unwrap();
-        assert_eq!(Ports::read(dir.path()), Ports::default());
+        assert_eq!(SavedPorts::read(dir.path()), SavedPorts::default());
         ports.write(dir.path()).unwrap();
-        assert_eq!(Ports::read(dir.path()), ports);
+        assert_eq!(SavedPorts::read(dir.path()), ports);
     }
 }

@@ -13,7 +13,7 @@ use quorate_io::config::{
 };
 use quorate_io::discovery::Sources;
 use quorate_io::net::{self, Credentials, MulticastConfig, NetConfig};
-use quorate_io::runtime::Setup;
+use quorate_io::runtime::RuntimeConfig;
 use tracing::{info, warn};
 
 use super::advertise::Advertise;
@@ -23,7 +23,7 @@ use crate::exit::Failure;
 
 /// Everything that a node needs except its directory. Reused when the node changes identity.
 #[derive(Debug)]
-pub(super) struct Prepared {
+pub(super) struct StartupConfig {
     node: NodeConfig,
     net: NetConfig,
     discovery: Sources,
@@ -42,7 +42,7 @@ pub(super) struct Prepared {
 ///
 /// # Errors
 /// [`Failure::Usage`] naming the invalid setting.
-pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
+pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
     let settings = settings(args)?;
     if let Some(name) = &args.name {
         check_server_name(name)
@@ -69,7 +69,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
         local_access: None,
         // A placeholder until the port is bound.
         addresses: NodeConfig::loopback("", 0).addresses,
-        found_where_heard: false,
+        use_announce_source_ip: false,
         seeds: Vec::new(),
         seed_sources: Vec::new(),
         multicast: settings.multicast.is_some(),
@@ -77,7 +77,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
         timings: settings.timings.clone(),
         protocol: Protocol::NEWEST,
         sqlite_version: quorate_io::engine::sqlite_version(),
-        brings_to: None,
+        import_target: None,
         join: args.membership.join_options(),
     };
     let discovery = discovery::sources(args, &settings)?;
@@ -87,7 +87,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
     let default_database = args.default_database.clone();
     let given = args.db_config.is_some();
     let rules = if given { settings.database.rules() } else { DatabaseRules::default() };
-    Ok(Prepared {
+    Ok(StartupConfig {
         node,
         net,
         discovery,
@@ -99,7 +99,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
     })
 }
 
-impl Prepared {
+impl StartupConfig {
     /// Sets the port to try first, unless one is configured explicitly.
     pub(super) fn prefer_port(&mut self, port: Option<u16>) {
         self.net.port_preferred = port;
@@ -107,8 +107,12 @@ impl Prepared {
 
     /// Builds the runtime setup for the next identity. `http` and `client` are the listen
     /// addresses. Loopback addresses are advertised only if the node itself is on loopback.
-    pub(super) fn setup(&self, http: Option<SocketAddr>, client: Option<SocketAddr>) -> Setup {
-        Setup {
+    pub(super) fn setup(
+        &self,
+        http: Option<SocketAddr>,
+        client: Option<SocketAddr>,
+    ) -> RuntimeConfig {
+        RuntimeConfig {
             node: self.node.clone(),
             net: NetConfig { public_address: self.advertise.node(), ..self.net.clone() },
             discovery: self.discovery.clone(),
@@ -119,7 +123,7 @@ impl Prepared {
 
     /// Prepares the next identity after a dissolution: it keeps the name and uses `addresses` as
     /// seeds.
-    pub(super) fn follow(&mut self, name: String, addresses: Vec<SocketAddr>) {
+    pub(super) fn prepare_rejoin(&mut self, name: String, addresses: Vec<SocketAddr>) {
         self.node.name.get_or_insert(name);
         self.node.seeds = addresses;
     }
@@ -284,7 +288,7 @@ mod tests {
         </tcp-ip></join></network></hazelcast>"#;
 
     /// Parses `quorate start` with these flags.
-    fn started(flags: &[&str]) -> Start {
+    fn parse_start(flags: &[&str]) -> Start {
         let all = ["quorate", "start"].iter().chain(flags);
         match Cli::try_parse_from(all).unwrap().command {
             Command::Start(start) => *start,
@@ -298,22 +302,23 @@ mod tests {
         let file = dir.path().join("hazelcast.xml");
         fs::write(&file, LIST).unwrap();
         let file = file.to_str().unwrap();
-        let sought = |flags: &[&str]| {
-            let args = started(&[&["--config", file], flags].concat());
+        let addresses = |flags: &[&str]| {
+            let args = parse_start(&[&["--config", file], flags].concat());
             let members = settings(&args).unwrap().members.unwrap();
             let found = members.expand().unwrap().addresses;
             found.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        assert_eq!(sought(&["--port", "7000"])[0], "10.0.0.1:7000");
-        assert_eq!(sought(&["--port", "7000"]).last().unwrap(), "10.0.0.2:99");
-        assert_eq!(sought(&[])[0], "10.0.0.1:2434");
-        assert_eq!(sought(&["--port", "0"])[0], "10.0.0.1:2434");
+        assert_eq!(addresses(&["--port", "7000"])[0], "10.0.0.1:7000");
+        assert_eq!(addresses(&["--port", "7000"]).last().unwrap(), "10.0.0.2:99");
+        assert_eq!(addresses(&[])[0], "10.0.0.1:2434");
+        assert_eq!(addresses(&["--port", "0"])[0], "10.0.0.1:2434");
     }
 
     #[test]
     fn copy_rate_flag_sets_transfer_limit() {
-        let rate =
-            |flags: &[&str]| prepare(&started(flags)).unwrap().node.shards.unwrap().copy_rate_max;
+        let rate = |flags: &[&str]| {
+            prepare(&parse_start(flags)).unwrap().node.shards.unwrap().copy_rate_max
+        };
         assert_eq!(rate(&["--copy-rate", "5"]), Some(5_000_000));
         assert_eq!(rate(&[]), None);
     }

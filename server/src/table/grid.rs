@@ -25,8 +25,8 @@ impl Grid {
     pub(super) fn render(&self, width: Option<usize>, colors: bool) -> String {
         let names: Vec<String> = self.servers.iter().map(|(name, _)| name.clone()).collect();
         let numbers: Vec<String> = (1..=names.len()).map(|number| number.to_string()).collect();
-        let named = self.cut(&names, GAP, width);
-        let numbered = self.cut(&numbers, GAP_SMALL, width);
+        let named = self.split_columns(&names, GAP, width);
+        let numbered = self.split_columns(&numbers, GAP_SMALL, width);
         if named.len() <= numbered.len() {
             return self.blocks(&names, GAP, &named, colors);
         }
@@ -36,13 +36,13 @@ impl Grid {
     }
 
     /// Splits the server columns into ranges that fit `width`, with at least one column each.
-    fn cut(
+    fn split_columns(
         &self,
         headings: &[String],
         gap: usize,
         width: Option<usize>,
     ) -> Vec<std::ops::Range<usize>> {
-        let room = |first: usize| {
+        let available = |first: usize| {
             let lead = (0..self.lead.len()).take(if first == 0 { usize::MAX } else { 1 });
             width.map(|width| width.saturating_sub(lead.map(|at| self.lead_width(at) + GAP).sum()))
         };
@@ -52,7 +52,7 @@ impl Grid {
             while end < headings.len() {
                 used += self.server_width(headings, end) + gap;
                 // The trailing gap of a line does not need to fit.
-                if end > first && room(first).is_some_and(|room| used > room + gap) {
+                if end > first && available(first).is_some_and(|available| used > available + gap) {
                     break;
                 }
                 end += 1;

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use quorate_core::measures::Tally;
+use quorate_core::measures::PacketCount;
 
 use super::grid::{Grid, Row, wrapped};
-use crate::gathered::{LatencyShown, MARKS, PairLatency, PairMessages, ShardRow, Tallies, Writes};
+use crate::gathered::{
+    COPY_LEGEND, LatencyView, MessageCounts, PairLatency, PairMessages, ShardRow, WriteAvailability,
+};
 use crate::view::{ServerHealth, StatusView};
 
 /// The terminal's width, if there is a terminal, and whether to use colors.
@@ -49,7 +51,7 @@ pub(super) fn shards(text: &mut String, view: &StatusView, screen: Screen) {
         let _ = writeln!(text, "{}", grid.render(screen.width, screen.colors));
         marks.extend(shards.iter().flat_map(|shard| &shard.copies).map(|copy| copy.mark.as_str()));
     }
-    let mut legend: Vec<String> = (MARKS.iter())
+    let mut legend: Vec<String> = (COPY_LEGEND.iter())
         .filter(|(mark, _)| marks.contains(mark))
         .map(|(mark, meaning)| format!("{mark} {meaning}"))
         .collect();
@@ -62,10 +64,10 @@ pub(super) fn shards(text: &mut String, view: &StatusView, screen: Screen) {
 
 fn shard_row(view: &StatusView, shard: &ShardRow) -> Row {
     let writes = match shard.writes {
-        Writes::Yes => "yes",
-        Writes::NoInserts => "no inserts",
-        Writes::No => "NO",
-        Writes::Unknown => "?",
+        WriteAvailability::Yes => "yes",
+        WriteAvailability::NoInserts => "no inserts",
+        WriteAvailability::No => "NO",
+        WriteAvailability::Unknown => "?",
     };
     let write_quorum = format!("{}/{}", shard.write_quorum.copies, shard.write_quorum.of);
     let read_quorum = format!("{}/{}", shard.read_quorum.copies, shard.read_quorum.of);
@@ -78,31 +80,33 @@ fn shard_row(view: &StatusView, shard: &ShardRow) -> Row {
 }
 
 /// The problems found in the cluster statistics.
-pub(super) fn reasons(view: &StatusView) -> Vec<String> {
+pub(super) fn problems(view: &StatusView) -> Vec<String> {
     let gathered = &view.gathered;
-    let mut reasons: Vec<String> = Vec::new();
+    let mut problems: Vec<String> = Vec::new();
     for shard in gathered.shards.iter().flatten() {
         let name = format!("{}/{}", shard.database, shard.shard);
         if let Some(why) = &shard.why {
-            reasons.push(match shard.writes {
-                Writes::Unknown => {
+            problems.push(match shard.writes {
+                WriteAvailability::Unknown => {
                     format!("WRITES: cannot determine whether {name} is writable: {why}.")
                 }
-                Writes::NoInserts => format!("INSERTS: {name} rejects inserts: {why}."),
-                Writes::Yes | Writes::No => format!("WRITES: {name} is not writable: {why}."),
+                WriteAvailability::NoInserts => format!("INSERTS: {name} rejects inserts: {why}."),
+                WriteAvailability::Yes | WriteAvailability::No => {
+                    format!("WRITES: {name} is not writable: {why}.")
+                }
             });
         }
         if !shard.awaited.is_empty() {
             let servers = shard.awaited.join(", ");
-            reasons.push(format!(
+            problems.push(format!(
                 "AWAITED: {name} is placed on servers that have not joined: {servers}."
             ));
         }
     }
     for pair in gathered.latency.iter().flatten() {
         let late = pair.measured.filter(|m| m.waiting_us >= 1_000_000);
-        if let Some(LatencyShown { waiting_us, behind, .. }) = late {
-            reasons.push(format!(
+        if let Some(LatencyView { waiting_us, behind, .. }) = late {
+            problems.push(format!(
                 "BEHIND: {} has not acknowledged {behind} entries from {}; the oldest is {} s old.",
                 pair.to,
                 pair.from,
@@ -114,9 +118,9 @@ pub(super) fn reasons(view: &StatusView) -> Vec<String> {
     let silent: Vec<String> = silent.collect();
     if !silent.is_empty() {
         let silent = silent.join(", ");
-        reasons.push(format!("NO ANSWER: {silent}. Their values are shown as `?`."));
+        problems.push(format!("NO ANSWER: {silent}. Their values are shown as `?`."));
     }
-    reasons
+    problems
 }
 
 /// Renders a server-by-server matrix, calling `cell` for each pair of different servers.
@@ -151,8 +155,8 @@ pub(super) fn latency(text: &mut String, view: &StatusView, screen: Screen) {
     );
 }
 
-fn latency_cell(measured: LatencyShown) -> String {
-    let LatencyShown { average_us, worst_us, waiting_us, .. } = measured;
+fn latency_cell(measured: LatencyView) -> String {
+    let LatencyView { average_us, worst_us, waiting_us, .. } = measured;
     let worst = worst_us.unwrap_or_default();
     let average = average_us.map_or_else(|| "-".to_owned(), ms);
     match (average_us, waiting_us > worst && waiting_us >= 1_000) {
@@ -182,7 +186,7 @@ pub(super) fn messages(text: &mut String, view: &StatusView, screen: Screen) {
             pair.and_then(|pair| cell(pair)).unwrap_or_else(|| "?".to_owned())
         })
     };
-    let total = |tallies: &Tallies| {
+    let total = |tallies: &MessageCounts| {
         format!("{}/{}", short(tallies.total.messages), short(tallies.total.bytes))
     };
     let sent = shown(&|pair| pair.sent.as_ref().map(|sent| total(&sent.written)));
@@ -200,7 +204,7 @@ pub(super) fn messages(text: &mut String, view: &StatusView, screen: Screen) {
 
 /// Renders the total traffic of all responding servers by message kind.
 fn by_kind(pairs: &[PairMessages], screen: Screen) -> String {
-    let mut kinds: BTreeMap<&str, [Tally; 2]> = BTreeMap::new();
+    let mut kinds: BTreeMap<&str, [PacketCount; 2]> = BTreeMap::new();
     for pair in pairs {
         let sent = pair.sent.iter().map(|sent| &sent.written);
         let both = sent.map(|of| (0, of)).chain(pair.received.iter().map(|of| (1, of)));
@@ -211,9 +215,9 @@ fn by_kind(pairs: &[PairMessages], screen: Screen) -> String {
             }
         }
     }
-    let mut kinds: Vec<(&str, [Tally; 2])> = kinds.into_iter().collect();
+    let mut kinds: Vec<(&str, [PacketCount; 2])> = kinds.into_iter().collect();
     kinds.sort_by_key(|(kind, [sent, _])| (std::cmp::Reverse(sent.bytes), *kind));
-    let row = |(kind, [sent, received]): (&str, [Tally; 2])| {
+    let row = |(kind, [sent, received]): (&str, [PacketCount; 2])| {
         let cells = [sent.messages, sent.bytes, received.messages, received.bytes];
         Row { lead: vec![kind.to_owned()], cells: cells.map(short).to_vec() }
     };

@@ -6,7 +6,7 @@ use quorate_core::NoQuorum;
 
 use super::*;
 use crate::copy_status::Progress;
-use crate::gathered::Gathered;
+use crate::gathered::ClusterStats;
 use crate::view::{CountersView, ExpectView, LogView, QuorumView};
 
 const PIPE: Screen = Screen { width: None, colors: false };
@@ -67,7 +67,7 @@ pub(super) fn view() -> StatusView {
         log: LogView { term: 2, last: 9, commit: 9 },
         counters: CountersView::default(),
         warnings: vec![],
-        gathered: Gathered::default(),
+        gathered: ClusterStats::default(),
     }
 }
 
@@ -127,7 +127,7 @@ fn every_problem_is_reported() {
 
 #[test]
 fn incomplete_copy_shows_reason_or_progress() {
-    let copy = CopyNews {
+    let copy = CopyStatusView {
         database: "demo".to_owned(),
         shard: "main".to_owned(),
         server: "db2".to_owned(),
@@ -147,7 +147,7 @@ fn incomplete_copy_shows_reason_or_progress() {
         order: None,
     };
     let why = "the database file is missing".to_owned();
-    let lacking = CopyNews {
+    let lacking = CopyStatusView {
         server: "db3".to_owned(),
         state: "lacking".to_owned(),
         lacks: Some(why),
@@ -165,7 +165,7 @@ fn incomplete_copy_shows_reason_or_progress() {
 
 #[test]
 fn unserved_shard_is_reported_with_advice() {
-    let lost = Unserved {
+    let lost = UnservedShard {
         database: "demo".into(),
         shard: "usa".into(),
         why: "all servers with a copy are down: db3. Start one of them".into(),

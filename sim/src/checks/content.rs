@@ -3,45 +3,45 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::memory::Memory;
+use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{ContentHash, Effect, Engine as _, Position, Value};
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::shard::{self, StageId, effects, is_mark, records};
 use quorate_core::{Index, Term};
 
-use super::sessions::Sessions;
+use super::sessions::SessionModel;
 use super::workloads::{APPENDS, BANK, COUNTERS, REGISTERS};
-use crate::outcome::{Verdict, Violation};
+use crate::outcome::{CheckResult, Violation};
 
 /// Files staged for a restore, keyed by the stage id that the restore entry refers to.
-pub type Stages = BTreeMap<StageId, Memory>;
+pub type StagedFiles = BTreeMap<StageId, MemoryEngine>;
 
-/// Returns the stage that a shard log entry restores, or `None` if it is not a restore entry.
+/// Returns the stage that a shard log entry restores, or `NotNeeded` if it is not a restore entry.
 #[must_use]
-pub fn restores(payload: &Payload) -> Option<StageId> {
+pub fn restored_stage(payload: &Payload) -> Option<StageId> {
     let Payload::Data(data) = payload else { return None };
-    shard::restores(data)
+    shard::restored_stage(data)
 }
 
 /// The expected content of a shard: a hash for every position, and the full content at the last
 /// position and before each restore.
 #[derive(Clone, Debug, Default)]
-pub struct Content {
+pub struct ShardContent {
     /// The content after the last committed entry.
-    pub last: Memory,
+    pub last: MemoryEngine,
     /// The index of each restore entry, with the content that it replaced.
-    before: Vec<(Index, Memory)>,
+    pre_restore: Vec<(Index, MemoryEngine)>,
     /// The term and content hash at each position that a copy can be at.
     hashes: BTreeMap<Index, (Term, [u8; 32])>,
-    /// The total balance of the bank table (`None` if it does not exist), from each index on.
+    /// The total balance of the bank table (`NotNeeded` if it does not exist), from each index on.
     sums: Vec<(Index, Option<i64>)>,
     /// The value of each register, from each index on.
     registers: BTreeMap<i64, Vec<(Index, Option<Value>)>>,
     /// The expected session records, which copies store with the content.
-    pub sessions: Sessions,
+    pub sessions: SessionModel,
 }
 
-impl Content {
+impl ShardContent {
     /// Applies the next committed entry.
     ///
     /// # Errors
@@ -49,41 +49,41 @@ impl Content {
     /// - `balance-not-conserved`: the total balance of the accounts changed.
     /// - `restore-of-unstaged-file`: the entry restores a file that was never staged.
     /// - Any violation of the session invariants.
-    pub fn take(&mut self, entry: &Entry, stages: &Stages) -> Verdict {
+    pub fn apply_entry(&mut self, entry: &Entry, stages: &StagedFiles) -> CheckResult {
         let Payload::Data(data) = &entry.payload else { return Ok(()) };
         let at = Position { index: entry.index, term: entry.term };
-        if let Some(stage) = restores(&entry.payload) {
+        if let Some(stage) = restored_stage(&entry.payload) {
             return self.replace(at, stage, stages);
         }
-        let unfit = |why: String| {
-            let detail = format!("entry {} of term {}: {why}", at.index, at.term);
+        let inapplicable = |reason: String| {
+            let detail = format!("entry {} of term {}: {reason}", at.index, at.term);
             Violation::new("committed-effects-inapplicable", detail)
         };
         if is_mark(data) {
             return Ok(());
         }
-        let effects = effects(data).ok_or_else(|| unfit("unknown entry type".to_owned()))?;
+        let effects = effects(data).ok_or_else(|| inapplicable("unknown entry type".to_owned()))?;
         let records = records(data);
         self.last
             .apply(&[Effect { at, effects }], &[])
-            .map_err(|fault| unfit(fault.to_string()))?;
-        self.last.sync().map_err(|fault| unfit(fault.to_string()))?;
+            .map_err(|fault| inapplicable(fault.to_string()))?;
+        self.last.sync().map_err(|fault| inapplicable(fault.to_string()))?;
         if let Some(records) = records {
-            self.sessions.take(at, &records)?;
+            self.sessions.apply_records(at, &records)?;
         }
-        self.sessions.counts(at, self.last.rows(COUNTERS))?;
-        self.note(at);
-        self.no_money_is_made(at)
+        self.sessions.check_counters(at, self.last.rows(COUNTERS))?;
+        self.record_position(at);
+        self.check_balance_conserved(at)
     }
 
     /// Whether any table has rows, or had rows before a restore. No workload deletes rows.
     #[must_use]
     pub fn ever_had_rows(&self) -> bool {
-        self.last.has_rows() || self.before.iter().any(|(_, content)| content.has_rows())
+        self.last.has_rows() || self.pre_restore.iter().any(|(_, content)| content.has_rows())
     }
 
     /// Applies a restore entry: the staged file replaces all content.
-    fn replace(&mut self, at: Position, stage: StageId, stages: &Stages) -> Verdict {
+    fn replace(&mut self, at: Position, stage: StageId, stages: &StagedFiles) -> CheckResult {
         let Some(staged) = stages.get(&stage) else {
             let detail = format!(
                 "entry {} of term {} restores {stage}, which was never staged",
@@ -91,23 +91,23 @@ impl Content {
             );
             return Err(Violation::new("restore-of-unstaged-file", detail));
         };
-        let before = std::mem::replace(&mut self.last, staged.placed(at, &[]));
-        self.before.push((at.index, before));
-        self.sessions.begin_anew(at, self.last.rows(COUNTERS));
-        self.note(at);
-        self.sums.push((at.index, self.last.rows(BANK).map(|rows| total(rows.values()))));
+        let before = std::mem::replace(&mut self.last, staged.with_position(at, &[]));
+        self.pre_restore.push((at.index, before));
+        self.sessions.reset(at, self.last.rows(COUNTERS));
+        self.record_position(at);
+        self.sums.push((at.index, self.last.rows(BANK).map(|rows| sum_integers(rows.values()))));
         Ok(())
     }
 
     /// Records the content hash and the register values at a position.
-    fn note(&mut self, at: Position) {
+    fn record_position(&mut self, at: Position) {
         self.hashes.insert(at.index, (at.term, self.last.hash().hash));
-        let held = self.last.rows(REGISTERS);
-        for (key, _) in held.into_iter().flatten() {
+        let table = self.last.rows(REGISTERS);
+        for (key, _) in table.into_iter().flatten() {
             self.registers.entry(*key).or_default();
         }
         for (key, versions) in &mut self.registers {
-            let value = held.and_then(|rows| rows.get(key));
+            let value = table.and_then(|rows| rows.get(key));
             let last = versions.last().and_then(|(_, value)| value.as_ref());
             if last != value {
                 versions.push((at.index, value.cloned()));
@@ -115,9 +115,9 @@ impl Content {
         }
     }
 
-    fn no_money_is_made(&mut self, at: Position) -> Verdict {
+    fn check_balance_conserved(&mut self, at: Position) -> CheckResult {
         let Some(accounts) = self.last.rows(BANK) else { return Ok(()) };
-        let sum = total(accounts.values());
+        let sum = sum_integers(accounts.values());
         let Some(before) = self.sum_at(at.index) else {
             self.sums.push((at.index, Some(sum)));
             return Ok(());
@@ -132,50 +132,50 @@ impl Content {
     /// Returns the current content as the initial state of an imported shard, whose log starts
     /// after `at`.
     #[must_use]
-    pub fn brought(&self, at: Position) -> Self {
-        let last = self.last.placed(at, &[]);
+    pub fn imported_at(&self, at: Position) -> Self {
+        let last = self.last.with_position(at, &[]);
         let registers = self.registers.iter().filter_map(|(key, versions)| {
             let (_, value) = versions.last()?;
             Some((*key, vec![(at.index, value.clone())]))
         });
-        let mut sessions = Sessions::default();
-        sessions.begin_anew(at, last.rows(COUNTERS));
+        let mut sessions = SessionModel::default();
+        sessions.reset(at, last.rows(COUNTERS));
         Self {
             sessions,
             registers: registers.collect(),
             hashes: BTreeMap::from([(at.index, (at.term, last.hash().hash))]),
             sums: self.sums.last().map(|(_, sum)| (at.index, *sum)).into_iter().collect(),
-            before: Vec::new(),
+            pre_restore: Vec::new(),
             last,
         }
     }
 
     /// The index of the last restore entry at or before `at`, or 0 if there is none.
     #[must_use]
-    pub fn began(&self, at: Index) -> Index {
-        let count = self.before.partition_point(|(from, _)| *from <= at);
-        self.before[..count].last().map_or(Index::ZERO, |(from, _)| *from)
+    pub fn last_restore_at(&self, at: Index) -> Index {
+        let count = self.pre_restore.partition_point(|(from, _)| *from <= at);
+        self.pre_restore[..count].last().map_or(Index::ZERO, |(from, _)| *from)
     }
 
     /// The indexes of all restore entries.
-    pub fn replaced(&self) -> impl Iterator<Item = Index> {
-        self.before.iter().map(|(at, _)| *at)
+    pub fn restore_indexes(&self) -> impl Iterator<Item = Index> {
+        self.pre_restore.iter().map(|(at, _)| *at)
     }
 
     /// Whether a key appended at `at` survived until the next restore or, if there is none, until
     /// now.
     #[must_use]
-    pub fn kept(&self, key: i64, at: Index) -> bool {
-        let later = self.before.partition_point(|(from, _)| *from <= at);
-        let held = self.before.get(later).map_or(&self.last, |(_, before)| before);
-        held.row(APPENDS, key).is_some()
+    pub fn retains_key(&self, key: i64, at: Index) -> bool {
+        let later = self.pre_restore.partition_point(|(from, _)| *from <= at);
+        let content = self.pre_restore.get(later).map_or(&self.last, |(_, before)| before);
+        content.row(APPENDS, key).is_some()
     }
 
     /// Whether a key exists now or existed just before any restore.
     #[must_use]
-    pub fn had(&self, key: i64) -> bool {
-        let all = self.before.iter().map(|(_, before)| before).chain([&self.last]);
-        all.into_iter().any(|held| held.row(APPENDS, key).is_some())
+    pub fn ever_had_key(&self, key: i64) -> bool {
+        let all = self.pre_restore.iter().map(|(_, before)| before).chain([&self.last]);
+        all.into_iter().any(|content| content.row(APPENDS, key).is_some())
     }
 
     /// Checks a copy's content hash against the expected hash at the position that it reports.
@@ -183,16 +183,16 @@ impl Content {
     /// # Errors
     /// `copy-ahead` if no content is committed at that position, `copies-differ` if the term or
     /// hash differs.
-    pub fn agrees(&self, who: &str, held: &ContentHash) -> Verdict {
-        let at = held.at;
+    pub fn check_copy(&self, subject: &str, actual: &ContentHash) -> CheckResult {
+        let at = actual.at;
         if at == Position::default() {
             return Ok(());
         }
         match self.hashes.get(&at.index) {
-            Some((term, hash)) if *term == at.term && *hash == held.hash => Ok(()),
+            Some((term, hash)) if *term == at.term && *hash == actual.hash => Ok(()),
             Some((term, _)) => {
                 let detail = format!(
-                    "{who} is at entry {} of term {}, but its content differs from the committed \
+                    "{subject} is at entry {} of term {}, but its content differs from the committed \
                      content at that index (term {term})",
                     at.index, at.term
                 );
@@ -200,7 +200,7 @@ impl Content {
             }
             None => {
                 let detail = format!(
-                    "{who} is at entry {} of term {}, which is not committed",
+                    "{subject} is at entry {} of term {}, which is not committed",
                     at.index, at.term
                 );
                 Err(Violation::new("copy-ahead", detail))
@@ -216,7 +216,7 @@ impl Content {
         versions[..count].last().and_then(|(_, value)| value.as_ref())
     }
 
-    /// The total balance at an index, or `None` if the bank table does not exist there.
+    /// The total balance at an index, or `NotNeeded` if the bank table does not exist there.
     #[must_use]
     pub fn sum_at(&self, at: Index) -> Option<i64> {
         let count = self.sums.partition_point(|(from, _)| *from <= at);
@@ -238,7 +238,7 @@ impl Content {
 }
 
 /// Sums the integers among `values`, ignoring other types.
-pub fn total<'a>(values: impl Iterator<Item = &'a Value>) -> i64 {
+pub fn sum_integers<'a>(values: impl Iterator<Item = &'a Value>) -> i64 {
     let number = |value: &Value| match value {
         Value::Integer(number) => *number,
         _ => 0,

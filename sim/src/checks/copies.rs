@@ -9,25 +9,25 @@ use quorate_core::raft::{Membership, Snapshot};
 use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
 use super::Checks;
-use crate::disk::{Directory, Disks, Shadow};
-use crate::outcome::{Verdict, Violation};
+use crate::disk::{Directory, Disks, ShadowLog};
+use crate::outcome::{CheckResult, Violation};
 
 /// The state that the copy checks keep between events.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct CopyHistory {
     /// The logs that each node has ever stored durably.
-    held: BTreeSet<(NodeId, LogId)>,
+    ever_durable: BTreeSet<(NodeId, LogId)>,
     /// `ONLINE` grants that were already checked when they were requested.
     grants: BTreeSet<(ClusterId, LogId, NodeId, ConfigVersion)>,
     /// Imports seen so far, as (target cluster, source cluster, source log).
-    brought: BTreeSet<(ClusterId, ClusterId, LogId)>,
+    imported: BTreeSet<(ClusterId, ClusterId, LogId)>,
     /// The last time at which each node's log contained all committed entries.
-    whole: BTreeMap<(ClusterId, LogId, NodeId), u64>,
+    caught_up_at: BTreeMap<(ClusterId, LogId, NodeId), u64>,
 }
 
 /// A request to set a copy's status to `ONLINE`.
 #[derive(Clone, Copy, Debug)]
-pub struct Grant {
+pub struct OnlineGrant {
     /// The cluster.
     pub cluster: ClusterId,
     /// The shard's log.
@@ -40,7 +40,7 @@ pub struct Grant {
 
 /// A write that an owner acknowledged, with the quorum settings it applied.
 #[derive(Clone, Copy, Debug)]
-pub struct Promise {
+pub struct WriteAck {
     /// The shard's log.
     pub log: LogId,
     /// The position of the write's entry.
@@ -60,9 +60,9 @@ impl Checks {
     /// # Errors
     /// `log-reinitialized` if the log is empty although the node has stored it before. The node would
     /// have lost its votes and acknowledged entries.
-    pub fn not_begun_anew(&self, directory: &Directory, log: &Shadow) -> Verdict {
+    pub fn check_not_reinitialized(&self, directory: &Directory, log: &ShadowLog) -> CheckResult {
         let (node, which) = (directory.node, log.log);
-        if log.last_index() > Index::ZERO || !self.copies.held.contains(&(node, which)) {
+        if log.last_index() > Index::ZERO || !self.copies.ever_durable.contains(&(node, which)) {
             return Ok(());
         }
         let detail =
@@ -74,10 +74,10 @@ impl Checks {
     ///
     /// # Errors
     /// `shard-log-dropped` if the shard still exists or never existed.
-    pub fn drops(&self, node: NodeId, cluster: ClusterId, log: LogId) -> Verdict {
-        let document = self.known(cluster).and_then(|ledger| ledger.document());
+    pub fn check_log_drop(&self, node: NodeId, cluster: ClusterId, log: LogId) -> CheckResult {
+        let config = self.config_ledger(cluster).and_then(|ledger| ledger.config());
         let gone = |d: &Configuration| log <= d.last_log && d.shard_of(log).is_none();
-        if document.is_some_and(gone) {
+        if config.is_some_and(gone) {
             return Ok(());
         }
         let detail =
@@ -86,40 +86,46 @@ impl Checks {
     }
 
     /// Records which shard logs a directory stores durably. Call it when the durable state changes.
-    pub fn holds_now(&mut self, directory: &Directory) {
+    pub fn record_durable_logs(&mut self, directory: &Directory) {
         for (log, held) in &directory.durable_shards {
             if held.last_index() > Index::ZERO {
-                self.copies.held.insert((directory.node, *log));
+                self.copies.ever_durable.insert((directory.node, *log));
             }
         }
     }
 
     /// Records the current time if the directory's log contains all committed entries. Call it when
     /// the log or its commit index advances.
-    pub fn is_whole_now(&mut self, directory: &Directory, log: LogId) {
+    pub fn record_caught_up(&mut self, directory: &Directory, log: LogId) {
         let Some(cluster) = directory.durable_log.cluster else { return };
         let Some(ledger) = self.shards.get(&(cluster, log)) else { return };
         let commit = ledger.commit();
         let Some(term) = ledger.committed_term(commit) else { return };
         if directory.durable_log_of(log).is_some_and(|held| held.covers(commit, term)) {
-            self.copies.whole.insert((cluster, log, directory.node), self.now);
+            self.copies.caught_up_at.insert((cluster, log, directory.node), self.now);
         }
     }
 
     /// Records which copies are caught up, just before the commit index of a log advances to
     /// `commit` and leaves them behind.
-    pub fn were_whole(&mut self, disks: &Disks, directory: &Directory, log: LogId, commit: Index) {
+    pub fn record_caught_up_before_commit(
+        &mut self,
+        disks: &Disks,
+        directory: &Directory,
+        log: LogId,
+        commit: Index,
+    ) {
         let cluster = directory.written_log.cluster;
         let ledger = cluster.and_then(|cluster| self.shard(cluster, log));
         if ledger.is_some_and(|ledger| commit > ledger.commit()) {
-            self.are_whole_now(disks, log);
+            self.record_all_caught_up(disks, log);
         }
     }
 
-    /// Calls [`Self::is_whole_now`] for every directory that is still in use.
-    pub fn are_whole_now(&mut self, disks: &Disks, log: LogId) {
-        for (_, directory) in disks.iter().filter(|(_, d)| d.gone.is_none()) {
-            self.is_whole_now(directory, log);
+    /// Calls [`Self::record_caught_up`] for every directory that is still in use.
+    pub fn record_all_caught_up(&mut self, disks: &Disks, log: LogId) {
+        for (_, directory) in disks.iter().filter(|(_, d)| d.retired.is_none()) {
+            self.record_caught_up(directory, log);
         }
     }
 
@@ -127,21 +133,21 @@ impl Checks {
     ///
     /// # Errors
     /// `initial-membership-mismatch` if no committed configuration specifies this initial membership.
-    pub fn begins(
+    pub fn check_first_entry(
         &mut self,
         node: NodeId,
         (cluster, log): (ClusterId, LogId),
         first: &Membership,
         term: Term,
-    ) -> Verdict {
-        if self.ledger_of(cluster, log).commit() > Index::ZERO {
+    ) -> CheckResult {
+        if self.ledger_mut(cluster, log).commit() > Index::ZERO {
             // The first entry is already committed; the log matching check covers this write.
             return Ok(());
         }
-        let document = self.known(cluster).and_then(|l| l.version(first.version));
-        let shard = document.and_then(|document| document.shard_of(log));
-        let founding = shard.and_then(|shard| shard.shard.founding.as_ref());
-        if founding.is_none_or(|founding| founding.first != *first) {
+        let config = self.config_ledger(cluster).and_then(|l| l.version(first.version));
+        let shard = config.and_then(|config| config.shard_of(log));
+        let bootstrap = shard.and_then(|shard| shard.shard.bootstrap.as_ref());
+        if bootstrap.is_none_or(|bootstrap| bootstrap.first != *first) {
             let detail = format!(
                 "{node:?} initializes {log:?} of {cluster:?} with {first:?}, which no committed \
                  configuration specifies"
@@ -149,9 +155,9 @@ impl Checks {
             return Err(Violation::new("initial-membership-mismatch", detail));
         }
         let now = self.now;
-        let ledger = self.ledger_of(cluster, log);
-        ledger.governing = Some(std::sync::Arc::new(first.clone()));
-        ledger.extend(term, term, now)
+        let ledger = self.ledger_mut(cluster, log);
+        ledger.commit_membership = Some(std::sync::Arc::new(first.clone()));
+        ledger.commit_next(term, term, now)
     }
 
     /// Checks a node that starts a shard's log from a database imported from its former cluster.
@@ -160,36 +166,38 @@ impl Checks {
     /// - `initial-membership-mismatch`: no committed configuration specifies this initial membership.
     /// - `import-from-live-cluster`: the source cluster has not dissolved.
     /// - `imported-twice`: the shard was already imported and has committed entries since.
-    pub fn imports(
+    pub fn check_import(
         &mut self,
         node: NodeId,
         (cluster, log): (ClusterId, LogId),
         base: &Snapshot,
-    ) -> Verdict {
+    ) -> CheckResult {
         // The database may have been dropped without the node knowing yet.
-        let Some(document) = self.known(cluster).and_then(|ledger| ledger.last_with(log)) else {
+        let Some(config) =
+            self.config_ledger(cluster).and_then(|ledger| ledger.last_config_with(log))
+        else {
             return Ok(());
         };
-        let founding = document.shard_of(log).and_then(|shard| shard.shard.founding.as_ref());
-        let Some((founding, origin)) = founding.and_then(|f| Some((f, f.origin?))) else {
+        let bootstrap = config.shard_of(log).and_then(|shard| shard.shard.bootstrap.as_ref());
+        let Some((bootstrap, origin)) = bootstrap.and_then(|f| Some((f, f.origin?))) else {
             return Ok(()); // An ordinary full sync, not an import.
         };
-        let mine = founding.first.incoming.voters.contains(&node);
-        if base.index > Index(1) || !mine {
+        let is_initial_voter = bootstrap.first.incoming.voters.contains(&node);
+        if base.index > Index(1) || !is_initial_voter {
             return Ok(());
         }
         let wrong = |invariant| {
             let detail = format!("{node:?} imports {origin:?} as {log:?} of {cluster:?}");
             Err(Violation::new(invariant, detail))
         };
-        if founding.first != base.membership {
+        if bootstrap.first != base.membership {
             return wrong("initial-membership-mismatch");
         }
-        let former = self.known(origin.cluster).and_then(|ledger| ledger.document());
+        let former = self.config_ledger(origin.cluster).and_then(|ledger| ledger.config());
         if former.is_none_or(|held| held.dissolved_into.is_none()) {
             return wrong("import-from-live-cluster");
         }
-        if !self.copies.brought.insert((cluster, origin.cluster, origin.log)) {
+        if !self.copies.imported.insert((cluster, origin.cluster, origin.log)) {
             return match self.shards.get(&(cluster, log)).is_some_and(|l| l.commit() > base.index) {
                 true => wrong("imported-twice"),
                 false => Ok(()), // A crash interrupted the first attempt.
@@ -198,9 +206,9 @@ impl Checks {
         let Some(old) = self.shards.get(&(origin.cluster, origin.log)) else {
             return wrong("import-from-live-cluster");
         };
-        let ledger = old.brought(cluster, log, base);
+        let ledger = old.imported(cluster, log, base);
         self.shards.insert((cluster, log), ledger);
-        self.carry_answers((origin.cluster, origin.log), (cluster, log));
+        self.carry_over_replies((origin.cluster, origin.log), (cluster, log));
         Ok(())
     }
 
@@ -211,18 +219,18 @@ impl Checks {
     /// - `replica-votes`: a new voter is not a master on which the shard is placed.
     /// - `voter-dropped`: a removed voter is still such a master. Being unreachable must not cost a
     ///   master its vote.
-    pub fn shard_membership(
+    pub fn check_shard_membership(
         &self,
         node: NodeId,
         (cluster, log): (ClusterId, LogId),
         before: &Membership,
         after: &Membership,
-    ) -> Verdict {
-        let ledger = self.known(cluster);
-        if ledger.is_some_and(|ledger| ledger.is_before(after.version)) {
+    ) -> CheckResult {
+        let ledger = self.config_ledger(cluster);
+        if ledger.is_some_and(|ledger| ledger.predates_history(after.version)) {
             return Ok(());
         }
-        let Some(document) = ledger.and_then(|ledger| ledger.version(after.version)) else {
+        let Some(config) = ledger.and_then(|ledger| ledger.version(after.version)) else {
             let detail = format!(
                 "{node:?} writes a membership of {log:?} based on uncommitted configuration \
                  version {}",
@@ -230,7 +238,7 @@ impl Checks {
             );
             return Err(Violation::new("membership-of-uncommitted-version", detail));
         };
-        let Some(masters) = masters(document, log) else { return Ok(()) };
+        let Some(masters) = masters(config, log) else { return Ok(()) };
         let (old, new) = (&before.incoming.voters, &after.incoming.voters);
         if let Some(added) = new.difference(old).find(|id| !masters.contains(id)) {
             let detail = format!(
@@ -256,38 +264,38 @@ impl Checks {
     ///
     /// # Errors
     /// `online-while-lagging` if the copy's log lacks committed entries.
-    pub fn asks_online(
+    pub fn check_online_grant(
         &mut self,
         disks: &Disks,
         leader: NodeId,
-        grant: Grant,
+        grant: OnlineGrant,
         commit: Index,
-    ) -> Verdict {
-        let Grant { cluster, log, node, judged_at } = grant;
+    ) -> CheckResult {
+        let OnlineGrant { cluster, log, node, judged_at } = grant;
         let Some(ledger) = self.shards.get(&(cluster, log)) else { return Ok(()) };
         let commit = commit.min(ledger.commit());
         let Some(term) = ledger.committed_term(commit) else { return Ok(()) };
-        let Some(directory) = disks.of(node) else { return Ok(()) };
+        let Some(directory) = disks.current_of(node) else { return Ok(()) };
         let log_holds = directory.durable_log_of(log).is_some_and(|l| l.covers(commit, term));
         // A leader may apply entries before they are durable in its own log.
         let written = directory.written(log).is_some_and(|l| l.covers(commit, term));
         let applied = leader == node && written;
         // The request may have been waiting for a coordinator. It is enough that the copy was
         // caught up at some time after the request's configuration version was committed.
-        let known = self.known(cluster).and_then(|l| l.version_since(judged_at));
-        let was = self.copies.whole.get(&(cluster, log, node));
-        let was_whole = was.zip(known).is_some_and(|(whole, known)| *whole >= known);
+        let known = self.config_ledger(cluster).and_then(|l| l.version_committed_at(judged_at));
+        let last_caught_up = self.copies.caught_up_at.get(&(cluster, log, node));
+        let was_caught_up = last_caught_up.zip(known).is_some_and(|(whole, known)| *whole >= known);
         // The database was dropped and the leader does not know yet. The request will be rejected.
         let dropped =
-            self.known(cluster).and_then(|l| l.latest()).map(|d| d.shard_of(log).is_none());
+            self.config_ledger(cluster).and_then(|l| l.latest()).map(|d| d.shard_of(log).is_none());
         if dropped == Some(true) {
             return Ok(());
         }
-        if log_holds || applied || was_whole {
+        if log_holds || applied || was_caught_up {
             self.copies.grants.insert((cluster, log, node, judged_at));
             return Ok(());
         }
-        let ends = directory.durable_log_of(log).map(Shadow::last_index);
+        let ends = directory.durable_log_of(log).map(ShadowLog::last_index);
         let detail = format!(
             "{leader:?} requests ONLINE for the copy of {log:?} on {node:?}, whose log ends at \
              {ends:?}, but the commit index is {commit}"
@@ -297,8 +305,8 @@ impl Checks {
 
     /// Whether a grant was already checked when it was requested.
     #[must_use]
-    pub fn was_judged(&self, grant: &Grant) -> bool {
-        let Grant { cluster, log, node, judged_at } = *grant;
+    pub fn is_grant_checked(&self, grant: &OnlineGrant) -> bool {
+        let OnlineGrant { cluster, log, node, judged_at } = *grant;
         self.copies.grants.contains(&(cluster, log, node, judged_at))
     }
 
@@ -309,8 +317,13 @@ impl Checks {
     /// - `acknowledged-below-quorum`: fewer voters than the write quorum have the entry on disk.
     ///   Voters that had it when it was committed count too, because a retry may be answered after
     ///   they have left.
-    pub fn promises(&self, disks: &Disks, directory: &Directory, promise: Promise) -> Verdict {
-        let Promise { log, at, known_from, rule, asynchronous } = promise;
+    pub fn check_write_ack(
+        &self,
+        disks: &Disks,
+        directory: &Directory,
+        ack: WriteAck,
+    ) -> CheckResult {
+        let WriteAck { log, at, known_from, rule, asynchronous } = ack;
         let node = directory.node;
         if at == Position::default() {
             return Ok(());
@@ -337,19 +350,19 @@ impl Checks {
         };
         let held = |id| ledger.is_some_and(|ledger| ledger.was_held_by(at.index, id));
         let holds = |id: &&NodeId| disks.holds(**id, log, at.index, at.term) || held(**id);
-        let halves = std::iter::once(&membership.incoming).chain(&membership.outgoing);
-        for half in halves {
+        let voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
+        for voter_set in voter_sets {
             let needed = match rule {
-                QuorumRule::Majority => half.voters.len() / 2 + 1,
-                QuorumRule::All => half.voters.len(),
+                QuorumRule::Majority => voter_set.voters.len() / 2 + 1,
+                QuorumRule::All => voter_set.voters.len(),
                 QuorumRule::Count(count) => usize::try_from(count).unwrap_or(usize::MAX).max(1),
             };
-            let holding = half.voters.iter().filter(holds).count();
+            let holding = voter_set.voters.iter().filter(holds).count();
             if holding < needed {
                 let detail = format!(
                     "{node:?} acknowledges entry {} of {log:?}, which is durable on {holding} of \
                      {:?}, but the write quorum is {needed}",
-                    at.index, half.voters
+                    at.index, voter_set.voters
                 );
                 return Err(Violation::new("acknowledged-below-quorum", detail));
             }
@@ -359,8 +372,8 @@ impl Checks {
 }
 
 /// The masters on which a shard is placed, computed independently of core.
-fn masters(document: &Configuration, log: LogId) -> Option<BTreeSet<NodeId>> {
-    let shard = document.shard_of(log)?;
+fn masters(config: &Configuration, log: LogId) -> Option<BTreeSet<NodeId>> {
+    let shard = config.shard_of(log)?;
     let settings = &shard.database.settings;
     let placed = shard.servers().filter(|(_, server)| {
         let here = settings.roles.get(&server.name).or_else(|| settings.roles.get("*"));

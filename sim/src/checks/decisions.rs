@@ -7,24 +7,24 @@ use std::sync::Arc;
 use quorate_core::raft::Membership;
 use quorate_core::{Index, NodeId, Term};
 
-use super::quorum::{Sway, decides};
+use super::quorum::{QuorumResult, evaluate_quorum};
 use super::{Checks, Ledger};
-use crate::disk::{Directory, Disks, Shadow};
-use crate::outcome::{Verdict, Violation};
+use crate::disk::{Directory, Disks, ShadowLog};
+use crate::outcome::{CheckResult, Violation};
 
 /// A node's view of its Raft log when it wins an election or commits. The in-memory log may be
 /// ahead of the writes submitted to the disk.
 #[derive(Clone, Copy)]
-pub struct Mind<'a> {
+pub struct RaftView<'a> {
     /// The log including all submitted writes.
-    pub log: &'a Shadow,
+    pub log: &'a ShadowLog,
     /// Looks up the term of an entry in the in-memory log.
     pub term_at: &'a dyn Fn(Index) -> Option<Term>,
     /// The in-memory membership.
     pub membership: Option<&'a Membership>,
 }
 
-impl<'a> Mind<'a> {
+impl<'a> RaftView<'a> {
     fn term(&self, index: Index) -> Option<Term> {
         (self.term_at)(index).or_else(|| self.log.term_at(index))
     }
@@ -52,20 +52,20 @@ impl Checks {
     /// - `two-leaders`: the term already has another leader.
     /// - `leader-without-quorum`: the durable votes do not form a quorum.
     /// - `leader-incomplete`: its log lacks a committed entry.
-    pub fn leads(
+    pub fn check_election(
         &mut self,
         disks: &Disks,
         directory: &Directory,
-        mind: Mind<'_>,
+        view: RaftView<'_>,
         term: Term,
-    ) -> Result<Sway, Violation> {
+    ) -> Result<QuorumResult, Violation> {
         let node = directory.node;
-        let Some(cluster) = mind.log.cluster else {
+        let Some(cluster) = view.log.cluster else {
             let detail = format!("{node:?} is leader in term {term} but belongs to no cluster");
             return Err(Violation::new("leader-without-cluster", detail));
         };
-        let log = mind.log.log;
-        let ledger = self.ledger_of(cluster, log);
+        let log = view.log.log;
+        let ledger = self.ledger_mut(cluster, log);
         let known = *ledger.leaders.entry(term).or_insert(node);
         if known != node {
             let detail = format!(
@@ -73,49 +73,49 @@ impl Checks {
             );
             return Err(Violation::new("two-leaders", detail));
         }
-        complete(ledger, node, mind, term)?;
+        check_leader_completeness(ledger, node, view, term)?;
         let voted = |id: NodeId| disks.voted(id, log, term, node);
-        let governed = governing(mind, &voted);
-        let Some((_, sway)) = governed else {
+        let governed = deciding_membership(view, &voted);
+        let Some((_, quorum)) = governed else {
             let detail = format!(
                 "{node:?} is leader of {log:?} in term {term}, but its durable votes {:?} are not \
                  a quorum of {:?}",
-                who(mind, &voted),
-                mind.membership
+                agreeing_voters(view, &voted),
+                view.membership
             );
             return Err(Violation::new("leader-without-quorum", detail));
         };
-        Ok(sway)
+        Ok(quorum)
     }
 
-    /// Checks that the node on `directory` may advance its commit index to `to`. `led` is the term
-    /// in which it is leader, or `None` for a follower.
+    /// Checks that the node on `directory` may advance its commit index to `to`. `leader_term` is the term
+    /// in which it is leader, or `NotNeeded` for a follower.
     ///
     /// # Errors
     /// - `commit-by-old-term`: a leader commits an entry of an earlier term by counting replicas.
     /// - `commit-without-quorum`: the entry is not durable on a quorum.
     /// - `commit-ahead-of-leader`: a follower's commit index is beyond that of every leader.
     /// - `commit-diverged`: the node's entry at that index is not the committed one.
-    pub fn commits(
+    pub fn check_commit(
         &mut self,
         disks: &Disks,
         directory: &Directory,
-        mind: Mind<'_>,
+        view: RaftView<'_>,
         to: Index,
-        led: Option<Term>,
-    ) -> Result<Option<Sway>, Violation> {
+        leader_term: Option<Term>,
+    ) -> Result<Option<QuorumResult>, Violation> {
         let node = directory.node;
-        let Some(cluster) = mind.log.cluster else {
+        let Some(cluster) = view.log.cluster else {
             let detail = format!("{node:?} commits index {to} but belongs to no cluster");
             return Err(Violation::new("commit-without-cluster", detail));
         };
         let now = self.now;
-        let of = (cluster, mind.log.log);
-        let ledger = self.ledger_of(of.0, of.1);
-        let began = ledger.content.began(Index(u64::MAX));
+        let of = (cluster, view.log.log);
+        let ledger = self.ledger_mut(of.0, of.1);
+        let began = ledger.content.last_restore_at(Index(u64::MAX));
         let mut decided = None;
         if to > ledger.commit() {
-            let Some(term) = led.or_else(|| founds(ledger, node, mind, to)) else {
+            let Some(term) = leader_term.or_else(|| bootstrap_term(ledger, node, view, to)) else {
                 let detail = format!(
                     "follower {node:?} has commit index {to}, but leaders have only committed up \
                      to {}",
@@ -123,11 +123,11 @@ impl Checks {
                 );
                 return Err(Violation::new("commit-ahead-of-leader", detail));
             };
-            decided = Some(decide(ledger, disks, node, mind, (to, term), now)?);
+            decided = Some(check_leader_commit(ledger, disks, node, view, (to, term), now)?);
         }
-        diverged(ledger, node, mind, to)?;
-        if ledger.content.began(Index(u64::MAX)) > began {
-            self.restored(of)?;
+        check_not_diverged(ledger, node, view, to)?;
+        if ledger.content.last_restore_at(Index(u64::MAX)) > began {
+            self.check_restore_not_rejected(of)?;
         }
         Ok(decided)
     }
@@ -135,60 +135,63 @@ impl Checks {
 
 /// The term of the entries with which `node` bootstraps its cluster, if it is doing so. As the only
 /// voter, it commits them with its own disk alone.
-fn founds(ledger: &Ledger, node: NodeId, mind: Mind<'_>, to: Index) -> Option<Term> {
-    let alone = mind.log.membership_at(to).is_some_and(|m| m.voters().into_iter().eq([node]));
-    if ledger.commit() == Index::ZERO && alone { mind.term(to) } else { None }
+fn bootstrap_term(ledger: &Ledger, node: NodeId, view: RaftView<'_>, to: Index) -> Option<Term> {
+    let alone = view.log.membership_at(to).is_some_and(|m| m.voters().into_iter().eq([node]));
+    if ledger.commit() == Index::ZERO && alone { view.term(to) } else { None }
 }
 
 /// Checks that the entry a leader commits is from its own term and durable on a quorum, then
 /// extends the ledger up to it.
-fn decide(
+fn check_leader_commit(
     ledger: &mut Ledger,
     disks: &Disks,
     node: NodeId,
-    mind: Mind<'_>,
+    view: RaftView<'_>,
     (to, term): (Index, Term),
     now: u64,
-) -> Result<Sway, Violation> {
-    let at = mind.term(to);
+) -> Result<QuorumResult, Violation> {
+    let at = view.term(to);
     if at != Some(term) {
         let detail =
             format!("{node:?}, leader in term {term}, commits index {to}, whose term is {at:?}");
         return Err(Violation::new("commit-by-old-term", detail));
     }
-    let holds = |id: NodeId| disks.holds(id, mind.log.log, to, term);
-    let Some((membership, sway)) = governing(mind, &holds) else {
+    let holds = |id: NodeId| disks.holds(id, view.log.log, to, term);
+    let Some((membership, quorum)) = deciding_membership(view, &holds) else {
         let detail = format!(
             "{node:?} commits index {to} of term {term}, which is durable only on {:?}, not a \
              quorum of {:?}",
-            who(mind, &holds),
-            mind.membership
+            agreeing_voters(view, &holds),
+            view.membership
         );
         return Err(Violation::new("commit-without-quorum", detail));
     };
-    ledger.held_by(to, membership.voters().into_iter().filter(|id| holds(*id)).collect());
-    ledger.governing = Some(membership);
+    ledger.record_holders(to, membership.voters().into_iter().filter(|id| holds(*id)).collect());
+    ledger.commit_membership = Some(membership);
     while ledger.commit() < to {
         let next = ledger.commit().next();
-        let Some(at) = mind.term(next) else {
+        let Some(at) = view.term(next) else {
             let detail = format!("{node:?} commits index {to} but does not have entry {next}");
             return Err(Violation::new("commit-of-unknown-entry", detail));
         };
-        ledger.extend(at, term, now)?;
+        ledger.commit_next(at, term, now)?;
     }
-    Ok(sway)
+    Ok(quorum)
 }
 
 /// Finds a membership in which the nodes that satisfy `agrees` form a quorum.
-fn governing(mind: Mind<'_>, agrees: &dyn Fn(NodeId) -> bool) -> Option<(Arc<Membership>, Sway)> {
-    mind.memberships().find_map(|membership| {
-        let sway = decides(membership, agrees);
-        (sway != Sway::No).then(|| (Arc::new(membership.clone()), sway))
+fn deciding_membership(
+    view: RaftView<'_>,
+    agrees: &dyn Fn(NodeId) -> bool,
+) -> Option<(Arc<Membership>, QuorumResult)> {
+    view.memberships().find_map(|membership| {
+        let quorum = evaluate_quorum(membership, agrees);
+        (quorum != QuorumResult::NoQuorum).then(|| (Arc::new(membership.clone()), quorum))
     })
 }
 
-fn who(mind: Mind<'_>, agrees: &dyn Fn(NodeId) -> bool) -> Vec<NodeId> {
-    let voters: BTreeSet<NodeId> = mind.memberships().flat_map(|m| m.voters()).collect();
+fn agreeing_voters(view: RaftView<'_>, agrees: &dyn Fn(NodeId) -> bool) -> Vec<NodeId> {
+    let voters: BTreeSet<NodeId> = view.memberships().flat_map(|m| m.voters()).collect();
     voters.into_iter().filter(|id| agrees(*id)).collect()
 }
 
@@ -196,12 +199,17 @@ fn who(mind: Mind<'_>, agrees: &dyn Fn(NodeId) -> bool) -> Vec<NodeId> {
 ///
 /// By Log Matching it is enough to check the last such entry. Entries committed in later terms are
 /// exempt, because a node may learn of its election only after a newer leader has committed them.
-fn complete(ledger: &Ledger, node: NodeId, mind: Mind<'_>, led: Term) -> Verdict {
-    let Some((commit, term)) = ledger.committed_before(led) else { return Ok(()) };
-    if mind.covers(commit, term) {
+fn check_leader_completeness(
+    ledger: &Ledger,
+    node: NodeId,
+    view: RaftView<'_>,
+    leader_term: Term,
+) -> CheckResult {
+    let Some((commit, term)) = ledger.committed_before(leader_term) else { return Ok(()) };
+    if view.covers(commit, term) {
         return Ok(());
     }
-    let log = mind.log;
+    let log = view.log;
     let detail = format!(
         "{node:?} is a leader in {:?}, but its log (last index {}, term {}) lacks committed entry \
          {commit} of term {term}",
@@ -212,14 +220,14 @@ fn complete(ledger: &Ledger, node: NodeId, mind: Mind<'_>, led: Term) -> Verdict
     Err(Violation::new("leader-incomplete", detail))
 }
 
-fn diverged(ledger: &Ledger, node: NodeId, mind: Mind<'_>, to: Index) -> Verdict {
+fn check_not_diverged(ledger: &Ledger, node: NodeId, view: RaftView<'_>, to: Index) -> CheckResult {
     let Some(term) = ledger.committed_term(to) else { return Ok(()) };
-    if mind.covers(to, term) {
+    if view.covers(to, term) {
         return Ok(());
     }
     let detail = format!(
         "{node:?} commits its entry {to} of term {:?}, but the committed entry has term {term}",
-        mind.term(to)
+        view.term(to)
     );
     Err(Violation::new("commit-diverged", detail))
 }

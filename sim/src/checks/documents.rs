@@ -8,18 +8,18 @@ use quorate_core::{ClusterId, Command, ConfigVersion, NodeId};
 
 use super::Checks;
 use crate::disk::Directory;
-use crate::outcome::{Verdict, Violation};
+use crate::outcome::{CheckResult, Violation};
 
 /// The configuration that one incarnation of a node has reported so far.
 #[derive(Clone, Default, Debug)]
-pub struct RunView {
+pub struct ReportedConfig {
     /// The cluster and version that it last reported as current.
-    pub shown: Option<(ClusterId, ConfigVersion)>,
+    pub last: Option<(ClusterId, ConfigVersion)>,
 }
 
 /// An operator command that was acknowledged as successful.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Acknowledged {
+pub struct AcknowledgedCommand {
     /// The cluster that executed it.
     pub cluster: ClusterId,
     /// The configuration version in the reply.
@@ -35,34 +35,34 @@ impl Checks {
     /// - `configuration-diverged`: it differs from the committed configuration of that version.
     /// - `configuration-regressed`: this incarnation has already reported a newer version or
     ///   another cluster.
-    pub fn shows(
+    pub fn check_configuration(
         &mut self,
         node: NodeId,
-        run: &mut RunView,
-        document: &Arc<Configuration>,
-    ) -> Verdict {
-        let (cluster, version) = (document.cluster, document.version);
-        if let Some((before, shown)) = run.shown
-            && (before != cluster || version < shown)
+        run: &mut ReportedConfig,
+        config: &Arc<Configuration>,
+    ) -> CheckResult {
+        let (cluster, version) = (config.cluster, config.version);
+        if let Some((before, last_version)) = run.last
+            && (before != cluster || version < last_version)
         {
             let detail = format!(
-                "{node:?} reports version {version} of {cluster:?} after version {shown} of \
+                "{node:?} reports version {version} of {cluster:?} after version {last_version} of \
                  {before:?}"
             );
             return Err(Violation::new("configuration-regressed", detail));
         }
-        run.shown = Some((cluster, version));
-        let Some(committed) = self.ledger(cluster).version(version) else {
+        run.last = Some((cluster, version));
+        let Some(committed) = self.config_ledger_mut(cluster).version(version) else {
             let detail = format!(
-                "{node:?} reports uncommitted version {version} of {cluster:?}: {document:?}"
+                "{node:?} reports uncommitted version {version} of {cluster:?}: {config:?}"
             );
             return Err(Violation::new("configuration-not-committed", detail));
         };
-        if **committed == **document {
+        if **committed == **config {
             return Ok(());
         }
         let detail = format!(
-            "{node:?} reports version {version} of {cluster:?} as {document:?}, but the committed \
+            "{node:?} reports version {version} of {cluster:?} as {config:?}, but the committed \
              one is {committed:?}"
         );
         Err(Violation::new("configuration-diverged", detail))
@@ -72,8 +72,13 @@ impl Checks {
     ///
     /// # Errors
     /// `acknowledged-before-commit` if the version is not committed.
-    pub fn answers(&mut self, node: NodeId, cluster: ClusterId, version: ConfigVersion) -> Verdict {
-        if self.ledger(cluster).version(version).is_some() {
+    pub fn check_response_version(
+        &mut self,
+        node: NodeId,
+        cluster: ClusterId,
+        version: ConfigVersion,
+    ) -> CheckResult {
+        if self.config_ledger_mut(cluster).version(version).is_some() {
             return Ok(());
         }
         let detail = format!("{node:?} responds with uncommitted version {version} of {cluster:?}");
@@ -85,12 +90,12 @@ impl Checks {
     ///
     /// # Errors
     /// `dissolved-uncommitted` if the dissolution is not committed.
-    pub fn dissolves(&self, directory: &Directory, from: ClusterId) -> Verdict {
-        let document = self.known(from).and_then(|ledger| ledger.document());
+    pub fn check_dissolve(&self, directory: &Directory, from: ClusterId) -> CheckResult {
+        let config = self.config_ledger(from).and_then(|ledger| ledger.config());
         // After an unsafe recovery, members of the abandoned cluster that hold no data follow the
         // survivor.
-        let ended = document.is_some_and(|held| held.dissolved_into.is_some());
-        if ended || self.is_given_up(from) {
+        let ended = config.is_some_and(|current| current.dissolved_into.is_some());
+        if ended || self.is_abandoned(from) {
             return Ok(());
         }
         let detail = format!(
@@ -106,28 +111,28 @@ impl Checks {
     /// # Errors
     /// `acknowledged-before-commit` if the version is not committed, `acknowledged-without-effect`
     /// if that version does not reflect the command.
-    pub fn acknowledges(
+    pub fn check_command_ack(
         &mut self,
         node: NodeId,
         cluster: ClusterId,
         version: ConfigVersion,
         command: &Command,
         since: ConfigVersion,
-    ) -> Verdict {
-        let ledger = self.ledger(cluster);
-        let Some(document) = ledger.version(version) else {
+    ) -> CheckResult {
+        let ledger = self.config_ledger_mut(cluster);
+        let Some(config) = ledger.version(version) else {
             let detail =
                 format!("{node:?} acknowledges {command:?} with uncommitted version {version}");
             return Err(Violation::new("acknowledged-before-commit", detail));
         };
-        if !holds(document, command, since) {
+        if !command_took_effect(config, command, since) {
             let detail = format!(
                 "{node:?} acknowledges {command:?} with version {version}, which does not \
-                     reflect it: {document:?}"
+                     reflect it: {config:?}"
             );
             return Err(Violation::new("acknowledged-without-effect", detail));
         }
-        self.acknowledged.push(Acknowledged { cluster, version });
+        self.acknowledged.push(AcknowledgedCommand { cluster, version });
         Ok(())
     }
 
@@ -135,13 +140,13 @@ impl Checks {
     ///
     /// # Errors
     /// `acknowledged-lost` if one is missing.
-    pub fn all_acknowledged_held(&self) -> Verdict {
-        for held in &self.acknowledged {
-            let known = self.known(held.cluster).and_then(|l| l.version(held.version));
+    pub fn check_acknowledged_commands(&self) -> CheckResult {
+        for ack in &self.acknowledged {
+            let known = self.config_ledger(ack.cluster).and_then(|l| l.version(ack.version));
             if known.is_none() {
                 let detail = format!(
                     "acknowledged version {} of {:?} is missing from the committed history",
-                    held.version, held.cluster
+                    ack.version, ack.cluster
                 );
                 return Err(Violation::new("acknowledged-lost", detail));
             }
@@ -151,10 +156,10 @@ impl Checks {
 }
 
 /// Whether the configuration reflects a command that was issued at version `since`.
-fn holds(document: &Configuration, command: &Command, since: ConfigVersion) -> bool {
+fn command_took_effect(config: &Configuration, command: &Command, since: ConfigVersion) -> bool {
     let server = |text: &str| {
-        let by_id = NodeId::parse(text).and_then(|id| document.servers.get(&id));
-        by_id.or_else(|| document.by_name(text).map(|(_, server)| server))
+        let by_id = NodeId::parse(text).and_then(|id| config.servers.get(&id));
+        by_id.or_else(|| config.by_name(text).map(|(_, server)| server))
     };
     match command {
         // Another server may have joined under the same name since.
@@ -165,14 +170,14 @@ fn holds(document: &Configuration, command: &Command, since: ConfigVersion) -> b
         }
         // These commands do not change the configuration.
         Command::Sync { .. }
-        | Command::Measure { .. }
+        | Command::CollectStats { .. }
         | Command::Barrier { .. }
         | Command::Merge { .. } => true,
         Command::Change(ConfigCommand::CreateDatabase { name, .. }) => {
-            document.databases.contains_key(name)
+            config.databases.contains_key(name)
         }
         Command::Change(ConfigCommand::DropDatabase { name }) => {
-            !document.databases.contains_key(name)
+            !config.databases.contains_key(name)
         }
         Command::Change(_) | Command::Stop => true,
     }

@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use quorate_core::client::Layout;
 use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
-use super::{Checks, Content};
-use crate::outcome::{Verdict, Violation};
+use super::{Checks, ShardContent};
+use crate::outcome::{CheckResult, Violation};
 
 /// Identifies a shard across clusters.
-type Of = (ClusterId, LogId);
+type ShardKey = (ClusterId, LogId);
 
 /// The highest indexes at which a client has written to and read from a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Seen {
+struct ObservedIndexes {
     wrote: Index,
     read: Index,
 }
@@ -24,48 +24,48 @@ struct Seen {
 /// If two clusters have a database of the same name, only the one that replied last is tracked.
 /// There are no guarantees across clusters.
 #[derive(Clone, Debug, Default)]
-pub struct Guarantees {
-    seen: Option<(Of, Seen)>,
+pub struct SessionGuarantees {
+    seen: Option<(ShardKey, ObservedIndexes)>,
     /// Incremented whenever the tracked positions are reset.
     epoch: u64,
 }
 
 /// The positions that a client had observed when it sent a request: the lower bound for the reply.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Bound {
-    seen: Option<(Of, Seen)>,
+pub struct SessionBound {
+    seen: Option<(ShardKey, ObservedIndexes)>,
     epoch: u64,
 }
 
-impl Guarantees {
+impl SessionGuarantees {
     /// The lower bound for a request sent now.
     #[must_use]
-    pub fn bound(&self) -> Bound {
-        Bound { seen: self.seen, epoch: self.epoch }
+    pub fn bound(&self) -> SessionBound {
+        SessionBound { seen: self.seen, epoch: self.epoch }
     }
 
     /// Records a reply from index `at` of a shard.
-    pub fn saw(&mut self, of: Of, at: Index, reads: bool) {
-        if self.seen.is_none_or(|(known, _)| known != of) {
+    pub fn record_reply(&mut self, shard_key: ShardKey, at: Index, is_read: bool) {
+        if self.seen.is_none_or(|(known, _)| known != shard_key) {
             self.epoch += 1;
-            self.seen = Some((of, Seen::default()));
+            self.seen = Some((shard_key, ObservedIndexes::default()));
         }
         let Some((_, seen)) = &mut self.seen else { return };
-        let known = if reads { &mut seen.read } else { &mut seen.wrote };
+        let known = if is_read { &mut seen.read } else { &mut seen.wrote };
         *known = (*known).max(at);
     }
 
     /// Discards the observed positions, after the client's consistency token was rejected.
-    pub fn forget(&mut self) {
+    pub fn reset(&mut self) {
         self.seen = None;
         self.epoch += 1;
     }
 }
 
-impl Bound {
+impl SessionBound {
     /// Whether this bound still applies, that is, there was no reset since it was taken.
     #[must_use]
-    pub fn is_of(&self, guarantees: &Guarantees) -> bool {
+    pub fn is_current(&self, guarantees: &SessionGuarantees) -> bool {
         self.epoch == guarantees.epoch
     }
 
@@ -74,16 +74,18 @@ impl Bound {
     /// # Errors
     /// `read-your-writes`, `monotonic-reads`, `monotonic-writes` or `writes-follow-reads` if the
     /// reply is older than the bound.
-    pub fn holds(
+    pub fn check_reply(
         &self,
-        who: impl Fn() -> String,
-        of: Of,
+        describe: impl Fn() -> String,
+        shard_key: ShardKey,
         at: Index,
-        content: &Content,
-        reads: bool,
-    ) -> Verdict {
-        let Some((_, seen)) = self.seen.filter(|(known, _)| *known == of) else { return Ok(()) };
-        let names = if reads {
+        content: &ShardContent,
+        is_read: bool,
+    ) -> CheckResult {
+        let Some((_, seen)) = self.seen.filter(|(known, _)| *known == shard_key) else {
+            return Ok(());
+        };
+        let names = if is_read {
             [("read-your-writes", seen.wrote), ("monotonic-reads", seen.read)]
         } else {
             [("monotonic-writes", seen.wrote), ("writes-follow-reads", seen.read)]
@@ -93,9 +95,9 @@ impl Bound {
             // any.
             if at < least && content.position_at(least) > at {
                 let detail = format!(
-                    "{}: reply is from index {at} of {of:?}, but the client had already observed \
+                    "{}: reply is from index {at} of {shard_key:?}, but the client had already observed \
                      {least}",
-                    who()
+                    describe()
                 );
                 return Err(Violation::new(name, detail));
             }
@@ -106,26 +108,26 @@ impl Bound {
 
 /// The newest layout information that a client has received.
 #[derive(Clone, Debug, Default)]
-pub struct LayoutsSeen {
+pub struct LayoutHistory {
     cluster: Option<ClusterId>,
     version: ConfigVersion,
     /// The latest term and owner of each shard.
     owners: BTreeMap<LogId, (Term, Option<NodeId>)>,
 }
 
-impl LayoutsSeen {
+impl LayoutHistory {
     /// Checks and records a layout that the client adopts.
     ///
     /// # Errors
     /// `layout-regressed` if its version or a term is older than before, `two-owners-in-a-term` if
     /// an owner changed within a term.
-    pub fn sees(&mut self, layout: &Layout) -> Verdict {
+    pub fn check_update(&mut self, layout: &Layout) -> CheckResult {
         if layout.cluster != self.cluster {
             *self = Self { cluster: layout.cluster, ..Self::default() };
         }
-        let back = |detail: String| Err(Violation::new("layout-regressed", detail));
+        let regressed = |detail: String| Err(Violation::new("layout-regressed", detail));
         if layout.version < self.version {
-            return back(format!(
+            return regressed(format!(
                 "layout version regressed to {} from {}",
                 layout.version, self.version
             ));
@@ -135,7 +137,7 @@ impl LayoutsSeen {
             let now = (shard.term, shard.owner);
             let before = self.owners.insert(shard.log, now).unwrap_or_default();
             if now.0 < before.0 {
-                return back(format!(
+                return regressed(format!(
                     "(term, owner) of {:?} regressed to {now:?} from {before:?}",
                     shard.log
                 ));
@@ -156,9 +158,9 @@ impl Checks {
     ///
     /// # Errors
     /// `layout-mismatch` otherwise.
-    pub fn layout_is_true(&self, layout: &Layout) -> Verdict {
+    pub fn check_layout(&self, layout: &Layout) -> CheckResult {
         let Some(cluster) = layout.cluster else { return Ok(()) };
-        let untrue = |detail: String| Err(Violation::new("layout-mismatch", detail));
+        let mismatch = |detail: String| Err(Violation::new("layout-mismatch", detail));
         let mut owners = BTreeMap::new();
         for shard in &layout.shards {
             let Some(owner) = shard.owner else { continue };
@@ -167,38 +169,38 @@ impl Checks {
             let elected = ledger.and_then(|ledger| ledger.leaders.get(&shard.term));
             if elected != Some(&owner) {
                 let (log, term) = (shard.log, shard.term);
-                return untrue(format!(
+                return mismatch(format!(
                     "layout lists {owner:?} as owner of {log:?} in term {term}, but the elected \
                      leader is {elected:?}"
                 ));
             }
         }
-        let ledger = self.known(cluster);
-        let Some(document) = ledger.and_then(|ledger| ledger.version(layout.version)) else {
-            let before = ledger.is_some_and(|ledger| ledger.is_before(layout.version));
+        let ledger = self.config_ledger(cluster);
+        let Some(config) = ledger.and_then(|ledger| ledger.version(layout.version)) else {
+            let before = ledger.is_some_and(|ledger| ledger.predates_history(layout.version));
             if before {
                 return Ok(());
             }
-            return untrue(format!(
+            return mismatch(format!(
                 "layout version {} of {cluster:?} is not committed",
                 layout.version
             ));
         };
-        let due = Layout::of(document, &owners);
-        if due == *layout {
+        let expected = Layout::from_config(config, &owners);
+        if expected == *layout {
             return Ok(());
         }
-        untrue(format!(
-            "layout version {} should be {due:?}, but the client has {layout:?}",
+        mismatch(format!(
+            "layout version {} should be {expected:?}, but the client has {layout:?}",
             layout.version
         ))
     }
 
     /// Whether default reads of a shard are linearizable under the latest committed configuration.
     #[must_use]
-    pub fn is_strict(&self, cluster: ClusterId, log: LogId) -> bool {
-        let document = self.known(cluster).and_then(|ledger| ledger.latest());
-        let shard = document.and_then(|document| document.shard_of(log));
+    pub fn has_linearizable_reads(&self, cluster: ClusterId, log: LogId) -> bool {
+        let config = self.config_ledger(cluster).and_then(|ledger| ledger.latest());
+        let shard = config.and_then(|config| config.shard_of(log));
         shard.is_some_and(|s| s.read_quorum().copies(s.masters().count()) > 1)
     }
 
@@ -206,13 +208,13 @@ impl Checks {
     ///
     /// # Errors
     /// `rejected-but-applied` if one does.
-    pub fn nobody_holds(&self, key: i64) -> Verdict {
-        match self.shards().find(|ledger| ledger.content.had(key)) {
+    pub fn check_key_absent(&self, key: i64) -> CheckResult {
+        match self.shards().find(|ledger| ledger.content.ever_had_key(key)) {
             None => Ok(()),
             Some(ledger) => {
-                let of = (ledger.cluster, ledger.log);
+                let shard_key = (ledger.cluster, ledger.log);
                 let detail = format!(
-                    "{of:?} contains key {key}, but the client was told that the write failed"
+                    "{shard_key:?} contains key {key}, but the client was told that the write failed"
                 );
                 Err(Violation::new("rejected-but-applied", detail))
             }
@@ -242,36 +244,46 @@ mod tests {
         Layout { cluster, version, servers: Vec::new(), shards: vec![shard] }
     }
 
-    fn name(verdict: Verdict) -> Option<String> {
+    fn name(verdict: CheckResult) -> Option<String> {
         verdict.err().map(|violation| violation.invariant)
     }
 
     #[test]
     fn detects_regressed_layout_version_and_owner() {
-        let mut seen = LayoutsSeen::default();
-        assert_eq!(name(seen.sees(&layout(3, 5, 1))), None);
-        assert_eq!(name(seen.sees(&layout(4, 6, 2))), None);
-        assert_eq!(name(seen.clone().sees(&layout(3, 6, 2))).as_deref(), Some("layout-regressed"));
-        assert_eq!(name(seen.clone().sees(&layout(5, 5, 1))).as_deref(), Some("layout-regressed"));
-        let two = name(seen.clone().sees(&layout(4, 6, 1)));
+        let mut seen = LayoutHistory::default();
+        assert_eq!(name(seen.check_update(&layout(3, 5, 1))), None);
+        assert_eq!(name(seen.check_update(&layout(4, 6, 2))), None);
+        assert_eq!(
+            name(seen.clone().check_update(&layout(3, 6, 2))).as_deref(),
+            Some("layout-regressed")
+        );
+        assert_eq!(
+            name(seen.clone().check_update(&layout(5, 5, 1))).as_deref(),
+            Some("layout-regressed")
+        );
+        let two = name(seen.clone().check_update(&layout(4, 6, 1)));
         assert_eq!(two.as_deref(), Some("two-owners-in-a-term"));
         // Versions and terms of different clusters are unrelated.
         let other = Layout { cluster: Some(ClusterId(2)), ..layout(1, 1, 1) };
-        assert_eq!(name(seen.sees(&other)), None);
+        assert_eq!(name(seen.check_update(&other)), None);
     }
 
     #[test]
     fn bound_covers_only_observed_content_of_the_same_shard() {
-        let of = (ClusterId(1), LogId(7));
-        let mut guarantees = Guarantees::default();
+        let shard_key = (ClusterId(1), LogId(7));
+        let mut guarantees = SessionGuarantees::default();
         let before = guarantees.bound();
-        guarantees.saw(of, Index(9), false);
+        guarantees.record_reply(shard_key, Index(9), false);
         // No entry has content, so a copy at any position is up to date.
-        let content = Content::default();
-        let who = || "a client".to_owned();
-        assert!(before.holds(who, of, Index(1), &content, true).is_ok());
-        assert!(guarantees.bound().holds(who, of, Index(1), &content, true).is_ok());
-        let of_another = (ClusterId(1), LogId(8));
-        assert!(guarantees.bound().holds(who, of_another, Index(1), &content, true).is_ok());
+        let content = ShardContent::default();
+        let describe = || "a client".to_owned();
+        assert!(before.check_reply(describe, shard_key, Index(1), &content, true).is_ok());
+        assert!(
+            guarantees.bound().check_reply(describe, shard_key, Index(1), &content, true).is_ok()
+        );
+        let other_shard = (ClusterId(1), LogId(8));
+        assert!(
+            guarantees.bound().check_reply(describe, other_shard, Index(1), &content, true).is_ok()
+        );
     }
 }

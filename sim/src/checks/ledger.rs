@@ -10,17 +10,17 @@ use quorate_core::raft::{Entry, Membership, Payload, Snapshot};
 use quorate_core::shard::StageId;
 use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
-use super::{Content, Stages, restores};
-use crate::disk::{Shadow, Stub};
-use crate::outcome::{Verdict, Violation};
+use super::{ShardContent, StagedFiles, restored_stage};
+use crate::disk::{EntrySummary, ShadowLog};
+use crate::outcome::{CheckResult, Violation};
 
 /// An entry that some node wrote, with the term of its predecessor.
 #[derive(Clone, Debug)]
-pub struct Written {
+pub struct WrittenEntry {
     /// The term of the preceding entry.
     pub previous: Term,
     /// The entry's term and payload hash.
-    pub stub: Stub,
+    pub summary: EntrySummary,
     /// The entry.
     pub entry: Entry,
 }
@@ -34,16 +34,16 @@ pub struct Ledger {
     /// The log within the cluster.
     pub log: LogId,
     /// The expected content of a shard's copies. Empty for the configuration log.
-    pub content: Content,
+    pub content: ShardContent,
     /// The content at the start of the history.
-    content_before: Content,
+    initial_content: ShardContent,
     /// Files staged for a restore.
-    pub stages: Stages,
+    pub stages: StagedFiles,
     /// The leader elected in each term.
     pub leaders: BTreeMap<Term, NodeId>,
     /// Every entry ever written, by index and term. Each has exactly one predecessor, which implies
     /// Log Matching.
-    pub chain: BTreeMap<(Index, Term), Written>,
+    pub entries: BTreeMap<(Index, Term), WrittenEntry>,
     /// For each committed entry after the base: its term, and the term of the leader that committed
     /// it.
     committed: Vec<(Term, Term)>,
@@ -56,9 +56,9 @@ pub struct Ledger {
     /// The configuration version before the first one in the history.
     base_version: ConfigVersion,
     /// The membership whose quorum made the last commit.
-    pub governing: Option<Arc<Membership>>,
+    pub commit_membership: Option<Arc<Membership>>,
     /// The current configuration, obtained by replaying the committed commands.
-    document: Option<Configuration>,
+    config: Option<Configuration>,
     /// Every committed configuration, oldest first.
     history: Vec<Arc<Configuration>>,
     /// When each configuration was committed, in nanoseconds.
@@ -69,13 +69,13 @@ pub struct Ledger {
 }
 
 /// The static owner of each shard that has one.
-fn static_owners(document: &Configuration) -> BTreeMap<LogId, String> {
-    let shards = document.shards();
+fn static_owners(config: &Configuration) -> BTreeMap<LogId, String> {
+    let shards = config.shards();
     shards.filter_map(|shard| Some((shard.shard.log, shard.shard.owner.clone()?))).collect()
 }
 
 /// Whether an operator command is allowed to change static owners.
-fn is_about_owners(command: &ConfigCommand) -> bool {
+fn may_change_owners(command: &ConfigCommand) -> bool {
     matches!(
         command,
         ConfigCommand::CreateDatabase { .. }
@@ -87,11 +87,11 @@ fn is_about_owners(command: &ConfigCommand) -> bool {
     )
 }
 
-fn keeps_owners(
+fn check_static_owners_kept(
     owners: &BTreeMap<LogId, String>,
     after: Option<&Configuration>,
     command: &ConfigCommand,
-) -> Verdict {
+) -> CheckResult {
     let Some(after) = after else { return Ok(()) };
     for (log, owner) in owners {
         let now = after.shard_of(*log).and_then(|shard| shard.shard.owner.as_ref());
@@ -112,18 +112,18 @@ impl Ledger {
         Self {
             cluster,
             log,
-            content: Content::default(),
-            content_before: Content::default(),
-            stages: Stages::new(),
+            content: ShardContent::default(),
+            initial_content: ShardContent::default(),
+            stages: StagedFiles::new(),
             leaders: BTreeMap::new(),
-            chain: BTreeMap::new(),
+            entries: BTreeMap::new(),
             committed: Vec::new(),
             holders: BTreeMap::new(),
             base: Index::ZERO,
             base_term: Term::ZERO,
             base_version: ConfigVersion::ZERO,
-            governing: None,
-            document: None,
+            commit_membership: None,
+            config: None,
             history: Vec::new(),
             times: Vec::new(),
             removals: 0,
@@ -134,37 +134,37 @@ impl Ledger {
     /// Creates the configuration ledger of a cluster produced by an unsafe recovery. Its history
     /// starts with the survivor's snapshot at index `at` and `term`.
     #[must_use]
-    pub fn recovered(document: Configuration, at: Index, term: Term, survivor: Membership) -> Self {
-        let mut ledger = Self::new(document.cluster, LogId::CONFIGURATION);
+    pub fn recovered(config: Configuration, at: Index, term: Term, survivor: Membership) -> Self {
+        let mut ledger = Self::new(config.cluster, LogId::CONFIGURATION);
         ledger.base = at;
         ledger.base_term = term;
-        ledger.base_version = document.version.previous();
-        ledger.governing = Some(Arc::new(survivor));
-        ledger.history.push(Arc::new(document.clone()));
+        ledger.base_version = config.version.previous();
+        ledger.commit_membership = Some(Arc::new(survivor));
+        ledger.history.push(Arc::new(config.clone()));
         ledger.times.push(0);
-        ledger.document = Some(document);
+        ledger.config = Some(config);
         ledger.announced = true;
         ledger
     }
 
     /// Creates the ledger of a shard after an unsafe recovery, starting from the survivor's `log`.
-    /// `given_up` holds the shard's ledger in the abandoned cluster and the survivor's last entry
+    /// `abandoned` holds the shard's ledger in the abandoned cluster and the survivor's last entry
     /// there.
     ///
     /// # Errors
     /// Fails if the survivor's log cannot be replayed.
     pub fn carried_over(
-        log: &Shadow,
-        given_up: Option<(&Self, (Index, Term))>,
+        log: &ShadowLog,
+        abandoned: Option<(&Self, (Index, Term))>,
         into: ClusterId,
     ) -> Result<Self, Violation> {
         let mut ledger = Self::new(into, log.log);
         (ledger.base, ledger.base_term) = (log.last_index(), log.last_term());
-        ledger.governing = log.membership().cloned();
-        if let Some((given_up, (index, term))) = given_up {
-            ledger.content = given_up.content_at(index, term)?;
-            ledger.content_before = ledger.content.clone();
-            ledger.stages = given_up.stages.clone();
+        ledger.commit_membership = log.membership().cloned();
+        if let Some((abandoned, (index, term))) = abandoned {
+            ledger.content = abandoned.content_at(index, term)?;
+            ledger.initial_content = ledger.content.clone();
+            ledger.stages = abandoned.stages.clone();
         }
         Ok(ledger)
     }
@@ -172,20 +172,20 @@ impl Ledger {
     /// Creates the ledger of a shard imported from this one. Its log starts after `base`, with this
     /// shard's current content.
     #[must_use]
-    pub fn brought(&self, cluster: ClusterId, log: LogId, base: &Snapshot) -> Self {
+    pub fn imported(&self, cluster: ClusterId, log: LogId, base: &Snapshot) -> Self {
         let mut ledger = Self::new(cluster, log);
         (ledger.base, ledger.base_term) = (base.index, base.term);
-        ledger.governing = Some(Arc::new(base.membership.clone()));
-        ledger.content = self.content.brought(Position { index: base.index, term: base.term });
-        ledger.content_before = ledger.content.clone();
+        ledger.commit_membership = Some(Arc::new(base.membership.clone()));
+        ledger.content = self.content.imported_at(Position { index: base.index, term: base.term });
+        ledger.initial_content = ledger.content.clone();
         ledger
     }
 
     /// Replays the log that ends with the given entry, whether committed or not. An empty log
     /// yields empty content, because such a node never received the base either.
-    fn content_at(&self, index: Index, term: Term) -> Result<Content, Violation> {
+    fn content_at(&self, index: Index, term: Term) -> Result<ShardContent, Violation> {
         if index == Index::ZERO {
-            return Ok(Content::default());
+            return Ok(ShardContent::default());
         }
         if index < self.base {
             let detail =
@@ -194,32 +194,34 @@ impl Ledger {
         }
         let (mut at, mut entries) = ((index, term), Vec::new());
         while at.0 > self.base {
-            let Some(written) = self.chain.get(&at) else {
+            let Some(written) = self.entries.get(&at) else {
                 let detail = format!("entry {} of term {} was never written", at.0, at.1);
                 return Err(Violation::new("log-of-unknown-entries", detail));
             };
             entries.push(&written.entry);
             at = (at.0.previous(), written.previous);
         }
-        let mut content = self.content_before.clone();
-        content.sessions = content.sessions.meaning_as(&self.content.sessions);
-        entries.into_iter().rev().try_for_each(|entry| content.take(entry, &self.stages))?;
+        let mut content = self.initial_content.clone();
+        content.sessions = content.sessions.with_requests_of(&self.content.sessions);
+        entries.into_iter().rev().try_for_each(|entry| content.apply_entry(entry, &self.stages))?;
         Ok(content)
     }
 
     /// The stage that the entry at a position restores, if it is a restore entry.
     #[must_use]
     pub fn restored_at(&self, at: Position) -> Option<StageId> {
-        self.chain.get(&(at.index, at.term)).and_then(|written| restores(&written.entry.payload))
+        self.entries
+            .get(&(at.index, at.term))
+            .and_then(|written| restored_stage(&written.entry.payload))
     }
 
     /// Whether a committed entry restored a file whose hash satisfies the predicate.
-    pub fn has_restored(&self, is_it: impl Fn([u8; 32]) -> bool) -> bool {
-        let done = self.content.replaced().filter_map(|index| {
+    pub fn has_restored(&self, matches_hash: impl Fn([u8; 32]) -> bool) -> bool {
+        let done = self.content.restore_indexes().filter_map(|index| {
             let term = self.committed_term(index)?;
             self.stages.get(&self.restored_at(Position { index, term })?)
         });
-        done.into_iter().any(|held| is_it(held.hash().hash))
+        done.into_iter().any(|file| matches_hash(file.hash().hash))
     }
 
     /// The index after which the history starts. Earlier entries are not checked.
@@ -240,12 +242,12 @@ impl Ledger {
         if index == self.base && index > Index::ZERO {
             return Some(self.base_term);
         }
-        let place = usize::try_from(index.0.checked_sub(self.base.0 + 1)?).ok()?;
-        self.committed.get(place).map(|(term, _)| *term)
+        let offset = usize::try_from(index.0.checked_sub(self.base.0 + 1)?).ok()?;
+        self.committed.get(offset).map(|(term, _)| *term)
     }
 
     /// Records the voters that had entry `to` on disk when it was committed.
-    pub fn held_by(&mut self, to: Index, holders: BTreeSet<NodeId>) {
+    pub fn record_holders(&mut self, to: Index, holders: BTreeSet<NodeId>) {
         self.holders.insert(to, holders);
     }
 
@@ -273,15 +275,15 @@ impl Ledger {
 
     /// The configuration after the last committed entry.
     #[must_use]
-    pub fn document(&self) -> Option<&Configuration> {
-        self.document.as_ref()
+    pub fn config(&self) -> Option<&Configuration> {
+        self.config.as_ref()
     }
 
     /// The configuration with the given version, if that version is committed.
     #[must_use]
     pub fn version(&self, version: ConfigVersion) -> Option<&Arc<Configuration>> {
-        let place = usize::try_from(version.0.checked_sub(self.base_version.0 + 1)?).ok()?;
-        self.history.get(place)
+        let offset = usize::try_from(version.0.checked_sub(self.base_version.0 + 1)?).ok()?;
+        self.history.get(offset)
     }
 
     /// The latest committed configuration.
@@ -292,21 +294,25 @@ impl Ledger {
 
     /// The latest configuration that contains the shard with this log.
     #[must_use]
-    pub fn last_with(&self, log: LogId) -> Option<&Configuration> {
-        self.history.iter().rev().find(|held| held.shard_of(log).is_some()).map(AsRef::as_ref)
+    pub fn last_config_with(&self, log: LogId) -> Option<&Configuration> {
+        self.history
+            .iter()
+            .rev()
+            .find(|candidate| candidate.shard_of(log).is_some())
+            .map(AsRef::as_ref)
     }
 
     /// Whether a version belongs to the abandoned cluster from which this one was recovered.
     #[must_use]
-    pub fn is_before(&self, version: ConfigVersion) -> bool {
+    pub fn predates_history(&self, version: ConfigVersion) -> bool {
         version <= self.base_version
     }
 
     /// When a version was committed, in nanoseconds. The first version after a recovery has time 0.
     #[must_use]
-    pub fn version_since(&self, version: ConfigVersion) -> Option<u64> {
-        let place = usize::try_from(version.0.checked_sub(self.base_version.0 + 1)?).ok()?;
-        self.times.get(place).copied()
+    pub fn version_committed_at(&self, version: ConfigVersion) -> Option<u64> {
+        let offset = usize::try_from(version.0.checked_sub(self.base_version.0 + 1)?).ok()?;
+        self.times.get(offset).copied()
     }
 
     /// Records an entry that a node writes after an entry of term `previous`.
@@ -314,10 +320,10 @@ impl Ledger {
     /// # Errors
     /// `log-matching` if an entry with the same index and term has a different payload or
     /// predecessor.
-    pub fn write(&mut self, previous: Term, entry: &Entry) -> Verdict {
-        let stub = Stub::of(entry);
-        if let Some(known) = self.chain.get(&(entry.index, entry.term)) {
-            if known.stub == stub && known.previous == previous {
+    pub fn record_entry(&mut self, previous: Term, entry: &Entry) -> CheckResult {
+        let summary = EntrySummary::of(entry);
+        if let Some(known) = self.entries.get(&(entry.index, entry.term)) {
+            if known.summary == summary && known.previous == previous {
                 return Ok(());
             }
             let detail = format!(
@@ -332,8 +338,8 @@ impl Ledger {
             );
             return Err(Violation::new("log-matching", detail));
         }
-        let written = Written { previous, stub, entry: entry.clone() };
-        self.chain.insert((entry.index, entry.term), written);
+        let written = WrittenEntry { previous, summary, entry: entry.clone() };
+        self.entries.insert((entry.index, entry.term), written);
         Ok(())
     }
 
@@ -348,15 +354,15 @@ impl Ledger {
     /// # Errors
     /// `commit-of-unknown-entry` if no node ever wrote the entry, or any violation found while
     /// applying it.
-    pub fn extend(&mut self, term: Term, by: Term, now: u64) -> Verdict {
+    pub fn commit_next(&mut self, term: Term, by: Term, now: u64) -> CheckResult {
         let index = self.commit().next();
-        let Some(written) = self.chain.get(&(index, term)) else {
+        let Some(written) = self.entries.get(&(index, term)) else {
             let detail = format!("entry {index} of term {term} is committed but was never written");
             return Err(Violation::new("commit-of-unknown-entry", detail));
         };
         self.committed.push((term, by));
         if self.log != LogId::CONFIGURATION {
-            return self.content.take(&written.entry, &self.stages);
+            return self.content.apply_entry(&written.entry, &self.stages);
         }
         if let Payload::Data(bytes) = &written.entry.payload {
             let Some(command) = decode_command(bytes) else {
@@ -364,26 +370,28 @@ impl Ledger {
                 return Err(Violation::new("committed-entry-does-not-decode", detail));
             };
             // A rejected command is a no-op on every node.
-            let before = self.document.as_ref().map_or(0, |held| held.version.0);
-            let owners = self.document.as_ref().map(static_owners).unwrap_or_default();
-            let _refused = configuration::apply(&mut self.document, &command);
-            if !is_about_owners(&command) {
-                keeps_owners(&owners, self.document.as_ref(), &command)?;
+            let before = self.config.as_ref().map_or(0, |current| current.version.0);
+            let owners = self.config.as_ref().map(static_owners).unwrap_or_default();
+            let _refused = configuration::apply(&mut self.config, &command);
+            if !may_change_owners(&command) {
+                check_static_owners_kept(&owners, self.config.as_ref(), &command)?;
             }
-            if let Some(document) = self.document.as_ref().filter(|held| held.version.0 > before) {
-                let document = document.clone();
+            if let Some(config) = self.config.as_ref().filter(|current| current.version.0 > before)
+            {
+                let config = config.clone();
                 let archives = matches!(command, ConfigCommand::DissolveArchiving { .. });
-                return self.new_version(document, archives, now);
+                return self.new_version(config, archives, now);
             }
         }
         Ok(())
     }
 
-    fn new_version(&mut self, document: Configuration, archives: bool, now: u64) -> Verdict {
-        let brings = document.dissolved_into.as_ref().is_some_and(|ended| ended.brings);
+    fn new_version(&mut self, config: Configuration, archives: bool, now: u64) -> CheckResult {
+        let imports_databases =
+            config.dissolved_into.as_ref().is_some_and(|ended| ended.imports_databases);
         // `World::check_archives` verifies the archived shards.
-        let archived = if archives { document.archived_shards().count() } else { 0 };
-        if (brings || archives) && document.servers.len() != 1 {
+        let archived = if archives { config.archived_shards().count() } else { 0 };
+        if (imports_databases || archives) && config.servers.len() != 1 {
             let detail = format!(
                 "cluster {:?} dissolves to import or archive its databases but does not have \
                  exactly one server",
@@ -391,7 +399,10 @@ impl Ledger {
             );
             return Err(Violation::new("import-from-multi-server-cluster", detail));
         }
-        if document.dissolved_into.is_some() && !brings && document.shards().count() > archived {
+        if config.dissolved_into.is_some()
+            && !imports_databases
+            && config.shards().count() > archived
+        {
             let detail = format!(
                 "cluster {:?} dissolved with databases that were neither imported nor archived",
                 self.cluster
@@ -399,10 +410,10 @@ impl Ledger {
             return Err(Violation::new("dissolved-with-databases", detail));
         }
         if let Some(before) = self.history.last() {
-            let gone = before.servers.keys().filter(|id| !document.servers.contains_key(id));
+            let gone = before.servers.keys().filter(|id| !config.servers.contains_key(id));
             self.removals += gone.count() as u64;
         }
-        self.history.push(Arc::new(document));
+        self.history.push(Arc::new(config));
         self.times.push(now);
         Ok(())
     }

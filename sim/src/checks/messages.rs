@@ -6,7 +6,7 @@ use quorate_core::{ClusterId, Index, LogId, NodeId, Term};
 
 use super::Checks;
 use crate::disk::Directory;
-use crate::outcome::{Verdict, Violation};
+use crate::outcome::{CheckResult, Violation};
 
 impl Checks {
     /// Checks a packet that the node on `directory` sends to `to`.
@@ -14,35 +14,42 @@ impl Checks {
     /// # Errors
     /// `vote-not-durable`, `voted-twice`, `append-not-durable`, `term-not-durable`,
     /// `incarnation-not-durable`, `welcome-not-durable` or `cluster-not-durable`.
-    pub fn sends(&mut self, directory: &Directory, to: NodeId, packet: &Packet) -> Verdict {
+    pub fn check_packet(
+        &mut self,
+        directory: &Directory,
+        to: NodeId,
+        packet: &Packet,
+    ) -> CheckResult {
         let node = directory.node;
         match packet {
-            Packet::Raft { log, message, .. } => self.says(directory, to, *log, message),
-            Packet::Logs { messages, .. } => messages
-                .iter()
-                .try_for_each(|(log, message)| self.says(directory, to, *log, message)),
+            Packet::Raft { log, message, .. } => {
+                self.check_raft_message(directory, to, *log, message)
+            }
+            Packet::Logs { messages, .. } => messages.iter().try_for_each(|(log, message)| {
+                self.check_raft_message(directory, to, *log, message)
+            }),
             Packet::Hello(hello) => {
-                if directory.durable.identity.starts.last() == Some(&hello.start) {
+                if directory.durable.identity.incarnations.last() == Some(&hello.incarnation) {
                     return Ok(());
                 }
                 let detail = format!(
                     "{node:?} sends Hello to {to:?} with incarnation {:?}, which is not durable",
-                    hello.start
+                    hello.incarnation
                 );
                 Err(Violation::new("incarnation-not-durable", detail))
             }
-            Packet::Welcome { start } => {
-                let kept = directory.remembers(to);
-                if kept.is_some_and(|kept| kept.number >= start.number) {
+            Packet::Welcome { incarnation } => {
+                let stored = directory.peer_incarnation(to);
+                if stored.is_some_and(|stored| stored.number >= incarnation.number) {
                     return Ok(());
                 }
                 let detail = format!(
-                    "{node:?} welcomes incarnation {start:?} of {to:?}, but has only stored \
-                     {kept:?}"
+                    "{node:?} welcomes incarnation {incarnation:?} of {to:?}, but has only stored \
+                     {stored:?}"
                 );
                 Err(Violation::new("welcome-not-durable", detail))
             }
-            Packet::Info(info) => self.tells_cluster(directory, info.cluster),
+            Packet::PeerInfo(info) => self.check_advertised_cluster(directory, info.cluster),
             _ => Ok(()),
         }
     }
@@ -51,19 +58,27 @@ impl Checks {
     ///
     /// # Errors
     /// `cluster-not-durable` if it advertises a cluster that is not durable on its disk.
-    pub fn announces(&mut self, directory: &Directory, announce: &Announce) -> Verdict {
-        self.tells_cluster(directory, announce.cluster)
+    pub fn check_announcement(
+        &mut self,
+        directory: &Directory,
+        announce: &Announce,
+    ) -> CheckResult {
+        self.check_advertised_cluster(directory, announce.cluster)
     }
 
-    fn tells_cluster(&mut self, directory: &Directory, cluster: Option<ClusterId>) -> Verdict {
+    fn check_advertised_cluster(
+        &mut self,
+        directory: &Directory,
+        cluster: Option<ClusterId>,
+    ) -> CheckResult {
         let Some(cluster) = cluster else { return Ok(()) };
         let log = &directory.durable_log;
-        let ledger = self.ledger(cluster);
+        let ledger = self.config_ledger_mut(cluster);
         // The first node to advertise a cluster must have bootstrapped it, so its log cannot be
         // empty.
-        let founded = ledger.announced || log.last_index() > Index::ZERO;
+        let bootstrapped = ledger.announced || log.last_index() > Index::ZERO;
         ledger.announced = true;
-        if log.cluster == Some(cluster) && founded {
+        if log.cluster == Some(cluster) && bootstrapped {
             return Ok(());
         }
         let detail = format!(
@@ -75,19 +90,19 @@ impl Checks {
         Err(Violation::new("cluster-not-durable", detail))
     }
 
-    fn says(
+    fn check_raft_message(
         &mut self,
         directory: &Directory,
         to: NodeId,
         log: LogId,
         message: &Message,
-    ) -> Verdict {
+    ) -> CheckResult {
         let node = directory.node;
         let term = message.term;
         match &message.body {
-            Body::Vote { .. } => voted(directory, log, term, node),
+            Body::Vote { .. } => check_vote_durable(directory, log, term, node),
             Body::VoteReply { granted: true } => {
-                voted(directory, log, term, to)?;
+                check_vote_durable(directory, log, term, to)?;
                 let before = *self.votes.entry((node, log, term)).or_insert(to);
                 if before == to {
                     return Ok(());
@@ -96,16 +111,21 @@ impl Checks {
                     format!("{node:?} votes for both {before:?} and {to:?} in term {term}");
                 Err(Violation::new("voted-twice", detail))
             }
-            Body::Appended { matched } => appended(directory, log, term, *matched),
+            Body::Appended { matched } => check_append_durable(directory, log, term, *matched),
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Install { .. } => {
-                in_term(directory, log, term)
+                check_term_durable(directory, log, term)
             }
             _ => Ok(()),
         }
     }
 }
 
-fn voted(directory: &Directory, log: LogId, term: Term, candidate: NodeId) -> Verdict {
+fn check_vote_durable(
+    directory: &Directory,
+    log: LogId,
+    term: Term,
+    candidate: NodeId,
+) -> CheckResult {
     if directory.votes.get(&(log, term)) == Some(&candidate) {
         return Ok(());
     }
@@ -113,16 +133,21 @@ fn voted(directory: &Directory, log: LogId, term: Term, candidate: NodeId) -> Ve
         "{:?} sends a vote for {candidate:?} in term {term} of {log:?}, but its durable state is \
          {:?}",
         directory.node,
-        directory.durable_log_of(log).map(|held| held.hard)
+        directory.durable_log_of(log).map(|durable_state| durable_state.hard)
     );
     Err(Violation::new("vote-not-durable", detail))
 }
 
-fn appended(directory: &Directory, log: LogId, term: Term, matched: Index) -> Verdict {
+fn check_append_durable(
+    directory: &Directory,
+    log: LogId,
+    term: Term,
+    matched: Index,
+) -> CheckResult {
     if matched == Index::ZERO {
         return Ok(());
     }
-    in_term(directory, log, term)?;
+    check_term_durable(directory, log, term)?;
     let (Some(log), Some(written)) = (directory.durable_log_of(log), directory.written(log)) else {
         let detail = format!(
             "{:?} acknowledges index {matched} of {log:?} but does not have that log",
@@ -148,14 +173,16 @@ fn appended(directory: &Directory, log: LogId, term: Term, matched: Index) -> Ve
     Err(Violation::new("append-not-durable", detail))
 }
 
-fn in_term(directory: &Directory, log: LogId, term: Term) -> Verdict {
-    let held = directory.durable_log_of(log).map(|held| held.hard.term.max(held.last_term()));
-    let held = held.unwrap_or_default();
-    if held >= term {
+fn check_term_durable(directory: &Directory, log: LogId, term: Term) -> CheckResult {
+    let durable_state = directory
+        .durable_log_of(log)
+        .map(|durable_state| durable_state.hard.term.max(durable_state.last_term()));
+    let durable_state = durable_state.unwrap_or_default();
+    if durable_state >= term {
         return Ok(());
     }
     let detail = format!(
-        "{:?} sends a message in term {term} of {log:?}, but its durable term is {held}",
+        "{:?} sends a message in term {term} of {log:?}, but its durable term is {durable_state}",
         directory.node
     );
     Err(Violation::new("term-not-durable", detail))

@@ -26,15 +26,15 @@ mod writes;
 
 use std::collections::BTreeMap;
 
-pub use content::{Content, Stages, restores, total};
-pub use decisions::Mind;
-pub use documents::{Acknowledged, RunView};
-pub use ledger::{Ledger, Written};
+pub use content::{ShardContent, StagedFiles, restored_stage, sum_integers};
+pub use decisions::RaftView;
+pub use documents::{AcknowledgedCommand, ReportedConfig};
+pub use ledger::{Ledger, WrittenEntry};
 pub use quorate_core::ClusterId;
 use quorate_core::{LogId, NodeId, Term};
-pub use sessions::{Meant, Sent};
+pub use sessions::{OperationIntent, RequestKey};
 
-use crate::outcome::{Verdict, Violation};
+use crate::outcome::{CheckResult, Violation};
 
 /// The state of all invariant checks.
 #[derive(Debug, Default)]
@@ -46,12 +46,12 @@ pub struct Checks {
     votes: BTreeMap<(NodeId, LogId, Term), NodeId>,
     /// The history of client requests and replies.
     pub workloads: workloads::Workloads,
-    copies: copies::Known,
+    copies: copies::CopyHistory,
     /// The simulated time in nanoseconds.
     pub now: u64,
-    acknowledged: Vec<Acknowledged>,
+    acknowledged: Vec<AcknowledgedCommand>,
     /// Clusters abandoned by an unsafe recovery, each with the cluster that replaced it.
-    given_up: Vec<(ClusterId, ClusterId)>,
+    abandoned: Vec<(ClusterId, ClusterId)>,
 }
 
 /// The maximum number of outputs that one input may produce.
@@ -63,25 +63,25 @@ pub const DIALS_MAX: usize = 256;
 
 impl Checks {
     /// The ledger of a cluster's configuration log, created on first use.
-    pub fn ledger(&mut self, cluster: ClusterId) -> &mut Ledger {
+    pub fn config_ledger_mut(&mut self, cluster: ClusterId) -> &mut Ledger {
         let known = self.ledgers.iter().position(|ledger| ledger.cluster == cluster);
-        let place = known.unwrap_or_else(|| {
+        let index = known.unwrap_or_else(|| {
             self.ledgers.push(Ledger::new(cluster, LogId::CONFIGURATION));
             self.ledgers.len() - 1
         });
-        &mut self.ledgers[place]
+        &mut self.ledgers[index]
     }
 
     /// The ledger of a cluster's configuration log, if it exists.
     #[must_use]
-    pub fn known(&self, cluster: ClusterId) -> Option<&Ledger> {
+    pub fn config_ledger(&self, cluster: ClusterId) -> Option<&Ledger> {
         self.ledgers.iter().find(|ledger| ledger.cluster == cluster)
     }
 
     /// The ledger of any log of a cluster, created on first use.
-    pub fn ledger_of(&mut self, cluster: ClusterId, log: LogId) -> &mut Ledger {
+    pub fn ledger_mut(&mut self, cluster: ClusterId, log: LogId) -> &mut Ledger {
         match log {
-            LogId::CONFIGURATION => self.ledger(cluster),
+            LogId::CONFIGURATION => self.config_ledger_mut(cluster),
             log => {
                 let new = || Ledger::new(cluster, log);
                 self.shards.entry((cluster, log)).or_insert_with(new)
@@ -107,20 +107,20 @@ impl Checks {
     }
 
     /// Adds the ledger of a shard that was carried over by an unsafe recovery.
-    pub fn carries_over(&mut self, ledger: Ledger) {
+    pub fn add_shard_ledger(&mut self, ledger: Ledger) {
         self.shards.insert((ledger.cluster, ledger.log), ledger);
     }
 
     /// Records an unsafe recovery, which abandons cluster `from` and starts the one in `ledger`.
-    pub fn recovers(&mut self, from: ClusterId, ledger: Ledger) {
-        self.given_up.push((from, ledger.cluster));
+    pub fn record_recovery(&mut self, from: ClusterId, ledger: Ledger) {
+        self.abandoned.push((from, ledger.cluster));
         self.ledgers.push(ledger);
     }
 
     /// Whether the cluster was abandoned by an unsafe recovery.
     #[must_use]
-    pub fn is_given_up(&self, cluster: ClusterId) -> bool {
-        self.given_up.iter().any(|(from, _)| *from == cluster)
+    pub fn is_abandoned(&self, cluster: ClusterId) -> bool {
+        self.abandoned.iter().any(|(from, _)| *from == cluster)
     }
 
     /// The configuration ledgers of all clusters, in order of creation.
@@ -134,10 +134,10 @@ impl Checks {
 ///
 /// # Errors
 /// `queue-unbounded` if it is not.
-pub fn bounded(node: NodeId, what: &str, length: usize, bound: usize) -> Verdict {
+pub fn check_bound(node: NodeId, items: &str, length: usize, bound: usize) -> CheckResult {
     if length <= bound {
         return Ok(());
     }
-    let detail = format!("{node:?} has {length} {what}, but the limit is {bound}");
+    let detail = format!("{node:?} has {length} {items}, but the limit is {bound}");
     Err(Violation::new("queue-unbounded", detail))
 }

@@ -3,10 +3,10 @@
 
 use quorate_core::{Index, LogId, NodeId};
 
-use super::quorum::is_enough;
+use super::quorum::is_quorum;
 use super::{Checks, Ledger};
-use crate::disk::{Directory, Disks, Shadow};
-use crate::outcome::{Verdict, Violation};
+use crate::disk::{Directory, Disks, ShadowLog};
+use crate::outcome::{CheckResult, Violation};
 
 impl Checks {
     /// Checks every cluster and every disk.
@@ -16,39 +16,39 @@ impl Checks {
     /// - `disks-diverged`: a disk marks an entry as committed that is not the committed one.
     /// - `dissolve-cycle`: clusters have dissolved into each other.
     /// - `acknowledged-lost`: an acknowledged configuration version is missing.
-    pub fn sweep(&self, disks: &Disks) -> Verdict {
+    pub fn sweep(&self, disks: &Disks) -> CheckResult {
         for ledger in self.ledgers() {
-            cannot_be_lost(ledger, disks)?;
-            self.no_circle(ledger)?;
+            check_commit_survives_elections(ledger, disks)?;
+            self.check_no_dissolve_cycle(ledger)?;
         }
         for ledger in self.shards() {
-            let document = self.known(ledger.cluster).and_then(|known| known.document());
-            if document.is_none_or(|document| document.shard_of(ledger.log).is_none()) {
+            let config = self.config_ledger(ledger.cluster).and_then(|known| known.config());
+            if config.is_none_or(|config| config.shard_of(ledger.log).is_none()) {
                 // Its database was dropped.
                 continue;
             }
-            cannot_be_lost(ledger, disks)?;
+            check_commit_survives_elections(ledger, disks)?;
         }
-        for (_, directory) in disks.iter().filter(|(_, d)| d.gone.is_none()) {
-            self.agrees(directory)?;
+        for (_, directory) in disks.iter().filter(|(_, d)| d.retired.is_none()) {
+            self.check_directory(directory)?;
         }
-        self.all_acknowledged_held()
+        self.check_acknowledged_commands()
     }
 
-    fn agrees(&self, directory: &Directory) -> Verdict {
+    fn check_directory(&self, directory: &Directory) -> CheckResult {
         let Some(cluster) = directory.durable_log.cluster else { return Ok(()) };
         let shards = directory.durable_shards.values();
         let shards = shards.filter_map(|log| self.shard(cluster, log.log).map(|l| (log, l)));
-        let own = self.known(cluster).map(|ledger| (&directory.durable_log, ledger));
+        let own = self.config_ledger(cluster).map(|ledger| (&directory.durable_log, ledger));
         let mut all = own.into_iter().chain(shards);
-        all.try_for_each(|(log, ledger)| has_what_is_committed(directory.node, log, ledger))
+        all.try_for_each(|(log, ledger)| check_committed_prefix(directory.node, log, ledger))
     }
 
-    fn no_circle(&self, ledger: &Ledger) -> Verdict {
+    fn check_no_dissolve_cycle(&self, ledger: &Ledger) -> CheckResult {
         let mut at = ledger;
         for _ in 0..=self.ledgers().len() {
-            let next = at.document().and_then(|held| held.dissolved_into.as_ref());
-            let Some(next) = next.and_then(|to| self.known(to.into)) else { return Ok(()) };
+            let next = at.config().and_then(|current| current.dissolved_into.as_ref());
+            let Some(next) = next.and_then(|to| self.config_ledger(to.into)) else { return Ok(()) };
             at = next;
         }
         let detail =
@@ -57,7 +57,7 @@ impl Checks {
     }
 }
 
-fn has_what_is_committed(node: NodeId, log: &Shadow, ledger: &Ledger) -> Verdict {
+fn check_committed_prefix(node: NodeId, log: &ShadowLog, ledger: &Ledger) -> CheckResult {
     if log.hard.commit < ledger.base() {
         return Ok(());
     }
@@ -77,7 +77,7 @@ fn has_what_is_committed(node: NodeId, log: &Shadow, ledger: &Ledger) -> Verdict
 
 /// Checks that the voters that lack the last committed entry do not form a quorum. Retired
 /// directories and nodes with a corrupt log are excluded, because they never vote again.
-fn cannot_be_lost(ledger: &Ledger, disks: &Disks) -> Verdict {
+fn check_commit_survives_elections(ledger: &Ledger, disks: &Disks) -> CheckResult {
     let commit = ledger.commit();
     let Some(term) = ledger.committed_term(commit) else { return Ok(()) };
     let is_shard = ledger.log != LogId::CONFIGURATION;
@@ -85,23 +85,23 @@ fn cannot_be_lost(ledger: &Ledger, disks: &Disks) -> Verdict {
         // A node does not vote in a shard until it has initialized the log.
         return Ok(());
     }
-    let Some(governing) = &ledger.governing else { return Ok(()) };
+    let Some(membership) = &ledger.commit_membership else { return Ok(()) };
     let lacks = |id: NodeId| {
-        disks.of(id).is_some_and(|directory| {
-            let held = directory.durable_log_of(ledger.log);
+        disks.current_of(id).is_some_and(|directory| {
+            let durable = directory.durable_log_of(ledger.log);
             // The log with this id may belong to another cluster.
             let member = !is_shard || directory.durable_log.cluster == Some(ledger.cluster);
             let votes = !directory.abstains_from(ledger.log);
-            member && votes && !held.is_some_and(|log| log.covers(commit, term))
+            member && votes && !durable.is_some_and(|log| log.covers(commit, term))
         })
     };
-    if !is_enough(governing, &lacks) {
+    if !is_quorum(membership, &lacks) {
         return Ok(());
     }
-    let lacking: Vec<NodeId> = governing.voters().into_iter().filter(|id| lacks(*id)).collect();
+    let lacking: Vec<NodeId> = membership.voters().into_iter().filter(|id| lacks(*id)).collect();
     let detail = format!(
         "committed entry {commit} of term {term} of {:?} of {:?} is missing on {lacking:?}, which \
-         form a quorum of {governing:?}",
+         form a quorum of {membership:?}",
         ledger.log, ledger.cluster
     );
     Err(Violation::new("committed-can-be-lost", detail))

@@ -5,22 +5,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_core::configuration::{Addresses, ConfigCommand, Configuration, RemoveReason};
-use quorate_core::raft::{Body, Entry, Half, Membership, Message, Payload, Snapshot};
-use quorate_core::wire::{Info, Packet};
+use quorate_core::raft::{Body, Entry, Membership, Message, Payload, Snapshot, VoterSet};
+use quorate_core::wire::{Packet, PeerInfo};
 use quorate_core::{
-    ClusterId, Command, ConfigVersion, HardState, Identity, Index, LogId, NodeId, PersistId,
-    Recovered, Start, StorageOp, Term,
+    ClusterId, Command, ConfigVersion, HardState, Identity, Incarnation, Index, LogId, NodeId,
+    PersistId, Recovered, StorageOp, Term,
 };
 
-use super::{Checks, Mind, RunView};
+use super::{Checks, RaftView, ReportedConfig};
 use crate::disk::{Batch, DirId, Directory, Disks};
-use crate::outcome::{Verdict, Violation};
+use crate::outcome::{CheckResult, Violation};
 
 const LOG: LogId = LogId::CONFIGURATION;
 const CLUSTER: ClusterId = ClusterId(77);
 
 /// A few directories and the checks that observe them.
-struct Scene {
+struct Fixture {
     checks: Checks,
     disks: Disks,
 }
@@ -28,7 +28,7 @@ struct Scene {
 fn membership(voters: &[u128], tie_breaker: u128, version: u64) -> Membership {
     let voters = voters.iter().map(|id| NodeId(*id)).collect();
     Membership {
-        incoming: Half { voters, tie_breaker: Some(NodeId(tie_breaker)) },
+        incoming: VoterSet { voters, tie_breaker: Some(NodeId(tie_breaker)) },
         outgoing: None,
         learners: BTreeSet::new(),
         version: ConfigVersion(version),
@@ -52,14 +52,14 @@ fn addresses() -> Addresses {
     Addresses { node: crate::network::address(0), client: None, http: None }
 }
 
-fn founding() -> ConfigCommand {
-    ConfigCommand::Found {
+fn bootstrap_command() -> ConfigCommand {
+    ConfigCommand::Bootstrap {
         cluster: CLUSTER,
         group: "g".to_owned(),
         node: NodeId(1),
         name: "n1".to_owned(),
         addresses: addresses(),
-        start: quorate_core::Start::new(1, 1),
+        incarnation: quorate_core::Incarnation::new(1, 1),
         defaults: Box::default(),
     }
 }
@@ -74,20 +74,20 @@ fn append(entries: Vec<Entry>) -> StorageOp {
 }
 
 /// The name of the invariant that a failed check reports.
-fn broken<T: std::fmt::Debug>(verdict: Result<T, Violation>) -> String {
-    verdict.expect_err("the history is invalid").invariant
+fn violated_invariant<T: std::fmt::Debug>(result: Result<T, Violation>) -> String {
+    result.expect_err("the history is invalid").invariant
 }
 
-impl Scene {
+impl Fixture {
     /// Creates directories for nodes 1 to `nodes`, all cluster members with empty logs.
     fn of(nodes: u128) -> Self {
-        let mut scene = Self { checks: Checks::default(), disks: Disks::default() };
+        let mut fixture = Self { checks: Checks::default(), disks: Disks::default() };
         for id in 1..=nodes {
             let mut recovered = Recovered::fresh(NodeId(id));
             recovered.identity.cluster = Some(CLUSTER);
-            scene.disks.add(Directory::new(recovered));
+            fixture.disks.add(Directory::new(recovered));
         }
-        scene
+        fixture
     }
 
     fn dir(node: u128) -> DirId {
@@ -99,12 +99,12 @@ impl Scene {
     }
 
     /// Checks a node's operations and leaves them pending.
-    fn write(&mut self, node: u128, ops: Vec<StorageOp>) -> Verdict {
-        self.disks.get_mut(Self::dir(node)).written_log.forget_previous();
+    fn write(&mut self, node: u128, ops: Vec<StorageOp>) -> CheckResult {
+        self.disks.get_mut(Self::dir(node)).written_log.begin_event();
         for op in &ops {
             let directory = self.disks.get(Self::dir(node));
             let cluster = directory.written_log.cluster;
-            self.checks.writes(directory, Index::ZERO, cluster, op)?;
+            self.checks.check_storage_op(directory, Index::ZERO, cluster, op)?;
             self.disks.get_mut(Self::dir(node)).write(op);
         }
         self.disks.get_mut(Self::dir(node)).enqueue(Batch { id: PersistId(0), ops });
@@ -119,271 +119,287 @@ impl Scene {
 
     fn leads(&mut self, node: u128, term: u64) -> Result<(), Violation> {
         let directory = self.disks.get(Self::dir(node));
-        let mind = Mind { log: &directory.written_log, term_at: &|_| None, membership: None };
-        self.checks.leads(&self.disks, directory, mind, Term(term)).map(drop)
+        let view = RaftView { log: &directory.written_log, term_at: &|_| None, membership: None };
+        self.checks.check_election(&self.disks, directory, view, Term(term)).map(drop)
     }
 
     fn commits(&mut self, node: u128, to: u64, led: Option<u64>) -> Result<(), Violation> {
         let directory = self.disks.get(Self::dir(node));
-        let mind = Mind { log: &directory.written_log, term_at: &|_| None, membership: None };
+        let view = RaftView { log: &directory.written_log, term_at: &|_| None, membership: None };
         let led = led.map(Term);
-        self.checks.commits(&self.disks, directory, mind, Index(to), led).map(drop)
+        self.checks.check_commit(&self.disks, directory, view, Index(to), led).map(drop)
     }
 
-    fn sends(&mut self, node: u128, to: u128, packet: &Packet) -> Verdict {
-        self.checks.sends(self.disks.get(Self::dir(node)), NodeId(to), packet)
+    fn sends(&mut self, node: u128, to: u128, packet: &Packet) -> CheckResult {
+        self.checks.check_packet(self.disks.get(Self::dir(node)), NodeId(to), packet)
     }
 
-    fn says(&mut self, node: u128, to: u128, term: u64, body: Body) -> Verdict {
+    fn send_raft(&mut self, node: u128, to: u128, term: u64, body: Body) -> CheckResult {
         let message = Message { term: Term(term), body };
         self.sends(node, to, &Packet::Raft { cluster: CLUSTER, log: LOG, message })
     }
 }
 
 /// Three voters whose logs contain the same membership entry and bootstrap command.
-fn three() -> Scene {
-    let mut scene = Scene::of(3);
+fn three_voters() -> Fixture {
+    let mut fixture = Fixture::of(3);
     let first = entry(1, 1, Payload::Membership(membership(&[1, 2, 3], 1, 1)));
     for node in 1..=3 {
-        let log = append(vec![first.clone(), data(2, 1, &founding())]);
-        scene.store(node, vec![log, hard(1, Some(1), 0)]);
+        let log = append(vec![first.clone(), data(2, 1, &bootstrap_command())]);
+        fixture.store(node, vec![log, hard(1, Some(1), 0)]);
     }
-    scene
+    fixture
 }
 
 #[test]
 fn valid_history_passes_every_check() {
-    let mut scene = three();
-    scene.leads(1, 1).expect("three durable votes");
-    scene.commits(1, 2, Some(1)).expect("on three disks");
-    scene.commits(2, 2, None).expect("the leader has committed it");
-    scene.says(2, 1, 1, Body::Appended { matched: Index(2) }).expect("durable");
-    scene.checks.sweep(&scene.disks).expect("nothing is missing");
+    let mut fixture = three_voters();
+    fixture.leads(1, 1).expect("three durable votes");
+    fixture.commits(1, 2, Some(1)).expect("on three disks");
+    fixture.commits(2, 2, None).expect("the leader has committed it");
+    fixture.send_raft(2, 1, 1, Body::Appended { matched: Index(2) }).expect("durable");
+    fixture.checks.sweep(&fixture.disks).expect("nothing is missing");
 }
 
 #[test]
 fn detects_two_leaders_in_a_term() {
-    let mut scene = three();
-    scene.leads(1, 1).expect("elected");
-    assert_eq!(broken(scene.leads(2, 1)), "two-leaders");
+    let mut fixture = three_voters();
+    fixture.leads(1, 1).expect("elected");
+    assert_eq!(violated_invariant(fixture.leads(2, 1)), "two-leaders");
 }
 
 #[test]
 fn detects_leader_without_a_quorum_of_durable_votes() {
-    let mut scene = three();
-    scene.store(2, vec![hard(2, Some(2), 0)]);
-    assert_eq!(broken(scene.leads(2, 2)), "leader-without-quorum");
-    scene.write(3, vec![hard(2, Some(2), 0)]).expect("valid");
-    assert_eq!(broken(scene.leads(2, 2)), "leader-without-quorum", "a pending vote is not durable");
+    let mut fixture = three_voters();
+    fixture.store(2, vec![hard(2, Some(2), 0)]);
+    assert_eq!(violated_invariant(fixture.leads(2, 2)), "leader-without-quorum");
+    fixture.write(3, vec![hard(2, Some(2), 0)]).expect("valid");
+    assert_eq!(
+        violated_invariant(fixture.leads(2, 2)),
+        "leader-without-quorum",
+        "a pending vote is not durable"
+    );
 }
 
 #[test]
 fn detects_leader_that_lacks_a_committed_entry() {
-    let mut scene = three();
-    scene.leads(1, 1).expect("elected");
+    let mut fixture = three_voters();
+    fixture.leads(1, 1).expect("elected");
     for node in 1..=2 {
-        scene.store(node, vec![append(vec![empty(3, 1)])]);
+        fixture.store(node, vec![append(vec![empty(3, 1)])]);
     }
-    scene.commits(1, 3, Some(1)).expect("on two of three");
+    fixture.commits(1, 3, Some(1)).expect("on two of three");
     for node in 1..=3 {
-        scene.store(node, vec![hard(2, Some(3), 0)]);
+        fixture.store(node, vec![hard(2, Some(3), 0)]);
     }
-    assert_eq!(broken(scene.leads(3, 2)), "leader-incomplete");
+    assert_eq!(violated_invariant(fixture.leads(3, 2)), "leader-incomplete");
 }
 
 #[test]
 fn detects_commit_without_a_durable_quorum() {
-    let mut scene = three();
-    scene.leads(1, 1).expect("elected");
-    scene.store(1, vec![append(vec![empty(3, 1)])]);
-    assert_eq!(broken(scene.commits(1, 3, Some(1))), "commit-without-quorum");
-    scene.write(2, vec![append(vec![empty(3, 1)])]).expect("valid");
-    assert_eq!(broken(scene.commits(1, 3, Some(1))), "commit-without-quorum", "not durable");
+    let mut fixture = three_voters();
+    fixture.leads(1, 1).expect("elected");
+    fixture.store(1, vec![append(vec![empty(3, 1)])]);
+    assert_eq!(violated_invariant(fixture.commits(1, 3, Some(1))), "commit-without-quorum");
+    fixture.write(2, vec![append(vec![empty(3, 1)])]).expect("valid");
+    assert_eq!(
+        violated_invariant(fixture.commits(1, 3, Some(1))),
+        "commit-without-quorum",
+        "not durable"
+    );
 }
 
 #[test]
 fn half_of_the_voters_commit_only_with_the_tie_breaker() {
     for (leader, decides) in [(1, true), (2, false)] {
-        let mut scene = Scene::of(2);
+        let mut fixture = Fixture::of(2);
         let first = entry(1, 1, Payload::Membership(membership(&[1, 2], 1, 1)));
         for node in 1..=2 {
-            let log = append(vec![first.clone(), data(2, 1, &founding())]);
-            scene.store(node, vec![log, hard(1, Some(leader), 0)]);
+            let log = append(vec![first.clone(), data(2, 1, &bootstrap_command())]);
+            fixture.store(node, vec![log, hard(1, Some(leader), 0)]);
         }
-        scene.leads(leader, 1).expect("both voted");
-        scene.store(leader, vec![append(vec![empty(3, 1)])]);
-        assert_eq!(scene.commits(leader, 3, Some(1)).is_ok(), decides, "leader {leader}");
+        fixture.leads(leader, 1).expect("both voted");
+        fixture.store(leader, vec![append(vec![empty(3, 1)])]);
+        assert_eq!(fixture.commits(leader, 3, Some(1)).is_ok(), decides, "leader {leader}");
     }
 }
 
 #[test]
 fn detects_learner_counted_in_a_quorum() {
-    let mut scene = Scene::of(3);
+    let mut fixture = Fixture::of(3);
     let mut first = membership(&[1, 2], 2, 1);
     first.learners.insert(NodeId(3));
     for node in [1, 3] {
-        let log = vec![entry(1, 1, Payload::Membership(first.clone())), data(2, 1, &founding())];
-        scene.store(node, vec![append(log), hard(1, Some(1), 0)]);
+        let log =
+            vec![entry(1, 1, Payload::Membership(first.clone())), data(2, 1, &bootstrap_command())];
+        fixture.store(node, vec![append(log), hard(1, Some(1), 0)]);
     }
-    assert_eq!(broken(scene.commits(1, 2, Some(1))), "commit-without-quorum");
+    assert_eq!(violated_invariant(fixture.commits(1, 2, Some(1))), "commit-without-quorum");
 }
 
 #[test]
 fn detects_old_term_entry_committed_by_counting() {
-    let mut scene = three();
+    let mut fixture = three_voters();
     for node in 1..=3 {
-        scene.store(node, vec![hard(2, Some(1), 0)]);
+        fixture.store(node, vec![hard(2, Some(1), 0)]);
     }
-    scene.leads(1, 2).expect("elected");
-    assert_eq!(broken(scene.commits(1, 2, Some(2))), "commit-by-old-term");
+    fixture.leads(1, 2).expect("elected");
+    assert_eq!(violated_invariant(fixture.commits(1, 2, Some(2))), "commit-by-old-term");
 }
 
 #[test]
 fn detects_follower_commit_ahead_of_the_leader() {
-    let mut scene = three();
-    assert_eq!(broken(scene.commits(2, 2, None)), "commit-ahead-of-leader");
+    let mut fixture = three_voters();
+    assert_eq!(violated_invariant(fixture.commits(2, 2, None)), "commit-ahead-of-leader");
 }
 
 #[test]
 fn detects_follower_committing_a_divergent_entry() {
-    let mut scene = three();
-    scene.leads(1, 1).expect("elected");
+    let mut fixture = three_voters();
+    fixture.leads(1, 1).expect("elected");
     for node in 1..=2 {
-        scene.store(node, vec![append(vec![empty(3, 1)])]);
+        fixture.store(node, vec![append(vec![empty(3, 1)])]);
     }
-    scene.commits(1, 3, Some(1)).expect("on two of three");
-    scene.store(3, vec![hard(2, Some(3), 0), append(vec![empty(3, 2)])]);
-    assert_eq!(broken(scene.commits(3, 3, None)), "commit-diverged");
+    fixture.commits(1, 3, Some(1)).expect("on two of three");
+    fixture.store(3, vec![hard(2, Some(3), 0), append(vec![empty(3, 2)])]);
+    assert_eq!(violated_invariant(fixture.commits(3, 3, None)), "commit-diverged");
 }
 
 #[test]
 fn detects_regressions_of_durable_state() {
-    let mut scene = three();
-    scene.store(1, vec![hard(5, Some(2), 2)]);
-    assert_eq!(broken(scene.write(1, vec![hard(4, None, 2)])), "term-regressed");
-    assert_eq!(broken(scene.write(1, vec![hard(5, Some(3), 2)])), "vote-changed");
-    assert_eq!(broken(scene.write(1, vec![hard(5, None, 2)])), "vote-changed");
-    assert_eq!(broken(scene.write(1, vec![hard(5, Some(2), 1)])), "commit-regressed");
+    let mut fixture = three_voters();
+    fixture.store(1, vec![hard(5, Some(2), 2)]);
+    assert_eq!(violated_invariant(fixture.write(1, vec![hard(4, None, 2)])), "term-regressed");
+    assert_eq!(violated_invariant(fixture.write(1, vec![hard(5, Some(3), 2)])), "vote-changed");
+    assert_eq!(violated_invariant(fixture.write(1, vec![hard(5, None, 2)])), "vote-changed");
+    assert_eq!(violated_invariant(fixture.write(1, vec![hard(5, Some(2), 1)])), "commit-regressed");
     let cut = StorageOp::Truncate { log: LOG, from: Index(2) };
-    assert_eq!(broken(scene.write(1, vec![cut])), "committed-entry-truncated");
+    assert_eq!(violated_invariant(fixture.write(1, vec![cut])), "committed-entry-truncated");
     assert_eq!(
-        broken(scene.write(1, vec![append(vec![empty(2, 5)])])),
+        violated_invariant(fixture.write(1, vec![append(vec![empty(2, 5)])])),
         "committed-entry-truncated"
     );
-    assert_eq!(broken(scene.write(1, vec![append(vec![empty(9, 5)])])), "log-gap");
-    assert_eq!(broken(scene.write(1, vec![StorageOp::DropLog { log: LOG }])), "log-dropped");
+    assert_eq!(violated_invariant(fixture.write(1, vec![append(vec![empty(9, 5)])])), "log-gap");
+    assert_eq!(
+        violated_invariant(fixture.write(1, vec![StorageOp::DropLog { log: LOG }])),
+        "log-dropped"
+    );
 }
 
 #[test]
 fn detects_vote_forgotten_across_a_restart() {
-    let mut scene = three();
-    scene.store(2, vec![hard(3, Some(1), 0)]);
-    scene.disks.get_mut(Scene::dir(2)).crash(0);
-    assert_eq!(broken(scene.write(2, vec![hard(3, Some(3), 0)])), "vote-changed");
+    let mut fixture = three_voters();
+    fixture.store(2, vec![hard(3, Some(1), 0)]);
+    fixture.disks.get_mut(Fixture::dir(2)).crash(0);
+    assert_eq!(violated_invariant(fixture.write(2, vec![hard(3, Some(3), 0)])), "vote-changed");
 }
 
 #[test]
 fn detects_log_matching_violations() {
-    let mut scene = three();
-    scene.store(1, vec![append(vec![empty(3, 1)])]);
+    let mut fixture = three_voters();
+    fixture.store(1, vec![append(vec![empty(3, 1)])]);
     let other = data(3, 1, &ConfigCommand::DropDatabase { name: "x".to_owned() });
-    assert_eq!(broken(scene.write(2, vec![append(vec![other])])), "log-matching");
+    assert_eq!(violated_invariant(fixture.write(2, vec![append(vec![other])])), "log-matching");
     // The same entry with a different predecessor is a violation too.
-    scene.store(1, vec![append(vec![empty(4, 2)])]);
-    scene.store(2, vec![append(vec![empty(3, 2)])]);
-    assert_eq!(broken(scene.write(2, vec![append(vec![empty(4, 2)])])), "log-matching");
+    fixture.store(1, vec![append(vec![empty(4, 2)])]);
+    fixture.store(2, vec![append(vec![empty(3, 2)])]);
+    assert_eq!(
+        violated_invariant(fixture.write(2, vec![append(vec![empty(4, 2)])])),
+        "log-matching"
+    );
 }
 
 #[test]
 fn detects_unsafe_single_step_membership_change() {
-    let mut scene = Scene::of(3);
+    let mut fixture = Fixture::of(3);
     let pair = entry(1, 1, Payload::Membership(membership(&[1, 2], 1, 1)));
-    let founded = data(2, 1, &founding());
-    scene.store(1, vec![append(vec![pair, founded]), hard(1, Some(1), 0)]);
+    let bootstrap_entry = data(2, 1, &bootstrap_command());
+    fixture.store(1, vec![append(vec![pair, bootstrap_entry]), hard(1, Some(1), 0)]);
     let after = membership(&[1, 2, 3], 1, 2);
     let step = append(vec![entry(3, 1, Payload::Membership(after.clone()))]);
-    assert_eq!(broken(scene.write(1, vec![step])), "quorums-disjoint");
+    assert_eq!(violated_invariant(fixture.write(1, vec![step])), "quorums-disjoint");
     let outgoing = Some(membership(&[1, 2], 1, 1).incoming);
     let joint = append(vec![entry(3, 2, Payload::Membership(Membership { outgoing, ..after }))]);
-    scene.write(1, vec![joint]).expect("the joint step is safe");
+    fixture.write(1, vec![joint]).expect("the joint step is safe");
 }
 
 #[test]
 fn detects_membership_from_an_older_configuration() {
-    let mut scene = three();
-    scene.store(
+    let mut fixture = three_voters();
+    fixture.store(
         1,
         vec![append(vec![entry(3, 1, Payload::Membership(membership(&[1, 2, 3], 1, 4)))])],
     );
     let older = append(vec![entry(4, 1, Payload::Membership(membership(&[1, 2, 3], 1, 3)))]);
-    assert_eq!(broken(scene.write(1, vec![older])), "membership-version-regressed");
+    assert_eq!(violated_invariant(fixture.write(1, vec![older])), "membership-version-regressed");
 }
 
 #[test]
 fn detects_uncommitted_and_regressing_snapshots() {
-    let mut scene = three();
-    let verdict = scene.checks.snapshots(scene.disks.get(Scene::dir(1)), LOG, Index(2), Term(1));
-    assert_eq!(broken(verdict), "snapshot-of-uncommitted");
-    scene.leads(1, 1).expect("elected");
-    scene.commits(1, 2, Some(1)).expect("on three disks");
+    let mut fixture = three_voters();
+    let result =
+        fixture.checks.check_snapshot(fixture.disks.get(Fixture::dir(1)), LOG, Index(2), Term(1));
+    assert_eq!(violated_invariant(result), "snapshot-of-uncommitted");
+    fixture.leads(1, 1).expect("elected");
+    fixture.commits(1, 2, Some(1)).expect("on three disks");
     let snapshot = |index| Snapshot {
         index: Index(index),
         term: Term(1),
         membership: membership(&[1, 2, 3], 1, 1),
         data: Default::default(),
     };
-    scene.store(1, vec![StorageOp::Snapshot { log: LOG, snapshot: snapshot(2), reset: false }]);
+    fixture.store(1, vec![StorageOp::Snapshot { log: LOG, snapshot: snapshot(2), reset: false }]);
     let back = StorageOp::Snapshot { log: LOG, snapshot: snapshot(1), reset: false };
-    assert_eq!(broken(scene.write(1, vec![back])), "snapshot-regressed");
+    assert_eq!(violated_invariant(fixture.write(1, vec![back])), "snapshot-regressed");
 }
 
 #[test]
 fn detects_messages_sent_before_their_state_is_durable() {
-    let mut scene = three();
-    scene.write(2, vec![hard(2, Some(3), 0), append(vec![empty(3, 2)])]).expect("valid");
-    let vote = scene.says(2, 3, 2, Body::VoteReply { granted: true });
-    assert_eq!(broken(vote), "vote-not-durable");
+    let mut fixture = three_voters();
+    fixture.write(2, vec![hard(2, Some(3), 0), append(vec![empty(3, 2)])]).expect("valid");
+    let vote = fixture.send_raft(2, 3, 2, Body::VoteReply { granted: true });
+    assert_eq!(violated_invariant(vote), "vote-not-durable");
     let request = Body::Vote { last_index: Index(2), last_term: Term(1), transfer: false };
-    assert_eq!(broken(scene.says(2, 3, 2, request)), "vote-not-durable");
-    let matched = scene.says(2, 3, 1, Body::Appended { matched: Index(3) });
-    assert_eq!(broken(matched), "append-not-durable");
+    assert_eq!(violated_invariant(fixture.send_raft(2, 3, 2, request)), "vote-not-durable");
+    let matched = fixture.send_raft(2, 3, 1, Body::Appended { matched: Index(3) });
+    assert_eq!(violated_invariant(matched), "append-not-durable");
     let heartbeat = Body::Heartbeat { commit: Index::ZERO, round: 1 };
-    assert_eq!(broken(scene.says(2, 3, 2, heartbeat)), "term-not-durable");
-    scene
-        .says(2, 3, 2, Body::VoteReply { granted: false })
+    assert_eq!(violated_invariant(fixture.send_raft(2, 3, 2, heartbeat)), "term-not-durable");
+    fixture
+        .send_raft(2, 3, 2, Body::VoteReply { granted: false })
         .expect("a rejection needs no durable state");
-    while scene.disks.get_mut(Scene::dir(2)).sync().is_some() {}
-    scene.says(2, 3, 2, Body::VoteReply { granted: true }).expect("durable now");
-    scene.says(2, 3, 2, Body::Appended { matched: Index(3) }).expect("durable now");
+    while fixture.disks.get_mut(Fixture::dir(2)).sync().is_some() {}
+    fixture.send_raft(2, 3, 2, Body::VoteReply { granted: true }).expect("durable now");
+    fixture.send_raft(2, 3, 2, Body::Appended { matched: Index(3) }).expect("durable now");
 }
 
 #[test]
 fn detects_double_vote_after_a_directory_rollback() {
-    let mut scene = three();
-    let before = scene.directory(2).durable.clone();
-    scene.store(2, vec![hard(2, Some(3), 0)]);
-    scene.says(2, 3, 2, Body::VoteReply { granted: true }).expect("durable");
-    let directory = scene.disks.get_mut(Scene::dir(2));
-    let copies = crate::disk::Copies::default();
-    directory.restore(crate::disk::OldCopy { at: 0, held: before, copies });
+    let mut fixture = three_voters();
+    let before = fixture.directory(2).durable.clone();
+    fixture.store(2, vec![hard(2, Some(3), 0)]);
+    fixture.send_raft(2, 3, 2, Body::VoteReply { granted: true }).expect("durable");
+    let directory = fixture.disks.get_mut(Fixture::dir(2));
+    let copies = crate::disk::CopyFiles::default();
+    directory.restore(crate::disk::DirectoryBackup { at: 0, state: before, copies });
     directory.votes.clear();
-    scene.store(2, vec![hard(2, Some(1), 0)]);
-    let again = scene.says(2, 1, 2, Body::VoteReply { granted: true });
-    assert_eq!(broken(again), "voted-twice");
+    fixture.store(2, vec![hard(2, Some(1), 0)]);
+    let again = fixture.send_raft(2, 1, 2, Body::VoteReply { granted: true });
+    assert_eq!(violated_invariant(again), "voted-twice");
 }
 
 #[test]
 fn detects_welcome_sent_before_the_incarnation_is_durable() {
-    let mut scene = three();
-    let start = Start::new(1, 9);
-    let welcome = Packet::Welcome { start };
-    assert_eq!(broken(scene.sends(1, 2, &welcome)), "welcome-not-durable");
-    scene.store(1, vec![StorageOp::PeerStart { peer: NodeId(2), start }]);
-    scene.sends(1, 2, &welcome).expect("durable now");
+    let mut fixture = three_voters();
+    let incarnation = Incarnation::new(1, 9);
+    let welcome = Packet::Welcome { incarnation };
+    assert_eq!(violated_invariant(fixture.sends(1, 2, &welcome)), "welcome-not-durable");
+    fixture.store(1, vec![StorageOp::PeerIncarnation { peer: NodeId(2), incarnation }]);
+    fixture.sends(1, 2, &welcome).expect("durable now");
 }
 
 fn info(cluster: ClusterId) -> Packet {
-    Packet::Info(Info {
+    Packet::PeerInfo(PeerInfo {
         cluster: Some(cluster),
         seeking: false,
         version: ConfigVersion(1),
@@ -396,17 +412,21 @@ fn info(cluster: ClusterId) -> Packet {
         your_cluster: None,
         released: BTreeSet::new(),
         damaged: false,
-        clash: None,
+        import_conflict: None,
     })
 }
 
 #[test]
 fn detects_cluster_advertised_before_its_bootstrap_is_durable() {
-    let mut scene = Scene::of(1);
-    assert_eq!(broken(scene.sends(1, 2, &info(CLUSTER))), "cluster-not-durable", "no entry yet");
-    let mut scene = three();
-    assert_eq!(broken(scene.sends(1, 2, &info(ClusterId(5)))), "cluster-not-durable");
-    scene.sends(1, 2, &info(CLUSTER)).expect("bootstrapped");
+    let mut fixture = Fixture::of(1);
+    assert_eq!(
+        violated_invariant(fixture.sends(1, 2, &info(CLUSTER))),
+        "cluster-not-durable",
+        "no entry yet"
+    );
+    let mut fixture = three_voters();
+    assert_eq!(violated_invariant(fixture.sends(1, 2, &info(ClusterId(5)))), "cluster-not-durable");
+    fixture.sends(1, 2, &info(CLUSTER)).expect("bootstrapped");
 }
 
 #[test]
@@ -421,133 +441,160 @@ fn detects_reuse_of_an_interrupted_bootstrap_log() {
     }
     directory.enqueue(Batch { id: PersistId(1), ops });
     directory.crash(2);
-    directory.written_log.begin_run();
+    directory.written_log.on_process_start();
     let mut checks = Checks::default();
     let mut identity = Identity::new(NodeId(1));
     identity.cluster = Some(CLUSTER);
     let joins = StorageOp::Identity(identity);
-    let verdict = checks.writes(disks.get(dir), Index::ZERO, Some(CLUSTER), &joins);
-    assert_eq!(broken(verdict), "leftover-log-adopted");
+    let result = checks.check_storage_op(disks.get(dir), Index::ZERO, Some(CLUSTER), &joins);
+    assert_eq!(violated_invariant(result), "leftover-log-adopted");
     disks.get_mut(dir).write(&StorageOp::DropLog { log: LOG });
-    checks.writes(disks.get(dir), Index::ZERO, Some(CLUSTER), &joins).expect("dropped first");
+    checks
+        .check_storage_op(disks.get(dir), Index::ZERO, Some(CLUSTER), &joins)
+        .expect("dropped first");
 }
 
 #[test]
 fn detects_changed_cluster_and_forgotten_incarnations() {
-    let mut scene = three();
-    let mut identity = scene.directory(1).durable.identity.clone();
+    let mut fixture = three_voters();
+    let mut identity = fixture.directory(1).durable.identity.clone();
     identity.cluster = Some(ClusterId(5));
-    let verdict = scene.write(1, vec![StorageOp::Identity(identity.clone())]);
-    assert_eq!(broken(verdict), "cluster-changed");
+    let result = fixture.write(1, vec![StorageOp::Identity(identity.clone())]);
+    assert_eq!(violated_invariant(result), "cluster-changed");
     identity.cluster = Some(CLUSTER);
     let with = |numbers: &[u64]| {
-        let start = |number: &u64| Start::new(*number, 3);
-        let starts = numbers.iter().map(start).collect();
-        StorageOp::Identity(Identity { starts, ..identity.clone() })
+        let start = |number: &u64| Incarnation::new(*number, 3);
+        let incarnations = numbers.iter().map(start).collect();
+        StorageOp::Identity(Identity { incarnations, ..identity.clone() })
     };
-    scene.store(1, vec![with(&[1, 2])]);
-    assert_eq!(broken(scene.write(1, vec![with(&[1])])), "incarnation-forgotten");
+    fixture.store(1, vec![with(&[1, 2])]);
+    assert_eq!(violated_invariant(fixture.write(1, vec![with(&[1])])), "incarnation-forgotten");
 }
 
 /// Commits the bootstrap command and `more`, and returns the resulting configuration.
-fn committed(more: &[ConfigCommand]) -> (Scene, Arc<Configuration>) {
-    let mut scene = three();
-    scene.leads(1, 1).expect("elected");
+fn committed(more: &[ConfigCommand]) -> (Fixture, Arc<Configuration>) {
+    let mut fixture = three_voters();
+    fixture.leads(1, 1).expect("elected");
     let mut index = 2;
     for command in more {
         index += 1;
         for node in 1..=3 {
-            scene.store(node, vec![append(vec![data(index, 1, command)])]);
+            fixture.store(node, vec![append(vec![data(index, 1, command)])]);
         }
     }
-    scene.commits(1, index, Some(1)).expect("on three disks");
-    let document = scene.checks.known(CLUSTER).and_then(|l| l.document()).cloned();
-    (scene, Arc::new(document.expect("bootstrapped")))
+    fixture.commits(1, index, Some(1)).expect("on three disks");
+    let config = fixture.checks.config_ledger(CLUSTER).and_then(|l| l.config()).cloned();
+    (fixture, Arc::new(config.expect("bootstrapped")))
 }
 
 #[test]
 fn detects_uncommitted_configuration() {
-    let (mut scene, document) = committed(&[]);
-    let mut run = RunView::default();
-    scene.checks.shows(NodeId(1), &mut run, &document).expect("committed");
-    let mut ahead = (*document).clone();
+    let (mut fixture, config) = committed(&[]);
+    let mut run = ReportedConfig::default();
+    fixture.checks.check_configuration(NodeId(1), &mut run, &config).expect("committed");
+    let mut ahead = (*config).clone();
     ahead.version = ConfigVersion(2);
     ahead.servers.clear();
-    let verdict = scene.checks.shows(NodeId(1), &mut run, &Arc::new(ahead));
-    assert_eq!(broken(verdict), "configuration-not-committed");
+    let result = fixture.checks.check_configuration(NodeId(1), &mut run, &Arc::new(ahead));
+    assert_eq!(violated_invariant(result), "configuration-not-committed");
 }
 
 #[test]
 fn detects_two_configurations_with_the_same_version() {
-    let (mut scene, document) = committed(&[]);
-    let mut other = (*document).clone();
+    let (mut fixture, config) = committed(&[]);
+    let mut other = (*config).clone();
     other.servers.clear();
-    let verdict = scene.checks.shows(NodeId(2), &mut RunView::default(), &Arc::new(other));
-    assert_eq!(broken(verdict), "configuration-diverged");
+    let result = fixture.checks.check_configuration(
+        NodeId(2),
+        &mut ReportedConfig::default(),
+        &Arc::new(other),
+    );
+    assert_eq!(violated_invariant(result), "configuration-diverged");
 }
 
 #[test]
 fn detects_configuration_version_regression() {
     let create = ConfigCommand::create_database("db", quorate_core::DatabaseId(1));
-    let (mut scene, newer) = committed(&[create]);
-    let older = scene.checks.known(CLUSTER).and_then(|l| l.version(ConfigVersion(1))).cloned();
-    let mut run = RunView::default();
-    scene.checks.shows(NodeId(1), &mut run, &newer).expect("committed");
-    let verdict = scene.checks.shows(NodeId(1), &mut run, &older.expect("version 1 is committed"));
-    assert_eq!(broken(verdict), "configuration-regressed");
+    let (mut fixture, newer) = committed(&[create]);
+    let older =
+        fixture.checks.config_ledger(CLUSTER).and_then(|l| l.version(ConfigVersion(1))).cloned();
+    let mut run = ReportedConfig::default();
+    fixture.checks.check_configuration(NodeId(1), &mut run, &newer).expect("committed");
+    let result = fixture.checks.check_configuration(
+        NodeId(1),
+        &mut run,
+        &older.expect("version 1 is committed"),
+    );
+    assert_eq!(violated_invariant(result), "configuration-regressed");
 }
 
 #[test]
 fn detects_acknowledged_command_without_effect() {
     let create = ConfigCommand::create_database("db", quorate_core::DatabaseId(1));
-    let (mut scene, _) = committed(std::slice::from_ref(&create));
-    let acknowledges = |scene: &mut Scene, version, command: &Command| {
+    let (mut fixture, _) = committed(std::slice::from_ref(&create));
+    let acknowledges = |fixture: &mut Fixture, version, command: &Command| {
         let since = ConfigVersion(1);
-        scene.checks.acknowledges(NodeId(1), CLUSTER, ConfigVersion(version), command, since)
+        fixture.checks.check_command_ack(NodeId(1), CLUSTER, ConfigVersion(version), command, since)
     };
     let command = Command::Change(create);
-    acknowledges(&mut scene, 2, &command).expect("the command took effect");
-    assert_eq!(broken(acknowledges(&mut scene, 1, &command)), "acknowledged-without-effect");
-    assert_eq!(broken(acknowledges(&mut scene, 3, &command)), "acknowledged-before-commit");
-    let remove = Command::RemoveServer { server: "n1".to_owned() };
-    assert_eq!(broken(acknowledges(&mut scene, 2, &remove)), "acknowledged-without-effect");
+    acknowledges(&mut fixture, 2, &command).expect("the command took effect");
     assert_eq!(
-        broken(scene.checks.answers(NodeId(1), CLUSTER, ConfigVersion(9))),
+        violated_invariant(acknowledges(&mut fixture, 1, &command)),
+        "acknowledged-without-effect"
+    );
+    assert_eq!(
+        violated_invariant(acknowledges(&mut fixture, 3, &command)),
+        "acknowledged-before-commit"
+    );
+    let remove = Command::RemoveServer { server: "n1".to_owned() };
+    assert_eq!(
+        violated_invariant(acknowledges(&mut fixture, 2, &remove)),
+        "acknowledged-without-effect"
+    );
+    assert_eq!(
+        violated_invariant(fixture.checks.check_response_version(
+            NodeId(1),
+            CLUSTER,
+            ConfigVersion(9)
+        )),
         "acknowledged-before-commit"
     );
 }
 
 #[test]
 fn detects_stop_for_an_uncommitted_dissolution() {
-    let (scene, _) = committed(&[]);
+    let (fixture, _) = committed(&[]);
     assert_eq!(
-        broken(scene.checks.dissolves(scene.directory(1), CLUSTER)),
+        violated_invariant(fixture.checks.check_dissolve(fixture.directory(1), CLUSTER)),
         "dissolved-uncommitted"
     );
     let into = ClusterId(5);
-    let (scene, _) = committed(&[ConfigCommand::Dissolve { into, addresses: Vec::new() }]);
-    scene.checks.dissolves(scene.directory(1), CLUSTER).expect("committed");
+    let (fixture, _) = committed(&[ConfigCommand::Dissolve { into, addresses: Vec::new() }]);
+    fixture.checks.check_dissolve(fixture.directory(1), CLUSTER).expect("committed");
 }
 
 #[test]
 fn sweep_detects_committed_entries_on_too_few_disks() {
-    let (mut scene, _) =
+    let (mut fixture, _) =
         committed(&[ConfigCommand::Remove { node: NodeId(9), reason: RemoveReason::Unreachable }]);
-    scene.checks.sweep(&scene.disks).expect("on three disks");
+    fixture.checks.sweep(&fixture.disks).expect("on three disks");
     for node in 1..=2 {
-        let directory = scene.disks.get_mut(Scene::dir(node));
-        directory.durable_log = crate::disk::Shadow::of(&Recovered::fresh(NodeId(node)), LOG);
+        let directory = fixture.disks.get_mut(Fixture::dir(node));
+        directory.durable_log = crate::disk::ShadowLog::of(&Recovered::fresh(NodeId(node)), LOG);
     }
-    assert_eq!(broken(scene.checks.sweep(&scene.disks)), "committed-can-be-lost");
+    assert_eq!(violated_invariant(fixture.checks.sweep(&fixture.disks)), "committed-can-be-lost");
     // Retired directories never vote, so the entries are unavailable but cannot be overwritten.
     for node in 1..=2 {
-        scene.disks.get_mut(Scene::dir(node)).retire();
+        fixture.disks.get_mut(Fixture::dir(node)).retire();
     }
-    scene.checks.sweep(&scene.disks).expect("the third voter alone is not a quorum");
+    fixture.checks.sweep(&fixture.disks).expect("the third voter alone is not a quorum");
 }
 
 #[test]
 fn detects_queue_over_its_bound() {
-    assert_eq!(broken(super::bounded(NodeId(1), "things", 11, 10)), "queue-unbounded");
-    super::bounded(NodeId(1), "things", 10, 10).expect("at its bound");
+    assert_eq!(
+        violated_invariant(super::check_bound(NodeId(1), "things", 11, 10)),
+        "queue-unbounded"
+    );
+    super::check_bound(NodeId(1), "things", 10, 10).expect("at its bound");
 }

@@ -3,25 +3,25 @@
 use std::collections::BTreeSet;
 
 use quorate_core::configuration::QuorumRule;
-use quorate_core::engine::memory::Memory;
+use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Position, SqlLimits, Statement, Transaction};
-use quorate_core::raft::{Entry, Half, Membership, Payload, Snapshot};
+use quorate_core::raft::{Entry, Membership, Payload, Snapshot, VoterSet};
 use quorate_core::shard::{Consistency, Reply, SessionId, ShardError, StageId};
 use quorate_core::{
     ClusterId, ConfigVersion, Index, LogId, NodeId, PersistId, Recovered, StorageOp, Term,
 };
 
-use super::copies::Promise;
-use super::workloads::{APPENDS, Asked, Before, Operation};
-use super::{Checks, Content, Ledger, Stages};
-use crate::disk::{Batch, DirId, Directory, Disks, Shadow};
-use crate::outcome::Verdict;
+use super::copies::WriteAck;
+use super::workloads::{APPENDS, Operation, RequestRecord, ShardProgress};
+use super::{Checks, Ledger, ShardContent, StagedFiles};
+use crate::disk::{Batch, DirId, Directory, Disks, ShadowLog};
+use crate::outcome::CheckResult;
 
 const LOG: LogId = LogId(3);
 const CLUSTER: ClusterId = ClusterId(77);
 
-fn broken(verdict: Verdict) -> String {
-    verdict.expect_err("the history is invalid").invariant
+fn violated_invariant(outcome: CheckResult) -> String {
+    outcome.expect_err("the history is invalid").invariant
 }
 
 fn at(index: u64) -> Position {
@@ -30,8 +30,8 @@ fn at(index: u64) -> Position {
 
 /// Returns entries, from index 2 on, that create a table and insert `keys`, and the copy that
 /// executed them.
-fn history(keys: &[i64]) -> (Vec<Entry>, Memory) {
-    let mut copy = Memory::default();
+fn history(keys: &[i64]) -> (Vec<Entry>, MemoryEngine) {
+    let mut copy = MemoryEngine::default();
     let table = Statement::new(format!("CREATE TABLE {APPENDS} (k INTEGER PRIMARY KEY, v)"));
     let insert = |key: &i64| {
         let sql = format!("INSERT INTO {APPENDS} (k, v) VALUES (?, ?)");
@@ -51,17 +51,17 @@ fn history(keys: &[i64]) -> (Vec<Entry>, Memory) {
     (entries, copy)
 }
 
-fn founding() -> Entry {
+fn first_entry() -> Entry {
     let voters: BTreeSet<NodeId> = [1, 2].map(NodeId).into();
-    let incoming = Half { voters, tie_breaker: Some(NodeId(1)) };
+    let incoming = VoterSet { voters, tie_breaker: Some(NodeId(1)) };
     let membership = Membership { incoming, version: ConfigVersion(1), ..Membership::default() };
     Entry { index: Index(1), term: Term(1), payload: Payload::Membership(membership) }
 }
 
 /// Two directories and a fully committed log, which the first `holding` of them store.
-fn scene(keys: &[i64], holding: usize) -> (Checks, Disks) {
+fn fixture(keys: &[i64], holding: usize) -> (Checks, Disks) {
     let (mut checks, mut disks) = (Checks::default(), Disks::default());
-    let entries: Vec<Entry> = [vec![founding()], history(keys).0].concat();
+    let entries: Vec<Entry> = [vec![first_entry()], history(keys).0].concat();
     for node in 1..=2 {
         let mut recovered = Recovered::fresh(NodeId(node));
         recovered.identity.cluster = Some(CLUSTER);
@@ -71,22 +71,22 @@ fn scene(keys: &[i64], holding: usize) -> (Checks, Disks) {
             disks.get_mut(dir).write(&op);
             disks.get_mut(dir).enqueue(Batch { id: PersistId(1), ops: vec![op] });
             disks.get_mut(dir).sync();
-            checks.holds_now(disks.get(dir));
+            checks.record_durable_logs(disks.get(dir));
         }
     }
-    let ledger = checks.ledger_of(CLUSTER, LOG);
+    let ledger = checks.ledger_mut(CLUSTER, LOG);
     let mut previous = Term::ZERO;
     for entry in &entries {
-        ledger.write(previous, entry).expect("one history");
-        ledger.extend(entry.term, entry.term, 0).expect("in order");
+        ledger.record_entry(previous, entry).expect("one history");
+        ledger.commit_next(entry.term, entry.term, 0).expect("in order");
         previous = entry.term;
     }
     (checks, disks)
 }
 
-fn asked(operation: Operation, floor: u64) -> Asked {
-    let before = Before { answered: Index(floor), committed: Index(floor) };
-    Asked { cluster: CLUSTER, log: LOG, operation, before }
+fn request_record(operation: Operation, floor: u64) -> RequestRecord {
+    let before = ShardProgress { answered: Index(floor), committed: Index(floor) };
+    RequestRecord { cluster: CLUSTER, log: LOG, operation, before }
 }
 
 fn done(index: u64) -> Reply {
@@ -97,32 +97,37 @@ fn done(index: u64) -> Reply {
 #[test]
 fn detects_copy_with_wrong_content_or_position() {
     let (entries, mut copy) = history(&[5, 6]);
-    let mut content = Content::default();
-    entries.iter().for_each(|entry| content.take(entry, &Stages::new()).expect("valid"));
-    let held = copy.content_hash().expect("a hash");
-    content.agrees("it", &held).expect("equal");
-    copy.spoil(APPENDS, 5);
-    let spoiled = copy.content_hash().expect("a hash");
-    assert_eq!(broken(content.agrees("it", &spoiled)), "copies-differ");
-    let mut ahead = held;
+    let mut content = ShardContent::default();
+    entries
+        .iter()
+        .for_each(|entry| content.apply_entry(entry, &StagedFiles::new()).expect("valid"));
+    let actual = copy.content_hash().expect("a hash");
+    content.check_copy("it", &actual).expect("equal");
+    copy.corrupt_row(APPENDS, 5);
+    let corrupted = copy.content_hash().expect("a hash");
+    assert_eq!(violated_invariant(content.check_copy("it", &corrupted)), "copies-differ");
+    let mut ahead = actual;
     ahead.at = at(9);
-    assert_eq!(broken(content.agrees("it", &ahead)), "copy-ahead");
+    assert_eq!(violated_invariant(content.check_copy("it", &ahead)), "copy-ahead");
 }
 
 #[test]
 fn detects_inapplicable_effects() {
     let (entries, _) = history(&[5, 6]);
-    let mut content = Content::default();
-    content.take(&entries[0], &Stages::new()).expect("the table");
-    content.take(&entries[1], &Stages::new()).expect("a key");
+    let mut content = ShardContent::default();
+    content.apply_entry(&entries[0], &StagedFiles::new()).expect("the table");
+    content.apply_entry(&entries[1], &StagedFiles::new()).expect("a key");
     let mut again = entries[1].clone();
     again.index = Index(9);
-    assert_eq!(broken(content.take(&again, &Stages::new())), "committed-effects-inapplicable");
+    assert_eq!(
+        violated_invariant(content.apply_entry(&again, &StagedFiles::new())),
+        "committed-effects-inapplicable"
+    );
 }
 
 #[test]
 fn detects_write_acknowledged_below_its_quorum() {
-    let promise = |rule, asynchronous| Promise {
+    let write_ack = |rule, asynchronous| WriteAck {
         log: LOG,
         at: at(3),
         known_from: Index::ZERO,
@@ -130,174 +135,198 @@ fn detects_write_acknowledged_below_its_quorum() {
         asynchronous,
     };
     for (holding, enough) in [(1, false), (2, true)] {
-        let (checks, disks) = scene(&[5], holding);
+        let (checks, disks) = fixture(&[5], holding);
         let owner = disks.get(DirId(0));
-        let judged = checks.promises(&disks, owner, promise(QuorumRule::Majority, false));
-        assert_eq!(judged.is_ok(), enough, "{holding} disks");
-        checks.promises(&disks, owner, promise(QuorumRule::Majority, true)).expect("committed");
-        checks.promises(&disks, owner, promise(QuorumRule::Count(1), false)).expect("one");
+        let result = checks.check_write_ack(&disks, owner, write_ack(QuorumRule::Majority, false));
+        assert_eq!(result.is_ok(), enough, "{holding} disks");
+        checks
+            .check_write_ack(&disks, owner, write_ack(QuorumRule::Majority, true))
+            .expect("committed");
+        checks.check_write_ack(&disks, owner, write_ack(QuorumRule::Count(1), false)).expect("one");
     }
-    let (checks, disks) = scene(&[5], 2);
-    let later = Promise { at: at(4), ..promise(QuorumRule::Count(1), true) };
-    let judged = checks.promises(&disks, disks.get(DirId(0)), later);
-    assert_eq!(broken(judged), "replied-before-commit");
+    let (checks, disks) = fixture(&[5], 2);
+    let later = WriteAck { at: at(4), ..write_ack(QuorumRule::Count(1), true) };
+    let result = checks.check_write_ack(&disks, disks.get(DirId(0)), later);
+    assert_eq!(violated_invariant(result), "replied-before-commit");
 }
 
 #[test]
 fn repeated_reply_counts_voters_that_held_the_entry_at_commit() {
-    let (mut checks, disks) = scene(&[5], 1);
+    let (mut checks, disks) = fixture(&[5], 1);
     let owner = disks.get(DirId(0));
     let at = at(3);
     let rule = QuorumRule::Majority;
-    let again = Promise { log: LOG, at, known_from: Index::ZERO, rule, asynchronous: false };
-    let ledger = checks.ledger_of(CLUSTER, LOG);
-    ledger.held_by(Index(2), [NodeId(1), NodeId(2)].into());
-    ledger.held_by(Index(3), [NodeId(1)].into());
-    let judged = checks.promises(&disks, owner, again);
-    assert_eq!(broken(judged), "acknowledged-below-quorum");
-    checks.ledger_of(CLUSTER, LOG).held_by(Index(3), [NodeId(1), NodeId(2)].into());
-    checks.promises(&disks, owner, again).expect("both held it");
+    let again = WriteAck { log: LOG, at, known_from: Index::ZERO, rule, asynchronous: false };
+    let ledger = checks.ledger_mut(CLUSTER, LOG);
+    ledger.record_holders(Index(2), [NodeId(1), NodeId(2)].into());
+    ledger.record_holders(Index(3), [NodeId(1)].into());
+    let result = checks.check_write_ack(&disks, owner, again);
+    assert_eq!(violated_invariant(result), "acknowledged-below-quorum");
+    checks.ledger_mut(CLUSTER, LOG).record_holders(Index(3), [NodeId(1), NodeId(2)].into());
+    checks.check_write_ack(&disks, owner, again).expect("both held it");
 }
 
 #[test]
 fn detects_lost_acknowledged_writes_and_applied_rejected_writes() {
-    let (mut checks, _) = scene(&[5], 2);
-    checks.answered(&asked(Operation::Append(5), 0), &done(3)).expect("the key exists");
-    let lost = checks.answered(&asked(Operation::Append(6), 0), &done(3));
-    assert_eq!(broken(lost), "acknowledged-lost");
-    let early = checks.answered(&asked(Operation::Append(5), 0), &done(4));
-    assert_eq!(broken(early), "replied-before-commit");
-    let behind = checks.answered(&asked(Operation::Append(5), 9), &done(3));
-    assert_eq!(broken(behind), "stale-reply");
+    let (mut checks, _) = fixture(&[5], 2);
+    checks.check_reply(&request_record(Operation::Append(5), 0), &done(3)).expect("the key exists");
+    let lost = checks.check_reply(&request_record(Operation::Append(6), 0), &done(3));
+    assert_eq!(violated_invariant(lost), "acknowledged-lost");
+    let early = checks.check_reply(&request_record(Operation::Append(5), 0), &done(4));
+    assert_eq!(violated_invariant(early), "replied-before-commit");
+    let behind = checks.check_reply(&request_record(Operation::Append(5), 9), &done(3));
+    assert_eq!(violated_invariant(behind), "stale-reply");
     let refused = Reply::Failed(ShardError::Busy);
-    let ghost = checks.answered(&asked(Operation::Append(5), 0), &refused);
-    assert_eq!(broken(ghost), "rejected-but-applied");
+    let applied_anyway = checks.check_reply(&request_record(Operation::Append(5), 0), &refused);
+    assert_eq!(violated_invariant(applied_anyway), "rejected-but-applied");
 }
 
 #[test]
 fn detects_reinitialized_log() {
-    let (checks, disks) = scene(&[], 1);
-    let empty = Shadow::empty(LOG, Some(CLUSTER));
-    let anew = checks.not_begun_anew(disks.get(DirId(0)), &empty);
-    assert_eq!(broken(anew), "log-reinitialized");
-    checks.not_begun_anew(disks.get(DirId(1)), &empty).expect("this node never stored the log");
+    let (checks, disks) = fixture(&[], 1);
+    let empty = ShadowLog::empty(LOG, Some(CLUSTER));
+    let reinitialized = checks.check_not_reinitialized(disks.get(DirId(0)), &empty);
+    assert_eq!(violated_invariant(reinitialized), "log-reinitialized");
+    checks
+        .check_not_reinitialized(disks.get(DirId(1)), &empty)
+        .expect("this node never stored the log");
 }
 
 #[test]
 fn recovery_keeps_imported_content_only_if_the_survivor_received_it() {
-    let (mut checks, _) = scene(&[5], 2);
-    let Payload::Membership(membership) = founding().payload else { unreachable!() };
+    let (mut checks, _) = fixture(&[5], 2);
+    let Payload::Membership(membership) = first_entry().payload else { unreachable!() };
     let base = Snapshot { index: Index(1), term: Term(1), membership, data: bytes::Bytes::new() };
-    let brought = checks.ledger_of(CLUSTER, LOG).brought(ClusterId(78), LOG, &base);
+    let imported = checks.ledger_mut(CLUSTER, LOG).imported(ClusterId(78), LOG, &base);
     let carried = |end: (u64, u64)| {
         let end = (Index(end.0), Term(end.1));
-        let log = Shadow::empty(LOG, Some(ClusterId(78)));
-        Ledger::carried_over(&log, Some((&brought, end)), ClusterId(79)).expect("known entries")
+        let log = ShadowLog::empty(LOG, Some(ClusterId(78)));
+        Ledger::carried_over(&log, Some((&imported, end)), ClusterId(79)).expect("known entries")
     };
-    let whole = carried((1, 1)).content;
-    assert!(whole.had(5) && whole.position() == Position { index: Index(1), term: Term(1) });
+    let complete = carried((1, 1)).content;
+    assert!(
+        complete.ever_had_key(5)
+            && complete.position() == Position { index: Index(1), term: Term(1) }
+    );
     let blank = carried((0, 0)).content;
-    assert!(!blank.had(5) && blank.position() == Position::default());
+    assert!(!blank.ever_had_key(5) && blank.position() == Position::default());
 }
 
 #[test]
 fn detects_two_swaps_of_the_same_value() {
-    let (mut checks, _) = scene(&[5], 2);
-    let swap = |new| asked(Operation::Swap { key: 0, old: 7, new }, 0);
-    checks.answered(&swap(8), &done(3)).expect("the first");
-    assert_eq!(broken(checks.answered(&swap(9), &done(3))), "write-result-mismatch");
+    let (mut checks, _) = fixture(&[5], 2);
+    let swap = |new| request_record(Operation::Swap { key: 0, old: 7, new }, 0);
+    checks.check_reply(&swap(8), &done(3)).expect("the first");
+    assert_eq!(violated_invariant(checks.check_reply(&swap(9), &done(3))), "write-result-mismatch");
 }
 
 /// Regression test for seed 8052037. A token from another cluster may have the same index and term
 /// as an entry that is committed while the reply is in flight.
 #[test]
 fn token_may_be_rejected_if_its_entry_was_committed_after_the_request() {
-    let (mut checks, _) = scene(&[5], 2);
+    let (mut checks, _) = fixture(&[5], 2);
     let read = Operation::Read(5, Consistency::AtLeast(at(3)));
     let refused = Reply::Failed(ShardError::TokenOfAnotherHistory { at: at(3) });
-    assert_eq!(broken(checks.answered(&asked(read.clone(), 3), &refused)), "own-token-refused");
-    checks.answered(&asked(read, 2), &refused).expect("the entry was committed after the request");
+    assert_eq!(
+        violated_invariant(checks.check_reply(&request_record(read.clone(), 3), &refused)),
+        "own-token-refused"
+    );
+    checks
+        .check_reply(&request_record(read, 2), &refused)
+        .expect("the entry was committed after the request");
 }
 
 #[test]
 fn checks_session_replies_against_committed_entries() {
-    let (mut checks, _) = scene(&[5], 2);
-    let append = |key| asked(Operation::Append(key), 0);
+    let (mut checks, _) = fixture(&[5], 2);
+    let append = |key| request_record(Operation::Append(key), 0);
     let before = |index| Reply::Failed(ShardError::AlreadyDone { at: at(index) });
-    checks.answered(&append(5), &before(3)).expect("the entry is committed");
-    assert_eq!(broken(checks.answered(&append(5), &before(4))), "replied-before-commit");
+    checks.check_reply(&append(5), &before(3)).expect("the entry is committed");
+    assert_eq!(
+        violated_invariant(checks.check_reply(&append(5), &before(4))),
+        "replied-before-commit"
+    );
     let id = SessionId { at: at(3), number: 0 };
-    let open = asked(Operation::Open, 0);
+    let open = request_record(Operation::OpenSession, 0);
     let session = |id| Reply::Session { session: id };
-    checks.answered(&open, &session(id)).expect("its entry is committed");
-    assert_eq!(broken(checks.answered(&open, &session(id))), "duplicate-session-id");
+    checks.check_reply(&open, &session(id)).expect("its entry is committed");
+    assert_eq!(violated_invariant(checks.check_reply(&open, &session(id))), "duplicate-session-id");
     let early = SessionId { at: at(4), number: 0 };
-    assert_eq!(broken(checks.answered(&open, &session(early))), "replied-before-commit");
-    let otherwise = checks.answered(&append(5), &session(id));
-    assert_eq!(broken(otherwise), "wrong-reply-type");
-    checks.expired((CLUSTER, LOG), id).expect("the session does not exist");
+    assert_eq!(
+        violated_invariant(checks.check_reply(&open, &session(early))),
+        "replied-before-commit"
+    );
+    let wrong_type = checks.check_reply(&append(5), &session(id));
+    assert_eq!(violated_invariant(wrong_type), "wrong-reply-type");
+    checks.check_session_expired((CLUSTER, LOG), id).expect("the session does not exist");
 }
 
 const STAGE: StageId = StageId { term: Term(2), number: 7 };
 
 /// An entry that restores [`STAGE`].
-fn replacing(index: u64) -> Entry {
+fn restore_entry(index: u64) -> Entry {
     let data = [&[3], STAGE.term.0.to_le_bytes().as_slice(), &STAGE.number.to_le_bytes()].concat();
     Entry { index: Index(index), term: Term(2), payload: Payload::Data(data.into()) }
 }
 
 /// A history in which entry 3 inserts key 5 and entry 4 restores a file that contains key 9.
 fn restored() -> Checks {
-    let (mut checks, _) = scene(&[5], 2);
+    let (mut checks, _) = fixture(&[5], 2);
     let (_, file) = history(&[9]);
-    checks.gives_file((CLUSTER, LOG), 70, &file);
-    checks.stages((CLUSTER, LOG), STAGE, &file).expect("the file was uploaded");
-    let ledger = checks.ledger_of(CLUSTER, LOG);
-    ledger.write(Term(2), &replacing(4)).expect("it is new");
-    ledger.extend(Term(2), Term(2), 0).expect("it was staged");
+    checks.record_upload((CLUSTER, LOG), 70, &file);
+    checks.check_staged_file((CLUSTER, LOG), STAGE, &file).expect("the file was uploaded");
+    let ledger = checks.ledger_mut(CLUSTER, LOG);
+    ledger.record_entry(Term(2), &restore_entry(4)).expect("it is new");
+    ledger.commit_next(Term(2), Term(2), 0).expect("it was staged");
     checks
 }
 
 #[test]
 fn detects_restore_of_an_unstaged_file() {
-    let judged = Content::default().take(&replacing(4), &Stages::new());
-    assert_eq!(broken(judged), "restore-of-unstaged-file");
+    let result = ShardContent::default().apply_entry(&restore_entry(4), &StagedFiles::new());
+    assert_eq!(violated_invariant(result), "restore-of-unstaged-file");
 }
 
 #[test]
 fn detects_staged_file_that_was_not_uploaded_or_differs_between_nodes() {
-    let (mut checks, _) = scene(&[5], 2);
+    let (mut checks, _) = fixture(&[5], 2);
     let [(_, nine), (_, eight)] = [9, 8].map(|key| history(&[key]));
-    assert_eq!(broken(checks.stages((CLUSTER, LOG), STAGE, &nine)), "staged-file-mismatch");
+    assert_eq!(
+        violated_invariant(checks.check_staged_file((CLUSTER, LOG), STAGE, &nine)),
+        "staged-file-mismatch"
+    );
     let mut checks = restored();
-    checks.gives_file((CLUSTER, LOG), 71, &eight);
-    assert_eq!(broken(checks.stages((CLUSTER, LOG), STAGE, &eight)), "staged-file-mismatch");
+    checks.record_upload((CLUSTER, LOG), 71, &eight);
+    assert_eq!(
+        violated_invariant(checks.check_staged_file((CLUSTER, LOG), STAGE, &eight)),
+        "staged-file-mismatch"
+    );
 }
 
 #[test]
 fn acknowledged_keys_must_survive_only_until_the_next_restore() {
     let mut checks = restored();
-    let append = |key| asked(Operation::Append(key), 0);
-    checks.answered(&append(5), &done(3)).expect("the key existed until the restore");
-    let lost = checks.answered(&append(6), &done(3));
-    assert_eq!(broken(lost), "acknowledged-lost");
-    let gone = checks.answered(&append(5), &done(4));
-    assert_eq!(broken(gone), "acknowledged-lost");
-    checks.answered(&append(9), &done(4)).expect("the restored file contains the key");
+    let append = |key| request_record(Operation::Append(key), 0);
+    checks.check_reply(&append(5), &done(3)).expect("the key existed until the restore");
+    let lost = checks.check_reply(&append(6), &done(3));
+    assert_eq!(violated_invariant(lost), "acknowledged-lost");
+    let gone = checks.check_reply(&append(5), &done(4));
+    assert_eq!(violated_invariant(gone), "acknowledged-lost");
+    checks.check_reply(&append(9), &done(4)).expect("the restored file contains the key");
     let refused = Reply::Failed(ShardError::Busy);
-    let ghost = checks.answered(&append(5), &refused);
-    assert_eq!(broken(ghost), "rejected-but-applied");
+    let applied_anyway = checks.check_reply(&append(5), &refused);
+    assert_eq!(violated_invariant(applied_anyway), "rejected-but-applied");
 }
 
 #[test]
 fn detects_wrong_restore_replies() {
     let mut checks = restored();
-    let restore = |file| asked(Operation::Restore(file), 0);
-    checks.answered(&restore(70), &done(4)).expect("the file was restored");
-    let another = checks.answered(&restore(71), &done(4));
-    assert_eq!(broken(another), "restored-wrong-file");
-    let elsewhere = checks.answered(&restore(70), &done(3));
-    assert_eq!(broken(elsewhere), "restored-wrong-file");
-    let refused = checks.answered(&restore(70), &Reply::Failed(ShardError::Busy));
-    assert_eq!(broken(refused), "rejected-but-applied");
+    let restore = |file| request_record(Operation::Restore(file), 0);
+    checks.check_reply(&restore(70), &done(4)).expect("the file was restored");
+    let another = checks.check_reply(&restore(71), &done(4));
+    assert_eq!(violated_invariant(another), "restored-wrong-file");
+    let elsewhere = checks.check_reply(&restore(70), &done(3));
+    assert_eq!(violated_invariant(elsewhere), "restored-wrong-file");
+    let refused = checks.check_reply(&restore(70), &Reply::Failed(ShardError::Busy));
+    assert_eq!(violated_invariant(refused), "rejected-but-applied");
 }

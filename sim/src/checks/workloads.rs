@@ -8,13 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::engine::memory::Memory;
+use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Position, Rows, SqlErrorKind, Value};
 use quorate_core::shard::{Consistency, Reply, SessionId, ShardError, StageId};
 use quorate_core::{ClusterId, Index, LogId};
 
-use super::{Checks, Ledger, Sent, total};
-use crate::outcome::{Verdict, Violation};
+use super::{Checks, Ledger, RequestKey, sum_integers};
+use crate::outcome::{CheckResult, Violation};
 
 /// The table into which clients insert unique keys.
 pub const APPENDS: &str = "a";
@@ -29,7 +29,7 @@ pub const COUNTERS: &str = "n";
 #[derive(Clone, PartialEq, Debug)]
 pub enum Operation {
     /// Creates a table with its initial rows.
-    Make(&'static str),
+    CreateTable(&'static str),
     /// Inserts a unique key.
     Append(i64),
     /// Transfers money between two accounts.
@@ -50,9 +50,9 @@ pub enum Operation {
     /// Reads a register.
     Read(i64, Consistency),
     /// Increments a counter.
-    Count(i64),
+    Increment(i64),
     /// Opens a session.
-    Open,
+    OpenSession,
     /// Compares the hashes of all copies at one position.
     Compare,
     /// Restores the shard from the uploaded file with this number.
@@ -73,14 +73,14 @@ pub enum Operation {
 impl Operation {
     /// Whether the operation is part of an interactive transaction.
     #[must_use]
-    pub fn is_in_steps(&self) -> bool {
+    pub fn is_interactive(&self) -> bool {
         matches!(self, Self::Step | Self::Finish { .. } | Self::Abandon(_))
     }
 }
 
 /// A client request, with the context needed to check its reply.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct RequestRecord {
     /// The cluster.
     pub cluster: ClusterId,
     /// The shard's log.
@@ -88,12 +88,12 @@ pub struct Asked {
     /// The requested operation.
     pub operation: Operation,
     /// The shard's progress when the request was sent.
-    pub before: Before,
+    pub before: ShardProgress,
 }
 
 /// The progress of a shard at one moment.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Before {
+pub struct ShardProgress {
     /// The highest index of any acknowledged write.
     pub answered: Index,
     /// The commit index.
@@ -102,66 +102,74 @@ pub struct Before {
 
 /// The replies that clients of one shard have received.
 #[derive(Clone, Debug, Default)]
-struct Clients {
+struct ClientHistory {
     /// The highest index of any acknowledged write.
-    floor: Index,
+    acknowledged_index: Index,
     /// Keys whose insertion was acknowledged, with the index of the entry.
     added: BTreeMap<i64, Index>,
     /// Keys whose insertion definitely failed.
-    refused: BTreeSet<i64>,
+    rejected_keys: BTreeSet<i64>,
     /// Values replaced by a swap, as (index of the last restore, register, value).
     swapped: BTreeSet<(Index, i64, i64)>,
     /// The numbers of the files uploaded for a restore, by content hash.
     files: BTreeMap<[u8; 32], u64>,
     /// Files whose restore definitely failed.
-    given_up: BTreeSet<u64>,
+    rejected_files: BTreeSet<u64>,
 }
 
 /// The client history of all shards.
 #[derive(Debug, Default)]
 pub struct Workloads {
-    shards: BTreeMap<(ClusterId, LogId), Clients>,
+    shards: BTreeMap<(ClusterId, LogId), ClientHistory>,
 }
 
 impl Workloads {
     /// The highest index of any acknowledged write to a shard.
     #[must_use]
-    pub fn floor(&self, cluster: ClusterId, log: LogId) -> Index {
-        self.shards.get(&(cluster, log)).map_or(Index::ZERO, |clients| clients.floor)
+    pub fn acknowledged_index(&self, cluster: ClusterId, log: LogId) -> Index {
+        self.shards.get(&(cluster, log)).map_or(Index::ZERO, |clients| clients.acknowledged_index)
     }
 }
 
-fn wrong(invariant: &str, asked: &Asked, reply: &Reply) -> Violation {
-    Violation::new(invariant, format!("{asked:?} received the reply {reply:?}"))
+fn bad_reply(invariant: &str, request: &RequestRecord, reply: &Reply) -> Violation {
+    Violation::new(invariant, format!("{request:?} received the reply {reply:?}"))
 }
 
 impl Checks {
     /// The current progress of a shard.
     #[must_use]
-    pub fn before(&self, cluster: ClusterId, log: LogId) -> Before {
+    pub fn shard_progress(&self, cluster: ClusterId, log: LogId) -> ShardProgress {
         let committed = self.shard(cluster, log).map_or(Index::ZERO, Ledger::commit);
-        Before { answered: self.workloads.floor(cluster, log), committed }
+        ShardProgress { answered: self.workloads.acknowledged_index(cluster, log), committed }
     }
 
     /// The current progress of every shard.
     #[must_use]
-    pub fn before_all(&self) -> BTreeMap<(ClusterId, LogId), Before> {
-        self.shards.keys().map(|of| (*of, self.before(of.0, of.1))).collect()
+    pub fn all_shard_progress(&self) -> BTreeMap<(ClusterId, LogId), ShardProgress> {
+        self.shards
+            .keys()
+            .map(|shard_key| (*shard_key, self.shard_progress(shard_key.0, shard_key.1)))
+            .collect()
     }
 
     /// Checks a read that a node served from index `at` without waiting, although it had already
-    /// replied from the later index `shown`.
+    /// replied from the later index `watermark`.
     ///
     /// # Errors
     /// `read-watermark-regressed` if an entry between the two has content.
-    pub fn answered_behind(&self, key: (ClusterId, LogId), at: Index, shown: Index) -> Verdict {
+    pub fn check_read_watermark(
+        &self,
+        key: (ClusterId, LogId),
+        at: Index,
+        watermark: Index,
+    ) -> CheckResult {
         let Some(ledger) = self.shards.get(&key) else { return Ok(()) };
-        if ledger.content.position_at(shown) <= at {
+        if ledger.content.position_at(watermark) <= at {
             return Ok(());
         }
         let detail = format!(
             "{key:?}: a read was served from index {at} without waiting, after the same node had \
-             replied from index {shown}"
+             replied from index {watermark}"
         );
         Err(Violation::new("read-watermark-regressed", detail))
     }
@@ -173,8 +181,8 @@ impl Checks {
     /// Among others: `replied-before-commit`, `stale-reply`, `acknowledged-lost`,
     /// `operation-applied-twice`, `rejected-but-applied`, `read-value-mismatch`, `balance-not-conserved` and
     /// `own-token-refused`.
-    pub fn answered(&mut self, asked: &Asked, reply: &Reply) -> Verdict {
-        let key = (asked.cluster, asked.log);
+    pub fn check_reply(&mut self, request: &RequestRecord, reply: &Reply) -> CheckResult {
+        let key = (request.cluster, request.log);
         let clients = self.workloads.shards.entry(key).or_default();
         let Some(ledger) = self.shards.get_mut(&key) else {
             return match reply {
@@ -182,91 +190,97 @@ impl Checks {
                 | Reply::Compared { .. }
                 | Reply::Session { .. }
                 | Reply::Began { .. }
-                | Reply::Stepped { .. } => Err(wrong("replied-before-commit", asked, reply)),
+                | Reply::Stepped { .. } => Err(bad_reply("replied-before-commit", request, reply)),
                 Reply::Failed(_) => Ok(()),
             };
         };
-        match (&asked.operation, reply) {
+        match (&request.operation, reply) {
             (Operation::Read(..) | Operation::ReadBank(_), Reply::Done { at, rows }) => {
-                saw(ledger, asked, (*at, rows), reply)
+                check_read(ledger, request, (*at, rows), reply)
             }
             (
                 Operation::Read(..) | Operation::ReadBank(_),
                 Reply::Failed(ShardError::TokenOfAnotherHistory { at }),
-            ) if at.index <= asked.before.committed
+            ) if at.index <= request.before.committed
                 // Rejecting is valid if the entry was committed only after the request was sent: a
                 // token from another cluster can have the same index and term.
                 && ledger.committed_term(at.index) == Some(at.term) =>
             {
-                Err(wrong("own-token-refused", asked, reply))
+                Err(bad_reply("own-token-refused", request, reply))
             }
             (Operation::Read(..) | Operation::ReadBank(_), Reply::Failed(_)) => Ok(()),
             (Operation::Compare, Reply::Compared { copies }) => {
                 let hashes =
                     copies.iter().filter_map(|copy| Some((copy.node, copy.hashed.as_ref().ok()?)));
                 for (node, hash) in hashes {
-                    ledger.content.agrees(&format!("the copy of {node:?}"), hash)?;
+                    ledger.content.check_copy(&format!("the copy of {node:?}"), hash)?;
                 }
-                let mut places =
+                let mut positions =
                     copies.iter().filter_map(|copy| Some(copy.hashed.as_ref().ok()?.at));
-                let first = places.next();
-                if places.any(|at| Some(at) != first) {
-                    return Err(wrong("compared-at-different-positions", asked, reply));
+                let first = positions.next();
+                if positions.any(|at| Some(at) != first) {
+                    return Err(bad_reply("compared-at-different-positions", request, reply));
                 }
                 Ok(())
             }
-            (Operation::Open, Reply::Session { session }) => {
-                done(clients, ledger, asked, session.at, reply)?;
-                ledger.content.sessions.opened(*session)
+            (Operation::OpenSession, Reply::Session { session }) => {
+                check_successful_write(clients, ledger, request, session.at, reply)?;
+                ledger.content.sessions.check_new_session(*session)
             }
             (Operation::Step, Reply::Began { .. } | Reply::Stepped { .. } | Reply::Failed(_)) => {
                 Ok(())
             }
             (Operation::Abandon(key), Reply::Done { .. } | Reply::Failed(_)) => {
-                refused(clients, ledger, *key, asked, reply)
+                check_failed_write(clients, ledger, *key, request, reply)
             }
             (Operation::Finish { late: true, .. }, Reply::Done { .. }) => {
-                Err(wrong("committed-after-timeout", asked, reply))
+                Err(bad_reply("committed-after-timeout", request, reply))
             }
-            (Operation::Compare | Operation::Open | Operation::Step, Reply::Done { .. })
+            (Operation::Compare | Operation::OpenSession | Operation::Step, Reply::Done { .. })
             | (
                 _,
                 Reply::Compared { .. }
                 | Reply::Session { .. }
                 | Reply::Began { .. }
                 | Reply::Stepped { .. },
-            ) => Err(wrong("wrong-reply-type", asked, reply)),
+            ) => Err(bad_reply("wrong-reply-type", request, reply)),
             (_, Reply::Done { at, rows }) => {
-                done(clients, ledger, asked, *at, reply)?;
-                has_effect(clients, ledger.content.began(at.index), asked, rows, reply)
+                check_successful_write(clients, ledger, request, *at, reply)?;
+                check_write_result(
+                    clients,
+                    ledger.content.last_restore_at(at.index),
+                    request,
+                    rows,
+                    reply,
+                )
             }
             (_, Reply::Failed(ShardError::CommittedBelowQuorum { at })) => {
-                done(clients, ledger, asked, *at, reply)
+                check_successful_write(clients, ledger, request, *at, reply)
             }
             // This error only says that the request was executed, not whether it succeeded.
             (_, Reply::Failed(ShardError::AlreadyDone { at })) => {
-                is_committed(ledger, asked, *at, reply)
+                check_committed(ledger, request, *at, reply)
             }
             (_, Reply::Failed(ShardError::OutcomeUnknown)) => Ok(()),
             (Operation::Append(key), Reply::Failed(error)) => {
                 if let ShardError::Sql(sql) = error
                     && sql.kind == SqlErrorKind::Constraint
                 {
-                    return Err(wrong("operation-applied-twice", asked, reply));
+                    return Err(bad_reply("operation-applied-twice", request, reply));
                 }
-                clients.refused.insert(*key);
-                if ledger.content.had(*key) {
-                    return Err(wrong("rejected-but-applied", asked, reply));
+                clients.rejected_keys.insert(*key);
+                if ledger.content.ever_had_key(*key) {
+                    return Err(bad_reply("rejected-but-applied", request, reply));
                 }
                 Ok(())
             }
             (Operation::Finish { key, .. }, Reply::Failed(_)) => {
-                refused(clients, ledger, *key, asked, reply)
+                check_failed_write(clients, ledger, *key, request, reply)
             }
             (Operation::Restore(file), Reply::Failed(_)) => {
-                clients.given_up.insert(*file);
+                clients.rejected_files.insert(*file);
                 if ledger.has_restored(|hash| clients.files.get(&hash) == Some(file)) {
-                    return Err(wrong("rejected-but-applied", asked, reply));
+                    return Err(bad_reply("rejected-but-applied", request, reply));
                 }
                 Ok(())
             }
@@ -275,8 +289,8 @@ impl Checks {
     }
 
     /// Records the key of an interactive transaction that the client will never commit.
-    pub fn never_done(&mut self, of: (ClusterId, LogId), key: i64) {
-        self.workloads.shards.entry(of).or_default().refused.insert(key);
+    pub fn record_uncommitted_key(&mut self, shard_key: (ClusterId, LogId), key: i64) {
+        self.workloads.shards.entry(shard_key).or_default().rejected_keys.insert(key);
     }
 
     /// Checks a final reply to a request in a session. It may answer a retry of an operation that
@@ -284,9 +298,14 @@ impl Checks {
     ///
     /// # Errors
     /// `retry-reply-mismatch`, `superseded-before-acknowledged` or `replied-before-commit`.
-    pub fn answered_once(&self, of: (ClusterId, LogId), sent: Sent, reply: &Reply) -> Verdict {
-        match self.shards.get(&of) {
-            Some(ledger) => ledger.content.sessions.answered(sent, reply),
+    pub fn check_session_reply(
+        &self,
+        shard_key: (ClusterId, LogId),
+        sent: RequestKey,
+        reply: &Reply,
+    ) -> CheckResult {
+        match self.shards.get(&shard_key) {
+            Some(ledger) => ledger.content.sessions.check_final_reply(sent, reply),
             None => Err(Violation::new(
                 "replied-before-commit",
                 format!("request {sent:?} received {reply:?} from a shard with no history"),
@@ -298,12 +317,20 @@ impl Checks {
     ///
     /// # Errors
     /// `rejected-but-applied` if it was executed.
-    pub fn nothing_ran(&self, of: (ClusterId, LogId), sent: Sent) -> Verdict {
-        match self.shards.get(&of).and_then(|ledger| ledger.content.sessions.ran_at(sent)) {
+    pub fn check_not_executed(
+        &self,
+        shard_key: (ClusterId, LogId),
+        sent: RequestKey,
+    ) -> CheckResult {
+        match self
+            .shards
+            .get(&shard_key)
+            .and_then(|ledger| ledger.content.sessions.executed_at(sent))
+        {
             None => Ok(()),
             Some(at) => {
                 let detail = format!(
-                    "request {sent:?} to {of:?} was reported as not executed, but was executed at \
+                    "request {sent:?} to {shard_key:?} was reported as not executed, but was executed at \
                      index {}",
                     at.index
                 );
@@ -316,36 +343,49 @@ impl Checks {
     ///
     /// # Errors
     /// `session-lost` if the session still exists.
-    pub fn expired(&self, of: (ClusterId, LogId), session: SessionId) -> Verdict {
-        let ledger = self.shards.get(&of);
-        if !ledger.is_some_and(|ledger| ledger.content.sessions.knows(session)) {
+    pub fn check_session_expired(
+        &self,
+        shard_key: (ClusterId, LogId),
+        session: SessionId,
+    ) -> CheckResult {
+        let ledger = self.shards.get(&shard_key);
+        if !ledger.is_some_and(|ledger| ledger.content.sessions.is_live(session)) {
             return Ok(());
         }
-        let detail = format!("{session:?} of {of:?} is reported as expired but still exists");
+        let detail =
+            format!("{session:?} of {shard_key:?} is reported as expired but still exists");
         Err(Violation::new("session-lost", detail))
     }
 
     /// Copies the client history of a shard since its last restore to the shard that it was
     /// imported as.
-    pub(super) fn carry_answers(&mut self, from: (ClusterId, LogId), to: (ClusterId, LogId)) {
+    pub(super) fn carry_over_replies(&mut self, from: (ClusterId, LogId), to: (ClusterId, LogId)) {
         let Some(clients) = self.workloads.shards.get(&from).cloned() else { return };
-        let began =
-            self.shards.get(&from).map_or(Index::ZERO, |l| l.content.began(Index(u64::MAX)));
+        let last_restore = self
+            .shards
+            .get(&from)
+            .map_or(Index::ZERO, |l| l.content.last_restore_at(Index(u64::MAX)));
         let base = self.shards.get(&to).map_or(Index::ZERO, Ledger::base);
-        let added = clients.added.into_iter().filter(|(_, at)| *at >= began);
-        let swapped = clients.swapped.into_iter().filter(|(of, ..)| *of == began);
+        let added = clients.added.into_iter().filter(|(_, at)| *at >= last_restore);
+        let swapped =
+            clients.swapped.into_iter().filter(|(shard_key, ..)| *shard_key == last_restore);
         // The target may already have received requests and uploads before the import.
-        let there = self.workloads.shards.entry(to).or_default();
-        there.floor = Index::ZERO;
-        there.added.extend(added.map(|(key, _)| (key, base)));
-        there.refused.extend(clients.refused);
-        there.swapped.extend(swapped.map(|(_, key, old)| (Index::ZERO, key, old)));
+        let target = self.workloads.shards.entry(to).or_default();
+        target.acknowledged_index = Index::ZERO;
+        target.added.extend(added.map(|(key, _)| (key, base)));
+        target.rejected_keys.extend(clients.rejected_keys);
+        target.swapped.extend(swapped.map(|(_, key, old)| (Index::ZERO, key, old)));
     }
 
     /// Records a file uploaded to a node for a restore.
-    pub fn gives_file(&mut self, of: (ClusterId, LogId), number: u64, holds: &Memory) {
-        let clients = self.workloads.shards.entry(of).or_default();
-        clients.files.insert(holds.hash().hash, number);
+    pub fn record_upload(
+        &mut self,
+        shard_key: (ClusterId, LogId),
+        file_number: u64,
+        content: &MemoryEngine,
+    ) {
+        let clients = self.workloads.shards.entry(shard_key).or_default();
+        clients.files.insert(content.hash().hash, file_number);
     }
 
     /// Checks a file that a node has staged for a restore.
@@ -353,16 +393,22 @@ impl Checks {
     /// # Errors
     /// `staged-file-mismatch` if no such file was uploaded, or another node staged different content
     /// under the same id.
-    pub fn stages(&mut self, of: (ClusterId, LogId), stage: StageId, held: &Memory) -> Verdict {
-        let hash = held.hash().hash;
-        let given = self.workloads.shards.get(&of).is_some_and(|c| c.files.contains_key(&hash));
-        let ledger = self.ledger_of(of.0, of.1);
-        let known = ledger.stages.entry(stage).or_insert_with(|| held.clone());
+    pub fn check_staged_file(
+        &mut self,
+        shard_key: (ClusterId, LogId),
+        stage: StageId,
+        staged: &MemoryEngine,
+    ) -> CheckResult {
+        let hash = staged.hash().hash;
+        let given =
+            self.workloads.shards.get(&shard_key).is_some_and(|c| c.files.contains_key(&hash));
+        let ledger = self.ledger_mut(shard_key.0, shard_key.1);
+        let known = ledger.stages.entry(stage).or_insert_with(|| staged.clone());
         if given && known.hash().hash == hash {
             return Ok(());
         }
         let detail = format!(
-            "staged file {stage} of {of:?} has unexpected content (matches an upload: {given})"
+            "staged file {stage} of {shard_key:?} has unexpected content (matches an upload: {given})"
         );
         Err(Violation::new("staged-file-mismatch", detail))
     }
@@ -371,17 +417,19 @@ impl Checks {
     ///
     /// # Errors
     /// `rejected-but-applied` if that restore was reported as failed.
-    pub(super) fn restored(&self, of: (ClusterId, LogId)) -> Verdict {
-        let (Some(clients), Some(ledger)) = (self.workloads.shards.get(&of), self.shards.get(&of))
+    pub(super) fn check_restore_not_rejected(&self, shard_key: (ClusterId, LogId)) -> CheckResult {
+        let (Some(clients), Some(ledger)) =
+            (self.workloads.shards.get(&shard_key), self.shards.get(&shard_key))
         else {
             return Ok(());
         };
-        let given_up = |hash: [u8; 32]| {
-            clients.files.get(&hash).is_some_and(|file| clients.given_up.contains(file))
+        let was_rejected = |hash: [u8; 32]| {
+            clients.files.get(&hash).is_some_and(|file| clients.rejected_files.contains(file))
         };
-        if ledger.has_restored(given_up) {
-            let detail =
-                format!("{of:?} was restored from a file whose restore was reported as failed");
+        if ledger.has_restored(was_rejected) {
+            let detail = format!(
+                "{shard_key:?} was restored from a file whose restore was reported as failed"
+            );
             return Err(Violation::new("rejected-but-applied", detail));
         }
         Ok(())
@@ -391,19 +439,22 @@ impl Checks {
     ///
     /// # Errors
     /// `acknowledged-lost` or `rejected-but-applied`.
-    pub fn all_answers_hold(&self) -> Verdict {
+    pub fn check_all_replies(&self) -> CheckResult {
         for (key, clients) in &self.workloads.shards {
             let Some(ledger) = self.shards.get(key) else { continue };
-            let lost = clients.added.iter().find(|(key, at)| !ledger.content.kept(**key, **at));
+            let lost =
+                clients.added.iter().find(|(key, at)| !ledger.content.retains_key(**key, **at));
             if let Some((lost, _)) = lost {
                 let detail = format!(
                     "{key:?}: the insertion of key {lost} was acknowledged, but the key is missing"
                 );
                 return Err(Violation::new("acknowledged-lost", detail));
             }
-            if let Some(there) = clients.refused.iter().find(|key| ledger.content.had(**key)) {
+            if let Some(present) =
+                clients.rejected_keys.iter().find(|key| ledger.content.ever_had_key(**key))
+            {
                 let detail = format!(
-                    "{key:?}: the insertion of key {there} was reported as failed, but the \
+                    "{key:?}: the insertion of key {present} was reported as failed, but the \
                          key exists"
                 );
                 return Err(Violation::new("rejected-but-applied", detail));
@@ -414,30 +465,30 @@ impl Checks {
 }
 
 /// Checks and records a write that was acknowledged at position `at`.
-fn done(
-    clients: &mut Clients,
+fn check_successful_write(
+    clients: &mut ClientHistory,
     ledger: &Ledger,
-    asked: &Asked,
+    request: &RequestRecord,
     at: Position,
     reply: &Reply,
-) -> Verdict {
-    is_committed(ledger, asked, at, reply)?;
-    if at.index < asked.before.answered {
-        return Err(wrong("stale-reply", asked, reply));
+) -> CheckResult {
+    check_committed(ledger, request, at, reply)?;
+    if at.index < request.before.answered {
+        return Err(bad_reply("stale-reply", request, reply));
     }
-    clients.floor = clients.floor.max(at.index);
-    match asked.operation {
+    clients.acknowledged_index = clients.acknowledged_index.max(at.index);
+    match request.operation {
         Operation::Append(key) | Operation::Finish { key: Some(key), .. } => {
             clients.added.insert(key, at.index);
-            if !ledger.content.kept(key, at.index) {
-                return Err(wrong("acknowledged-lost", asked, reply));
+            if !ledger.content.retains_key(key, at.index) {
+                return Err(bad_reply("acknowledged-lost", request, reply));
             }
         }
         Operation::Restore(file) => {
             let stage = ledger.restored_at(at).and_then(|stage| ledger.stages.get(&stage));
-            let holds = stage.and_then(|held| clients.files.get(&held.hash().hash));
+            let holds = stage.and_then(|staged| clients.files.get(&staged.hash().hash));
             if holds != Some(&file) {
-                return Err(wrong("restored-wrong-file", asked, reply));
+                return Err(bad_reply("restored-wrong-file", request, reply));
             }
         }
         _ => {}
@@ -446,94 +497,99 @@ fn done(
 }
 
 /// Records that the insertion of `key` definitely failed, and checks that the key is absent.
-fn refused(
-    clients: &mut Clients,
+fn check_failed_write(
+    clients: &mut ClientHistory,
     ledger: &Ledger,
     key: Option<i64>,
-    asked: &Asked,
+    request: &RequestRecord,
     reply: &Reply,
-) -> Verdict {
-    clients.refused.extend(key);
-    match key.is_some_and(|key| ledger.content.had(key)) {
-        true => Err(wrong("rejected-but-applied", asked, reply)),
+) -> CheckResult {
+    clients.rejected_keys.extend(key);
+    match key.is_some_and(|key| ledger.content.ever_had_key(key)) {
+        true => Err(bad_reply("rejected-but-applied", request, reply)),
         false => Ok(()),
     }
 }
 
-fn is_committed(ledger: &Ledger, asked: &Asked, at: Position, reply: &Reply) -> Verdict {
+fn check_committed(
+    ledger: &Ledger,
+    request: &RequestRecord,
+    at: Position,
+    reply: &Reply,
+) -> CheckResult {
     let nothing = at == Position::default();
     if nothing || ledger.base() >= at.index || ledger.committed_term(at.index) == Some(at.term) {
         return Ok(());
     }
-    Err(wrong("replied-before-commit", asked, reply))
+    Err(bad_reply("replied-before-commit", request, reply))
 }
 
-fn has_effect(
-    clients: &mut Clients,
-    began: Index,
-    asked: &Asked,
+fn check_write_result(
+    clients: &mut ClientHistory,
+    last_restore: Index,
+    request: &RequestRecord,
     rows: &[Rows],
     reply: &Reply,
-) -> Verdict {
+) -> CheckResult {
     let affected: u64 = rows.iter().map(|rows| rows.affected).sum();
-    let due = match &asked.operation {
-        Operation::Append(_) | Operation::Set(..) | Operation::Count(_) => affected == 1,
+    let is_valid = match &request.operation {
+        Operation::Append(_) | Operation::Set(..) | Operation::Increment(_) => affected == 1,
         Operation::Transfer => affected == 2,
         // Values are unique, so two swaps cannot replace the same one unless a restore brought it
         // back.
         Operation::Swap { key, old, .. } => {
-            affected == 0 || clients.swapped.insert((began, *key, *old))
+            affected == 0 || clients.swapped.insert((last_restore, *key, *old))
         }
-        Operation::Make(_)
+        Operation::CreateTable(_)
         | Operation::Read(..)
         | Operation::ReadBank(_)
-        | Operation::Open
+        | Operation::OpenSession
         | Operation::Compare
         | Operation::Step
         | Operation::Finish { .. }
         | Operation::Abandon(_)
         | Operation::Restore(_) => true,
     };
-    if due { Ok(()) } else { Err(wrong("write-result-mismatch", asked, reply)) }
+    if is_valid { Ok(()) } else { Err(bad_reply("write-result-mismatch", request, reply)) }
 }
 
 /// Checks the freshness and the result of a read.
-fn saw(
+fn check_read(
     ledger: &Ledger,
-    asked: &Asked,
+    request: &RequestRecord,
     (at, rows): (Position, &Vec<Rows>),
     reply: &Reply,
-) -> Verdict {
-    is_committed(ledger, asked, at, reply)?;
-    let consistency = match &asked.operation {
+) -> CheckResult {
+    check_committed(ledger, request, at, reply)?;
+    let consistency = match &request.operation {
         Operation::Read(_, consistency) | Operation::ReadBank(consistency) => *consistency,
         _ => return Ok(()),
     };
     let least = match consistency {
         Consistency::Local | Consistency::AsConfigured => Index::ZERO,
         Consistency::Since(token) => token.at.index.min(ledger.content.position().index),
-        Consistency::AtLeast(position) | Consistency::Holding(position) => {
+        Consistency::AtLeast(position) | Consistency::LinearizableAtLeast(position) => {
             position.index.min(ledger.content.position().index)
         }
-        Consistency::Linearizable => asked.before.answered,
+        Consistency::Linearizable => request.before.answered,
     };
     // A copy's position is its last entry with content, so ignore trailing entries without any.
     if at.index < least && ledger.content.position_at(least) > at.index {
-        return Err(wrong("stale-reply", asked, reply));
+        return Err(bad_reply("stale-reply", request, reply));
     }
     let first = rows.first().map(|rows| rows.rows.as_slice()).unwrap_or_default();
-    match &asked.operation {
+    match &request.operation {
         Operation::Read(key, _) => {
             let value = first.first().and_then(|row| row.first());
             if value != ledger.content.register_at(*key, at.index) {
-                return Err(wrong("read-value-mismatch", asked, reply));
+                return Err(bad_reply("read-value-mismatch", request, reply));
             }
         }
         _ => {
             let values = first.iter().filter_map(|row| row.get(1));
-            let sum = total(values);
+            let sum = sum_integers(values);
             if !first.is_empty() && ledger.content.sum_at(at.index) != Some(sum) {
-                return Err(wrong("balance-not-conserved", asked, reply));
+                return Err(bad_reply("balance-not-conserved", request, reply));
             }
         }
     }
@@ -542,9 +598,9 @@ fn saw(
 
 /// Returns the value if it is an integer.
 #[must_use]
-pub fn number(value: Option<&Value>) -> Option<i64> {
+pub fn as_integer(value: Option<&Value>) -> Option<i64> {
     match value {
-        Some(Value::Integer(number)) => Some(*number),
+        Some(Value::Integer(as_integer)) => Some(*as_integer),
         _ => None,
     }
 }

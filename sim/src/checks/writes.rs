@@ -5,9 +5,9 @@ use quorate_core::raft::{Entry, Payload};
 use quorate_core::{ClusterId, HardState, Index, LogId, StorageOp, Term};
 
 use super::Checks;
-use super::quorum::are_disjoint;
-use crate::disk::{Directory, Shadow};
-use crate::outcome::{Verdict, Violation};
+use super::quorum::find_disjoint_quorums;
+use crate::disk::{Directory, ShadowLog};
+use crate::outcome::{CheckResult, Violation};
 
 impl Checks {
     /// Checks a storage operation that a node submits. `directory` is the state before the
@@ -19,13 +19,13 @@ impl Checks {
     /// `cluster-changed`, `incarnation-forgotten`, `log-gap`, `log-without-cluster`, `log-matching`,
     /// `quorums-disjoint`, `membership-version-regressed`, `snapshot-regressed`, `log-dropped`,
     /// `leftover-log-adopted` or `identity-changed`.
-    pub fn writes(
+    pub fn check_storage_op(
         &mut self,
         directory: &Directory,
         commit: Index,
         cluster: Option<ClusterId>,
         op: &StorageOp,
-    ) -> Verdict {
+    ) -> CheckResult {
         let log = &directory.written_log;
         match op {
             StorageOp::Identity(identity) => {
@@ -52,35 +52,35 @@ impl Checks {
                     );
                     return Err(Violation::new("leftover-log-adopted", detail));
                 }
-                let kept = &directory.durable.identity.starts;
-                let forgotten = kept.iter().find(|start| !identity.knows_start(**start));
+                let stored = &directory.durable.identity.incarnations;
+                let forgotten = stored.iter().find(|start| !identity.knows_incarnation(**start));
                 if let Some(start) = forgotten {
                     let detail = format!("{:?} forgets its incarnation {start:?}", directory.node);
                     return Err(Violation::new("incarnation-forgotten", detail));
                 }
                 Ok(())
             }
-            StorageOp::HardState { log: which, state } => {
-                let Some(held) = directory.written(*which) else { return Ok(()) };
+            StorageOp::HardState { log: log_id, state } => {
+                let Some(shadow) = directory.written(*log_id) else { return Ok(()) };
                 // Without a cluster, any stored state is left over from an interrupted bootstrap
                 // and may be overwritten.
-                log.cluster.map_or(Ok(()), |_| hard_state(directory, held, state))
+                log.cluster.map_or(Ok(()), |_| check_hard_state(directory, shadow, state))
             }
-            StorageOp::Append { log: which, entries } => {
-                let empty = Shadow::empty(*which, log.cluster);
-                let held = directory.written(*which).unwrap_or(&empty);
-                if *which != LogId::CONFIGURATION {
-                    self.not_begun_anew(directory, held)?;
+            StorageOp::Append { log: log_id, entries } => {
+                let empty = ShadowLog::empty(*log_id, log.cluster);
+                let shadow = directory.written(*log_id).unwrap_or(&empty);
+                if *log_id != LogId::CONFIGURATION {
+                    self.check_not_reinitialized(directory, shadow)?;
                 }
-                self.append(directory, held, commit, cluster, entries)
+                self.check_append(directory, shadow, commit, cluster, entries)
             }
-            StorageOp::Truncate { log: which, from } => {
-                let Some(held) = directory.written(*which) else { return Ok(()) };
-                not_cut(directory, held, *from, commit.max(held.hard.commit))
+            StorageOp::Truncate { log: log_id, from } => {
+                let Some(shadow) = directory.written(*log_id) else { return Ok(()) };
+                check_truncation(directory, shadow, *from, commit.max(shadow.hard.commit))
             }
-            StorageOp::Snapshot { log: which, snapshot, .. } => {
-                let Some(held) = directory.written(*which) else { return Ok(()) };
-                snapshot_goes_on(directory, held, snapshot.index)
+            StorageOp::Snapshot { log: log_id, snapshot, .. } => {
+                let Some(shadow) = directory.written(*log_id) else { return Ok(()) };
+                check_snapshot_advances(directory, shadow, snapshot.index)
             }
             // Dropping a shard's log is checked against the configuration in `drops`.
             StorageOp::DropLog { log: LogId::CONFIGURATION } if log.cluster.is_some() => {
@@ -94,20 +94,20 @@ impl Checks {
         }
     }
 
-    fn append(
+    fn check_append(
         &mut self,
         directory: &Directory,
-        log: &Shadow,
+        log: &ShadowLog,
         commit: Index,
         cluster: Option<ClusterId>,
         entries: &[Entry],
-    ) -> Verdict {
+    ) -> CheckResult {
         let Some(cluster) = cluster else {
             let detail = format!("{:?} appends entries but belongs to no cluster", directory.node);
             return Err(Violation::new("log-without-cluster", detail));
         };
-        let founds = log.cluster.is_none();
-        let ledger = self.ledger_of(cluster, log.log);
+        let bootstraps = log.cluster.is_none();
+        let ledger = self.ledger_mut(cluster, log.log);
         let Some(first) = entries.first() else { return Ok(()) };
         let Some(mut previous) = log.term_at(first.index.previous()) else {
             let detail = format!(
@@ -118,17 +118,17 @@ impl Checks {
             );
             return Err(Violation::new("log-gap", detail));
         };
-        let committed = if founds { Index::ZERO } else { commit.max(log.hard.commit) };
-        entries_follow(directory, log, committed, entries)?;
+        let committed = if bootstraps { Index::ZERO } else { commit.max(log.hard.commit) };
+        check_entry_sequence(directory, log, committed, entries)?;
         let mut membership = log.membership_at(first.index.previous()).cloned();
         for entry in entries {
-            ledger.write(previous, entry)?;
+            ledger.record_entry(previous, entry)?;
             previous = entry.term;
             if let Payload::Membership(next) = &entry.payload {
                 // An unsafe recovery makes the survivor the only voter, regardless of the previous
                 // membership.
                 if let Some(before) = membership.as_ref().filter(|_| entry.index > ledger.base()) {
-                    adjacent(directory, entry.index, before, next)?;
+                    check_quorums_intersect(directory, entry.index, before, next)?;
                 }
                 membership = Some(std::sync::Arc::new(next.clone()));
             }
@@ -141,15 +141,15 @@ impl Checks {
     ///
     /// # Errors
     /// `snapshot-of-uncommitted` otherwise.
-    pub fn snapshots(
+    pub fn check_snapshot(
         &mut self,
         directory: &Directory,
         log: LogId,
         index: Index,
         term: Term,
-    ) -> Verdict {
+    ) -> CheckResult {
         let Some(cluster) = directory.written_log.cluster else { return Ok(()) };
-        let ledger = self.ledger_of(cluster, log);
+        let ledger = self.ledger_mut(cluster, log);
         // Entries before the base of a recovered log are unknown.
         let before = log != LogId::CONFIGURATION && index < ledger.base();
         let committed = ledger.committed_term(index);
@@ -165,7 +165,7 @@ impl Checks {
     }
 }
 
-fn snapshot_goes_on(directory: &Directory, log: &Shadow, index: Index) -> Verdict {
+fn check_snapshot_advances(directory: &Directory, log: &ShadowLog, index: Index) -> CheckResult {
     let base = log.base;
     if index >= base {
         return Ok(());
@@ -177,7 +177,7 @@ fn snapshot_goes_on(directory: &Directory, log: &Shadow, index: Index) -> Verdic
     Err(Violation::new("snapshot-regressed", detail))
 }
 
-fn hard_state(directory: &Directory, log: &Shadow, after: &HardState) -> Verdict {
+fn check_hard_state(directory: &Directory, log: &ShadowLog, after: &HardState) -> CheckResult {
     let (node, before) = (directory.node, &log.hard);
     if after.term < before.term {
         let detail = format!("{node:?} writes term {} after term {}", after.term, before.term);
@@ -200,7 +200,12 @@ fn hard_state(directory: &Directory, log: &Shadow, after: &HardState) -> Verdict
     Ok(())
 }
 
-fn not_cut(directory: &Directory, log: &Shadow, from: Index, commit: Index) -> Verdict {
+fn check_truncation(
+    directory: &Directory,
+    log: &ShadowLog,
+    from: Index,
+    commit: Index,
+) -> CheckResult {
     if from > commit {
         return Ok(());
     }
@@ -212,12 +217,12 @@ fn not_cut(directory: &Directory, log: &Shadow, from: Index, commit: Index) -> V
 
 /// Checks that appended entries are consecutive, have non-decreasing terms, and overwrite no
 /// committed entry.
-fn entries_follow(
+fn check_entry_sequence(
     directory: &Directory,
-    log: &Shadow,
+    log: &ShadowLog,
     commit: Index,
     entries: &[Entry],
-) -> Verdict {
+) -> CheckResult {
     let mut expected = entries.first().map_or(Index::ZERO, |e| e.index);
     let mut term = Term::ZERO;
     for entry in entries {
@@ -230,25 +235,25 @@ fn entries_follow(
             return Err(Violation::new("log-gap", detail));
         }
         if entry.index <= commit && log.term_at(entry.index).is_some_and(|t| t != entry.term) {
-            return not_cut(directory, log, entry.index, commit);
+            return check_truncation(directory, log, entry.index, commit);
         }
         expected = entry.index.next();
         term = entry.term;
     }
     let last = expected.previous();
     if last < commit && last < log.last_index() {
-        return not_cut(directory, log, expected, commit);
+        return check_truncation(directory, log, expected, commit);
     }
     Ok(())
 }
 
 /// Checks that every quorum of a membership intersects every quorum of its successor.
-fn adjacent(
+fn check_quorums_intersect(
     directory: &Directory,
     index: Index,
     before: &quorate_core::raft::Membership,
     after: &quorate_core::raft::Membership,
-) -> Verdict {
+) -> CheckResult {
     let node = directory.node;
     if after.version < before.version {
         let detail = format!(
@@ -258,7 +263,7 @@ fn adjacent(
         return Err(Violation::new("membership-version-regressed", detail));
     }
     let same = before.incoming == after.incoming && before.outgoing == after.outgoing;
-    if let Some((one, other)) = (!same).then(|| are_disjoint(before, after)).flatten() {
+    if let Some((one, other)) = (!same).then(|| find_disjoint_quorums(before, after)).flatten() {
         let detail = format!(
             "{node:?} writes a membership at index {index} whose quorum {other:?} is disjoint \
              from the previous quorum {one:?}: {before:?} -> {after:?}"

@@ -39,18 +39,18 @@ pub(super) struct Bench {
 impl Bench {
     pub(super) fn run(&self) -> ExitCode {
         if self.messengers {
-            return beside::one_side();
+            return beside::run_once();
         }
         if self.beside_madsim {
-            return beside::both_sides(self.runs.unwrap_or(9).max(1));
+            return beside::compare(self.runs.unwrap_or(9).max(1));
         }
-        self.calm_worlds()
+        self.run_fault_free()
     }
 
-    fn calm_worlds(&self) -> ExitCode {
+    fn run_fault_free(&self) -> ExitCode {
         let mut best = 0;
         for seed in 0..u64::from(self.runs.unwrap_or(3).max(1)) {
-            let mut plan = Plan::calm(seed, self.nodes.clamp(1, 16), self.seconds * 1_000);
+            let mut plan = Plan::fault_free(seed, self.nodes.clamp(1, 16), self.seconds * 1_000);
             if self.databases {
                 plan = plan.with_database();
                 let clients = plan.databases.iter_mut().flat_map(|plan| &mut plan.clients);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 
-use crate::messengers::{Job, Messengers};
+use crate::messengers::{Job, MessageBench};
 
 /// The manifest of the madsim benchmark. It is a separate workspace because it needs `--cfg
 /// madsim`.
@@ -28,31 +28,31 @@ struct Run {
 }
 
 impl Run {
-    fn of(line: &str) -> Option<Self> {
+    fn parse(line: &str) -> Option<Self> {
         let mut numbers = line.split_whitespace().map(|number| number.parse().ok());
         let mut next = || numbers.next().flatten();
         Some(Self { arrived: next()?, simulated_ns: next()?, took_ns: next()? })
     }
 
-    fn simulated_a_second(self) -> u64 {
+    fn simulated_seconds_per_second(self) -> u64 {
         self.simulated_ns / self.took_ns.max(1)
     }
 
-    fn messages_a_second(self) -> u64 {
+    fn messages_per_second(self) -> u64 {
         self.arrived.saturating_mul(1_000_000_000) / self.took_ns.max(1)
     }
 }
 
 /// Runs the workload once on this simulator and prints the result. Invoked in a child process.
-pub(super) fn one_side() -> ExitCode {
+pub(super) fn run_once() -> ExitCode {
     let started = Instant::now();
-    let done = Messengers::new(1, JOB).run();
+    let done = MessageBench::new(1, JOB).run();
     println!("{} {} {}", done.arrived, done.simulated_ns, started.elapsed().as_nanos());
     ExitCode::SUCCESS
 }
 
 /// Runs both simulators `rounds` times and prints each result and the medians.
-pub(super) fn both_sides(rounds: u32) -> ExitCode {
+pub(super) fn compare(rounds: u32) -> ExitCode {
     match measure(rounds) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -78,7 +78,7 @@ fn measure(rounds: u32) -> Result<()> {
     let job = [JOB.hosts as u64, JOB.bytes as u64, JOB.every_ms, JOB.rounds()];
     let job = job.map(|number| number.to_string());
     let mut runs = [Vec::new(), Vec::new()];
-    println!("{HEAD}");
+    println!("{TABLE_HEADER}");
     for round in 0..rounds {
         // Alternate which simulator goes first, so that neither has an advantage.
         for side in [round % 2, (round + 1) % 2] {
@@ -95,7 +95,7 @@ fn measure(rounds: u32) -> Result<()> {
     }
     let [ours, madsim] = runs.map(median);
     println!("{}", line("median", ours, madsim));
-    let tenths = 10 * ours.messages_a_second() / madsim.messages_a_second().max(1);
+    let tenths = 10 * ours.messages_per_second() / madsim.messages_per_second().max(1);
     println!("{}.{} times as many messages per second as madsim", tenths / 10, tenths % 10);
     Ok(())
 }
@@ -116,11 +116,11 @@ fn build() -> Result<PathBuf> {
 
 fn run(command: &mut Command) -> Result<Run> {
     let output = command.output()?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    let run = Run::of(&said).filter(|_| output.status.success());
+    let stdout_text = String::from_utf8_lossy(&output.stdout);
+    let run = Run::parse(&stdout_text).filter(|_| output.status.success());
     let run = run.ok_or_else(|| {
         Error::other(format!(
-            "{command:?} failed: {said}{}",
+            "{command:?} failed: {stdout_text}{}",
             String::from_utf8_lossy(&output.stderr)
         ))
     })?;
@@ -136,15 +136,16 @@ fn run(command: &mut Command) -> Result<Run> {
 
 /// The run with the median speed. For an even count, the slower of the middle two.
 fn median(mut runs: Vec<Run>) -> Run {
-    runs.sort_by_key(|run| run.simulated_a_second());
+    runs.sort_by_key(|run| run.simulated_seconds_per_second());
     runs[(runs.len() - 1) / 2]
 }
 
-const HEAD: &str = "        |      quorate-sim       |         madsim
+const TABLE_HEADER: &str = "        |      quorate-sim       |         madsim
         | sim. s / s  messages/s | sim. s / s  messages/s";
 
 fn line(name: &str, ours: Run, madsim: Run) -> String {
-    let side =
-        |run: Run| format!("{:>10}  {:>10}", run.simulated_a_second(), run.messages_a_second());
+    let side = |run: Run| {
+        format!("{:>10}  {:>10}", run.simulated_seconds_per_second(), run.messages_per_second())
+    };
     format!("{name:<7} | {} | {}", side(ours), side(madsim))
 }

@@ -19,9 +19,9 @@ use crate::{Options, run_plan, run_plan_twice};
 /// The number of seeds that a worker takes, and marks as done, at a time.
 const CHUNK: u64 = 32;
 /// A campaign with at least this many runs fails if any counter stays at zero.
-const RUNS_ENOUGH: u64 = 2_000;
+const RUNS_TO_COVER_COUNTS: u64 = 2_000;
 /// A campaign with at least this many runs fails if any of core's coverage marks is never reached.
-const RUNS_TO_MARKS: u64 = 20_000;
+const RUNS_TO_COVER_MARKS: u64 = 20_000;
 /// How often the summary file is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 
@@ -70,13 +70,13 @@ fn shard(text: &str) -> Result<(u64, u64), String> {
 /// The CPU time of this thread, which is unaffected by other load. Zero if the OS does not report
 /// it.
 fn processor_time() -> Duration {
-    let said = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    let nanos = said.split_whitespace().next().and_then(|nanos| nanos.parse().ok());
+    let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    let nanos = schedstat.split_whitespace().next().and_then(|nanos| nanos.parse().ok());
     Duration::from_nanos(nanos.unwrap_or(0))
 }
 
 /// State shared by the worker threads.
-struct Work<'a> {
+struct SharedState<'a> {
     campaign: &'a Campaign,
     next: AtomicU64,
     stop: AtomicBool,
@@ -86,7 +86,7 @@ struct Work<'a> {
 
 impl Campaign {
     pub(super) fn run(&self) -> ExitCode {
-        let summary = match self.begin() {
+        let summary = match self.load_or_create_summary() {
             Ok(summary) => summary,
             Err(problem) => {
                 eprintln!("{problem}");
@@ -101,7 +101,7 @@ impl Campaign {
         {
             bar.set_style(style);
         }
-        let work = Work {
+        let work = SharedState {
             campaign: self,
             next: AtomicU64::new(0),
             stop: AtomicBool::new(false),
@@ -111,7 +111,7 @@ impl Campaign {
         let started = Instant::now();
         std::thread::scope(|scope| {
             for _ in 0..jobs {
-                scope.spawn(|| work.toil());
+                scope.spawn(|| work.run_worker());
             }
         });
         work.bar.finish_and_clear();
@@ -119,24 +119,24 @@ impl Campaign {
         self.finish(&summary, started.elapsed())
     }
 
-    fn begin(&self) -> Result<Summary, String> {
+    fn load_or_create_summary(&self) -> Result<Summary, String> {
         let new = Summary::new(self.seeds.clone(), self.shard, self.twice, self.profile);
         let Some(path) = self.summary.as_ref().filter(|path| path.exists()) else {
             return Ok(new);
         };
-        let held = Summary::load(path)?;
-        if !held.is_of(&new) {
+        let saved = Summary::load(path)?;
+        if !saved.is_same_campaign(&new) {
             return Err(format!(
                 "{} is the summary of a different campaign (seeds {:?}, shard {:?}, twice {}, \
                  profile {:?}); choose another file or remove it",
                 path.display(),
-                held.seeds,
-                held.shard,
-                held.twice,
-                held.profile
+                saved.seeds,
+                saved.shard,
+                saved.twice,
+                saved.profile
             ));
         }
-        Ok(held)
+        Ok(saved)
     }
 
     /// The chunk numbers of this part of the campaign, counted from 0.
@@ -159,9 +159,9 @@ impl Campaign {
             return ExitCode::from(2);
         }
         print!("{}", summary.to_text(took));
-        let never = summary.never(RUNS_ENOUGH, RUNS_TO_MARKS);
-        if !never.is_empty() {
-            println!("FAILED: coverage gap, these events never occurred: {}", never.join(", "));
+        let uncovered = summary.uncovered(RUNS_TO_COVER_COUNTS, RUNS_TO_COVER_MARKS);
+        if !uncovered.is_empty() {
+            println!("FAILED: coverage gap, these events never occurred: {}", uncovered.join(", "));
             return ExitCode::FAILURE;
         }
         let Some(failure) = summary.failures.first() else { return ExitCode::SUCCESS };
@@ -175,22 +175,22 @@ impl Campaign {
     }
 }
 
-impl Work<'_> {
-    fn toil(&self) {
+impl SharedState<'_> {
+    fn run_worker(&self) {
         loop {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
             if number >= self.campaign.chunks().end || self.stop.load(Ordering::Relaxed) {
                 return;
             }
             let seeds = self.campaign.chunk(number);
-            if self.with(|summary| summary.has_done(&seeds)) {
+            if self.with_summary(|summary| summary.has_done(&seeds)) {
                 self.bar.inc(seeds.end - seeds.start);
                 continue;
             }
             let began = processor_time();
             let mut part = Vec::new();
             for seed in seeds.clone() {
-                let report = self.one(seed);
+                let report = self.run_seed(seed);
                 let clean = report.is_clean();
                 part.push(report);
                 self.bar.inc(1);
@@ -202,12 +202,12 @@ impl Work<'_> {
                 }
             }
             let took = processor_time().saturating_sub(began);
-            self.with(|summary| summary.took(took));
-            self.note(&seeds, &part);
+            self.with_summary(|summary| summary.add_cpu_time(took));
+            self.record_chunk(&seeds, &part);
         }
     }
 
-    fn one(&self, seed: u64) -> Report {
+    fn run_seed(&self, seed: u64) -> Report {
         let plan = self.campaign.profile.plan(seed);
         match self.campaign.twice {
             true => run_plan_twice(plan),
@@ -215,8 +215,8 @@ impl Work<'_> {
         }
     }
 
-    fn note(&self, seeds: &Range<u64>, reports: &[Report]) {
-        self.with(|summary| {
+    fn record_chunk(&self, seeds: &Range<u64>, reports: &[Report]) {
+        self.with_summary(|summary| {
             for report in reports {
                 summary.add(report);
                 if let Some(violation) = &report.violation {
@@ -228,9 +228,9 @@ impl Work<'_> {
             }
             self.bar.set_message(format!("{} failed", summary.failures.len()));
             if let Some(path) = &self.campaign.summary
-                && summary.is_due(SAVE_EVERY)
+                && summary.is_save_due(SAVE_EVERY)
             {
-                summary.note_saved();
+                summary.mark_saved();
                 if let Err(problem) = summary.save(path) {
                     self.bar.println(problem);
                 }
@@ -238,7 +238,7 @@ impl Work<'_> {
         });
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut Summary) -> T) -> T {
+    fn with_summary<T>(&self, act: impl FnOnce(&mut Summary) -> T) -> T {
         let mut summary = self.summary.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         act(&mut summary)
     }

@@ -27,7 +27,7 @@ pub(super) struct Mutants {
 }
 
 /// The seed and invariant that detected a deliberate bug.
-struct Found {
+struct Detection {
     seed: u64,
     tried: u64,
     invariant: String,
@@ -67,25 +67,25 @@ impl Mutants {
     }
 
     /// The first seed that fails with the fault and does not fail without it.
-    fn find(&self, fault: Fault) -> Option<Found> {
+    fn find(&self, fault: Fault) -> Option<Detection> {
         let mut from = self.seeds.start;
         loop {
             set_fault(Some(fault));
-            let seed = self.first(from)?;
+            let seed = self.first_failing_seed(from)?;
             let violation = run(seed, Options::default()).0.violation;
             set_fault(None);
             if run(seed, Options::default()).0.is_clean() {
                 let tried = seed - self.seeds.start + 1;
-                let again = "failure did not reproduce".to_owned();
-                let invariant = violation.map_or(again, |violation| violation.invariant);
-                return Some(Found { seed, tried, invariant });
+                let not_reproducible = "failure did not reproduce".to_owned();
+                let invariant = violation.map_or(not_reproducible, |violation| violation.invariant);
+                return Some(Detection { seed, tried, invariant });
             }
             from = seed + 1;
         }
     }
 
     /// The first seed from `from` on that fails.
-    fn first(&self, from: u64) -> Option<u64> {
+    fn first_failing_seed(&self, from: u64) -> Option<u64> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let jobs = self.jobs.unwrap_or(cores).max(1);
         let next = AtomicU64::new(from);

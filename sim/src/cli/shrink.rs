@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::plan::{Case, Due, Profile};
-use crate::shrink::{Effort, as_test, shrink};
+use crate::plan::{Case, Profile, ScheduledAction};
+use crate::shrink::{ShrinkBudget, as_test, shrink};
 
 /// A seed or a case file.
 #[derive(Clone, Debug, Args)]
@@ -26,7 +26,7 @@ struct Source {
 
 /// Selects a run, by seed and profile or by case file.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Which {
+pub(super) struct RunSelector {
     #[command(flatten)]
     source: Source,
     /// Fault profile: crash, partition, disk, churn, client or swarm.
@@ -35,7 +35,7 @@ pub(super) struct Which {
 }
 
 /// Formats the selection as command-line arguments.
-impl fmt::Display for Which {
+impl fmt::Display for RunSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seed = self.source.seed.unwrap_or_default();
         match (&self.source.case, self.profile) {
@@ -46,7 +46,7 @@ impl fmt::Display for Which {
     }
 }
 
-impl Which {
+impl RunSelector {
     /// Loads or generates the selected case. The error is a message for the user.
     pub(super) fn case(&self) -> Result<Case, String> {
         match (&self.source.case, self.source.seed) {
@@ -90,11 +90,11 @@ impl Schedule {
                 Ok(())
             }
         };
-        said(written)
+        exit_code(written)
     }
 }
 
-fn said(result: Result<(), String>) -> ExitCode {
+fn exit_code(result: Result<(), String>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {
@@ -108,7 +108,7 @@ fn said(result: Result<(), String>) -> ExitCode {
 #[derive(Clone, Debug, Args)]
 pub(super) struct Shrink {
     #[command(flatten)]
-    which: Which,
+    which: RunSelector,
     /// Write the smallest failing case to this JSON file.
     #[arg(long)]
     out: Option<PathBuf>,
@@ -128,35 +128,35 @@ impl Shrink {
     pub(super) fn run(&self) -> ExitCode {
         #[cfg(quorate_faults)]
         quorate_core::set_fault(self.fault);
-        said(self.shrink())
+        exit_code(self.shrink())
     }
 
     fn shrink(&self) -> Result<(), String> {
         let case = self.which.case()?;
         let jobs = self.jobs.or(std::thread::available_parallelism().ok());
         let jobs = jobs.unwrap_or(NonZeroUsize::MIN);
-        let effort = Effort { jobs, time: Duration::from_secs(self.seconds) };
-        let tell = |case: &Case| {
+        let effort = ShrinkBudget { jobs, time: Duration::from_secs(self.seconds) };
+        let describe = |case: &Case| {
             let hosts = case.plan().starting().count();
             format!("{} scheduled actions, {hosts} hosts", case.schedule.len())
         };
-        eprintln!("seed {}: {}", case.seed, tell(&case));
+        eprintln!("seed {}: {}", case.seed, describe(&case));
         let found = shrink(case, effort, &mut |case, runs| {
-            eprintln!("after {runs} runs: {}", tell(case));
+            eprintln!("after {runs} runs: {}", describe(case));
         })?;
         let (case, violation) = (&found.case, &found.violation);
         println!("{violation}");
-        println!("{} are left after {} runs", tell(case), found.runs);
+        println!("{} are left after {} runs", describe(case), found.runs);
         if found.stopped {
             println!(
                 "time limit of {} s reached; a smaller case may exist (raise --seconds)",
                 self.seconds
             );
         }
-        let mut in_time: Vec<&Due> = case.schedule.iter().collect();
-        in_time.sort_by_key(|due| due.at);
-        for due in in_time {
-            println!("  at {} ms: {:?}", due.at / 1_000_000, due.action);
+        let mut sorted: Vec<&ScheduledAction> = case.schedule.iter().collect();
+        sorted.sort_by_key(|scheduled| scheduled.at);
+        for scheduled in sorted {
+            println!("  at {} ms: {:?}", scheduled.at / 1_000_000, scheduled.action);
         }
         if let Some(path) = &self.out {
             write(path, &(case.to_json() + "\n"))?;

@@ -11,7 +11,7 @@ use crate::trace::Trace;
 use crate::view::page;
 use crate::{Options, run_plan, run_plan_twice};
 
-use super::shrink::Which;
+use super::shrink::RunSelector;
 
 /// The number of trailing trace lines printed for a failed run.
 const LINES_SHOWN: usize = 60;
@@ -20,7 +20,7 @@ const LINES_SHOWN: usize = 60;
 #[derive(Debug, Args)]
 pub(super) struct Run {
     #[command(flatten)]
-    which: Which,
+    which: RunSelector,
     /// Print the plan and every event. Repeat to include heartbeats.
     #[arg(long, short, action = clap::ArgAction::Count)]
     verbose: u8,
@@ -54,7 +54,7 @@ impl Run {
         let report = if self.twice {
             run_plan_twice(plan)
         } else {
-            match self.once(plan) {
+            match self.run_once(plan) {
                 Ok(report) => report,
                 Err(problem) => {
                     eprintln!("{problem}");
@@ -72,7 +72,7 @@ impl Run {
         if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 
-    fn once(&self, plan: Plan) -> Result<Report, String> {
+    fn run_once(&self, plan: Plan) -> Result<Report, String> {
         let trace = match self.verbose {
             0 => Trace::keep(LINES_SHOWN),
             more => Trace::print(more > 1),
@@ -85,7 +85,7 @@ impl Run {
             lines.iter().for_each(|line| println!("{line}"));
         }
         if let (Some((file, plan)), Some(recording)) = (shown, recording) {
-            let page = page(&plan, &report, &recording, &self.command());
+            let page = page(&plan, &report, &recording, &self.replay_command());
             std::fs::write(file, page)
                 .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
             println!("timeline written to {}", file.display());
@@ -94,7 +94,7 @@ impl Run {
     }
 
     /// The command line that replays this run.
-    fn command(&self) -> String {
+    fn replay_command(&self) -> String {
         #[cfg(quorate_faults)]
         let fault = self.fault.map_or(String::new(), |fault| format!(" --fault {}", fault.name()));
         #[cfg(not(quorate_faults))]

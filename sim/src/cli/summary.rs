@@ -72,7 +72,7 @@ impl Summary {
         }
     }
 
-    pub(super) fn is_of(&self, other: &Self) -> bool {
+    pub(super) fn is_same_campaign(&self, other: &Self) -> bool {
         let of = |it: &Self| (it.seeds.clone(), it.shard, it.twice, it.profile);
         of(self) == of(other)
     }
@@ -96,7 +96,7 @@ impl Summary {
         self.failures.extend(Option::<Failure>::from(report));
     }
 
-    pub(super) fn took(&mut self, processor: Duration) {
+    pub(super) fn add_cpu_time(&mut self, processor: Duration) {
         self.processor_ms += u64::try_from(processor.as_millis()).unwrap_or(u64::MAX);
     }
 
@@ -117,7 +117,7 @@ impl Summary {
         self.done.iter().any(|range| range.start <= seeds.start && seeds.end <= range.end)
     }
 
-    pub(super) fn is_due(&self, every: Duration) -> bool {
+    pub(super) fn is_save_due(&self, every: Duration) -> bool {
         self.saved.is_none_or(|at| at.elapsed() >= every)
     }
 
@@ -131,23 +131,24 @@ impl Summary {
     /// Writes a temporary file and renames it, so that killing the campaign cannot leave a partial
     /// summary.
     pub(super) fn save(&self, path: &Path) -> Result<(), String> {
-        let beside = path.with_extension("part");
+        let temporary = path.with_extension("part");
         let text = serde_json::to_string_pretty(self).map_err(|error| error.to_string())?;
-        let written = std::fs::write(&beside, text).and_then(|()| std::fs::rename(&beside, path));
+        let written =
+            std::fs::write(&temporary, text).and_then(|()| std::fs::rename(&temporary, path));
         written.map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 
-    pub(super) fn note_saved(&mut self) {
+    pub(super) fn mark_saved(&mut self) {
         self.saved = Some(Instant::now());
     }
 
     /// The counters that are still zero, once there are at least `runs` runs, and the marks never
     /// reached, once there are at least `runs_to_marks`.
-    pub(super) fn never(&self, runs: u64, runs_to_marks: u64) -> Vec<&str> {
+    pub(super) fn uncovered(&self, runs: u64, runs_to_marks: u64) -> Vec<&str> {
         let counts = self.counts.iter().filter(|_| self.runs >= runs);
         let marks = self.marks.iter().filter(|_| self.runs >= runs_to_marks);
-        let never = counts.chain(marks).filter(|(_, count)| **count == 0);
-        never.map(|(name, _)| name.as_str()).collect()
+        let uncovered = counts.chain(marks).filter(|(_, count)| **count == 0);
+        uncovered.map(|(name, _)| name.as_str()).collect()
     }
 
     /// Formats the summary for the terminal.
@@ -196,11 +197,11 @@ mod tests {
         let marks = [("reached".to_owned(), 1), ("missed".to_owned(), 0)].into();
         let report = Report { counts, marks, ..Report::default() };
         summary.add(&report);
-        assert!(summary.never(2, 3).is_empty(), "the campaign is too short");
+        assert!(summary.uncovered(2, 3).is_empty(), "the campaign is too short");
         summary.add(&report);
-        assert_eq!(summary.never(2, 3), ["rare"]);
+        assert_eq!(summary.uncovered(2, 3), ["rare"]);
         summary.add(&report);
-        assert_eq!(summary.never(2, 3), ["rare", "missed"]);
+        assert_eq!(summary.uncovered(2, 3), ["rare", "missed"]);
     }
 
     #[test]
@@ -212,7 +213,7 @@ mod tests {
         assert_eq!(summary.done, [0..64, 96..100]);
         let text = serde_json::to_string(&summary).expect("serializes");
         let back: Summary = serde_json::from_str(&text).expect("deserializes");
-        assert!(back.is_of(&summary));
+        assert!(back.is_same_campaign(&summary));
         assert!(back.has_done(&(0..64)) && back.has_done(&(97..98)) && !back.has_done(&(60..70)));
     }
 }

@@ -3,39 +3,39 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::copies::memory::MemoryFiles;
-use quorate_core::copies::{CopyAnswer, CopyCall};
+use quorate_core::copies::{CopyCall, CopyResult};
 use quorate_core::engine::Engine as _;
-use quorate_core::engine::memory::Memory;
+use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::{Generation, LogId};
 
 /// All files of one shard.
 #[derive(Clone, Debug, Default)]
-pub struct Files {
+pub struct ShardFiles {
     /// The file contents: durable, in the page cache, and in open transactions.
-    pub held: MemoryFiles,
+    pub store: MemoryFiles,
     /// Corrupt generations. Opening or reading one fails.
-    pub rotten: BTreeSet<Generation>,
+    pub corrupt: BTreeSet<Generation>,
     /// Generations whose file was replaced by a copy of another shard.
     pub misplaced: BTreeSet<Generation>,
     /// Generations archived since the directory was last synced, oldest first.
     unsynced: Vec<Generation>,
 }
 
-impl Files {
+impl ShardFiles {
     /// Executes a file operation. Operations that install a file also sync the directory.
-    pub fn carry_out(&mut self, call: CopyCall) -> Option<CopyAnswer> {
-        let tidies = matches!(call, CopyCall::Tidy { .. });
-        let names = matches!(
+    pub fn execute(&mut self, call: CopyCall) -> Option<CopyResult> {
+        let archives = matches!(call, CopyCall::Cleanup { .. });
+        let syncs_directory = matches!(
             call,
-            CopyCall::Finish { .. } | CopyCall::Place { .. } | CopyCall::Import { .. }
+            CopyCall::Finish { .. } | CopyCall::InstallStaged { .. } | CopyCall::Import { .. }
         );
-        let before: Vec<Generation> = self.held.generations.keys().copied().collect();
-        let answer = self.held.carry_out(call);
-        if names {
+        let before: Vec<Generation> = self.store.generations.keys().copied().collect();
+        let answer = self.store.perform(call);
+        if syncs_directory {
             self.unsynced.clear();
         }
-        if tidies {
-            let gone = before.into_iter().filter(|g| !self.held.generations.contains_key(g));
+        if archives {
+            let gone = before.into_iter().filter(|g| !self.store.generations.contains_key(g));
             self.unsynced.extend(gone);
         }
         answer
@@ -48,52 +48,52 @@ impl Files {
     }
 
     /// Syncs the directory, which makes all archive renames durable.
-    pub fn sync_names(&mut self) {
+    pub fn sync_directory(&mut self) {
         self.unsynced.clear();
     }
 
     /// Simulates a crash in which only the first `kept` unsynced archive renames survive.
-    pub fn lose_names_after(&mut self, kept: usize) {
+    pub fn undo_renames_after(&mut self, kept: usize) {
         while self.unsynced.len() > kept
             && let Some(generation) = self.unsynced.pop()
-            && let Some((_, copy)) = self.held.backups.pop()
+            && let Some((_, copy)) = self.store.backups.pop()
         {
-            self.held.generations.entry(generation).or_insert(copy);
+            self.store.generations.entry(generation).or_insert(copy);
         }
         self.unsynced.clear();
     }
 
     /// The file of a generation, if it exists.
-    pub fn copy(&mut self, generation: Generation) -> Option<&mut Memory> {
-        self.held.generations.get_mut(&generation)
+    pub fn copy(&mut self, generation: Generation) -> Option<&mut MemoryEngine> {
+        self.store.generations.get_mut(&generation)
     }
 
     /// Whether a generation's file exists and is neither corrupt nor misplaced.
     #[must_use]
-    pub fn is_sound(&self, generation: Generation) -> bool {
-        let spoiled = self.rotten.contains(&generation) || self.misplaced.contains(&generation);
-        self.held.generations.contains_key(&generation) && !spoiled
+    pub fn is_intact(&self, generation: Generation) -> bool {
+        let is_faulty = self.corrupt.contains(&generation) || self.misplaced.contains(&generation);
+        self.store.generations.contains_key(&generation) && !is_faulty
     }
 
     /// Clears the injected faults of a generation that is being rewritten.
-    pub fn renewed(&mut self, generation: Generation) {
-        self.rotten.remove(&generation);
+    pub fn clear_faults(&mut self, generation: Generation) {
+        self.corrupt.remove(&generation);
         self.misplaced.remove(&generation);
     }
 
     /// Replaces a generation's file with a copy of another shard.
-    pub fn misplace(&mut self, generation: Generation, mut other: Memory) {
+    pub fn misplace(&mut self, generation: Generation, mut other: MemoryEngine) {
         other.kill();
         let synced = other.sync();
         debug_assert!(synced.is_ok(), "syncing an idle in-memory copy cannot fail");
-        self.held.generations.insert(generation, other);
-        self.rotten.remove(&generation);
+        self.store.generations.insert(generation, other);
+        self.corrupt.remove(&generation);
         self.misplaced.insert(generation);
     }
 }
 
 /// The files of all shards in a directory, by log.
-pub type Copies = BTreeMap<LogId, Files>;
+pub type CopyFiles = BTreeMap<LogId, ShardFiles>;
 
 #[cfg(test)]
 mod tests {
@@ -103,17 +103,17 @@ mod tests {
     fn power_loss_undoes_unsynced_archive_renames() {
         let [old, middle, live] = [1, 2, 3].map(Generation);
         for kept in 0..=2 {
-            let mut files = Files::default();
+            let mut files = ShardFiles::default();
             for generation in [old, middle, live] {
-                files.held.open(generation, true).expect("creates the copy");
+                files.store.open(generation, true).expect("creates the copy");
             }
             let name = ("db".to_owned(), "main".to_owned());
-            files.carry_out(CopyCall::Tidy { live: Some(live), receiving: false, name });
-            assert_eq!((files.unsynced(), files.held.backups.len()), (2, 2));
-            files.lose_names_after(kept);
-            let there: Vec<Generation> = files.held.generations.keys().copied().collect();
-            assert_eq!(there, [old, middle, live][kept..], "{kept} were kept");
-            assert_eq!(files.held.backups.len(), kept);
+            files.execute(CopyCall::Cleanup { live: Some(live), receiving: false, name });
+            assert_eq!((files.unsynced(), files.store.backups.len()), (2, 2));
+            files.undo_renames_after(kept);
+            let present: Vec<Generation> = files.store.generations.keys().copied().collect();
+            assert_eq!(present, [old, middle, live][kept..], "{kept} were kept");
+            assert_eq!(files.store.backups.len(), kept);
         }
     }
 }

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_core::raft::{Entry, LogRead, Unreadable};
+use quorate_core::raft::{Entry, LogRead, UnreadableEntry};
 use quorate_core::{
-    Index, LogId, NodeId, PersistId, Recovered, RecoveredLog, Start, StorageOp, Term, Window,
+    Incarnation, Index, LogId, NodeId, PersistId, Recovered, RecoveredLog, StorageOp, Term, Window,
 };
 
-use super::copies::{Copies, Files};
-use super::shadow::{Change, Shadow};
+use super::copies::{CopyFiles, ShardFiles};
+use super::shadow::{LogChange, ShadowLog};
 
 /// Identifies a directory within a run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -25,13 +25,13 @@ pub struct Batch {
 
 /// A file-system backup of a directory's durable state.
 #[derive(Clone, Debug)]
-pub struct OldCopy {
+pub struct DirectoryBackup {
     /// The simulated time at which the backup was made.
     pub at: u64,
     /// The identity and logs.
-    pub held: Recovered,
+    pub state: Recovered,
     /// The files of the shard copies.
-    pub copies: Copies,
+    pub copies: CopyFiles,
 }
 
 /// A data directory: its durable state and its pending writes.
@@ -42,22 +42,22 @@ pub struct Directory {
     /// The state that a restart would find.
     pub durable: Recovered,
     /// A summary of the durable configuration log.
-    pub durable_log: Shadow,
+    pub durable_log: ShadowLog,
     /// A summary of the configuration log including pending writes.
-    pub written_log: Shadow,
+    pub written_log: ShadowLog,
     /// Summaries of the durable shard logs.
-    pub durable_shards: BTreeMap<LogId, Shadow>,
+    pub durable_shards: BTreeMap<LogId, ShadowLog>,
     /// Summaries of the shard logs including pending writes.
-    pub written_shards: BTreeMap<LogId, Shadow>,
+    pub written_shards: BTreeMap<LogId, ShadowLog>,
     /// The files of the shard copies.
-    pub engines: Copies,
+    pub copy_files: CopyFiles,
     /// Corrupt entries, which can no longer be read.
-    rotten: BTreeMap<LogId, BTreeSet<Index>>,
+    unreadable: BTreeMap<LogId, BTreeSet<Index>>,
     /// Logs in which a restart has detected corruption. The flag is persistent until the log is
     /// dropped.
     damaged: BTreeSet<LogId>,
     /// The final state of the logs of dropped shards, kept to validate earlier acknowledgements.
-    dropped: BTreeMap<LogId, Shadow>,
+    dropped: BTreeMap<LogId, ShadowLog>,
     /// Batches that are submitted but not yet durable, oldest first.
     pub pending: VecDeque<Batch>,
     /// Every vote that was ever durable here, by log and term.
@@ -65,46 +65,46 @@ pub struct Directory {
     /// Set once the directory is retired (wiped, moved aside, superseded by a clone, or rolled
     /// back), to its logs at that time. It never votes again, so its earlier acknowledgements still
     /// count.
-    pub gone: Option<BTreeMap<LogId, Shadow>>,
+    pub retired: Option<BTreeMap<LogId, ShadowLog>>,
     /// Whether the directory was rolled back to a backup. Peers must then detect it as stale.
     pub restored: bool,
     /// Backups of this directory, oldest first.
-    pub copies: Vec<OldCopy>,
+    pub backups: Vec<DirectoryBackup>,
     /// Every incarnation ever recorded here, including those lost in a rollback.
-    pub starts: Vec<Start>,
+    pub incarnations: Vec<Incarnation>,
 }
 
 impl Directory {
     /// Creates a directory that contains only `recovered`.
     #[must_use]
     pub fn new(recovered: Recovered) -> Self {
-        let log = Shadow::of(&recovered, LogId::CONFIGURATION);
+        let log = ShadowLog::of(&recovered, LogId::CONFIGURATION);
         let shards = shards_of(&recovered);
         let mut votes = BTreeMap::new();
-        shards.values().chain([&log]).for_each(|log| note_vote(&mut votes, log));
+        shards.values().chain([&log]).for_each(|log| record_vote(&mut votes, log));
         Self {
             node: recovered.identity.node,
-            starts: recovered.identity.starts.clone(),
+            incarnations: recovered.identity.incarnations.clone(),
             durable: recovered,
             written_log: log.clone(),
             durable_log: log,
             written_shards: shards.clone(),
             durable_shards: shards,
-            engines: Copies::default(),
-            rotten: BTreeMap::new(),
+            copy_files: CopyFiles::default(),
+            unreadable: BTreeMap::new(),
             damaged: BTreeSet::new(),
             dropped: BTreeMap::new(),
             pending: VecDeque::new(),
             votes,
-            gone: None,
+            retired: None,
             restored: false,
-            copies: Vec::new(),
+            backups: Vec::new(),
         }
     }
 
     /// Applies one operation to the summaries of pending state. The caller then passes the whole
     /// batch to [`Directory::enqueue`].
-    pub fn write(&mut self, op: &StorageOp) -> Change {
+    pub fn write(&mut self, op: &StorageOp) -> LogChange {
         if matches!(op, StorageOp::DropLog { log: LogId::CONFIGURATION }) {
             // These votes belong to an interrupted bootstrap, whose cluster never existed.
             self.votes.retain(|(log, _), _| *log != LogId::CONFIGURATION);
@@ -114,7 +114,7 @@ impl Directory {
 
     /// A log including its pending writes.
     #[must_use]
-    pub fn written(&self, log: LogId) -> Option<&Shadow> {
+    pub fn written(&self, log: LogId) -> Option<&ShadowLog> {
         match log {
             LogId::CONFIGURATION => Some(&self.written_log),
             log => self.written_shards.get(&log),
@@ -123,7 +123,7 @@ impl Directory {
 
     /// A log as a restart would find it.
     #[must_use]
-    pub fn durable_log_of(&self, log: LogId) -> Option<&Shadow> {
+    pub fn durable_log_of(&self, log: LogId) -> Option<&ShadowLog> {
         match log {
             LogId::CONFIGURATION => Some(&self.durable_log),
             log => self.durable_shards.get(&log),
@@ -131,9 +131,9 @@ impl Directory {
     }
 
     /// Forgets the memberships that were in force before the previous event.
-    pub fn forget_previous(&mut self) {
-        self.written_log.forget_previous();
-        self.written_shards.values_mut().for_each(Shadow::forget_previous);
+    pub fn begin_event(&mut self) {
+        self.written_log.begin_event();
+        self.written_shards.values_mut().for_each(ShadowLog::begin_event);
     }
 
     /// Queues a batch. It becomes durable in a later [`Directory::sync`].
@@ -159,24 +159,26 @@ impl Directory {
 
     fn make_durable(&mut self, op: &StorageOp) {
         if let StorageOp::DropLog { log } = op
-            && let Some(held) = self.durable_shards.get(log)
+            && let Some(shadow) = self.durable_shards.get(log)
         {
-            self.dropped.insert(*log, held.clone());
+            self.dropped.insert(*log, shadow.clone());
         }
-        keep(&mut self.durable, op);
-        self.replace_rotten(op);
+        apply_in_place(&mut self.durable, op);
+        self.clear_overwritten_corruption(op);
         apply(&mut self.durable_log, &mut self.durable_shards, op);
         match op {
             StorageOp::HardState { log, .. } => {
-                let held = match *log {
+                let shadow = match *log {
                     LogId::CONFIGURATION => Some(&self.durable_log),
                     log => self.durable_shards.get(&log),
                 };
-                held.into_iter().for_each(|held| note_vote(&mut self.votes, held));
+                shadow.into_iter().for_each(|shadow| record_vote(&mut self.votes, shadow));
             }
             StorageOp::Identity(identity) => {
-                if let Some(last) = identity.starts.last().filter(|s| !self.starts.contains(s)) {
-                    self.starts.push(*last);
+                if let Some(last) =
+                    identity.incarnations.last().filter(|s| !self.incarnations.contains(s))
+                {
+                    self.incarnations.push(*last);
                 }
             }
             _ => {}
@@ -186,29 +188,30 @@ impl Directory {
     /// The last entry of each shard's log, as a restart would find it.
     #[must_use]
     pub fn shard_ends(&self) -> BTreeMap<LogId, (Index, Term)> {
-        let end = |log: &Shadow| (log.last_index(), log.last_term());
-        self.durable_shards.iter().map(|(log, held)| (*log, end(held))).collect()
+        let end = |log: &ShadowLog| (log.last_index(), log.last_term());
+        self.durable_shards.iter().map(|(log, shadow)| (*log, end(shadow))).collect()
     }
 
     /// Corrupts the entry `back` positions before the last, and `more` earlier entries at the same
     /// spacing, wrapping around. Returns false if the log is empty.
-    pub fn rot(&mut self, log: LogId, back: usize, more: usize) -> bool {
-        let Some(held) = self.durable.logs.get(&log).filter(|held| !held.entries.is_empty()) else {
+    pub fn corrupt_entries(&mut self, log: LogId, back: usize, more: usize) -> bool {
+        let Some(stored) = self.durable.logs.get(&log).filter(|stored| !stored.entries.is_empty())
+        else {
             return false;
         };
-        let places = (0..=more).map(|n| (back + 1).saturating_mul(n + 1) - 1);
-        let entries = places.map(|place| {
-            let place = place % held.entries.len();
-            held.entries[held.entries.len() - 1 - place].index
+        let offsets = (0..=more).map(|n| (back + 1).saturating_mul(n + 1) - 1);
+        let entries = offsets.map(|offset| {
+            let offset = offset % stored.entries.len();
+            stored.entries[stored.entries.len() - 1 - offset].index
         });
-        self.rotten.entry(log).or_default().extend(entries);
+        self.unreadable.entry(log).or_default().extend(entries);
         true
     }
 
     /// Whether any log is corrupt, detected or not.
     #[must_use]
-    pub fn has_rotten_logs(&self) -> bool {
-        !(self.rotten.is_empty() && self.damaged.is_empty())
+    pub fn has_corrupt_logs(&self) -> bool {
+        !(self.unreadable.is_empty() && self.damaged.is_empty())
     }
 
     /// Whether the node abstains from voting in this log because it has detected corruption in it
@@ -219,14 +222,14 @@ impl Directory {
     }
 
     /// Copies the log corruption of the directory that this one was cloned from.
-    pub fn rots_like(&mut self, other: &Self) {
-        (self.rotten, self.damaged) = (other.rotten.clone(), other.damaged.clone());
+    pub fn copy_corruption_from(&mut self, other: &Self) {
+        (self.unreadable, self.damaged) = (other.unreadable.clone(), other.damaged.clone());
     }
 
     /// Clears the corruption of entries that an operation overwrites or removes.
-    fn replace_rotten(&mut self, op: &StorageOp) {
-        let Some(log) = op.log().filter(|_| self.has_rotten_logs()) else { return };
-        let rotten = self.rotten.entry(log).or_default();
+    fn clear_overwritten_corruption(&mut self, op: &StorageOp) {
+        let Some(log) = op.log().filter(|_| self.has_corrupt_logs()) else { return };
+        let rotten = self.unreadable.entry(log).or_default();
         match op {
             StorageOp::Append { entries, .. } => {
                 let first = entries.first().map(|entry| entry.index);
@@ -239,7 +242,7 @@ impl Directory {
             StorageOp::DropLog { .. } => rotten.clear(),
             _ => {}
         }
-        self.rotten.retain(|_, rotten| !rotten.is_empty());
+        self.unreadable.retain(|_, rotten| !rotten.is_empty());
         if let StorageOp::DropLog { log } = op {
             self.damaged.remove(log);
         }
@@ -249,15 +252,16 @@ impl Directory {
     ///
     /// # Errors
     /// Fails if the first requested entry is corrupt.
-    pub fn read(&self, log: LogId, read: LogRead) -> Result<Vec<Entry>, Unreadable> {
-        let held = self.durable.logs.get(&log);
-        let mut entries = held.map_or(Vec::new(), |held| held.read(read));
-        if let Some(rotten) = self.rotten.get(&log) {
-            let sound = entries.iter().take_while(|entry| !rotten.contains(&entry.index)).count();
-            if let (0, Some(Entry { index, .. })) = (sound, entries.first()) {
-                return Err(Unreadable { index: *index });
+    pub fn read(&self, log: LogId, read: LogRead) -> Result<Vec<Entry>, UnreadableEntry> {
+        let stored = self.durable.logs.get(&log);
+        let mut entries = stored.map_or(Vec::new(), |stored| stored.read(read));
+        if let Some(rotten) = self.unreadable.get(&log) {
+            let readable =
+                entries.iter().take_while(|entry| !rotten.contains(&entry.index)).count();
+            if let (0, Some(Entry { index, .. })) = (readable, entries.first()) {
+                return Err(UnreadableEntry { index: *index });
             }
-            entries.truncate(sound);
+            entries.truncate(readable);
         }
         Ok(entries)
     }
@@ -267,14 +271,16 @@ impl Directory {
     #[must_use]
     pub fn recovered(&mut self, window: Window) -> Recovered {
         let mut recovered = self.durable.clone();
-        for (log, held) in &mut recovered.logs {
-            if let Some(first) = self.rotten.get(log).and_then(BTreeSet::first) {
-                held.entries.truncate(held.entries.partition_point(|entry| entry.index < *first));
+        for (log, stored) in &mut recovered.logs {
+            if let Some(first) = self.unreadable.get(log).and_then(BTreeSet::first) {
+                stored
+                    .entries
+                    .truncate(stored.entries.partition_point(|entry| entry.index < *first));
                 self.damaged.insert(*log);
             }
-            held.damaged = self.damaged.contains(log);
+            stored.damaged = self.damaged.contains(log);
             if *log != LogId::CONFIGURATION {
-                *held = std::mem::take(held).within(window);
+                *stored = std::mem::take(stored).within(window);
             }
         }
         recovered
@@ -298,65 +304,65 @@ impl Directory {
     }
 
     /// Makes a backup, discarding the oldest one if the limit is reached.
-    pub fn back_up(&mut self, at: u64, keep: usize) {
-        if self.copies.len() >= keep {
-            self.copies.remove(0);
+    pub fn back_up(&mut self, at: u64, max_backups: usize) {
+        if self.backups.len() >= max_backups {
+            self.backups.remove(0);
         }
-        let (held, copies) = (self.durable.clone(), self.engines.clone());
-        self.copies.push(OldCopy { at, held, copies });
+        let (state, copies) = (self.durable.clone(), self.copy_files.clone());
+        self.backups.push(DirectoryBackup { at, state, copies });
     }
 
     /// Rolls the directory back to a backup. This retires it, and peers must detect it as stale.
-    pub fn restore(&mut self, copy: OldCopy) {
+    pub fn restore(&mut self, copy: DirectoryBackup) {
         self.retire();
-        self.durable_log = Shadow::of(&copy.held, LogId::CONFIGURATION);
+        self.durable_log = ShadowLog::of(&copy.state, LogId::CONFIGURATION);
         self.written_log = self.durable_log.clone();
-        self.durable_shards = shards_of(&copy.held);
+        self.durable_shards = shards_of(&copy.state);
         self.written_shards = self.durable_shards.clone();
-        self.durable = copy.held;
-        self.engines = copy.copies;
+        self.durable = copy.state;
+        self.copy_files = copy.copies;
         self.pending.clear();
-        self.rotten.clear();
+        self.unreadable.clear();
         self.damaged.clear();
         self.restored = true;
     }
 
     /// Retires the directory, so that it no longer represents its node.
     pub fn retire(&mut self) {
-        if self.gone.is_none() {
+        if self.retired.is_none() {
             let mut logs = self.durable_shards.clone();
             logs.insert(LogId::CONFIGURATION, self.durable_log.clone());
-            self.gone = Some(logs);
+            self.retired = Some(logs);
         }
     }
 
     /// Whether an entry is durable here, or was when the directory was retired or the log dropped.
     #[must_use]
     pub fn has_held(&self, log: LogId, index: Index, term: Term) -> bool {
-        let held = match &self.gone {
+        let shadow = match &self.retired {
             Some(logs) => logs.get(&log),
             None => self.durable_log_of(log),
         };
         let dropped = self.dropped.get(&log);
-        held.into_iter().chain(dropped).any(|held| held.covers(index, term))
+        shadow.into_iter().chain(dropped).any(|shadow| shadow.covers(index, term))
     }
 
     /// The last incarnation of `peer` that is durably recorded here.
     #[must_use]
-    pub fn remembers(&self, peer: NodeId) -> Option<Start> {
-        self.durable.peer_starts.get(&peer).copied()
+    pub fn peer_incarnation(&self, peer: NodeId) -> Option<Incarnation> {
+        self.durable.peer_incarnations.get(&peer).copied()
     }
 
     /// The files of a shard.
-    pub fn files(&mut self, log: LogId) -> &mut Files {
-        self.engines.entry(log).or_default()
+    pub fn files(&mut self, log: LogId) -> &mut ShardFiles {
+        self.copy_files.entry(log).or_default()
     }
 
-    /// Whether the live copy of a shard is intact, or `None` if no live copy was ever recorded.
+    /// Whether the live copy of a shard is intact, or `NotNeeded` if no live copy was ever recorded.
     #[must_use]
-    pub fn has_sound_copy(&self, log: LogId) -> Option<bool> {
+    pub fn has_intact_copy(&self, log: LogId) -> Option<bool> {
         let live = self.durable.logs.get(&log)?.copy?;
-        Some(self.engines.get(&log).is_some_and(|files| files.is_sound(live)))
+        Some(self.copy_files.get(&log).is_some_and(|files| files.is_intact(live)))
     }
 
     /// The configuration log as a restart would find it.
@@ -366,26 +372,26 @@ impl Directory {
     }
 }
 
-fn note_vote(votes: &mut BTreeMap<(LogId, Term), NodeId>, log: &Shadow) {
+fn record_vote(votes: &mut BTreeMap<(LogId, Term), NodeId>, log: &ShadowLog) {
     if let Some(vote) = log.hard.vote {
         votes.entry((log.log, log.hard.term)).or_insert(vote);
     }
 }
 
-fn shards_of(recovered: &Recovered) -> BTreeMap<LogId, Shadow> {
+fn shards_of(recovered: &Recovered) -> BTreeMap<LogId, ShadowLog> {
     let logs = recovered.logs.keys().filter(|log| **log != LogId::CONFIGURATION);
-    logs.map(|log| (*log, Shadow::of(recovered, *log))).collect()
+    logs.map(|log| (*log, ShadowLog::of(recovered, *log))).collect()
 }
 
 /// Applies an operation to the log that it targets. An identity change applies to all logs.
 fn apply(
-    configuration: &mut Shadow,
-    shards: &mut BTreeMap<LogId, Shadow>,
+    configuration: &mut ShadowLog,
+    shards: &mut BTreeMap<LogId, ShadowLog>,
     op: &StorageOp,
-) -> Change {
+) -> LogChange {
     let Some(log) = op.log() else {
         if !matches!(op, StorageOp::Identity(_)) {
-            return Change::default();
+            return LogChange::default();
         }
         shards.values_mut().for_each(|shard| {
             shard.apply(op);
@@ -396,28 +402,28 @@ fn apply(
         return configuration.apply(op);
     }
     let cluster = configuration.cluster;
-    shards.entry(log).or_insert_with(|| Shadow::empty(log, cluster)).apply(op)
+    shards.entry(log).or_insert_with(|| ShadowLog::empty(log, cluster)).apply(op)
 }
 
 /// Equivalent to [`Recovered::apply`], but in time proportional to the change, because shard logs
 /// grow long.
-fn keep(durable: &mut Recovered, op: &StorageOp) {
+fn apply_in_place(durable: &mut Recovered, op: &StorageOp) {
     match op {
         StorageOp::Append { log, entries } => {
-            let held = &mut durable.logs.entry(*log).or_default().entries;
+            let stored = &mut durable.logs.entry(*log).or_default().entries;
             // Entries nearly always extend the log, so skip the search and its cache misses.
             if let Some(first) = entries.first()
-                && held.last().is_some_and(|last| last.index >= first.index)
+                && stored.last().is_some_and(|last| last.index >= first.index)
             {
-                held.truncate(held.partition_point(|entry| entry.index < first.index));
+                stored.truncate(stored.partition_point(|entry| entry.index < first.index));
             }
-            held.extend(entries.iter().cloned());
+            stored.extend(entries.iter().cloned());
         }
         StorageOp::Snapshot { log, snapshot, reset: false } => {
-            let held = durable.logs.entry(*log).or_default();
-            let gone = held.entries.partition_point(|entry| entry.index <= snapshot.index);
-            held.entries.drain(..gone);
-            held.snapshot = snapshot.clone();
+            let stored = durable.logs.entry(*log).or_default();
+            let gone = stored.entries.partition_point(|entry| entry.index <= snapshot.index);
+            stored.entries.drain(..gone);
+            stored.snapshot = snapshot.clone();
         }
         op => durable.apply(op),
     }
@@ -485,11 +491,11 @@ mod tests {
             append(21..24),
             snapshot(22, true),
         ];
-        let (mut kept, mut meant) = (Recovered::fresh(NodeId(1)), Recovered::fresh(NodeId(1)));
+        let (mut kept, mut expected) = (Recovered::fresh(NodeId(1)), Recovered::fresh(NodeId(1)));
         for op in &ops {
-            keep(&mut kept, op);
-            meant.apply(op);
-            assert_eq!(kept, meant, "{op:?}");
+            apply_in_place(&mut kept, op);
+            expected.apply(op);
+            assert_eq!(kept, expected, "{op:?}");
         }
     }
 

@@ -4,9 +4,9 @@ mod copies;
 mod directory;
 mod shadow;
 
-pub use copies::{Copies, Files};
-pub use directory::{Batch, DirId, Directory, OldCopy};
-pub use shadow::{Change, Shadow, Stub};
+pub use copies::{CopyFiles, ShardFiles};
+pub use directory::{Batch, DirId, Directory, DirectoryBackup};
+pub use shadow::{EntrySummary, LogChange, ShadowLog};
 
 use quorate_core::{Index, LogId, NodeId, Term};
 
@@ -36,8 +36,8 @@ impl Disks {
 
     /// The directory that currently represents `node`, that is, the one that is not retired.
     #[must_use]
-    pub fn of(&self, node: NodeId) -> Option<&Directory> {
-        self.dirs.iter().rev().find(|d| d.node == node && d.gone.is_none())
+    pub fn current_of(&self, node: NodeId) -> Option<&Directory> {
+        self.dirs.iter().rev().find(|d| d.node == node && d.retired.is_none())
     }
 
     /// All directories with their ids.
@@ -49,24 +49,24 @@ impl Disks {
     /// node id may be rejected as stale.
     #[must_use]
     pub fn is_ambiguous(&self, node: NodeId) -> bool {
-        let mut bearers = self.dirs.iter().filter(|d| d.node == node);
-        bearers.clone().count() > 1 || bearers.any(|d| d.restored)
+        let mut directories_of = self.dirs.iter().filter(|d| d.node == node);
+        directories_of.clone().count() > 1 || directories_of.any(|d| d.restored)
     }
 
     /// Whether `node` has the entry on disk, or had it when its directory was retired. The latter
     /// is safe because a retired directory never votes again.
     #[must_use]
     pub fn holds(&self, node: NodeId, log: LogId, index: Index, term: Term) -> bool {
-        self.bearers(node).any(|dir| dir.has_held(log, index, term))
+        self.directories_of(node).any(|dir| dir.has_held(log, index, term))
     }
 
     /// Whether `node` has ever durably voted for `candidate` in `term` of `log`.
     #[must_use]
     pub fn voted(&self, node: NodeId, log: LogId, term: Term, candidate: NodeId) -> bool {
-        self.bearers(node).any(|dir| dir.votes.get(&(log, term)) == Some(&candidate))
+        self.directories_of(node).any(|dir| dir.votes.get(&(log, term)) == Some(&candidate))
     }
 
-    fn bearers(&self, node: NodeId) -> impl Iterator<Item = &Directory> {
+    fn directories_of(&self, node: NodeId) -> impl Iterator<Item = &Directory> {
         self.dirs.iter().filter(move |dir| dir.node == node)
     }
 }

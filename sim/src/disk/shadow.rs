@@ -10,7 +10,7 @@ use crate::hash::{mix, mix_bytes};
 
 /// The term and payload hash of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stub {
+pub struct EntrySummary {
     /// The entry's term.
     pub term: Term,
     /// Whether the entry carries content.
@@ -19,7 +19,7 @@ pub struct Stub {
     pub hash: u64,
 }
 
-impl Stub {
+impl EntrySummary {
     /// Summarizes an entry.
     #[must_use]
     pub fn of(entry: &Entry) -> Self {
@@ -42,14 +42,14 @@ fn has_content(entry: &Entry) -> bool {
 
 fn hash_membership(membership: &Membership) -> u64 {
     let mut hash = mix(3, membership.version.0);
-    let halves = std::iter::once(&membership.incoming).chain(membership.outgoing.as_ref());
-    for half in halves {
-        let tie_breaker = half.tie_breaker.map_or(0, |id| id.0);
-        let voters = half.voters.iter().map(|id| id.0);
+    let voter_sets = std::iter::once(&membership.incoming).chain(membership.outgoing.as_ref());
+    for voter_set in voter_sets {
+        let tie_breaker = voter_set.tie_breaker.map_or(0, |id| id.0);
+        let voters = voter_set.voters.iter().map(|id| id.0);
         for id in std::iter::once(tie_breaker).chain(voters) {
             hash = mix_bytes(hash, &id.to_le_bytes());
         }
-        hash = mix(hash, half.voters.len() as u64);
+        hash = mix(hash, voter_set.voters.len() as u64);
     }
     for id in &membership.learners {
         hash = mix_bytes(hash, &id.0.to_le_bytes());
@@ -59,7 +59,7 @@ fn hash_membership(membership: &Membership) -> u64 {
 
 /// The destructive effects of a storage operation on a log.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct Change {
+pub struct LogChange {
     /// The index from which existing entries were removed, if any were.
     pub truncated: Option<Index>,
     /// Whether a membership entry was removed.
@@ -69,7 +69,7 @@ pub struct Change {
 /// A compact mirror of a log. Unlike the real log, it keeps summaries of compacted entries so that
 /// they can still be compared.
 #[derive(Clone, Debug)]
-pub struct Shadow {
+pub struct ShadowLog {
     /// The log's id.
     pub log: LogId,
     /// The term, vote and commit index.
@@ -82,23 +82,23 @@ pub struct Shadow {
     pub base_term: Term,
     /// The index of the first summarized entry.
     first: Index,
-    stubs: Vec<Stub>,
+    summaries: Vec<EntrySummary>,
     /// Memberships of the snapshot and of the entries, oldest first.
     memberships: Vec<(Index, Arc<Membership>)>,
-    /// The membership in force before the first change since [`Shadow::forget_previous`].
+    /// The membership in force before the first change since [`ShadowLog::begin_event`].
     previous: Option<Option<Arc<Membership>>>,
     /// Whether entries and a hard state, respectively, are left over from an interrupted bootstrap.
     /// The node must replace both before it joins a cluster.
     leftover: (bool, bool),
     /// The log's base when the process started or last installed a snapshot. The node does not know
     /// the memberships of earlier entries.
-    begun: Index,
+    base_at_start: Index,
 }
 
 /// The number of memberships that a node remembers from the compacted part of its log.
-const REMEMBERED: usize = 16;
+const MEMBERSHIPS_REMEMBERED: usize = 16;
 
-impl Shadow {
+impl ShadowLog {
     /// Creates an empty log.
     #[must_use]
     pub fn empty(log: LogId, cluster: Option<ClusterId>) -> Self {
@@ -109,11 +109,11 @@ impl Shadow {
             base: Index::ZERO,
             base_term: Term::ZERO,
             first: Index(1),
-            stubs: Vec::new(),
+            summaries: Vec::new(),
             memberships: Vec::new(),
             previous: None,
             leftover: (false, false),
-            begun: Index::ZERO,
+            base_at_start: Index::ZERO,
         }
     }
 
@@ -137,20 +137,20 @@ impl Shadow {
     /// The index of the last entry.
     #[must_use]
     pub fn last_index(&self) -> Index {
-        Index(self.first.0 + self.stubs.len() as u64 - 1)
+        Index(self.first.0 + self.summaries.len() as u64 - 1)
     }
 
     /// The term of the last entry.
     #[must_use]
     pub fn last_term(&self) -> Term {
-        self.stubs.last().map_or(self.base_term, |stub| stub.term)
+        self.summaries.last().map_or(self.base_term, |summary| summary.term)
     }
 
     /// The summary of the entry at `index`, even if it has been compacted.
     #[must_use]
-    pub fn stub(&self, index: Index) -> Option<Stub> {
-        let place = index.0.checked_sub(self.first.0)?;
-        self.stubs.get(usize::try_from(place).ok()?).copied()
+    pub fn summary(&self, index: Index) -> Option<EntrySummary> {
+        let offset = index.0.checked_sub(self.first.0)?;
+        self.summaries.get(usize::try_from(offset).ok()?).copied()
     }
 
     /// The term of the entry at `index`. Index 0 has term 0.
@@ -159,22 +159,22 @@ impl Shadow {
         if index == self.base {
             return Some(self.base_term);
         }
-        self.stub(index).map(|stub| stub.term)
+        self.summary(index).map(|summary| summary.term)
     }
 
     /// The last entry of a term before `term` that carries content.
     #[must_use]
     pub fn last_content_before(&self, term: Term) -> Option<Index> {
-        let count = self.stubs.partition_point(|stub| stub.term < term);
-        let place = self.stubs[..count].iter().rposition(|stub| stub.data)?;
-        Some(Index(self.first.0 + place as u64))
+        let count = self.summaries.partition_point(|summary| summary.term < term);
+        let offset = self.summaries[..count].iter().rposition(|summary| summary.data)?;
+        Some(Index(self.first.0 + offset as u64))
     }
 
     /// Whether the log or its snapshot contains this entry.
     #[must_use]
     pub fn covers(&self, index: Index, term: Term) -> bool {
-        match self.stub(index) {
-            Some(stub) => stub.term == term,
+        match self.summary(index) {
+            Some(summary) => summary.term == term,
             None => index <= self.base && self.base > Index::ZERO,
         }
     }
@@ -201,19 +201,20 @@ impl Shadow {
     /// the membership at this index.
     #[must_use]
     pub fn remembered_from(&self) -> Index {
-        let cut = self.memberships.iter().filter(|(at, _)| *at > self.begun && *at <= self.base);
-        let mut governing = self.membership_at(self.begun);
-        let mut changes = vec![self.begun];
+        let cut =
+            self.memberships.iter().filter(|(at, _)| *at > self.base_at_start && *at <= self.base);
+        let mut governing = self.membership_at(self.base_at_start);
+        let mut changes = vec![self.base_at_start];
         for (at, membership) in cut {
             if governing.is_none_or(|before| before != membership) {
                 changes.push(*at);
                 governing = Some(membership);
             }
         }
-        changes[changes.len().saturating_sub(REMEMBERED)]
+        changes[changes.len().saturating_sub(MEMBERSHIPS_REMEMBERED)]
     }
 
-    /// The membership that was in force when [`Shadow::forget_previous`] was last called.
+    /// The membership that was in force when [`ShadowLog::begin_event`] was last called.
     #[must_use]
     pub fn previous_membership(&self) -> Option<&Arc<Membership>> {
         match &self.previous {
@@ -223,8 +224,8 @@ impl Shadow {
     }
 
     /// Records that a process starts on this log.
-    pub fn begin_run(&mut self) {
-        self.begun = self.base;
+    pub fn on_process_start(&mut self) {
+        self.base_at_start = self.base;
         if self.cluster.is_none() {
             let entries = self.last_index() > Index::ZERO;
             self.leftover = (entries, self.hard != HardState::default());
@@ -238,12 +239,12 @@ impl Shadow {
     }
 
     /// Starts a new event by forgetting the previous membership.
-    pub fn forget_previous(&mut self) {
+    pub fn begin_event(&mut self) {
         self.previous = None;
     }
 
     /// Applies one operation.
-    pub fn apply(&mut self, op: &StorageOp) -> Change {
+    pub fn apply(&mut self, op: &StorageOp) -> LogChange {
         match op {
             StorageOp::Identity(identity) => self.cluster = identity.cluster,
             StorageOp::HardState { log, state } if *log == self.log => {
@@ -251,7 +252,7 @@ impl Shadow {
                 self.leftover.1 = false;
             }
             StorageOp::Append { log, entries } if *log == self.log => {
-                let Some(first) = entries.first() else { return Change::default() };
+                let Some(first) = entries.first() else { return LogChange::default() };
                 let change = self.truncate(first.index);
                 self.leftover.0 &= first.index > Index(1);
                 for entry in entries {
@@ -261,11 +262,14 @@ impl Shadow {
             }
             StorageOp::Truncate { log, from } if *log == self.log => return self.truncate(*from),
             StorageOp::Snapshot { log, snapshot, reset } if *log == self.log => {
-                let change =
-                    if *reset { self.truncate(snapshot.index.next()) } else { Change::default() };
+                let change = if *reset {
+                    self.truncate(snapshot.index.next())
+                } else {
+                    LogChange::default()
+                };
                 self.install(snapshot.index, snapshot.term, &snapshot.membership);
                 if *reset {
-                    self.begun = self.base;
+                    self.base_at_start = self.base;
                 }
                 return change;
             }
@@ -274,26 +278,26 @@ impl Shadow {
             }
             _ => {}
         }
-        Change::default()
+        LogChange::default()
     }
 
     fn push(&mut self, entry: &Entry) {
-        if self.stubs.is_empty() {
+        if self.summaries.is_empty() {
             self.first = entry.index;
         }
-        self.stubs.push(Stub::of(entry));
+        self.summaries.push(EntrySummary::of(entry));
         if let Payload::Membership(membership) = &entry.payload {
             self.keep_previous();
             self.memberships.push((entry.index, Arc::new(membership.clone())));
         }
     }
 
-    fn truncate(&mut self, from: Index) -> Change {
-        let mut change = Change::default();
+    fn truncate(&mut self, from: Index) -> LogChange {
+        let mut change = LogChange::default();
         let keep = usize::try_from(from.0.saturating_sub(self.first.0)).unwrap_or(usize::MAX);
-        if keep < self.stubs.len() {
+        if keep < self.summaries.len() {
             change.truncated = Some(from);
-            self.stubs.truncate(keep);
+            self.summaries.truncate(keep);
         }
         if self.memberships.last().is_some_and(|(at, _)| *at >= from) {
             change.reverted = true;
@@ -306,16 +310,16 @@ impl Shadow {
     fn install(&mut self, index: Index, term: Term, membership: &Membership) {
         self.base = index;
         self.base_term = term;
-        let agrees = self.stub(index).is_some_and(|stub| stub.term == term);
+        let agrees = self.summary(index).is_some_and(|summary| summary.term == term);
         if !agrees {
             // Entries up to the snapshot are from a divergent history. Drop them, leaving no gap
             // after the snapshot.
             let later = index.0.saturating_sub(self.first.0).saturating_add(1);
-            let later = usize::try_from(later).unwrap_or(usize::MAX).min(self.stubs.len());
-            self.stubs.drain(..later);
+            let later = usize::try_from(later).unwrap_or(usize::MAX).min(self.summaries.len());
+            self.summaries.drain(..later);
             self.first = index.next();
         }
-        let known = self.membership_at(index).is_some_and(|held| **held == *membership);
+        let known = self.membership_at(index).is_some_and(|existing| **existing == *membership);
         if !known {
             self.keep_previous();
             self.memberships.retain(|(at, _)| *at > index);
@@ -344,11 +348,11 @@ mod tests {
     }
 
     fn membership(node: u128) -> Membership {
-        Membership::founder(NodeId(node), ConfigVersion(1))
+        Membership::single_voter(NodeId(node), ConfigVersion(1))
     }
 
-    fn fresh() -> Shadow {
-        Shadow::of(&Recovered::fresh(NodeId(1)), LOG)
+    fn fresh() -> ShadowLog {
+        ShadowLog::of(&Recovered::fresh(NodeId(1)), LOG)
     }
 
     #[test]
@@ -360,9 +364,9 @@ mod tests {
         first.payload = Payload::Membership(membership(1));
         log.apply(&StorageOp::Append { log: LOG, entries: vec![first, second, entry(3, 1)] });
         assert_eq!(log.last_index(), Index(3));
-        log.forget_previous();
+        log.begin_event();
         let change = log.apply(&StorageOp::Append { log: LOG, entries: vec![entry(2, 2)] });
-        assert_eq!(change, Change { truncated: Some(Index(2)), reverted: true });
+        assert_eq!(change, LogChange { truncated: Some(Index(2)), reverted: true });
         assert_eq!((log.last_index(), log.last_term()), (Index(2), Term(2)));
         assert_eq!(**log.membership().expect("the first membership remains"), membership(1));
         assert_eq!(**log.previous_membership().expect("remembered"), membership(2));
@@ -427,7 +431,7 @@ mod tests {
         assert_eq!(log.remembered_from(), Index(4));
         log.apply(&cut(40, 20));
         assert_eq!(log.remembered_from(), Index(10));
-        log.begin_run();
+        log.on_process_start();
         assert_eq!(
             log.remembered_from(),
             Index(40),

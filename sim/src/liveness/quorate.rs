@@ -2,34 +2,35 @@
 
 use quorate_core::{ClusterId, NodeId};
 
-use super::Living;
-use crate::checks::quorum::is_enough;
-use crate::disk::Shadow;
+use super::RunningNode;
+use crate::checks::quorum::is_quorum;
+use crate::disk::ShadowLog;
 use crate::world::World;
 
 /// Whether the running members can elect a leader of the configuration log.
-pub(super) fn can_decide(members: &[&Living<'_>]) -> bool {
-    let logs: Vec<(NodeId, &Shadow)> =
+pub(super) fn has_quorum(members: &[&RunningNode<'_>]) -> bool {
+    let logs: Vec<(NodeId, &ShadowLog)> =
         members.iter().map(|m| (m.id, &m.directory.written_log)).collect();
     can_elect(&logs)
 }
 
 /// Whether any of these nodes can win an election under the membership in its own log, with the
 /// votes of those whose logs are not more up to date.
-pub(crate) fn can_elect(logs: &[(NodeId, &Shadow)]) -> bool {
+pub(crate) fn can_elect(logs: &[(NodeId, &ShadowLog)]) -> bool {
     logs.iter().any(|(candidate, log)| {
         let Some(membership) = log.membership() else { return false };
         let end = (log.last_term(), log.last_index());
         let votes = |id: NodeId| {
-            logs.iter()
-                .any(|(voter, held)| *voter == id && (held.last_term(), held.last_index()) <= end)
+            logs.iter().any(|(voter, voter_log)| {
+                *voter == id && (voter_log.last_term(), voter_log.last_index()) <= end
+            })
         };
-        membership.is_voter(*candidate) && is_enough(membership, &votes)
+        membership.is_voter(*candidate) && is_quorum(membership, &votes)
     })
 }
 
 /// The cluster into which this one has dissolved, if it has.
-pub(super) fn has_dissolved(world: &World, cluster: ClusterId) -> Option<ClusterId> {
-    let document = world.checks.known(cluster)?.document()?;
-    document.dissolved_into.as_ref().map(|to| to.into)
+pub(super) fn dissolved_into(world: &World, cluster: ClusterId) -> Option<ClusterId> {
+    let config = world.checks.config_ledger(cluster)?.config()?;
+    config.dissolved_into.as_ref().map(|to| to.into)
 }

@@ -8,130 +8,136 @@ use quorate_core::raft::Membership;
 use quorate_core::{ClusterId, LogId, NodeId};
 
 use super::quorate::can_elect;
-use super::{Assessment, Living};
-use crate::disk::Shadow;
+use super::{Assessment, RunningNode};
+use crate::disk::ShadowLog;
 use crate::world::World;
 
 /// Checks all shards of a cluster that has a quorum.
 pub(super) fn check(
     world: &World,
     cluster: ClusterId,
-    document: &Configuration,
-    members: &[&Living<'_>],
-    all: &mut Assessment,
+    config: &Configuration,
+    members: &[&RunningNode<'_>],
+    assessment: &mut Assessment,
 ) {
     if world.plan.databases.is_none() {
         return;
     }
     // `members` includes removed servers that are still running, because they may still vote in
     // shards.
-    for shard in document.shards() {
-        Look { world, cluster, shard, members }.check(all);
+    for shard in config.shards() {
+        ShardCheck { world, cluster, shard, members }.check(assessment);
     }
 }
 
-struct Look<'a> {
+struct ShardCheck<'a> {
     world: &'a World,
     cluster: ClusterId,
     shard: ShardRef<'a>,
-    members: &'a [&'a Living<'a>],
+    members: &'a [&'a RunningNode<'a>],
 }
 
-impl Look<'_> {
+impl ShardCheck<'_> {
     fn log(&self) -> LogId {
         self.shard.shard.log
     }
 
-    fn shadow(&self, member: &Living<'_>) -> Option<&Shadow> {
+    fn shadow(&self, member: &RunningNode<'_>) -> Option<&ShadowLog> {
         let directory = self.world.disks.get(self.world.hosts[member.host].dir?);
         directory.written(self.log()).filter(|log| log.last_index() > quorate_core::Index::ZERO)
     }
 
-    fn is_whole(&self, member: &Living<'_>) -> bool {
+    fn has_intact_copy(&self, member: &RunningNode<'_>) -> bool {
         let directory = self.world.hosts[member.host].dir.map(|dir| self.world.disks.get(dir));
-        directory.is_none_or(|directory| directory.has_sound_copy(self.log()) != Some(false))
+        directory.is_none_or(|directory| directory.has_intact_copy(self.log()) != Some(false))
     }
 
     fn name(&self) -> String {
         format!("{:?} ({}/{})", self.log(), self.shard.database_name, self.shard.name)
     }
 
-    fn check(&self, all: &mut Assessment) {
-        let logs: Vec<(NodeId, &Shadow)> =
+    fn check(&self, assessment: &mut Assessment) {
+        let logs: Vec<(NodeId, &ShadowLog)> =
             self.members.iter().filter_map(|m| Some((m.id, self.shadow(m)?))).collect();
         if !can_elect(&logs) {
-            if self.needs(&logs, "left") {
-                all.unnamed.push(format!(
+            if self.needs_departed_server(&logs, "left") {
+                assessment.problems.push(format!(
                     "{} has no quorum without a server that was allowed to leave",
                     self.name()
                 ));
             }
-            if self.needs(&logs, "removed") {
+            if self.needs_departed_server(&logs, "removed") {
                 // An operator removed the server while the shard had no leader. The removal does
                 // not wait forever.
-                all.tally.add("shard-quorum-removed");
+                assessment.degraded.add("shard-quorum-removed");
             }
-            all.tally.add(if logs.is_empty() { "shard-holders-away" } else { "shard-quorum-lost" });
-            self.says_so(all);
+            assessment.degraded.add(if logs.is_empty() {
+                "shard-holders-away"
+            } else {
+                "shard-quorum-lost"
+            });
+            self.check_no_leader(assessment);
             return;
         }
         // A server that is refused because its name was taken holds the log but never learns of
         // shards created since it was last admitted. Its operator is asked to restart it under
         // another name.
-        let learns = |member: &&&Living<'_>| {
-            let known = member.status.configuration.as_ref().map(|held| held.version);
-            self.shard.document.servers.contains_key(&member.id)
+        let learns = |member: &&&RunningNode<'_>| {
+            let known =
+                member.status.configuration.as_ref().map(|known_config| known_config.version);
+            self.shard.config.servers.contains_key(&member.id)
                 || known >= Some(self.shard.database.created)
         };
         let answering = self.members.iter().filter(learns);
-        let answering: Vec<(NodeId, &Shadow)> =
+        let answering: Vec<(NodeId, &ShadowLog)> =
             answering.filter_map(|m| Some((m.id, self.shadow(m)?))).collect();
         if !can_elect(&answering) {
-            all.tally.add("shard-voter-refused");
+            assessment.degraded.add("shard-voter-refused");
             return;
         }
-        let leads = |member: &&&Living<'_>| {
+        let leads = |member: &&&RunningNode<'_>| {
             let node = self.world.hosts[member.host].node.as_ref();
             node.and_then(|node| node.shard(self.log())).is_some_and(|s| s.log().is_leader())
         };
-        let leaders: Vec<&&Living<'_>> = self.members.iter().filter(leads).collect();
+        let leaders: Vec<&&RunningNode<'_>> = self.members.iter().filter(leads).collect();
         let [leader] = leaders.as_slice() else {
             let hosts: Vec<usize> = leaders.iter().map(|l| l.host).collect();
-            all.unnamed.push(format!(
+            assessment.problems.push(format!(
                 "{} should have one leader, but has leaders on hosts {hosts:?}",
                 self.name()
             ));
             return;
         };
         let Some(log) = self.shadow(leader) else { return };
-        all.hash = crate::hash::mix(all.hash, log.hard.term.0 + leader.host as u64);
-        let damaged = self.members.iter().any(|member| !self.is_whole(member));
-        if (damaged || self.sound_one_ended())
-            && self.members.iter().all(|member| self.holds_nothing_sound(member, log))
+        assessment.hash = crate::hash::mix(assessment.hash, log.hard.term.0 + leader.host as u64);
+        let damaged = self.members.iter().any(|member| !self.has_intact_copy(member));
+        if (damaged || self.intact_copy_departed())
+            && self.members.iter().all(|member| self.lacks_usable_copy(member, log))
         {
             // No donor is left. All servers with an intact copy were abandoned, removed or left
             // before the corruption was detected or repaired.
             let ledger = self.world.checks.shard(self.cluster, self.log());
             let recovered = ledger.is_some_and(|ledger| ledger.base() > quorate_core::Index::ZERO);
             let names = ["shard-intact-copies-gone", "recovered-without-content"];
-            all.tally.add(names[usize::from(recovered)]);
+            assessment.degraded.add(names[usize::from(recovered)]);
             return;
         }
-        let before = all.unnamed.len();
-        let mut takes_writes = false;
+        let before = assessment.problems.len();
+        let mut accepts_writes = false;
         if let Some(membership) = log.membership() {
-            self.follows(membership, all);
-            takes_writes = self.takes_writes(membership, all);
+            self.check_voters(membership, assessment);
+            accepts_writes = self.accepts_writes(membership, assessment);
         }
         for member in self.members {
-            self.copy(member, log, takes_writes, all);
+            self.check_copy(member, log, accepts_writes, assessment);
         }
-        if all.unnamed.len() > before {
-            let listed = self.shard.document.servers.contains_key(&leader.id);
-            let held = leader.status.configuration.as_ref().map(|held| held.version);
-            all.unnamed.push(format!(
+        if assessment.problems.len() > before {
+            let listed = self.shard.config.servers.contains_key(&leader.id);
+            let known_config =
+                leader.status.configuration.as_ref().map(|known_config| known_config.version);
+            assessment.problems.push(format!(
                 "the leader of {} is host {} {:?} (in the configuration: {listed}, state {}, \
-                 configuration version {held:?})",
+                 configuration version {known_config:?})",
                 self.name(),
                 leader.host,
                 leader.id,
@@ -143,72 +149,83 @@ impl Look<'_> {
     /// Whether the shard would have a quorum with the unlisted servers that stopped for the reason
     /// `ended`. That must not hold for a graceful leave, which completes only when no log needs the
     /// server.
-    fn needs(&self, logs: &[(NodeId, &Shadow)], ended: &str) -> bool {
+    fn needs_departed_server(&self, logs: &[(NodeId, &ShadowLog)], ended: &str) -> bool {
         let left = self.world.hosts.iter().filter(|host| host.ended == Some(ended));
-        let held = left.filter_map(|host| {
+        let departed = left.filter_map(|host| {
             let directory = self.world.disks.get(host.dir?);
             let here = directory.durable.identity.cluster == Some(self.cluster);
             let log = directory.written(self.log()).filter(|_| here)?;
-            let listed = self.shard.document.servers.contains_key(&directory.node);
+            let listed = self.shard.config.servers.contains_key(&directory.node);
             (!listed && log.last_index() > quorate_core::Index::ZERO)
                 .then_some((directory.node, log))
         });
-        let with: Vec<(NodeId, &Shadow)> = logs.iter().copied().chain(held).collect();
+        let with: Vec<(NodeId, &ShadowLog)> = logs.iter().copied().chain(departed).collect();
         with.len() > logs.len() && can_elect(&with)
     }
 
     /// Whether a permanently stopped server had an intact copy.
-    fn sound_one_ended(&self) -> bool {
+    fn intact_copy_departed(&self) -> bool {
         let ended = self.world.hosts.iter().filter(|host| host.ended.is_some());
-        let mut held = ended.filter_map(|host| Some(self.world.disks.get(host.dir?)));
-        held.any(|directory| directory.has_sound_copy(self.log()) == Some(true))
+        let mut directories = ended.filter_map(|host| Some(self.world.disks.get(host.dir?)));
+        directories.any(|directory| directory.has_intact_copy(self.log()) == Some(true))
     }
 
     /// Whether a member's copy is corrupt, missing, or behind the leader's compacted log. The last
     /// case is checked directly, because a node outside the membership is not told that it needs a
     /// full sync.
-    fn holds_nothing_sound(&self, member: &Living<'_>, leader: &Shadow) -> bool {
+    fn lacks_usable_copy(&self, member: &RunningNode<'_>, leader: &ShadowLog) -> bool {
         let node = self.world.hosts[member.host].node.as_ref();
-        let held = node.and_then(|node| node.shard(self.log()));
+        let local = node.and_then(|node| node.shard(self.log()));
         let begins = leader.base;
-        let lacks = held.is_none_or(|held| held.needs_copy().is_some() || held.applied() < begins);
-        !self.is_whole(member) || lacks
+        let lacks =
+            local.is_none_or(|local| local.needs_full_sync().is_some() || local.applied() < begins);
+        !self.has_intact_copy(member) || lacks
     }
 
     /// Checks that no node acts as established leader of a shard that has no quorum.
-    fn says_so(&self, all: &mut Assessment) {
+    fn check_no_leader(&self, assessment: &mut Assessment) {
         for member in self.members {
             let node = self.world.hosts[member.host].node.as_ref();
             let shard = node.and_then(|node| node.shard(self.log()));
-            if shard.is_some_and(|shard| shard.log().is_settled_leader()) {
+            if shard.is_some_and(|shard| shard.log().is_established_leader()) {
                 let host = member.host;
-                all.unnamed
+                assessment
+                    .problems
                     .push(format!("host {host} is leader of {} without a quorum", self.name()));
             }
         }
     }
 
     /// Checks that a copy is `ONLINE` and up to date, unless a known reason prevents it.
-    fn copy(&self, member: &Living<'_>, leader: &Shadow, takes_writes: bool, all: &mut Assessment) {
+    fn check_copy(
+        &self,
+        member: &RunningNode<'_>,
+        leader: &ShadowLog,
+        accepts_writes: bool,
+        assessment: &mut Assessment,
+    ) {
         let Some(status) = self.shard.shard.copies.get(&member.id) else { return };
         let host = member.host;
         if *status == CopyStatus::Offline {
-            all.tally.add("copy-offline");
+            assessment.degraded.add("copy-offline");
             return;
         }
-        if !self.is_whole(member) {
+        if !self.has_intact_copy(member) {
             // Corruption is detected only when the file is accessed.
-            if takes_writes {
-                all.after_writes.push(format!("host {host} has a corrupt copy of {}", self.name()));
+            if accepts_writes {
+                assessment
+                    .problems_after_probes
+                    .push(format!("host {host} has a corrupt copy of {}", self.name()));
             } else {
-                all.tally.add("copy-corruption-undetected");
+                assessment.degraded.add("copy-corruption-undetected");
             }
         }
         if *status != CopyStatus::Online {
             let node = self.world.hosts[host].node.as_ref();
-            let held = node.and_then(|node| node.shard(self.log()));
-            let state = held.map(|held| (held.is_open(), held.lack(), held.applied()));
-            all.unnamed.push(format!(
+            let local = node.and_then(|node| node.shard(self.log()));
+            let state =
+                local.map(|local| (local.is_open(), local.blocked_reason(), local.applied()));
+            assessment.problems.push(format!(
                 "the copy of {} on host {host} is {status}, expected ONLINE; local state \
                  {state:?}, membership {:?}",
                 self.name(),
@@ -218,26 +235,28 @@ impl Look<'_> {
         }
         let content = self.world.checks.shard(self.cluster, self.log()).map(|l| &l.content);
         let node = self.world.hosts[host].node.as_ref();
-        let held = node.and_then(|node| node.shard(self.log()));
-        let at = held.map(|shard| shard.position());
+        let local = node.and_then(|node| node.shard(self.log()));
+        let at = local.map(|shard| shard.position());
         if at != content.map(|content| content.position()) {
-            all.unnamed.push(format!(
+            assessment.problems.push(format!(
                 "the copy of {} on host {host} is at {at:?}, expected {:?}",
                 self.name(),
                 content.map(|content| content.position())
             ));
         }
         if !leader.membership().is_some_and(|membership| membership.contains(member.id)) {
-            all.unnamed
+            assessment
+                .problems
                 .push(format!("host {host} is not in the Raft membership of {}", self.name()));
         }
     }
 
     /// Checks that running masters with an `ONLINE` copy are voters, and that other servers vote
     /// only while they are still needed.
-    fn follows(&self, membership: &Membership, all: &mut Assessment) {
+    fn check_voters(&self, membership: &Membership, assessment: &mut Assessment) {
         if membership.is_joint() {
-            all.unnamed
+            assessment
+                .problems
                 .push(format!("a membership change of {} is still in progress", self.name()));
         }
         let masters: BTreeSet<NodeId> = self.shard.masters().map(|(id, _)| id).collect();
@@ -245,43 +264,46 @@ impl Look<'_> {
         for id in masters.difference(&membership.incoming.voters) {
             let status = self.shard.shard.copies.get(id);
             if living(id).is_some() && status == Some(&CopyStatus::Online) {
-                all.unnamed.push(format!("{id:?} is ONLINE but not a voter of {}", self.name()));
+                assessment
+                    .problems
+                    .push(format!("{id:?} is ONLINE but not a voter of {}", self.name()));
             }
         }
-        let there = |id: &NodeId| living(id).is_some();
+        let is_running = |id: &NodeId| living(id).is_some();
         // An `OFFLINE` copy becomes a voter only after an operator brings it back.
         let offline = |id: NodeId| self.shard.shard.copies.get(&id) == Some(&CopyStatus::Offline);
         let may_vote = |id: &&NodeId| membership.incoming.voters.contains(id) || !offline(**id);
         let to_vote: Vec<&NodeId> = masters.iter().filter(may_vote).collect();
-        let held_up = to_vote.iter().filter(|id| there(id)).count() * 2 <= to_vote.len();
+        let change_blocked =
+            to_vote.iter().filter(|id| is_running(id)).count() * 2 <= to_vote.len();
         for id in membership.incoming.voters.difference(&masters) {
-            let server = self.shard.document.servers.get(id);
+            let server = self.shard.config.servers.get(id);
             let replica =
                 server.is_some_and(|server| self.shard.database.role_of(server) == Role::Replica);
             // A replaced server votes until its successor can, which requires the successor to be
             // running with a complete copy.
-            let mut servers = self.shard.document.servers.iter();
+            let mut servers = self.shard.config.servers.iter();
             let awaited = servers.find(|(_, server)| server.replaces == Some(*id)).is_some_and(
                 |(successor, _)| {
                     let status = self.shard.shard.copies.get(successor);
-                    !there(successor) || status == Some(&CopyStatus::Offline)
+                    !is_running(successor) || status == Some(&CopyStatus::Offline)
                 },
             );
-            if server.is_none() && (awaited || held_up) {
-                all.needed.insert(*id);
+            if server.is_none() && (awaited || change_blocked) {
+                assessment.needed.insert(*id);
             }
             if awaited {
-                all.tally.add("successor-away");
-            } else if held_up {
+                assessment.degraded.add("successor-away");
+            } else if change_blocked {
                 let names = ["shard-masters-away", "shard-masters-offline"];
-                all.tally.add(names[usize::from(to_vote.len() < masters.len())]);
+                assessment.degraded.add(names[usize::from(to_vote.len() < masters.len())]);
             } else {
-                all.unnamed.push(format!(
+                assessment.problems.push(format!(
                     "{id:?} (in the configuration: {}, replica: {replica}) is a voter of {} but \
                      not one of its masters: placement {:?}, {membership:?}",
                     server.is_some(),
                     self.name(),
-                    self.shard.shard.places
+                    self.shard.shard.placements
                 ));
             }
         }
@@ -289,50 +311,50 @@ impl Look<'_> {
 
     /// Whether the shard can acknowledge writes. If so, schedules a probe write through every
     /// member.
-    fn takes_writes(&self, membership: &Membership, all: &mut Assessment) -> bool {
+    fn accepts_writes(&self, membership: &Membership, assessment: &mut Assessment) -> bool {
         let rule = self.shard.write_quorum();
         let living = |id: &&NodeId| self.members.iter().any(|m| m.id == **id);
-        let half = &membership.incoming;
+        let voter_set = &membership.incoming;
         let needed = match rule {
-            QuorumRule::Majority => half.voters.len() / 2 + 1,
-            QuorumRule::All => half.voters.len(),
+            QuorumRule::Majority => voter_set.voters.len() / 2 + 1,
+            QuorumRule::All => voter_set.voters.len(),
             QuorumRule::Count(count) => usize::try_from(count).unwrap_or(usize::MAX).max(1),
         };
-        if half.voters.iter().filter(living).count() < needed {
-            all.tally.add("write-quorum-away");
+        if voter_set.voters.iter().filter(living).count() < needed {
+            assessment.degraded.add("write-quorum-away");
             return false;
         }
-        let servers = &self.shard.document.servers;
+        let servers = &self.shard.config.servers;
         let in_use = |(id, _): (NodeId, _)| {
             let status = self.shard.shard.copies.get(&id);
             living(&&id) && status != Some(&CopyStatus::Offline)
         };
         if !self.shard.masters().any(in_use) {
-            all.tally.add("copies-offline");
+            assessment.degraded.add("copies-offline");
             return false;
         }
         let owner = self.shard.shard.owner.as_ref();
-        let there = |name: &String| {
+        let is_running = |name: &String| {
             self.members.iter().any(|m| servers.get(&m.id).is_some_and(|s| s.name == *name))
         };
-        if owner.is_some_and(|owner| !there(owner)) {
-            all.tally.add("owner-away");
+        if owner.is_some_and(|owner| !is_running(owner)) {
+            assessment.degraded.add("owner-away");
             return false;
         }
-        let unfit = |name: &String| {
-            let found = self.shard.document.by_name(name);
+        let is_ineligible = |name: &String| {
+            let found = self.shard.config.by_name(name);
             found.is_none_or(|(id, server)| {
                 let status = self.shard.shard.copies.get(&id);
                 self.shard.database.role_of(server) == Role::Replica
                     || status.is_none_or(|status| *status == CopyStatus::Offline)
             })
         };
-        if owner.is_some_and(unfit) {
-            all.tally.add("owner-ineligible");
+        if owner.is_some_and(is_ineligible) {
+            assessment.degraded.add("owner-ineligible");
             return false;
         }
         for member in self.members.iter().filter(|member| servers.contains_key(&member.id)) {
-            all.probes.push((member.host, self.cluster, self.log()));
+            assessment.probes.push((member.host, self.cluster, self.log()));
         }
         true
     }

@@ -5,7 +5,7 @@ pub const HOSTS_MAX: usize = 24;
 
 /// One partition.
 #[derive(Clone, Debug)]
-pub struct Cut {
+pub struct Partition {
     /// The id used to heal the partition.
     pub id: u32,
     /// For each sender, a bit mask of the hosts that its datagrams do not reach.
@@ -14,17 +14,17 @@ pub struct Cut {
     pub streams: [u32; HOSTS_MAX],
 }
 
-impl Cut {
+impl Partition {
     /// Creates a partition that blocks traffic from the hosts in mask `from` to those in mask `to`.
     #[must_use]
     pub fn one_way(id: u32, from: u32, to: u32, datagrams: bool, streams: bool) -> Self {
-        let mut cut = Self { id, datagrams: [0; HOSTS_MAX], streams: [0; HOSTS_MAX] };
+        let mut partition = Self { id, datagrams: [0; HOSTS_MAX], streams: [0; HOSTS_MAX] };
         for host in (0..HOSTS_MAX).filter(|host| from & (1 << host) != 0) {
             let others = to & !(1 << host);
-            cut.datagrams[host] = if datagrams { others } else { 0 };
-            cut.streams[host] = if streams { others } else { 0 };
+            partition.datagrams[host] = if datagrams { others } else { 0 };
+            partition.streams[host] = if streams { others } else { 0 };
         }
-        cut
+        partition
     }
 
     /// Blocks the reverse direction too.
@@ -41,38 +41,38 @@ impl Cut {
 
 /// All active partitions.
 #[derive(Clone, Debug, Default)]
-pub struct Cuts {
-    cuts: Vec<Cut>,
+pub struct Partitions {
+    partitions: Vec<Partition>,
     datagrams: [u32; HOSTS_MAX],
     streams: [u32; HOSTS_MAX],
 }
 
-impl Cuts {
+impl Partitions {
     /// Activates a partition.
-    pub fn begin(&mut self, cut: Cut) {
-        self.cuts.push(cut);
-        self.sum();
+    pub fn begin(&mut self, partition: Partition) {
+        self.partitions.push(partition);
+        self.recompute();
     }
 
     /// Heals the partition with this id.
     pub fn heal(&mut self, id: u32) {
-        self.cuts.retain(|cut| cut.id != id);
-        self.sum();
+        self.partitions.retain(|partition| partition.id != id);
+        self.recompute();
     }
 
     /// Heals all partitions.
     pub fn heal_all(&mut self) {
-        self.cuts.clear();
-        self.sum();
+        self.partitions.clear();
+        self.recompute();
     }
 
-    fn sum(&mut self) {
+    fn recompute(&mut self) {
         self.datagrams = [0; HOSTS_MAX];
         self.streams = [0; HOSTS_MAX];
-        for cut in &self.cuts {
+        for partition in &self.partitions {
             for host in 0..HOSTS_MAX {
-                self.datagrams[host] |= cut.datagrams[host];
-                self.streams[host] |= cut.streams[host];
+                self.datagrams[host] |= partition.datagrams[host];
+                self.streams[host] |= partition.streams[host];
             }
         }
     }
@@ -80,7 +80,7 @@ impl Cuts {
     /// A bit mask of the hosts that a datagram from `from` does not reach. A host always reaches
     /// itself.
     #[must_use]
-    pub fn datagrams_from(&self, from: usize) -> u32 {
+    pub fn datagrams_blocked_from(&self, from: usize) -> u32 {
         self.datagrams[from] & !(1 << from)
     }
 
@@ -103,16 +103,16 @@ mod tests {
 
     #[test]
     fn partitions_are_directional_and_heal_completely() {
-        let mut cuts = Cuts::default();
-        cuts.begin(Cut::one_way(1, 0b0011, 0b1100, true, false));
-        assert!(!cuts.datagram_open(0, 2) && cuts.datagram_open(2, 0));
-        assert!(cuts.stream_open(0, 2), "datagrams only");
-        cuts.begin(Cut::one_way(2, 0b0001, 0b1110, false, true).both_ways());
-        assert!(!cuts.stream_open(0, 3) && !cuts.stream_open(3, 0));
-        assert!(cuts.stream_open(1, 2));
-        cuts.heal(1);
-        assert!(cuts.datagram_open(0, 2));
-        cuts.heal(2);
-        assert!(cuts.stream_open(0, 3) && cuts.stream_open(3, 0));
+        let mut partitions = Partitions::default();
+        partitions.begin(Partition::one_way(1, 0b0011, 0b1100, true, false));
+        assert!(!partitions.datagram_open(0, 2) && partitions.datagram_open(2, 0));
+        assert!(partitions.stream_open(0, 2), "datagrams only");
+        partitions.begin(Partition::one_way(2, 0b0001, 0b1110, false, true).both_ways());
+        assert!(!partitions.stream_open(0, 3) && !partitions.stream_open(3, 0));
+        assert!(partitions.stream_open(1, 2));
+        partitions.heal(1);
+        assert!(partitions.datagram_open(0, 2));
+        partitions.heal(2);
+        assert!(partitions.stream_open(0, 3) && partitions.stream_open(3, 0));
     }
 }

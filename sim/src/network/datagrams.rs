@@ -7,96 +7,99 @@ use bytes::Bytes;
 
 use super::{MS, MULTICAST_PORT, Network, address};
 use crate::queue::Queue;
-use crate::view::{Mark, Way};
-use crate::world::What;
+use crate::view::{MessageId, TransitFault};
+use crate::world::SimEvent;
 
 /// The number of datagrams kept for replay.
-const HEARD_MAX: usize = 64;
+const REPLAY_BUFFER_MAX: usize = 64;
 
 impl Network {
     /// Multicasts a datagram to all `hosts` hosts, including the sender. Returns the number of
     /// deliveries that were lost or corrupted.
     pub fn multicast(
         &mut self,
-        queue: &mut Queue<What>,
+        queue: &mut Queue<SimEvent>,
         now: u64,
         from: usize,
         hosts: usize,
-        (mark, bytes): (Option<Mark>, &Bytes),
+        (trace_id, bytes): (Option<MessageId>, &Bytes),
     ) -> u64 {
-        let mut hurt = 0;
+        let mut damaged = 0;
         let source = SocketAddr::new(address(from).ip(), MULTICAST_PORT);
-        if !self.peace && self.plan.replay_ppm > 0 {
-            self.keep(bytes);
+        if !self.fault_free && self.plan.replay_ppm > 0 {
+            self.keep_for_replay(bytes);
         }
         for to in 0..hosts {
-            if to != from && !self.cuts.datagram_open(from, to) {
+            if to != from && !self.partitions.datagram_open(from, to) {
                 continue;
             }
             let mut at = now + self.delay(from, to);
-            let (mut mark, mut bytes) = (mark, bytes.clone());
-            let but = |mark: Option<Mark>, way| mark.map(|mark| mark.but(way));
-            if !self.peace {
-                if self.dice.chance(self.plan.loss_ppm) {
-                    hurt += 1;
+            let (mut trace_id, mut bytes) = (trace_id, bytes.clone());
+            let with_fault = |trace_id: Option<MessageId>, way| {
+                trace_id.map(|trace_id| trace_id.with_fault(way))
+            };
+            if !self.fault_free {
+                if self.rng.chance(self.plan.loss_ppm) {
+                    damaged += 1;
                     continue;
                 }
-                if self.dice.chance(self.plan.reorder_ppm) {
-                    at += self.dice.below(50 * MS);
+                if self.rng.chance(self.plan.reorder_ppm) {
+                    at += self.rng.below(50 * MS);
                 }
-                if self.dice.chance(self.plan.double_ppm) {
-                    let late = at + self.dice.below(20 * MS);
-                    let (mark, bytes) = (but(mark, Way::Double), bytes.clone());
-                    queue.push(late, What::Datagram { to, from: source, mark, bytes });
+                if self.rng.chance(self.plan.duplicate_ppm) {
+                    let late = at + self.rng.below(20 * MS);
+                    let (trace_id, bytes) =
+                        (with_fault(trace_id, TransitFault::Duplicated), bytes.clone());
+                    queue.push(late, SimEvent::Datagram { to, from: source, trace_id, bytes });
                 }
-                if self.dice.chance(self.plan.mangle_ppm) {
-                    hurt += 1;
+                if self.rng.chance(self.plan.mangle_ppm) {
+                    damaged += 1;
                     bytes = self.mangle(&bytes);
-                    mark = but(mark, Way::Mangled);
+                    trace_id = with_fault(trace_id, TransitFault::Mangled);
                 }
-                if self.dice.chance(self.plan.replay_ppm) {
-                    let old = self.heard[self.dice.index(self.heard.len())].clone();
-                    let late = at + self.dice.below(10_000 * MS);
-                    let mark = but(mark, Way::Older);
-                    queue.push(late, What::Datagram { to, from: source, mark, bytes: old });
+                if self.rng.chance(self.plan.replay_ppm) {
+                    let old = self.replay_buffer[self.rng.index(self.replay_buffer.len())].clone();
+                    let late = at + self.rng.below(10_000 * MS);
+                    let trace_id = with_fault(trace_id, TransitFault::Replayed);
+                    queue.push(late, SimEvent::Datagram { to, from: source, trace_id, bytes: old });
                 }
             }
-            queue.push(at, What::Datagram { to, from: source, mark, bytes });
+            queue.push(at, SimEvent::Datagram { to, from: source, trace_id, bytes });
         }
-        hurt
+        damaged
     }
 
-    fn keep(&mut self, bytes: &Bytes) {
-        if self.heard.len() < HEARD_MAX {
-            self.heard.push(bytes.clone());
+    fn keep_for_replay(&mut self, bytes: &Bytes) {
+        if self.replay_buffer.len() < REPLAY_BUFFER_MAX {
+            self.replay_buffer.push(bytes.clone());
         } else {
-            let place = self.dice.index(HEARD_MAX);
-            self.heard[place] = bytes.clone();
+            let slot = self.rng.index(REPLAY_BUFFER_MAX);
+            self.replay_buffer[slot] = bytes.clone();
         }
     }
 
     /// Corrupts a datagram by flipping bits, truncating it, padding it, or replacing it with noise.
     fn mangle(&mut self, bytes: &Bytes) -> Bytes {
         let mut changed = bytes.to_vec();
-        match self.dice.below(4) {
+        match self.rng.below(4) {
             0 => {
-                for _ in 0..self.dice.between(1, 4) {
-                    let place = self.dice.index(changed.len());
-                    if let Some(byte) = changed.get_mut(place) {
-                        *byte ^= 1 << self.dice.below(8);
+                for _ in 0..self.rng.between(1, 4) {
+                    let slot = self.rng.index(changed.len());
+                    if let Some(byte) = changed.get_mut(slot) {
+                        *byte ^= 1 << self.rng.below(8);
                     }
                 }
             }
-            1 => changed.truncate(self.dice.index(changed.len().max(1))),
+            1 => changed.truncate(self.rng.index(changed.len().max(1))),
             2 => {
-                let more = self.dice.between(1, 1_500);
+                let more = self.rng.between(1, 1_500);
                 changed.extend((0..more).map(|_| 0xa5));
             }
             _ => {
-                let length = self.dice.index(64);
+                let length = self.rng.index(64);
                 changed.clear();
                 for _ in 0..length {
-                    changed.push(u8::try_from(self.dice.below(256)).unwrap_or(0));
+                    changed.push(u8::try_from(self.rng.below(256)).unwrap_or(0));
                 }
             }
         }

@@ -9,8 +9,8 @@ use quorate_core::{LinkId, NodeId};
 
 use super::{MS, Network};
 use crate::queue::Queue;
-use crate::view::Mark;
-use crate::world::{RunRef, What};
+use crate::view::MessageId;
+use crate::world::{ProcessId, SimEvent};
 
 /// An end of a link: 0 is the dialer and 1 the acceptor.
 pub type Side = usize;
@@ -18,7 +18,7 @@ pub type Side = usize;
 /// A handle to a link. It becomes invalid when both ends have closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LinkRef {
-    place: u32,
+    slot: u32,
     generation: u32,
 }
 
@@ -26,22 +26,22 @@ impl LinkRef {
     /// The id by which the node at `side` knows the link.
     #[must_use]
     pub fn id(self, side: Side) -> LinkId {
-        LinkId((u64::from(self.generation) << 24) | (u64::from(self.place) << 1) | side as u64)
+        LinkId((u64::from(self.generation) << 24) | (u64::from(self.slot) << 1) | side as u64)
     }
 
     /// The link and the end that a node's link id refers to.
     #[must_use]
-    pub fn of(id: LinkId) -> (Self, Side) {
-        let place = u32::try_from((id.0 >> 1) & 0x7f_ffff).unwrap_or(u32::MAX);
+    pub fn from_id(id: LinkId) -> (Self, Side) {
+        let slot = u32::try_from((id.0 >> 1) & 0x7f_ffff).unwrap_or(u32::MAX);
         let generation = u32::try_from(id.0 >> 24).unwrap_or(u32::MAX);
-        (Self { place, generation }, usize::from(id.0 & 1 == 1))
+        (Self { slot, generation }, usize::from(id.0 & 1 == 1))
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum End {
+enum EndState {
     /// The handshake has not completed at this end.
-    Coming,
+    Connecting,
     Open,
     Closed,
 }
@@ -51,28 +51,28 @@ enum End {
 pub struct Link {
     generation: u32,
     /// The process at each end.
-    pub ends: [RunRef; 2],
+    pub ends: [ProcessId; 2],
     /// The authenticated node id at each end.
     pub nodes: [NodeId; 2],
     /// The address that was dialed.
     pub addr: SocketAddr,
-    state: [End; 2],
+    state: [EndState; 2],
     /// The earliest time for the next arrival at each end, which keeps packets in order.
-    /// [Low-priority packets](PacketKind::may_wait) are ordered separately.
+    /// [Low-priority packets](PacketKind::is_low_priority) are ordered separately.
     horizon: [[u64; 2]; 2],
     /// Whether the link is broken, so that packets in flight are lost.
     dead: bool,
-    stalled: [VecDeque<Parcel>; 2],
+    stalled: [VecDeque<StreamPacket>; 2],
     stalled_since: [u64; 2],
 }
 
 /// A packet in flight on a stream.
 #[derive(Clone, Debug)]
-pub struct Parcel {
+pub struct StreamPacket {
     /// Whether it is a pre-vote request, which must not change the receiver's term or vote.
     pub pre_vote: bool,
     /// The packet's id in the recording, if the run is recorded.
-    pub mark: Option<Mark>,
+    pub trace_id: Option<MessageId>,
     /// The encoded packet.
     pub bytes: Bytes,
 }
@@ -81,18 +81,18 @@ pub struct Parcel {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Arrival {
     /// It is delivered to this process.
-    Here(RunRef),
+    Delivered(ProcessId),
     /// It is lost because the link is down.
     Lost,
 }
 
 /// The notification that a process receives when its end of a link goes down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ended {
+pub enum CloseNotice {
     /// The established link is down.
-    Down(RunRef),
+    Down(ProcessId),
     /// The dial failed before the handshake completed.
-    NeverUp(RunRef, SocketAddr),
+    NeverUp(ProcessId, SocketAddr),
     /// No notification is needed.
     Nothing,
 }
@@ -111,52 +111,52 @@ impl Links {
     /// The link, unless both ends have closed.
     #[must_use]
     pub fn get(&self, link: LinkRef) -> Option<&Link> {
-        self.links.get(link.place as usize).filter(|l| l.generation == link.generation)
+        self.links.get(link.slot as usize).filter(|l| l.generation == link.generation)
     }
 
     fn get_mut(&mut self, link: LinkRef) -> Option<&mut Link> {
-        self.links.get_mut(link.place as usize).filter(|l| l.generation == link.generation)
+        self.links.get_mut(link.slot as usize).filter(|l| l.generation == link.generation)
     }
 
-    fn add(&mut self, ends: [RunRef; 2], nodes: [NodeId; 2], addr: SocketAddr) -> LinkRef {
+    fn add(&mut self, ends: [ProcessId; 2], nodes: [NodeId; 2], addr: SocketAddr) -> LinkRef {
         let link = Link {
             generation: 0,
             ends,
             nodes,
             addr,
-            state: [End::Coming; 2],
+            state: [EndState::Connecting; 2],
             horizon: [[0; 2]; 2],
             dead: false,
             stalled: [VecDeque::new(), VecDeque::new()],
             stalled_since: [0; 2],
         };
-        if let Some(place) = self.free.pop() {
-            let held = &mut self.links[place as usize];
-            let generation = held.generation;
-            *held = Link { generation, ..link };
-            return LinkRef { place, generation };
+        if let Some(slot) = self.free.pop() {
+            let entry = &mut self.links[slot as usize];
+            let generation = entry.generation;
+            *entry = Link { generation, ..link };
+            return LinkRef { slot, generation };
         }
         self.links.push(link);
-        let place = u32::try_from(self.links.len() - 1).unwrap_or(u32::MAX);
-        LinkRef { place, generation: 0 }
+        let slot = u32::try_from(self.links.len() - 1).unwrap_or(u32::MAX);
+        LinkRef { slot, generation: 0 }
     }
 
     fn free_if_ended(&mut self, link: LinkRef) {
-        let held = &mut self.links[link.place as usize];
-        if held.state == [End::Closed; 2] {
-            held.generation += 1;
-            self.free.push(link.place);
+        let entry = &mut self.links[link.slot as usize];
+        if entry.state == [EndState::Closed; 2] {
+            entry.generation += 1;
+            self.free.push(link.slot);
         }
     }
 
     /// The links of a process, each with the process's own end.
-    pub fn of_run(&self, by: RunRef) -> Vec<(LinkRef, Side)> {
+    pub fn of_process(&self, by: ProcessId) -> Vec<(LinkRef, Side)> {
         let mut found = Vec::new();
-        for (place, link) in self.links.iter().enumerate() {
-            let place = u32::try_from(place).unwrap_or(u32::MAX);
-            let this = LinkRef { place, generation: link.generation };
+        for (slot, link) in self.links.iter().enumerate() {
+            let slot = u32::try_from(slot).unwrap_or(u32::MAX);
+            let this = LinkRef { slot, generation: link.generation };
             for side in 0..2 {
-                if link.ends[side] == by && link.state[side] != End::Closed {
+                if link.ends[side] == by && link.state[side] != EndState::Closed {
                     found.push((this, side));
                 }
             }
@@ -169,125 +169,132 @@ impl Network {
     /// Opens a link after successful authentication. Each end is notified after its own delay.
     pub fn open(
         &mut self,
-        queue: &mut Queue<What>,
+        queue: &mut Queue<SimEvent>,
         now: u64,
-        ends: [RunRef; 2],
+        ends: [ProcessId; 2],
         nodes: [NodeId; 2],
         addr: SocketAddr,
     ) {
         let link = self.links.add(ends, nodes, addr);
         for side in 0..2 {
             let at =
-                now + self.delay(ends[side].host, ends[1 - side].host) + self.dice.below(2 * MS);
-            if let Some(held) = self.links.get_mut(link) {
-                held.horizon[side] = [at + 1; 2];
+                now + self.delay(ends[side].host, ends[1 - side].host) + self.rng.below(2 * MS);
+            if let Some(entry) = self.links.get_mut(link) {
+                entry.horizon[side] = [at + 1; 2];
             }
-            queue.push(at, What::LinkUp { link, side });
+            queue.push(at, SimEvent::LinkUp { link, side });
         }
     }
 
     /// Completes the handshake at one end. Returns the process to notify, unless that end has
     /// closed in the meantime.
-    pub fn is_up(&mut self, link: LinkRef, side: Side) -> Option<RunRef> {
-        let held = self.links.get_mut(link)?;
-        if held.state[side] != End::Coming {
+    pub fn complete_handshake(&mut self, link: LinkRef, side: Side) -> Option<ProcessId> {
+        let entry = self.links.get_mut(link)?;
+        if entry.state[side] != EndState::Connecting {
             return None;
         }
-        held.state[side] = End::Open;
-        Some(held.ends[side])
+        entry.state[side] = EndState::Open;
+        Some(entry.ends[side])
     }
 
     /// Sends a packet. It is silently lost if the link is down, which the sender may not know yet.
-    pub fn send(&mut self, queue: &mut Queue<What>, now: u64, id: LinkId, parcel: Parcel) {
-        let (link, side) = LinkRef::of(id);
+    pub fn send(
+        &mut self,
+        queue: &mut Queue<SimEvent>,
+        now: u64,
+        id: LinkId,
+        packet: StreamPacket,
+    ) {
+        let (link, side) = LinkRef::from_id(id);
         let to = 1 - side;
-        let Some(held) = self.links.get(link) else { return };
-        if held.dead || held.state[side] != End::Open || held.state[to] == End::Closed {
+        let Some(entry) = self.links.get(link) else { return };
+        if entry.dead || entry.state[side] != EndState::Open || entry.state[to] == EndState::Closed
+        {
             return;
         }
-        let (from_host, to_host) = (held.ends[side].host, held.ends[to].host);
-        let waits = !held.stalled[to].is_empty();
-        if waits || !self.cuts.stream_open(from_host, to_host) {
-            return self.stall(queue, now, link, to, parcel);
+        let (from_host, to_host) = (entry.ends[side].host, entry.ends[to].host);
+        let waits = !entry.stalled[to].is_empty();
+        if waits || !self.partitions.stream_open(from_host, to_host) {
+            return self.stall(queue, now, link, to, packet);
         }
         let mut at = now + self.delay(from_host, to_host);
-        if !self.peace && self.dice.chance(self.plan.retransmit_ppm) {
-            at += self.dice.between(200 * MS, 1_000 * MS);
+        if !self.fault_free && self.rng.chance(self.plan.retransmit_ppm) {
+            at += self.rng.between(200 * MS, 1_000 * MS);
         }
-        if !self.peace && PacketKind::of(&parcel.bytes).may_wait() {
+        if !self.fault_free && PacketKind::of(&packet.bytes).is_low_priority() {
             // Delay low-priority packets so that others can overtake them.
             let more = self.delay(from_host, to_host);
-            at += self.dice.below(more.max(1));
+            at += self.rng.below(more.max(1));
         }
-        self.arrive(queue, link, to, at, parcel);
+        self.schedule_arrival(queue, link, to, at, packet);
     }
 
-    fn arrive(
+    fn schedule_arrival(
         &mut self,
-        queue: &mut Queue<What>,
+        queue: &mut Queue<SimEvent>,
         link: LinkRef,
         side: Side,
         at: u64,
-        parcel: Parcel,
+        packet: StreamPacket,
     ) {
-        if let Some(held) = self.links.get_mut(link) {
-            let horizon =
-                &mut held.horizon[side][usize::from(PacketKind::of(&parcel.bytes).may_wait())];
+        if let Some(entry) = self.links.get_mut(link) {
+            let horizon = &mut entry.horizon[side]
+                [usize::from(PacketKind::of(&packet.bytes).is_low_priority())];
             let at = at.max(*horizon);
             *horizon = at + 1;
-            queue.push(at, What::Packet { link, side, parcel });
+            queue.push(at, SimEvent::Packet { link, side, packet });
         }
     }
 
     fn stall(
         &mut self,
-        queue: &mut Queue<What>,
+        queue: &mut Queue<SimEvent>,
         now: u64,
         link: LinkRef,
         to: Side,
-        parcel: Parcel,
+        packet: StreamPacket,
     ) {
-        let wait = self.dice.between(100 * MS, 300 * MS);
-        let Some(held) = self.links.get_mut(link) else { return };
-        if held.stalled[to].is_empty() {
-            held.stalled_since[to] = now;
-            queue.push(now + wait, What::Retransmit { link, side: to });
+        let wait = self.rng.between(100 * MS, 300 * MS);
+        let Some(entry) = self.links.get_mut(link) else { return };
+        if entry.stalled[to].is_empty() {
+            entry.stalled_since[to] = now;
+            queue.push(now + wait, SimEvent::Retransmit { link, side: to });
         }
-        held.stalled[to].push_back(parcel);
-        if held.stalled[to].len() > STALLED_MAX {
+        entry.stalled[to].push_back(packet);
+        if entry.stalled[to].len() > STALLED_MAX {
             self.reset(queue, now, link);
         }
     }
 
     /// Retries the packets blocked by a partition, or resets the stream if they have waited too
     /// long.
-    pub fn retransmit(&mut self, queue: &mut Queue<What>, now: u64, link: LinkRef, side: Side) {
-        let Some(held) = self.links.get_mut(link) else { return };
-        if held.dead || held.state[side] == End::Closed {
-            held.stalled[side].clear();
+    pub fn retransmit(&mut self, queue: &mut Queue<SimEvent>, now: u64, link: LinkRef, side: Side) {
+        let Some(entry) = self.links.get_mut(link) else { return };
+        if entry.dead || entry.state[side] == EndState::Closed {
+            entry.stalled[side].clear();
             return;
         }
-        let (from, to) = (held.ends[1 - side].host, held.ends[side].host);
-        let waited = now - held.stalled_since[side];
-        if self.cuts.stream_open(from, to) {
-            let waiting = std::mem::take(&mut held.stalled[side]);
+        let (from, to) = (entry.ends[1 - side].host, entry.ends[side].host);
+        let waited = now - entry.stalled_since[side];
+        if self.partitions.stream_open(from, to) {
+            let waiting = std::mem::take(&mut entry.stalled[side]);
             let at = now + self.delay(from, to);
-            for parcel in waiting {
-                self.arrive(queue, link, side, at, parcel);
+            for packet in waiting {
+                self.schedule_arrival(queue, link, side, at, packet);
             }
         } else if waited > self.plan.give_up_ms * MS {
             self.reset(queue, now, link);
         } else {
             let again = now + (waited / 2).clamp(100 * MS, 2_000 * MS);
-            queue.push(again, What::Retransmit { link, side });
+            queue.push(again, SimEvent::Retransmit { link, side });
         }
     }
 
     /// Decides whether a packet that reaches one end is delivered.
-    pub fn arrives(&self, link: LinkRef, side: Side) -> Arrival {
+    pub fn arrival(&self, link: LinkRef, side: Side) -> Arrival {
         match self.links.get(link) {
-            Some(held) if !held.dead && held.state[side] == End::Open => {
-                Arrival::Here(held.ends[side])
+            Some(entry) if !entry.dead && entry.state[side] == EndState::Open => {
+                Arrival::Delivered(entry.ends[side])
             }
             _ => Arrival::Lost,
         }
@@ -295,17 +302,17 @@ impl Network {
 
     /// Breaks a link, losing the packets in flight. Each end notices after its own delay, and
     /// sometimes one end stays half-open for much longer.
-    pub fn reset(&mut self, queue: &mut Queue<What>, now: u64, link: LinkRef) {
-        let half_open = self.dice.one_in(4).then(|| self.dice.index(2));
-        let late = self.dice.between(200 * MS, self.plan.give_up_ms * MS);
-        let soon = [self.dice.below(5 * MS), self.dice.below(5 * MS)];
-        let Some(held) = self.links.get_mut(link) else { return };
-        held.dead = true;
+    pub fn reset(&mut self, queue: &mut Queue<SimEvent>, now: u64, link: LinkRef) {
+        let half_open = self.rng.one_in(4).then(|| self.rng.index(2));
+        let late = self.rng.between(200 * MS, self.plan.give_up_ms * MS);
+        let soon = [self.rng.below(5 * MS), self.rng.below(5 * MS)];
+        let Some(entry) = self.links.get_mut(link) else { return };
+        entry.dead = true;
         for (side, soon) in soon.into_iter().enumerate() {
-            held.stalled[side].clear();
-            if held.state[side] != End::Closed {
+            entry.stalled[side].clear();
+            if entry.state[side] != EndState::Closed {
                 let wait = if half_open == Some(side) { late } else { soon };
-                queue.push(now + wait, What::LinkDown { link, side });
+                queue.push(now + wait, SimEvent::LinkDown { link, side });
             }
         }
     }
@@ -314,46 +321,46 @@ impl Network {
     /// a timeout.
     pub fn close(
         &mut self,
-        queue: &mut Queue<What>,
+        queue: &mut Queue<SimEvent>,
         now: u64,
         link: LinkRef,
         side: Side,
         silent: bool,
     ) {
-        let Some(held) = self.links.get(link) else { return };
+        let Some(entry) = self.links.get(link) else { return };
         let other = 1 - side;
-        let (from, to) = (held.ends[side].host, held.ends[other].host);
-        let late = self.dice.between(500 * MS, self.plan.give_up_ms * MS);
-        let abrupt = self.dice.one_in(4);
+        let (from, to) = (entry.ends[side].host, entry.ends[other].host);
+        let late = self.rng.between(500 * MS, self.plan.give_up_ms * MS);
+        let abrupt = self.rng.one_in(4);
         let delay = self.delay(from, to);
-        let open = self.cuts.stream_open(from, to);
-        let Some(held) = self.links.get_mut(link) else { return };
-        if held.state[side] == End::Closed {
+        let open = self.partitions.stream_open(from, to);
+        let Some(entry) = self.links.get_mut(link) else { return };
+        if entry.state[side] == EndState::Closed {
             return;
         }
-        held.state[side] = End::Closed;
-        held.stalled[other].clear();
-        held.dead |= abrupt;
+        entry.state[side] = EndState::Closed;
+        entry.stalled[other].clear();
+        entry.dead |= abrupt;
         let wait = if silent || !open { late } else { delay };
-        if held.state[other] != End::Closed {
-            let last = held.horizon[other].into_iter().max().unwrap_or_default();
-            let at = if held.dead { now + wait } else { (now + wait).max(last) };
-            queue.push(at, What::LinkDown { link, side: other });
+        if entry.state[other] != EndState::Closed {
+            let last = entry.horizon[other].into_iter().max().unwrap_or_default();
+            let at = if entry.dead { now + wait } else { (now + wait).max(last) };
+            queue.push(at, SimEvent::LinkDown { link, side: other });
         }
         self.links.free_if_ended(link);
     }
 
     /// Closes an end that has noticed the link is down, and returns the notification for its
     /// process.
-    pub fn goes_down(&mut self, link: LinkRef, side: Side) -> Ended {
-        let Some(held) = self.links.get_mut(link) else { return Ended::Nothing };
-        let ended = match held.state[side] {
-            End::Closed => return Ended::Nothing,
-            End::Open => Ended::Down(held.ends[side]),
-            End::Coming if side == 0 => Ended::NeverUp(held.ends[side], held.addr),
-            End::Coming => Ended::Nothing,
+    pub fn mark_down(&mut self, link: LinkRef, side: Side) -> CloseNotice {
+        let Some(entry) = self.links.get_mut(link) else { return CloseNotice::Nothing };
+        let ended = match entry.state[side] {
+            EndState::Closed => return CloseNotice::Nothing,
+            EndState::Open => CloseNotice::Down(entry.ends[side]),
+            EndState::Connecting if side == 0 => CloseNotice::NeverUp(entry.ends[side], entry.addr),
+            EndState::Connecting => CloseNotice::Nothing,
         };
-        held.state[side] = End::Closed;
+        entry.state[side] = EndState::Closed;
         self.links.free_if_ended(link);
         ended
     }

@@ -7,8 +7,8 @@ mod links;
 #[cfg(test)]
 mod tests;
 
-pub use cuts::{Cut, Cuts, HOSTS_MAX};
-pub use links::{Arrival, Ended, Link, LinkRef, Links, Parcel, Side};
+pub use cuts::{HOSTS_MAX, Partition, Partitions};
+pub use links::{Arrival, CloseNotice, Link, LinkRef, Links, Side, StreamPacket};
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -16,9 +16,9 @@ use bytes::Bytes;
 
 use crate::plan::NetworkPlan;
 use crate::queue::Queue;
-use crate::random::{Dice, Stream};
-use crate::view::Mark;
-use crate::world::What;
+use crate::random::{RngStream, SimRng};
+use crate::view::MessageId;
+use crate::world::SimEvent;
 
 /// The node-to-node port. All addresses are simulated, and no traffic leaves the process.
 pub const PORT: u16 = 2434;
@@ -52,71 +52,71 @@ pub struct Network {
     /// Fault rates and delays.
     pub plan: NetworkPlan,
     /// The active partitions.
-    pub cuts: Cuts,
+    pub partitions: Partitions,
     /// The streams.
     pub links: Links,
     /// The RNG for delays and faults.
-    pub dice: Dice,
+    pub rng: SimRng,
     /// The base delay between each pair of hosts, in nanoseconds.
-    base: [[u32; HOSTS_MAX]; HOSTS_MAX],
+    base_delay: [[u32; HOSTS_MAX]; HOSTS_MAX],
     /// The extra delay of each host while its links are slow, in nanoseconds.
     pub slow: [u64; HOSTS_MAX],
     /// A sample of earlier datagrams, kept for replay.
-    heard: Vec<Bytes>,
+    replay_buffer: Vec<Bytes>,
     /// Whether the fault-free phase has begun, in which no more faults are injected.
-    pub peace: bool,
+    pub fault_free: bool,
 }
 
 impl Network {
     /// Creates the network described by `plan`.
     #[must_use]
     pub fn new(seed: u64, plan: NetworkPlan) -> Self {
-        let mut dice = Dice::new(seed, Stream::Network);
-        let mut base = [[0; HOSTS_MAX]; HOSTS_MAX];
-        for (from, row) in base.iter_mut().enumerate() {
+        let mut rng = SimRng::new(seed, RngStream::Network);
+        let mut base_delay = [[0; HOSTS_MAX]; HOSTS_MAX];
+        for (from, row) in base_delay.iter_mut().enumerate() {
             for (to, delay) in row.iter_mut().enumerate() {
-                let drawn = dice.between(plan.delay_min_us, plan.delay_max_us) * 1_000;
+                let drawn = rng.between(plan.delay_min_us, plan.delay_max_us) * 1_000;
                 *delay = if from == to { 10_000 } else { u32::try_from(drawn).unwrap_or(u32::MAX) };
             }
         }
         let slow = [0; HOSTS_MAX];
-        let cuts = Cuts::default();
+        let partitions = Partitions::default();
         Self {
             plan,
-            cuts,
+            partitions,
             links: Links::default(),
-            dice,
-            base,
+            rng,
+            base_delay,
             slow,
-            heard: Vec::new(),
-            peace: false,
+            replay_buffer: Vec::new(),
+            fault_free: false,
         }
     }
 
     /// Draws the delay of one message.
     fn delay(&mut self, from: usize, to: usize) -> u64 {
-        let base = u64::from(self.base[from][to]);
-        let jitter = self.dice.below(base * u64::from(self.plan.jitter_percent) / 100 + 1);
+        let base = u64::from(self.base_delay[from][to]);
+        let jitter = self.rng.below(base * u64::from(self.plan.jitter_percent) / 100 + 1);
         base + jitter + self.slow[from] + self.slow[to]
     }
 
     /// Whether a stream between two hosts could be opened: both directions must be open.
     #[must_use]
-    pub fn connects(&self, one: usize, other: usize) -> bool {
-        self.cuts.stream_open(one, other) && self.cuts.stream_open(other, one)
+    pub fn can_connect(&self, one: usize, other: usize) -> bool {
+        self.partitions.stream_open(one, other) && self.partitions.stream_open(other, one)
     }
 
     /// Starts a dial, which reaches its target after a network delay.
     pub fn dial(
         &mut self,
-        queue: &mut Queue<What>,
+        queue: &mut Queue<SimEvent>,
         now: u64,
-        by: crate::world::RunRef,
+        by: crate::world::ProcessId,
         addr: SocketAddr,
-        mark: Option<Mark>,
+        trace_id: Option<MessageId>,
     ) {
         let delay =
             host_at(addr).filter(|to| *to < HOSTS_MAX).map_or(MS, |to| self.delay(by.host, to));
-        queue.push(now + delay, What::Knock { by, addr, mark });
+        queue.push(now + delay, SimEvent::DialArrives { by, addr, trace_id });
     }
 }

@@ -4,23 +4,23 @@ use bytes::Bytes;
 use quorate_core::NodeId;
 use quorate_core::wire::PacketKind;
 
-use super::{Arrival, Cut, Ended, LinkRef, MS, Network, Parcel, address};
+use super::{Arrival, CloseNotice, LinkRef, MS, Network, Partition, StreamPacket, address};
 use crate::plan::Plan;
 use crate::queue::Queue;
-use crate::world::{RunRef, What};
+use crate::world::{ProcessId, SimEvent};
 
 /// A network of two hosts with an open link, and its event queue.
-fn linked() -> (Network, Queue<What>, LinkRef) {
-    let mut plan = Plan::calm(1, 2, 1).network;
+fn linked() -> (Network, Queue<SimEvent>, LinkRef) {
+    let mut plan = Plan::fault_free(1, 2, 1).network;
     plan.jitter_percent = 300;
     let mut network = Network::new(1, plan);
     let mut queue = Queue::default();
-    let ends = [RunRef { host: 0, run: 1 }, RunRef { host: 1, run: 1 }];
+    let ends = [ProcessId { host: 0, run: 1 }, ProcessId { host: 1, run: 1 }];
     network.open(&mut queue, 0, ends, [NodeId(1), NodeId(2)], address(1));
     let mut opened = None;
-    while let Some((_, what)) = queue.pop() {
-        if let What::LinkUp { link, side } = what {
-            assert_eq!(network.is_up(link, side), Some(ends[side]));
+    while let Some((_, event)) = queue.pop() {
+        if let SimEvent::LinkUp { link, side } = event {
+            assert_eq!(network.complete_handshake(link, side), Some(ends[side]));
             opened = Some(link);
         }
     }
@@ -32,35 +32,36 @@ fn linked() -> (Network, Queue<What>, LinkRef) {
 const IN_ORDER: u8 = 5;
 const MAY_WAIT: u8 = 9;
 
-fn send(network: &mut Network, queue: &mut Queue<What>, now: u64, link: LinkRef, number: u8) {
+fn send(network: &mut Network, queue: &mut Queue<SimEvent>, now: u64, link: LinkRef, number: u8) {
     send_as(network, queue, now, link, [IN_ORDER, number]);
 }
 
 fn send_as(
     network: &mut Network,
-    queue: &mut Queue<What>,
+    queue: &mut Queue<SimEvent>,
     now: u64,
     link: LinkRef,
     bytes: [u8; 2],
 ) {
-    assert_eq!(PacketKind::of(&bytes).may_wait(), bytes[0] == MAY_WAIT);
-    let parcel = Parcel { pre_vote: false, mark: None, bytes: Bytes::copy_from_slice(&bytes) };
+    assert_eq!(PacketKind::of(&bytes).is_low_priority(), bytes[0] == MAY_WAIT);
+    let parcel =
+        StreamPacket { pre_vote: false, trace_id: None, bytes: Bytes::copy_from_slice(&bytes) };
     network.send(queue, now, link.id(0), parcel);
 }
 
 /// Drains the queue and returns the numbers of the packets that reach the accepting end, in order.
-fn received(network: &mut Network, queue: &mut Queue<What>) -> Vec<u8> {
+fn received(network: &mut Network, queue: &mut Queue<SimEvent>) -> Vec<u8> {
     let mut got = Vec::new();
-    while let Some((now, what)) = queue.pop() {
-        match what {
-            What::Packet { link, side: 1, parcel: Parcel { bytes, .. } } => {
-                if let Arrival::Here(_) = network.arrives(link, 1) {
+    while let Some((now, event)) = queue.pop() {
+        match event {
+            SimEvent::Packet { link, side: 1, packet: StreamPacket { bytes, .. } } => {
+                if let Arrival::Delivered(_) = network.arrival(link, 1) {
                     got.push(bytes[1]);
                 }
             }
-            What::Retransmit { link, side } => network.retransmit(queue, now, link, side),
-            What::LinkDown { link, side } => {
-                network.goes_down(link, side);
+            SimEvent::Retransmit { link, side } => network.retransmit(queue, now, link, side),
+            SimEvent::LinkDown { link, side } => {
+                network.mark_down(link, side);
             }
             _ => {}
         }
@@ -94,11 +95,11 @@ fn low_priority_packets_are_overtaken_but_stay_ordered() {
 #[test]
 fn blocked_packets_arrive_in_order_after_healing() {
     let (mut network, mut queue, link) = linked();
-    network.cuts.begin(Cut::one_way(1, 0b01, 0b10, true, true));
+    network.partitions.begin(Partition::one_way(1, 0b01, 0b10, true, true));
     for number in 0..5 {
         send(&mut network, &mut queue, 10 * MS, link, number);
     }
-    network.cuts.heal(1);
+    network.partitions.heal(1);
     send(&mut network, &mut queue, 11 * MS, link, 5);
     assert_eq!(received(&mut network, &mut queue), [0, 1, 2, 3, 4, 5]);
 }
@@ -106,7 +107,7 @@ fn blocked_packets_arrive_in_order_after_healing() {
 #[test]
 fn blocked_stream_is_reset_at_both_ends() {
     let (mut network, mut queue, link) = linked();
-    network.cuts.begin(Cut::one_way(1, 0b01, 0b10, true, true));
+    network.partitions.begin(Partition::one_way(1, 0b01, 0b10, true, true));
     send(&mut network, &mut queue, 10 * MS, link, 0);
     assert_eq!(received(&mut network, &mut queue), [0_u8; 0]);
     assert!(network.links.get(link).is_none(), "both ends have closed");
@@ -117,20 +118,20 @@ fn reset_loses_packets_in_flight_and_notifies_both_ends() {
     let (mut network, mut queue, link) = linked();
     send(&mut network, &mut queue, 10 * MS, link, 7);
     network.reset(&mut queue, 10 * MS, link);
-    let mut told = [0; 2];
-    while let Some((_, what)) = queue.pop() {
-        match what {
-            What::Packet { link, side, .. } => {
-                assert_eq!(network.arrives(link, side), Arrival::Lost);
+    let mut notifications = [0; 2];
+    while let Some((_, event)) = queue.pop() {
+        match event {
+            SimEvent::Packet { link, side, .. } => {
+                assert_eq!(network.arrival(link, side), Arrival::Lost);
             }
-            What::LinkDown { link, side } => {
-                assert!(matches!(network.goes_down(link, side), Ended::Down(_)));
-                told[side] += 1;
+            SimEvent::LinkDown { link, side } => {
+                assert!(matches!(network.mark_down(link, side), CloseNotice::Down(_)));
+                notifications[side] += 1;
             }
             _ => {}
         }
     }
-    assert_eq!(told, [1, 1]);
+    assert_eq!(notifications, [1, 1]);
 }
 
 #[test]
@@ -138,26 +139,26 @@ fn reused_link_slot_gets_a_new_id() {
     let (mut network, mut queue, old) = linked();
     network.reset(&mut queue, 0, old);
     received(&mut network, &mut queue);
-    let ends = [RunRef { host: 0, run: 2 }, RunRef { host: 1, run: 2 }];
+    let ends = [ProcessId { host: 0, run: 2 }, ProcessId { host: 1, run: 2 }];
     network.open(&mut queue, 0, ends, [NodeId(1), NodeId(2)], address(1));
-    let new = std::iter::from_fn(|| queue.pop()).find_map(|(_, what)| match what {
-        What::LinkUp { link, .. } => Some(link),
+    let new = std::iter::from_fn(|| queue.pop()).find_map(|(_, event)| match event {
+        SimEvent::LinkUp { link, .. } => Some(link),
         _ => None,
     });
     let new = new.expect("opened");
     assert_ne!(new.id(0), old.id(0));
-    assert_eq!(LinkRef::of(new.id(1)), (new, 1));
+    assert_eq!(LinkRef::from_id(new.id(1)), (new, 1));
     assert!(network.links.get(old).is_none());
 }
 
 #[test]
 fn multicast_reaches_all_hosts_except_partitioned_ones() {
     let (mut network, mut queue, _) = linked();
-    network.cuts.begin(Cut::one_way(1, 0b001, 0b100, true, false));
+    network.partitions.begin(Partition::one_way(1, 0b001, 0b100, true, false));
     network.multicast(&mut queue, 0, 0, 4, (None, &Bytes::from_static(b"hello")));
     let mut reached: Vec<usize> = Vec::new();
-    while let Some((_, what)) = queue.pop() {
-        if let What::Datagram { to, .. } = what {
+    while let Some((_, event)) = queue.pop() {
+        if let SimEvent::Datagram { to, .. } = event {
             reached.push(to);
         }
     }

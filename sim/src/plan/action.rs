@@ -28,7 +28,7 @@ fn mark<'de, D: Deserializer<'de>>(from: D) -> Result<MarkName, D::Error> {
 
 /// A point in a node's execution at which a crash can be injected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Moment {
+pub enum CrashPoint {
     /// While a write is pending.
     Write,
     /// Right after sending a packet.
@@ -36,12 +36,12 @@ pub enum Moment {
     /// After a write has become durable, before the node is notified.
     Durable,
     /// During a step of replacing a shard's copy.
-    Swap(Step),
+    Swap(SwapStep),
 }
 
 /// The steps of replacing a shard's copy with a new file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Step {
+pub enum SwapStep {
     /// A chunk of the new file is being written.
     Receiving,
     /// The complete file is being synced and renamed.
@@ -55,10 +55,11 @@ pub enum Step {
     /// The new copy is being opened.
     Opening,
     /// The old copy is being archived.
-    Tidying,
+    #[serde(rename = "Tidying")]
+    Archiving,
 }
 
-impl Step {
+impl SwapStep {
     /// All steps, in order.
     pub const ALL: [Self; 7] = [
         Self::Receiving,
@@ -67,14 +68,14 @@ impl Step {
         Self::Recording,
         Self::Recorded,
         Self::Opening,
-        Self::Tidying,
+        Self::Archiving,
     ];
 }
 
 /// A request that an operator sends to a node. Servers are identified by host index and databases
 /// by number.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Order {
+pub enum OperatorRequest {
     /// Removes a server from the cluster.
     Remove(usize),
     /// Makes a server a master or a replica.
@@ -88,14 +89,14 @@ pub enum Order {
     /// Gracefully shuts down the node that receives the request.
     Stop,
     /// A request that concerns one database.
-    Database(u8, Box<DatabaseOrder>),
+    Database(u8, Box<DatabaseRequest>),
     /// Run `quorate merge` if the node reports a SPLIT.
     Merge,
 }
 
 /// An operator request that concerns one database.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum DatabaseOrder {
+pub enum DatabaseRequest {
     /// Creates the database.
     Create(DatabaseRules),
     /// Drops the database.
@@ -117,18 +118,20 @@ pub enum DatabaseOrder {
     /// Backs up a shard to a file.
     BackUp(#[serde(deserialize_with = "shard")] ShardName),
     /// Restores a shard from a file.
-    Restore(#[serde(deserialize_with = "shard")] ShardName, Content),
+    Restore(#[serde(deserialize_with = "shard")] ShardName, RestoreSource),
 }
 
-impl Order {
+impl OperatorRequest {
     /// The host that the request refers to, as opposed to the host that receives it.
     #[must_use]
-    pub fn whom(&self) -> Option<usize> {
+    pub fn target_host(&self) -> Option<usize> {
         match self {
-            Self::Remove(of) | Self::SetRole(of, _) | Self::SetRegistration(of, _) => Some(*of),
+            Self::Remove(target) | Self::SetRole(target, _) | Self::SetRegistration(target, _) => {
+                Some(*target)
+            }
             Self::Database(_, order) => match **order {
-                DatabaseOrder::SetOwner(_, of) => of,
-                DatabaseOrder::SetOffline(_, of, _) => Some(of),
+                DatabaseRequest::SetOwner(_, target) => target,
+                DatabaseRequest::SetOffline(_, target, _) => Some(target),
                 _ => None,
             },
             Self::Create(_) | Self::Drop(_) | Self::Stop | Self::Merge => None,
@@ -137,12 +140,15 @@ impl Order {
 
     /// Returns the request with its target, if it has one, replaced by `host`.
     #[must_use]
-    pub fn about(mut self, host: usize) -> Self {
+    pub fn with_target(mut self, host: usize) -> Self {
         match &mut self {
-            Self::Remove(of) | Self::SetRole(of, _) | Self::SetRegistration(of, _) => *of = host,
+            Self::Remove(target) | Self::SetRole(target, _) | Self::SetRegistration(target, _) => {
+                *target = host
+            }
             Self::Database(_, order) => match &mut **order {
-                DatabaseOrder::SetOwner(_, Some(of)) | DatabaseOrder::SetOffline(_, of, _) => {
-                    *of = host;
+                DatabaseRequest::SetOwner(_, Some(target))
+                | DatabaseRequest::SetOffline(_, target, _) => {
+                    *target = host;
                 }
                 _ => {}
             },
@@ -154,18 +160,20 @@ impl Order {
 
 /// The file used for a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Content {
+pub enum RestoreSource {
     /// An earlier backup of any shard. 0 is the most recent.
     Backup(usize),
     /// An empty database.
-    Nothing,
+    #[serde(rename = "Nothing")]
+    Empty,
     /// A file that is not a database.
-    Rubbish,
+    #[serde(rename = "Rubbish")]
+    Garbage,
 }
 
 /// The action taken against a host when its node reaches a coverage mark.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Strike {
+pub enum TriggeredAction {
     /// Kills the process.
     Crash {
         /// Whether this is a power loss, in which peers are not notified and unsynced data may be
@@ -180,11 +188,12 @@ pub enum Strike {
         lasts: u64,
     },
     /// Sends an operator request, retargeted at the host if the request has a target.
-    Order {
+    #[serde(rename = "Order")]
+    Request {
         /// The host that receives the request.
         host: usize,
         /// The request.
-        order: Order,
+        order: OperatorRequest,
     },
 }
 
@@ -192,7 +201,8 @@ pub enum Strike {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Action {
     /// Blocks traffic from one set of hosts to another.
-    Cut {
+    #[serde(rename = "Cut")]
+    Partition {
         /// The partition's id.
         id: u32,
         /// The senders.
@@ -240,11 +250,12 @@ pub enum Action {
         down: u64,
     },
     /// Kills a process when it reaches a crash point.
-    Arm {
+    #[serde(rename = "Arm")]
+    CrashAt {
         /// The affected host.
         host: usize,
         /// The crash point.
-        moment: Moment,
+        moment: CrashPoint,
         /// The number of occurrences of the crash point to skip first.
         skip: u32,
         /// The downtime before the restart.
@@ -352,7 +363,8 @@ pub enum Action {
         host: usize,
     },
     /// Corrupts the file of a copy, provided that a quorum of other copies is intact.
-    Rot {
+    #[serde(rename = "Rot")]
+    CorruptCopy {
         /// The affected host.
         host: usize,
         /// Selects among the host's copies, modulo their number.
@@ -360,7 +372,8 @@ pub enum Action {
     },
     /// Kills a process and replaces one of its copies with a copy of another shard, provided that a
     /// quorum of other copies is intact.
-    Misplace {
+    #[serde(rename = "Misplace")]
+    MisplaceCopy {
         /// The affected host.
         host: usize,
         /// Selects among the host's copies, modulo their number.
@@ -372,7 +385,8 @@ pub enum Action {
     },
     /// Makes log entries unreadable, as after bit rot or a misdirected write, provided that the
     /// other servers keep a quorum and the data.
-    RotLog {
+    #[serde(rename = "RotLog")]
+    CorruptLog {
         /// The affected host.
         host: usize,
         /// Selects among the host's logs, modulo their number.
@@ -383,21 +397,23 @@ pub enum Action {
         more: usize,
     },
     /// Installs a trigger that acts against the next node to reach a coverage mark.
-    Ambush {
+    #[serde(rename = "Ambush")]
+    Trigger {
         /// The name of the mark in [`quorate_core::marks`].
         #[serde(deserialize_with = "mark")]
         mark: MarkName,
         /// The number of occurrences of the mark to skip first.
         skip: u64,
         /// The action to take.
-        strike: Strike,
+        strike: TriggeredAction,
     },
     /// Sends an operator request.
-    Order {
+    #[serde(rename = "Order")]
+    Request {
         /// The host that receives the request.
         host: usize,
         /// The request.
-        order: Order,
+        order: OperatorRequest,
     },
 }
 
@@ -407,11 +423,11 @@ impl Action {
     pub fn last_host(&self) -> Option<usize> {
         let last = |hosts: u32| hosts.checked_ilog2().and_then(|last| usize::try_from(last).ok());
         match self {
-            Self::Cut { from, to, .. } => last(from | to),
+            Self::Partition { from, to, .. } => last(from | to),
             Self::Crash { hosts, .. } => last(*hosts),
-            Self::Order { host, order }
-            | Self::Ambush { strike: Strike::Order { host, order }, .. } => {
-                Some(order.whom().map_or(*host, |of| of.max(*host)))
+            Self::Request { host, order }
+            | Self::Trigger { strike: TriggeredAction::Request { host, order }, .. } => {
+                Some(order.target_host().map_or(*host, |target| target.max(*host)))
             }
             other => other.host(),
         }
@@ -421,14 +437,17 @@ impl Action {
     #[must_use]
     pub fn host(&self) -> Option<usize> {
         match self {
-            Self::Cut { .. }
+            Self::Partition { .. }
             | Self::Crash { .. }
             | Self::IsolateLeader { .. }
-            | Self::Ambush { strike: Strike::Crash { .. } | Strike::Pause { .. }, .. } => None,
-            Self::Order { host, .. }
-            | Self::Ambush { strike: Strike::Order { host, .. }, .. }
+            | Self::Trigger {
+                strike: TriggeredAction::Crash { .. } | TriggeredAction::Pause { .. },
+                ..
+            } => None,
+            Self::Request { host, .. }
+            | Self::Trigger { strike: TriggeredAction::Request { host, .. }, .. }
             | Self::Pause { host, .. }
-            | Self::Arm { host, .. }
+            | Self::CrashAt { host, .. }
             | Self::Wipe { host, .. }
             | Self::BackUp { host }
             | Self::Restore { host, .. }
@@ -443,9 +462,9 @@ impl Action {
             | Self::SlowEngines { host, .. }
             | Self::HangEngines { host, .. }
             | Self::PoisonEntry { host }
-            | Self::Rot { host, .. }
-            | Self::Misplace { host, .. }
-            | Self::RotLog { host, .. } => Some(*host),
+            | Self::CorruptCopy { host, .. }
+            | Self::MisplaceCopy { host, .. }
+            | Self::CorruptLog { host, .. } => Some(*host),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Due, Plan, Profile, Whereabouts, schedule};
+use super::{AddressKnowledge, Plan, Profile, ScheduledAction, schedule};
 
 /// A run derived from a seed, with parts omitted or edited.
 ///
@@ -28,31 +28,31 @@ pub struct Case {
     /// The indexes of failover clients that are omitted.
     #[serde(default)]
     pub without_apps: BTreeSet<usize>,
-    /// The names of the [`CHANCES`] that are disabled.
+    /// The names of the [`RANDOM_FAULTS`] that are disabled.
     #[serde(default)]
     pub without: BTreeSet<String>,
     /// The faults and operator requests.
-    pub schedule: Vec<Due>,
+    pub schedule: Vec<ScheduledAction>,
 }
 
 /// The name of a probabilistic fault, and a function that disables it in a plan.
-pub type Chance = (&'static str, fn(&mut Plan));
+pub type RandomFault = (&'static str, fn(&mut Plan));
 
 /// The probabilistic faults, which occur independently of the schedule.
-pub const CHANCES: [Chance; 15] = [
+pub const RANDOM_FAULTS: [RandomFault; 15] = [
     ("loss", |plan| plan.network.loss_ppm = 0),
-    ("doubles", |plan| plan.network.double_ppm = 0),
+    ("doubles", |plan| plan.network.duplicate_ppm = 0),
     ("reordering", |plan| plan.network.reorder_ppm = 0),
     ("mangling", |plan| plan.network.mangle_ppm = 0),
     ("replays", |plan| plan.network.replay_ppm = 0),
     ("retransmissions", |plan| plan.network.retransmit_ppm = 0),
     ("failed-dials", |plan| plan.network.dial_fail_ppm = 0),
     ("late-addresses", |plan| {
-        plan.hosts.iter_mut().for_each(|host| host.whereabouts = Whereabouts::Found);
+        plan.hosts.iter_mut().for_each(|host| host.address_knowledge = AddressKnowledge::Detected);
     }),
     ("provider-outages", |plan| plan.hosts.iter_mut().for_each(|host| host.provider_outage = None)),
     ("disk-hiccups", |plan| plan.disks.hiccup_ppm = 0),
-    ("sudden-deaths", |plan| plan.disks.die_ppm = 0),
+    ("sudden-deaths", |plan| plan.disks.crash_ppm = 0),
     ("clock-drift", |plan| plan.clocks.drift_ppm = 0),
     ("engine-faults", |plan| {
         if let Some(databases) = &mut plan.databases {
@@ -71,10 +71,10 @@ pub const CHANCES: [Chance; 15] = [
     }),
 ];
 
-/// Disables one of the [`CHANCES`] by name.
-pub(super) fn calm(plan: &mut Plan, name: &str) {
-    let chance = CHANCES.iter().find(|(known, _)| *known == name);
-    chance.into_iter().for_each(|(_, off)| off(plan));
+/// Disables one of the [`RANDOM_FAULTS`] by name.
+pub(super) fn disable_random_fault(plan: &mut Plan, name: &str) {
+    let fault = RANDOM_FAULTS.iter().find(|(known, _)| *known == name);
+    fault.into_iter().for_each(|(_, off)| off(plan));
 }
 
 impl Case {
@@ -100,32 +100,31 @@ impl Case {
     pub fn parse(text: &str) -> Result<Self, String> {
         let case: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let plan = case.profile.plan(case.seed);
-        let places = [
+        let indexes = [
             ("without_hosts", &case.without_hosts, plan.hosts.len()),
             ("without_clients", &case.without_clients, plan.clients().len()),
             ("without_apps", &case.without_apps, plan.apps().len()),
         ];
-        for (field, named, there) in places {
-            if let Some(place) = named.iter().find(|place| **place >= there) {
+        for (field, named, count) in indexes {
+            if let Some(place) = named.iter().find(|place| **place >= count) {
                 return Err(format!(
-                    "{field} names {place}, but seed {} has only {there}",
+                    "{field} names {place}, but seed {} has only {count}",
                     case.seed
                 ));
             }
         }
         for name in &case.without {
-            if !CHANCES.iter().any(|(known, _)| known == name) {
-                let known: Vec<&str> = CHANCES.iter().map(|(name, _)| *name).collect();
+            if !RANDOM_FAULTS.iter().any(|(known, _)| known == name) {
+                let known: Vec<&str> = RANDOM_FAULTS.iter().map(|(name, _)| *name).collect();
                 return Err(format!(
                     "unknown random fault '{name}'; expected one of {}",
                     known.join(", ")
                 ));
             }
         }
-        let host = case
-            .schedule
-            .iter()
-            .find_map(|due| due.action.last_host().filter(|host| *host >= plan.hosts.len()));
+        let host = case.schedule.iter().find_map(|scheduled| {
+            scheduled.action.last_host().filter(|host| *host >= plan.hosts.len())
+        });
         match host {
             Some(host) => Err(format!(
                 "the schedule names host {host}, but seed {} has only {} hosts",
@@ -139,7 +138,8 @@ impl Case {
     /// Serializes the case for [`Case::parse`], with one scheduled action per line.
     #[must_use]
     pub fn to_json(&self) -> String {
-        let line = |due: &Due| serde_json::to_string(due).unwrap_or_default();
+        let line =
+            |scheduled: &ScheduledAction| serde_json::to_string(scheduled).unwrap_or_default();
         let lines: Vec<String> = self.schedule.iter().map(line).collect();
         let head = Self { schedule: Vec::new(), ..self.clone() };
         let head = serde_json::to_string(&head).unwrap_or_default();
@@ -152,19 +152,19 @@ impl Case {
     #[must_use]
     pub fn plan(&self) -> Plan {
         let mut plan = self.profile.plan(self.seed);
-        for host in plan.hosts.iter_mut().filter(|host| self.without_hosts.contains(&host.place)) {
+        for host in plan.hosts.iter_mut().filter(|host| self.without_hosts.contains(&host.index)) {
             host.start_at = None;
         }
         if let Some(databases) = &mut plan.databases {
-            databases.loners.retain(|loner| !self.without_hosts.contains(&loner.host));
+            databases.isolated_hosts.retain(|loner| !self.without_hosts.contains(&loner.host));
         }
         if let Some(failover) = &mut plan.failover {
-            let mut places = 0..;
+            let mut indexes = 0..;
             let without = &self.without_apps;
-            failover.apps.retain(|_| places.next().is_some_and(|place| !without.contains(&place)));
+            failover.apps.retain(|_| indexes.next().is_some_and(|place| !without.contains(&place)));
         }
         plan.failover = plan.failover.filter(|failover| !failover.apps.is_empty());
-        self.without.iter().for_each(|name| calm(&mut plan, name));
+        self.without.iter().for_each(|name| disable_random_fault(&mut plan, name));
         plan.idle_clients.clone_from(&self.without_clients);
         plan.schedule = Some(self.schedule.clone());
         plan
@@ -200,10 +200,10 @@ mod tests {
         assert!(unknown.contains("'los'") && unknown.contains("loss"), "{unknown}");
         let far = with(|case| {
             let action = crate::plan::Action::Pause { host: 77, lasts: 1 };
-            case.schedule.push(Due { at: 1, action });
+            case.schedule.push(ScheduledAction { at: 1, action });
         });
         assert!(far.contains("host 77"), "{far}");
         assert!(Case::parse(&case.to_json()).is_ok());
-        assert!(Case::parse("{\"seed\":3}").is_err_and(|said| said.contains("schedule")));
+        assert!(Case::parse("{\"seed\":3}").is_err_and(|message| message.contains("schedule")));
     }
 }

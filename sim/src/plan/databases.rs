@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use quorate_core::Window;
 use quorate_core::configuration::{
-    DatabaseRules, EVERY, ExecutionMode, MAIN, PlaceRule, QuorumRule, Role, Settings, ShardRules,
+    DatabaseRules, ExecutionMode, MAIN, PlacementRule, QuorumRule, Role, Settings, ShardRules,
+    WILDCARD,
 };
 use quorate_core::shard::ShardLimits;
 
-use super::{HostPlan, SessionPlan, maybe};
+use super::{HostPlan, SessionPlan, zero_or_up_to};
 use crate::network::MS;
-use crate::random::Dice;
+use crate::random::SimRng;
 
 /// The number of database names that operators choose from.
 pub(super) const DATABASES: u8 = 4;
@@ -21,7 +22,7 @@ pub(super) const SHARDS: [&str; 3] = [MAIN, "s1", "s2"];
 
 /// The workload of a direct client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Work {
+pub enum ClientWorkload {
     /// Inserts unique keys.
     Appends,
     /// Transfers money between accounts and reads all balances.
@@ -34,7 +35,7 @@ pub enum Work {
 #[derive(Clone, Debug)]
 pub struct ClientPlan {
     /// The client's workload.
-    pub work: Work,
+    pub work: ClientWorkload,
     /// The number of its database.
     pub database: u8,
     /// The name of its shard.
@@ -54,7 +55,7 @@ pub struct ClientPlan {
 /// A host that starts partitioned from the others. It bootstraps a single-server cluster, creates a
 /// database, and imports it into the other cluster once the partition heals.
 #[derive(Clone, Debug)]
-pub struct Loner {
+pub struct IsolatedHost {
     /// The host's index.
     pub host: usize,
     /// When the partition heals, in nanoseconds.
@@ -65,7 +66,7 @@ pub struct Loner {
     /// The rules of its database.
     pub rules: DatabaseRules,
     /// When an operator drops the conflicting database, if ever.
-    pub gives_up: Option<u64>,
+    pub drop_at: Option<u64>,
 }
 
 /// The number of an isolated host's database, chosen not to conflict with any other.
@@ -94,15 +95,15 @@ pub struct DatabasePlan {
     pub fault_weights: [u32; DatabasePlan::FAULTS.len()],
     /// The mean interval between operator requests in milliseconds, or 0 to only create the initial
     /// databases.
-    pub order_every_ms: u64,
-    /// The relative weights of [`DatabasePlan::ORDERS`].
-    pub order_weights: [u32; DatabasePlan::ORDERS.len()],
+    pub request_every_ms: u64,
+    /// The relative weights of [`DatabasePlan::REQUESTS`].
+    pub request_weights: [u32; DatabasePlan::REQUESTS.len()],
     /// The rules of the initial databases.
     pub databases: Vec<DatabaseRules>,
     /// The direct clients.
     pub clients: Vec<ClientPlan>,
     /// The hosts that start isolated.
-    pub loners: Vec<Loner>,
+    pub isolated_hosts: Vec<IsolatedHost>,
     /// The mean interval between backups or restores in milliseconds, or 0 for none.
     pub restore_every_ms: u64,
     /// The mean interval between crashes aimed at the replacement of a copy in milliseconds, or 0
@@ -116,12 +117,12 @@ impl DatabasePlan {
     /// The kinds of engine faults.
     pub const FAULTS: [&'static str; 4] = ["full", "slow-engine", "hung-engine", "rot"];
     /// The kinds of operator requests.
-    pub const ORDERS: [&'static str; 7] =
+    pub const REQUESTS: [&'static str; 7] =
         ["create", "drop", "configure", "add-shard", "drop-shard", "set-owner", "set-offline"];
 
     /// A plan with one default database, one client per workload, and no faults.
     #[must_use]
-    pub fn calm() -> Self {
+    pub fn fault_free() -> Self {
         let client = |work| ClientPlan {
             work,
             database: 0,
@@ -141,11 +142,13 @@ impl DatabasePlan {
             fail_ppm: 0,
             fault_every_ms: 0,
             fault_weights: [0; Self::FAULTS.len()],
-            order_every_ms: 0,
-            order_weights: [0; Self::ORDERS.len()],
+            request_every_ms: 0,
+            request_weights: [0; Self::REQUESTS.len()],
             databases: vec![DatabaseRules::default()],
-            clients: [Work::Appends, Work::Bank, Work::Registers].map(client).to_vec(),
-            loners: Vec::new(),
+            clients: [ClientWorkload::Appends, ClientWorkload::Bank, ClientWorkload::Registers]
+                .map(client)
+                .to_vec(),
+            isolated_hosts: Vec::new(),
             restore_every_ms: 0,
             swap_crash_every_ms: 0,
             sync_every_ms: 0,
@@ -154,76 +157,90 @@ impl DatabasePlan {
 
     /// Adds hosts that start isolated, each with its own database and clients.
     #[must_use]
-    pub(super) fn with_loners(mut self, dice: &mut Dice, hosts: &[HostPlan], safety: u64) -> Self {
-        let usual = hosts.first().map(|host| host.credentials);
-        let fit = |host: &&HostPlan| host.start_at.is_some() && Some(host.credentials) == usual;
-        let mut fit: Vec<&HostPlan> = hosts.iter().filter(fit).collect();
-        let count = dice.pick(&[1, 1, 2]).min(fit.len().saturating_sub(1));
+    pub(super) fn with_isolated_hosts(
+        mut self,
+        rng: &mut SimRng,
+        hosts: &[HostPlan],
+        faults_until: u64,
+    ) -> Self {
+        let common_credentials = hosts.first().map(|host| host.credentials);
+        let eligible = |host: &&HostPlan| {
+            host.start_at.is_some() && Some(host.credentials) == common_credentials
+        };
+        let mut eligible: Vec<&HostPlan> = hosts.iter().filter(eligible).collect();
+        let count = rng.pick(&[1, 1, 2]).min(eligible.len().saturating_sub(1));
         for _ in 0..count {
-            let host = fit.remove(dice.index(fit.len()));
-            let met = host.start_at.unwrap_or(0) + dice.between(3_000, 12_000) * MS;
-            let same = dice.one_in(5);
-            let gives_up = met + dice.between(1_000, 15_000) * MS;
-            let rules = if dice.one_in(3) { rules(dice, hosts) } else { DatabaseRules::default() };
-            let database = if same { 0 } else { own_database(host.place) };
-            let loner = Loner {
-                host: host.place,
-                until: met.min(safety),
+            let host = eligible.remove(rng.index(eligible.len()));
+            let met = host.start_at.unwrap_or(0) + rng.between(3_000, 12_000) * MS;
+            let same = rng.one_in(5);
+            let drop_at = met + rng.between(1_000, 15_000) * MS;
+            let rules = if rng.one_in(3) { rules(rng, hosts) } else { DatabaseRules::default() };
+            let database = if same { 0 } else { own_database(host.index) };
+            let isolated = IsolatedHost {
+                host: host.index,
+                until: met.min(faults_until),
                 database,
                 rules,
-                gives_up: (same && dice.one_in(2)).then_some(gives_up),
+                drop_at: (same && rng.one_in(2)).then_some(drop_at),
             };
-            for _ in 0..dice.between(1, 3) {
+            for _ in 0..rng.between(1, 3) {
                 self.clients.push(ClientPlan {
-                    work: dice.pick(&[Work::Appends, Work::Appends, Work::Bank, Work::Registers]),
+                    work: rng.pick(&[
+                        ClientWorkload::Appends,
+                        ClientWorkload::Appends,
+                        ClientWorkload::Bank,
+                        ClientWorkload::Registers,
+                    ]),
                     database,
                     shard: MAIN,
-                    every_ms: dice.pick(&[20, 50, 200]),
-                    timeout_ms: dice.pick(&[300, 2_000]),
+                    every_ms: rng.pick(&[20, 50, 200]),
+                    timeout_ms: rng.pick(&[300, 2_000]),
                     sticky: true,
-                    home: host.place,
+                    home: host.index,
                     sessions: None,
                 });
             }
-            self.loners.push(loner);
+            self.isolated_hosts.push(isolated);
         }
         self
     }
 }
 
 /// Draws the database plan. Two runs in three have one.
-pub(super) fn draw(dice: &mut Dice, hosts: &[HostPlan]) -> Option<DatabasePlan> {
-    if dice.one_in(3) {
+pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan> {
+    if rng.one_in(3) {
         return None;
     }
-    let usual = ShardLimits::default();
+    let default_values = ShardLimits::default();
     let limits = ShardLimits {
-        batch_max: dice.pick(&[1, 3, usual.batch_max]),
-        apply_max: dice.pick(&[1, 4, usual.apply_max]),
-        calls_max: dice.pick(&[1, 2, usual.calls_max]),
-        sync_after: dice.pick(&[1, 5, 20, usual.sync_after]),
-        queue_max: dice.pick(&[2, usual.queue_max, usual.queue_max]),
-        interactive_time: dice.pick(&[Duration::from_millis(400), usual.interactive_time]),
-        interactive_idle: dice.pick(&[Duration::from_millis(150), usual.interactive_idle]),
-        ..usual
+        batch_max: rng.pick(&[1, 3, default_values.batch_max]),
+        apply_max: rng.pick(&[1, 4, default_values.apply_max]),
+        calls_max: rng.pick(&[1, 2, default_values.calls_max]),
+        sync_after: rng.pick(&[1, 5, 20, default_values.sync_after]),
+        queue_max: rng.pick(&[2, default_values.queue_max, default_values.queue_max]),
+        interactive_timeout: rng
+            .pick(&[Duration::from_millis(400), default_values.interactive_timeout]),
+        interactive_idle_timeout: rng
+            .pick(&[Duration::from_millis(150), default_values.interactive_idle_timeout]),
+        ..default_values
     };
-    let (call_min_us, call_max_us) = dice.pick(&[(10, 100), (50, 2_000), (500, 20_000)]);
+    let (call_min_us, call_max_us) = rng.pick(&[(10, 100), (50, 2_000), (500, 20_000)]);
     let mut fault_weights = [0; DatabasePlan::FAULTS.len()];
-    fault_weights.iter_mut().for_each(|weight| *weight = maybe(dice, 10));
-    let mut order_weights = [0; DatabasePlan::ORDERS.len()];
-    for (kind, weight) in DatabasePlan::ORDERS.iter().zip(&mut order_weights) {
+    fault_weights.iter_mut().for_each(|weight| *weight = zero_or_up_to(rng, 10));
+    let mut request_weights = [0; DatabasePlan::REQUESTS.len()];
+    for (kind, weight) in DatabasePlan::REQUESTS.iter().zip(&mut request_weights) {
         // Keep requests rare that would end the clients' workload.
         let max = if matches!(*kind, "drop" | "drop-shard") { 2 } else { 10 };
-        *weight = maybe(dice, max);
+        *weight = zero_or_up_to(rng, max);
     }
-    let count = dice.pick(&[1, 1, 1, 2, 3]);
-    let databases: Vec<DatabaseRules> = (0..count).map(|_| rules(dice, hosts)).collect();
-    let clients = clients(dice, &databases);
-    let hiccup_ppm = maybe(dice, 10_000);
-    let fail_ppm = maybe(dice, 30_000);
-    let fault_every_ms = if dice.one_in(2) { 0 } else { dice.between(1_000, 10_000) };
-    let order_every_ms = if dice.one_in(2) { 0 } else { dice.between(300, 8_000) };
-    let (limits, window) = short_logs(dice, limits);
+    let count = rng.pick(&[1, 1, 1, 2, 3]);
+    let databases: Vec<DatabaseRules> = (0..count).map(|_| rules(rng, hosts)).collect();
+    let clients = clients(rng, &databases);
+    let hiccup_ppm = zero_or_up_to(rng, 10_000);
+    let fail_ppm = zero_or_up_to(rng, 30_000);
+    let fault_every_ms = if rng.one_in(2) { 0 } else { rng.between(1_000, 10_000) };
+    let request_every_ms = if rng.one_in(2) { 0 } else { rng.between(300, 8_000) };
+    let (limits, window) = short_logs(rng, limits);
     Some(DatabasePlan {
         limits,
         window,
@@ -233,11 +250,11 @@ pub(super) fn draw(dice: &mut Dice, hosts: &[HostPlan]) -> Option<DatabasePlan> 
         fail_ppm,
         fault_every_ms,
         fault_weights,
-        order_every_ms,
-        order_weights,
+        request_every_ms,
+        request_weights,
         databases,
         clients,
-        loners: Vec::new(),
+        isolated_hosts: Vec::new(),
         restore_every_ms: 0,
         swap_crash_every_ms: 0,
         sync_every_ms: 0,
@@ -246,42 +263,47 @@ pub(super) fn draw(dice: &mut Dice, hosts: &[HostPlan]) -> Option<DatabasePlan> 
 
 /// Draws small log windows and retention limits, because a short run would never reach the
 /// defaults.
-fn short_logs(dice: &mut Dice, limits: ShardLimits) -> (ShardLimits, Window) {
-    let usual = Window::default();
-    let entries_max = dice.pick(&[1, 3, 10, usual.entries_max]);
-    let window = Window { entries_max, ..usual };
+fn short_logs(rng: &mut SimRng, limits: ShardLimits) -> (ShardLimits, Window) {
+    let default_values = Window::default();
+    let entries_max = rng.pick(&[1, 3, 10, default_values.entries_max]);
+    let window = Window { entries_max, ..default_values };
     // An entry is a few hundred bytes.
-    let retain_bytes = dice.pick(&[0, 400, 4_000, limits.retain_bytes]);
-    let retain_age = dice.pick(&[Duration::ZERO, Duration::from_secs(1), Duration::from_secs(5)]);
-    let retain_bytes_max = dice.pick(&[1_000, 10_000, limits.retain_bytes_max]).max(retain_bytes);
-    let blank_worth = dice.pick(&[1, 10, 100, limits.blank_worth]);
-    let chunk_bytes = dice.pick(&[64, 1_000, limits.chunk_bytes]);
+    let retain_bytes = rng.pick(&[0, 400, 4_000, limits.retain_bytes]);
+    let retain_age = rng.pick(&[Duration::ZERO, Duration::from_secs(1), Duration::from_secs(5)]);
+    let retain_bytes_max = rng.pick(&[1_000, 10_000, limits.retain_bytes_max]).max(retain_bytes);
+    let full_sync_threshold = rng.pick(&[1, 10, 100, limits.full_sync_threshold]);
+    let chunk_bytes = rng.pick(&[64, 1_000, limits.chunk_bytes]);
     let limits = ShardLimits {
         retain_bytes,
         retain_age,
         retain_bytes_max,
-        blank_worth,
+        full_sync_threshold,
         chunk_bytes,
         ..limits
     };
     (limits, window)
 }
 
-fn clients(dice: &mut Dice, databases: &[DatabaseRules]) -> Vec<ClientPlan> {
-    let count = dice.pick(&[1, 2, 3, 4, 6]);
+fn clients(rng: &mut SimRng, databases: &[DatabaseRules]) -> Vec<ClientPlan> {
+    let count = rng.pick(&[1, 2, 3, 4, 6]);
     // All clients together send about 5 to 40 requests per second.
-    let pace = dice.pick(&[25, 50, 100, 200]) * count;
+    let pace = rng.pick(&[25, 50, 100, 200]) * count;
     let one = |_| {
-        let database = dice.index(databases.len());
+        let database = rng.index(databases.len());
         let named = databases[database].shards.keys().filter_map(|name| known(name));
         let shards: Vec<&'static str> = named.chain([MAIN]).collect();
         ClientPlan {
-            work: dice.pick(&[Work::Appends, Work::Appends, Work::Bank, Work::Registers]),
+            work: rng.pick(&[
+                ClientWorkload::Appends,
+                ClientWorkload::Appends,
+                ClientWorkload::Bank,
+                ClientWorkload::Registers,
+            ]),
             database: u8::try_from(database).unwrap_or(0),
-            shard: dice.pick(&shards),
+            shard: rng.pick(&shards),
             every_ms: pace,
-            timeout_ms: dice.pick(&[300, 2_000, 2_000, 10_000]),
-            sticky: dice.one_in(2),
+            timeout_ms: rng.pick(&[300, 2_000, 2_000, 10_000]),
+            sticky: rng.one_in(2),
             home: 0,
             sessions: None,
         }
@@ -293,78 +315,78 @@ fn known(name: &str) -> Option<&'static str> {
     SHARDS.into_iter().find(|shard| *shard == name)
 }
 
-fn quorum(dice: &mut Dice) -> QuorumRule {
-    let count = QuorumRule::Count(u32::try_from(dice.between(1, 3)).unwrap_or(1));
-    dice.pick(&[QuorumRule::Majority, QuorumRule::Majority, QuorumRule::All, count])
+fn quorum(rng: &mut SimRng) -> QuorumRule {
+    let count = QuorumRule::Count(u32::try_from(rng.between(1, 3)).unwrap_or(1));
+    rng.pick(&[QuorumRule::Majority, QuorumRule::Majority, QuorumRule::All, count])
 }
 
 /// Draws a placement: some of the server names in random order, optionally followed by the rule for
 /// new nodes.
-fn places(dice: &mut Dice, names: &[String]) -> Vec<PlaceRule> {
+fn places(rng: &mut SimRng, names: &[String]) -> Vec<PlacementRule> {
     let mut left = names.to_vec();
     let mut places = Vec::new();
-    let count = dice.index(left.len().min(4) + 1);
+    let count = rng.index(left.len().min(4) + 1);
     for _ in 0..count {
-        places.push(PlaceRule::Server(left.remove(dice.index(left.len()))));
+        places.push(PlacementRule::Server(left.remove(rng.index(left.len()))));
     }
-    if places.is_empty() || dice.one_in(2) {
-        places.push(PlaceRule::NewNode);
+    if places.is_empty() || rng.one_in(2) {
+        places.push(PlacementRule::NewNode);
     }
     places
 }
 
-fn owner(dice: &mut Dice, places: &[PlaceRule]) -> Option<String> {
+fn owner(rng: &mut SimRng, places: &[PlacementRule]) -> Option<String> {
     let named: Vec<&String> = places
         .iter()
         .filter_map(|place| match place {
-            PlaceRule::Server(name) => Some(name),
-            PlaceRule::NewNode => None,
+            PlacementRule::Server(name) => Some(name),
+            PlacementRule::NewNode => None,
         })
         .collect();
-    if named.is_empty() || dice.one_in(2) {
+    if named.is_empty() || rng.one_in(2) {
         return None;
     }
-    Some(named[dice.index(named.len())].clone())
+    Some(named[rng.index(named.len())].clone())
 }
 
 /// Draws the rules of one shard.
-pub(super) fn shard_rules(dice: &mut Dice, hosts: &[HostPlan]) -> ShardRules {
+pub(super) fn shard_rules(rng: &mut SimRng, hosts: &[HostPlan]) -> ShardRules {
     let names = names(hosts);
-    let places = (!dice.one_in(3)).then(|| places(dice, &names));
-    let owner = places.as_deref().and_then(|places| owner(dice, places));
-    let write_quorum = if dice.one_in(2) { Some(quorum(dice)) } else { None };
-    ShardRules { places, owner, write_quorum, ..ShardRules::default() }
+    let placements = (!rng.one_in(3)).then(|| places(rng, &names));
+    let owner = placements.as_deref().and_then(|places| owner(rng, places));
+    let write_quorum = if rng.one_in(2) { Some(quorum(rng)) } else { None };
+    ShardRules { placements, owner, write_quorum, ..ShardRules::default() }
 }
 
 /// Draws the rules of a database. A third of the time they are the defaults.
-pub(super) fn rules(dice: &mut Dice, hosts: &[HostPlan]) -> DatabaseRules {
-    if dice.one_in(3) {
+pub(super) fn rules(rng: &mut SimRng, hosts: &[HostPlan]) -> DatabaseRules {
+    if rng.one_in(3) {
         return DatabaseRules::default();
     }
     let names = names(hosts);
-    let places = if dice.one_in(2) { vec![PlaceRule::NewNode] } else { places(dice, &names) };
-    let mut roles = BTreeMap::from([(EVERY.to_owned(), Role::Master)]);
-    if dice.one_in(4)
-        && let Some(name) = names.get(dice.index(names.len()))
+    let placements = if rng.one_in(2) { vec![PlacementRule::NewNode] } else { places(rng, &names) };
+    let mut roles = BTreeMap::from([(WILDCARD.to_owned(), Role::Master)]);
+    if rng.one_in(4)
+        && let Some(name) = names.get(rng.index(names.len()))
     {
         roles.insert(name.clone(), Role::Replica);
     }
     let execution_mode =
-        if dice.one_in(4) { ExecutionMode::Asynchronous } else { ExecutionMode::Undefined };
-    let owner = if dice.one_in(4) { owner(dice, &places) } else { None };
+        if rng.one_in(4) { ExecutionMode::Asynchronous } else { ExecutionMode::Undefined };
+    let owner = if rng.one_in(4) { owner(rng, &placements) } else { None };
     let settings = Settings {
-        write_quorum: quorum(dice),
+        write_quorum: quorum(rng),
         read_quorum: QuorumRule::Count(1),
         execution_mode,
         roles,
-        places,
+        placements,
         owner,
         ..Settings::default()
     };
     let mut shards = BTreeMap::new();
     for name in &SHARDS[1..] {
-        if dice.one_in(3) {
-            shards.insert((*name).to_owned(), shard_rules(dice, hosts));
+        if rng.one_in(3) {
+            shards.insert((*name).to_owned(), shard_rules(rng, hosts));
         }
     }
     DatabaseRules { settings, shards }

@@ -4,26 +4,26 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::client::{ClientConfig, Reading, Strategy};
+use quorate_core::client::{ClientConfig, ReadConsistency, Strategy};
 use quorate_core::configuration::{MAIN, QuorumRule};
 
 use super::databases::SHARDS;
-use super::{DatabasePlan, HostPlan, maybe};
+use super::{DatabasePlan, HostPlan, zero_or_up_to};
 use crate::network::MS;
-use crate::random::Dice;
+use crate::random::SimRng;
 
 /// The minimum session lifetime in runs with failover clients, chosen to allow for slow networks.
-const SESSIONS_LIVE: Duration = Duration::from_secs(1);
+const SESSION_TTL_MIN: Duration = Duration::from_secs(1);
 
 /// The workload of a failover client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Task {
+pub enum AppWorkload {
     /// Reads, writes and compare-and-swaps registers.
     Registers,
     /// Inserts unique keys.
     Appends,
     /// Increments a counter.
-    Counts,
+    Counters,
     /// Transfers money between accounts and reads all balances.
     Bank,
 }
@@ -32,7 +32,7 @@ pub enum Task {
 #[derive(Clone, Debug)]
 pub struct AppPlan {
     /// The application's workload.
-    pub task: Task,
+    pub task: AppWorkload,
     /// The number of its database.
     pub database: u8,
     /// The name of its shard.
@@ -42,32 +42,32 @@ pub struct AppPlan {
     /// Two request timeouts in milliseconds. Each request picks one at random.
     pub timeouts_ms: [u64; 2],
     /// The maximum number of requests that the application has in flight.
-    pub at_once: usize,
+    pub concurrency: usize,
     /// Two read consistency levels. Each read picks one at random.
-    pub readings: [Reading; 2],
+    pub readings: [ReadConsistency; 2],
     /// The strategy for choosing a server.
     pub strategy: Strategy,
     /// The data center that the client is configured with.
     pub data_center: Option<&'static str>,
     /// The hosts whose addresses the client starts with.
     pub seeds: Vec<usize>,
-    /// The host whose partitions also apply to this client, or `None` if partitions between nodes
+    /// The host whose partitions also apply to this client, or `NotNeeded` if partitions between nodes
     /// do not affect it.
-    pub beside: Option<usize>,
+    pub colocated_with: Option<usize>,
     /// The start time in nanoseconds.
     pub start_at: u64,
     /// The maximum number of requests that the client accepts at once.
     pub requests_max: usize,
-    /// [`quorate_core::client::ClientConfig::ping`].
+    /// [`quorate_core::client::ClientConfig::ping_interval`].
     pub ping: Duration,
-    /// [`quorate_core::client::ClientConfig::silence`].
+    /// [`quorate_core::client::ClientConfig::idle_timeout`].
     pub silence: Duration,
-    /// [`quorate_core::client::ClientConfig::retry_max`].
+    /// [`quorate_core::client::ClientConfig::backoff_max`].
     pub retry_max: Duration,
     /// The drift of its clock in parts per million.
     pub drift_ppm: i32,
     /// Whether the client authenticates as a user that no server knows.
-    pub stranger: bool,
+    pub unknown_user: bool,
 }
 
 /// The failover clients of a run and their faults.
@@ -100,30 +100,36 @@ impl FailoverPlan {
 
     /// A plan with clients for every workload, default timeouts and no client faults.
     #[must_use]
-    pub fn calm(hosts: usize) -> Self {
-        let usual = ClientConfig::new(Vec::new());
-        let app = |(which, task): (usize, Task)| AppPlan {
+    pub fn fault_free(hosts: usize) -> Self {
+        let defaults = ClientConfig::new(Vec::new());
+        let app = |(which, task): (usize, AppWorkload)| AppPlan {
             task,
             database: 0,
             shard: MAIN,
             every_ms: 20,
             timeouts_ms: [10_000; 2],
-            at_once: 3,
-            readings: [Reading::Session, Reading::Linearizable],
+            concurrency: 3,
+            readings: [ReadConsistency::Session, ReadConsistency::Linearizable],
             strategy: [Strategy::Sticky, Strategy::RoundRobinConnect, Strategy::RoundRobinRequest]
                 [which % 3],
             data_center: None,
             seeds: (0..hosts).collect(),
-            beside: None,
+            colocated_with: None,
             start_at: 5_000 * MS,
-            requests_max: usual.requests_max,
-            ping: usual.ping,
-            silence: usual.silence,
-            retry_max: usual.retry_max,
+            requests_max: defaults.requests_max,
+            ping: defaults.ping_interval,
+            silence: defaults.idle_timeout,
+            retry_max: defaults.backoff_max,
             drift_ppm: 50,
-            stranger: false,
+            unknown_user: false,
         };
-        let tasks = [Task::Registers, Task::Appends, Task::Counts, Task::Bank, Task::Registers];
+        let tasks = [
+            AppWorkload::Registers,
+            AppWorkload::Appends,
+            AppWorkload::Counters,
+            AppWorkload::Bank,
+            AppWorkload::Registers,
+        ];
         Self {
             apps: tasks.into_iter().enumerate().map(app).collect(),
             fault_every_ms: 0,
@@ -138,38 +144,38 @@ impl FailoverPlan {
 
     /// Draws the failover clients and adjusts the database plan to suit them.
     #[must_use]
-    pub(super) fn draw(dice: &mut Dice, plan: &mut DatabasePlan, hosts: &[HostPlan]) -> Self {
+    pub(super) fn draw(rng: &mut SimRng, plan: &mut DatabasePlan, hosts: &[HostPlan]) -> Self {
         // Register histories cannot be checked across restores or database changes, so half of the
         // runs have neither.
-        if dice.one_in(2) {
+        if rng.one_in(2) {
             plan.restore_every_ms = 0;
-            for (kind, weight) in DatabasePlan::ORDERS.iter().zip(&mut plan.order_weights) {
+            for (kind, weight) in DatabasePlan::REQUESTS.iter().zip(&mut plan.request_weights) {
                 if matches!(*kind, "drop" | "configure" | "drop-shard") {
                     *weight = 0;
                 }
             }
         }
-        let configures = plan.order_every_ms > 0
-            && DatabasePlan::ORDERS
+        let configures = plan.request_every_ms > 0
+            && DatabasePlan::REQUESTS
                 .iter()
-                .zip(&plan.order_weights)
+                .zip(&plan.request_weights)
                 .any(|(kind, weight)| matches!(*kind, "drop" | "configure") && *weight > 0);
         // A session that expires before its first request arrives would let clients make no
         // progress.
         let limits = &mut plan.limits;
-        limits.session_time_to_live = limits.session_time_to_live.max(SESSIONS_LIVE);
+        limits.session_time_to_live = limits.session_time_to_live.max(SESSION_TTL_MIN);
         let mut linearizable = Vec::new();
         for (number, rules) in (0_u8..).zip(&mut plan.databases) {
             let named = hosts.iter().filter_map(|host| host.name.clone());
             let mut centers: BTreeMap<String, Vec<String>> = BTreeMap::new();
             for name in named {
-                let center = dice.pick(&[None, Some("a"), Some("b")]);
+                let center = rng.pick(&[None, Some("a"), Some("b")]);
                 if let Some(center) = center {
                     centers.entry(center.to_owned()).or_default().push(name);
                 }
             }
             rules.settings.data_centers = centers;
-            let strict = dice.one_in(2);
+            let strict = rng.one_in(2);
             if strict {
                 rules.settings.read_quorum = QuorumRule::Count(2);
             }
@@ -177,61 +183,66 @@ impl FailoverPlan {
                 linearizable.push(number);
             }
         }
-        let many = dice.one_in(6);
-        let count = if many { dice.between(8, 16) } else { dice.between(1, 5) };
+        let many = rng.one_in(6);
+        let count = if many { rng.between(8, 16) } else { rng.between(1, 5) };
         let starting: Vec<usize> =
-            hosts.iter().filter(|host| host.start_at.is_some()).map(|host| host.place).collect();
-        let pace = dice.pick(&[15, 40, 100]) * count;
-        let apps = (0..count).map(|_| app(dice, plan, &starting, pace)).collect();
+            hosts.iter().filter(|host| host.start_at.is_some()).map(|host| host.index).collect();
+        let pace = rng.pick(&[15, 40, 100]) * count;
+        let apps = (0..count).map(|_| app(rng, plan, &starting, pace)).collect();
         let mut fault_weights = [0; Self::FAULTS.len()];
-        fault_weights.iter_mut().for_each(|weight| *weight = maybe(dice, 10));
+        fault_weights.iter_mut().for_each(|weight| *weight = zero_or_up_to(rng, 10));
         Self {
             apps,
-            fault_every_ms: if dice.one_in(3) { 0 } else { dice.between(300, 5_000) },
+            fault_every_ms: if rng.one_in(3) { 0 } else { rng.between(300, 5_000) },
             fault_weights,
-            reset_ppm: maybe(dice, 5_000),
-            late_ppm: maybe(dice, 20_000),
-            after_close_ppm: dice.pick(&[0, 500_000, 1_000_000]),
-            register_max: dice.pick(&[12, 24, 40]),
+            reset_ppm: zero_or_up_to(rng, 5_000),
+            late_ppm: zero_or_up_to(rng, 20_000),
+            after_close_ppm: rng.pick(&[0, 500_000, 1_000_000]),
+            register_max: rng.pick(&[12, 24, 40]),
             linearizable,
         }
     }
 }
 
-fn app(dice: &mut Dice, plan: &DatabasePlan, hosts: &[usize], pace: u64) -> AppPlan {
-    let database = dice.index(plan.databases.len());
+fn app(rng: &mut SimRng, plan: &DatabasePlan, hosts: &[usize], pace: u64) -> AppPlan {
+    let database = rng.index(plan.databases.len());
     let named = |name: &&'static str| plan.databases[database].shards.contains_key(*name);
     let shards: Vec<&'static str> = SHARDS.into_iter().filter(named).chain([MAIN]).collect();
-    let seeds: Vec<usize> = hosts.iter().copied().filter(|_| dice.one_in(2)).collect();
+    let seeds: Vec<usize> = hosts.iter().copied().filter(|_| rng.one_in(2)).collect();
     let seeds = if seeds.is_empty() { hosts.to_vec() } else { seeds };
-    let silence = dice.pick(&[250, 700, 1_500]);
-    let readings = [Reading::Session, Reading::Session, Reading::Linearizable, Reading::Local];
+    let silence = rng.pick(&[250, 700, 1_500]);
+    let readings = [
+        ReadConsistency::Session,
+        ReadConsistency::Session,
+        ReadConsistency::Linearizable,
+        ReadConsistency::Local,
+    ];
     let strategies = [Strategy::Sticky, Strategy::RoundRobinConnect, Strategy::RoundRobinRequest];
     AppPlan {
-        task: dice.pick(&[
-            Task::Registers,
-            Task::Registers,
-            Task::Registers,
-            Task::Appends,
-            Task::Counts,
-            Task::Bank,
+        task: rng.pick(&[
+            AppWorkload::Registers,
+            AppWorkload::Registers,
+            AppWorkload::Registers,
+            AppWorkload::Appends,
+            AppWorkload::Counters,
+            AppWorkload::Bank,
         ]),
         database: u8::try_from(database).unwrap_or(0),
-        shard: dice.pick(&shards),
+        shard: rng.pick(&shards),
         every_ms: pace,
-        timeouts_ms: [dice.pick(&[40, 150, 700, 3_000]), dice.pick(&[700, 3_000, 10_000, 30_000])],
-        at_once: dice.pick(&[1, 1, 3, 8]),
-        readings: [dice.pick(&readings), dice.pick(&readings)],
-        strategy: dice.pick(&strategies),
-        data_center: dice.pick(&[None, None, Some("a"), Some("b")]),
+        timeouts_ms: [rng.pick(&[40, 150, 700, 3_000]), rng.pick(&[700, 3_000, 10_000, 30_000])],
+        concurrency: rng.pick(&[1, 1, 3, 8]),
+        readings: [rng.pick(&readings), rng.pick(&readings)],
+        strategy: rng.pick(&strategies),
+        data_center: rng.pick(&[None, None, Some("a"), Some("b")]),
         seeds,
-        beside: (!dice.one_in(3)).then(|| dice.pick(hosts)),
-        start_at: dice.between(0, 6_000) * MS,
-        requests_max: dice.pick(&[2, 16, 4_096]),
+        colocated_with: (!rng.one_in(3)).then(|| rng.pick(hosts)),
+        start_at: rng.between(0, 6_000) * MS,
+        requests_max: rng.pick(&[2, 16, 4_096]),
         ping: Duration::from_millis(silence / 3),
         silence: Duration::from_millis(silence),
-        retry_max: Duration::from_millis(dice.pick(&[50, 300, 1_000])),
-        drift_ppm: i32::try_from(dice.below(40_001)).unwrap_or(0) - 20_000,
-        stranger: false,
+        retry_max: Duration::from_millis(rng.pick(&[50, 300, 1_000])),
+        drift_ppm: i32::try_from(rng.below(40_001)).unwrap_or(0) - 20_000,
+        unknown_user: false,
     }
 }

@@ -15,15 +15,17 @@ mod schedule;
 mod sessions;
 mod shapes;
 
-pub use action::{Action, Content, DatabaseOrder, Moment, Order, Step, Strike};
-pub use case::{CHANCES, Case, Chance};
-pub use databases::{ClientPlan, DatabasePlan, Loner, Work};
-pub use failover::{AppPlan, FailoverPlan, Task};
-pub use hosts::{Credentials, HostPlan, Whereabouts};
+pub use action::{
+    Action, CrashPoint, DatabaseRequest, OperatorRequest, RestoreSource, SwapStep, TriggeredAction,
+};
+pub use case::{Case, RANDOM_FAULTS, RandomFault};
+pub use databases::{ClientPlan, ClientWorkload, DatabasePlan, IsolatedHost};
+pub use failover::{AppPlan, AppWorkload, FailoverPlan};
+pub use hosts::{AddressKnowledge, Credentials, HostPlan};
 pub use merges::MergePlan;
 pub use profile::Profile;
-pub use schedule::{Due, schedule};
-pub use sessions::{NEVER_ENDS, SessionPlan};
+pub use schedule::{ScheduledAction, schedule};
+pub use sessions::{SessionPlan, UNLIMITED_SESSION_TTL};
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -33,7 +35,7 @@ use quorate_core::configuration::Defaults;
 use quorate_core::{Limits, Timings};
 
 use crate::network::MS;
-use crate::random::{Dice, Stream};
+use crate::random::{RngStream, SimRng};
 
 /// The delays and fault rates of the network. Probabilities are in parts per million.
 #[derive(Clone, Debug)]
@@ -47,7 +49,7 @@ pub struct NetworkPlan {
     /// The probability that a datagram is lost, per receiver.
     pub loss_ppm: u32,
     /// The probability that a datagram is duplicated.
-    pub double_ppm: u32,
+    pub duplicate_ppm: u32,
     /// The probability that a datagram is delayed by up to 50 ms.
     pub reorder_ppm: u32,
     /// The probability that a datagram is corrupted, truncated or replaced by noise.
@@ -66,7 +68,7 @@ pub struct NetworkPlan {
 impl NetworkPlan {
     /// The maximum latency of a message in the absence of faults, in microseconds.
     #[must_use]
-    pub fn way_max_us(&self) -> u64 {
+    pub fn latency_max_us(&self) -> u64 {
         self.delay_max_us * u64::from(100 + self.jitter_percent) / 100
     }
 }
@@ -82,7 +84,7 @@ pub struct DiskPlan {
     pub hiccup_ppm: u32,
     /// The probability per input that a process crashes partway through the outputs, in parts per
     /// million.
-    pub die_ppm: u32,
+    pub crash_ppm: u32,
 }
 
 /// The inaccuracy of clocks and timers.
@@ -139,14 +141,14 @@ impl FaultPlan {
 
 /// The frequency and mix of cluster-level operator requests.
 #[derive(Clone, Debug)]
-pub struct WorkloadPlan {
+pub struct OperatorPlan {
     /// The mean interval between requests in milliseconds, or 0 for none.
     pub every_ms: u64,
-    /// The relative weights of [`WorkloadPlan::KINDS`].
-    pub weights: [u32; WorkloadPlan::KINDS.len()],
+    /// The relative weights of [`OperatorPlan::KINDS`].
+    pub weights: [u32; OperatorPlan::KINDS.len()],
 }
 
-impl WorkloadPlan {
+impl OperatorPlan {
     /// The kinds of operator requests.
     pub const KINDS: [&'static str; 6] =
         ["remove", "set-role", "set-registration", "create-database", "drop-database", "stop"];
@@ -166,10 +168,10 @@ pub struct Plan {
     /// The cluster defaults with which a node bootstraps.
     pub defaults: Defaults,
     /// The time in nanoseconds at which faults stop and the fault-free phase begins.
-    pub safety: u64,
+    pub faults_until: u64,
     /// A partition that exists from the start: the bit mask of one side, and the time at which it
     /// heals.
-    pub apart: Option<(u32, u64)>,
+    pub initial_partition: Option<(u32, u64)>,
     /// The network.
     pub network: NetworkPlan,
     /// The disks.
@@ -182,46 +184,47 @@ pub struct Plan {
     /// milliseconds, or 0 for none.
     pub shape_every_ms: u64,
     /// The mean interval between log corruptions in milliseconds, or 0 for none.
-    pub log_rot_every_ms: u64,
+    pub log_corruption_every_ms: u64,
     /// The mean interval between misplaced copies in milliseconds, or 0 for none.
     pub misplace_every_ms: u64,
     /// The mean interval between triggers on coverage marks in milliseconds, or 0 for none.
-    pub ambush_every_ms: u64,
+    pub trigger_every_ms: u64,
     /// The cluster-level operator requests.
-    pub workload: WorkloadPlan,
-    /// The databases, engines and direct clients, or `None` if nodes hold no copies.
+    pub workload: OperatorPlan,
+    /// The databases, engines and direct clients, or `NotNeeded` if nodes hold no copies.
     pub databases: Option<DatabasePlan>,
     /// The failover clients. Requires databases.
     pub failover: Option<FailoverPlan>,
     /// How clusters with conflicting databases merge.
     pub merges: MergePlan,
     /// Actions that tests add to the generated schedule.
-    pub script: Vec<Due>,
+    pub script: Vec<ScheduledAction>,
     /// The indexes of direct clients that send no requests.
     pub idle_clients: BTreeSet<usize>,
-    /// An explicit schedule, or `None` to generate one.
-    pub schedule: Option<Vec<Due>>,
+    /// An explicit schedule, or `NotNeeded` to generate one.
+    pub schedule: Option<Vec<ScheduledAction>>,
 }
 
 impl Plan {
     /// Generates the plan for `seed`.
     #[must_use]
-    pub fn of(seed: u64) -> Self {
-        let mut dice = Dice::new(seed, Stream::Plan);
-        let timings = timings(&mut dice);
-        let mut hosts = hosts::draw(seed, &mut dice);
-        let mut defaults = hosts::defaults(&mut dice, &hosts);
-        let safety = dice.between(10_000, 60_000) * MS;
-        hosts::upgrade(seed, &mut hosts, safety);
+    pub fn from_seed(seed: u64) -> Self {
+        let mut rng = SimRng::new(seed, RngStream::Plan);
+        let timings = timings(&mut rng);
+        let mut hosts = hosts::draw(seed, &mut rng);
+        let mut defaults = hosts::defaults(&mut rng, &hosts);
+        let faults_until = rng.between(10_000, 60_000) * MS;
+        hosts::upgrade(seed, &mut hosts, faults_until);
         let all = (1_u32 << hosts.len()) - 1;
-        let apart = dice.one_in(4).then(|| {
-            let side = u32::try_from(dice.bits() & u64::from(all)).unwrap_or(0);
-            (side, dice.between(1_000, 20_000) * MS)
+        let initial_partition = rng.one_in(4).then(|| {
+            let side = u32::try_from(rng.bits() & u64::from(all)).unwrap_or(0);
+            (side, rng.between(1_000, 20_000) * MS)
         });
-        let mut databases = databases::draw(&mut Dice::new(seed, Stream::Databases), &hosts);
-        let mut others = Dice::new(seed ^ 0x10e, Stream::Databases);
+        let mut databases = databases::draw(&mut SimRng::new(seed, RngStream::Databases), &hosts);
+        let mut others = SimRng::new(seed ^ 0x10e, RngStream::Databases);
         if others.one_in(3) {
-            databases = databases.map(|plan| plan.with_loners(&mut others, &hosts, safety));
+            databases =
+                databases.map(|plan| plan.with_isolated_hosts(&mut others, &hosts, faults_until));
         }
         if others.one_in(2)
             && let Some(plan) = &mut databases
@@ -234,7 +237,7 @@ impl Plan {
             plan.swap_crash_every_ms = others.between(300, 5_000);
         }
         let merges = MergePlan::draw(seed, databases.as_mut());
-        let mut syncs = Dice::new(seed ^ 0x5749, Stream::Databases);
+        let mut syncs = SimRng::new(seed ^ 0x5749, RngStream::Databases);
         if syncs.one_in(4)
             && let Some(plan) = &mut databases
         {
@@ -246,56 +249,57 @@ impl Plan {
             // A stored reply is about twenty bytes.
             plan.limits.session_bytes_max = syncs.pick(&[0, 10, 50, 200]);
         }
-        let mut sessions = Dice::new(seed ^ 0x5e55, Stream::Sessions);
+        let mut sessions = SimRng::new(seed ^ 0x5e55, RngStream::Sessions);
         if !sessions.one_in(3) {
             databases = databases.map(|plan| plan.with_sessions(&mut sessions));
         }
-        let mut clients = Dice::new(seed, Stream::Failover);
+        let mut clients = SimRng::new(seed, RngStream::Failover);
         let mut failover = match &mut databases {
             Some(plan) if clients.one_in(2) => Some(FailoverPlan::draw(&mut clients, plan, &hosts)),
             _ => None,
         };
         let known = failover.as_ref().and_then(|plan| plan.apps.first().cloned());
         if let (Some(plan), Some(like)) = (&mut failover, known)
-            && Dice::new(seed ^ 0x57a9, Stream::Failover).one_in(6)
+            && SimRng::new(seed ^ 0x57a9, RngStream::Failover).one_in(6)
         {
-            plan.apps.push(AppPlan { stranger: true, ..like });
+            plan.apps.push(AppPlan { unknown_user: true, ..like });
         }
-        if databases.as_ref().is_some_and(|plan| !plan.loners.is_empty()) {
+        if databases.as_ref().is_some_and(|plan| !plan.isolated_hosts.is_empty()) {
             // An isolated host cannot bootstrap if it has to wait for other servers.
             defaults.expect = 0;
         }
-        let mut shapes = Dice::new(seed ^ 0x5a9e, Stream::Plan);
+        let mut shapes = SimRng::new(seed ^ 0x5a9e, RngStream::Plan);
         let shape_every_ms = if shapes.one_in(4) { shapes.between(1_000, 10_000) } else { 0 };
-        let mut rot = Dice::new(seed ^ 0x7077, Stream::Plan);
-        let log_rot_every_ms = if rot.one_in(4) { rot.between(2_000, 20_000) } else { 0 };
-        let mut misplaced = Dice::new(seed ^ 0x3159, Stream::Plan);
+        let mut corruptions = SimRng::new(seed ^ 0x7077, RngStream::Plan);
+        let log_corruption_every_ms =
+            if corruptions.one_in(4) { corruptions.between(2_000, 20_000) } else { 0 };
+        let mut misplaced = SimRng::new(seed ^ 0x3159, RngStream::Plan);
         let misplace_every_ms =
             if misplaced.one_in(4) { misplaced.between(2_000, 20_000) } else { 0 };
-        let mut ambushes = Dice::new(seed ^ 0xa3b5, Stream::Plan);
-        let ambush_every_ms = if ambushes.one_in(4) { ambushes.between(200, 5_000) } else { 0 };
+        let mut triggers = SimRng::new(seed ^ 0xa3b5, RngStream::Plan);
+        let trigger_every_ms = if triggers.one_in(4) { triggers.between(200, 5_000) } else { 0 };
         Self {
             seed,
             timings,
-            limits: limits(&mut dice),
+            limits: limits(&mut rng),
             defaults,
-            safety,
-            apart,
+            faults_until,
+            initial_partition,
             databases,
             failover,
             merges,
             script: Vec::new(),
             idle_clients: BTreeSet::new(),
             schedule: None,
-            network: network(&mut dice),
-            disks: disks(&mut dice),
-            clocks: clocks(&mut dice),
-            faults: faults(&mut dice),
+            network: network(&mut rng),
+            disks: disks(&mut rng),
+            clocks: clocks(&mut rng),
+            faults: faults(&mut rng),
             shape_every_ms,
-            log_rot_every_ms,
+            log_corruption_every_ms,
             misplace_every_ms,
-            ambush_every_ms,
-            workload: workload(&mut dice),
+            trigger_every_ms,
+            workload: workload(&mut rng),
             hosts,
         }
     }
@@ -320,27 +324,27 @@ impl Plan {
     /// Adds one default database and a direct client for each workload.
     #[must_use]
     pub fn with_database(mut self) -> Self {
-        self.databases = Some(DatabasePlan::calm());
+        self.databases = Some(DatabasePlan::fault_free());
         self
     }
 
     /// Adds failover clients for every workload, which know all hosts.
     #[must_use]
     pub fn with_failover(mut self) -> Self {
-        self.failover = Some(FailoverPlan::calm(self.hosts.len()));
+        self.failover = Some(FailoverPlan::fault_free(self.hosts.len()));
         self
     }
 
     /// A plan with default settings and no faults, for tests and benchmarks.
     #[must_use]
-    pub fn calm(seed: u64, hosts: usize, safety_ms: u64) -> Self {
-        let mut plan = Self::of(seed);
+    pub fn fault_free(seed: u64, hosts: usize, duration_ms: u64) -> Self {
+        let mut plan = Self::from_seed(seed);
         plan.hosts = (0..hosts).map(HostPlan::plain).collect();
         plan.timings = Timings::default();
         plan.limits = Limits::default();
         plan.defaults = Defaults::default();
-        plan.safety = safety_ms * MS;
-        plan.apart = None;
+        plan.faults_until = duration_ms * MS;
+        plan.initial_partition = None;
         plan.databases = None;
         plan.failover = None;
         plan.merges = MergePlan::default();
@@ -349,7 +353,7 @@ impl Plan {
             delay_max_us: 500,
             jitter_percent: 50,
             loss_ppm: 0,
-            double_ppm: 0,
+            duplicate_ppm: 0,
             reorder_ppm: 0,
             mangle_ppm: 0,
             replay_ppm: 0,
@@ -357,12 +361,12 @@ impl Plan {
             dial_fail_ppm: 0,
             give_up_ms: 5_000,
         };
-        plan.disks = DiskPlan { sync_min_us: 200, sync_max_us: 2_000, hiccup_ppm: 0, die_ppm: 0 };
+        plan.disks = DiskPlan { sync_min_us: 200, sync_max_us: 2_000, hiccup_ppm: 0, crash_ppm: 0 };
         plan.clocks = ClockPlan { drift_ppm: 50, lateness_us: 200 };
         plan.faults = FaultPlan { every_ms: 0, weights: [0; FaultPlan::KINDS.len()] };
-        (plan.shape_every_ms, plan.log_rot_every_ms) = (0, 0);
-        (plan.misplace_every_ms, plan.ambush_every_ms) = (0, 0);
-        plan.workload = WorkloadPlan { every_ms: 0, weights: [0; WorkloadPlan::KINDS.len()] };
+        (plan.shape_every_ms, plan.log_corruption_every_ms) = (0, 0);
+        (plan.misplace_every_ms, plan.trigger_every_ms) = (0, 0);
+        plan.workload = OperatorPlan { every_ms: 0, weights: [0; OperatorPlan::KINDS.len()] };
         plan
     }
 }
@@ -371,67 +375,67 @@ impl Plan {
 ///
 /// This is swarm testing: each seed enables about half of the faults, so that all combinations
 /// occur and common faults do not always mask rare ones.
-fn maybe(dice: &mut Dice, max: u32) -> u32 {
-    if dice.one_in(2) { 0 } else { u32::try_from(dice.between(1, u64::from(max))).unwrap_or(0) }
+fn zero_or_up_to(rng: &mut SimRng, max: u32) -> u32 {
+    if rng.one_in(2) { 0 } else { u32::try_from(rng.between(1, u64::from(max))).unwrap_or(0) }
 }
 
-fn timings(dice: &mut Dice) -> Timings {
-    let usual = Timings::default();
-    let max_no_heartbeat = Duration::from_millis(dice.pick(&[1_500, 3_000, 5_000, 5_000]));
-    let pause = if dice.one_in(4) { Duration::from_millis(150) } else { usual.pause };
-    let leave = Duration::from_millis(dice.pick(&[2_000, 10_000]));
-    Timings { max_no_heartbeat, pause, leave, ..usual }
+fn timings(rng: &mut SimRng) -> Timings {
+    let default_values = Timings::default();
+    let max_no_heartbeat = Duration::from_millis(rng.pick(&[1_500, 3_000, 5_000, 5_000]));
+    let pause = if rng.one_in(4) { Duration::from_millis(150) } else { default_values.pause };
+    let leave = Duration::from_millis(rng.pick(&[2_000, 10_000]));
+    Timings { max_no_heartbeat, pause, leave, ..default_values }
 }
 
 /// Draws small limits, so that short runs also exercise single-entry appends, full replication
 /// windows and snapshots.
-fn limits(dice: &mut Dice) -> Limits {
-    let usual = Limits::default();
+fn limits(rng: &mut SimRng) -> Limits {
+    let default_values = Limits::default();
     Limits {
-        append_count_max: dice.pick(&[1, 2, 5, usual.append_count_max]),
-        in_flight_max: dice.pick(&[1, 2, usual.in_flight_max]),
-        entries_before_snapshot: dice.pick(&[3, 10, 40, usual.entries_before_snapshot]),
-        ..usual
+        append_count_max: rng.pick(&[1, 2, 5, default_values.append_count_max]),
+        in_flight_max: rng.pick(&[1, 2, default_values.in_flight_max]),
+        entries_before_snapshot: rng.pick(&[3, 10, 40, default_values.entries_before_snapshot]),
+        ..default_values
     }
 }
 
-fn network(dice: &mut Dice) -> NetworkPlan {
+fn network(rng: &mut SimRng) -> NetworkPlan {
     // A fast LAN, a slow LAN, or a WAN.
     let (delay_min_us, delay_max_us) =
-        dice.pick(&[(50, 500), (50, 500), (500, 5_000), (2_000, 40_000)]);
+        rng.pick(&[(50, 500), (50, 500), (500, 5_000), (2_000, 40_000)]);
     NetworkPlan {
         delay_min_us,
         delay_max_us,
-        jitter_percent: dice.pick(&[10, 50, 300]),
-        loss_ppm: maybe(dice, 300_000),
-        double_ppm: maybe(dice, 100_000),
-        reorder_ppm: maybe(dice, 200_000),
-        mangle_ppm: maybe(dice, 50_000),
-        replay_ppm: maybe(dice, 20_000),
-        retransmit_ppm: maybe(dice, 10_000),
-        dial_fail_ppm: maybe(dice, 200_000),
-        give_up_ms: dice.between(1_000, 20_000),
+        jitter_percent: rng.pick(&[10, 50, 300]),
+        loss_ppm: zero_or_up_to(rng, 300_000),
+        duplicate_ppm: zero_or_up_to(rng, 100_000),
+        reorder_ppm: zero_or_up_to(rng, 200_000),
+        mangle_ppm: zero_or_up_to(rng, 50_000),
+        replay_ppm: zero_or_up_to(rng, 20_000),
+        retransmit_ppm: zero_or_up_to(rng, 10_000),
+        dial_fail_ppm: zero_or_up_to(rng, 200_000),
+        give_up_ms: rng.between(1_000, 20_000),
     }
 }
 
-fn disks(dice: &mut Dice) -> DiskPlan {
-    let (sync_min_us, sync_max_us) = dice.pick(&[(50, 500), (500, 5_000), (2_000, 30_000)]);
+fn disks(rng: &mut SimRng) -> DiskPlan {
+    let (sync_min_us, sync_max_us) = rng.pick(&[(50, 500), (500, 5_000), (2_000, 30_000)]);
     DiskPlan {
         sync_min_us,
         sync_max_us,
-        hiccup_ppm: maybe(dice, 20_000),
-        die_ppm: maybe(dice, 1_000),
+        hiccup_ppm: zero_or_up_to(rng, 20_000),
+        crash_ppm: zero_or_up_to(rng, 1_000),
     }
 }
 
-fn clocks(dice: &mut Dice) -> ClockPlan {
+fn clocks(rng: &mut SimRng) -> ClockPlan {
     ClockPlan {
-        drift_ppm: dice.pick(&[0, 100, 500, 20_000]),
-        lateness_us: dice.pick(&[50, 1_000, 15_000]),
+        drift_ppm: rng.pick(&[0, 100, 500, 20_000]),
+        lateness_us: rng.pick(&[50, 1_000, 15_000]),
     }
 }
 
-fn faults(dice: &mut Dice) -> FaultPlan {
+fn faults(rng: &mut SimRng) -> FaultPlan {
     let mut weights = [0; FaultPlan::KINDS.len()];
     for (kind, weight) in FaultPlan::KINDS.iter().zip(&mut weights) {
         // Keep faults that retire a directory rare. Otherwise most clusters would eventually lose
@@ -443,32 +447,32 @@ fn faults(dice: &mut Dice) -> FaultPlan {
             "crash" | "partition" => 20,
             _ => 10,
         };
-        *weight = maybe(dice, max);
+        *weight = zero_or_up_to(rng, max);
     }
-    FaultPlan { every_ms: dice.between(200, 4_000), weights }
+    FaultPlan { every_ms: rng.between(200, 4_000), weights }
 }
 
-fn workload(dice: &mut Dice) -> WorkloadPlan {
-    let mut weights = [0; WorkloadPlan::KINDS.len()];
+fn workload(rng: &mut SimRng) -> OperatorPlan {
+    let mut weights = [0; OperatorPlan::KINDS.len()];
     for weight in &mut weights {
-        *weight = maybe(dice, 10);
+        *weight = zero_or_up_to(rng, 10);
     }
-    let every_ms = match dice.below(6) {
+    let every_ms = match rng.below(6) {
         0 | 1 => 0,
         // Enough requests to force compaction and snapshot transfers.
-        2 => dice.between(10, 60),
-        _ => dice.between(200, 5_000),
+        2 => rng.between(10, 60),
+        _ => rng.between(200, 5_000),
     };
-    WorkloadPlan { every_ms, weights }
+    OperatorPlan { every_ms, weights }
 }
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "seed {}: faults for {} ms", self.seed, self.safety / MS)?;
+        writeln!(f, "seed {}: faults for {} ms", self.seed, self.faults_until / MS)?;
         for host in &self.hosts {
             writeln!(f, "  {host}")?;
         }
-        if let Some((side, until)) = self.apart {
+        if let Some((side, until)) = self.initial_partition {
             writeln!(
                 f,
                 "  hosts {side:#b} are partitioned from the others until {} ms",
@@ -484,11 +488,11 @@ impl fmt::Display for Plan {
         write!(f, "  a fault every {} ms:", self.faults.every_ms)?;
         list(f, &FaultPlan::KINDS, &self.faults.weights)?;
         writeln!(f, "  a shaped partition every {} ms", self.shape_every_ms)?;
-        writeln!(f, "  a log corruption every {} ms", self.log_rot_every_ms)?;
+        writeln!(f, "  a log corruption every {} ms", self.log_corruption_every_ms)?;
         writeln!(f, "  a misplaced copy every {} ms", self.misplace_every_ms)?;
-        writeln!(f, "  a trigger on a coverage mark every {} ms", self.ambush_every_ms)?;
+        writeln!(f, "  a trigger on a coverage mark every {} ms", self.trigger_every_ms)?;
         write!(f, "  an operator request every {} ms:", self.workload.every_ms)?;
-        list(f, &WorkloadPlan::KINDS, &self.workload.weights)?;
+        list(f, &OperatorPlan::KINDS, &self.workload.weights)?;
         match &self.databases {
             Some(databases) => writeln!(f, "  {databases:?}")?,
             None => writeln!(f, "  no databases")?,

@@ -5,9 +5,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::case::calm;
-use super::{DatabasePlan, FailoverPlan, FaultPlan, Plan, WorkloadPlan};
-use crate::random::{Dice, Stream};
+use super::case::disable_random_fault;
+use super::{DatabasePlan, FailoverPlan, FaultPlan, OperatorPlan, Plan};
+use crate::random::{RngStream, SimRng};
 
 /// The category of faults in a run. The rest of the seed's plan is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -42,8 +42,8 @@ impl Profile {
     /// Generates the plan for `seed` under this profile.
     #[must_use]
     pub fn plan(self, seed: u64) -> Plan {
-        let mut plan = Plan::of(seed);
-        let (faults, of_engines): (&[&str], &[&str]) = match self {
+        let mut plan = Plan::from_seed(seed);
+        let (faults, engine_faults): (&[&str], &[&str]) = match self {
             Self::Swarm => return plan,
             Self::Crash => (&["pause", "long-pause", "crash", "crash-at-write", "crash-many"], &[]),
             Self::Partition => (
@@ -73,14 +73,14 @@ impl Profile {
             Self::Churn => (&["crash", "pause"], &[]),
             Self::Client => (&["isolate", "crash", "long-pause", "reset", "clock"], &[]),
         };
-        only(&FaultPlan::KINDS, &mut plan.faults.weights, faults);
+        restrict_to(&FaultPlan::KINDS, &mut plan.faults.weights, faults);
         let is = |profiles: &[Self]| profiles.contains(&self);
         plan.shape_every_ms = match (self, plan.shape_every_ms) {
             (Self::Partition, 0) => 5_000,
             (Self::Partition, every) => every,
             _ => 0,
         };
-        plan.log_rot_every_ms = match (self, plan.log_rot_every_ms) {
+        plan.log_corruption_every_ms = match (self, plan.log_corruption_every_ms) {
             (Self::Disk, 0) => 10_000,
             (Self::Disk, every) => every,
             _ => 0,
@@ -91,25 +91,25 @@ impl Profile {
             _ => 0,
         };
         if !is(&[Self::Churn]) {
-            plan.ambush_every_ms = 0;
+            plan.trigger_every_ms = 0;
             plan.merges.request_every_ms = 0;
             plan.workload.every_ms = 0;
         } else {
             plan.workload.every_ms = plan.workload.every_ms.max(200);
-            only(&WorkloadPlan::KINDS, &mut plan.workload.weights, &WorkloadPlan::KINDS);
+            restrict_to(&OperatorPlan::KINDS, &mut plan.workload.weights, &OperatorPlan::KINDS);
         }
         if is(&[Self::Client]) {
             plan = if plan.databases.is_none() { plan.with_database() } else { plan };
             if let (None, Some(databases)) = (&plan.failover, &mut plan.databases) {
-                let mut dice = Dice::new(seed ^ 0xc11e, Stream::Failover);
-                plan.failover = Some(FailoverPlan::draw(&mut dice, databases, &plan.hosts));
+                let mut rng = SimRng::new(seed ^ 0xc11e, RngStream::Failover);
+                plan.failover = Some(FailoverPlan::draw(&mut rng, databases, &plan.hosts));
             }
         }
         if let Some(databases) = &mut plan.databases {
-            only(&DatabasePlan::FAULTS, &mut databases.fault_weights, of_engines);
+            restrict_to(&DatabasePlan::FAULTS, &mut databases.fault_weights, engine_faults);
             if !is(&[Self::Churn]) {
-                databases.order_every_ms = 0;
-                databases.loners.clear();
+                databases.request_every_ms = 0;
+                databases.isolated_hosts.clear();
             }
             if !is(&[Self::Churn, Self::Disk]) {
                 databases.restore_every_ms = 0;
@@ -128,7 +128,7 @@ impl Profile {
                 &["loss", "doubles", "reordering", "mangling", "replays", "client-faults"]
             }
         };
-        off.iter().for_each(|name| calm(&mut plan, name));
+        off.iter().for_each(|name| disable_random_fault(&mut plan, name));
         plan
     }
 }
@@ -154,7 +154,7 @@ impl FromStr for Profile {
 
 /// Zeroes the weights of all kinds not in `named`. If that leaves none enabled, weights the named
 /// kinds equally.
-fn only(kinds: &[&str], weights: &mut [u32], named: &[&str]) {
+fn restrict_to(kinds: &[&str], weights: &mut [u32], named: &[&str]) {
     for (kind, weight) in kinds.iter().zip(weights.iter_mut()) {
         *weight = if named.contains(kind) { *weight } else { 0 };
     }
@@ -176,22 +176,22 @@ mod tests {
             let of = |profile: Profile| {
                 schedule(&profile.plan(seed)).into_iter().map(|due| due.action).collect::<Vec<_>>()
             };
-            let apart = |action: &Action| matches!(action, Action::Cut { .. });
+            let apart = |action: &Action| matches!(action, Action::Partition { .. });
             assert!(of(Profile::Partition).iter().all(|action| matches!(
                 action,
-                Action::Cut { .. }
+                Action::Partition { .. }
                     | Action::IsolateLeader { .. }
                     | Action::SlowLinks { .. }
                     | Action::Reset { .. }
-                    | Action::Order { .. }
+                    | Action::Request { .. }
             )));
             let crash = of(Profile::Crash);
             assert!(crash.iter().skip_while(|action| apart(action)).all(|action| matches!(
                 action,
                 Action::Pause { .. }
                     | Action::Crash { .. }
-                    | Action::Arm { .. }
-                    | Action::Order { .. }
+                    | Action::CrashAt { .. }
+                    | Action::Request { .. }
             )));
             assert!(Profile::Client.plan(seed).failover.is_some());
             assert!(Profile::Churn.plan(seed).workload.every_ms > 0);
@@ -200,8 +200,8 @@ mod tests {
 
     #[test]
     fn swarm_profile_leaves_the_plan_unchanged() {
-        assert_eq!(format!("{:?}", Profile::Swarm.plan(7)), format!("{:?}", Plan::of(7)));
+        assert_eq!(format!("{:?}", Profile::Swarm.plan(7)), format!("{:?}", Plan::from_seed(7)));
         assert_eq!("disk".parse(), Ok(Profile::Disk));
-        assert!("dsik".parse::<Profile>().is_err_and(|said| said.contains("partition")));
+        assert!("dsik".parse::<Profile>().is_err_and(|message| message.contains("partition")));
     }
 }

@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use quorate_core::LogId;
 use serde::Serialize;
 
-use super::recording::{Fate, Leg, Life, Recording, Sent, Way};
-use super::told::{Became, Kind, Lane};
+use super::recording::{
+    Delivery, DeliveryOutcome, ProcessState, Recording, SentMessage, TransitFault,
+};
+use super::told::{EventKind, Lane, RequestOutcome};
 
 /// The column value for "none".
 const NONE: i64 = -1;
@@ -21,15 +23,15 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    fn place(self, lane: Lane) -> i64 {
-        let place = match lane {
+    fn row(self, lane: Lane) -> i64 {
+        let position = match lane {
             Lane::World => 0,
             Lane::Operators => 1,
             Lane::Host(host) => 2 + host,
-            Lane::Client(client) => 2 + self.hosts + client,
+            Lane::DirectClient(client) => 2 + self.hosts + client,
             Lane::Failover(client) => 2 + self.hosts + self.clients + client,
         };
-        number(place)
+        number(position)
     }
 }
 
@@ -90,7 +92,7 @@ struct States {
 
 /// Changes of each host's process state.
 #[derive(Default, Serialize)]
-struct Lives {
+struct ProcessStates {
     t: Vec<i64>,
     lane: Vec<i64>,
     life: Vec<i64>,
@@ -104,7 +106,7 @@ pub(super) struct Columns<'a> {
     messages: Messages,
     spans: Spans,
     states: States,
-    lives: Lives,
+    lives: ProcessStates,
 }
 
 /// The display names of all logs. In key order, the configuration log comes first, followed by the
@@ -113,7 +115,7 @@ pub(super) fn shards(recording: &Recording) -> BTreeMap<LogId, String> {
     let mut all = recording.shards.clone();
     let states = recording.states.iter().map(|(_, track, _)| track.log);
     let points = recording.points.iter().filter_map(|point| point.log);
-    let sent = recording.sent.iter().filter_map(|sent| sent.facts.log);
+    let sent = recording.sent.iter().filter_map(|sent| sent.info.log);
     for log in states.chain(points).chain(sent) {
         all.entry(log).or_insert_with(|| format!("log {}", log.0));
     }
@@ -142,8 +144,8 @@ fn points(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) ->
     let (mut columns, mut last) = (Points::default(), 0);
     for point in &recording.points {
         columns.t.push(since(&mut last, point.at));
-        columns.lane.push(lanes.place(point.lane));
-        let kind = Kind::ALL.iter().position(|(kind, _)| *kind == point.kind);
+        columns.lane.push(lanes.row(point.lane));
+        let kind = EventKind::ALL.iter().position(|(kind, _)| *kind == point.kind);
         columns.kind.push(kind.map_or(NONE, number));
         columns.shard.push(shard(point.log));
         columns.span.push(point.span.map_or(NONE, number));
@@ -157,31 +159,31 @@ fn messages(
     lanes: Lanes,
     shard: &impl Fn(Option<LogId>) -> i64,
 ) -> Messages {
-    let mut legs: Vec<&Leg> = recording.legs.iter().collect();
-    legs.sort_by_key(|leg| leg.sent);
-    let mut legs = legs.into_iter().peekable();
+    let mut deliveries: Vec<&Delivery> = recording.deliveries.iter().collect();
+    deliveries.sort_by_key(|delivery| delivery.sent);
+    let mut deliveries = deliveries.into_iter().peekable();
     let (mut columns, mut last) = (Messages::default(), 0);
-    for (place, sent) in recording.sent.iter().enumerate() {
+    for (index, sent) in recording.sent.iter().enumerate() {
         let mut missing = receivers(sent, lanes.hosts);
-        while let Some(leg) = legs.next_if(|leg| leg.sent as usize == place) {
-            missing.retain(|to| *to != leg.to);
-            columns.add((sent, leg), &mut last, lanes, shard);
+        while let Some(delivery) = deliveries.next_if(|delivery| delivery.sent as usize == index) {
+            missing.retain(|to| *to != delivery.to);
+            columns.add((sent, delivery), &mut last, lanes, shard);
         }
         for to in missing {
-            let cut = matches!(to, Lane::Host(host) if sent.cut & (1 << host) != 0);
-            let fate = match (cut, sent.to) {
-                (true, _) => Fate::Cut,
-                (false, None) => Fate::Lost,
-                (false, Some(_)) => Fate::Never,
+            let blocked = matches!(to, Lane::Host(host) if sent.cut & (1 << host) != 0);
+            let fate = match (blocked, sent.to) {
+                (true, _) => DeliveryOutcome::Partitioned,
+                (false, None) => DeliveryOutcome::Lost,
+                (false, Some(_)) => DeliveryOutcome::LinkClosed,
             };
-            let leg = Leg { sent: 0, to, at: sent.at, fate, way: Way::Whole };
-            columns.add((sent, &leg), &mut last, lanes, shard);
+            let delivery = Delivery { sent: 0, to, at: sent.at, fate, way: TransitFault::Intact };
+            columns.add((sent, &delivery), &mut last, lanes, shard);
         }
     }
     columns
 }
 
-fn receivers(sent: &Sent, hosts: usize) -> Vec<Lane> {
+fn receivers(sent: &SentMessage, hosts: usize) -> Vec<Lane> {
     match sent.to {
         Some(to) => vec![to],
         None => (0..hosts).map(Lane::Host).collect(),
@@ -191,37 +193,37 @@ fn receivers(sent: &Sent, hosts: usize) -> Vec<Lane> {
 impl Messages {
     fn add(
         &mut self,
-        (sent, leg): (&Sent, &Leg),
+        (sent, delivery): (&SentMessage, &Delivery),
         last: &mut u64,
         lanes: Lanes,
         shard: &impl Fn(Option<LogId>) -> i64,
     ) {
-        let facts = &sent.facts;
+        let info = &sent.info;
         self.t.push(since(last, sent.at));
-        self.d.push(micros(leg.at) - micros(sent.at));
-        self.from.push(lanes.place(sent.from));
-        self.to.push(lanes.place(leg.to));
-        self.kind.push(facts.kind.into());
-        self.fate.push(match leg.fate {
-            Fate::Arrived => 0,
-            Fate::Waits => 1,
-            Fate::Nobody => 2,
-            Fate::Lost => 3,
-            Fate::Cut => 4,
-            Fate::Never => 5,
-            Fate::UnderWay => 6,
+        self.d.push(micros(delivery.at) - micros(sent.at));
+        self.from.push(lanes.row(sent.from));
+        self.to.push(lanes.row(delivery.to));
+        self.kind.push(info.kind.into());
+        self.fate.push(match delivery.fate {
+            DeliveryOutcome::Arrived => 0,
+            DeliveryOutcome::Queued => 1,
+            DeliveryOutcome::NoReceiver => 2,
+            DeliveryOutcome::Lost => 3,
+            DeliveryOutcome::Partitioned => 4,
+            DeliveryOutcome::LinkClosed => 5,
+            DeliveryOutcome::InFlight => 6,
         });
-        self.way.push(match leg.way {
-            Way::Whole => 0,
-            Way::Double => 1,
-            Way::Mangled => 2,
-            Way::Older => 3,
+        self.way.push(match delivery.way {
+            TransitFault::Intact => 0,
+            TransitFault::Duplicated => 1,
+            TransitFault::Mangled => 2,
+            TransitFault::Replayed => 3,
         });
-        self.shard.push(shard(facts.log));
-        self.term.push(facts.term.map_or(NONE, |term| wide(term.0)));
-        self.index.push(facts.index.map_or(NONE, |index| wide(index.0)));
-        self.commit.push(facts.commit.map_or(NONE, |index| wide(index.0)));
-        self.count.push(facts.count.map_or(NONE, number));
+        self.shard.push(shard(info.log));
+        self.term.push(info.term.map_or(NONE, |term| to_i64(term.0)));
+        self.index.push(info.index.map_or(NONE, |index| to_i64(index.0)));
+        self.commit.push(info.commit.map_or(NONE, |index| to_i64(index.0)));
+        self.count.push(info.count.map_or(NONE, number));
         self.bytes.push(number(sent.bytes));
         self.text.push(sent.text.into());
     }
@@ -232,17 +234,17 @@ fn spans(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) -> 
     for span in &recording.spans {
         columns.t.push(since(&mut last, span.from));
         columns.d.push(span.to.map_or(NONE, |to| micros(to) - micros(span.from)));
-        columns.lane.push(lanes.place(span.lane));
+        columns.lane.push(lanes.row(span.lane));
         columns.label.push(span.label.into());
         columns.outcome.push(match span.outcome {
             None => NONE,
-            Some(Became::Open) => 0,
-            Some(Became::Done) => 1,
-            Some(Became::Failed) => 2,
-            Some(Became::Unknown) => 3,
+            Some(RequestOutcome::Pending) => 0,
+            Some(RequestOutcome::Done) => 1,
+            Some(RequestOutcome::Failed) => 2,
+            Some(RequestOutcome::Unknown) => 3,
         });
         columns.shard.push(shard(span.log));
-        columns.host.push(span.host.map_or(NONE, |host| lanes.place(Lane::Host(host))));
+        columns.host.push(span.host.map_or(NONE, |host| lanes.row(Lane::Host(host))));
     }
     columns
 }
@@ -251,26 +253,26 @@ fn states(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) ->
     let (mut columns, mut last) = (States::default(), 0);
     for (at, track, state) in &recording.states {
         columns.t.push(since(&mut last, *at));
-        columns.lane.push(lanes.place(Lane::Host(track.host)));
+        columns.lane.push(lanes.row(Lane::Host(track.host)));
         columns.shard.push(shard(Some(track.log)));
         columns.role.push(state.map_or(NONE, |state| state.role.into()));
-        columns.term.push(state.map_or(NONE, |state| wide(state.term.0)));
-        columns.version.push(state.map_or(NONE, |state| wide(state.version)));
+        columns.term.push(state.map_or(NONE, |state| to_i64(state.term.0)));
+        columns.version.push(state.map_or(NONE, |state| to_i64(state.version)));
         columns.owns.push(state.is_some_and(|state| state.owns).into());
     }
     columns
 }
 
-fn lives(recording: &Recording, lanes: Lanes) -> Lives {
-    let (mut columns, mut last) = (Lives::default(), 0);
+fn lives(recording: &Recording, lanes: Lanes) -> ProcessStates {
+    let (mut columns, mut last) = (ProcessStates::default(), 0);
     for (at, host, life) in &recording.lives {
         columns.t.push(since(&mut last, *at));
-        columns.lane.push(lanes.place(Lane::Host(*host)));
+        columns.lane.push(lanes.row(Lane::Host(*host)));
         columns.life.push(match life {
-            Life::Up => 0,
-            Life::Paused => 1,
-            Life::Killed => 2,
-            Life::Ended => 3,
+            ProcessState::Up => 0,
+            ProcessState::Paused => 1,
+            ProcessState::Killed => 2,
+            ProcessState::Ended => 3,
         });
     }
     columns
@@ -278,7 +280,7 @@ fn lives(recording: &Recording, lanes: Lanes) -> Lives {
 
 /// Converts simulated nanoseconds to microseconds.
 pub(super) fn micros(at: u64) -> i64 {
-    wide(at / 1_000)
+    to_i64(at / 1_000)
 }
 
 fn since(last: &mut u64, at: u64) -> i64 {
@@ -291,6 +293,6 @@ fn number(value: usize) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-fn wide(value: u64) -> i64 {
+fn to_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }

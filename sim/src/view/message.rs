@@ -71,7 +71,7 @@ pub(super) const KINDS: [(&str, u8); 46] = [
 
 /// The kind and key numbers of a message.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Facts {
+pub struct MessageInfo {
     /// An index into [`KINDS`].
     pub(super) kind: u8,
     pub(super) log: Option<LogId>,
@@ -84,7 +84,7 @@ pub struct Facts {
     pub(super) count: Option<usize>,
 }
 
-impl Facts {
+impl MessageInfo {
     fn of(kind: u8) -> Self {
         Self { kind, ..Self::default() }
     }
@@ -105,7 +105,7 @@ impl Facts {
     }
 }
 
-impl From<&Packet> for Facts {
+impl From<&Packet> for MessageInfo {
     fn from(packet: &Packet) -> Self {
         let about = |kind, log: &LogId| Self { log: Some(*log), ..Self::of(kind) };
         match packet {
@@ -114,22 +114,22 @@ impl From<&Packet> for Facts {
             }
             Packet::Welcome { .. } => Self::of(3),
             Packet::Stale(_) => Self::of(4),
-            Packet::Info(_) => Self::of(5),
-            Packet::Raft { log, message, .. } => of_log(*log, message),
+            Packet::PeerInfo(_) => Self::of(5),
+            Packet::Raft { log, message, .. } => summarize_raft_message(*log, message),
             Packet::Alive { heard } => Self { count: Some(heard.len()), ..Self::of(17) },
             Packet::Request { .. } => Self::of(18),
             Packet::Response { .. } => Self::of(19),
-            Packet::Logs { messages, .. } => of_logs(messages),
+            Packet::Logs { messages, .. } => summarize_batch(messages),
             Packet::Sql { log, .. } => about(21, log),
             Packet::SqlReply { .. } => Self::of(22),
             Packet::Copy { log, .. } => about(23, log),
             Packet::Copies { copies, .. } => Self { count: Some(copies.len()), ..Self::of(24) },
             Packet::Verify { log, .. } => about(25, log),
             Packet::Verified { log, .. } => about(26, log),
-            Packet::Measure { .. } => Self::of(27),
-            Packet::Measured { .. } => Self::of(28),
-            Packet::Document(_) => Self::of(39),
-            Packet::Promised { logs, .. } => Self { count: Some(logs.len()), ..Self::of(40) },
+            Packet::StatsRequest { .. } => Self::of(27),
+            Packet::StatsResponse { .. } => Self::of(28),
+            Packet::RelayedConfig(_) => Self::of(39),
+            Packet::AckWatermarks { logs, .. } => Self { count: Some(logs.len()), ..Self::of(40) },
             Packet::LocalPeers(_) => Self::of(41),
             Packet::SqliteVersions(_) => Self::of(42),
             Packet::Barrier { .. } => Self::of(43),
@@ -141,19 +141,19 @@ impl From<&Packet> for Facts {
 
 /// Summarizes a batch of Raft messages. A single message keeps its details. Otherwise the batch
 /// takes the kind of its first non-routine message.
-fn of_logs(messages: &[(LogId, Message)]) -> Facts {
-    let facts = |(log, message): &(LogId, Message)| of_log(*log, message);
+fn summarize_batch(messages: &[(LogId, Message)]) -> MessageInfo {
+    let info = |(log, message): &(LogId, Message)| summarize_raft_message(*log, message);
     let count = Some(messages.len());
     match messages {
-        [only] => Facts { count, ..facts(only) },
+        [only] => MessageInfo { count, ..info(only) },
         _ => {
-            let kind = messages.iter().map(facts).find(|facts| !facts.is_routine());
-            Facts { kind: kind.map_or(20, |facts| facts.kind), count, ..Facts::default() }
+            let kind = messages.iter().map(info).find(|info| !info.is_routine());
+            MessageInfo { kind: kind.map_or(20, |info| info.kind), count, ..MessageInfo::default() }
         }
     }
 }
 
-fn of_log(log: LogId, message: &Message) -> Facts {
+fn summarize_raft_message(log: LogId, message: &Message) -> MessageInfo {
     let (kind, index, commit, count) = match &message.body {
         Body::PreVote { last_index, .. } => (6, Some(*last_index), None, None),
         Body::PreVoteReply { .. } => (7, None, None, None),
@@ -170,10 +170,10 @@ fn of_log(log: LogId, message: &Message) -> Facts {
         Body::HeartbeatReply { .. } => (15, None, None, None),
         Body::TimeoutNow => (16, None, None, None),
     };
-    Facts { kind, log: Some(log), term: Some(message.term), index, commit, count }
+    MessageInfo { kind, log: Some(log), term: Some(message.term), index, commit, count }
 }
 
-impl From<&ToServer> for Facts {
+impl From<&ToServer> for MessageInfo {
     fn from(message: &ToServer) -> Self {
         Self::of(match message {
             ToServer::Sql { .. } => 30,
@@ -182,7 +182,7 @@ impl From<&ToServer> for Facts {
     }
 }
 
-impl From<&ToClient> for Facts {
+impl From<&ToClient> for MessageInfo {
     fn from(message: &ToClient) -> Self {
         Self::of(match message {
             ToClient::Welcome { .. } => 32,
@@ -212,9 +212,9 @@ mod tests {
         let round = |kind| (LogId(1), Message { term: Term(3), body: kind });
         let beats = Body::Heartbeat { commit: Index(4), round: 1 };
         let votes = Body::VoteReply { granted: true };
-        assert_eq!(of_logs(&[round(beats.clone()), round(beats.clone())]).kind, 20);
-        assert_eq!(of_logs(&[round(beats), round(votes.clone())]).kind, 9);
-        let alone = of_logs(&[round(votes)]);
+        assert_eq!(summarize_batch(&[round(beats.clone()), round(beats.clone())]).kind, 20);
+        assert_eq!(summarize_batch(&[round(beats), round(votes.clone())]).kind, 9);
+        let alone = summarize_batch(&[round(votes)]);
         assert_eq!((alone.kind, alone.term, alone.log), (9, Some(Term(3)), Some(LogId(1))));
     }
 }

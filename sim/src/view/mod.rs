@@ -10,7 +10,7 @@ mod recording;
 mod state;
 mod told;
 
-pub use message::Facts;
+pub use message::MessageInfo;
 pub use page::page;
-pub use recording::{Fate, Mark, Recording, Way};
-pub use told::{Ask, Became, Kind, Lane, Told};
+pub use recording::{DeliveryOutcome, MessageId, Recording, TransitFault};
+pub use told::{EventKind, Lane, RequestOutcome, RequestRef, TraceEvent};

@@ -7,8 +7,8 @@ use serde::Serialize;
 use super::Recording;
 use super::columns::{Columns, Lanes, micros, shards};
 use super::message::{CLASSES, KINDS};
-use super::state::State;
-use super::told::Kind;
+use super::state::LogState;
+use super::told::EventKind;
 use crate::outcome::{Report, Violation};
 use crate::plan::Plan;
 
@@ -28,7 +28,7 @@ const SCRIPTS: [&str; 8] = [
 
 /// The label and tooltip of a lane.
 #[derive(Serialize)]
-struct LaneHead {
+struct LaneHeader {
     kind: &'static str,
     name: String,
     title: String,
@@ -36,7 +36,7 @@ struct LaneHead {
 
 /// The data embedded in the page as JSON.
 #[derive(Serialize)]
-struct Data<'a> {
+struct PageData<'a> {
     seed: u64,
     command: &'a str,
     hash: String,
@@ -49,14 +49,14 @@ struct Data<'a> {
     violated_at: i64,
     peace: Option<i64>,
     plan: String,
-    lanes: Vec<LaneHead>,
+    lanes: Vec<LaneHeader>,
     shards: Vec<String>,
     nodes: BTreeMap<String, usize>,
     kinds: Vec<&'static str>,
     classes: [&'static str; CLASSES.len()],
     messages: &'static [(&'static str, u8)],
-    roles: [&'static str; State::ROLES.len()],
-    copies: [&'static str; State::COPIES.len()],
+    roles: [&'static str; LogState::ROLES.len()],
+    copies: [&'static str; LogState::COPIES.len()],
     columns: Columns<'a>,
 }
 
@@ -66,7 +66,7 @@ pub fn page(plan: &Plan, report: &Report, recording: &Recording, command: &str) 
     let (clients, failover) = (plan.clients().len(), plan.apps().len());
     let lanes = Lanes { hosts: plan.hosts.len(), clients, failover };
     let happened = report.counts.iter().filter(|(_, count)| **count > 0);
-    let data = Data {
+    let data = PageData {
         seed: report.seed,
         command,
         hash: format!("{:016x}", report.hash),
@@ -77,16 +77,16 @@ pub fn page(plan: &Plan, report: &Report, recording: &Recording, command: &str) 
         counts: happened.map(|(name, count)| (name.as_str(), *count)).collect(),
         violation: report.violation.as_ref(),
         violated_at: micros(report.violated_at),
-        peace: recording.peace.map(micros),
+        peace: recording.faults_ended_at.map(micros),
         plan: plan.to_string(),
-        lanes: heads(plan, lanes),
+        lanes: lane_headers(plan, lanes),
         shards: shards(recording).into_values().collect(),
         nodes: recording.nodes.iter().map(|(node, host)| (node.short(), *host)).collect(),
-        kinds: Kind::ALL.iter().map(|(_, name)| *name).collect(),
+        kinds: EventKind::ALL.iter().map(|(_, name)| *name).collect(),
         classes: CLASSES,
         messages: &KINDS,
-        roles: State::ROLES,
-        copies: State::COPIES,
+        roles: LogState::ROLES,
+        copies: LogState::COPIES,
         columns: Columns::of(recording, lanes),
     };
     // Serialization cannot fail: the data has only numbers, strings and maps with string keys.
@@ -99,9 +99,9 @@ pub fn page(plan: &Plan, report: &Report, recording: &Recording, command: &str) 
         .fold(PAGE.to_owned(), |page, (name, part)| page.replacen(&format!("@{name}@"), part, 1))
 }
 
-fn heads(plan: &Plan, lanes: Lanes) -> Vec<LaneHead> {
-    let head = |kind, name: String, title: String| LaneHead { kind, name, title };
-    let mut heads = vec![
+fn lane_headers(plan: &Plan, lanes: Lanes) -> Vec<LaneHeader> {
+    let head = |kind, name: String, title: String| LaneHeader { kind, name, title };
+    let mut lane_headers = vec![
         head(
             "world",
             "world".to_owned(),
@@ -113,20 +113,20 @@ fn heads(plan: &Plan, lanes: Lanes) -> Vec<LaneHead> {
             "operator requests and the final probe writes".to_owned(),
         ),
     ];
-    heads.extend(
+    lane_headers.extend(
         plan.hosts
             .iter()
             .enumerate()
-            .map(|(place, host)| head("host", format!("host {place}"), host.to_string())),
+            .map(|(index, host)| head("host", format!("host {index}"), host.to_string())),
     );
-    heads.extend(plan.clients().iter().enumerate().map(|(place, client)| {
+    lane_headers.extend(plan.clients().iter().enumerate().map(|(index, client)| {
         let title = format!("{:?} in db{}/{}", client.work, client.database, client.shard);
-        head("client", format!("direct {place}"), title)
+        head("client", format!("direct {index}"), title)
     }));
-    heads.extend(plan.apps().iter().enumerate().map(|(place, app)| {
+    lane_headers.extend(plan.apps().iter().enumerate().map(|(index, app)| {
         let title = format!("{:?} in db{}/{}", app.task, app.database, app.shard);
-        head("failover", format!("client {place}"), title)
+        head("failover", format!("client {index}"), title)
     }));
-    debug_assert_eq!(heads.len(), 2 + lanes.hosts + lanes.clients + lanes.failover);
-    heads
+    debug_assert_eq!(lane_headers.len(), 2 + lanes.hosts + lanes.clients + lanes.failover);
+    lane_headers
 }

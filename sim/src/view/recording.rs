@@ -6,9 +6,9 @@ use std::num::NonZeroU32;
 
 use quorate_core::{LogId, NodeId};
 
-use super::message::Facts;
-use super::state::{State, Track};
-use super::told::{Ask, Became, Kind, Lane, Told};
+use super::message::MessageInfo;
+use super::state::{LogState, Track};
+use super::told::{EventKind, Lane, RequestOutcome, RequestRef, TraceEvent};
 use crate::plan::Action;
 
 /// The maximum recorded length of a trace line, in bytes.
@@ -20,54 +20,54 @@ const LABEL_MAX: usize = 48;
 
 /// Identifies a recorded message while it is in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Mark {
+pub struct MessageId {
     number: NonZeroU32,
-    way: Way,
+    way: TransitFault,
 }
 
-impl Mark {
+impl MessageId {
     /// Returns the same id, tagged with a transit fault.
     #[must_use]
-    pub fn but(self, way: Way) -> Self {
+    pub fn with_fault(self, way: TransitFault) -> Self {
         Self { way, ..self }
     }
 }
 
 /// A fault that affects a message in transit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum TransitFault {
     /// No fault.
-    Whole,
+    Intact,
     /// This delivery is a duplicate.
-    Double,
+    Duplicated,
     /// The message is corrupted.
     Mangled,
     /// This delivery is an additional replay of an older message.
-    Older,
+    Replayed,
 }
 
 /// How the delivery of a message ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fate {
+pub enum DeliveryOutcome {
     /// It was delivered.
     Arrived,
     /// It reached a paused process and was queued there.
-    Waits,
+    Queued,
     /// The receiver was down or not listening, or the link was broken.
-    Nobody,
+    NoReceiver,
     /// It was lost in transit.
     Lost,
     /// A partition blocked it.
-    Cut,
+    Partitioned,
     /// It was still in flight when the run ended.
-    UnderWay,
+    InFlight,
     /// Its link closed before it could be delivered.
-    Never,
+    LinkClosed,
 }
 
 /// The state of a host's process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Life {
+pub(super) enum ProcessState {
     Up,
     Paused,
     Killed,
@@ -79,7 +79,7 @@ pub(super) enum Life {
 pub(super) struct Point {
     pub(super) at: u64,
     pub(super) lane: Lane,
-    pub(super) kind: Kind,
+    pub(super) kind: EventKind,
     pub(super) log: Option<LogId>,
     /// The span that this event begins or ends.
     pub(super) span: Option<usize>,
@@ -88,26 +88,26 @@ pub(super) struct Point {
 
 /// A message as it was sent.
 #[derive(Debug)]
-pub(super) struct Sent {
+pub(super) struct SentMessage {
     pub(super) at: u64,
     pub(super) from: Lane,
-    /// The receiver, or `None` for a multicast.
+    /// The receiver, or `NotNeeded` for a multicast.
     pub(super) to: Option<Lane>,
     /// A bit mask of the hosts that a partition keeps it from.
     pub(super) cut: u32,
-    pub(super) facts: Facts,
+    pub(super) info: MessageInfo,
     pub(super) bytes: usize,
     pub(super) text: u32,
 }
 
 /// The delivery of a message to one receiver.
 #[derive(Debug)]
-pub(super) struct Leg {
+pub(super) struct Delivery {
     pub(super) sent: u32,
     pub(super) to: Lane,
     pub(super) at: u64,
-    pub(super) fate: Fate,
-    pub(super) way: Way,
+    pub(super) fate: DeliveryOutcome,
+    pub(super) way: TransitFault,
 }
 
 /// A time interval: a fault, or a request until its reply.
@@ -117,8 +117,8 @@ pub(super) struct Span {
     pub(super) from: u64,
     pub(super) to: Option<u64>,
     pub(super) label: u32,
-    /// The request's outcome, or `None` for a fault.
-    pub(super) outcome: Option<Became>,
+    /// The request's outcome, or `NotNeeded` for a fault.
+    pub(super) outcome: Option<RequestOutcome>,
     pub(super) log: Option<LogId>,
     pub(super) host: Option<usize>,
     cut: Option<u32>,
@@ -126,20 +126,20 @@ pub(super) struct Span {
 
 /// Interned strings.
 #[derive(Debug, Default)]
-pub(super) struct Texts {
-    places: BTreeMap<String, u32>,
+pub(super) struct StringTable {
+    indexes: BTreeMap<String, u32>,
     all: Vec<String>,
 }
 
-impl Texts {
+impl StringTable {
     fn add(&mut self, text: String) -> u32 {
-        if let Some(place) = self.places.get(&text) {
-            return *place;
+        if let Some(index) = self.indexes.get(&text) {
+            return *index;
         }
-        let place = u32::try_from(self.all.len()).unwrap_or(u32::MAX);
+        let index = u32::try_from(self.all.len()).unwrap_or(u32::MAX);
         self.all.push(text.clone());
-        self.places.insert(text, place);
-        place
+        self.indexes.insert(text, index);
+        index
     }
 
     pub(super) fn all(&self) -> &[String] {
@@ -148,12 +148,12 @@ impl Texts {
 }
 
 /// A writer that stops at a length limit, so that large payloads are never formatted in full.
-struct Bounded {
+struct TruncatingWriter {
     text: String,
     max: usize,
 }
 
-impl fmt::Write for Bounded {
+impl fmt::Write for TruncatingWriter {
     fn write_str(&mut self, part: &str) -> fmt::Result {
         let left = self.max.saturating_sub(self.text.len());
         if part.len() <= left {
@@ -167,8 +167,8 @@ impl fmt::Write for Bounded {
     }
 }
 
-fn bounded(max: usize, text: fmt::Arguments<'_>) -> String {
-    let mut line = Bounded { text: String::new(), max };
+fn format_truncated(max: usize, text: fmt::Arguments<'_>) -> String {
+    let mut line = TruncatingWriter { text: String::new(), max };
     // An error only means that the text was truncated.
     let _cut_off = line.write_fmt(text);
     line.text
@@ -177,79 +177,83 @@ fn bounded(max: usize, text: fmt::Arguments<'_>) -> String {
 /// The complete recording of a run.
 #[derive(Debug, Default)]
 pub struct Recording {
-    pub(super) texts: Texts,
+    pub(super) texts: StringTable,
     pub(super) points: Vec<Point>,
-    pub(super) sent: Vec<Sent>,
-    pub(super) legs: Vec<Leg>,
+    pub(super) sent: Vec<SentMessage>,
+    pub(super) deliveries: Vec<Delivery>,
     pub(super) spans: Vec<Span>,
-    pub(super) lives: Vec<(u64, usize, Life)>,
+    pub(super) lives: Vec<(u64, usize, ProcessState)>,
     pub(super) nodes: BTreeMap<NodeId, usize>,
     pub(super) shards: BTreeMap<LogId, String>,
-    pub(super) states: Vec<(u64, Track, Option<State>)>,
-    pub(super) shown: BTreeMap<Track, State>,
-    pub(super) peace: Option<u64>,
-    open: BTreeMap<Ask, usize>,
+    pub(super) states: Vec<(u64, Track, Option<LogState>)>,
+    pub(super) current_states: BTreeMap<Track, LogState>,
+    pub(super) faults_ended_at: Option<u64>,
+    open: BTreeMap<RequestRef, usize>,
 }
 
 impl Recording {
     /// Records an event and its trace line.
-    pub fn tell(&mut self, now: u64, told: Told<'_>, line: fmt::Arguments<'_>) {
-        let text = self.texts.add(bounded(TEXT_MAX, line));
+    pub fn record(&mut self, now: u64, event: TraceEvent<'_>, line: fmt::Arguments<'_>) {
+        let text = self.texts.add(format_truncated(TEXT_MAX, line));
         let mut point = |lane, kind, log, span| {
             self.points.push(Point { at: now, lane, kind, log, span, text });
         };
-        match told {
-            Told::In(lane, kind) => point(lane, kind, None, None),
-            Told::Log(host, kind, log) => point(Lane::Host(host), kind, Some(log), None),
-            Told::Starts(host, node) => {
-                point(Lane::Host(host), Kind::Life, None, None);
+        match event {
+            TraceEvent::InLane(lane, kind) => point(lane, kind, None, None),
+            TraceEvent::Log(host, kind, log) => point(Lane::Host(host), kind, Some(log), None),
+            TraceEvent::Started(host, node) => {
+                point(Lane::Host(host), EventKind::Process, None, None);
                 self.nodes.insert(node, host);
-                self.lives.push((now, host, Life::Up));
+                self.lives.push((now, host, ProcessState::Up));
             }
-            Told::Dies(host) | Told::Stops(host) | Told::Pauses(host) | Told::GoesOn(host) => {
-                point(Lane::Host(host), Kind::Life, None, None);
-                let life = match told {
-                    Told::Dies(_) => Life::Killed,
-                    Told::Stops(_) => Life::Ended,
-                    Told::Pauses(_) => Life::Paused,
-                    _ => Life::Up,
+            TraceEvent::Crashed(host)
+            | TraceEvent::Stopped(host)
+            | TraceEvent::Paused(host)
+            | TraceEvent::Resumed(host) => {
+                point(Lane::Host(host), EventKind::Process, None, None);
+                let life = match event {
+                    TraceEvent::Crashed(_) => ProcessState::Killed,
+                    TraceEvent::Stopped(_) => ProcessState::Ended,
+                    TraceEvent::Paused(_) => ProcessState::Paused,
+                    _ => ProcessState::Up,
                 };
                 self.lives.push((now, host, life));
-                if matches!(told, Told::Dies(_) | Told::Stops(_)) {
-                    self.forget(now, host);
-                    self.answers_nobody(now, host);
+                if matches!(event, TraceEvent::Crashed(_) | TraceEvent::Stopped(_)) {
+                    self.clear_host(now, host);
+                    self.close_requests_of(now, host);
                 }
             }
-            Told::Fault(action) => self.fault(now, action, text),
-            Told::ClientFault(client, kind, lasts) => {
+            TraceEvent::Fault(action) => self.record_fault(now, action, text),
+            TraceEvent::ClientFault(client, kind, lasts) => {
                 let lane = Lane::Failover(client);
                 let span = matches!(kind, "client-cut" | "client-mute" | "client-deaf");
                 let span = span.then_some(self.spans.len());
-                point(lane, Kind::Faults, None, span);
+                point(lane, EventKind::Faults, None, span);
                 if span.is_some() {
-                    self.lasts(lane, now, lasts, format_args!("{kind}"), None);
+                    self.add_fault_span(lane, now, lasts, format_args!("{kind}"), None);
                 }
             }
-            Told::Healed(cut) => {
-                point(Lane::World, Kind::Faults, None, None);
+            TraceEvent::Healed(cut) => {
+                point(Lane::World, EventKind::Faults, None, None);
                 let ends = |span: &&mut Span| span.cut == Some(cut);
                 self.spans.iter_mut().filter(ends).for_each(|span| span.to = Some(now));
             }
-            Told::Peace => {
-                point(Lane::World, Kind::Faults, None, None);
-                self.peace = Some(now);
+            TraceEvent::FaultsEnded => {
+                point(Lane::World, EventKind::Faults, None, None);
+                self.faults_ended_at = Some(now);
                 for span in self.spans.iter_mut().filter(|span| span.outcome.is_none()) {
                     span.to = span.to.map(|to| to.min(now));
                 }
             }
-            Told::Asks { ask, who, host, log, what } => {
-                point(who, Kind::of_lane(who), log, Some(self.spans.len()));
+            TraceEvent::Request { id, lane: who, host, log, description } => {
+                point(who, EventKind::of_lane(who), log, Some(self.spans.len()));
                 if let Some(host) = host {
-                    point(Lane::Host(host), Kind::of_lane(who), log, Some(self.spans.len()));
+                    point(Lane::Host(host), EventKind::of_lane(who), log, Some(self.spans.len()));
                 }
-                let label = self.texts.add(bounded(LABEL_MAX, format_args!("{what:?}")));
-                self.open.insert(ask, self.spans.len());
-                let outcome = Some(Became::Open);
+                let label =
+                    self.texts.add(format_truncated(LABEL_MAX, format_args!("{description:?}")));
+                self.open.insert(id, self.spans.len());
+                let outcome = Some(RequestOutcome::Pending);
                 let (lane, from) = (who, now);
                 self.spans.push(Span {
                     lane,
@@ -262,22 +266,22 @@ impl Recording {
                     cut: None,
                 });
             }
-            Told::Answered(ask, outcome) => {
-                let Some(place) = self.open.remove(&ask) else { return };
-                let span = &mut self.spans[place];
+            TraceEvent::Response(ask, outcome) => {
+                let Some(index) = self.open.remove(&ask) else { return };
+                let span = &mut self.spans[index];
                 (span.to, span.outcome) = (Some(now), Some(outcome));
                 let (lane, log) = (span.host.map_or(span.lane, Lane::Host), span.log);
-                let kind = Kind::of_lane(span.lane);
-                self.points.push(Point { at: now, lane, kind, log, span: Some(place), text });
+                let kind = EventKind::of_lane(span.lane);
+                self.points.push(Point { at: now, lane, kind, log, span: Some(index), text });
             }
         }
     }
 
     /// Ends the spans of all requests that were pending at a host whose process has stopped.
-    fn answers_nobody(&mut self, now: u64, host: usize) {
+    fn close_requests_of(&mut self, now: u64, host: usize) {
         let Self { open, spans, .. } = self;
-        open.retain(|_, place| {
-            let span = &mut spans[*place];
+        open.retain(|_, index| {
+            let span = &mut spans[*index];
             let asked = span.host == Some(host);
             if asked {
                 span.to = Some(now);
@@ -287,32 +291,38 @@ impl Recording {
     }
 
     /// Records a sent message and returns its id.
-    pub(crate) fn sends(
+    pub(crate) fn record_send(
         &mut self,
         now: u64,
         (from, to): (Lane, Option<Lane>),
         cut: u32,
-        (facts, bytes): (Facts, usize),
+        (info, bytes): (MessageInfo, usize),
         line: fmt::Arguments<'_>,
-    ) -> Option<Mark> {
-        let max = if facts.is_routine() { ROUTINE_TEXT_MAX } else { TEXT_MAX };
-        let text = self.texts.add(bounded(max, line));
-        self.sent.push(Sent { at: now, from, to, cut, facts, bytes, text });
+    ) -> Option<MessageId> {
+        let max = if info.is_routine() { ROUTINE_TEXT_MAX } else { TEXT_MAX };
+        let text = self.texts.add(format_truncated(max, line));
+        self.sent.push(SentMessage { at: now, from, to, cut, info, bytes, text });
         let number = u32::try_from(self.sent.len()).ok().and_then(NonZeroU32::new)?;
-        Some(Mark { number, way: Way::Whole })
+        Some(MessageId { number, way: TransitFault::Intact })
     }
 
     /// Records how the delivery of a message to one receiver ended.
-    pub(crate) fn ends(&mut self, now: u64, mark: Mark, to: Lane, fate: Fate) {
-        let sent = mark.number.get() - 1;
-        self.legs.push(Leg { sent, to, at: now, fate, way: mark.way });
+    pub(crate) fn record_delivery(
+        &mut self,
+        now: u64,
+        trace_id: MessageId,
+        to: Lane,
+        fate: DeliveryOutcome,
+    ) {
+        let sent = trace_id.number.get() - 1;
+        self.deliveries.push(Delivery { sent, to, at: now, fate, way: trace_id.way });
     }
 
-    fn fault(&mut self, now: u64, action: &Action, text: u32) {
+    fn record_fault(&mut self, now: u64, action: &Action, text: u32) {
         let mut hosts = action.host().map_or(0, |host| 1 << host);
         let first = self.spans.len();
         match action {
-            Action::Cut { id, from, to, both, datagrams, streams, lasts } => {
+            Action::Partition { id, from, to, both, datagrams, streams, lasts } => {
                 let (from, to) = (*from, *to);
                 hosts = from | to;
                 let what = match (datagrams, streams) {
@@ -320,7 +330,7 @@ impl Recording {
                     (true, false) => " datagrams",
                     _ => " streams",
                 };
-                for host in each(hosts) {
+                for host in hosts_in(hosts) {
                     let has = |set: u32| set & (1 << host) != 0;
                     let towards = |yes: bool, set: u32| if yes { set & !(1 << host) } else { 0 };
                     let out = towards(has(from), to) | towards(*both && has(to), from);
@@ -328,43 +338,56 @@ impl Recording {
                     for (arrow, set) in [("⇄", out & back), ("→", out & !back), ("←", back & !out)]
                     {
                         if set != 0 {
-                            let peers: Vec<String> = each(set).map(|h| h.to_string()).collect();
+                            let peers: Vec<String> = hosts_in(set).map(|h| h.to_string()).collect();
                             let label = format_args!("partition{what} {arrow} {}", peers.join(" "));
-                            self.lasts(Lane::Host(host), now, *lasts, label, Some(*id));
+                            self.add_fault_span(Lane::Host(host), now, *lasts, label, Some(*id));
                         }
                     }
                 }
             }
             Action::SlowDisk { host, extra, lasts } => {
                 let label = format_args!("slow disk +{} ms", extra / 1_000_000);
-                self.lasts(Lane::Host(*host), now, *lasts, label, None);
+                self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);
             }
             Action::SlowLinks { host, extra, lasts } => {
                 let label = format_args!("slow links +{} ms", extra / 1_000_000);
-                self.lasts(Lane::Host(*host), now, *lasts, label, None);
+                self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);
             }
             Action::SlowEngines { host, extra, lasts } => {
                 let label = format_args!("slow engines +{} ms", extra / 1_000_000);
-                self.lasts(Lane::Host(*host), now, *lasts, label, None);
+                self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);
             }
             Action::HangEngines { host, lasts } => {
                 let label = format_args!("engines hung");
-                self.lasts(Lane::Host(*host), now, *lasts, label, None);
+                self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);
             }
             Action::FillDisk { host, lasts } => {
-                self.lasts(Lane::Host(*host), now, *lasts, format_args!("disk full"), None);
+                self.add_fault_span(
+                    Lane::Host(*host),
+                    now,
+                    *lasts,
+                    format_args!("disk full"),
+                    None,
+                );
             }
             Action::Crash { hosts: crashed, .. } => hosts = *crashed,
             _ => {}
         }
-        for host in each(hosts) {
+        for host in hosts_in(hosts) {
             let lane = Lane::Host(host);
-            let span = (first..self.spans.len()).find(|place| self.spans[*place].lane == lane);
-            self.points.push(Point { at: now, lane, kind: Kind::Faults, log: None, span, text });
+            let span = (first..self.spans.len()).find(|index| self.spans[*index].lane == lane);
+            self.points.push(Point {
+                at: now,
+                lane,
+                kind: EventKind::Faults,
+                log: None,
+                span,
+                text,
+            });
         }
     }
 
-    fn lasts(
+    fn add_fault_span(
         &mut self,
         lane: Lane,
         from: u64,
@@ -372,12 +395,12 @@ impl Recording {
         label: fmt::Arguments<'_>,
         cut: Option<u32>,
     ) {
-        let label = self.texts.add(bounded(LABEL_MAX, label));
+        let label = self.texts.add(format_truncated(LABEL_MAX, label));
         let to = Some(from + lasts);
         self.spans.push(Span { lane, from, to, label, outcome: None, log: None, host: None, cut });
     }
 }
 
-fn each(hosts: u32) -> impl Iterator<Item = usize> {
+fn hosts_in(hosts: u32) -> impl Iterator<Item = usize> {
     (0..32).filter(move |host| hosts & (1 << host) != 0)
 }

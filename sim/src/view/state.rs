@@ -16,18 +16,18 @@ pub(super) struct Track {
 
 /// A node's state in one log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct State {
-    /// An index into [`State::ROLES`].
+pub(super) struct LogState {
+    /// An index into [`LogState::ROLES`].
     pub(super) role: u8,
     pub(super) term: Term,
     /// For the configuration log, the configuration version that the node knows. For a shard, the
-    /// status of its copy as an index into [`State::COPIES`].
+    /// status of its copy as an index into [`LogState::COPIES`].
     pub(super) version: u64,
     /// Whether the node considers itself the shard's owner.
     pub(super) owns: bool,
 }
 
-impl State {
+impl LogState {
     /// The display names of Raft roles.
     pub(super) const ROLES: [&str; 5] =
         ["follower", "pre-candidate", "candidate", "leader", "learner"];
@@ -38,51 +38,53 @@ impl State {
 
 impl Recording {
     /// Records any change in the state of a host's node.
-    pub(crate) fn watch(&mut self, now: u64, host: usize, node: &Node) {
-        let document = node.configuration();
+    pub(crate) fn record_node_state(&mut self, now: u64, host: usize, node: &Node) {
+        let config = node.configuration();
         if let Some(raft) = node.configuration_log() {
-            let version = document.map_or(0, |document| document.version.0);
+            let version = config.map_or(0, |config| config.version.0);
             let (role, term) = (role(raft), raft.term());
-            let state = State { role, term, version, owns: false };
-            self.is(now, Track { host, log: LogId::CONFIGURATION }, state);
+            let state = LogState { role, term, version, owns: false };
+            self.set_state(now, Track { host, log: LogId::CONFIGURATION }, state);
         }
         for (log, shard) in node.shards() {
             let raft = shard.log();
-            let held = document.and_then(|document| document.shard_of(log));
-            if let Some(held) = held
+            let shard_config = config.and_then(|config| config.shard_of(log));
+            if let Some(shard_config) = shard_config
                 && !self.shards.contains_key(&log)
             {
-                let name = format!("{}/{}", held.database_name, held.name);
+                let name = format!("{}/{}", shard_config.database_name, shard_config.name);
                 self.shards.insert(log, name);
             }
-            let copy = held.and_then(|held| held.shard.copies.get(&node.id()).copied());
+            let copy = shard_config
+                .and_then(|shard_config| shard_config.shard.copies.get(&node.id()).copied());
             let (role, term, version) = (role(raft), raft.term(), number(copy));
-            let state = State { role, term, version, owns: shard.is_owner() };
-            self.is(now, Track { host, log }, state);
+            let state = LogState { role, term, version, owns: shard.is_owner() };
+            self.set_state(now, Track { host, log }, state);
         }
         let gone =
             |track: &Track| track.log != LogId::CONFIGURATION && node.shard(track.log).is_none();
         let all = Track { host, log: LogId(0) }..Track { host: host + 1, log: LogId(0) };
-        let gone: Vec<Track> = self.shown.range(all).map(|(t, _)| *t).filter(gone).collect();
-        gone.into_iter().for_each(|track| self.is_nothing(now, track));
+        let gone: Vec<Track> =
+            self.current_states.range(all).map(|(t, _)| *t).filter(gone).collect();
+        gone.into_iter().for_each(|track| self.clear_state(now, track));
     }
 
     /// Clears all states of a host whose process has stopped.
-    pub(super) fn forget(&mut self, now: u64, host: usize) {
+    pub(super) fn clear_host(&mut self, now: u64, host: usize) {
         let all = Track { host, log: LogId(0) }..Track { host: host + 1, log: LogId(0) };
-        let held: Vec<Track> = self.shown.range(all).map(|(track, _)| *track).collect();
-        held.into_iter().for_each(|track| self.is_nothing(now, track));
+        let tracks: Vec<Track> = self.current_states.range(all).map(|(track, _)| *track).collect();
+        tracks.into_iter().for_each(|track| self.clear_state(now, track));
     }
 
-    fn is(&mut self, now: u64, track: Track, state: State) {
-        if self.shown.get(&track) != Some(&state) {
-            self.shown.insert(track, state);
+    fn set_state(&mut self, now: u64, track: Track, state: LogState) {
+        if self.current_states.get(&track) != Some(&state) {
+            self.current_states.insert(track, state);
             self.states.push((now, track, Some(state)));
         }
     }
 
-    fn is_nothing(&mut self, now: u64, track: Track) {
-        self.shown.remove(&track);
+    fn clear_state(&mut self, now: u64, track: Track) {
+        self.current_states.remove(&track);
         self.states.push((now, track, None));
     }
 }

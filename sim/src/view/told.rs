@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_core::client::{Answer, ClientError};
+use quorate_core::client::{ClientError, ClientResult};
 use quorate_core::shard::{Reply, ShardError};
 use quorate_core::{CommandError, LogId, NodeId};
 
@@ -18,24 +18,24 @@ pub enum Lane {
     /// A host.
     Host(usize),
     /// A direct client, which submits requests straight to nodes.
-    Client(usize),
+    DirectClient(usize),
     /// A failover client, which runs the client state machine of core.
     Failover(usize),
 }
 
 /// The category of an event, by which the viewer filters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum EventKind {
     /// A process starts, stops, pauses or resumes.
-    Life,
+    Process,
     /// A node becomes leader.
-    Leads,
+    Elections,
     /// Entries are committed.
     Commits,
     /// A node reports a new cluster configuration.
-    Shows,
+    Configurations,
     /// A node emits an event for logs and monitoring.
-    Says,
+    NodeEvents,
     /// Disk writes and syncs.
     Disk,
     /// Dials, and links going up or down.
@@ -45,7 +45,7 @@ pub enum Kind {
     /// SQL requests to nodes, and their replies.
     Requests,
     /// Operator requests and their replies.
-    Orders,
+    Operators,
     /// The activity of failover clients.
     Clients,
     /// Faults and their healing.
@@ -54,52 +54,52 @@ pub enum Kind {
     Violation,
 }
 
-impl Kind {
+impl EventKind {
     /// All categories in order, with their display names.
     pub const ALL: [(Self, &'static str); 13] = [
-        (Self::Life, "processes"),
-        (Self::Leads, "elections"),
+        (Self::Process, "processes"),
+        (Self::Elections, "elections"),
         (Self::Commits, "commits"),
-        (Self::Shows, "configurations"),
-        (Self::Says, "node events"),
+        (Self::Configurations, "configurations"),
+        (Self::NodeEvents, "node events"),
         (Self::Disk, "disk"),
         (Self::Links, "links"),
         (Self::Copies, "engines and copies"),
         (Self::Requests, "requests"),
-        (Self::Orders, "operator requests"),
+        (Self::Operators, "operator requests"),
         (Self::Clients, "clients"),
         (Self::Faults, "faults"),
         (Self::Violation, "violation"),
     ];
 }
 
-impl Kind {
+impl EventKind {
     /// The category of requests that originate in a lane.
     pub(super) fn of_lane(lane: Lane) -> Self {
         match lane {
-            Lane::Operators | Lane::World => Self::Orders,
+            Lane::Operators | Lane::World => Self::Operators,
             Lane::Failover(_) => Self::Clients,
-            Lane::Host(_) | Lane::Client(_) => Self::Requests,
+            Lane::Host(_) | Lane::DirectClient(_) => Self::Requests,
         }
     }
 }
 
 /// Identifies a request, so that its response can be matched to it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Ask {
+pub enum RequestRef {
     /// A SQL request submitted to a node, by id.
     Request(u64),
     /// An operator command, by id.
-    Order(u64),
+    Command(u64),
     /// An application's request to its failover client: the client's index and the ticket.
     Ticket(usize, u64),
 }
 
 /// The outcome of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Became {
+pub enum RequestOutcome {
     /// It has not been answered.
-    Open,
+    Pending,
     /// It succeeded.
     Done,
     /// It was rejected or definitely failed.
@@ -110,21 +110,21 @@ pub enum Became {
 
 /// The structured part of a trace line.
 #[derive(Clone, Copy, Debug)]
-pub enum Told<'a> {
+pub enum TraceEvent<'a> {
     /// An event in a lane.
-    In(Lane, Kind),
+    InLane(Lane, EventKind),
     /// An event that concerns one log or copy on a host.
-    Log(usize, Kind, LogId),
+    Log(usize, EventKind, LogId),
     /// A host's process starts with this node id.
-    Starts(usize, NodeId),
+    Started(usize, NodeId),
     /// A host's process is killed.
-    Dies(usize),
+    Crashed(usize),
     /// A host's process exits on its own.
-    Stops(usize),
+    Stopped(usize),
     /// A host's process is paused.
-    Pauses(usize),
+    Paused(usize),
     /// A host's process resumes.
-    GoesOn(usize),
+    Resumed(usize),
     /// A fault is injected.
     Fault(&'a Action),
     /// A client fault is injected: the client's index, the kind of fault, and its duration in
@@ -133,46 +133,46 @@ pub enum Told<'a> {
     /// The partition with this id heals.
     Healed(u32),
     /// The fault-free phase begins.
-    Peace,
+    FaultsEnded,
     /// A request is issued.
-    Asks {
+    Request {
         /// The id that its response refers to.
-        ask: Ask,
+        id: RequestRef,
         /// The lane of the requester.
-        who: Lane,
+        lane: Lane,
         /// The host that receives the request, if known.
         host: Option<usize>,
         /// The shard's log, if known.
         log: Option<LogId>,
         /// The request, for the span's label.
-        what: &'a dyn fmt::Debug,
+        description: &'a dyn fmt::Debug,
     },
     /// A request is answered.
-    Answered(Ask, Became),
+    Response(RequestRef, RequestOutcome),
 }
 
-impl Told<'_> {
+impl TraceEvent<'_> {
     /// An event in a host's lane.
     #[must_use]
-    pub fn at(host: usize, kind: Kind) -> Self {
-        Self::In(Lane::Host(host), kind)
+    pub fn at(host: usize, kind: EventKind) -> Self {
+        Self::InLane(Lane::Host(host), kind)
     }
 }
 
-impl From<&quorate_core::Reply> for Became {
+impl From<&quorate_core::Reply> for RequestOutcome {
     fn from(reply: &quorate_core::Reply) -> Self {
         match reply {
             quorate_core::Reply::Done { .. }
             | quorate_core::Reply::Syncing { .. }
             | quorate_core::Reply::Barrier { .. }
-            | quorate_core::Reply::Measured { .. } => Self::Done,
+            | quorate_core::Reply::Stats { .. } => Self::Done,
             quorate_core::Reply::Failed(CommandError::OutcomeUnknown) => Self::Unknown,
             quorate_core::Reply::Failed(_) => Self::Failed,
         }
     }
 }
 
-impl From<&Reply> for Became {
+impl From<&Reply> for RequestOutcome {
     fn from(reply: &Reply) -> Self {
         match reply {
             Reply::Failed(ShardError::OutcomeUnknown) => Self::Unknown,
@@ -186,8 +186,8 @@ impl From<&Reply> for Became {
     }
 }
 
-impl From<&Answer> for Became {
-    fn from(answer: &Answer) -> Self {
+impl From<&ClientResult> for RequestOutcome {
+    fn from(answer: &ClientResult) -> Self {
         match answer {
             Ok(_) => Self::Done,
             Err(ClientError::OutcomeUnknown { .. }) => Self::Unknown,

@@ -5,34 +5,34 @@ use quorate_core::marks::{self, Mark};
 
 use super::World;
 use crate::counts::Count;
-use crate::outcome::Verdict;
-use crate::plan::Strike;
-use crate::trace::tell;
-use crate::view::{Kind, Told};
+use crate::outcome::CheckResult;
+use crate::plan::TriggeredAction;
+use crate::trace::trace_event;
+use crate::view::{EventKind, TraceEvent};
 
 /// A trigger that has not fired yet.
 #[derive(Debug)]
-struct Ambush {
+struct Trigger {
     mark: Mark,
     /// The trigger fires when the mark's count exceeds this value.
-    passed: u64,
+    threshold: u64,
     /// The action against the host that reaches the mark.
-    strike: Strike,
+    strike: TriggeredAction,
 }
 
 /// The faults that are armed to fire when a node reaches a mark.
 #[derive(Default, Debug)]
 pub(super) struct Ambushes {
-    ambushes: Vec<Ambush>,
+    ambushes: Vec<Trigger>,
 }
 
 impl Ambushes {
     /// Adds a trigger on the named mark that ignores the next `skip` occurrences.
-    pub(super) fn lie_in_ambush(&mut self, name: &str, skip: u64, strike: Strike) {
+    pub(super) fn add_trigger(&mut self, name: &str, skip: u64, strike: TriggeredAction) {
         let known = Mark::ALL.iter().find(|(_, known)| *known == name);
         let Some((mark, _)) = known.copied() else { return };
-        let passed = marks::reached(mark) + skip;
-        self.ambushes.push(Ambush { mark, passed, strike });
+        let threshold = marks::reached(mark) + skip;
+        self.ambushes.push(Trigger { mark, threshold, strike });
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -44,27 +44,29 @@ impl Ambushes {
     }
 
     /// Removes and returns the faults whose mark has been reached.
-    fn take_triggered(&mut self) -> Vec<Ambush> {
-        let seen = |ambush: &mut Ambush| marks::reached(ambush.mark) > ambush.passed;
+    fn take_triggered(&mut self) -> Vec<Trigger> {
+        let seen = |ambush: &mut Trigger| marks::reached(ambush.mark) > ambush.threshold;
         self.ambushes.extract_if(.., seen).collect()
     }
 }
 
 impl World {
     /// Fires the triggers whose mark was reached during the last event.
-    pub(super) fn spring(&mut self) -> Verdict {
-        let host = self.acting;
-        for Ambush { mark, strike, .. } in self.ambushes.take_triggered() {
-            self.counts.add(Count::Ambushes);
-            tell!(
+    pub(super) fn fire_triggers(&mut self) -> CheckResult {
+        let host = self.last_active_host;
+        for Trigger { mark, strike, .. } in self.triggers.take_triggered() {
+            self.counts.add(Count::Triggers);
+            trace_event!(
                 self,
-                Told::at(host, Kind::Life),
+                TraceEvent::at(host, EventKind::Process),
                 "host {host} reached {mark:?}, triggering {strike:?}"
             );
             match strike {
-                Strike::Crash { power, down } => self.kill(host, power, Some(down))?,
-                Strike::Pause { lasts } => self.pause(host, lasts),
-                Strike::Order { host: asked, order } => self.order(asked, order.about(host))?,
+                TriggeredAction::Crash { power, down } => self.kill(host, power, Some(down))?,
+                TriggeredAction::Pause { lasts } => self.pause(host, lasts),
+                TriggeredAction::Request { host: receiver, order } => {
+                    self.send_operator_request(receiver, order.with_target(host))?
+                }
             }
         }
         Ok(())

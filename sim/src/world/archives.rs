@@ -7,10 +7,10 @@ use quorate_core::node::ArchivedShard;
 use quorate_core::{ClusterId, Command, Index};
 
 use super::World;
-use crate::checks::Content;
+use crate::checks::ShardContent;
 use crate::counts::Count;
 use crate::disk::DirId;
-use crate::outcome::{Verdict, Violation};
+use crate::outcome::{CheckResult, Violation};
 
 impl World {
     /// Checks the archives of a node that stops because its cluster `from` has dissolved.
@@ -19,8 +19,9 @@ impl World {
         (host, dir): (usize, DirId),
         from: ClusterId,
         archived: &[ArchivedShard],
-    ) -> Verdict {
-        let Some(config) = self.checks.known(from).and_then(|ledger| ledger.latest()).cloned()
+    ) -> CheckResult {
+        let Some(config) =
+            self.checks.config_ledger(from).and_then(|ledger| ledger.latest()).cloned()
         else {
             return Ok(());
         };
@@ -38,15 +39,15 @@ impl World {
                 |name| Violation::new(name, format!("host {host}, archive of {log:?} of {from:?}"));
             let copy = archived.iter().find(|copy| copy.log == log);
             let (copy, files) = copy
-                .zip(directory.engines.get(&log))
+                .zip(directory.copy_files.get(&log))
                 .ok_or_else(|| violation("archive-missing"))?;
             let file = files
-                .held
+                .store
                 .generations
                 .get(&copy.generation)
                 .ok_or_else(|| violation("archive-missing"))?;
             if let Some(ledger) = self.checks.shard(from, log)
-                && files.is_sound(copy.generation)
+                && files.is_intact(copy.generation)
                 && (file.synced_at() != ledger.content.position()
                     || file.hash() != ledger.content.last.hash())
             {
@@ -67,13 +68,13 @@ impl World {
         into: ClusterId,
         (name, database): (&str, &Database),
     ) -> Option<Count> {
-        let any_shard = |cluster, database: &Database, test: fn(&Content) -> bool| {
+        let any_shard = |cluster, database: &Database, test: fn(&ShardContent) -> bool| {
             let mut ledgers =
                 database.shards.values().filter_map(|s| self.checks.shard(cluster, s.log));
             ledgers.any(|ledger| test(&ledger.content))
         };
-        let is_written = |content: &Content| content.position().index > Index::ZERO;
-        let target = self.checks.known(into)?;
+        let is_written = |content: &ShardContent| content.position().index > Index::ZERO;
+        let target = self.checks.config_ledger(into)?;
         let replacements =
             || target.history().filter_map(|c| Some((c.servers.len(), c.databases.get(name)?)));
         replacements().next()?;
@@ -89,13 +90,13 @@ impl World {
         if !any_shard(config.cluster, database, is_written) {
             return Some(Count::ArchivedUnwritten);
         }
-        let own = self.checks.known(config.cluster)?;
+        let own = self.checks.config_ledger(config.cluster)?;
         let always_alone = own.base() == Index::ZERO && own.history().all(|c| c.servers.len() == 1);
         let restarted =
-            config.servers.values().all(|s| s.start.is_some_and(|start| start.number > 1));
+            config.servers.values().all(|s| s.incarnation.is_some_and(|start| start.number > 1));
         let outranked = replacements().any(|(servers, other)| {
             (is_set(self.plan.merges.targeted) && any_shard(into, other, is_written))
-                || (servers > 1 && any_shard(into, other, Content::ever_had_rows))
+                || (servers > 1 && any_shard(into, other, ShardContent::ever_had_rows))
         });
         (always_alone && restarted && outranked).then_some(Count::ArchivedAtStartup)
     }

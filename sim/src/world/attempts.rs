@@ -5,16 +5,16 @@ use std::time::Duration;
 use quorate_core::Index;
 use quorate_core::engine::Transaction;
 use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Once, SqlKind};
+use quorate_core::shard::{IdempotencyKey, SqlKind};
 
 use super::World;
-use super::clients::{Acknowledged, Request};
+use super::clients::{AckKind, PendingRequest};
 use super::sessions::Attempt;
-use crate::checks::Meant;
+use crate::checks::OperationIntent;
 use crate::checks::workloads::Operation;
 use crate::counts::Count;
 use crate::network::MS;
-use crate::outcome::Verdict;
+use crate::outcome::CheckResult;
 
 /// The maximum number of concurrent attempts of one operation.
 const ATTEMPTS_MAX: usize = 4;
@@ -29,94 +29,101 @@ fn takes_new_sequences() -> bool {
 
 impl World {
     /// Sends an attempt of an operation to `host`.
-    pub(super) fn attempt(&mut self, number: u64, host: usize) -> Verdict {
-        let Some(doing) = self.clients.sessions.doing.get(&number) else { return Ok(()) };
-        let which = doing.client;
-        let plan = self.clients.plan(which).clone();
+    pub(super) fn send_attempt(&mut self, number: u64, host: usize) -> CheckResult {
+        let Some(pending) = self.clients.sessions.operations.get(&number) else { return Ok(()) };
+        let client_index = pending.client;
+        let plan = self.clients.plan(client_index).clone();
         let Some(sessions) = plan.sessions.clone() else { return Ok(()) };
-        let patience = 1 + self.session_dice.tailed(sessions.patience_ms * MS);
+        let retry_after = 1 + self.session_rng.long_tailed(sessions.retry_after_ms * MS);
         // Retry sooner in the fault-free phase, where replies arrive quickly.
-        let patience = if self.peace.is_some() { patience.min(1_000 * MS) } else { patience };
+        let retry_after =
+            if self.fault_free.is_some() { retry_after.min(1_000 * MS) } else { retry_after };
         let name = format!("db{}", plan.database);
-        let there = self.shard_at(host, &name, plan.shard).is_some();
-        if !there || doing.open.len() >= ATTEMPTS_MAX {
-            self.once_again(number, patience.min(500 * MS));
+        let has_shard = self.shard_at(host, &name, plan.shard).is_some();
+        if !has_shard || pending.in_flight.len() >= ATTEMPTS_MAX {
+            self.schedule_retry(number, retry_after.min(500 * MS));
             return Ok(());
         }
-        let timeout_ms = match self.session_dice.below(3) {
+        let timeout_ms = match self.session_rng.below(3) {
             0 => plan.timeout_ms,
-            1 => sessions.patience_ms.max(50),
-            _ => sessions.patience_ms * 2 + 50,
+            1 => sessions.retry_after_ms.max(50),
+            _ => sessions.retry_after_ms * 2 + 50,
         };
-        let timeout_ms = if self.peace.is_some() { timeout_ms.min(3_000) } else { timeout_ms };
-        let lags = self.session_dice.chance(sessions.lag_ppm);
-        let races = self.session_dice.chance(sessions.race_ppm);
-        let Some((once, meant)) = self.next_attempt(number, lags) else { return Ok(()) };
-        let ledger = self.checks.ledger_of(once.cluster, once.log);
+        let timeout_ms = if self.fault_free.is_some() { timeout_ms.min(3_000) } else { timeout_ms };
+        let lags = self.session_rng.chance(sessions.lag_ppm);
+        let races = self.session_rng.chance(sessions.race_ppm);
+        let Some((once, intent)) = self.next_attempt(number, lags) else { return Ok(()) };
+        let ledger = self.checks.ledger_mut(once.cluster, once.log);
         let sent = (once.session.key(), once.sequence);
-        ledger.content.sessions.sends(sent, meant, once.acknowledged);
+        ledger.content.sessions.record_send(sent, intent, once.acknowledged);
         let id = self.clients.peek_next();
-        let Some(doing) = self.clients.sessions.doing.get_mut(&number) else { return Ok(()) };
-        doing.open.insert(id);
-        let (asked, statements) = (doing.asked.clone(), doing.statements.clone());
+        let Some(pending) = self.clients.sessions.operations.get_mut(&number) else {
+            return Ok(());
+        };
+        pending.in_flight.insert(id);
+        let (record, statements) = (pending.record.clone(), pending.statements.clone());
         let request = SqlRequest {
             database: name,
             shard: Some(plan.shard.to_owned()),
             transaction: Transaction { statements },
-            kind: SqlKind::Once(once),
+            kind: SqlKind::IdempotentWrite(once),
             timeout: Duration::from_millis(timeout_ms),
         };
-        let after = if races { self.session_dice.below(20 * MS) } else { patience };
-        self.once_again(number, after);
+        let after = if races { self.session_rng.below(20 * MS) } else { retry_after };
+        self.schedule_retry(number, after);
         let (session, sequence) = (once.session, once.sequence);
         let until = self.now + timeout_ms * MS;
         let attempt = Attempt { operation: number, session, sequence, until };
-        let by = self.run_of(host);
-        let held = Request {
-            client: Some(which),
-            by,
+        let process = self.process_of(host);
+        let in_flight = PendingRequest {
+            client: Some(client_index),
+            process,
             at: self.now,
-            asked,
-            promises: Acknowledged::Once,
+            record,
+            ack_kind: AckKind::SessionWrite,
             attempt: Some(attempt),
-            shown: Index::ZERO,
+            watermark: Index::ZERO,
             timeout: request.timeout,
         };
-        self.hand_over_request(host, held, request)?;
+        self.deliver_request(host, in_flight, request)?;
         Ok(())
     }
 
     /// Builds the idempotency key for an operation's next attempt.
-    fn next_attempt(&mut self, number: u64, lags: bool) -> Option<(Once, Meant)> {
+    fn next_attempt(
+        &mut self,
+        number: u64,
+        lags: bool,
+    ) -> Option<(IdempotencyKey, OperationIntent)> {
         let sessions = &mut self.clients.sessions;
-        let doing = sessions.doing.get_mut(&number)?;
-        let open = sessions.open.get_mut(&doing.client);
-        let open = open.filter(|open| open.is(doing.of, doing.session));
+        let pending = sessions.operations.get_mut(&number)?;
+        let open = sessions.open.get_mut(&pending.client);
+        let open = open.filter(|open| open.matches(pending.of, pending.session));
         let mut acknowledged = 0;
         if let Some(open) = open {
             acknowledged = open.acknowledged;
-            if doing.sent > 0 && takes_new_sequences() {
+            if pending.attempts > 0 && takes_new_sequences() {
                 open.last += 1;
-                doing.sequence = open.last;
+                pending.sequence = open.last;
             }
         }
-        if doing.sent > 0 && !doing.over {
-            self.counts.add(Count::AttemptsAgain);
-            if !doing.open.is_empty() {
+        if pending.attempts > 0 && !pending.completed {
+            self.counts.add(Count::Retries);
+            if !pending.in_flight.is_empty() {
                 self.counts.add(Count::AttemptsRaced);
             }
         }
-        doing.sent += 1;
+        pending.attempts += 1;
         let acknowledged = if lags { acknowledged / 2 } else { acknowledged };
         // A late duplicate must not acknowledge its own sequence number, since the original could
         // not have.
-        let acknowledged = acknowledged.min(doing.sequence - 1);
-        let ((cluster, log), session, sequence) = (doing.of, doing.session, doing.sequence);
-        let adds = match doing.asked.operation {
-            Operation::Count(row) => Some(row),
+        let acknowledged = acknowledged.min(pending.sequence - 1);
+        let ((cluster, log), session, sequence) = (pending.of, pending.session, pending.sequence);
+        let counter = match pending.record.operation {
+            Operation::Increment(row) => Some(row),
             _ => None,
         };
-        let once = Once { cluster, log, session, sequence, acknowledged };
-        Some((once, Meant { operation: number, adds }))
+        let once = IdempotencyKey { cluster, log, session, sequence, acknowledged };
+        Some((once, OperationIntent { operation: number, counter }))
     }
 }

@@ -9,111 +9,111 @@ use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
 use quorate_core::{ClusterId, CommandId, Index, Input, LinkId, LogId};
 
-use super::sessions::{Attempt, Sessions};
-use super::shown::{Shown, Shows};
+use super::sessions::{Attempt, ClientSessions};
+use super::shown::{WatermarkRequest, Watermarks};
 use super::snapshot_reads::SnapshotReads;
-use super::steps::Steps;
-use super::{RunRef, What, World};
-use crate::checks::copies::Promise;
-use crate::checks::workloads::{Asked, Operation, number};
+use super::steps::Transfers;
+use super::{ProcessId, SimEvent, World};
+use crate::checks::copies::WriteAck;
+use crate::checks::workloads::{Operation, RequestRecord, as_integer};
 use crate::counts::Count;
-use crate::disk::Shadow;
+use crate::disk::ShadowLog;
 use crate::network::MS;
-use crate::outcome::{Verdict, Violation};
+use crate::outcome::{CheckResult, Violation};
 use crate::plan::ClientPlan;
-use crate::trace::tell;
-use crate::view::{Ask, Became, Lane, Told};
+use crate::trace::trace_event;
+use crate::view::{Lane, RequestOutcome, RequestRef, TraceEvent};
 
 /// The state of a direct client.
 #[derive(Debug)]
-pub struct Client {
+pub struct DirectClient {
     pub(super) plan: ClientPlan,
     /// The id of the request that it is waiting for.
-    waits: Option<u64>,
+    pending_request: Option<u64>,
     /// The host that it currently uses.
     host: usize,
     /// Whether the client has to create its table next.
     pub(super) lacks_table: bool,
     /// The shard and position of its last write.
-    pub(super) wrote: Option<(LogId, Position)>,
+    pub(super) last_write: Option<(LogId, Position)>,
     /// The value that it last read from each register.
     pub(super) read: BTreeMap<i64, i64>,
 }
 
 /// A SQL request that a node has not answered yet.
 #[derive(Debug)]
-pub struct Request {
-    /// The client, or `None` for a probe or a restore.
+pub struct PendingRequest {
+    /// The client, or `NotNeeded` for a probe or a restore.
     pub client: Option<usize>,
     /// The process that received the request.
-    pub by: RunRef,
+    pub process: ProcessId,
     /// When the request was submitted.
     pub at: u64,
     /// The operation and the context for checking its reply.
-    pub asked: Asked,
+    pub record: RequestRecord,
     /// The kind of write that a successful reply acknowledges.
-    pub promises: Acknowledged,
+    pub ack_kind: AckKind,
     /// Set if the request is an attempt of an exactly-once operation.
     pub attempt: Option<Attempt>,
     /// The node's read watermark for the shard when the request was submitted.
-    pub shown: Index,
+    pub watermark: Index,
     /// The timeout given to the node.
     pub timeout: Duration,
 }
 
-impl Request {
-    pub(super) fn shows(&self) -> Shows {
+impl PendingRequest {
+    pub(super) fn watermark_request(&self) -> WatermarkRequest {
         let as_configured = matches!(
-            self.asked.operation,
+            self.record.operation,
             Operation::Read(_, Consistency::AsConfigured)
                 | Operation::ReadBank(Consistency::AsConfigured)
         );
-        let of = (self.asked.cluster, self.asked.log);
-        let Self { by, at, timeout, shown, .. } = *self;
-        Shows { by, of, at, timeout, shown, as_configured }
+        let of = (self.record.cluster, self.record.log);
+        let Self { process, at, timeout, watermark, .. } = *self;
+        WatermarkRequest { by: process, of, at, timeout, watermark, as_configured }
     }
 }
 
 /// All direct clients and their pending requests.
 #[derive(Debug, Default)]
-pub struct Clients {
-    pub(super) all: Vec<Client>,
+pub struct DirectClients {
+    pub(super) all: Vec<DirectClient>,
     /// The pending requests by id.
-    pub requests: BTreeMap<u64, Request>,
+    pub requests: BTreeMap<u64, PendingRequest>,
     /// Requests that a node forwarded to an owner, by the sender's link id and the request id.
-    passed_on: BTreeMap<(LinkId, u64), (LogId, Acknowledged)>,
-    pub(super) shown: Shown,
+    forwarded: BTreeMap<(LinkId, u64), (LogId, AckKind)>,
+    pub(super) watermarks: Watermarks,
     pub(super) snapshots: SnapshotReads,
     /// Sessions and their exactly-once operations.
-    pub(super) sessions: Sessions,
+    pub(super) sessions: ClientSessions,
     /// Open interactive transactions.
-    pub(super) steps: Steps,
+    pub(super) transactions: Transfers,
     /// The last number used as a request id, key or value.
     last: u64,
 }
 
-impl Clients {
+impl DirectClients {
     /// Creates the clients described by `plans`.
     #[must_use]
     pub fn of(plans: &[ClientPlan]) -> Self {
-        let client = |plan: &ClientPlan| Client {
+        let client = |plan: &ClientPlan| DirectClient {
             plan: plan.clone(),
-            waits: None,
+            pending_request: None,
             host: plan.home,
             lacks_table: true,
-            wrote: None,
+            last_write: None,
             read: BTreeMap::new(),
         };
         Self { all: plans.iter().map(client).collect(), ..Self::default() }
     }
 
-    pub(super) fn plan(&self, which: usize) -> &ClientPlan {
-        &self.all[which].plan
+    pub(super) fn plan(&self, client_index: usize) -> &ClientPlan {
+        &self.all[client_index].plan
     }
 
     /// The host that a client currently uses.
-    pub(super) fn host(&self, which: usize) -> usize {
-        self.all[which].host
+    pub(super) fn host(&self, client_index: usize) -> usize {
+        self.all[client_index].host
     }
 
     pub(super) fn next(&mut self) -> u64 {
@@ -121,14 +121,14 @@ impl Clients {
         self.last
     }
 
-    /// The number that [`Clients::next`] will return.
+    /// The number that [`DirectClients::next`] will return.
     pub(super) fn peek_next(&self) -> u64 {
         self.last + 1
     }
 
     /// The pending requests, in the form that the read watermark check takes.
-    pub(super) fn open_shows(&self) -> impl Iterator<Item = Shows> {
-        self.requests.values().map(Request::shows)
+    pub(super) fn pending_watermark_requests(&self) -> impl Iterator<Item = WatermarkRequest> {
+        self.requests.values().map(PendingRequest::watermark_request)
     }
 
     pub(super) fn unique(&mut self) -> i64 {
@@ -136,101 +136,103 @@ impl Clients {
     }
 
     /// Records a request that a node forwards over `link`.
-    pub(super) fn passes_on(&mut self, link: LinkId, id: u64, log: LogId, kind: SqlKind) {
-        self.passed_on.insert((link, id), (log, Acknowledged::of(kind)));
+    pub(super) fn record_forward(&mut self, link: LinkId, id: u64, log: LogId, kind: SqlKind) {
+        self.forwarded.insert((link, id), (log, AckKind::of(kind)));
     }
 
     /// Removes a forwarded request that is being answered. `link` is the forwarding node's link id.
-    pub(super) fn answers(&mut self, link: LinkId, id: u64) -> Option<(LogId, Acknowledged)> {
-        self.passed_on.remove(&(link, id))
+    pub(super) fn take_forwarded(&mut self, link: LinkId, id: u64) -> Option<(LogId, AckKind)> {
+        self.forwarded.remove(&(link, id))
     }
 
     /// Forgets the requests forwarded over a link that has closed.
-    pub(super) fn link_ends(&mut self, link: LinkId) {
+    pub(super) fn forget_link(&mut self, link: LinkId) {
         let all = (link, 0)..=(link, u64::MAX);
-        let gone: Vec<(LinkId, u64)> = self.passed_on.range(all).map(|(key, _)| *key).collect();
+        let gone: Vec<(LinkId, u64)> = self.forwarded.range(all).map(|(key, _)| *key).collect();
         for key in gone {
-            self.passed_on.remove(&key);
+            self.forwarded.remove(&key);
         }
     }
 }
 
 /// The kind of write that a successful reply acknowledges.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Acknowledged {
+pub enum AckKind {
     /// The request commits no write.
-    Nothing,
+    NoWrite,
     /// A write that the current owner executed itself.
     Write,
     /// A write in a session, which a previous owner may have executed.
-    Once,
+    SessionWrite,
 }
 
-impl Acknowledged {
+impl AckKind {
     pub(super) fn of(kind: SqlKind) -> Self {
         match kind {
             SqlKind::Write
             | SqlKind::OpenSession
             | SqlKind::Restore(_)
             | SqlKind::Finish(_, None) => Self::Write,
-            SqlKind::Once(_) | SqlKind::Finish(_, Some(_)) => Self::Once,
+            SqlKind::IdempotentWrite(_) | SqlKind::Finish(_, Some(_)) => Self::SessionWrite,
             SqlKind::Read(_)
             | SqlKind::Compare
             | SqlKind::Begin
             | SqlKind::Step(_)
-            | SqlKind::Abandon(_) => Self::Nothing,
+            | SqlKind::Rollback(_) => Self::NoWrite,
         }
     }
 }
 
 impl World {
     /// Sends a client's next request, unless it is still waiting, and schedules its next turn.
-    pub(super) fn client(&mut self, which: usize) -> Verdict {
-        if self.peace.is_some() {
+    pub(super) fn client_turn(&mut self, client_index: usize) -> CheckResult {
+        if self.fault_free.is_some() {
             return Ok(());
         }
-        let plan = self.clients.all[which].plan.clone();
-        let wait = 1 + self.client_dice.tailed(plan.every_ms * MS);
-        self.queue.push(self.now + wait, What::Client(which));
-        if let Some(id) = self.clients.all[which].waits {
+        let plan = self.clients.all[client_index].plan.clone();
+        let wait = 1 + self.client_rng.long_tailed(plan.every_ms * MS);
+        self.queue.push(self.now + wait, SimEvent::ClientTurn(client_index));
+        if let Some(id) = self.clients.all[client_index].pending_request {
             // A request is lost if the process that received it has stopped.
-            let gone = self.clients.requests.get(&id).is_none_or(|r| !self.is_now(r.by));
+            let gone = self.clients.requests.get(&id).is_none_or(|r| !self.is_alive(r.process));
             if !gone {
                 return Ok(());
             }
-            let asked = self.clients.requests.remove(&id).map(|request| request.asked.operation);
-            self.clients.all[which].waits = None;
-            if asked.is_none_or(|operation| operation.is_in_steps()) {
-                self.stepped(which, None);
+            let asked = self.clients.requests.remove(&id).map(|request| request.record.operation);
+            self.clients.all[client_index].pending_request = None;
+            if asked.is_none_or(|operation| operation.is_interactive()) {
+                self.on_step_reply(client_index, None);
             }
         }
         let hosts = self.hosts.len();
-        let usual = self.clients.all[which].host;
-        let stays = plan.sticky && self.hosts[usual].is_up() && !self.client_dice.one_in(20);
-        let host = if stays { usual } else { self.client_dice.index(hosts) };
-        self.clients.all[which].host = host;
-        let shard = Some(plan.shard).filter(|shard| *shard != "main" || self.client_dice.one_in(2));
+        let preferred = self.clients.all[client_index].host;
+        let stays = plan.sticky && self.hosts[preferred].is_up() && !self.client_rng.one_in(20);
+        let host = if stays { preferred } else { self.client_rng.index(hosts) };
+        self.clients.all[client_index].host = host;
+        let shard = Some(plan.shard).filter(|shard| *shard != "main" || self.client_rng.one_in(2));
         let name = format!("db{}", plan.database);
         let Some((cluster, log)) = self.shard_at(host, &name, plan.shard) else {
-            self.clients.all[which].host = plan.home;
+            self.clients.all[client_index].host = plan.home;
             return Ok(());
         };
         if let Some(sessions) = &plan.sessions
-            && !self.may_begin(which, host, sessions)?
+            && !self.may_begin_operation(client_index, host, sessions)?
         {
             return Ok(());
         }
-        let (operation, kind, statements) = match self.next_step(which, (cluster, log)) {
+        let (operation, kind, statements) = match self
+            .next_transfer_step(client_index, (cluster, log))
+        {
             Some(step) => step,
             None => {
-                let (operation, statements) = self.next_operation(which, log);
+                let (operation, statements) = self.next_operation(client_index, log);
                 let kind = match &operation {
                     Operation::Read(_, consistency) | Operation::ReadBank(consistency) => {
                         SqlKind::Read(*consistency)
                     }
                     Operation::Compare => SqlKind::Compare,
                     _ if plan.sessions.is_some() => {
-                        return self.begin_once(which, operation, statements);
+                        return self.begin_session_operation(client_index, operation, statements);
                     }
                     _ => SqlKind::Write,
                 };
@@ -245,20 +247,21 @@ impl World {
             timeout: Duration::from_millis(plan.timeout_ms),
         };
         let reads = matches!(kind, SqlKind::Read(_));
-        let in_snapshot = (reads && self.client_dice.one_in(3)).then(|| request.clone());
-        let id = self.ask(host, Some(which), (cluster, log), operation, request)?;
+        let in_snapshot = (reads && self.client_rng.one_in(3)).then(|| request.clone());
+        let id =
+            self.submit_request(host, Some(client_index), (cluster, log), operation, request)?;
         if self.clients.requests.contains_key(&id) {
-            self.clients.all[which].waits = Some(id);
+            self.clients.all[client_index].pending_request = Some(id);
         }
         if let Some(request) = in_snapshot
             && let Some(of) = self.shard_at(host, &request.database, plan.shard)
         {
-            self.snapshot_read((which, host), of, request)?;
+            self.snapshot_read((client_index, host), of, request)?;
         }
         Ok(())
     }
 
-    /// Resolves a shard name in a host's configuration. Returns `None` if the host is down or
+    /// Resolves a shard name in a host's configuration. Returns `NotNeeded` if the host is down or
     /// paused.
     pub(super) fn shard_at(
         &self,
@@ -266,14 +269,14 @@ impl World {
         database: &str,
         shard: &str,
     ) -> Option<(ClusterId, LogId)> {
-        let held = &self.hosts[host];
-        let node = held.node.as_ref().filter(|_| !held.paused)?;
+        let host_state = &self.hosts[host];
+        let node = host_state.node.as_ref().filter(|_| !host_state.paused)?;
         let shard = node.configuration()?.shard(database, shard)?;
         Some((node.cluster()?, shard.shard.log))
     }
 
     /// Submits a SQL request to a node and returns its id.
-    pub(super) fn ask(
+    pub(super) fn submit_request(
         &mut self,
         host: usize,
         client: Option<usize>,
@@ -281,75 +284,99 @@ impl World {
         operation: Operation,
         request: SqlRequest,
     ) -> Result<u64, Violation> {
-        let asked = Asked { cluster, log, operation, before: self.checks.before(cluster, log) };
-        let (by, promises) = (self.run_of(host), Acknowledged::of(request.kind));
-        let shown = self.clients.shown.of(by, cluster, log);
+        let record = RequestRecord {
+            cluster,
+            log,
+            operation,
+            before: self.checks.shard_progress(cluster, log),
+        };
+        let (process, ack_kind) = (self.process_of(host), AckKind::of(request.kind));
+        let watermark = self.clients.watermarks.get(process, cluster, log);
         let (at, timeout, attempt) = (self.now, request.timeout, None);
-        let held = Request { client, by, at, asked, promises, attempt, shown, timeout };
-        self.hand_over_request(host, held, request)
+        let pending =
+            PendingRequest { client, process, at, record, ack_kind, attempt, watermark, timeout };
+        self.deliver_request(host, pending, request)
     }
 
-    pub(super) fn hand_over_request(
+    pub(super) fn deliver_request(
         &mut self,
         host: usize,
-        held: Request,
+        pending: PendingRequest,
         request: SqlRequest,
     ) -> Result<u64, Violation> {
         let id = self.clients.next();
-        let (who, log) = (held.client.map_or(Lane::Operators, Lane::Client), Some(held.asked.log));
-        let (ask, what) = (Ask::Request(id), &held.asked.operation);
-        let told = Told::Asks { ask, who, host: Some(host), log, what };
-        tell!(self, told, "host {host} receives request {id}: {:?} {:?}", held.asked, request.kind);
+        let (lane, log) =
+            (pending.client.map_or(Lane::Operators, Lane::DirectClient), Some(pending.record.log));
+        let (ask, description) = (RequestRef::Request(id), &pending.record.operation);
+        let event = TraceEvent::Request { id: ask, lane, host: Some(host), log, description };
+        trace_event!(
+            self,
+            event,
+            "host {host} receives request {id}: {:?} {:?}",
+            pending.record,
+            request.kind
+        );
         self.counts.add(Count::Requests);
-        self.clients.requests.insert(id, held);
+        self.clients.requests.insert(id, pending);
         self.deliver(host, Input::Sql { id: CommandId(id), request }, false)?;
         Ok(id)
     }
 
     /// Handles a node's reply to a SQL request. Queues the checks of the reply itself and, in case
     /// the node is the owner, of the write quorum.
-    pub(super) fn sql_replied(&mut self, host: usize, id: CommandId, reply: &Reply) -> Verdict {
+    pub(super) fn on_sql_reply(
+        &mut self,
+        host: usize,
+        id: CommandId,
+        reply: &Reply,
+    ) -> CheckResult {
         if let Some(verdict) = self.snapshot_replied(id, reply) {
             return verdict;
         }
-        let told = Told::Answered(Ask::Request(id.0), Became::from(reply));
-        tell!(self, told, "host {host} replies to {}: {reply:?}", id.0);
-        let by = self.run_of(host);
-        let wrong = |what: &str| {
+        let event = TraceEvent::Response(RequestRef::Request(id.0), RequestOutcome::from(reply));
+        trace_event!(self, event, "host {host} replies to {}: {reply:?}", id.0);
+        let by = self.process_of(host);
+        let unexpected = |problem: &str| {
             let detail =
-                format!("host {host} replies to request {} with {reply:?}, but {what}", id.0);
+                format!("host {host} replies to request {} with {reply:?}, but {problem}", id.0);
             Err(Violation::new("unexpected-reply", detail))
         };
         let Some(request) = self.clients.requests.remove(&id.0) else {
-            return wrong("no such request is pending");
+            return unexpected("no such request is pending");
         };
-        if request.by != by {
-            return wrong("it was sent to another process");
+        if request.process != by {
+            return unexpected("it was sent to another process");
         }
-        let (log, promises) = (request.asked.log, request.promises);
-        self.late.push(super::outputs::Late::Promises(log, promises, reply.clone()));
+        let (log, ack_kind) = (request.record.log, request.ack_kind);
+        self.deferred_checks.push(super::outputs::DeferredCheck::WriteQuorum(
+            log,
+            ack_kind,
+            reply.clone(),
+        ));
         self.count_reply(reply);
-        self.note_shown(request.shows(), reply);
+        self.track_watermark(request.watermark_request(), reply);
         if let Some(attempt) = request.attempt {
-            self.attempt_answered(host, id.0, (&request, attempt), reply);
+            self.on_attempt_reply(host, id.0, (&request, attempt), reply);
             return Ok(());
         }
-        self.late
-            .push(super::outputs::Late::Answered(Box::new(request.asked.clone()), reply.clone()));
-        if let (Operation::Restore(_), Reply::Done { .. }) = (&request.asked.operation, reply) {
+        self.deferred_checks.push(super::outputs::DeferredCheck::ClientReply(
+            Box::new(request.record.clone()),
+            reply.clone(),
+        ));
+        if let (Operation::Restore(_), Reply::Done { .. }) = (&request.record.operation, reply) {
             self.counts.add(Count::ContentRestored);
         }
-        let Some(which) = request.client else {
-            self.probes.probe_answered(&mut self.counts, host, &request, reply);
+        let Some(client_index) = request.client else {
+            self.probes.on_probe_reply(&mut self.counts, host, &request, reply);
             return Ok(());
         };
-        if request.asked.operation == Operation::Open {
-            self.session_answered(which, &request.asked, reply);
+        if request.record.operation == Operation::OpenSession {
+            self.on_session_reply(client_index, &request.record, reply);
             return Ok(());
         }
-        self.clients.all[which].waits = None;
-        if request.asked.operation.is_in_steps() {
-            match (&request.asked.operation, reply) {
+        self.clients.all[client_index].pending_request = None;
+        if request.record.operation.is_interactive() {
+            match (&request.record.operation, reply) {
                 (Operation::Finish { .. }, Reply::Done { .. }) => {
                     self.counts.add(Count::InteractiveFinished);
                 }
@@ -358,9 +385,9 @@ impl World {
                 }
                 _ => {}
             }
-            self.stepped(which, Some(reply));
+            self.on_step_reply(client_index, Some(reply));
         }
-        self.learn(which, &request.asked, reply);
+        self.update_client(client_index, &request.record, reply);
         Ok(())
     }
 
@@ -378,18 +405,23 @@ impl World {
         });
     }
 
-    pub(super) fn learn(&mut self, which: usize, asked: &Asked, reply: &Reply) {
-        let client = &mut self.clients.all[which];
+    pub(super) fn update_client(
+        &mut self,
+        client_index: usize,
+        asked: &RequestRecord,
+        reply: &Reply,
+    ) {
+        let client = &mut self.clients.all[client_index];
         match reply {
             Reply::Done { at, rows } => match &asked.operation {
                 Operation::Read(key, _) => {
                     let row = rows.first().and_then(|rows| rows.rows.first());
-                    if let Some(value) = number(row.and_then(|row| row.first())) {
+                    if let Some(value) = as_integer(row.and_then(|row| row.first())) {
                         client.read.insert(*key, value);
                     }
                 }
                 Operation::ReadBank(_) => {}
-                _ => client.wrote = Some((asked.log, *at)),
+                _ => client.last_write = Some((asked.log, *at)),
             },
             Reply::Failed(ShardError::Sql(error)) => {
                 client.lacks_table = error.message.starts_with("no such table");
@@ -402,15 +434,15 @@ impl World {
         }
     }
 
-    /// Describes the write that a reply acknowledges, or returns `None` unless this host's node
+    /// Describes the write that a reply acknowledges, or returns `NotNeeded` unless this host's node
     /// acknowledged a write as the owner.
-    pub(super) fn promise(
+    pub(super) fn write_ack(
         &self,
         host: usize,
         log: LogId,
-        promises: Acknowledged,
+        ack_kind: AckKind,
         reply: &Reply,
-    ) -> Option<Promise> {
+    ) -> Option<WriteAck> {
         let none = Vec::new();
         let (at, rows) = match reply {
             Reply::Done { at, rows } => (at, rows),
@@ -427,24 +459,24 @@ impl World {
         }
         let node = self.hosts[host].node.as_ref()?;
         let cluster = node.cluster()?;
-        let ran = match promises {
-            Acknowledged::Nothing => false,
-            Acknowledged::Write => {
+        let ran = match ack_kind {
+            AckKind::NoWrite => false,
+            AckKind::Write => {
                 self.checks.shard(cluster, log)?.leaders.get(&at.term) == Some(&node.id())
             }
             // The current owner answers retries of earlier writes, using the current quorum
             // settings.
-            Acknowledged::Once => node.shard(log)?.log().is_leader(),
+            AckKind::SessionWrite => node.shard(log)?.log().is_leader(),
         };
         // Use the configuration that the node acts on. For a removed server, that is a relayed one,
         // newer than its own log.
-        let shard = node.present()?.shard_of(log).filter(|_| ran)?;
+        let shard = node.latest_config()?.shard_of(log).filter(|_| ran)?;
         let mode = shard.database.settings.execution_mode;
         let asynchronous = mode == ExecutionMode::Asynchronous;
-        let repeats = promises == Acknowledged::Once;
+        let repeats = ack_kind == AckKind::SessionWrite;
         let directory = self.hosts[host].dir.map(|dir| self.disks.get(dir));
         let written = directory.and_then(|directory| directory.written(log)).filter(|_| repeats);
-        let known_from = written.map(Shadow::remembered_from).unwrap_or_default();
-        Some(Promise { log, at: *at, known_from, rule: shard.write_quorum(), asynchronous })
+        let known_from = written.map(ShadowLog::remembered_from).unwrap_or_default();
+        Some(WriteAck { log, at: *at, known_from, rule: shard.write_quorum(), asynchronous })
     }
 }

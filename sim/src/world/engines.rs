@@ -3,106 +3,110 @@
 
 use std::collections::VecDeque;
 
-use quorate_core::engine::memory::Memory;
+use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Fault, Reader as _, SqlLimits};
-use quorate_core::shard::{Answer, Call, CallKind, Name};
+use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse};
 use quorate_core::{Generation, Index, Input, LogId, Term};
 
-use super::{RunRef, What, World};
+use super::{ProcessId, SimEvent, World};
 use crate::counts::{Count, Counts};
-use crate::disk::{DirId, Files};
+use crate::disk::{DirId, ShardFiles};
 use crate::network::MS;
-use crate::outcome::{Verdict, Violation};
-use crate::plan::Step;
-use crate::random::Dice;
-use crate::trace::tell;
-use crate::view::{Kind, Told};
+use crate::outcome::{CheckResult, Violation};
+use crate::plan::SwapStep;
+use crate::random::SimRng;
+use crate::trace::trace_event;
+use crate::view::{EventKind, TraceEvent};
 
 /// The maximum number of pending calls per engine.
 const CALLS_MAX: usize = 16;
 
 /// The engine of one copy in one process.
 #[derive(Debug, Default)]
-pub struct Pump {
+pub struct SimEngine {
     /// The pending calls, oldest first, each with the term in which it was made.
-    pub calls: VecDeque<(Call, Term)>,
+    pub calls: VecDeque<(EngineCall, Term)>,
     /// The generation that is open.
     pub open: Option<Generation>,
     /// The epoch in which a call failed. Further calls of that epoch are dropped.
-    failed: u64,
+    failed_epoch: u64,
     /// The term in which the open transaction was executed, if one is open.
     pub transaction: Option<Term>,
 }
 
 impl World {
     /// Queues a node's call to the engine of a copy.
-    pub(super) fn call_engine(&mut self, host: usize, log: LogId, call: Call) -> Verdict {
-        tell!(
+    pub(super) fn call_engine(&mut self, host: usize, log: LogId, call: EngineCall) -> CheckResult {
+        trace_event!(
             self,
-            Told::Log(host, Kind::Copies, log),
+            TraceEvent::Log(host, EventKind::Copies, log),
             "host {host} calls the engine of {log:?}: {:?}",
-            call.what
+            call.kind
         );
-        let by = self.run_of(host);
-        let wait = self.engine_wait(host);
-        if call.what.is_for_readers() {
-            self.queue.push(self.now + wait, What::Query { by, log, call: Box::new(call) });
+        let by = self.process_of(host);
+        let wait = self.draw_engine_latency(host);
+        if call.kind.is_for_readers() {
+            self.queue.push(self.now + wait, SimEvent::Query { by, log, call: Box::new(call) });
             return Ok(());
         }
-        let opens = matches!(call.what, CallKind::Open { create: false, .. });
+        let opens = matches!(call.kind, EngineCallKind::Open { create: false, .. });
         if opens {
-            self.comes_to(host, Step::Opening);
+            self.reach_swap_step(host, SwapStep::Opening);
         }
-        let held = &mut self.hosts[host];
-        let shard = held.node.as_ref().and_then(|node| node.shard(log));
+        let host_state = &mut self.hosts[host];
+        let shard = host_state.node.as_ref().and_then(|node| node.shard(log));
         let term = shard.map(|shard| shard.log().term()).unwrap_or_default();
-        let pump = held.engines.entry(log).or_default();
-        match call.what {
-            CallKind::Execute(..) => {
+        let engine_state = host_state.engines.entry(log).or_default();
+        match call.kind {
+            EngineCallKind::Execute(..) => {
                 self.counts.add(Count::Batches);
-                self.late.push(super::outputs::Late::Executes(log));
+                self.deferred_checks.push(super::outputs::DeferredCheck::Execution(log));
             }
-            CallKind::Begin(..) => {
-                self.late.push(super::outputs::Late::Executes(log));
+            EngineCallKind::Begin(..) => {
+                self.deferred_checks.push(super::outputs::DeferredCheck::Execution(log));
             }
             // The reply to `Finish` determines whether a transaction is open afterwards, as for a
             // batch.
-            CallKind::Commit(..)
-            | CallKind::Rollback
-            | CallKind::Finish
-            | CallKind::Open { .. } => {
-                pump.transaction = None;
+            EngineCallKind::Commit(..)
+            | EngineCallKind::Rollback
+            | EngineCallKind::Finish
+            | EngineCallKind::Open { .. } => {
+                engine_state.transaction = None;
             }
             _ => {}
         }
-        pump.calls.push_back((call, term));
-        let waiting = pump.calls.len();
+        engine_state.calls.push_back((call, term));
+        let waiting = engine_state.calls.len();
         if waiting == 1 {
-            self.queue.push(self.now + wait, What::Engine { by, log });
+            self.queue.push(self.now + wait, SimEvent::Engine { by, log });
         }
-        match &held.node {
+        match &host_state.node {
             Some(node) => {
-                crate::checks::bounded(node.id(), "pending engine calls", waiting, CALLS_MAX)
+                crate::checks::check_bound(node.id(), "pending engine calls", waiting, CALLS_MAX)
             }
             None => Ok(()),
         }
     }
 
-    pub(super) fn engine_wait(&mut self, host: usize) -> u64 {
+    pub(super) fn draw_engine_latency(&mut self, host: usize) -> u64 {
         let Some(plan) = &self.plan.databases else { return 0 };
-        let wait = self.engine_dice.between(plan.call_min_us, plan.call_max_us) * 1_000;
-        let hiccup = self.peace.is_none() && self.engine_dice.chance(plan.hiccup_ppm);
-        let more = if hiccup { self.engine_dice.below(1_000 * MS) } else { 0 };
+        let wait = self.engine_rng.between(plan.call_min_us, plan.call_max_us) * 1_000;
+        let hiccup = self.fault_free.is_none() && self.engine_rng.chance(plan.hiccup_ppm);
+        let more = if hiccup { self.engine_rng.below(1_000 * MS) } else { 0 };
         let hangs = self.hosts[host].engines_hang_until.saturating_sub(self.now);
         hangs + wait + more + self.hosts[host].engines_slow
     }
 
     /// Closes the engine of a copy, discarding any open transaction.
     pub(super) fn close_engine(&mut self, host: usize, log: LogId) {
-        tell!(self, Told::Log(host, Kind::Copies, log), "host {host} closes the engine of {log:?}");
-        let pump = self.hosts[host].engines.remove(&log);
-        let (Some(pump), Some(dir)) = (pump, self.hosts[host].dir) else { return };
-        if let Some(generation) = pump.open
+        trace_event!(
+            self,
+            TraceEvent::Log(host, EventKind::Copies, log),
+            "host {host} closes the engine of {log:?}"
+        );
+        let engine_state = self.hosts[host].engines.remove(&log);
+        let (Some(engine_state), Some(dir)) = (engine_state, self.hosts[host].dir) else { return };
+        if let Some(generation) = engine_state.open
             && let Some(copy) = self.disks.get_mut(dir).files(log).copy(generation)
         {
             copy.kill();
@@ -110,36 +114,37 @@ impl World {
     }
 
     /// Executes an engine's oldest pending call and delivers the reply.
-    pub(super) fn engine(&mut self, by: RunRef, log: LogId) -> Verdict {
-        if !self.is_now(by) {
+    pub(super) fn complete_engine_call(&mut self, by: ProcessId, log: LogId) -> CheckResult {
+        if !self.is_alive(by) {
             return Ok(());
         }
         let host = by.host;
-        let Some(pump) = self.hosts[host].engines.get_mut(&log) else { return Ok(()) };
-        let Some((call, asked)) = pump.calls.pop_front() else { return Ok(()) };
-        if !pump.calls.is_empty() {
-            let wait = self.engine_wait(host);
-            self.queue.push(self.now + wait, What::Engine { by, log });
+        let Some(engine_state) = self.hosts[host].engines.get_mut(&log) else { return Ok(()) };
+        let Some((call, call_term)) = engine_state.calls.pop_front() else { return Ok(()) };
+        if !engine_state.calls.is_empty() {
+            let wait = self.draw_engine_latency(host);
+            self.queue.push(self.now + wait, SimEvent::Engine { by, log });
         }
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
-        let failed = self.hosts[host].engines.get(&log).map_or(0, |pump| pump.failed);
+        let failed =
+            self.hosts[host].engines.get(&log).map_or(0, |engine_state| engine_state.failed_epoch);
         if failed == call.epoch {
             return Ok(());
         }
-        let answer = match self.carry_out_call((host, dir), log, &call.what, asked)? {
+        let answer = match self.execute_engine_call((host, dir), log, &call.kind, call_term)? {
             Ok(answer) => answer,
             Err(fault) => {
-                if matches!(call.what, CallKind::Sync) {
+                if matches!(call.kind, EngineCallKind::Sync) {
                     self.lose_unsynced(host, dir, log);
                 }
-                self.give_up(host, dir, log, call.epoch);
-                Answer::Failed(fault)
+                self.fail_engine(host, dir, log, call.epoch);
+                EngineResponse::Failed(fault)
             }
         };
-        self.print.word(0x300 + host as u64);
-        tell!(
+        self.fingerprint.word(0x300 + host as u64);
+        trace_event!(
             self,
-            Told::Log(host, Kind::Copies, log),
+            TraceEvent::Log(host, EventKind::Copies, log),
             "host {host} {log:?} engine returns {answer:?}"
         );
         self.deliver(host, Input::Engine { log, epoch: call.epoch, answer }, false)
@@ -147,99 +152,105 @@ impl World {
 
     /// Drops a random suffix of the unsynced commits, as an OS may do after a failed fsync.
     fn lose_unsynced(&mut self, host: usize, dir: DirId, log: LogId) {
-        let open = self.hosts[host].engines.get(&log).and_then(|pump| pump.open);
+        let open = self.hosts[host].engines.get(&log).and_then(|engine_state| engine_state.open);
         let copy = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g));
         let Some(copy) = copy.filter(|copy| copy.unsynced() > 0) else { return };
-        copy.lose_after(draw_kept(&mut self.engine_dice, &mut self.counts, copy.unsynced()));
+        copy.lose_after(draw_surviving_commits(
+            &mut self.engine_rng,
+            &mut self.counts,
+            copy.unsynced(),
+        ));
     }
 
     /// Fails an engine for the rest of `epoch` and rolls back its open transaction.
-    fn give_up(&mut self, host: usize, dir: DirId, log: LogId, epoch: u64) {
-        let Some(pump) = self.hosts[host].engines.get_mut(&log) else { return };
-        (pump.failed, pump.transaction) = (epoch, None);
-        let open = pump.open.take();
+    fn fail_engine(&mut self, host: usize, dir: DirId, log: LogId, epoch: u64) {
+        let Some(engine_state) = self.hosts[host].engines.get_mut(&log) else { return };
+        (engine_state.failed_epoch, engine_state.transaction) = (epoch, None);
+        let open = engine_state.open.take();
         if let Some(copy) = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g)) {
             copy.kill();
         }
     }
 
     /// Draws a fault for a call, together with whether the call takes effect despite the error.
-    fn draw_fault(&mut self, host: usize, what: &CallKind) -> Option<(Fault, bool)> {
-        let writes = !matches!(what, CallKind::Rollback | CallKind::Query(..));
-        if self.hosts[host].full && writes {
+    fn draw_fault(&mut self, host: usize, kind: &EngineCallKind) -> Option<(Fault, bool)> {
+        let writes = !matches!(kind, EngineCallKind::Rollback | EngineCallKind::Query(..));
+        if self.hosts[host].disk_full && writes {
             self.counts.add(Count::EngineFaults);
             return Some((Fault::Full("no space left on device".to_owned()), false));
         }
         let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.fail_ppm);
-        if self.peace.is_some() || !self.engine_dice.chance(ppm) {
+        if self.fault_free.is_some() || !self.engine_rng.chance(ppm) {
             return None;
         }
         self.counts.add(Count::EngineFaults);
-        if matches!(what, CallKind::Commit(..)) {
+        if matches!(kind, EngineCallKind::Commit(..)) {
             self.counts.add(Count::CommitsFailed);
         }
         // A write that fails in its last step may still have taken effect.
-        let done = matches!(what, CallKind::Commit(..) | CallKind::Apply(..) | CallKind::Sync)
-            && self.engine_dice.one_in(2);
+        let done = matches!(
+            kind,
+            EngineCallKind::Commit(..) | EngineCallKind::Apply(..) | EngineCallKind::Sync
+        ) && self.engine_rng.one_in(2);
         let text = "input/output error".to_owned();
-        Some(if self.engine_dice.one_in(3) {
+        Some(if self.engine_rng.one_in(3) {
             (Fault::Full(text), done)
         } else {
             (Fault::Io(text), done)
         })
     }
 
-    fn carry_out_call(
+    fn execute_engine_call(
         &mut self,
         (host, dir): (usize, DirId),
         log: LogId,
-        what: &CallKind,
-        asked: Term,
-    ) -> Result<Result<Answer, Fault>, Violation> {
-        if let Some(fault) = self.poison.as_mut().and_then(|poison| poison.fault(log, what)) {
+        kind: &EngineCallKind,
+        call_term: Term,
+    ) -> Result<Result<EngineResponse, Fault>, Violation> {
+        if let Some(fault) = self.poison.as_mut().and_then(|poison| poison.fault(log, kind)) {
             return Ok(Err(fault));
         }
-        let fault = self.draw_fault(host, what);
+        let fault = self.draw_fault(host, kind);
         if let Some((fault, false)) = fault {
             return Ok(Err(fault));
         }
-        if let CallKind::Open { generation, create } = what {
+        if let EngineCallKind::Open { generation, create } = kind {
             return self.open_copy(host, dir, log, (*generation, *create));
         }
-        let open = self.hosts[host].engines.get(&log).and_then(|pump| pump.open);
+        let open = self.hosts[host].engines.get(&log).and_then(|engine_state| engine_state.open);
         let files = self.disks.get_mut(dir).files(log);
-        let rotten = open.is_some_and(|g| files.rotten.contains(&g));
+        let is_corrupt = open.is_some_and(|g| files.corrupt.contains(&g));
         let Some(at) = open.and_then(|g| files.copy(g)).map(|copy| copy.position()) else {
-            let detail = format!("host {host} calls {what:?} on {log:?} before opening the copy");
+            let detail = format!("host {host} calls {kind:?} on {log:?} before opening the copy");
             return Err(Violation::new("engine-not-open", detail));
         };
-        if rotten && !matches!(what, CallKind::Rollback) {
+        if is_corrupt && !matches!(kind, EngineCallKind::Rollback) {
             return Ok(Err(Fault::Corrupt("database disk image is malformed".to_owned())));
         }
-        if let CallKind::Execute(..) | CallKind::Begin(..) = what {
-            self.executes_on_all((host, dir), log, at, asked)?;
+        if let EngineCallKind::Execute(..) | EngineCallKind::Begin(..) = kind {
+            self.check_copy_current((host, dir), log, at, call_term)?;
         }
         // Occasionally the first transaction uses up the batch's time limit, leaving the rest for
         // the next call.
-        let slow = matches!(what, CallKind::Execute(batch, _) if batch.len() > 1)
-            && self.engine_dice.one_in(8);
+        let slow = matches!(kind, EngineCallKind::Execute(batch, _) if batch.len() > 1)
+            && self.engine_rng.one_in(8);
         let copy = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g));
-        let Some(copy) = copy else { return Ok(Ok(Answer::RolledBack)) };
-        let answer = match what {
-            CallKind::Execute(batch, limits) if slow => {
-                copy.execute(batch, &SqlLimits { batch_ms: 0, ..*limits }).map(Answer::Executed)
-            }
-            _ => perform(copy, what),
+        let Some(copy) = copy else { return Ok(Ok(EngineResponse::RolledBack)) };
+        let answer = match kind {
+            EngineCallKind::Execute(batch, limits) if slow => copy
+                .execute(batch, &SqlLimits { batch_ms: 0, ..*limits })
+                .map(EngineResponse::Executed),
+            _ => perform(copy, kind),
         };
         if let Err(
             fault @ (Fault::Conflict { .. } | Fault::Misuse { .. } | Fault::Unreadable { .. }),
         ) = &answer
         {
-            let detail = format!("host {host} {log:?} {what:?}: {fault}");
+            let detail = format!("host {host} {log:?} {kind:?}: {fault}");
             return Err(Violation::new("copy-rejects-entry", detail));
         }
-        self.note_open(host, log, &answer);
-        if matches!(what, CallKind::Commit(..) | CallKind::Apply(..)) {
+        self.track_open_transaction(host, log, &answer);
+        if matches!(kind, EngineCallKind::Commit(..) | EngineCallKind::Apply(..)) {
             self.compare_copy(host, dir, log)?;
         }
         Ok(match fault {
@@ -249,20 +260,26 @@ impl World {
     }
 
     /// Updates from a call's reply whether the engine has an open transaction.
-    fn note_open(&mut self, host: usize, log: LogId, answer: &Result<Answer, Fault>) {
+    fn track_open_transaction(
+        &mut self,
+        host: usize,
+        log: LogId,
+        answer: &Result<EngineResponse, Fault>,
+    ) {
         let open = match answer {
-            Ok(Answer::Begun) => true,
-            Ok(Answer::Executed(executed)) => !executed.effects.is_empty(),
-            Ok(Answer::Stepped(stepped)) if stepped.lost => false,
+            Ok(EngineResponse::Begun) => true,
+            Ok(EngineResponse::Executed(executed)) => !executed.effects.is_empty(),
+            Ok(EngineResponse::Stepped(stepped)) if stepped.lost => false,
             _ => return,
         };
         let shard = self.hosts[host].node.as_ref().and_then(|node| node.shard(log));
         let term = shard.map(|shard| shard.log().term());
-        if let Some(pump) = self.hosts[host].engines.get_mut(&log) {
-            let ends =
-                |call: &Call| matches!(call.what, CallKind::Rollback | CallKind::Open { .. });
-            let over = pump.calls.iter().any(|(call, _)| ends(call));
-            pump.transaction = term.filter(|_| open && !over);
+        if let Some(engine_state) = self.hosts[host].engines.get_mut(&log) {
+            let ends = |call: &EngineCall| {
+                matches!(call.kind, EngineCallKind::Rollback | EngineCallKind::Open { .. })
+            };
+            let over = engine_state.calls.iter().any(|(call, _)| ends(call));
+            engine_state.transaction = term.filter(|_| open && !over);
         }
     }
 
@@ -272,17 +289,17 @@ impl World {
         dir: DirId,
         log: LogId,
         (generation, create): (Generation, bool),
-    ) -> Result<Result<Answer, Fault>, Violation> {
+    ) -> Result<Result<EngineResponse, Fault>, Violation> {
         let files = self.disks.get_mut(dir).files(log);
-        if files.rotten.contains(&generation) && !create {
+        if files.corrupt.contains(&generation) && !create {
             return Ok(Err(Fault::Corrupt("file is not a database".to_owned())));
         }
         if create {
-            files.renewed(generation);
+            files.clear_faults(generation);
         }
         let misplaced = files.misplaced.contains(&generation);
-        let opened = files.held.open(generation, create);
-        let opened = opened.and_then(|copy| Ok((copy.position(), copy.notes()?)));
+        let opened = files.store.open(generation, create);
+        let opened = opened.and_then(|copy| Ok((copy.position(), copy.metadata()?)));
         let (at, notes) = match opened {
             Ok(opened) => opened,
             // The database was dropped, but this node no longer knows that.
@@ -292,41 +309,44 @@ impl World {
                 return Err(Violation::new("live-copy-missing", detail));
             }
         };
-        if let Some(pump) = self.hosts[host].engines.get_mut(&log) {
-            pump.open = Some(generation);
+        if let Some(engine_state) = self.hosts[host].engines.get_mut(&log) {
+            engine_state.open = Some(generation);
         }
         // The node must detect a misplaced copy itself. Any later use of it is still checked.
         if !misplaced {
             self.compare_copy(host, dir, log)?;
         }
-        Ok(Ok(Answer::Opened(at, notes)))
+        Ok(Ok(EngineResponse::Opened(at, notes)))
     }
 
     /// Whether the committed configuration no longer contains the shard with this log.
     pub(super) fn was_dropped(&self, dir: DirId, log: LogId) -> bool {
         let cluster = self.disks.get(dir).written_log.cluster;
-        let ledger = cluster.and_then(|cluster| self.checks.known(cluster));
-        let document = ledger.and_then(|ledger| ledger.document());
-        document.is_some_and(|document| document.shard_of(log).is_none())
+        let ledger = cluster.and_then(|cluster| self.checks.config_ledger(cluster));
+        let config = ledger.and_then(|ledger| ledger.config());
+        config.is_some_and(|config| config.shard_of(log).is_none())
     }
 
     /// Checks the open copy's content, sessions and shard name against the reference model.
-    fn compare_copy(&mut self, host: usize, dir: DirId, log: LogId) -> Verdict {
-        let open = self.hosts[host].engines.get(&log).and_then(|pump| pump.open);
+    fn compare_copy(&mut self, host: usize, dir: DirId, log: LogId) -> CheckResult {
+        let open = self.hosts[host].engines.get(&log).and_then(|engine_state| engine_state.open);
         let directory = self.disks.get_mut(dir);
         let cluster = directory.written_log.cluster;
         let copy = open.and_then(|g| directory.files(log).copy(g));
         let ledger = cluster.and_then(|cluster| self.checks.shard(cluster, log));
         let (Some(copy), Some(ledger)) = (copy, ledger) else { return Ok(()) };
-        let Ok(held) = copy.content_hash() else { return Ok(()) };
-        ledger.content.agrees(&format!("host {host} {log:?}"), &held)?;
-        let noted = copy.noted();
-        ledger.content.sessions.agrees(&format!("host {host} {log:?}"), held.at, noted)?;
+        let Ok(actual) = copy.content_hash() else { return Ok(()) };
+        ledger.content.check_copy(&format!("host {host} {log:?}"), &actual)?;
+        let metadata = copy.committed_metadata();
+        ledger.content.sessions.check_copy(&format!("host {host} {log:?}"), actual.at, metadata)?;
         // A copy stores the name of its shard from its first entry on.
-        let document = cluster.and_then(|cluster| self.checks.known(cluster)?.document());
-        let right = document.map(|document| Name::new(document.origin, log).note().value);
-        let named = noted.get(&Name::KEY);
-        if held.at.index > Index::ZERO && right.is_some_and(|right| named != Some(&right)) {
+        let config = cluster.and_then(|cluster| self.checks.config_ledger(cluster)?.config());
+        let expected_name =
+            config.map(|config| CopyIdentity::new(config.origin, log).to_record().value);
+        let named = metadata.get(&CopyIdentity::KEY);
+        if actual.at.index > Index::ZERO
+            && expected_name.is_some_and(|expected_name| named != Some(&expected_name))
+        {
             let detail =
                 format!("host {host} {log:?}: the copy stores the wrong shard name {named:?}");
             return Err(Violation::new("copy-misnamed", detail));
@@ -335,13 +355,20 @@ impl World {
     }
 
     /// Executes a read-only call and delivers the reply.
-    pub(super) fn query(&mut self, by: RunRef, log: LogId, call: Call) -> Verdict {
-        let Some(dir) = self.hosts[by.host].dir.filter(|_| self.is_now(by)) else { return Ok(()) };
-        let open = self.hosts[by.host].engines.get(&log).and_then(|pump| pump.open);
-        let (id, snapshot, transaction) = match call.what {
-            CallKind::Query(id, transaction) => (id, None, transaction),
-            CallKind::QuerySnapshot(id, key, transaction) => (id, Some(key), transaction),
-            CallKind::CloseSnapshot(key) => {
+    pub(super) fn complete_query(
+        &mut self,
+        by: ProcessId,
+        log: LogId,
+        call: EngineCall,
+    ) -> CheckResult {
+        let Some(dir) = self.hosts[by.host].dir.filter(|_| self.is_alive(by)) else {
+            return Ok(());
+        };
+        let open = self.hosts[by.host].engines.get(&log).and_then(|engine_state| engine_state.open);
+        let (id, snapshot, transaction) = match call.kind {
+            EngineCallKind::Query(id, transaction) => (id, None, transaction),
+            EngineCallKind::QuerySnapshot(id, key, transaction) => (id, Some(key), transaction),
+            EngineCallKind::CloseSnapshot(key) => {
                 if let Some(copy) = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g)) {
                     copy.close_snapshot(key);
                 }
@@ -350,17 +377,17 @@ impl World {
             _ => return Ok(()),
         };
         let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.fail_ppm);
-        let fails = self.peace.is_none() && self.engine_dice.chance(ppm);
+        let fails = self.fault_free.is_none() && self.engine_rng.chance(ppm);
         let files = self.disks.get_mut(dir).files(log);
-        let rotten = open.is_some_and(|g| files.rotten.contains(&g));
+        let is_corrupt = open.is_some_and(|g| files.corrupt.contains(&g));
         let result = match open.and_then(|g| files.copy(g)) {
             None => Err(Fault::Io("the database is closed".to_owned())),
-            Some(_) if rotten => Err(Fault::Corrupt("malformed".to_owned())),
+            Some(_) if is_corrupt => Err(Fault::Corrupt("malformed".to_owned())),
             Some(_) if fails => Err(Fault::Io("disk I/O error".to_owned())),
             Some(mut copy) => {
                 if let Some(key) = snapshot {
                     // The real engine releases snapshots when the WAL grows too large.
-                    if self.engine_dice.one_in(8) {
+                    if self.engine_rng.one_in(8) {
                         copy.close_snapshot(key);
                     }
                     copy = copy.snapshot(key);
@@ -368,29 +395,29 @@ impl World {
                 copy.query(&transaction, &SqlLimits::default())
             }
         };
-        self.print.word(0x400 + by.host as u64);
-        let answer = Answer::Queried(id, result);
+        self.fingerprint.word(0x400 + by.host as u64);
+        let answer = EngineResponse::Queried(id, result);
         self.deliver(by.host, Input::Engine { log, epoch: call.epoch, answer }, false)
     }
 
     /// Checks that an owner executes transactions only on a copy that has applied all content from
     /// earlier terms.
-    fn executes_on_all(
+    fn check_copy_current(
         &self,
         (host, dir): (usize, DirId),
         log: LogId,
         at: quorate_core::engine::Position,
-        asked: Term,
-    ) -> Verdict {
+        call_term: Term,
+    ) -> CheckResult {
         let shard = self.hosts[host].node.as_ref().and_then(|node| node.shard(log));
         // A call from an earlier term is harmless, because it is rolled back right after it runs.
-        let leads = shard.filter(|s| s.log().is_leader() && s.log().term() == asked);
-        let (Some(shard), Some(held)) = (leads, self.disks.get(dir).written(log)) else {
+        let leads = shard.filter(|s| s.log().is_leader() && s.log().term() == call_term);
+        let (Some(shard), Some(shadow)) = (leads, self.disks.get(dir).written(log)) else {
             return Ok(());
         };
-        let ledger = held.cluster.and_then(|cluster| self.checks.shard(cluster, log));
-        let gone = ledger.map(|ledger| ledger.content.position_at(held.base));
-        let least = held.last_content_before(shard.log().term()).max(gone);
+        let ledger = shadow.cluster.and_then(|cluster| self.checks.shard(cluster, log));
+        let gone = ledger.map(|ledger| ledger.content.position_at(shadow.base));
+        let least = shadow.last_content_before(shard.log().term()).max(gone);
         if least.is_none_or(|least| at.index >= least) {
             return Ok(());
         }
@@ -407,39 +434,43 @@ impl World {
     /// commits.
     pub(super) fn crash_engines(&mut self, host: usize, power: bool) {
         let Some(dir) = self.hosts[host].dir else { return };
-        let pumps = std::mem::take(&mut self.hosts[host].engines);
-        for (log, mut pump) in pumps {
-            let Some((call, _)) = pump.calls.pop_front() else { continue };
-            let under_way = call.epoch != pump.failed && self.engine_dice.one_in(2);
+        let engine_states = std::mem::take(&mut self.hosts[host].engines);
+        for (log, mut engine_state) in engine_states {
+            let Some((call, _)) = engine_state.calls.pop_front() else { continue };
+            let took_effect = call.epoch != engine_state.failed_epoch && self.engine_rng.one_in(2);
             let files = self.disks.get_mut(dir).files(log);
-            match (call.what, pump.open) {
-                (CallKind::Open { generation, create: true }, _) if under_way => {
-                    files.renewed(generation);
-                    let _made = files.held.open(generation, true);
+            match (call.kind, engine_state.open) {
+                (EngineCallKind::Open { generation, create: true }, _) if took_effect => {
+                    files.clear_faults(generation);
+                    let _created = files.store.open(generation, true);
                 }
-                (what @ (CallKind::Commit(..) | CallKind::Apply(..) | CallKind::Sync), Some(g))
-                    if under_way && files.is_sound(g) =>
-                {
-                    let _whatever = files.copy(g).map(|copy| perform(copy, &what));
+                (
+                    kind @ (EngineCallKind::Commit(..)
+                    | EngineCallKind::Apply(..)
+                    | EngineCallKind::Sync),
+                    Some(g),
+                ) if took_effect && files.is_intact(g) => {
+                    let _result = files.copy(g).map(|copy| perform(copy, &kind));
                 }
                 _ => {}
             }
         }
         self.crash_files(host, dir);
-        let logs: Vec<LogId> = self.disks.get(dir).engines.keys().copied().collect();
+        let logs: Vec<LogId> = self.disks.get(dir).copy_files.keys().copied().collect();
         for log in logs {
-            self.disks.get_mut(dir).files(log).held.kill();
+            self.disks.get_mut(dir).files(log).store.kill();
             if !power {
                 continue;
             }
-            self.lose_names(dir, log);
-            let Files { held, .. } = self.disks.get_mut(dir).files(log);
+            self.lose_unsynced_renames(dir, log);
+            let ShardFiles { store, .. } = self.disks.get_mut(dir).files(log);
             // A partially received file has never been synced.
-            if let Some(incoming) = &mut held.incoming {
-                incoming.truncate(self.engine_dice.index(incoming.len() + 1));
+            if let Some(incoming) = &mut store.incoming {
+                incoming.truncate(self.engine_rng.index(incoming.len() + 1));
             }
-            for copy in held.generations.values_mut() {
-                let kept = draw_kept(&mut self.engine_dice, &mut self.counts, copy.unsynced());
+            for copy in store.generations.values_mut() {
+                let kept =
+                    draw_surviving_commits(&mut self.engine_rng, &mut self.counts, copy.unsynced());
                 copy.lose_power_after(kept);
             }
         }
@@ -447,7 +478,7 @@ impl World {
 }
 
 /// Draws how many of a copy's unsynced commits survive.
-fn draw_kept(dice: &mut Dice, counts: &mut Counts, unsynced: usize) -> usize {
+fn draw_surviving_commits(dice: &mut SimRng, counts: &mut Counts, unsynced: usize) -> usize {
     let kept = dice.index(unsynced + 1);
     if kept < unsynced {
         counts.add(Count::CommitsLost);
@@ -455,35 +486,39 @@ fn draw_kept(dice: &mut Dice, counts: &mut Counts, unsynced: usize) -> usize {
     kept
 }
 
-fn perform(memory: &mut Memory, what: &CallKind) -> Result<Answer, Fault> {
-    Ok(match what {
-        CallKind::Execute(batch, limits) => Answer::Executed(memory.execute(batch, limits)?),
-        CallKind::Begin(rights, _) => {
+fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineResponse, Fault> {
+    Ok(match kind {
+        EngineCallKind::Execute(batch, limits) => {
+            EngineResponse::Executed(memory.execute(batch, limits)?)
+        }
+        EngineCallKind::Begin(rights, _) => {
             memory.begin(&SqlLimits { rights: *rights, ..SqlLimits::default() })?;
-            Answer::Begun
+            EngineResponse::Begun
         }
-        CallKind::Step(statements) => Answer::Stepped(memory.step(statements)?),
-        CallKind::Finish => Answer::Executed(memory.finish()?),
-        CallKind::Hash(mark, _) => Answer::Hashed(*mark, Ok(memory.hash())),
-        CallKind::Commit(at, notes) => {
+        EngineCallKind::Step(statements) => EngineResponse::Stepped(memory.step(statements)?),
+        EngineCallKind::Finish => EngineResponse::Executed(memory.finish()?),
+        EngineCallKind::Hash(mark, _) => EngineResponse::Hashed(*mark, Ok(memory.hash())),
+        EngineCallKind::Commit(at, notes) => {
             memory.commit(*at, notes)?;
-            Answer::Committed
+            EngineResponse::Committed
         }
-        CallKind::Rollback => {
+        EngineCallKind::Rollback => {
             memory.rollback()?;
-            Answer::RolledBack
+            EngineResponse::RolledBack
         }
-        CallKind::Apply(entries, notes) => {
+        EngineCallKind::Apply(entries, notes) => {
             memory.apply(entries, notes)?;
-            Answer::Applied
+            EngineResponse::Applied
         }
-        CallKind::Sync => Answer::Synced(memory.sync()?),
-        CallKind::Open { .. } => Answer::Opened(memory.position(), memory.notes()?),
-        CallKind::QuerySnapshot(..) | CallKind::CloseSnapshot(_) => {
+        EngineCallKind::Sync => EngineResponse::Synced(memory.sync()?),
+        EngineCallKind::Open { .. } => {
+            EngineResponse::Opened(memory.position(), memory.metadata()?)
+        }
+        EngineCallKind::QuerySnapshot(..) | EngineCallKind::CloseSnapshot(_) => {
             unreachable!("snapshot calls go to the readers")
         }
-        CallKind::Query(id, transaction) => {
-            Answer::Queried(*id, memory.query(transaction, &SqlLimits::default()))
+        EngineCallKind::Query(id, transaction) => {
+            EngineResponse::Queried(*id, memory.query(transaction, &SqlLimits::default()))
         }
     })
 }

@@ -4,17 +4,17 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use quorate_core::raft::LogRead;
-use quorate_core::shard::Call;
+use quorate_core::shard::EngineCall;
 use quorate_core::{DialError, LogId};
 
-use super::Happening;
+use super::FailoverEvent;
 use crate::disk::DirId;
-use crate::network::{LinkRef, Parcel, Side};
-use crate::view::Mark;
+use crate::network::{LinkRef, Side, StreamPacket};
+use crate::view::MessageId;
 
 /// Identifies one process on a host. Events addressed to an earlier process are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct RunRef {
+pub struct ProcessId {
     /// The host's index.
     pub host: usize,
     /// The number of times that the host had been started when this process began.
@@ -23,7 +23,7 @@ pub struct RunRef {
 
 /// An event in the simulation.
 #[derive(Clone, Debug)]
-pub enum What {
+pub enum SimEvent {
     /// A host is upgraded to the newest release.
     Upgrade(usize),
     /// A datagram arrives.
@@ -33,7 +33,7 @@ pub enum What {
         /// The sender's address.
         from: SocketAddr,
         /// The id in the recording, if the run is recorded.
-        mark: Option<Mark>,
+        trace_id: Option<MessageId>,
         /// The payload.
         bytes: Bytes,
     },
@@ -44,16 +44,16 @@ pub enum What {
         /// The receiving end.
         side: Side,
         /// The packet.
-        parcel: Parcel,
+        packet: StreamPacket,
     },
     /// A dial reaches its target address.
-    Knock {
+    DialArrives {
         /// The dialing process.
-        by: RunRef,
+        by: ProcessId,
         /// The dialed address.
         addr: SocketAddr,
         /// The id in the recording, if the run is recorded.
-        mark: Option<Mark>,
+        trace_id: Option<MessageId>,
     },
     /// The handshake completes at one end of a link.
     LinkUp {
@@ -79,7 +79,7 @@ pub enum What {
     /// A dial fails.
     DialFailed {
         /// The dialing process.
-        by: RunRef,
+        by: ProcessId,
         /// The dialed address.
         addr: SocketAddr,
         /// The cause of the failure.
@@ -88,7 +88,7 @@ pub enum What {
     /// A process learns that an incoming connection failed to authenticate.
     Refused {
         /// The process that refused the connection.
-        by: RunRef,
+        by: ProcessId,
         /// The dialer's address.
         from: SocketAddr,
     },
@@ -97,67 +97,67 @@ pub enum What {
         /// The directory.
         dir: DirId,
         /// The process that submitted the batch.
-        by: RunRef,
+        by: ProcessId,
     },
     /// The oldest pending call of an engine completes.
     Engine {
         /// The calling process.
-        by: RunRef,
+        by: ProcessId,
         /// The shard's log.
         log: LogId,
     },
     /// The oldest pending file operation of a copy completes.
     Files {
         /// The calling process.
-        by: RunRef,
+        by: ProcessId,
         /// The shard's log.
         log: LogId,
     },
     /// A read-only call on a copy completes.
     Query {
         /// The calling process.
-        by: RunRef,
+        by: ProcessId,
         /// The shard's log.
         log: LogId,
         /// The call.
-        call: Box<Call>,
+        call: Box<EngineCall>,
     },
     /// A direct client may send its next request.
-    Client(usize),
+    ClientTurn(usize),
     /// An exactly-once operation is due for its next attempt.
-    Once {
+    SessionTurn {
         /// The operation's id.
         operation: u64,
         /// The event is ignored unless this is still the operation's latest turn.
         turn: u32,
     },
     /// An event of a failover client or its connections.
-    Failover(Happening),
+    Failover(FailoverEvent),
     /// A host's disk has free space again.
-    Emptied(usize),
+    DiskSpaceFreed(usize),
     /// A host's engines return to normal speed.
-    HastenEngines(usize),
+    EnginesRecovered(usize),
     /// A read of log entries from disk completes.
     LogRead {
         /// The directory.
         dir: DirId,
         /// The reading process.
-        by: RunRef,
+        by: ProcessId,
         /// The log.
         log: LogId,
         /// The requested range.
         read: LogRead,
     },
     /// The transport reports its traffic counters to a process.
-    Traffic(RunRef),
+    Traffic(ProcessId),
     /// The action at this index of the schedule is due.
-    Act(usize),
+    Scheduled(usize),
     /// The partition with this id heals.
     Heal(u32),
     /// A host's links return to normal speed.
-    Hasten(usize),
+    LinksRecovered(usize),
     /// A host's disk returns to normal speed.
-    HastenDisk(usize),
+    DiskRecovered(usize),
     /// A host starts or restarts.
     Start {
         /// The host's index.
@@ -167,17 +167,17 @@ pub enum What {
         run: u32,
     },
     /// A process learns its host's address.
-    Located(RunRef),
+    AddressAssigned(ProcessId),
     /// The discovery provider of a process starts to answer.
-    ProviderRecovered(RunRef),
+    ProviderRecovered(ProcessId),
     /// An operator replaces a node that reported an unreadable log.
-    Renew(RunRef),
+    ReplaceNode(ProcessId),
     /// A paused process resumes.
-    Resume(RunRef),
+    Resume(ProcessId),
     /// All faults end and the fault-free phase begins.
-    Peace,
+    EndFaults,
     /// An operator may run an unsafe recovery on clusters that have permanently lost their quorum.
-    Rescue,
+    UnsafeRecovery,
     /// The periodic convergence check runs.
-    Watch,
+    CheckConvergence,
 }

@@ -21,48 +21,50 @@
 use quorate_core::{LogId, NodeId, Recovered};
 
 use super::World;
-use crate::checks::quorum::is_enough;
-use crate::disk::{DirId, Directory, Shadow};
+use crate::checks::quorum::is_quorum;
+use crate::disk::{DirId, Directory, ShadowLog};
 
 impl World {
     /// Whether the stale directory `dir` may be started.
-    pub(super) fn is_fair_to_start(&self, dir: DirId) -> bool {
+    pub(super) fn may_start_stale(&self, dir: DirId) -> bool {
         let directory = self.disks.get(dir);
         self.is_known_stale(dir, &directory.durable, None)
     }
 
     /// Whether `dir` may be rolled back to the state `old`.
-    pub(super) fn is_fair_to_restore(&self, dir: DirId, old: &Recovered) -> bool {
+    pub(super) fn may_roll_back(&self, dir: DirId, old: &Recovered) -> bool {
         if !self.is_known_stale(dir, old, None) {
             return false;
         }
-        let at_large =
-            self.disks.iter().filter(|(other, d)| *other != dir && self.is_at_large(*other, d));
-        at_large
+        let other_stale = self
+            .disks
+            .iter()
+            .filter(|(other, d)| *other != dir && self.is_startable_stale(*other, d));
+        other_stale
             .filter(|(_, d)| d.durable.identity.cluster == old.identity.cluster)
             .all(|(other, d)| self.is_known_stale(other, &d.durable, Some((dir, old))))
     }
 
     /// Whether a directory is stale and its host may still start it.
-    fn is_at_large(&self, dir: DirId, directory: &Directory) -> bool {
-        directory.gone.is_some()
+    fn is_startable_stale(&self, dir: DirId, directory: &Directory) -> bool {
+        directory.retired.is_some()
             && self.hosts.iter().any(|h| h.dir == Some(dir) && h.ended.is_none())
     }
 
-    /// Whether all peers know an incarnation that `old` does not. `instead` substitutes the state
+    /// Whether all peers know an incarnation that `old` does not. `pending_rollback` substitutes the state
     /// of a peer that is about to be rolled back.
     fn is_known_stale(
         &self,
         dir: DirId,
         old: &Recovered,
-        instead: Option<(DirId, &Recovered)>,
+        pending_rollback: Option<(DirId, &Recovered)>,
     ) -> bool {
         let node = old.identity.node;
         // Without a cluster, it would bootstrap or join one with a node id that is in use.
         let Some(cluster) = old.identity.cluster else { return false };
         let alone = |log: LogId| {
-            let log = Shadow::of(old, log);
-            log.membership().is_none_or(|m| is_enough(m, &|id| id == node))
+            let log = ShadowLog::of(old, log);
+            log.membership().is_none_or(|m| is_quorum(m, &|id| id == node))
         };
         // A shard in which the node alone is a quorum could accept writes before any peer is
         // contacted.
@@ -71,28 +73,29 @@ impl World {
             return false;
         }
         self.disks.iter().all(|(other, directory)| {
-            let takes_part = directory.gone.is_none() || self.is_at_large(other, directory);
-            let held = match instead {
+            let takes_part =
+                directory.retired.is_none() || self.is_startable_stale(other, directory);
+            let state = match pending_rollback {
                 Some((replaced, with)) if replaced == other => with,
                 _ => &directory.durable,
             };
             let concerned = takes_part
                 && other != dir
-                && held.identity.cluster == Some(cluster)
-                && held.identity.node != node;
-            !concerned || remembers_newer(held, node, old)
+                && state.identity.cluster == Some(cluster)
+                && state.identity.node != node;
+            !concerned || remembers_newer(state, node, old)
         })
     }
 }
 
-fn remembers_newer(held: &Recovered, node: NodeId, old: &Recovered) -> bool {
-    held.peer_starts.get(&node).is_some_and(|start| !old.identity.knows_start(*start))
+fn remembers_newer(state: &Recovered, node: NodeId, old: &Recovered) -> bool {
+    state.peer_incarnations.get(&node).is_some_and(|start| !old.identity.knows_incarnation(*start))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{Copies, OldCopy};
+    use crate::disk::{CopyFiles, DirectoryBackup};
     use crate::hash::Fingerprint;
     use crate::network::MS;
     use crate::plan::Plan;
@@ -100,13 +103,16 @@ mod tests {
 
     /// A fault-free world with `hosts` hosts, after running for `ms` milliseconds.
     fn world(hosts: usize, ms: u64) -> World {
-        let mut world =
-            World::new(Plan::calm(3, hosts, 600_000), Fingerprint::default(), Trace::default());
-        pass(&mut world, ms);
+        let mut world = World::new(
+            Plan::fault_free(3, hosts, 600_000),
+            Fingerprint::default(),
+            Trace::default(),
+        );
+        run_for(&mut world, ms);
         world
     }
 
-    fn pass(world: &mut World, ms: u64) {
+    fn run_for(world: &mut World, ms: u64) {
         let until = world.now + ms * MS;
         while world.now < until {
             assert!(world.step().expect("a fault-free run has no violation"));
@@ -122,17 +128,14 @@ mod tests {
         let mut world = world(3, 4_000);
         let first = dir(&world, 0);
         let old = world.disks.get(first).durable.clone();
-        assert!(
-            !world.is_fair_to_restore(first, &old),
-            "the backup is from the current incarnation"
-        );
+        assert!(!world.may_roll_back(first, &old), "the backup is from the current incarnation");
         world.kill(0, false, Some(MS)).expect("killed");
-        pass(&mut world, 4_000);
-        assert!(world.is_fair_to_restore(first, &old), "the peers know of the restart");
+        run_for(&mut world, 4_000);
+        assert!(world.may_roll_back(first, &old), "the peers know of the restart");
         let second = dir(&world, 1);
-        let forgetful = &mut world.disks.get_mut(second).durable.peer_starts;
+        let forgetful = &mut world.disks.get_mut(second).durable.peer_incarnations;
         forgetful.remove(&old.identity.node);
-        assert!(!world.is_fair_to_restore(first, &old), "one peer does not know of the restart");
+        assert!(!world.may_roll_back(first, &old), "one peer does not know of the restart");
     }
 
     #[test]
@@ -141,11 +144,11 @@ mod tests {
         let only = dir(&world, 0);
         let old = world.disks.get(only).durable.clone();
         world.kill(0, false, Some(MS)).expect("killed");
-        pass(&mut world, 4_000);
-        assert!(!world.is_fair_to_restore(only, &old), "the node alone is a quorum");
+        run_for(&mut world, 4_000);
+        assert!(!world.may_roll_back(only, &old), "the node alone is a quorum");
         let fresh = Recovered::fresh(old.identity.node);
         assert!(
-            !world.is_fair_to_restore(only, &fresh),
+            !world.may_roll_back(only, &fresh),
             "the node would bootstrap again with the same id"
         );
     }
@@ -158,16 +161,16 @@ mod tests {
             dirs.iter().map(|dir| world.disks.get(*dir).durable.clone()).collect();
         for host in 0..2 {
             world.kill(host, false, Some(MS)).expect("killed");
-            pass(&mut world, 4_000);
+            run_for(&mut world, 4_000);
         }
-        assert!(world.is_fair_to_restore(dirs[0], &old[0]));
-        assert!(world.is_fair_to_restore(dirs[1], &old[1]));
+        assert!(world.may_roll_back(dirs[0], &old[0]));
+        assert!(world.may_roll_back(dirs[1], &old[1]));
         world.kill(0, false, None).expect("killed");
-        world.disks.get_mut(dirs[0]).restore(OldCopy {
+        world.disks.get_mut(dirs[0]).restore(DirectoryBackup {
             at: 0,
-            held: old[0].clone(),
-            copies: Copies::default(),
+            state: old[0].clone(),
+            copies: CopyFiles::default(),
         });
-        assert!(!world.is_fair_to_restore(dirs[1], &old[1]), "the two would accept each other");
+        assert!(!world.may_roll_back(dirs[1], &old[1]), "the two would accept each other");
     }
 }

@@ -3,19 +3,19 @@
 
 use std::collections::VecDeque;
 
-use quorate_core::configuration::Origin;
-use quorate_core::copies::{CopyAnswer, CopyCall};
-use quorate_core::engine::{Fault, Note, Position};
-use quorate_core::shard::{Name, StageId};
+use quorate_core::configuration::ImportOrigin;
+use quorate_core::copies::{CopyCall, CopyResult};
+use quorate_core::engine::{Fault, MetadataRecord, Position};
+use quorate_core::shard::{CopyIdentity, StageId};
 use quorate_core::{Generation, Input, LogId};
 
-use super::{RunRef, What, World};
+use super::{ProcessId, SimEvent, World};
 use crate::counts::Count;
 use crate::disk::DirId;
-use crate::outcome::{Verdict, Violation};
-use crate::plan::Step;
-use crate::trace::tell;
-use crate::view::{Kind, Told};
+use crate::outcome::{CheckResult, Violation};
+use crate::plan::SwapStep;
+use crate::trace::trace_event;
+use crate::view::{EventKind, TraceEvent};
 
 /// The maximum number of pending file operations per copy.
 const CALLS_MAX: usize = 512;
@@ -25,83 +25,87 @@ pub type FileCalls = VecDeque<CopyCall>;
 
 impl World {
     /// Queues a node's file operation on a copy.
-    pub(super) fn call_files(&mut self, host: usize, log: LogId, call: CopyCall) -> Verdict {
-        tell!(
+    pub(super) fn call_files(&mut self, host: usize, log: LogId, call: CopyCall) -> CheckResult {
+        trace_event!(
             self,
-            Told::Log(host, Kind::Copies, log),
+            TraceEvent::Log(host, EventKind::Copies, log),
             "host {host} starts a file operation on {log:?}: {}",
-            brief(&call)
+            describe_call(&call)
         );
-        let by = self.run_of(host);
-        let wait = self.engine_wait(host);
+        let by = self.process_of(host);
+        let wait = self.draw_engine_latency(host);
         match call {
-            CopyCall::Write { .. } => self.comes_to(host, Step::Receiving),
-            CopyCall::Finish { .. } | CopyCall::Place { .. } | CopyCall::Import { .. } => {
-                self.comes_to(host, Step::Finishing)
+            CopyCall::Write { .. } => self.reach_swap_step(host, SwapStep::Receiving),
+            CopyCall::Finish { .. } | CopyCall::InstallStaged { .. } | CopyCall::Import { .. } => {
+                self.reach_swap_step(host, SwapStep::Finishing)
             }
-            CopyCall::Tidy { live: Some(_), .. } => self.comes_to(host, Step::Tidying),
+            CopyCall::Cleanup { live: Some(_), .. } => {
+                self.reach_swap_step(host, SwapStep::Archiving)
+            }
             _ => {}
         }
-        let held = &mut self.hosts[host];
-        let calls = held.file_calls.entry(log).or_default();
+        let host_state = &mut self.hosts[host];
+        let calls = host_state.file_calls.entry(log).or_default();
         calls.push_back(call);
         let waiting = calls.len();
         if waiting == 1 {
-            self.queue.push(self.now + wait, What::Files { by, log });
+            self.queue.push(self.now + wait, SimEvent::Files { by, log });
         }
-        match &held.node {
+        match &host_state.node {
             Some(node) => {
-                crate::checks::bounded(node.id(), "pending file operations", waiting, CALLS_MAX)
+                crate::checks::check_bound(node.id(), "pending file operations", waiting, CALLS_MAX)
             }
             None => Ok(()),
         }
     }
 
     /// Executes a copy's oldest pending file operation and delivers the reply.
-    pub(super) fn files(&mut self, by: RunRef, log: LogId) -> Verdict {
-        if !self.is_now(by) {
+    pub(super) fn complete_file_call(&mut self, by: ProcessId, log: LogId) -> CheckResult {
+        if !self.is_alive(by) {
             return Ok(());
         }
         let host = by.host;
         let calls = self.hosts[host].file_calls.entry(log).or_default();
         let Some(call) = calls.pop_front() else { return Ok(()) };
         if !calls.is_empty() {
-            let wait = self.engine_wait(host);
-            self.queue.push(self.now + wait, What::Files { by, log });
+            let wait = self.draw_engine_latency(host);
+            self.queue.push(self.now + wait, SimEvent::Files { by, log });
         }
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         self.draw_file_fault(host, dir, log, &call);
         let finishes = matches!(call, CopyCall::Finish { .. });
         let staged = match &call {
-            CopyCall::FinishStage { stage, .. } | CopyCall::StageOwn { stage, .. } => Some(*stage),
+            CopyCall::FinishStage { stage, .. } | CopyCall::StageUpload { stage, .. } => {
+                Some(*stage)
+            }
             _ => None,
         };
-        let answer = self.perform_on_files(host, dir, log, call);
+        let answer = self.execute_file_call(host, dir, log, call);
         if finishes {
             self.counts.add(Count::FullCopies);
             self.count_copied_sessions(dir, log);
         }
-        if let Some(CopyAnswer::Placed { result: Ok(()), .. }) = &answer {
+        if let Some(CopyResult::Installed { result: Ok(()), .. }) = &answer {
             self.counts.add(Count::ContentPlaced);
         }
-        if let Some(CopyAnswer::Tidied { result: Ok(()), .. }) = &answer {
-            self.disks.get_mut(dir).files(log).sync_names();
+        if let Some(CopyResult::CleanedUp { result: Ok(()), .. }) = &answer {
+            self.disks.get_mut(dir).files(log).sync_directory();
         }
-        self.note_staged(dir, log, staged)?;
-        self.keeps_live_copy(host, dir, log)?;
-        self.print.word(0x500 + host as u64);
+        self.check_staged(dir, log, staged)?;
+        self.check_live_copy_exists(host, dir, log)?;
+        self.fingerprint.word(0x500 + host as u64);
         let Some(answer) = answer else { return Ok(()) };
         let placed = matches!(
             answer,
-            CopyAnswer::Finished { .. }
-                | CopyAnswer::Placed { result: Ok(()), .. }
-                | CopyAnswer::Imported { result: Ok(()) }
+            CopyResult::Finished { .. }
+                | CopyResult::Installed { result: Ok(()), .. }
+                | CopyResult::Imported { result: Ok(()) }
         );
         if placed {
-            self.comes_to(host, Step::Placed);
+            self.reach_swap_step(host, SwapStep::Placed);
         }
-        if self.dying == Some(host) {
-            return self.die_if_armed(host);
+        if self.crashing == Some(host) {
+            return self.crash_if_due(host);
         }
         self.deliver(host, Input::Copy { log, answer }, false)
     }
@@ -109,17 +113,19 @@ impl World {
     /// Counts a completed full sync if the received copy, which is the newest generation, contains
     /// sessions.
     fn count_copied_sessions(&mut self, dir: DirId, log: LogId) {
-        let files = self.disks.get(dir).engines.get(&log);
-        let last = files.and_then(|files| files.held.generations.values().next_back());
-        if last.is_some_and(|copy| copy.noted().keys().any(|key| *key != Name::KEY)) {
+        let files = self.disks.get(dir).copy_files.get(&log);
+        let last = files.and_then(|files| files.store.generations.values().next_back());
+        if last.is_some_and(|copy| {
+            copy.committed_metadata().keys().any(|key| *key != CopyIdentity::KEY)
+        }) {
             self.counts.add(Count::SessionsCopied);
         }
     }
 
     fn draw_file_fault(&mut self, host: usize, dir: DirId, log: LogId, call: &CopyCall) {
-        let files = self.disks.get(dir).engines.get(&log);
+        let files = self.disks.get(dir).copy_files.get(&log);
         let damaged = match call {
-            CopyCall::Export { live, .. } => files.is_some_and(|f| f.rotten.contains(live)),
+            CopyCall::Export { live, .. } => files.is_some_and(|f| f.corrupt.contains(live)),
             _ => false,
         };
         let writes = matches!(
@@ -127,19 +133,19 @@ impl World {
             CopyCall::Export { .. }
                 | CopyCall::Write { .. }
                 | CopyCall::Finish { .. }
-                | CopyCall::Fits { .. }
+                | CopyCall::CheckSpace { .. }
                 | CopyCall::Import { .. }
-                | CopyCall::StageOwn { .. }
+                | CopyCall::StageUpload { .. }
                 | CopyCall::FinishStage { .. }
-                | CopyCall::Place { .. }
+                | CopyCall::InstallStaged { .. }
                 // Archiving can need disk space, because the backups may be on another disk.
-                | CopyCall::Tidy { .. }
+                | CopyCall::Cleanup { .. }
         );
         let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.fail_ppm);
-        let fails = self.peace.is_none() && self.engine_dice.chance(ppm);
+        let fails = self.fault_free.is_none() && self.engine_rng.chance(ppm);
         let fault = if damaged {
             Some(Fault::Corrupt("database disk image is malformed".to_owned()))
-        } else if self.hosts[host].full && writes {
+        } else if self.hosts[host].disk_full && writes {
             Some(Fault::Full("no space left on device".to_owned()))
         } else if fails {
             self.counts.add(Count::EngineFaults);
@@ -147,82 +153,86 @@ impl World {
         } else {
             None
         };
-        self.disks.get_mut(dir).files(log).held.fail = fault;
+        self.disks.get_mut(dir).files(log).store.fail = fault;
     }
 
-    fn perform_on_files(
+    fn execute_file_call(
         &mut self,
         host: usize,
         dir: DirId,
         log: LogId,
         call: CopyCall,
-    ) -> Option<quorate_core::copies::CopyAnswer> {
-        if let CopyCall::Import { origin, at, notes, generation } = call {
-            let result = self.import(host, dir, (log, generation), origin, (at, &notes));
-            return Some(CopyAnswer::Imported { result });
+    ) -> Option<quorate_core::copies::CopyResult> {
+        if let CopyCall::Import { origin, at, metadata, generation } = call {
+            let result = self.import_copy(host, dir, (log, generation), origin, (at, &metadata));
+            return Some(CopyResult::Imported { result });
         }
         let files = self.disks.get_mut(dir).files(log);
-        if let CopyCall::Finish { generation, .. } | CopyCall::Place { generation, .. } = &call {
-            files.renewed(*generation);
-        }
-        if let CopyCall::StageOwn { stage, .. } = &call
-            && let Some(fault) = files.held.fail.take()
+        if let CopyCall::Finish { generation, .. } | CopyCall::InstallStaged { generation, .. } =
+            &call
         {
-            return Some(CopyAnswer::Staged { stage: *stage, result: Err(fault) });
+            files.clear_faults(*generation);
         }
-        let answer = files.carry_out(call);
-        files.held.fail = None;
+        if let CopyCall::StageUpload { stage, .. } = &call
+            && let Some(fault) = files.store.fail.take()
+        {
+            return Some(CopyResult::Staged { stage: *stage, result: Err(fault) });
+        }
+        let answer = files.execute(call);
+        files.store.fail = None;
         answer
     }
 
     /// Checks a file that was just staged for a restore.
-    fn note_staged(&mut self, dir: DirId, log: LogId, stage: Option<StageId>) -> Verdict {
+    fn check_staged(&mut self, dir: DirId, log: LogId, stage: Option<StageId>) -> CheckResult {
         let directory = self.disks.get(dir);
-        let files = directory.engines.get(&log);
-        let staged = stage.and_then(|stage| Some((stage, files?.held.staged.get(&stage)?)));
+        let files = directory.copy_files.get(&log);
+        let staged = stage.and_then(|stage| Some((stage, files?.store.staged.get(&stage)?)));
         match (directory.written_log.cluster, staged) {
-            (Some(cluster), Some((stage, held))) => self.checks.stages((cluster, log), stage, held),
+            (Some(cluster), Some((stage, file))) => {
+                self.checks.check_staged_file((cluster, log), stage, file)
+            }
             _ => Ok(()),
         }
     }
 
     /// Imports a copy from the directory that the host used in its former cluster.
-    fn import(
+    fn import_copy(
         &mut self,
         host: usize,
         dir: DirId,
         (log, to): (LogId, Generation),
-        origin: Origin,
-        at: (Position, &[Note]),
+        origin: ImportOrigin,
+        at: (Position, &[MetadataRecord]),
     ) -> Result<(), Fault> {
         let files = self.disks.get_mut(dir).files(log);
-        if let Some(fault) = files.held.fail.take() {
+        if let Some(fault) = files.store.fail.take() {
             return Err(fault);
         }
         let missing = || Fault::Missing(format!("what {:?} held", origin.node));
-        let former = self.hosts[host].former.get(&origin.node).ok_or_else(missing)?;
+        let former = self.hosts[host].former_dirs.get(&origin.node).ok_or_else(missing)?;
         let former = self.disks.get(*former);
-        let live = former.durable.logs.get(&origin.log).and_then(|held| held.copy);
+        let live = former.durable.logs.get(&origin.log).and_then(|stored| stored.copy);
         let live = live.ok_or_else(missing)?;
-        let there = former.engines.get(&origin.log).ok_or_else(missing)?;
-        if !there.is_sound(live) {
+        let source_files = former.copy_files.get(&origin.log).ok_or_else(missing)?;
+        if !source_files.is_intact(live) {
             return Err(Fault::Corrupt("database disk image is malformed".to_owned()));
         }
-        let held = there.held.generations.get(&live).cloned().ok_or_else(missing)?;
+        let stored = source_files.store.generations.get(&live).cloned().ok_or_else(missing)?;
         let files = self.disks.get_mut(dir).files(log);
-        files.renewed(to);
-        files.held.import(&held, at, to);
+        files.clear_faults(to);
+        files.store.import(&stored, at, to);
         self.counts.add(Count::Imports);
         Ok(())
     }
 
     /// Checks that the copy that a restart would open still exists.
-    fn keeps_live_copy(&self, host: usize, dir: DirId, log: LogId) -> Verdict {
+    fn check_live_copy_exists(&self, host: usize, dir: DirId, log: LogId) -> CheckResult {
         let directory = self.disks.get(dir);
-        let live = directory.durable.logs.get(&log).and_then(|held| held.copy);
-        let files = directory.engines.get(&log);
+        let live = directory.durable.logs.get(&log).and_then(|stored| stored.copy);
+        let files = directory.copy_files.get(&log);
         let Some(live) = live else { return Ok(()) };
-        if files.is_some_and(|files| files.held.generations.contains_key(&live)) {
+        if files.is_some_and(|files| files.store.generations.contains_key(&live)) {
             return Ok(());
         }
         // The copy of a dropped shard is archived.
@@ -237,9 +247,9 @@ impl World {
 
     /// Checks that all files of a dropped shard are archived before its log is deleted. A restart
     /// would not find them afterwards.
-    pub(super) fn was_put_away(&self, host: usize, dir: DirId, log: LogId) -> Verdict {
-        let files = self.disks.get(dir).engines.get(&log);
-        match files.is_none_or(|files| files.held.generations.is_empty()) {
+    pub(super) fn check_files_archived(&self, host: usize, dir: DirId, log: LogId) -> CheckResult {
+        let files = self.disks.get(dir).copy_files.get(&log);
+        match files.is_none_or(|files| files.store.generations.is_empty()) {
             true => Ok(()),
             false => {
                 let detail = format!("host {host} deletes {log:?} before archiving its copies");
@@ -254,12 +264,12 @@ impl World {
         let calls = std::mem::take(&mut self.hosts[host].file_calls);
         for (log, mut calls) in calls {
             let Some(call) = calls.pop_front() else { continue };
-            if self.engine_dice.one_in(2) {
-                let tidies = matches!(call, CopyCall::Tidy { .. });
-                let _nobody_hears = self.perform_on_files(host, dir, log, call);
-                if tidies {
+            if self.engine_rng.one_in(2) {
+                let archives = matches!(call, CopyCall::Cleanup { .. });
+                let _unreported = self.execute_file_call(host, dir, log, call);
+                if archives {
                     // Files are archived one by one, so the crash may interrupt the sequence.
-                    self.lose_names(dir, log);
+                    self.lose_unsynced_renames(dir, log);
                 }
             }
         }
@@ -269,18 +279,18 @@ impl World {
 impl World {
     /// Simulates a crash that undoes a random suffix of the archive renames since the last
     /// directory sync.
-    pub(super) fn lose_names(&mut self, dir: DirId, log: LogId) {
+    pub(super) fn lose_unsynced_renames(&mut self, dir: DirId, log: LogId) {
         let files = self.disks.get_mut(dir).files(log);
         let unsynced = files.unsynced();
-        let kept = self.engine_dice.index(unsynced + 1);
+        let kept = self.engine_rng.index(unsynced + 1);
         if kept < unsynced {
-            self.counts.add(Count::NamesLost);
+            self.counts.add(Count::RenamesLost);
         }
-        files.lose_names_after(kept);
+        files.undo_renames_after(kept);
     }
 }
 
-fn brief(call: &CopyCall) -> String {
+fn describe_call(call: &CopyCall) -> String {
     match call {
         CopyCall::Write { transfer, at, len, .. } => {
             format!("Write transfer {transfer} at {at}, {len} bytes")

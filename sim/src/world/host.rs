@@ -5,19 +5,19 @@ use std::net::SocketAddr;
 
 use quorate_core::{Generation, Index, Input, LinkId, LogId, Node, NodeId, Term, Time};
 
-use super::engines::Pump;
+use super::engines::SimEngine;
 use super::files::FileCalls;
-use crate::checks::RunView;
+use crate::checks::ReportedConfig;
 use crate::clock::Clock;
 use crate::disk::DirId;
-use crate::plan::{HostPlan, Moment};
-use crate::view::Fate;
+use crate::plan::{CrashPoint, HostPlan};
+use crate::view::DeliveryOutcome;
 
 /// A crash that is waiting for its crash point.
 #[derive(Clone, Copy, Debug)]
-pub struct Armed {
+pub struct PendingCrash {
     /// The crash point.
-    pub moment: Moment,
+    pub moment: CrashPoint,
     /// The number of occurrences of the crash point still to skip.
     pub skip: u32,
     /// The downtime before the restart, in nanoseconds.
@@ -26,7 +26,7 @@ pub struct Armed {
 
 /// The Raft state of a node in one log when it was last checked.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct Seen {
+pub struct ObservedRaftState {
     /// The term.
     pub term: Term,
     /// Whether the node was leader.
@@ -44,7 +44,7 @@ pub struct Host {
     pub clock: Clock,
     /// The node's last timeout in local time and in world time. Cached because it rarely changes,
     /// and cleared when the clock does.
-    asked: Option<(Time, u64)>,
+    cached_timeout: Option<(Time, u64)>,
     /// The data directory, once it has been created.
     pub dir: Option<DirId>,
     /// The node, while the process is running.
@@ -60,31 +60,31 @@ pub struct Host {
     /// The inputs that arrived while the process was paused.
     pub inbox: VecDeque<Input>,
     /// The last checked state of the configuration log.
-    pub seen: Seen,
+    pub seen: ObservedRaftState,
     /// The last checked state of each shard's log.
-    pub seen_shards: BTreeMap<LogId, Seen>,
+    pub seen_shards: BTreeMap<LogId, ObservedRaftState>,
     /// The generation that the node last recorded as the live copy of each shard.
-    pub recorded: BTreeMap<LogId, Generation>,
+    pub live_generations: BTreeMap<LogId, Generation>,
     /// The engine of each open copy.
-    pub engines: BTreeMap<LogId, Pump>,
+    pub engines: BTreeMap<LogId, SimEngine>,
     /// The directories of the host's former nodes, from which databases are imported.
-    pub former: BTreeMap<NodeId, DirId>,
+    pub former_dirs: BTreeMap<NodeId, DirId>,
     /// The pending file operations of each copy.
     pub file_calls: BTreeMap<LogId, FileCalls>,
     /// Whether engines currently fail for lack of disk space.
-    pub full: bool,
+    pub disk_full: bool,
     /// The extra latency of each engine call, in nanoseconds.
     pub engines_slow: u64,
     /// The time until which all engine calls hang.
     pub engines_hang_until: u64,
     /// The configuration that this process last reported.
-    pub view: RunView,
+    pub reported_config: ReportedConfig,
     /// A crash that is waiting for its crash point.
-    pub armed: Option<Armed>,
+    pub pending_crash: Option<PendingCrash>,
     /// The reason why the host will never be restarted, if there is one.
     pub ended: Option<&'static str>,
     /// The addresses of the cluster that the host's former cluster dissolved into.
-    pub leads_to: Vec<SocketAddr>,
+    pub merge_targets: Vec<SocketAddr>,
     /// Whether the disk has failed, so that no write becomes durable.
     pub disk_failed: bool,
     /// The discovery provider has not answered since the process started.
@@ -108,7 +108,7 @@ impl Host {
         Self {
             plan,
             clock,
-            asked: None,
+            cached_timeout: None,
             dir: None,
             node: None,
             run: 0,
@@ -116,19 +116,19 @@ impl Host {
             resumed: 0,
             jumped: 0,
             inbox: VecDeque::new(),
-            seen: Seen::default(),
+            seen: ObservedRaftState::default(),
             seen_shards: BTreeMap::new(),
-            recorded: BTreeMap::new(),
+            live_generations: BTreeMap::new(),
             engines: BTreeMap::new(),
-            former: BTreeMap::new(),
+            former_dirs: BTreeMap::new(),
             file_calls: BTreeMap::new(),
-            full: false,
+            disk_full: false,
             engines_slow: 0,
             engines_hang_until: 0,
-            view: RunView::default(),
-            armed: None,
+            reported_config: ReportedConfig::default(),
+            pending_crash: None,
             ended: None,
-            leads_to: Vec::new(),
+            merge_targets: Vec::new(),
             disk_failed: false,
             provider_failing: false,
             disk_slow: 0,
@@ -141,30 +141,30 @@ impl Host {
 
     /// The earliest world time at which the host's clock reads at least `local`.
     pub fn world_time(&mut self, local: Time) -> u64 {
-        if let Some((asked, world)) = self.asked
-            && asked == local
+        if let Some((cached, world)) = self.cached_timeout
+            && cached == local
         {
             debug_assert_eq!(world, self.clock.world(local), "the cached timeout is stale");
             return world;
         }
         let world = self.clock.world(local);
-        self.asked = Some((local, world));
+        self.cached_timeout = Some((local, world));
         world
     }
 
     /// Modifies the clock and invalidates the cached timeout.
     pub fn disturb_clock(&mut self, disturb: impl FnOnce(&mut Clock)) {
-        self.asked = None;
+        self.cached_timeout = None;
         disturb(&mut self.clock);
     }
 
     /// The outcome for a message that arrives now. `listens` says whether the process accepts it.
     #[must_use]
-    pub fn fate(&self, listens: bool) -> Fate {
+    pub fn delivery_outcome(&self, listens: bool) -> DeliveryOutcome {
         match (&self.node, self.paused) {
-            (Some(_), false) if listens => Fate::Arrived,
-            (Some(_), true) if listens => Fate::Waits,
-            _ => Fate::Nobody,
+            (Some(_), false) if listens => DeliveryOutcome::Arrived,
+            (Some(_), true) if listens => DeliveryOutcome::Queued,
+            _ => DeliveryOutcome::NoReceiver,
         }
     }
 

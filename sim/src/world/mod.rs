@@ -30,14 +30,14 @@ mod steps;
 mod streams;
 mod workload;
 
-pub use clients::{Client, Clients};
-pub use engines::Pump;
-pub use event::{RunRef, What};
-pub use failover::{Failover, Happening};
+pub use clients::{DirectClient, DirectClients};
+pub use engines::SimEngine;
+pub use event::{ProcessId, SimEvent};
+pub use failover::{FailoverClients, FailoverEvent};
 pub use files::FileCalls;
-pub use host::{Armed, Host, Seen};
-pub use orders::Issued;
-pub use peace::Peace;
+pub use host::{Host, ObservedRaftState, PendingCrash};
+pub use orders::IssuedCommand;
+pub use peace::FaultFreePhase;
 pub use probes::{Probe, Probes};
 
 use quorate_core::StopReason;
@@ -49,12 +49,12 @@ use crate::counts::{Count, Counts};
 use crate::disk::Disks;
 use crate::hash::Fingerprint;
 use crate::network::{HOSTS_MAX, Network};
-use crate::outcome::{Report, Verdict, Violation};
-use crate::plan::{Due, Plan, schedule};
+use crate::outcome::{CheckResult, Report, Violation};
+use crate::plan::{Plan, ScheduledAction, schedule};
 use crate::queue::Queue;
-use crate::random::{Dice, Stream};
-use crate::trace::{Trace, tell};
-use crate::view::{Kind, Lane, Told};
+use crate::random::{RngStream, SimRng};
+use crate::trace::{Trace, trace_event};
+use crate::view::{EventKind, Lane, TraceEvent};
 
 /// The time of a timer that never fires.
 pub(crate) const NEVER: u64 = u64::MAX;
@@ -80,7 +80,7 @@ pub struct World {
     /// The parameters of the run.
     pub plan: Plan,
     /// The scheduled faults and operator requests.
-    pub schedule: Vec<Due>,
+    pub schedule: Vec<ScheduledAction>,
     /// The simulated time in nanoseconds.
     pub now: u64,
     /// The hosts.
@@ -98,32 +98,32 @@ pub struct World {
     /// The trace output.
     pub trace: Trace,
     /// All operator commands issued so far, indexed by command id.
-    pub issued: Vec<Issued>,
+    pub issued: Vec<IssuedCommand>,
     /// The direct clients.
-    pub clients: Clients,
+    pub clients: DirectClients,
     /// The shard backups that operators have made, oldest first.
     pub backups: Vec<Vec<u8>>,
     poison: Option<poison::Poison>,
     /// The probe writes of the fault-free phase.
     pub probes: Probes,
     /// Set once the fault-free phase has begun.
-    pub peace: Option<Peace>,
-    queue: Queue<What>,
-    print: Fingerprint,
-    disk_dice: Dice,
-    clock_dice: Dice,
-    node_dice: Dice,
-    fault_dice: Dice,
-    engine_dice: Dice,
-    client_dice: Dice,
-    session_dice: Dice,
-    failover: Option<Failover>,
-    late: Vec<outputs::Late>,
+    pub fault_free: Option<FaultFreePhase>,
+    queue: Queue<SimEvent>,
+    fingerprint: Fingerprint,
+    disk_rng: SimRng,
+    clock_rng: SimRng,
+    node_rng: SimRng,
+    fault_rng: SimRng,
+    engine_rng: SimRng,
+    client_rng: SimRng,
+    session_rng: SimRng,
+    failover: Option<FailoverClients>,
+    deferred_checks: Vec<outputs::DeferredCheck>,
     /// A host that has reached its crash point and crashes after the current input's outputs.
-    dying: Option<usize>,
-    ambushes: Ambushes,
+    crashing: Option<usize>,
+    triggers: Ambushes,
     /// The host whose node received the last input.
-    acting: usize,
+    last_active_host: usize,
     /// The stop reason of each node that has asked to stop and has not been shut down yet.
     stopped: [Option<StopReason>; HOSTS_MAX],
 }
@@ -131,33 +131,35 @@ pub struct World {
 impl World {
     /// Creates the initial state of a run.
     #[must_use]
-    pub fn new(plan: Plan, print: Fingerprint, trace: Trace) -> Self {
+    pub fn new(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> Self {
         let seed = plan.seed;
-        let mut clock_dice = Dice::new(seed, Stream::Clocks);
+        let mut clock_rng = SimRng::new(seed, RngStream::Clocks);
         let mut queue = Queue::default();
         let mut hosts = Vec::new();
-        for (place, host) in plan.hosts.iter().enumerate() {
+        for (index, host) in plan.hosts.iter().enumerate() {
             let drift = u64::from(plan.clocks.drift_ppm);
-            let ppm = i32::try_from(clock_dice.below(2 * drift + 1)).unwrap_or(0);
+            let ppm = i32::try_from(clock_rng.below(2 * drift + 1)).unwrap_or(0);
             let ppm = ppm - i32::try_from(drift).unwrap_or(0);
-            let clock = Clock::new(clock_dice.below(1 << 50), ppm);
+            let clock = Clock::new(clock_rng.below(1 << 50), ppm);
             hosts.push(Host::new(host.clone(), clock));
             if let Some(at) = host.start_at {
-                queue.push(at, What::Start { host: place, run: 0 });
+                queue.push(at, SimEvent::Start { host: index, run: 0 });
             }
             if host.upgraded_at > 0 {
-                queue.push(host.upgraded_at, What::Upgrade(place));
+                queue.push(host.upgraded_at, SimEvent::Upgrade(index));
             }
         }
         let schedule = schedule(&plan);
-        for (place, due) in schedule.iter().enumerate() {
-            queue.push(due.at, What::Act(place));
+        for (index, due) in schedule.iter().enumerate() {
+            queue.push(due.at, SimEvent::Scheduled(index));
         }
-        let users = plan.clients();
-        for which in (0..users.len()).filter(|which| !plan.idle_clients.contains(which)) {
-            queue.push(2_000_000_000, What::Client(which));
+        let direct_clients = plan.clients();
+        for client_index in (0..direct_clients.len())
+            .filter(|client_index| !plan.idle_clients.contains(client_index))
+        {
+            queue.push(2_000_000_000, SimEvent::ClientTurn(client_index));
         }
-        queue.push(plan.safety, What::Peace);
+        queue.push(plan.faults_until, SimEvent::EndFaults);
         Self {
             schedule,
             now: 0,
@@ -169,27 +171,27 @@ impl World {
             counts: Counts::default(),
             trace,
             issued: Vec::new(),
-            clients: Clients::of(users),
+            clients: DirectClients::of(direct_clients),
             backups: Vec::new(),
             poison: None,
             probes: Probes::default(),
-            peace: None,
+            fault_free: None,
             queue,
-            print,
-            disk_dice: Dice::new(seed, Stream::Disks),
-            clock_dice,
-            node_dice: Dice::new(seed, Stream::Nodes),
+            fingerprint,
+            disk_rng: SimRng::new(seed, RngStream::Disks),
+            clock_rng,
+            node_rng: SimRng::new(seed, RngStream::Nodes),
             // The schedule has already used the fault stream, so draws made while executing a fault
             // use a different seed.
-            fault_dice: Dice::new(seed ^ 0x5eed, Stream::Faults),
-            engine_dice: Dice::new(seed, Stream::Engines),
-            client_dice: Dice::new(seed, Stream::Clients),
-            session_dice: Dice::new(seed, Stream::Sessions),
-            failover: Failover::of(&plan),
-            late: Vec::new(),
-            ambushes: Ambushes::default(),
-            acting: 0,
-            dying: None,
+            fault_rng: SimRng::new(seed ^ 0x5eed, RngStream::Faults),
+            engine_rng: SimRng::new(seed, RngStream::Engines),
+            client_rng: SimRng::new(seed, RngStream::Clients),
+            session_rng: SimRng::new(seed, RngStream::Sessions),
+            failover: FailoverClients::of(&plan),
+            deferred_checks: Vec::new(),
+            triggers: Ambushes::default(),
+            last_active_host: 0,
+            crashing: None,
             stopped: [const { None }; HOSTS_MAX],
             plan,
         }
@@ -201,23 +203,27 @@ impl World {
         let violation = loop {
             match self.step() {
                 Ok(true) => {}
-                Ok(false) => break self.end().err(),
+                Ok(false) => break self.final_checks().err(),
                 Err(violation) => break Some(violation),
             }
         };
         if let Some(violation) = &violation {
-            tell!(self, Told::In(Lane::World, Kind::Violation), "VIOLATION {violation}");
+            trace_event!(
+                self,
+                TraceEvent::InLane(Lane::World, EventKind::Violation),
+                "VIOLATION {violation}"
+            );
         }
-        let peace = self.peace.take();
+        let fault_free = self.fault_free.take();
         Report {
             seed: self.plan.seed,
-            events: self.print.events(),
+            events: self.fingerprint.events(),
             simulated_ms: self.now / 1_000_000,
             hash: self.hash(),
             violated_at: violation.as_ref().map_or(0, |_| self.now),
             violation,
-            converged_ms: peace.as_ref().and_then(|p| p.converged_ms),
-            reasons: peace.map(|p| p.tally).unwrap_or_default().into_reasons(),
+            converged_ms: fault_free.as_ref().and_then(|p| p.converged_ms),
+            reasons: fault_free.map(|p| p.degraded).unwrap_or_default().into_reasons(),
             counts: self.counts.by_name(),
             ..Report::default()
         }
@@ -228,10 +234,10 @@ impl World {
         let (host, timer) = first_due(&self.due[..self.hosts.len()]);
         let event = self.queue.next_at().unwrap_or(NEVER);
         let at = timer.min(event);
-        if at == NEVER || self.peace.as_ref().is_some_and(|p| p.over || at > p.deadline) {
+        if at == NEVER || self.fault_free.as_ref().is_some_and(|p| p.over || at > p.deadline) {
             return Ok(false);
         }
-        if self.print.events() >= EVENTS_MAX {
+        if self.fingerprint.events() >= EVENTS_MAX {
             let detail = format!(
                 "the run reached the limit of {EVENTS_MAX} events at {} ms",
                 self.now / 1_000_000
@@ -240,128 +246,130 @@ impl World {
         }
         self.now = self.now.max(at);
         self.checks.now = self.now;
-        self.print.word(at);
+        self.fingerprint.word(at);
         if timer < event {
-            self.print.word(host as u64);
-            self.timer(host)?;
-        } else if let Some((_, what)) = self.queue.pop() {
-            self.happens(what)?;
+            self.fingerprint.word(host as u64);
+            self.fire_timer(host)?;
+        } else if let Some((_, payload)) = self.queue.pop() {
+            self.handle_event(payload)?;
         }
-        if !self.ambushes.is_empty() {
-            self.spring()?;
+        if !self.triggers.is_empty() {
+            self.fire_triggers()?;
         }
-        self.print.word(self.draws());
-        self.print.end_event();
-        if self.print.events().is_multiple_of(SWEEP_EVERY) {
+        self.fingerprint.word(self.rng_hash());
+        self.fingerprint.end_event();
+        if self.fingerprint.events().is_multiple_of(SWEEP_EVERY) {
             self.sweep()?;
         }
         Ok(true)
     }
 
-    fn happens(&mut self, what: What) -> Verdict {
-        match what {
-            What::Datagram { to, from, mark, bytes } => self.datagram(to, from, mark, bytes),
-            What::Packet { link, side, parcel } => self.packet(link, side, parcel),
-            What::Upgrade(host) => self.upgrade(host),
-            What::Knock { by, addr, mark } => self.knock(by, addr, mark),
-            What::LinkUp { link, side } => self.link_up(link, side),
-            What::LinkDown { link, side } => self.link_down(link, side),
-            What::Retransmit { link, side } => {
+    fn handle_event(&mut self, payload: SimEvent) -> CheckResult {
+        match payload {
+            SimEvent::Datagram { to, from, trace_id, bytes } => {
+                self.on_datagram(to, from, trace_id, bytes)
+            }
+            SimEvent::Packet { link, side, packet } => self.on_packet(link, side, packet),
+            SimEvent::Upgrade(host) => self.upgrade(host),
+            SimEvent::DialArrives { by, addr, trace_id } => self.on_dial(by, addr, trace_id),
+            SimEvent::LinkUp { link, side } => self.on_link_up(link, side),
+            SimEvent::LinkDown { link, side } => self.on_link_down(link, side),
+            SimEvent::Retransmit { link, side } => {
                 self.network.retransmit(&mut self.queue, self.now, link, side);
                 Ok(())
             }
-            What::DialFailed { by, addr, error } => self.dial_failed(by, addr, error),
-            What::Refused { by, from } => self.refused(by, from),
-            What::Synced { dir, by } => self.synced(dir, by),
-            What::Engine { by, log } => self.engine(by, log),
-            What::Files { by, log } => self.files(by, log),
-            What::Query { by, log, call } => self.query(by, log, *call),
-            What::Client(which) => self.client(which),
-            What::Once { operation, turn } => self.once(operation, turn),
-            What::Emptied(host) => {
-                self.hosts[host].full = false;
+            SimEvent::DialFailed { by, addr, error } => self.on_dial_failed(by, addr, error),
+            SimEvent::Refused { by, from } => self.on_peer_refused(by, from),
+            SimEvent::Synced { dir, by } => self.complete_sync(dir, by),
+            SimEvent::Engine { by, log } => self.complete_engine_call(by, log),
+            SimEvent::Files { by, log } => self.complete_file_call(by, log),
+            SimEvent::Query { by, log, call } => self.complete_query(by, log, *call),
+            SimEvent::ClientTurn(client_index) => self.client_turn(client_index),
+            SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn),
+            SimEvent::DiskSpaceFreed(host) => {
+                self.hosts[host].disk_full = false;
                 Ok(())
             }
-            What::HastenEngines(host) => {
+            SimEvent::EnginesRecovered(host) => {
                 self.hosts[host].engines_slow = 0;
                 Ok(())
             }
-            What::Traffic(by) => self.traffic(by),
-            What::LogRead { dir, by, log, read } => self.log_read(dir, by, log, read),
-            What::Failover(happening) => self.failover(happening),
-            What::Act(place) => self.act(place),
-            What::Heal(id) => {
-                self.network.cuts.heal(id);
-                tell!(self, Told::Healed(id), "partition {id} is healed");
+            SimEvent::Traffic(by) => self.report_traffic(by),
+            SimEvent::LogRead { dir, by, log, read } => self.complete_log_read(dir, by, log, read),
+            SimEvent::Failover(happening) => self.handle_failover_event(happening),
+            SimEvent::Scheduled(index) => self.perform_action(index),
+            SimEvent::Heal(id) => {
+                self.network.partitions.heal(id);
+                trace_event!(self, TraceEvent::Healed(id), "partition {id} is healed");
                 Ok(())
             }
-            What::Hasten(host) => {
+            SimEvent::LinksRecovered(host) => {
                 self.network.slow[host] = 0;
                 Ok(())
             }
-            What::HastenDisk(host) => {
+            SimEvent::DiskRecovered(host) => {
                 self.hosts[host].disk_slow = 0;
                 Ok(())
             }
-            What::Start { host, run } => self.start_if(host, run),
-            What::Located(by) => self.located(by),
-            What::ProviderRecovered(by) => self.provider_recovered(by),
-            What::Renew(by) => self.take_the_place(by),
-            What::Resume(by) => self.resume(by),
-            What::Peace => self.make_peace(),
-            What::Watch => self.watch(),
-            What::Rescue => self.rescue(),
+            SimEvent::Start { host, run } => self.start_if_allowed(host, run),
+            SimEvent::AddressAssigned(by) => self.assign_address(by),
+            SimEvent::ProviderRecovered(by) => self.provider_recovered(by),
+            SimEvent::ReplaceNode(by) => self.replace_node(by),
+            SimEvent::Resume(by) => self.resume(by),
+            SimEvent::EndFaults => self.end_faults(),
+            SimEvent::CheckConvergence => self.check_convergence(),
+            SimEvent::UnsafeRecovery => self.recover_lost_clusters(),
         }
     }
 
-    fn sweep(&mut self) -> Verdict {
+    fn sweep(&mut self) -> CheckResult {
         self.counts.add(Count::Sweeps);
-        if self.print.events().is_multiple_of(20 * SWEEP_EVERY) {
-            self.checks.all_answers_hold()?;
+        if self.fingerprint.events().is_multiple_of(20 * SWEEP_EVERY) {
+            self.checks.check_all_replies()?;
         }
         self.checks.sweep(&self.disks)
     }
 
-    fn end(&mut self) -> Verdict {
+    fn final_checks(&mut self) -> CheckResult {
         self.sweep()?;
-        self.checks.all_answers_hold()?;
-        self.judge_clients()?;
-        self.judge()
+        self.checks.check_all_replies()?;
+        self.check_client_histories()?;
+        self.check_converged()
     }
 
     /// The combined hash of all random draws so far.
-    fn draws(&self) -> u64 {
+    fn rng_hash(&self) -> u64 {
         self.network
-            .dice
+            .rng
             .hash()
-            .wrapping_add(self.disk_dice.hash())
-            .wrapping_add(self.clock_dice.hash())
-            .wrapping_add(self.node_dice.hash())
-            .wrapping_add(self.fault_dice.hash())
-            .wrapping_add(self.engine_dice.hash())
-            .wrapping_add(self.client_dice.hash())
-            .wrapping_add(self.session_dice.hash())
-            .wrapping_add(self.failover.as_ref().map_or(0, Failover::draws))
+            .wrapping_add(self.disk_rng.hash())
+            .wrapping_add(self.clock_rng.hash())
+            .wrapping_add(self.node_rng.hash())
+            .wrapping_add(self.fault_rng.hash())
+            .wrapping_add(self.engine_rng.hash())
+            .wrapping_add(self.client_rng.hash())
+            .wrapping_add(self.session_rng.hash())
+            .wrapping_add(self.failover.as_ref().map_or(0, FailoverClients::rng_hash))
     }
 
     /// The hash of every event and every random draw so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
-        self.print.hash()
+        self.fingerprint.hash()
     }
 
     /// Ends the run and returns its fingerprint and trace.
     #[must_use]
     pub fn into_parts(mut self) -> (Fingerprint, Trace) {
-        self.note_under_way();
-        (self.print, self.trace)
+        self.record_in_flight();
+        (self.fingerprint, self.trace)
     }
 
-    fn is_now(&self, by: RunRef) -> bool {
+    fn is_alive(&self, by: ProcessId) -> bool {
         self.hosts[by.host].run == by.run && self.hosts[by.host].is_up()
     }
 
-    fn run_of(&self, host: usize) -> RunRef {
-        RunRef { host, run: self.hosts[host].run }
+    fn process_of(&self, host: usize) -> ProcessId {
+        ProcessId { host, run: self.hosts[host].run }
     }
 }

@@ -6,29 +6,29 @@ use quorate_core::configuration::{ConfigCommand, Configuration};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, CommandId, ConfigVersion, DatabaseId, Input, Reply};
 
-use super::{RunRef, World};
+use super::{ProcessId, World};
 use crate::checks::workloads::Operation;
 use crate::counts::Count;
 use crate::network::MS;
-use crate::outcome::{Verdict, Violation};
-use crate::plan::{DatabaseOrder, Order};
-use crate::trace::tell;
-use crate::view::{Ask, Became, Lane, Told};
+use crate::outcome::{CheckResult, Violation};
+use crate::plan::{DatabaseRequest, OperatorRequest};
+use crate::trace::trace_event;
+use crate::view::{Lane, RequestOutcome, RequestRef, TraceEvent};
 
 /// The tolerance for replies that arrive after their timeout.
 const GRACE: u64 = 5_000 * MS;
 
 /// The timeout of statistics and barrier requests.
-const MEASURED_WITHIN_MS: u64 = 500;
+const STATS_TIMEOUT_MS: u64 = 500;
 
 /// The longest timeout that any client uses to open a session.
-const LONGEST: u64 = 10_000 * MS;
+const OPEN_SESSION_TIMEOUT_MAX: u64 = 10_000 * MS;
 
 /// An operator command that was sent to a node.
 #[derive(Clone, Debug)]
-pub struct Issued {
+pub struct IssuedCommand {
     /// The process that received the command.
-    pub by: RunRef,
+    pub by: ProcessId,
     /// When the command was sent.
     pub at: u64,
     /// The command.
@@ -41,49 +41,67 @@ pub struct Issued {
 }
 
 impl World {
-    pub(super) fn order(&mut self, host: usize, order: Order) -> Verdict {
+    pub(super) fn send_operator_request(
+        &mut self,
+        host: usize,
+        request: OperatorRequest,
+    ) -> CheckResult {
         if !self.hosts[host].is_up() || self.hosts[host].paused {
             return Ok(());
         }
-        if let Order::Database(database, order) = &order
-            && self.file_order(host, *database, order)?
+        if let OperatorRequest::Database(database, request) = &request
+            && self.handle_backup_or_restore(host, *database, request)?
         {
             return Ok(());
         }
-        let scope = match &order {
-            Order::Database(database, _) => BarrierScope::Database(format!("db{database}")),
+        let scope = match &request {
+            OperatorRequest::Database(database, _) => {
+                BarrierScope::Database(format!("db{database}"))
+            }
             _ => BarrierScope::Membership,
         };
-        let Some(command) = self.command(host, order) else { return Ok(()) };
-        self.give(host, command)?;
+        let Some(command) = self.build_command(host, request) else { return Ok(()) };
+        self.issue_command(host, command)?;
         if !self.hosts[host].is_up() {
             return Ok(());
         }
         // Follow each request with a statistics request and a barrier, as an operator checking the
         // result would.
-        let timeout = Duration::from_millis(MEASURED_WITHIN_MS);
-        self.give(host, Command::Measure { timeout })?;
+        let timeout = Duration::from_millis(STATS_TIMEOUT_MS);
+        self.issue_command(host, Command::CollectStats { timeout })?;
         if !self.hosts[host].is_up() {
             return Ok(());
         }
         let version = self.issued.last().map_or(ConfigVersion::ZERO, |issued| issued.since);
-        self.give(host, Command::Barrier { version, scope, timeout })
+        self.issue_command(host, Command::Barrier { version, scope, timeout })
     }
 
-    fn give(&mut self, host: usize, command: Command) -> Verdict {
+    fn issue_command(&mut self, host: usize, command: Command) -> CheckResult {
         let id = CommandId(self.issued.len() as u64);
-        let (ask, who) = (Ask::Order(id.0), Lane::Operators);
-        let told = Told::Asks { ask, who, host: Some(host), log: None, what: &command };
-        tell!(self, told, "host {host} receives command {}: {command:?}", id.0);
+        let (ask, lane) = (RequestRef::Command(id.0), Lane::Operators);
+        let event = TraceEvent::Request {
+            id: ask,
+            lane,
+            host: Some(host),
+            log: None,
+            description: &command,
+        };
+        trace_event!(self, event, "host {host} receives command {}: {command:?}", id.0);
         self.counts.add(Count::Commands);
-        let by = self.run_of(host);
+        let by = self.process_of(host);
         let known = self.hosts[host].node.as_ref().and_then(|node| node.configuration());
-        let since = known.map_or(ConfigVersion::ZERO, |document| document.version);
-        self.issued.push(Issued { by, at: self.now, command: command.clone(), since, reply: None });
+        let since = known.map_or(ConfigVersion::ZERO, |config| config.version);
+        self.issued.push(IssuedCommand {
+            by,
+            at: self.now,
+            command: command.clone(),
+            since,
+            reply: None,
+        });
         self.deliver(host, Input::Command { id, command }, false)
     }
 
-    fn command(&self, asked: usize, order: Order) -> Option<Command> {
+    fn build_command(&self, receiver: usize, request: OperatorRequest) -> Option<Command> {
         let server = |host: usize| {
             let node = self.disks.get(self.hosts[host].dir?).node;
             // Alternate between referring to servers by name and by id.
@@ -92,29 +110,35 @@ impl World {
             Some(name.unwrap_or_else(|| node.to_string()))
         };
         let database = |number| format!("db{number}");
-        Some(match order {
-            Order::Remove(host) => Command::RemoveServer { server: server(host)? },
-            Order::SetRole(host, role) => Command::SetRole { server: server(host)?, role },
-            Order::SetRegistration(host, registration) => {
+        Some(match request {
+            OperatorRequest::Remove(host) => Command::RemoveServer { server: server(host)? },
+            OperatorRequest::SetRole(host, role) => {
+                Command::SetRole { server: server(host)?, role }
+            }
+            OperatorRequest::SetRegistration(host, registration) => {
                 Command::SetRegistration { server: server(host)?, registration }
             }
-            Order::Create(n) => {
+            OperatorRequest::Create(n) => {
                 let id = DatabaseId(self.issued.len() as u128 + 1);
                 Command::Change(ConfigCommand::create_database(database(n), id))
             }
-            Order::Drop(n) => Command::Change(ConfigCommand::DropDatabase { name: database(n) }),
-            Order::Stop => Command::Stop,
-            Order::Merge => {
-                let host = &self.hosts[asked];
+            OperatorRequest::Drop(n) => {
+                Command::Change(ConfigCommand::DropDatabase { name: database(n) })
+            }
+            OperatorRequest::Stop => Command::Stop,
+            OperatorRequest::Merge => {
+                let host = &self.hosts[receiver];
                 let status = host.node.as_ref()?.status(host.clock.local(self.now));
                 Command::Merge { into: *status.split_with.first()? }
             }
-            Order::Database(n, order) if let DatabaseOrder::Sync(shard, full, force) = *order => {
+            OperatorRequest::Database(n, request)
+                if let DatabaseRequest::Sync(shard, full, force) = *request =>
+            {
                 let shard = Some(shard.to_owned());
                 Command::Sync { database: database(n), shard, full, force }
             }
-            Order::Database(n, order) => {
-                Command::Change(self.database_command(asked, database(n), *order)?)
+            OperatorRequest::Database(n, request) => {
+                Command::Change(self.database_command(receiver, database(n), *request)?)
             }
         })
     }
@@ -123,75 +147,85 @@ impl World {
     /// configuration.
     fn database_command(
         &self,
-        asked: usize,
+        receiver: usize,
         name: String,
-        order: DatabaseOrder,
+        request: DatabaseRequest,
     ) -> Option<ConfigCommand> {
-        let node = self.hosts[asked].node.as_ref()?;
-        let held = node.configuration().and_then(|held| held.databases.get(&name));
-        let id = held.map(|held| held.id);
+        let node = self.hosts[receiver].node.as_ref()?;
+        let existing = node.configuration().and_then(|existing| existing.databases.get(&name));
+        let id = existing.map(|existing| existing.id);
         let server = |host: usize| Some(self.disks.get(self.hosts[host].dir?).node);
         let name_of = |host: usize| {
-            let document = node.configuration()?;
-            Some(document.servers.get(&server(host)?)?.name.clone())
+            let config = node.configuration()?;
+            Some(config.servers.get(&server(host)?)?.name.clone())
         };
-        Some(match order {
-            DatabaseOrder::Create(rules) => {
+        Some(match request {
+            DatabaseRequest::Create(rules) => {
                 let id = DatabaseId(self.issued.len() as u128 + 1);
                 ConfigCommand::CreateDatabase { name, id, rules: Box::new(rules) }
             }
-            DatabaseOrder::Drop => ConfigCommand::DropDatabase { name },
-            DatabaseOrder::Configure(rules, all) => {
+            DatabaseRequest::Drop => ConfigCommand::DropDatabase { name },
+            DatabaseRequest::Configure(rules, all) => {
                 let unnamed =
                     |shard: &&String| *shard != "main" && !rules.shards.contains_key(*shard);
-                let drop = held?.shards.keys().filter(unnamed).filter(|_| all).cloned().collect();
+                let drop =
+                    existing?.shards.keys().filter(unnamed).filter(|_| all).cloned().collect();
                 ConfigCommand::Configure { name, id: id?, rules: Box::new(rules), drop }
             }
-            DatabaseOrder::AddShard(shard, rules) => {
+            DatabaseRequest::AddShard(shard, rules) => {
                 let (shard, rules) = (shard.to_owned(), Box::new(rules));
                 ConfigCommand::AddShard { name, id: id?, shard, rules }
             }
-            DatabaseOrder::DropShard(shard) => {
+            DatabaseRequest::DropShard(shard) => {
                 ConfigCommand::DropShard { name, id: id?, shard: shard.to_owned() }
             }
-            DatabaseOrder::SetOwner(shard, owner) => {
+            DatabaseRequest::SetOwner(shard, owner) => {
                 let owner = owner.and_then(name_of);
                 ConfigCommand::SetOwner { name, id: id?, shard: shard.to_owned(), owner }
             }
-            DatabaseOrder::SetOffline(shard, host, offline) => {
-                let log = held?.shards.get(shard)?.log;
+            DatabaseRequest::SetOffline(shard, host, offline) => {
+                let log = existing?.shards.get(shard)?.log;
                 ConfigCommand::SetOffline { log, node: server(host)?, offline }
             }
-            // These are not configuration changes. See `file_order` and `World::command`.
-            DatabaseOrder::BackUp(_) | DatabaseOrder::Restore(..) | DatabaseOrder::Sync(..) => {
+            // These are not configuration changes. See `handle_backup_or_restore` and `World::build_command`.
+            DatabaseRequest::BackUp(_)
+            | DatabaseRequest::Restore(..)
+            | DatabaseRequest::Sync(..) => {
                 return None;
             }
         })
     }
 
-    pub(super) fn replied(&mut self, host: usize, id: CommandId, reply: &Reply) -> Verdict {
-        let told = Told::Answered(Ask::Order(id.0), Became::from(reply));
-        tell!(self, told, "host {host} replies to command {}: {reply:?}", id.0);
-        let by = self.run_of(host);
-        let place = usize::try_from(id.0).unwrap_or(usize::MAX);
-        let wrong = |what: &str| {
-            let detail = format!("host {host} replies to {id:?} with {reply:?}, but {what}");
+    pub(super) fn on_command_reply(
+        &mut self,
+        host: usize,
+        id: CommandId,
+        reply: &Reply,
+    ) -> CheckResult {
+        let event = TraceEvent::Response(RequestRef::Command(id.0), RequestOutcome::from(reply));
+        trace_event!(self, event, "host {host} replies to command {}: {reply:?}", id.0);
+        let by = self.process_of(host);
+        let index = usize::try_from(id.0).unwrap_or(usize::MAX);
+        let unexpected = |problem: &str| {
+            let detail = format!("host {host} replies to {id:?} with {reply:?}, but {problem}");
             Err(Violation::new("unexpected-reply", detail))
         };
-        match self.issued.get_mut(place) {
-            None => return wrong("no such command was issued"),
-            Some(issued) if issued.by != by => return wrong("it was sent to another process"),
-            Some(Issued { reply: Some(_), .. }) => return wrong("it was already answered"),
+        match self.issued.get_mut(index) {
+            None => return unexpected("no such command was issued"),
+            Some(issued) if issued.by != by => return unexpected("it was sent to another process"),
+            Some(IssuedCommand { reply: Some(_), .. }) => {
+                return unexpected("it was already answered");
+            }
             Some(issued) => issued.reply = Some(reply.clone()),
         }
-        let Issued { command, since, at, .. } = self.issued[place].clone();
-        if let Reply::Measured { servers } = reply {
-            let whole = servers.iter().all(|(_, measures)| measures.is_ok());
-            self.counts.add(if whole { Count::Measured } else { Count::MeasuredInPart });
+        let IssuedCommand { command, since, at, .. } = self.issued[index].clone();
+        if let Reply::Stats { servers } = reply {
+            let is_complete = servers.iter().all(|(_, stats)| stats.is_ok());
+            self.counts.add(if is_complete { Count::StatsComplete } else { Count::StatsPartial });
             let servers_max = Configuration::SERVERS_MAX + 1;
             // A paused node cannot notice the timeout until it resumes.
             let since = at.max(self.hosts[host].resumed);
-            if servers.len() > servers_max || self.now > since + MEASURED_WITHIN_MS * MS + GRACE {
+            if servers.len() > servers_max || self.now > since + STATS_TIMEOUT_MS * MS + GRACE {
                 return Err(Violation::new(
                     "statistics-late",
                     format!(
@@ -206,9 +240,9 @@ impl World {
 
     /// Checks that every command and request sent to a process that is still running has been
     /// answered.
-    pub(super) fn all_answered(&self) -> Verdict {
+    pub(super) fn check_all_answered(&self) -> CheckResult {
         for (id, issued) in self.issued.iter().enumerate() {
-            if issued.reply.is_none() && self.is_now(issued.by) {
+            if issued.reply.is_none() && self.is_alive(issued.by) {
                 let detail = format!(
                     "host {} has not answered command {id}, sent at {} ms: {:?}",
                     issued.by.host,
@@ -218,24 +252,24 @@ impl World {
                 return Err(Violation::new("command-unanswered", detail));
             }
         }
-        for (id, request) in &self.clients.requests {
+        for (id, pending) in &self.clients.requests {
             // Of the requests without a client, only restores are checked. A probe may still be in
             // flight.
-            let restores = matches!(request.asked.operation, Operation::Restore(_));
+            let restores = matches!(pending.record.operation, Operation::Restore(_));
             // Session requests are retried continually, so they count only once their timeout has
             // passed.
-            let until = match (&request.asked.operation, request.attempt) {
-                (Operation::Open, _) => request.at + LONGEST,
+            let until = match (&pending.record.operation, pending.attempt) {
+                (Operation::OpenSession, _) => pending.at + OPEN_SESSION_TIMEOUT_MAX,
                 (_, Some(attempt)) => attempt.until,
                 _ => 0,
             };
             let due = until == 0 || self.now > until + GRACE;
-            if (request.client.is_some() || restores) && due && self.is_now(request.by) {
+            if (pending.client.is_some() || restores) && due && self.is_alive(pending.process) {
                 let detail = format!(
                     "host {} has not answered request {id}, sent at {} ms: {:?}",
-                    request.by.host,
-                    request.at / 1_000_000,
-                    request.asked
+                    pending.process.host,
+                    pending.at / 1_000_000,
+                    pending.record
                 );
                 return Err(Violation::new("transaction-unanswered", detail));
             }

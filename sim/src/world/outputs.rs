@@ -14,94 +14,107 @@ use quorate_core::{
     Output, PersistId, Reply, State, StorageOp, Term,
 };
 
-use super::clients::Acknowledged;
-use super::failover::is_of_a_client;
-use super::{What, World};
-use crate::checks::copies::Grant;
-use crate::checks::workloads::Asked;
-use crate::checks::{DIALS_MAX, PENDING_MAX, Sent, bounded};
+use super::clients::AckKind;
+use super::failover::is_failover_request;
+use super::{SimEvent, World};
+use crate::checks::copies::OnlineGrant;
+use crate::checks::workloads::RequestRecord;
+use crate::checks::{DIALS_MAX, PENDING_MAX, RequestKey, check_bound};
 use crate::counts::Count;
 use crate::disk::{Batch, DirId};
-use crate::network::{LinkRef, MS, Parcel, host_at};
-use crate::outcome::{Verdict, Violation};
-use crate::plan::{Moment, Step};
-use crate::trace::tell;
-use crate::view::{Kind, Lane, Mark, Told};
+use crate::network::{LinkRef, MS, StreamPacket, host_at};
+use crate::outcome::{CheckResult, Violation};
+use crate::plan::{CrashPoint, SwapStep};
+use crate::trace::trace_event;
+use crate::view::{EventKind, Lane, MessageId, TraceEvent};
 
 /// A check that is deferred until all outputs of the current input have been executed.
 #[derive(Clone, Debug)]
-pub(super) enum Late {
-    Shows(Arc<Configuration>),
-    Answers(ClusterId, ConfigVersion),
-    Acknowledges(Box<Command>, ConfigVersion, ConfigVersion),
-    Snapshots(LogId, Index, Term),
-    Reverted,
-    Begins(LogId, Membership, Term),
+pub(super) enum DeferredCheck {
+    ReportedConfig(Arc<Configuration>),
+    ResponseVersion(ClusterId, ConfigVersion),
+    CommandAck(Box<Command>, ConfigVersion, ConfigVersion),
+    SnapshotWritten(LogId, Index, Term),
+    MembershipReverted,
+    FirstEntry(LogId, Membership, Term),
     /// A node starts a shard's log from a snapshot, which may be an import.
-    Imports(LogId, Box<Snapshot>),
-    Member(LogId, Box<(Membership, Membership)>),
-    Executes(LogId),
-    Drops(LogId),
-    Promises(LogId, Acknowledged, quorate_core::shard::Reply),
-    Answered(Box<Asked>, quorate_core::shard::Reply),
+    Import(LogId, Box<Snapshot>),
+    MembershipChange(LogId, Box<(Membership, Membership)>),
+    Execution(LogId),
+    LogDropped(LogId),
+    WriteQuorum(LogId, AckKind, quorate_core::shard::Reply),
+    ClientReply(Box<RequestRecord>, quorate_core::shard::Reply),
     /// A session request received a final reply.
-    Once((ClusterId, LogId), Sent, quorate_core::shard::Reply),
+    SessionReply((ClusterId, LogId), RequestKey, quorate_core::shard::Reply),
     /// A session request that was sent only once is reported as not executed.
-    NothingRan((ClusterId, LogId), Sent),
+    NotExecuted((ClusterId, LogId), RequestKey),
     /// A session is reported as expired in a run where sessions never time out.
-    Expired((ClusterId, LogId), SessionId),
-    Grants(Grant, Index),
+    SessionExpired((ClusterId, LogId), SessionId),
+    OnlineRequested(OnlineGrant, Index),
     /// A node served a read from the first index although its read watermark was the second.
-    TakenBack((ClusterId, LogId), Index, Index),
+    ReadWatermark((ClusterId, LogId), Index, Index),
 }
 
 /// The tags (first bytes) of packets that no check inspects, so that decoding them can be skipped:
 /// `Stale`, `Alive`, `Copies`, `Verify`, `Verified` and `Measure`.
-const PASSED_OVER: [u8; 6] = [2, 5, 11, 13, 14, 15];
+const UNCHECKED_PACKET_TAGS: [u8; 6] = [2, 5, 11, 13, 14, 15];
 
 /// The time that the transport takes to report its traffic counters.
-const COUNTED_WITHIN: u64 = MS / 10;
+const TRAFFIC_REPORT_DELAY: u64 = MS / 10;
 
 impl World {
-    pub(super) fn carry_out(&mut self, host: usize, output: Output, pre_vote: bool) -> Verdict {
+    pub(super) fn execute_output(
+        &mut self,
+        host: usize,
+        output: Output,
+        pre_vote: bool,
+    ) -> CheckResult {
         match output {
             Output::Persist { id, ops } => self.persist(host, id, ops, pre_vote),
             Output::Datagram { bytes } => self.multicast(host, &bytes),
             Output::Dial { addr } => {
-                tell!(self, Told::at(host, Kind::Links), "host {host} dials {addr}");
+                trace_event!(
+                    self,
+                    TraceEvent::at(host, EventKind::Links),
+                    "host {host} dials {addr}"
+                );
                 self.hosts[host].dials += 1;
                 let dials = self.hosts[host].dials;
                 if let Some(node) = &self.hosts[host].node {
-                    bounded(node.id(), "dials in progress", dials, DIALS_MAX)?;
+                    check_bound(node.id(), "dials in progress", dials, DIALS_MAX)?;
                 }
-                let by = self.run_of(host);
+                let by = self.process_of(host);
                 let ends = (Lane::Host(host), host_at(addr).map(Lane::Host));
-                let mark = self.trace.dials(self.now, ends, addr);
-                self.network.dial(&mut self.queue, self.now, by, addr, mark);
+                let trace_id = self.trace.record_dial(self.now, ends, addr);
+                self.network.dial(&mut self.queue, self.now, by, addr, trace_id);
                 Ok(())
             }
             Output::Close { link } => {
                 self.hosts[host].links.retain(|open| *open != link);
-                tell!(self, Told::at(host, Kind::Links), "host {host} closes {link:?}");
-                self.clients.link_ends(link);
-                let (link, side) = LinkRef::of(link);
+                trace_event!(
+                    self,
+                    TraceEvent::at(host, EventKind::Links),
+                    "host {host} closes {link:?}"
+                );
+                self.clients.forget_link(link);
+                let (link, side) = LinkRef::from_id(link);
                 self.network.close(&mut self.queue, self.now, link, side, false);
                 Ok(())
             }
-            Output::Packet { link, bytes } => self.send(host, link, bytes),
-            Output::Reply { id, reply } => self.replied(host, id, &reply),
+            Output::Packet { link, bytes } => self.send_packet(host, link, bytes),
+            Output::Reply { id, reply } => self.on_command_reply(host, id, &reply),
             Output::Event(Event::State(State::Founding)) if self.hosts[host].provider_failing => {
                 let detail = format!("host {host} bootstraps while its discovery provider fails");
                 Err(Violation::new("bootstrap-without-discovery", detail))
             }
             Output::Event(event) => {
-                self.event(host, event);
+                self.on_node_event(host, event);
                 Ok(())
             }
-            Output::SqlReply { id, reply, of } if is_of_a_client(id) => {
-                self.client_replied(host, id, reply, of)
+            Output::SqlReply { id, reply, shard } if is_failover_request(id) => {
+                self.on_failover_reply(host, id, reply, shard)
             }
-            Output::SqlReply { id, reply, of: _ } => self.sql_replied(host, id, &reply),
+            Output::SqlReply { id, reply, shard: _ } => self.on_sql_reply(host, id, &reply),
             Output::Engine { log, call } if self.plan.databases.is_some() => {
                 self.call_engine(host, log, call)
             }
@@ -119,19 +132,19 @@ impl World {
             Output::ReadLog { log, read } => {
                 if let Some(dir) = self.hosts[host].dir {
                     let wait =
-                        self.disk_dice.between(10, 1_000) * 1_000 + self.hosts[host].disk_slow;
-                    let (at, by) = (self.now + wait, self.run_of(host));
-                    self.queue.push(at, What::LogRead { dir, by, log, read });
+                        self.disk_rng.between(10, 1_000) * 1_000 + self.hosts[host].disk_slow;
+                    let (at, by) = (self.now + wait, self.process_of(host));
+                    self.queue.push(at, SimEvent::LogRead { dir, by, log, read });
                 }
                 Ok(())
             }
             Output::CountTraffic => {
-                let by = self.run_of(host);
-                self.queue.push(self.now + COUNTED_WITHIN, What::Traffic(by));
+                let by = self.process_of(host);
+                self.queue.push(self.now + TRAFFIC_REPORT_DELAY, SimEvent::Traffic(by));
                 Ok(())
             }
             Output::Stop(reason) => {
-                tell!(self, Told::Stops(host), "host {host} stops: {reason}");
+                trace_event!(self, TraceEvent::Stopped(host), "host {host} stops: {reason}");
                 self.stopped[host] = Some(reason);
                 Ok(())
             }
@@ -144,10 +157,16 @@ impl World {
         id: PersistId,
         ops: Vec<StorageOp>,
         pre_vote: bool,
-    ) -> Verdict {
+    ) -> CheckResult {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let commit = self.hosts[host].seen.commit;
-        tell!(self, Told::at(host, Kind::Disk), "host {host} writes {} {}", id.0, brief(&ops));
+        trace_event!(
+            self,
+            TraceEvent::at(host, EventKind::Disk),
+            "host {host} writes {} {}",
+            id.0,
+            describe_ops(&ops)
+        );
         let named = ops.iter().rev().find_map(|op| match op {
             StorageOp::Identity(identity) => Some(identity.cluster),
             _ => None,
@@ -156,32 +175,37 @@ impl World {
         for op in &ops {
             let directory = self.disks.get(dir);
             if pre_vote {
-                pre_vote_changes_nothing(directory, op)?;
+                check_pre_vote_is_stateless(directory, op)?;
             }
             let of_shard = shard_of(op);
             let known = of_shard.and_then(|log| self.hosts[host].seen_shards.get(&log));
             let known = of_shard.map_or(commit, |_| known.map_or(Index::ZERO, |s| s.commit));
-            self.checks.writes(directory, known, cluster, op)?;
+            self.checks.check_storage_op(directory, known, cluster, op)?;
             if let Some(cluster) = cluster {
-                self.note_memberships(host, dir, cluster, op);
+                self.queue_membership_checks(host, dir, cluster, op);
             }
             if let (StorageOp::DropLog { log }, Some(_)) = (op, of_shard) {
-                self.was_put_away(host, dir, *log)?;
-                self.hosts[host].recorded.remove(log);
-                self.late.push(Late::Drops(*log));
+                self.check_files_archived(host, dir, *log)?;
+                self.hosts[host].live_generations.remove(log);
+                self.deferred_checks.push(DeferredCheck::LogDropped(*log));
             }
             if let StorageOp::Copy { log, generation } = op {
-                self.hosts[host].recorded.insert(*log, *generation);
+                self.hosts[host].live_generations.insert(*log, *generation);
             }
             if let StorageOp::Snapshot { log, snapshot, reset } = op {
-                let held = of_shard.and_then(|log| self.disks.get(dir).written(log));
-                let begins = held.is_none_or(|held| held.last_index() == Index::ZERO);
+                let shadow = of_shard.and_then(|log| self.disks.get(dir).written(log));
+                let begins = shadow.is_none_or(|shadow| shadow.last_index() == Index::ZERO);
                 if of_shard.is_some() && begins && *reset {
-                    self.late.push(Late::Imports(*log, Box::new(snapshot.clone())));
+                    self.deferred_checks
+                        .push(DeferredCheck::Import(*log, Box::new(snapshot.clone())));
                 }
-                self.late.push(Late::Snapshots(*log, snapshot.index, snapshot.term));
+                self.deferred_checks.push(DeferredCheck::SnapshotWritten(
+                    *log,
+                    snapshot.index,
+                    snapshot.term,
+                ));
                 if of_shard.is_some() {
-                    self.lets_go(host, dir, *log, snapshot.index, *reset)?;
+                    self.check_compaction(host, dir, *log, snapshot.index, *reset)?;
                 }
             }
             let change = self.disks.get_mut(dir).write(op);
@@ -192,18 +216,18 @@ impl World {
                 continue;
             }
             if change.reverted {
-                self.late.push(Late::Reverted);
+                self.deferred_checks.push(DeferredCheck::MembershipReverted);
             }
             self.count_op(op, change);
         }
-        self.print.word(ops.len() as u64);
-        let records = ops.iter().any(is_record);
+        self.fingerprint.word(ops.len() as u64);
+        let records = ops.iter().any(records_live_copy);
         let directory = self.disks.get_mut(dir);
         directory.enqueue(Batch { id, ops });
-        bounded(directory.node, "pending write batches", directory.pending.len(), PENDING_MAX)?;
-        self.arm(host, Moment::Write);
+        check_bound(directory.node, "pending write batches", directory.pending.len(), PENDING_MAX)?;
+        self.reach_crash_point(host, CrashPoint::Write);
         if records {
-            self.comes_to(host, Step::Recording);
+            self.reach_swap_step(host, SwapStep::Recording);
         }
         if !self.hosts[host].disk_failed {
             self.schedule_sync(host, dir);
@@ -212,21 +236,21 @@ impl World {
     }
 
     /// The last index that is durable in a copy, if the copy exists.
-    fn durable_in(&mut self, dir: DirId, log: LogId, copy: Option<Generation>) -> Option<Index> {
+    fn synced_index(&mut self, dir: DirId, log: LogId, copy: Option<Generation>) -> Option<Index> {
         let copy = self.disks.get_mut(dir).files(log).copy(copy?)?;
         Some(copy.synced_at().index)
     }
 
     /// Checks that a shard's log is compacted only up to entries that are durable in the live copy,
     /// or in the copy that is about to become live.
-    fn lets_go(
+    fn check_compaction(
         &mut self,
         host: usize,
         dir: DirId,
         log: LogId,
         index: Index,
         reset: bool,
-    ) -> Verdict {
+    ) -> CheckResult {
         if reset {
             self.counts.add(Count::CopiesInstalled);
             return Ok(());
@@ -235,9 +259,9 @@ impl World {
         let cluster = self.disks.get(dir).written_log.cluster;
         let ledger = cluster.and_then(|cluster| self.checks.shard(cluster, log));
         let least = ledger.map_or(Index::ZERO, |ledger| ledger.content.position_at(index));
-        let open = self.hosts[host].engines.get(&log).and_then(|pump| pump.open);
-        let live = self.hosts[host].recorded.get(&log).copied().or(open);
-        let Some(synced) = self.durable_in(dir, log, live) else { return Ok(()) };
+        let open = self.hosts[host].engines.get(&log).and_then(|engine_state| engine_state.open);
+        let live = self.hosts[host].live_generations.get(&log).copied().or(open);
+        let Some(synced) = self.synced_index(dir, log, live) else { return Ok(()) };
         if synced >= least {
             return Ok(());
         }
@@ -248,7 +272,7 @@ impl World {
         Err(Violation::new("unsynced-entries-compacted", detail))
     }
 
-    fn count_op(&mut self, op: &StorageOp, change: crate::disk::Change) {
+    fn count_op(&mut self, op: &StorageOp, change: crate::disk::LogChange) {
         if change.truncated.is_some() {
             self.counts.add(Count::Truncations);
         }
@@ -265,82 +289,92 @@ impl World {
     fn schedule_sync(&mut self, host: usize, dir: DirId) {
         let disks = &self.plan.disks;
         let (low, high, hiccup) = (disks.sync_min_us, disks.sync_max_us, disks.hiccup_ppm);
-        let mut wait = self.disk_dice.between(low, high) * 1_000 + self.hosts[host].disk_slow;
-        if self.peace.is_none() && self.disk_dice.chance(hiccup) {
-            wait += self.disk_dice.below(1_000 * MS);
+        let mut wait = self.disk_rng.between(low, high) * 1_000 + self.hosts[host].disk_slow;
+        if self.fault_free.is_none() && self.disk_rng.chance(hiccup) {
+            wait += self.disk_rng.below(1_000 * MS);
         }
         let at = (self.now + wait).max(self.hosts[host].disk_busy);
         self.hosts[host].disk_busy = at;
-        let by = self.run_of(host);
-        self.queue.push(at, What::Synced { dir, by });
+        let by = self.process_of(host);
+        self.queue.push(at, SimEvent::Synced { dir, by });
     }
 
     /// Makes a directory's oldest pending batch durable and notifies the node.
-    pub(super) fn synced(&mut self, dir: DirId, by: super::RunRef) -> Verdict {
-        if !self.is_now(by) || self.hosts[by.host].disk_failed {
+    pub(super) fn complete_sync(&mut self, dir: DirId, by: super::ProcessId) -> CheckResult {
+        if !self.is_alive(by) || self.hosts[by.host].disk_failed {
             return Ok(());
         }
-        let records =
-            self.disks.get(dir).pending.front().is_some_and(|b| b.ops.iter().any(is_record));
+        let records = self
+            .disks
+            .get(dir)
+            .pending
+            .front()
+            .is_some_and(|b| b.ops.iter().any(records_live_copy));
         let Some((id, grown)) = self.disks.get_mut(dir).sync() else { return Ok(()) };
         if !grown.is_empty() {
             let directory = self.disks.get(dir);
-            self.checks.holds_now(directory);
+            self.checks.record_durable_logs(directory);
             for log in grown {
-                self.checks.is_whole_now(directory, log);
+                self.checks.record_caught_up(directory, log);
             }
         }
         self.counts.add(Count::Syncs);
-        self.print.word(id.0);
-        self.arm(by.host, Moment::Durable);
+        self.fingerprint.word(id.0);
+        self.reach_crash_point(by.host, CrashPoint::Durable);
         if records {
-            self.comes_to(by.host, Step::Recorded);
+            self.reach_swap_step(by.host, SwapStep::Recorded);
         }
-        if self.dying == Some(by.host) {
-            return self.die_if_armed(by.host);
+        if self.crashing == Some(by.host) {
+            return self.crash_if_due(by.host);
         }
-        tell!(self, Told::at(by.host, Kind::Disk), "host {} batch {} is durable", by.host, id.0);
+        trace_event!(
+            self,
+            TraceEvent::at(by.host, EventKind::Disk),
+            "host {} batch {} is durable",
+            by.host,
+            id.0
+        );
         self.deliver(by.host, Input::Persisted { id }, false)
     }
 
     /// Delivers traffic counters to a node. They cover the node of every host, as a transport that
     /// had connected to all of them would report.
-    pub(super) fn traffic(&mut self, by: super::RunRef) -> Verdict {
-        if !self.is_now(by) {
+    pub(super) fn report_traffic(&mut self, by: super::ProcessId) -> CheckResult {
+        if !self.is_alive(by) {
             return Ok(());
         }
         let nodes: Vec<NodeId> =
             self.hosts.iter().filter_map(|host| Some(self.disks.get(host.dir?).node)).collect();
         let traffic = nodes.into_iter().map(|node| (node, Traffic::default())).collect();
-        self.print.word(0x700 + by.host as u64);
+        self.fingerprint.word(0x700 + by.host as u64);
         self.deliver(by.host, Input::Traffic { traffic }, false)
     }
 
     /// Reads log entries from the current durable state and delivers them.
-    pub(super) fn log_read(
+    pub(super) fn complete_log_read(
         &mut self,
         dir: DirId,
-        by: super::RunRef,
+        by: super::ProcessId,
         log: LogId,
         read: LogRead,
-    ) -> Verdict {
-        if !self.is_now(by) {
+    ) -> CheckResult {
+        if !self.is_alive(by) {
             return Ok(());
         }
         let result = self.disks.get(dir).read(log, read);
         self.counts.add(Count::LogReads);
-        self.print.word(0x600 + by.host as u64);
+        self.fingerprint.word(0x600 + by.host as u64);
         self.deliver(by.host, Input::LogRead { log, id: read.id, result }, false)
     }
 
-    fn multicast(&mut self, host: usize, bytes: &Bytes) -> Verdict {
+    fn multicast(&mut self, host: usize, bytes: &Bytes) -> CheckResult {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         if !self.hosts[host].plan.multicast {
             let detail = format!("host {host} sends a multicast although multicast is disabled");
             return Err(Violation::new("multicast-while-disabled", detail));
         }
         match wire::decode_announce(bytes) {
-            Ok(announce) => self.checks.announces(self.disks.get(dir), &announce)?,
+            Ok(announce) => self.checks.check_announcement(self.disks.get(dir), &announce)?,
             Err(error) => {
                 let detail = format!(
                     "host {host} multicasts an announcement that cannot be decoded: {error}"
@@ -348,26 +382,27 @@ impl World {
                 return Err(Violation::new("sent-undecodable", detail));
             }
         }
-        self.print.bytes(bytes);
+        self.fingerprint.bytes(bytes);
         let hosts = self.hosts.len();
-        let cut = self.network.cuts.datagrams_from(host);
-        let mark = self.trace.announces(self.now, host, cut, bytes);
-        let hurt = self.network.multicast(&mut self.queue, self.now, host, hosts, (mark, bytes));
-        for _ in 0..hurt {
-            self.counts.add(Count::DatagramsHurt);
+        let cut = self.network.partitions.datagrams_blocked_from(host);
+        let trace_id = self.trace.record_announcement(self.now, host, cut, bytes);
+        let damaged =
+            self.network.multicast(&mut self.queue, self.now, host, hosts, (trace_id, bytes));
+        for _ in 0..damaged {
+            self.counts.add(Count::DatagramsDamaged);
         }
         Ok(())
     }
 
-    fn send(&mut self, host: usize, id: LinkId, bytes: Bytes) -> Verdict {
-        self.print.bytes(&bytes);
-        let (link, side) = LinkRef::of(id);
-        let (mut pre_vote, mut mark) = (false, None);
-        let looked_at = !bytes.first().is_some_and(|first| PASSED_OVER.contains(first));
-        if looked_at || self.trace.is_on() {
-            (pre_vote, mark) = self.look_at(host, link, side, &bytes)?;
+    fn send_packet(&mut self, host: usize, id: LinkId, bytes: Bytes) -> CheckResult {
+        self.fingerprint.bytes(&bytes);
+        let (link, side) = LinkRef::from_id(id);
+        let (mut pre_vote, mut trace_id) = (false, None);
+        let is_checked = !bytes.first().is_some_and(|first| UNCHECKED_PACKET_TAGS.contains(first));
+        if is_checked || self.trace.is_on() {
+            (pre_vote, trace_id) = self.inspect_packet(host, link, side, &bytes)?;
         }
-        self.arm(host, Moment::Send);
+        self.reach_crash_point(host, CrashPoint::Send);
         if !self.hosts[host].links.contains(&id) {
             let detail = format!("host {host} sends on {id:?}, which is closed or never was open");
             return Err(Violation::new("sent-on-closed-link", detail));
@@ -380,19 +415,24 @@ impl World {
             );
             return Err(Violation::new("sent-too-long", detail));
         }
-        self.network.send(&mut self.queue, self.now, id, Parcel { pre_vote, mark, bytes });
+        self.network.send(
+            &mut self.queue,
+            self.now,
+            id,
+            StreamPacket { pre_vote, trace_id, bytes },
+        );
         Ok(())
     }
 
     /// Checks an outgoing packet. Returns whether it is a pre-vote request, and its id in the
     /// recording.
-    fn look_at(
+    fn inspect_packet(
         &mut self,
         host: usize,
         link: LinkRef,
         side: crate::network::Side,
         bytes: &Bytes,
-    ) -> Result<(bool, Option<Mark>), Violation> {
+    ) -> Result<(bool, Option<MessageId>), Violation> {
         let packet = match wire::decode_packet(bytes) {
             Ok(packet) => packet,
             Err(error) => {
@@ -400,10 +440,10 @@ impl World {
                 return Err(Violation::new("sent-undecodable", detail));
             }
         };
-        let Some(held) = self.network.links.get(link) else { return Ok((false, None)) };
-        let to = held.nodes[1 - side];
-        let other = held.ends[1 - side];
-        if self.is_now(other) && packet.protocol() > self.protocol(other.host) {
+        let Some(link_state) = self.network.links.get(link) else { return Ok((false, None)) };
+        let to = link_state.nodes[1 - side];
+        let other = link_state.ends[1 - side];
+        if self.is_alive(other) && packet.protocol() > self.protocol(other.host) {
             let detail = format!(
                 "host {host} sends a packet that the older release on host {} cannot decode: \
                      {packet:?}",
@@ -411,18 +451,19 @@ impl World {
             );
             return Err(Violation::new("sent-to-older-release", detail));
         }
-        let mut mark = None;
+        let mut trace_id = None;
         if self.trace.is_on() {
-            let cut = !self.network.cuts.stream_open(host, other.host);
-            mark = self.trace.packet(self.now, (host, other.host), cut, (&packet, bytes.len()));
+            let cut = !self.network.partitions.stream_open(host, other.host);
+            trace_id =
+                self.trace.record_packet(self.now, (host, other.host), cut, (&packet, bytes.len()));
         }
-        let Some(dir) = self.hosts[host].dir else { return Ok((false, mark)) };
+        let Some(dir) = self.hosts[host].dir else { return Ok((false, trace_id)) };
         if let Packet::Response { response: Response::Done { cluster, version }, .. } = &packet {
-            self.late.push(Late::Answers(*cluster, *version));
+            self.deferred_checks.push(DeferredCheck::ResponseVersion(*cluster, *version));
         } else {
-            self.checks.sends(self.disks.get(dir), to, &packet)?;
+            self.checks.check_packet(self.disks.get(dir), to, &packet)?;
         }
-        self.passes(host, link, side, &packet)?;
+        self.track_forwarded_packet(host, link, side, &packet)?;
         let pre_vote = matches!(
             packet,
             Packet::Raft {
@@ -431,37 +472,41 @@ impl World {
                 ..
             }
         );
-        Ok((pre_vote, mark))
+        Ok((pre_vote, trace_id))
     }
 
-    fn event(&mut self, host: usize, event: Event) {
+    fn on_node_event(&mut self, host: usize, event: Event) {
         match event {
-            Event::Configuration(document) => {
-                tell!(
+            Event::Configuration(config) => {
+                trace_event!(
                     self,
-                    Told::at(host, Kind::Shows),
+                    TraceEvent::at(host, EventKind::Configurations),
                     "host {host} reports configuration version {} of {:?}: {}",
-                    document.version,
-                    document.cluster,
-                    servers(&document)
+                    config.version,
+                    config.cluster,
+                    servers(&config)
                 );
-                self.layout_is_stale(host);
-                self.late.push(Late::Shows(document));
+                self.mark_layout_stale(host);
+                self.deferred_checks.push(DeferredCheck::ReportedConfig(config));
             }
             other => {
                 if matches!(other, Event::Owner { .. }) {
-                    self.layout_is_stale(host);
+                    self.mark_layout_stale(host);
                 }
                 if let Event::Copies(copies) = &other {
                     self.push_copies(host, copies);
                 }
-                tell!(self, Told::at(host, Kind::Says), "host {host} emits {other:?}");
+                trace_event!(
+                    self,
+                    TraceEvent::at(host, EventKind::NodeEvents),
+                    "host {host} emits {other:?}"
+                );
                 match other {
-                    Event::State(State::Founding) => self.counts.add(Count::Foundings),
+                    Event::State(State::Founding) => self.counts.add(Count::Bootstraps),
                     Event::Paused { .. } => self.counts.add(Count::PausesNoticed),
                     Event::NoQuorum(_) => self.counts.add(Count::NoQuorums),
                     Event::Split { .. } => self.counts.add(Count::Splits),
-                    Event::Damaged { .. } => self.will_be_renewed(host),
+                    Event::Damaged { .. } => self.schedule_replacement(host),
                     _ => {}
                 }
             }
@@ -474,67 +519,92 @@ impl World {
             self.counts.add(Count::Acknowledged);
             // A node that stops without ever having been a member has no version to report.
             if command != Command::Stop {
-                self.late.push(Late::Acknowledges(Box::new(command), *version, since));
+                self.deferred_checks.push(DeferredCheck::CommandAck(
+                    Box::new(command),
+                    *version,
+                    since,
+                ));
             }
         }
     }
 
     /// Runs the checks that were deferred until all outputs of an input were executed.
-    pub(super) fn check_late(&mut self, host: usize) -> Verdict {
-        if self.late.is_empty() {
+    pub(super) fn run_deferred_checks(&mut self, host: usize) -> CheckResult {
+        if self.deferred_checks.is_empty() {
             return Ok(());
         }
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let node = self.disks.get(dir).node;
-        let mut late = std::mem::take(&mut self.late);
-        for check in late.drain(..) {
+        let mut deferred = std::mem::take(&mut self.deferred_checks);
+        for check in deferred.drain(..) {
             match check {
-                Late::Shows(document) => {
-                    self.checks.shows(node, &mut self.hosts[host].view, &document)?;
+                DeferredCheck::ReportedConfig(config) => {
+                    self.checks.check_configuration(
+                        node,
+                        &mut self.hosts[host].reported_config,
+                        &config,
+                    )?;
                 }
-                Late::Imports(log, base) => {
+                DeferredCheck::Import(log, base) => {
                     let Some(cluster) = self.disks.get(dir).written_log.cluster else { continue };
-                    self.checks.imports(node, (cluster, log), &base)?;
+                    self.checks.check_import(node, (cluster, log), &base)?;
                 }
-                Late::Begins(log, first, term) => {
+                DeferredCheck::FirstEntry(log, first, term) => {
                     let Some(cluster) = self.disks.get(dir).written_log.cluster else { continue };
-                    self.checks.begins(node, (cluster, log), &first, term)?;
+                    self.checks.check_first_entry(node, (cluster, log), &first, term)?;
                 }
-                Late::Member(log, change) => {
+                DeferredCheck::MembershipChange(log, change) => {
                     let Some(cluster) = self.disks.get(dir).written_log.cluster else { continue };
-                    self.checks.shard_membership(node, (cluster, log), &change.0, &change.1)?;
+                    self.checks.check_shard_membership(
+                        node,
+                        (cluster, log),
+                        &change.0,
+                        &change.1,
+                    )?;
                 }
-                Late::Drops(log) => {
+                DeferredCheck::LogDropped(log) => {
                     let Some(cluster) = self.disks.get(dir).written_log.cluster else { continue };
-                    self.checks.drops(node, cluster, log)?;
+                    self.checks.check_log_drop(node, cluster, log)?;
                 }
-                Late::Executes(log) => self.executes_in_own_term(host, log)?,
-                Late::Promises(log, promises, reply) => {
-                    if let Some(promise) = self.promise(host, log, promises, &reply) {
-                        self.checks.promises(&self.disks, self.disks.get(dir), promise)?;
+                DeferredCheck::Execution(log) => self.check_committed_in_own_term(host, log)?,
+                DeferredCheck::WriteQuorum(log, ack_kind, reply) => {
+                    if let Some(ack) = self.write_ack(host, log, ack_kind, &reply) {
+                        self.checks.check_write_ack(&self.disks, self.disks.get(dir), ack)?;
                     }
                 }
-                Late::Answered(asked, reply) => self.checks.answered(&asked, &reply)?,
-                Late::Once(of, sent, reply) => self.checks.answered_once(of, sent, &reply)?,
-                Late::TakenBack(of, at, shown) => self.checks.answered_behind(of, at, shown)?,
-                Late::NothingRan(of, sent) => self.checks.nothing_ran(of, sent)?,
-                Late::Expired(of, session) => self.checks.expired(of, session)?,
-                Late::Grants(grant, commit) => {
+                DeferredCheck::ClientReply(request_info, reply) => {
+                    self.checks.check_reply(&request_info, &reply)?
+                }
+                DeferredCheck::SessionReply(of, sent, reply) => {
+                    self.checks.check_session_reply(of, sent, &reply)?
+                }
+                DeferredCheck::ReadWatermark(of, at, watermark) => {
+                    self.checks.check_read_watermark(of, at, watermark)?
+                }
+                DeferredCheck::NotExecuted(of, sent) => self.checks.check_not_executed(of, sent)?,
+                DeferredCheck::SessionExpired(of, session) => {
+                    self.checks.check_session_expired(of, session)?
+                }
+                DeferredCheck::OnlineRequested(grant, commit) => {
                     self.counts.add(Count::Grants);
-                    self.checks.asks_online(&self.disks, node, grant, commit)?;
+                    self.checks.check_online_grant(&self.disks, node, grant, commit)?;
                 }
-                Late::Reverted => self.follows_its_log(host, dir)?,
-                Late::Snapshots(log, index, term) => {
-                    self.checks.snapshots(self.disks.get(dir), log, index, term)?;
+                DeferredCheck::MembershipReverted => {
+                    self.check_membership_matches_log(host, dir)?
                 }
-                Late::Answers(cluster, version) => self.checks.answers(node, cluster, version)?,
-                Late::Acknowledges(command, version, since) => {
+                DeferredCheck::SnapshotWritten(log, index, term) => {
+                    self.checks.check_snapshot(self.disks.get(dir), log, index, term)?;
+                }
+                DeferredCheck::ResponseVersion(cluster, version) => {
+                    self.checks.check_response_version(node, cluster, version)?
+                }
+                DeferredCheck::CommandAck(command, version, since) => {
                     let Some(cluster) = self.disks.get(dir).written_log.cluster else { continue };
-                    self.checks.acknowledges(node, cluster, version, &command, since)?;
+                    self.checks.check_command_ack(node, cluster, version, &command, since)?;
                 }
             }
         }
-        self.late = late;
+        self.deferred_checks = deferred;
         Ok(())
     }
 }
@@ -542,17 +612,17 @@ impl World {
 impl World {
     /// Checks that a node uses the last membership in its log. Skipped while it has entries that
     /// are not yet submitted to the disk.
-    fn follows_its_log(&self, host: usize, dir: DirId) -> Verdict {
+    fn check_membership_matches_log(&self, host: usize, dir: DirId) -> CheckResult {
         let Some(node) = &self.hosts[host].node else { return Ok(()) };
         let Some(raft) = node.configuration_log() else { return Ok(()) };
         let log = &self.disks.get(dir).written_log;
-        let whole = raft.last_index() == log.last_index();
-        let (Some(held), true) = (log.membership(), whole) else { return Ok(()) };
-        if **held == *raft.membership() {
+        let is_fully_written = raft.last_index() == log.last_index();
+        let (Some(logged), true) = (log.membership(), is_fully_written) else { return Ok(()) };
+        if **logged == *raft.membership() {
             return Ok(());
         }
         let detail = format!(
-            "{:?} uses membership {:?}, but the last one in its log is {held:?}",
+            "{:?} uses membership {:?}, but the last one in its log is {logged:?}",
             node.id(),
             raft.membership()
         );
@@ -563,15 +633,21 @@ impl World {
 impl World {
     /// Queues checks of the membership entries in an append. They are deferred because they need
     /// the configuration that the same input may commit.
-    fn note_memberships(&mut self, host: usize, dir: DirId, cluster: ClusterId, op: &StorageOp) {
+    fn queue_membership_checks(
+        &mut self,
+        host: usize,
+        dir: DirId,
+        cluster: ClusterId,
+        op: &StorageOp,
+    ) {
         let StorageOp::Append { log, entries } = op else { return };
         if *log == LogId::CONFIGURATION {
-            self.note_grants(host, cluster, entries);
+            self.queue_grant_checks(host, cluster, entries);
             return;
         }
         let first = entries.first().map_or(Index::ZERO, |entry| entry.index);
-        let held = self.disks.get(dir).written(*log);
-        let mut before = held.and_then(|log| log.membership_at(first.previous())).cloned();
+        let previous = self.disks.get(dir).written(*log);
+        let mut before = previous.and_then(|log| log.membership_at(first.previous())).cloned();
         let base = self.checks.shard(cluster, *log).map_or(Index::ZERO, |ledger| ledger.base());
         for entry in entries {
             let Payload::Membership(membership) = &entry.payload else { continue };
@@ -582,9 +658,12 @@ impl World {
                 continue;
             }
             self.counts.add(Count::ShardMemberships);
-            self.late.push(match before {
-                None => Late::Begins(*log, membership.clone(), entry.term),
-                Some(held) => Late::Member(*log, Box::new(((*held).clone(), membership.clone()))),
+            self.deferred_checks.push(match before {
+                None => DeferredCheck::FirstEntry(*log, membership.clone(), entry.term),
+                Some(previous) => DeferredCheck::MembershipChange(
+                    *log,
+                    Box::new(((*previous).clone(), membership.clone())),
+                ),
             });
             before = Some(Arc::new(membership.clone()));
         }
@@ -593,7 +672,7 @@ impl World {
     /// Queues checks of the `ONLINE` grants that a coordinator proposes for shards that it owns
     /// itself. Followers that append the same entry are ignored, even if they own the shard by
     /// then.
-    fn note_grants(&mut self, host: usize, cluster: ClusterId, entries: &[Entry]) {
+    fn queue_grant_checks(&mut self, host: usize, cluster: ClusterId, entries: &[Entry]) {
         let node = self.hosts[host].node.as_ref();
         let log = node.and_then(|node| node.configuration_log());
         let Some(term) = log.filter(|log| log.is_leader()).map(|log| log.term()) else { return };
@@ -602,55 +681,59 @@ impl World {
                 && let Some(command) = quorate_core::node::decode_command(bytes)
                 && let Some(grant) = grant(cluster, &command)
             {
-                self.note_grant(host, grant);
+                self.queue_grant_check(host, grant);
             }
         }
     }
 
     /// Queues the check of an `ONLINE` grant if the host leads the shard, and returns whether it
     /// does.
-    fn note_grant(&mut self, host: usize, grant: Grant) -> bool {
-        let held = &self.hosts[host];
-        let shard = held.node.as_ref().and_then(|node| node.shard(grant.log));
+    fn queue_grant_check(&mut self, host: usize, grant: OnlineGrant) -> bool {
+        let host_state = &self.hosts[host];
+        let shard = host_state.node.as_ref().and_then(|node| node.shard(grant.log));
         // The same input may have deposed the leader after it made the request.
-        let seen = held.seen_shards.get(&grant.log);
+        let seen = host_state.seen_shards.get(&grant.log);
         let leads = shard.is_some_and(|shard| shard.log().is_leader())
             || seen.is_some_and(|seen| seen.leads);
-        let judged = self.checks.was_judged(&grant);
+        let already_checked = self.checks.is_grant_checked(&grant);
         // A retried request has already been checked.
-        if leads && !judged {
+        if leads && !already_checked {
             let commit = seen.map_or(Index::ZERO, |seen| seen.commit);
-            self.late.push(Late::Grants(grant, commit));
+            self.deferred_checks.push(DeferredCheck::OnlineRequested(grant, commit));
         }
         leads
     }
 
     /// Tracks SQL requests forwarded to owners and their replies, and checks sync requests and
     /// `ONLINE` grants.
-    fn passes(
+    fn track_forwarded_packet(
         &mut self,
         host: usize,
         link: LinkRef,
         side: crate::network::Side,
         packet: &Packet,
-    ) -> Verdict {
+    ) -> CheckResult {
         match packet {
             Packet::Sql { id, log, kind, .. } => {
-                self.clients.passes_on(link.id(side), *id, *log, *kind);
+                self.clients.record_forward(link.id(side), *id, *log, *kind);
             }
             Packet::SqlReply { id, reply } => {
-                let asked = self.clients.answers(link.id(1 - side), *id);
-                if let Some((log, promises)) = asked {
-                    self.late.push(Late::Promises(log, promises, reply.clone()));
+                let request_info = self.clients.take_forwarded(link.id(1 - side), *id);
+                if let Some((log, ack_kind)) = request_info {
+                    self.deferred_checks.push(DeferredCheck::WriteQuorum(
+                        log,
+                        ack_kind,
+                        reply.clone(),
+                    ));
                 }
             }
-            Packet::Copy { log, message: CopyMessage::Ask { at_least, .. }, .. } => {
-                self.asks_for_no_less(host, *log, *at_least)?;
+            Packet::Copy { log, message: CopyMessage::Request { at_least, .. }, .. } => {
+                self.check_sync_request(host, *log, *at_least)?;
             }
             Packet::Request { request: Request::Change(command), .. } => {
                 let cluster = self.hosts[host].node.as_ref().and_then(|node| node.cluster());
                 if let Some(grant) = cluster.and_then(|cluster| grant(cluster, command))
-                    && !self.note_grant(host, grant)
+                    && !self.queue_grant_check(host, grant)
                 {
                     let detail =
                         format!("host {host} is not the shard's leader but requests {command:?}");
@@ -664,12 +747,12 @@ impl World {
 
     /// Checks that a node with a healthy copy only requests a replacement that is at least as
     /// recent as its own durable state.
-    fn asks_for_no_less(&mut self, host: usize, log: LogId, at_least: Index) -> Verdict {
+    fn check_sync_request(&mut self, host: usize, log: LogId, at_least: Index) -> CheckResult {
         let Some(node) = &self.hosts[host].node else { return Ok(()) };
         let id = node.id();
         let open = node.shard(log).filter(|shard| shard.is_open()).and_then(|s| s.generation());
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
-        let Some(durable) = self.durable_in(dir, log, open) else { return Ok(()) };
+        let Some(durable) = self.synced_index(dir, log, open) else { return Ok(()) };
         if at_least >= durable {
             return Ok(());
         }
@@ -681,7 +764,7 @@ impl World {
     }
 
     /// Checks that a leader executes transactions only after committing an entry of its own term.
-    fn executes_in_own_term(&self, host: usize, log: LogId) -> Verdict {
+    fn check_committed_in_own_term(&self, host: usize, log: LogId) -> CheckResult {
         let Some(node) = &self.hosts[host].node else { return Ok(()) };
         let Some(raft) = node.shard(log).map(|shard| shard.log()) else { return Ok(()) };
         let term = raft.term_at(raft.commit());
@@ -700,7 +783,7 @@ impl World {
 }
 
 /// Whether an operation records which generation is a shard's live copy.
-fn is_record(op: &StorageOp) -> bool {
+fn records_live_copy(op: &StorageOp) -> bool {
     matches!(op, StorageOp::Copy { .. })
 }
 
@@ -709,16 +792,16 @@ fn shard_of(op: &StorageOp) -> Option<LogId> {
     op.log().filter(|log| *log != LogId::CONFIGURATION)
 }
 
-fn grant(cluster: ClusterId, command: &ConfigCommand) -> Option<Grant> {
+fn grant(cluster: ClusterId, command: &ConfigCommand) -> Option<OnlineGrant> {
     match command {
-        ConfigCommand::SetCopy { log, node, status: CopyStatus::Online, judged_at } => {
-            Some(Grant { cluster, log: *log, node: *node, judged_at: *judged_at })
+        ConfigCommand::SetCopy { log, node, status: CopyStatus::Online, observed_version } => {
+            Some(OnlineGrant { cluster, log: *log, node: *node, judged_at: *observed_version })
         }
         _ => None,
     }
 }
 
-fn pre_vote_changes_nothing(directory: &crate::disk::Directory, op: &StorageOp) -> Verdict {
+fn check_pre_vote_is_stateless(directory: &crate::disk::Directory, op: &StorageOp) -> CheckResult {
     let StorageOp::HardState { log: LogId::CONFIGURATION, state } = op else { return Ok(()) };
     let before = directory.written_log.hard;
     // The node's election timeout may expire in the same step, in which case it votes for itself.
@@ -733,35 +816,35 @@ fn pre_vote_changes_nothing(directory: &crate::disk::Directory, op: &StorageOp) 
     Err(Violation::new("pre-vote-changed-vote", detail))
 }
 
-fn servers(document: &Configuration) -> String {
+fn servers(config: &Configuration) -> String {
     let line = |(id, s): (&quorate_core::NodeId, &quorate_core::configuration::Server)| {
         format!("{id:?} '{}' {:?} {:?} {:?}", s.name, s.role, s.registration, s.status)
     };
-    let servers: Vec<String> = document.servers.iter().map(line).collect();
-    format!("{} databases {}", servers.join(", "), document.databases.len())
+    let servers: Vec<String> = config.servers.iter().map(line).collect();
+    format!("{} databases {}", servers.join(", "), config.databases.len())
 }
 
-fn brief(ops: &[StorageOp]) -> String {
-    let words: Vec<String> = ops.iter().map(brief_op).collect();
+fn describe_ops(ops: &[StorageOp]) -> String {
+    let words: Vec<String> = ops.iter().map(describe_op).collect();
     words.join("; ")
 }
 
-fn brief_op(op: &StorageOp) -> String {
+fn describe_op(op: &StorageOp) -> String {
     match op {
         StorageOp::Identity(identity) => format!(
             "identity cluster {:?} name {:?} incarnation {:?}",
             identity.cluster,
             identity.name,
-            identity.starts.last()
+            identity.incarnations.last()
         ),
         StorageOp::Append { log, entries } => {
             let entry = |e: &quorate_core::raft::Entry| {
-                let what = match &e.payload {
+                let payload_text = match &e.payload {
                     quorate_core::raft::Payload::Empty => "empty".to_owned(),
                     quorate_core::raft::Payload::Membership(m) => format!("{m:?}"),
-                    quorate_core::raft::Payload::Data(bytes) => content(*log, bytes),
+                    quorate_core::raft::Payload::Data(bytes) => describe_payload(*log, bytes),
                 };
-                format!("{}/{} {what}", e.index, e.term)
+                format!("{}/{} {payload_text}", e.index, e.term)
             };
             let of = if *log == LogId::CONFIGURATION { String::new() } else { format!("{log:?} ") };
             format!("append {of}{}", entries.iter().map(entry).collect::<Vec<_>>().join(", "))
@@ -775,7 +858,7 @@ fn brief_op(op: &StorageOp) -> String {
 
 /// Describes an entry's payload: the decoded command for the configuration log, or the length for a
 /// shard.
-fn content(log: LogId, bytes: &Bytes) -> String {
+fn describe_payload(log: LogId, bytes: &Bytes) -> String {
     match quorate_core::node::decode_command(bytes) {
         Some(command) if log == LogId::CONFIGURATION => format!("{command:?}"),
         _ => format!("{} bytes", bytes.len()),

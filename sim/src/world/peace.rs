@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 
 use quorate_core::{ClusterId, LogId};
 
-use super::failover::HeldUp;
-use super::{What, World};
+use super::failover::ClientStall;
+use super::{SimEvent, World};
 use crate::checks::Ledger;
-use crate::liveness::{Assessment, Tally, assess};
+use crate::liveness::{Assessment, DegradedReasons, assess};
 use crate::network::MS;
-use crate::outcome::{Verdict, Violation};
-use crate::trace::tell;
-use crate::view::Told;
+use crate::outcome::{CheckResult, Violation};
+use crate::trace::trace_event;
+use crate::view::TraceEvent;
 
 /// The interval between convergence checks.
-const WATCH_EVERY: u64 = 250 * MS;
+const CHECK_INTERVAL: u64 = 250 * MS;
 /// How long a healthy state must stay unchanged to count as converged.
-const SETTLED: u64 = 3_000 * MS;
+const STABLE_PERIOD: u64 = 3_000 * MS;
 
 /// The state of the fault-free phase.
 #[derive(Debug)]
-pub struct Peace {
+pub struct FaultFreePhase {
     /// When the phase began.
     pub since: u64,
     /// The time by which the run must converge.
@@ -30,60 +30,60 @@ pub struct Peace {
     /// The time from the start of the phase to convergence, in milliseconds.
     pub converged_ms: Option<u64>,
     /// Since when no problem has been observed, and the state hash during that time.
-    settled: Option<(u64, u64)>,
+    stable_since: Option<(u64, u64)>,
     /// The known reasons for a degraded final state.
-    pub tally: Tally,
+    pub degraded: DegradedReasons,
 }
 
 impl World {
     /// Begins the fault-free phase: heals partitions, resumes paused processes and restarts crashed
     /// ones.
-    pub(super) fn make_peace(&mut self) -> Verdict {
-        tell!(self, Told::Peace, "all faults end");
-        self.network.peace = true;
-        self.network.cuts.heal_all();
+    pub(super) fn end_faults(&mut self) -> CheckResult {
+        trace_event!(self, TraceEvent::FaultsEnded, "all faults end");
+        self.network.fault_free = true;
+        self.network.partitions.heal_all();
         self.network.slow = Default::default();
-        let deadline = self.now + self.patience();
-        self.peace = Some(Peace {
+        let deadline = self.now + self.convergence_timeout();
+        self.fault_free = Some(FaultFreePhase {
             since: self.now,
             deadline,
             over: false,
             converged_ms: None,
-            settled: None,
-            tally: Tally::default(),
+            stable_since: None,
+            degraded: DegradedReasons::default(),
         });
-        self.ambushes.clear();
+        self.triggers.clear();
         for host in 0..self.hosts.len() {
-            self.hosts[host].armed = None;
+            self.hosts[host].pending_crash = None;
             self.hosts[host].disk_slow = 0;
             self.hosts[host].engines_slow = 0;
-            self.hosts[host].full = false;
+            self.hosts[host].disk_full = false;
             let now = self.now;
             self.hosts[host].disturb_clock(|clock| clock.set_rate(now, 0));
             if self.hosts[host].is_up() {
-                let by = self.run_of(host);
+                let by = self.process_of(host);
                 self.resume(by)?;
                 self.reset_timer(host);
                 continue;
             }
             let starts = self.hosts[host].plan.start_at.is_some() || self.hosts[host].dir.is_some();
             if starts {
-                let at = self.now + self.fault_dice.below(500) * MS;
+                let at = self.now + self.fault_rng.below(500) * MS;
                 let run = self.hosts[host].run;
-                self.queue.push(at, What::Start { host, run });
+                self.queue.push(at, SimEvent::Start { host, run });
             }
         }
-        self.hasten_sessions();
-        self.clients_in_peace();
-        self.queue.push(self.now + WATCH_EVERY, What::Watch);
-        self.queue.push(self.now + 1_500 * MS, What::Rescue);
+        self.retry_all_operations();
+        self.end_client_faults();
+        self.queue.push(self.now + CHECK_INTERVAL, SimEvent::CheckConvergence);
+        self.queue.push(self.now + 1_500 * MS, SimEvent::UnsafeRecovery);
         Ok(())
     }
 
     /// The time allowed for convergence, in nanoseconds. It sums generous multiples of the timeouts
     /// of everything that may have to happen in sequence: detecting broken streams and stale
     /// directories, an election, removals, joins and a merge.
-    fn patience(&self) -> u64 {
+    fn convergence_timeout(&self) -> u64 {
         let timings = &self.plan.timings;
         let ms = |d: std::time::Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let after = match self.plan.defaults.auto_remove {
@@ -97,20 +97,20 @@ impl World {
             + 20 * ms(timings.election_max)
             + 10 * ms(timings.retry)
             + 40_000;
-        all * MS + self.catching_up()
+        all * MS + self.catch_up_time()
     }
 
     /// The time that the most lagging log needs to catch up, committed or not, given the run's
     /// batch limits and latencies.
-    fn catching_up(&self) -> u64 {
+    fn catch_up_time(&self) -> u64 {
         let (limits, network) = (&self.plan.limits, &self.network.plan);
         let mut ends: BTreeMap<(ClusterId, LogId), (u64, u64)> = BTreeMap::new();
         for dir in self.hosts.iter().filter_map(|host| host.dir) {
             let directory = self.disks.get(dir);
             let Some(cluster) = directory.durable_log.cluster else { continue };
             let own = std::iter::once((&LogId::CONFIGURATION, &directory.durable_log));
-            for (log, held) in own.chain(&directory.durable_shards) {
-                let end = held.last_index().0;
+            for (log, shadow) in own.chain(&directory.durable_shards) {
+                let end = shadow.last_index().0;
                 let commit = self.checks.shard(cluster, *log).map(Ledger::commit);
                 let (first, last) = ends.entry((cluster, *log)).or_insert((end, end));
                 *first = end.min(*first);
@@ -118,67 +118,68 @@ impl World {
             }
         }
         let behind = ends.values().map(|(first, last)| last - first).max();
-        let at_once = limits.append_count_max * limits.in_flight_max;
-        let rounds = behind.unwrap_or(0) / u64::try_from(at_once).unwrap_or(1).max(1);
-        let us = 2 * network.way_max_us()
+        let entries_per_round = limits.append_count_max * limits.in_flight_max;
+        let rounds = behind.unwrap_or(0) / u64::try_from(entries_per_round).unwrap_or(1).max(1);
+        let us = 2 * network.latency_max_us()
             + self.plan.disks.sync_max_us
             + 2 * self.plan.clocks.lateness_us;
         2 * rounds * us * (MS / 1_000)
     }
 
     /// Checks whether the run has converged, and schedules the next check.
-    pub(super) fn watch(&mut self) -> Verdict {
+    pub(super) fn check_convergence(&mut self) -> CheckResult {
         let mut assessment = assess(self);
         let (hash, now) = (assessment.hash, self.now);
-        let mut answered = self.all_answered().is_ok();
-        if assessment.unnamed.is_empty() {
-            answered &= self.probe(&assessment.probes)?.is_empty();
-            answered &= assessment.after_writes.is_empty();
-            answered &= self.unfinished(&assessment.probes).is_empty();
-            for held_up in self.clients_held_up(&assessment.probes) {
-                match held_up {
-                    HeldUp::Named(reason) => assessment.tally.add(reason),
-                    HeldUp::Wrong(_) => answered = false,
+        let mut answered = self.check_all_answered().is_ok();
+        if assessment.problems.is_empty() {
+            answered &= self.run_probes(&assessment.probes)?.is_empty();
+            answered &= assessment.problems_after_probes.is_empty();
+            answered &= self.unfinished_operations(&assessment.probes).is_empty();
+            for stall in self.stalled_clients(&assessment.probes) {
+                match stall {
+                    ClientStall::Expected(reason) => assessment.degraded.add(reason),
+                    ClientStall::Unexpected(_) => answered = false,
                 }
             }
         }
-        let Some(peace) = self.peace.as_mut() else { return Ok(()) };
-        if assessment.unnamed.is_empty() {
-            let (since, _) = *peace.settled.get_or_insert((now, hash));
-            if peace.settled.is_some_and(|(_, before)| before != hash) {
-                peace.settled = Some((now, hash));
-            } else if now - since >= SETTLED && answered {
-                peace.over = true;
-                peace.converged_ms = Some((since - peace.since) / MS);
-                peace.tally = assessment.tally;
+        let Some(phase) = self.fault_free.as_mut() else { return Ok(()) };
+        if assessment.problems.is_empty() {
+            let (since, _) = *phase.stable_since.get_or_insert((now, hash));
+            if phase.stable_since.is_some_and(|(_, before)| before != hash) {
+                phase.stable_since = Some((now, hash));
+            } else if now - since >= STABLE_PERIOD && answered {
+                phase.over = true;
+                phase.converged_ms = Some((since - phase.since) / MS);
+                phase.degraded = assessment.degraded;
             }
         } else {
-            peace.settled = None;
+            phase.stable_since = None;
         }
-        self.queue.push(self.now + WATCH_EVERY, What::Watch);
+        self.queue.push(self.now + CHECK_INTERVAL, SimEvent::CheckConvergence);
         Ok(())
     }
 
     /// Checks at the end of the run that it converged, and otherwise describes the remaining
     /// problems.
-    pub(super) fn judge(&mut self) -> Verdict {
-        let over = self.peace.as_ref().is_some_and(|peace| peace.over);
+    pub(super) fn check_converged(&mut self) -> CheckResult {
+        let over = self.fault_free.as_ref().is_some_and(|phase| phase.over);
         if over {
             return Ok(());
         }
-        self.all_answered()?;
-        let Assessment { unnamed, probes, after_writes, .. } = assess(self);
-        let detail = match unnamed.as_slice() {
+        self.check_all_answered()?;
+        let Assessment { problems: unexplained, probes, problems_after_probes, .. } = assess(self);
+        let detail = match unexplained.as_slice() {
             [] => {
-                let open = self.probe(&probes)?;
-                let unfinished = self.unfinished(&probes).join("; ");
-                let wrong = |held_up| match held_up {
-                    HeldUp::Wrong(why) => Some(why),
-                    HeldUp::Named(_) => None,
+                let open = self.run_probes(&probes)?;
+                let unfinished = self.unfinished_operations(&probes).join("; ");
+                let unexpected_stall = |stall| match stall {
+                    ClientStall::Unexpected(reason) => Some(reason),
+                    ClientStall::Expected(_) => None,
                 };
-                let clients = self.clients_held_up(&probes).into_iter().filter_map(wrong);
+                let clients =
+                    self.stalled_clients(&probes).into_iter().filter_map(unexpected_stall);
                 let clients = clients.collect::<Vec<_>>().join("; ");
-                let (open, after) = (open.join("; "), after_writes.join("; "));
+                let (open, after) = (open.join("; "), problems_after_probes.join("; "));
                 format!(
                     "the cluster did not stabilize; failed probe writes: {open}; {after}; \
                      unfinished session operations: {unfinished}; {clients}"

@@ -1,7 +1,7 @@
 //! Injects a committed entry that no copy can apply.
 
 use quorate_core::engine::{Fault, Position};
-use quorate_core::shard::CallKind;
+use quorate_core::shard::EngineCallKind;
 use quorate_core::{Index, LogId};
 
 use super::World;
@@ -17,15 +17,15 @@ pub(super) struct Poison {
 
 impl Poison {
     /// The fault for an engine call that includes the poisoned entry.
-    pub(super) fn fault(&mut self, log: LogId, call: &CallKind) -> Option<Fault> {
+    pub(super) fn fault(&mut self, log: LogId, call: &EngineCallKind) -> Option<Fault> {
         let mut is_poisoned = |at: &Position| {
             log == self.log && at.index > self.after && *self.entry.get_or_insert(*at) == *at
         };
         let reason = "poisoned entry".to_owned();
         match call {
             // The owner loses its open transaction and must replay the entry like a follower.
-            CallKind::Commit(at, _) => is_poisoned(at).then_some(Fault::Io(reason)),
-            CallKind::Apply(entries, _) => {
+            EngineCallKind::Commit(at, _) => is_poisoned(at).then_some(Fault::Io(reason)),
+            EngineCallKind::Apply(entries, _) => {
                 let at = entries.iter().map(|entry| entry.at).find(is_poisoned)?;
                 Some(Fault::Conflict { at, reason })
             }

@@ -10,21 +10,21 @@ use quorate_core::shard::{Reply, ShardError, SqlKind};
 use quorate_core::{ClusterId, LogId};
 
 use super::World;
-use super::clients::Request;
-use super::workload::{append, table};
+use super::clients::PendingRequest;
+use super::workload::{append, create_table};
 use crate::checks::workloads::{APPENDS, Operation};
 use crate::counts::{Count, Counts};
-use crate::outcome::Verdict;
+use crate::outcome::CheckResult;
 
 /// A probe write: the host to send it through, and the target shard.
 pub type Probe = (usize, ClusterId, LogId);
 
 #[derive(Clone, Debug)]
-enum State {
+enum ProbeState {
     /// The request with this id has not been answered.
-    Asked(u64),
+    Pending(u64),
     /// The last attempt failed for this reason and will be retried.
-    Refused(String),
+    Failed(String),
     /// The write succeeded.
     Done,
 }
@@ -32,33 +32,33 @@ enum State {
 /// The state of all probe writes.
 #[derive(Debug, Default)]
 pub struct Probes {
-    all: BTreeMap<Probe, State>,
-    /// Per shard, the id of the request that creates the probe table, or `None` once the table
+    all: BTreeMap<Probe, ProbeState>,
+    /// Per shard, the id of the request that creates the probe table, or `NotNeeded` once the table
     /// exists.
     tables: BTreeMap<(ClusterId, LogId), Option<u64>>,
 }
 
 impl Probes {
-    pub(super) fn probe_answered(
+    pub(super) fn on_probe_reply(
         &mut self,
         counts: &mut Counts,
         host: usize,
-        request: &Request,
+        request: &PendingRequest,
         reply: &Reply,
     ) {
-        let asked = &request.asked;
-        if matches!(asked.operation, Operation::Restore(_)) {
+        let record = &request.record;
+        if matches!(record.operation, Operation::Restore(_)) {
             return;
         }
         // A restore may have replaced the content with a file that lacks the table.
         if let Reply::Failed(ShardError::Sql(error)) = reply
             && error.message.starts_with("no such table")
         {
-            self.tables.remove(&(asked.cluster, asked.log));
+            self.tables.remove(&(record.cluster, record.log));
         }
-        let probe = (host, asked.cluster, asked.log);
-        if asked.operation == Operation::Make(APPENDS) {
-            let there = match reply {
+        let probe = (host, record.cluster, record.log);
+        if record.operation == Operation::CreateTable(APPENDS) {
+            let table_exists = match reply {
                 Reply::Done { .. } => true,
                 Reply::Failed(ShardError::Sql(error)) => error.message.ends_with("already exists"),
                 Reply::Failed(_)
@@ -67,25 +67,25 @@ impl Probes {
                 | Reply::Began { .. }
                 | Reply::Stepped { .. } => false,
             };
-            if there {
-                self.tables.insert((asked.cluster, asked.log), None);
+            if table_exists {
+                self.tables.insert((record.cluster, record.log), None);
             }
             self.all.insert(
                 probe,
-                State::Refused(format!("only the table creation was attempted: {reply:?}")),
+                ProbeState::Failed(format!("only the table creation was attempted: {reply:?}")),
             );
             return;
         }
         let state = match reply {
             Reply::Done { .. } => {
                 counts.add(Count::Probes);
-                State::Done
+                ProbeState::Done
             }
-            Reply::Failed(error) => State::Refused(error.to_string()),
+            Reply::Failed(error) => ProbeState::Failed(error.to_string()),
             Reply::Compared { .. }
             | Reply::Session { .. }
             | Reply::Began { .. }
-            | Reply::Stepped { .. } => State::Refused("unexpected reply type".to_owned()),
+            | Reply::Stepped { .. } => ProbeState::Failed("unexpected reply type".to_owned()),
         };
         self.all.insert(probe, state);
     }
@@ -93,28 +93,30 @@ impl Probes {
 
 impl World {
     /// Sends the probes that have not succeeded yet and returns a description of each.
-    pub(super) fn probe(&mut self, wanted: &[Probe]) -> Result<Vec<String>, crate::Violation> {
+    pub(super) fn run_probes(&mut self, wanted: &[Probe]) -> Result<Vec<String>, crate::Violation> {
         for probe in wanted {
             let (host, cluster, log) = *probe;
             match self.probes.all.get(probe) {
-                Some(State::Done) => continue,
-                Some(State::Asked(id)) if !self.is_lost(*id) => continue,
+                Some(ProbeState::Done) => continue,
+                Some(ProbeState::Pending(id)) if !self.is_lost(*id) => continue,
                 _ => {}
             }
-            self.ask_probe(host, cluster, log)?;
+            self.send_probe(host, cluster, log)?;
         }
         let open = wanted.iter().filter_map(|probe| match self.probes.all.get(probe) {
-            Some(State::Done) => None,
-            Some(State::Refused(why)) => Some(format!("host {} {:?}: {why}", probe.0, probe.2)),
+            Some(ProbeState::Done) => None,
+            Some(ProbeState::Failed(reason)) => {
+                Some(format!("host {} {:?}: {reason}", probe.0, probe.2))
+            }
             _ => Some(format!("host {} {:?}: no reply", probe.0, probe.2)),
         });
         Ok(open.collect())
     }
 
-    fn ask_probe(&mut self, host: usize, cluster: ClusterId, log: LogId) -> Verdict {
+    fn send_probe(&mut self, host: usize, cluster: ClusterId, log: LogId) -> CheckResult {
         let node = self.hosts[host].node.as_ref();
-        let document = node.and_then(|node| node.configuration());
-        let Some(shard) = document.and_then(|document| document.shard_of(log)) else {
+        let config = node.and_then(|node| node.configuration());
+        let Some(shard) = config.and_then(|config| config.shard_of(log)) else {
             return Ok(());
         };
         let (database, shard) = (shard.database_name.to_owned(), Some(shard.name.to_owned()));
@@ -123,7 +125,7 @@ impl World {
             Some(Some(id)) if !self.is_lost(id) => return Ok(()),
             None | Some(Some(_)) => {
                 self.probes.tables.insert(key, Some(self.clients.peek_next()));
-                table(APPENDS)
+                create_table(APPENDS)
             }
             Some(None) => append(i64::try_from(self.clients.next()).unwrap_or(i64::MAX)),
         };
@@ -132,9 +134,9 @@ impl World {
         let kind = SqlKind::Write;
         let request = SqlRequest { database, shard, transaction, kind, timeout };
         let id = self.clients.peek_next();
-        self.probes.all.insert((host, cluster, log), State::Asked(id));
-        let asked = self.ask(host, None, (cluster, log), operation, request)?;
-        assert_eq!(asked, id, "the request has the predicted id");
+        self.probes.all.insert((host, cluster, log), ProbeState::Pending(id));
+        let actual_id = self.submit_request(host, None, (cluster, log), operation, request)?;
+        assert_eq!(actual_id, id, "the request has the predicted id");
         Ok(())
     }
 }

@@ -9,18 +9,18 @@ use quorate_core::{
 };
 
 use super::failover::client_address;
-use super::{Armed, Host, NEVER, RunRef, Seen, What, World};
-use crate::checks::RunView;
+use super::{Host, NEVER, ObservedRaftState, PendingCrash, ProcessId, SimEvent, World};
+use crate::checks::ReportedConfig;
 use crate::counts::Count;
-use crate::disk::{DirId, Directory, Shadow};
+use crate::disk::{DirId, Directory, ShadowLog};
 use crate::network::{MS, PORT, address};
-use crate::outcome::{Verdict, Violation};
-use crate::plan::{Moment, Step, Whereabouts};
-use crate::trace::tell;
-use crate::view::{Kind, Told};
+use crate::outcome::{CheckResult, Violation};
+use crate::plan::{AddressKnowledge, CrashPoint, SwapStep};
+use crate::trace::trace_event;
+use crate::view::{EventKind, TraceEvent};
 
 /// The number of backups kept per data directory.
-pub(super) const COPIES_MAX: usize = 4;
+pub(super) const DIRECTORY_BACKUPS_MAX: usize = 4;
 
 /// The seed sources of a host that uses one discovery provider.
 fn provider(state: SeedSourceState) -> Vec<SeedSource> {
@@ -30,7 +30,7 @@ fn provider(state: SeedSourceState) -> Vec<SeedSource> {
 impl World {
     /// Gives a host an empty directory with a new node id.
     pub(super) fn new_directory(&mut self, host: usize) -> DirId {
-        let node = NodeId(self.node_dice.wide());
+        let node = NodeId(self.node_rng.wide());
         let dir = self.disks.add(Directory::new(Recovered::fresh(node)));
         self.hosts[host].dir = Some(dir);
         dir
@@ -38,22 +38,22 @@ impl World {
 
     /// Starts a host, unless it has been started since `run`, has stopped permanently, or has a
     /// stale directory that peers could not detect.
-    pub(super) fn start_if(&mut self, host: usize, run: u32) -> Verdict {
-        let held = &self.hosts[host];
-        if held.is_up() || held.run != run || held.ended.is_some() {
+    pub(super) fn start_if_allowed(&mut self, host: usize, run: u32) -> CheckResult {
+        let host_state = &self.hosts[host];
+        if host_state.is_up() || host_state.run != run || host_state.ended.is_some() {
             return Ok(());
         }
-        let dir = match held.dir {
+        let dir = match host_state.dir {
             Some(dir) => dir,
             None => self.new_directory(host),
         };
-        if self.disks.get(dir).gone.is_some() && !self.is_fair_to_start(dir) {
-            tell!(
+        if self.disks.get(dir).retired.is_some() && !self.may_start_stale(dir) {
+            trace_event!(
                 self,
-                Told::at(host, Kind::Life),
+                TraceEvent::at(host, EventKind::Process),
                 "host {host} stays down: peers could not detect that its directory is stale"
             );
-            if self.peace.is_some() {
+            if self.fault_free.is_some() {
                 self.hosts[host].ended = Some("superseded");
             }
             return Ok(());
@@ -61,20 +61,20 @@ impl World {
         self.start(host, dir)
     }
 
-    fn start(&mut self, host: usize, dir: DirId) -> Verdict {
+    fn start(&mut self, host: usize, dir: DirId) -> CheckResult {
         self.counts.add(Count::Starts);
         // Back up the directory before each start, for later rollback faults.
         let now = self.now;
-        self.disks.get_mut(dir).back_up(now, COPIES_MAX);
+        self.disks.get_mut(dir).back_up(now, DIRECTORY_BACKUPS_MAX);
         let mut seed = [0; 32];
         for word in seed.chunks_mut(8) {
-            word.copy_from_slice(&self.node_dice.bits().to_le_bytes());
+            word.copy_from_slice(&self.node_rng.bits().to_le_bytes());
         }
         let config = self.node_config(host);
         let recovered = self.disks.get_mut(dir).recovered(config.limits.window);
-        tell!(
+        trace_event!(
             self,
-            Told::Starts(host, recovered.identity.node),
+            TraceEvent::Started(host, recovered.identity.node),
             "host {host} starts {:?} '{:?}'",
             recovered.identity.node,
             config.name
@@ -82,56 +82,56 @@ impl World {
         let local = self.hosts[host].clock.local(self.now);
         let node = Node::new(config, recovered, seed, local);
         let directory = self.disks.get_mut(dir);
-        directory.written_log.begin_run();
-        directory.written_shards.values_mut().for_each(Shadow::begin_run);
-        let held = &mut self.hosts[host];
-        held.run += 1;
-        held.node = Some(node);
-        held.paused = false;
-        held.inbox.clear();
-        held.seen = Seen::default();
-        held.seen_shards.clear();
-        held.recorded.clear();
-        held.engines.clear();
-        held.file_calls.clear();
-        held.links.clear();
-        held.view = RunView::default();
-        held.dials = 0;
-        held.spins = 0;
-        held.disk_busy = self.now;
-        held.disk_failed = false;
-        if let Whereabouts::Late(after) = held.plan.whereabouts {
-            let after = if self.peace.is_some() { after.min(500 * MS) } else { after };
-            self.queue.push(self.now + after, What::Located(self.run_of(host)));
+        directory.written_log.on_process_start();
+        directory.written_shards.values_mut().for_each(ShadowLog::on_process_start);
+        let host_state = &mut self.hosts[host];
+        host_state.run += 1;
+        host_state.node = Some(node);
+        host_state.paused = false;
+        host_state.inbox.clear();
+        host_state.seen = ObservedRaftState::default();
+        host_state.seen_shards.clear();
+        host_state.live_generations.clear();
+        host_state.engines.clear();
+        host_state.file_calls.clear();
+        host_state.links.clear();
+        host_state.reported_config = ReportedConfig::default();
+        host_state.dials = 0;
+        host_state.spins = 0;
+        host_state.disk_busy = self.now;
+        host_state.disk_failed = false;
+        if let AddressKnowledge::Late(after) = host_state.plan.address_knowledge {
+            let after = if self.fault_free.is_some() { after.min(500 * MS) } else { after };
+            self.queue.push(self.now + after, SimEvent::AddressAssigned(self.process_of(host)));
         }
         if let Some(outage) = self.hosts[host].plan.provider_outage {
-            let outage = if self.peace.is_some() { outage.min(500 * MS) } else { outage };
+            let outage = if self.fault_free.is_some() { outage.min(500 * MS) } else { outage };
             self.hosts[host].provider_failing = true;
-            self.queue.push(self.now + outage, What::ProviderRecovered(self.run_of(host)));
+            self.queue.push(self.now + outage, SimEvent::ProviderRecovered(self.process_of(host)));
         }
-        self.settle(host, false)
+        self.drain_outputs(host, false)
     }
 
     /// Delivers the first successful lookup of a process's discovery provider.
-    pub(super) fn provider_recovered(&mut self, by: RunRef) -> Verdict {
-        if !self.is_now(by) {
+    pub(super) fn provider_recovered(&mut self, by: ProcessId) -> CheckResult {
+        if !self.is_alive(by) {
             return Ok(());
         }
         let host = &mut self.hosts[by.host];
         host.provider_failing = false;
-        let addrs: Vec<_> = host.plan.seeds.iter().chain(&host.leads_to).copied().collect();
+        let addrs: Vec<_> = host.plan.seeds.iter().chain(&host.merge_targets).copied().collect();
         let sources = provider(SeedSourceState::Ok { addresses: addrs.len() });
         let join_targets = self.join_options(by.host).targets;
         self.deliver(by.host, Input::Seeds { addrs, sources, join_targets }, false)
     }
 
     /// Tells a process the address that its host has just been assigned.
-    pub(super) fn located(&mut self, by: RunRef) -> Verdict {
-        if !self.is_now(by) {
+    pub(super) fn assign_address(&mut self, by: ProcessId) -> CheckResult {
+        if !self.is_alive(by) {
             return Ok(());
         }
         let addresses = self.addresses(by.host, address(by.host));
-        self.deliver(by.host, Input::Moved { addresses }, false)
+        self.deliver(by.host, Input::AddressesChanged { addresses }, false)
     }
 
     fn addresses(&self, host: usize, node: SocketAddr) -> Addresses {
@@ -145,33 +145,34 @@ impl World {
     }
 
     fn node_config(&self, host: usize) -> NodeConfig {
-        let held = &self.hosts[host];
-        let (mut seeds, seed_sources) = match held.plan.provider_outage {
+        let host_state = &self.hosts[host];
+        let (mut seeds, seed_sources) = match host_state.plan.provider_outage {
             Some(_) => (Vec::new(), provider(SeedSourceState::Failed { error: "outage".into() })),
-            None => (held.plan.seeds.clone(), Vec::new()),
+            None => (host_state.plan.seeds.clone(), Vec::new()),
         };
-        seeds.extend(held.leads_to.iter().copied());
-        let believed = match held.plan.whereabouts {
-            Whereabouts::Told | Whereabouts::Found => address(host),
-            Whereabouts::Late(_) => SocketAddr::from((Ipv4Addr::LOCALHOST, PORT)),
+        seeds.extend(host_state.merge_targets.iter().copied());
+        let initial_address = match host_state.plan.address_knowledge {
+            AddressKnowledge::Configured | AddressKnowledge::Detected => address(host),
+            AddressKnowledge::Late(_) => SocketAddr::from((Ipv4Addr::LOCALHOST, PORT)),
         };
         NodeConfig {
             limits: Limits { window: self.window(), ..self.plan.limits },
             shards: self.plan.databases.as_ref().map(|plan| plan.limits),
-            name: held.plan.name.clone(),
-            group: held.plan.credentials.group_name(),
+            name: host_state.plan.name.clone(),
+            group: host_state.plan.credentials.group_name(),
             default_password: false,
             local_access: None,
-            addresses: self.addresses(host, believed),
-            found_where_heard: held.plan.whereabouts != Whereabouts::Told,
+            addresses: self.addresses(host, initial_address),
+            use_announce_source_ip: host_state.plan.address_knowledge
+                != AddressKnowledge::Configured,
             seeds,
             seed_sources,
-            multicast: held.plan.multicast,
+            multicast: host_state.plan.multicast,
             defaults: self.plan.defaults.clone(),
             timings: self.plan.timings.clone(),
             protocol: self.protocol(host),
             sqlite_version: quorate_core::SqliteVersion::UNREPORTED,
-            brings_to: None,
+            import_target: None,
             join: self.join_options(host),
         }
     }
@@ -193,70 +194,74 @@ impl World {
     }
 
     /// Upgrades a host by killing its process, which then restarts with the newest release.
-    pub(super) fn upgrade(&mut self, host: usize) -> Verdict {
-        tell!(self, Told::at(host, Kind::Life), "host {host} is upgraded to the newest release");
-        let down = self.fault_dice.between(50, 2_000) * MS;
+    pub(super) fn upgrade(&mut self, host: usize) -> CheckResult {
+        trace_event!(
+            self,
+            TraceEvent::at(host, EventKind::Process),
+            "host {host} is upgraded to the newest release"
+        );
+        let down = self.fault_rng.between(50, 2_000) * MS;
         self.kill(host, false, Some(down))
     }
 
     /// Kills a host's process. A random prefix of its pending writes survives. If `down` is given,
     /// the host restarts after that many nanoseconds.
-    pub(super) fn kill(&mut self, host: usize, power: bool, down: Option<u64>) -> Verdict {
+    pub(super) fn kill(&mut self, host: usize, power: bool, down: Option<u64>) -> CheckResult {
         if !self.hosts[host].is_up() {
             return Ok(());
         }
         self.counts.add(Count::Crashes);
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let outstanding = self.disks.get(dir).outstanding();
-        let survive = match self.disk_dice.below(3) {
+        let survive = match self.disk_rng.below(3) {
             0 => 0,
             1 => outstanding,
-            _ => self.disk_dice.index(outstanding + 1),
+            _ => self.disk_rng.index(outstanding + 1),
         };
         if outstanding > 0 {
             self.counts.add(Count::CrashesWithWrites);
         }
-        tell!(
+        trace_event!(
             self,
-            Told::Dies(host),
+            TraceEvent::Crashed(host),
             "host {host} crashes, {survive} of {outstanding} pending writes survive, power loss \
              {power}"
         );
         self.end_process(host, survive, power);
         if let Some(down) = down {
             let run = self.hosts[host].run;
-            self.queue.push(self.now + down, What::Start { host, run });
+            self.queue.push(self.now + down, SimEvent::Start { host, run });
         }
         Ok(())
     }
 
     fn end_process(&mut self, host: usize, survive: usize, power: bool) {
-        let by = self.run_of(host);
-        for (link, side) in self.network.links.of_run(by) {
-            self.clients.link_ends(link.id(side));
+        let by = self.process_of(host);
+        for (link, side) in self.network.links.of_process(by) {
+            self.clients.forget_link(link.id(side));
             self.network.close(&mut self.queue, self.now, link, side, power);
         }
         if let Some(dir) = self.hosts[host].dir {
             self.disks.get_mut(dir).crash(survive);
-            self.checks.holds_now(self.disks.get(dir));
+            self.checks.record_durable_logs(self.disks.get(dir));
         }
         self.crash_engines(host, power);
-        self.clients_end(host, power);
-        let held = &mut self.hosts[host];
-        held.node = None;
-        held.inbox.clear();
-        held.paused = false;
-        held.armed = None;
+        self.close_client_connections(host, power);
+        let host_state = &mut self.hosts[host];
+        host_state.node = None;
+        host_state.inbox.clear();
+        host_state.paused = false;
+        host_state.pending_crash = None;
         self.due[host] = NEVER;
-        if self.dying == Some(host) {
-            self.dying = None;
+        if self.crashing == Some(host) {
+            self.crashing = None;
         }
         self.stopped[host] = None;
     }
 
     /// Shuts down a node that has asked to stop, and decides from its reason whether and how the
     /// host restarts.
-    pub(super) fn finish_if_stopped(&mut self, host: usize) -> Verdict {
+    pub(super) fn finish_if_stopped(&mut self, host: usize) -> CheckResult {
         let Some(reason) = self.stopped[host].take() else { return Ok(()) };
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         // The real runtime completes pending writes before the process exits.
@@ -264,49 +269,49 @@ impl World {
         let failed = self.hosts[host].disk_failed;
         self.end_process(host, if failed { 0 } else { outstanding }, false);
         match reason {
-            StopReason::Left | StopReason::LeftUnheard | StopReason::Removed => {
+            StopReason::Left | StopReason::LeftUnacknowledged | StopReason::Removed => {
                 self.counts.add(Count::Leaves);
                 if self.hosts[host].plan.returns_after_leaving {
                     self.start_in(host, 100, 20_000);
                 } else {
                     self.hosts[host].ended = Some(match reason {
                         StopReason::Removed => "removed",
-                        StopReason::LeftUnheard => "left-unheard",
+                        StopReason::LeftUnacknowledged => "left-unheard",
                         _ if self.is_listed(dir) => "left-awaited",
-                        _ if self.anybody_stays(dir) => "left",
+                        _ if self.has_remaining_member(dir) => "left",
                         _ => "left-with-all",
                     });
                 }
             }
-            StopReason::ForgottenByOthers { .. } => {
+            StopReason::CommittedEntryLost { .. } => {
                 let detail = format!("host {host}: {reason}");
                 return Err(Violation::new("committed-entry-contradicted", detail));
             }
-            StopReason::StaleDisk(why) => return self.ended_stale(host, dir, &why.to_string()),
-            StopReason::Dissolved { from, addresses, committed, brings, archived, .. } => {
+            StopReason::StaleDisk(why) => return self.on_stale_stop(host, dir, &why.to_string()),
+            StopReason::Dissolved { from, addresses, committed, importer_id, archived, .. } => {
                 if committed {
-                    self.checks.dissolves(self.disks.get(dir), from)?;
+                    self.checks.check_dissolve(self.disks.get(dir), from)?;
                     self.check_archives((host, dir), from, &archived)?;
                 }
                 self.counts.add(Count::Dissolutions);
                 self.disks.get_mut(dir).retire();
-                let node = NodeId(self.node_dice.wide());
+                let node = NodeId(self.node_rng.wide());
                 let new = if committed {
                     Recovered::after_dissolve(node, from)
                 } else {
                     Recovered::fresh(node)
                 };
-                let new = match brings {
-                    Some(was) => {
-                        self.counts.add(Count::Bringings);
-                        self.hosts[host].former.insert(was, dir);
-                        new.bringing(was)
+                let new = match importer_id {
+                    Some(former_node) => {
+                        self.counts.add(Count::DissolutionsForImport);
+                        self.hosts[host].former_dirs.insert(former_node, dir);
+                        new.importing_from(former_node)
                     }
                     None => new,
                 };
                 let new = Directory::new(new);
                 self.hosts[host].dir = Some(self.disks.add(new));
-                self.hosts[host].leads_to = addresses;
+                self.hosts[host].merge_targets = addresses;
                 self.start_in(host, 1, 50);
             }
             StopReason::StorageFailed(_) | StopReason::NewerRelease => {}
@@ -317,14 +322,15 @@ impl World {
     /// Whether the directory's node is still in its cluster's committed configuration.
     fn is_listed(&self, dir: DirId) -> bool {
         let own = self.disks.get(dir);
-        let cluster = own.durable.identity.cluster.and_then(|cluster| self.checks.known(cluster));
-        let document = cluster.and_then(|ledger| ledger.document());
-        document.is_some_and(|document| document.servers.contains_key(&own.node))
+        let cluster =
+            own.durable.identity.cluster.and_then(|cluster| self.checks.config_ledger(cluster));
+        let config = cluster.and_then(|ledger| ledger.config());
+        config.is_some_and(|config| config.servers.contains_key(&own.node))
     }
 
     /// Whether another server of the same cluster is running, is not shutting down, and knows a
     /// coordinator.
-    fn anybody_stays(&self, dir: DirId) -> bool {
+    fn has_remaining_member(&self, dir: DirId) -> bool {
         let own = self.disks.get(dir);
         let cluster = own.durable.identity.cluster;
         self.running().any(|(host, node)| {
@@ -335,26 +341,26 @@ impl World {
     }
 
     fn start_in(&mut self, host: usize, low_ms: u64, high_ms: u64) {
-        let high_ms = if self.peace.is_some() { high_ms.min(500) } else { high_ms };
-        let at = self.now + self.fault_dice.between(low_ms.min(high_ms), high_ms) * MS;
+        let high_ms = if self.fault_free.is_some() { high_ms.min(500) } else { high_ms };
+        let at = self.now + self.fault_rng.between(low_ms.min(high_ms), high_ms) * MS;
         let run = self.hosts[host].run;
-        self.queue.push(at, What::Start { host, run });
+        self.queue.push(at, SimEvent::Start { host, run });
     }
 
     /// Handles a node that stopped as stale. That is valid only if its directory was cloned or
     /// rolled back.
-    fn ended_stale(&mut self, host: usize, dir: DirId, why: &str) -> Verdict {
+    fn on_stale_stop(&mut self, host: usize, dir: DirId, reason: &str) -> CheckResult {
         self.counts.add(Count::StaleDisks);
         let node = self.disks.get(dir).node;
         if !self.disks.is_ambiguous(node) {
             let detail = format!(
                 "host {host} {node:?} stopped as stale, but its directory was never cloned or \
-                 rolled back: {why}"
+                 rolled back: {reason}"
             );
             return Err(Violation::new("valid-disk-rejected-as-stale", detail));
         }
         self.disks.get_mut(dir).retire();
-        if self.hosts[host].plan.renews_stale {
+        if self.hosts[host].plan.replaces_stale_directory {
             self.new_directory(host);
             self.start_in(host, 100, 10_000);
         } else {
@@ -364,17 +370,19 @@ impl World {
     }
 
     /// Schedules an operator's replacement of a node that reported an unreadable log.
-    pub(super) fn will_be_renewed(&mut self, host: usize) {
-        let high_ms = if self.peace.is_some() { 500 } else { 20_000 };
-        let at = self.now + self.fault_dice.between(50, high_ms) * MS;
-        self.queue.push(at, What::Renew(self.run_of(host)));
+    pub(super) fn schedule_replacement(&mut self, host: usize) {
+        let high_ms = if self.fault_free.is_some() { 500 } else { 20_000 };
+        let at = self.now + self.fault_rng.between(50, high_ms) * MS;
+        self.queue.push(at, SimEvent::ReplaceNode(self.process_of(host)));
     }
 
     /// Stops a node with an unreadable log and starts a new node on an empty directory.
-    pub(super) fn take_the_place(&mut self, by: RunRef) -> Verdict {
-        let Some(dir) = self.hosts[by.host].dir.filter(|_| self.is_now(by)) else { return Ok(()) };
+    pub(super) fn replace_node(&mut self, by: ProcessId) -> CheckResult {
+        let Some(dir) = self.hosts[by.host].dir.filter(|_| self.is_alive(by)) else {
+            return Ok(());
+        };
         self.kill(by.host, false, None)?;
-        self.counts.add(Count::Renewals);
+        self.counts.add(Count::NodeReplacements);
         self.disks.get_mut(dir).retire();
         self.new_directory(by.host);
         self.start_in(by.host, 1, 1_000);
@@ -383,86 +391,86 @@ impl World {
 
     /// Pauses a process for `lasts` nanoseconds without notifying it.
     pub(super) fn pause(&mut self, host: usize, lasts: u64) {
-        let held = &mut self.hosts[host];
-        if !held.is_up() || held.paused {
+        let host_state = &mut self.hosts[host];
+        if !host_state.is_up() || host_state.paused {
             return;
         }
-        held.paused = true;
+        host_state.paused = true;
         self.due[host] = NEVER;
         self.counts.add(Count::Pauses);
-        let by = self.run_of(host);
-        self.queue.push(self.now + lasts, What::Resume(by));
-        tell!(self, Told::Pauses(host), "host {host} pauses for {} ms", lasts / MS);
+        let by = self.process_of(host);
+        self.queue.push(self.now + lasts, SimEvent::Resume(by));
+        trace_event!(self, TraceEvent::Paused(host), "host {host} pauses for {} ms", lasts / MS);
     }
 
     /// Resumes a paused process. Its expired timer fires randomly before or after the queued
     /// inputs.
-    pub(super) fn resume(&mut self, by: RunRef) -> Verdict {
-        if !self.is_now(by) || !self.hosts[by.host].paused {
+    pub(super) fn resume(&mut self, by: ProcessId) -> CheckResult {
+        if !self.is_alive(by) || !self.hosts[by.host].paused {
             return Ok(());
         }
         let host = by.host;
-        tell!(self, Told::GoesOn(host), "host {host} resumes");
+        trace_event!(self, TraceEvent::Resumed(host), "host {host} resumes");
         self.hosts[host].paused = false;
         self.hosts[host].resumed = self.now;
-        if self.fault_dice.one_in(2) {
+        if self.fault_rng.one_in(2) {
             self.reset_timer(host);
             if self.due[host] <= self.now {
-                self.timer(host)?;
+                self.fire_timer(host)?;
             }
         }
         while let Some(input) = self.hosts[host].inbox.pop_front() {
             self.deliver(host, input, false)?;
-            if !self.is_now(by) {
+            if !self.is_alive(by) {
                 return Ok(());
             }
         }
-        self.clients_resume(host)?;
+        self.resume_client_connections(host)?;
         self.reset_timer(host);
         Ok(())
     }
 
     /// Notes that a host has reached a crash point. If a crash is pending there, it happens after
     /// the outputs of the current input.
-    pub(super) fn arm(&mut self, host: usize, moment: Moment) {
-        let held: &mut Host = &mut self.hosts[host];
-        match &mut held.armed {
-            Some(armed) if armed.moment == moment && armed.skip == 0 => self.dying = Some(host),
+    pub(super) fn reach_crash_point(&mut self, host: usize, moment: CrashPoint) {
+        let host_state: &mut Host = &mut self.hosts[host];
+        match &mut host_state.pending_crash {
+            Some(armed) if armed.moment == moment && armed.skip == 0 => self.crashing = Some(host),
             Some(armed) if armed.moment == moment => armed.skip -= 1,
             _ => {}
         }
     }
 
     /// Crashes a host that has reached the crash point of its pending crash.
-    pub(super) fn die_if_armed(&mut self, host: usize) -> Verdict {
-        if self.dying != Some(host) {
+    pub(super) fn crash_if_due(&mut self, host: usize) -> CheckResult {
+        if self.crashing != Some(host) {
             return Ok(());
         }
-        self.dying = None;
-        match self.hosts[host].armed.take() {
-            Some(Armed { moment: Moment::Swap(step), down, .. }) => {
-                self.counts.add(count_of(step));
-                let power = self.engine_dice.one_in(2);
+        self.crashing = None;
+        match self.hosts[host].pending_crash.take() {
+            Some(PendingCrash { moment: CrashPoint::Swap(step), down, .. }) => {
+                self.counts.add(crash_counter(step));
+                let power = self.engine_rng.one_in(2);
                 self.kill(host, power, Some(down))
             }
-            Some(Armed { down, .. }) => self.kill(host, false, Some(down)),
+            Some(PendingCrash { down, .. }) => self.kill(host, false, Some(down)),
             None => Ok(()),
         }
     }
 
     /// Notes that a host has reached a step of replacing a copy, which is a crash point.
-    pub(super) fn comes_to(&mut self, host: usize, step: Step) {
-        self.arm(host, Moment::Swap(step));
+    pub(super) fn reach_swap_step(&mut self, host: usize, step: SwapStep) {
+        self.reach_crash_point(host, CrashPoint::Swap(step));
     }
 
     /// Fails a host's disk and notifies the node, which must stop.
-    pub(super) fn fail_disk(&mut self, host: usize, down: u64) -> Verdict {
+    pub(super) fn fail_disk(&mut self, host: usize, down: u64) -> CheckResult {
         if !self.hosts[host].is_up() {
             return Ok(());
         }
         self.counts.add(Count::DiskFailures);
         self.hosts[host].disk_failed = true;
-        tell!(self, Told::at(host, Kind::Disk), "host {host}: the disk fails");
+        trace_event!(self, TraceEvent::at(host, EventKind::Disk), "host {host}: the disk fails");
         self.deliver(
             host,
             Input::StorageFailed { reason: "no space left on device".into() },
@@ -477,19 +485,19 @@ impl World {
         if self.hosts[host].paused {
             return self.kill(host, false, Some(down));
         }
-        self.queue.push(self.now + down, What::Start { host, run });
+        self.queue.push(self.now + down, SimEvent::Start { host, run });
         Ok(())
     }
 }
 
-fn count_of(step: Step) -> Count {
+fn crash_counter(step: SwapStep) -> Count {
     match step {
-        Step::Receiving => Count::CrashesReceiving,
-        Step::Finishing => Count::CrashesFinishing,
-        Step::Placed => Count::CrashesPlaced,
-        Step::Recording => Count::CrashesRecording,
-        Step::Recorded => Count::CrashesRecorded,
-        Step::Opening => Count::CrashesOpening,
-        Step::Tidying => Count::CrashesTidying,
+        SwapStep::Receiving => Count::CrashesReceiving,
+        SwapStep::Finishing => Count::CrashesFinishing,
+        SwapStep::Placed => Count::CrashesPlaced,
+        SwapStep::Recording => Count::CrashesRecording,
+        SwapStep::Recorded => Count::CrashesRecorded,
+        SwapStep::Opening => Count::CrashesOpening,
+        SwapStep::Archiving => Count::CrashesTidying,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::engine::memory::Memory;
+use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Position, SqlLimits, Statement, Transaction, Value};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{SqlKind, Upload};
@@ -12,33 +12,33 @@ use super::World;
 use crate::checks::workloads::Operation;
 use crate::counts::Count;
 use crate::disk::DirId;
-use crate::outcome::Verdict;
-use crate::plan::{Content, DatabaseOrder};
-use crate::trace::tell;
-use crate::view::{Kind, Told};
+use crate::outcome::CheckResult;
+use crate::plan::{DatabaseRequest, RestoreSource};
+use crate::trace::trace_event;
+use crate::view::{EventKind, TraceEvent};
 
 /// The number of backup files kept.
 const BACKUPS_MAX: usize = 8;
-const PATIENCE: Duration = Duration::from_secs(5);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The table whose rows make each restore file unique.
-const MARKS: &str = "m";
+const MARKER_TABLE: &str = "m";
 
 impl World {
     /// Executes a backup or restore request. Returns false for any other request.
-    pub(super) fn file_order(
+    pub(super) fn handle_backup_or_restore(
         &mut self,
         host: usize,
         database: u8,
-        order: &DatabaseOrder,
+        operator_request: &DatabaseRequest,
     ) -> Result<bool, crate::Violation> {
         let name = format!("db{database}");
-        match order {
-            DatabaseOrder::BackUp(shard) => {
-                self.back_content_up(host, &name, shard)?;
+        match operator_request {
+            DatabaseRequest::BackUp(shard) => {
+                self.back_up_shard(host, &name, shard)?;
                 Ok(true)
             }
-            DatabaseOrder::Restore(shard, content) => {
-                self.restore_content(host, name, shard, *content)?;
+            DatabaseRequest::Restore(shard, content) => {
+                self.restore_shard(host, name, shard, *content)?;
                 Ok(true)
             }
             _ => Ok(false),
@@ -50,25 +50,27 @@ impl World {
         let open = self.hosts[host].engines.get(&log)?.open;
         let open = open.or_else(|| self.hosts[host].node.as_ref()?.backup_source(log))?;
         let files = self.disks.get_mut(dir).files(log);
-        let sound = files.is_sound(open);
-        files.copy(open).filter(|_| sound).map(|copy| copy.to_file())
+        let is_intact = files.is_intact(open);
+        files.copy(open).filter(|_| is_intact).map(|copy| copy.to_file())
     }
 
-    fn back_content_up(&mut self, host: usize, database: &str, shard: &str) -> Verdict {
+    fn back_up_shard(&mut self, host: usize, database: &str, shard: &str) -> CheckResult {
         let found = self.shard_at(host, database, shard).zip(self.hosts[host].dir);
         let Some(((cluster, log), dir)) = found else { return Ok(()) };
         let Some(file) = self.open_content(host, dir, log) else { return Ok(()) };
-        tell!(
+        trace_event!(
             self,
-            Told::Log(host, Kind::Copies, log),
+            TraceEvent::Log(host, EventKind::Copies, log),
             "host {host} backs up {log:?} to a file of {} bytes",
             file.len()
         );
         self.counts.add(Count::Backups);
-        if let (Some(held), Some(ledger)) =
-            (Memory::from_file(&file), self.checks.shard(cluster, log))
+        if let (Some(database_file), Some(ledger)) =
+            (MemoryEngine::from_file(&file), self.checks.shard(cluster, log))
         {
-            ledger.content.agrees(&format!("the backup of host {host}"), &held.hash())?;
+            ledger
+                .content
+                .check_copy(&format!("the backup of host {host}"), &database_file.hash())?;
         }
         if self.backups.len() >= BACKUPS_MAX {
             self.backups.remove(0);
@@ -77,30 +79,32 @@ impl World {
         Ok(())
     }
 
-    fn restore_content(
+    fn restore_shard(
         &mut self,
         host: usize,
         database: String,
         shard: &'static str,
-        content: Content,
-    ) -> Verdict {
+        content: RestoreSource,
+    ) -> CheckResult {
         let found = self.shard_at(host, &database, shard).zip(self.hosts[host].dir);
         let Some((of, dir)) = found else { return Ok(()) };
         let number = self.clients.next();
-        let held = match content {
-            Content::Rubbish => None,
-            Content::Nothing => Some(Memory::default()),
-            Content::Backup(ago) => {
+        let database_file = match content {
+            RestoreSource::Garbage => None,
+            RestoreSource::Empty => Some(MemoryEngine::default()),
+            RestoreSource::Backup(ago) => {
                 let Some(file) = self.backups.iter().rev().nth(ago) else { return Ok(()) };
-                Memory::from_file(file)
+                MemoryEngine::from_file(file)
             }
         };
-        let held = held.map(|held| marked(held, number));
-        if let Some(held) = &held {
-            self.checks.gives_file(of, number, held);
+        let database_file =
+            database_file.map(|database_file| with_marker_row(database_file, number));
+        if let Some(database_file) = &database_file {
+            self.checks.record_upload(of, number, database_file);
         }
-        let file = held.map_or_else(|| b"rubbish".to_vec(), |held| held.to_file());
-        self.disks.get_mut(dir).files(of.1).held.uploads.insert(number, file);
+        let file = database_file
+            .map_or_else(|| b"rubbish".to_vec(), |database_file| database_file.to_file());
+        self.disks.get_mut(dir).files(of.1).store.uploads.insert(number, file);
         self.counts.add(Count::ContentRestores);
         let upload = Upload { node: self.disks.get(dir).node, number };
         let request = SqlRequest {
@@ -108,27 +112,27 @@ impl World {
             shard: Some(shard.to_owned()),
             transaction: Transaction::default(),
             kind: SqlKind::Restore(upload),
-            timeout: PATIENCE,
+            timeout: RESTORE_TIMEOUT,
         };
-        self.ask(host, None, of, Operation::Restore(number), request)?;
+        self.submit_request(host, None, of, Operation::Restore(number), request)?;
         Ok(())
     }
 }
 
 /// Adds a row that no other file has, so that the checks can identify the file by its hash.
-fn marked(mut held: Memory, number: u64) -> Memory {
-    let table = Statement::new(format!("CREATE TABLE {MARKS} (k INTEGER PRIMARY KEY, v)"));
+fn with_marker_row(mut database_file: MemoryEngine, number: u64) -> MemoryEngine {
+    let table = Statement::new(format!("CREATE TABLE {MARKER_TABLE} (k INTEGER PRIMARY KEY, v)"));
     let args = [i64::try_from(number).unwrap_or(i64::MAX), 1].map(Value::Integer);
-    let row = Statement::with(format!("INSERT INTO {MARKS} (k, v) VALUES (?, ?)"), args);
+    let row = Statement::with(format!("INSERT INTO {MARKER_TABLE} (k, v) VALUES (?, ?)"), args);
     for statement in [table, row] {
         let batch = [Transaction { statements: vec![statement] }];
-        let at = held.position();
+        let at = database_file.position();
         let next = Position { index: Index(at.index.0 + 1), term: at.term };
         // If the table exists from an earlier restore, there is nothing to commit.
-        let ran = held.execute(&batch, &SqlLimits::default());
-        let _empty = ran.and_then(|_| held.commit(next, &[]));
+        let ran = database_file.execute(&batch, &SqlLimits::default());
+        let _empty = ran.and_then(|_| database_file.commit(next, &[]));
     }
-    let synced = held.sync();
+    let synced = database_file.sync();
     assert!(synced.is_ok(), "syncing an in-memory copy cannot fail");
-    held
+    database_file
 }

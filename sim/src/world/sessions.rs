@@ -9,20 +9,20 @@ use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Reply, SessionId, ShardError, SqlKind};
 use quorate_core::{ClusterId, LogId};
 
-use super::clients::Request;
-use super::outputs::Late;
-use super::{What, World};
-use crate::checks::workloads::{Asked, Operation};
+use super::clients::PendingRequest;
+use super::outputs::DeferredCheck;
+use super::{SimEvent, World};
+use crate::checks::workloads::{Operation, RequestRecord};
 use crate::counts::Count;
 use crate::network::MS;
-use crate::outcome::{Verdict, Violation};
-use crate::plan::{NEVER_ENDS, SessionPlan};
-use crate::trace::tell;
-use crate::view::{Kind, Lane, Told};
+use crate::outcome::{CheckResult, Violation};
+use crate::plan::{SessionPlan, UNLIMITED_SESSION_TTL};
+use crate::trace::trace_event;
+use crate::view::{EventKind, Lane, TraceEvent};
 
 /// The client's state of an open session.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct OpenSession {
     of: (ClusterId, LogId),
     pub(super) id: SessionId,
     /// The last sequence number used.
@@ -33,10 +33,10 @@ pub(super) struct Open {
     pub(super) acknowledged: u64,
 }
 
-impl Open {
+impl OpenSession {
     /// Compares both shard and id, because session ids are unique only within one shard of one
     /// cluster.
-    pub(super) fn is(&self, of: (ClusterId, LogId), id: SessionId) -> bool {
+    pub(super) fn matches(&self, of: (ClusterId, LogId), id: SessionId) -> bool {
         (self.of, self.id) == (of, id)
     }
 }
@@ -56,69 +56,75 @@ pub struct Attempt {
 
 /// An exactly-once operation that may still be sent.
 #[derive(Debug)]
-pub(super) struct Doing {
+pub(super) struct PendingOperation {
     pub(super) client: usize,
     pub(super) of: (ClusterId, LogId),
-    pub(super) asked: Asked,
+    pub(super) record: RequestRecord,
     pub(super) statements: Vec<Statement>,
     pub(super) session: SessionId,
     pub(super) sequence: u64,
     /// The number of attempts in the current session.
-    pub(super) sent: u32,
+    pub(super) attempts: u32,
     /// The request ids of the unanswered attempts.
-    pub(super) open: BTreeSet<u64>,
+    pub(super) in_flight: BTreeSet<u64>,
     /// Whether the operation has its final reply and is only kept to send a late duplicate.
-    pub(super) over: bool,
+    pub(super) completed: bool,
     /// The number of the latest scheduled turn. Earlier turns are ignored.
     turn: u32,
 }
 
 /// The sessions and operations of all direct clients.
 #[derive(Debug, Default)]
-pub(super) struct Sessions {
-    pub(super) open: BTreeMap<usize, Open>,
+pub(super) struct ClientSessions {
+    pub(super) open: BTreeMap<usize, OpenSession>,
     /// The id of each client's pending request to open a session.
     opening: BTreeMap<usize, u64>,
-    pub(super) doing: BTreeMap<u64, Doing>,
+    pub(super) operations: BTreeMap<u64, PendingOperation>,
 }
 
-impl Sessions {
+impl ClientSessions {
     /// The number of a client's operations that have no final reply yet.
-    fn under_way(&self, client: usize) -> usize {
-        self.doing.values().filter(|doing| doing.client == client && !doing.over).count()
+    fn pending_count(&self, client: usize) -> usize {
+        self.operations
+            .values()
+            .filter(|pending| pending.client == client && !pending.completed)
+            .count()
     }
 
     /// Describes the operations on the given shards that have no final reply yet.
     pub(super) fn unfinished(&self, of: &BTreeSet<(ClusterId, LogId)>) -> Vec<String> {
-        let open = self.doing.iter().filter(|(_, doing)| !doing.over && of.contains(&doing.of));
-        open.map(|(number, doing)| format!("{number} {:?}", doing.asked)).collect()
+        let open = self
+            .operations
+            .iter()
+            .filter(|(_, pending)| !pending.completed && of.contains(&pending.of));
+        open.map(|(number, pending)| format!("{number} {:?}", pending.record)).collect()
     }
 }
 
 impl World {
     /// Whether a client may begin another operation. Starts opening a session if it has none.
-    pub(super) fn may_begin(
+    pub(super) fn may_begin_operation(
         &mut self,
-        which: usize,
+        client_index: usize,
         host: usize,
         plan: &SessionPlan,
     ) -> Result<bool, Violation> {
-        if !self.clients.sessions.open.contains_key(&which) {
-            self.open_session(which, host)?;
+        if !self.clients.sessions.open.contains_key(&client_index) {
+            self.open_session(client_index, host)?;
             return Ok(false);
         }
-        Ok(self.clients.sessions.under_way(which) < plan.at_once)
+        Ok(self.clients.sessions.pending_count(client_index) < plan.concurrency)
     }
 
-    fn open_session(&mut self, which: usize, host: usize) -> Verdict {
-        if let Some(id) = self.clients.sessions.opening.get(&which) {
-            let waits = self.clients.requests.get(id).is_some_and(|r| self.is_now(r.by));
+    fn open_session(&mut self, client_index: usize, host: usize) -> CheckResult {
+        if let Some(id) = self.clients.sessions.opening.get(&client_index) {
+            let waits = self.clients.requests.get(id).is_some_and(|r| self.is_alive(r.process));
             if waits {
                 return Ok(());
             }
             self.clients.requests.remove(id);
         }
-        let plan = self.clients.plan(which).clone();
+        let plan = self.clients.plan(client_index).clone();
         let name = format!("db{}", plan.database);
         let Some(of) = self.shard_at(host, &name, plan.shard) else { return Ok(()) };
         let request = SqlRequest {
@@ -129,103 +135,109 @@ impl World {
             timeout: Duration::from_millis(plan.timeout_ms),
         };
         let id = self.clients.peek_next();
-        self.clients.sessions.opening.insert(which, id);
-        let asked = self.ask(host, Some(which), of, Operation::Open, request)?;
-        assert_eq!(asked, id, "the request has the predicted id");
+        self.clients.sessions.opening.insert(client_index, id);
+        let actual_id =
+            self.submit_request(host, Some(client_index), of, Operation::OpenSession, request)?;
+        assert_eq!(actual_id, id, "the request has the predicted id");
         Ok(())
     }
 
     /// Handles the reply to a request to open a session.
-    pub(super) fn session_answered(&mut self, which: usize, asked: &Asked, reply: &Reply) {
-        self.clients.sessions.opening.remove(&which);
+    pub(super) fn on_session_reply(
+        &mut self,
+        client_index: usize,
+        record: &RequestRecord,
+        reply: &Reply,
+    ) {
+        self.clients.sessions.opening.remove(&client_index);
         if let Reply::Session { session } = reply {
             self.counts.add(Count::SessionsOpened);
-            let of = (asked.cluster, asked.log);
+            let of = (record.cluster, record.log);
             let (id, ended) = (*session, BTreeSet::new());
-            let open = Open { of, id, last: 0, ended, acknowledged: 0 };
-            self.clients.sessions.open.insert(which, open);
+            let open = OpenSession { of, id, last: 0, ended, acknowledged: 0 };
+            self.clients.sessions.open.insert(client_index, open);
         }
     }
 
     /// Begins an exactly-once operation and sends its first attempt.
-    pub(super) fn begin_once(
+    pub(super) fn begin_session_operation(
         &mut self,
-        which: usize,
+        client_index: usize,
         operation: Operation,
         statements: Vec<Statement>,
-    ) -> Verdict {
+    ) -> CheckResult {
         let number = self.clients.next();
-        let Some(open) = self.clients.sessions.open.get_mut(&which) else { return Ok(()) };
+        let Some(open) = self.clients.sessions.open.get_mut(&client_index) else { return Ok(()) };
         open.last += 1;
         let ((cluster, log), session, sequence) = (open.of, open.id, open.last);
-        let before = self.checks.before(cluster, log);
-        let doing = Doing {
-            client: which,
+        let before = self.checks.shard_progress(cluster, log);
+        let pending = PendingOperation {
+            client: client_index,
             of: (cluster, log),
-            asked: Asked { cluster, log, operation, before },
+            record: RequestRecord { cluster, log, operation, before },
             statements,
             session,
             sequence,
-            sent: 0,
-            open: BTreeSet::new(),
-            over: false,
+            attempts: 0,
+            in_flight: BTreeSet::new(),
+            completed: false,
             turn: 0,
         };
-        self.clients.sessions.doing.insert(number, doing);
-        let host = self.clients.host(which);
-        self.attempt(number, host)
+        self.clients.sessions.operations.insert(number, pending);
+        let host = self.clients.host(client_index);
+        self.send_attempt(number, host)
     }
 
     /// Sends the next attempt of an operation, unless `turn` is outdated.
-    pub(super) fn once(&mut self, number: u64, turn: u32) -> Verdict {
-        let Some(doing) = self.clients.sessions.doing.get(&number) else { return Ok(()) };
-        if doing.turn != turn {
+    pub(super) fn session_turn(&mut self, number: u64, turn: u32) -> CheckResult {
+        let Some(pending) = self.clients.sessions.operations.get(&number) else { return Ok(()) };
+        if pending.turn != turn {
             return Ok(());
         }
-        let (which, of, session) = (doing.client, doing.of, doing.session);
-        let (sent, over) = (doing.sent, doing.over);
-        let open = doing.open.clone();
-        let Some(host) = self.host_for(which, of) else {
-            self.once_again(number, 300 * MS);
+        let (client_index, of, session) = (pending.client, pending.of, pending.session);
+        let (sent, over) = (pending.attempts, pending.completed);
+        let open = pending.in_flight.clone();
+        let Some(host) = self.host_for(client_index, of) else {
+            self.schedule_retry(number, 300 * MS);
             return Ok(());
         };
-        let current = self.clients.sessions.open.get(&which);
-        if sent == 0 && !current.is_some_and(|open| open.is(of, session)) {
-            return self.renew(number, host);
+        let current = self.clients.sessions.open.get(&client_index);
+        if sent == 0 && !current.is_some_and(|open| open.matches(of, session)) {
+            return self.move_to_new_session(number, host);
         }
         if over {
             self.counts.add(Count::DuplicatesLate);
-            self.attempt(number, host)?;
-            self.clients.sessions.doing.remove(&number);
+            self.send_attempt(number, host)?;
+            self.clients.sessions.operations.remove(&number);
             return Ok(());
         }
         let lost: Vec<u64> = open.into_iter().filter(|id| self.is_lost(*id)).collect();
         for id in lost {
             self.clients.requests.remove(&id);
-            if let Some(doing) = self.clients.sessions.doing.get_mut(&number) {
-                doing.open.remove(&id);
+            if let Some(pending) = self.clients.sessions.operations.get_mut(&number) {
+                pending.in_flight.remove(&id);
             }
         }
-        self.attempt(number, host)
+        self.send_attempt(number, host)
     }
 
     /// Whether no reply to a request can arrive any more, because it was answered or its process
     /// has stopped.
     pub(super) fn is_lost(&self, id: u64) -> bool {
-        self.clients.requests.get(&id).is_none_or(|request| !self.is_now(request.by))
+        self.clients.requests.get(&id).is_none_or(|request| !self.is_alive(request.process))
     }
 
     /// Chooses the host for the next attempt. In the fault-free phase, only hosts that know the
     /// shard qualify.
-    fn host_for(&mut self, which: usize, of: (ClusterId, LogId)) -> Option<usize> {
+    fn host_for(&mut self, client_index: usize, of: (ClusterId, LogId)) -> Option<usize> {
         let hosts = self.hosts.len();
-        let dice = &mut self.session_dice;
-        let usual = self.clients.host(which);
-        let drawn = if dice.one_in(3) { usual } else { dice.index(hosts) };
-        if self.peace.is_none() {
+        let rng = &mut self.session_rng;
+        let preferred = self.clients.host(client_index);
+        let drawn = if rng.one_in(3) { preferred } else { rng.index(hosts) };
+        if self.fault_free.is_none() {
             return Some(drawn);
         }
-        let plan = self.clients.plan(which);
+        let plan = self.clients.plan(client_index);
         let name = format!("db{}", plan.database);
         let mut all = (0..hosts).map(|step| (drawn + step) % hosts);
         all.find(|host| self.shard_at(*host, &name, plan.shard) == Some(of))
@@ -233,157 +245,176 @@ impl World {
 
     /// Moves an operation that was not executed in its expired session to the client's next
     /// session.
-    fn renew(&mut self, number: u64, host: usize) -> Verdict {
-        let Some(doing) = self.clients.sessions.doing.get_mut(&number) else { return Ok(()) };
-        let which = doing.client;
-        let Some(open) = self.clients.sessions.open.get_mut(&which) else {
-            self.open_session(which, host)?;
-            self.once_again(number, 50 * MS);
+    fn move_to_new_session(&mut self, number: u64, host: usize) -> CheckResult {
+        let Some(pending) = self.clients.sessions.operations.get_mut(&number) else {
             return Ok(());
         };
-        if open.of != doing.of {
+        let client_index = pending.client;
+        let Some(open) = self.clients.sessions.open.get_mut(&client_index) else {
+            self.open_session(client_index, host)?;
+            self.schedule_retry(number, 50 * MS);
+            return Ok(());
+        };
+        if open.of != pending.of {
             // The shard name now refers to a different shard.
-            self.clients.sessions.doing.remove(&number);
+            self.clients.sessions.operations.remove(&number);
             return Ok(());
         }
         open.last += 1;
-        (doing.session, doing.sequence) = (open.id, open.last);
+        (pending.session, pending.sequence) = (open.id, open.last);
         self.counts.add(Count::SessionsRenewed);
-        self.attempt(number, host)
+        self.send_attempt(number, host)
     }
 
     /// Schedules an operation's next turn in `after` nanoseconds, cancelling any earlier one.
-    pub(super) fn once_again(&mut self, number: u64, after: u64) {
-        let Some(doing) = self.clients.sessions.doing.get_mut(&number) else { return };
-        doing.turn += 1;
-        self.queue.push(self.now + after, What::Once { operation: number, turn: doing.turn });
+    pub(super) fn schedule_retry(&mut self, number: u64, after: u64) {
+        let Some(pending) = self.clients.sessions.operations.get_mut(&number) else { return };
+        pending.turn += 1;
+        self.queue.push(
+            self.now + after,
+            SimEvent::SessionTurn { operation: number, turn: pending.turn },
+        );
     }
 
     /// Handles the reply to an attempt.
-    pub(super) fn attempt_answered(
+    pub(super) fn on_attempt_reply(
         &mut self,
         host: usize,
         id: u64,
-        (request, attempt): (&Request, Attempt),
+        (request, attempt): (&PendingRequest, Attempt),
         reply: &Reply,
     ) {
         let Attempt { operation: number, session, sequence, .. } = attempt;
-        let of = (request.asked.cluster, request.asked.log);
-        if let Some(doing) = self.clients.sessions.doing.get_mut(&number) {
-            doing.open.remove(&id);
+        let of = (request.record.cluster, request.record.log);
+        if let Some(pending) = self.clients.sessions.operations.get_mut(&number) {
+            pending.in_flight.remove(&id);
         }
         let is_final = reply.is_final();
         let sent = (session.key(), sequence);
-        let first = self.clients.sessions.doing.get(&number).is_some_and(|doing| doing.sent == 1);
+        let first = self
+            .clients
+            .sessions
+            .operations
+            .get(&number)
+            .is_some_and(|pending| pending.attempts == 1);
         if first && !is_final && *reply != Reply::Failed(ShardError::OutcomeUnknown) {
-            self.late.push(Late::NothingRan(of, sent));
+            self.deferred_checks.push(DeferredCheck::NotExecuted(of, sent));
         }
         if is_final {
-            self.late.push(Late::Once(of, sent, reply.clone()));
-            self.once_done(number, &request.asked, reply);
+            self.deferred_checks.push(DeferredCheck::SessionReply(of, sent, reply.clone()));
+            self.complete_operation(number, &request.record, reply);
         } else if *reply == Reply::Failed(ShardError::SessionExpired) {
-            self.once_expired(host, number, (of, session));
-        } else if self.clients.sessions.doing.get(&number).is_some_and(|doing| !doing.over) {
-            let after = 1 + self.session_dice.below(100 * MS);
-            self.once_again(number, after);
+            self.on_session_expired(host, number, (of, session));
+        } else if self
+            .clients
+            .sessions
+            .operations
+            .get(&number)
+            .is_some_and(|pending| !pending.completed)
+        {
+            let after = 1 + self.session_rng.below(100 * MS);
+            self.schedule_retry(number, after);
         }
     }
 
     /// Handles a final reply, which may be a duplicate.
-    fn once_done(&mut self, number: u64, asked: &Asked, reply: &Reply) {
+    fn complete_operation(&mut self, number: u64, record: &RequestRecord, reply: &Reply) {
         let sessions = &mut self.clients.sessions;
-        let Some(doing) = sessions.doing.get_mut(&number).filter(|doing| !doing.over) else {
+        let Some(pending) =
+            sessions.operations.get_mut(&number).filter(|pending| !pending.completed)
+        else {
             let superseded = *reply == Reply::Failed(ShardError::Superseded);
-            let count = if superseded { Count::AnswersSuperseded } else { Count::AnswersAgain };
+            let count = if superseded { Count::AnswersSuperseded } else { Count::RepliesRepeated };
             self.counts.add(count);
             return;
         };
-        doing.over = true;
-        let (which, of, session) = (doing.client, doing.of, doing.session);
-        let sequence = doing.sequence;
-        let open = sessions.open.get_mut(&which);
-        if let Some(open) = open.filter(|open| open.is(of, session)) {
+        pending.completed = true;
+        let (client_index, of, session) = (pending.client, pending.of, pending.session);
+        let sequence = pending.sequence;
+        let open = sessions.open.get_mut(&client_index);
+        if let Some(open) = open.filter(|open| open.matches(of, session)) {
             open.ended.insert(sequence);
             while open.ended.remove(&(open.acknowledged + 1)) {
                 open.acknowledged += 1;
             }
         }
-        self.late.push(Late::Answered(Box::new(asked.clone()), reply.clone()));
-        self.learn(which, asked, reply);
-        let plan = self.clients.plan(which).sessions.as_ref();
+        self.deferred_checks
+            .push(DeferredCheck::ClientReply(Box::new(record.clone()), reply.clone()));
+        self.update_client(client_index, record, reply);
+        let plan = self.clients.plan(client_index).sessions.as_ref();
         let late_ppm = plan.map_or(0, |plan| plan.late_ppm);
-        if self.session_dice.chance(late_ppm) {
-            let after = 1 + self.session_dice.tailed(2_000 * MS);
-            self.once_again(number, after);
+        if self.session_rng.chance(late_ppm) {
+            let after = 1 + self.session_rng.long_tailed(2_000 * MS);
+            self.schedule_retry(number, after);
         } else {
-            self.clients.sessions.doing.remove(&number);
+            self.clients.sessions.operations.remove(&number);
         }
     }
 
     /// Handles a reply that says an operation's session has expired.
-    fn once_expired(
+    fn on_session_expired(
         &mut self,
         host: usize,
         number: u64,
         (of, session): ((ClusterId, LogId), SessionId),
     ) {
         let sessions = &mut self.clients.sessions;
-        let Some(doing) = sessions.doing.get_mut(&number) else { return };
-        let (which, over, sent) = (doing.client, doing.over, doing.sent);
-        if sessions.open.get(&which).is_some_and(|open| open.is(of, session)) {
-            sessions.open.remove(&which);
+        let Some(pending) = sessions.operations.get_mut(&number) else { return };
+        let (client_index, over, sent) = (pending.client, pending.completed, pending.attempts);
+        if sessions.open.get(&client_index).is_some_and(|open| open.matches(of, session)) {
+            sessions.open.remove(&client_index);
             self.counts.add(Count::SessionsExpired);
         }
-        let plan = self.clients.plan(which);
+        let plan = self.clients.plan(client_index);
         let name = format!("db{}", plan.database);
         let here = self.shard_at(host, &name, plan.shard) == Some(of);
         let ends = self.plan.databases.as_ref().map(|plan| plan.limits.session_time_to_live);
-        if here && ends == Some(NEVER_ENDS) {
-            self.late.push(Late::Expired(of, session));
+        if here && ends == Some(UNLIMITED_SESSION_TTL) {
+            self.deferred_checks.push(DeferredCheck::SessionExpired(of, session));
         }
         if over {
             return;
         }
-        tell!(
+        trace_event!(
             self,
-            Told::In(Lane::Client(which), Kind::Requests),
+            TraceEvent::InLane(Lane::DirectClient(client_index), EventKind::Requests),
             "the session of operation {number} expired after {sent} attempts"
         );
-        if sent == 1 && !(self.peace.is_some() && self.sessions_end_on_their_way()) {
+        if sent == 1 && !(self.fault_free.is_some() && self.sessions_expire_in_flight()) {
             // The only attempt was rejected, so the operation can safely be retried in a new
             // session.
-            if let Some(doing) = self.clients.sessions.doing.get_mut(&number) {
-                doing.sent = 0;
+            if let Some(pending) = self.clients.sessions.operations.get_mut(&number) {
+                pending.attempts = 0;
             }
-            self.once_again(number, 10 * MS);
+            self.schedule_retry(number, 10 * MS);
             return;
         }
-        self.counts.add(Count::OnceUnknown);
-        self.clients.sessions.doing.remove(&number);
+        self.counts.add(Count::SessionOutcomesUnknown);
+        self.clients.sessions.operations.remove(&number);
     }
 
     /// Whether the session lifetime is so short that a session may expire before its first request
     /// arrives, when both are forwarded through other hosts to the owner. Clients then cannot make
     /// progress, which is not a bug in the nodes.
-    fn sessions_end_on_their_way(&self) -> bool {
+    fn sessions_expire_in_flight(&self) -> bool {
         let Some(databases) = &self.plan.databases else { return false };
-        let us = 4 * self.plan.network.way_max_us()
+        let us = 4 * self.plan.network.latency_max_us()
             + 2 * databases.call_max_us
             + 2 * self.plan.disks.sync_max_us;
         databases.limits.session_time_to_live < Duration::from_micros(us)
     }
 
     /// Schedules all operations for a prompt retry at the start of the fault-free phase.
-    pub(super) fn hasten_sessions(&mut self) {
-        let open: Vec<u64> = self.clients.sessions.doing.keys().copied().collect();
+    pub(super) fn retry_all_operations(&mut self) {
+        let open: Vec<u64> = self.clients.sessions.operations.keys().copied().collect();
         for number in open {
-            let after = self.session_dice.below(2_000 * MS);
-            self.once_again(number, after);
+            let after = self.session_rng.below(2_000 * MS);
+            self.schedule_retry(number, after);
         }
     }
 
     /// Describes the unfinished operations on shards that accept writes.
-    pub(super) fn unfinished(&self, probes: &[super::Probe]) -> Vec<String> {
+    pub(super) fn unfinished_operations(&self, probes: &[super::Probe]) -> Vec<String> {
         let of = probes.iter().map(|(_, cluster, log)| (*cluster, *log)).collect();
         self.clients.sessions.unfinished(&of)
     }

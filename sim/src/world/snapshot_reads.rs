@@ -10,16 +10,16 @@ use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
 use quorate_core::{ClusterId, CommandId, Index, Input, LogId};
 
 use super::World;
-use super::shown::Shows;
+use super::shown::WatermarkRequest;
 use crate::counts::Count;
-use crate::outcome::{Verdict, Violation};
+use crate::outcome::{CheckResult, Violation};
 
 /// The state of the workload.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotReads {
     /// The open snapshot of each client.
     open: BTreeMap<usize, (SnapshotId, Vec<Statement>, Reply)>,
-    in_flight: BTreeMap<CommandId, (usize, Shows, Expected)>,
+    in_flight: BTreeMap<CommandId, (usize, WatermarkRequest, Expected)>,
 }
 
 #[derive(Debug)]
@@ -38,11 +38,11 @@ impl World {
         (client, host): (usize, usize),
         of: (ClusterId, LogId),
         mut request: SqlRequest,
-    ) -> Verdict {
+    ) -> CheckResult {
         let statements = &mut request.transaction.statements;
         let (operation, expected) = match self.clients.snapshots.open.get(&client).cloned() {
             None => (SnapshotRequest::Open, Expected::Opened(statements.clone())),
-            Some((id, ..)) if self.client_dice.one_in(8) => {
+            Some((id, ..)) if self.client_rng.one_in(8) => {
                 self.clients.snapshots.open.remove(&client);
                 (SnapshotRequest::Close(id), Expected::Closed)
             }
@@ -53,17 +53,18 @@ impl World {
         };
         statements.push(operation.marker());
         request.kind = SqlKind::Read(Consistency::Local);
-        let (by, at, timeout) = (self.run_of(host), self.now, request.timeout);
-        let shows = Shows { by, of, at, timeout, shown: Index::ZERO, as_configured: false };
+        let (by, at, timeout) = (self.process_of(host), self.now, request.timeout);
+        let watermark_request =
+            WatermarkRequest { by, of, at, timeout, watermark: Index::ZERO, as_configured: false };
         let id = CommandId(self.clients.next());
-        self.clients.snapshots.in_flight.insert(id, (client, shows, expected));
+        self.clients.snapshots.in_flight.insert(id, (client, watermark_request, expected));
         self.deliver(host, Input::Sql { id, request }, false)
     }
 
-    /// Checks the reply to a snapshot request. Returns `None` if `id` is another kind of request.
-    pub(super) fn snapshot_replied(&mut self, id: CommandId, reply: &Reply) -> Option<Verdict> {
-        let (client, shows, expected) = self.clients.snapshots.in_flight.remove(&id)?;
-        self.note_shown(shows, reply);
+    /// Checks the reply to a snapshot request. Returns `NotNeeded` if `id` is another kind of request.
+    pub(super) fn snapshot_replied(&mut self, id: CommandId, reply: &Reply) -> Option<CheckResult> {
+        let (client, watermark_request, expected) = self.clients.snapshots.in_flight.remove(&id)?;
+        self.track_watermark(watermark_request, reply);
         let open = &mut self.clients.snapshots.open;
         match (expected, reply.clone()) {
             (Expected::Opened(statements), Reply::Done { at, mut rows }) => {

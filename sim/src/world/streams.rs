@@ -6,176 +6,217 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use quorate_core::{DialError, Input, Node};
 
-use super::{Happening, RunRef, What, World};
+use super::{FailoverEvent, ProcessId, SimEvent, World};
 use crate::counts::Count;
-use crate::network::{Arrival, Ended, LinkRef, MS, Parcel, Side, address, host_at};
-use crate::outcome::Verdict;
-use crate::trace::tell;
-use crate::view::{Fate, Kind, Lane, Mark, Told};
+use crate::network::{Arrival, CloseNotice, LinkRef, MS, Side, StreamPacket, address, host_at};
+use crate::outcome::CheckResult;
+use crate::trace::trace_event;
+use crate::view::{DeliveryOutcome, EventKind, Lane, MessageId, TraceEvent};
 
 impl World {
     /// Records the messages that are still in flight when the run ends.
-    pub(super) fn note_under_way(&mut self) {
+    pub(super) fn record_in_flight(&mut self) {
         if !self.trace.is_recording() {
             return;
         }
-        while let Some((_, what)) = self.queue.pop() {
-            let (mark, to) = match what {
-                What::Datagram { to, mark, .. } => (mark, Some(Lane::Host(to))),
-                What::Packet { link, side, parcel } => {
-                    let held = self.network.links.get(link);
-                    (parcel.mark, held.map(|held| Lane::Host(held.ends[side].host)))
+        while let Some((_, event)) = self.queue.pop() {
+            let (trace_id, to) = match event {
+                SimEvent::Datagram { to, trace_id, .. } => (trace_id, Some(Lane::Host(to))),
+                SimEvent::Packet { link, side, packet: stream_packet } => {
+                    let link_state = self.network.links.get(link);
+                    (
+                        stream_packet.trace_id,
+                        link_state.map(|link_state| Lane::Host(link_state.ends[side].host)),
+                    )
                 }
-                What::Knock { addr, mark, .. } => (mark, host_at(addr).map(Lane::Host)),
-                What::Failover(Happening::AtHost(line, _, mark)) => {
+                SimEvent::DialArrives { addr, trace_id, .. } => {
+                    (trace_id, host_at(addr).map(Lane::Host))
+                }
+                SimEvent::Failover(FailoverEvent::AtHost(line, _, trace_id)) => {
                     let failover = self.failover.as_ref();
-                    (mark, failover.and_then(|f| f.host_of_line(line)).map(Lane::Host))
+                    (trace_id, failover.and_then(|f| f.host_of_connection(line)).map(Lane::Host))
                 }
-                What::Failover(Happening::AtClient { app, mark, .. }) => {
-                    (mark, Some(Lane::Failover(app)))
+                SimEvent::Failover(FailoverEvent::AtClient { app, trace_id, .. }) => {
+                    (trace_id, Some(Lane::Failover(app)))
                 }
                 _ => continue,
             };
             if let Some(to) = to {
-                self.trace.ends(self.now, mark, to, Fate::UnderWay);
+                self.trace.record_delivery(self.now, trace_id, to, DeliveryOutcome::InFlight);
             }
         }
     }
 
-    pub(super) fn datagram(
+    pub(super) fn on_datagram(
         &mut self,
         to: usize,
         from: SocketAddr,
-        mark: Option<Mark>,
+        trace_id: Option<MessageId>,
         bytes: Bytes,
-    ) -> Verdict {
-        let held = &self.hosts[to];
-        let hears = held.is_up() && held.plan.multicast;
-        self.trace.ends(self.now, mark, Lane::Host(to), held.fate(hears));
-        if !hears {
+    ) -> CheckResult {
+        let host_state = &self.hosts[to];
+        let listens = host_state.is_up() && host_state.plan.multicast;
+        self.trace.record_delivery(
+            self.now,
+            trace_id,
+            Lane::Host(to),
+            host_state.delivery_outcome(listens),
+        );
+        if !listens {
             return Ok(());
         }
         self.counts.add(Count::Datagrams);
-        self.print.word(0x100 + to as u64);
+        self.fingerprint.word(0x100 + to as u64);
         self.deliver(to, Input::Datagram { from, bytes }, false)
     }
 
-    pub(super) fn packet(&mut self, link: LinkRef, side: Side, parcel: Parcel) -> Verdict {
-        let Parcel { pre_vote, mark, bytes } = parcel;
-        let arrival = self.network.arrives(link, side);
-        let there = matches!(arrival, Arrival::Here(by) if self.is_now(by));
-        if mark.is_some()
-            && let Some(held) = self.network.links.get(link)
+    pub(super) fn on_packet(
+        &mut self,
+        link: LinkRef,
+        side: Side,
+        stream_packet: StreamPacket,
+    ) -> CheckResult {
+        let StreamPacket { pre_vote, trace_id, bytes } = stream_packet;
+        let arrival = self.network.arrival(link, side);
+        let is_deliverable = matches!(arrival, Arrival::Delivered(by) if self.is_alive(by));
+        if trace_id.is_some()
+            && let Some(link_state) = self.network.links.get(link)
         {
-            let host = held.ends[side].host;
-            self.trace.ends(self.now, mark, Lane::Host(host), self.hosts[host].fate(there));
+            let host = link_state.ends[side].host;
+            self.trace.record_delivery(
+                self.now,
+                trace_id,
+                Lane::Host(host),
+                self.hosts[host].delivery_outcome(is_deliverable),
+            );
         }
-        let Arrival::Here(by) = arrival else { return Ok(()) };
-        if !there {
+        let Arrival::Delivered(by) = arrival else { return Ok(()) };
+        if !is_deliverable {
             return Ok(());
         }
         self.counts.add(Count::Packets);
-        self.print.word(0x200 + by.host as u64);
+        self.fingerprint.word(0x200 + by.host as u64);
         self.deliver(by.host, Input::Packet { link: link.id(side), bytes }, pre_vote)
     }
 
     /// Handles a dial that reaches its target. The handshake succeeds only if the group, password
     /// and encryption settings match.
-    pub(super) fn knock(&mut self, by: RunRef, addr: SocketAddr, mark: Option<Mark>) -> Verdict {
-        if !self.is_now(by) {
+    pub(super) fn on_dial(
+        &mut self,
+        by: ProcessId,
+        addr: SocketAddr,
+        trace_id: Option<MessageId>,
+    ) -> CheckResult {
+        if !self.is_alive(by) {
             return Ok(());
         }
-        let soon = self.network.dice.between(1, 5) * MS;
-        let patience = self.network.dice.between(500, 3_000) * MS;
-        let fails = self.peace.is_none() && {
+        let soon = self.network.rng.between(1, 5) * MS;
+        let dial_timeout = self.network.rng.between(500, 3_000) * MS;
+        let fails = self.fault_free.is_none() && {
             let ppm = self.network.plan.dial_fail_ppm;
-            self.network.dice.chance(ppm)
+            self.network.rng.chance(ppm)
         };
         if addr.ip().is_loopback() {
-            return self.dial_fails(by, addr, DialError::Myself, soon);
+            return self.schedule_dial_failure(by, addr, DialError::Myself, soon);
         }
         let target = host_at(addr).filter(|host| *host < self.hosts.len());
-        let Some(target) = target.filter(|host| !fails && self.network.connects(by.host, *host))
+        let Some(target) = target.filter(|host| !fails && self.network.can_connect(by.host, *host))
         else {
             if let Some(target) = host_at(addr).filter(|host| *host < self.hosts.len()) {
-                self.trace.ends(self.now, mark, Lane::Host(target), Fate::Lost);
+                self.trace.record_delivery(
+                    self.now,
+                    trace_id,
+                    Lane::Host(target),
+                    DeliveryOutcome::Lost,
+                );
             }
-            return self.dial_fails(by, addr, DialError::Unreachable, patience);
+            return self.schedule_dial_failure(by, addr, DialError::Unreachable, dial_timeout);
         };
-        self.trace.ends(self.now, mark, Lane::Host(target), self.hosts[target].fate(true));
+        self.trace.record_delivery(
+            self.now,
+            trace_id,
+            Lane::Host(target),
+            self.hosts[target].delivery_outcome(true),
+        );
         let (dialler, dialled) = (&self.hosts[by.host], &self.hosts[target]);
         let ids = (dialler.node.as_ref().map(Node::id), dialled.node.as_ref().map(Node::id));
         let (Some(one), Some(other)) = ids else {
-            return self.dial_fails(by, addr, DialError::Unreachable, soon);
+            return self.schedule_dial_failure(by, addr, DialError::Unreachable, soon);
         };
         if dialled.paused {
-            return self.dial_fails(by, addr, DialError::Unreachable, patience);
+            return self.schedule_dial_failure(by, addr, DialError::Unreachable, dial_timeout);
         }
         if target == by.host {
-            return self.dial_fails(by, addr, DialError::Myself, soon);
+            return self.schedule_dial_failure(by, addr, DialError::Myself, soon);
         }
         if dialler.plan.credentials != dialled.plan.credentials {
             self.counts.add(Count::Refusals);
             let from = SocketAddr::new(
                 address(by.host).ip(),
-                40_000 + u16::try_from(self.network.dice.below(20_000)).unwrap_or(0),
+                40_000 + u16::try_from(self.network.rng.below(20_000)).unwrap_or(0),
             );
-            let there = self.run_of(target);
-            self.queue.push(self.now + soon, What::Refused { by: there, from });
-            return self.dial_fails(by, addr, DialError::Refused, soon);
+            let acceptor = self.process_of(target);
+            self.queue.push(self.now + soon, SimEvent::Refused { by: acceptor, from });
+            return self.schedule_dial_failure(by, addr, DialError::Refused, soon);
         }
-        let ends = [by, self.run_of(target)];
+        let ends = [by, self.process_of(target)];
         self.network.open(&mut self.queue, self.now + soon, ends, [one, other], addr);
         Ok(())
     }
 
-    fn dial_fails(&mut self, by: RunRef, addr: SocketAddr, error: DialError, wait: u64) -> Verdict {
-        self.queue.push(self.now + wait, What::DialFailed { by, addr, error });
+    fn schedule_dial_failure(
+        &mut self,
+        by: ProcessId,
+        addr: SocketAddr,
+        error: DialError,
+        wait: u64,
+    ) -> CheckResult {
+        self.queue.push(self.now + wait, SimEvent::DialFailed { by, addr, error });
         Ok(())
     }
 
-    pub(super) fn dial_failed(
+    pub(super) fn on_dial_failed(
         &mut self,
-        by: RunRef,
+        by: ProcessId,
         addr: SocketAddr,
         error: DialError,
-    ) -> Verdict {
-        if !self.is_now(by) {
+    ) -> CheckResult {
+        if !self.is_alive(by) {
             return Ok(());
         }
         self.hosts[by.host].dials = self.hosts[by.host].dials.saturating_sub(1);
-        tell!(
+        trace_event!(
             self,
-            Told::at(by.host, Kind::Links),
+            TraceEvent::at(by.host, EventKind::Links),
             "host {} failed to dial {addr}: {error:?}",
             by.host
         );
         self.deliver(by.host, Input::DialFailed { addr, error }, false)
     }
 
-    pub(super) fn refused(&mut self, by: RunRef, from: SocketAddr) -> Verdict {
-        if !self.is_now(by) {
+    pub(super) fn on_peer_refused(&mut self, by: ProcessId, from: SocketAddr) -> CheckResult {
+        if !self.is_alive(by) {
             return Ok(());
         }
         self.deliver(by.host, Input::PeerRefused { from }, false)
     }
 
-    pub(super) fn link_up(&mut self, link: LinkRef, side: Side) -> Verdict {
-        let Some(by) = self.network.is_up(link, side) else { return Ok(()) };
-        if !self.is_now(by) {
+    pub(super) fn on_link_up(&mut self, link: LinkRef, side: Side) -> CheckResult {
+        let Some(by) = self.network.complete_handshake(link, side) else { return Ok(()) };
+        if !self.is_alive(by) {
             self.network.close(&mut self.queue, self.now, link, side, false);
             return Ok(());
         }
-        let Some(held) = self.network.links.get(link) else { return Ok(()) };
-        let peer = held.nodes[1 - side];
-        let dialed = (side == 0).then_some(held.addr);
+        let Some(link_state) = self.network.links.get(link) else { return Ok(()) };
+        let peer = link_state.nodes[1 - side];
+        let dialed = (side == 0).then_some(link_state.addr);
         self.counts.add(Count::Links);
         if side == 0 {
             self.hosts[by.host].dials = self.hosts[by.host].dials.saturating_sub(1);
         }
-        tell!(
+        trace_event!(
             self,
-            Told::at(by.host, Kind::Links),
+            TraceEvent::at(by.host, EventKind::Links),
             "host {} opens link {:?} to {peer:?}",
             by.host,
             link.id(side)
@@ -187,20 +228,20 @@ impl World {
         )
     }
 
-    pub(super) fn link_down(&mut self, link: LinkRef, side: Side) -> Verdict {
-        match self.network.goes_down(link, side) {
-            Ended::Down(by) if self.is_now(by) => {
-                tell!(
+    pub(super) fn on_link_down(&mut self, link: LinkRef, side: Side) -> CheckResult {
+        match self.network.mark_down(link, side) {
+            CloseNotice::Down(by) if self.is_alive(by) => {
+                trace_event!(
                     self,
-                    Told::at(by.host, Kind::Links),
+                    TraceEvent::at(by.host, EventKind::Links),
                     "host {} loses link {:?}",
                     by.host,
                     link.id(side)
                 );
                 self.deliver(by.host, Input::LinkDown { link: link.id(side) }, false)
             }
-            Ended::NeverUp(by, addr) => self.dial_failed(by, addr, DialError::Unreachable),
-            Ended::Down(_) | Ended::Nothing => Ok(()),
+            CloseNotice::NeverUp(by, addr) => self.on_dial_failed(by, addr, DialError::Unreachable),
+            CloseNotice::Down(_) | CloseNotice::Nothing => Ok(()),
         }
     }
 }

@@ -6,11 +6,11 @@ use quorate_core::shard::Consistency;
 
 use super::World;
 use crate::checks::workloads::{APPENDS, BANK, COUNTERS, Operation, REGISTERS};
-use crate::plan::Work;
+use crate::plan::ClientWorkload;
 
 /// The number of bank accounts.
 pub(super) const ACCOUNTS: i64 = 4;
-const DEPOSIT: i64 = 100;
+const INITIAL_BALANCE: i64 = 100;
 /// The number of registers.
 const REGISTERS_MAX: i64 = 2;
 /// The number of counters, which is usually enough for one per client.
@@ -22,11 +22,11 @@ pub(super) fn statement(sql: String, args: &[i64]) -> Statement {
 }
 
 /// Builds the operation that creates a table with its initial rows.
-pub(super) fn table(name: &'static str) -> (Operation, Vec<Statement>) {
+pub(super) fn create_table(name: &'static str) -> (Operation, Vec<Statement>) {
     let mut statements =
         vec![statement(format!("CREATE TABLE {name} (k INTEGER PRIMARY KEY, v)"), &[])];
     let rows = match name {
-        BANK => (0..ACCOUNTS).map(|account| [account, DEPOSIT]).collect(),
+        BANK => (0..ACCOUNTS).map(|account| [account, INITIAL_BALANCE]).collect(),
         REGISTERS => (0..REGISTERS_MAX).map(|register| [register, 0]).collect(),
         COUNTERS => (0..COUNTERS_MAX).map(|counter| [counter, 0]).collect(),
         _ => Vec::new(),
@@ -34,7 +34,7 @@ pub(super) fn table(name: &'static str) -> (Operation, Vec<Statement>) {
     for row in rows {
         statements.push(statement(format!("INSERT INTO {name} (k, v) VALUES (?, ?)"), &row));
     }
-    (Operation::Make(name), statements)
+    (Operation::CreateTable(name), statements)
 }
 
 /// Builds the operation that inserts a unique key.
@@ -47,56 +47,57 @@ impl World {
     /// Generates a client's next operation on the shard with this log.
     pub(super) fn next_operation(
         &mut self,
-        which: usize,
+        client_index: usize,
         log: LogId,
     ) -> (Operation, Vec<Statement>) {
-        let dice = &mut self.client_dice;
-        let client = &self.clients.all[which].plan;
+        let rng = &mut self.client_rng;
+        let client = &self.clients.all[client_index].plan;
         let work = client.work;
-        let counts = client.sessions.as_ref().is_some_and(|sessions| sessions.counts);
-        if std::mem::take(&mut self.clients.all[which].lacks_table) {
-            return table(match work {
+        let counts = client.sessions.as_ref().is_some_and(|sessions| sessions.increments_counter);
+        if std::mem::take(&mut self.clients.all[client_index].lacks_table) {
+            return create_table(match work {
                 _ if counts => COUNTERS,
-                Work::Appends => APPENDS,
-                Work::Bank => BANK,
-                Work::Registers => REGISTERS,
+                ClientWorkload::Appends => APPENDS,
+                ClientWorkload::Bank => BANK,
+                ClientWorkload::Registers => REGISTERS,
             });
         }
-        if dice.one_in(40) {
+        if rng.one_in(40) {
             return (Operation::Compare, Vec::new());
         }
         if counts {
-            let row = i64::try_from(which).unwrap_or(0) % COUNTERS_MAX;
+            let row = i64::try_from(client_index).unwrap_or(0) % COUNTERS_MAX;
             let sql = format!("UPDATE {COUNTERS} SET v = v + ? WHERE k = ?");
-            return (Operation::Count(row), vec![statement(sql, &[1, row])]);
+            return (Operation::Increment(row), vec![statement(sql, &[1, row])]);
         }
-        let wrote = self.clients.all[which].wrote.filter(|(of, _)| *of == log);
-        let consistency = match (dice.below(4), wrote) {
+        let wrote = self.clients.all[client_index].last_write.filter(|(of, _)| *of == log);
+        let consistency = match (rng.below(4), wrote) {
             (0, _) => Consistency::Local,
             (1, Some((_, position))) => Consistency::AtLeast(position),
             (2, _) => Consistency::AsConfigured,
             _ => Consistency::Linearizable,
         };
         match work {
-            Work::Appends => append(self.clients.unique()),
-            Work::Bank if dice.one_in(3) => {
+            ClientWorkload::Appends => append(self.clients.unique()),
+            ClientWorkload::Bank if rng.one_in(3) => {
                 let sql = format!("SELECT k, v FROM {BANK} ORDER BY k");
                 (Operation::ReadBank(consistency), vec![statement(sql, &[])])
             }
-            Work::Bank => {
+            ClientWorkload::Bank => {
                 let accounts = u64::try_from(ACCOUNTS).unwrap_or(1);
-                let mut account = || i64::try_from(dice.below(accounts)).unwrap_or(0);
+                let mut account = || i64::try_from(rng.below(accounts)).unwrap_or(0);
                 let (from, to) = (account(), account());
-                let sum = i64::try_from(dice.between(1, 9)).unwrap_or(1);
+                let amount = i64::try_from(rng.between(1, 9)).unwrap_or(1);
                 let sql = format!("UPDATE {BANK} SET v = v + ? WHERE k = ?");
-                let both = [statement(sql.clone(), &[-sum, from]), statement(sql, &[sum, to])];
+                let both =
+                    [statement(sql.clone(), &[-amount, from]), statement(sql, &[amount, to])];
                 (Operation::Transfer, both.to_vec())
             }
-            Work::Registers => {
+            ClientWorkload::Registers => {
                 let registers = u64::try_from(REGISTERS_MAX).unwrap_or(1);
-                let key = i64::try_from(dice.below(registers)).unwrap_or(0);
-                let known = self.clients.all[which].read.get(&key).copied();
-                match (dice.below(3), known) {
+                let key = i64::try_from(rng.below(registers)).unwrap_or(0);
+                let known = self.clients.all[client_index].read.get(&key).copied();
+                match (rng.below(3), known) {
                     (0, _) => {
                         let new = self.clients.unique();
                         let sql = format!("UPDATE {REGISTERS} SET v = ? WHERE k = ?");

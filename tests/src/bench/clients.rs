@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all, try_join_all};
-use quorate_io::client::{Client, View};
+use quorate_io::client::{Client, ClusterView};
 use quorate_tests::{Lab, Node};
 use serde_json::json;
 
@@ -67,7 +67,8 @@ fn propagation(nodes: &[Node], listeners: Vec<Client>, rounds: usize) {
             tokio::time::sleep(Duration::from_millis(500)).await;
             let start = Instant::now();
             let arrivals = join_all(listeners.iter().map(async |client| {
-                let has = |view: &View| view.layout.shards.iter().any(|s| s.database == name);
+                let has =
+                    |view: &ClusterView| view.layout.shards.iter().any(|s| s.database == name);
                 client.watch().wait_for(has).await.expect("the client is running");
                 ms(start.elapsed())
             }));
@@ -89,7 +90,7 @@ fn stall_ms(lab: &Lab, nodes: &mut [Node], url: &str, victim: Victim) -> f64 {
     let layout = clients[0].layout();
     let id = match victim {
         Victim::Owner => layout.shard("bench", None).and_then(|shard| shard.owner),
-        Victim::Connected => clients[0].view().using,
+        Victim::Connected => clients[0].view().current_server,
     };
     let name = layout.name_of(id.expect("the client knows the node"));
     let node = nodes.iter_mut().find(|node| node.name == name).expect("a cluster member");
@@ -103,7 +104,7 @@ fn stall_ms(lab: &Lab, nodes: &mut [Node], url: &str, victim: Victim) -> f64 {
     });
     assert_eq!(stats.rejected, 0, "failover must be invisible to the application");
     node.start();
-    lab.one_cluster(&*nodes);
+    lab.await_cluster(&*nodes);
     thread::sleep(Duration::from_secs(6));
     stats.latency_ms.max()
 }

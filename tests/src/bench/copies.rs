@@ -102,7 +102,7 @@ fn join(lab: &Lab, cluster: &mut Quorate<'_>) {
         if let Some(mut previous) = cluster.nodes.split_off(3).pop() {
             previous.kill();
             cluster.cli(0, &["server", "remove", &previous.name]);
-            lab.one_cluster(&cluster.nodes);
+            lab.await_cluster(&cluster.nodes);
         }
         let owner = cluster.leader();
         let connect = || (0..4).map(|_| cluster.writer(owner).expect("connect")).collect();

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, Used, at_rest, eventually, measure, resident_kb};
+use quorate_tests::{Lab, Node, ResourceUsage, check_converged, eventually, measure, resident_kb};
 
 use crate::report::{self, ms};
 
@@ -44,10 +44,10 @@ pub(crate) fn run(options: &Options) {
 }
 
 fn round(results: &mut Results) {
-    let lab = Lab::wired(4);
+    let lab = Lab::bridged(4);
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
-    results.formation_ms.push(time_ms(|| at_rest(&Vec::from_iter(&nodes))));
+    results.formation_ms.push(time_ms(|| check_converged(&Vec::from_iter(&nodes))));
 
     nodes.push(lab.node(4));
     nodes[3].start();
@@ -55,19 +55,19 @@ fn round(results: &mut Results) {
         let view = nodes[3].view()?;
         if view.state == "member" && view.servers.len() == 4 { Ok(()) } else { Err(view.state) }
     }));
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
 
     thread::sleep(Duration::from_secs(1));
     let pids: Vec<u32> = nodes.iter().map(Node::id).collect();
-    let before = Used::now(&pids);
+    let before = ResourceUsage::now(&pids);
     thread::sleep(IDLE);
-    let cpu_us = Used::now(&pids).since(&before).cpu_us;
+    let cpu_us = ResourceUsage::now(&pids).since(&before).cpu_us;
     results.idle_cpu_percent.extend(cpu_us.iter().map(|us| *us as f64 / ms(IDLE) / 10.0));
     results.idle_memory_mb.extend(pids.iter().map(|pid| resident_kb(*pid) as f64 / 1024.0));
 
     results.freeze_ms.push(election_ms(&mut nodes, |node| node.freeze()));
     nodes[0].thaw();
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     results.kill_ms.push(election_ms(&mut nodes, Node::kill));
 }
 

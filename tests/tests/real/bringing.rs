@@ -5,15 +5,15 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_tests::{Lab, Node, Over, eventually};
+use quorate_tests::{Lab, Node, StopOnDrop, eventually};
 use serde_json::{Value, json};
 
-use super::databases::{SETTLE, data, post, verified};
+use super::databases::{SETTLE_TIMEOUT, await_verified, data_dir, post};
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v TEXT)";
 
 /// Starts one isolated cluster for each size in `groups`.
-fn apart(lab: &Lab, groups: &[usize]) -> Vec<Node> {
+fn start_isolated_clusters(lab: &Lab, groups: &[usize]) -> Vec<Node> {
     let count = groups.iter().sum();
     let mut nodes = lab.nodes(count);
     for number in 1..=count {
@@ -23,26 +23,32 @@ fn apart(lab: &Lab, groups: &[usize]) -> Vec<Node> {
     for size in groups {
         let group = first..first + size;
         if *size > 1 {
-            let numbers: Vec<usize> = group.clone().map(|place| place + 1).collect();
-            lab.cut(&numbers);
+            let numbers: Vec<usize> = group.clone().map(|offset| offset + 1).collect();
+            lab.partition(&numbers);
         }
         nodes[group.clone()].iter_mut().for_each(Node::start);
-        lab.one_cluster(&nodes[group]);
+        lab.await_cluster(&nodes[group]);
         first += size;
     }
     nodes
 }
 
 fn run(node: &Node, database: &str, sql: &str) {
-    let answer = post(node, &format!("/db/{database}/execute"), &json!({ "sql": sql }));
-    assert_eq!(answer.as_ref().map(|a| a.0), Ok(200), "{}: {answer:?}", node.name);
+    let response = post(node, &format!("/db/{database}/execute"), &json!({ "sql": sql }));
+    assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{}: {response:?}", node.name);
 }
 
 /// Creates the database `name` on `nodes[at]` and inserts `rows`.
-fn make(lab: &Lab, nodes: &[Node], at: usize, name: &str, rows: std::ops::Range<i64>) {
-    let node = &nodes[at];
-    let (code, said) = lab.run(at + 1, &["db", "create", name, "--data", &data(node)]);
-    assert_eq!(code, 0, "{said}");
+fn create_database(
+    lab: &Lab,
+    nodes: &[Node],
+    index: usize,
+    name: &str,
+    rows: std::ops::Range<i64>,
+) {
+    let node = &nodes[index];
+    let (code, output) = lab.run(index + 1, &["db", "create", name, "--data", &data_dir(node)]);
+    assert_eq!(code, 0, "{output}");
     run(node, name, TABLE);
     for id in rows {
         run(node, name, &format!("INSERT INTO t VALUES ({id}, '{name}')"));
@@ -50,45 +56,45 @@ fn make(lab: &Lab, nodes: &[Node], at: usize, name: &str, rows: std::ops::Range<
 }
 
 /// The row ids in the node's local copy.
-fn held(node: &Node, database: &str) -> Result<BTreeSet<i64>, String> {
+fn local_ids(node: &Node, database: &str) -> Result<BTreeSet<i64>, String> {
     let body = json!({ "sql": "SELECT id FROM t" });
-    let (code, said) = post(node, &format!("/db/{database}/query"), &body)?;
+    let (code, output) = post(node, &format!("/db/{database}/query"), &body)?;
     if code != 200 {
-        return Err(format!("{code}: {said}"));
+        return Err(format!("{code}: {output}"));
     }
-    let rows = said["results"][0]["rows"].as_array().cloned().unwrap_or_default();
+    let rows = output["results"][0]["rows"].as_array().cloned().unwrap_or_default();
     Ok(rows.iter().filter_map(|row| row[0].as_i64()).collect())
 }
 
-fn all_hold(nodes: &[Node], database: &str, test: impl Fn(&BTreeSet<i64>) -> bool) {
+fn await_ids(nodes: &[Node], database: &str, test: impl Fn(&BTreeSet<i64>) -> bool) {
     for node in nodes {
-        eventually(&format!("{} has all rows of {database}", node.name), SETTLE, || {
-            let held = held(node, database)?;
-            if test(&held) { Ok(()) } else { Err(format!("{} rows", held.len())) }
+        eventually(&format!("{} has all rows of {database}", node.name), SETTLE_TIMEOUT, || {
+            let local_ids = local_ids(node, database)?;
+            if test(&local_ids) { Ok(()) } else { Err(format!("{} rows", local_ids.len())) }
         });
     }
 }
 
 #[test]
 fn merging_three_single_servers_imports_all_databases() {
-    let lab = Lab::wired(3);
-    let nodes = apart(&lab, &[1, 1, 1]);
+    let lab = Lab::bridged(3);
+    let nodes = start_isolated_clusters(&lab, &[1, 1, 1]);
     let names = ["africa", "berlin", "china"];
-    for (at, name) in names.iter().enumerate() {
-        make(&lab, &nodes, at, name, 0..20);
+    for (index, name) in names.iter().enumerate() {
+        create_database(&lab, &nodes, index, name, 0..20);
     }
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let mut acked: Vec<BTreeSet<i64>> = Vec::new();
     std::thread::scope(|scope| {
         let writers: Vec<_> = nodes
             .iter()
             .zip(names)
             .map(|(node, name)| {
-                let over = &over;
+                let stop = &stop;
                 scope.spawn(move || {
                     let mut acked = BTreeSet::new();
                     for id in 1000.. {
-                        if over.load(Ordering::Relaxed) {
+                        if stop.load(Ordering::Relaxed) {
                             break;
                         }
                         let sql = format!("INSERT INTO t VALUES ({id}, 'w')");
@@ -102,17 +108,19 @@ fn merging_three_single_servers_imports_all_databases() {
             })
             .collect();
         lab.heal();
-        let ended = Over(&over);
-        lab.one_cluster(&nodes);
+        let stop_guard = StopOnDrop(&stop);
+        lab.await_cluster(&nodes);
         std::thread::sleep(Duration::from_secs(1));
-        drop(ended);
+        drop(stop_guard);
         acked = writers.into_iter().map(|w| w.join().expect("a writer")).collect();
     });
     for (name, acked) in names.iter().zip(&acked) {
         let first: BTreeSet<i64> = (0..20).collect();
-        all_hold(&nodes, name, |held| held.is_superset(&first) && held.is_superset(acked));
+        await_ids(&nodes, name, |local_ids| {
+            local_ids.is_superset(&first) && local_ids.is_superset(acked)
+        });
         assert!(acked.len() > 20, "{name}: only {} writes were acknowledged", acked.len());
-        verified(&lab, &nodes[0], name);
+        await_verified(&lab, &nodes[0], name);
     }
     // Every database is writable through every node.
     for (number, node) in nodes.iter().enumerate() {
@@ -121,58 +129,59 @@ fn merging_three_single_servers_imports_all_databases() {
         }
     }
     for name in names {
-        all_hold(&nodes, name, |held| (-3..0).all(|id| held.contains(&id)));
+        await_ids(&nodes, name, |local_ids| (-3..0).all(|id| local_ids.contains(&id)));
     }
-    let (code, said) = lab.run(1, &["db", "list", "--data", &data(&nodes[0])]);
-    assert!(code == 0 && names.iter().all(|name| said.contains(name)), "{said}");
+    let (code, output) = lab.run(1, &["db", "list", "--data", &data_dir(&nodes[0])]);
+    assert!(code == 0 && names.iter().all(|name| output.contains(name)), "{output}");
 }
 
-fn clashes(node: &Node) -> Result<Vec<Value>, String> {
+fn name_conflicts(node: &Node) -> Result<Vec<Value>, String> {
     let (_, status) = node.get("/status")?;
     Ok(status["clashes"].as_array().cloned().unwrap_or_default())
 }
 
 #[test]
 fn name_conflict_is_reported_as_a_split_until_one_database_is_dropped() {
-    let lab = Lab::wired(3);
-    let nodes = apart(&lab, &[2, 1]);
-    make(&lab, &nodes, 0, "demo", 0..5);
-    make(&lab, &nodes, 2, "demo", 100..105);
-    make(&lab, &nodes, 2, "solo", 0..5);
+    let lab = Lab::bridged(3);
+    let nodes = start_isolated_clusters(&lab, &[2, 1]);
+    create_database(&lab, &nodes, 0, "demo", 0..5);
+    create_database(&lab, &nodes, 2, "demo", 100..105);
+    create_database(&lab, &nodes, 2, "solo", 0..5);
     // Make the last log entry one that does not modify the copy.
-    let (code, said) = lab.run(3, &["verify", "solo", "--data", &data(&nodes[2])]);
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = lab.run(3, &["verify", "solo", "--data", &data_dir(&nodes[2])]);
+    assert_eq!(code, 0, "{output}");
     lab.heal();
     for (number, node) in nodes.iter().enumerate() {
-        eventually(&format!("{} reports the name conflict", node.name), SETTLE, || {
-            let said = clashes(node)?;
-            let why = said.first().and_then(|clash| clash[1].as_str()).unwrap_or_default();
-            let names = why.contains("demo") && !why.contains("solo") && why.contains("drop");
-            if names { Ok(()) } else { Err(format!("{said:?}")) }
+        eventually(&format!("{} reports the name conflict", node.name), SETTLE_TIMEOUT, || {
+            let output = name_conflicts(node)?;
+            let reason = output.first().and_then(|clash| clash[1].as_str()).unwrap_or_default();
+            let names =
+                reason.contains("demo") && !reason.contains("solo") && reason.contains("drop");
+            if names { Ok(()) } else { Err(format!("{output:?}")) }
         });
-        let (_, table) = lab.run(number + 1, &["status", "--data", &data(node)]);
+        let (_, table) = lab.run(number + 1, &["status", "--data", &data_dir(node)]);
         assert!(table.contains("SPLIT") && table.contains("demo"), "{table}");
     }
     run(&nodes[0], "demo", "INSERT INTO t VALUES (6, 'here')");
     run(&nodes[2], "demo", "INSERT INTO t VALUES (106, 'there')");
-    let (code, said) = lab.run(3, &["db", "drop", "demo", "--data", &data(&nodes[2])]);
-    assert_eq!(code, 0, "{said}");
-    lab.one_cluster(&nodes);
-    all_hold(&nodes, "solo", |held| *held == (0..5).collect());
-    all_hold(&nodes, "demo", |held| held.contains(&6) && !held.contains(&106));
+    let (code, output) = lab.run(3, &["db", "drop", "demo", "--data", &data_dir(&nodes[2])]);
+    assert_eq!(code, 0, "{output}");
+    lab.await_cluster(&nodes);
+    await_ids(&nodes, "solo", |local_ids| *local_ids == (0..5).collect());
+    await_ids(&nodes, "demo", |local_ids| local_ids.contains(&6) && !local_ids.contains(&106));
     // Reports about the other cluster expire after a short delay.
-    eventually("the name conflict is no longer reported", SETTLE, || {
-        let said = clashes(&nodes[0])?;
-        if said.is_empty() { Ok(()) } else { Err(format!("{said:?}")) }
+    eventually("the name conflict is no longer reported", SETTLE_TIMEOUT, || {
+        let output = name_conflicts(&nodes[0])?;
+        if output.is_empty() { Ok(()) } else { Err(format!("{output:?}")) }
     });
 }
 
-/// Whether an entry whose name starts with `mark` exists `depth` levels below `dir`.
-fn lies_there(dir: &Path, depth: usize, mark: &str) -> bool {
+/// Whether an entry whose name starts with `prefix` exists `depth` levels below `dir`.
+fn has_entry(dir: &Path, depth: usize, prefix: &str) -> bool {
     let Ok(entries) = std::fs::read_dir(dir) else { return false };
     entries.flatten().any(|entry| match depth {
-        0 => entry.file_name().to_string_lossy().starts_with(mark),
-        _ => lies_there(&entry.path(), depth - 1, mark),
+        0 => entry.file_name().to_string_lossy().starts_with(prefix),
+        _ => has_entry(&entry.path(), depth - 1, prefix),
     })
 }
 
@@ -180,26 +189,26 @@ fn lies_there(dir: &Path, depth: usize, mark: &str) -> bool {
 fn import_resumes_after_a_kill_at_every_step() {
     // The file that marks each step: the join marker, the archived old directory, the copy being
     // installed, and the installed copy.
-    let moments: [(&str, usize, &str); 4] = [
+    let steps: [(&str, usize, &str); 4] = [
         ("", 0, "FOLLOWS"),
         ("backup/clusters", 0, "2"),
         ("shards", 1, "placing-"),
         ("shards", 1, "1"),
     ];
-    for (under, depth, mark) in moments {
+    for (under, depth, prefix) in steps {
         // On a busy machine the poll can miss a short-lived file, so retry.
-        let caught = (0..5).any(|_| is_killed_while(under, depth, mark));
-        assert!(caught, "{mark} was never observed");
+        let caught = (0..5).any(|_| kill_during_import_step(under, depth, prefix));
+        assert!(caught, "{prefix} was never observed");
     }
 }
 
 /// Kills the importing node as soon as the given file appears, and checks that the import completes
 /// after a restart. Returns false if the file was never observed.
-fn is_killed_while(under: &str, depth: usize, mark: &str) -> bool {
-    let lab = Lab::wired(3);
-    let mut nodes = apart(&lab, &[2, 1]);
-    make(&lab, &nodes, 0, "demo", 0..5);
-    make(&lab, &nodes, 2, "solo", 0..0);
+fn kill_during_import_step(under: &str, depth: usize, prefix: &str) -> bool {
+    let lab = Lab::bridged(3);
+    let mut nodes = start_isolated_clusters(&lab, &[2, 1]);
+    create_database(&lab, &nodes, 0, "demo", 0..5);
+    create_database(&lab, &nodes, 2, "solo", 0..0);
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 400)
              INSERT INTO t (v) SELECT hex(randomblob(2000)) FROM n";
     for _ in 0..20 {
@@ -207,17 +216,17 @@ fn is_killed_while(under: &str, depth: usize, mark: &str) -> bool {
     }
     lab.heal();
     let dir = nodes[2].data.join(under);
-    let is_there = || match mark {
+    let exists = || match prefix {
         // The old copy has the same name, so also require that the old directory has been archived.
         "1" => {
-            lies_there(&nodes[2].data.join("backup/clusters"), 0, "2")
-                && lies_there(&dir, depth, mark)
+            has_entry(&nodes[2].data.join("backup/clusters"), 0, "2")
+                && has_entry(&dir, depth, prefix)
         }
-        _ => lies_there(&dir, depth, mark),
+        _ => has_entry(&dir, depth, prefix),
     };
-    let until = Instant::now() + Duration::from_secs(30);
-    while !is_there() {
-        if Instant::now() > until {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !exists() {
+        if Instant::now() > deadline {
             return false;
         }
         std::thread::sleep(Duration::from_micros(200));
@@ -225,12 +234,12 @@ fn is_killed_while(under: &str, depth: usize, mark: &str) -> bool {
     nodes[2].kill();
     std::thread::sleep(Duration::from_millis(300));
     nodes[2].start();
-    lab.one_cluster(&nodes);
-    all_hold(&nodes, "solo", |held| held.len() == 8_000);
-    all_hold(&nodes, "demo", |held| held.len() == 5);
-    verified(&lab, &nodes[0], "solo");
+    lab.await_cluster(&nodes);
+    await_ids(&nodes, "solo", |local_ids| local_ids.len() == 8_000);
+    await_ids(&nodes, "demo", |local_ids| local_ids.len() == 5);
+    await_verified(&lab, &nodes[0], "solo");
     run(&nodes[1], "solo", "INSERT INTO t VALUES (1000000, 'after')");
-    all_hold(&nodes, "solo", |held| held.len() == 8_001);
+    await_ids(&nodes, "solo", |local_ids| local_ids.len() == 8_001);
     assert!(!nodes[2].data.join("FOLLOWS").exists());
     true
 }

@@ -3,10 +3,10 @@
 use quorate_tests::{Lab, Node};
 use serde_json::{Value, json};
 
-use super::databases::{data, post, with_database};
+use super::databases::{data_dir, post, with_database};
 
 pub(super) fn run(lab: &Lab, node: &Node, args: &[&str]) -> (i32, String) {
-    lab.run(1, &[args, &["--data", &data(node)]].concat())
+    lab.run(1, &[args, &["--data", &data_dir(node)]].concat())
 }
 
 #[track_caller]
@@ -38,7 +38,7 @@ fn create_restore_and_drop_can_be_chained_across_nodes() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     let file = database_file(&lab, 300_000);
     let partial = lab.file("partial.json", r#"{"clusters": {"*": {"servers": ["n1", "n2"]}}}"#);
     // The last round restores at a node that has no copy.

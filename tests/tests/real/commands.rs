@@ -15,19 +15,19 @@ fn status_table_shows_every_server_and_its_attributes() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
-    let view = lab.one_cluster(&nodes);
-    let (code, said) = lab.run(1, &["status", "--data", &data(&nodes[1])]);
-    assert_eq!(code, 0, "{said}");
+    let view = lab.await_cluster(&nodes);
+    let (code, output) = lab.run(1, &["status", "--data", &data(&nodes[1])]);
+    assert_eq!(code, 0, "{output}");
     for server in &view.servers {
         let begins = |l: &&str| l.trim_start().starts_with(&server.name);
-        let line = said.lines().find(begins).unwrap_or_else(|| panic!("{said}"));
+        let line = output.lines().find(begins).unwrap_or_else(|| panic!("{output}"));
         for part in ["master", "static", "ONLINE", server.address.as_str()] {
             assert!(line.contains(part), "{part} is missing in {line}");
         }
         assert_eq!(line.contains("coordinator"), view.coordinator.as_ref() == Some(&server.id));
         assert_eq!(line.contains("tie-breaker"), server.tie_breaker);
     }
-    assert!(said.contains("quorum 2 of 3") && said.contains("PASSWORD"), "{said}");
+    assert!(output.contains("quorum 2 of 3") && output.contains("PASSWORD"), "{output}");
     let (code, json) = lab.run(1, &["status", "--json", "--data", &data(&nodes[1])]);
     assert_eq!(code, 0);
     assert!(json.contains("\"tie_breaker\": true"), "{json}");
@@ -38,31 +38,33 @@ fn server_commands_change_role_and_registration_and_remove_servers() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
-    let at = data(&nodes[0]);
-    let run = |args: &[&str]| lab.run(1, &[&["server"], args, &["--data", &at]].concat());
-    let (code, said) = run(&["set-role", "n3", "replica"]);
-    assert_eq!(code, 0, "{said}");
+    lab.await_cluster(&nodes);
+    let data_dir = data(&nodes[0]);
+    let run = |args: &[&str]| lab.run(1, &[&["server"], args, &["--data", &data_dir]].concat());
+    let (code, output) = run(&["set-role", "n3", "replica"]);
+    assert_eq!(code, 0, "{output}");
     let is_replica = |v: &quorate_tests::View| {
         v.server("n3").is_some_and(|s| s.role == "replica" && !s.voter) && v.quorum.voters == 2
     };
-    lab.until(&nodes[1], "has a non-voting replica", is_replica);
-    let (code, said) = run(&["set-role", "n3", "master"]);
-    assert_eq!(code, 0, "{said}");
-    lab.until(&nodes[1], "has three voters", |v| v.quorum.voters == 3);
-    let (code, said) = run(&["set-dynamic", "n3"]);
-    assert_eq!(code, 0, "{said}");
-    lab.until(&nodes[1], "shows n3 as dynamic", |v| {
+    lab.wait_until(&nodes[1], "has a non-voting replica", is_replica);
+    let (code, output) = run(&["set-role", "n3", "master"]);
+    assert_eq!(code, 0, "{output}");
+    lab.wait_until(&nodes[1], "has three voters", |v| v.quorum.voters == 3);
+    let (code, output) = run(&["set-dynamic", "n3"]);
+    assert_eq!(code, 0, "{output}");
+    lab.wait_until(&nodes[1], "shows n3 as dynamic", |v| {
         v.server("n3").is_some_and(|s| s.registration == "dynamic")
     });
-    let (code, said) = run(&["remove", "nobody"]);
-    assert_eq!(code, 1, "{said}");
-    assert!(said.contains("there is no server 'nobody'"), "{said}");
+    let (code, output) = run(&["remove", "nobody"]);
+    assert_eq!(code, 1, "{output}");
+    assert!(output.contains("there is no server 'nobody'"), "{output}");
     nodes[2].kill();
-    lab.until(&nodes[0], "has removed n3", |v| v.servers.len() == 2 && v.quorum.voters == 2);
-    let (code, said) = run(&["remove", "n2"]);
-    assert_eq!(code, 0, "{said}");
-    lab.until(&nodes[0], "is the only server", |v| v.servers.len() == 1 && v.quorum.voters == 1);
+    lab.wait_until(&nodes[0], "has removed n3", |v| v.servers.len() == 2 && v.quorum.voters == 2);
+    let (code, output) = run(&["remove", "n2"]);
+    assert_eq!(code, 0, "{output}");
+    lab.wait_until(&nodes[0], "is the only server", |v| {
+        v.servers.len() == 1 && v.quorum.voters == 1
+    });
 }
 
 #[test]
@@ -70,24 +72,25 @@ fn recover_requires_a_stopped_node_and_confirmation_and_restores_quorum() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
-    let before = lab.one_cluster(&nodes);
-    let at = data(&nodes[0]);
-    let (code, said) = lab.run(1, &["recover", "--unsafe", "--data", &at]);
-    assert_eq!(code, 7, "recover must refuse a running node: {said}");
+    let before = lab.await_cluster(&nodes);
+    let data_dir = data(&nodes[0]);
+    let (code, output) = lab.run(1, &["recover", "--unsafe", "--data", &data_dir]);
+    assert_eq!(code, 7, "recover must refuse a running node: {output}");
     nodes.iter_mut().for_each(Node::kill);
-    let (code, said) = lab.run(1, &["recover", "--data", &at]);
-    assert_eq!(code, 2, "{said}");
-    assert!(said.contains("--unsafe"), "{said}");
-    let (code, said) = lab.run(1, &["recover", "--unsafe", "--data", &at]);
-    assert_eq!(code, 2, "{said}");
+    let (code, output) = lab.run(1, &["recover", "--data", &data_dir]);
+    assert_eq!(code, 2, "{output}");
+    assert!(output.contains("--unsafe"), "{output}");
+    let (code, output) = lab.run(1, &["recover", "--unsafe", "--data", &data_dir]);
+    assert_eq!(code, 2, "{output}");
     let cluster = before.cluster.as_deref().and_then(|c| c.get(..8)).expect("a cluster");
     for part in ["n1", "n2", "n3", "last index", "--confirm", cluster] {
-        assert!(said.contains(part), "{part} is missing in\n{said}");
+        assert!(output.contains(part), "{part} is missing in\n{output}");
     }
-    let (code, said) = lab.run(1, &["recover", "--unsafe", "--data", &at, "--confirm", cluster]);
-    assert_eq!(code, 0, "{said}");
+    let (code, output) =
+        lab.run(1, &["recover", "--unsafe", "--data", &data_dir, "--confirm", cluster]);
+    assert_eq!(code, 0, "{output}");
     nodes[0].start();
-    let after = lab.one_cluster(&nodes[..1]);
+    let after = lab.await_cluster(&nodes[..1]);
     assert_ne!(after.cluster, before.cluster);
     assert_eq!(after.server("n1").map(|s| &s.id), before.server("n1").map(|s| &s.id));
 }
@@ -96,21 +99,21 @@ fn recover_requires_a_stopped_node_and_confirmation_and_restores_quorum() {
 fn commands_suggest_a_next_step_when_no_node_is_found() {
     let lab = Lab::loopback();
     let nowhere = lab.path("nowhere").display().to_string();
-    let (code, said) = lab.run(1, &["status", "--data", &nowhere]);
-    assert_eq!(code, 3, "{said}");
-    assert!(said.contains("--data") && said.contains("--http"), "{said}");
+    let (code, output) = lab.run(1, &["status", "--data", &nowhere]);
+    assert_eq!(code, 3, "{output}");
+    assert!(output.contains("--data") && output.contains("--http"), "{output}");
     let mut node = lab.node(1);
     node.start();
-    lab.one_cluster([&node]);
+    lab.await_cluster([&node]);
     node.kill();
-    let (code, said) = lab.run(1, &["status", "--data", &data(&node)]);
-    assert_eq!(code, 3, "{said}");
-    assert!(said.contains("quorate start"), "{said}");
-    let (code, said) = lab.run(1, &["stop", "--http", "http://127.0.0.1:9"]);
-    assert_eq!(code, 12, "no token is available: {said}");
-    assert!(said.contains("--token-file") && said.contains("--user"), "{said}");
-    let (code, said) = lab.run(1, &["status", "--http", "http://127.0.0.1:9"]);
-    assert_eq!(code, 3, "{said}");
+    let (code, output) = lab.run(1, &["status", "--data", &data(&node)]);
+    assert_eq!(code, 3, "{output}");
+    assert!(output.contains("quorate start"), "{output}");
+    let (code, output) = lab.run(1, &["stop", "--http", "http://127.0.0.1:9"]);
+    assert_eq!(code, 12, "no token is available: {output}");
+    assert!(output.contains("--token-file") && output.contains("--user"), "{output}");
+    let (code, output) = lab.run(1, &["status", "--http", "http://127.0.0.1:9"]);
+    assert_eq!(code, 3, "{output}");
 }
 
 #[test]
@@ -118,26 +121,26 @@ fn slow_shutdown_does_not_remove_the_next_process_node_json() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
-    lab.one_cluster([&node]);
+    lab.await_cluster([&node]);
     let token = std::fs::read_to_string(node.data.join("admin.token")).expect("the admin token");
     // This request is never completed, which delays the node's exit.
-    let begun = format!(
+    let partial_request = format!(
         "POST /db/demo/execute HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\n\
          content-type: application/json\r\ncontent-length: 100\r\n\r\n{{",
         token.trim()
     );
-    let unanswered = node.connections(1, begun.as_bytes()).expect("a connection");
-    let (code, said) = lab.run(1, &["stop", "--data", &data(&node)]);
-    assert_eq!(code, 0, "{said}");
+    let stalled = node.connections(1, partial_request.as_bytes()).expect("a connection");
+    let (code, output) = lab.run(1, &["stop", "--data", &data(&node)]);
+    assert_eq!(code, 0, "{output}");
     node.freeze();
     let mut next = lab.node(1);
     next.start();
     eventually("the next process is listening", Duration::from_secs(20), || next.http());
     node.thaw();
     assert_eq!(node.exit_code(), 0);
-    drop(unanswered);
-    let (code, said) = lab.run(1, &["status", "--data", &data(&next)]);
-    assert_eq!(code, 0, "{said}");
+    drop(stalled);
+    let (code, output) = lab.run(1, &["status", "--data", &data(&next)]);
+    assert_eq!(code, 0, "{output}");
 }
 
 #[test]
@@ -145,16 +148,16 @@ fn unreachable_host_is_distinguished_from_an_unknown_outcome() {
     let lab = Lab::loopback();
     let stop = |address: &str| lab.run(1, &["stop", "--token", "secret", "--http", address]);
     // A loopback-only host has no route to this address.
-    let (code, said) = stop("http://10.77.0.1:2480");
-    assert!(code == 3 && said.contains("cannot connect to a node"), "{code} {said}");
+    let (code, output) = stop("http://10.77.0.1:2480");
+    assert!(code == 3 && output.contains("cannot connect to a node"), "{code} {output}");
     // This server reads the request and closes the connection, so the outcome is unknown.
-    let there = lab.inside(1, || TcpListener::bind("127.0.0.1:0").expect("a port"));
-    let address = format!("http://{}", there.local_addr().expect("an address"));
-    let takes = std::thread::spawn(move || {
-        let (mut stream, _) = there.accept().expect("a connection");
+    let listener = lab.inside(1, || TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let address = format!("http://{}", listener.local_addr().expect("an address"));
+    let server_thread = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().expect("a connection");
         let _ = stream.read(&mut [0; 4096]);
     });
-    let (code, said) = stop(&address);
-    assert_eq!(code, 5, "{said}");
-    takes.join().expect("the server thread finishes");
+    let (code, output) = stop(&address);
+    assert_eq!(code, 5, "{output}");
+    server_thread.join().expect("the server thread finishes");
 }

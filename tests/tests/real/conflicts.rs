@@ -5,33 +5,33 @@ use std::time::Duration;
 use quorate_tests::{Lab, Node, eventually, holds_for};
 use serde_json::json;
 
-use super::databases::{SETTLE, data, post};
+use super::databases::{SETTLE_TIMEOUT, data_dir, post};
 
 /// Starts the nodes with these numbers as a cluster in a group of their own.
 fn separate_cluster(lab: &Lab, numbers: &[usize]) -> Vec<Node> {
     let mut nodes: Vec<Node> = numbers.iter().map(|number| lab.node(*number)).collect();
     nodes.iter_mut().for_each(|node| node.start_with(&["--group", "elsewhere"]));
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     nodes
 }
 
 fn cluster(lab: &Lab, count: usize) -> Vec<Node> {
     let mut nodes = lab.nodes(count);
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     nodes
 }
 
 #[track_caller]
 fn run(lab: &Lab, node: &Node, args: &[&str]) -> String {
-    let (code, output) = lab.run(1, &[args, &["--data", &data(node)]].concat());
+    let (code, output) = lab.run(1, &[args, &["--data", &data_dir(node)]].concat());
     assert_eq!(code, 0, "{args:?}: {output}");
     output
 }
 
 #[track_caller]
 fn execute(node: &Node, database: &str, sql: &str) {
-    eventually(sql, SETTLE, || {
+    eventually(sql, SETTLE_TIMEOUT, || {
         match post(node, &format!("/db/{database}/execute"), &json!({ "sql": sql }))? {
             (200, _) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -47,7 +47,7 @@ fn create(lab: &Lab, node: &Node, database: &str, row: i64) {
 #[track_caller]
 fn await_row<'a>(nodes: impl IntoIterator<Item = &'a Node>, database: &str, row: i64) {
     for node in nodes {
-        eventually(&format!("{} has row {row} in {database}", node.name), SETTLE, || {
+        eventually(&format!("{} has row {row} in {database}", node.name), SETTLE_TIMEOUT, || {
             let query = json!({ "sql": "SELECT id FROM t" });
             let (_, body) = post(node, &format!("/db/{database}/query"), &query)?;
             (body["results"][0]["rows"] == json!([[row]])).then_some(()).ok_or(body.to_string())
@@ -57,8 +57,8 @@ fn await_row<'a>(nodes: impl IntoIterator<Item = &'a Node>, database: &str, row:
 
 #[track_caller]
 fn await_status(lab: &Lab, node: &Node, expected: &str) -> String {
-    eventually(&format!("the status of {} says '{expected}'", node.name), SETTLE, || {
-        let (_, status) = lab.run(1, &["status", "--data", &data(node)]);
+    eventually(&format!("the status of {} says '{expected}'", node.name), SETTLE_TIMEOUT, || {
+        let (_, status) = lab.run(1, &["status", "--data", &data_dir(node)]);
         if status.contains(expected) { Ok(status) } else { Err(status) }
     })
 }
@@ -93,7 +93,7 @@ fn a_joining_node_archives_its_database_and_prints_a_restore_command_that_works(
     create(&lab, &nodes[2], "solo", 3);
     nodes[2].kill();
     nodes[2].start();
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     await_row(&nodes, "demo", 1);
     await_row(&nodes, "solo", 3);
 
@@ -115,7 +115,7 @@ fn only_the_single_server_started_with_join_archives_its_data() {
     assert_stays_split(&lab, &nodes[1]);
     nodes[1].kill();
     nodes[1].start_with(&["--join", "localhost:2434"]);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     await_row(&nodes, "demo", 1);
 }
 
@@ -152,7 +152,7 @@ fn empty_tables_or_the_opt_out_leave_a_split_that_the_suggested_command_resolves
     let status = assert_stays_split(&lab, &nodes[2]);
     await_row(&nodes[2..], "demo", 2);
     follow(&lab, &status, "merge", &[]);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     await_row(&nodes, "demo", 1);
 }
 
@@ -166,7 +166,7 @@ fn unwritten_database_is_replaced_by_a_single_server_with_data() {
     nodes[2].kill();
     nodes[2].start();
     await_row(&nodes, "demo", 2);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn a_cluster_that_shrank_to_one_keeps_its_data_and_the_larger_one_can_merge_into
     let mut shrunk = separate_cluster(&lab, &[4, 5]);
     run(&lab, &shrunk[0], &["server", "set-dynamic", "n5"]);
     shrunk[1].stop();
-    lab.one_cluster(&shrunk[..1]);
+    lab.await_cluster(&shrunk[..1]);
     create(&lab, &shrunk[0], "demo", 2);
     let mut nodes = cluster(&lab, 3);
     create(&lab, &nodes[0], "demo", 1);
@@ -184,12 +184,12 @@ fn a_cluster_that_shrank_to_one_keeps_its_data_and_the_larger_one_can_merge_into
     shrunk[0].start();
     assert_stays_split(&lab, &shrunk[0]);
 
-    let view = lab.one_cluster(&nodes);
+    let view = lab.await_cluster(&nodes);
     let follower = nodes.iter().find(|node| Some(&*node.name) != view.coordinator_name());
     let status = await_status(&lab, follower.expect("a follower"), "SPLIT");
     let report = follow(&lab, &status, "merge", &["--timeout", "90"]);
     nodes.push(shrunk.remove(0));
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     await_row(&nodes, "demo", 2);
     await_row(&nodes, "other", 3);
     follow(&lab, &report, "restore", &["--yes"]);
@@ -199,15 +199,15 @@ fn a_cluster_that_shrank_to_one_keeps_its_data_and_the_larger_one_can_merge_into
 #[test]
 fn the_advice_after_the_tie_breaker_loses_its_disk_restores_the_cluster() {
     let lab = Lab::loopback();
-    let dynamic = lab.dynamic();
+    let dynamic = lab.dynamic_db_config();
     let mut nodes: Vec<Node> =
         (1..=3).map(|n| lab.node(n).with(["--db-config", &dynamic])).collect();
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     create(&lab, &nodes[0], "demo", 1);
     await_row(&nodes, "demo", 1);
     nodes[2].stop();
-    let view = lab.one_cluster(&nodes[..2]);
+    let view = lab.await_cluster(&nodes[..2]);
     execute(&nodes[0], "demo", "UPDATE t SET id = 2");
     await_row(&nodes[..2], "demo", 2);
     let (lost, survivor) = if view.tie_breaker() == Some("n1") { (0, 1) } else { (1, 0) };
@@ -226,11 +226,11 @@ fn the_advice_after_the_tie_breaker_loses_its_disk_restores_the_cluster() {
     nodes[survivor].stop();
     follow(&lab, &advice, "recover", &[]);
     nodes[survivor].start();
-    lab.one_cluster(&nodes[..2]);
+    lab.await_cluster(&nodes[..2]);
 
     let advice = await_status(&lab, &nodes[2], "already been recovered");
     follow(&lab, &advice, "merge", &["--timeout", "90"]);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     execute(&nodes[lost], "demo", "UPDATE t SET id = 3 WHERE id = 2");
     await_row(&nodes, "demo", 3);
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_tests::{Lab, Node, eventually};
 use serde_json::json;
 
-use super::databases::{SETTLE, data, equal, post, with_database};
+use super::databases::{SETTLE_TIMEOUT, await_exact_ids, data_dir, post, with_database};
 
 /// Inserts `count` rows of 2 kB, with ids starting at `from`.
 fn fill(node: &Node, from: i64, count: i64) {
@@ -17,10 +17,10 @@ fn fill(node: &Node, from: i64, count: i64) {
             json!({ "sql": sql, "args": [id] })
         })
         .collect();
-    for some in rows.chunks(200) {
-        let body = json!({ "statements": some });
-        let answer = post(node, "/db/demo/execute", &body);
-        assert_eq!(answer.as_ref().map(|a| a.0), Ok(200), "{answer:?}");
+    for chunk in rows.chunks(200) {
+        let body = json!({ "statements": chunk });
+        let response = post(node, "/db/demo/execute", &body);
+        assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{response:?}");
     }
 }
 
@@ -44,20 +44,20 @@ fn generations(node: &Node) -> Vec<PathBuf> {
     found
 }
 
-fn backups(node: &Node) -> Vec<PathBuf> {
-    let of = node.data.join("backup/databases/demo");
-    let Ok(listed) = std::fs::read_dir(of) else { return Vec::new() };
+fn archived_copies(node: &Node) -> Vec<PathBuf> {
+    let dir = node.data.join("backup/databases/demo");
+    let Ok(listed) = std::fs::read_dir(dir) else { return Vec::new() };
     listed.map(|entry| entry.expect("listed").path()).collect()
 }
 
 /// Waits until all three copies are online and have `rows` rows.
-fn whole(lab: &Lab, nodes: &[Node], rows: i64) {
-    eventually("all copies are online", SETTLE, || {
-        let (_, list) = lab.run(1, &["db", "list", "--data", &data(&nodes[0])]);
+fn await_all_rows(lab: &Lab, nodes: &[Node], rows: i64) {
+    eventually("all copies are online", SETTLE_TIMEOUT, || {
+        let (_, list) = lab.run(1, &["db", "list", "--data", &data_dir(&nodes[0])]);
         if list.matches("ONLINE").count() == 3 { Ok(()) } else { Err(list) }
     });
     for node in nodes {
-        eventually(&format!("{} has all rows", node.name), SETTLE, || {
+        eventually(&format!("{} has all rows", node.name), SETTLE_TIMEOUT, || {
             let sql = "SELECT count(*), sum(length(v)) FROM big";
             let (code, body) = post(node, "/db/demo/query", &json!({ "sql": sql }))?;
             let row = &body["results"][0]["rows"][0];
@@ -74,7 +74,7 @@ fn whole(lab: &Lab, nodes: &[Node], rows: i64) {
 fn missing_or_corrupt_copy_is_replaced_while_writes_continue() {
     let lab = Lab::loopback();
     let mut nodes = with_rows(&lab, 2000);
-    whole(&lab, &nodes, 2000);
+    await_all_rows(&lab, &nodes, 2000);
     // A missing copy.
     assert_eq!(nodes[2].stop(), 0);
     for copy in generations(&nodes[2]) {
@@ -82,10 +82,10 @@ fn missing_or_corrupt_copy_is_replaced_while_writes_continue() {
     }
     nodes[2].start();
     fill(&nodes[0], 2000, 500);
-    whole(&lab, &nodes, 2500);
+    await_all_rows(&lab, &nodes, 2500);
     let log = nodes[2].log();
     assert!(log.contains("the database file is missing"), "{log}");
-    assert!(backups(&nodes[2]).is_empty(), "a missing copy leaves nothing to archive");
+    assert!(archived_copies(&nodes[2]).is_empty(), "a missing copy leaves nothing to archive");
     // A corrupt copy is archived, not deleted.
     assert_eq!(nodes[2].stop(), 0);
     let live = generations(&nodes[2]);
@@ -93,34 +93,38 @@ fn missing_or_corrupt_copy_is_replaced_while_writes_continue() {
     std::fs::write(live[0].join("copy.sqlite"), b"this is no database").expect("written");
     nodes[2].start();
     fill(&nodes[1], 2500, 500);
-    whole(&lab, &nodes, 3000);
+    await_all_rows(&lab, &nodes, 3000);
     eventually("the old copy is archived", Duration::from_secs(10), || {
-        let (kept, live) = (backups(&nodes[2]), generations(&nodes[2]));
-        if kept.len() == 1 && live.len() == 1 { Ok(()) } else { Err(format!("{kept:?} {live:?}")) }
+        let (archived, live) = (archived_copies(&nodes[2]), generations(&nodes[2]));
+        if archived.len() == 1 && live.len() == 1 {
+            Ok(())
+        } else {
+            Err(format!("{archived:?} {live:?}"))
+        }
     });
-    let kept = backups(&nodes[2]).remove(0).join("copy.sqlite");
-    assert_eq!(std::fs::read(kept).expect("kept"), b"this is no database");
-    equal(&nodes, &std::collections::BTreeSet::new());
+    let archived = archived_copies(&nodes[2]).remove(0).join("copy.sqlite");
+    assert_eq!(std::fs::read(archived).expect("kept"), b"this is no database");
+    await_exact_ids(&nodes, &std::collections::BTreeSet::new());
 }
 
 #[test]
 fn file_of_another_database_is_not_accepted_as_a_copy() {
     let lab = Lab::loopback();
     let mut nodes = with_rows(&lab, 500);
-    whole(&lab, &nodes, 500);
-    let (code, said) = lab.run(1, &["db", "create", "other", "--data", &data(&nodes[0])]);
-    assert_eq!(code, 0, "{said}");
+    await_all_rows(&lab, &nodes, 500);
+    let (code, output) = lab.run(1, &["db", "create", "other", "--data", &data_dir(&nodes[0])]);
+    assert_eq!(code, 0, "{output}");
     // Same schema, more rows: only the file's metadata distinguishes it from the correct one.
     for sql in [
         "CREATE TABLE big (id INTEGER PRIMARY KEY, v TEXT)",
         "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 900) \
          INSERT INTO big SELECT i, hex(randomblob(1000)) FROM n",
     ] {
-        let answer = post(&nodes[0], "/db/other/execute", &json!({ "sql": sql }));
-        assert_eq!(answer.as_ref().map(|a| a.0), Ok(200), "{answer:?}");
+        let response = post(&nodes[0], "/db/other/execute", &json!({ "sql": sql }));
+        assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{response:?}");
     }
-    eventually("all copies are online", SETTLE, || {
-        let (_, list) = lab.run(1, &["db", "list", "--data", &data(&nodes[0])]);
+    eventually("all copies are online", SETTLE_TIMEOUT, || {
+        let (_, list) = lab.run(1, &["db", "list", "--data", &data_dir(&nodes[0])]);
         if list.matches("ONLINE").count() == 6 { Ok(()) } else { Err(list) }
     });
     assert_eq!(nodes[2].stop(), 0);
@@ -134,13 +138,17 @@ fn file_of_another_database_is_not_accepted_as_a_copy() {
         std::fs::copy(file.path(), demo.join(file.file_name())).expect("copied");
     }
     nodes[2].start();
-    eventually("the wrong file is archived and replaced", SETTLE, || {
-        let (kept, live) = (backups(&nodes[2]), generations(&nodes[2]));
-        if kept.len() == 1 && live.len() == 2 { Ok(()) } else { Err(format!("{kept:?} {live:?}")) }
+    eventually("the wrong file is archived and replaced", SETTLE_TIMEOUT, || {
+        let (archived, live) = (archived_copies(&nodes[2]), generations(&nodes[2]));
+        if archived.len() == 1 && live.len() == 2 {
+            Ok(())
+        } else {
+            Err(format!("{archived:?} {live:?}"))
+        }
     });
     let log = nodes[2].log();
     assert!(log.contains("the database file belongs to a different shard: found log 2"), "{log}");
-    equal(&nodes, &std::collections::BTreeSet::new());
+    await_exact_ids(&nodes, &std::collections::BTreeSet::new());
     let sql = json!({ "sql": "SELECT count(*) FROM big" });
     let (_, body) = post(&nodes[2], "/db/demo/query", &sql).expect("a response");
     assert_eq!(body["results"][0]["rows"][0], json!([500]));
@@ -150,41 +158,45 @@ fn file_of_another_database_is_not_accepted_as_a_copy() {
 fn sync_command_forces_a_full_sync_and_backup_writes_a_sqlite_file() {
     let lab = Lab::loopback();
     let nodes = with_rows(&lab, 500);
-    whole(&lab, &nodes, 500);
-    let of = data(&nodes[1]);
-    let (code, said) = lab.run(1, &["sync", "demo", "--data", &of]);
-    assert_eq!(code, 0, "{said}");
-    assert!(said.contains("demo/main is up to date"), "{said}");
-    let (code, said) = lab.run(1, &["sync", "demo", "--full", "--data", &of]);
-    assert!(code == 0 && said.contains("is up to date"), "{said}");
+    await_all_rows(&lab, &nodes, 500);
+    let dir = data_dir(&nodes[1]);
+    let (code, output) = lab.run(1, &["sync", "demo", "--data", &dir]);
+    assert_eq!(code, 0, "{output}");
+    assert!(output.contains("demo/main is up to date"), "{output}");
+    let (code, output) = lab.run(1, &["sync", "demo", "--full", "--data", &dir]);
+    assert!(code == 0 && output.contains("is up to date"), "{output}");
     assert_eq!(generations(&nodes[1]).len(), 1);
-    let (code, said) = lab.run(1, &["sync", "demo", "--full", "--force", "--data", &of]);
-    assert_eq!(code, 0, "{said}");
-    assert!(said.contains("starting a full sync"), "{said}");
+    let (code, output) = lab.run(1, &["sync", "demo", "--full", "--force", "--data", &dir]);
+    assert_eq!(code, 0, "{output}");
+    assert!(output.contains("starting a full sync"), "{output}");
     eventually("the old copy is archived", Duration::from_secs(10), || {
-        let (kept, live) = (backups(&nodes[1]), generations(&nodes[1]));
-        if kept.len() == 1 && live.len() == 1 { Ok(()) } else { Err(format!("{kept:?} {live:?}")) }
+        let (archived, live) = (archived_copies(&nodes[1]), generations(&nodes[1]));
+        if archived.len() == 1 && live.len() == 1 {
+            Ok(())
+        } else {
+            Err(format!("{archived:?} {live:?}"))
+        }
     });
-    whole(&lab, &nodes, 500);
-    let (code, said) = lab.run(1, &["verify", "demo", "--data", &of]);
-    assert_eq!(code, 0, "{said}");
-    let (code, said) = lab.run(1, &["sync", "other", "--data", &of]);
-    assert!(code != 0 && said.contains("there is no database 'other'"), "{code} {said}");
-    let (code, said) = lab.run(1, &["sync", "demo", "--shard", "no", "--data", &of]);
-    assert!(code != 0 && said.contains("no shard 'no'"), "{code} {said}");
-    let (code, said) = post(&nodes[1], "/db/demo/sync?shard=no", &json!({})).expect("a response");
-    assert!(code == 404 && said.to_string().contains("no shard 'no'"), "{code} {said}");
+    await_all_rows(&lab, &nodes, 500);
+    let (code, output) = lab.run(1, &["verify", "demo", "--data", &dir]);
+    assert_eq!(code, 0, "{output}");
+    let (code, output) = lab.run(1, &["sync", "other", "--data", &dir]);
+    assert!(code != 0 && output.contains("there is no database 'other'"), "{code} {output}");
+    let (code, output) = lab.run(1, &["sync", "demo", "--shard", "no", "--data", &dir]);
+    assert!(code != 0 && output.contains("no shard 'no'"), "{code} {output}");
+    let (code, output) = post(&nodes[1], "/db/demo/sync?shard=no", &json!({})).expect("a response");
+    assert!(code == 404 && output.to_string().contains("no shard 'no'"), "{code} {output}");
     // Backups, and their error cases.
     let file = lab.path("demo.sqlite").display().to_string();
-    let (code, said) = lab.run(1, &["backup", "demo", &file, "--data", &of]);
-    assert!(code == 0 && !said.contains("warning"), "{code} {said}");
+    let (code, output) = lab.run(1, &["backup", "demo", &file, "--data", &dir]);
+    assert!(code == 0 && !output.contains("warning"), "{code} {output}");
     let head = std::fs::read(&file).expect("the backup exists");
     assert!(head.starts_with(b"SQLite format 3\0"), "{} bytes", head.len());
     assert!(head.len() > 500 * 2000, "{} bytes", head.len());
-    let (code, said) = lab.run(1, &["backup", "demo", &file, "--data", &of]);
-    assert!(code == 2 && said.contains("already exists"), "{code} {said}");
-    let (code, said) = lab.run(1, &["backup", "other", "x.sqlite", "--data", &of]);
-    assert!(code != 0 && said.contains("there is no database 'other'"), "{code} {said}");
-    let (code, said) = lab.run(1, &["backup", "demo/no", "x.sqlite", "--data", &of]);
-    assert!(code != 0 && said.contains("no shard 'no'"), "{code} {said}");
+    let (code, output) = lab.run(1, &["backup", "demo", &file, "--data", &dir]);
+    assert!(code == 2 && output.contains("already exists"), "{code} {output}");
+    let (code, output) = lab.run(1, &["backup", "other", "x.sqlite", "--data", &dir]);
+    assert!(code != 0 && output.contains("there is no database 'other'"), "{code} {output}");
+    let (code, output) = lab.run(1, &["backup", "demo/no", "x.sqlite", "--data", &dir]);
+    assert!(code != 0 && output.contains("no shard 'no'"), "{code} {output}");
 }

@@ -12,62 +12,62 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use quorate_tests::{Door, Lab, Node, Over, eventually};
+use quorate_tests::{HttpClient, Lab, Node, StopOnDrop, eventually};
 use serde_json::json;
 
-use super::databases::{create_big_table, data, ids, with_database};
+use super::databases::{create_big_table, data_dir, ids, with_database};
 
 /// The timeout for recovery after each round.
-const WELL: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The database size in thousands of rows, large enough for a kill to interrupt a full sync.
-const THOUSANDS: usize = 8;
+const KILO_ROWS: usize = 8;
 
 /// A splitmix64 generator. A seed fixes the choices, but not process scheduling.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
-    fn roll(&mut self, below: u64) -> u64 {
+impl Rng {
+    fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % below
+        (mixed ^ (mixed >> 31)) % bound
     }
 
     fn pause(&mut self, below_ms: u64) {
-        thread::sleep(Duration::from_millis(self.roll(below_ms)));
+        thread::sleep(Duration::from_millis(self.below(below_ms)));
     }
 }
 
 /// The outcomes of all writes, shared by the writer threads.
 #[derive(Default)]
-struct Told {
+struct WriteOutcomes {
     next: AtomicI64,
     acknowledged: Mutex<BTreeSet<i64>>,
     /// Ids whose write was reported as not applied. They must not appear in any copy.
-    refused: Mutex<BTreeSet<i64>>,
-    over: AtomicBool,
+    rejected: Mutex<BTreeSet<i64>>,
+    stop: AtomicBool,
 }
 
 /// Inserts rows until stopped, moving to the next node after an error. Each id is tried only once.
-fn write(doors: &[Door], first: usize, told: &Told) {
-    let mut at = first;
-    while !told.over.load(Ordering::Relaxed) {
-        let id = told.next.fetch_add(1, Ordering::Relaxed);
+fn write(clients: &[HttpClient], first: usize, outcomes: &WriteOutcomes) {
+    let mut index = first;
+    while !outcomes.stop.load(Ordering::Relaxed) {
+        let id = outcomes.next.fetch_add(1, Ordering::Relaxed);
         let body = json!({ "sql": "INSERT INTO t VALUES (?, 0, 0)", "args": [id] });
-        match doors[at % doors.len()].post("/db/demo/execute", &body) {
+        match clients[index % clients.len()].post("/db/demo/execute", &body) {
             Ok((200, _)) => {
-                told.acknowledged.lock().expect("not poisoned").insert(id);
+                outcomes.acknowledged.lock().expect("not poisoned").insert(id);
             }
-            Ok((code, answer)) => {
-                assert!(code == 503 || code == 504, "{code}: {answer}");
-                if answer["outcome"] == "nothing-done" {
-                    told.refused.lock().expect("not poisoned").insert(id);
+            Ok((code, response)) => {
+                assert!(code == 503 || code == 504, "{code}: {response}");
+                if response["outcome"] == "nothing-done" {
+                    outcomes.rejected.lock().expect("not poisoned").insert(id);
                 }
-                at += 1;
+                index += 1;
                 thread::sleep(Duration::from_millis(20));
             }
             Err(_) => {
-                at += 1;
+                index += 1;
                 thread::sleep(Duration::from_millis(20));
             }
         }
@@ -89,14 +89,14 @@ fn generations(node: &Node) -> Vec<PathBuf> {
 }
 
 /// Asserts that a node that was just killed has an intact copy on disk.
-fn has_whole_copy(node: &Node, round: u64) {
-    let whole = generations(node).into_iter().any(|dir| {
+fn assert_intact_copy(node: &Node, round: u64) {
+    let intact = generations(node).into_iter().any(|dir| {
         let file = dir.join("copy.sqlite");
         let connection = rusqlite::Connection::open(file).expect("the copy opens");
         let check = connection.query_row("PRAGMA quick_check", [], |row| row.get::<_, String>(0));
-        check.is_ok_and(|said| said == "ok")
+        check.is_ok_and(|output| output == "ok")
     });
-    assert!(whole, "round {round}: {} has no intact copy: {:?}", node.name, generations(node));
+    assert!(intact, "round {round}: {} has no intact copy: {:?}", node.name, generations(node));
 }
 
 fn owner(nodes: &[Node]) -> Option<usize> {
@@ -119,52 +119,58 @@ fn donor(nodes: &[Node], receiver: usize) -> Option<usize> {
     nodes.iter().position(|node| node.name == donor)
 }
 
-fn well(lab: &Lab, nodes: &[Node], round: u64) {
-    let of = data(&nodes[0]);
-    eventually(&format!("round {round}: all copies are online"), WELL, || {
-        let (_, list) = lab.run(1, &["db", "list", "--data", &of]);
+fn await_copies_online(lab: &Lab, nodes: &[Node], round: u64) {
+    let dir = data_dir(&nodes[0]);
+    eventually(&format!("round {round}: all copies are online"), RECOVERY_TIMEOUT, || {
+        let (_, list) = lab.run(1, &["db", "list", "--data", &dir]);
         if list.matches("ONLINE").count() == 3 { Ok(()) } else { Err(list) }
     });
 }
 
-fn check(lab: &Lab, nodes: &[Node], told: &Told, round: u64) {
-    let acknowledged = told.acknowledged.lock().expect("not poisoned").clone();
-    let refused = told.refused.lock().expect("not poisoned").clone();
+fn check(lab: &Lab, nodes: &[Node], outcomes: &WriteOutcomes, round: u64) {
+    let acknowledged = outcomes.acknowledged.lock().expect("not poisoned").clone();
+    let rejected = outcomes.rejected.lock().expect("not poisoned").clone();
     for node in nodes {
         eventually(
             &format!("round {round}: {} has all acknowledged rows", node.name),
-            WELL,
+            RECOVERY_TIMEOUT,
             || {
-                let held = ids(node)?;
-                let undead: Vec<_> = held.intersection(&refused).collect();
+                let present = ids(node)?;
+                let wrongly_applied: Vec<_> = present.intersection(&rejected).collect();
                 assert!(
-                    undead.is_empty(),
-                    "round {round}: rejected writes were applied: {undead:?}"
+                    wrongly_applied.is_empty(),
+                    "round {round}: rejected writes were applied: {wrongly_applied:?}"
                 );
-                let missing: Vec<_> = acknowledged.difference(&held).take(5).collect();
+                let missing: Vec<_> = acknowledged.difference(&present).take(5).collect();
                 if missing.is_empty() {
                     Ok(())
                 } else {
-                    Err(format!("{} rows, missing {missing:?}", held.len()))
+                    Err(format!("{} rows, missing {missing:?}", present.len()))
                 }
             },
         );
     }
-    let of = data(&nodes[0]);
+    let dir = data_dir(&nodes[0]);
     // The cluster configuration may briefly show a deleted copy as ONLINE, so retry.
-    eventually(&format!("round {round}: all copies are equal"), WELL, || {
-        let (code, said) = lab.run(1, &["verify", "demo", "--data", &of]);
-        assert!(!said.contains("DIFFERENT"), "round {round}: {said}");
-        if code == 0 { Ok(()) } else { Err(said) }
+    eventually(&format!("round {round}: all copies are equal"), RECOVERY_TIMEOUT, || {
+        let (code, output) = lab.run(1, &["verify", "demo", "--data", &dir]);
+        assert!(!output.contains("DIFFERENT"), "round {round}: {output}");
+        if code == 0 { Ok(()) } else { Err(output) }
     });
 }
 
-/// Kills `victim` and restarts it after `down_ms`. Unless it is `may_lack`, it must have an intact
+/// Kills `victim` and restarts it after `down_ms`. Unless it is `may_lack_copy`, it must have an intact
 /// copy.
-fn crash(nodes: &mut [Node], victim: usize, down_ms: u64, round: u64, may_lack: Option<usize>) {
+fn crash(
+    nodes: &mut [Node],
+    victim: usize,
+    down_ms: u64,
+    round: u64,
+    may_lack_copy: Option<usize>,
+) {
     nodes[victim].kill();
-    if may_lack != Some(victim) {
-        has_whole_copy(&nodes[victim], round);
+    if may_lack_copy != Some(victim) {
+        assert_intact_copy(&nodes[victim], round);
     }
     thread::sleep(Duration::from_millis(down_ms));
     nodes[victim].start();
@@ -174,78 +180,78 @@ fn crash(nodes: &mut [Node], victim: usize, down_ms: u64, round: u64, may_lack: 
 fn random_kills_lose_no_acknowledged_write_and_leave_an_intact_copy() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let rounds: u64 = number("CRASH_ROUNDS").unwrap_or(10);
-    let mut dice = Dice(number("CRASH_SEED").unwrap_or(7));
+    let mut rng = Rng(number("CRASH_SEED").unwrap_or(7));
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    let doors: Vec<Door> = nodes.iter().map(Door::to).collect();
-    create_big_table(&nodes[0], THOUSANDS);
-    let told = Told::default();
+    let clients: Vec<HttpClient> = nodes.iter().map(HttpClient::for_node).collect();
+    create_big_table(&nodes[0], KILO_ROWS);
+    let outcomes = WriteOutcomes::default();
     for round in 0..rounds {
-        told.over.store(false, Ordering::Relaxed);
+        outcomes.stop.store(false, Ordering::Relaxed);
         thread::scope(|scope| {
             for first in 0..3 {
-                let (doors, told) = (&doors, &told);
-                scope.spawn(move || write(doors, first, told));
+                let (clients, outcomes) = (&clients, &outcomes);
+                scope.spawn(move || write(clients, first, outcomes));
             }
-            let _ended = Over(&told.over);
-            dice.pause(200);
-            play(&mut nodes, &mut dice, round);
-            dice.pause(300);
+            let _stop_guard = StopOnDrop(&outcomes.stop);
+            rng.pause(200);
+            inject_faults(&mut nodes, &mut rng, round);
+            rng.pause(300);
         });
-        well(&lab, &nodes, round);
-        check(&lab, &nodes, &told, round);
+        await_copies_online(&lab, &nodes, round);
+        check(&lab, &nodes, &outcomes, round);
     }
-    let (acknowledged, refused) = (
-        told.acknowledged.lock().expect("not poisoned").len(),
-        told.refused.lock().expect("not poisoned").len(),
+    let (acknowledged, rejected) = (
+        outcomes.acknowledged.lock().expect("not poisoned").len(),
+        outcomes.rejected.lock().expect("not poisoned").len(),
     );
-    println!("{rounds} rounds: {acknowledged} writes acknowledged, {refused} rejected");
+    println!("{rounds} rounds: {acknowledged} writes acknowledged, {rejected} rejected");
     assert!(acknowledged as u64 > 50 * rounds, "{acknowledged}");
 }
 
 /// Injects the faults of one round.
-fn play(nodes: &mut [Node], dice: &mut Dice, round: u64) {
-    let any = usize::try_from(dice.roll(3)).expect("small");
+fn inject_faults(nodes: &mut [Node], rng: &mut Rng, round: u64) {
+    let any = usize::try_from(rng.below(3)).expect("small");
     match round % 5 {
         // During writes: kill the owner, the coordinator or a random node.
         0 => {
-            let victim = match dice.roll(3) {
+            let victim = match rng.below(3) {
                 0 => owner(nodes),
                 1 => coordinator(nodes),
                 _ => None,
             };
-            let down = dice.roll(1500);
+            let down = rng.below(1500);
             crash(nodes, victim.unwrap_or(any), down, round, None);
         }
         // During a delta sync: restart a node, then kill it or the owner while it catches up.
         1 => {
-            let down = 500 + dice.roll(1500);
+            let down = 500 + rng.below(1500);
             crash(nodes, any, down, round, None);
-            dice.pause(800);
-            let victim = if dice.roll(2) == 0 { Some(any) } else { owner(nodes) };
-            let down = dice.roll(500);
+            rng.pause(800);
+            let victim = if rng.below(2) == 0 { Some(any) } else { owner(nodes) };
+            let down = rng.below(500);
             crash(nodes, victim.unwrap_or(any), down, round, None);
         }
         // During a full sync: delete a node's copy, then kill that node or its donor.
         2 | 3 => {
             nodes[any].kill();
-            has_whole_copy(&nodes[any], round);
+            assert_intact_copy(&nodes[any], round);
             for dir in generations(&nodes[any]) {
                 std::fs::remove_dir_all(dir).expect("the copy is removed");
             }
             nodes[any].start();
-            dice.pause(1200);
+            rng.pause(1200);
             let victim = if round % 5 == 2 { Some(any) } else { donor(nodes, any) };
-            let down = dice.roll(500);
+            let down = rng.below(500);
             crash(nodes, victim.unwrap_or(any), down, round, Some(any));
         }
         // While a healthy copy is being replaced by a forced full sync.
         _ => {
             let body = json!({ "full": true, "force": true });
-            let answer = Door::to(&nodes[any]).post("/db/demo/sync", &body);
-            assert_eq!(answer.as_ref().map(|a| a.0), Ok(200), "{answer:?}");
-            dice.pause(600);
-            let down = dice.roll(500);
+            let response = HttpClient::for_node(&nodes[any]).post("/db/demo/sync", &body);
+            assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{response:?}");
+            rng.pause(600);
+            let down = rng.below(500);
             crash(nodes, any, down, round, None);
         }
     }

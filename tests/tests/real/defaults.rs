@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_tests::{Lab, Node, eventually};
 
-use super::databases::{data, equal, with_database_on};
+use super::databases::{await_exact_ids, data_dir, with_database_on};
 
 /// Node `n<number>` on `host`, with no flags but its name and directory.
 pub(super) fn default_node(lab: &Lab, number: usize, host: usize) -> Node {
@@ -17,14 +17,14 @@ pub(super) fn default_node(lab: &Lab, number: usize, host: usize) -> Node {
 /// Runs a command against `node`, which must be on the first host.
 #[track_caller]
 pub(super) fn run(lab: &Lab, node: &Node, args: &[&str]) -> String {
-    let (code, output) = lab.run(1, &[args, &["--data", &data(node)]].concat());
+    let (code, output) = lab.run(1, &[args, &["--data", &data_dir(node)]].concat());
     assert_eq!(code, 0, "{output}");
     output
 }
 
 #[test]
 fn default_nodes_form_a_cluster_without_sending_a_packet_off_the_host() {
-    let lab = Lab::wired(1);
+    let lab = Lab::bridged(1);
     let shell = |script: &str| {
         let (code, output) = lab.run_program(1, Path::new("sh"), &["-c", script]);
         assert_eq!(code, 0, "{output}");
@@ -42,7 +42,7 @@ fn default_nodes_form_a_cluster_without_sending_a_packet_off_the_host() {
     let before = packets_sent();
     let mut nodes = [1, 2, 3].map(|number| default_node(&lab, number, 1));
     nodes.iter_mut().for_each(Node::start);
-    let view = lab.one_cluster(&nodes);
+    let view = lab.await_cluster(&nodes);
     assert_eq!(packets_sent(), before);
     assert!(lab.inside(1, || std::net::TcpStream::connect("10.77.0.1:2434").is_err()));
     assert!(view.warnings.is_empty(), "{:?}", view.warnings);
@@ -51,7 +51,7 @@ fn default_nodes_form_a_cluster_without_sending_a_packet_off_the_host() {
 
 #[test]
 fn loopback_node_logs_why_it_cannot_reach_another_host() {
-    let lab = Lab::wired(1);
+    let lab = Lab::bridged(1);
     let config = r#"<hazelcast><network><join><multicast enabled="false"/>
         <tcp-ip enabled="true"><member>10.77.0.2:2434</member></tcp-ip>
         </join></network></hazelcast>"#;
@@ -69,12 +69,12 @@ fn loopback_node_logs_why_it_cannot_reach_another_host() {
 
 #[test]
 fn a_password_spans_hosts_and_can_be_changed_node_by_node() {
-    let lab = Lab::wired(3);
+    let lab = Lab::bridged(3);
     let password = lab.file("password", "old secret\n");
     let nodes = (1..=3).map(|n| default_node(&lab, n, n).with(["--password-file", &password]));
     let mut nodes = with_database_on(&lab, nodes.collect());
     run(&lab, &nodes[0], &["sql", "demo", "INSERT INTO t (id) VALUES (1)"]);
-    let before = lab.one_cluster(&nodes);
+    let before = lab.await_cluster(&nodes);
 
     std::fs::write(&password, "new secret\n").expect("the password file is written");
     for node in &mut nodes {
@@ -82,18 +82,18 @@ fn a_password_spans_hosts_and_can_be_changed_node_by_node() {
         assert!([0, 8].contains(&node.stop()));
         node.start();
     }
-    assert_eq!(lab.one_cluster(&nodes).cluster, before.cluster);
+    assert_eq!(lab.await_cluster(&nodes).cluster, before.cluster);
     run(&lab, &nodes[0], &["sql", "demo", "INSERT INTO t (id) VALUES (2)"]);
-    equal(&nodes, &[1, 2].into());
+    await_exact_ids(&nodes, &[1, 2].into());
 
     let mut outdated = default_node(&lab, 4, 3);
     outdated.start_with(&["--password-file", &lab.file("old", "old secret\n")]);
-    lab.until(&outdated, "is rejected", |view| !view.refused.is_empty());
+    lab.wait_until(&outdated, "is rejected", |view| !view.refused.is_empty());
 }
 
 #[test]
 fn users_and_the_default_password_keep_other_hosts_out_until_a_password_is_set() {
-    let lab = Lab::wired(2);
+    let lab = Lab::bridged(2);
     let config = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../io/src/config/testdata/orientdb-2.2-hazelcast.xml"
@@ -101,32 +101,32 @@ fn users_and_the_default_password_keep_other_hosts_out_until_a_password_is_set()
     let mut nodes = [(1, 1), (2, 1), (3, 2)]
         .map(|(number, host)| default_node(&lab, number, host).with(["--config", config]));
     nodes[0].start();
-    lab.one_cluster(&nodes[..1]);
+    lab.await_cluster(&nodes[..1]);
     run(&lab, &nodes[0], &["user", "add", "ada", "--role", "admin"]);
     nodes[1].start();
-    lab.one_cluster(&nodes[..2]);
+    lab.await_cluster(&nodes[..2]);
     nodes[2].start();
-    lab.until(&nodes[2], "reports why it cannot join", |view| {
-        view.join_refused.as_ref().is_some_and(|why| why.contains("default password"))
+    lab.wait_until(&nodes[2], "reports why it cannot join", |view| {
+        view.join_refused.as_ref().is_some_and(|reason| reason.contains("default password"))
     });
     eventually("the cluster logs the rejection", Duration::from_secs(30), || {
         let log = nodes[0].log();
         if log.contains("node not admitted") { Ok(()) } else { Err(log) }
     });
-    lab.one_cluster(&nodes[..2]);
+    lab.await_cluster(&nodes[..2]);
 
     let password = lab.file("password", "secret\n");
     nodes.iter_mut().for_each(Node::kill);
     nodes.iter_mut().for_each(|node| node.start_with(&["--password-file", &password]));
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
 }
 
 #[test]
 fn a_member_of_a_multi_host_cluster_is_not_silently_confined_to_loopback() {
-    let lab = Lab::wired(2);
+    let lab = Lab::bridged(2);
     let mut nodes = [1, 2].map(|n| default_node(&lab, n, n));
     nodes.iter_mut().for_each(|node| node.start_with(&["--bind", "::"]));
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     for index in 0..2 {
         let node = &mut nodes[index];
         node.kill();
@@ -134,22 +134,22 @@ fn a_member_of_a_multi_host_cluster_is_not_silently_confined_to_loopback() {
         assert_eq!(node.exit_code(), 2);
         assert!(node.log().contains("members on other hosts") && node.log().contains("--bind ::"));
         node.start_with(&["--bind", "::"]);
-        lab.one_cluster(&nodes);
+        lab.await_cluster(&nodes);
     }
 }
 
 #[test]
 fn a_single_host_cluster_moves_to_loopback_node_by_node() {
-    let lab = Lab::wired(1);
+    let lab = Lab::bridged(1);
     let mut nodes = [1, 2, 3].map(|n| default_node(&lab, n, 1));
     nodes.iter_mut().for_each(|node| node.start_with(&["--bind", "::"]));
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     for index in 0..3 {
         nodes[index].kill();
         nodes[index].start();
-        lab.one_cluster(&nodes);
+        lab.await_cluster(&nodes);
     }
-    lab.until(&nodes[0], "lists only loopback addresses", |view| {
+    lab.wait_until(&nodes[0], "lists only loopback addresses", |view| {
         view.servers.iter().all(|server| server.address.starts_with("127.0.0.1:"))
     });
 }

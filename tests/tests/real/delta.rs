@@ -6,24 +6,24 @@ use std::time::{Duration, Instant};
 use quorate_tests::{Lab, Node, eventually, resident_kb};
 use serde_json::{Value, json};
 
-use super::databases::{data, post, with_database};
+use super::databases::{data_dir, post, with_database};
 
 /// Inserts `count` rows of 2 kB, 400 per transaction.
 fn fill(node: &Node, from: i64, count: i64) {
     let rows: Vec<Value> = (from..from + count)
         .map(|id| json!({ "sql": "INSERT INTO big VALUES (?, hex(randomblob(1000)))", "args": [id] }))
         .collect();
-    for some in rows.chunks(400) {
-        let answer = post(node, "/db/demo/execute", &json!({ "statements": some }));
-        assert_eq!(answer.as_ref().map(|a| a.0), Ok(200), "{answer:?}");
+    for chunk in rows.chunks(400) {
+        let response = post(node, "/db/demo/execute", &json!({ "statements": chunk }));
+        assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{response:?}");
     }
 }
 
 /// Waits until writes succeed again, because the killed node may have been the owner.
-fn writes(node: &Node) {
-    let nothing = json!({ "sql": "DELETE FROM big WHERE id < 0" });
+fn await_writable(node: &Node) {
+    let no_op = json!({ "sql": "DELETE FROM big WHERE id < 0" });
     eventually("writes are accepted", Duration::from_secs(30), || {
-        match post(node, "/db/demo/execute", &nothing)? {
+        match post(node, "/db/demo/execute", &no_op)? {
             (200, _) => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -40,17 +40,17 @@ fn count(node: &Node) -> Result<i64, String> {
     }
 }
 
-fn has(node: &Node, rows: i64, limit: Duration) {
+fn await_row_count(node: &Node, rows: i64, limit: Duration) {
     eventually(&format!("{} has all rows", node.name), limit, || match count(node)? {
-        held if held == rows => Ok(()),
-        held => Err(format!("{held} of {rows} rows")),
+        actual if actual == rows => Ok(()),
+        actual => Err(format!("{actual} of {rows} rows")),
     });
 }
 
-fn files(dir: PathBuf, found: &mut Vec<PathBuf>) {
+fn collect_files(dir: PathBuf, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.path() {
-            path if path.is_dir() => files(path, found),
+            path if path.is_dir() => collect_files(path, found),
             path => found.push(path),
         }
     }
@@ -58,14 +58,14 @@ fn files(dir: PathBuf, found: &mut Vec<PathBuf>) {
 
 fn log_mib(node: &Node) -> u64 {
     let mut found = Vec::new();
-    files(node.data.join("log"), &mut found);
+    collect_files(node.data.join("log"), &mut found);
     found.iter().filter_map(|path| path.metadata().ok()).map(|m| m.len()).sum::<u64>() >> 20
 }
 
 /// The generation directories of the copies in a node's data directory.
 fn generations(node: &Node) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    files(node.data.join("shards"), &mut found);
+    collect_files(node.data.join("shards"), &mut found);
     let mut dirs: Vec<PathBuf> =
         found.iter().filter_map(|path| path.parent().map(PathBuf::from)).collect();
     dirs.sort();
@@ -79,10 +79,10 @@ fn with_rows(lab: &Lab, rows: i64) -> Vec<Node> {
     assert_eq!(post(&nodes[0], "/db/demo/execute", &table).map(|a| a.0), Ok(200));
     fill(&nodes[0], 0, rows);
     for node in &nodes {
-        has(node, rows, Duration::from_secs(60));
+        await_row_count(node, rows, Duration::from_secs(60));
     }
     eventually("all copies are online", Duration::from_secs(30), || {
-        let (_, list) = lab.run(1, &["db", "list", "--data", &data(&nodes[0])]);
+        let (_, list) = lab.run(1, &["db", "list", "--data", &data_dir(&nodes[0])]);
         if list.matches("ONLINE").count() == 3 { Ok(()) } else { Err(list) }
     });
     nodes
@@ -90,20 +90,20 @@ fn with_rows(lab: &Lab, rows: i64) -> Vec<Node> {
 
 /// Kills the third node, writes `rows` rows and restarts the node. Returns the time it takes to
 /// catch up.
-fn away(nodes: &mut [Node], from: i64, rows: i64) -> Duration {
+fn miss_writes_and_catch_up(nodes: &mut [Node], from: i64, rows: i64) -> Duration {
     let before = generations(&nodes[2]);
     nodes[2].kill();
-    writes(&nodes[0]);
+    await_writable(&nodes[0]);
     fill(&nodes[0], from, rows);
-    let begun = Instant::now();
+    let started = Instant::now();
     nodes[2].start();
-    has(&nodes[2], from + rows, Duration::from_secs(120));
-    let took = begun.elapsed();
+    await_row_count(&nodes[2], from + rows, Duration::from_secs(120));
+    let took = started.elapsed();
     assert_eq!(generations(&nodes[2]), before, "the copy must not be replaced");
     took
 }
 
-fn tell(nodes: &[Node], when: &str) {
+fn print_usage(nodes: &[Node], when: &str) {
     for node in nodes {
         let (resident, log) = (resident_kb(node.id()) / 1024, log_mib(node));
         println!("{when}: {} has {resident} MiB resident and {log} MiB of logs", node.name);
@@ -114,23 +114,23 @@ fn tell(nodes: &[Node], when: &str) {
 fn node_catches_up_from_the_disk_log_beyond_the_in_memory_tail() {
     let lab = Lab::loopback();
     let mut nodes = with_rows(&lab, 1000);
-    tell(&nodes, "before");
+    print_usage(&nodes, "before");
     // Only about 8 MB of the log stay in memory.
-    let took = away(&mut nodes, 1000, 10_000);
+    let took = miss_writes_and_catch_up(&mut nodes, 1000, 10_000);
     println!("20 MB delta sync took {} ms, including node startup", took.as_millis());
-    tell(&nodes, "after");
+    print_usage(&nodes, "after");
     // After a restart of all nodes, the entries come from disk only.
     nodes[2].kill();
-    writes(&nodes[0]);
+    await_writable(&nodes[0]);
     fill(&nodes[0], 11_000, 6000);
     nodes[..2].iter_mut().for_each(Node::kill);
     nodes.iter_mut().for_each(Node::start);
     for node in &nodes {
-        has(node, 17_000, Duration::from_secs(60));
+        await_row_count(node, 17_000, Duration::from_secs(60));
     }
     for node in &nodes {
-        let of = node.data.join("backup/databases");
-        assert!(!of.exists(), "{}: a copy was replaced", node.name);
+        let archive = node.data.join("backup/databases");
+        assert!(!archive.exists(), "{}: a copy was replaced", node.name);
     }
 }
 
@@ -143,10 +143,10 @@ fn bench_memory_after_a_gigabyte_and_delta_sync_rate() {
     for part in 1..=5 {
         fill(&nodes[0], rows, 100_000);
         rows += 100_000;
-        tell(&nodes, &format!("{} MB written", part * 200));
+        print_usage(&nodes, &format!("{} MB written", part * 200));
     }
-    let took = away(&mut nodes, rows, 20_000);
-    let pace = 20_000.0 / took.as_secs_f64();
-    println!("delta sync of 20,000 rows of 2 kB: {} ms, {pace:.0} rows/s", took.as_millis());
-    tell(&nodes, "after the delta sync");
+    let took = miss_writes_and_catch_up(&mut nodes, rows, 20_000);
+    let rate = 20_000.0 / took.as_secs_f64();
+    println!("delta sync of 20,000 rows of 2 kB: {} ms, {rate:.0} rows/s", took.as_millis());
+    print_usage(&nodes, "after the delta sync");
 }

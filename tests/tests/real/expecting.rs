@@ -8,22 +8,22 @@ fn cluster_is_not_ready_until_the_expected_size_is_reached() {
     let mut nodes: Vec<Node> = (1..=3).map(|n| lab.node(n).with(["--expect", "3"])).collect();
     nodes[0].start();
     nodes[1].start();
-    let view = lab.one_cluster(&nodes[..2]);
+    let view = lab.await_cluster(&nodes[..2]);
     let expect = view.expect.expect("the status reports the missing server");
     assert_eq!((expect.missing, expect.expected), (1, 3));
     let (code, body) = nodes[0].get("/readyz").expect("readyz");
     assert_eq!(code, 503);
     assert!(body["reason"].as_str().is_some_and(|r| r.contains("--expect 3")), "{body}");
     nodes[2].start();
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     for node in &nodes {
-        lab.until(node, "has reached the expected size", |v| {
+        lab.wait_until(node, "has reached the expected size", |v| {
             v.expect.as_ref().is_none_or(|e| e.missing == 0)
         });
         assert_eq!(node.get("/readyz").expect("readyz").0, 200);
     }
     // The cluster stays ready once the size has been reached.
     nodes[2].kill();
-    lab.until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
+    lab.wait_until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
     assert_eq!(nodes[0].get("/readyz").expect("readyz").0, 200);
 }

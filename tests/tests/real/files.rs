@@ -4,23 +4,24 @@ use std::path::PathBuf;
 
 use quorate_tests::{Lab, Node};
 
-fn given(name: &str) -> String {
+fn testdata_path(name: &str) -> String {
     let path = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../io/src/config/testdata"));
     path.join(name).display().to_string()
 }
 
 #[test]
 fn orientdb_default_files_load_unchanged() {
-    let lab = Lab::wired(2);
+    let lab = Lab::bridged(2);
     let flags = [
         ("--config", "orientdb-2.2-hazelcast.xml"),
         ("--db-config", "orientdb-2.2-db-config.json"),
     ];
-    let with =
-        |node: Node| flags.iter().fold(node, |n, (flag, file)| n.with([*flag, &given(file)]));
+    let with = |node: Node| {
+        flags.iter().fold(node, |n, (flag, file)| n.with([*flag, &testdata_path(file)]))
+    };
     let mut nodes: Vec<Node> = (1..=2).map(|number| with(lab.node(number))).collect();
     nodes.iter_mut().for_each(Node::start);
-    let view = lab.one_cluster(&nodes);
+    let view = lab.await_cluster(&nodes);
     assert!(view.servers.iter().all(|s| s.role == "master" && s.registration == "static"));
     assert!(view.warnings.iter().any(|w| w.starts_with("PASSWORD")), "{:?}", view.warnings);
     assert!(nodes[0].log().contains("default one, which everyone knows"));
@@ -28,7 +29,7 @@ fn orientdb_default_files_load_unchanged() {
 
 /// Invalid files, each with the fragments that its error must contain: the line, the element, the
 /// problem, and what is allowed.
-const BROKEN: [(&str, [&str; 4]); 9] = [
+const INVALID_FILES: [(&str, [&str; 4]); 9] = [
     ("port.xml", ["port.xml:5:", "hazelcast/network/port", "24x4", "from 1 to 65535"]),
     ("boolean.xml", ["boolean.xml:4:", "multicast/@enabled", "ture", "true, yes, on"]),
     ("two-joiners.xml", ["two-joiners.xml:5:", "join/tcp-ip", "both enabled", "enabled=\"false\""]),
@@ -50,14 +51,14 @@ const BROKEN: [(&str, [&str; 4]); 9] = [
 fn invalid_files_give_precise_errors_and_start_nothing() {
     let lab = Lab::loopback();
     let data = lab.path("data").display().to_string();
-    for (file, parts) in BROKEN {
-        let file = given(&format!("broken/{file}"));
-        let (code, said) = lab.run(1, &["start", "--config", &file, "--data", &data]);
-        assert_eq!(code, 2, "{said}");
+    for (file, parts) in INVALID_FILES {
+        let file = testdata_path(&format!("broken/{file}"));
+        let (code, output) = lab.run(1, &["start", "--config", &file, "--data", &data]);
+        assert_eq!(code, 2, "{output}");
         for part in parts {
-            assert!(said.contains(part), "{part} is missing in: {said}");
+            assert!(output.contains(part), "{part} is missing in: {output}");
         }
-        assert_eq!(said.lines().count(), 1, "the error must be a single line: {said}");
+        assert_eq!(output.lines().count(), 1, "the error must be a single line: {output}");
     }
     assert!(!lab.path("data").exists(), "no data directory may be created");
 }
@@ -66,15 +67,15 @@ fn invalid_files_give_precise_errors_and_start_nothing() {
 fn missing_file_and_foreign_directory_are_rejected_with_advice() {
     let lab = Lab::loopback();
     let nowhere = lab.path("nowhere.xml").display().to_string();
-    let (code, said) = lab.run(1, &["start", "--config", &nowhere]);
-    assert_eq!(code, 2, "{said}");
-    assert!(said.contains(&nowhere) && said.contains("check the path"), "{said}");
+    let (code, output) = lab.run(1, &["start", "--config", &nowhere]);
+    assert_eq!(code, 2, "{output}");
+    assert!(output.contains(&nowhere) && output.contains("check the path"), "{output}");
     let other = lab.path("other");
     std::fs::create_dir(&other).expect("a directory");
     std::fs::write(other.join("precious"), "mine").expect("a file");
     let data = other.display().to_string();
-    let (code, said) = lab.run(1, &["start", "--data", &data, "--new-identity"]);
-    assert_eq!(code, 2, "{said}");
-    assert!(said.contains("'precious'"), "{said}");
+    let (code, output) = lab.run(1, &["start", "--data", &data, "--new-identity"]);
+    assert_eq!(code, 2, "{output}");
+    assert!(output.contains("'precious'"), "{output}");
     assert!(other.join("precious").exists(), "the existing file must not be moved");
 }

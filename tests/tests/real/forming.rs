@@ -7,13 +7,13 @@ use std::time::Duration;
 use quorate_tests::{Lab, Node, View, holds_for};
 
 /// Starts three nodes within 50 ms and waits until they form one cluster.
-fn three_at_once(lab: &Lab) -> Vec<Node> {
+fn start_three_at_once(lab: &Lab) -> Vec<Node> {
     let mut nodes = lab.nodes(3);
     for node in &mut nodes {
         node.start();
         thread::sleep(Duration::from_millis(16));
     }
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     nodes
 }
 
@@ -21,7 +21,7 @@ fn three_at_once(lab: &Lab) -> Vec<Node> {
 fn simultaneous_start_on_one_host_always_forms_one_cluster() {
     quorate_tests::quorate();
     for _ in 0..10 {
-        three_at_once(&Lab::loopback());
+        start_three_at_once(&Lab::loopback());
     }
 }
 
@@ -29,29 +29,29 @@ fn simultaneous_start_on_one_host_always_forms_one_cluster() {
 fn simultaneous_start_on_three_hosts_always_forms_one_cluster() {
     quorate_tests::quorate();
     for _ in 0..10 {
-        three_at_once(&Lab::wired(3));
+        start_three_at_once(&Lab::bridged(3));
     }
 }
 
 #[test]
 fn late_node_joins_the_existing_cluster() {
-    let lab = Lab::wired(4);
-    let mut nodes = three_at_once(&lab);
-    let before = lab.one_cluster(&nodes);
+    let lab = Lab::bridged(4);
+    let mut nodes = start_three_at_once(&lab);
+    let before = lab.await_cluster(&nodes);
     nodes.push(lab.node(4));
     nodes[3].start();
-    let after = lab.one_cluster(&nodes);
+    let after = lab.await_cluster(&nodes);
     assert_eq!(after.cluster, before.cluster);
     assert_eq!(after.quorum.voters, 4);
 }
 
 #[test]
 fn two_groups_on_one_network_ignore_each_other() {
-    let lab = Lab::wired(4);
+    let lab = Lab::bridged(4);
     let mut red: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--group", "red"])).collect();
     let mut blue: Vec<Node> = (3..=4).map(|n| lab.node(n).with(["--group", "blue"])).collect();
     red.iter_mut().chain(&mut blue).for_each(Node::start);
-    let (one, other) = (lab.one_cluster(&red), lab.one_cluster(&blue));
+    let (one, other) = (lab.await_cluster(&red), lab.await_cluster(&blue));
     assert_ne!(one.cluster, other.cluster);
     holds_for("the groups stay separate", Duration::from_secs(3), || {
         let views: Vec<View> =
@@ -64,7 +64,7 @@ fn two_groups_on_one_network_ignore_each_other() {
 
 #[test]
 fn member_list_without_multicast_forms_one_cluster() {
-    let lab = Lab::wired(3);
+    let lab = Lab::bridged(3);
     let join = r#"<join><multicast enabled="false"/><tcp-ip enabled="true">
         <member>10.77.0.1-3</member></tcp-ip></join>"#;
     let xml = format!(
@@ -74,5 +74,5 @@ fn member_list_without_multicast_forms_one_cluster() {
     let file = lab.file("hazelcast.xml", &xml);
     let mut nodes: Vec<Node> = (1..=3).map(|n| lab.node(n).with(["--config", &file])).collect();
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
 }

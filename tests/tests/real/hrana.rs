@@ -12,11 +12,11 @@ use quorate_tests::drivers::{Language, script};
 use quorate_tests::{Lab, Node, eventually};
 use serde_json::{Value, json};
 
-use super::databases::data;
+use super::databases::data_dir;
 
-const SETTLE: Duration = Duration::from_secs(30);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The read timeout for a response.
-const ANSWER: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A cluster with the database `demo`, a writer's token and a reader's token.
 struct Cluster {
@@ -31,13 +31,13 @@ impl Cluster {
         let lab = Lab::loopback();
         let mut nodes = lab.nodes(count);
         nodes.iter_mut().for_each(Node::start);
-        lab.one_cluster(&nodes);
+        lab.await_cluster(&nodes);
         let run = |args: &[&str]| {
-            let dir = data(&nodes[0]);
+            let dir = data_dir(&nodes[0]);
             let args = [args, &["--data", &dir]].concat();
-            let (code, said, errors) = lab.run_with(1, &args, &[], "");
-            assert_eq!(code, 0, "{args:?}: {said}{errors}");
-            said.trim().to_owned()
+            let (code, output, errors) = lab.run_with(1, &args, &[], "");
+            assert_eq!(code, 0, "{args:?}: {output}{errors}");
+            output.trim().to_owned()
         };
         run(&["db", "create", "demo"]);
         for (name, role) in [("ada", "admin"), ("bob", "writer"), ("eve", "reader")] {
@@ -47,17 +47,21 @@ impl Cluster {
             (run(&["user", "token", "add", "bob"]), run(&["user", "token", "add", "eve"]));
         let cluster = Self { lab, nodes, writer, reader };
         for node in &cluster.nodes {
-            eventually("the node knows the database and the users", SETTLE, || {
-                let answer = cluster.execute(node, "SELECT 1");
-                if answer["results"][0]["type"] == "ok" { Ok(()) } else { Err(answer.to_string()) }
+            eventually("the node knows the database and the users", SETTLE_TIMEOUT, || {
+                let response = cluster.execute(node, "SELECT 1");
+                if response["results"][0]["type"] == "ok" {
+                    Ok(())
+                } else {
+                    Err(response.to_string())
+                }
             });
         }
         cluster
     }
 
     /// Returns the owner of `demo` and some other node.
-    fn owner_and_another(&self) -> (&Node, &Node) {
-        let owner = eventually("the database has an owner", SETTLE, || {
+    fn owner_and_non_owner(&self) -> (&Node, &Node) {
+        let owner = eventually("the database has an owner", SETTLE_TIMEOUT, || {
             let (code, body) = self.send(&self.nodes[0], "GET", "/db/demo", &self.reader, "");
             let body: Value = serde_json::from_str(&body).map_err(|e| format!("{code} {e}"))?;
             let owner = body["shards"]["main"]["owner"].as_str().map(str::to_owned);
@@ -69,9 +73,9 @@ impl Cluster {
     }
 
     /// Runs a driver's script against the owner and another node.
-    fn drive(&self, language: Language, name: &str) {
+    fn run_script(&self, language: Language, name: &str) {
         let (program, script) = script(language, name);
-        let (owner, other) = self.owner_and_another();
+        let (owner, other) = self.owner_and_non_owner();
         let url = |node: &Node| format!("http://{}/db/demo", node.http().expect("an address"));
         // The JavaScript driver resolves relative URLs, which drops everything after the last
         // slash.
@@ -79,8 +83,8 @@ impl Cluster {
         let (owner, other) = (url(owner) + slash, url(other) + slash);
         let script = script.to_str().expect("a UTF-8 path");
         let args = [script, &owner, &other, &self.writer];
-        let (code, said) = self.lab.run_program(1, &program, &args);
-        assert!(code == 0 && said.contains("all done"), "{name}: {code}\n{said}");
+        let (code, output) = self.lab.run_program(1, &program, &args);
+        assert!(code == 0 && output.contains("all done"), "{name}: {code}\n{output}");
     }
 
     fn send(
@@ -98,18 +102,18 @@ impl Cluster {
             body.len()
         );
         let request = [head.as_bytes(), body.as_bytes()].concat();
-        let answer = node.exchange(&request, ANSWER).expect("a response");
-        let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
+        let response = node.exchange(&request, RESPONSE_TIMEOUT).expect("a response");
+        let code = response.split(' ').nth(1).and_then(|code| code.parse().ok());
+        let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
         assert!(!head.to_ascii_lowercase().contains("\nlocation:"), "redirected: {head}");
-        let code = code.unwrap_or_else(|| panic!("no response: {answer}"));
+        let code = code.unwrap_or_else(|| panic!("no response: {response}"));
         (code, body.to_owned())
     }
 
     /// Posts JSON as the writer. Returns the status code and the response body.
     fn post(&self, node: &Node, path: &str, body: &Value) -> (u16, Value) {
-        let (code, said) = self.send(node, "POST", path, &self.writer, &body.to_string());
-        (code, serde_json::from_str(&said).unwrap_or_else(|e| panic!("{path}: {e}: {said}")))
+        let (code, output) = self.send(node, "POST", path, &self.writer, &body.to_string());
+        (code, serde_json::from_str(&output).unwrap_or_else(|e| panic!("{path}: {e}: {output}")))
     }
 
     fn pipeline(&self, node: &Node, baton: &Value, requests: Value) -> (u16, Value) {
@@ -127,62 +131,63 @@ fn execute(sql: &str) -> Value {
     json!({ "type": "execute", "stmt": { "sql": sql } })
 }
 
-/// The value in the first row and column of a pipeline's result number `at`.
-fn single(answer: &Value, at: usize) -> &Value {
-    &answer["results"][at]["response"]["result"]["rows"][0][0]["value"]
+/// The value in the first row and column of a pipeline's result number `index`.
+fn first_value(response: &Value, index: usize) -> &Value {
+    &response["results"][index]["response"]["result"]["rows"][0][0]["value"]
 }
 
-fn code_of(answer: &Value, at: usize) -> &str {
-    answer["results"][at]["error"]["code"].as_str().unwrap_or("no error")
+fn error_code(response: &Value, index: usize) -> &str {
+    response["results"][index]["error"]["code"].as_str().unwrap_or("no error")
 }
 
 #[test]
 fn javascript_driver_works_at_owner_and_non_owner() {
-    Cluster::new(3).drive(Language::JavaScript, "javascript.mjs");
+    Cluster::new(3).run_script(Language::JavaScript, "javascript.mjs");
 }
 
 #[test]
 fn python_hrana_v1_driver_works_at_owner_and_non_owner() {
-    Cluster::new(3).drive(Language::Python, "python1.py");
+    Cluster::new(3).run_script(Language::Python, "python1.py");
 }
 
 #[test]
 fn rust_based_python_driver_works_at_owner_and_non_owner() {
-    Cluster::new(3).drive(Language::Python, "python3.py");
+    Cluster::new(3).run_script(Language::Python, "python3.py");
 }
 
 #[test]
 fn committing_a_lost_transaction_fails_in_the_driver() {
-    Cluster::new(2).drive(Language::Python, "lost.py");
+    Cluster::new(2).run_script(Language::Python, "lost.py");
 }
 
 #[test]
 fn read_only_connection_survives_a_node_restart() {
     let mut cluster = Cluster::new(1);
     for sql in ["CREATE TABLE t (a)", "INSERT INTO t VALUES (7)"] {
-        assert_eq!(code_of(&cluster.execute(&cluster.nodes[0], sql), 0), "no error");
+        assert_eq!(error_code(&cluster.execute(&cluster.nodes[0], sql), 0), "no error");
     }
     let address = cluster.nodes[0].http().expect("an address");
     let (program, script) = script(Language::Python, "restarted.py");
-    let mut command = cluster.lab.command_of(1, &program);
+    let mut command = cluster.lab.program_command(1, &program);
     command.arg(script).arg(format!("http://{address}/db/demo")).arg(&cluster.writer);
     let mut driver = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("python");
-    let mut said = BufReader::new(driver.stdout.take().expect("a stdout pipe"));
+    let mut output = BufReader::new(driver.stdout.take().expect("a stdout pipe"));
     let mut line = String::new();
-    said.read_line(&mut line).expect("a line");
+    output.read_line(&mut line).expect("a line");
     assert_eq!(line, "has read\n");
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
-    eventually("the node serves the database again", SETTLE, || {
+    eventually("the node serves the database again", SETTLE_TIMEOUT, || {
         let again = cluster.nodes[0].http()?;
         assert_eq!(again, address, "the node must keep its address");
-        let answer = cluster.nodes[0].get("/db/demo")?;
-        let answer = answer.1["shards"]["main"]["owner"].as_str().map(|_| ()).ok_or("no owner yet");
-        answer.map_err(str::to_owned)
+        let response = cluster.nodes[0].get("/db/demo")?;
+        let response =
+            response.1["shards"]["main"]["owner"].as_str().map(|_| ()).ok_or("no owner yet");
+        response.map_err(str::to_owned)
     });
     driver.stdin.take().expect("a stdin pipe").write_all(b"go on\n").expect("written");
     line.clear();
-    said.read_line(&mut line).expect("a line");
+    output.read_line(&mut line).expect("a line");
     assert!(driver.wait().expect("the driver exits").success() && line == "all done\n", "{line}");
 }
 
@@ -200,12 +205,12 @@ fn urls_with_extra_slashes_or_no_database_are_routed_correctly() {
         "//v3/pipeline",
         "/db/v2/pipeline",
     ] {
-        let (code, answer) = cluster.post(node, path, &body);
-        assert!(code == 200 && single(&answer, 0) == "7", "{path}: {code} {answer}");
+        let (code, response) = cluster.post(node, path, &body);
+        assert!(code == 200 && first_value(&response, 0) == "7", "{path}: {code} {response}");
     }
     let stmt = json!({ "stmt": { "sql": "SELECT 8" } });
-    let (code, answer) = cluster.post(node, "/db/demo//v1/execute/", &stmt);
-    assert!(code == 200 && answer["result"]["rows"][0][0]["value"] == "8", "{answer}");
+    let (code, response) = cluster.post(node, "/db/demo//v1/execute/", &stmt);
+    assert!(code == 200 && response["result"]["rows"][0][0]["value"] == "8", "{response}");
     // Version probes need no token.
     for path in ["/v1", "/v2", "/v3", "/db/demo/v2", "/db/demo//v3/"] {
         assert_eq!(cluster.send(node, "GET", path, "", "").0, 200, "{path}");
@@ -215,17 +220,17 @@ fn urls_with_extra_slashes_or_no_database_are_routed_correctly() {
     }
     assert_eq!(cluster.send(node, "GET", "/v2/pipeline", &cluster.reader, "").0, 405);
     // With two databases there is no implicit default, and the error explains that.
-    let create = ["db", "create", "other", "--data", &data(node)];
+    let create = ["db", "create", "other", "--data", &data_dir(node)];
     assert_eq!(cluster.lab.run(1, &create).0, 0);
     for (path, part) in [
         ("/v2/pipeline", "--default-database"),
         ("/db/v2/pipeline", "has a trailing slash"),
         ("/db/nosuch/v2/pipeline", "database 'nosuch' does not exist"),
     ] {
-        let (code, answer) = cluster.post(node, path, &body);
-        let said = answer["message"].as_str().unwrap_or_default();
-        assert!(code == 404 && said.contains(part), "{path}: {answer}");
-        assert_eq!(answer["code"], "UNKNOWN_DATABASE");
+        let (code, response) = cluster.post(node, path, &body);
+        let output = response["message"].as_str().unwrap_or_default();
+        assert!(code == 404 && output.contains(part), "{path}: {response}");
+        assert_eq!(response["code"], "UNKNOWN_DATABASE");
     }
 }
 
@@ -234,9 +239,9 @@ fn default_database_flag_selects_the_database() {
     let lab = Lab::loopback();
     let mut node = lab.node(1).with(["--default-database", "second"]);
     node.start();
-    lab.one_cluster([&node]);
+    lab.await_cluster([&node]);
     for name in ["first", "second"] {
-        assert_eq!(lab.run(1, &["db", "create", name, "--data", &data(&node)]).0, 0);
+        assert_eq!(lab.run(1, &["db", "create", name, "--data", &data_dir(&node)]).0, 0);
     }
     let token = std::fs::read_to_string(node.data.join("admin.token")).expect("a token");
     let nodes = vec![node];
@@ -244,14 +249,14 @@ fn default_database_flag_selects_the_database() {
     let cluster = Cluster { lab, nodes, reader: String::new(), writer };
     let node = &cluster.nodes[0];
     let stmt = |sql: &str| json!({ "stmt": { "sql": sql } });
-    eventually("the databases are ready", SETTLE, || {
-        let (code, answer) =
+    eventually("the databases are ready", SETTLE_TIMEOUT, || {
+        let (code, response) =
             cluster.post(node, "/v1/execute", &stmt("CREATE TABLE IF NOT EXISTS s (a)"));
-        if code == 200 { Ok(()) } else { Err(answer.to_string()) }
+        if code == 200 { Ok(()) } else { Err(response.to_string()) }
     });
     assert_eq!(cluster.post(node, "/db/second/v1/execute", &stmt("SELECT * FROM s")).0, 200);
-    let (code, answer) = cluster.post(node, "/db/first/v1/execute", &stmt("SELECT * FROM s"));
-    assert!(code == 400 && answer["code"] == "SQLITE_ERROR", "{code} {answer}");
+    let (code, response) = cluster.post(node, "/db/first/v1/execute", &stmt("SELECT * FROM s"));
+    assert!(code == 400 && response["code"] == "SQLITE_ERROR", "{code} {response}");
 }
 
 #[test]
@@ -259,14 +264,14 @@ fn reader_can_read_and_each_writing_statement_is_denied() {
     let cluster = Cluster::new(1);
     let node = &cluster.nodes[0];
     cluster.execute(node, "CREATE TABLE t (a)");
-    let ask = |requests: Value| {
+    let request = |requests: Value| {
         let body = json!({ "requests": requests }).to_string();
-        let (code, said) =
+        let (code, output) =
             cluster.send(node, "POST", "/db/demo/v2/pipeline", &cluster.reader, &body);
-        assert_eq!(code, 200, "{said}");
-        serde_json::from_str::<Value>(&said).expect("JSON")
+        assert_eq!(code, 200, "{output}");
+        serde_json::from_str::<Value>(&output).expect("JSON")
     };
-    let answer = ask(json!([
+    let response = request(json!([
         execute("SELECT count(*) FROM t"),
         execute("INSERT INTO t VALUES (1)"),
         execute("WITH x AS (SELECT 1) INSERT INTO t SELECT * FROM x"),
@@ -274,9 +279,9 @@ fn reader_can_read_and_each_writing_statement_is_denied() {
         execute("PRAGMA user_version = 3"),
         execute("SELECT count(*) FROM t"),
     ]));
-    assert_eq!((single(&answer, 0), single(&answer, 5)), (&json!("0"), &json!("0")));
+    assert_eq!((first_value(&response, 0), first_value(&response, 5)), (&json!("0"), &json!("0")));
     for at in 1..5 {
-        assert_eq!(code_of(&answer, at), "SQLITE_AUTH", "{at}: {answer}");
+        assert_eq!(error_code(&response, at), "SQLITE_AUTH", "{at}: {response}");
     }
     // A reader may run a transactional batch, as long as it does not write.
     let batch = |sql: &str| {
@@ -289,18 +294,18 @@ fn reader_can_read_and_each_writing_statement_is_denied() {
         ]);
         json!([{ "type": "batch", "batch": { "steps": steps } }])
     };
-    let answer = ask(batch("SELECT 5"));
-    let result = &answer["results"][0]["response"]["result"];
-    assert_eq!(result["step_results"][1]["rows"][0][0]["value"], "5", "{answer}");
+    let response = request(batch("SELECT 5"));
+    let result = &response["results"][0]["response"]["result"];
+    assert_eq!(result["step_results"][1]["rows"][0][0]["value"], "5", "{response}");
     assert_eq!(result["step_errors"], json!([null, null, null, null]));
-    let answer = ask(batch("DELETE FROM t"));
-    let errors = &answer["results"][0]["response"]["result"]["step_errors"];
-    assert_eq!(errors[1]["code"], "SQLITE_AUTH", "{answer}");
+    let response = request(batch("DELETE FROM t"));
+    let errors = &response["results"][0]["response"]["result"]["step_errors"];
+    assert_eq!(errors[1]["code"], "SQLITE_AUTH", "{response}");
     // An invalid token fails the whole request.
-    let (code, said) = cluster.send(node, "POST", "/db/demo/v2/pipeline", "quorate_wrong", "{}");
-    let said: Value = serde_json::from_str(&said).expect("JSON");
-    assert!(code == 401 && said["code"] == "AUTH_REQUIRED", "{code} {said}");
-    assert!(said["message"].is_string());
+    let (code, output) = cluster.send(node, "POST", "/db/demo/v2/pipeline", "quorate_wrong", "{}");
+    let output: Value = serde_json::from_str(&output).expect("JSON");
+    assert!(code == 401 && output["code"] == "AUTH_REQUIRED", "{code} {output}");
+    assert!(output["message"].is_string());
 }
 
 #[test]
@@ -332,14 +337,14 @@ fn malformed_pipeline_is_rejected_before_any_request_runs() {
         (nested(100_000), "recursion"),
         (format!(r#"{{"requests": [{}{insert}]}}"#, format!("{insert},").repeat(4096)), "4097"),
     ] {
-        let (code, said) =
+        let (code, output) =
             cluster.send(node, "POST", "/db/demo/v3/pipeline", &cluster.writer, &body);
-        let said: Value = serde_json::from_str(&said).expect("JSON");
-        let message = said["message"].as_str().unwrap_or_default();
-        assert!(code == 400 && message.contains(part), "{part}: {code} {said}");
-        assert_eq!(said["code"], "HRANA_PROTO_ERROR");
+        let output: Value = serde_json::from_str(&output).expect("JSON");
+        let message = output["message"].as_str().unwrap_or_default();
+        assert!(code == 400 && message.contains(part), "{part}: {code} {output}");
+        assert_eq!(output["code"], "HRANA_PROTO_ERROR");
     }
-    assert_eq!(single(&cluster.execute(node, "SELECT count(*) FROM t"), 0), "0");
+    assert_eq!(first_value(&cluster.execute(node, "SELECT count(*) FROM t"), 0), "0");
 }
 
 #[test]
@@ -347,17 +352,17 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
     let cluster = Cluster::new(1);
     let node = &cluster.nodes[0];
     cluster.execute(node, "CREATE TABLE t (a)");
-    let beyond = json!([
+    let forward_reference = json!([
         { "stmt": { "sql": "DELETE FROM t" } },
         { "stmt": { "sql": "SELECT 1" }, "condition": { "type": "ok", "step": 1 } },
     ]);
     let large = format!("SELECT '{}'", "x".repeat(5_000_000));
-    let (code, answer) = cluster.pipeline(
+    let (code, response) = cluster.pipeline(
         node,
         &Value::Null,
         json!([
             execute("INSERT INTO t VALUES (1)"),
-            { "type": "batch", "batch": { "steps": beyond } },
+            { "type": "batch", "batch": { "steps": forward_reference } },
             { "type": "execute", "stmt": { "sql_id": 7 } },
             { "type": "execute", "stmt": { "sql": "SELECT 1", "sql_id": 7 } },
             { "type": "store_sql", "sql_id": 7, "sql": "SELECT count(*) FROM t" },
@@ -375,31 +380,31 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
             execute("SELECT 1"),
         ]),
     );
-    assert!(code == 200 && answer["baton"].is_null(), "{answer}");
-    let codes: Vec<&str> = (0..17).map(|at| code_of(&answer, at)).collect();
-    let (fine, wrong) = ("no error", "HRANA_PROTO_ERROR");
+    assert!(code == 200 && response["baton"].is_null(), "{response}");
+    let codes: Vec<&str> = (0..17).map(|at| error_code(&response, at)).collect();
+    let (ok, wrong) = ("no error", "HRANA_PROTO_ERROR");
     let expected = [
-        fine,
+        ok,
         wrong,
         wrong,
         wrong,
-        fine,
+        ok,
         wrong,
-        fine,
-        fine,
-        fine,
+        ok,
+        ok,
+        ok,
         "SQLITE_TOOBIG",
-        fine,
+        ok,
         "SQLITE_ERROR",
-        fine,
-        fine,
-        fine,
-        fine,
+        ok,
+        ok,
+        ok,
+        ok,
         "STREAM_CLOSED",
     ];
-    assert_eq!(codes, expected, "{answer}");
-    assert_eq!((single(&answer, 6), single(&answer, 14)), (&json!("1"), &json!("3")));
-    let described = &answer["results"][10]["response"]["result"];
+    assert_eq!(codes, expected, "{response}");
+    assert_eq!((first_value(&response, 6), first_value(&response, 14)), (&json!("1"), &json!("3")));
+    let described = &response["results"][10]["response"]["result"];
     assert_eq!(
         described,
         &json!({
@@ -413,71 +418,74 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
             "is_readonly": true,
         })
     );
-    assert_eq!(answer["results"][12]["response"]["is_autocommit"], true);
+    assert_eq!(response["results"][12]["response"]["is_autocommit"], true);
     // The server drains an oversized request before rejecting it, so that the client receives the
     // error.
     let body = format!(r#"{{"requests": [{}]}}"#, execute(&large.repeat(2)));
-    let (code, said) = cluster.send(node, "POST", "/db/demo/v2/pipeline", &cluster.writer, &body);
-    assert!(code == 413 && said.contains("REQUEST_TOO_LARGE"), "{code} {said}");
+    let (code, output) = cluster.send(node, "POST", "/db/demo/v2/pipeline", &cluster.writer, &body);
+    assert!(code == 413 && output.contains("REQUEST_TOO_LARGE"), "{code} {output}");
 }
 
 #[test]
 fn baton_is_single_use_bound_to_node_and_user_and_expires() {
     let cluster = Cluster::new(2);
     let (node, other) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let ask = |node: &Node, baton: &Value| {
+    let request = |node: &Node, baton: &Value| {
         cluster.pipeline(node, baton, json!([{ "type": "execute", "stmt": { "sql_id": 1 } }]))
     };
     let store = json!([{ "type": "store_sql", "sql_id": 1, "sql": "SELECT 9" }]);
     let (_, opened) = cluster.pipeline(node, &Value::Null, store);
     let first = &opened["baton"];
-    let (code, answer) = ask(node, first);
-    assert!(code == 200 && single(&answer, 0) == "9" && answer["baton"] != *first, "{answer}");
-    let second = &answer["baton"];
-    let (code, said) = ask(node, first);
-    assert!(code == 400 && said["code"] == "BATON_REUSED", "{code} {said}");
-    let (code, said) = ask(other, second);
-    let message = said["message"].as_str().unwrap_or_default();
-    assert!(code == 400 && said["code"] == "BATON_INVALID", "{code} {said}");
+    let (code, response) = request(node, first);
+    assert!(
+        code == 200 && first_value(&response, 0) == "9" && response["baton"] != *first,
+        "{response}"
+    );
+    let second = &response["baton"];
+    let (code, output) = request(node, first);
+    assert!(code == 400 && output["code"] == "BATON_REUSED", "{code} {output}");
+    let (code, output) = request(other, second);
+    let message = output["message"].as_str().unwrap_or_default();
+    assert!(code == 400 && output["code"] == "BATON_INVALID", "{code} {output}");
     assert!(message.contains("belongs to node 'n1'"), "{message}");
     let body = json!({ "baton": second, "requests": [execute("SELECT 1")] }).to_string();
-    let (code, said) = cluster.send(node, "POST", "/db/demo/v3/pipeline", &cluster.reader, &body);
-    assert!(code == 400 && said.contains("another user"), "{code} {said}");
+    let (code, output) = cluster.send(node, "POST", "/db/demo/v3/pipeline", &cluster.reader, &body);
+    assert!(code == 400 && output.contains("another user"), "{code} {output}");
     for wrong in [json!(""), json!("x"), json!("A".repeat(96))] {
-        let (code, said) = ask(node, &wrong);
-        assert!(code == 400 && said["code"] == "BATON_INVALID", "{wrong}: {code} {said}");
+        let (code, output) = request(node, &wrong);
+        assert!(code == 400 && output["code"] == "BATON_INVALID", "{wrong}: {code} {output}");
     }
     // A stream with an open transaction expires after ten seconds.
-    let (_, answer) = cluster.pipeline(node, second, json!([execute("BEGIN READONLY")]));
-    let inside = answer["baton"].clone();
+    let (_, response) = cluster.pipeline(node, second, json!([execute("BEGIN READONLY")]));
+    let inside = response["baton"].clone();
     std::thread::sleep(Duration::from_millis(11_500));
-    let (code, said) = ask(node, &inside);
-    assert!(code == 410 && said["code"] == "STREAM_EXPIRED", "{code} {said}");
+    let (code, output) = request(node, &inside);
+    assert!(code == 410 && output["code"] == "STREAM_EXPIRED", "{code} {output}");
     // A stream without stored SQL can move to another node. Its statements fail until the client
     // ends the lost transaction.
-    let (_, answer) = cluster.pipeline(node, &Value::Null, json!([execute("BEGIN READONLY")]));
+    let (_, response) = cluster.pipeline(node, &Value::Null, json!([execute("BEGIN READONLY")]));
     let ends = json!([execute("SELECT 1"), execute("ROLLBACK"), execute("SELECT 1")]);
-    let (_, answer) = cluster.pipeline(other, &answer["baton"], ends);
-    assert_eq!(answer["results"][0]["error"]["code"], "BATON_INVALID", "{answer}");
-    assert_eq!(single(&answer, 2), "1", "{answer}");
+    let (_, response) = cluster.pipeline(other, &response["baton"], ends);
+    assert_eq!(response["results"][0]["error"]["code"], "BATON_INVALID", "{response}");
+    assert_eq!(first_value(&response, 2), "1", "{response}");
 }
 
 #[test]
 fn stream_reads_its_own_writes_at_a_non_owner() {
     let cluster = Cluster::new(3);
-    let (_, other) = cluster.owner_and_another();
+    let (_, other) = cluster.owner_and_non_owner();
     cluster.execute(other, "CREATE TABLE t (a)");
     for number in 1..=100 {
         let insert = execute(&format!("INSERT INTO t VALUES ({number})"));
         let count = execute("SELECT count(*) FROM t");
-        let (_, answer) = cluster.pipeline(other, &Value::Null, json!([insert, count]));
-        assert_eq!(single(&answer, 1), &json!(number.to_string()), "{answer}");
-        let (_, answer) = cluster.pipeline(
+        let (_, response) = cluster.pipeline(other, &Value::Null, json!([insert, count]));
+        assert_eq!(first_value(&response, 1), &json!(number.to_string()), "{response}");
+        let (_, response) = cluster.pipeline(
             other,
-            &answer["baton"],
+            &response["baton"],
             json!([execute("SELECT max(a) FROM t"), { "type": "close" }]),
         );
-        assert_eq!(single(&answer, 0), &json!(number.to_string()), "{answer}");
+        assert_eq!(first_value(&response, 0), &json!(number.to_string()), "{response}");
     }
 }
 
@@ -491,12 +499,12 @@ fn cursor_returns_one_json_value_per_line() {
         { "stmt": { "sql": "SELECT * FROM nosuch" } },
     ]);
     let body = json!({ "baton": null, "batch": { "steps": steps } }).to_string();
-    let (code, said) = cluster.send(node, "POST", "/db/demo/v3/cursor", &cluster.writer, &body);
+    let (code, output) = cluster.send(node, "POST", "/db/demo/v3/cursor", &cluster.writer, &body);
     let lines: Vec<Value> =
-        said.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+        output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     let types: Vec<&str> = lines.iter().map(|l| l["type"].as_str().unwrap_or("first")).collect();
     let expected = ["first", "step_begin", "row", "row", "step_end", "step_error"];
-    assert!(code == 200 && types == expected, "{code} {said}");
+    assert!(code == 200 && types == expected, "{code} {output}");
     assert_eq!((&lines[1]["step"], &lines[5]["step"]), (&json!(0), &json!(2)));
     assert!(lines[0]["baton"].is_string() && lines[0]["base_url"].is_null());
 }
@@ -505,25 +513,25 @@ fn cursor_returns_one_json_value_per_line() {
 fn write_with_an_unknown_outcome_is_reported_as_unknown() {
     let cluster = Cluster::new(3);
     cluster.execute(&cluster.nodes[0], "CREATE TABLE t (a)");
-    let (owner, other) = cluster.owner_and_another();
+    let (owner, other) = cluster.owner_and_non_owner();
     // The write is forwarded to a frozen owner, which may apply it later.
     owner.freeze();
-    let answer = cluster.execute(other, "INSERT INTO t VALUES (1)");
+    let response = cluster.execute(other, "INSERT INTO t VALUES (1)");
     owner.thaw();
-    let told = code_of(&answer, 0);
-    let count = eventually("the cluster responds again", SETTLE, || {
-        let answer = cluster.execute(other, "SELECT count(*) FROM t");
-        let count = single(&answer, 0).as_str().map(str::to_owned);
-        count.ok_or_else(|| answer.to_string())
+    let outcome = error_code(&response, 0);
+    let count = eventually("the cluster responds again", SETTLE_TIMEOUT, || {
+        let response = cluster.execute(other, "SELECT count(*) FROM t");
+        let count = first_value(&response, 0).as_str().map(str::to_owned);
+        count.ok_or_else(|| response.to_string())
     });
-    match told {
+    match outcome {
         "OUTCOME_UNKNOWN" => {
-            let message = answer["results"][0]["error"]["message"].as_str().unwrap_or_default();
+            let message = response["results"][0]["error"]["message"].as_str().unwrap_or_default();
             assert!(message.contains("outcome unknown"), "{message}");
         }
         "no error" => assert_eq!(count, "1", "the write was acknowledged"),
         // Any other error guarantees that the write was not applied.
-        _ => assert_eq!(count, "0", "{answer}"),
+        _ => assert_eq!(count, "0", "{response}"),
     }
 }
 
@@ -531,7 +539,7 @@ fn write_with_an_unknown_outcome_is_reported_as_unknown() {
 fn losing_the_owner_aborts_the_transaction_and_its_later_statements() {
     let mut cluster = Cluster::new(3);
     cluster.execute(&cluster.nodes[0], "CREATE TABLE t (a)");
-    let (owner, other) = cluster.owner_and_another();
+    let (owner, other) = cluster.owner_and_non_owner();
     let (owner, other) = (owner.name.clone(), other.name.clone());
     let at = |cluster: &Cluster, name: &str| {
         cluster.nodes.iter().position(|node| node.name == name).expect("a node")
@@ -539,7 +547,7 @@ fn losing_the_owner_aborts_the_transaction_and_its_later_statements() {
     let other = at(&cluster, &other);
     let requests = json!([execute("BEGIN IMMEDIATE"), execute("INSERT INTO t VALUES (1)")]);
     let (_, begun) = cluster.pipeline(&cluster.nodes[other], &Value::Null, requests);
-    assert_eq!(code_of(&begun, 1), "no error", "{begun}");
+    assert_eq!(error_code(&begun, 1), "no error", "{begun}");
     let owner = at(&cluster, &owner);
     cluster.nodes[owner].kill();
     let requests = json!([
@@ -549,46 +557,46 @@ fn losing_the_owner_aborts_the_transaction_and_its_later_statements() {
         execute("COMMIT"),
         execute("SELECT 1"),
     ]);
-    let (_, answer) = cluster.pipeline(&cluster.nodes[other], &begun["baton"], requests);
+    let (_, response) = cluster.pipeline(&cluster.nodes[other], &begun["baton"], requests);
     // Later statements of the lost transaction must fail rather than run in autocommit mode.
-    assert_eq!(code_of(&answer, 0), "TRANSACTION_LOST", "{answer}");
-    assert_eq!(code_of(&answer, 1), "TRANSACTION_LOST");
-    let autocommit = &answer["results"][2]["response"]["is_autocommit"];
+    assert_eq!(error_code(&response, 0), "TRANSACTION_LOST", "{response}");
+    assert_eq!(error_code(&response, 1), "TRANSACTION_LOST");
+    let autocommit = &response["results"][2]["response"]["is_autocommit"];
     assert_eq!(autocommit, false, "otherwise a driver would skip the COMMIT that reports the loss");
-    assert_eq!(code_of(&answer, 3), "TRANSACTION_LOST");
+    assert_eq!(error_code(&response, 3), "TRANSACTION_LOST");
     assert_eq!(
-        code_of(&answer, 4),
+        error_code(&response, 4),
         "no error",
-        "the stream must be usable after the transaction: {answer}"
+        "the stream must be usable after the transaction: {response}"
     );
-    eventually("the remaining nodes accept writes", SETTLE, || {
+    eventually("the remaining nodes accept writes", SETTLE_TIMEOUT, || {
         let insert =
             execute("INSERT INTO t SELECT 9 WHERE NOT EXISTS (SELECT 1 FROM t WHERE a = 9)");
-        let (_, answer) = cluster.pipeline(&cluster.nodes[other], &Value::Null, json!([insert]));
-        if code_of(&answer, 0) == "no error" { Ok(()) } else { Err(answer.to_string()) }
+        let (_, response) = cluster.pipeline(&cluster.nodes[other], &Value::Null, json!([insert]));
+        if error_code(&response, 0) == "no error" { Ok(()) } else { Err(response.to_string()) }
     });
-    let answer = cluster.execute(&cluster.nodes[other], "SELECT group_concat(a) FROM t");
-    assert_eq!(single(&answer, 0), "9");
+    let response = cluster.execute(&cluster.nodes[other], "SELECT group_concat(a) FROM t");
+    assert_eq!(first_value(&response, 0), "9");
 }
 
 #[test]
 fn idle_transaction_blocks_other_writers_only_briefly() {
     let cluster = Cluster::new(2);
-    let (owner, other) = cluster.owner_and_another();
+    let (owner, other) = cluster.owner_and_non_owner();
     cluster.execute(owner, "CREATE TABLE t (a)");
     for (node, elsewhere) in [(owner, other), (other, owner)] {
         let requests = json!([execute("BEGIN"), execute("INSERT INTO t VALUES (1)")]);
         let (_, begun) = cluster.pipeline(node, &Value::Null, requests);
-        assert_eq!(code_of(&begun, 1), "no error", "{begun}");
+        assert_eq!(error_code(&begun, 1), "no error", "{begun}");
         // The other write waits and then succeeds, without a client retry.
-        let answer = cluster.execute(elsewhere, "INSERT INTO t VALUES (2)");
-        assert_eq!(code_of(&answer, 0), "no error", "{answer}");
+        let response = cluster.execute(elsewhere, "INSERT INTO t VALUES (2)");
+        assert_eq!(error_code(&response, 0), "no error", "{response}");
         let (_, late) = cluster.pipeline(
             node,
             &begun["baton"],
             json!([execute("COMMIT"), { "type": "close" }]),
         );
-        assert_eq!(code_of(&late, 0), "TRANSACTION_LOST", "{late}");
+        assert_eq!(error_code(&late, 0), "TRANSACTION_LOST", "{late}");
         // Closing the stream rolls the transaction back immediately.
         let requests = json!([
             execute("BEGIN"),
@@ -598,6 +606,6 @@ fn idle_transaction_blocks_other_writers_only_briefly() {
         let (_, closed) = cluster.pipeline(node, &Value::Null, requests);
         assert!(closed["baton"].is_null(), "{closed}");
     }
-    let answer = cluster.execute(other, "SELECT group_concat(a) FROM t");
-    assert_eq!(single(&answer, 0), "2,2");
+    let response = cluster.execute(other, "SELECT group_concat(a) FROM t");
+    assert_eq!(first_value(&response, 0), "2,2");
 }

@@ -12,7 +12,7 @@ fn layout_is_complete_and_endpoints_leak_no_secrets() {
     let mut nodes: Vec<Node> =
         (1..=2).map(|n| lab.node(n).with(["--password-file", &password])).collect();
     nodes.iter_mut().for_each(Node::start);
-    let view = lab.one_cluster(&nodes);
+    let view = lab.await_cluster(&nodes);
     let token = std::fs::read_to_string(nodes[0].data.join("admin.token")).expect("a token");
     for path in ["/layout", "/status", "/metrics", "/readyz", "/nowhere"] {
         let (_, body) = nodes[0].get(path).expect("a response");
@@ -38,7 +38,7 @@ fn events_start_with_the_current_layout_and_versions_increase() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(2);
     nodes.iter_mut().for_each(Node::start);
-    let before = lab.one_cluster(&nodes);
+    let before = lab.await_cluster(&nodes);
     let mut third = lab.node(3);
     // Two events: the current layout, and the one after the third server joins.
     let events = nodes[0].events(2, || third.start()).expect("events");
@@ -55,7 +55,7 @@ fn readyz_requires_a_quorum_and_healthz_does_not() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     for node in &nodes {
         assert_eq!(node.get("/readyz").expect("readyz").0, 200);
         assert_eq!(node.get("/healthz").expect("healthz").0, 200);
@@ -69,14 +69,14 @@ fn readyz_requires_a_quorum_and_healthz_does_not() {
     assert_eq!(nodes[0].get("/healthz").expect("healthz").0, 200, "the node must still be live");
 }
 
-const QUICKLY: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn admin_endpoints_require_the_token() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
-    lab.one_cluster([&node]);
+    lab.await_cluster([&node]);
     let wrong = "a".repeat(64);
     for authorization in
         ["", "authorization: Bearer\r\n", &format!("authorization: Bearer {wrong}\r\n")]
@@ -86,12 +86,15 @@ fn admin_endpoints_require_the_token() {
                 "POST {path} HTTP/1.1\r\nhost: localhost\r\n{authorization}content-type: application/json\r\n\
                  content-length: 2\r\nconnection: close\r\n\r\n{{}}"
             );
-            let answer = node.exchange(request.as_bytes(), QUICKLY).expect("a response");
-            assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
-            assert!(answer.contains("admin.token"), "the error must name the token file: {answer}");
+            let response = node.exchange(request.as_bytes(), RESPONSE_TIMEOUT).expect("a response");
+            assert!(response.starts_with("HTTP/1.1 401"), "{response}");
+            assert!(
+                response.contains("admin.token"),
+                "the error must name the token file: {response}"
+            );
         }
     }
-    let view = lab.one_cluster([&node]);
+    let view = lab.await_cluster([&node]);
     assert_eq!(view.servers.len(), 1);
 }
 
@@ -100,34 +103,37 @@ fn unauthenticated_requests_require_an_ip_or_localhost_host_header() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
-    lab.one_cluster([&node]);
-    let ask = |path: &str, more: &str| {
-        let request = format!("GET {path} HTTP/1.1\r\n{more}connection: close\r\n\r\n");
-        node.exchange(request.as_bytes(), QUICKLY).expect("a response")
+    lab.await_cluster([&node]);
+    let get = |path: &str, headers: &str| {
+        let request = format!("GET {path} HTTP/1.1\r\n{headers}connection: close\r\n\r\n");
+        node.exchange(request.as_bytes(), RESPONSE_TIMEOUT).expect("a response")
     };
     let token = std::fs::read_to_string(node.data.join("admin.token")).expect("a token");
-    let shown = format!("authorization: Bearer {}\r\n", token.trim());
+    let auth_header = format!("authorization: Bearer {}\r\n", token.trim());
     for path in ["/status", "/layout", "/db", "/metrics"] {
         // DNS rebinding: a web page whose host name resolves to this node could otherwise read the
         // response.
         for name in
             ["evil.example", "evil.example:2480", "127.0.0.1.evil.example", "localhost.evil", ""]
         {
-            let answer = ask(path, &format!("host: {name}\r\n"));
-            assert!(answer.starts_with("HTTP/1.1 401"), "{path} {name}: {answer}");
-            assert!(answer.contains("localhost") && answer.contains("admin.token"), "{answer}");
+            let response = get(path, &format!("host: {name}\r\n"));
+            assert!(response.starts_with("HTTP/1.1 401"), "{path} {name}: {response}");
+            assert!(
+                response.contains("localhost") && response.contains("admin.token"),
+                "{response}"
+            );
         }
         for name in ["127.0.0.1", "127.0.0.1:2480", "localhost:7", "LocalHost", "[::1]:2480"] {
-            let answer = ask(path, &format!("host: {name}\r\n"));
-            assert!(answer.starts_with("HTTP/1.1 200"), "{path} {name}: {answer}");
+            let response = get(path, &format!("host: {name}\r\n"));
+            assert!(response.starts_with("HTTP/1.1 200"), "{path} {name}: {response}");
         }
-        let answer = ask(path, &format!("host: n1.example\r\n{shown}"));
+        let response = get(path, &format!("host: n1.example\r\n{auth_header}"));
         assert!(
-            answer.starts_with("HTTP/1.1 200"),
-            "any host name is allowed with a token: {answer}"
+            response.starts_with("HTTP/1.1 200"),
+            "any host name is allowed with a token: {response}"
         );
     }
-    let old = node.exchange(b"GET /status HTTP/1.0\r\n\r\n", QUICKLY).expect("a response");
+    let old = node.exchange(b"GET /status HTTP/1.0\r\n\r\n", RESPONSE_TIMEOUT).expect("a response");
     assert!(old.starts_with("HTTP/1.0 200"), "{old}");
 }
 
@@ -136,7 +142,7 @@ fn requests_over_the_limits_are_rejected() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
-    lab.one_cluster([&node]);
+    lab.await_cluster([&node]);
     let token = std::fs::read_to_string(node.data.join("admin.token")).expect("a token");
     let long = format!(
         "POST /admin/server HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\ncontent-type: \
@@ -144,12 +150,12 @@ fn requests_over_the_limits_are_rejected() {
         token.trim(),
         " ".repeat(100_000)
     );
-    let answer = node.exchange(long.as_bytes(), QUICKLY).expect("a response");
-    assert!(answer.starts_with("HTTP/1.1 413"), "{answer}");
+    let response = node.exchange(long.as_bytes(), RESPONSE_TIMEOUT).expect("a response");
+    assert!(response.starts_with("HTTP/1.1 413"), "{response}");
     let head =
         format!("GET /status HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n", "x".repeat(100_000));
-    let answer = node.exchange(head.as_bytes(), QUICKLY).expect("a response");
-    assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 431"), "{answer}");
+    let response = node.exchange(head.as_bytes(), RESPONSE_TIMEOUT).expect("a response");
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 431"), "{response}");
     let listening = b"GET /events HTTP/1.1\r\nhost: localhost\r\n\r\n";
     let mut listeners = node.connections(2048, listening).expect("2048 listeners");
     for listener in &mut listeners {
@@ -158,10 +164,10 @@ fn requests_over_the_limits_are_rejected() {
         assert_eq!(&begin, b"HTTP/1.1 200");
     }
     let one_more = b"GET /events HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
-    let answer = node.exchange(one_more, QUICKLY).expect("a response");
+    let response = node.exchange(one_more, RESPONSE_TIMEOUT).expect("a response");
     assert!(
-        answer.starts_with("HTTP/1.1 503"),
-        "a listener over the limit must be rejected: {answer}"
+        response.starts_with("HTTP/1.1 503"),
+        "a listener over the limit must be rejected: {response}"
     );
     drop(listeners);
     eventually("listener slots are released", Duration::from_secs(10), || node.events(1, || ()));
@@ -172,10 +178,10 @@ fn stalled_request_headers_time_out_and_free_their_slots() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
-    lab.one_cluster([&node]);
-    let silent = node.connections(4200, b"GET /st").expect("4200 connections");
+    lab.await_cluster([&node]);
+    let stalled = node.connections(4200, b"GET /st").expect("4200 connections");
     eventually("the node responds again", Duration::from_secs(40), || node.view());
-    drop(silent);
+    drop(stalled);
 }
 
 #[test]
@@ -183,7 +189,7 @@ fn stalled_request_bodies_time_out_and_free_their_slots() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
-    lab.one_cluster([&node]);
+    lab.await_cluster([&node]);
     let token = std::fs::read_to_string(node.data.join("admin.token")).expect("a token");
     // One path for each handler: the router, the SQL fast path and Hrana.
     for (path, part) in
@@ -194,9 +200,9 @@ fn stalled_request_bodies_time_out_and_free_their_slots() {
              content-type: application/json\r\ncontent-length: 1000\r\n\r\n{part}",
             token.trim()
         );
-        let silent = node.connections(4200, request.as_bytes()).expect("4200 connections");
+        let stalled = node.connections(4200, request.as_bytes()).expect("4200 connections");
         eventually("the node responds again", Duration::from_secs(40), || node.view());
-        drop(silent);
+        drop(stalled);
     }
 }
 
@@ -205,19 +211,19 @@ fn client_that_never_reads_responses_is_disconnected() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
-    lab.one_cluster([&node]);
-    let asks = b"GET /layout HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(1000);
-    let mut deaf = node.connections(1, b"").expect("a connection").remove(0);
-    deaf.set_write_timeout(Some(Duration::from_secs(1))).expect("the timeout is set");
-    let (began, mut at) = (Instant::now(), 0);
+    lab.await_cluster([&node]);
+    let requests = b"GET /layout HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(1000);
+    let mut connection = node.connections(1, b"").expect("a connection").remove(0);
+    connection.set_write_timeout(Some(Duration::from_secs(1))).expect("the timeout is set");
+    let (started, mut offset) = (Instant::now(), 0);
     loop {
-        match deaf.write(&asks[at..]) {
-            Ok(sent) => at = (at + sent) % asks.len(),
+        match connection.write(&requests[offset..]) {
+            Ok(sent) => offset = (offset + sent) % requests.len(),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
             // The server closed the connection.
             Err(_) => break,
         }
-        assert!(began.elapsed() < Duration::from_secs(60), "the connection is still open");
+        assert!(started.elapsed() < Duration::from_secs(60), "the connection is still open");
     }
     assert!(node.view().is_ok());
 }

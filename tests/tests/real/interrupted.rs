@@ -10,20 +10,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate_tests::{Door, Lab, Node, eventually};
+use quorate_tests::{HttpClient, Lab, Node, eventually};
 use serde_json::{Value, json};
 
-use super::databases::{data, is_there, post, with_database};
+use super::databases::{data_dir, is_duplicate_row, post, with_database};
 
 /// The timeout for every wait, sized for transferring 1 GB on a busy machine.
-const LONG: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Inserts `megabytes` of 2 kB rows. SQLite generates the data, so the requests are small.
 fn fill(node: &Node, megabytes: u64) {
-    let door = Door::to(node);
+    let client = HttpClient::for_node(node);
     let run = |sql: &str| {
-        let answer = door.post("/db/demo/execute", &json!({ "sql": sql }));
-        assert_eq!(answer.as_ref().map(|a| a.0), Ok(200), "{answer:?}");
+        let response = client.post("/db/demo/execute", &json!({ "sql": sql }));
+        assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{response:?}");
     };
     run("CREATE TABLE big (id INTEGER PRIMARY KEY, v BLOB)");
     for _ in 0..megabytes.div_ceil(2) {
@@ -41,52 +41,57 @@ fn content(node: &Node) -> Result<Value, String> {
 }
 
 /// Waits until all copies are online and have the same content.
-fn whole(nodes: &[Node]) {
-    eventually("all copies are online", LONG, || {
+fn await_copies_equal(nodes: &[Node]) {
+    eventually("all copies are online", WAIT_TIMEOUT, || {
         let (_, copies) = nodes[0].get("/db/demo/copies")?;
         let online = |copy: &&Value| copy["status"] == "ONLINE" && copy["state"] == "whole";
         let count = copies.as_array().map_or(0, |all| all.iter().filter(online).count());
         if count == nodes.len() { Ok(()) } else { Err(copies.to_string()) }
     });
     for node in nodes {
-        eventually(&format!("{} has the same content as n1", node.name), LONG, || {
+        eventually(&format!("{} has the same content as n1", node.name), WAIT_TIMEOUT, || {
             // Either local read may lag, so repeat both.
-            let (held, expected) = (content(node)?, content(&nodes[0])?);
-            if held == expected { Ok(()) } else { Err("the content differs".to_owned()) }
+            let (actual, expected) = (content(node)?, content(&nodes[0])?);
+            if actual == expected { Ok(()) } else { Err("the content differs".to_owned()) }
         });
     }
 }
 
-fn shard(node: &Node) -> PathBuf {
+fn shard_dir(node: &Node) -> PathBuf {
     let shards = fs::read_dir(node.data.join("shards")).expect("the shards directory exists");
     shards.flatten().next().expect("a shard directory").path()
 }
 
 /// Deletes the copy of a stopped node.
-fn lose_copy(node: &Node) {
-    for copy in fs::read_dir(shard(node)).expect("a directory").flatten() {
+fn delete_copy(node: &Node) {
+    for copy in fs::read_dir(shard_dir(node)).expect("a directory").flatten() {
         fs::remove_dir_all(copy.path()).expect("removed");
     }
 }
 
 /// The number of snapshot bytes that the node has received so far.
-fn come(node: &Node) -> u64 {
-    shard(node).join("incoming/copy.sqlite").metadata().map_or(0, |file| file.len())
+fn received_bytes(node: &Node) -> u64 {
+    shard_dir(node).join("incoming/copy.sqlite").metadata().map_or(0, |file| file.len())
 }
 
 /// Waits until the node has received `bytes`, polling fast to overshoot as little as possible.
-fn until_come(node: &Node, bytes: u64) {
-    let began = Instant::now();
-    while come(node) < bytes {
-        assert!(began.elapsed() < LONG, "{} of {bytes}: {}", come(node), node.log());
+fn await_received(node: &Node, bytes: u64) {
+    let started = Instant::now();
+    while received_bytes(node) < bytes {
+        assert!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "{} of {bytes}: {}",
+            received_bytes(node),
+            node.log()
+        );
         std::thread::sleep(Duration::from_micros(300));
     }
 }
 
-/// The values of the field `name` in the node's log lines that contain `words`.
-fn told(node: &Node, words: &str, name: &str) -> Vec<String> {
+/// The values of the field `name` in the node's log lines that contain `message`.
+fn log_fields(node: &Node, message: &str, name: &str) -> Vec<String> {
     let log = node.log();
-    let lines = log.lines().filter(|line| line.contains(words));
+    let lines = log.lines().filter(|line| line.contains(message));
     let value = |line: &str| {
         let rest = line.split_once(&format!(" {name}="))?.1;
         Some(rest.split_whitespace().next()?.trim_matches('"').to_owned())
@@ -94,54 +99,59 @@ fn told(node: &Node, words: &str, name: &str) -> Vec<String> {
     lines.filter_map(value).collect()
 }
 
-const BEGUN: &str = "snapshot transfer started";
-const DONE: &str = "snapshot transfer completed";
+const TRANSFER_STARTED: &str = "snapshot transfer started";
+const TRANSFER_COMPLETED: &str = "snapshot transfer completed";
 
 /// The number of bytes sent over the loopback interface of the client's namespace.
-fn crossed(door: &Door) -> u64 {
-    door.inside(|| {
+fn loopback_bytes(client: &HttpClient) -> u64 {
+    client.inside(|| {
         let text = fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
         let line = text.lines().find(|line| line.trim_start().starts_with("lo:"));
         line.and_then(|line| line.split_whitespace().nth(1)?.parse().ok()).unwrap_or(0)
     })
 }
 
-fn goes_on_after_both_ends(megabytes: u64) {
+fn check_resume_after_kills(megabytes: u64) {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     fill(&nodes[0], megabytes);
-    whole(&nodes);
-    let size = shard(&nodes[0]).join("1/copy.sqlite").metadata().map_or(0, |file| file.len());
+    await_copies_equal(&nodes);
+    let size = shard_dir(&nodes[0]).join("1/copy.sqlite").metadata().map_or(0, |file| file.len());
     assert_eq!(nodes[2].stop(), 0);
-    lose_copy(&nodes[2]);
-    let door = Door::to(&nodes[0]);
-    let before = crossed(&door);
-    let began = Instant::now();
+    delete_copy(&nodes[2]);
+    let client = HttpClient::for_node(&nodes[0]);
+    let before = loopback_bytes(&client);
+    let started = Instant::now();
     // Limit the rate so that the transfer takes about six seconds and can be interrupted.
     let rate = ["--copy-rate", &(megabytes / 6).to_string()];
     nodes[2].start_with(&rate);
-    until_come(&nodes[2], size / 4);
+    await_received(&nodes[2], size / 4);
     nodes[2].kill();
-    let first = come(&nodes[2]);
+    let first = received_bytes(&nodes[2]);
     assert!(first < size, "the receiver must be killed during the transfer");
     // Resume, then kill the donor. Another donor must take over.
     nodes[2].start_with(&rate);
-    until_come(&nodes[2], first.max(size / 2) + 2_000_000);
-    let donor = told(&nodes[2], BEGUN, "donor").pop().expect("the donor is logged");
+    await_received(&nodes[2], first.max(size / 2) + 2_000_000);
+    let donor =
+        log_fields(&nodes[2], TRANSFER_STARTED, "donor").pop().expect("the donor is logged");
     let at =
         nodes.iter().position(|node| node.name == donor).expect("the donor is one of the nodes");
     nodes[at].kill();
-    let second = come(&nodes[2]);
+    let second = received_bytes(&nodes[2]);
     assert!(second < size, "the donor must be killed during the transfer");
-    eventually("the transfer completes", LONG, || {
-        let done = told(&nodes[2], DONE, "donor");
+    eventually("the transfer completes", WAIT_TIMEOUT, || {
+        let done = log_fields(&nodes[2], TRANSFER_COMPLETED, "donor");
         if done.is_empty() { Err(nodes[2].log()) } else { Ok(()) }
     });
-    let (took, moved) = (began.elapsed(), crossed(&door) - before);
-    let last = told(&nodes[2], DONE, "donor").pop().expect("the completion is logged");
+    let (took, traffic) = (started.elapsed(), loopback_bytes(&client) - before);
+    let last =
+        log_fields(&nodes[2], TRANSFER_COMPLETED, "donor").pop().expect("the completion is logged");
     assert_ne!(last, donor, "another donor must finish the transfer: {}", nodes[2].log());
     let number = |name: &str| -> u64 {
-        told(&nodes[2], DONE, name).pop().and_then(|n| n.parse().ok()).expect("a number")
+        log_fields(&nodes[2], TRANSFER_COMPLETED, name)
+            .pop()
+            .and_then(|n| n.parse().ok())
+            .expect("a number")
     };
     let (bytes, kept) = (number("bytes"), number("reused_bytes"));
     // Some chunks, at least the first, differ between the two donors' files and are fetched again.
@@ -156,74 +166,81 @@ fn goes_on_after_both_ends(megabytes: u64) {
         first as f64 / 1e6,
         second as f64 / 1e6,
         kept as f64 / 1e6,
-        moved as f64 / 1e6,
+        traffic as f64 / 1e6,
         took.as_secs_f64(),
     );
-    assert!(moved < bytes + bytes / 4, "{moved} bytes of traffic for a snapshot of {bytes} bytes");
+    assert!(
+        traffic < bytes + bytes / 4,
+        "{traffic} bytes of traffic for a snapshot of {bytes} bytes"
+    );
     nodes[at].start();
-    whole(&nodes);
-    comes_back_with_little(&mut nodes, megabytes);
+    await_copies_equal(&nodes);
+    check_delta_catch_up(&mut nodes, megabytes);
 }
 
 /// Checks that a node that missed 1,000 rows gets a delta sync, not a full sync.
-fn comes_back_with_little(nodes: &mut [Node], megabytes: u64) {
-    let copies = told(&nodes[2], DONE, "bytes").len();
+fn check_delta_catch_up(nodes: &mut [Node], megabytes: u64) {
+    let copies = log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").len();
     nodes[2].kill();
     for id in 0..1000 {
         let body = json!({ "sql": "INSERT INTO t VALUES (?, 1, 1)", "args": [id] });
-        eventually("the row is inserted", LONG, || {
+        eventually("the row is inserted", WAIT_TIMEOUT, || {
             match post(&nodes[id % 2], "/db/demo/execute", &body)? {
                 (200, _) => Ok(()),
-                (400, said) if is_there(&said) => Ok(()),
+                (400, output) if is_duplicate_row(&output) => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         });
     }
-    let door = Door::to(&nodes[0]);
-    let (before, began) = (crossed(&door), Instant::now());
+    let client = HttpClient::for_node(&nodes[0]);
+    let (before, started) = (loopback_bytes(&client), Instant::now());
     nodes[2].start();
-    eventually("n3 has all rows", LONG, || {
+    eventually("n3 has all rows", WAIT_TIMEOUT, || {
         let (code, body) =
             post(&nodes[2], "/db/demo/query", &json!({ "sql": "SELECT count(*) FROM t" }))?;
-        let held = &body["results"][0]["rows"][0][0];
-        if code == 200 && *held == 1000 { Ok(()) } else { Err(body.to_string()) }
+        let actual = &body["results"][0]["rows"][0][0];
+        if code == 200 && *actual == 1000 { Ok(()) } else { Err(body.to_string()) }
     });
-    let (took, moved) = (began.elapsed(), crossed(&door) - before);
+    let (took, traffic) = (started.elapsed(), loopback_bytes(&client) - before);
     println!(
         "catching up on 1,000 rows of a {megabytes} MB database: {:.0} kB of traffic, including \
          heartbeats and polling, in {} ms",
-        moved as f64 / 1e3,
+        traffic as f64 / 1e3,
         took.as_millis()
     );
-    assert!(moved < 3_000_000, "{moved} bytes");
-    assert_eq!(told(&nodes[2], DONE, "bytes").len(), copies, "no full sync may occur");
-    whole(nodes);
+    assert!(traffic < 3_000_000, "{traffic} bytes");
+    assert_eq!(
+        log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").len(),
+        copies,
+        "no full sync may occur"
+    );
+    await_copies_equal(nodes);
 }
 
 #[test]
 fn transfer_resumes_after_receiver_and_donor_are_killed() {
     let megabytes = std::env::var("INTERRUPTED_MB").ok().and_then(|mb| mb.parse().ok());
-    goes_on_after_both_ends(megabytes.unwrap_or(64));
+    check_resume_after_kills(megabytes.unwrap_or(64));
 }
 
 #[test]
 #[ignore = "benchmark: takes minutes and 5 GB of disk"]
 fn bench_interrupted_transfer_of_a_gigabyte() {
-    goes_on_after_both_ends(1024);
+    check_resume_after_kills(1024);
 }
 
 /// A tmpfs, unmounted when dropped.
 struct Disk(PathBuf);
 
 impl Disk {
-    /// Prints a notice and returns `None` if mounting is not permitted.
-    fn mount(at: &Path, megabytes: u32) -> Option<Self> {
-        fs::create_dir_all(at).expect("a directory");
+    /// Prints a notice and returns `NotNeeded` if mounting is not permitted.
+    fn mount(path: &Path, megabytes: u32) -> Option<Self> {
+        fs::create_dir_all(path).expect("a directory");
         let options = format!("size={megabytes}m,mode=700");
         let mut command = Command::new("mount");
-        command.args(["-t", "tmpfs", "-o", &options, "quorate-test"]).arg(at);
+        command.args(["-t", "tmpfs", "-o", &options, "quorate-test"]).arg(path);
         if command.status().is_ok_and(|status| status.success()) {
-            return Some(Self(at.to_owned()));
+            return Some(Self(path.to_owned()));
         }
         eprintln!("SKIPPED: a tmpfs cannot be mounted here; run this test as root");
         None
@@ -242,13 +259,13 @@ impl Drop for Disk {
     }
 }
 
-/// The free and total bytes of the file system that contains `at`.
-fn room(at: &Path) -> (u64, u64) {
-    let disk = rustix::fs::statvfs(at).expect("a file system");
+/// The free and total bytes of the file system that contains `path`.
+fn disk_space(path: &Path) -> (u64, u64) {
+    let disk = rustix::fs::statvfs(path).expect("a file system");
     (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)
 }
 
-const NO_ROOM: &str = "cannot write the received snapshot";
+const NO_SPACE: &str = "cannot write the received snapshot";
 
 #[test]
 fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
@@ -256,48 +273,48 @@ fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
     let mut nodes = lab.nodes(3);
     let Some(disk) = Disk::mount(&nodes[2].data, 400) else { return };
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
-    let (code, said) = lab.run(1, &["db", "create", "demo", "--data", &data(&nodes[0])]);
-    assert_eq!(code, 0, "{said}");
+    lab.await_cluster(&nodes);
+    let (code, output) = lab.run(1, &["db", "create", "demo", "--data", &data_dir(&nodes[0])]);
+    assert_eq!(code, 0, "{output}");
     fill(&nodes[0], 48);
-    whole(&nodes);
+    await_copies_equal(&nodes);
     assert_eq!(nodes[2].stop(), 0);
-    lose_copy(&nodes[2]);
+    delete_copy(&nodes[2]);
     // The snapshot does not fit to begin with.
-    let (free, all) = room(&nodes[2].data);
+    let (free, all) = disk_space(&nodes[2].data);
     let used = (all - free) >> 20;
     let megabytes = |bytes: u64| u32::try_from(bytes).expect("the size fits in u32");
     disk.resize(megabytes(used + 24));
     nodes[2].start_with(&["--copy-rate", "8"]);
-    eventually("the status reports the lack of disk space", LONG, || {
+    eventually("the status reports the lack of disk space", WAIT_TIMEOUT, || {
         let (_, copies) = nodes[0].get("/db/demo/copies")?;
         let own = copies.as_array().into_iter().flatten().find(|copy| copy["server"] == "n3");
         let text = own.map(ToString::to_string).unwrap_or_default();
         if text.contains("No space left") { Ok(()) } else { Err(text) }
     });
     let log = nodes[2].log();
-    assert!(log.contains(NO_ROOM) && log.contains("are free"), "{log}");
+    assert!(log.contains(NO_SPACE) && log.contains("are free"), "{log}");
     assert!(nodes[2].is_running(), "the node must keep running");
-    assert_eq!(come(&nodes[2]), 0, "a transfer that cannot fit must not start");
+    assert_eq!(received_bytes(&nodes[2]), 0, "a transfer that cannot fit must not start");
     let more = json!({ "sql": "INSERT INTO big (v) VALUES (x'00')" });
     assert_eq!(post(&nodes[1], "/db/demo/execute", &more).map(|a| a.0), Ok(200));
     // The snapshot fits, but another file takes the space during the transfer.
-    let before = told(&nodes[2], NO_ROOM, "shard").len();
+    let before = log_fields(&nodes[2], NO_SPACE, "shard").len();
     disk.resize(megabytes(used + 90));
-    until_come(&nodes[2], 4_000_000);
-    let hog = nodes[2].data.join("somebody-elses");
-    let mut taken = fs::File::create(&hog).expect("a file");
-    while told(&nodes[2], DONE, "bytes").is_empty() {
-        let (free, all) = room(&nodes[2].data);
+    await_received(&nodes[2], 4_000_000);
+    let filler_path = nodes[2].data.join("somebody-elses");
+    let mut filler = fs::File::create(&filler_path).expect("a file");
+    while log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").is_empty() {
+        let (free, all) = disk_space(&nodes[2].data);
         if free <= all / 20 {
             break;
         }
-        taken.write_all(&vec![1; 1 << 20]).expect("the filler is written");
+        filler.write_all(&vec![1; 1 << 20]).expect("the filler is written");
     }
-    let taken_in_time =
-        eventually("the transfer runs out of disk space or completes", LONG, || {
-            let failed = told(&nodes[2], NO_ROOM, "shard").len() > before;
-            let done = !told(&nodes[2], DONE, "bytes").is_empty();
+    let was_interrupted =
+        eventually("the transfer runs out of disk space or completes", WAIT_TIMEOUT, || {
+            let failed = log_fields(&nodes[2], NO_SPACE, "shard").len() > before;
+            let done = !log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").is_empty();
             if failed || done { Ok(failed) } else { Err(nodes[2].log()) }
         });
     assert!(
@@ -305,18 +322,19 @@ fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
         "the transfer must not use the space reserved for the logs: {}",
         nodes[2].log()
     );
-    let had = come(&nodes[2]);
+    let received = received_bytes(&nodes[2]);
     // A deleted file occupies disk space until it is closed.
-    drop(taken);
-    fs::remove_file(&hog).expect("removed");
-    whole(&nodes);
-    let kept =
-        told(&nodes[2], DONE, "reused_bytes").pop().and_then(|kept| kept.parse::<u64>().ok());
-    println!("disk full after {had} bytes, of which {kept:?} were reused");
+    drop(filler);
+    fs::remove_file(&filler_path).expect("removed");
+    await_copies_equal(&nodes);
+    let kept = log_fields(&nodes[2], TRANSFER_COMPLETED, "reused_bytes")
+        .pop()
+        .and_then(|kept| kept.parse::<u64>().ok());
+    println!("disk full after {received} bytes, of which {kept:?} were reused");
     let kept = kept.expect("a number");
-    assert!(!taken_in_time || kept >= had / 10 * 9, "{kept} of {had}");
-    let (code, said) = lab.run(1, &["verify", "demo", "--data", &data(&nodes[2])]);
-    assert_eq!(code, 0, "{said}");
+    assert!(!was_interrupted || kept >= received / 10 * 9, "{kept} of {received}");
+    let (code, output) = lab.run(1, &["verify", "demo", "--data", &data_dir(&nodes[2])]);
+    assert_eq!(code, 0, "{output}");
 }
 
 #[test]
@@ -325,11 +343,11 @@ fn restore_that_does_not_fit_is_rejected_and_writes_continue() {
     let mut nodes = lab.nodes(1);
     let Some(_disk) = Disk::mount(&nodes[0].data, 64) else { return };
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
-    let of = data(&nodes[0]);
+    lab.await_cluster(&nodes);
+    let dir = data_dir(&nodes[0]);
     let node = &mut nodes[0];
-    let (code, said) = lab.run(1, &["db", "create", "demo", "--data", &of]);
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = lab.run(1, &["db", "create", "demo", "--data", &dir]);
+    assert_eq!(code, 0, "{output}");
     let write = || {
         let insert = json!({ "sql": "INSERT INTO kept (v) VALUES (randomblob(1000000))" });
         assert_eq!(post(node, "/db/demo/execute", &insert).map(|a| a.0), Ok(200), "{}", node.log());
@@ -337,7 +355,7 @@ fn restore_that_does_not_fit_is_rejected_and_writes_continue() {
     let table = json!({ "sql": "CREATE TABLE kept (id INTEGER PRIMARY KEY, v BLOB)" });
     assert_eq!(post(node, "/db/demo/execute", &table).map(|a| a.0), Ok(200));
     write();
-    let (free, _) = room(&node.data);
+    let (free, _) = disk_space(&node.data);
     // The first file exceeds the free space. The second fits once, but a restore also stages a
     // second copy.
     for megabytes in [200, (free >> 20) * 2 / 3] {
@@ -351,11 +369,11 @@ fn restore_that_does_not_fit_is_rejected_and_writes_continue() {
         conn.execute_batch(&rows).expect("rows");
         drop(conn);
         let file = file.display().to_string();
-        let (code, said) = lab.run(1, &["restore", "demo", &file, "--yes", "--data", &of]);
-        assert!(code != 0 && said.contains("No space left"), "{code}: {said}");
+        let (code, output) = lab.run(1, &["restore", "demo", &file, "--yes", "--data", &dir]);
+        assert!(code != 0 && output.contains("No space left"), "{code}: {output}");
         write();
         // The space of a large file may be freed after the response is sent.
-        eventually("the disk space is freed", LONG, || match room(&node.data).0 {
+        eventually("the disk space is freed", WAIT_TIMEOUT, || match disk_space(&node.data).0 {
             now if now + (8 << 20) > free => Ok(()),
             now => Err(format!("{megabytes} MB: {now} bytes are free, {free} before")),
         });
@@ -365,40 +383,40 @@ fn restore_that_does_not_fit_is_rejected_and_writes_continue() {
 
 #[test]
 fn full_disk_during_writes_loses_nothing_and_recovers_when_space_is_freed() {
-    fills_while_it_writes(false);
+    check_disk_fills_during_writes(false);
 }
 
 #[test]
 fn other_nodes_accept_writes_while_the_owners_disk_is_full() {
-    fills_while_it_writes(true);
+    check_disk_fills_during_writes(true);
 }
 
-fn fills_while_it_writes(others_write: bool) {
+fn check_disk_fills_during_writes(others_write: bool) {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     let Some(disk) = Disk::mount(&nodes[0].data, 16) else { return };
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
-    let (code, said) = lab.run(1, &["db", "create", "demo", "--data", &data(&nodes[0])]);
-    assert_eq!(code, 0, "{said}");
+    lab.await_cluster(&nodes);
+    let (code, output) = lab.run(1, &["db", "create", "demo", "--data", &data_dir(&nodes[0])]);
+    assert_eq!(code, 0, "{output}");
     let run = |node: &Node, sql: &str| post(node, "/db/demo/execute", &json!({ "sql": sql }));
-    let made = run(&nodes[0], "CREATE TABLE big (id INTEGER PRIMARY KEY, v BLOB)");
-    assert_eq!(made.map(|answer| answer.0), Ok(200));
+    let created = run(&nodes[0], "CREATE TABLE big (id INTEGER PRIMARY KEY, v BLOB)");
+    assert_eq!(created.map(|response| response.0), Ok(200));
     // Write through the node with the small disk until it rejects writes.
     let insert = "INSERT INTO big (v) VALUES (randomblob(300000))";
     let mut acknowledged = 0;
-    eventually("the node logs that its disk is full", LONG, || {
+    eventually("the node logs that its disk is full", WAIT_TIMEOUT, || {
         while matches!(run(&nodes[0], insert), Ok((200, _))) && acknowledged < 200 {
             acknowledged += 1;
         }
         let log = nodes[0].log();
-        let says = ["No space left", "disk is full", "nearly full"];
-        if says.iter().any(|why| log.contains(why)) { Ok(()) } else { Err(log) }
+        let messages = ["No space left", "disk is full", "nearly full"];
+        if messages.iter().any(|message| log.contains(message)) { Ok(()) } else { Err(log) }
     });
     assert!(acknowledged > 3, "{acknowledged}: {}", nodes[0].log());
     let last = "INSERT INTO big (v) VALUES (x'00')";
     if others_write {
-        eventually("the other nodes accept writes", LONG, || match run(&nodes[1], last)? {
+        eventually("the other nodes accept writes", WAIT_TIMEOUT, || match run(&nodes[1], last)? {
             (200, _) => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -406,13 +424,13 @@ fn fills_while_it_writes(others_write: bool) {
     let count = |node: &Node| -> Result<u64, String> {
         let sql = json!({ "sql": "SELECT count(*) FROM big WHERE length(v) = 300000" });
         let (code, body) = post(node, "/db/demo/query", &sql)?;
-        let held = body["results"][0]["rows"][0][0].as_u64();
-        held.filter(|_| code == 200).ok_or_else(|| body.to_string())
+        let actual = body["results"][0]["rows"][0][0].as_u64();
+        actual.filter(|_| code == 200).ok_or_else(|| body.to_string())
     };
     disk.resize(400);
     // The node exits with code 7 if its log ran out of space, and keeps running if only its copy
     // did.
-    eventually("n1 accepts writes", LONG, || {
+    eventually("n1 accepts writes", WAIT_TIMEOUT, || {
         if !nodes[0].is_running() {
             assert_eq!(nodes[0].exit_code(), 7, "{}", nodes[0].log());
             nodes[0].start();
@@ -422,11 +440,14 @@ fn fills_while_it_writes(others_write: bool) {
             other => Err(format!("{other:?}")),
         }
     });
-    lab.one_cluster(&nodes);
-    whole(&nodes);
-    let held = count(&nodes[0]).expect("a response");
-    assert!(held >= acknowledged, "{acknowledged} rows were acknowledged, but only {held} exist");
+    lab.await_cluster(&nodes);
+    await_copies_equal(&nodes);
+    let actual = count(&nodes[0]).expect("a response");
+    assert!(
+        actual >= acknowledged,
+        "{acknowledged} rows were acknowledged, but only {actual} exist"
+    );
     assert_eq!(count(&nodes[0]), count(&nodes[1]));
-    let (code, said) = lab.run(1, &["verify", "demo", "--data", &data(&nodes[0])]);
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = lab.run(1, &["verify", "demo", "--data", &data_dir(&nodes[0])]);
+    assert_eq!(code, 0, "{output}");
 }

@@ -5,10 +5,10 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::time::Instant;
 
-use quorate_tests::{Lab, hazelcast, quorate};
+use quorate_tests::{Lab, hazelcast_xml, quorate};
 use serde_json::Value;
 
-use super::databases::{SETTLE, data, with_database_on};
+use super::databases::{SETTLE_TIMEOUT, data_dir, with_database_on};
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real");
 
@@ -33,13 +33,21 @@ fn peer_traffic_is_encrypted_with_and_without_symmetric_encryption_config() {
         </symmetric-encryption>";
     for network in ["", fragment] {
         let lab = Lab::loopback();
-        let file = lab.file("hazelcast.xml", &hazelcast("orientdb", "orientdb", network));
+        let file = lab.file("hazelcast.xml", &hazelcast_xml("orientdb", "orientdb", network));
         let nodes = (1..=3).map(|n| lab.node(n).with(["--config", &file])).collect();
         let nodes = with_database_on(&lab, nodes);
         let (script, binary) = (format!("{DIRECTORY}/capture.py"), quorate().to_str().unwrap());
         let insert = "INSERT INTO t (number) VALUES ('confidential')";
-        let args =
-            [&script, "confidential", binary, "sql", "demo", insert, "--data", &data(&nodes[0])];
+        let args = [
+            &script,
+            "confidential",
+            binary,
+            "sql",
+            "demo",
+            insert,
+            "--data",
+            &data_dir(&nodes[0]),
+        ];
         let (code, ports) = lab.run_program(1, Path::new("python3"), &args);
         assert_eq!(code, 0, "{ports}");
         // The write was replicated, but is readable only in the client's plain HTTP request.
@@ -57,12 +65,12 @@ fn a_crash_is_pushed_to_clients_and_only_unregistered_servers_are_removed() {
     let mut nodes = with_database_on(&lab, nodes);
     let request = b"GET /events HTTP/1.0\r\nhost: 127.0.0.1\r\n\r\n";
     let stream = nodes[0].connections(1, request).unwrap().remove(0);
-    stream.set_read_timeout(Some(SETTLE)).unwrap();
+    stream.set_read_timeout(Some(SETTLE_TIMEOUT)).unwrap();
     let mut lines = BufReader::new(stream).lines();
     let mut wait_for = |condition: &dyn Fn(&Value) -> bool| {
         let (start, mut layout) = (Instant::now(), Value::Null);
         while !condition(&layout) {
-            assert!(start.elapsed() < 2 * SETTLE, "{layout}");
+            assert!(start.elapsed() < 2 * SETTLE_TIMEOUT, "{layout}");
             if let Some(json) = lines.next().unwrap().unwrap().strip_prefix("data: ") {
                 layout = serde_json::from_str(json).unwrap();
             }

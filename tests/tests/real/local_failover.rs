@@ -6,8 +6,8 @@ use std::process::Stdio;
 use quorate_tests::{Lab, Node, Proxy};
 use serde_json::json;
 
-use super::clients::{settled, token_of};
-use super::databases::{data, equal, with_database_on};
+use super::clients::{add_user_with_token, await_copies_online};
+use super::databases::{await_exact_ids, data_dir, with_database_on};
 use super::defaults::default_node;
 
 fn insert(id: i64) -> String {
@@ -19,26 +19,26 @@ fn insert(id: i64) -> String {
 fn insert_through(lab: &Lab, proxy: &Proxy, authorization: &str, id: i64) {
     let execute = json!({ "type": "execute", "stmt": { "sql": insert(id) } });
     let body = json!({ "requests": [execute, { "type": "close" }] }).to_string();
-    let (code, answer) =
+    let (code, response) =
         proxy.send(lab, "POST", "/db/demo/v2/pipeline", authorization, &body).expect("a response");
-    assert!(code == 200 && !answer.contains("error"), "{code} {answer}");
+    assert!(code == 200 && !response.contains("error"), "{code} {response}");
 }
 
 /// Inserts rows 1 and 2 from one shell on the first node, which is killed in between.
 fn kill_first_node_under_a_shell(lab: &Lab, nodes: &mut [Node]) {
-    settled(nodes);
-    let mut command = lab.command(1, &["shell", "demo", "--data", &data(&nodes[0])]);
+    await_copies_online(nodes);
+    let mut command = lab.command(1, &["shell", "demo", "--data", &data_dir(&nodes[0])]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut shell = command.spawn().expect("the shell starts");
     let mut input = shell.stdin.take().expect("a pipe");
     writeln!(input, "{}", insert(1)).expect("the shell reads");
-    equal(nodes, &[1].into());
+    await_exact_ids(nodes, &[1].into());
     nodes[0].kill();
     writeln!(input, "{}", insert(2)).expect("the shell reads");
     drop(input);
     let output = shell.wait_with_output().expect("the shell exits");
     assert!(output.status.success(), "{output:?}");
-    equal(&nodes[1..], &[1, 2].into());
+    await_exact_ids(&nodes[1..], &[1, 2].into());
 }
 
 #[test]
@@ -48,8 +48,8 @@ fn the_shell_fails_over_between_default_nodes() {
     kill_first_node_under_a_shell(&lab, &mut nodes);
 
     // The other nodes accept that token for SQL only, and no made-up one.
-    let token = format!("{}/admin.token", data(&nodes[0]));
-    let survivor = data(&nodes[1]);
+    let token = format!("{}/admin.token", data_dir(&nodes[0]));
+    let survivor = data_dir(&nodes[1]);
     let (code, output) =
         lab.run(1, &["db", "create", "x", "--data", &survivor, "--token-file", &token]);
     assert!(code != 0 && output.contains("token"), "{output}");
@@ -64,12 +64,12 @@ fn the_proxy_and_the_shell_fail_over_with_a_password_and_users() {
     let password = lab.file("password", "secret\n");
     let nodes = (1..=3).map(|n| default_node(&lab, n, 1).with(["--password-file", &password]));
     let mut nodes = with_database_on(&lab, nodes.collect());
-    let token = token_of(&lab, &nodes[0], "ada", "admin");
-    let proxy = Proxy::start(&lab, "proxy", &["--data", &data(&nodes[0])]);
+    let token = add_user_with_token(&lab, &nodes[0], "ada", "admin");
+    let proxy = Proxy::start(&lab, "proxy", &["--data", &data_dir(&nodes[0])]);
     assert_eq!(proxy.send(&lab, "GET", "/readyz", "", "").expect("a response").0, 200);
     kill_first_node_under_a_shell(&lab, &mut nodes);
     insert_through(&lab, &proxy, "", 3);
     // The proxy first sees this token when the only node that it was given is down.
     insert_through(&lab, &proxy, &format!("Bearer {token}"), 4);
-    equal(&nodes[1..], &[1, 2, 3, 4].into());
+    await_exact_ids(&nodes[1..], &[1, 2, 3, 4].into());
 }

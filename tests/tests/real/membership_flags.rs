@@ -6,10 +6,10 @@ use std::process::Child;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, Over, eventually, holds_for};
+use quorate_tests::{Lab, Node, StopOnDrop, eventually, holds_for};
 
-use super::clients::{connect, token_of};
-use super::databases::{SETTLE, data, with_database_on};
+use super::clients::{add_user_with_token, connect};
+use super::databases::{SETTLE_TIMEOUT, data_dir, with_database_on};
 
 /// Forwards `port + 10000` on all interfaces to `port` on loopback, as a NAT port mapping does.
 fn forward(port: u16, done: &AtomicBool) {
@@ -34,9 +34,9 @@ fn forward(port: u16, done: &AtomicBool) {
 
 #[test]
 fn a_client_outside_nat_fails_over_to_the_advertised_addresses() {
-    let (lab, done) = (&Lab::wired(4), &AtomicBool::new(false));
+    let (lab, done) = (&Lab::bridged(4), &AtomicBool::new(false));
     std::thread::scope(|scope| {
-        let _stop_forwarding = Over(done);
+        let _stop_forwarding = StopOnDrop(done);
         let nodes = (1..=3).map(|host| {
             let mut node = lab.node(host);
             for (flag, port) in
@@ -48,8 +48,8 @@ fn a_client_outside_nat_fails_over_to_the_advertised_addresses() {
             node
         });
         let mut nodes = with_database_on(lab, nodes.collect());
-        let token = token_of(lab, &nodes[0], "root", "admin");
-        let view = lab.one_cluster(&nodes);
+        let token = add_user_with_token(lab, &nodes[0], "root", "admin");
+        let view = lab.await_cluster(&nodes);
         let second = view.server("n2").expect("a member");
         assert_eq!(second.address, "10.77.0.2:12434");
         let http = format!("http://{}", second.http.as_ref().expect("an HTTP address"));
@@ -81,22 +81,22 @@ fn an_advertised_name_is_retried_until_it_resolves_and_followed_when_it_changes(
     let hosts = lab.file("hosts", "");
     let xml =
         "<hazelcast><network><public-address>late.test:7000</public-address></network></hazelcast>";
-    let (config, dir) = (lab.file("hazelcast.xml", xml), data(&lab.node(1)));
+    let (config, dir) = (lab.file("hazelcast.xml", xml), data_dir(&lab.node(1)));
     let log = lab.path("late.log");
     let script = r#"mount --bind "$0" /etc/hosts && exec "$@" 1>&2"#;
-    let mut command = lab.command_of(1, Path::new("unshare"));
+    let mut command = lab.program_command(1, Path::new("unshare"));
     command.args(["-m", "sh", "-c", script, &hosts]).arg(quorate_tests::binary::quorate());
     command.args(["start", "--config", &config, "--data", &dir]);
     command.env("QUORATE_ADVERTISE_HTTP", "late.test");
     command.stderr(std::fs::File::create(&log).expect("a log file"));
     let _node = KillOnDrop(command.spawn().expect("the node starts"));
-    eventually("the node waits for the name", SETTLE, || {
+    eventually("the node waits for the name", SETTLE_TIMEOUT, || {
         let log = std::fs::read_to_string(&log).unwrap_or_default();
         if log.contains("does not resolve yet") { Ok(()) } else { Err(log) }
     });
     for ip in ["192.0.2.1", "192.0.2.2"] {
         std::fs::write(&hosts, format!("{ip} late.test\n")).expect("the hosts file");
-        eventually("the address is published", SETTLE, || {
+        eventually("the address is published", SETTLE_TIMEOUT, || {
             let (_, status) = lab.run(1, &["status", "--json", "--data", &dir]);
             let published =
                 [7000, 2480].iter().all(|port| status.contains(&format!("{ip}:{port}")));
@@ -114,7 +114,7 @@ fn role_and_strategy_flags_decide_how_a_server_is_registered() {
         lab.node(3).with(["--new-node-strategy", "static"]),
     ];
     let await_server = |node: &Node, role: &str, registration: &str| {
-        lab.until(node, &format!("is a {registration} {role}"), |view| {
+        lab.wait_until(node, &format!("is a {registration} {role}"), |view| {
             view.server(&node.name).is_some_and(|server| {
                 (&*server.role, &*server.registration, server.voter)
                     == (role, registration, role == "master")
@@ -122,7 +122,7 @@ fn role_and_strategy_flags_decide_how_a_server_is_registered() {
         })
     };
     nodes[0].start();
-    lab.until(&nodes[0], "is running", |_| true);
+    lab.wait_until(&nodes[0], "is running", |_| true);
     holds_for("a replica bootstraps no cluster", Duration::from_secs(2), || {
         nodes[0].view()?.cluster.map_or(Ok(()), Err)
     });

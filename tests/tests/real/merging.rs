@@ -4,14 +4,14 @@ use quorate_tests::{Lab, Node};
 
 #[test]
 fn two_empty_clusters_of_the_same_group_merge() {
-    let lab = Lab::wired(4);
-    lab.cut(&[3, 4]);
+    let lab = Lab::bridged(4);
+    lab.partition(&[3, 4]);
     let mut nodes = lab.nodes(4);
     nodes.iter_mut().for_each(Node::start);
-    let (one, other) = (lab.one_cluster(&nodes[..2]), lab.one_cluster(&nodes[2..]));
+    let (one, other) = (lab.await_cluster(&nodes[..2]), lab.await_cluster(&nodes[2..]));
     assert_ne!(one.cluster, other.cluster);
     lab.heal();
-    let all = lab.one_cluster(&nodes);
+    let all = lab.await_cluster(&nodes);
     assert!(
         all.cluster == one.cluster || all.cluster == other.cluster,
         "one of the two cluster ids must survive"
@@ -25,8 +25,8 @@ fn two_empty_clusters_of_the_same_group_merge() {
             before.server(&node.name).map(|s| &s.id),
             "a server of the dissolved cluster must get a new id"
         );
-        let aside = std::fs::read_dir(node.data.join("backup/clusters"))
+        let archived = std::fs::read_dir(node.data.join("backup/clusters"))
             .expect("the old state is archived");
-        assert_eq!(aside.count(), 1);
+        assert_eq!(archived.count(), 1);
     }
 }

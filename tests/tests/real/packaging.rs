@@ -9,7 +9,7 @@ const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Runs a bash script in the lab's directory and returns its standard output.
 fn bash(lab: &Lab, script: &str) -> String {
-    let mut shell = lab.command_of(1, Path::new("bash"));
+    let mut shell = lab.program_command(1, Path::new("bash"));
     shell.args(["-euxo", "pipefail", "-c", script]).current_dir(lab.path(""));
     let output =
         shell.env("REPO", REPOSITORY).env("BINARY", quorate()).output().expect("bash runs");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_tests::{Lab, Pty, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 
-const LONG: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates a directory to use as `TMPDIR`, so that tests can check that the playground cleans up.
 fn scratch(lab: &Lab) -> String {
@@ -37,11 +37,11 @@ fn processes(dir: &str) -> Vec<String> {
 }
 
 /// Parses the number that precedes `word` in `text`.
-fn before(text: &str, word: &str) -> u64 {
+fn number_before(text: &str, word: &str) -> u64 {
     let words: Vec<&str> = text.split([' ', ',', ';', '\n']).filter(|w| !w.is_empty()).collect();
-    let at =
+    let index =
         words.iter().position(|w| *w == word).unwrap_or_else(|| panic!("no '{word}' in {text}"));
-    words[at - 1].parse().unwrap_or_else(|_| panic!("no number before '{word}' in {text}"))
+    words[index - 1].parse().unwrap_or_else(|_| panic!("no number before '{word}' in {text}"))
 }
 
 #[test]
@@ -51,13 +51,17 @@ fn scripted_faults_cause_no_failed_or_lost_write() {
     let script = "wait 1; kill 2; wait 1.5; start 2; wait 2; freeze 1 4; wait 6; stop 3; wait 1.5; start 3; \
         wait 3; kill 1; wait 1; start 1; wait 3; quit";
     let args = ["playground", "--script", script];
-    let (code, said, errors) = lab.run_with(1, &args, &[("TMPDIR", &tmp)], "");
-    println!("{said}");
-    assert_eq!(code, 0, "{said}{errors}");
-    let last = said.lines().last().expect("a summary");
-    assert!(before(last, "writes") > 500, "{last}");
+    let (code, output, errors) = lab.run_with(1, &args, &[("TMPDIR", &tmp)], "");
+    println!("{output}");
+    assert_eq!(code, 0, "{output}{errors}");
+    let last = output.lines().last().expect("a summary");
+    assert!(number_before(last, "writes") > 500, "{last}");
     assert_eq!(
-        (before(last, "errors"), before(last, "lost"), before(last, "duplicated")),
+        (
+            number_before(last, "errors"),
+            number_before(last, "lost"),
+            number_before(last, "duplicated")
+        ),
         (0, 0, 0),
         "{last}"
     );
@@ -71,7 +75,7 @@ fn scripted_faults_cause_no_failed_or_lost_write() {
         "became the owner of demo after",
         "writer: n",
     ] {
-        assert!(said.contains(event), "{event}: {said}");
+        assert!(output.contains(event), "{event}: {output}");
     }
     assert!(is_empty(&tmp), "the scratch directory must be removed");
     assert_eq!(processes(&tmp), Vec::<String>::new());
@@ -81,27 +85,32 @@ fn scripted_faults_cause_no_failed_or_lost_write() {
 fn writes_rejected_without_quorum_set_the_exit_code_and_nothing_is_lost() {
     let lab = Lab::loopback();
     let script = "wait 0.5; kill 1; kill 2; wait 3; start 1; start 2; wait 6; quit";
-    let (code, said, errors) = lab.run_with(1, &["playground", "--script", script], &[], "");
-    let last = said.lines().last().expect("a summary");
-    assert_eq!((before(last, "errors"), before(last, "lost")), (0, 0), "{said}{errors}");
+    let (code, output, errors) = lab.run_with(1, &["playground", "--script", script], &[], "");
+    let last = output.lines().last().expect("a summary");
+    assert_eq!(
+        (number_before(last, "errors"), number_before(last, "lost")),
+        (0, 0),
+        "{output}{errors}"
+    );
     // Whether a write is rejected or only delayed depends on timing.
-    let refused = before(last, "refused");
-    assert_eq!(code, if refused > 0 { 4 } else { 0 }, "{said}{errors}");
+    let refused = number_before(last, "refused");
+    assert_eq!(code, if refused > 0 { 4 } else { 0 }, "{output}{errors}");
 }
 
 /// Starts a long-running playground and waits until its writer has started.
-fn running(lab: &Lab, tmp: &str) -> Child {
+fn start_playground(lab: &Lab, tmp: &str) -> Child {
     let mut command = lab.command(1, &["playground", "--script", "wait 600"]);
     command.env("TMPDIR", tmp).stdin(Stdio::null()).stdout(Stdio::piped());
     let mut playground = command.spawn().expect("the playground starts");
-    let mut said = BufReader::new(playground.stdout.take().expect("a pipe")).lines();
-    let begun = said.find(|line| line.as_ref().is_ok_and(|line| line.contains("writer started")));
-    assert!(begun.is_some(), "the writer must start");
+    let mut output = BufReader::new(playground.stdout.take().expect("a pipe")).lines();
+    let started =
+        output.find(|line| line.as_ref().is_ok_and(|line| line.contains("writer started")));
+    assert!(started.is_some(), "the writer must start");
     // The output pipe closes here. That must not prevent the playground from stopping its nodes.
     playground
 }
 
-fn send(playground: &Child, signal: Signal) {
+fn send_signal(playground: &Child, signal: Signal) {
     let pid = i32::try_from(playground.id()).ok().and_then(Pid::from_raw).expect("a process id");
     kill_process(pid, signal).expect("a signal");
 }
@@ -111,9 +120,9 @@ fn signal_stops_the_nodes_and_removes_the_directory() {
     let lab = Lab::loopback();
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let tmp = scratch(&lab);
-        let mut playground = running(&lab, &tmp);
+        let mut playground = start_playground(&lab, &tmp);
         assert_eq!(processes(&tmp).len(), 3);
-        send(&playground, signal);
+        send_signal(&playground, signal);
         assert_eq!(
             playground.wait().expect("the playground exits").code(),
             Some(130),
@@ -128,11 +137,11 @@ fn signal_stops_the_nodes_and_removes_the_directory() {
 fn nodes_exit_when_the_playground_is_killed() {
     let lab = Lab::loopback();
     let tmp = scratch(&lab);
-    let mut playground = running(&lab, &tmp);
+    let mut playground = start_playground(&lab, &tmp);
     assert_eq!(processes(&tmp).len(), 3);
-    send(&playground, Signal::KILL);
+    send_signal(&playground, Signal::KILL);
     playground.wait().expect("the playground exits");
-    eventually("the nodes have exited", LONG, || {
+    eventually("the nodes have exited", WAIT_TIMEOUT, || {
         let left = processes(&tmp);
         if left.is_empty() { Ok(()) } else { Err(left.join("\n")) }
     });
@@ -145,19 +154,19 @@ fn interactive_keys_kill_and_restart_nodes() {
     let mut command = lab.command(1, &["playground"]);
     command.env("TMPDIR", &tmp);
     let mut screen = Pty::start(command, (80, 24));
-    screen.until_screen("quorate playground");
-    screen.until_screen("q quit");
+    screen.wait_for_screen("quorate playground");
+    screen.wait_for_screen("q quit");
     screen.send("2k");
-    screen.until_screen("n2 was killed");
+    screen.wait_for_screen("n2 was killed");
     screen.send("k");
-    screen.until_screen("n2 is not running");
+    screen.wait_for_screen("n2 is not running");
     screen.send("s");
-    screen.until_screen("n2 was restarted");
-    screen.until_screen("n2    running");
+    screen.wait_for_screen("n2 was restarted");
+    screen.wait_for_screen("n2    running");
     screen.send("q");
-    let ended = screen.end();
-    let shown = screen.shown();
-    assert!(ended.success(), "{shown}");
+    let status = screen.wait_for_exit();
+    let shown = screen.output();
+    assert!(status.success(), "{shown}");
     let last = shown.rfind(" writes, ").expect("a summary");
     assert!(shown[last..].contains("0 errors, 0 lost"), "{}", &shown[last..]);
     assert!(is_empty(&tmp));
@@ -168,25 +177,25 @@ fn explicit_directory_is_kept_and_must_be_empty() {
     let lab = Lab::loopback();
     let dir = lab.path("kept").display().to_string();
     let args = ["playground", "--nodes", "1", "--dir", &dir, "--script", "wait 0.5"];
-    let (code, said) = lab.run(1, &args);
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = lab.run(1, &args);
+    assert_eq!(code, 0, "{output}");
     assert!(Path::new(&dir).join("n1/shards").is_dir() || Path::new(&dir).join("n1/log").is_dir());
-    let (code, said) = lab.run(1, &args);
-    assert_eq!(code, 2, "{said}");
-    assert!(said.contains(&dir) && said.contains("not empty"), "{said}");
+    let (code, output) = lab.run(1, &args);
+    assert_eq!(code, 2, "{output}");
+    assert!(output.contains(&dir) && output.contains("not empty"), "{output}");
 }
 
 #[test]
 fn invalid_script_starts_nothing() {
     let lab = Lab::loopback();
-    for (script, named) in
+    for (script, fragment) in
         [("dance 1", "'dance 1'"), ("kill 4", "node 4"), ("", "the script is empty")]
     {
-        let (code, said) = lab.run(1, &["playground", "--script", script]);
-        assert_eq!(code, 2, "{said}");
-        assert!(said.contains(named) && !said.contains("starting"), "{said}");
+        let (code, output) = lab.run(1, &["playground", "--script", script]);
+        assert_eq!(code, 2, "{output}");
+        assert!(output.contains(fragment) && !output.contains("starting"), "{output}");
     }
-    let (code, said) = lab.run(1, &["playground"]);
-    assert_eq!(code, 2, "{said}");
-    assert!(said.contains("needs a terminal") && said.contains("--script"), "{said}");
+    let (code, output) = lab.run(1, &["playground"]);
+    assert_eq!(code, 2, "{output}");
+    assert!(output.contains("needs a terminal") && output.contains("--script"), "{output}");
 }

@@ -10,21 +10,21 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_tests::drivers::{Language, script};
-use quorate_tests::{Lab, Node, Over, Proxy, eventually, exchange};
+use quorate_tests::{Lab, Node, Proxy, StopOnDrop, eventually, exchange};
 use serde_json::{Value, json};
 
-use super::clients::{freeze, settled, token_of, with_user};
-use super::databases::{SETTLE, equal};
+use super::clients::{add_user_with_token, await_copies_online, freeze, with_user};
+use super::databases::{SETTLE_TIMEOUT, await_exact_ids};
 use super::users::run;
 
 /// The number of concurrent writers.
 const WRITERS: usize = 8;
 
 /// The value of `--to`, with `nodes` as seeds.
-fn to(nodes: &[Node], database: &str) -> String {
-    let known: Vec<String> =
+fn seed_url(nodes: &[Node], database: &str) -> String {
+    let seeds: Vec<String> =
         nodes.iter().map(|node| node.client().expect("a client address")).collect();
-    format!("quorate://{}{database}", known.join(","))
+    format!("quorate://{}{database}", seeds.join(","))
 }
 
 fn bearer(token: &str) -> String {
@@ -33,52 +33,52 @@ fn bearer(token: &str) -> String {
 
 /// Kills, freezes and restarts one node at a time for `PROXY_SECONDS` (default 10), and until each
 /// kind of fault has occurred.
-fn disturb(lab: &Lab, nodes: &mut [Node]) {
-    let given = std::env::var("PROXY_SECONDS").ok().and_then(|text| text.parse().ok());
-    let (span, began) = (Duration::from_secs(given.unwrap_or(10)), Instant::now());
+fn inject_faults(lab: &Lab, nodes: &mut [Node]) {
+    let seconds = std::env::var("PROXY_SECONDS").ok().and_then(|text| text.parse().ok());
+    let (duration, started) = (Duration::from_secs(seconds.unwrap_or(10)), Instant::now());
     let mut round = 0_usize;
-    while began.elapsed() < span || round < 4 {
-        let at = round % nodes.len();
+    while started.elapsed() < duration || round < 4 {
+        let index = round % nodes.len();
         match round % 4 {
             0 => {
-                nodes[at].kill();
+                nodes[index].kill();
                 thread::sleep(Duration::from_millis(700));
-                nodes[at].start();
+                nodes[index].start();
             }
             // One freeze is shorter than the client's response timeout, the other longer.
-            1 => freeze(&nodes[at], Duration::from_millis(600)),
+            1 => freeze(&nodes[index], Duration::from_millis(600)),
             2 => {
-                assert_eq!(nodes[at].stop(), 0);
-                nodes[at].start();
+                assert_eq!(nodes[index].stop(), 0);
+                nodes[index].start();
             }
-            _ => freeze(&nodes[at], Duration::from_secs(4)),
+            _ => freeze(&nodes[index], Duration::from_secs(4)),
         }
         // Inject one fault at a time: wait for full recovery first.
-        lab.one_cluster(&*nodes);
-        settled(nodes);
+        lab.await_cluster(&*nodes);
+        await_copies_online(nodes);
         round += 1;
     }
 }
 
-/// Writes and reads back rows over plain HTTP until `over` is set. Returns the acknowledged ids and
+/// Writes and reads back rows over plain HTTP until `stop` is set. Returns the acknowledged ids and
 /// the longest latency.
 fn write(
     address: &str,
     token: &str,
     writer: usize,
-    over: &AtomicBool,
+    stop: &AtomicBool,
 ) -> Result<(Vec<i64>, Duration), String> {
     let (mut acknowledged, mut longest) = (Vec::new(), Duration::ZERO);
     let mut send = |path: &str, body: Value| {
-        let began = Instant::now();
-        let answer = exchange(address, "POST", path, &bearer(token), &body.to_string());
-        longest = longest.max(began.elapsed());
-        match answer? {
+        let started = Instant::now();
+        let response = exchange(address, "POST", path, &bearer(token), &body.to_string());
+        longest = longest.max(started.elapsed());
+        match response? {
             (200, body) => serde_json::from_str::<Value>(&body).map_err(|e| e.to_string()),
             other => Err(format!("{other:?}")),
         }
     };
-    while !over.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) {
         let id = i64::try_from(writer * 1_000_000 + acknowledged.len()).expect("a row");
         let insert = json!({ "sql": "INSERT INTO t VALUES (?, ?, 0)", "args": [id, writer] });
         send("/db/demo/execute", insert).map_err(|error| format!("row {id}: {error}"))?;
@@ -96,19 +96,19 @@ fn write(
 fn http_writes_apply_exactly_once_without_errors_during_faults() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "")]);
-    let over = AtomicBool::new(false);
+    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let stop = AtomicBool::new(false);
     let all = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for writer in 0..WRITERS {
-            let (lab, proxy, token, over, all) = (&lab, &proxy, &token, &over, &all);
+            let (lab, proxy, token, stop, all) = (&lab, &proxy, &token, &stop, &all);
             scope.spawn(move || {
-                let written = lab.inside(1, || write(&proxy.address, token, writer, over));
+                let written = lab.inside(1, || write(&proxy.address, token, writer, stop));
                 all.lock().expect("the lock is not poisoned").push(written);
             });
         }
-        let _over = Over(&over);
-        disturb(&lab, &mut nodes);
+        let _stop_guard = StopOnDrop(&stop);
+        inject_faults(&lab, &mut nodes);
     });
     let all = all.into_inner().expect("the lock is not poisoned");
     let errors: Vec<&String> = all.iter().filter_map(|written| written.as_ref().err()).collect();
@@ -117,21 +117,21 @@ fn http_writes_apply_exactly_once_without_errors_during_faults() {
     let longest = all.iter().flatten().map(|(_, longest)| *longest).max().unwrap_or_default();
     println!("plain HTTP: {} writes, 0 errors, longest stall {longest:?}", written.len());
     assert!(written.len() > 100, "{}", written.len());
-    equal(&nodes, &written);
+    await_exact_ids(&nodes, &written);
 }
 
 #[test]
 fn javascript_driver_sees_no_errors_during_faults() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
     let (program, script) = script(Language::JavaScript, "writers.mjs");
     let url = format!("http://{}/db/demo/", proxy.address);
-    let mut command = lab.command_of(1, &program);
+    let mut command = lab.program_command(1, &program);
     command.arg(script).args([&url, &token, &WRITERS.to_string()]);
     let mut driver =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("node runs");
-    disturb(&lab, &mut nodes);
+    inject_faults(&lab, &mut nodes);
     drop(driver.stdin.take());
     let output = driver.wait_with_output().expect("the driver exits");
     let said = String::from_utf8_lossy(&output.stdout);
@@ -145,76 +145,78 @@ fn javascript_driver_sees_no_errors_during_faults() {
         said["longest_ms"]
     );
     assert!(written.len() > 100, "{}", written.len());
-    equal(&nodes, &written);
+    await_exact_ids(&nodes, &written);
 }
 
 #[test]
 fn owner_failure_aborts_a_transaction_and_commit_applies_at_most_once() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "")]);
-    let shown = bearer(&token);
-    let ask = |baton: &Value, statements: &[&str]| {
+    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let authorization = bearer(&token);
+    let request = |baton: &Value, statements: &[&str]| {
         let execute = |sql: &&str| json!({ "type": "execute", "stmt": { "sql": sql } });
         let requests: Vec<Value> = statements.iter().map(execute).collect();
         let body = json!({ "baton": baton, "requests": requests }).to_string();
-        let (code, said) =
-            proxy.send(&lab, "POST", "/db/demo/v3/pipeline", &shown, &body).expect("a response");
-        assert_eq!(code, 200, "{said}");
-        serde_json::from_str::<Value>(&said).expect("JSON")
+        let (code, output) = proxy
+            .send(&lab, "POST", "/db/demo/v3/pipeline", &authorization, &body)
+            .expect("a response");
+        assert_eq!(code, 200, "{output}");
+        serde_json::from_str::<Value>(&output).expect("JSON")
     };
-    let codes = |answer: &Value| -> Vec<String> {
+    let codes = |response: &Value| -> Vec<String> {
         let result = |result: &Value| result["error"]["code"].as_str().unwrap_or("ok").to_owned();
-        answer["results"].as_array().into_iter().flatten().map(result).collect()
+        response["results"].as_array().into_iter().flatten().map(result).collect()
     };
     let mut acknowledged = BTreeSet::new();
     for id in [1_i64, 2] {
-        let answer = ask(&Value::Null, &["BEGIN", &format!("INSERT INTO t VALUES ({id}, 0, 0)")]);
-        assert_eq!(codes(&answer), ["ok", "ok"]);
+        let response =
+            request(&Value::Null, &["BEGIN", &format!("INSERT INTO t VALUES ({id}, 0, 0)")]);
+        assert_eq!(codes(&response), ["ok", "ok"]);
         // Other streams do not see uncommitted rows.
-        let other = ask(&Value::Null, &[&format!("SELECT count(*) FROM t WHERE id = {id}")]);
+        let other = request(&Value::Null, &[&format!("SELECT count(*) FROM t WHERE id = {id}")]);
         assert_eq!(other["results"][0]["response"]["result"]["rows"][0][0]["value"], "0");
         let owner = owner(&mut nodes);
         owner.kill();
-        let answer = ask(&answer["baton"], &["SELECT 1", "ROLLBACK"]);
-        assert_eq!(codes(&answer), ["TRANSACTION_LOST", "ok"], "{answer}");
+        let response = request(&response["baton"], &["SELECT 1", "ROLLBACK"]);
+        assert_eq!(codes(&response), ["TRANSACTION_LOST", "ok"], "{response}");
         let insert = format!("INSERT INTO t VALUES ({}, 0, 0)", id + 10);
-        let answer = ask(&answer["baton"], &["BEGIN", &insert]);
+        let response = request(&response["baton"], &["BEGIN", &insert]);
         assert_eq!(
-            codes(&answer),
+            codes(&response),
             ["ok", "ok"],
-            "a new transaction must start at the new owner: {answer}"
+            "a new transaction must start at the new owner: {response}"
         );
-        let answer = ask(&answer["baton"], &["COMMIT"]);
-        assert_eq!(codes(&answer), ["ok"], "{answer}");
+        let response = request(&response["baton"], &["COMMIT"]);
+        assert_eq!(codes(&response), ["ok"], "{response}");
         acknowledged.insert(id + 10);
         nodes
             .iter_mut()
             .filter_map(|node| (!node.is_running()).then_some(node))
             .for_each(Node::start);
-        lab.one_cluster(&nodes);
-        settled(&nodes);
+        lab.await_cluster(&nodes);
+        await_copies_online(&nodes);
     }
     // The owner does not respond to the commit in time. The proxy retries until it knows the
     // outcome, and reports either success or a lost transaction.
     let insert = "INSERT INTO t VALUES (3, 0, 0)";
-    let answer = ask(&Value::Null, &["BEGIN", insert]);
-    assert_eq!(codes(&answer), ["ok", "ok"]);
+    let response = request(&Value::Null, &["BEGIN", insert]);
+    assert_eq!(codes(&response), ["ok", "ok"]);
     let frozen = owner(&mut nodes);
     frozen.freeze();
-    let answer = ask(&answer["baton"], &["COMMIT"]);
+    let response = request(&response["baton"], &["COMMIT"]);
     frozen.thaw();
-    match codes(&answer)[0].as_str() {
+    match codes(&response)[0].as_str() {
         "ok" => _ = acknowledged.insert(3),
         "TRANSACTION_LOST" => {}
-        other => panic!("{other}: {answer}"),
+        other => panic!("{other}: {response}"),
     }
-    equal(&nodes, &acknowledged);
+    await_exact_ids(&nodes, &acknowledged);
 }
 
 /// The node that owns the database.
 fn owner(nodes: &mut [Node]) -> &mut Node {
-    let name = eventually("the database has an owner", SETTLE, || {
+    let name = eventually("the database has an owner", SETTLE_TIMEOUT, || {
         let (_, layout) = nodes[0].get("/layout").or_else(|_| nodes[1].get("/layout"))?;
         layout["shards"][0]["owner"].as_str().map(str::to_owned).ok_or(layout.to_string())
     });
@@ -222,30 +224,31 @@ fn owner(nodes: &mut [Node]) -> &mut Node {
 }
 
 /// Runs a driver's test script against two proxies instead of two nodes.
-fn drive(language: Language, name: &str, slash: &str) {
+fn run_driver_script(language: Language, name: &str, slash: &str) {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
     let (program, script) = script(language, name);
-    let proxies = ["one", "two"].map(|name| Proxy::start(&lab, name, &["--to", &to(&nodes, "")]));
+    let proxies =
+        ["one", "two"].map(|name| Proxy::start(&lab, name, &["--to", &seed_url(&nodes, "")]));
     let urls = proxies.each_ref().map(|proxy| format!("http://{}/db/demo{slash}", proxy.address));
     let args = [script.to_str().expect("a UTF-8 path"), &urls[0], &urls[1], &token];
-    let (code, said) = lab.run_program(1, &program, &args);
-    assert!(code == 0 && said.contains("all done"), "{name}: {code}\n{said}");
+    let (code, output) = lab.run_program(1, &program, &args);
+    assert!(code == 0 && output.contains("all done"), "{name}: {code}\n{output}");
 }
 
 #[test]
 fn javascript_driver_works_through_a_proxy() {
-    drive(Language::JavaScript, "javascript.mjs", "/");
+    run_driver_script(Language::JavaScript, "javascript.mjs", "/");
 }
 
 #[test]
 fn python_hrana_v1_driver_works_through_a_proxy() {
-    drive(Language::Python, "python1.py", "");
+    run_driver_script(Language::Python, "python1.py", "");
 }
 
 #[test]
 fn rust_based_python_driver_works_through_a_proxy() {
-    drive(Language::Python, "python3.py", "");
+    run_driver_script(Language::Python, "python3.py", "");
 }
 
 /// A pipeline of one statement.
@@ -258,64 +261,64 @@ fn pipeline(sql: &str) -> String {
 fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
     let lab = Lab::loopback();
     let (nodes, writer) = with_user(&lab, 2);
-    let reader = token_of(&lab, &nodes[0], "eyes", "reader");
-    let url = to(&nodes, "");
+    let reader = add_user_with_token(&lab, &nodes[0], "eyes", "reader");
+    let url = seed_url(&nodes, "");
     let proxy = Proxy::start(&lab, "proxy", &["--to", &url]);
     let insert = json!({ "sql": "INSERT INTO t VALUES (1, 1, 1)" }).to_string();
     let count = json!({ "sql": "SELECT count(*) FROM t" }).to_string();
     let (sql, drivers) = ("/db/demo/execute", "/db/demo/v2/pipeline");
-    let send = |path: &str, shown: &str, body: &str| {
-        proxy.send(&lab, "POST", path, shown, body).expect("a response")
+    let send = |path: &str, authorization: &str, body: &str| {
+        proxy.send(&lab, "POST", path, authorization, body).expect("a response")
     };
-    for shown in ["", "Bearer wrong", "Basic YTpi", "Nonsense"] {
+    for authorization in ["", "Bearer wrong", "Basic YTpi", "Nonsense"] {
         for (path, body) in [(sql, &insert), (drivers, &pipeline("INSERT INTO t VALUES (1, 1, 1)"))]
         {
-            let (code, said) = send(path, shown, body);
-            assert_eq!(code, 401, "{shown} at {path}: {said}");
-            assert!(said.contains("token"), "{said}");
+            let (code, output) = send(path, authorization, body);
+            assert_eq!(code, 401, "{authorization} at {path}: {output}");
+            assert!(output.contains("token"), "{output}");
         }
     }
     // The proxy rejects a repeated invalid token itself, without slowing down other clients.
-    let began = Instant::now();
+    let started = Instant::now();
     for _ in 0..100 {
         assert_eq!(send(sql, "Bearer wrong", &insert).0, 401);
     }
-    assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
-    let eyes = bearer(&reader);
-    let (code, said) = send("/db/demo/query", &eyes, &count);
-    assert!(code == 200 && said.contains("[0]"), "{code} {said}");
-    let (code, said) = send(sql, &eyes, &insert);
-    assert!(code == 403 && said.contains("writer role"), "{code} {said}");
-    let (code, said) = send(drivers, &eyes, &pipeline("INSERT INTO t VALUES (1, 1, 1)"));
-    assert!(code == 200 && said.contains("SQLITE_AUTH"), "{code} {said}");
+    assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
+    let reader_auth = bearer(&reader);
+    let (code, output) = send("/db/demo/query", &reader_auth, &count);
+    assert!(code == 200 && output.contains("[0]"), "{code} {output}");
+    let (code, output) = send(sql, &reader_auth, &insert);
+    assert!(code == 403 && output.contains("writer role"), "{code} {output}");
+    let (code, output) = send(drivers, &reader_auth, &pipeline("INSERT INTO t VALUES (1, 1, 1)"));
+    assert!(code == 200 && output.contains("SQLITE_AUTH"), "{code} {output}");
     let steps = ["BEGIN", "SELECT count(*) FROM t", "ROLLBACK"]
         .map(|sql| json!({ "type": "execute", "stmt": { "sql": sql } }));
     let begin = json!({ "requests": steps });
-    let (code, said) = send(drivers, &eyes, &begin.to_string());
+    let (code, output) = send(drivers, &reader_auth, &begin.to_string());
     assert!(
-        code == 200 && !said.contains("error"),
-        "a reader must be able to use a read transaction: {said}"
+        code == 200 && !output.contains("error"),
+        "a reader must be able to use a read transaction: {output}"
     );
     assert_eq!(send(sql, &bearer(&writer), &insert).0, 200);
 
     // The proxy's own token applies only to requests without one, and never to browser requests.
-    let lending = Proxy::start(&lab, "lending", &["--to", &url, "--token", &writer]);
-    let (code, said) = lending.send(&lab, "POST", "/db/demo/query", "", &count).unwrap();
-    assert!(code == 200 && said.contains("[1]"), "{code} {said}");
-    let (code, said) =
-        lending.send(&lab, "POST", "/db/demo/query", "Bearer wrong", &count).unwrap();
-    assert_eq!(code, 401, "an invalid token must not fall back to the proxy's: {said}");
+    let with_token = Proxy::start(&lab, "lending", &["--to", &url, "--token", &writer]);
+    let (code, output) = with_token.send(&lab, "POST", "/db/demo/query", "", &count).unwrap();
+    assert!(code == 200 && output.contains("[1]"), "{code} {output}");
+    let (code, output) =
+        with_token.send(&lab, "POST", "/db/demo/query", "Bearer wrong", &count).unwrap();
+    assert_eq!(code, 401, "an invalid token must not fall back to the proxy's: {output}");
     let page = "/db/demo/query HTTP/1.1\r\norigin: http://elsewhere.example\r\nx-rest:";
-    let (code, said) = lending.send(&lab, "POST", page, "", &count).unwrap();
-    assert!(code == 401 && said.contains("browser"), "{code} {said}");
+    let (code, output) = with_token.send(&lab, "POST", page, "", &count).unwrap();
+    assert!(code == 401 && output.contains("browser"), "{code} {output}");
 }
 
 #[test]
 fn invalid_requests_get_precise_errors_and_the_proxy_keeps_serving() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "/demo")]);
-    let shown = bearer(&token);
+    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "/demo")]);
+    let authorization = bearer(&token);
     let long = "x".repeat(10_000_000);
     let long_sql = json!({ "sql": format!("SELECT '{long}'") }).to_string();
     let ok = json!({ "sql": "SELECT 7" }).to_string();
@@ -353,37 +356,41 @@ fn invalid_requests_get_precise_errors_and_the_proxy_keeps_serving() {
         ("GET", "/layout", "", 200, "\"databases\":[\"demo\"]"),
         ("POST", "/db/demo/query", &ok, 200, "[7]"),
     ] {
-        let (is, said) = proxy.send(&lab, method, path, &shown, body).expect("a response");
-        let said: String = said.chars().take(400).collect();
-        assert!(is == code && said.contains(part), "{method} {path}: {is} {said}");
+        let (status, output) =
+            proxy.send(&lab, method, path, &authorization, body).expect("a response");
+        let output: String = output.chars().take(400).collect();
+        assert!(status == code && output.contains(part), "{method} {path}: {status} {output}");
     }
     let flags = ["proxy", "--to", "quorate://127.0.0.1:1", "--listen", &proxy.address];
-    let (code, said) = lab.run(1, &flags);
-    assert!(code == 2 && said.contains("in use") && said.contains("--listen"), "{code} {said}");
+    let (code, output) = lab.run(1, &flags);
+    assert!(
+        code == 2 && output.contains("in use") && output.contains("--listen"),
+        "{code} {output}"
+    );
 }
 
 #[test]
 fn proxy_event_stream_reports_every_layout_change() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
     let mut listener = lab.inside(1, || TcpStream::connect(&proxy.address).expect("connected"));
-    listener.set_read_timeout(Some(SETTLE)).expect("the timeout is set");
+    listener.set_read_timeout(Some(SETTLE_TIMEOUT)).expect("the timeout is set");
     let get =
         format!("GET /events HTTP/1.1\r\nhost: p\r\nauthorization: {}\r\n\r\n", bearer(&token));
     listener.write_all(get.as_bytes()).expect("sent");
     let mut lines = BufReader::new(listener).lines();
-    let mut heard = |part: &str| {
+    let mut await_event = |part: &str| {
         let line = lines.by_ref().map(|line| line.expect("a line"));
         let found = line.take(1000).find(|line| line.starts_with("data: ") && line.contains(part));
         assert!(found.is_some(), "no event contains {part}");
     };
-    heard("\"databases\":[\"demo\"]");
+    await_event("\"databases\":[\"demo\"]");
     run(&lab, &nodes[1], &["db", "create", "second"]);
-    heard("\"second\"");
+    await_event("\"second\"");
     let mut third = lab.node(3);
     third.start();
-    heard("\"n3\"");
+    await_event("\"n3\"");
 }
 
 #[test]
@@ -391,66 +398,69 @@ fn requests_wait_for_a_server_until_their_timeout_and_list_those_tried() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 2);
     let nowhere = Proxy::start(&lab, "nowhere", &["--to", "quorate://127.0.0.1:1,127.0.0.1:2"]);
-    let began = Instant::now();
+    let started = Instant::now();
     let body = json!({ "sql": "SELECT 1", "timeout_ms": 700 }).to_string();
-    let (code, said) =
+    let (code, output) =
         nowhere.send(&lab, "POST", "/db/demo/query", &bearer(&token), &body).unwrap();
-    let took = began.elapsed();
-    assert!(code == 503 && said.contains("127.0.0.1:2"), "{code} {said}");
-    assert!(said.contains("nothing-done"), "{said}");
+    let took = started.elapsed();
+    assert!(code == 503 && output.contains("127.0.0.1:2"), "{code} {output}");
+    assert!(output.contains("nothing-done"), "{output}");
     assert!(took >= Duration::from_millis(700) && took < Duration::from_secs(8), "{took:?}");
-    let (code, said) = nowhere.send(&lab, "GET", "/readyz", "", "").unwrap();
-    assert!(code == 503 && said.contains("no server is reachable"), "{code} {said}");
+    let (code, output) = nowhere.send(&lab, "GET", "/readyz", "", "").unwrap();
+    assert!(code == 503 && output.contains("no server is reachable"), "{code} {output}");
     assert_eq!(nowhere.send(&lab, "GET", "/healthz", "", "").unwrap().0, 200);
 
     // A proxy can start before its cluster does.
-    let url = to(&nodes, "");
+    let url = seed_url(&nodes, "");
     nodes.iter_mut().for_each(Node::kill);
     let proxy = Proxy::start(&lab, "early", &["--to", &url]);
     let insert =
         json!({ "sql": "INSERT INTO t VALUES (5, 5, 5)", "timeout_ms": 60_000 }).to_string();
-    let shown = bearer(&token);
-    let answer = thread::scope(|scope| {
-        let asked = scope.spawn(|| proxy.send(&lab, "POST", "/db/demo/execute", &shown, &insert));
+    let authorization = bearer(&token);
+    let response = thread::scope(|scope| {
+        let pending =
+            scope.spawn(|| proxy.send(&lab, "POST", "/db/demo/execute", &authorization, &insert));
         thread::sleep(Duration::from_secs(2));
         nodes.iter_mut().for_each(Node::start);
-        asked.join().expect("the request thread finishes")
+        pending.join().expect("the request thread finishes")
     });
-    let (code, said) = answer.expect("a response");
-    assert_eq!(code, 200, "{said}");
-    equal(&nodes, &BTreeSet::from([5]));
+    let (code, output) = response.expect("a response");
+    assert_eq!(code, 200, "{output}");
+    await_exact_ids(&nodes, &BTreeSet::from([5]));
 }
 
 #[test]
 fn terminated_proxy_finishes_in_flight_requests() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
-    let mut proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "")]);
-    let shown = bearer(&token);
+    let mut proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let authorization = bearer(&token);
     let insert =
         json!({ "sql": "INSERT INTO t VALUES (9, 9, 9)", "timeout_ms": 30_000 }).to_string();
-    assert_eq!(proxy.send(&lab, "GET", "/layout", &shown, "").unwrap().0, 200);
+    assert_eq!(proxy.send(&lab, "GET", "/layout", &authorization, "").unwrap().0, 200);
     nodes.iter().for_each(Node::freeze);
     // An idle connection and an event listener must not delay the shutdown.
     let idle = lab.inside(1, || {
         let mut listener = TcpStream::connect(&proxy.address).expect("connected");
-        let get = format!("GET /events HTTP/1.1\r\nhost: p\r\nauthorization: {shown}\r\n\r\n");
+        let get =
+            format!("GET /events HTTP/1.1\r\nhost: p\r\nauthorization: {authorization}\r\n\r\n");
         listener.write_all(get.as_bytes()).expect("sent");
         (listener, TcpStream::connect(&proxy.address).expect("connected"))
     });
-    let (answer, refused) = thread::scope(|scope| {
-        let asked = scope.spawn(|| proxy.send(&lab, "POST", "/db/demo/execute", &shown, &insert));
+    let (response, refused) = thread::scope(|scope| {
+        let pending =
+            scope.spawn(|| proxy.send(&lab, "POST", "/db/demo/execute", &authorization, &insert));
         thread::sleep(Duration::from_millis(500));
         proxy.terminate();
         thread::sleep(Duration::from_millis(500));
         let refused = proxy.send(&lab, "GET", "/healthz", "", "");
         nodes.iter().for_each(Node::thaw);
-        (asked.join().expect("the request thread finishes"), refused)
+        (pending.join().expect("the request thread finishes"), refused)
     });
-    let (code, said) = answer.expect("a response");
-    assert_eq!(code, 200, "{said}");
+    let (code, output) = response.expect("a response");
+    assert_eq!(code, 200, "{output}");
     assert!(refused.is_err(), "new connections must be refused: {refused:?}");
     assert_eq!(proxy.exit_code(), Some(0), "{}", proxy.log());
     drop(idle);
-    equal(&nodes, &BTreeSet::from([9]));
+    await_exact_ids(&nodes, &BTreeSet::from([9]));
 }

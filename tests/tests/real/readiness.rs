@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_tests::{Lab, Node, eventually};
 use serde_json::{Value, json};
 
-use super::clients::settled;
+use super::clients::await_copies_online;
 use super::databases::{rows, with_database};
 use super::defaults::run;
 
@@ -21,11 +21,11 @@ fn await_readyz(node: &Node, query: &str, expected: u16) {
 fn without_quorum_dead_nodes_are_unreachable_and_reads_are_still_served() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    settled(&nodes);
+    await_copies_online(&nodes);
     nodes[1].kill();
     nodes[2].freeze();
     let node = &nodes[0];
-    let view = lab.until(node, "has no quorum", |view| {
+    let view = lab.wait_until(node, "has no quorum", |view| {
         view.no_quorum.as_ref().is_some_and(|quorum| quorum.missing.len() == 2)
     });
     assert_eq!(view.with_status("UNREACHABLE"), ["n2", "n3"]);

@@ -23,7 +23,7 @@ fn quick_start() -> String {
 
 #[test]
 fn the_quick_start_works_as_written() {
-    let lab = Lab::wired(1);
+    let lab = Lab::bridged(1);
     std::os::unix::fs::symlink(quorate(), lab.path("quorate")).unwrap();
     // Pin the version that `npm install` selects.
     fs::write(lab.path("package.json"), include_str!("hrana/package.json")).unwrap();
@@ -39,7 +39,7 @@ fn the_quick_start_works_as_written() {
         }
     "#;
     let script = format!("{prelude}\n{}wait", quick_start());
-    let mut shell = lab.command_of(1, Path::new("bash"));
+    let mut shell = lab.program_command(1, Path::new("bash"));
     let output = shell.args(["-c", &script]).current_dir(lab.path("")).output().unwrap();
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|s| String::from_utf8_lossy(s));
     assert!(output.status.success(), "{stdout}\n{stderr}");

@@ -2,40 +2,40 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_tests::{Lab, Node, Server, View, eventually, hazelcast};
+use quorate_tests::{Lab, Node, Server, View, eventually, hazelcast_xml};
 
 const ENCRYPTION: &str = "<symmetric-encryption enabled=\"true\"><salt>s</salt>\
     <password>p</password><iteration-count>19</iteration-count></symmetric-encryption>";
 
 /// A configuration with a member list, so that nodes of different groups also try to connect to
 /// each other.
-fn listed(group: &str, password: &str, more: &str) -> String {
+fn member_list_config(group: &str, password: &str, extra: &str) -> String {
     let join = "<join><multicast enabled=\"false\"/><tcp-ip enabled=\"true\">\
                 <member>10.77.0.1-3</member></tcp-ip></join>";
     format!(
         "<hazelcast><group><name>{group}</name><password>{password}</password></group>\
-         <network><port>2434</port>{join}{more}</network>\
+         <network><port>2434</port>{join}{extra}</network>\
          <properties><property name=\"hazelcast.wait.seconds.before.join\">1</property></properties>\
          </hazelcast>"
     )
 }
 
 /// The cluster state that a rejected node must not affect.
-fn decided(view: &View) -> (&Option<String>, u64, &[Server]) {
+fn cluster_state(view: &View) -> (&Option<String>, u64, &[Server]) {
     (&view.cluster, view.version, &view.servers)
 }
 
 /// Asserts that the cluster state stays unchanged and that the rejected node's retries cause no
 /// elections. A busy machine can cause an occasional election, so any three seconds without one
 /// suffice.
-fn undisturbed(nodes: &[Node], before: &View) {
+fn assert_undisturbed(nodes: &[Node], before: &View) {
     eventually("no election occurs for three seconds", Duration::from_secs(30), || {
         let coordinator = nodes[0].view()?.coordinator;
-        let begun = Instant::now();
-        while begun.elapsed() < Duration::from_secs(3) {
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_secs(3) {
             for node in nodes {
                 let view = node.view()?;
-                assert_eq!(decided(&view), decided(before), "{view:#?}");
+                assert_eq!(cluster_state(&view), cluster_state(before), "{view:#?}");
                 if view.coordinator.is_none() || view.coordinator != coordinator {
                     return Err(format!("{view:#?}"));
                 }
@@ -46,23 +46,25 @@ fn undisturbed(nodes: &[Node], before: &View) {
     });
 }
 
-/// Starts a two-node cluster configured with `ours`, and a third node configured with `theirs`.
+/// Starts a two-node cluster configured with `cluster_config`, and a third node configured with `outsider_config`.
 /// Returns the rejection message in the third node's log.
-fn knocks(ours: &str, theirs: &str) -> String {
-    let lab = Lab::wired(3);
-    let (ours, theirs) = (lab.file("ours.xml", ours), lab.file("theirs.xml", theirs));
-    let mut nodes: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--config", &ours])).collect();
+fn rejection_message(cluster_config: &str, outsider_config: &str) -> String {
+    let lab = Lab::bridged(3);
+    let (cluster_config, outsider_config) =
+        (lab.file("ours.xml", cluster_config), lab.file("theirs.xml", outsider_config));
+    let mut nodes: Vec<Node> =
+        (1..=2).map(|n| lab.node(n).with(["--config", &cluster_config])).collect();
     nodes.iter_mut().for_each(Node::start);
-    let before = lab.one_cluster(&nodes);
-    let mut stranger = lab.node(3).with(["--config", &theirs]);
-    stranger.start();
-    lab.until(&stranger, "reports that it was rejected", |v| !v.refused.is_empty());
-    lab.until(&nodes[0], "reports that it rejected a peer", |v| !v.refused.is_empty());
-    undisturbed(&nodes, &before);
-    let still = stranger.view().expect("the rejected node keeps running");
+    let before = lab.await_cluster(&nodes);
+    let mut outsider = lab.node(3).with(["--config", &outsider_config]);
+    outsider.start();
+    lab.wait_until(&outsider, "reports that it was rejected", |v| !v.refused.is_empty());
+    lab.wait_until(&nodes[0], "reports that it rejected a peer", |v| !v.refused.is_empty());
+    assert_undisturbed(&nodes, &before);
+    let still = outsider.view().expect("the rejected node keeps running");
     assert!(!still.refused.is_empty(), "the rejected node must keep retrying: {still:#?}");
     assert_ne!(still.cluster, before.cluster);
-    let log = stranger.log();
+    let log = outsider.log();
     let line = log.lines().find(|l| l.contains("differ")).expect("the rejection is logged");
     // Strip the timestamp and the peer address.
     let message = line.split("group name, password").nth(1).expect("the message");
@@ -71,68 +73,69 @@ fn knocks(ours: &str, theirs: &str) -> String {
 
 #[test]
 fn wrong_group_password_or_encryption_give_the_same_rejection() {
-    let ours = listed("red", "secret", "");
-    let said = [
-        knocks(&ours, &listed("blue", "secret", "")),
-        knocks(&ours, &listed("red", "guess", "")),
-        knocks(&ours, &listed("red", "secret", ENCRYPTION)),
+    let cluster_config = member_list_config("red", "secret", "");
+    let messages = [
+        rejection_message(&cluster_config, &member_list_config("blue", "secret", "")),
+        rejection_message(&cluster_config, &member_list_config("red", "guess", "")),
+        rejection_message(&cluster_config, &member_list_config("red", "secret", ENCRYPTION)),
     ];
-    assert_eq!(said[0], said[1]);
-    assert_eq!(said[1], said[2]);
+    assert_eq!(messages[0], messages[1]);
+    assert_eq!(messages[1], messages[2]);
 }
 
 #[test]
 fn node_joins_after_its_password_is_corrected() {
     let lab = Lab::loopback();
-    let right = lab.file("right.xml", &hazelcast("red", "secret", ""));
+    let right = lab.file("right.xml", &hazelcast_xml("red", "secret", ""));
     let mut nodes: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--config", &right])).collect();
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     let wrong = lab.file("wrong.txt", "guess\n");
     let mut third = lab.node(3).with(["--config", &right]);
     third.start_with(&["--password-file", &wrong]);
-    lab.until(&third, "reports that it was rejected", |v| !v.refused.is_empty());
+    lab.wait_until(&third, "reports that it was rejected", |v| !v.refused.is_empty());
     third.kill();
     third.start();
     nodes.push(third);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
 }
 
 #[test]
 fn duplicate_name_is_rejected_without_changing_the_cluster() {
-    let lab = Lab::wired(3);
+    let lab = Lab::bridged(3);
     let mut nodes = lab.nodes(2);
     nodes.iter_mut().for_each(Node::start);
-    let before = lab.one_cluster(&nodes);
+    let before = lab.await_cluster(&nodes);
     // A second node called n2, with its own directory, on the third host.
-    let mut double = lab.node(3);
-    double.name = "n2".to_owned();
-    double.start();
-    let view = lab.until(&double, "reports why it cannot join", |v| v.join_refused.is_some());
+    let mut duplicate = lab.node(3);
+    duplicate.name = "n2".to_owned();
+    duplicate.start();
+    let view =
+        lab.wait_until(&duplicate, "reports why it cannot join", |v| v.join_refused.is_some());
     let reason = view.join_refused.expect("a reason");
     let holder = &before.server("n2").expect("n2").address;
     assert!(
         reason.contains("'n2' is taken by the server at") && reason.contains(holder),
         "{reason}"
     );
-    undisturbed(&nodes, &before);
-    let (code, body) = double.get("/readyz").expect("readyz");
+    assert_undisturbed(&nodes, &before);
+    let (code, body) = duplicate.get("/readyz").expect("readyz");
     assert_eq!(code, 503);
     assert!(body["reason"].as_str().is_some_and(|r| r.contains("taken")), "{body}");
 }
 
 #[test]
 fn garbage_traffic_does_not_disrupt_the_cluster() {
-    let lab = Lab::wired(2);
+    let lab = Lab::bridged(2);
     let mut nodes = lab.nodes(2);
     nodes.iter_mut().for_each(Node::start);
-    let before = lab.one_cluster(&nodes);
-    lab.throw_garbage(1, &before.servers.iter().map(|s| s.address.clone()).collect::<Vec<_>>());
+    let before = lab.await_cluster(&nodes);
+    lab.send_garbage(1, &before.servers.iter().map(|s| s.address.clone()).collect::<Vec<_>>());
     eventually("the garbage is counted", Duration::from_secs(10), || {
         let (_, status) = nodes[0].get("/status")?;
         let bad = status["counters"]["datagrams_bad"].as_u64().unwrap_or(0);
         if bad > 0 { Ok(()) } else { Err(status.to_string()) }
     });
-    let after = lab.one_cluster(&nodes);
-    assert_eq!(decided(&after), decided(&before));
+    let after = lab.await_cluster(&nodes);
+    assert_eq!(cluster_state(&after), cluster_state(&before));
 }

@@ -3,7 +3,7 @@
 use quorate_tests::{Lab, Node, eventually};
 use serde_json::{Value, json};
 
-use super::databases::{SETTLE, data, post, rows, sql, verified, with_database};
+use super::databases::{SETTLE_TIMEOUT, await_verified, data_dir, post, rows, sql, with_database};
 
 fn execute(node: &Node, statements: &[&str]) -> (u16, Value) {
     let statements: Vec<_> = statements.iter().map(|sql| json!({ "sql": sql })).collect();
@@ -13,7 +13,7 @@ fn execute(node: &Node, statements: &[&str]) -> (u16, Value) {
 /// Waits until `query` returns exactly `row` at every node, and checks that no entry was rejected.
 fn expect_everywhere(nodes: &[Node], query: &str, row: &Value) {
     for node in nodes {
-        eventually(query, SETTLE, || match rows(node, query)?.as_slice() {
+        eventually(query, SETTLE_TIMEOUT, || match rows(node, query)?.as_slice() {
             [found] if found == row => Ok(()),
             other => Err(format!("{}: {other:?}", node.name)),
         });
@@ -25,9 +25,9 @@ fn expect_everywhere(nodes: &[Node], query: &str, row: &Value) {
 fn a_check_that_has_expired_since_it_was_added_is_still_applied() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    verified(&lab, &nodes[0], "demo");
+    await_verified(&lab, &nodes[0], "demo");
     nodes[2].stop();
-    eventually("the constraint is added", SETTLE, || {
+    eventually("the constraint is added", SETTLE_TIMEOUT, || {
         let statements = [
             "DROP TABLE IF EXISTS c",
             "CREATE TABLE c(e)",
@@ -40,7 +40,7 @@ fn a_check_that_has_expired_since_it_was_added_is_still_applied() {
     let expired = "SELECT e < CURRENT_TIMESTAMP FROM c";
     expect_everywhere(&nodes[..2], expired, &json!([1]));
     nodes[2].start();
-    verified(&lab, &nodes[0], "demo");
+    await_verified(&lab, &nodes[0], "demo");
     expect_everywhere(&nodes, expired, &json!([1]));
 }
 
@@ -59,7 +59,7 @@ fn generated_columns_and_expression_indexes_are_equal_on_all_nodes() {
     assert_eq!(code, 200, "{body}");
     let (_, body) = execute(&nodes[1], &["INSERT INTO g VALUES(json('[2]')), ('[2]')"]);
     assert!(body.to_string().contains("UNIQUE constraint failed: g.s"), "{body}");
-    verified(&lab, &nodes[0], "demo");
+    await_verified(&lab, &nodes[0], "demo");
     expect_everywhere(&nodes, "SELECT s FROM g", &json!([r#"{"k":"[1]"}"#]));
     expect_everywhere(&nodes, "PRAGMA integrity_check", &json!(["ok"]));
 }
@@ -72,12 +72,12 @@ fn the_foreign_key_setting_of_db_create_survives_restoring_a_plain_file() {
     let schema = "CREATE TABLE a(id INTEGER PRIMARY KEY); CREATE TABLE b(a REFERENCES a)";
     rusqlite::Connection::open(&file).and_then(|conn| conn.execute_batch(schema)).expect("a file");
     let run = |args: &[&str]| {
-        let (code, output) = lab.run(1, &[args, &["--data", &data(&nodes[1])]].concat());
+        let (code, output) = lab.run(1, &[args, &["--data", &data_dir(&nodes[1])]].concat());
         assert_eq!(code, 0, "{args:?}: {output}");
     };
     for setting in ["on", "off"] {
         run(&["db", "create", setting, "--foreign-keys", setting]);
-        verified(&lab, &nodes[1], setting);
+        await_verified(&lab, &nodes[1], setting);
         run(&["restore", setting, file.to_str().expect("a UTF-8 path"), "--yes"]);
         let (code, output) = sql(&lab, &nodes[2], setting, "INSERT INTO b VALUES(1)");
         assert_eq!(code == 0, setting == "off", "{output}");

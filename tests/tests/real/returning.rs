@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use quorate_tests::{Lab, Node, eventually};
 
-fn cluster(lab: &Lab, count: usize) -> Vec<Node> {
+fn start_cluster(lab: &Lab, count: usize) -> Vec<Node> {
     let mut nodes = lab.nodes(count);
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     nodes
 }
 
 /// Copies a directory recursively.
-pub(super) fn copy(from: &Path, to: &Path) {
+pub(super) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
     for entry in fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("an entry");
         let target = to.join(entry.file_name());
         if entry.file_type().expect("a type").is_dir() {
-            copy(&entry.path(), &target);
+            copy_dir(&entry.path(), &target);
         } else {
             fs::copy(entry.path(), target).expect("a copy");
         }
@@ -30,12 +30,12 @@ pub(super) fn copy(from: &Path, to: &Path) {
 #[test]
 fn killed_server_rejoins_with_the_same_id() {
     let lab = Lab::loopback();
-    let mut nodes = cluster(&lab, 3);
-    let before = lab.one_cluster(&nodes);
+    let mut nodes = start_cluster(&lab, 3);
+    let before = lab.await_cluster(&nodes);
     nodes[2].kill();
-    lab.until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
+    lab.wait_until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
     nodes[2].start();
-    let after = lab.one_cluster(&nodes);
+    let after = lab.await_cluster(&nodes);
     assert_eq!(after.cluster, before.cluster);
     assert_eq!(after.server("n3").map(|s| &s.id), before.server("n3").map(|s| &s.id));
 }
@@ -43,13 +43,13 @@ fn killed_server_rejoins_with_the_same_id() {
 #[test]
 fn wiped_server_rejoins_under_its_old_name_with_a_new_id() {
     let lab = Lab::loopback();
-    let mut nodes = cluster(&lab, 3);
-    let before = lab.one_cluster(&nodes);
+    let mut nodes = start_cluster(&lab, 3);
+    let before = lab.await_cluster(&nodes);
     nodes[2].kill();
-    lab.until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
+    lab.wait_until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
     fs::remove_dir_all(&nodes[2].data).expect("wiped");
     nodes[2].start();
-    let after = lab.one_cluster(&nodes);
+    let after = lab.await_cluster(&nodes);
     assert_eq!(after.cluster, before.cluster);
     assert_eq!(after.servers.len(), 3, "the new server must replace the old one");
     assert_ne!(after.server("n3").map(|s| &s.id), before.server("n3").map(|s| &s.id));
@@ -59,36 +59,36 @@ fn wiped_server_rejoins_under_its_old_name_with_a_new_id() {
 #[test]
 fn stale_directory_is_rejected_until_started_with_new_identity() {
     let lab = Lab::loopback();
-    let mut nodes = cluster(&lab, 3);
-    let before = lab.one_cluster(&nodes);
+    let mut nodes = start_cluster(&lab, 3);
+    let before = lab.await_cluster(&nodes);
     nodes[2].kill();
     let backup = lab.path("backup");
-    copy(&nodes[2].data, &backup);
+    copy_dir(&nodes[2].data, &backup);
     // Run the node again after the backup, so that its peers know of newer state than the backup
     // has.
     nodes[2].start();
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     nodes[2].kill();
     fs::remove_dir_all(&nodes[2].data).expect("the newer directory is removed");
-    copy(&backup, &nodes[2].data);
+    copy_dir(&backup, &nodes[2].data);
     nodes[2].start();
     assert_eq!(nodes[2].exit_code(), 6, "{}", nodes[2].log());
     assert!(nodes[2].log().contains("StaleDisk"), "{}", nodes[2].log());
     assert!(nodes[2].log().contains("--new-identity"), "{}", nodes[2].log());
-    lab.until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
+    lab.wait_until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
     nodes[2].start_with(&["--new-identity"]);
-    let after = lab.one_cluster(&nodes);
+    let after = lab.await_cluster(&nodes);
     assert_ne!(after.server("n3").map(|s| &s.id), before.server("n3").map(|s| &s.id));
-    let aside =
+    let archived =
         fs::read_dir(nodes[2].data.join("backup/clusters")).expect("the old state is archived");
-    assert_eq!(aside.count(), 1);
+    assert_eq!(archived.count(), 1);
 }
 
 #[test]
 fn cluster_survives_a_full_stop_and_restart_in_reverse_order() {
     let lab = Lab::loopback();
-    let mut nodes = cluster(&lab, 3);
-    let before = lab.one_cluster(&nodes);
+    let mut nodes = start_cluster(&lab, 3);
+    let before = lab.await_cluster(&nodes);
     assert_eq!(nodes[0].stop(), 0);
     assert_eq!(nodes[1].stop(), 0);
     // The last node has no quorum to announce its departure to.
@@ -98,7 +98,7 @@ fn cluster_survives_a_full_stop_and_restart_in_reverse_order() {
         // Start the nodes one at a time, as an operator would.
         eventually("the node responds", Duration::from_secs(20), || node.view());
     }
-    let after = lab.one_cluster(&nodes);
+    let after = lab.await_cluster(&nodes);
     assert_eq!(after.cluster, before.cluster);
     for name in ["n1", "n2", "n3"] {
         assert_eq!(after.server(name).map(|s| &s.id), before.server(name).map(|s| &s.id));
@@ -110,11 +110,11 @@ fn data_directory_cannot_be_used_by_two_nodes() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
-    lab.one_cluster([&node]);
+    lab.await_cluster([&node]);
     let data = node.data.display().to_string();
-    let (code, said) = lab.run(1, &["start", "--data", &data, "--bind", "127.0.0.1"]);
-    assert_eq!(code, 7, "{said}");
-    assert!(said.contains("in use") && said.contains(&node.id().to_string()), "{said}");
-    assert!(said.contains("--data"), "the error must suggest a fix: {said}");
-    lab.one_cluster([&node]);
+    let (code, output) = lab.run(1, &["start", "--data", &data, "--bind", "127.0.0.1"]);
+    assert_eq!(code, 7, "{output}");
+    assert!(output.contains("in use") && output.contains(&node.id().to_string()), "{output}");
+    assert!(output.contains("--data"), "the error must suggest a fix: {output}");
+    lab.await_cluster([&node]);
 }

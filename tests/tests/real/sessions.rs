@@ -7,15 +7,15 @@ use serde_json::{Value, json};
 
 use super::databases::{post, rows, with_database};
 
-const SETTLE: Duration = Duration::from_secs(30);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn open(node: &Node) -> String {
+fn open_session(node: &Node) -> String {
     let (code, body) = post(node, "/db/demo/session", &json!({})).expect("a response");
     assert_eq!(code, 200, "{body}");
     body["session"].as_str().expect("a session").to_owned()
 }
 
-fn add(session: &str, sequence: u64, writer: u64) -> Value {
+fn insert_request(session: &str, sequence: u64, writer: u64) -> Value {
     json!({
         "sql": "INSERT INTO t (writer, number) VALUES (?, ?)",
         "args": [writer, sequence],
@@ -24,44 +24,44 @@ fn add(session: &str, sequence: u64, writer: u64) -> Value {
 }
 
 /// Sends the request to each node in turn until one reports success. Returns that response.
-fn until_done(nodes: &[Node], body: &Value) -> Value {
-    let mut turn = nodes.iter().cycle();
-    let mut answer = Value::Null;
-    eventually("the request succeeds", SETTLE, || {
-        let node = turn.next().expect("nodes");
-        let (code, said) = post(node, "/db/demo/execute", body)?;
-        answer = said;
-        if code == 200 { Ok(()) } else { Err(format!("{}: {code} {answer}", node.name)) }
+fn retry_until_success(nodes: &[Node], body: &Value) -> Value {
+    let mut round_robin = nodes.iter().cycle();
+    let mut response = Value::Null;
+    eventually("the request succeeds", SETTLE_TIMEOUT, || {
+        let node = round_robin.next().expect("nodes");
+        let (code, output) = post(node, "/db/demo/execute", body)?;
+        response = output;
+        if code == 200 { Ok(()) } else { Err(format!("{}: {code} {response}", node.name)) }
     });
-    answer
+    response
 }
 
 #[test]
 fn retried_requests_apply_exactly_once_across_node_failures() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    let session = open(&nodes[1]);
-    let mut answers = Vec::new();
+    let session = open_session(&nodes[1]);
+    let mut responses = Vec::new();
     for sequence in 1..=6 {
-        let body = add(&session, sequence, 7);
+        let body = insert_request(&session, sequence, 7);
         // Discard the response, as if the connection had failed.
         let _ = post(&nodes[usize::try_from(sequence % 3).unwrap()], "/db/demo/execute", &body);
         if sequence % 2 == 0 {
             let killed = usize::try_from(sequence / 2 - 1).unwrap();
             nodes[killed].kill();
             let mut dead = nodes.remove(killed);
-            answers.push((until_done(&nodes, &body), body));
+            responses.push((retry_until_success(&nodes, &body), body));
             dead.start();
             nodes.insert(killed, dead);
-            lab.one_cluster(&nodes);
+            lab.await_cluster(&nodes);
         } else {
-            answers.push((until_done(&nodes, &body), body));
+            responses.push((retry_until_success(&nodes, &body), body));
         }
     }
-    eventually("every copy has six rows", SETTLE, || {
+    eventually("every copy has six rows", SETTLE_TIMEOUT, || {
         for node in &nodes {
-            let held = rows(node, "SELECT number FROM t WHERE writer = 7 ORDER BY number")?;
-            let numbers: Vec<u64> = held.iter().filter_map(|row| row[0].as_u64()).collect();
+            let found = rows(node, "SELECT number FROM t WHERE writer = 7 ORDER BY number")?;
+            let numbers: Vec<u64> = found.iter().filter_map(|row| row[0].as_u64()).collect();
             if numbers != [1, 2, 3, 4, 5, 6] {
                 return Err(format!("{} has {numbers:?}", node.name));
             }
@@ -69,15 +69,15 @@ fn retried_requests_apply_exactly_once_across_node_failures() {
         Ok(())
     });
     // Repeating the last request returns its original result.
-    let (last, body) = answers.last().expect("six");
-    assert_eq!(until_done(&nodes, body)["lsn"], last["lsn"]);
+    let (last, body) = responses.last().expect("six");
+    assert_eq!(retry_until_success(&nodes, body)["lsn"], last["lsn"]);
 }
 
 #[test]
 fn invalid_session_requests_are_rejected_and_not_applied() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
-    let session = open(&nodes[0]);
+    let session = open_session(&nodes[0]);
     let (cluster, _) = session.split_once('.').expect("the session starts with the cluster id");
     let with = |once: Value| json!({ "sql": "INSERT INTO t (writer) VALUES (1)", "once": once });
     let cases = [
@@ -101,17 +101,17 @@ fn invalid_session_requests_are_rejected_and_not_applied() {
         ),
     ];
     for (body, expected, part) in cases {
-        let (code, said) = post(&nodes[0], "/db/demo/execute", &body).expect("a response");
-        let error = said["error"].as_str().unwrap_or_default();
-        assert!(code == expected && error.contains(part), "{body}: {code} {said}");
+        let (code, output) = post(&nodes[0], "/db/demo/execute", &body).expect("a response");
+        let error = output["error"].as_str().unwrap_or_default();
+        assert!(code == expected && error.contains(part), "{body}: {code} {output}");
     }
     let query = json!({ "sql": "SELECT 1", "once": { "session": session, "sequence": 1 } });
-    let (code, said) = post(&nodes[0], "/db/demo/query", &query).expect("a response");
+    let (code, output) = post(&nodes[0], "/db/demo/query", &query).expect("a response");
     assert!(
-        code == 400 && said["error"].as_str().is_some_and(|e| e.contains("/execute")),
-        "{said}"
+        code == 400 && output["error"].as_str().is_some_and(|e| e.contains("/execute")),
+        "{output}"
     );
-    let (code, said) = post(&nodes[0], "/db/none/session", &json!({})).expect("a response");
-    assert!(code == 404, "{said}");
+    let (code, output) = post(&nodes[0], "/db/none/session", &json!({})).expect("a response");
+    assert!(code == 404, "{output}");
     assert_eq!(rows(&nodes[0], "SELECT count(*) FROM t"), Ok(vec![json!([0])]));
 }

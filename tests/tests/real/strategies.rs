@@ -14,9 +14,9 @@ use quorate_io::client::{Client, Error};
 use quorate_tests::{Lab, Node, eventually, resident_kb};
 use serde_json::json;
 
-use super::clients::{on, url, with_user};
-use super::databases::{SETTLE, data};
-use super::tls::{Authority, HERE};
+use super::clients::{run_on_host1, url, with_user};
+use super::databases::{SETTLE_TIMEOUT, data_dir};
+use super::tls::{Authority, LOCAL_NAMES};
 
 fn metrics(node: &Node) -> String {
     let (code, text) = node.get("/metrics").expect("a response");
@@ -25,26 +25,32 @@ fn metrics(node: &Node) -> String {
 }
 
 /// The number of requests that a node has served on its client port.
-fn requests(node: &Node) -> u64 {
+fn requests_served(node: &Node) -> u64 {
     let text = metrics(node);
     let line = text.lines().find(|line| line.starts_with("quorate_client_requests_total "));
     line.and_then(|line| line.split(' ').nth(1)?.parse().ok()).expect("a number")
 }
 
-fn served(nodes: &[Node]) -> Vec<u64> {
-    nodes.iter().map(requests).collect()
+fn request_counts(nodes: &[Node]) -> Vec<u64> {
+    nodes.iter().map(requests_served).collect()
 }
 
 /// The number of requests that each node has served since the counts in `before`.
-fn served_since(before: &[u64], nodes: &[Node]) -> Vec<u64> {
-    served(nodes).iter().zip(before).map(|(now, before)| now - before).collect()
+fn request_counts_since(before: &[u64], nodes: &[Node]) -> Vec<u64> {
+    request_counts(nodes).iter().zip(before).map(|(now, before)| now - before).collect()
 }
 
 /// Opens `connections` clients in turn and runs `reads` queries on each. Returns how many each node
 /// served.
-fn spread(lab: &Lab, nodes: &[Node], url: &str, connections: u32, reads: u32) -> Vec<u64> {
-    let before = served(nodes);
-    on(lab, async || {
+fn count_reads_per_node(
+    lab: &Lab,
+    nodes: &[Node],
+    url: &str,
+    connections: u32,
+    reads: u32,
+) -> Vec<u64> {
+    let before = request_counts(nodes);
+    run_on_host1(lab, async || {
         for _ in 0..connections {
             let client = Client::connect(url).await.expect(url);
             for _ in 0..reads {
@@ -52,25 +58,34 @@ fn spread(lab: &Lab, nodes: &[Node], url: &str, connections: u32, reads: u32) ->
             }
         }
     });
-    served_since(&before, nodes)
+    request_counts_since(&before, nodes)
 }
 
 /// Waits until one client has used all nodes in `expected`, then runs 60 queries. Returns how many
 /// each node served.
-fn in_turns(lab: &Lab, nodes: &[Node], url: &str, expected: Range<usize>) -> Vec<u64> {
-    on(lab, async || {
-        let (first, began) = (served(nodes), Instant::now());
+fn count_round_robin_reads(
+    lab: &Lab,
+    nodes: &[Node],
+    url: &str,
+    expected: Range<usize>,
+) -> Vec<u64> {
+    run_on_host1(lab, async || {
+        let (first, started) = (request_counts(nodes), Instant::now());
         let client = Client::connect(url).await.expect(url);
         // The client connects to the servers gradually.
-        while served_since(&first, nodes)[expected.clone()].contains(&0) {
-            assert!(began.elapsed() < SETTLE, "{:?}", served_since(&first, nodes));
+        while request_counts_since(&first, nodes)[expected.clone()].contains(&0) {
+            assert!(
+                started.elapsed() < SETTLE_TIMEOUT,
+                "{:?}",
+                request_counts_since(&first, nodes)
+            );
             client.query("SELECT 1", ()).await.expect("the query succeeds");
         }
-        let before = served(nodes);
+        let before = request_counts(nodes);
         for _ in 0..60 {
             client.query("SELECT 1", ()).await.expect("the query succeeds");
         }
-        served_since(&before, nodes)
+        request_counts_since(&before, nodes)
     })
 }
 
@@ -78,73 +93,88 @@ fn in_turns(lab: &Lab, nodes: &[Node], url: &str, expected: Range<usize>) -> Vec
 fn strategies_distribute_requests_and_prefer_the_local_data_center() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let known = |more: &str| url(&nodes, &format!("token={token}&{more}"));
-    let sticky = spread(&lab, &nodes, &known("strategy=sticky"), 1, 60);
-    let turns = in_turns(&lab, &nodes, &known("strategy=round-robin-request"), 0..3);
+    let url_with = |query: &str| url(&nodes, &format!("token={token}&{query}"));
+    let sticky = count_reads_per_node(&lab, &nodes, &url_with("strategy=sticky"), 1, 60);
+    let turns =
+        count_round_robin_reads(&lab, &nodes, &url_with("strategy=round-robin-request"), 0..3);
     println!("60 requests of one client: sticky {sticky:?}, round-robin-request {turns:?}");
     assert_eq!(sticky.iter().filter(|count| **count == 60).count(), 1, "{sticky:?}");
     assert!(turns.iter().all(|count| (15..=25).contains(count)), "{turns:?}");
-    let connects = spread(&lab, &nodes, &known("strategy=round-robin-connect"), 30, 2);
+    let connects =
+        count_reads_per_node(&lab, &nodes, &url_with("strategy=round-robin-connect"), 30, 2);
     println!("60 requests of 30 clients: round-robin-connect {connects:?}");
     assert!(connects.iter().all(|count| *count > 0), "{connects:?}");
 
     // Put n2 and n3 in the client's data center.
-    let (code, said) = lab.run(1, &["db", "config", "demo", "--json", "--data", &data(&nodes[0])]);
-    assert_eq!(code, 0, "{said}");
-    let shown: serde_json::Value = serde_json::from_str(&said).expect("JSON");
-    let mut config = shown["config"].clone();
+    let (code, output) =
+        lab.run(1, &["db", "config", "demo", "--json", "--data", &data_dir(&nodes[0])]);
+    assert_eq!(code, 0, "{output}");
+    let view: serde_json::Value = serde_json::from_str(&output).expect("JSON");
+    let mut config = view["config"].clone();
     config["dataCenters"] = json!({
         "rome": { "writeQuorum": "majority", "servers": ["n1"] },
         "austin": { "writeQuorum": "majority", "servers": ["n2", "n3"] },
     });
     let file = lab.file("centers.json", &config.to_string());
     let change = ["db", "config", "demo", "--file", &file, "--yes", "--data"];
-    let (code, said) = lab.run(1, &[&change[..], &[&data(&nodes[0])]].concat());
-    assert_eq!(code, 0, "{said}");
-    let from_rome = |more: &str| url([&nodes[0]], &format!("token={token}&{more}"));
-    let here = from_rome("data-center=austin&strategy=round-robin-request");
+    let (code, output) = lab.run(1, &[&change[..], &[&data_dir(&nodes[0])]].concat());
+    assert_eq!(code, 0, "{output}");
+    let from_rome = |query: &str| url([&nodes[0]], &format!("token={token}&{query}"));
+    let austin_url = from_rome("data-center=austin&strategy=round-robin-request");
     // The seed is in another data center. The client discovers its local servers and switches to
     // them.
-    let counts = in_turns(&lab, &nodes, &here, 1..3);
+    let counts = count_round_robin_reads(&lab, &nodes, &austin_url, 1..3);
     println!("60 requests from the data center of n2 and n3: {counts:?}");
     assert_eq!(counts[0], 0, "{counts:?}");
     assert!(counts[1] >= 20 && counts[2] >= 20, "{counts:?}");
     // When one local server fails, the client uses the other.
-    on(&lab, async || {
-        let client = Client::connect(&here).await.expect("a reachable server").timeout(SETTLE);
+    run_on_host1(&lab, async || {
+        let client =
+            Client::connect(&austin_url).await.expect("a reachable server").timeout(SETTLE_TIMEOUT);
         client.query("SELECT 1", ()).await.expect("the query succeeds");
         nodes[1].kill();
         // The client may use n1 until it has connected to n3.
-        let (found, began) = (requests(&nodes[2]), Instant::now());
-        while requests(&nodes[2]) == found {
-            assert!(began.elapsed() < SETTLE, "the client still uses {:?}", client.view().using);
+        let (found, started) = (requests_served(&nodes[2]), Instant::now());
+        while requests_served(&nodes[2]) == found {
+            assert!(
+                started.elapsed() < SETTLE_TIMEOUT,
+                "the client still uses {:?}",
+                client.view().current_server
+            );
             client.query("SELECT 1", ()).await.expect("the query succeeds");
         }
-        let before = requests(&nodes[0]);
+        let before = requests_served(&nodes[0]);
         for _ in 0..30 {
             client.query("SELECT 1", ()).await.expect("n3 responds");
         }
-        assert_eq!(requests(&nodes[0]), before);
+        assert_eq!(requests_served(&nodes[0]), before);
     });
     // Without a local server the client uses a remote one, and switches back when one returns.
     nodes[2].kill();
-    on(&lab, async || {
-        let client = Client::connect(&here).await.expect("a reachable server").timeout(SETTLE);
-        let local = client.reading(quorate_io::client::Reading::Local);
+    run_on_host1(&lab, async || {
+        let client =
+            Client::connect(&austin_url).await.expect("a reachable server").timeout(SETTLE_TIMEOUT);
+        let local = client.read_consistency(quorate_io::client::ReadConsistency::Local);
         local.query("SELECT 1", ()).await.expect("n1 responds");
         nodes[1].start();
         let other = nodes[1].data.display().to_string();
-        eventually("n2 is up", SETTLE, || match lab.run(1, &["status", "--data", &other]) {
-            (0, _) => Ok(()),
-            (code, said) => Err(format!("{code}: {said}")),
+        eventually("n2 is up", SETTLE_TIMEOUT, || {
+            match lab.run(1, &["status", "--data", &other]) {
+                (0, _) => Ok(()),
+                (code, output) => Err(format!("{code}: {output}")),
+            }
         });
-        let began = Instant::now();
-        while requests(&nodes[1]) == 0 {
-            assert!(began.elapsed() < SETTLE, "the client still uses {:?}", local.view().using);
+        let started = Instant::now();
+        while requests_served(&nodes[1]) == 0 {
+            assert!(
+                started.elapsed() < SETTLE_TIMEOUT,
+                "the client still uses {:?}",
+                local.view().current_server
+            );
             local.query("SELECT 1", ()).await.expect("the query succeeds");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        println!("the client returned to its data center {:?} after n2 came up", began.elapsed());
+        println!("the client returned to its data center {:?} after n2 came up", started.elapsed());
     });
 }
 
@@ -174,28 +204,29 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
             };
             frame(&message, &mut out);
         }
-        let began = Instant::now();
+        let started = Instant::now();
         // The node applies backpressure, so this write may time out.
         let _ = stream.write_all(&out);
         let grown = loop {
             let grown = resident_kb(nodes[0].id()).saturating_sub(before);
             assert!(grown < 160 * 1024, "memory grew by {grown} kB");
             // Other clients are still served.
-            let (code, said) = lab.run(1, &["sql", "demo", "SELECT 1", "--data", &data(&nodes[0])]);
-            assert_eq!(code, 0, "{said}");
-            let nobody = metrics(&nodes[0]).contains("quorate_clients 0");
-            if nobody || began.elapsed() > Duration::from_secs(60) {
+            let (code, output) =
+                lab.run(1, &["sql", "demo", "SELECT 1", "--data", &data_dir(&nodes[0])]);
+            assert_eq!(code, 0, "{output}");
+            let disconnected = metrics(&nodes[0]).contains("quorate_clients 0");
+            if disconnected || started.elapsed() > Duration::from_secs(60) {
                 break grown;
             }
             std::thread::sleep(Duration::from_millis(500));
         };
-        println!("disconnected after {:?}; memory grew by {grown} kB", began.elapsed());
-        assert!(began.elapsed() < Duration::from_secs(45), "{:?}", began.elapsed());
+        println!("disconnected after {:?}; memory grew by {grown} kB", started.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(45), "{:?}", started.elapsed());
         stream.set_read_timeout(Some(Duration::from_secs(5))).expect("the timeout is set");
         let mut rest = Vec::new();
         // The responses already sent arrive, followed by the end of the stream.
-        let ended = stream.read_to_end(&mut rest);
-        assert!(rest.len() > 1024, "{ended:?}");
+        let result = stream.read_to_end(&mut rest);
+        assert!(rest.len() > 1024, "{result:?}");
         assert!(rest.len() < 64 * 1024 * 1024, "{} bytes", rest.len());
     });
 }
@@ -204,20 +235,20 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
 fn client_uses_tls_and_reports_tls_mismatches() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "authority");
-    let pair = authority.sign(&lab, "node", &HERE, 2099);
-    let stranger = Authority::new(&lab, "stranger");
-    let nodes = [super::tls::secured(&lab, &pair)];
-    let (code, said) = lab.run(1, &["db", "create", "demo", "--data", &data(&nodes[0])]);
-    assert_eq!(code, 0, "{said}");
+    let pair = authority.sign(&lab, "node", &LOCAL_NAMES, 2099);
+    let other_authority = Authority::new(&lab, "stranger");
+    let nodes = [super::tls::start_tls_node(&lab, &pair)];
+    let (code, output) = lab.run(1, &["db", "create", "demo", "--data", &data_dir(&nodes[0])]);
+    assert_eq!(code, 0, "{output}");
     let token =
         std::fs::read_to_string(nodes[0].data.join("admin.token")).expect("the admin token");
     let plain = format!("timeout-ms=4000&token={}", token.trim());
-    let secured = |ca: &str| url(&nodes, &format!("{plain}&tls=on&tls-ca={ca}"));
-    on(&lab, async || {
+    let tls_url = |ca: &str| url(&nodes, &format!("{plain}&tls=on&tls-ca={ca}"));
+    run_on_host1(&lab, async || {
         let client =
-            Client::connect(&secured(&authority.file)).await.expect("the certificate is trusted");
+            Client::connect(&tls_url(&authority.file)).await.expect("the certificate is trusted");
         client.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)", ()).await.expect("done");
-        let wrong = Client::connect(&secured(&stranger.file))
+        let wrong = Client::connect(&tls_url(&other_authority.file))
             .await
             .expect_err("the certificate is untrusted");
         assert!(wrong.to_string().contains("certificate"), "{wrong}");

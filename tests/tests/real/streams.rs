@@ -7,8 +7,8 @@ use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use serde_json::{Value, json};
 
-use super::clients::{settled, token_of};
-use super::databases::{data, verified, with_database};
+use super::clients::{add_user_with_token, await_copies_online};
+use super::databases::{await_verified, data_dir, with_database};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const COUNTERS: &str = "SELECT last_insert_rowid(), changes(), total_changes()";
@@ -27,9 +27,9 @@ impl Cluster {
         let lab = Lab::loopback();
         let mut nodes = lab.nodes(3);
         nodes.iter_mut().for_each(Node::start);
-        lab.one_cluster(&nodes);
+        lab.await_cluster(&nodes);
         let [_, writer, reader] = ["admin", "writer", "reader"]
-            .map(|role| token_of(&lab, &nodes[0], &format!("{role}1"), role));
+            .map(|role| add_user_with_token(&lab, &nodes[0], &format!("{role}1"), role));
         // Consecutive statements of a transaction reach the cluster through different nodes.
         let to = format!(
             "quorate://{}?strategy=round-robin-request",
@@ -48,7 +48,7 @@ impl Cluster {
     }
 
     fn wait_until_readable(&self) {
-        settled(&self.nodes);
+        await_copies_online(&self.nodes);
         for address in self.addresses() {
             eventually("the database is readable", DEADLINE, || {
                 self.stream(&address).run("SELECT 1")
@@ -58,7 +58,7 @@ impl Cluster {
 
     fn command(&self, node: usize, args: &[&str]) {
         let (code, output) =
-            self.lab.run(1, &[args, &["--data", &data(&self.nodes[node])]].concat());
+            self.lab.run(1, &[args, &["--data", &data_dir(&self.nodes[node])]].concat());
         assert_eq!(code, 0, "{args:?}: {output}");
     }
 
@@ -253,7 +253,7 @@ fn change_counters_match_sqlite() {
         stream.address.clone_from(&addresses[0]);
         stream.compare(&sqlite, "SELECT * FROM log\nSELECT * FROM p\nSELECT * FROM c");
     }
-    verified(&cluster.lab, &cluster.nodes[0], "demo");
+    await_verified(&cluster.lab, &cluster.nodes[0], "demo");
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn shell_keeps_change_counters_between_statements() {
     let script = "INSERT INTO t (id) VALUES (40), (41);
         INSERT INTO t VALUES (50, last_insert_rowid(), changes());
         SELECT writer, number, total_changes() FROM t WHERE id = last_insert_rowid();";
-    let args = ["shell", "demo", "--mode", "csv", "--data", &data(&nodes[0])];
+    let args = ["shell", "demo", "--mode", "csv", "--data", &data_dir(&nodes[0])];
     let (code, output, errors) = lab.run_with(1, &args, &[], script);
     assert!(code == 0 && output.ends_with("\n41,2,3\n"), "{output}{errors}");
 }

@@ -7,7 +7,7 @@ use quorate_tests::{Lab, Node, eventually};
 use rusqlite::Connection;
 
 use super::command_completion::{query, run, succeed};
-use super::databases::{SETTLE, verified, with_database};
+use super::databases::{SETTLE_TIMEOUT, await_verified, with_database};
 
 const IDS: &str = "SELECT group_concat(id) FROM t";
 
@@ -33,7 +33,7 @@ fn recover(servers: usize) {
     for id in [1, 2, 30, 4] {
         succeed(&lab, &nodes[0], &["sql", "demo", &format!("INSERT INTO t (id) VALUES ({id})")]);
     }
-    verified(&lab, &nodes[0], "demo");
+    await_verified(&lab, &nodes[0], "demo");
 
     // Every node replays the four inserts on a file where the third one conflicts.
     nodes.iter_mut().for_each(Node::kill);
@@ -46,9 +46,9 @@ fn recover(servers: usize) {
     };
     for restart in [true, false] {
         nodes.iter_mut().for_each(Node::start);
-        lab.one_cluster(&nodes);
+        lab.await_cluster(&nodes);
         for node in &nodes {
-            eventually("status reports the stuck shard", SETTLE, || {
+            eventually("status reports the stuck shard", SETTLE_TIMEOUT, || {
                 let (_, output) = run(&lab, node, &["status"]);
                 let reported = output.contains("STUCK") && !output.contains("bring back");
                 if reported && has_advice(&output) { Ok(()) } else { Err(output) }
@@ -72,8 +72,8 @@ fn recover(servers: usize) {
 
     nodes.iter_mut().for_each(Node::kill);
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
-    verified(&lab, &nodes[0], "demo");
+    lab.await_cluster(&nodes);
+    await_verified(&lab, &nodes[0], "demo");
     succeed(&lab, &nodes[0], &["sql", "demo", "INSERT INTO t (id) VALUES (5)"]);
     assert_eq!(query(&nodes[0], "demo", IDS), "1,2,5,30");
 }

@@ -5,11 +5,11 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use quorate_tests::{Door, Lab, Node, Proxy, eventually};
+use quorate_tests::{HttpClient, Lab, Node, Proxy, eventually};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 use rustix::process::{Pid, Signal, kill_process};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A test certificate authority.
 pub(super) struct Authority {
@@ -19,7 +19,7 @@ pub(super) struct Authority {
 }
 
 /// The paths of a certificate and its private key.
-pub(super) struct Pair {
+pub(super) struct CertificateFiles {
     certificate: String,
     key: String,
 }
@@ -35,30 +35,38 @@ impl Authority {
         Self { issuer: Issuer::new(params, key), file }
     }
 
-    /// Issues a certificate for `names` that expires at the end of the year `until`.
-    pub(super) fn sign(&self, lab: &Lab, file: &str, names: &[&str], until: i32) -> Pair {
+    /// Issues a certificate for `names` that expires at the end of the year `expiry_year`.
+    pub(super) fn sign(
+        &self,
+        lab: &Lab,
+        file: &str,
+        names: &[&str],
+        expiry_year: i32,
+    ) -> CertificateFiles {
         let key = KeyPair::generate().expect("a key");
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).expect("parameters");
         params.not_before = date_time_ymd(2020, 1, 1);
-        params.not_after = date_time_ymd(until, 12, 31);
+        params.not_after = date_time_ymd(expiry_year, 12, 31);
         let signed = params.signed_by(&key, &self.issuer).expect("a certificate");
-        Pair {
+        CertificateFiles {
             certificate: lab.file(&format!("{file}.crt"), &signed.pem()),
             key: lab.file(&format!("{file}.key"), &key.serialize_pem()),
         }
     }
 }
 
-pub(super) const HERE: [&str; 2] = ["localhost", "127.0.0.1"];
+pub(super) const LOCAL_NAMES: [&str; 2] = ["localhost", "127.0.0.1"];
 
 /// Starts a node with this certificate and waits until it is up.
-pub(super) fn secured(lab: &Lab, pair: &Pair) -> Node {
+pub(super) fn start_tls_node(lab: &Lab, pair: &CertificateFiles) -> Node {
     let mut node = lab.node(1).with(["--tls-cert", &pair.certificate, "--tls-key", &pair.key]);
     node.start();
-    eventually("the node is up", SOON, || match lab.run(1, &["status", "--data", &data(&node)]) {
-        (0, said) if said.contains("coordinator") => Ok(()),
-        (code, said) => Err(format!("{code}: {said}")),
+    eventually("the node is up", WAIT_TIMEOUT, || {
+        match lab.run(1, &["status", "--data", &data(&node)]) {
+            (0, output) if output.contains("coordinator") => Ok(()),
+            (code, output) => Err(format!("{code}: {output}")),
+        }
     });
     node
 }
@@ -74,7 +82,7 @@ fn address(node: &Node) -> String {
 }
 
 /// Runs `quorate status` against `url` with the node's admin token and extra `flags`.
-fn look(lab: &Lab, node: &Node, url: &str, flags: &[&str]) -> (i32, String) {
+fn status_at(lab: &Lab, node: &Node, url: &str, flags: &[&str]) -> (i32, String) {
     let at = data(node);
     lab.run(1, &[&["status", "--http", url, "--data", &at], flags].concat())
 }
@@ -83,13 +91,13 @@ fn look(lab: &Lab, node: &Node, url: &str, flags: &[&str]) -> (i32, String) {
 fn all_commands_work_over_tls() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
-    let pair = authority.sign(&lab, "n1", &HERE, 2099);
-    let node = secured(&lab, &pair);
+    let pair = authority.sign(&lab, "n1", &LOCAL_NAMES, 2099);
+    let node = start_tls_node(&lab, &pair);
     let (at, url) = (data(&node), format!("https://{}", address(&node)));
     let run = |args: &[&str]| {
-        let (code, said) = lab.run(1, args);
-        assert_eq!(code, 0, "{args:?}: {said}");
-        said
+        let (code, output) = lab.run(1, args);
+        assert_eq!(code, 0, "{args:?}: {output}");
+        output
     };
     // With `--data` alone, the node's own certificate is trusted. With `--http`, `--tls-ca` is
     // needed.
@@ -97,19 +105,19 @@ fn all_commands_work_over_tls() {
     let ca = ["--http", &url, "--tls-ca", &authority.file, "--data", &at];
     run(&[&["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)"], &ca[..]].concat());
     run(&[&["sql", "demo", "INSERT INTO t VALUES (4711)"], &ca[..]].concat());
-    let said = run(&[&["sql", "demo", "SELECT id FROM t", "--query"], &ca[..]].concat());
-    assert!(said.contains("4711"), "{said}");
+    let output = run(&[&["sql", "demo", "SELECT id FROM t", "--query"], &ca[..]].concat());
+    assert!(output.contains("4711"), "{output}");
     // The shell also trusts the node's certificate through `--data`.
-    let (code, said, errors) =
+    let (code, output, errors) =
         lab.run_with(1, &["shell", "demo", "--data", &at], &[], "SELECT id FROM t;\n");
-    assert!(code == 0 && said.contains("4711"), "{code} {said} {errors}");
+    assert!(code == 0 && output.contains("4711"), "{code} {output} {errors}");
     run(&["user", "add", "ada", "--role", "admin", "--data", &at]);
     let (code, token, errors) =
         lab.run_with(1, &["user", "token", "add", "ada", "--data", &at], &[], "");
     assert_eq!(code, 0, "{errors}");
     let flags = ["status", "--http", &url, "--tls-ca", &authority.file, "--data", "none"];
-    let (code, said, errors) = lab.run_with(1, &flags, &[("QUORATE_TOKEN", token.trim())], "");
-    assert_eq!(code, 0, "{said}{errors}");
+    let (code, output, errors) = lab.run_with(1, &flags, &[("QUORATE_TOKEN", token.trim())], "");
+    assert_eq!(code, 0, "{output}{errors}");
     let (code, _, errors) = lab.run_with(1, &flags, &[], "");
     assert!(code == 12 && errors.contains("authentication required"), "{code} {errors}");
     let backup = lab.path("demo.sqlite").display().to_string();
@@ -122,7 +130,7 @@ fn tls_mismatches_give_specific_errors_and_the_node_keeps_serving() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let other = Authority::new(&lab, "other");
-    let node = secured(&lab, &authority.sign(&lab, "n1", &["localhost"], 2099));
+    let node = start_tls_node(&lab, &authority.sign(&lab, "n1", &["localhost"], 2099));
     let at = address(&node);
     let port = at.split(':').nth(1).expect("a port").to_owned();
     let by_name = format!("https://localhost:{port}");
@@ -141,12 +149,12 @@ fn tls_mismatches_give_specific_errors_and_the_node_keeps_serving() {
         ("--tls-ca with an http URL", &format!("http://{at}"), &ca, 2, "use https://"),
         ("missing CA file", &by_name, &["--tls-ca", "nosuch.pem"], 2, "nosuch.pem"),
     ];
-    for (what, url, flags, expected, part) in cases {
-        let (code, said) = look(&lab, &node, url, flags);
-        assert!(code == expected && said.contains(part), "{what}: {code} {said}");
+    for (case, url, flags, expected, part) in cases {
+        let (code, output) = status_at(&lab, &node, url, flags);
+        assert!(code == expected && output.contains(part), "{case}: {code} {output}");
     }
-    let (code, said) = look(&lab, &node, &by_name, &ca);
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = status_at(&lab, &node, &by_name, &ca);
+    assert_eq!(code, 0, "{output}");
     let log = node.log();
     assert!(
         log.contains("rejected a plain HTTP request on the TLS port"),
@@ -154,11 +162,11 @@ fn tls_mismatches_give_specific_errors_and_the_node_keeps_serving() {
     );
     let mut plain = lab.named("plain", 1);
     plain.start();
-    eventually("the node is up", SOON, || plain.view());
-    let (code, said) = look(&lab, &plain, &format!("https://{}", address(&plain)), &ca);
-    assert!(code == 2 && said.contains("does not use TLS"), "{code} {said}");
+    eventually("the node is up", WAIT_TIMEOUT, || plain.view());
+    let (code, output) = status_at(&lab, &plain, &format!("https://{}", address(&plain)), &ca);
+    assert!(code == 2 && output.contains("does not use TLS"), "{code} {output}");
     plain.view().expect("the node keeps serving");
-    eventually("the node logs the mismatch", SOON, || {
+    eventually("the node logs the mismatch", WAIT_TIMEOUT, || {
         let log = plain.log();
         if log.contains("to enable TLS, pass --tls-cert and --tls-key") { Ok(()) } else { Err(log) }
     });
@@ -172,15 +180,17 @@ fn self_signed_certificate_is_trusted_unless_it_is_a_ca() {
         ("authority", IsCa::Ca(BasicConstraints::Unconstrained), 12, "basicConstraints=CA:FALSE"),
     ] {
         let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(HERE.map(str::to_owned)).expect("parameters");
+        let mut params =
+            CertificateParams::new(LOCAL_NAMES.map(str::to_owned)).expect("parameters");
         params.is_ca = is_ca;
         let own = params.self_signed(&key).expect("a certificate");
         let certificate = lab.file(&format!("{name}.crt"), &own.pem());
         let key = lab.file(&format!("{name}.key"), &key.serialize_pem());
-        let mut node = secured(&lab, &Pair { certificate: certificate.clone(), key });
+        let mut node =
+            start_tls_node(&lab, &CertificateFiles { certificate: certificate.clone(), key });
         let url = format!("https://{}", address(&node));
-        let (code, said) = look(&lab, &node, &url, &["--tls-ca", &certificate]);
-        assert!(code == expected && said.contains(part), "{name}: {code} {said}");
+        let (code, output) = status_at(&lab, &node, &url, &["--tls-ca", &certificate]);
+        assert!(code == expected && output.contains(part), "{name}: {code} {output}");
         node.kill();
     }
 }
@@ -189,19 +199,19 @@ fn self_signed_certificate_is_trusted_unless_it_is_a_ca() {
 fn expired_certificate_is_rejected() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
-    let node = secured(&lab, &authority.sign(&lab, "n1", &HERE, 2021));
+    let node = start_tls_node(&lab, &authority.sign(&lab, "n1", &LOCAL_NAMES, 2021));
     let url = format!("https://{}", address(&node));
-    let (code, said) = look(&lab, &node, &url, &["--tls-ca", &authority.file]);
-    assert!(code == 12 && said.contains("has expired"), "{code} {said}");
-    assert!(said.contains("nothing was sent"), "{said}");
+    let (code, output) = status_at(&lab, &node, &url, &["--tls-ca", &authority.file]);
+    assert!(code == 12 && output.contains("has expired"), "{code} {output}");
+    assert!(output.contains("nothing was sent"), "{output}");
 }
 
 /// Checks that the certificate the node currently presents was issued by `authority`.
-fn is_signed_by(lab: &Lab, node: &Node, authority: &Authority) -> Result<(), String> {
+fn check_issuer(lab: &Lab, node: &Node, authority: &Authority) -> Result<(), String> {
     let url = format!("https://{}", address(node));
-    match look(lab, node, &url, &["--tls-ca", &authority.file]) {
+    match status_at(lab, node, &url, &["--tls-ca", &authority.file]) {
         (0, _) => Ok(()),
-        (code, said) => Err(format!("{code}: {said}")),
+        (code, output) => Err(format!("{code}: {output}")),
     }
 }
 
@@ -209,27 +219,27 @@ fn is_signed_by(lab: &Lab, node: &Node, authority: &Authority) -> Result<(), Str
 fn certificate_is_reloaded_without_restart_and_an_invalid_one_is_ignored() {
     let lab = Lab::loopback();
     let authorities = ["first", "second", "third"].map(|name| Authority::new(&lab, name));
-    let node = secured(&lab, &authorities[0].sign(&lab, "n1", &HERE, 2099));
-    is_signed_by(&lab, &node, &authorities[0]).expect("the initial certificate");
+    let node = start_tls_node(&lab, &authorities[0].sign(&lab, "n1", &LOCAL_NAMES, 2099));
+    check_issuer(&lab, &node, &authorities[0]).expect("the initial certificate");
     // Overwrite the certificate files. The node notices without a signal.
-    let _ = authorities[1].sign(&lab, "n1", &HERE, 2099);
-    eventually("the node reloads the certificate", SOON, || {
-        is_signed_by(&lab, &node, &authorities[1])
+    let _ = authorities[1].sign(&lab, "n1", &LOCAL_NAMES, 2099);
+    eventually("the node reloads the certificate", WAIT_TIMEOUT, || {
+        check_issuer(&lab, &node, &authorities[1])
     });
     let pid = Pid::from_raw(i32::try_from(node.id()).expect("an id")).expect("an id");
-    let pair = authorities[2].sign(&lab, "n1", &HERE, 2099);
+    let pair = authorities[2].sign(&lab, "n1", &LOCAL_NAMES, 2099);
     kill_process(pid, Signal::HUP).expect("a signal");
     eventually("SIGHUP reloads the certificate immediately", Duration::from_secs(3), || {
-        is_signed_by(&lab, &node, &authorities[2])
+        check_issuer(&lab, &node, &authorities[2])
     });
     for (file, content) in [(&pair.key, "no key"), (&pair.certificate, "")] {
         fs::write(file, content).expect("written");
         kill_process(pid, Signal::HUP).expect("a signal");
-        eventually("the log names the file", SOON, || {
-            let (log, said) = (node.log(), format!("{file}: "));
-            if log.contains(&said) { Ok(()) } else { Err(log) }
+        eventually("the log names the file", WAIT_TIMEOUT, || {
+            let (log, output) = (node.log(), format!("{file}: "));
+            if log.contains(&output) { Ok(()) } else { Err(log) }
         });
-        is_signed_by(&lab, &node, &authorities[2]).expect("the previous certificate stays in use");
+        check_issuer(&lab, &node, &authorities[2]).expect("the previous certificate stays in use");
     }
 }
 
@@ -237,8 +247,8 @@ fn certificate_is_reloaded_without_restart_and_an_invalid_one_is_ignored() {
 fn invalid_certificate_files_are_reported_before_startup() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
-    let one = authority.sign(&lab, "one", &HERE, 2099);
-    let two = authority.sign(&lab, "two", &HERE, 2099);
+    let one = authority.sign(&lab, "one", &LOCAL_NAMES, 2099);
+    let two = authority.sign(&lab, "two", &LOCAL_NAMES, 2099);
     let empty = lab.file("empty", "");
     let text =
         lab.file("text", "-----BEGIN CERTIFICATE-----\nnonsense!\n-----END CERTIFICATE-----\n");
@@ -253,12 +263,12 @@ fn invalid_certificate_files_are_reported_before_startup() {
         (&one.certificate, &two.key, ["--tls-key", "the key does not match the certificate"]),
     ] {
         let flags = ["start", "--data", &fresh, "--tls-cert", certificate, "--tls-key", key];
-        let (code, said) = lab.run(1, &flags);
-        let named = parts.iter().all(|part| said.contains(part));
-        assert!(code == 2 && named, "{certificate} {key}: {code} {said}");
+        let (code, output) = lab.run(1, &flags);
+        let named = parts.iter().all(|part| output.contains(part));
+        assert!(code == 2 && named, "{certificate} {key}: {code} {output}");
     }
-    let (code, said) = lab.run(1, &["start", "--data", &fresh, "--tls-cert", &one.certificate]);
-    assert!(code == 2 && said.contains("--tls-key"), "{said}");
+    let (code, output) = lab.run(1, &["start", "--data", &fresh, "--tls-cert", &one.certificate]);
+    assert!(code == 2 && output.contains("--tls-key"), "{output}");
     assert!(!lab.path("fresh").exists(), "no data directory may be created");
 }
 
@@ -266,50 +276,50 @@ fn invalid_certificate_files_are_reported_before_startup() {
 fn stalled_handshake_times_out() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
-    let node = secured(&lab, &authority.sign(&lab, "n1", &HERE, 2099));
+    let node = start_tls_node(&lab, &authority.sign(&lab, "n1", &LOCAL_NAMES, 2099));
     // A TLS record header without the rest of the record.
-    let half = [0x16, 3, 1, 2, 0, 1];
+    let partial_record = [0x16, 3, 1, 2, 0, 1];
     let begin = Instant::now();
-    let mut silent = node.connections(1, &half).expect("a connection").remove(0);
-    silent.set_read_timeout(Some(SOON)).expect("the timeout is set");
+    let mut stalled = node.connections(1, &partial_record).expect("a connection").remove(0);
+    stalled.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the timeout is set");
     let mut rest = Vec::new();
-    let _ = silent.read_to_end(&mut rest);
+    let _ = stalled.read_to_end(&mut rest);
     let waited = begin.elapsed();
     assert!((5..20).contains(&waited.as_secs()), "{waited:?}");
     // Enough stalled connections to fill all handshake slots.
-    let crowd = node.connections(300, &half).expect("connections");
+    let stalled_connections = node.connections(300, &partial_record).expect("connections");
     eventually("the node responds again", Duration::from_secs(60), || {
         match lab.run(1, &["status", "--data", &data(&node)]) {
             (0, _) => Ok(()),
-            (code, said) => Err(format!("{code}: {said}")),
+            (code, output) => Err(format!("{code}: {output}")),
         }
     });
-    drop(crowd);
+    drop(stalled_connections);
 }
 
 #[test]
 fn garbage_on_the_tls_port_does_not_affect_the_node() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
-    let node = secured(&lab, &authority.sign(&lab, "n1", &HERE, 2099));
+    let node = start_tls_node(&lab, &authority.sign(&lab, "n1", &LOCAL_NAMES, 2099));
     let at = address(&node);
-    let said = Door::to(&node).inside(|| {
-        let mut said = Vec::new();
+    let output = HttpClient::for_node(&node).inside(|| {
+        let mut output = Vec::new();
         let mut junk = vec![vec![0x16; 100_000], vec![0; 100_000], vec![0x16, 3, 3, 0xff, 0xff]];
         junk.push(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec());
         for bytes in junk {
             let mut stream = TcpStream::connect(&at).expect("connected");
             stream.set_read_timeout(Some(Duration::from_secs(15))).expect("the timeout is set");
             let _ = stream.write_all(&bytes);
-            let mut answer = Vec::new();
-            let _ = stream.read_to_end(&mut answer);
-            said.push(String::from_utf8_lossy(&answer).into_owned());
+            let mut response = Vec::new();
+            let _ = stream.read_to_end(&mut response);
+            output.push(String::from_utf8_lossy(&response).into_owned());
         }
-        said
+        output
     });
-    assert!(said[3].starts_with("HTTP/1.1 400"), "{said:?}");
-    let (code, said) = lab.run(1, &["status", "--data", &data(&node)]);
-    assert_eq!(code, 0, "{said}");
+    assert!(output[3].starts_with("HTTP/1.1 400"), "{output:?}");
+    let (code, output) = lab.run(1, &["status", "--data", &data(&node)]);
+    assert_eq!(code, 0, "{output}");
 }
 
 /// The client connects to one server by name and discovers the others through it.
@@ -327,10 +337,10 @@ fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
         .collect();
     nodes.iter_mut().for_each(Node::start);
     let at = data(&nodes[0]);
-    eventually("the nodes form one cluster", SOON, || {
+    eventually("the nodes form one cluster", WAIT_TIMEOUT, || {
         match lab.run(1, &["status", "--data", &at]) {
-            (0, said) if said.contains("quorum 2 of 3") => Ok(()),
-            (code, said) => Err(format!("{code}: {said}")),
+            (0, output) if output.contains("quorum 2 of 3") => Ok(()),
+            (code, output) => Err(format!("{code}: {output}")),
         }
     });
     for args in [
@@ -338,8 +348,8 @@ fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
         &["user", "add", "app", "--role", "admin", "--data", &at],
         &["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)", "--data", &at],
     ] {
-        let (code, said) = lab.run(1, args);
-        assert_eq!(code, 0, "{args:?}: {said}");
+        let (code, output) = lab.run(1, args);
+        assert_eq!(code, 0, "{args:?}: {output}");
     }
     let (code, token, errors) =
         lab.run_with(1, &["user", "token", "add", "app", "--data", &at], &[], "");
@@ -351,10 +361,10 @@ fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
     let proxy = Proxy::start(&lab, "proxy", &["--to", &to, "--tls-ca", &authority.file]);
     let token = format!("Bearer {}", token.trim());
     let insert = r#"{"sql": "INSERT INTO t DEFAULT VALUES", "timeout_ms": 20000}"#;
-    let write = |what: &str| {
-        let answer = proxy.send(&lab, "POST", "/db/demo/execute", &token, insert);
-        let (code, said) = answer.expect("a response");
-        assert_eq!(code, 200, "{what}: {said}");
+    let write = |case: &str| {
+        let response = proxy.send(&lab, "POST", "/db/demo/execute", &token, insert);
+        let (code, output) = response.expect("a response");
+        assert_eq!(code, 200, "{case}: {output}");
     };
     write("before the failure");
     nodes[0].kill();
@@ -365,13 +375,13 @@ fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
 fn proxy_uses_tls_upstream_and_on_its_own_port() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
-    let pair = authority.sign(&lab, "n1", &HERE, 2100);
-    let mut node = secured(&lab, &pair);
+    let pair = authority.sign(&lab, "n1", &LOCAL_NAMES, 2100);
+    let mut node = start_tls_node(&lab, &pair);
     let trust = ["--tls-ca", &authority.file];
     let run = |args: &[&str]| lab.run(1, args);
-    let (code, said) =
+    let (code, output) =
         run(&[&["db", "create", "demo", "--data", &data(&node)], &trust[..]].concat());
-    assert_eq!(code, 0, "{said}");
+    assert_eq!(code, 0, "{output}");
     let text = fs::read_to_string(node.data.join("node.json")).expect("node.json");
     let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     let to = format!("quorate://{}", json["client"].as_str().expect("an address"));
@@ -382,31 +392,31 @@ fn proxy_uses_tls_upstream_and_on_its_own_port() {
     let proxy = Proxy::start(&lab, "proxy", &[&["--to", &to], &trust[..], &own[..]].concat());
     let url = format!("https://{}", proxy.address);
     let sql = ["sql", "demo", "SELECT 41 + 1", "--http", &url, "--token", token];
-    let (code, said) = run(&[&sql[..], &trust[..]].concat());
-    assert!(code == 0 && said.contains("42"), "{code} {said}");
+    let (code, output) = run(&[&sql[..], &trust[..]].concat());
+    assert!(code == 0 && output.contains("42"), "{code} {output}");
 
     let other = Authority::new(&lab, "other");
     let body = r#"{"sql": "SELECT 1", "timeout_ms": 5000}"#;
     for (name, flags) in [("plain", vec![]), ("stranger", vec!["--tls-ca", &other.file])] {
         let proxy = Proxy::start(&lab, name, &[&["--to", &to], &flags[..]].concat());
-        let shown = format!("Bearer {token}");
-        let answer = proxy.send(&lab, "POST", "/db/demo/query", &shown, body);
-        let (code, said) = answer.expect("a response");
-        assert!(code == 503 && said.contains("nothing-done"), "{name}: {code} {said}");
-        assert!(flags.is_empty() || said.contains("TLS"), "{name}: {said}");
+        let authorization = format!("Bearer {token}");
+        let response = proxy.send(&lab, "POST", "/db/demo/query", &authorization, body);
+        let (code, output) = response.expect("a response");
+        assert!(code == 503 && output.contains("nothing-done"), "{name}: {code} {output}");
+        assert!(flags.is_empty() || output.contains("TLS"), "{name}: {output}");
     }
-    let (code, said) =
+    let (code, output) =
         run(&["proxy", "--to", &to, "--tls-ca", "/nowhere.pem", "--listen", "127.0.0.1:0"]);
-    assert!(code == 2 && said.contains("/nowhere.pem"), "{code} {said}");
+    assert!(code == 2 && output.contains("/nowhere.pem"), "{code} {output}");
 
     // Renew both the authority and the node's certificate under the same file names.
-    Authority::new(&lab, "ca").sign(&lab, "n1", &HERE, 2100);
+    Authority::new(&lab, "ca").sign(&lab, "n1", &LOCAL_NAMES, 2100);
     node.kill();
     node.start();
-    eventually("the proxy trusts the new certificate", SOON, || {
+    eventually("the proxy trusts the new certificate", WAIT_TIMEOUT, || {
         match lab.run(1, &[&sql[..], &trust[..]].concat()) {
-            (0, said) if said.contains("42") => Ok(()),
-            (code, said) => Err(format!("{code}: {said}")),
+            (0, output) if output.contains("42") => Ok(()),
+            (code, output) => Err(format!("{code}: {output}")),
         }
     });
 }

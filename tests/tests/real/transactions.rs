@@ -5,15 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_core::shard::ShardError;
-use quorate_io::client::{Client, Error, Reading};
-use quorate_tests::{Lab, Over, eventually};
+use quorate_io::client::{Client, Error, ReadConsistency};
+use quorate_tests::{Lab, StopOnDrop, eventually};
 
-use super::clients::{connect, on, url, with_user};
-use super::databases::SETTLE;
+use super::clients::{connect, run_on_host1, url, with_user};
+use super::databases::SETTLE_TIMEOUT;
 
 /// Increments the counter in a read-modify-write transaction. Returns false if the transaction is
 /// known not to have been applied.
-async fn add_one(client: &Client) -> Result<bool, Error> {
+async fn increment(client: &Client) -> Result<bool, Error> {
     let lost = |error: &Error| {
         matches!(error, Error::Shard(ShardError::TransactionLost { .. }) | Error::TimedOut { .. })
     };
@@ -36,11 +36,11 @@ fn transaction_reads_its_own_writes_and_commits_or_rolls_back_atomically() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
-    on(&lab, async || {
+    run_on_host1(&lab, async || {
         let client = connect(&url).await;
         let mut transaction = client.begin().await.unwrap();
         let done = transaction.execute("INSERT INTO t VALUES (1, 0, 7)", ()).await.unwrap();
-        assert_eq!((done.affected(), done.last_insert_rowid()), (1, Some(1)));
+        assert_eq!((done.rows_affected(), done.last_insert_rowid()), (1, Some(1)));
         let error = transaction.execute("INSERT INTO t VALUES (1, 0, 7)", ()).await.unwrap_err();
         assert!(matches!(&error, Error::Sql(_)), "{error}");
         let seen = transaction.fetch::<(i64, i64)>("SELECT id, number FROM t", ()).await.unwrap();
@@ -52,17 +52,17 @@ fn transaction_reads_its_own_writes_and_commits_or_rolls_back_atomically() {
         assert_eq!(after, (7,));
         assert!(done.lsn > 0);
 
-        let mut undone = client.begin().await.unwrap();
-        undone.execute("DELETE FROM t", ()).await.unwrap();
-        undone.rollback().await.unwrap();
+        let mut rolled_back = client.begin().await.unwrap();
+        rolled_back.execute("DELETE FROM t", ()).await.unwrap();
+        rolled_back.rollback().await.unwrap();
         // A dropped transaction is rolled back and does not block other writers for long.
         let mut dropped = client.begin().await.unwrap();
         dropped.execute("DELETE FROM t", ()).await.unwrap();
         drop(dropped);
-        let began = Instant::now();
-        let count = client.execute("UPDATE t SET writer = 1", ()).await.unwrap().affected();
+        let started = Instant::now();
+        let count = client.execute("UPDATE t SET writer = 1", ()).await.unwrap().rows_affected();
         assert_eq!(count, 1);
-        println!("the first write after a dropped transaction took {:?}", began.elapsed());
+        println!("the first write after a dropped transaction took {:?}", started.elapsed());
 
         // The owner aborts an idle transaction and reports why.
         let (idle, error) = loop {
@@ -86,18 +86,18 @@ fn transaction_reads_its_own_writes_and_commits_or_rolls_back_atomically() {
 fn counter_transactions_apply_exactly_once_while_nodes_are_killed() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let known = url(&nodes, &format!("token={token}"));
-    let (over, done, lost) = (AtomicBool::new(false), Mutex::new(0), Mutex::new(0));
-    on(&lab, async || {
-        let client = connect(&known).await;
+    let seeds = url(&nodes, &format!("token={token}"));
+    let (stop, done, lost) = (AtomicBool::new(false), Mutex::new(0), Mutex::new(0));
+    run_on_host1(&lab, async || {
+        let client = connect(&seeds).await;
         client.execute("INSERT INTO t VALUES (1, 0, 0)", ()).await.unwrap();
     });
     std::thread::scope(|scope| {
         let counter = || {
-            on(&lab, async || {
-                let client = connect(&known).await.timeout(Duration::from_secs(20));
-                while !over.load(Ordering::Relaxed) {
-                    match add_one(&client).await {
+            run_on_host1(&lab, async || {
+                let client = connect(&seeds).await.timeout(Duration::from_secs(20));
+                while !stop.load(Ordering::Relaxed) {
+                    match increment(&client).await {
                         Ok(true) => *done.lock().unwrap() += 1,
                         Ok(false) => *lost.lock().unwrap() += 1,
                         Err(error) => panic!("{error}"),
@@ -107,32 +107,32 @@ fn counter_transactions_apply_exactly_once_while_nodes_are_killed() {
         };
         let counters: Vec<_> = (0..4).map(|_| scope.spawn(counter)).collect();
         // Stop the client threads even if this thread panics.
-        let ended = Over(&over);
+        let stop_guard = StopOnDrop(&stop);
         for round in 0..4 {
             std::thread::sleep(Duration::from_millis(1500));
-            let at = round % nodes.len();
-            nodes[at].kill();
+            let index = round % nodes.len();
+            nodes[index].kill();
             std::thread::sleep(Duration::from_millis(700));
-            nodes[at].start();
-            eventually("all nodes are online again", SETTLE, || {
-                let view = nodes[(at + 1) % 3].view()?;
+            nodes[index].start();
+            eventually("all nodes are online again", SETTLE_TIMEOUT, || {
+                let view = nodes[(index + 1) % 3].view()?;
                 let online = view.servers.iter().filter(|s| s.status == "ONLINE").count();
                 if online == 3 { Ok(()) } else { Err(format!("{online} are ONLINE")) }
             });
         }
-        eventually("more than 100 transactions commit", 2 * SETTLE, || {
+        eventually("more than 100 transactions commit", 2 * SETTLE_TIMEOUT, || {
             let done = *done.lock().unwrap();
             if done > 100 { Ok(()) } else { Err(done.to_string()) }
         });
-        drop(ended);
+        drop(stop_guard);
         counters.into_iter().for_each(|counter| counter.join().expect("no error"));
     });
     let (done, lost) = (done.into_inner().unwrap(), lost.into_inner().unwrap());
     println!("{done} transactions committed and {lost} reported as lost, with 4 kills");
-    let count = on(&lab, async || {
+    let count = run_on_host1(&lab, async || {
         // A new client has no consistency token, so it needs a linearizable read to see every
         // commit.
-        let client = connect(&known).await.reading(Reading::Linearizable);
+        let client = connect(&seeds).await.read_consistency(ReadConsistency::Linearizable);
         client.fetch_one::<(i64,)>("SELECT number FROM t", ()).await.unwrap().0
     });
     assert_eq!(count, done, "each committed transaction must count exactly once");

@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_tests::{Door, Lab, Node, eventually};
+use quorate_tests::{HttpClient, Lab, Node, eventually};
 use serde_json::json;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time within which a change must reach a connected node.
-const AT_ONCE: Duration = Duration::from_secs(1);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 const PASSWORD: &str = "correct horse battery";
 
 fn data(node: &Node) -> String {
@@ -20,19 +20,20 @@ fn data(node: &Node) -> String {
 /// output.
 #[track_caller]
 pub(super) fn run(lab: &Lab, node: &Node, args: &[&str]) -> String {
-    let (code, said, errors) = lab.run_with(1, &[args, &["--data", &data(node)]].concat(), &[], "");
-    assert_eq!(code, 0, "{args:?}: {said}{errors}");
-    said
+    let (code, output, errors) =
+        lab.run_with(1, &[args, &["--data", &data(node)]].concat(), &[], "");
+    assert_eq!(code, 0, "{args:?}: {output}{errors}");
+    output
 }
 
 /// Creates a token called `name` for `user` and returns it.
 #[track_caller]
 pub(super) fn token(lab: &Lab, node: &Node, user: &str, name: &str) -> String {
-    let said = run(lab, node, &["user", "token", "add", user, "--name", name]);
-    let token = said.trim().to_owned();
+    let output = run(lab, node, &["user", "token", "add", user, "--name", name]);
+    let token = output.trim().to_owned();
     assert!(
         token.starts_with("quorate_") && token.len() == 51,
-        "the output must be only the token: {said}"
+        "the output must be only the token: {output}"
     );
     token
 }
@@ -41,28 +42,28 @@ fn bearer(token: &str) -> String {
     format!("authorization: Bearer {token}\r\n")
 }
 
-/// Sends a request with the header lines in `shown`. Returns the status code and the raw response.
-fn ask(
+/// Sends a request with the header lines in `credentials`. Returns the status code and the raw response.
+fn send_request(
     node: &Node,
     method: &str,
     path: &str,
-    shown: &str,
+    credentials: &str,
     body: &str,
 ) -> Result<(u16, String), String> {
     let request = format!(
-        "{method} {path} HTTP/1.1\r\nhost: localhost\r\n{shown}content-type: application/json\r\n\
+        "{method} {path} HTTP/1.1\r\nhost: localhost\r\n{credentials}content-type: application/json\r\n\
          content-length: {}\r\nconnection: close\r\n\r\n{body}",
         body.len()
     );
-    let limit = if path == "/events" { Duration::from_millis(500) } else { PATIENCE };
-    let answer = node.exchange(request.as_bytes(), limit)?;
-    let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
-    code.map(|code| (code, answer.clone())).ok_or(answer)
+    let timeout = if path == "/events" { Duration::from_millis(500) } else { WAIT_TIMEOUT };
+    let response = node.exchange(request.as_bytes(), timeout)?;
+    let code = response.split(' ').nth(1).and_then(|code| code.parse().ok());
+    code.map(|code| (code, response.clone())).ok_or(response)
 }
 
 #[track_caller]
-fn status(node: &Node, method: &str, path: &str, shown: &str, body: &str) -> u16 {
-    ask(node, method, path, shown, body).expect("a response").0
+fn status(node: &Node, method: &str, path: &str, credentials: &str, body: &str) -> u16 {
+    send_request(node, method, path, credentials, body).expect("a response").0
 }
 
 /// Starts a cluster of `count` nodes with the database `demo`, the admin `ada`, the writer `bob`
@@ -70,7 +71,7 @@ fn status(node: &Node, method: &str, path: &str, shown: &str, body: &str) -> u16
 fn with_users(lab: &Lab, count: usize) -> Vec<Node> {
     let mut nodes = lab.nodes(count);
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
     run(lab, &nodes[0], &["db", "create", "demo"]);
     run(lab, &nodes[0], &["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)"]);
     for (name, role) in [("ada", "admin"), ("bob", "writer"), ("eve", "reader")] {
@@ -122,7 +123,7 @@ fn every_endpoint_enforces_its_required_role() {
     let own = fs::read_to_string(node.data.join("admin.token")).expect("a token");
     let token = |user: &str| bearer(&token(&lab, node, user, "t"));
     // Each credential header with the role level that it grants.
-    let shown = [
+    let credentials = [
         (String::new(), 0),
         ("authorization: Digest x\r\n".to_owned(), 0),
         (bearer("quorate_wrong"), 0),
@@ -132,30 +133,30 @@ fn every_endpoint_enforces_its_required_role() {
         (bearer(own.trim()), 3),
     ];
     for (method, path, body, needed) in PATHS {
-        for (number, (shown, may)) in shown.iter().enumerate() {
-            if path == "/admin/stop" && number == shown.len() {
+        for (number, (credentials, level)) in credentials.iter().enumerate() {
+            if path == "/admin/stop" && number == credentials.len() {
                 continue; // The node has already stopped.
             }
-            let Ok((code, said)) = ask(node, method, path, shown, body) else {
-                assert!(path == "/admin/stop" && *may == 3, "{method} {path}: no response");
+            let Ok((code, output)) = send_request(node, method, path, credentials, body) else {
+                assert!(path == "/admin/stop" && *level == 3, "{method} {path}: no response");
                 continue;
             };
-            let named = ["", "reader", "writer", "admin"][needed];
-            match (*may >= needed, *may) {
+            let role_name = ["", "reader", "writer", "admin"][needed];
+            match (*level >= needed, *level) {
                 (true, _) => {
-                    assert!(![401, 403, 429].contains(&code), "{method} {path} {number}: {said}");
+                    assert!(![401, 403, 429].contains(&code), "{method} {path} {number}: {output}");
                     let expected = if path == "/nowhere" { 404 } else { code };
-                    assert!(code == expected && code != 405, "{method} {path}: {said}");
+                    assert!(code == expected && code != 405, "{method} {path}: {output}");
                 }
                 // Missing or invalid credentials.
                 (false, 0) => {
-                    let often = code == 429 && number == 2;
-                    assert!(code == 401 || often, "{method} {path} {number}: {said}");
-                    assert!(often || said.contains("www-authenticate"), "{said}");
+                    let rate_limited = code == 429 && number == 2;
+                    assert!(code == 401 || rate_limited, "{method} {path} {number}: {output}");
+                    assert!(rate_limited || output.contains("www-authenticate"), "{output}");
                 }
                 (false, _) => {
-                    assert_eq!(code, 403, "{method} {path} {number}: {said}");
-                    assert!(said.contains(&format!("requires the {named} role")), "{said}");
+                    assert_eq!(code, 403, "{method} {path} {number}: {output}");
+                    assert!(output.contains(&format!("requires the {role_name} role")), "{output}");
                 }
             }
         }
@@ -169,28 +170,28 @@ fn token_creation_and_revocation_reach_all_nodes_promptly() {
     let mut slowest = Duration::ZERO;
     for (number, node) in nodes.iter().enumerate() {
         let name = format!("t{number}");
-        let shown = bearer(&token(&lab, node, "bob", &name));
+        let credentials = bearer(&token(&lab, node, "bob", &name));
         let begin = Instant::now();
         for other in &nodes {
-            eventually("the node accepts the token", AT_ONCE, || {
-                match ask(other, "GET", "/status", &shown, "")? {
+            eventually("the node accepts the token", PROPAGATION_TIMEOUT, || {
+                match send_request(other, "GET", "/status", &credentials, "")? {
                     (200, _) => Ok(()),
-                    (_, said) => Err(said),
+                    (_, output) => Err(output),
                 }
             });
             slowest = slowest.max(begin.elapsed());
         }
         run(&lab, node, &["user", "token", "drop", "bob", &name]);
         for other in &nodes {
-            eventually("the node rejects the token", AT_ONCE, || {
-                match ask(other, "GET", "/status", &shown, "")? {
+            eventually("the node rejects the token", PROPAGATION_TIMEOUT, || {
+                match send_request(other, "GET", "/status", &credentials, "")? {
                     (401, _) => Ok(()),
-                    (_, said) => Err(said),
+                    (_, output) => Err(output),
                 }
             });
         }
         assert_eq!(
-            status(node, "GET", "/status", &shown, ""),
+            status(node, "GET", "/status", &credentials, ""),
             401,
             "the revoking node must reject the token"
         );
@@ -202,81 +203,89 @@ fn token_creation_and_revocation_reach_all_nodes_promptly() {
 fn revoking_write_access_stops_open_transactions_and_pipelines() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
-    let (node, shown) = (&nodes[0], bearer(&token(&lab, &nodes[0], "bob", "t")));
+    let (node, credentials) = (&nodes[0], bearer(&token(&lab, &nodes[0], "bob", "t")));
     let pipeline = |baton: &serde_json::Value, statements: &[&str]| {
         let execute = |sql: &&str| json!({ "type": "execute", "stmt": { "sql": sql } });
         let requests: Vec<_> = statements.iter().map(execute).collect();
         let body = json!({ "baton": baton, "requests": requests }).to_string();
-        let (code, said) = ask(node, "POST", "/db/demo/v2/pipeline", &shown, &body)?;
-        assert_eq!(code, 200, "{said}");
-        let (_, answer) = said.split_once("\r\n\r\n").ok_or("no body")?;
-        serde_json::from_str::<serde_json::Value>(answer).map_err(|error| error.to_string())
+        let (code, output) =
+            send_request(node, "POST", "/db/demo/v2/pipeline", &credentials, &body)?;
+        assert_eq!(code, 200, "{output}");
+        let (_, response) = output.split_once("\r\n\r\n").ok_or("no body")?;
+        serde_json::from_str::<serde_json::Value>(response).map_err(|error| error.to_string())
     };
-    let begun = pipeline(&json!(null), &["BEGIN", "INSERT INTO t VALUES (1)"]).expect("a response");
-    assert_eq!(begun["results"][1]["type"], "ok", "{begun}");
+    let opened =
+        pipeline(&json!(null), &["BEGIN", "INSERT INTO t VALUES (1)"]).expect("a response");
+    assert_eq!(opened["results"][1]["type"], "ok", "{opened}");
     run(&lab, node, &["user", "role", "bob", "reader"]);
     let more = ["INSERT INTO t VALUES (2)", "COMMIT"];
-    let answer = pipeline(&begun["baton"], &more).expect("a response");
-    let types = [&answer["results"][0]["type"], &answer["results"][1]["type"]];
-    assert_eq!(types, ["error", "error"], "{answer}");
-    assert!(answer["results"][0]["error"]["message"].to_string().contains("bob"), "{answer}");
+    let response = pipeline(&opened["baton"], &more).expect("a response");
+    let types = [&response["results"][0]["type"], &response["results"][1]["type"]];
+    assert_eq!(types, ["error", "error"], "{response}");
+    assert!(response["results"][0]["error"]["message"].to_string().contains("bob"), "{response}");
 
     // Each statement is slow, so the user is dropped between two of them.
     run(&lab, node, &["user", "role", "bob", "writer"]);
     let slow = "INSERT INTO t SELECT 10 + count(*) FROM t, (WITH RECURSIVE n(i) AS (VALUES(1) \
                 UNION ALL SELECT i + 1 FROM n WHERE i < 300000) SELECT max(i) FROM n)";
-    let answer = std::thread::scope(|scope| {
-        let asked = scope.spawn(|| pipeline(&json!(null), &[slow; 100]));
-        eventually("the first statement is applied", PATIENCE, || {
-            let said = run(&lab, node, &["sql", "demo", "SELECT count(*) FROM t", "--json"]);
-            let rows: serde_json::Value = serde_json::from_str(&said).expect("JSON");
-            if rows["results"][0]["rows"][0][0] == 0 { Err(said) } else { Ok(()) }
+    let response = std::thread::scope(|scope| {
+        let pending = scope.spawn(|| pipeline(&json!(null), &[slow; 100]));
+        eventually("the first statement is applied", WAIT_TIMEOUT, || {
+            let output = run(&lab, node, &["sql", "demo", "SELECT count(*) FROM t", "--json"]);
+            let rows: serde_json::Value = serde_json::from_str(&output).expect("JSON");
+            if rows["results"][0]["rows"][0][0] == 0 { Err(output) } else { Ok(()) }
         });
         run(&lab, node, &["user", "drop", "bob"]);
-        asked.join().expect("the request thread finishes")
+        pending.join().expect("the request thread finishes")
     });
-    let answer = answer.expect("a prompt response, because the remaining statements are skipped");
-    let results = answer["results"].as_array().expect("results");
-    assert!(results[0]["type"] == "ok" && results[99]["type"] == "error", "{answer}");
+    let response =
+        response.expect("a prompt response, because the remaining statements are skipped");
+    let results = response["results"].as_array().expect("results");
+    assert!(results[0]["type"] == "ok" && results[99]["type"] == "error", "{response}");
 }
 
 #[test]
 fn event_stream_ends_when_its_token_is_revoked_or_expires() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
-    let shown = bearer(&token(&lab, &nodes[0], "eve", "t"));
-    let request = format!("GET /events HTTP/1.1\r\nhost: n\r\nconnection: close\r\n{shown}\r\n");
+    let credentials = bearer(&token(&lab, &nodes[0], "eve", "t"));
+    let request =
+        format!("GET /events HTTP/1.1\r\nhost: n\r\nconnection: close\r\n{credentials}\r\n");
     let mut streams = nodes[0].connections(1, request.as_bytes()).expect("a stream");
     std::thread::sleep(Duration::from_millis(200));
     run(&lab, &nodes[0], &["user", "token", "drop", "eve", "t"]);
     let stream = &mut streams[0];
     stream.set_read_timeout(Some(Duration::from_secs(5))).expect("the timeout is set");
-    let mut told = Vec::new();
-    std::io::Read::read_to_end(stream, &mut told).expect("the stream ends");
-    let told = String::from_utf8_lossy(&told);
+    let mut received = Vec::new();
+    std::io::Read::read_to_end(stream, &mut received).expect("the stream ends");
+    let received = String::from_utf8_lossy(&received);
     assert_eq!(
-        told.matches("event: layout").count(),
+        received.matches("event: layout").count(),
         1,
-        "only the initial layout may be sent: {told}"
+        "only the initial layout may be sent: {received}"
     );
     let expires = ["user", "token", "add", "eve", "--expires", "5s"];
-    let shown = bearer(run(&lab, &nodes[0], &expires).trim());
-    let request = format!("GET /events HTTP/1.1\r\nhost: n\r\nconnection: close\r\n{shown}\r\n");
+    let credentials = bearer(run(&lab, &nodes[0], &expires).trim());
+    let request =
+        format!("GET /events HTTP/1.1\r\nhost: n\r\nconnection: close\r\n{credentials}\r\n");
     let mut stream = nodes[0].connections(1, request.as_bytes()).expect("a stream").remove(0);
     stream.set_read_timeout(Some(Duration::from_secs(20))).expect("the timeout is set");
-    let mut told = String::new();
-    std::io::Read::read_to_string(&mut stream, &mut told)
+    let mut received = String::new();
+    std::io::Read::read_to_string(&mut stream, &mut received)
         .expect("the idle stream ends when the token expires");
-    assert!(told.starts_with("HTTP/1.1 200") && told.contains("event: layout"), "{told}");
+    assert!(
+        received.starts_with("HTTP/1.1 200") && received.contains("event: layout"),
+        "{received}"
+    );
 }
 
 /// Whether any file under `dir` contains `needle`.
-fn holds(dir: &Path, needle: &[u8]) -> bool {
+fn any_file_contains(dir: &Path, needle: &[u8]) -> bool {
     let entries =
         fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
     entries.into_iter().any(|path| {
         if path.is_dir() {
-            return holds(&path, needle);
+            return any_file_contains(&path, needle);
         }
         let bytes = fs::read(&path).expect("a file");
         bytes.windows(needle.len()).any(|window| window == needle)
@@ -288,27 +297,31 @@ fn data_directories_and_logs_contain_no_plaintext_secrets() {
     let lab = Lab::loopback();
     let mut nodes: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--log", "trace"])).collect();
     nodes.iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes);
-    let at = data(&nodes[0]);
-    let add = ["user", "add", "ada", "--role", "admin", "--password-stdin", "--data", &at];
-    let (code, said, errors) = lab.run_with(1, &add, &[], &format!("{PASSWORD}\n"));
-    assert_eq!(code, 0, "{said}{errors}");
+    lab.await_cluster(&nodes);
+    let dir = data(&nodes[0]);
+    let add = ["user", "add", "ada", "--role", "admin", "--password-stdin", "--data", &dir];
+    let (code, output, errors) = lab.run_with(1, &add, &[], &format!("{PASSWORD}\n"));
+    assert_eq!(code, 0, "{output}{errors}");
     let token = token(&lab, &nodes[0], "ada", "t");
-    let basic = ["status", "--user", "ada", "--data", &at];
-    let (code, said, errors) = lab.run_with(1, &basic, &[("QUORATE_PASSWORD", PASSWORD)], "");
-    assert_eq!(code, 0, "{said}{errors}");
+    let basic = ["status", "--user", "ada", "--data", &dir];
+    let (code, output, errors) = lab.run_with(1, &basic, &[("QUORATE_PASSWORD", PASSWORD)], "");
+    assert_eq!(code, 0, "{output}{errors}");
     assert_eq!(status(&nodes[1], "GET", "/status", &bearer(&token), ""), 200);
     let own = bearer(fs::read_to_string(nodes[1].data.join("admin.token")).expect("one").trim());
     for path in ["/status", "/layout", "/metrics", "/users", "/db"] {
-        let (_, said) = ask(&nodes[1], "GET", path, &own, "").expect("a response");
-        assert!(!said.contains(&token) && !said.contains("argon2"), "{path}: {said}");
+        let (_, output) = send_request(&nodes[1], "GET", path, &own, "").expect("a response");
+        assert!(!output.contains(&token) && !output.contains("argon2"), "{path}: {output}");
     }
     // Stop the nodes so that their files no longer change.
     nodes.iter_mut().for_each(Node::kill);
     for node in &nodes {
-        assert!(holds(&node.data, b"$argon2id$"), "the password hash must be stored");
+        assert!(any_file_contains(&node.data, b"$argon2id$"), "the password hash must be stored");
         for secret in [&token[8..], PASSWORD] {
-            assert!(!holds(&node.data, secret.as_bytes()), "a secret is stored in {:?}", node.data);
+            assert!(
+                !any_file_contains(&node.data, secret.as_bytes()),
+                "a secret is stored in {:?}",
+                node.data
+            );
             assert!(!node.log().contains(secret), "a secret is in the log of {}", node.name);
         }
         assert!(!node.log().contains("$argon2id$"), "the password hash is in the log");
@@ -319,26 +332,26 @@ fn data_directories_and_logs_contain_no_plaintext_secrets() {
 fn passwords_can_be_set_changed_and_removed_and_survive_a_restart() {
     let lab = Lab::loopback();
     let mut nodes = with_users(&lab, 2);
-    let at = data(&nodes[1]);
+    let dir = data(&nodes[1]);
     let password = |args: &[&str], input: &str| {
-        let args = [&["user", "password", "bob", "--data", &at], args].concat();
-        let (code, said, errors) = lab.run_with(1, &args, &[], input);
-        (code, said + &errors)
+        let args = [&["user", "password", "bob", "--data", &dir], args].concat();
+        let (code, output, errors) = lab.run_with(1, &args, &[], input);
+        (code, output + &errors)
     };
-    let insert = ["sql", "demo", "INSERT INTO t DEFAULT VALUES", "--user", "bob", "--data", &at];
-    let as_bob = |given: &str| lab.run_with(1, &insert, &[("QUORATE_PASSWORD", given)], "");
+    let insert = ["sql", "demo", "INSERT INTO t DEFAULT VALUES", "--user", "bob", "--data", &dir];
+    let as_bob = |secret: &str| lab.run_with(1, &insert, &[("QUORATE_PASSWORD", secret)], "");
     assert_eq!(as_bob(PASSWORD).0, 12, "bob has no password yet");
-    let (code, said) = password(&["--password-stdin"], "short\n");
-    assert!(code == 1 && said.contains("8 to 1024 bytes"), "{code} {said}");
-    let (code, said) = password(&["--password-stdin"], "");
-    assert!(code == 2 && said.contains("standard input"), "{code} {said}");
-    let (code, said) = password(&[], "");
-    assert!(code == 2 && said.contains("--password-stdin"), "{code} {said}");
-    let (code, said) = password(&["--password-stdin"], &format!("{PASSWORD}\n"));
-    assert_eq!(code, 0, "{said}");
-    for given in [PASSWORD, PASSWORD] {
-        let (code, said, errors) = as_bob(given);
-        assert_eq!(code, 0, "{said}{errors}");
+    let (code, output) = password(&["--password-stdin"], "short\n");
+    assert!(code == 1 && output.contains("8 to 1024 bytes"), "{code} {output}");
+    let (code, output) = password(&["--password-stdin"], "");
+    assert!(code == 2 && output.contains("standard input"), "{code} {output}");
+    let (code, output) = password(&[], "");
+    assert!(code == 2 && output.contains("--password-stdin"), "{code} {output}");
+    let (code, output) = password(&["--password-stdin"], &format!("{PASSWORD}\n"));
+    assert_eq!(code, 0, "{output}");
+    for secret in [PASSWORD, PASSWORD] {
+        let (code, output, errors) = as_bob(secret);
+        assert_eq!(code, 0, "{output}{errors}");
     }
     let (code, _, errors) = as_bob("wrong password");
     assert!(code == 12 && errors.contains("not those of a user"), "{code} {errors}");
@@ -351,15 +364,15 @@ fn passwords_can_be_set_changed_and_removed_and_survive_a_restart() {
     eventually("the password works after a restart", Duration::from_secs(30), || {
         match as_bob(PASSWORD) {
             (0, ..) => Ok(()),
-            (code, said, errors) => Err(format!("{code} {said}{errors}")),
+            (code, output, errors) => Err(format!("{code} {output}{errors}")),
         }
     });
-    let (code, said) = password(&["--password-stdin"], "another password\n");
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = password(&["--password-stdin"], "another password\n");
+    assert_eq!(code, 0, "{output}");
     assert_eq!(as_bob(PASSWORD).0, 12, "the cached old password must be invalidated");
     assert_eq!(as_bob("another password").0, 0);
-    let (code, said) = password(&["--none"], "");
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = password(&["--none"], "");
+    assert_eq!(code, 0, "{output}");
     assert_eq!(as_bob("another password").0, 12);
 }
 
@@ -369,28 +382,34 @@ fn cross_origin_requests_cannot_use_a_browsers_cached_password() {
     let nodes = with_users(&lab, 1);
     let node = &nodes[0];
     let set = ["user", "password", "ada", "--password-stdin", "--data", &data(node)];
-    let (code, said, errors) = lab.run_with(1, &set, &[], &format!("{PASSWORD}\n"));
-    assert_eq!(code, 0, "{said}{errors}");
+    let (code, output, errors) = lab.run_with(1, &set, &[], &format!("{PASSWORD}\n"));
+    assert_eq!(code, 0, "{output}{errors}");
     // Basic credentials for ada. A browser resends them automatically, whichever page makes the
     // request.
-    let typed = "authorization: Basic YWRhOmNvcnJlY3QgaG9yc2UgYmF0dGVyeQ==\r\n";
-    assert_eq!(status(node, "GET", "/status", typed, ""), 200);
+    let basic_auth = "authorization: Basic YWRhOmNvcnJlY3QgaG9yc2UgYmF0dGVyeQ==\r\n";
+    assert_eq!(status(node, "GET", "/status", basic_auth, ""), 200);
     let insert = r#"{"sql": "INSERT INTO t DEFAULT VALUES"}"#;
     for origin in ["http://elsewhere.example", "null"] {
-        let shown = format!("{typed}origin: {origin}\r\n");
+        let credentials = format!("{basic_auth}origin: {origin}\r\n");
         for (path, body) in [
             ("/db/demo/execute", insert),
             ("/db/demo/v1/execute", r#"{"stmt": {"sql": "INSERT INTO t DEFAULT VALUES"}}"#),
             ("/admin/stop", ""),
         ] {
-            let (code, said) = ask(node, "POST", path, &shown, body).expect("a response");
-            assert!(code == 403 && said.contains("browser"), "{path}: {code} {said}");
+            let (code, output) =
+                send_request(node, "POST", path, &credentials, body).expect("a response");
+            assert!(code == 403 && output.contains("browser"), "{path}: {code} {output}");
         }
     }
-    let (code, said) =
-        ask(node, "POST", "/db/demo/query", typed, r#"{"sql": "SELECT count(*) FROM t"}"#)
-            .expect("the node is still running");
-    assert!(code == 200 && said.contains("[[0]]"), "nothing may have been written: {said}");
+    let (code, output) = send_request(
+        node,
+        "POST",
+        "/db/demo/query",
+        basic_auth,
+        r#"{"sql": "SELECT count(*) FROM t"}"#,
+    )
+    .expect("the node is still running");
+    assert!(code == 200 && output.contains("[[0]]"), "nothing may have been written: {output}");
     // Browsers never attach a bearer token automatically, so a page that sends one is authorized.
     let token = bearer(&token(&lab, node, "bob", "t")) + "origin: http://elsewhere.example\r\n";
     assert_eq!(status(node, "POST", "/db/demo/execute", &token, insert), 200);
@@ -404,17 +423,17 @@ fn password_guessing_is_rate_limited_without_blocking_tokens() {
     // Send `ada:wrong` in parallel, more often than the rate limit allows.
     let guess = "authorization: Basic YWRhOndyb25n\r\n";
     let codes: Vec<u16> = std::thread::scope(|scope| {
-        let ask = || status(&nodes[0], "GET", "/status", guess, "");
-        let threads: Vec<_> = (0..40).map(|_| scope.spawn(ask)).collect();
+        let send_request = || status(&nodes[0], "GET", "/status", guess, "");
+        let threads: Vec<_> = (0..40).map(|_| scope.spawn(send_request)).collect();
         threads.into_iter().map(|thread| thread.join().expect("a response")).collect()
     });
     let count = |code| codes.iter().filter(|c| **c == code).count();
     assert_eq!(count(401) + count(429), 40, "{codes:?}");
     assert!((1..=12).contains(&count(401)), "expected a burst of ten, plus any refill: {codes:?}");
-    let again = || ask(&nodes[0], "GET", "/status", guess, "").expect("a response");
+    let again = || send_request(&nodes[0], "GET", "/status", guess, "").expect("a response");
     // The rate limiter may have refilled by one attempt.
-    let (code, said) = Some(again()).filter(|(code, _)| *code != 401).unwrap_or_else(again);
-    assert!(code == 429 && said.contains("retry-after: "), "{said}");
+    let (code, output) = Some(again()).filter(|(code, _)| *code != 401).unwrap_or_else(again);
+    assert!(code == 429 && output.contains("retry-after: "), "{output}");
     assert_eq!(
         status(&nodes[0], "GET", "/status", &good, ""),
         200,
@@ -429,18 +448,19 @@ fn users_are_managed_over_http_and_invalid_changes_get_specific_errors() {
     let node = &nodes[0];
     let admin = bearer(&token(&lab, node, "ada", "t"));
     let change = |body: serde_json::Value| {
-        let (code, said) =
-            ask(node, "POST", "/users", &admin, &body.to_string()).expect("a response");
-        assert_eq!(code, 200, "{said}");
-        said
+        let (code, output) =
+            send_request(node, "POST", "/users", &admin, &body.to_string()).expect("a response");
+        assert_eq!(code, 200, "{output}");
+        output
     };
-    let said = change(json!({"todo": "add-token", "user": "eve", "expires_seconds": 1}));
-    assert!(said.contains(r#""name":"token-1""#), "{said}");
-    let made = said.split("quorate_").nth(1).and_then(|rest| rest.split('"').next()).expect("one");
-    let shown = bearer(&format!("quorate_{made}"));
+    let output = change(json!({"todo": "add-token", "user": "eve", "expires_seconds": 1}));
+    assert!(output.contains(r#""name":"token-1""#), "{output}");
+    let secret =
+        output.split("quorate_").nth(1).and_then(|rest| rest.split('"').next()).expect("one");
+    let credentials = bearer(&format!("quorate_{secret}"));
     eventually("the token expires", Duration::from_secs(5), || {
-        let (code, said) = ask(node, "GET", "/status", &shown, "")?;
-        if code == 401 && said.contains("has expired") { Ok(()) } else { Err(said) }
+        let (code, output) = send_request(node, "GET", "/status", &credentials, "")?;
+        if code == 401 && output.contains("has expired") { Ok(()) } else { Err(output) }
     });
     for (body, part) in [
         (json!({"todo": "add", "user": "ada", "role": "reader"}), "'ada' already"),
@@ -454,28 +474,32 @@ fn users_are_managed_over_http_and_invalid_changes_get_specific_errors() {
         (json!({"todo": "add-token", "user": "ada", "name": "t"}), "already has a token 't'"),
         (json!({"todo": "drop-token", "user": "eve", "name": "x"}), "no token 'x'"),
     ] {
-        let said = change(body.clone());
-        assert!(said.contains(r#""outcome":"refused""#) && said.contains(part), "{body}: {said}");
+        let output = change(body.clone());
+        assert!(
+            output.contains(r#""outcome":"refused""#) && output.contains(part),
+            "{body}: {output}"
+        );
     }
     for body in ["", "{}", r#"{"todo": "add"}"#, r#"{"todo": "add", "user": "x", "role": "root"}"#]
     {
-        let (code, said) = ask(node, "POST", "/users", &admin, body).expect("a response");
-        assert!((400..=422).contains(&code) && said.contains("error"), "{body}: {said}");
+        let (code, output) =
+            send_request(node, "POST", "/users", &admin, body).expect("a response");
+        assert!((400..=422).contains(&code) && output.contains("error"), "{body}: {output}");
     }
     let listed = run(&lab, node, &["user", "list"]);
     for part in ["ada", "admin", "bob", "writer", "eve", "reader", "token-1", "expired"] {
         assert!(listed.contains(part), "{part} is missing in\n{listed}");
     }
-    let said = change(json!({"todo": "add-token", "user": "eve", "name": "token-1"}));
+    let output = change(json!({"todo": "add-token", "user": "eve", "name": "token-1"}));
     assert!(
-        said.contains(r#""outcome":"done""#),
-        "an expired token's name must be reusable: {said}"
+        output.contains(r#""outcome":"done""#),
+        "an expired token's name must be reusable: {output}"
     );
     for name in ["bob", "eve"] {
         run(&lab, node, &["user", "drop", name]);
     }
-    let said = run(&lab, node, &["user", "drop", "ada"]);
-    assert!(said.contains("no users remain"), "{said}");
+    let output = run(&lab, node, &["user", "drop", "ada"]);
+    assert!(output.contains("no users remain"), "{output}");
     assert_eq!(
         status(node, "GET", "/status", "", ""),
         200,
@@ -485,7 +509,7 @@ fn users_are_managed_over_http_and_invalid_changes_get_specific_errors() {
 
 #[test]
 fn without_users_only_the_local_machine_may_connect() {
-    let lab = Lab::wired(2);
+    let lab = Lab::bridged(2);
     let mut nodes = lab.nodes(2);
     // One node listens on all interfaces, the other only on its external address.
     nodes[0].flags.extend(["--http".to_owned(), "0.0.0.0:2480".to_owned()]);
@@ -495,28 +519,31 @@ fn without_users_only_the_local_machine_may_connect() {
     for (number, data) in all.iter().enumerate() {
         eventually("a local client is admitted", Duration::from_secs(40), || {
             match lab.run(number + 1, &["status", "--data", data]) {
-                (0, said) if said.contains("n1") && said.contains("n2") => Ok(()),
-                (code, said) => Err(format!("{code}: {said}")),
+                (0, output) if output.contains("n1") && output.contains("n2") => Ok(()),
+                (code, output) => Err(format!("{code}: {output}")),
             }
         });
     }
     let own = nodes[0].data.join("admin.token").display().to_string();
-    let far = |args: &[&str]| {
+    let run_remotely = |args: &[&str]| {
         lab.run(2, &[args, &["--http", "http://10.77.0.1:2480", "--data", "none"]].concat())
     };
     for more in
         [&["status"][..], &["status", "--token-file", &own], &["stop", "--token-file", &own]]
     {
-        let (code, said) = far(more);
-        assert!(code == 12 && said.contains("quorate user add NAME"), "{more:?}: {code} {said}");
+        let (code, output) = run_remotely(more);
+        assert!(
+            code == 12 && output.contains("quorate user add NAME"),
+            "{more:?}: {code} {output}"
+        );
     }
     let fetch = |path: &'static str| {
-        let (door, path) = (Door::to(&nodes[1]), path);
-        door.inside(move || {
+        let (client, path) = (HttpClient::for_node(&nodes[1]), path);
+        client.inside(move || {
             let agent: ureq::Agent =
                 ureq::Agent::config_builder().http_status_as_error(false).build().into();
             let url = format!("http://10.77.0.1:2480{path}");
-            agent.get(&url).call().map(|answer| answer.status().as_u16()).expect("a response")
+            agent.get(&url).call().map(|response| response.status().as_u16()).expect("a response")
         })
     };
     assert_eq!(
@@ -525,38 +552,43 @@ fn without_users_only_the_local_machine_may_connect() {
         "health checks need no credentials"
     );
     assert_eq!((fetch("/layout"), fetch("/events"), fetch("/db")), (403, 403, 403));
-    let (code, said) = lab.run(2, &["user", "add", "ada", "--role", "admin", "--data", &all[1]]);
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = lab.run(2, &["user", "add", "ada", "--role", "admin", "--data", &all[1]]);
+    assert_eq!(code, 0, "{output}");
     let (code, token, errors) =
         lab.run_with(2, &["user", "token", "add", "ada", "--data", &all[1]], &[], "");
     assert_eq!(code, 0, "{errors}");
-    eventually("a remote client with a token is admitted", AT_ONCE, || {
-        match far(&["status", "--token", token.trim()]) {
+    eventually("a remote client with a token is admitted", PROPAGATION_TIMEOUT, || {
+        match run_remotely(&["status", "--token", token.trim()]) {
             (0, _) => Ok(()),
-            (_, said) => Err(said),
+            (_, output) => Err(output),
         }
     });
-    let (code, said) = far(&["status"]);
-    assert!(code == 12 && said.contains("authentication required: send"), "{code} {said}");
-    let (code, said) = far(&["status", "--token", "quorate_wrong"]);
-    assert!(code == 12 && said.contains("not those of a user"), "{code} {said}");
+    let (code, output) = run_remotely(&["status"]);
+    assert!(code == 12 && output.contains("authentication required: send"), "{code} {output}");
+    let (code, output) = run_remotely(&["status", "--token", "quorate_wrong"]);
+    assert!(code == 12 && output.contains("not those of a user"), "{code} {output}");
     assert_eq!(fetch("/layout"), 401);
 }
 
 #[test]
 fn no_users_notice_appears_only_when_the_last_user_is_dropped() {
-    const NOBODY: &str = "no users remain";
+    const NO_USERS: &str = "no users remain";
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     run(&lab, &nodes[0], &["user", "add", "zoe", "--role", "admin"]);
     let own = token(&lab, &nodes[0], "zoe", "t");
-    let said = run(&lab, &nodes[0], &["user", "drop", "zoe", "--token", &own]);
-    assert!(said.contains("dropped user zoe") && !said.contains(NOBODY), "{said}");
+    let output = run(&lab, &nodes[0], &["user", "drop", "zoe", "--token", &own]);
+    assert!(output.contains("dropped user zoe") && !output.contains(NO_USERS), "{output}");
     let list = run(&lab, &nodes[0], &["user", "list", "--json"]);
     let left: Vec<serde_json::Value> = serde_json::from_str(&list).expect("a list");
     // The admin is listed first and can only be dropped last.
     let names = left.iter().rev().map(|user| user["user"].as_str().expect("a name"));
-    let told = names.map(|name| run(&lab, &nodes[0], &["user", "drop", name]).contains(NOBODY));
-    let told: Vec<bool> = told.collect();
-    assert_eq!(told.iter().position(|told| *told), Some(told.len() - 1), "{told:?}");
+    let received =
+        names.map(|name| run(&lab, &nodes[0], &["user", "drop", name]).contains(NO_USERS));
+    let received: Vec<bool> = received.collect();
+    assert_eq!(
+        received.iter().position(|received| *received),
+        Some(received.len() - 1),
+        "{received:?}"
+    );
 }

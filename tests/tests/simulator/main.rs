@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
-use quorate_tests::Limit;
+use quorate_tests::Watchdog;
 use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_with_faults};
 
 /// The names of the deliberate faults.
@@ -50,11 +50,11 @@ const FAULTS: [&str; 38] = [
 ];
 
 fn run(binary: &Path, arguments: &[&str]) -> Output {
-    let _limit = Limit::new();
+    let _watchdog = Watchdog::new();
     Command::new(binary).args(arguments).output().expect("the binary runs")
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     let (out, err) = (&output.stdout, &output.stderr);
     format!("{}{}", String::from_utf8_lossy(out), String::from_utf8_lossy(err))
 }
@@ -62,16 +62,16 @@ fn said(output: &Output) -> String {
 #[test]
 fn campaign_of_seeds_0_to_2500_is_clean() {
     let output = run(simulator(), &["campaign", "--seeds", "0..2500"]);
-    println!("{}", said(&output));
-    assert!(output.status.success(), "{}", said(&output));
+    println!("{}", output_text(&output));
+    assert!(output.status.success(), "{}", output_text(&output));
 }
 
 /// Runs 400 seeds twice each and compares them event by event.
 #[test]
 fn simulation_is_deterministic() {
     let output = run(simulator(), &["campaign", "--seeds", "2500..2900", "--twice"]);
-    println!("{}", said(&output));
-    assert!(output.status.success(), "{}", said(&output));
+    println!("{}", output_text(&output));
+    assert!(output.status.success(), "{}", output_text(&output));
 }
 
 /// A profile restricts the kinds of fault; all invariants still apply.
@@ -79,14 +79,14 @@ fn simulation_is_deterministic() {
 fn single_profile_campaigns_are_clean() {
     for profile in ["crash", "partition", "disk", "churn", "client"] {
         let output = run(simulator(), &["campaign", "--seeds", "0..60", "--profile", profile]);
-        assert!(output.status.success(), "{profile}: {}", said(&output));
+        assert!(output.status.success(), "{profile}: {}", output_text(&output));
     }
 }
 
 #[test]
 fn every_deliberate_fault_is_found() {
     let output = run(simulator_with_faults(), &["mutants"]);
-    let table = said(&output);
+    let table = output_text(&output);
     println!("{table}");
     assert!(output.status.success(), "{table}");
     for fault in FAULTS {
@@ -104,7 +104,7 @@ fn failing_runs_shrink_to_fewer_than_twenty_steps() {
     let text = |path: &Path| path.to_str().expect("a UTF-8 path").to_owned();
     for fault in ["commit-old-term", "single-step-change", "static-owner-reassigned"] {
         // Seeds change meaning whenever the simulator changes, so search for a failing one.
-        let table = said(&run(simulator_with_faults(), &["mutants", "--fault", fault]));
+        let table = output_text(&run(simulator_with_faults(), &["mutants", "--fault", fault]));
         let row = table.lines().find(|line| line.starts_with(fault));
         let seed = row.and_then(|row| row.split_whitespace().nth(1));
         let seed = seed.unwrap_or_else(|| panic!("{fault} was not found:\n{table}"));
@@ -113,7 +113,7 @@ fn failing_runs_shrink_to_fewer_than_twenty_steps() {
             simulator_with_faults(),
             &["shrink", "--seed", seed, "--fault", fault, "--out", &file],
         );
-        let report = said(&shrunk);
+        let report = output_text(&shrunk);
         assert!(shrunk.status.success(), "{report}");
         println!("{}", report.lines().find(|line| line.contains("are left")).unwrap_or_default());
         let case: serde_json::Value =
@@ -122,11 +122,11 @@ fn failing_runs_shrink_to_fewer_than_twenty_steps() {
         let left = case["schedule"].as_array().map_or(usize::MAX, Vec::len);
         assert!(left < 20, "{left} steps remain: {report}");
         assert!(report.contains("#[test]") && report.contains("Case::parse"), "{report}");
-        let broken = run(simulator_with_faults(), &["run", "--case", &file, "--fault", fault]);
-        assert_eq!(broken.status.code(), Some(1), "{}", said(&broken));
-        assert!(said(&broken).contains("FAILED"), "{}", said(&broken));
-        let sound = run(simulator(), &["run", "--case", &file]);
-        assert!(sound.status.success(), "{}", said(&sound));
+        let with_fault = run(simulator_with_faults(), &["run", "--case", &file, "--fault", fault]);
+        assert_eq!(with_fault.status.code(), Some(1), "{}", output_text(&with_fault));
+        assert!(output_text(&with_fault).contains("FAILED"), "{}", output_text(&with_fault));
+        let without_fault = run(simulator(), &["run", "--case", &file]);
+        assert!(without_fault.status.success(), "{}", output_text(&without_fault));
     }
 }
 
@@ -141,18 +141,18 @@ fn invalid_case_file_is_rejected_with_a_reason() {
     ] {
         std::fs::write(&file, text).expect("the file is written");
         let output = run(simulator(), &["run", "--case", file.to_str().expect("a path")]);
-        assert_eq!(output.status.code(), Some(2), "{}", said(&output));
-        assert!(said(&output).contains(word), "{}", said(&output));
+        assert_eq!(output.status.code(), Some(2), "{}", output_text(&output));
+        assert!(output_text(&output).contains(word), "{}", output_text(&output));
     }
     let neither = run(simulator(), &["shrink"]);
-    assert_eq!(neither.status.code(), Some(2), "{}", said(&neither));
+    assert_eq!(neither.status.code(), Some(2), "{}", output_text(&neither));
 }
 
 /// Covers the Raft faults that are observable in a single Raft group.
 #[test]
 fn model_checker_finds_every_raft_fault() {
     let output = run(model_with_faults(), &["mutants"]);
-    let table = said(&output);
+    let table = output_text(&output);
     println!("{table}");
     assert!(output.status.success(), "{table}");
     assert_eq!(table.lines().count(), 9, "expected a header and one line per fault: {table}");
@@ -161,7 +161,7 @@ fn model_checker_finds_every_raft_fault() {
 #[test]
 fn normal_builds_contain_no_deliberate_fault() {
     let output = run(simulator(), &["run", "--seed", "1", "--fault", "vote-forgotten"]);
-    assert_eq!(output.status.code(), Some(2), "{}", said(&output));
+    assert_eq!(output.status.code(), Some(2), "{}", output_text(&output));
     for binary in [quorate(), simulator()] {
         let bytes = std::fs::read(binary).expect("the binary can be read");
         for fault in FAULTS {

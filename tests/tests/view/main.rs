@@ -8,7 +8,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use quorate_tests::Limit;
+use quorate_tests::Watchdog;
 use quorate_tests::binary::{simulator, simulator_with_faults};
 use quorate_tests::drivers::{Browser, browser};
 use serde_json::json;
@@ -20,44 +20,44 @@ const SECONDS_MAX: u32 = 240;
 const SEEDS_MAX: u32 = 1_000;
 
 /// A simulator run that was rendered as an HTML page.
-struct Shown {
+struct RenderedRun {
     page: PathBuf,
     /// The simulator's standard output.
-    said: String,
+    output: String,
 }
 
-fn pages() -> PathBuf {
+fn pages_dir() -> PathBuf {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/pages");
     fs::create_dir_all(&dir).expect("a directory");
     dir.canonicalize().expect("a path")
 }
 
-fn said(binary: &Path, args: &[&str]) -> String {
-    let _limit = Limit::new();
+fn run_simulator(binary: &Path, args: &[&str]) -> String {
+    let _watchdog = Watchdog::new();
     let output = Command::new(binary).args(args).output().expect("the simulator runs");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn shown(binary: &Path, name: &str, args: &[&str]) -> Shown {
-    let page = pages().join(format!("{name}.html"));
+fn render(binary: &Path, name: &str, args: &[&str]) -> RenderedRun {
+    let page = pages_dir().join(format!("{name}.html"));
     let file = page.to_string_lossy().into_owned();
-    let said = said(binary, &[&["run", "--html", &file], args].concat());
-    assert!(page.exists(), "{said}");
-    Shown { page, said }
+    let output = run_simulator(binary, &[&["run", "--html", &file], args].concat());
+    assert!(page.exists(), "{output}");
+    RenderedRun { page, output }
 }
 
-/// Checks a page in the browser. It must contain at least `least` events.
-fn look(name: &str, shown: &Shown, violation: Option<&str>, least: usize) {
-    let _limit = Limit::new();
+/// Checks a page in the browser. It must contain at least `min_events` events.
+fn check_page(name: &str, run: &RenderedRun, violation: Option<&str>, min_events: usize) {
+    let _watchdog = Watchdog::new();
     let Browser { node, script, chromium } = browser("page.mjs");
     let expected = json!({
-        "hosts": 2, "violation": violation, "least": least,
+        "hosts": 2, "violation": violation, "least": min_events,
         "chromium": chromium, "seconds": SECONDS_MAX,
     })
     .to_string();
     let mut child = Command::new(node)
         .arg(script)
-        .args([&shown.page, &pages()])
+        .args([&run.page, &pages_dir()])
         .arg(name)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -72,54 +72,55 @@ fn look(name: &str, shown: &Shown, violation: Option<&str>, least: usize) {
 }
 
 /// Parses the event count from a run's summary line.
-fn events(said: &str) -> usize {
-    let count = said.split(" events in ").next().and_then(|head| head.rsplit(' ').next());
-    count.and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("no events: {said}"))
+fn event_count(output: &str) -> usize {
+    let count = output.split(" events in ").next().and_then(|head| head.rsplit(' ').next());
+    count.and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("no events: {output}"))
 }
 
-/// The first seed at or after `from` whose output satisfies `wanted`.
-fn seed(from: u32, wanted: impl Fn(&str) -> bool) -> String {
-    let seeds = (from..from + SEEDS_MAX).map(|seed: u32| seed.to_string());
-    let mut seeds = seeds.filter(|seed| wanted(&said(simulator(), &["run", "--seed", seed])));
+/// The first seed at or after `first` whose output satisfies `wanted`.
+fn seed(first: u32, wanted: impl Fn(&str) -> bool) -> String {
+    let seeds = (first..first + SEEDS_MAX).map(|seed: u32| seed.to_string());
+    let mut seeds =
+        seeds.filter(|seed| wanted(&run_simulator(simulator(), &["run", "--seed", seed])));
     seeds.next().expect("a seed in the range matches")
 }
 
 #[test]
 fn clean_run_can_be_replayed() {
-    let seed = seed(0, |said| events(said) > 20_000 && !said.contains("FAILED"));
-    let shown = shown(simulator(), "clean", &["--seed", &seed]);
-    look("clean", &shown, None, 20_000);
+    let seed = seed(0, |output| event_count(output) > 20_000 && !output.contains("FAILED"));
+    let run = render(simulator(), "clean", &["--seed", &seed]);
+    check_page("clean", &run, None, 20_000);
 }
 
 #[test]
 fn failed_run_opens_at_the_violation() {
-    let found = said(simulator_with_faults(), &["mutants", "--fault", "commit-old-term"]);
+    let found = run_simulator(simulator_with_faults(), &["mutants", "--fault", "commit-old-term"]);
     let row = found.lines().find(|line| line.starts_with("commit-old-term"));
     let words: Vec<&str> = row.unwrap_or_default().split_whitespace().collect();
     let [_, seed, .., invariant] = words.as_slice() else { panic!("not found: {found}") };
     let args = ["--seed", seed, "--fault", "commit-old-term"];
-    let shown = shown(simulator_with_faults(), "broken", &args);
-    assert!(shown.said.contains(invariant), "{}", shown.said);
-    look("broken", &shown, Some(invariant), 100);
+    let run = render(simulator_with_faults(), "broken", &args);
+    assert!(run.output.contains(invariant), "{}", run.output);
+    check_page("broken", &run, Some(invariant), 100);
 }
 
 /// Frame times are printed but not asserted, because they depend on the machine.
 #[test]
 fn page_with_200_000_events_is_usable() {
     // Runs this long are rare. Seed 1318 is one, unless plan generation changes.
-    let seed = seed(1_318, |said| events(said) > 200_000 && !said.contains("FAILED"));
-    let shown = shown(simulator(), "large", &["--seed", &seed]);
-    let size = fs::metadata(&shown.page).expect("the page exists").len();
-    let each = size / events(&shown.said) as u64;
-    assert!(each < 150, "{each} bytes per event");
-    look("large", &shown, None, 200_000);
+    let seed = seed(1_318, |output| event_count(output) > 200_000 && !output.contains("FAILED"));
+    let run = render(simulator(), "large", &["--seed", &seed]);
+    let size = fs::metadata(&run.page).expect("the page exists").len();
+    let per_event = size / event_count(&run.output) as u64;
+    assert!(per_event < 150, "{per_event} bytes per event");
+    check_page("large", &run, None, 200_000);
 }
 
 #[test]
 fn recording_does_not_change_the_run() {
     for seed in ["0", "1", "2", "3", "4", "5"] {
-        let plain = said(simulator(), &["run", "--seed", seed]);
-        let recorded = shown(simulator(), &format!("seed-{seed}"), &["--seed", seed]);
-        assert!(recorded.said.ends_with(&plain), "{plain}{}", recorded.said);
+        let plain = run_simulator(simulator(), &["run", "--seed", seed]);
+        let recorded = render(simulator(), &format!("seed-{seed}"), &["--seed", seed]);
+        assert!(recorded.output.ends_with(&plain), "{plain}{}", recorded.output);
     }
 }

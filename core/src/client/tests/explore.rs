@@ -10,8 +10,8 @@ use super::world::*;
 use crate::shard::ShardError;
 
 fn explore(seed: u64, steps: u32) -> [bool; 3] {
-    let mut dice = ChaCha8Rng::seed_from_u64(seed);
-    let mut below = move |n: u64| dice.next_u64() % n;
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let mut below = move |n: u64| rng.next_u64() % n;
     let strategies = [Strategy::Sticky, Strategy::RoundRobinConnect, Strategy::RoundRobinRequest];
     let strategy = strategies[usize::try_from(below(3)).unwrap()];
     let mut world = World::with(3, |config| config.strategy = strategy);
@@ -27,11 +27,11 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
                 writes.insert(world.write(key, ms), (key, deadline));
             }
             12..18 => {
-                let ticket = world.request(Kind::Read(Reading::Session), 0, 5000);
+                let ticket = world.request(RequestKind::Read(ReadConsistency::Session), 0, 5000);
                 reads.insert(ticket, floor);
             }
-            18..48 => _ = world.step_there(),
-            48..78 => _ = world.step_back(),
+            18..48 => _ = world.deliver_to_server(),
+            48..78 => _ = world.deliver_to_client(),
             78..84 => world.tick(below(40)),
             84..86 => world.tick(below(2000)),
             86 => world.crash(server),
@@ -43,17 +43,17 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
             91 if below(4) == 0 => world.sessions.clear(),
             92..94 => {
                 let mood = match below(7) {
-                    0 => Mood::Frozen,
-                    1 => Mood::DoesAndDrops,
-                    2 => Mood::Unsure,
-                    3 => Mood::Says(ShardError::NotOwner { owner: None }),
-                    4 => Mood::Says(ShardError::Busy),
-                    5 => Mood::Hangs,
-                    _ => Mood::Says(ShardError::TimedOut),
+                    0 => Behavior::Frozen,
+                    1 => Behavior::AppliesAndDisconnects,
+                    2 => Behavior::AppliesWithUnknownOutcome,
+                    3 => Behavior::Fails(ShardError::NotOwner { owner: None }),
+                    4 => Behavior::Fails(ShardError::Busy),
+                    5 => Behavior::Hangs,
+                    _ => Behavior::Fails(ShardError::TimedOut),
                 };
-                world.mood(server, mood);
+                world.set_behavior(server, mood);
             }
-            94..98 => world.mood(server, Mood::Well),
+            94..98 => world.set_behavior(server, Behavior::Healthy),
             _ => {
                 let index = world.index;
                 world.servers.values_mut().for_each(|server| {
@@ -61,27 +61,27 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
                 });
             }
         }
-        for (ticket, answer) in &world.answers {
+        for (ticket, answer) in &world.results {
             if writes.contains_key(ticket)
-                && let Ok(Done { at, .. }) = answer
+                && let Ok(ClientResponse { position, .. }) = answer
             {
-                floor = floor.max(at.index.0);
+                floor = floor.max(position.index.0);
             }
         }
     }
     for server in 1..=3 {
-        world.mood(server, Mood::Well);
+        world.set_behavior(server, Behavior::Healthy);
         world.start(server);
     }
     let index = world.index;
     world.servers.values_mut().for_each(|server| server.applied = index);
-    world.pass(60_000);
-    let (mut done, mut unknown, mut not) = (false, false, false);
+    world.run_for(60_000);
+    let (mut done, mut unknown, mut not_applied) = (false, false, false);
     for (ticket, (key, deadline)) in &writes {
         assert!(world.now >= *deadline);
         let times = world.keys.get(key).copied().unwrap_or_default();
-        let answer = world.answers.get(ticket);
-        let fits = match answer {
+        let answer = world.results.get(ticket);
+        let consistent = match answer {
             Some(Ok(_)) => {
                 done = true;
                 times == 1
@@ -91,34 +91,37 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
                 times <= 1
             }
             Some(Err(ClientError::TimedOut { .. } | ClientError::Shard(_))) => {
-                not = true;
+                not_applied = true;
                 times == 0
             }
             Some(Err(ClientError::Busy | ClientError::Refused(_) | ClientError::Denied(_)))
             | None => false,
         };
         assert!(
-            fits,
+            consistent,
             "seed {seed}: key {key} was written {times} times, but the result was {answer:?}"
         );
     }
     for (ticket, floor) in reads {
-        match world.answers.get(&ticket) {
-            Some(Ok(Done { at, .. })) => {
-                assert!(at.index.0 >= floor, "seed {seed}: read at {at:?}, wrote at {floor}");
+        match world.results.get(&ticket) {
+            Some(Ok(ClientResponse { position, .. })) => {
+                assert!(
+                    position.index.0 >= floor,
+                    "seed {seed}: read at {position:?}, wrote at {floor}"
+                );
             }
             Some(Err(ClientError::TimedOut { .. } | ClientError::Shard(_))) => {}
             other => panic!("seed {seed}: unexpected read result {other:?}"),
         }
     }
-    [done, unknown, not]
+    [done, unknown, not_applied]
 }
 
 #[test]
 fn results_match_applied_writes_under_random_failures() {
     let reached: Vec<[bool; 3]> = (0..1500).map(|seed| explore(seed, 400)).collect();
-    for (what, name) in ["done", "unknown", "not applied"].iter().enumerate() {
-        let runs = reached.iter().filter(|run| run[what]).count();
+    for (outcome, name) in ["done", "unknown", "not applied"].iter().enumerate() {
+        let runs = reached.iter().filter(|run| run[outcome]).count();
         assert!(runs > 100, "{name} in {runs} runs");
     }
 }

@@ -11,17 +11,17 @@ fn session_below_write_quorum_does_not_complete_waiting_writes() {
     let mut world = World::of(3);
     let at = Position { index: Index(9), term: Term(1) };
     for server in 1..=3 {
-        world.mood(server, Mood::Says(ShardError::CommittedBelowQuorum { at }));
+        world.set_behavior(server, Behavior::Fails(ShardError::CommittedBelowQuorum { at }));
     }
     let (short, long) = (world.write(1, 500), world.write(2, 5000));
-    world.settle();
-    world.pass(600);
-    let answer = &world.answers[&short];
+    world.run_until_idle();
+    world.run_for(600);
+    let answer = &world.results[&short];
     assert!(matches!(answer, Err(ClientError::TimedOut { .. })), "{answer:?}");
-    assert!(!world.answers.contains_key(&long), "the deadline has not passed");
-    (1..=3).for_each(|server| world.mood(server, Mood::Well));
-    world.pass(2000);
-    assert!(world.answers[&long].is_ok(), "{:?}", world.answers[&long]);
+    assert!(!world.results.contains_key(&long), "the deadline has not passed");
+    (1..=3).for_each(|server| world.set_behavior(server, Behavior::Healthy));
+    world.run_for(2000);
+    assert!(world.results[&long].is_ok(), "{:?}", world.results[&long]);
     assert_eq!(world.keys.get(&1), None);
 }
 
@@ -32,19 +32,19 @@ fn reopening_unused_sessions_backs_off() {
     let until = world.now + std::time::Duration::from_secs(20);
     while world.now < until {
         // Each session expires before its first request arrives.
-        if matches!(world.there.front(), Some((_, ToServer::Sql { .. }))) {
+        if matches!(world.to_servers.front(), Some((_, ToServer::Sql { .. }))) {
             world.sessions.clear();
         }
-        if !(world.step_there() || world.step_back()) {
+        if !(world.deliver_to_server() || world.deliver_to_client()) {
             world.tick(5);
         }
     }
     let opened = world.index;
-    assert!(!world.answers.contains_key(&ticket));
+    assert!(!world.results.contains_key(&ticket));
     assert!((15..60).contains(&opened), "{opened} sessions in 20 seconds");
-    world.settle();
-    world.pass(3000);
-    assert!(world.answers[&ticket].is_ok(), "{:?}", world.answers[&ticket]);
+    world.run_until_idle();
+    world.run_for(3000);
+    assert!(world.results[&ticket].is_ok(), "{:?}", world.results[&ticket]);
 }
 
 /// Seed 8012844: a long request blocks the head of the queue while short ones keep expiring behind
@@ -58,13 +58,13 @@ fn expired_requests_leave_the_queue_while_disconnected() {
         world.write(key, 100);
         let forgotten = world.write(key, 60_000);
         world.forget(forgotten);
-        world.pass(150);
+        world.run_for(150);
     }
-    let held = world.client.held();
-    assert_eq!((held.requests, held.ready), (1, 1));
+    let usage = world.client.usage();
+    assert_eq!((usage.requests, usage.ready), (1, 1));
     world.start(1);
-    world.pass(3000);
-    assert!(world.answers[&long].is_ok(), "{:?}", world.answers[&long]);
+    world.run_for(3000);
+    assert!(world.results[&long].is_ok(), "{:?}", world.results[&long]);
 }
 
 /// Seed 8076150: the layout is stale. The preferred servers are down, and the only live one is
@@ -73,21 +73,21 @@ fn expired_requests_leave_the_queue_while_disconnected() {
 fn dead_preferred_servers_do_not_hide_a_live_one() {
     for far in [false, true] {
         let mut world = World::with(9, |config| {
-            config.retry_max = std::time::Duration::from_millis(50);
+            config.backoff_max = std::time::Duration::from_millis(50);
             config.data_center = far.then(|| "odd".to_owned());
             config.seeds.truncate(1);
         });
         let last = if far { 8 } else { 9 };
         world.layout.servers[last - 1].is_online = far;
         let first = world.write(1, 1000);
-        world.settle();
-        assert!(world.answers[&first].is_ok());
+        world.run_until_idle();
+        assert!(world.results[&first].is_ok());
         let last = u8::try_from(last).unwrap();
         let gone = (1..=9).filter(|server| *server != last);
-        gone.for_each(|server| world.mood(server, Mood::Frozen));
+        gone.for_each(|server| world.set_behavior(server, Behavior::Frozen));
         let ticket = world.write(2, 60_000);
-        world.pass(30_000);
-        let answer = world.answers.get(&ticket);
+        world.run_for(30_000);
+        let answer = world.results.get(&ticket);
         assert!(answer.is_some_and(Result::is_ok), "{answer:?} {:?}", world.dialed);
     }
 }
@@ -102,17 +102,17 @@ fn failover_adopts_the_new_servers_cluster() {
         version: crate::ids::ConfigVersion(7),
         ..world.layout.clone()
     };
-    let nothing = || Mood::Says(ShardError::Unavailable("injected error".to_owned()));
-    (1..=2).for_each(|server| world.mood(server, nothing()));
+    let nothing = || Behavior::Fails(ShardError::Unavailable("injected error".to_owned()));
+    (1..=2).for_each(|server| world.set_behavior(server, nothing()));
     world.write(1, 60_000);
-    world.pass(2000);
-    let used = world.using().expect("the client is connected");
+    world.run_for(2000);
+    let used = world.current_server().expect("the client is connected");
     let leads_there = |to: &std::net::SocketAddr| world.servers[to].node == used;
     let (first, second): (Vec<_>, Vec<_>) = world.conns.iter().partition(|(_, to)| leads_there(to));
     let (first, second) = (*first[0].0, *second[0].0);
-    let told = [(second, other.clone()), (first, world.layout.clone())];
-    world.back.extend(told.map(|(id, layout)| (id, ToClient::Layout(layout))));
-    while world.step_back() {}
+    let layouts = [(second, other.clone()), (first, world.layout.clone())];
+    world.to_client.extend(layouts.map(|(id, layout)| (id, ToClient::Layout(layout))));
+    while world.deliver_to_client() {}
     assert_eq!(
         world.client.layout().cluster,
         world.layout.cluster,

@@ -4,7 +4,7 @@ use super::super::*;
 use super::world::*;
 
 fn is_done(world: &World, ticket: TicketId) -> bool {
-    matches!(world.answers.get(&ticket), Some(Ok(_)))
+    matches!(world.results.get(&ticket), Some(Ok(_)))
 }
 
 /// Three servers, of which the current one hangs. If `session`, a session is opened first.
@@ -12,11 +12,11 @@ fn hanging(session: bool) -> (World, NodeId) {
     let mut world = World::of(3);
     if session {
         let ready = world.write(0, 1000);
-        world.settle();
+        world.run_until_idle();
         assert!(is_done(&world, ready));
     }
-    let first = world.using().expect("the client is connected");
-    world.mood(u8::try_from(first.0).unwrap(), Mood::Hangs);
+    let first = world.current_server().expect("the client is connected");
+    world.set_behavior(u8::try_from(first.0).unwrap(), Behavior::Hangs);
     (world, first)
 }
 
@@ -26,11 +26,11 @@ fn hung_write_is_retried_elsewhere_and_applied_once() {
     for (session, within) in [(false, 6_000), (true, 16_000)] {
         let (mut world, first) = hanging(session);
         let tickets: Vec<TicketId> = (1..=3).map(|key| world.write(key, 60_000)).collect();
-        world.settle();
-        world.pass(within);
-        assert!(tickets.iter().all(|ticket| is_done(&world, *ticket)), "{:?}", world.answers);
+        world.run_until_idle();
+        world.run_for(within);
+        assert!(tickets.iter().all(|ticket| is_done(&world, *ticket)), "{:?}", world.results);
         assert!(world.keys.values().all(|times| *times == 1), "{:?}", world.keys);
-        assert_ne!(world.using(), Some(first));
+        assert_ne!(world.current_server(), Some(first));
     }
 }
 
@@ -38,12 +38,12 @@ fn hung_write_is_retried_elsewhere_and_applied_once() {
 fn lost_session_request_is_retried() {
     let mut world = World::of(1);
     let first = world.write(1, 2000);
-    world.there.retain(|(_, message)| !matches!(message, ToServer::Sql { .. }));
-    world.pass(10_000);
-    assert!(matches!(world.answers[&first], Err(ClientError::TimedOut { .. })));
+    world.to_servers.retain(|(_, message)| !matches!(message, ToServer::Sql { .. }));
+    world.run_for(10_000);
+    assert!(matches!(world.results[&first], Err(ClientError::TimedOut { .. })));
     let later = world.write(2, 2000);
-    world.settle();
-    assert!(is_done(&world, later), "{:?}", world.answers);
+    world.run_until_idle();
+    assert!(is_done(&world, later), "{:?}", world.results);
 }
 
 #[test]
@@ -52,13 +52,13 @@ fn short_timeouts_still_detect_a_hung_server() {
         let (mut world, first) = hanging(session);
         for key in 1..=20 {
             world.write(key, 500);
-            world.settle();
-            world.pass(1000);
+            world.run_until_idle();
+            world.run_for(1000);
         }
         let last = world.write(100, 500);
-        world.settle();
-        assert!(is_done(&world, last), "{:?}", world.answers);
-        assert_ne!(world.using(), Some(first));
+        world.run_until_idle();
+        assert!(is_done(&world, last), "{:?}", world.results);
+        assert_ne!(world.current_server(), Some(first));
     }
 }
 
@@ -66,17 +66,17 @@ fn short_timeouts_still_detect_a_hung_server() {
 fn long_statement_does_not_cause_failover() {
     let mut world = World::of(3);
     let ready = world.write(0, 1000);
-    world.settle();
+    world.run_until_idle();
     assert!(is_done(&world, ready));
-    for kind in [Kind::Write, Kind::Read(Reading::Local)] {
+    for kind in [RequestKind::Write, RequestKind::Read(ReadConsistency::Local)] {
         let ticket = world.request(kind, 1, 60_000);
-        let running = world.there.pop_front().expect("the request was sent");
+        let running = world.to_servers.pop_front().expect("the request was sent");
         assert!(matches!(running.1, ToServer::Sql { .. }));
-        world.pass(12_000);
-        assert!(!world.answers.contains_key(&ticket));
-        world.there.push_back(running);
-        world.settle();
-        assert!(is_done(&world, ticket), "{kind:?}: {:?}", world.answers);
+        world.run_for(12_000);
+        assert!(!world.results.contains_key(&ticket));
+        world.to_servers.push_back(running);
+        world.run_until_idle();
+        assert!(is_done(&world, ticket), "{kind:?}: {:?}", world.results);
     }
     assert_eq!(world.dialed.len(), 1);
 }
@@ -85,17 +85,17 @@ fn long_statement_does_not_cause_failover() {
 fn slow_large_message_does_not_cause_failover() {
     let mut world = World::of(3);
     let ready = world.write(0, 1000);
-    world.settle();
+    world.run_until_idle();
     assert!(is_done(&world, ready));
     let ticket = world.write(1, 60_000);
-    let long = world.there.pop_front().expect("the request was sent");
+    let long = world.to_servers.pop_front().expect("the request was sent");
     for _ in 0..80 {
         // Pings queue behind the large message.
         world.tick(500);
-        world.part_of_a_message(long.0);
+        world.report_progress(long.0);
     }
-    world.there.push_front(long);
-    world.settle();
-    assert!(is_done(&world, ticket), "{:?}", world.answers);
+    world.to_servers.push_front(long);
+    world.run_until_idle();
+    assert!(is_done(&world, ticket), "{:?}", world.results);
     assert_eq!(world.dialed.len(), 1);
 }

@@ -1,7 +1,7 @@
 //! Tests of how a client merges layouts and copy reports from servers.
 
 use super::super::*;
-use super::world::{LOG, Mood, World};
+use super::world::{Behavior, LOG, World};
 use crate::copies::{CopyProgress, CopyState};
 use crate::ids::{ClusterId, ConfigVersion, Index, NodeId, Term};
 use crate::marks::reaches;
@@ -18,10 +18,10 @@ fn older_layout_is_ignored() {
     let mut newer = first.clone();
     newer.version = ConfigVersion(2);
     newer.servers.pop();
-    let mut held = first.clone();
-    assert!(held.merge(newer.clone()));
-    assert!(!held.merge(first), "an older layout changes nothing");
-    assert_eq!(held, newer);
+    let mut current = first.clone();
+    assert!(current.merge(newer.clone()));
+    assert!(!current.merge(first), "an older layout changes nothing");
+    assert_eq!(current, newer);
 }
 
 #[test]
@@ -33,24 +33,24 @@ fn owner_with_higher_term_wins_regardless_of_version() {
     newer.version = ConfigVersion(2);
     // One layout has the newer version and the other the newer owner. Merge them in both orders.
     for order in [[owned.clone(), newer.clone()], [newer, owned]] {
-        let mut held = first.clone();
-        for told in order {
-            held.merge(told);
+        let mut current = first.clone();
+        for reported in order {
+            current.merge(reported);
         }
-        assert_eq!(held.version, ConfigVersion(2));
-        assert_eq!((held.shards[0].owner, held.shards[0].term), (Some(NodeId(3)), Term(5)));
+        assert_eq!(current.version, ConfigVersion(2));
+        assert_eq!((current.shards[0].owner, current.shards[0].term), (Some(NodeId(3)), Term(5)));
     }
 }
 
 #[test]
 fn layout_of_another_cluster_replaces_the_current_one() {
-    let mut held = layout();
-    held.version = ConfigVersion(90);
+    let mut current = layout();
+    current.version = ConfigVersion(90);
     let mut other = layout();
     other.cluster = Some(ClusterId(2));
-    assert!(held.merge(other.clone()));
-    assert_eq!(held, other);
-    assert!(!held.merge(Layout::default()), "an empty layout changes nothing");
+    assert!(current.merge(other.clone()));
+    assert_eq!(current, other);
+    assert!(!current.merge(Layout::default()), "an empty layout changes nothing");
 }
 
 #[test]
@@ -61,29 +61,33 @@ fn copy_reports_follow_the_current_server() {
         let report = CopyReport { applied: Index(5), state: CopyState::Receiving(progress) };
         vec![(LOG, NodeId(3), report)]
     };
-    let told = |world: &World| {
+    let reported = |world: &World| {
         let copies = |event: &Event| match event {
             Event::Copies(copies) => Some(copies.clone()),
             _ => None,
         };
         world.events.iter().filter_map(copies).collect::<Vec<_>>()
     };
-    assert!(told(&world).is_empty(), "all copies are healthy initially");
+    assert!(reported(&world).is_empty(), "all copies are healthy initially");
     let id = *world.conns.keys().next().expect("the client is connected");
     for done in [10, 10, 60] {
-        world.back.push_back((id, ToClient::Copies(receiving(done))));
-        world.settle();
+        world.to_client.push_back((id, ToClient::Copies(receiving(done))));
+        world.run_until_idle();
     }
-    assert_eq!(told(&world), [receiving(10), receiving(60)], "a repeated report is not emitted");
+    assert_eq!(
+        reported(&world),
+        [receiving(10), receiving(60)],
+        "a repeated report is not emitted"
+    );
     assert_eq!(world.client.copies(), receiving(60));
     // After failover, the new server reports no unhealthy copies.
-    let first = u8::try_from(world.using().expect("the client is connected").0).unwrap();
+    let first = u8::try_from(world.current_server().expect("the client is connected").0).unwrap();
     world.crash(first);
-    world.settle();
-    world.pass(3000);
-    assert!(world.using().is_some_and(|node| node != NodeId(first.into())));
-    assert_eq!(told(&world).last(), Some(&vec![]));
-    assert_eq!(told(&world).len(), 3);
+    world.run_until_idle();
+    world.run_for(3000);
+    assert!(world.current_server().is_some_and(|node| node != NodeId(first.into())));
+    assert_eq!(reported(&world).last(), Some(&vec![]));
+    assert_eq!(reported(&world).len(), 3);
 }
 
 #[test]
@@ -91,30 +95,30 @@ fn unknown_database_from_a_lagging_server_is_retried() {
     let mut world = World::of(2);
     let id = *world.conns.keys().next().expect("the client is connected");
     let newest = Layout { version: ConfigVersion(5), ..world.layout.clone() };
-    world.back.push_back((id, ToClient::Layout(newest.clone())));
-    world.settle();
-    let first = u8::try_from(world.using().expect("the client is connected").0).unwrap();
+    world.to_client.push_back((id, ToClient::Layout(newest.clone())));
+    world.run_until_idle();
+    let first = u8::try_from(world.current_server().expect("the client is connected").0).unwrap();
     let unknown = ShardError::UnknownDatabase { name: "demo".to_owned() };
-    world.mood(3 - first, Mood::Says(unknown.clone()));
+    world.set_behavior(3 - first, Behavior::Fails(unknown.clone()));
     world.crash(first);
     // No other server is up, so the error is reported at the deadline.
     let short = world.write(1, 3000);
-    world.pass(2000);
-    assert!(!world.answers.contains_key(&short), "{:?}", world.answers);
-    world.pass(1000);
-    assert_eq!(world.answers[&short], Err(ClientError::Shard(unknown)));
+    world.run_for(2000);
+    assert!(!world.results.contains_key(&short), "{:?}", world.results);
+    world.run_for(1000);
+    assert_eq!(world.results[&short], Err(ClientError::Shard(unknown)));
     let long = world.write(2, 60_000);
-    world.pass(2000);
+    world.run_for(2000);
     world.layout = newest;
     world.start(first);
-    world.pass(3000);
-    assert!(matches!(world.answers.get(&long), Some(Ok(_))), "{:?}", world.answers);
+    world.run_for(3000);
+    assert!(matches!(world.results.get(&long), Some(Ok(_))), "{:?}", world.results);
 }
 
 #[test]
 fn state_of_removed_servers_and_databases_is_pruned() {
     let mut world = World::with(1, |config| config.strategy = Strategy::RoundRobinRequest);
-    world.settle();
+    world.run_until_idle();
     let id = *world.conns.keys().next().expect("the client is connected");
     for number in 2..120_u8 {
         let mut layout = world.layout.clone();
@@ -123,13 +127,13 @@ fn state_of_removed_servers_and_databases_is_pruned() {
         layout.servers.push(LayoutServer { address, ..layout.servers[0].clone() });
         let name = format!("name-{number}");
         layout.shards[0].database.clone_from(&name);
-        world.back.push_back((id, ToClient::Layout(layout)));
-        world.settle();
-        let read = world.request_of(&name, Kind::Read(Reading::Session), 0, 1000);
-        world.pass(1000);
-        assert!(world.answers[&read].is_ok(), "{:?}", world.answers[&read]);
-        let held = world.client.held();
-        assert!(held.addresses <= 3 && held.seen <= 65, "{held:?}");
+        world.to_client.push_back((id, ToClient::Layout(layout)));
+        world.run_until_idle();
+        let read = world.request_of(&name, RequestKind::Read(ReadConsistency::Session), 0, 1000);
+        world.run_for(1000);
+        assert!(world.results[&read].is_ok(), "{:?}", world.results[&read]);
+        let current = world.client.usage();
+        assert!(current.addresses <= 3 && current.seen <= 65, "{current:?}");
     }
 }
 
@@ -138,11 +142,11 @@ fn state_of_removed_servers_and_databases_is_pruned() {
 #[test]
 fn read_position_survives_a_layout_of_another_cluster() {
     let mut world = World::of(1);
-    world.settle();
+    world.run_until_idle();
     let id = *world.conns.keys().next().expect("the client is connected");
-    let read = world.request(Kind::Read(Reading::Session), 0, 1000);
-    world.pass(1000);
-    assert!(world.answers[&read].is_ok(), "{:?}", world.answers[&read]);
+    let read = world.request(RequestKind::Read(ReadConsistency::Session), 0, 1000);
+    world.run_for(1000);
+    assert!(world.results[&read].is_ok(), "{:?}", world.results[&read]);
     let cluster = Some(ClusterId(77));
     let other = Layout { cluster, shards: Vec::new(), ..world.layout.clone() };
     // Seed 9745450: it must also survive a drop, because a partitioned server may still serve the
@@ -150,8 +154,8 @@ fn read_position_survives_a_layout_of_another_cluster() {
     let (version, own) = (ConfigVersion(9), world.layout.clone());
     let dropped = Layout { version, shards: Vec::new(), ..own.clone() };
     for layout in [other, own, dropped] {
-        world.back.push_back((id, ToClient::Layout(layout)));
-        world.settle();
-        assert_eq!(world.client.held().seen, 1);
+        world.to_client.push_back((id, ToClient::Layout(layout)));
+        world.run_until_idle();
+        assert_eq!(world.client.usage().seen, 1);
     }
 }

@@ -10,7 +10,7 @@ use crate::configuration::CopyStatus;
 use crate::engine::{Position, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId, Term};
 use crate::shard::{
-    Consistency, Once, Reply, SessionId, ShardError, ShardId, SqlKind, TransactionId,
+    Consistency, IdempotencyKey, Reply, SessionId, ShardError, ShardId, SqlKind, TransactionId,
 };
 
 pub(super) const LOG: LogId = LogId(7);
@@ -18,28 +18,28 @@ pub(super) const DATABASE: DatabaseId = DatabaseId(1);
 
 /// How a server handles writes and linearizable reads.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) enum Mood {
+pub(super) enum Behavior {
     /// Executes requests normally.
-    Well,
+    Healthy,
     /// Keeps its connections open but responds to nothing.
     Frozen,
     /// Answers pings and executes requests, but never responds to them.
     Hangs,
     /// Executes the request and closes the connection without responding.
-    DoesAndDrops,
+    AppliesAndDisconnects,
     /// Returns this error without executing the request.
-    Says(ShardError),
+    Fails(ShardError),
     /// Executes the request but reports an unknown outcome.
-    Unsure,
+    AppliesWithUnknownOutcome,
 }
 
 pub(super) struct Server {
     pub node: NodeId,
     pub up: bool,
-    pub mood: Mood,
+    pub behavior: Behavior,
     /// The applied index of the server's copy.
     pub applied: u64,
-    pub asked: u64,
+    pub requests: u64,
 }
 
 pub(super) struct World {
@@ -47,10 +47,10 @@ pub(super) struct World {
     pub client: Client,
     pub servers: BTreeMap<SocketAddr, Server>,
     pub conns: BTreeMap<ConnectionId, SocketAddr>,
-    /// Messages in flight to the servers. `back` holds the opposite direction.
-    pub there: VecDeque<(ConnectionId, ToServer)>,
-    pub back: VecDeque<(ConnectionId, ToClient)>,
-    pub answers: BTreeMap<TicketId, Answer>,
+    /// Messages in flight to the servers. `to_client` holds the opposite direction.
+    pub to_servers: VecDeque<(ConnectionId, ToServer)>,
+    pub to_client: VecDeque<(ConnectionId, ToClient)>,
+    pub results: BTreeMap<TicketId, ClientResult>,
     pub events: Vec<Event>,
     /// The open sessions.
     pub sessions: BTreeSet<SessionId>,
@@ -82,8 +82,8 @@ pub(super) fn address(number: u8) -> SocketAddr {
 
 impl World {
     pub(super) fn with(servers: u8, config: impl FnOnce(&mut ClientConfig)) -> Self {
-        let mut used = ClientConfig::new((1..=servers).map(address).collect());
-        config(&mut used);
+        let mut client_config = ClientConfig::new((1..=servers).map(address).collect());
+        config(&mut client_config);
         let layout = Layout {
             cluster: Some(ClusterId(1)),
             version: ConfigVersion(1),
@@ -100,18 +100,18 @@ impl World {
             }],
         };
         let server = |n: u8| {
-            let (node, mood) = (NodeId(n.into()), Mood::Well);
-            (address(n), Server { node, up: true, mood, applied: 0, asked: 0 })
+            let (node, behavior) = (NodeId(n.into()), Behavior::Healthy);
+            (address(n), Server { node, up: true, behavior, applied: 0, requests: 0 })
         };
         let now = Time::from_millis(1);
         let mut world = Self {
             now,
-            client: Client::new(used, [3; 32], now),
+            client: Client::new(client_config, [3; 32], now),
             servers: (1..=servers).map(server).collect(),
             conns: BTreeMap::new(),
-            there: VecDeque::new(),
-            back: VecDeque::new(),
-            answers: BTreeMap::new(),
+            to_servers: VecDeque::new(),
+            to_client: VecDeque::new(),
+            results: BTreeMap::new(),
             events: Vec::new(),
             sessions: BTreeSet::new(),
             ran: BTreeMap::new(),
@@ -134,7 +134,7 @@ impl World {
 
     pub(super) fn of(servers: u8) -> Self {
         let mut world = Self::with(servers, |_| {});
-        world.settle();
+        world.run_until_idle();
         world
     }
 
@@ -152,29 +152,29 @@ impl World {
                     let refused = self.refusing.get(&to).cloned();
                     match self.servers.get(&to).filter(|server| server.up) {
                         Some(_) if refused.is_some() => {
-                            let (reason, final_) = refused.expect("checked by the guard");
-                            self.back.push_back((id, ToClient::Refused { reason, final_ }));
+                            let (reason, permanent) = refused.expect("checked by the guard");
+                            self.to_client.push_back((id, ToClient::Refused { reason, permanent }));
                         }
                         Some(server) if self.slow.contains_key(&to) => {
                             self.welcomes.push((self.now + self.slow[&to], id, server.node));
                         }
-                        Some(server) if server.mood != Mood::Frozen => {
+                        Some(server) if server.behavior != Behavior::Frozen => {
                             let node = server.node;
-                            self.back.push_back((id, ToClient::Welcome { node }));
-                            self.back.push_back((id, ToClient::Layout(self.layout.clone())));
+                            self.to_client.push_back((id, ToClient::Welcome { node }));
+                            self.to_client.push_back((id, ToClient::Layout(self.layout.clone())));
                         }
                         Some(_) => {}
                         None => self.close(id),
                     }
                 }
-                Output::Send(id, message) => self.there.push_back((id, message)),
+                Output::Send(id, message) => self.to_servers.push_back((id, message)),
                 Output::Close(id) => {
                     self.conns.remove(&id);
-                    self.there.retain(|(of, _)| *of != id);
-                    self.back.retain(|(of, _)| *of != id);
+                    self.to_servers.retain(|(of, _)| *of != id);
+                    self.to_client.retain(|(of, _)| *of != id);
                 }
-                Output::Answer(ticket, answer) => {
-                    let before = self.answers.insert(ticket, answer);
+                Output::Completed(ticket, answer) => {
+                    let before = self.results.insert(ticket, answer);
                     assert_eq!(before, None, "{ticket:?} got two results");
                 }
                 Output::Event(event) => self.events.push(event),
@@ -185,8 +185,8 @@ impl World {
     /// Breaks a connection, dropping its messages and notifying the client.
     pub(super) fn close(&mut self, id: ConnectionId) {
         if self.conns.remove(&id).is_some() {
-            self.there.retain(|(of, _)| *of != id);
-            self.back.retain(|(of, _)| *of != id);
+            self.to_servers.retain(|(of, _)| *of != id);
+            self.to_client.retain(|(of, _)| *of != id);
             self.handle(Input::Closed(id));
         }
     }
@@ -207,31 +207,39 @@ impl World {
         self.slow.insert(address(server), Duration::from_millis(ms));
     }
 
-    pub(super) fn refuse(&mut self, server: u8, why: Option<(&str, bool)>) {
-        match why {
-            Some((why, final_)) => self.refusing.insert(address(server), (why.to_owned(), final_)),
+    pub(super) fn refuse(&mut self, server: u8, rejection: Option<(&str, bool)>) {
+        match rejection {
+            Some((rejection, permanent)) => {
+                self.refusing.insert(address(server), (rejection.to_owned(), permanent))
+            }
             None => self.refusing.remove(&address(server)),
         };
     }
 
-    pub(super) fn mood(&mut self, server: u8, mood: Mood) {
-        self.servers.get_mut(&address(server)).expect("a server").mood = mood;
+    pub(super) fn set_behavior(&mut self, server: u8, behavior: Behavior) {
+        self.servers.get_mut(&address(server)).expect("a server").behavior = behavior;
     }
 
-    pub(super) fn request(&mut self, kind: Kind, key: i64, ms: u64) -> TicketId {
+    pub(super) fn request(&mut self, kind: RequestKind, key: i64, ms: u64) -> TicketId {
         self.request_of("demo", kind, key, ms)
     }
 
-    pub(super) fn request_of(&mut self, name: &str, kind: Kind, key: i64, ms: u64) -> TicketId {
+    pub(super) fn request_of(
+        &mut self,
+        name: &str,
+        kind: RequestKind,
+        key: i64,
+        ms: u64,
+    ) -> TicketId {
         let statement = Statement::with("INSERT", [Value::Integer(key)]);
-        self.ask(name, kind, statement, ms)
+        self.submit(name, kind, statement, ms)
     }
 
     pub(super) fn statement(&mut self, sql: &str, ms: u64) -> TicketId {
-        self.ask("demo", Kind::Write, Statement::new(sql), ms)
+        self.submit("demo", RequestKind::Write, Statement::new(sql), ms)
     }
 
-    fn ask(&mut self, name: &str, kind: Kind, statement: Statement, ms: u64) -> TicketId {
+    fn submit(&mut self, name: &str, kind: RequestKind, statement: Statement, ms: u64) -> TicketId {
         self.request_as(Request {
             database: name.to_owned(),
             shard: None,
@@ -249,36 +257,36 @@ impl World {
     }
 
     pub(super) fn write(&mut self, key: i64, ms: u64) -> TicketId {
-        self.request(Kind::Write, key, ms)
+        self.request(RequestKind::Write, key, ms)
     }
 
     pub(super) fn forget(&mut self, ticket: TicketId) {
-        self.handle(Input::Forget(ticket));
+        self.handle(Input::Cancel(ticket));
     }
 
-    pub(super) fn part_of_a_message(&mut self, id: ConnectionId) {
-        self.handle(Input::Moving(id));
+    pub(super) fn report_progress(&mut self, id: ConnectionId) {
+        self.handle(Input::Progress(id));
     }
 
     /// Delivers the next message to a server. Returns whether there was one.
-    pub(super) fn step_there(&mut self) -> bool {
-        let Some((id, message)) = self.there.pop_front() else { return false };
+    pub(super) fn deliver_to_server(&mut self) -> bool {
+        let Some((id, message)) = self.to_servers.pop_front() else { return false };
         let Some(to) = self.conns.get(&id).copied() else { return true };
-        let mood = self.servers[&to].mood.clone();
-        if mood == Mood::Frozen {
+        let behavior = self.servers[&to].behavior.clone();
+        if behavior == Behavior::Frozen {
             return true;
         }
         let ToServer::Sql { id: number, transaction, kind, .. } = message else {
             if let ToServer::Ping(n) = message {
-                self.back.push_back((id, ToClient::Pong(n)));
+                self.to_client.push_back((id, ToClient::Pong(n)));
             }
             return true;
         };
-        self.servers.get_mut(&to).expect("a server").asked += 1;
+        self.servers.get_mut(&to).expect("a server").requests += 1;
         let writes = !matches!(kind, SqlKind::Read(_));
         if self.read_only && writes {
             let reason = "this statement requires the writer role".to_owned();
-            self.back.push_back((id, ToClient::Denied { id: number, reason }));
+            self.to_client.push_back((id, ToClient::Denied { id: number, reason }));
             return true;
         }
         let key = match transaction.statements.first().and_then(|s| s.args.first()) {
@@ -289,27 +297,27 @@ impl World {
             kind,
             SqlKind::Read(Consistency::Local | Consistency::AsConfigured | Consistency::Since(_))
         );
-        let reply = match mood {
-            Mood::Says(error) if owner_needed => Reply::Failed(error),
-            Mood::DoesAndDrops if owner_needed => {
+        let reply = match behavior {
+            Behavior::Fails(error) if owner_needed => Reply::Failed(error),
+            Behavior::AppliesAndDisconnects if owner_needed => {
                 self.run(to, kind, key);
                 self.close(id);
                 return true;
             }
-            Mood::Unsure if owner_needed => {
+            Behavior::AppliesWithUnknownOutcome if owner_needed => {
                 self.run(to, kind, key);
                 Reply::Failed(ShardError::OutcomeUnknown)
             }
-            Mood::Hangs => {
+            Behavior::Hangs => {
                 self.run(to, kind, key);
                 return true;
             }
             _ => self.run(to, kind, key),
         };
         let of = ShardId { cluster: ClusterId(1), database: DATABASE, log: self.log };
-        let nobody = matches!(reply, Reply::Failed(ShardError::UnknownDatabase { .. }));
-        let of = (!nobody).then_some(of);
-        self.back.push_back((id, ToClient::Reply { id: number, reply, of }));
+        let no_shard = matches!(reply, Reply::Failed(ShardError::UnknownDatabase { .. }));
+        let shard = (!no_shard).then_some(of);
+        self.to_client.push_back((id, ToClient::Reply { id: number, reply, shard }));
         true
     }
 
@@ -322,7 +330,7 @@ impl World {
                 self.sessions.insert(session);
                 Reply::Session { session }
             }
-            SqlKind::Once(once) => self.done_once(once, Some(vec![key])),
+            SqlKind::IdempotentWrite(once) => self.apply_once(once, Some(vec![key])),
             SqlKind::Begin if self.open.is_some() => Reply::Failed(ShardError::TimedOut),
             SqlKind::Begin => {
                 self.begun += 1;
@@ -351,9 +359,9 @@ impl World {
             },
             SqlKind::Finish(of, Some(once)) => {
                 let keys = self.open.take_if(|(id, _)| *id == of).map(|(_, keys)| keys);
-                self.done_once(once, keys)
+                self.apply_once(once, keys)
             }
-            SqlKind::Abandon(of) => {
+            SqlKind::Rollback(of) => {
                 self.open.take_if(|(id, _)| *id == of);
                 Reply::Done { at: at(self.index), rows: Vec::new() }
             }
@@ -372,9 +380,9 @@ impl World {
         }
     }
 
-    /// Applies a write unless it is a duplicate. `keys` is `None` if its transaction is no longer
+    /// Applies a write unless it is a duplicate. `keys` is `NotNeeded` if its transaction is no longer
     /// open.
-    fn done_once(&mut self, once: Once, keys: Option<Vec<i64>>) -> Reply {
+    fn apply_once(&mut self, once: IdempotencyKey, keys: Option<Vec<i64>>) -> Reply {
         if !self.sessions.contains(&once.session) || once.log != self.log {
             return Reply::Failed(ShardError::SessionExpired);
         }
@@ -394,17 +402,17 @@ impl World {
     }
 
     /// Delivers the next message to the client. Returns whether there was one.
-    pub(super) fn step_back(&mut self) -> bool {
-        let Some((id, message)) = self.back.pop_front() else { return false };
+    pub(super) fn deliver_to_client(&mut self) -> bool {
+        let Some((id, message)) = self.to_client.pop_front() else { return false };
         if self.conns.contains_key(&id) {
             self.handle(Input::Received(id, message));
         }
         true
     }
 
-    pub(super) fn settle(&mut self) {
+    pub(super) fn run_until_idle(&mut self) {
         for _ in 0..100_000 {
-            if !(self.step_there() || self.step_back()) {
+            if !(self.deliver_to_server() || self.deliver_to_client()) {
                 return;
             }
         }
@@ -412,7 +420,7 @@ impl World {
     }
 
     /// Advances time by `ms`, firing timers and delivering messages.
-    pub(super) fn pass(&mut self, ms: u64) {
+    pub(super) fn run_for(&mut self, ms: u64) {
         let until = self.now + Duration::from_millis(ms);
         loop {
             let timer = self.client.next_timeout();
@@ -424,14 +432,14 @@ impl World {
             assert!(due > self.now, "the next timeout must be in the future");
             self.now = due;
             for (_, id, node) in self.welcomes.extract_if(.., |(at, ..)| *at <= due) {
-                self.back.push_back((id, ToClient::Welcome { node }));
+                self.to_client.push_back((id, ToClient::Welcome { node }));
             }
             self.handle(Input::Timer);
-            self.settle();
+            self.run_until_idle();
         }
         self.now = until;
         self.handle(Input::Timer);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Advances time by `ms` without delivering messages.
@@ -440,9 +448,9 @@ impl World {
         self.handle(Input::Timer);
     }
 
-    pub(super) fn using(&self) -> Option<NodeId> {
+    pub(super) fn current_server(&self) -> Option<NodeId> {
         self.events.iter().rev().find_map(|event| match event {
-            Event::Using(node) => Some(*node),
+            Event::ServerChanged(node) => Some(*node),
             Event::Layout(_) | Event::Copies(_) | Event::Refused { .. } => None,
         })?
     }

@@ -9,26 +9,26 @@ use super::{
     DEMO, add_shard, addresses, after, away, cluster, create, node, on, refused, remove, rules,
 };
 use crate::Protocol;
-use crate::ids::{ClusterId, DatabaseId, Index, LogId, Start, Term};
+use crate::ids::{ClusterId, DatabaseId, Incarnation, Index, LogId, Term};
 use crate::raft::{Body, Membership, Message, Snapshot};
 use crate::wire::{self, PACKET_BYTES_MAX, Packet};
 
 /// A configuration with `count` servers that have long names.
 pub(super) fn servers(count: u128) -> Configuration {
-    let mut document = cluster(&["a"]);
+    let mut config = cluster(&["a"]);
     // Real ids are random, so nearly all have the longest encoding.
     for number in 2..=count {
         let join = ConfigCommand::Join {
             node: node(u128::MAX - number),
             name: format!("{number:064}"),
             addresses: addresses(2),
-            start: None,
+            incarnation: None,
             dissolved_from: None,
-            brings: None,
+            importer_id: None,
         };
-        document = after(&document, &join);
+        config = after(&config, &join);
     }
-    document
+    config
 }
 
 fn database(number: u128, shards: usize, servers: &str) -> ConfigCommand {
@@ -42,44 +42,44 @@ fn database(number: u128, shards: usize, servers: &str) -> ConfigCommand {
 
 #[test]
 fn database_count_is_limited() {
-    let mut held = Some(cluster(&["a"]));
+    let mut state = Some(cluster(&["a"]));
     for number in 0..Configuration::DATABASES_MAX {
         let id = DatabaseId(number as u128);
         let create = ConfigCommand::create_database(format!("db{number}"), id);
-        apply(&mut held, &create).unwrap();
+        apply(&mut state, &create).unwrap();
     }
     let one_more = ConfigCommand::create_database("more", DatabaseId(9));
     let expected = Rejection::TooManyDatabases { max: 1000 };
-    assert_eq!(refused(&held.unwrap(), &one_more), expected);
+    assert_eq!(refused(&state.unwrap(), &one_more), expected);
 }
 
 #[test]
 fn shard_count_is_limited_per_database_and_per_cluster() {
     let database_of = |shards| database(1, shards, "+");
-    let document = cluster(&["a"]);
-    let (max, asked) = (Configuration::SHARDS_MAX, 257);
-    let expected = Rejection::TooManyShards { database: "db1".to_owned(), asked, max };
-    assert_eq!(refused(&document, &database_of(257)), expected);
-    let mut full = after(&document, &create(&rules(&[])));
+    let config = cluster(&["a"]);
+    let (max, requested) = (Configuration::SHARDS_MAX, 257);
+    let expected = Rejection::TooManyShards { database: "db1".to_owned(), requested, max };
+    assert_eq!(refused(&config, &database_of(257)), expected);
+    let mut full = after(&config, &create(&rules(&[])));
     for number in 0..15 {
         full = after(&full, &database(number, 256, "+"));
     }
     full = after(&full, &database(15, 255, "+"));
     assert_eq!(full.shards().count(), 4096);
     assert_eq!(full.last_log, LogId(4096));
-    let expected = Rejection::TooManyLogs { asked: 4097, max: 4096 };
+    let expected = Rejection::TooManyLogs { requested: 4097, max: 4096 };
     assert_eq!(refused(&full, &add_shard("more", &on("+"))), expected);
     assert_eq!(refused(&full, &ConfigCommand::create_database("more", DEMO)), expected);
 }
 
 #[test]
 fn maximum_shard_count_fits_on_fifteen_servers() {
-    let mut document = servers(15);
+    let mut config = servers(15);
     for number in 0..16 {
-        document = after(&document, &database(number, 256, "+"));
+        config = after(&config, &database(number, 256, "+"));
     }
-    let bytes = document.encoded_bytes();
-    assert_eq!(bytes, postcard::to_allocvec(&document).unwrap().len());
+    let bytes = config.encoded_bytes();
+    assert_eq!(bytes, postcard::to_allocvec(&config).unwrap().len());
     println!("4096 shards on 15 servers: {bytes} bytes");
     assert!(bytes < Configuration::BYTES_MAX, "{bytes}");
 }
@@ -89,46 +89,47 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
     // Every shard lists servers that have not joined, with the longest names.
     let long: Vec<String> = (100..140).map(|number| format!("{number:064}")).collect();
     let listed = format!("a + {}", long.join(" "));
-    let mut held = Some(servers(64));
+    let mut state = Some(servers(64));
     let mut refusal = None;
     for number in 0..100 {
-        if let Err(why) = apply(&mut held, &database(number, 64, &listed)) {
-            refusal = Some(why);
+        if let Err(rejection) = apply(&mut state, &database(number, 64, &listed)) {
+            refusal = Some(rejection);
             break;
         }
     }
     let refusal = refusal.expect("the size limit is reached");
-    assert!(matches!(refusal, Rejection::DocumentFull { max: Configuration::BYTES_MAX, .. }));
+    assert!(matches!(refusal, Rejection::ConfigTooLarge { max: Configuration::BYTES_MAX, .. }));
     assert!(refusal.to_string().contains("drop databases or shards"), "{refusal}");
     // Fill it almost to the limit, then apply every change that grows it without a size check.
     let mut number = 1000;
-    while apply(&mut held, &database(number, 2, "a +")).is_ok() {
+    while apply(&mut state, &database(number, 2, "a +")).is_ok() {
         number += 1;
     }
-    let mut document = held.unwrap();
-    let full = document.encoded_bytes();
+    let mut config = state.unwrap();
+    let full = config.encoded_bytes();
     assert!(full > Configuration::BYTES_MAX - 8192, "{full}");
     let far: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap();
-    let longest = Start { protocol: Protocol(u16::MAX), ..Start::new(u64::MAX, u64::MAX) };
-    for id in document.servers.clone().into_keys() {
+    let longest =
+        Incarnation { protocol: Protocol(u16::MAX), ..Incarnation::new(u64::MAX, u64::MAX) };
+    for id in config.servers.clone().into_keys() {
         let addresses = Some(Addresses { node: far, client: Some(far), http: Some(far) });
         let status = super::ServerStatus::Away;
         let command =
-            ConfigCommand::SetStatus { node: id, status, addresses, start: Some(longest) };
-        document = after(&document, &command);
+            ConfigCommand::SetStatus { node: id, status, addresses, incarnation: Some(longest) };
+        config = after(&config, &command);
     }
     for cluster in 2..=64 {
         let cluster = ClusterId(u128::MAX - cluster);
-        document = after(&document, &ConfigCommand::Absorb { cluster });
+        config = after(&config, &ConfigCommand::Absorb { cluster });
     }
-    document.expelled.extend((0..64).map(|n| (node(u128::MAX - n), document.version)));
-    let gone = (document.version, longest);
-    document.departed.extend((0..256).map(|n| (node(u128::MAX - n), gone)));
-    let longer = document.encoded_bytes() - full;
+    config.expelled.extend((0..64).map(|n| (node(u128::MAX - n), config.version)));
+    let gone = (config.version, longest);
+    config.departed.extend((0..256).map(|n| (node(u128::MAX - n), gone)));
+    let longer = config.encoded_bytes() - full;
     println!("largest configuration: {full} bytes, plus {longer} unchecked");
-    let data = postcard::to_allocvec(&Some(&document)).unwrap().into();
-    let members: Vec<u128> = document.servers.keys().map(|id| id.0).collect();
-    let mut membership = Membership::founder(node(1), document.version);
+    let data = postcard::to_allocvec(&Some(&config)).unwrap().into();
+    let members: Vec<u128> = config.servers.keys().map(|id| id.0).collect();
+    let mut membership = Membership::single_voter(node(1), config.version);
     membership.incoming.voters = super::nodes(&members);
     membership.outgoing = Some(membership.incoming.clone());
     membership.learners = super::nodes(&members);
@@ -143,17 +144,17 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
 fn full_config_can_still_shrink() {
     let long: Vec<String> = (100..160).map(|number| format!("{number:064}")).collect();
     let listed = format!("a {}", long.join(" "));
-    let mut held = Some(cluster(&["a", "b"]));
+    let mut state = Some(cluster(&["a", "b"]));
     let mut number = 0;
-    while apply(&mut held, &database(number, 200, &listed)).is_ok() {
+    while apply(&mut state, &database(number, 200, &listed)).is_ok() {
         number += 1;
     }
-    let document = held.unwrap();
+    let config = state.unwrap();
     assert!(matches!(
-        refused(&document, &database(99, 200, &listed)),
-        Rejection::DocumentFull { .. }
+        refused(&config, &database(99, 200, &listed)),
+        Rejection::ConfigTooLarge { .. }
     ));
-    let fewer = after(&document, &ConfigCommand::DropDatabase { name: "db0".to_owned() });
+    let fewer = after(&config, &ConfigCommand::DropDatabase { name: "db0".to_owned() });
     let fewer = after(&after(&fewer, &away(2)), &remove(2, RemoveReason::Operator));
-    assert!(fewer.encoded_bytes() < document.encoded_bytes());
+    assert!(fewer.encoded_bytes() < config.encoded_bytes());
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::super::{
-    Applied, ConfigCommand, CopyStatus, DatabaseRules, ExecutionMode, MAIN, Presence, QuorumRule,
-    Rejection, apply, preview, problems, what_moves,
+    Applied, ConfigCommand, CopyStatus, DatabaseRules, ExecutionMode, MAIN, QuorumRule, Rejection,
+    ShardPresence, apply, placement_changes, preview, problems,
 };
 use super::{
     DEMO, add_shard, after, cluster, configure, create, join, node, on, placed, places, refused,
@@ -14,15 +14,15 @@ use crate::ids::DatabaseId;
 
 #[test]
 fn changing_settings_leaves_shards_unchanged() {
-    let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "b +")])));
+    let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "b +")])));
     let mut given = rules(&[("notes", "b +")]);
     given.settings.write_quorum = QuorumRule::All;
     given.settings.execution_mode = ExecutionMode::Asynchronous;
     given.settings.auto_deploy = false;
-    let changed = after(&document, &configure(&given));
+    let changed = after(&config, &configure(&given));
     assert_eq!(shard(&changed, "notes").write_quorum(), QuorumRule::All);
-    assert_eq!(what_moves(&document, &changed), []);
-    for (old, new) in document.shards().zip(changed.shards()) {
+    assert_eq!(placement_changes(&config, &changed), []);
+    for (old, new) in config.shards().zip(changed.shards()) {
         assert_eq!(old.shard, new.shard);
     }
     let mut same = Some(changed.clone());
@@ -31,117 +31,127 @@ fn changing_settings_leaves_shards_unchanged() {
 
 #[test]
 fn preview_shows_a_shard_move() {
-    let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "a b")])));
+    let config = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "a b")])));
     let command = configure(&rules(&[("notes", "c b x")]));
-    let moves = preview(&document, &command).unwrap();
+    let moves = preview(&config, &command).unwrap();
     let [moves] = moves.as_slice() else { panic!("{moves:?}") };
     assert_eq!((moves.database.as_str(), moves.shard.as_str()), ("demo", "notes"));
     assert_eq!((moves.gains.clone(), moves.loses.clone()), (vec!["c".into()], vec!["a".into()]));
     assert_eq!(moves.awaited, ["x"]);
-    assert_eq!(moves.presence, Presence::Kept);
+    assert_eq!(moves.presence, ShardPresence::Kept);
     assert_eq!(moves.owner_before.as_deref(), Some("a"));
     assert_eq!(moves.owner_after.as_deref(), Some("b"), "c is not online yet");
     assert_eq!(
         moves.to_string(),
         "demo/notes: on c; no longer on a; waiting for x; owner b (was a)"
     );
-    let changed = after(&document, &command);
+    let changed = after(&config, &command);
     let notes = shard(&changed, "notes").shard;
     assert_eq!(notes.copies[&node(3)], CopyStatus::NotAvailable);
     assert_eq!(notes.copies[&node(2)], CopyStatus::Online, "a copy that stays keeps its status");
-    assert_eq!(notes.log, shard(&document, "notes").shard.log);
+    assert_eq!(notes.log, shard(&config, "notes").shard.log);
 }
 
 #[test]
 fn copy_placed_again_must_come_online_again() {
-    let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b")])));
-    let without = after(&document, &configure(&rules(&[("notes", "a")])));
+    let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b")])));
+    let without = after(&config, &configure(&rules(&[("notes", "a")])));
     let with = after(&without, &configure(&rules(&[("notes", "a b")])));
     assert_eq!(shard(&with, "notes").shard.copies[&node(2)], CopyStatus::NotAvailable);
     let late = ConfigCommand::SetCopy {
         log: shard(&with, "notes").shard.log,
         node: node(2),
         status: CopyStatus::Online,
-        judged_at: without.version,
+        observed_version: without.version,
     };
-    assert!(matches!(refused(&with, &late), Rejection::Overtaken { .. }));
+    assert!(matches!(refused(&with, &late), Rejection::StaleCopyStatus { .. }));
 }
 
 #[test]
 fn new_node_marker_expands_to_all_servers_in_stable_order() {
-    let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "+")])));
-    let document = after(&document, &configure(&rules(&[("notes", "c +")])));
-    assert_eq!(placed(&document, "notes"), "c a b +");
-    let document = after(&document, &join(4, "d"));
-    let document = after(&document, &configure(&rules(&[("notes", "+")])));
+    let config = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "+")])));
+    let config = after(&config, &configure(&rules(&[("notes", "c +")])));
+    assert_eq!(placed(&config, "notes"), "c a b +");
+    let config = after(&config, &join(4, "d"));
+    let config = after(&config, &configure(&rules(&[("notes", "+")])));
     assert_eq!(
-        placed(&document, "notes"),
+        placed(&config, "notes"),
         "a b d c +",
         "servers already added by the marker come first"
     );
-    let document = after(&document, &configure(&rules(&[("notes", "b")])));
-    assert_eq!(placed(&document, "notes"), "b");
+    let config = after(&config, &configure(&rules(&[("notes", "b")])));
+    assert_eq!(placed(&config, "notes"), "b");
 }
 
 #[test]
 fn rules_add_shards_and_unnamed_shards_follow_the_wildcard() {
-    let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a")])));
+    let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a")])));
     let mut given = rules(&[("mail", "b")]);
-    given.settings.places = places("b a");
-    let moves = preview(&document, &configure(&given)).unwrap();
-    let shown: Vec<(&str, Presence)> =
+    given.settings.placements = places("b a");
+    let moves = preview(&config, &configure(&given)).unwrap();
+    let shown: Vec<(&str, ShardPresence)> =
         moves.iter().map(|moves| (moves.shard.as_str(), moves.presence)).collect();
-    assert_eq!(shown[0], ("mail", Presence::Added));
-    let document = after(&document, &configure(&given));
-    assert_eq!(placed(&document, "notes"), "b a");
-    assert_eq!(shard(&document, "mail").shard.log, document.last_log);
-    let document = after(&document, &add_shard("late", &Default::default()));
-    assert_eq!(placed(&document, "late"), "b a");
+    assert_eq!(shown[0], ("mail", ShardPresence::Added));
+    let config = after(&config, &configure(&given));
+    assert_eq!(placed(&config, "notes"), "b a");
+    assert_eq!(shard(&config, "mail").shard.log, config.last_log);
+    let config = after(&config, &add_shard("late", &Default::default()));
+    assert_eq!(placed(&config, "late"), "b a");
 }
 
 #[test]
 fn invalid_rules_change_nothing_and_name_the_shard() {
-    let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b")])));
+    let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b")])));
     let (database, shard) = ("demo".to_owned(), "notes".to_owned());
     let servers = vec!["x".to_owned()];
-    let expected = Rejection::NoneThere { database, shard, servers };
-    assert_eq!(refused(&document, &configure(&rules(&[("notes", "x")]))), expected);
+    let expected = Rejection::NoListedServerExists { database, shard, servers };
+    assert_eq!(refused(&config, &configure(&rules(&[("notes", "x")]))), expected);
     let (database, shard) = ("demo".to_owned(), "notes".to_owned());
     let no_place = configure(&rules(&[("notes", "")]));
-    assert_eq!(refused(&document, &no_place), Rejection::NoPlace { database, shard });
+    assert_eq!(refused(&config, &no_place), Rejection::EmptyPlacement { database, shard });
     let mut given = DatabaseRules::default();
     given.settings.owner = Some("c".to_owned());
     let (database, shard, owner) = ("demo".to_owned(), "main".to_owned(), "c".to_owned());
     let expected = Rejection::OwnerNotListed { database, shard, owner };
-    assert_eq!(refused(&document, &configure(&given)), expected);
+    assert_eq!(refused(&config, &configure(&given)), expected);
     let other = ConfigCommand::Configure {
         name: "demo".to_owned(),
         id: DatabaseId(5),
         rules: Box::default(),
         drop: BTreeSet::new(),
     };
-    assert_eq!(refused(&document, &other), Rejection::OtherDatabase { name: "demo".to_owned() });
+    assert_eq!(refused(&config, &other), Rejection::DatabaseRecreated { name: "demo".to_owned() });
     assert_ne!(DEMO, DatabaseId(5));
 }
 
 #[test]
 fn preview_shows_drops_and_owner_changes() {
-    let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b")])));
-    let owned = preview(&document, &set_owner("notes", Some("b"))).unwrap();
+    let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b")])));
+    let owned = preview(&config, &set_owner("notes", Some("b"))).unwrap();
     assert_eq!(owned[0].to_string(), "demo/notes: owner b (was a)");
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    let moves = preview(&document, &drop).unwrap();
+    let moves = preview(&config, &drop).unwrap();
     assert!(
-        moves.iter().all(|moves| moves.presence == Presence::Dropped && !moves.loses.is_empty())
+        moves
+            .iter()
+            .all(|moves| moves.presence == ShardPresence::Dropped && !moves.loses.is_empty())
     );
     assert_eq!(moves.len(), 2);
     // Recreated under the same name: the old shards are dropped and new ones are added.
-    let again = after(&after(&document, &drop), &create(&rules(&[("notes", "a b")])));
-    let presence: Vec<Presence> =
-        what_moves(&document, &again).iter().map(|moves| moves.presence).collect();
-    assert_eq!(presence, [Presence::Dropped, Presence::Added, Presence::Dropped, Presence::Added]);
+    let again = after(&after(&config, &drop), &create(&rules(&[("notes", "a b")])));
+    let presence: Vec<ShardPresence> =
+        placement_changes(&config, &again).iter().map(|moves| moves.presence).collect();
+    assert_eq!(
+        presence,
+        [
+            ShardPresence::Dropped,
+            ShardPresence::Added,
+            ShardPresence::Dropped,
+            ShardPresence::Added
+        ]
+    );
     let unused = on("a");
-    assert_eq!(unused.places, Some(places("a")));
+    assert_eq!(unused.placements, Some(places("a")));
 }
 
 fn dropping(given: &DatabaseRules, shards: &[&str]) -> ConfigCommand {
@@ -152,42 +162,41 @@ fn dropping(given: &DatabaseRules, shards: &[&str]) -> ConfigCommand {
 
 #[test]
 fn shard_is_dropped_only_when_listed_explicitly() {
-    let document =
-        after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b"), ("mail", "b")])));
-    let left_out = after(&document, &configure(&rules(&[("mail", "b")])));
+    let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b"), ("mail", "b")])));
+    let left_out = after(&config, &configure(&rules(&[("mail", "b")])));
     assert!(left_out.shard("demo", "notes").is_some(), "omitting a shard does not drop it");
     let command = dropping(&rules(&[("mail", "b")]), &["notes"]);
-    let moves = preview(&document, &command).unwrap();
+    let moves = preview(&config, &command).unwrap();
     assert_eq!(moves.len(), 1);
-    assert_eq!((moves[0].shard.as_str(), moves[0].presence), ("notes", Presence::Dropped));
-    let dropped = after(&document, &command);
+    assert_eq!((moves[0].shard.as_str(), moves[0].presence), ("notes", ShardPresence::Dropped));
+    let dropped = after(&config, &command);
     assert!(dropped.shard("demo", "notes").is_none());
     let again = after(&dropped, &configure(&rules(&[("notes", "a b"), ("mail", "b")])));
-    assert_ne!(shard(&again, "notes").shard.log, shard(&document, "notes").shard.log);
+    assert_ne!(shard(&again, "notes").shard.log, shard(&config, "notes").shard.log);
     let named = dropping(&rules(&[("notes", "a")]), &["notes"]);
     let (database, shard_name) = ("demo".to_owned(), "notes".to_owned());
     let expected = Rejection::DroppedAndNamed { database, shard: shard_name };
-    assert_eq!(refused(&document, &named), expected);
+    assert_eq!(refused(&config, &named), expected);
     let main = dropping(&rules(&[]), &[MAIN]);
-    assert!(matches!(refused(&document, &main), Rejection::MainShard { .. }));
+    assert!(matches!(refused(&config, &main), Rejection::MainShard { .. }));
     let nothing = dropping(&rules(&[]), &["nothing"]);
-    assert!(matches!(refused(&document, &nothing), Rejection::UnknownShard { .. }));
+    assert!(matches!(refused(&config, &nothing), Rejection::UnknownShard { .. }));
 }
 
 #[test]
 fn problems_reports_every_invalid_shard() {
-    let document = after(&cluster(&["a", "b"]), &create(&rules(&[])));
+    let config = after(&cluster(&["a", "b"]), &create(&rules(&[])));
     let mut given = rules(&[("mail", "x"), ("notes", ""), ("fine", "a b"), ("own", "a")]);
     given.shards.get_mut("own").unwrap().owner = Some("b".to_owned());
     given.shards.get_mut("fine").unwrap().write_quorum = Some(QuorumRule::Count(3));
-    let told: Vec<String> =
-        problems(&document, &configure(&given)).iter().map(ToString::to_string).collect();
-    assert_eq!(told.len(), 4, "{told:?}");
-    for (said, named) in told.iter().zip(["'fine'", "'mail'", "'notes'", "'own'"]) {
-        assert!(said.contains(named), "{said}");
+    let reported: Vec<String> =
+        problems(&config, &configure(&given)).iter().map(ToString::to_string).collect();
+    assert_eq!(reported.len(), 4, "{reported:?}");
+    for (message, named) in reported.iter().zip(["'fine'", "'mail'", "'notes'", "'own'"]) {
+        assert!(message.contains(named), "{message}");
     }
-    assert_eq!(problems(&document, &configure(&rules(&[("notes", "a")]))), []);
-    let dropped = after(&document, &ConfigCommand::DropDatabase { name: "demo".to_owned() });
+    assert_eq!(problems(&config, &configure(&rules(&[("notes", "a")]))), []);
+    let dropped = after(&config, &ConfigCommand::DropDatabase { name: "demo".to_owned() });
     let gone = problems(&dropped, &configure(&given));
     assert_eq!(gone, [Rejection::UnknownDatabase { name: "demo".to_owned() }]);
 }
@@ -197,22 +206,25 @@ fn rules_derived_from_a_database_reproduce_it() {
     let mut given = rules(&[("notes", "b +"), ("mail", "a")]);
     given.shards.get_mut("mail").unwrap().write_quorum = Some(QuorumRule::All);
     given.settings.execution_mode = ExecutionMode::Synchronous;
-    let document = after(&cluster(&["a", "b", "c"]), &create(&given));
+    let config = after(&cluster(&["a", "b", "c"]), &create(&given));
     let mut expected = given.clone();
     expected.shards.insert(MAIN.to_owned(), Default::default());
-    let told = |document: &super::Configuration| DatabaseRules::of(&document.databases["demo"]);
-    assert_eq!(told(&document), expected);
-    let owned = after(&document, &set_owner(MAIN, Some("c")));
-    let told = told(&owned);
-    assert_eq!(told.shards[MAIN].places, Some(places("c +")));
-    assert_eq!(told.shards[MAIN].owner.as_deref(), Some("c"));
-    assert_eq!(preview(&owned, &dropping(&told, &[])), Ok(vec![]));
-    assert_eq!(BTreeSet::from_iter(told.shards.into_keys()).len(), 3);
+    let reported = |config: &super::Configuration| DatabaseRules::of(&config.databases["demo"]);
+    assert_eq!(reported(&config), expected);
+    let owned = after(&config, &set_owner(MAIN, Some("c")));
+    let reported = reported(&owned);
+    assert_eq!(reported.shards[MAIN].placements, Some(places("c +")));
+    assert_eq!(reported.shards[MAIN].owner.as_deref(), Some("c"));
+    assert_eq!(preview(&owned, &dropping(&reported, &[])), Ok(vec![]));
+    assert_eq!(BTreeSet::from_iter(reported.shards.into_keys()).len(), 3);
 }
 
 /// The response may be lost, and a retry could drop a newer shard of the same name.
 #[test]
 fn configure_that_drops_a_shard_is_not_retried() {
     let rules = DatabaseRules::default();
-    assert!(!dropping(&rules, &[]).is_once() && dropping(&rules, &["mail"]).is_once());
+    assert!(
+        !dropping(&rules, &[]).is_unsafe_to_retry()
+            && dropping(&rules, &["mail"]).is_unsafe_to_retry()
+    );
 }

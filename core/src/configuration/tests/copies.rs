@@ -5,7 +5,7 @@ use super::super::{
     Role, apply,
 };
 use super::{
-    after, away, back, caught_up, cluster, create, join, node, refused, role, set_copy, shard,
+    after, away, caught_up, cluster, create, join, node, online, refused, role, set_copy, shard,
 };
 
 use CopyStatus::{Backup, NotAvailable, Offline, Online, Synchronizing};
@@ -16,12 +16,12 @@ fn demo() -> Configuration {
     after(&cluster(&["a", "b", "c"]), &create(&DatabaseRules::default()))
 }
 
-fn status(document: &Configuration, number: u128) -> CopyStatus {
-    shard(document, "main").shard.copies[&node(number)]
+fn status(config: &Configuration, number: u128) -> CopyStatus {
+    shard(config, "main").shard.copies[&node(number)]
 }
 
-fn offline(document: &Configuration, number: u128, offline: bool) -> ConfigCommand {
-    let log = shard(document, "main").shard.log;
+fn offline(config: &Configuration, number: u128, offline: bool) -> ConfigCommand {
+    let log = shard(config, "main").shard.log;
     ConfigCommand::SetOffline { log, node: node(number), offline }
 }
 
@@ -48,10 +48,10 @@ fn only_listed_status_transitions_are_allowed() {
 
 #[test]
 fn leader_brings_a_copy_online_and_invalid_transitions_are_rejected() {
-    let document = after(&demo(), &join(4, "d"));
-    assert_eq!(status(&document, 4), NotAvailable);
-    let refused = refused(&document, &set_copy(&document, "main", 4, Backup));
-    let expected = Rejection::CopyChange {
+    let config = after(&demo(), &join(4, "d"));
+    assert_eq!(status(&config, 4), NotAvailable);
+    let refused = refused(&config, &set_copy(&config, "main", 4, Backup));
+    let expected = Rejection::InvalidCopyTransition {
         server: "d".to_owned(),
         database: "demo".to_owned(),
         shard: "main".to_owned(),
@@ -59,39 +59,38 @@ fn leader_brings_a_copy_online_and_invalid_transitions_are_rejected() {
         to: Backup,
     };
     assert_eq!(refused, expected);
-    let said = "the copy of 'main' of 'demo' on 'd' is NOT_AVAILABLE and cannot become BACKUP";
-    assert_eq!(refused.to_string(), said);
-    let document = after(&document, &set_copy(&document, "main", 4, Synchronizing));
-    let document = after(&document, &set_copy(&document, "main", 4, Online));
+    let message = "the copy of 'main' of 'demo' on 'd' is NOT_AVAILABLE and cannot become BACKUP";
+    assert_eq!(refused.to_string(), message);
+    let config = after(&config, &set_copy(&config, "main", 4, Synchronizing));
+    let config = after(&config, &set_copy(&config, "main", 4, Online));
     assert_eq!(
-        (status(&document, 4), document.version),
-        (Online, shard(&document, "main").shard.revised)
+        (status(&config, 4), config.version),
+        (Online, shard(&config, "main").shard.revised)
     );
-    let mut same = Some(document.clone());
-    let again = set_copy(&document, "main", 4, Online);
+    let mut same = Some(config.clone());
+    let again = set_copy(&config, "main", 4, Online);
     assert_eq!(apply(&mut same, &again), Ok(Applied::Unchanged));
 }
 
 #[test]
 fn online_request_from_before_the_server_went_away_is_rejected() {
-    let document = after(&demo(), &join(4, "d"));
-    let grant = set_copy(&document, "main", 4, Online);
-    let returned =
-        after(&after(&document, &set_copy(&document, "main", 4, Synchronizing)), &away(4));
-    let returned = after(&returned, &back(4));
+    let config = after(&demo(), &join(4, "d"));
+    let grant = set_copy(&config, "main", 4, Online);
+    let returned = after(&after(&config, &set_copy(&config, "main", 4, Synchronizing)), &away(4));
+    let returned = after(&returned, &online(4));
     assert_eq!(status(&returned, 4), NotAvailable);
     let refused = refused(&returned, &grant);
-    assert!(matches!(refused, Rejection::Overtaken { .. }), "{refused}");
+    assert!(matches!(refused, Rejection::StaleCopyStatus { .. }), "{refused}");
     assert_eq!(status(&caught_up(&returned, "main"), 4), Online, "a new request succeeds");
 }
 
 #[test]
 fn copy_on_an_away_server_cannot_come_online() {
-    let document = after(&demo(), &away(2));
+    let config = after(&demo(), &away(2));
     let expected = Rejection::ServerAway { server: "b".to_owned() };
-    assert_eq!(refused(&document, &set_copy(&document, "main", 2, Online)), expected);
+    assert_eq!(refused(&config, &set_copy(&config, "main", 2, Online)), expected);
     assert_eq!(
-        status(&after(&document, &back(2)), 2),
+        status(&after(&config, &online(2)), 2),
         NotAvailable,
         "only the leader brings a copy online"
     );
@@ -99,13 +98,13 @@ fn copy_on_an_away_server_cannot_come_online() {
 
 #[test]
 fn only_an_operator_changes_offline_and_it_survives_restarts() {
-    let document = after(&demo(), &offline(&demo(), 2, true));
-    assert_eq!(status(&document, 2), Offline);
+    let config = after(&demo(), &offline(&demo(), 2, true));
+    assert_eq!(status(&config, 2), Offline);
     for to in [NotAvailable, Synchronizing, Online, Backup] {
-        let command = set_copy(&document, "main", 2, to);
-        assert!(matches!(refused(&document, &command), Rejection::CopyChange { .. }));
+        let command = set_copy(&config, "main", 2, to);
+        assert!(matches!(refused(&config, &command), Rejection::InvalidCopyTransition { .. }));
     }
-    let returned = after(&after(&document, &away(2)), &back(2));
+    let returned = after(&after(&config, &away(2)), &online(2));
     assert_eq!(status(&returned, 2), Offline);
     let taken_back = after(&returned, &offline(&returned, 2, false));
     assert_eq!(status(&taken_back, 2), NotAvailable);
@@ -113,23 +112,23 @@ fn only_an_operator_changes_offline_and_it_survives_restarts() {
     let again = offline(&taken_back, 2, false);
     assert_eq!(apply(&mut same, &again), Ok(Applied::Unchanged));
     let to_offline = set_copy(&demo(), "main", 1, Offline);
-    assert!(matches!(refused(&demo(), &to_offline), Rejection::CopyChange { .. }));
+    assert!(matches!(refused(&demo(), &to_offline), Rejection::InvalidCopyTransition { .. }));
 }
 
 #[test]
 fn last_online_master_copy_is_detected() {
-    let rests_on =
-        |document: &Configuration, number| shard(document, "main").rests_on(node(number));
-    let mut document = caught_up(&demo(), "main");
+    let is_last =
+        |config: &Configuration, number| shard(config, "main").is_last_online_master(node(number));
+    let mut config = caught_up(&demo(), "main");
     for number in [1, 2] {
-        assert!(!rests_on(&document, number), "others are online");
-        document = after(&document, &offline(&document, number, true));
-        assert!(!rests_on(&document, number), "the copy itself is offline");
+        assert!(!is_last(&config, number), "others are online");
+        config = after(&config, &offline(&config, number, true));
+        assert!(!is_last(&config, number), "the copy itself is offline");
     }
-    assert!(rests_on(&document, 3));
+    assert!(is_last(&config, 3));
     let replica = after(&caught_up(&demo(), "main"), &role(3, Role::Replica));
     let alone = after(&replica, &offline(&replica, 1, true));
-    assert!(rests_on(&alone, 2), "a replica cannot own");
+    assert!(is_last(&alone, 2), "a replica cannot own");
 }
 
 #[test]
@@ -138,35 +137,35 @@ fn operator_cannot_remove_the_only_copy_with_data() {
         let change = OperatorChange::Remove;
         ConfigCommand::Operator { node: node(number), name: None, change }
     };
-    let spares = |document: &Configuration, command: &ConfigCommand| {
-        matches!(document.spare_last_copy(command), Err(Rejection::LastCopy { .. }))
+    let is_rejected = |config: &Configuration, command: &ConfigCommand| {
+        matches!(config.check_last_copy(command), Err(Rejection::LastCopy { .. }))
     };
-    let document = caught_up(&demo(), "main");
-    let document = after(&document, &offline(&document, 1, true));
-    assert!(!spares(&document, &remove(1)), "two other servers have a copy");
+    let config = caught_up(&demo(), "main");
+    let config = after(&config, &offline(&config, 1, true));
+    assert!(!is_rejected(&config, &remove(1)), "two other servers have a copy");
     // Both other copies fail.
-    let document = after(&document, &set_copy(&document, "main", 2, NotAvailable));
-    assert!(spares(&document, &offline(&document, 3, true)));
-    let document = after(&document, &set_copy(&document, "main", 3, NotAvailable));
-    assert!(spares(&document, &remove(1)));
-    assert!(!spares(&document, &remove(2)));
-    assert!(!spares(&document, &offline(&document, 1, false)));
+    let config = after(&config, &set_copy(&config, "main", 2, NotAvailable));
+    assert!(is_rejected(&config, &offline(&config, 3, true)));
+    let config = after(&config, &set_copy(&config, "main", 3, NotAvailable));
+    assert!(is_rejected(&config, &remove(1)));
+    assert!(!is_rejected(&config, &remove(2)));
+    assert!(!is_rejected(&config, &offline(&config, 1, false)));
     // A copy whose server is stopping or has just returned is not recorded as complete.
-    let taken_back = after(&document, &offline(&document, 1, false));
-    assert!(spares(&after(&taken_back, &away(1)), &remove(1)));
+    let taken_back = after(&config, &offline(&config, 1, false));
+    assert!(is_rejected(&after(&taken_back, &away(1)), &remove(1)));
 }
 
 #[test]
 fn unknown_copy_and_unknown_log_are_rejected() {
-    let document = after(&demo(), &join(4, "d"));
+    let config = after(&demo(), &join(4, "d"));
     let stranger = ConfigCommand::SetCopy {
-        log: shard(&document, "main").shard.log,
+        log: shard(&config, "main").shard.log,
         node: node(9),
         status: Online,
-        judged_at: document.version,
+        observed_version: config.version,
     };
-    assert!(matches!(refused(&document, &stranger), Rejection::NoCopy { .. }));
+    assert!(matches!(refused(&config, &stranger), Rejection::NoCopy { .. }));
     let log = crate::LogId(77);
     let unknown = ConfigCommand::SetOffline { log, node: node(1), offline: true };
-    assert_eq!(refused(&document, &unknown), Rejection::UnknownLog { log });
+    assert_eq!(refused(&config, &unknown), Rejection::UnknownLog { log });
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::super::{
-    Applied, ConfigCommand, CopyStatus, DatabaseRules, PlaceRule, QuorumRule, Rejection,
+    Applied, ConfigCommand, CopyStatus, DatabaseRules, PlacementRule, QuorumRule, Rejection,
     RemoveReason, Role, Settings, ShardRules, apply,
 };
 use super::{
-    DEMO, add_shard, after, away, born, cluster, configure, create, drop_shard, join, logs, node,
-    on, placed, places, refused, remove, role, rules, set_owner, shard,
+    DEMO, add_shard, after, away, cluster, configure, create, drop_shard, join, log_initialized,
+    logs, node, on, placed, places, refused, remove, role, rules, set_owner, shard,
 };
 use crate::ids::{DatabaseId, LogId};
 
@@ -18,41 +18,41 @@ fn names() -> (String, String) {
 
 #[test]
 fn default_database_has_one_online_shard_on_every_server() {
-    let document = after(&cluster(&["a", "b", "c"]), &create(&DatabaseRules::default()));
-    let database = &document.databases["demo"];
+    let config = after(&cluster(&["a", "b", "c"]), &create(&DatabaseRules::default()));
+    let database = &config.databases["demo"];
     assert_eq!(database.shards.keys().collect::<Vec<_>>(), ["main"]);
-    assert_eq!((database.id, database.created), (DEMO, document.version));
-    let main = shard(&document, "main");
-    assert_eq!(placed(&document, "main"), "a b c +");
-    assert_eq!((main.shard.log, document.last_log), (LogId(1), LogId(1)));
+    assert_eq!((database.id, database.created), (DEMO, config.version));
+    let main = shard(&config, "main");
+    assert_eq!(placed(&config, "main"), "a b c +");
+    assert_eq!((main.shard.log, config.last_log), (LogId(1), LogId(1)));
     assert!(main.shard.copies.values().all(|status| *status == CopyStatus::Online));
     assert_eq!(main.write_quorum(), QuorumRule::Majority);
-    assert_eq!(document.shard_of(LogId(1)).unwrap().name, "main");
+    assert_eq!(config.shard_of(LogId(1)).unwrap().name, "main");
 }
 
 #[test]
 fn wildcard_rules_apply_to_shards_without_their_own() {
     let mut given = rules(&[("notes", "c b"), ("internal", "z"), ("index", "z"), ("*", "z")]);
-    given.settings.places = places("b +");
+    given.settings.placements = places("b +");
     given.settings.owner = Some("a".to_owned());
     given.settings.write_quorum = QuorumRule::All;
     given.shards.insert(
         "mail".to_owned(),
         ShardRules { write_quorum: Some(QuorumRule::Count(2)), ..ShardRules::default() },
     );
-    let document = after(&cluster(&["a", "b", "c"]), &create(&given));
-    let all: Vec<&str> = document.shards().map(|shard| shard.name).collect();
+    let config = after(&cluster(&["a", "b", "c"]), &create(&given));
+    let all: Vec<&str> = config.shards().map(|shard| shard.name).collect();
     assert_eq!(all, ["mail", "main", "notes"], "internal and index are not shards");
-    assert_eq!(placed(&document, "main"), "b a c +");
-    assert_eq!(shard(&document, "main").preferred_owner(), Some(node(1)));
-    assert_eq!(placed(&document, "notes"), "c b");
+    assert_eq!(placed(&config, "main"), "b a c +");
+    assert_eq!(shard(&config, "main").preferred_owner(), Some(node(1)));
+    assert_eq!(placed(&config, "notes"), "c b");
     assert_eq!(
-        shard(&document, "notes").shard.owner,
+        shard(&config, "notes").shard.owner,
         None,
         "a shard with its own servers does not inherit the owner"
     );
-    assert_eq!(shard(&document, "mail").write_quorum(), QuorumRule::Count(2));
-    assert_eq!(shard(&document, "notes").write_quorum(), QuorumRule::All);
+    assert_eq!(shard(&config, "mail").write_quorum(), QuorumRule::Count(2));
+    assert_eq!(shard(&config, "notes").write_quorum(), QuorumRule::All);
 }
 
 #[test]
@@ -68,30 +68,30 @@ fn recreated_database_gets_a_new_id_and_new_logs() {
     assert!(logs(&second).iter().all(|log| !logs(&first).contains(log)));
     assert_eq!(second.databases["demo"].id, DatabaseId(2));
     // Commands for the first database do not affect the second.
-    let other = Rejection::OtherDatabase { name: "demo".to_owned() };
+    let other = Rejection::DatabaseRecreated { name: "demo".to_owned() };
     assert_eq!(refused(&second, &set_owner("notes", Some("a"))), other);
     assert_eq!(refused(&second, &drop_shard("notes")), other);
-    let late = born(&first, "notes", &[1, 2]);
+    let late = log_initialized(&first, "notes", &[1, 2]);
     assert_eq!(refused(&second, &late), Rejection::UnknownLog { log: LogId(2) });
 }
 
 #[test]
 fn recreated_shard_gets_a_new_log() {
-    let document = after(&cluster(&["a"]), &create(&rules(&[("notes", "+")])));
-    let log = shard(&document, "notes").shard.log;
-    let document = after(&document, &drop_shard("notes"));
-    let document = after(&document, &add_shard("notes", &ShardRules::default()));
-    assert!(shard(&document, "notes").shard.log > log);
+    let config = after(&cluster(&["a"]), &create(&rules(&[("notes", "+")])));
+    let log = shard(&config, "notes").shard.log;
+    let config = after(&config, &drop_shard("notes"));
+    let config = after(&config, &add_shard("notes", &ShardRules::default()));
+    assert!(shard(&config, "notes").shard.log > log);
 }
 
 #[test]
 fn database_and_shard_names_are_case_insensitive() {
-    let document = after(&cluster(&["a"]), &create(&rules(&[("notes", "+")])));
+    let config = after(&cluster(&["a"]), &create(&rules(&[("notes", "+")])));
     let again = ConfigCommand::create_database("DEMO", DatabaseId(9));
-    assert_eq!(refused(&document, &again), Rejection::DatabaseExists { name: "demo".to_owned() });
+    assert_eq!(refused(&config, &again), Rejection::DatabaseExists { name: "demo".to_owned() });
     let (database, shard) = names();
     let taken = Rejection::ShardExists { database, shard };
-    assert_eq!(refused(&document, &add_shard("Notes", &ShardRules::default())), taken);
+    assert_eq!(refused(&config, &add_shard("Notes", &ShardRules::default())), taken);
     let twice = create(&rules(&[("a", "+"), ("A", "+")]));
     let (database, shard) = ("demo".to_owned(), "A".to_owned());
     assert_eq!(refused(&cluster(&["a"]), &twice), Rejection::ShardExists { database, shard });
@@ -99,38 +99,41 @@ fn database_and_shard_names_are_case_insensitive() {
 
 #[test]
 fn names_that_are_invalid_as_directories_are_rejected() {
-    let document = cluster(&["a"]);
+    let config = cluster(&["a"]);
     for name in ["", "a/b", "a.b", "..", &"x".repeat(65)] {
         let command = ConfigCommand::create_database(name, DEMO);
-        assert!(matches!(refused(&document, &command), Rejection::BadDatabaseName { .. }));
+        assert!(matches!(refused(&config, &command), Rejection::BadDatabaseName { .. }));
         if !name.is_empty() {
-            let refused = refused(&document, &create(&rules(&[(name, "+")])));
+            let refused = refused(&config, &create(&rules(&[(name, "+")])));
             let (database, shard) = ("demo".to_owned(), name.to_owned());
             assert_eq!(refused, Rejection::BadShardName { database, shard });
         }
     }
-    let document = after(&document, &create(&DatabaseRules::default()));
-    let refused = refused(&document, &add_shard("Internal", &ShardRules::default()));
+    let config = after(&config, &create(&DatabaseRules::default()));
+    let refused = refused(&config, &add_shard("Internal", &ShardRules::default()));
     assert!(matches!(refused, Rejection::BadShardName { .. }));
 }
 
 #[test]
 fn invalid_placements_are_rejected_and_name_the_shard() {
-    let document = after(&cluster(&["a", "b", "r"]), &role(3, Role::Replica));
+    let config = after(&cluster(&["a", "b", "r"]), &role(3, Role::Replica));
     let refused_with = |own: ShardRules| {
         let mut given = DatabaseRules::default();
         given.shards.insert("notes".to_owned(), own);
-        refused(&document, &create(&given))
+        refused(&config, &create(&given))
     };
     let (database, shard) = names();
-    assert_eq!(refused_with(on("")), Rejection::NoPlace { database, shard });
+    assert_eq!(refused_with(on("")), Rejection::EmptyPlacement { database, shard });
     let (database, shard) = names();
     let many: Vec<String> = (0..66).map(|number| format!("x{number}")).collect();
-    let too_many = Rejection::TooManyPlaces { database, shard, asked: 66, max: 64 };
+    let too_many = Rejection::PlacementTooLarge { database, shard, requested: 66, max: 64 };
     assert_eq!(refused_with(on(&many.join(" "))), too_many);
     let (database, shard) = names();
     let servers = vec!["x".to_owned(), "y".to_owned()];
-    assert_eq!(refused_with(on("x y")), Rejection::NoneThere { database, shard, servers });
+    assert_eq!(
+        refused_with(on("x y")),
+        Rejection::NoListedServerExists { database, shard, servers }
+    );
     let (database, shard) = names();
     assert_eq!(refused_with(on("r x")), Rejection::NoMaster { database, shard });
     let (database, shard) = names();
@@ -148,88 +151,86 @@ fn invalid_placements_are_rejected_and_name_the_shard() {
             read_quorum: Some(QuorumRule::Count(read)),
             ..on("a b r")
         };
-        let (key, asked) = (key.to_owned(), write.max(read));
-        let expected = Rejection::QuorumTooLarge { database, shard, key, asked, most: 2 };
+        let (key, requested) = (key.to_owned(), write.max(read));
+        let expected =
+            Rejection::QuorumTooLarge { database, shard, key, requested, max_masters: 2 };
         assert_eq!(refused_with(quorums), expected);
     }
     assert!(matches!(refused_with(on("a b.c")), Rejection::BadName { .. }));
     let mut bad = DatabaseRules::default();
     bad.settings.roles.insert("no/name".to_owned(), Role::Master);
-    assert!(matches!(refused(&document, &create(&bad)), Rejection::BadName { .. }));
+    assert!(matches!(refused(&config, &create(&bad)), Rejection::BadName { .. }));
 }
 
 #[test]
 fn quorum_may_count_a_server_that_has_not_joined() {
     let mut given = rules(&[("notes", "a x")]);
     given.settings.write_quorum = QuorumRule::Count(2);
-    let document = after(&cluster(&["a"]), &create(&given));
-    assert_eq!(placed(&document, "notes"), "a [x]");
-    assert_eq!(shard(&document, "notes").awaited().collect::<Vec<_>>(), ["x"]);
-    assert_eq!(placed(&document, "main"), "a +", "the marker allows any quorum");
+    let config = after(&cluster(&["a"]), &create(&given));
+    assert_eq!(placed(&config, "notes"), "a [x]");
+    assert_eq!(shard(&config, "notes").missing_servers().collect::<Vec<_>>(), ["x"]);
+    assert_eq!(placed(&config, "main"), "a +", "the marker allows any quorum");
 }
 
 #[test]
 fn shard_without_an_online_master_is_not_created() {
-    let document = after(&cluster(&["a", "b"]), &away(2));
+    let config = after(&cluster(&["a", "b"]), &away(2));
     let (database, shard) = names();
     let away = vec!["b".to_owned()];
-    let expected = Rejection::NoneOnline { database, shard, away };
-    assert_eq!(refused(&document, &create(&rules(&[("notes", "b")]))), expected);
+    let expected = Rejection::NoMasterOnline { database, shard, away };
+    assert_eq!(refused(&config, &create(&rules(&[("notes", "b")]))), expected);
 }
 
 #[test]
 fn database_roles_can_demote_but_not_promote() {
     let mut given = rules(&[("notes", "b a r")]);
     given.settings.roles = [("b".to_owned(), Role::Replica), ("r".to_owned(), Role::Master)].into();
-    let document = after(&cluster(&["a", "b", "r"]), &role(3, Role::Replica));
-    let document = after(&document, &create(&given));
-    let masters: Vec<_> = shard(&document, "notes").masters().map(|(id, _)| id).collect();
+    let config = after(&cluster(&["a", "b", "r"]), &role(3, Role::Replica));
+    let config = after(&config, &create(&given));
+    let masters: Vec<_> = shard(&config, "notes").masters().map(|(id, _)| id).collect();
     assert_eq!(masters, [node(1)]);
     // An operator's promotion overrides the database's roles.
-    let document = after(&document, &role(2, Role::Master));
-    let masters: Vec<_> = shard(&document, "notes").masters().map(|(id, _)| id).collect();
+    let config = after(&config, &role(2, Role::Master));
+    let masters: Vec<_> = shard(&config, "notes").masters().map(|(id, _)| id).collect();
     assert_eq!(masters, [node(2), node(1)]);
 }
 
 #[test]
 fn main_and_unknown_shards_cannot_be_dropped() {
-    let document = after(&cluster(&["a"]), &create(&DatabaseRules::default()));
+    let config = after(&cluster(&["a"]), &create(&DatabaseRules::default()));
     let database = "demo".to_owned();
-    assert_eq!(refused(&document, &drop_shard("main")), Rejection::MainShard { database });
+    assert_eq!(refused(&config, &drop_shard("main")), Rejection::MainShard { database });
     let (database, shard) = names();
-    assert_eq!(
-        refused(&document, &drop_shard("notes")),
-        Rejection::UnknownShard { database, shard }
-    );
+    assert_eq!(refused(&config, &drop_shard("notes")), Rejection::UnknownShard { database, shard });
     let (database, shard) = names();
     let unknown = Rejection::UnknownShard { database, shard };
-    assert_eq!(refused(&document, &set_owner("notes", None)), unknown);
+    assert_eq!(refused(&config, &set_owner("notes", None)), unknown);
     let nowhere = refused(&cluster(&["a"]), &configure(&DatabaseRules::default()));
     assert_eq!(nowhere, Rejection::UnknownDatabase { name: "demo".to_owned() });
 }
 
 #[test]
 fn last_complete_copy_cannot_be_removed() {
-    let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "b c")])));
-    let document = after(&document, &away(3));
+    let config = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "b c")])));
+    let config = after(&config, &away(3));
     let (database, shard) = names();
     let last = Rejection::LastCopy { server: "b".to_owned(), database, shard };
-    assert_eq!(refused(&document, &remove(2, RemoveReason::Operator)), last);
-    assert_eq!(refused(&document, &role(2, Role::Replica)), last);
+    assert_eq!(refused(&config, &remove(2, RemoveReason::Operator)), last);
+    assert_eq!(refused(&config, &role(2, Role::Replica)), last);
     // The server without a complete copy can be removed, which leaves the other as the last one.
-    let without = after(&document, &remove(3, RemoveReason::Operator));
+    let without = after(&config, &remove(3, RemoveReason::Operator));
     assert_eq!(refused(&without, &remove(2, RemoveReason::Operator)), last);
     // With both away, neither is removed automatically, even though they are dynamic: either may
     // hold writes that the other lacks, and would return without data.
-    let gone = after(&document, &away(2));
+    let gone = after(&config, &away(2));
     for number in [2, 3] {
         for reason in [RemoveReason::Unreachable, RemoveReason::Left] {
-            let why = refused(&gone, &remove(number, reason));
-            assert!(matches!(why, Rejection::LastCopy { .. }), "{why}");
-            assert!(!gone.may_go(node(number)));
+            let rejection = refused(&gone, &remove(number, reason));
+            assert!(matches!(rejection, Rejection::LastCopy { .. }), "{rejection}");
+            assert!(!gone.is_auto_removable(node(number)));
         }
     }
-    let there = after(&gone, &super::back(3));
+    let there = after(&gone, &super::online(3));
     let online = super::set_copy(&there, "notes", 3, CopyStatus::Synchronizing);
     let there = after(&there, &online);
     let online = super::set_copy(&there, "notes", 3, CopyStatus::Online);
@@ -242,38 +243,38 @@ fn last_complete_copy_cannot_be_removed() {
 fn master_needed_by_a_fixed_quorum_cannot_be_demoted() {
     let mut given = rules(&[("notes", "a b")]);
     given.settings.write_quorum = QuorumRule::Count(2);
-    let document = after(&cluster(&["a", "b", "c"]), &create(&given));
+    let config = after(&cluster(&["a", "b", "c"]), &create(&given));
     let (database, shard) = names();
     let key = "writeQuorum".to_owned();
-    let expected = Rejection::QuorumTooLarge { database, shard, key, asked: 2, most: 1 };
-    assert_eq!(refused(&document, &role(2, Role::Replica)), expected);
-    assert_eq!(after(&document, &role(3, Role::Replica)).servers[&node(3)].role, Role::Replica);
+    let expected = Rejection::QuorumTooLarge { database, shard, key, requested: 2, max_masters: 1 };
+    assert_eq!(refused(&config, &role(2, Role::Replica)), expected);
+    assert_eq!(after(&config, &role(3, Role::Replica)).servers[&node(3)].role, Role::Replica);
 }
 
 #[test]
 fn renamed_server_keeps_its_placements_ownership_and_role() {
     let mut given = rules(&[("notes", "a b")]);
     given.settings.roles.insert("b".to_owned(), Role::Replica);
-    given.settings.places = places("b a + x");
-    let document = after(&cluster(&["a", "b"]), &create(&given));
-    let document = after(&document, &set_owner("notes", Some("a")));
-    let renamed = after(&after(&document, &join(1, "a2")), &join(2, "b2"));
+    given.settings.placements = places("b a + x");
+    let config = after(&cluster(&["a", "b"]), &create(&given));
+    let config = after(&config, &set_owner("notes", Some("a")));
+    let renamed = after(&after(&config, &join(1, "a2")), &join(2, "b2"));
     assert_eq!(placed(&renamed, "notes"), "a2 b2");
     let settings = &renamed.databases["demo"].settings;
-    assert_eq!(settings.places, places("b2 a2 + x"));
+    assert_eq!(settings.placements, places("b2 a2 + x"));
     assert_eq!(settings.roles.get("b2"), Some(&Role::Replica));
     assert_eq!(shard(&renamed, "notes").preferred_owner(), Some(node(1)));
-    let kept = shard(&document, "notes").shard.copies.clone();
+    let kept = shard(&config, "notes").shard.copies.clone();
     assert_eq!(shard(&renamed, "notes").shard.copies, kept);
     // The server takes the entry for its new name and is not listed twice.
-    let renamed = after(&document, &join(2, "x"));
+    let renamed = after(&config, &join(2, "x"));
     assert_eq!(placed(&renamed, "main"), "x a +");
 }
 
 #[test]
 fn copies_become_unavailable_when_their_server_goes_away() {
-    let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "+")])));
-    let gone = after(&document, &away(2));
+    let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "+")])));
+    let gone = after(&config, &away(2));
     for shard in gone.shards() {
         assert_eq!(shard.shard.copies[&node(2)], CopyStatus::NotAvailable);
         assert_eq!(shard.shard.copies[&node(1)], CopyStatus::Online);
@@ -283,16 +284,16 @@ fn copies_become_unavailable_when_their_server_goes_away() {
 
 #[test]
 fn unchanged_databases_are_shared_between_versions() {
-    let document = after(&cluster(&["a", "b"]), &create(&DatabaseRules::default()));
-    let second = after(&document, &ConfigCommand::create_database("other", DatabaseId(2)));
-    let (old, new) = (&document.databases["demo"], &second.databases["demo"]);
+    let config = after(&cluster(&["a", "b"]), &create(&DatabaseRules::default()));
+    let second = after(&config, &ConfigCommand::create_database("other", DatabaseId(2)));
+    let (old, new) = (&config.databases["demo"], &second.databases["demo"]);
     assert!(std::sync::Arc::ptr_eq(old, new));
 }
 
 #[test]
 fn static_owner_is_listed_by_name_and_can_be_cleared() {
-    let document = after(&cluster(&["a", "b"]), &create(&DatabaseRules::default()));
-    let owned = after(&document, &set_owner("main", Some("b")));
+    let config = after(&cluster(&["a", "b"]), &create(&DatabaseRules::default()));
+    let owned = after(&config, &set_owner("main", Some("b")));
     assert_eq!(shard(&owned, "main").preferred_owner(), Some(node(2)));
     let gone = after(&owned, &remove(2, RemoveReason::Unreachable));
     assert_eq!(placed(&gone, "main"), "a [b] +", "a dynamic owner stays listed too");
@@ -302,13 +303,13 @@ fn static_owner_is_listed_by_name_and_can_be_cleared() {
     let (database, shard) = ("demo".to_owned(), "main".to_owned());
     let owner = "x".to_owned();
     let expected = Rejection::OwnerNotListed { database, shard, owner };
-    assert_eq!(refused(&document, &set_owner("main", Some("x"))), expected);
+    assert_eq!(refused(&config, &set_owner("main", Some("x"))), expected);
 }
 
 #[test]
 fn default_settings_match_the_default_file() {
     let settings = Settings::default();
-    assert_eq!(settings.places, [PlaceRule::NewNode]);
+    assert_eq!(settings.placements, [PlacementRule::NewNode]);
     assert_eq!(QuorumRule::Majority.copies(4), 3);
     assert_eq!(QuorumRule::Majority.copies(1), 1);
     assert_eq!(QuorumRule::All.copies(5), 5);

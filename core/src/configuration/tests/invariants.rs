@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::super::{
-    AccessToken, Applied, ConfigCommand, Configuration, CopyStatus, DatabaseRules, Founding, MAIN,
-    PasswordHash, Place, PlaceRule, Presence, QuorumRule, RemoveReason, Role, ServerStatus, Shard,
-    ShardMoves, ShardRules, TokenHash, User, UserChange, UserRole, apply, check_user_name, preview,
-    problems,
+    AccessToken, Applied, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN,
+    PasswordHash, PlacementEntry, PlacementRule, QuorumRule, RemoveReason, Role, ServerStatus,
+    Shard, ShardBootstrap, ShardChange, ShardPresence, ShardRules, TokenHash, User, UserChange,
+    UserRole, apply, check_user_name, preview, problems,
 };
-use super::{away, back, cluster, join, node, remove, role};
+use super::{away, cluster, join, node, online, remove, role};
 use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
 use crate::raft::Quorum;
 
 /// A command with numeric references, resolved to databases and logs when it is applied.
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Plain(ConfigCommand),
     Create(u8, DatabaseId, DatabaseRules),
     Configure(u8, DatabaseRules, Option<u8>),
@@ -26,13 +26,13 @@ enum Act {
     Owner(u8, u8, Option<u8>),
     Copy(usize, u128, CopyStatus),
     Offline(usize, u128, bool),
-    Born(usize, Vec<u128>),
-    User(u8, UserAct),
+    LogInitialized(usize, Vec<u128>),
+    User(u8, UserAction),
 }
 
 /// A change to a user. Tokens are identified by number.
 #[derive(Clone, Debug)]
-enum UserAct {
+enum UserAction {
     Add(UserRole, bool),
     Drop,
     Role(UserRole),
@@ -41,48 +41,48 @@ enum UserAct {
     DropToken(u8),
 }
 
-fn any_user_act() -> impl Strategy<Value = UserAct> {
+fn any_user_action() -> impl Strategy<Value = UserAction> {
     let role = prop_oneof![
         2 => Just(UserRole::Admin),
         1 => Just(UserRole::Writer),
         1 => Just(UserRole::Reader),
     ];
     prop_oneof![
-        3 => (role.clone(), any::<bool>()).prop_map(|(role, known)| UserAct::Add(role, known)),
-        2 => Just(UserAct::Drop),
-        2 => role.prop_map(UserAct::Role),
-        1 => any::<bool>().prop_map(UserAct::Password),
-        2 => (0_u8..3).prop_map(UserAct::AddToken),
-        1 => (0_u8..3).prop_map(UserAct::DropToken),
+        3 => (role.clone(), any::<bool>()).prop_map(|(role, known)| UserAction::Add(role, known)),
+        2 => Just(UserAction::Drop),
+        2 => role.prop_map(UserAction::Role),
+        1 => any::<bool>().prop_map(UserAction::Password),
+        2 => (0_u8..3).prop_map(UserAction::AddToken),
+        1 => (0_u8..3).prop_map(UserAction::DropToken),
     ]
 }
 
-fn user_change(act: &UserAct) -> UserChange {
+fn user_change(action: &UserAction) -> UserChange {
     let password = |known: bool| known.then(|| PasswordHash("$argon2id$v=19$x".to_owned()));
     let name = |number: &u8| format!("t{number}");
-    match act {
-        UserAct::Add(role, known) => UserChange::Add { role: *role, password: password(*known) },
-        UserAct::Drop => UserChange::Drop,
-        UserAct::Role(role) => UserChange::Role(*role),
-        UserAct::Password(known) => UserChange::Password(password(*known)),
-        UserAct::AddToken(n) => {
-            let token = AccessToken { hash: TokenHash([*n; 32]), made: 1, expires: None };
+    match action {
+        UserAction::Add(role, known) => UserChange::Add { role: *role, password: password(*known) },
+        UserAction::Drop => UserChange::Drop,
+        UserAction::Role(role) => UserChange::Role(*role),
+        UserAction::Password(known) => UserChange::Password(password(*known)),
+        UserAction::AddToken(n) => {
+            let token = AccessToken { hash: TokenHash([*n; 32]), created: 1, expires: None };
             UserChange::AddToken { name: name(n), token }
         }
-        UserAct::DropToken(n) => UserChange::DropToken { name: name(n) },
+        UserAction::DropToken(n) => UserChange::DropToken { name: name(n) },
     }
 }
 
 fn any_shard_rules() -> impl Strategy<Value = ShardRules> {
     let place = prop_oneof![
-        3 => (1_u8..8).prop_map(|n| PlaceRule::Server(format!("n{n}"))),
-        1 => Just(PlaceRule::NewNode),
+        3 => (1_u8..8).prop_map(|n| PlacementRule::Server(format!("n{n}"))),
+        1 => Just(PlacementRule::NewNode),
     ];
     let places = proptest::option::of(proptest::collection::vec(place, 0..5));
     let owner = proptest::option::weighted(0.2, (1_u8..8).prop_map(|n| format!("n{n}")));
     let quorum = proptest::option::of((1_u32..5).prop_map(QuorumRule::Count));
-    (places, owner, quorum).prop_map(|(places, owner, write_quorum)| ShardRules {
-        places,
+    (places, owner, quorum).prop_map(|(placements, owner, write_quorum)| ShardRules {
+        placements,
         owner,
         write_quorum,
         ..ShardRules::default()
@@ -94,8 +94,8 @@ fn any_rules() -> impl Strategy<Value = DatabaseRules> {
     let replica = proptest::option::weighted(0.2, 1_u8..8);
     (shards, any_shard_rules(), replica).prop_map(|(shards, every, replica)| {
         let mut rules = DatabaseRules { shards, ..DatabaseRules::default() };
-        if let Some(places) = every.places.filter(|places| !places.is_empty()) {
-            rules.settings.places = places;
+        if let Some(places) = every.placements.filter(|places| !places.is_empty()) {
+            rules.settings.placements = places;
         }
         let replica = replica.map(|n| (format!("n{n}"), Role::Replica));
         rules.settings.roles.extend(replica);
@@ -107,13 +107,13 @@ fn shard_name() -> impl Strategy<Value = String> {
     prop_oneof![Just("s1".to_owned()), Just("s2".to_owned()), Just(MAIN.to_owned())]
 }
 
-fn any_act() -> impl Strategy<Value = Act> {
+fn any_action() -> impl Strategy<Value = Action> {
     let number = 1_u128..8;
     let of_server = prop_oneof![
         4 => (number.clone(), 1_u8..8).prop_map(|(n, name)| join(n, &format!("n{name}"))),
         4 => number.clone().prop_map(|n| join(n, &format!("n{n}"))),
         2 => number.clone().prop_map(away),
-        2 => number.clone().prop_map(back),
+        2 => number.clone().prop_map(online),
         2 => (number.clone(), any::<bool>()).prop_map(|(n, operator)| {
             let by = if operator { RemoveReason::Operator } else { RemoveReason::Unreachable };
             remove(n, by)
@@ -131,76 +131,76 @@ fn any_act() -> impl Strategy<Value = Act> {
     ];
     let db = 0_u8..2;
     prop_oneof![
-        12 => of_server.prop_map(Act::Plain),
+        12 => of_server.prop_map(Action::Plain),
         3 => (db.clone(), any::<u128>(), any_rules())
-            .prop_map(|(db, id, rules)| Act::Create(db, DatabaseId(id), rules)),
+            .prop_map(|(db, id, rules)| Action::Create(db, DatabaseId(id), rules)),
         3 => (db.clone(), any_rules(), proptest::option::weighted(0.3, 0_u8..4))
-            .prop_map(|(db, rules, dropped)| Act::Configure(db, rules, dropped)),
-        1 => db.clone().prop_map(Act::Drop),
-        2 => (db.clone(), 0_u8..4, any_shard_rules()).prop_map(|(d, s, r)| Act::AddShard(d, s, r)),
-        1 => (db.clone(), 0_u8..4).prop_map(|(db, shard)| Act::DropShard(db, shard)),
-        2 => (db, 0_u8..4, proptest::option::of(1_u8..8)).prop_map(|(d, s, o)| Act::Owner(d, s, o)),
-        6 => (any::<usize>(), number.clone(), status).prop_map(|(l, n, s)| Act::Copy(l, n, s)),
+            .prop_map(|(db, rules, dropped)| Action::Configure(db, rules, dropped)),
+        1 => db.clone().prop_map(Action::Drop),
+        2 => (db.clone(), 0_u8..4, any_shard_rules()).prop_map(|(d, s, r)| Action::AddShard(d, s, r)),
+        1 => (db.clone(), 0_u8..4).prop_map(|(db, shard)| Action::DropShard(db, shard)),
+        2 => (db, 0_u8..4, proptest::option::of(1_u8..8)).prop_map(|(d, s, o)| Action::Owner(d, s, o)),
+        6 => (any::<usize>(), number.clone(), status).prop_map(|(l, n, s)| Action::Copy(l, n, s)),
         1 => (any::<usize>(), number.clone(), any::<bool>())
-            .prop_map(|(log, n, offline)| Act::Offline(log, n, offline)),
+            .prop_map(|(log, n, offline)| Action::Offline(log, n, offline)),
         2 => (any::<usize>(), proptest::collection::vec(number.clone(), 1..4))
-            .prop_map(|(log, nodes)| Act::Born(log, nodes)),
-        4 => (0_u8..4, any_user_act()).prop_map(|(user, act)| Act::User(user, act)),
+            .prop_map(|(log, nodes)| Action::LogInitialized(log, nodes)),
+        4 => (0_u8..4, any_user_action()).prop_map(|(user, action)| Action::User(user, action)),
         1 => number.prop_map(|n| {
-            Act::Plain(ConfigCommand::Recover { cluster: ClusterId(n), survivor: node(n) })
-        }).prop_filter("recoveries must be rare because they reset the cluster", |act| {
-            matches!(act, Act::Plain(ConfigCommand::Recover { cluster, .. }) if cluster.0 == 1)
+            Action::Plain(ConfigCommand::Recover { cluster: ClusterId(n), survivor: node(n) })
+        }).prop_filter("recoveries must be rare because they reset the cluster", |action| {
+            matches!(action, Action::Plain(ConfigCommand::Recover { cluster, .. }) if cluster.0 == 1)
         }),
     ]
 }
 
-fn command(held: &Configuration, act: Act) -> ConfigCommand {
+fn command(config: &Configuration, action: Action) -> ConfigCommand {
     let name = |db: u8| format!("db{db}");
-    let id = |db: u8| held.databases.get(&name(db)).map_or(DatabaseId(0), |held| held.id);
+    let id = |db: u8| config.databases.get(&name(db)).map_or(DatabaseId(0), |config| config.id);
     let shard = |number: u8| if number == 0 { MAIN.to_owned() } else { format!("s{number}") };
-    let logs: Vec<LogId> = held.shards().map(|shard| shard.shard.log).collect();
+    let logs: Vec<LogId> = config.shards().map(|shard| shard.shard.log).collect();
     let log = |at: usize| logs.get(at % logs.len().max(1)).copied().unwrap_or_default_log();
-    match act {
-        Act::Plain(command) => command,
-        Act::Create(db, id, rules) => {
+    match action {
+        Action::Plain(command) => command,
+        Action::Create(db, id, rules) => {
             ConfigCommand::CreateDatabase { name: name(db), id, rules: Box::new(rules) }
         }
-        Act::Configure(db, rules, dropped) => ConfigCommand::Configure {
+        Action::Configure(db, rules, dropped) => ConfigCommand::Configure {
             name: name(db),
             id: id(db),
             rules: Box::new(rules),
             drop: dropped.map(shard).into_iter().collect(),
         },
-        Act::Drop(db) => ConfigCommand::DropDatabase { name: name(db) },
-        Act::AddShard(db, number, rules) => ConfigCommand::AddShard {
+        Action::Drop(db) => ConfigCommand::DropDatabase { name: name(db) },
+        Action::AddShard(db, number, rules) => ConfigCommand::AddShard {
             name: name(db),
             id: id(db),
             shard: shard(number),
             rules: Box::new(rules),
         },
-        Act::DropShard(db, number) => {
+        Action::DropShard(db, number) => {
             ConfigCommand::DropShard { name: name(db), id: id(db), shard: shard(number) }
         }
-        Act::Owner(db, number, owner) => ConfigCommand::SetOwner {
+        Action::Owner(db, number, owner) => ConfigCommand::SetOwner {
             name: name(db),
             id: id(db),
             shard: shard(number),
             owner: owner.map(|n| format!("n{n}")),
         },
-        Act::Copy(at, number, status) => ConfigCommand::SetCopy {
+        Action::Copy(at, number, status) => ConfigCommand::SetCopy {
             log: log(at),
             node: node(number),
             status,
-            judged_at: held.version,
+            observed_version: config.version,
         },
-        Act::Offline(at, number, offline) => {
+        Action::Offline(at, number, offline) => {
             ConfigCommand::SetOffline { log: log(at), node: node(number), offline }
         }
-        Act::Born(at, numbers) => {
-            ConfigCommand::Born { log: log(at), nodes: super::nodes(&numbers) }
+        Action::LogInitialized(at, numbers) => {
+            ConfigCommand::LogInitialized { log: log(at), nodes: super::nodes(&numbers) }
         }
-        Act::User(number, act) => {
-            ConfigCommand::User { name: format!("u{number}"), change: user_change(&act) }
+        Action::User(number, action) => {
+            ConfigCommand::User { name: format!("u{number}"), change: user_change(&action) }
         }
     }
 }
@@ -216,62 +216,63 @@ impl OrNoLog for Option<LogId> {
 }
 
 /// Checks the invariants of one configuration.
-fn check(held: &Configuration) {
+fn check(config: &Configuration) {
     let mut logs = BTreeSet::new();
-    for (name, database) in &held.databases {
+    for (name, database) in &config.databases {
         assert!(database.shards.contains_key(MAIN), "{name}");
-        assert!(database.created <= held.version);
+        assert!(database.created <= config.version);
     }
-    for shard in held.shards() {
-        let (seen, shard) = (shard, shard.shard);
-        assert!(shard.log > LogId::CONFIGURATION && shard.log <= held.last_log);
+    for shard in config.shards() {
+        let (view, shard) = (shard, shard.shard);
+        assert!(shard.log > LogId::CONFIGURATION && shard.log <= config.last_log);
         assert!(logs.insert(shard.log), "{:?} is used by two shards", shard.log);
-        assert!(shard.revised <= held.version);
-        let servers: Vec<NodeId> = seen.servers().map(|(id, _)| id).collect();
+        assert!(shard.revised <= config.version);
+        let servers: Vec<NodeId> = view.servers().map(|(id, _)| id).collect();
         let set: BTreeSet<NodeId> = servers.iter().copied().collect();
-        assert_eq!(servers.len(), set.len(), "a server is listed twice: {:?}", shard.places);
-        assert!(shard.copies.keys().eq(set.iter()), "{:?} {:?}", shard.copies, shard.places);
-        let marks = shard.places.iter().filter(|place| **place == Place::NewNode).count();
-        assert!(marks <= 1 && !shard.places.is_empty() || !set.is_empty() || marks == 1);
+        assert_eq!(servers.len(), set.len(), "a server is listed twice: {:?}", shard.placements);
+        assert!(shard.copies.keys().eq(set.iter()), "{:?} {:?}", shard.copies, shard.placements);
+        let marks =
+            shard.placements.iter().filter(|place| **place == PlacementEntry::NewNode).count();
+        assert!(marks <= 1 && !shard.placements.is_empty() || !set.is_empty() || marks == 1);
         for (id, status) in &shard.copies {
-            let there = held.servers[id].status == ServerStatus::Online;
+            let online = config.servers[id].status == ServerStatus::Online;
             let idle = matches!(status, CopyStatus::NotAvailable | CopyStatus::Offline);
-            assert!(there || idle, "{status:?} on a server that is away");
+            assert!(online || idle, "{status:?} on a server that is away");
         }
         if let Some(owner) = &shard.owner {
             assert!(
-                shard.places.contains(&Place::Named(owner.clone())),
+                shard.placements.contains(&PlacementEntry::Named(owner.clone())),
                 "owner {owner} is not in the placement"
             );
         }
-        if let Some(founding) = &shard.founding {
-            check_founding(founding);
+        if let Some(bootstrap) = &shard.bootstrap {
+            check_bootstrap(bootstrap);
         }
-        let masters: BTreeSet<NodeId> = seen.masters().map(|(id, _)| id).collect();
-        assert!(seen.candidates().iter().all(|id| masters.contains(id)));
-        if let Some(owner) = seen.preferred_owner() {
+        let masters: BTreeSet<NodeId> = view.masters().map(|(id, _)| id).collect();
+        assert!(view.candidates().iter().all(|id| masters.contains(id)));
+        if let Some(owner) = view.preferred_owner() {
             assert_eq!(shard.copies[&owner], CopyStatus::Online);
-            assert!(seen.may_own(owner) && Some(owner) == seen.preferred_leader());
+            assert!(view.may_own(owner) && Some(owner) == view.preferred_leader());
         }
     }
-    let turns: BTreeSet<NodeId> = held.turns.iter().copied().collect();
-    assert_eq!(turns.len(), held.turns.len(), "a server has two owner slots");
-    assert!(held.servers.keys().all(|id| turns.contains(id)), "a server has no owner slot");
-    check_users(held);
+    let turns: BTreeSet<NodeId> = config.owner_slots.iter().copied().collect();
+    assert_eq!(turns.len(), config.owner_slots.len(), "a server has two owner slots");
+    assert!(config.servers.keys().all(|id| turns.contains(id)), "a server has no owner slot");
+    check_users(config);
 }
 
-fn check_users(held: &Configuration) {
-    let admin = held.users.values().any(|user| user.role == UserRole::Admin);
-    assert!(admin || held.users.is_empty(), "there are users but no admin: {:?}", held.users);
-    assert!(held.users.len() <= Configuration::USERS_MAX);
-    for (name, user) in &held.users {
+fn check_users(config: &Configuration) {
+    let admin = config.users.values().any(|user| user.role == UserRole::Admin);
+    assert!(admin || config.users.is_empty(), "there are users but no admin: {:?}", config.users);
+    assert!(config.users.len() <= Configuration::USERS_MAX);
+    for (name, user) in &config.users {
         assert!(check_user_name(name).is_ok() && user.tokens.len() <= User::TOKENS_MAX);
     }
 }
 
 /// Checks that applying a database's own derived rules moves no copy.
-fn check_told(held: &Configuration) {
-    for (name, database) in &held.databases {
+fn check_rules_round_trip(config: &Configuration) {
+    for (name, database) in &config.databases {
         let command = ConfigCommand::Configure {
             name: name.clone(),
             id: database.id,
@@ -279,21 +280,21 @@ fn check_told(held: &Configuration) {
             drop: BTreeSet::new(),
         };
         // The rules are rejected if none of the listed servers is left.
-        let Ok(moves) = preview(held, &command) else { continue };
-        let still = |m: &ShardMoves| {
+        let Ok(moves) = preview(config, &command) else { continue };
+        let still = |m: &ShardChange| {
             let lists = [&m.gains, &m.loses, &m.awaited];
-            m.presence == Presence::Kept && lists.iter().all(|list| list.is_empty())
+            m.presence == ShardPresence::Kept && lists.iter().all(|list| list.is_empty())
         };
         assert!(moves.iter().all(still), "{moves:?}");
     }
 }
 
-fn check_founding(founding: &Founding) {
-    let first = &founding.first.incoming;
-    assert!(founding.unborn.is_subset(&first.voters) && !founding.unborn.is_empty());
+fn check_bootstrap(bootstrap: &ShardBootstrap) {
+    let first = &bootstrap.first.incoming;
+    assert!(bootstrap.unborn.is_subset(&first.voters) && !bootstrap.unborn.is_empty());
     assert!(first.tie_breaker.is_some_and(|tie| first.voters.contains(&tie)));
-    let able = |id: NodeId| founding.unborn.contains(&id);
-    assert!(founding.led || Quorum::of(&founding.first).is_met(able), "the log can never start");
+    let able = |id: NodeId| bootstrap.unborn.contains(&id);
+    assert!(bootstrap.led || Quorum::of(&bootstrap.first).is_met(able), "the log can never start");
 }
 
 /// Checks the invariants between two consecutive versions.
@@ -302,22 +303,22 @@ fn check_step(before: &Configuration, after: &Configuration, recovered: bool) {
     let old: BTreeMap<LogId, (DatabaseId, &str, &Shard)> =
         before.shards().map(|s| (s.shard.log, (s.database.id, s.name, s.shard))).collect();
     for shard in after.shards() {
-        let (seen, shard) = (shard, shard.shard);
+        let (view, shard) = (shard, shard.shard);
         let Some((database, name, was)) = old.get(&shard.log) else {
             assert!(shard.log > before.last_log, "{:?} is reused", shard.log);
-            let founding = shard.founding.as_ref().expect("a new shard has bootstrap state");
-            assert_eq!(founding.unborn, founding.first.incoming.voters);
-            let online = seen.masters().filter(|(_, s)| s.status == ServerStatus::Online);
+            let bootstrap = shard.bootstrap.as_ref().expect("a new shard has bootstrap state");
+            assert_eq!(bootstrap.unborn, bootstrap.first.incoming.voters);
+            let online = view.masters().filter(|(_, s)| s.status == ServerStatus::Online);
             let online: BTreeSet<NodeId> = online.map(|(id, _)| id).collect();
-            assert_eq!(founding.unborn, online, "the initial voters are the online masters");
+            assert_eq!(bootstrap.unborn, online, "the initial voters are the online masters");
             assert!(online.iter().all(|id| shard.copies[id] == CopyStatus::Online));
-            assert_eq!(seen.preferred_leader(), founding.first.incoming.tie_breaker);
+            assert_eq!(view.preferred_leader(), bootstrap.first.incoming.tie_breaker);
             continue;
         };
-        assert_eq!((*database, *name), (seen.database.id, seen.name));
-        if let Some(now) = shard.founding.as_ref().filter(|_| !recovered) {
+        assert_eq!((*database, *name), (view.database.id, view.name));
+        if let Some(now) = shard.bootstrap.as_ref().filter(|_| !recovered) {
             let was =
-                was.founding.as_ref().expect("an existing shard must not be bootstrapped again");
+                was.bootstrap.as_ref().expect("an existing shard must not be bootstrapped again");
             assert_eq!(now.first, was.first, "constant");
             assert!(now.unborn.is_subset(&was.unborn), "the pending voters only shrink");
             assert!(now.led >= was.led);
@@ -329,32 +330,32 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
     #[test]
     fn invariants_hold_for_any_command_sequence(
-        acts in proptest::collection::vec(any_act(), 1..80)
+        actions in proptest::collection::vec(any_action(), 1..80)
     ) {
-        let mut held = Some(cluster(&["n1", "n2", "n3"]));
-        let mut meant: BTreeMap<LogId, (DatabaseId, String)> = BTreeMap::new();
-        for act in acts {
-            let before = held.clone().unwrap();
-            let command = command(&before, act);
+        let mut config = Some(cluster(&["n1", "n2", "n3"]));
+        let mut log_owners: BTreeMap<LogId, (DatabaseId, String)> = BTreeMap::new();
+        for action in actions {
+            let before = config.clone().unwrap();
+            let command = command(&before, action);
             let problems = problems(&before, &command);
-            let result = apply(&mut held, &command);
-            let after = held.as_ref().unwrap();
+            let result = apply(&mut config, &command);
+            let after = config.as_ref().unwrap();
             match result {
                 Ok(_) if !problems.is_empty() => prop_assert!(false, "{:?}", problems),
                 Ok(Applied::Changed) => prop_assert_eq!(after.version, before.version.next()),
                 Ok(Applied::Unchanged) => prop_assert_eq!(after, &before),
-                Err(why) => {
+                Err(rejection) => {
                     prop_assert_eq!(after, &before);
-                    prop_assert_eq!(problems.first(), Some(&why));
-                    prop_assert!(why.to_string().len() < 400);
+                    prop_assert_eq!(problems.first(), Some(&rejection));
+                    prop_assert!(rejection.to_string().len() < 400);
                 }
             }
             check(after);
-            check_told(after);
+            check_rules_round_trip(after);
             check_step(&before, after, matches!(command, ConfigCommand::Recover { .. }));
             for shard in after.shards() {
                 let is = (shard.database.id, shard.name.to_owned());
-                let first = meant.entry(shard.shard.log).or_insert_with(|| is.clone());
+                let first = log_owners.entry(shard.shard.log).or_insert_with(|| is.clone());
                 prop_assert_eq!(first, &is, "the log belonged to another shard");
             }
             let bytes = postcard::to_allocvec(after).unwrap();

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::{
-    Addresses, ConfigCommand, Configuration, CopyStatus, DatabaseRules, Defaults, PlaceRule,
+    Addresses, ConfigCommand, Configuration, CopyStatus, DatabaseRules, Defaults, PlacementRule,
     Registration, RemoveReason, Role, ServerStatus, ShardRef, ShardRules, apply,
 };
 use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
@@ -42,43 +42,43 @@ fn join(number: u128, name: &str) -> ConfigCommand {
         node: node(number),
         name: name.to_owned(),
         addresses,
-        start: None,
+        incarnation: None,
         dissolved_from: None,
-        brings: None,
+        importer_id: None,
     }
 }
 
 /// A cluster of servers 1 to `count`, named `n1` and so on.
-fn founded(count: u128, defaults: Defaults) -> Configuration {
-    let mut document = None;
-    let found = ConfigCommand::Found {
+fn bootstrapped(count: u128, defaults: Defaults) -> Configuration {
+    let mut config = None;
+    let bootstrap = ConfigCommand::Bootstrap {
         cluster: ClusterId(1),
         group: "demo".to_owned(),
         node: node(1),
         name: "n1".to_owned(),
         addresses: addresses(1),
-        start: crate::Start::new(1, 1),
+        incarnation: crate::Incarnation::new(1, 1),
         defaults: Box::new(defaults),
     };
-    apply(&mut document, &found).unwrap();
+    apply(&mut config, &bootstrap).unwrap();
     for number in 2..=count {
-        apply(&mut document, &join(number, &format!("n{number}"))).unwrap();
+        apply(&mut config, &join(number, &format!("n{number}"))).unwrap();
     }
-    document.unwrap()
+    config.unwrap()
 }
 
 /// The configuration after applying `command`.
-fn after(document: &Configuration, command: &ConfigCommand) -> Configuration {
-    let mut document = Some(document.clone());
-    apply(&mut document, command).unwrap();
-    document.unwrap()
+fn after(config: &Configuration, command: &ConfigCommand) -> Configuration {
+    let mut config = Some(config.clone());
+    apply(&mut config, command).unwrap();
+    config.unwrap()
 }
 
 /// The rejection of `command`. Asserts that the configuration is unchanged.
-fn refused(document: &Configuration, command: &ConfigCommand) -> super::Rejection {
-    let mut changed = Some(document.clone());
+fn refused(config: &Configuration, command: &ConfigCommand) -> super::Rejection {
+    let mut changed = Some(config.clone());
     let reason = apply(&mut changed, command).unwrap_err();
-    assert_eq!(changed.as_ref(), Some(document), "a refused command changes nothing");
+    assert_eq!(changed.as_ref(), Some(config), "a refused command changes nothing");
     reason
 }
 
@@ -88,24 +88,24 @@ fn cluster(names: &[&str]) -> Configuration {
 }
 
 fn cluster_of(names: &[&str], defaults: Defaults) -> Configuration {
-    let founder = founded(1, defaults);
-    let mut document = after(&founder, &join(1, names[0]));
+    let founder = bootstrapped(1, defaults);
+    let mut config = after(&founder, &join(1, names[0]));
     for (name, number) in names[1..].iter().zip(2..) {
-        document = after(&document, &join(number, name));
+        config = after(&config, &join(number, name));
     }
-    document
+    config
 }
 
 fn away(number: u128) -> ConfigCommand {
     status(number, ServerStatus::Away)
 }
 
-fn back(number: u128) -> ConfigCommand {
+fn online(number: u128) -> ConfigCommand {
     status(number, ServerStatus::Online)
 }
 
 fn status(number: u128, status: ServerStatus) -> ConfigCommand {
-    ConfigCommand::SetStatus { node: node(number), status, addresses: None, start: None }
+    ConfigCommand::SetStatus { node: node(number), status, addresses: None, incarnation: None }
 }
 
 fn remove(number: u128, reason: RemoveReason) -> ConfigCommand {
@@ -147,16 +147,16 @@ fn drop_shard(shard: &str) -> ConfigCommand {
 }
 
 /// Parses a space-separated server list in which `+` stands for `<NEW_NODE>`.
-fn places(text: &str) -> Vec<PlaceRule> {
+fn places(text: &str) -> Vec<PlacementRule> {
     let place = |name: &str| match name {
-        "+" => PlaceRule::NewNode,
-        name => PlaceRule::Server(name.to_owned()),
+        "+" => PlacementRule::NewNode,
+        name => PlacementRule::Server(name.to_owned()),
     };
     text.split_whitespace().map(place).collect()
 }
 
 fn on(text: &str) -> ShardRules {
-    ShardRules { places: Some(places(text)), ..ShardRules::default() }
+    ShardRules { placements: Some(places(text)), ..ShardRules::default() }
 }
 
 /// Rules for these shards, each given as a name and a server list.
@@ -165,52 +165,47 @@ fn rules(shards: &[(&str, &str)]) -> DatabaseRules {
     DatabaseRules { shards, ..DatabaseRules::default() }
 }
 
-fn shard<'a>(document: &'a Configuration, name: &str) -> ShardRef<'a> {
-    document.shard("demo", name).unwrap()
+fn shard<'a>(config: &'a Configuration, name: &str) -> ShardRef<'a> {
+    config.shard("demo", name).unwrap()
 }
 
 /// A copy status request based on the current configuration version.
-fn set_copy(
-    document: &Configuration,
-    name: &str,
-    number: u128,
-    status: CopyStatus,
-) -> ConfigCommand {
-    let log = shard(document, name).shard.log;
-    ConfigCommand::SetCopy { log, node: node(number), status, judged_at: document.version }
+fn set_copy(config: &Configuration, name: &str, number: u128, status: CopyStatus) -> ConfigCommand {
+    let log = shard(config, name).shard.log;
+    ConfigCommand::SetCopy { log, node: node(number), status, observed_version: config.version }
 }
 
 /// The configuration after bringing every eligible copy of the shard online.
-fn caught_up(document: &Configuration, name: &str) -> Configuration {
-    let mut document = document.clone();
-    for id in shard(&document.clone(), name).shard.copies.keys() {
-        let command = set_copy(&document, name, id.0, CopyStatus::Online);
-        let mut held = Some(document.clone());
-        if apply(&mut held, &command).is_ok() {
-            document = held.unwrap();
+fn caught_up(config: &Configuration, name: &str) -> Configuration {
+    let mut config = config.clone();
+    for id in shard(&config.clone(), name).shard.copies.keys() {
+        let command = set_copy(&config, name, id.0, CopyStatus::Online);
+        let mut state = Some(config.clone());
+        if apply(&mut state, &command).is_ok() {
+            config = state.unwrap();
         }
     }
-    document
+    config
 }
 
-fn born(document: &Configuration, name: &str, numbers: &[u128]) -> ConfigCommand {
-    ConfigCommand::Born { log: shard(document, name).shard.log, nodes: nodes(numbers) }
+fn log_initialized(config: &Configuration, name: &str, numbers: &[u128]) -> ConfigCommand {
+    ConfigCommand::LogInitialized { log: shard(config, name).shard.log, nodes: nodes(numbers) }
 }
 
 /// Formats a shard's placement. `+` is the `<NEW_NODE>` marker, and a name without a server is in
 /// brackets.
-fn placed(document: &Configuration, name: &str) -> String {
-    use super::Place;
-    let shard = shard(document, name);
-    let word = |place: &Place| match place {
-        Place::NewNode => "+".to_owned(),
-        Place::Joined(id) => document.servers[id].name.clone(),
-        Place::Named(name) if document.by_name(name).is_some() => name.clone(),
-        Place::Named(name) => format!("[{name}]"),
+fn placed(config: &Configuration, name: &str) -> String {
+    use super::PlacementEntry;
+    let shard = shard(config, name);
+    let word = |place: &PlacementEntry| match place {
+        PlacementEntry::NewNode => "+".to_owned(),
+        PlacementEntry::Joined(id) => config.servers[id].name.clone(),
+        PlacementEntry::Named(name) if config.by_name(name).is_some() => name.clone(),
+        PlacementEntry::Named(name) => format!("[{name}]"),
     };
-    shard.shard.places.iter().map(word).collect::<Vec<_>>().join(" ")
+    shard.shard.placements.iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
-fn logs(document: &Configuration) -> Vec<LogId> {
-    document.shards().map(|shard| shard.shard.log).collect()
+fn logs(config: &Configuration) -> Vec<LogId> {
+    config.shards().map(|shard| shard.shard.log).collect()
 }

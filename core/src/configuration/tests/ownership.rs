@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::super::{Configuration, DatabaseRules, Defaults, Registration, RemoveReason, Role};
 use super::{
-    after, away, back, caught_up, cluster, cluster_of, create, join, node, on, remove, role, rules,
-    set_owner, shard,
+    after, away, caught_up, cluster, cluster_of, create, join, node, on, online, remove, role,
+    rules, set_owner, shard,
 };
 use crate::ids::{LogId, NodeId};
 
@@ -19,18 +19,18 @@ fn many(names: &[&str], count: usize) -> Configuration {
     after(&cluster(names), &create(&given))
 }
 
-fn owners(document: &Configuration) -> BTreeMap<LogId, Option<NodeId>> {
-    document.shards().map(|shard| (shard.shard.log, shard.preferred_owner())).collect()
+fn owners(config: &Configuration) -> BTreeMap<LogId, Option<NodeId>> {
+    config.shards().map(|shard| (shard.shard.log, shard.preferred_owner())).collect()
 }
 
-fn all_caught_up(document: &Configuration) -> Configuration {
-    let names: Vec<String> = document.shards().map(|shard| shard.name.to_owned()).collect();
-    names.iter().fold(document.clone(), |document, name| caught_up(&document, name))
+fn all_caught_up(config: &Configuration) -> Configuration {
+    let names: Vec<String> = config.shards().map(|shard| shard.name.to_owned()).collect();
+    names.iter().fold(config.clone(), |config, name| caught_up(&config, name))
 }
 
-fn shares(document: &Configuration) -> Vec<usize> {
+fn shares(config: &Configuration) -> Vec<usize> {
     let mut shares: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for owner in owners(document).into_values().flatten() {
+    for owner in owners(config).into_values().flatten() {
         *shares.entry(owner).or_default() += 1;
     }
     shares.into_values().collect()
@@ -63,7 +63,7 @@ fn leaving_server_moves_only_its_own_shards_and_gets_them_back() {
         let shares = shares(&gone);
         assert!(shares.iter().max().unwrap() - shares.iter().min().unwrap() <= 3, "{shares:?}");
         let returned = match registration {
-            Registration::Static => after(&gone, &back(2)),
+            Registration::Static => after(&gone, &online(2)),
             Registration::Dynamic => after(&gone, &join(2, "b")),
         };
         assert_eq!(owners(&returned), is, "not before its copies are online");
@@ -96,34 +96,34 @@ fn new_server_takes_the_slot_of_a_removed_one() {
 #[test]
 fn first_named_server_owns_and_the_others_rotate_as_fallback() {
     let given = rules(&[("s1", "b a c"), ("s2", "b a c"), ("s3", "x c +")]);
-    let document = after(&cluster(&["a", "b", "c"]), &create(&given));
+    let config = after(&cluster(&["a", "b", "c"]), &create(&given));
     for name in ["s1", "s2"] {
-        assert_eq!(shard(&document, name).preferred_owner(), Some(node(2)));
+        assert_eq!(shard(&config, name).preferred_owner(), Some(node(2)));
     }
     assert!(
-        shard(&document, "s3").preferred_owner().is_some(),
+        shard(&config, "s3").preferred_owner().is_some(),
         "a listed server that has not joined is skipped"
     );
-    let gone = after(&document, &away(2));
+    let gone = after(&config, &away(2));
     let next = |name: &str| shard(&gone, name).preferred_owner();
     assert!(next("s1") != next("s2") && next("s1").is_some() && next("s2").is_some());
 }
 
 #[test]
 fn caretaker_leads_while_the_static_owner_is_away() {
-    let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "a b c")])));
-    let document = after(&document, &set_owner("notes", Some("b")));
-    assert_eq!(shard(&document, "notes").candidates()[0], node(2));
-    let gone = after(&document, &away(2));
+    let config = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "a b c")])));
+    let config = after(&config, &set_owner("notes", Some("b")));
+    assert_eq!(shard(&config, "notes").candidates()[0], node(2));
+    let gone = after(&config, &away(2));
     let notes = shard(&gone, "notes");
     assert_eq!(notes.preferred_owner(), None);
     assert_eq!(notes.preferred_leader(), Some(node(1)), "the first listed server leads");
     assert!(!notes.may_own(node(1)) && notes.may_own(node(2)));
     assert_eq!(notes.shard.owner.as_deref(), Some("b"), "never reassigned");
-    let returned = caught_up(&after(&gone, &back(2)), "notes");
+    let returned = caught_up(&after(&gone, &online(2)), "notes");
     assert_eq!(shard(&returned, "notes").preferred_owner(), Some(node(2)));
     // The same holds after a removal, until a server joins under that name.
-    let out = after(&document, &remove(2, RemoveReason::Unreachable));
+    let out = after(&config, &remove(2, RemoveReason::Unreachable));
     assert_eq!(shard(&out, "notes").preferred_owner(), None);
     let renewed = caught_up(&after(&out, &join(9, "b")), "notes");
     assert_eq!(shard(&renewed, "notes").preferred_owner(), Some(node(9)));
@@ -132,15 +132,15 @@ fn caretaker_leads_while_the_static_owner_is_away() {
 #[test]
 fn replica_never_owns_even_if_listed_first() {
     let defaults = Defaults { roles: [("r".into(), Role::Replica)].into(), ..Defaults::default() };
-    let document = cluster_of(&["a", "r", "b"], defaults);
-    let document = after(&document, &create(&rules(&[("notes", "r a b"), ("mail", "+")])));
-    let document = all_caught_up(&document);
-    for shard in document.shards() {
+    let config = cluster_of(&["a", "r", "b"], defaults);
+    let config = after(&config, &create(&rules(&[("notes", "r a b"), ("mail", "+")])));
+    let config = all_caught_up(&config);
+    for shard in config.shards() {
         assert_eq!(shard.shard.copies.len(), 3);
         assert!(!shard.candidates().contains(&node(2)), "{}", shard.name);
         assert_eq!(shard.candidates().len(), 2);
     }
-    let demoted = after(&document, &role(1, Role::Replica));
+    let demoted = after(&config, &role(1, Role::Replica));
     assert!(demoted.shards().all(|shard| shard.candidates() == [node(3)]));
 }
 

@@ -12,7 +12,7 @@ fn example() -> DatabaseRules {
         ("client_europe", "europe"),
         ("client_china", "china usa europe"),
     ]);
-    example.settings.places = places("usa +");
+    example.settings.placements = places("usa +");
     example
 }
 
@@ -20,7 +20,7 @@ fn example() -> DatabaseRules {
 fn shard_placed_only_on_a_missing_server_is_rejected() {
     let (database, shard) = ("demo".to_owned(), "client_europe".to_owned());
     let servers = vec!["europe".to_owned()];
-    let expected = Rejection::NoneThere { database, shard, servers };
+    let expected = Rejection::NoListedServerExists { database, shard, servers };
     let refused = refused(&cluster(&["usa"]), &create(&example()));
     assert_eq!(refused, expected);
     assert_eq!(
@@ -32,8 +32,8 @@ fn shard_placed_only_on_a_missing_server_is_rejected() {
 
 #[test]
 fn shards_are_placed_as_listed_and_a_missing_server_is_added_on_join() {
-    let document = cluster(&["usa", "europe"]);
-    let moves = preview(&document, &create(&example())).unwrap();
+    let config = cluster(&["usa", "europe"]);
+    let moves = preview(&config, &create(&example())).unwrap();
     let shown: Vec<String> = moves.iter().map(ToString::to_string).collect();
     assert_eq!(
         shown,
@@ -44,10 +44,10 @@ fn shards_are_placed_as_listed_and_a_missing_server_is_added_on_join() {
             "demo/main: is new; on usa, europe; owner usa (was none)",
         ]
     );
-    let founded = after(&document, &create(&example()));
-    let first = &shard(&founded, "client_china").shard.founding.as_ref().unwrap().first;
+    let created = after(&config, &create(&example()));
+    let first = &shard(&created, "client_china").shard.bootstrap.as_ref().unwrap().first;
     assert_eq!(first.incoming.voters, super::nodes(&[1, 2]));
-    let joined = after(&founded, &join(3, "china"));
+    let joined = after(&created, &join(3, "china"));
     assert_eq!(placed(&joined, "client_china"), "china usa europe");
     assert_eq!(placed(&joined, "client_usa"), "usa europe", "china is not listed for this shard");
     assert_eq!(placed(&joined, "client_europe"), "europe");
@@ -57,18 +57,18 @@ fn shards_are_placed_as_listed_and_a_missing_server_is_added_on_join() {
     assert_eq!(china.preferred_owner(), Some(node(1)), "not before its copy is online");
     let online = caught_up(&joined, "client_china");
     assert_eq!(shard(&online, "client_china").preferred_owner(), Some(node(3)));
-    let same = &shard(&online, "client_china").shard.founding.as_ref().unwrap().first;
+    let same = &shard(&online, "client_china").shard.bootstrap.as_ref().unwrap().first;
     assert_eq!(same, first, "the first membership is constant");
 }
 
 #[test]
 fn shard_has_no_owner_while_its_only_server_is_away() {
-    let document = after(&cluster(&["usa", "europe", "china"]), &create(&example()));
-    let gone = after(&document, &away(2));
+    let config = after(&cluster(&["usa", "europe", "china"]), &create(&example()));
+    let gone = after(&config, &away(2));
     let europe = shard(&gone, "client_europe");
     assert_eq!((europe.preferred_owner(), europe.preferred_leader()), (None, None));
     assert_eq!(shard(&gone, "client_usa").preferred_owner(), Some(node(1)));
-    assert!(!gone.may_go(node(2)), "the only holder must not be removed");
+    assert!(!gone.is_auto_removable(node(2)), "the only holder must not be removed");
     // A wiped server takes over the name and placement, but must not initialize the log.
     let wiped = after(&gone, &join(9, "europe"));
     let europe = shard(&wiped, "client_europe");
@@ -78,14 +78,14 @@ fn shard_has_no_owner_while_its_only_server_is_away() {
 
 #[test]
 fn joining_server_is_inserted_before_the_marker_unless_listed() {
-    let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "b + late")])));
-    assert_eq!(placed(&document, "notes"), "b a + [late]");
-    let document = after(&document, &join(3, "c"));
-    assert_eq!(placed(&document, "notes"), "b a c + [late]");
-    let document = after(&document, &join(4, "late"));
-    assert_eq!(placed(&document, "notes"), "b a c + late");
+    let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "b + late")])));
+    assert_eq!(placed(&config, "notes"), "b a + [late]");
+    let config = after(&config, &join(3, "c"));
+    assert_eq!(placed(&config, "notes"), "b a c + [late]");
+    let config = after(&config, &join(4, "late"));
+    assert_eq!(placed(&config, "notes"), "b a c + late");
     // A removed server disappears where the marker added it, and stays where it is listed by name.
-    let removed = after(&document, &remove(2, RemoveReason::Unreachable));
+    let removed = after(&config, &remove(2, RemoveReason::Unreachable));
     let removed = after(&removed, &remove(3, RemoveReason::Unreachable));
     assert_eq!(placed(&removed, "notes"), "[b] a + late");
     assert_eq!(placed(&after(&removed, &join(3, "c")), "notes"), "[b] a c + late");
@@ -93,9 +93,9 @@ fn joining_server_is_inserted_before_the_marker_unless_listed() {
 
 #[test]
 fn wiped_server_takes_its_predecessors_placements() {
-    let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "c b")])));
-    let document = after(&document, &away(2));
-    let wiped = after(&document, &join(9, "b"));
+    let config = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "c b")])));
+    let config = after(&config, &away(2));
+    let wiped = after(&config, &join(9, "b"));
     assert_eq!(wiped.servers[&node(9)].registration, Registration::Dynamic);
     assert_eq!(placed(&wiped, "main"), "a b c +", "in the same order");
     assert_eq!(placed(&wiped, "notes"), "c b");
@@ -103,5 +103,5 @@ fn wiped_server_takes_its_predecessors_placements() {
         assert!(!shard.shard.copies.contains_key(&node(2)));
         assert_eq!(shard.shard.copies[&node(9)], CopyStatus::NotAvailable);
     }
-    assert_eq!(wiped.turns, [node(1), node(9), node(3)]);
+    assert_eq!(wiped.owner_slots, [node(1), node(9), node(3)]);
 }

@@ -21,24 +21,24 @@ fn hash(text: &str) -> Option<PasswordHash> {
 }
 
 fn token(number: u8) -> AccessToken {
-    AccessToken { hash: TokenHash([number; 32]), made: 1_700_000_000, expires: None }
+    AccessToken { hash: TokenHash([number; 32]), created: 1_700_000_000, expires: None }
 }
 
-fn add_token(name: &str, called: &str, number: u8) -> ConfigCommand {
-    user(name, UserChange::AddToken { name: called.to_owned(), token: token(number) })
+fn add_token(name: &str, token_name: &str, number: u8) -> ConfigCommand {
+    user(name, UserChange::AddToken { name: token_name.to_owned(), token: token(number) })
 }
 
-fn drop_token(name: &str, called: &str) -> ConfigCommand {
-    user(name, UserChange::DropToken { name: called.to_owned() })
+fn drop_token(name: &str, token_name: &str) -> ConfigCommand {
+    user(name, UserChange::DropToken { name: token_name.to_owned() })
 }
 
 /// An admin `ada`, a writer `bob`, a reader `eve`.
 fn three() -> Configuration {
-    let mut document = cluster(&["n1"]);
+    let mut config = cluster(&["n1"]);
     for (name, role) in [("ada", Admin), ("bob", Writer), ("eve", Reader)] {
-        document = after(&document, &add(name, role));
+        config = after(&config, &add(name, role));
     }
-    document
+    config
 }
 
 #[test]
@@ -48,40 +48,40 @@ fn roles_are_ordered_by_privilege() {
 
 #[test]
 fn the_first_user_is_an_admin() {
-    let document = cluster(&["n1"]);
-    assert!(document.users.is_empty());
+    let config = cluster(&["n1"]);
+    assert!(config.users.is_empty());
     for role in [Reader, Writer] {
         let expected = Rejection::FirstUser { name: "ada".to_owned(), role };
-        assert_eq!(refused(&document, &add("ada", role)), expected);
+        assert_eq!(refused(&config, &add("ada", role)), expected);
     }
-    assert_eq!(after(&document, &add("ada", Admin)).users["ada"].role, Admin);
+    assert_eq!(after(&config, &add("ada", Admin)).users["ada"].role, Admin);
 }
 
 #[test]
 fn user_names_are_unique_and_validated() {
-    let document = three();
+    let config = three();
     let expected = Rejection::UserExists { name: "bob".to_owned() };
-    assert_eq!(refused(&document, &add("bob", Writer)), expected);
+    assert_eq!(refused(&config, &add("bob", Writer)), expected);
     for name in ["a", "ada.l@example.com", "0-_", &"x".repeat(64)] {
         assert_eq!(check_user_name(name), Ok(()), "{name}");
     }
     for name in ["", ".", "..", "-a", "a:b", "a b", "a/b", "a\n", "é", &"x".repeat(65)] {
-        let wrong = refused(&document, &add(name, Reader));
+        let wrong = refused(&config, &add(name, Reader));
         assert!(matches!(wrong, Rejection::BadUserName { .. }), "{name}: {wrong}");
-        let wrong = refused(&document, &add_token("bob", name, 1));
+        let wrong = refused(&config, &add_token("bob", name, 1));
         assert!(matches!(wrong, Rejection::BadUserName { .. }), "{name}: {wrong}");
     }
 }
 
 #[test]
 fn last_admin_cannot_be_removed_while_other_users_exist() {
-    let document = three();
+    let config = three();
     let expected = Rejection::LastAdmin { name: "ada".to_owned() };
-    assert_eq!(refused(&document, &user("ada", UserChange::Drop)), expected);
+    assert_eq!(refused(&config, &user("ada", UserChange::Drop)), expected);
     for role in [Reader, Writer] {
-        assert_eq!(refused(&document, &user("ada", UserChange::Role(role))), expected);
+        assert_eq!(refused(&config, &user("ada", UserChange::Role(role))), expected);
     }
-    let two = after(&document, &user("eve", UserChange::Role(Admin)));
+    let two = after(&config, &user("eve", UserChange::Role(Admin)));
     let gone = after(&two, &user("ada", UserChange::Drop));
     assert_eq!(gone.users.keys().collect::<Vec<_>>(), ["bob", "eve"]);
     let expected = Rejection::LastAdmin { name: "eve".to_owned() };
@@ -90,19 +90,19 @@ fn last_admin_cannot_be_removed_while_other_users_exist() {
 
 #[test]
 fn only_remaining_user_can_be_dropped() {
-    let mut document = three();
+    let mut config = three();
     for name in ["bob", "eve", "ada"] {
-        document = after(&document, &user(name, UserChange::Drop));
+        config = after(&config, &user(name, UserChange::Drop));
     }
-    assert!(document.users.is_empty());
-    let alone = after(&document, &add("ada", Admin));
+    assert!(config.users.is_empty());
+    let alone = after(&config, &add("ada", Admin));
     let expected = Rejection::LastAdmin { name: "ada".to_owned() };
     assert_eq!(refused(&alone, &user("ada", UserChange::Role(Reader))), expected);
 }
 
 #[test]
 fn changes_to_an_unknown_user_are_rejected() {
-    let document = three();
+    let config = three();
     let changes = [
         UserChange::Drop,
         UserChange::Role(Reader),
@@ -112,15 +112,15 @@ fn changes_to_an_unknown_user_are_rejected() {
     ];
     for change in changes {
         let expected = Rejection::UnknownUser { name: "zoe".to_owned() };
-        assert_eq!(refused(&document, &user("zoe", change)), expected);
+        assert_eq!(refused(&config, &user("zoe", change)), expected);
     }
 }
 
 #[test]
 fn password_must_be_an_argon2id_hash() {
-    let document = three();
+    let config = three();
     let set = |text: Option<PasswordHash>| user("bob", UserChange::Password(text));
-    let with = after(&document, &set(hash("one")));
+    let with = after(&config, &set(hash("one")));
     assert_eq!(with.users["bob"].password, hash("one"));
     assert_eq!(after(&with, &set(None)).users["bob"].password, None);
     let wrong = ["secret", "$2b$12$abc", "$argon2i$v=19$x", "$argon2id$ x", "$argon2id$\n"];
@@ -128,25 +128,25 @@ fn password_must_be_an_argon2id_hash() {
     for text in wrong.into_iter().chain([long.as_str()]) {
         let given = Some(PasswordHash(text.to_owned()));
         let expected = Rejection::BadPasswordHash { name: "bob".to_owned() };
-        assert_eq!(refused(&document, &set(given.clone())), expected);
+        assert_eq!(refused(&config, &set(given.clone())), expected);
         let add = UserChange::Add { role: Reader, password: given };
-        assert!(matches!(refused(&document, &user("zoe", add)), Rejection::BadPasswordHash { .. }));
+        assert!(matches!(refused(&config, &user("zoe", add)), Rejection::BadPasswordHash { .. }));
     }
 }
 
 #[test]
 fn tokens_are_added_and_dropped_by_name() {
-    let document = after(&three(), &add_token("bob", "ci", 1));
-    assert_eq!(document.users["bob"].tokens["ci"], token(1));
+    let config = after(&three(), &add_token("bob", "ci", 1));
+    assert_eq!(config.users["bob"].tokens["ci"], token(1));
     let names = || ("bob".to_owned(), "ci".to_owned());
     let (user, token) = names();
     let expected = Rejection::TokenExists { user, token };
-    assert_eq!(refused(&document, &add_token("bob", "ci", 2)), expected);
-    let document = after(&document, &drop_token("bob", "ci"));
-    assert!(document.users["bob"].tokens.is_empty());
+    assert_eq!(refused(&config, &add_token("bob", "ci", 2)), expected);
+    let config = after(&config, &drop_token("bob", "ci"));
+    assert!(config.users["bob"].tokens.is_empty());
     let (user, token) = names();
     let expected = Rejection::UnknownToken { user, token };
-    assert_eq!(refused(&document, &drop_token("bob", "ci")), expected);
+    assert_eq!(refused(&config, &drop_token("bob", "ci")), expected);
 }
 
 #[test]
@@ -165,18 +165,18 @@ fn changing_a_user_leaves_the_others_unchanged() {
 
 #[test]
 fn user_and_token_counts_are_limited() {
-    let mut held = Some(cluster(&["n1"]));
+    let mut state = Some(cluster(&["n1"]));
     for number in 0..Configuration::USERS_MAX {
-        apply(&mut held, &add(&format!("u{number}"), Admin)).unwrap();
+        apply(&mut state, &add(&format!("u{number}"), Admin)).unwrap();
     }
-    let full = held.unwrap();
+    let full = state.unwrap();
     let max = Configuration::USERS_MAX;
     assert_eq!(refused(&full, &add("more", Reader)), Rejection::TooManyUsers { max });
-    let mut held = Some(full);
+    let mut state = Some(full);
     for number in 0..User::TOKENS_MAX {
-        apply(&mut held, &add_token("u0", &format!("t{number}"), 1)).unwrap();
+        apply(&mut state, &add_token("u0", &format!("t{number}"), 1)).unwrap();
     }
-    let full = held.unwrap();
+    let full = state.unwrap();
     let expected = Rejection::TooManyTokens { user: "u0".to_owned(), max: User::TOKENS_MAX };
     assert_eq!(refused(&full, &add_token("u0", "more", 1)), expected);
 }
@@ -184,14 +184,13 @@ fn user_and_token_counts_are_limited() {
 #[test]
 fn maximum_users_take_under_a_quarter_of_the_config() {
     let long = |number: usize| format!("{number:0>64}");
-    let mut document = cluster(&["n1"]);
-    let before = document.encoded_bytes();
+    let mut config = cluster(&["n1"]);
+    let before = config.encoded_bytes();
     let password = hash(&"x".repeat(60));
     let tokens = (0..User::TOKENS_MAX).map(|n| (long(n), token(1)));
     let user = User { role: Admin, password, tokens: tokens.collect() };
-    document.users =
-        (0..Configuration::USERS_MAX).map(|n| (long(n), user.clone().into())).collect();
-    let bytes = document.encoded_bytes() - before;
+    config.users = (0..Configuration::USERS_MAX).map(|n| (long(n), user.clone().into())).collect();
+    let bytes = config.encoded_bytes() - before;
     println!("all users: {bytes} bytes");
     assert!(bytes < Configuration::BYTES_MAX / 4, "{bytes}");
 }
@@ -200,14 +199,14 @@ fn maximum_users_take_under_a_quarter_of_the_config() {
 fn no_hash_is_ever_printed() {
     let secret = hash("do-not-print");
     let add = UserChange::Add { role: Admin, password: secret.clone() };
-    let document = after(&cluster(&["n1"]), &user("ada", add.clone()));
-    let document = after(&document, &add_token("ada", "ci", 0xab));
+    let config = after(&cluster(&["n1"]), &user("ada", add.clone()));
+    let config = after(&config, &add_token("ada", "ci", 0xab));
     let commands = [user("ada", add), add_token("ada", "ci", 0xab)];
     let wrong = PasswordHash("do-not-print".to_owned());
     let wrong = user("ada", UserChange::Password(Some(wrong)));
-    let rejection = refused(&document, &wrong);
+    let rejection = refused(&config, &wrong);
     for printed in
-        [format!("{document:?}"), format!("{commands:?}"), format!("{rejection:?} {rejection}")]
+        [format!("{config:?}"), format!("{commands:?}"), format!("{rejection:?} {rejection}")]
     {
         assert!(!printed.contains("do-not-print") && !printed.contains("argon2"), "{printed}");
         assert!(!printed.contains("171"), "{printed}");
@@ -216,10 +215,10 @@ fn no_hash_is_ever_printed() {
 
 #[test]
 fn users_survive_recovery_and_serialization() {
-    let document = after(&three(), &add_token("bob", "ci", 1));
+    let config = after(&three(), &add_token("bob", "ci", 1));
     let (cluster, survivor) = (ClusterId(9), NodeId(1));
-    let recovered = after(&document, &ConfigCommand::Recover { cluster, survivor });
-    assert_eq!(recovered.users, document.users);
-    let bytes = postcard::to_allocvec(&document).unwrap();
-    assert_eq!(postcard::from_bytes::<Configuration>(&bytes).unwrap(), document);
+    let recovered = after(&config, &ConfigCommand::Recover { cluster, survivor });
+    assert_eq!(recovered.users, config.users);
+    let bytes = postcard::to_allocvec(&config).unwrap();
+    assert_eq!(postcard::from_bytes::<Configuration>(&bytes).unwrap(), config);
 }

@@ -1,41 +1,56 @@
 //! Engine conformance cases for interactive transactions.
 
 use super::{
-    Bench, Case, add, all, at, content, create, done, execute, filled, insert, misused, one, rows,
-    write,
+    Case, EngineHarness, add, all, assert_misuse, at, content, create, execute, expect_ok, filled,
+    insert, one, rows, write,
 };
 use crate::engine::{
-    Effect, Engine, Executed, Rights, SqlError, SqlErrorKind, SqlLimits, Stepped, Transaction,
-    Value,
+    Effect, Engine, ExecuteResult, SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction,
+    Value, WriteRights,
 };
 
-pub(super) fn cases<B: Bench>() -> Vec<Case<B>> {
+pub(super) fn cases<B: EngineHarness>() -> Vec<Case<B>> {
     vec![
-        ("a step's changes are visible only to later steps", steps::<B>),
-        ("only the failed statement of an interactive transaction is rolled back", one_undone::<B>),
-        ("applying an interactive transaction produces the same content", applied::<B>),
-        ("rollback of an interactive transaction leaves no trace", rolled_back::<B>),
-        ("an interactive transaction without changes leaves nothing open", nothing_open::<B>),
+        ("a step's changes are visible only to later steps", steps_are_isolated::<B>),
+        (
+            "only the failed statement of an interactive transaction is rolled back",
+            only_failed_statement_rolls_back::<B>,
+        ),
+        (
+            "applying an interactive transaction produces the same content",
+            apply_matches_execute::<B>,
+        ),
+        ("rollback of an interactive transaction leaves no trace", rollback_leaves_no_trace::<B>),
+        (
+            "an interactive transaction without changes leaves nothing open",
+            no_changes_leave_nothing_open::<B>,
+        ),
         (
             "a statement can roll back the whole interactive transaction",
             statement_can_abort_transaction::<B>,
         ),
-        ("no other call is allowed during an interactive transaction", alone::<B>),
-        ("limits apply to the whole interactive transaction", bounded::<B>),
-        ("a caretaker cannot insert in an interactive transaction", caretaker::<B>),
-        ("a restart discards an interactive transaction", restarted::<B>),
-        ("an interactive transaction can create and drop tables", tables::<B>),
+        (
+            "no other call is allowed during an interactive transaction",
+            other_calls_are_rejected::<B>,
+        ),
+        ("limits apply to the whole interactive transaction", limits_cover_whole_transaction::<B>),
+        ("a caretaker cannot insert in an interactive transaction", caretaker_cannot_insert::<B>),
+        ("a restart discards an interactive transaction", restart_discards_transaction::<B>),
+        (
+            "an interactive transaction can create and drop tables",
+            tables_can_be_created_and_dropped::<B>,
+        ),
     ]
 }
 
 fn begin(copy: &mut impl Engine) {
-    done(copy.begin(&SqlLimits::default()));
+    expect_ok(copy.begin(&SqlLimits::default()));
 }
 
 /// Runs a step that must succeed.
 #[track_caller]
-fn step(copy: &mut impl Engine, statements: &Transaction) -> Stepped {
-    let stepped = done(copy.step(statements));
+fn step(copy: &mut impl Engine, statements: &Transaction) -> StepResult {
+    let stepped = expect_ok(copy.step(statements));
     assert_eq!((&stepped.error, stepped.lost), (&None, false));
     stepped
 }
@@ -43,8 +58,8 @@ fn step(copy: &mut impl Engine, statements: &Transaction) -> Stepped {
 /// Runs a step that must fail after `ran` statements. Returns the error and whether the transaction
 /// was lost.
 #[track_caller]
-fn failing(copy: &mut impl Engine, statements: &Transaction, ran: usize) -> (SqlError, bool) {
-    let stepped = done(copy.step(statements));
+fn failing_step(copy: &mut impl Engine, statements: &Transaction, ran: usize) -> (SqlError, bool) {
+    let stepped = expect_ok(copy.step(statements));
     assert_eq!(stepped.rows.len(), ran);
     match stepped.error {
         Some(error) => {
@@ -57,19 +72,19 @@ fn failing(copy: &mut impl Engine, statements: &Transaction, ran: usize) -> (Sql
 
 /// Finishes the interactive transaction and commits it as the entry at `index`.
 fn finish(copy: &mut impl Engine, index: u64) -> Effect {
-    let Executed { outcomes, effects } = done(copy.finish());
+    let ExecuteResult { outcomes, effects } = expect_ok(copy.finish());
     assert_eq!(outcomes, [Ok(Vec::new())]);
-    done(copy.commit(at(index), &[]));
+    expect_ok(copy.commit(at(index), &[]));
     Effect { at: at(index), effects }
 }
 
-fn seen(stepped: &Stepped) -> Vec<Value> {
+fn values(stepped: &StepResult) -> Vec<Value> {
     stepped.rows.iter().flat_map(|rows| &rows.rows).map(|row| row[1].clone()).collect()
 }
 
-fn steps<B: Bench>(bench: &mut B) {
+fn steps_are_isolated<B: EngineHarness>(bench: &mut B) {
     let (mut copy, _) = filled(bench);
-    let hash = done(copy.content_hash());
+    let hash = expect_ok(copy.content_hash());
     begin(&mut copy);
     let mut several = insert(3, 30);
     several.statements.extend(add(3, 1).statements);
@@ -78,142 +93,142 @@ fn steps<B: Bench>(bench: &mut B) {
     assert_eq!(stepped.rows[0].last_insert_rowid, Some(3));
     assert_eq!((stepped.rows[1].affected, stepped.rows[1].last_insert_rowid), (1, None));
     let stepped = step(&mut copy, &all());
-    assert_eq!(seen(&stepped), [10, 20, 31].map(Value::Integer));
+    assert_eq!(values(&stepped), [10, 20, 31].map(Value::Integer));
     assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20)]);
-    assert_eq!(done(copy.content_hash()), hash);
+    assert_eq!(expect_ok(copy.content_hash()), hash);
     // Earlier commits can be synced while the transaction is open.
-    assert_eq!(done(copy.sync()), at(3));
+    assert_eq!(expect_ok(copy.sync()), at(3));
     step(&mut copy, &Transaction::default());
     finish(&mut copy, 4);
     assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 31)]);
     write(&mut copy, 5, add(1, 1));
 }
 
-fn one_undone<B: Bench>(bench: &mut B) {
+fn only_failed_statement_rolls_back<B: EngineHarness>(bench: &mut B) {
     let (mut copy, _) = filled(bench);
     begin(&mut copy);
     let mut clash = insert(3, 30);
     clash.statements.extend(insert(1, 0).statements);
     clash.statements.extend(insert(9, 0).statements);
-    let (error, lost) = failing(&mut copy, &clash, 1);
+    let (error, lost) = failing_step(&mut copy, &clash, 1);
     assert_eq!((error.kind, lost), (SqlErrorKind::Constraint, false));
-    let (error, lost) = failing(&mut copy, &one("SELECT v FROM nowhere", &[]), 0);
+    let (error, lost) = failing_step(&mut copy, &one("SELECT v FROM nowhere", &[]), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::Statement, false));
     let changed = step(&mut copy, &add(1, 5));
     assert_eq!(changed.rows[0].last_insert_rowid, None, "failed inserts must not set the rowid");
     let effect = finish(&mut copy, 4);
     assert_eq!(content(bench, &mut copy), [(1, 15), (2, 20), (3, 30)]);
     let (mut other, _) = filled(bench);
-    done(other.apply(&[effect], &[]));
-    assert_eq!(done(other.content_hash()), done(copy.content_hash()));
+    expect_ok(other.apply(&[effect], &[]));
+    assert_eq!(expect_ok(other.content_hash()), expect_ok(copy.content_hash()));
 }
 
-fn applied<B: Bench>(bench: &mut B) {
+fn apply_matches_execute<B: EngineHarness>(bench: &mut B) {
     let (mut copy, mut log) = filled(bench);
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
     step(&mut copy, &add(1, 5));
-    failing(&mut copy, &insert(2, 0), 0);
+    failing_step(&mut copy, &insert(2, 0), 0);
     step(&mut copy, &one("DELETE FROM t WHERE k = ?", &[Value::Integer(2)]));
     step(&mut copy, &insert(2, 22));
     log.push(finish(&mut copy, 4));
     log.push(write(&mut copy, 5, add(2, 2)));
     let mut other = bench.fresh();
-    done(other.apply(&log, &[]));
-    assert_eq!(done(other.content_hash()), done(copy.content_hash()));
+    expect_ok(other.apply(&log, &[]));
+    assert_eq!(expect_ok(other.content_hash()), expect_ok(copy.content_hash()));
     assert_eq!(content(bench, &mut other), [(1, 15), (2, 24), (3, 30)]);
 }
 
-fn rolled_back<B: Bench>(bench: &mut B) {
+fn rollback_leaves_no_trace<B: EngineHarness>(bench: &mut B) {
     let (mut copy, _) = filled(bench);
-    let hash = done(copy.content_hash());
+    let hash = expect_ok(copy.content_hash());
     begin(&mut copy);
     step(&mut copy, &add(1, 5));
     step(&mut copy, &one("DROP TABLE t", &[]));
-    done(copy.rollback());
-    assert_eq!(done(copy.content_hash()), hash);
-    misused(copy.step(&all()));
-    misused(copy.finish());
-    misused(copy.commit(at(4), &[]));
+    expect_ok(copy.rollback());
+    assert_eq!(expect_ok(copy.content_hash()), hash);
+    assert_misuse(copy.step(&all()));
+    assert_misuse(copy.finish());
+    assert_misuse(copy.commit(at(4), &[]));
     // A finished but uncommitted transaction can also be rolled back.
     begin(&mut copy);
     step(&mut copy, &add(1, 5));
-    assert!(!done(copy.finish()).effects.is_empty());
-    done(copy.rollback());
-    assert_eq!(done(copy.content_hash()), hash);
+    assert!(!expect_ok(copy.finish()).effects.is_empty());
+    expect_ok(copy.rollback());
+    assert_eq!(expect_ok(copy.content_hash()), hash);
     write(&mut copy, 4, add(1, 1));
     assert_eq!(content(bench, &mut copy), [(1, 11), (2, 20)]);
 }
 
-fn nothing_open<B: Bench>(bench: &mut B) {
+fn no_changes_leave_nothing_open<B: EngineHarness>(bench: &mut B) {
     let (mut copy, _) = filled(bench);
     begin(&mut copy);
     step(&mut copy, &all());
     step(&mut copy, &add(7, 1));
-    failing(&mut copy, &insert(1, 1), 0);
-    let executed = done(copy.finish());
+    failing_step(&mut copy, &insert(1, 1), 0);
+    let executed = expect_ok(copy.finish());
     assert_eq!(executed.outcomes, [Ok(Vec::new())]);
     assert!(executed.effects.is_empty());
-    misused(copy.commit(at(4), &[]));
+    assert_misuse(copy.commit(at(4), &[]));
     write(&mut copy, 4, insert(3, 30));
 }
 
-fn statement_can_abort_transaction<B: Bench>(bench: &mut B) {
+fn statement_can_abort_transaction<B: EngineHarness>(bench: &mut B) {
     let (mut copy, _) = filled(bench);
-    let hash = done(copy.content_hash());
+    let hash = expect_ok(copy.content_hash());
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
     let row = [Value::Integer(1), Value::Integer(0)];
     let mut all_or_nothing = add(1, 1);
     let clash = one("INSERT OR ROLLBACK INTO t (k, v) VALUES (?, ?)", &row);
     all_or_nothing.statements.extend(clash.statements);
-    let (error, lost) = failing(&mut copy, &all_or_nothing, 1);
+    let (error, lost) = failing_step(&mut copy, &all_or_nothing, 1);
     assert_eq!((error.kind, lost), (SqlErrorKind::Constraint, true));
-    assert_eq!(done(copy.content_hash()), hash);
-    misused(copy.step(&all()));
-    misused(copy.finish());
-    done(copy.rollback());
+    assert_eq!(expect_ok(copy.content_hash()), hash);
+    assert_misuse(copy.step(&all()));
+    assert_misuse(copy.finish());
+    expect_ok(copy.rollback());
     begin(&mut copy);
     step(&mut copy, &insert(3, 31));
     finish(&mut copy, 4);
     assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 31)]);
 }
 
-fn alone<B: Bench>(bench: &mut B) {
+fn other_calls_are_rejected<B: EngineHarness>(bench: &mut B) {
     let (mut copy, log) = filled(bench);
-    misused(copy.step(&all()));
-    misused(copy.finish());
+    assert_misuse(copy.step(&all()));
+    assert_misuse(copy.finish());
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
-    misused(copy.begin(&SqlLimits::default()));
-    misused(copy.execute(&[insert(4, 40)], &SqlLimits::default()));
-    misused(copy.apply(&log, &[]));
-    misused(copy.commit(at(4), &[]));
+    assert_misuse(copy.begin(&SqlLimits::default()));
+    assert_misuse(copy.execute(&[insert(4, 40)], &SqlLimits::default()));
+    assert_misuse(copy.apply(&log, &[]));
+    assert_misuse(copy.commit(at(4), &[]));
     step(&mut copy, &insert(5, 50));
     finish(&mut copy, 4);
     execute(&mut copy, &[insert(6, 60)]);
-    misused(copy.begin(&SqlLimits::default()));
-    misused(copy.step(&all()));
-    done(copy.commit(at(5), &[]));
+    assert_misuse(copy.begin(&SqlLimits::default()));
+    assert_misuse(copy.step(&all()));
+    expect_ok(copy.commit(at(5), &[]));
     assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 30), (5, 50), (6, 60)]);
 }
 
-fn bounded<B: Bench>(bench: &mut B) {
+fn limits_cover_whole_transaction<B: EngineHarness>(bench: &mut B) {
     let (mut copy, _) = filled(bench);
     let large = |key| {
         let args = [Value::Integer(key), Value::Blob(vec![7; 10_000])];
         one("INSERT INTO t (k, v) VALUES (?, ?)", &args)
     };
     let limits = SqlLimits { effect_bytes: 25_000, result_bytes: 50_000, ..SqlLimits::default() };
-    done(copy.begin(&limits));
+    expect_ok(copy.begin(&limits));
     step(&mut copy, &large(3));
     step(&mut copy, &large(4));
-    let (error, lost) = failing(&mut copy, &large(5), 0);
+    let (error, lost) = failing_step(&mut copy, &large(5), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::TooLarge, false));
     // The result limit applies per step, so a rejected result does not count against the next step.
     let thrice =
         Transaction { statements: [all().statements, all().statements, all().statements].concat() };
-    let (error, lost) = failing(&mut copy, &thrice, 2);
+    let (error, lost) = failing_step(&mut copy, &thrice, 2);
     assert_eq!((error.kind, lost), (SqlErrorKind::TooLarge, false));
     step(&mut copy, &all());
     step(&mut copy, &all());
@@ -225,24 +240,24 @@ fn bounded<B: Bench>(bench: &mut B) {
     assert!(keys.eq([1, 2, 3, 4].map(Value::Integer)));
 }
 
-fn caretaker<B: Bench>(bench: &mut B) {
+fn caretaker_cannot_insert<B: EngineHarness>(bench: &mut B) {
     let (mut copy, _) = filled(bench);
-    done(copy.begin(&SqlLimits { rights: Rights::Caretaker, ..SqlLimits::default() }));
-    let (error, lost) = failing(&mut copy, &insert(3, 30), 0);
+    expect_ok(copy.begin(&SqlLimits { rights: WriteRights::Caretaker, ..SqlLimits::default() }));
+    let (error, lost) = failing_step(&mut copy, &insert(3, 30), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::OwnerOnly, false));
     step(&mut copy, &add(1, 1));
     finish(&mut copy, 4);
     assert_eq!(content(bench, &mut copy), [(1, 11), (2, 20)]);
 }
 
-fn restarted<B: Bench>(bench: &mut B) {
+fn restart_discards_transaction<B: EngineHarness>(bench: &mut B) {
     let (mut copy, _) = filled(bench);
-    let hash = done(copy.content_hash());
+    let hash = expect_ok(copy.content_hash());
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
     let mut copy = bench.restart(copy);
-    assert_eq!(done(copy.content_hash()), hash);
-    misused(copy.step(&all()));
+    assert_eq!(expect_ok(copy.content_hash()), hash);
+    assert_misuse(copy.step(&all()));
     begin(&mut copy);
     step(&mut copy, &insert(3, 31));
     finish(&mut copy, 4);
@@ -250,22 +265,22 @@ fn restarted<B: Bench>(bench: &mut B) {
     assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 31)]);
 }
 
-fn tables<B: Bench>(bench: &mut B) {
+fn tables_can_be_created_and_dropped<B: EngineHarness>(bench: &mut B) {
     let (mut copy, mut log) = filled(bench);
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
     step(&mut copy, &one("DROP TABLE t", &[]));
-    failing(&mut copy, &insert(3, 30), 0);
+    failing_step(&mut copy, &insert(3, 30), 0);
     step(&mut copy, &create());
-    failing(&mut copy, &create(), 0);
+    failing_step(&mut copy, &create(), 0);
     step(&mut copy, &insert(1, 1));
     step(&mut copy, &one("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[]));
     log.push(finish(&mut copy, 4));
     assert_eq!(content(bench, &mut copy), [(1, 1)]);
     let mut other = bench.fresh();
-    done(other.apply(&log, &[]));
-    assert_eq!(done(other.content_hash()), done(copy.content_hash()));
+    expect_ok(other.apply(&log, &[]));
+    assert_eq!(expect_ok(other.content_hash()), expect_ok(copy.content_hash()));
     let effect = write(&mut other, 5, insert(2, 2));
-    done(copy.apply(&[effect], &[]));
-    assert_eq!(done(other.content_hash()), done(copy.content_hash()));
+    expect_ok(copy.apply(&[effect], &[]));
+    assert_eq!(expect_ok(other.content_hash()), expect_ok(copy.content_hash()));
 }

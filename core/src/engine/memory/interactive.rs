@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::{Change, Memory, encode, revert, sql};
+use super::{Change, MemoryEngine, encode, revert, sql};
 use crate::engine::{
-    Executed, Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, Stepped, Transaction,
-    Value,
+    ExecuteResult, Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, StepResult,
+    Transaction, Value,
 };
 
 /// Fixed overhead counted for each value in a result.
@@ -19,15 +19,18 @@ pub(super) struct Interactive {
     results_left: usize,
 }
 
-impl Memory {
+impl MemoryEngine {
     pub(super) fn begin_interactive(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
-        self.closed("begin")?;
+        self.require_no_transaction("begin")?;
         self.interactive = Some(Interactive { limits: *limits, results_left: limits.result_bytes });
         self.open = Some(Vec::new());
         Ok(())
     }
 
-    pub(super) fn step_interactive(&mut self, statements: &Transaction) -> Result<Stepped, Fault> {
+    pub(super) fn step_interactive(
+        &mut self,
+        statements: &Transaction,
+    ) -> Result<StepResult, Fault> {
         let Some(mut interactive) = self.interactive.take() else {
             return Err(Fault::Misuse {
                 call: "step",
@@ -36,10 +39,10 @@ impl Memory {
         };
         interactive.results_left = interactive.limits.result_bytes;
         let mut changes = self.open.take().unwrap_or_default();
-        let mut stepped = Stepped::default();
+        let mut stepped = StepResult::default();
         for numbered in statements.statements.iter().enumerate() {
             let before = changes.len();
-            match self.one_of(&mut interactive, numbered, &mut changes) {
+            match self.run_statement(&mut interactive, numbered, &mut changes) {
                 Ok(rows) => stepped.rows.push(rows),
                 Err(error) => {
                     stepped.lost =
@@ -57,7 +60,7 @@ impl Memory {
         Ok(stepped)
     }
 
-    fn one_of(
+    fn run_statement(
         &mut self,
         interactive: &mut Interactive,
         (number, statement): (usize, &Statement),
@@ -80,7 +83,7 @@ impl Memory {
         Ok(rows)
     }
 
-    pub(super) fn finish_interactive(&mut self) -> Result<Executed, Fault> {
+    pub(super) fn finish_interactive(&mut self) -> Result<ExecuteResult, Fault> {
         if self.interactive.take().is_none() {
             return Err(Fault::Misuse {
                 call: "finish",
@@ -89,7 +92,7 @@ impl Memory {
         }
         self.open.take_if(|changes| changes.is_empty());
         let effects = self.open.as_ref().map_or_else(Bytes::new, encode);
-        Ok(Executed { outcomes: vec![Ok(Vec::new())], effects })
+        Ok(ExecuteResult { outcomes: vec![Ok(Vec::new())], effects })
     }
 }
 

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use super::{Change, Tables};
 use crate::engine::{
-    Column, Outcome, Rights, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value,
+    Column, Outcome, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value, WriteRights,
 };
 
 /// Runs one transaction and records its changes in `changes`, even if it fails.
 pub(super) fn run(
     tables: &mut Tables,
     transaction: &Transaction,
-    rights: Rights,
+    rights: WriteRights,
     changes: &mut Vec<Change>,
 ) -> Outcome {
     let each = transaction.statements.iter().enumerate();
@@ -22,18 +22,20 @@ pub(super) fn run(
 pub(super) fn run_one(
     tables: &mut Tables,
     (number, statement): (usize, &Statement),
-    rights: Rights,
+    rights: WriteRights,
     changes: &mut Vec<Change>,
 ) -> Result<Rows, SqlError> {
     let inserts = words(&statement.sql).first().is_some_and(|word| word == "insert");
-    let done = match rights {
-        Rights::Caretaker if inserts => {
+    let result = match rights {
+        WriteRights::Caretaker if inserts => {
             let message = "only the shard's owner may insert rows".to_owned();
             Err((SqlErrorKind::OwnerOnly, 0, message))
         }
-        Rights::Owner | Rights::Caretaker => step(tables, statement, changes),
+        WriteRights::Owner | WriteRights::Caretaker => {
+            execute_statement(tables, statement, changes)
+        }
     };
-    done.map_err(|(kind, code, message)| SqlError { kind, code, message, statement: number })
+    result.map_err(|(kind, code, message)| SqlError { kind, code, message, statement: number })
 }
 
 /// Whether a constraint violation in this statement rolls back the whole transaction.
@@ -45,7 +47,7 @@ pub(super) fn rolls_back(sql: &str) -> bool {
 
 type Failure = (SqlErrorKind, i32, String);
 
-fn step(
+fn execute_statement(
     tables: &mut Tables,
     statement: &Statement,
     changes: &mut Vec<Change>,
@@ -60,7 +62,7 @@ fn step(
     match words.as_slice() {
         ["create", "table", name, "(", "k", "integer", "primary", "key", ",", "v", ")"] => {
             if tables.contains_key(*name) {
-                return Err(wrong(format!("table {name} already exists")));
+                return Err(statement_error(format!("table {name} already exists")));
             }
             tables.insert((*name).to_owned(), BTreeMap::new());
             changes.push(Change::Create((*name).to_owned()));
@@ -101,14 +103,14 @@ fn step(
             update(tables, changes, name, key(1)?, |_| arg(0))
         }
         ["update", name, "set", "v", "=", "?", "where", "k", "=", "?", "and", "v", "=", "?"] => {
-            let held = tables.get(*name).ok_or_else(|| no_table(name))?.get(&key(1)?);
-            if held.is_none_or(|held| *held != arg(2)) {
+            let current = tables.get(*name).ok_or_else(|| no_table(name))?.get(&key(1)?);
+            if current.is_none_or(|current| *current != arg(2)) {
                 return Ok(Rows::default());
             }
             update(tables, changes, name, key(1)?, |_| arg(0))
         }
         ["update", name, "set", "v", "=", "v", "+", "?", "where", "k", "=", "?"] => {
-            let more = |held: &Value| match (held, arg(0)) {
+            let more = |current: &Value| match (current, arg(0)) {
                 (Value::Integer(a), Value::Integer(b)) => Value::Integer(a.wrapping_add(b)),
                 _ => Value::Null,
             };
@@ -125,16 +127,18 @@ fn step(
             Ok(Rows { affected, ..Rows::default() })
         }
         ["select", "v", "from", name, "where", "k", "=", "?"] => {
-            let held = tables.get(*name).ok_or_else(|| no_table(name))?.get(&key(0)?);
-            let rows = held.map(|value| vec![value.clone()]).into_iter().collect();
+            let current = tables.get(*name).ok_or_else(|| no_table(name))?.get(&key(0)?);
+            let rows = current.map(|value| vec![value.clone()]).into_iter().collect();
             Ok(Rows { columns: columns(&["v"]), rows, ..Rows::default() })
         }
         ["select", "k", ",", "v", "from", name, "order", "by", "k"] => {
-            let held = tables.get(*name).ok_or_else(|| no_table(name))?;
-            let rows = held.iter().map(|(k, v)| vec![Value::Integer(*k), v.clone()]).collect();
+            let current = tables.get(*name).ok_or_else(|| no_table(name))?;
+            let rows = current.iter().map(|(k, v)| vec![Value::Integer(*k), v.clone()]).collect();
             Ok(Rows { columns: columns(&["k", "v"]), rows, ..Rows::default() })
         }
-        _ => Err(wrong(format!("near \"{}\": syntax error", words.first().unwrap_or(&"")))),
+        _ => {
+            Err(statement_error(format!("near \"{}\": syntax error", words.first().unwrap_or(&""))))
+        }
     }
 }
 
@@ -165,21 +169,21 @@ fn update(
     new: impl Fn(&Value) -> Value,
 ) -> Result<Rows, Failure> {
     let rows = tables.get_mut(name).ok_or_else(|| no_table(name))?;
-    let Some(held) = rows.get_mut(&key) else { return Ok(Rows::default()) };
-    let before = std::mem::replace(held, Value::Null);
-    *held = new(&before);
-    if *held != before {
-        let (table, after) = (name.to_owned(), Some(held.clone()));
+    let Some(current) = rows.get_mut(&key) else { return Ok(Rows::default()) };
+    let before = std::mem::replace(current, Value::Null);
+    *current = new(&before);
+    if *current != before {
+        let (table, after) = (name.to_owned(), Some(current.clone()));
         changes.push(Change::Row { table, key, before: Some(before), after });
     }
     Ok(Rows { affected: 1, ..Rows::default() })
 }
 
 fn no_table(name: &str) -> Failure {
-    wrong(format!("no such table: {name}"))
+    statement_error(format!("no such table: {name}"))
 }
 
-fn wrong(message: String) -> Failure {
+fn statement_error(message: String) -> Failure {
     (SqlErrorKind::Statement, 1, message)
 }
 

@@ -14,7 +14,7 @@ fn at(index: u64) -> Position {
     Position { index: Index(index), term: Term(1) }
 }
 
-fn write(copy: &mut Memory, index: u64, transaction: Transaction) -> Bytes {
+fn write(copy: &mut MemoryEngine, index: u64, transaction: Transaction) -> Bytes {
     let done = copy.execute(&[transaction], &SqlLimits::default()).unwrap();
     assert!(done.outcomes[0].is_ok(), "{done:?}");
     copy.commit(at(index), &[]).unwrap();
@@ -25,8 +25,8 @@ fn insert(key: i64) -> Transaction {
     sql("INSERT INTO t (k, v) VALUES (?, ?)", &[key, 1])
 }
 
-fn with_table() -> Memory {
-    let mut copy = Memory::default();
+fn with_table() -> MemoryEngine {
+    let mut copy = MemoryEngine::default();
     write(&mut copy, 1, sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]));
     copy
 }
@@ -82,7 +82,10 @@ fn apply_and_execute_produce_the_same_content() {
         assert_eq!(other.apply(&[Effect { at: at(index), effects }], &[]), Ok(()));
         assert_eq!(one.content_hash(), other.content_hash());
     }
-    assert_eq!(one.content_hash().unwrap().hash, Memory::default().content_hash().unwrap().hash);
+    assert_eq!(
+        one.content_hash().unwrap().hash,
+        MemoryEngine::default().content_hash().unwrap().hash
+    );
 }
 
 #[test]
@@ -117,19 +120,19 @@ fn file_round_trip_preserves_committed_content() {
     write(&mut copy, 2, insert(1));
     let hash = copy.content_hash();
     copy.execute(&[insert(2)], &SqlLimits::default()).unwrap();
-    let mut made = Memory::from_file(&copy.to_file()).expect("the file is valid");
+    let mut made = MemoryEngine::from_file(&copy.to_file()).expect("the file is valid");
     assert_eq!(made.content_hash(), hash);
     made.lose_power();
     assert_eq!(made.content_hash(), hash, "a loaded copy is durable");
     let mut file = copy.to_file();
     file.push(0);
-    assert!(Memory::from_file(&file).is_none());
+    assert!(MemoryEngine::from_file(&file).is_none());
 }
 
 #[test]
 fn passes_the_conformance_suite() {
-    for (promise, case) in conformance::cases() {
-        println!("{promise}");
+    for (name, case) in conformance::cases() {
+        println!("{name}");
         case(&mut InMemory);
     }
     for seed in 0..200 {

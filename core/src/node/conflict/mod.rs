@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 
 use super::context::view;
-use super::merge::Other;
+use super::merge::RemoteCluster;
 use super::{ArchivedShard, CommandError, Node, Output, State, StopReason, admission};
 use crate::configuration::{
     self, Absorption, ConfigCommand, Configuration, CopyStatus, Rejection, RemoveReason,
@@ -72,7 +72,10 @@ fn has_ended(record: Option<Absorption>) -> bool {
 }
 
 fn is_upgraded(config: &Configuration) -> bool {
-    config.servers.values().all(|s| s.start.is_some_and(|start| start.protocol >= Protocol::MERGE))
+    config
+        .servers
+        .values()
+        .all(|s| s.incarnation.is_some_and(|start| start.protocol >= Protocol::MERGE))
 }
 
 impl Node {
@@ -83,21 +86,21 @@ impl Node {
             self.accept_merge(into)?;
         }
         self.merge.resolver.request(self.now, into)?;
-        self.coordinator.look_again();
+        self.coordinator.schedule_now();
         if let Some((leader, _)) = self.known_coordinator() {
             self.send_merge(leader, MergeMessage::RequestLeadership);
         }
-        Ok(self.document.as_ref().map(|config| config.version).unwrap_or_default())
+        Ok(self.cluster_config.as_ref().map(|config| config.version).unwrap_or_default())
     }
 
     fn accept_merge(&mut self, into: ClusterId) -> Result<(), CommandError> {
         let not_member = CommandError::NotMember { state: self.state };
-        let config = self.document.clone().filter(|_| self.state != State::Leaving);
+        let config = self.cluster_config.clone().filter(|_| self.state != State::Leaving);
         let config = config.ok_or(not_member.clone())?;
-        let other = self.others().remove(&into).ok_or(MergeError::Unreachable)?;
+        let other = self.remote_clusters().remove(&into).ok_or(MergeError::Unreachable)?;
         let (coordinator, address) = other.coordinator.ok_or(MergeError::Unreachable)?;
         let no_quorum = self.no_quorum().filter(|lost| !lost.missing.is_empty());
-        let abandoned = no_quorum.is_some() && other.says == Some(Absorption::Abandoned);
+        let abandoned = no_quorum.is_some() && other.our_status == Some(Absorption::Abandoned);
         if abandoned {
             // The cluster was recovered without this node and can commit nothing. Its log may be
             // ahead of its copies, so the whole data directory is kept instead of single files.
@@ -106,7 +109,7 @@ impl Node {
                 into,
                 addresses: vec![address],
                 committed: false,
-                brings: None,
+                importer_id: None,
                 archived: Vec::new(),
             });
             return Ok(());
@@ -132,7 +135,10 @@ impl Node {
     /// False if this node or `peer` is known to run a release without [`Protocol::MERGE`].
     fn can_merge_with(&self, peer: NodeId) -> bool {
         self.config.protocol >= Protocol::MERGE
-            && self.links.hello(peer).is_none_or(|hello| hello.start.protocol >= Protocol::MERGE)
+            && self
+                .links
+                .hello(peer)
+                .is_none_or(|hello| hello.incarnation.protocol >= Protocol::MERGE)
     }
 
     /// Returns whether the message was sent.
@@ -146,7 +152,7 @@ impl Node {
 
     pub(super) fn on_merge_message(&mut self, link: LinkId, from: NodeId, message: MergeMessage) {
         let Some(config) =
-            self.document.clone().filter(|_| !admission::is_untrusted(view!(self), link))
+            self.cluster_config.clone().filter(|_| !admission::is_untrusted(view!(self), link))
         else {
             return;
         };
@@ -192,7 +198,7 @@ impl Node {
 
     /// Responds with `summary`, after checking its databases for rows if `check_rows` is set.
     fn inspect(&mut self, link: LinkId, id: u64, summary: ClusterSummary, check_rows: bool) {
-        let Some(config) = self.document.clone() else { return };
+        let Some(config) = self.cluster_config.clone() else { return };
         if self.known_coordinator().is_none() || self.merge.inspections.is_busy(link) {
             return;
         }
@@ -299,20 +305,21 @@ impl Node {
     pub(super) fn resolve_conflicts(
         &mut self,
         config: &Configuration,
-        others: &BTreeMap<ClusterId, Other>,
+        others: &BTreeMap<ClusterId, RemoteCluster>,
     ) -> bool {
         let (now, requested) = (self.now, self.merge.resolver.requested(self.now));
-        let is_candidate = |other: &&Other| {
-            let ended =
-                has_ended(other.says) || has_ended(config.absorbed.get(&other.cluster).copied());
+        let is_candidate = |other: &&RemoteCluster| {
+            let ended = has_ended(other.our_status)
+                || has_ended(config.absorbed.get(&other.cluster).copied());
             self.state == State::Member
                 && other.databases > 0
                 && other.coordinator.is_some_and(|(node, _)| self.can_merge_with(node))
-                && !config.bringing.contains_key(&other.cluster)
+                && !config.reservations.contains_key(&other.cluster)
                 && requested
                     .map_or(!ended && !config.databases.is_empty(), |into| into == other.cluster)
         };
-        let candidates: Vec<Other> = others.values().filter(is_candidate).copied().collect();
+        let candidates: Vec<RemoteCluster> =
+            others.values().filter(is_candidate).copied().collect();
         self.merge.resolver.expire(now, |cluster| candidates.iter().any(|c| c.cluster == cluster));
         for other in &candidates {
             let local = self.summarize(config, other.cluster);
@@ -332,7 +339,7 @@ impl Node {
         })
     }
 
-    fn request_summary(&mut self, config: &Configuration, other: &Other, check_rows: bool) {
+    fn request_summary(&mut self, config: &Configuration, other: &RemoteCluster, check_rows: bool) {
         let (now, cluster) = (self.now, other.cluster);
         let source =
             other.coordinator.and_then(|c| self.merge.resolver.poll_source(now, cluster, c));
@@ -346,11 +353,15 @@ impl Node {
     }
 
     /// Takes the next step towards a single server that `other` can admit. Returns true when done.
-    fn prepare_merge(&mut self, config: &Configuration, other: &Other) -> Result<bool, MergeError> {
+    fn prepare_merge(
+        &mut self,
+        config: &Configuration,
+        other: &RemoteCluster,
+    ) -> Result<bool, MergeError> {
         let Some(remote) = self.merge.resolver.summary(other.cluster) else { return Ok(false) };
         check_compatible(config, remote)?;
         let (me, cluster) = (self.id(), other.cluster);
-        if has_ended(other.says) || remote.servers.iter().any(|(id, ..)| *id == me) {
+        if has_ended(other.our_status) || remote.servers.iter().any(|(id, ..)| *id == me) {
             if !remote.upgraded {
                 return Err(MergeError::OlderRelease);
             }
@@ -376,15 +387,16 @@ impl Node {
                             ConfigCommand::SetOffline { log, node: me, offline: false }
                         }
                         Some(CopyStatus::NotAvailable) if !shard.database.settings.auto_deploy => {
-                            let (status, judged_at) = (CopyStatus::Synchronizing, config.version);
-                            ConfigCommand::SetCopy { log, node: me, status, judged_at }
+                            let (status, observed_version) =
+                                (CopyStatus::Synchronizing, config.version);
+                            ConfigCommand::SetCopy { log, node: me, status, observed_version }
                         }
                         _ => return Ok(false),
                     }
                 }
             }
         } else {
-            return Ok(self.stands_alone(config));
+            return Ok(self.is_sole_member(config));
         };
         self.propose_step(config, &step)?;
         Ok(false)
@@ -396,7 +408,7 @@ impl Node {
         config: &Configuration,
         command: &ConfigCommand,
     ) -> Result<(), Rejection> {
-        if self.merge.resolver.proposal().is_none_or(|entry| !self.is_open(entry)) {
+        if self.merge.resolver.proposal().is_none_or(|entry| !self.is_entry_pending(entry)) {
             configuration::apply(&mut Some(config.clone()), command)?;
             let entry = self.propose(command);
             self.merge.resolver.on_proposed(entry);
@@ -433,10 +445,10 @@ fn check_compatible(config: &Configuration, remote: &ClusterSummary) -> Result<(
         .find(|(id, name, _)| is_online(name) && !config.servers.contains_key(id));
     let rejection = if let Some((_, name, holder)) = duplicate {
         Rejection::DuplicateName { name: name.clone(), holder: *holder }
-    } else if let Some((cluster, awaited)) = config.bringing.iter().next() {
-        Rejection::AwaitsOther { server: awaited.name.clone(), cluster: *cluster }
+    } else if let Some((cluster, awaited)) = config.reservations.iter().next() {
+        Rejection::ImportPending { server: awaited.name.clone(), cluster: *cluster }
     } else if config.servers.len() + remote.servers.len() > max {
-        Rejection::Full { max }
+        Rejection::ClusterFull { max }
     } else {
         return Ok(());
     };

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::HOLD;
-use crate::copies::{ChunkHash, CopyAnswer, CopyMessage, CopyRefusal, Outgoing, OutgoingStep};
+use super::HOLD_INTERVAL;
+use crate::copies::{ChunkHash, CopyMessage, CopyRefusal, CopyResult, DonorAction, SnapshotDonor};
 use crate::engine::Fault;
 use crate::ids::{Index, LogId, NodeId};
 use crate::node::Output;
 use crate::node::context::Context;
-use crate::node::shards::Shards;
+use crate::node::shards::ShardRegistry;
 use crate::raft::Snapshot;
 use crate::time::Time;
 
@@ -18,13 +18,13 @@ const OUTGOING_MAX: usize = 4;
 /// The files that peers are fetching from this node.
 #[derive(Default, Debug)]
 pub(in crate::node) struct Exports {
-    outgoing: BTreeMap<u64, (LogId, Outgoing)>,
+    outgoing: BTreeMap<u64, (LogId, SnapshotDonor)>,
     exports: u64,
 }
 
 impl Exports {
     pub(super) fn next(&self) -> Option<Time> {
-        self.outgoing.values().map(|(_, machine)| machine.next()).min()
+        self.outgoing.values().map(|(_, machine)| machine.next_timeout()).min()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -35,13 +35,13 @@ impl Exports {
     pub(super) fn on_end(&mut self, user: (NodeId, u64)) {
         for (_, machine) in self.outgoing.values_mut() {
             if machine.serves(user) {
-                machine.end(user);
+                machine.remove_receiver(user);
             }
         }
     }
 
     /// Advances every export.
-    pub(super) fn run_exports(&mut self, cx: &mut Context<'_>, shards: &mut Shards) {
+    pub(super) fn run_exports(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry) {
         let now = cx.now;
         let exports: Vec<u64> = self.outgoing.keys().copied().collect();
         for export in exports {
@@ -52,36 +52,36 @@ impl Exports {
         }
     }
 
-    pub(super) fn on_ask(
+    pub(super) fn on_snapshot_request(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         log: LogId,
         user: (NodeId, u64),
         at_least: Index,
     ) {
         let now = cx.now;
-        let held = shards.all.get(&log);
-        let Some((held, position)) = held.and_then(|h| Some((h, h.serves_copies_of()?))) else {
+        let local = shards.all.get(&log);
+        let Some((local, position)) = local.and_then(|h| Some((h, h.servable_index()?))) else {
             refuse_copy(cx, log, user, CopyRefusal::NoCopy);
             return;
         };
-        let live = held.generation();
+        let live = local.generation();
         let Some(live) = live.filter(|_| position >= at_least) else {
-            let refusal = CopyRefusal::Behind { held: position, needed: at_least };
+            let refusal = CopyRefusal::Behind { applied: position, needed: at_least };
             refuse_copy(cx, log, user, refusal);
-            if let Some(held) = shards.touch(log) {
-                held.bring_copies_to(now, at_least);
+            if let Some(local) = shards.touch(log) {
+                local.advance_copy_position(now, at_least);
             }
             return;
         };
-        let suits = |of: LogId, machine: &Outgoing| of == log && machine.suits(at_least);
-        let of_copy = |export, chunk| Outgoing::new(export, (live, position), chunk, now);
-        self.give(cx, log, user, suits, of_copy);
+        let suits = |of: LogId, machine: &SnapshotDonor| of == log && machine.satisfies(at_least);
+        let of_copy = |export, chunk| SnapshotDonor::new(export, (live, position), chunk, now);
+        self.serve_transfer(cx, log, user, suits, of_copy);
     }
 
     /// Handles a peer's request for a file that was uploaded to this node for a restore.
-    pub(super) fn on_ask_upload(
+    pub(super) fn on_upload_request(
         &mut self,
         cx: &mut Context<'_>,
         log: LogId,
@@ -89,24 +89,24 @@ impl Exports {
         upload: u64,
     ) {
         let now = cx.now;
-        let suits = |_, machine: &Outgoing| machine.gives(upload);
-        let of_upload = |export, chunk| Outgoing::of_upload(export, upload, chunk, now);
-        self.give(cx, log, user, suits, of_upload);
+        let suits = |_, machine: &SnapshotDonor| machine.serves_upload(upload);
+        let of_upload = |export, chunk| SnapshotDonor::for_upload(export, upload, chunk, now);
+        self.serve_transfer(cx, log, user, suits, of_upload);
     }
 
     /// Serves a transfer from a suitable existing export, or creates a new export.
-    fn give(
+    fn serve_transfer(
         &mut self,
         cx: &mut Context<'_>,
         log: LogId,
         user: (NodeId, u64),
-        suits: impl Fn(LogId, &Outgoing) -> bool,
-        new: impl FnOnce(u64, u32) -> Outgoing,
+        suits: impl Fn(LogId, &SnapshotDonor) -> bool,
+        new: impl FnOnce(u64, u32) -> SnapshotDonor,
     ) {
         let now = cx.now;
         let mut given = self.outgoing.values_mut();
         if let Some((_, machine)) = given.find(|(of, machine)| suits(*of, machine)) {
-            machine.ask(now, user);
+            machine.add_receiver(now, user);
             return;
         }
         if self.outgoing.len() >= OUTGOING_MAX {
@@ -116,7 +116,7 @@ impl Exports {
         self.exports += 1;
         let chunk = cx.config.shards.map_or(1, |limits| limits.chunk_bytes);
         let mut machine = new(self.exports, chunk);
-        machine.ask(now, user);
+        machine.add_receiver(now, user);
         self.outgoing.insert(self.exports, (log, machine));
     }
 
@@ -140,51 +140,51 @@ impl Exports {
     pub(super) fn on_hold(
         &mut self,
         now: Time,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         from: NodeId,
         log: LogId,
         after: Index,
     ) {
         for (of, machine) in self.outgoing.values_mut() {
             if *of == log {
-                machine.needed(now, from, after);
+                machine.keep_alive(now, from, after);
             }
         }
         if let Some(shard) = shards.touch(log) {
-            shard.hold(now, from, after, now + HOLD * 5);
+            shard.hold_log(now, from, after, now + HOLD_INTERVAL * 5);
         }
     }
 
     /// Whether this node is sending a snapshot of the shard.
-    pub(in crate::node) fn gives_copy(&self, log: LogId) -> bool {
-        self.outgoing.values().any(|(of, machine)| *of == log && !machine.is_over())
+    pub(in crate::node) fn is_donor_for(&self, log: LogId) -> bool {
+        self.outgoing.values().any(|(of, machine)| *of == log && !machine.is_finished())
     }
 
     /// Handles the result of a file operation of an export.
     pub(super) fn on_export_answer(
         &mut self,
         now: Time,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         log: LogId,
-        answer: CopyAnswer,
+        answer: CopyResult,
     ) {
         match answer {
-            CopyAnswer::Exporting { export } => {
+            CopyResult::Exporting { export } => {
                 if let Some((_, machine)) = self.outgoing.get_mut(&export) {
-                    machine.on_growth(now);
+                    machine.on_progress(now);
                 }
             }
-            CopyAnswer::Exported { export, at, bytes } => {
-                let base = shards.all.get(&log).and_then(|held| held.base_at(at));
+            CopyResult::Exported { export, at, bytes } => {
+                let base = shards.all.get(&log).and_then(|local| local.snapshot_at(at));
                 if let Some((_, machine)) = self.outgoing.get_mut(&export) {
                     // An uploaded file has no log position yet.
                     let base = if machine.is_upload() { Some(Snapshot::default()) } else { base };
-                    machine.on_made(base, at, bytes);
+                    machine.on_snapshot_ready(base, at, bytes);
                 }
             }
-            CopyAnswer::Read { export, .. } | CopyAnswer::ExportFailed { export, .. } => {
-                if let CopyAnswer::ExportFailed { fault: fault @ Fault::Corrupt(_), .. } = &answer {
-                    self.distrust_given(shards, log, export, fault.clone());
+            CopyResult::Read { export, .. } | CopyResult::ExportFailed { export, .. } => {
+                if let CopyResult::ExportFailed { fault: fault @ Fault::Corrupt(_), .. } = &answer {
+                    self.mark_exported_copy_corrupt(shards, log, export, fault.clone());
                 }
                 if let Some((_, machine)) = self.outgoing.get_mut(&export) {
                     machine.on_answer(answer);
@@ -196,18 +196,29 @@ impl Exports {
 
     /// Marks the live copy as corrupt after its export failed. Otherwise it would be reported as
     /// healthy until a query hits the corrupt page.
-    fn distrust_given(&mut self, shards: &mut Shards, log: LogId, export: u64, fault: Fault) {
+    fn mark_exported_copy_corrupt(
+        &mut self,
+        shards: &mut ShardRegistry,
+        log: LogId,
+        export: u64,
+        fault: Fault,
+    ) {
         let live = self.outgoing.get(&export).and_then(|(_, machine)| machine.live());
         if live.is_some()
-            && let Some(held) = shards.touch(log)
-            && held.generation() == live
+            && let Some(local) = shards.touch(log)
+            && local.generation() == live
         {
-            held.note_damage(fault);
+            local.record_corruption(fault);
         }
     }
 
     /// Ends all exports of a removed shard.
-    pub(super) fn close_exports(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
+    pub(super) fn close_exports(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut ShardRegistry,
+        log: LogId,
+    ) {
         let exports = self.outgoing.iter_mut().filter(|(_, (of, _))| *of == log);
         let exports: Vec<u64> = exports
             .map(|(export, (_, machine))| {
@@ -218,18 +229,18 @@ impl Exports {
         exports.into_iter().for_each(|export| self.drain_outgoing(cx, shards, export));
     }
 
-    fn drain_outgoing(&mut self, cx: &mut Context<'_>, shards: &mut Shards, export: u64) {
+    fn drain_outgoing(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry, export: u64) {
         while let Some((log, machine)) = self.outgoing.get_mut(&export) {
             let log = *log;
-            match machine.next_step() {
-                Some(OutgoingStep::Send(to, message)) => cx.send_copy_message(log, to, message),
-                Some(OutgoingStep::Call(call)) => cx.out.push_back(Output::Copy { log, call }),
-                Some(OutgoingStep::Hold(after)) => {
+            match machine.next_action() {
+                Some(DonorAction::Send(to, message)) => cx.send_copy_message(log, to, message),
+                Some(DonorAction::Call(call)) => cx.out.push_back(Output::Copy { log, call }),
+                Some(DonorAction::RetainLog(after)) => {
                     self.on_hold(cx.now, shards, cx.id(), log, after);
                     hold_at_owner(cx, shards, log, after);
                 }
                 None => {
-                    if machine.is_over() {
+                    if machine.is_finished() {
                         self.outgoing.remove(&export);
                     }
                     return;
@@ -239,10 +250,10 @@ impl Exports {
     }
 }
 
-fn hold_at_owner(cx: &mut Context<'_>, shards: &Shards, log: LogId, after: Index) {
-    let owner = shards.all.get(&log).and_then(|held| held.log().leader());
+fn hold_at_owner(cx: &mut Context<'_>, shards: &ShardRegistry, log: LogId, after: Index) {
+    let owner = shards.all.get(&log).and_then(|local| local.log().leader());
     if let Some(owner) = owner.filter(|owner| *owner != cx.id()) {
-        cx.send_copy_message(log, owner, CopyMessage::Hold { after });
+        cx.send_copy_message(log, owner, CopyMessage::RetainLog { after });
     }
 }
 
@@ -264,11 +275,11 @@ mod tests {
     fn peers_share_the_export_of_an_upload_and_exports_are_bounded() {
         let (mut node, mut exports) = (Fixture::new(), Exports::default());
         let cx = &mut node.context();
-        exports.on_ask_upload(cx, LogId(1), (NodeId(2), 1), 0);
-        exports.on_ask_upload(cx, LogId(1), (NodeId(3), 2), 0);
+        exports.on_upload_request(cx, LogId(1), (NodeId(2), 1), 0);
+        exports.on_upload_request(cx, LogId(1), (NodeId(3), 2), 0);
         assert_eq!(exports.outgoing.len(), 1);
         for upload in 1..10 {
-            exports.on_ask_upload(cx, LogId(1), (NodeId(4), upload), upload);
+            exports.on_upload_request(cx, LogId(1), (NodeId(4), upload), upload);
         }
         assert_eq!(exports.outgoing.len(), OUTGOING_MAX);
     }

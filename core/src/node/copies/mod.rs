@@ -14,18 +14,18 @@ use self::donor::Exports;
 use self::receiver::Receiver;
 use self::reports::Reports;
 use super::context::{Context, View, context, view};
-use super::shards::Shards;
+use super::shards::ShardRegistry;
 use super::sql::local_shards;
-use super::{Node, SyncStart};
+use super::{Node, SyncMethod};
 use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
-use crate::copies::{CopyAnswer, CopyMessage, CopyReport, CopyState};
+use crate::copies::{CopyMessage, CopyReport, CopyResult, CopyState};
 use crate::ids::{Index, LogId, NodeId};
 use crate::time::Time;
 use crate::wire::Request;
 
 /// The interval between `Hold` messages, which keep peers from compacting their logs for five
 /// intervals and tell the donor that its file is still needed.
-pub(super) const HOLD: Duration = Duration::from_secs(1);
+pub(super) const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of snapshot transfers and the latest reports about all copies.
 #[derive(Default, Debug)]
@@ -42,16 +42,16 @@ impl Copies {
     }
 
     /// Drops the state about nodes that are no longer servers.
-    pub(super) fn keep_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
-        self.reports.keep_servers(&is_server);
-        self.rounds.keep_servers(is_server);
+    pub(super) fn retain_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
+        self.reports.retain_servers(&is_server);
+        self.rounds.retain_servers(is_server);
     }
 
     /// The reports of all copies, including local ones, whose state matches `wanted`.
     pub(super) fn known_copies(
         &self,
         cx: &View<'_>,
-        shards: &Shards,
+        shards: &ShardRegistry,
         wanted: impl Fn(&CopyState) -> bool,
     ) -> Vec<(LogId, NodeId, CopyReport)> {
         let me = cx.id();
@@ -68,7 +68,7 @@ impl Copies {
     pub(super) fn report_of(
         &self,
         cx: &View<'_>,
-        shards: &Shards,
+        shards: &ShardRegistry,
         log: LogId,
         node: NodeId,
     ) -> Option<CopyReport> {
@@ -81,27 +81,27 @@ impl Copies {
 
     /// The status that a copy should be downgraded to, if its report is worse than its recorded
     /// status.
-    pub(super) fn worse_status(
+    pub(super) fn downgraded_status(
         &self,
         cx: &View<'_>,
-        shards: &Shards,
+        shards: &ShardRegistry,
         log: LogId,
         node: NodeId,
         status: CopyStatus,
     ) -> Option<CopyStatus> {
         let worse = match self.report_of(cx, shards, log, node)?.state {
             CopyState::Receiving(_) => CopyStatus::Synchronizing,
-            CopyState::Lacking(_) if status.is_whole() => CopyStatus::NotAvailable,
-            CopyState::Lacking(_) | CopyState::Whole | CopyState::Opening => return None,
+            CopyState::NeedsSnapshot(_) if status.is_complete() => CopyStatus::NotAvailable,
+            CopyState::NeedsSnapshot(_) | CopyState::Healthy | CopyState::Opening => return None,
         };
         (status != worse && status.may_become(worse)).then_some(worse)
     }
 
     /// Sends all reports to a newly connected peer, and checks soon whether it can be a donor.
-    pub(super) fn tell_peer_of_copies(
+    pub(super) fn send_copy_reports_to(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &Shards,
+        shards: &ShardRegistry,
         peer: NodeId,
     ) {
         self.receiver.on_peer_connected(cx.now);
@@ -109,7 +109,12 @@ impl Copies {
     }
 
     /// Cancels all transfers of a dropped shard and forgets its state.
-    pub(super) fn drop_copies(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
+    pub(super) fn drop_copies(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut ShardRegistry,
+        log: LogId,
+    ) {
         self.receiver.stop_transfer(cx, shards, log);
         self.exports.close_exports(cx, shards, log);
         self.reports.forget(log);
@@ -124,7 +129,7 @@ impl Node {
         if self.shards.all.is_empty() && self.copies.exports.is_empty() {
             return;
         }
-        self.copies.receiver.watch_arrived(self.now, &self.shards);
+        self.copies.receiver.watch_installed_copies(self.now, &self.shards);
         if self.schedule.is_due(self.copies.receiver.next_check()) {
             self.check_copies();
         }
@@ -140,13 +145,14 @@ impl Node {
         let (cx, shards) = (context!(self), &mut self.shards);
         let Copies { receiver, reports, .. } = &mut self.copies;
         receiver.begin_transfers(cx, shards, reports);
-        receiver.put_in_order(cx, shards);
+        receiver.clean_up_copy_files(cx, shards);
         self.restores.sweep_stages(cx, shards);
-        self.tell_of_copies();
-        let incomplete =
-            |state: &CopyState| matches!(state, CopyState::Receiving(_) | CopyState::Lacking(_));
+        self.broadcast_copy_reports();
+        let incomplete = |state: &CopyState| {
+            matches!(state, CopyState::Receiving(_) | CopyState::NeedsSnapshot(_))
+        };
         let unwhole = self.copies.known_copies(view!(self), &self.shards, incomplete);
-        self.copies.reports.tell_of_transfers(context!(self), unwhole);
+        self.copies.reports.emit_transfer_progress(context!(self), unwhole);
     }
 
     /// Handles a transfer message. Only the current donor, servers of the cluster and voters of the
@@ -160,16 +166,16 @@ impl Node {
             return;
         }
         match message {
-            CopyMessage::Ask { transfer, at_least } => {
-                exports.on_ask(cx, shards, log, (from, transfer), at_least)
+            CopyMessage::Request { transfer, at_least } => {
+                exports.on_snapshot_request(cx, shards, log, (from, transfer), at_least)
             }
-            CopyMessage::Fetch { transfer, chunk, known, pack } => {
-                exports.on_fetch(cx, log, (from, transfer), (chunk, known, pack));
+            CopyMessage::Fetch { transfer, chunk, known, compress } => {
+                exports.on_fetch(cx, log, (from, transfer), (chunk, known, compress));
             }
             CopyMessage::End { transfer } => exports.on_end((from, transfer)),
-            CopyMessage::Hold { after } => exports.on_hold(self.now, shards, from, log, after),
-            CopyMessage::AskUpload { transfer, upload } => {
-                exports.on_ask_upload(cx, log, (from, transfer), upload);
+            CopyMessage::RetainLog { after } => exports.on_hold(self.now, shards, from, log, after),
+            CopyMessage::RequestUpload { transfer, upload } => {
+                exports.on_upload_request(cx, log, (from, transfer), upload);
             }
             CopyMessage::Stage { stage, upload } => {
                 self.restores.on_stage(cx, shards, from, log, stage, upload)
@@ -197,15 +203,15 @@ impl Node {
         only: Option<&str>,
         full: bool,
         force: bool,
-    ) -> Result<Vec<(String, SyncStart)>, Rejection> {
-        let Some(document) = self.document.clone() else { return Ok(Vec::new()) };
-        if !document.databases.contains_key(database) {
+    ) -> Result<Vec<(String, SyncMethod)>, Rejection> {
+        let Some(config) = self.cluster_config.clone() else { return Ok(Vec::new()) };
+        if !config.databases.contains_key(database) {
             return Err(Rejection::UnknownDatabase { name: database.chars().take(80).collect() });
         }
         let of = |shard: &ShardRef<'_>| {
             shard.database_name == database && only.is_none_or(|name| name == shard.name)
         };
-        let shards: Vec<ShardRef<'_>> = document.shards().filter(of).collect();
+        let shards: Vec<ShardRef<'_>> = config.shards().filter(of).collect();
         if shards.is_empty() {
             let shard = only.unwrap_or_default().chars().take(80).collect();
             return Err(Rejection::UnknownShard { database: database.to_owned(), shard });
@@ -213,11 +219,11 @@ impl Node {
         let started = shards.into_iter().map(|shard| {
             let Copies { receiver, reports, .. } = &mut self.copies;
             let start = receiver.sync_copy(view!(self), &self.shards, reports, shard, full, force);
-            if start == SyncStart::Asked {
-                let (status, judged_at) = (CopyStatus::Synchronizing, document.version);
+            if start == SyncMethod::Asked {
+                let (status, observed_version) = (CopyStatus::Synchronizing, config.version);
                 let (log, node) = (shard.shard.log, self.id());
-                let ask = ConfigCommand::SetCopy { log, node, status, judged_at };
-                self.begin_duty(Request::Change(ask));
+                let ask = ConfigCommand::SetCopy { log, node, status, observed_version };
+                self.submit_shard_request(Request::Change(ask));
             }
             (shard.name.to_owned(), start)
         });
@@ -227,32 +233,36 @@ impl Node {
     }
 
     /// Dispatches the result of a file operation.
-    pub(super) fn on_copy_answer(&mut self, log: LogId, answer: CopyAnswer) {
+    pub(super) fn on_copy_answer(&mut self, log: LogId, answer: CopyResult) {
         let now = self.now;
         match answer {
-            CopyAnswer::Exporting { .. }
-            | CopyAnswer::Exported { .. }
-            | CopyAnswer::Read { .. }
-            | CopyAnswer::ExportFailed { .. } => {
+            CopyResult::Exporting { .. }
+            | CopyResult::Exported { .. }
+            | CopyResult::Read { .. }
+            | CopyResult::ExportFailed { .. } => {
                 self.copies.exports.on_export_answer(self.now, &mut self.shards, log, answer)
             }
-            CopyAnswer::Receiving { .. }
-            | CopyAnswer::Written { .. }
-            | CopyAnswer::Finished { .. }
-            | CopyAnswer::ReceiveFailed { .. } => {
+            CopyResult::Receiving { .. }
+            | CopyResult::Written { .. }
+            | CopyResult::Finished { .. }
+            | CopyResult::ReceiveFailed { .. } => {
                 self.copies.receiver.on_answer(now, log, &answer);
                 self.restores.staging_answer(context!(self), &mut self.shards, log, answer);
             }
-            CopyAnswer::RowsChecked { link, result } => self.on_rows_checked(link, log, &result),
-            CopyAnswer::Fits { result } => self.on_room(log, result),
-            CopyAnswer::Imported { result } => self.on_imported(log, result),
-            CopyAnswer::Tidied { live, result } => self.on_tidied(log, live, result),
-            CopyAnswer::Staged { stage, result } => {
-                self.restores.own_is_staged(context!(self), &mut self.shards, log, stage, result)
-            }
-            CopyAnswer::Placed { stage, result } => {
+            CopyResult::RowsChecked { link, result } => self.on_rows_checked(link, log, &result),
+            CopyResult::SpaceChecked { result } => self.on_disk_space_checked(log, result),
+            CopyResult::Imported { result } => self.on_imported(log, result),
+            CopyResult::CleanedUp { live, result } => self.on_files_cleaned_up(log, live, result),
+            CopyResult::Staged { stage, result } => self.restores.on_local_upload_staged(
+                context!(self),
+                &mut self.shards,
+                log,
+                stage,
+                result,
+            ),
+            CopyResult::Installed { stage, result } => {
                 if let Some(shard) = self.shards.touch(log) {
-                    shard.placed(now, stage, result);
+                    shard.on_restore_installed(now, stage, result);
                 }
             }
         }
@@ -261,9 +271,9 @@ impl Node {
     /// Marks the local copy as diverged, so that it is replaced.
     #[cfg(test)]
     pub(crate) fn distrust_copy(&mut self, log: LogId) {
-        if let Some(held) = self.shards.touch(log) {
-            let at = held.position();
-            held.distrust(crate::engine::Fault::Conflict {
+        if let Some(local) = self.shards.touch(log) {
+            let at = local.position();
+            local.mark_untrusted(crate::engine::Fault::Conflict {
                 at,
                 reason: "the copy has diverged".to_owned(),
             });
@@ -272,52 +282,52 @@ impl Node {
 
     /// Sends changed reports to all peers, and all reports periodically. A report can be lost with
     /// its link, or arrive before the configuration that lists its shard.
-    fn tell_of_copies(&mut self) {
+    fn broadcast_copy_reports(&mut self) {
         let Some(cluster) = self.identity.known_cluster() else { return };
         let Copies { receiver, reports, .. } = &mut self.copies;
         let report = |log: &LogId| Some((*log, receiver.own_report(self.now, &self.shards, *log)?));
-        let (news, turned) =
+        let (updates, busy_flips) =
             reports.update_own(self.now, self.shards.all.keys().filter_map(report));
-        self.notice_busy(&turned);
-        reports::send_reports(context!(self), &self.shards, cluster, &news, None);
+        self.on_busy_changed(&busy_flips);
+        reports::send_reports(context!(self), &self.shards, cluster, &updates, None);
     }
 
     /// Recomputes the preferred owner of shards where a copy became busy or stopped being busy.
-    fn notice_busy(&mut self, turned: &[LogId]) {
-        match turned {
+    fn on_busy_changed(&mut self, busy_flips: &[LogId]) {
+        match busy_flips {
             [] => {}
             [log] => {
-                let Some(document) = self.present().cloned() else { return };
-                if let Some(shard) = document.shard_of(*log) {
-                    self.refresh_terms(shard);
+                let Some(config) = self.latest_config().cloned() else { return };
+                if let Some(shard) = config.shard_of(*log) {
+                    self.refresh_policy(shard);
                 }
             }
-            _ => self.refresh_all_terms(),
+            _ => self.refresh_all_policies(),
         }
     }
 
     pub(super) fn on_reports(&mut self, from: NodeId, copies: Vec<(LogId, CopyReport)>) {
-        let Some(document) = self.present().cloned() else { return };
-        let is_server = document.servers.contains_key(&from);
+        let Some(config) = self.latest_config().cloned() else { return };
+        let is_server = config.servers.contains_key(&from);
         let status_of = |shard: ShardRef<'_>| shard.shard.copies.get(&from).copied();
-        let spoken_of = |log: LogId| document.shard_of(log).map(|shard| (log, status_of(shard)));
-        let all = || document.shards().map(|shard| (shard.shard.log, status_of(shard)));
+        let spoken_of = |log: LogId| config.shard_of(log).map(|shard| (log, status_of(shard)));
+        let all = || config.shards().map(|shard| (shard.shard.log, status_of(shard)));
         // Usually there is a single report, which needs no index of all shards.
         let known: BTreeMap<LogId, Option<CopyStatus>> = match copies.as_slice() {
             [(log, _)] => spoken_of(*log).into_iter().collect(),
             _ => all().collect(),
         };
-        let (mut asked, mut turned) = (Vec::new(), Vec::new());
+        let (mut asked, mut busy_flips) = (Vec::new(), Vec::new());
         for (log, report) in copies {
-            if !is_server && report.state != CopyState::Whole {
+            if !is_server && report.state != CopyState::Healthy {
                 // A removed server gets no snapshot, so it matters only as a possible donor.
                 self.copies.reports.remove(log, from);
                 continue;
             }
             if let Some(status) = known.get(&log) {
-                if report.state == CopyState::Whole && *status != Some(CopyStatus::Online) {
+                if report.state == CopyState::Healthy && *status != Some(CopyStatus::Online) {
                     // The leader may be waiting for this report to mark the copy online.
-                    self.shards.hurry_duties(self.now);
+                    self.shards.schedule_leader_tasks(self.now);
                 }
                 if report.applied == Index::ZERO && report.state != CopyState::Opening {
                     // The sender's copy is new, so it has not received this node's report yet.
@@ -325,13 +335,13 @@ impl Node {
                     let own = own.filter(|own| own.applied > Index::ZERO);
                     asked.extend(own.map(|own| (log, own)));
                 }
-                turned.extend(self.copies.reports.insert(log, from, report).then_some(log));
+                busy_flips.extend(self.copies.reports.insert(log, from, report).then_some(log));
                 if self.copies.receiver.is_blank(log) {
                     self.copies.receiver.check_at(self.now);
                 }
             }
         }
-        self.notice_busy(&turned);
+        self.on_busy_changed(&busy_flips);
         if let Some(cluster) = self.identity.cluster.filter(|_| !asked.is_empty()) {
             reports::send_reports(context!(self), &self.shards, cluster, &asked, Some(from));
         }

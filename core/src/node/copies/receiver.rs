@@ -5,82 +5,82 @@ use std::time::Duration;
 
 use rand_core::Rng as _;
 
-use super::HOLD;
+use super::HOLD_INTERVAL;
 use super::donor::Exports;
 use super::reports::Reports;
 use crate::configuration::{CopyStatus, ShardRef};
 use crate::copies::{
-    CopyAnswer, CopyCall, CopyMessage, CopyReport, CopyState, Donor, Goal, Incoming, IncomingStep,
-    Need, SyncPlan, plan_sync,
+    CopyCall, CopyMessage, CopyReport, CopyResult, CopyState, DonorCandidate, ReceiverAction,
+    SnapshotReceiver, SyncNeed, SyncPlan, TransferGoal, plan_sync,
 };
 use crate::engine::Fault;
 use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
-use crate::node::orders::Orders;
-use crate::node::shards::Shards;
-use crate::node::{Event, Output, OwnCopy, SyncStart};
+use crate::node::orders::ResyncRequests;
+use crate::node::shards::ShardRegistry;
+use crate::node::{Event, LocalCopyStatus, Output, SyncMethod};
 use crate::raft::Snapshot;
 use crate::time::Time;
 
 /// The interval for checking copies and reporting changes to peers.
-const LOOK: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// After a peer connects, how long to wait for more peers before choosing a donor.
-const ARRIVALS: Duration = Duration::from_millis(50);
+const PEER_ARRIVAL_DELAY: Duration = Duration::from_millis(50);
 /// How long an empty copy waits for peers' reports before it falls back to replaying the log.
-const HEARSAY: Duration = Duration::from_secs(1);
+const REPORT_WAIT: Duration = Duration::from_secs(1);
 /// How long a partly received snapshot is kept while it is unknown whether a delta sync suffices.
-const HEARD: Duration = Duration::from_secs(10);
+const PARTIAL_FILE_GRACE: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent inbound transfers.
 const INCOMING_MAX: usize = 4;
 /// The delay between servers discarding copies that they found corrupt at the same time.
-const GIVEN_UP_APART: Duration = Duration::from_secs(2);
+const DISCARD_STAGGER: Duration = Duration::from_secs(2);
 /// The backoff for a donor that failed.
-const DONOR_REST: Duration = Duration::from_secs(5);
+const DONOR_BACKOFF: Duration = Duration::from_secs(5);
 /// The backoff for a donor that refused because it is not ready.
-const DONOR_REFUSED: Duration = Duration::from_millis(500);
+const DONOR_BUSY_BACKOFF: Duration = Duration::from_millis(500);
 /// The backoff after a local file error.
-const FILES_REST: Duration = Duration::from_secs(5);
+const LOCAL_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-struct Receiving {
-    machine: Incoming,
+struct InboundTransfer {
+    machine: SnapshotReceiver,
     began: Time,
-    held: Option<Time>,
+    last_hold: Option<Time>,
 }
 
 /// A new, empty copy that is waiting for a snapshot.
 #[derive(Debug)]
-struct Blank {
+struct EmptyCopy {
     since: Time,
     /// Donors that could not provide a snapshot. They are not tried again: a long log may consist
     /// only of entries without data, in which case no donor ever has one.
-    asked: BTreeSet<NodeId>,
+    failed_donors: BTreeSet<NodeId>,
 }
 
 /// The snapshot transfers to this node, and the cleanup of their files.
 #[derive(Default, Debug)]
 pub(in crate::node) struct Receiver {
-    incoming: BTreeMap<LogId, Receiving>,
+    incoming: BTreeMap<LogId, InboundTransfer>,
     /// Donors that failed since the snapshot became necessary, and when each backoff ends.
-    rests: BTreeMap<(LogId, NodeId), Time>,
+    donor_backoffs: BTreeMap<(LogId, NodeId), Time>,
     /// Shards with a local file error: when the backoff ends, and the error.
-    waits: BTreeMap<LogId, (Time, String)>,
-    blank: BTreeMap<LogId, Blank>,
+    local_backoffs: BTreeMap<LogId, (Time, String)>,
+    empty_copies: BTreeMap<LogId, EmptyCopy>,
     /// Operator requests to replace healthy copies.
-    orders: Orders,
+    resyncs: ResyncRequests,
     /// Copies just installed from a snapshot, with the commit index to reach once they are open.
     /// Opening and reaching that index are both reported without delay.
-    arrived: BTreeMap<LogId, Option<Index>>,
+    newly_installed: BTreeMap<LogId, Option<Index>>,
     /// The live generation at each copy's last file cleanup, and when to repeat the cleanup if it
     /// failed or kept a partly received snapshot.
-    tidy: BTreeMap<LogId, (Generation, Option<Time>)>,
+    cleanups: BTreeMap<LogId, (Generation, Option<Time>)>,
     next: Time,
 }
 
 impl Receiver {
     pub(super) fn next(&self) -> Option<Time> {
-        let transfers = self.incoming.values().map(|receiving| receiving.machine.next());
+        let transfers = self.incoming.values().map(|receiving| receiving.machine.next_timeout());
         transfers.chain([self.next]).min()
     }
 
@@ -95,12 +95,12 @@ impl Receiver {
 
     pub(super) fn on_peer_connected(&mut self, now: Time) {
         // More peers may connect in a moment, and the first is not necessarily the best donor.
-        self.next = self.next.min(now + ARRIVALS);
+        self.next = self.next.min(now + PEER_ARRIVAL_DELAY);
     }
 
     /// Whether the local copy is empty and waits for a donor.
     pub(super) fn is_blank(&self, log: LogId) -> bool {
-        self.blank.contains_key(&log)
+        self.empty_copies.contains_key(&log)
     }
 
     pub(super) fn is_receiving_from(&self, log: LogId, donor: NodeId) -> bool {
@@ -121,7 +121,7 @@ impl Receiver {
         }
     }
 
-    pub(super) fn on_answer(&mut self, now: Time, log: LogId, answer: &CopyAnswer) {
+    pub(super) fn on_answer(&mut self, now: Time, log: LogId, answer: &CopyResult) {
         if let Some(receiving) = self.incoming.get_mut(&log) {
             receiving.machine.on_answer(now, answer.clone());
         }
@@ -129,56 +129,69 @@ impl Receiver {
 
     /// Drops the state of a removed shard. Its transfer must have been stopped.
     pub(super) fn forget(&mut self, log: LogId) {
-        self.orders.end(log);
-        self.arrived.remove(&log);
-        self.tidy.remove(&log);
+        self.resyncs.clear(log);
+        self.newly_installed.remove(&log);
+        self.cleanups.remove(&log);
     }
 
-    /// Whether the inbound transfer has received any data; `None` if there is no transfer.
-    fn comes(&self, log: LogId) -> Option<bool> {
+    /// Whether the inbound transfer has received any data; `NotNeeded` if there is no transfer.
+    fn has_received_data(&self, log: LogId) -> Option<bool> {
         self.incoming.get(&log).map(|receiving| receiving.machine.progress().done > 0)
     }
 
     /// Whether a local limit or backoff prevents starting a transfer from any donor.
-    fn has_to_wait(&self, log: LogId) -> bool {
-        self.incoming.len() >= INCOMING_MAX || self.waits.contains_key(&log)
+    fn is_transfer_blocked(&self, log: LogId) -> bool {
+        self.incoming.len() >= INCOMING_MAX || self.local_backoffs.contains_key(&log)
     }
 
     /// Schedules another cleanup of the shard's obsolete files.
-    fn put_in_order_again(&mut self, log: LogId) {
-        self.tidy.remove(&log);
+    fn schedule_cleanup(&mut self, log: LogId) {
+        self.cleanups.remove(&log);
     }
 
     /// Builds the report about a local copy.
-    pub(super) fn own_report(&self, now: Time, shards: &Shards, log: LogId) -> Option<CopyReport> {
-        let held = shards.all.get(&log)?;
-        let state = match (self.incoming.get(&log), held.lack()) {
+    pub(super) fn own_report(
+        &self,
+        now: Time,
+        shards: &ShardRegistry,
+        log: LogId,
+    ) -> Option<CopyReport> {
+        let local = shards.all.get(&log)?;
+        let state = match (self.incoming.get(&log), local.blocked_reason()) {
             (Some(receiving), _) => CopyState::Receiving(receiving.machine.progress()),
             (None, Some(why)) => {
-                let files = self.waits.get(&log).map(|(_, reason)| format!("; {reason}"));
+                let files = self.local_backoffs.get(&log).map(|(_, reason)| format!("; {reason}"));
                 let why = why + files.as_deref().unwrap_or_default();
-                CopyState::Lacking(why.chars().take(200).collect())
+                CopyState::NeedsSnapshot(why.chars().take(200).collect())
             }
-            (None, None) if held.is_open() && !held.applies_long(now) => CopyState::Whole,
+            (None, None) if local.is_open() && !local.is_apply_slow(now) => CopyState::Healthy,
             (None, None) => CopyState::Opening,
         };
-        Some(CopyReport { applied: held.applied(), state })
+        Some(CopyReport { applied: local.applied(), state })
     }
 
     /// The generation and resync status of each local copy.
-    pub(in crate::node) fn own_copies(&self, shards: &Shards) -> BTreeMap<LogId, OwnCopy> {
-        let own = shards.all.iter().map(|(log, held)| {
-            let order = self.orders.of(*log);
-            (*log, OwnCopy { generation: held.generation(), order })
+    pub(in crate::node) fn local_copy_statuses(
+        &self,
+        shards: &ShardRegistry,
+    ) -> BTreeMap<LogId, LocalCopyStatus> {
+        let own = shards.all.iter().map(|(log, local)| {
+            let order = self.resyncs.status(*log);
+            (*log, LocalCopyStatus { generation: local.generation(), order })
         });
         own.collect()
     }
 
     /// Marks a newly placed, empty copy as waiting for a snapshot.
-    pub(in crate::node) fn await_copy(&mut self, now: Time, shards: &mut Shards, log: LogId) {
-        if let Some(held) = shards.touch(log) {
-            held.await_copy(true);
-            self.blank.insert(log, Blank { since: now, asked: BTreeSet::new() });
+    pub(in crate::node) fn await_copy(
+        &mut self,
+        now: Time,
+        shards: &mut ShardRegistry,
+        log: LogId,
+    ) {
+        if let Some(local) = shards.touch(log) {
+            local.set_awaits_full_sync(true);
+            self.empty_copies.insert(log, EmptyCopy { since: now, failed_donors: BTreeSet::new() });
             self.next = now;
         }
     }
@@ -186,61 +199,62 @@ impl Receiver {
     pub(super) fn sync_copy(
         &mut self,
         cx: &View<'_>,
-        shards: &Shards,
+        shards: &ShardRegistry,
         reports: &Reports,
         shard: ShardRef<'_>,
         full: bool,
         force: bool,
-    ) -> SyncStart {
+    ) -> SyncMethod {
         let (log, me) = (shard.shard.log, cx.id());
-        let (Some(status), Some(held)) =
+        let (Some(status), Some(local)) =
             (shard.shard.copies.get(&me).copied(), shards.all.get(&log))
         else {
-            return SyncStart::NotHere;
+            return SyncMethod::NotHere;
         };
-        let (applied, commit) = (held.applied(), held.log().commit());
-        let whole = held.is_open() && applied >= commit && status == CopyStatus::Online;
-        let is_member = held.log().membership().contains(me);
+        let (applied, commit) = (local.applied(), local.log().commit());
+        let whole = local.is_open() && applied >= commit && status == CopyStatus::Online;
+        let is_member = local.log().membership().contains(me);
         if status == CopyStatus::Offline {
-            return SyncStart::Offline;
+            return SyncMethod::Offline;
         }
         if status == CopyStatus::NotAvailable && !shard.database.settings.auto_deploy && !is_member
         {
-            return SyncStart::Asked;
+            return SyncMethod::Asked;
         }
-        if held.needs_copy().is_some() {
-            return SyncStart::Full { replaces: None };
+        if local.needs_full_sync().is_some() {
+            return SyncMethod::Full { replaces: None };
         }
         if full && (force || !whole) {
-            if whole && !self.donors(cx, shards, reports, shard).iter().any(|donor| donor.serves) {
-                return SyncStart::NobodyElse;
+            if whole && !self.donors(cx, shards, reports, shard).iter().any(|donor| donor.usable) {
+                return SyncMethod::NobodyElse;
             }
-            let replaces = held.generation();
-            self.orders.give(log, cx.now);
-            return SyncStart::Full { replaces };
+            let replaces = local.generation();
+            self.resyncs.request(log, cx.now);
+            return SyncMethod::Full { replaces };
         }
         match applied >= commit {
-            true => SyncStart::UpToDate,
-            false => SyncStart::Delta { from: applied.0, to: commit.0 },
+            true => SyncMethod::UpToDate,
+            false => SyncMethod::Delta { from: applied.0, to: commit.0 },
         }
     }
 
     /// Triggers an immediate report when a newly installed copy opens or catches up.
-    pub(super) fn watch_arrived(&mut self, now: Time, shards: &Shards) {
-        if self.arrived.is_empty() {
+    pub(super) fn watch_installed_copies(&mut self, now: Time, shards: &ShardRegistry) {
+        if self.newly_installed.is_empty() {
             return;
         }
-        let Self { arrived, next, .. } = self;
-        arrived.retain(|log, goal| {
-            let Some(held) = shards.all.get(log).filter(|held| held.lack().is_none()) else {
+        let Self { newly_installed, next, .. } = self;
+        newly_installed.retain(|log, goal| {
+            let Some(local) = shards.all.get(log).filter(|local| local.blocked_reason().is_none())
+            else {
                 return false;
             };
-            if !held.is_open() {
+            if !local.is_open() {
                 return true;
             }
-            let news = goal.is_none();
-            let there = held.applied() >= *goal.get_or_insert(held.log().commit());
-            if news || there {
+            let updates = goal.is_none();
+            let there = local.applied() >= *goal.get_or_insert(local.log().commit());
+            if updates || there {
                 *next = now;
             }
             !there
@@ -250,28 +264,28 @@ impl Receiver {
     pub(super) fn begin_transfers(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         reports: &Reports,
     ) {
         let now = cx.now;
-        self.next = now + LOOK;
-        self.waits.retain(|_, (until, _)| *until > now);
-        let Some(document) = cx.document else { return };
-        let (member, me) = (cx.takes_requests(), cx.id());
+        self.next = now + CHECK_INTERVAL;
+        self.local_backoffs.retain(|_, (until, _)| *until > now);
+        let Some(config) = cx.cluster_config else { return };
+        let (member, me) = (cx.accepts_requests(), cx.id());
         let mut needing = BTreeSet::new();
-        for shard in document.shards() {
+        for shard in config.shards() {
             let log = shard.shard.log;
             // A removed server votes until its successor can, so it must keep a usable copy until
             // then.
             if !member && !shards.votes_in(log, me) {
                 continue;
             }
-            self.look_at_damage(cx, shards, reports, shard);
-            self.look_at_blank(cx, shards, reports, shard);
-            self.look_at_order(cx, shards, log);
-            let needed = self.needed(cx, shards, shard);
-            needing.extend(needed.map(|_| log));
-            match needed {
+            self.check_corrupt_copy(cx, shards, reports, shard);
+            self.check_empty_copy(cx, shards, reports, shard);
+            self.check_resync_timeout(cx, shards, log);
+            let required_snapshot_index = self.required_snapshot_index(cx, shards, shard);
+            needing.extend(required_snapshot_index.map(|_| log));
+            match required_snapshot_index {
                 Some(full) if !self.incoming.contains_key(&log) => {
                     self.begin_transfer(cx, shards, reports, shard, full);
                 }
@@ -279,7 +293,7 @@ impl Receiver {
                 Some(_) => {}
             }
         }
-        self.rests.retain(|(log, _), _| needing.contains(log));
+        self.donor_backoffs.retain(|(log, _), _| needing.contains(log));
     }
 
     /// Discards a corrupt copy once another server has a healthy one; until then it stays in use.
@@ -287,89 +301,99 @@ impl Receiver {
     /// Several servers may detect corruption at once, for example after a power failure. They
     /// discard in order of node id with a delay, so that each sees the earlier ones' reports and
     /// the last copy survives.
-    fn look_at_damage(
+    fn check_corrupt_copy(
         &mut self,
         cx: &View<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         reports: &Reports,
         shard: ShardRef<'_>,
     ) {
         let (log, me) = (shard.shard.log, cx.id());
-        let held = shards.all.get(&log);
-        let Some((since, fault)) = held.and_then(|held| held.damage()).cloned() else { return };
+        let local = shards.all.get(&log);
+        let Some((since, fault)) = local.and_then(|local| local.corruption()).cloned() else {
+            return;
+        };
         let donors = self.donors(cx, shards, reports, shard);
-        let whole: Vec<NodeId> = donors.iter().filter(|d| d.serves).map(|d| d.node).collect();
+        let whole: Vec<NodeId> = donors.iter().filter(|d| d.usable).map(|d| d.node).collect();
         let before = whole.iter().filter(|node| **node < me).count();
-        let turn = GIVEN_UP_APART * u32::try_from(before).unwrap_or(u32::MAX);
+        let turn = DISCARD_STAGGER * u32::try_from(before).unwrap_or(u32::MAX);
         if !whole.is_empty()
             && cx.now.since(since) >= turn
-            && let Some(held) = shards.touch(log)
+            && let Some(local) = shards.touch(log)
         {
-            held.distrust(fault);
+            local.mark_untrusted(fault);
         }
     }
 
     /// Decides whether an empty copy keeps waiting for a snapshot or replays the log.
-    fn look_at_blank(
+    fn check_empty_copy(
         &mut self,
         cx: &View<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         reports: &Reports,
         shard: ShardRef<'_>,
     ) {
         let log = shard.shard.log;
-        let Some(Blank { since, asked }) = self.blank.get(&log) else { return };
-        let Some(held) = shards.all.get(&log) else { return };
+        let Some(EmptyCopy { since, failed_donors }) = self.empty_copies.get(&log) else { return };
+        let Some(local) = shards.all.get(&log) else { return };
         let donors = self.donors(cx, shards, reports, shard);
-        let known = donors.iter().filter(|d| d.serves && !d.failed && !asked.contains(&d.node));
+        let known =
+            donors.iter().filter(|d| d.usable && !d.in_backoff && !failed_donors.contains(&d.node));
         let most = known.filter_map(|donor| donor.applied).max();
         let fetched = self.incoming.contains_key(&log);
         let worth = match most {
-            Some(index) => cx.config.shards.is_some_and(|limits| index.0 >= limits.blank_worth),
-            None => cx.now.since(*since) < HEARSAY,
+            Some(index) => {
+                cx.config.shards.is_some_and(|limits| index.0 >= limits.full_sync_threshold)
+            }
+            None => cx.now.since(*since) < REPORT_WAIT,
         };
-        if !(fetched || worth) || !held.awaits_copy() {
-            sometimes!(!fetched, BlankTakesLog);
-            self.blank.remove(&log);
-            if let Some(held) = shards.touch(log) {
-                held.await_copy(false);
+        if !(fetched || worth) || !local.awaits_full_sync() {
+            sometimes!(!fetched, EmptyCopyReplaysLog);
+            self.empty_copies.remove(&log);
+            if let Some(local) = shards.touch(log) {
+                local.set_awaits_full_sync(false);
             }
         }
     }
 
     /// Expires a resync request that finds no donor. Time spent receiving, or blocked locally, does
     /// not count.
-    fn look_at_order(&mut self, cx: &mut Context<'_>, shards: &Shards, log: LogId) {
+    fn check_resync_timeout(&mut self, cx: &mut Context<'_>, shards: &ShardRegistry, log: LogId) {
         let now = cx.now;
-        if !self.orders.stands(log) {
+        if !self.resyncs.is_pending(log) {
             return;
         }
-        match self.comes(log) {
-            Some(true) => self.orders.renew(log, now),
+        match self.has_received_data(log) {
+            Some(true) => self.resyncs.renew(log, now),
             Some(false) => {}
-            None if self.has_to_wait(log) => self.orders.renew(log, now),
+            None if self.is_transfer_blocked(log) => self.resyncs.renew(log, now),
             None => {
-                if let Some(reason) = self.orders.lapses(log, now) {
-                    self.order_failed(log, &reason);
-                    tell_copy_failed(cx, shards, log, None, reason);
+                if let Some(reason) = self.resyncs.expiry_reason(log, now) {
+                    self.fail_resync(log, &reason);
+                    emit_transfer_failed(cx, shards, log, None, reason);
                 }
             }
         }
     }
 
     /// Fails a pending resync and schedules the deletion of its partly received data.
-    fn order_failed(&mut self, log: LogId, reason: &str) {
-        if self.orders.fail(log, reason) {
-            self.put_in_order_again(log);
+    fn fail_resync(&mut self, log: LogId, reason: &str) {
+        if self.resyncs.fail(log, reason) {
+            self.schedule_cleanup(log);
         }
     }
 
     /// If this node needs a snapshot of the shard, the minimum index that the snapshot must cover.
-    fn needed(&self, cx: &View<'_>, shards: &Shards, shard: ShardRef<'_>) -> Option<Index> {
-        let held = shards.all.get(&shard.shard.log)?;
+    fn required_snapshot_index(
+        &self,
+        cx: &View<'_>,
+        shards: &ShardRegistry,
+        shard: ShardRef<'_>,
+    ) -> Option<Index> {
+        let local = shards.all.get(&shard.shard.log)?;
         // A member of the log is repaired even if it is offline or no longer placed here: the
         // quorum may depend on its vote, and the shard could not move without it.
-        let wanted = held.log().membership().contains(cx.id())
+        let wanted = local.log().membership().contains(cx.id())
             || match *shard.shard.copies.get(&cx.id())? {
                 CopyStatus::Offline => false,
                 CopyStatus::Synchronizing => true,
@@ -378,32 +402,32 @@ impl Receiver {
                 }
             };
         // A resync does not wait for a copy that fails to open.
-        let there = held.is_open() || held.is_failing();
-        let forced = self.orders.stands(shard.shard.log) && there;
+        let there = local.is_open() || local.is_failing();
+        let forced = self.resyncs.is_pending(shard.shard.log) && there;
         // A healthy copy is never replaced by one that is behind its durable state: this log may be
         // the last to hold the entries in between, and they may have become unreadable unnoticed.
-        let forced = forced.then(|| held.least_successor());
-        let blank = (held.awaits_copy() && held.is_open()).then_some(Index(1));
-        held.needs_copy().or(forced).or(blank).filter(|_| wanted && !held.log().abstains())
+        let forced = forced.then(|| local.min_replacement_index());
+        let blank = (local.awaits_full_sync() && local.is_open()).then_some(Index(1));
+        local.needs_full_sync().or(forced).or(blank).filter(|_| wanted && !local.log().abstains())
     }
 
     fn begin_transfer(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &Shards,
+        shards: &ShardRegistry,
         reports: &Reports,
         shard: ShardRef<'_>,
         full: Index,
     ) {
         let (now, log) = (cx.now, shard.shard.log);
-        if self.has_to_wait(log) {
+        if self.is_transfer_blocked(log) {
             return;
         }
-        let Some(held) = shards.all.get(&log) else { return };
-        let commit = held.log().commit();
-        let need = Need { applied: held.applied(), commit, full: Some(full) };
-        let generation = held.next_generation();
-        let why = held.lack().unwrap_or_else(|| match held.awaits_copy() {
+        let Some(local) = shards.all.get(&log) else { return };
+        let commit = local.log().commit();
+        let need = SyncNeed { applied: local.applied(), commit, full: Some(full) };
+        let generation = local.next_generation();
+        let reason = local.blocked_reason().unwrap_or_else(|| match local.awaits_full_sync() {
             true => {
                 "the local copy is empty and a snapshot is faster than replaying the log".to_owned()
             }
@@ -416,22 +440,22 @@ impl Receiver {
         };
         let transfer = cx.rng.next_u64();
         let rate_max = cx.config.shards.and_then(|limits| limits.copy_rate_max);
-        let goal = Goal::Copy { generation, at_least };
-        let machine = Incoming::new((transfer, donor), goal, rate_max, now);
-        self.incoming.insert(log, Receiving { machine, began: now, held: None });
+        let goal = TransferGoal::Copy { generation, at_least };
+        let machine = SnapshotReceiver::new((transfer, donor), goal, rate_max, now);
+        self.incoming.insert(log, InboundTransfer { machine, began: now, last_hold: None });
         let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
-        cx.out.push_back(Output::Event(Event::CopyBegan { database, shard, donor, why }));
+        cx.out.push_back(Output::Event(Event::TransferStarted { database, shard, donor, reason }));
     }
 
     fn donors(
         &self,
         cx: &View<'_>,
-        shards: &Shards,
+        shards: &ShardRegistry,
         reports: &Reports,
         shard: ShardRef<'_>,
-    ) -> Vec<Donor> {
+    ) -> Vec<DonorCandidate> {
         let (log, me) = (shard.shard.log, cx.id());
-        let owner = shards.all.get(&log).and_then(|held| held.log().leader());
+        let owner = shards.all.get(&log).and_then(|local| local.log().leader());
         let listed = shard.shard.copies.iter().map(|(node, status)| (*node, Some(*status)));
         // While a shard moves, its data is on servers that are no longer placed there and may even
         // have left the cluster.
@@ -440,24 +464,24 @@ impl Receiver {
         let others = listed.chain(leaving).filter(|(node, _)| *node != me);
         let donors = others.map(|(node, status)| {
             let report = reports.report(log, node);
-            let whole = report.map(|report| report.state == CopyState::Whole);
-            let from = |r: &&Receiving| r.machine.donor() == node;
-            let rests = self.rests.get(&(log, node)).copied();
+            let whole = report.map(|report| report.state == CopyState::Healthy);
+            let from = |r: &&InboundTransfer| r.machine.donor() == node;
+            let rests = self.donor_backoffs.get(&(log, node)).copied();
             // A copy contains only committed data, so it can be a donor whatever its recorded
             // status. The shard may have no leader to update that status until this transfer
             // completes.
             let online = status == Some(CopyStatus::Online);
             let serves = whole.unwrap_or(online);
-            Donor {
+            DonorCandidate {
                 node,
                 applied: report.map(|report| report.applied),
-                serves: serves && cx.links.usable(node).is_some(),
+                usable: serves && cx.links.usable(node).is_some(),
                 online,
                 offline: status == Some(CopyStatus::Offline),
-                owns: owner == Some(node),
-                failed: rests.is_some_and(|until| until > cx.now),
-                rested: rests,
-                busy: self.incoming.values().filter(from).count(),
+                is_owner: owner == Some(node),
+                in_backoff: rests.is_some_and(|until| until > cx.now),
+                backoff_until: rests,
+                active_transfers: self.incoming.values().filter(from).count(),
             }
         });
         donors.collect()
@@ -466,14 +490,14 @@ impl Receiver {
     pub(super) fn run_transfers(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         exports: &mut Exports,
     ) {
         let now = cx.now;
         let logs: Vec<LogId> = self.incoming.keys().copied().collect();
         for log in logs {
             if let Some(receiving) = self.incoming.get_mut(&log)
-                && receiving.machine.next() <= now
+                && receiving.machine.next_timeout() <= now
             {
                 receiving.machine.tick(now);
             }
@@ -485,14 +509,14 @@ impl Receiver {
     pub(in crate::node) fn stop_transfer(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         log: LogId,
     ) {
         if let Some(receiving) = self.incoming.get_mut(&log) {
             receiving.machine.end();
             self.drain_incoming(cx, shards, log);
             self.incoming.remove(&log);
-            self.tidy.remove(&log);
+            self.cleanups.remove(&log);
         }
     }
 
@@ -505,97 +529,97 @@ impl Receiver {
     fn hold_log(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         exports: &mut Exports,
         log: LogId,
     ) {
         let now = cx.now;
         let Some(receiving) = self.incoming.get_mut(&log) else { return };
         let Some(after) = receiving.machine.base().map(|base| base.index) else { return };
-        if receiving.held.is_some_and(|at| now.since(at) < HOLD) {
+        if receiving.last_hold.is_some_and(|at| now.since(at) < HOLD_INTERVAL) {
             return;
         }
-        receiving.held = Some(now);
+        receiving.last_hold = Some(now);
         let mut keepers = BTreeSet::from([receiving.machine.donor()]);
-        if let Some(held) = shards.all.get(&log) {
-            keepers.extend(held.log().leader());
-            keepers.extend(held.log().membership().voters());
+        if let Some(local) = shards.all.get(&log) {
+            keepers.extend(local.log().leader());
+            keepers.extend(local.log().membership().voters());
         }
         keepers.remove(&cx.id());
         for node in keepers {
-            cx.send_copy_message(log, node, CopyMessage::Hold { after });
+            cx.send_copy_message(log, node, CopyMessage::RetainLog { after });
         }
         exports.on_hold(cx.now, shards, cx.id(), log, after);
     }
 
-    fn drain_incoming(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
+    fn drain_incoming(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry, log: LogId) {
         let now = cx.now;
         while let Some(receiving) = self.incoming.get_mut(&log) {
             let donor = receiving.machine.donor();
-            let Some(step) = receiving.machine.next_step() else { return };
+            let Some(step) = receiving.machine.next_action() else { return };
             match step {
-                IncomingStep::Send(message) => cx.send_copy_message(log, donor, message),
-                IncomingStep::Call(call) => cx.out.push_back(Output::Copy { log, call }),
-                IncomingStep::DonorFailed { reason, refused } => {
-                    let rest = if refused { DONOR_REFUSED } else { DONOR_REST };
-                    self.rests.insert((log, donor), now + rest);
-                    self.orders.refused(log, &reason);
+                ReceiverAction::Send(message) => cx.send_copy_message(log, donor, message),
+                ReceiverAction::Call(call) => cx.out.push_back(Output::Copy { log, call }),
+                ReceiverAction::DonorFailed { reason, refused } => {
+                    let rest = if refused { DONOR_BUSY_BACKOFF } else { DONOR_BACKOFF };
+                    self.donor_backoffs.insert((log, donor), now + rest);
+                    self.resyncs.record_donor_error(log, &reason);
                     if receiving.machine.progress().done > 0 {
-                        self.orders.renew(log, now);
+                        self.resyncs.renew(log, now);
                     }
-                    if let Some(blank) = self.blank.get_mut(&log) {
-                        blank.asked.insert(donor);
+                    if let Some(blank) = self.empty_copies.get_mut(&log) {
+                        blank.failed_donors.insert(donor);
                     }
                     self.incoming.remove(&log);
-                    tell_copy_failed(cx, shards, log, Some(donor), reason);
+                    emit_transfer_failed(cx, shards, log, Some(donor), reason);
                     // Try another donor immediately.
                     self.next = now;
                 }
-                IncomingStep::Failed(fault) => {
+                ReceiverAction::Failed(fault) => {
                     let reason = fault.to_string();
                     if matches!(fault, Fault::Corrupt(_)) {
                         // Another donor may have an intact copy.
-                        self.rests.insert((log, donor), now + DONOR_REST * 2);
+                        self.donor_backoffs.insert((log, donor), now + DONOR_BACKOFF * 2);
                     }
-                    self.waits.insert(log, (now + FILES_REST, reason.clone()));
+                    self.local_backoffs.insert(log, (now + LOCAL_FAILURE_BACKOFF, reason.clone()));
                     self.incoming.remove(&log);
-                    self.order_failed(log, &reason);
-                    tell_copy_failed(cx, shards, log, None, reason);
+                    self.fail_resync(log, &reason);
+                    emit_transfer_failed(cx, shards, log, None, reason);
                 }
-                IncomingStep::Ready { base, generation } => {
-                    self.put_in_place(cx, shards, log, generation, *base)
+                ReceiverAction::Ready { base, generation } => {
+                    self.install_snapshot(cx, shards, log, generation, *base)
                 }
-                IncomingStep::Staged(_) => {}
+                ReceiverAction::Staged(_) => {}
             }
         }
     }
 
-    fn put_in_place(
+    fn install_snapshot(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &mut Shards,
+        shards: &mut ShardRegistry,
         log: LogId,
         generation: Generation,
         base: Snapshot,
     ) {
         let now = cx.now;
         let Some(receiving) = self.incoming.remove(&log) else { return };
-        let Some(held) = shards.touch(log) else { return };
-        if !held.install(now, generation, base) {
+        let Some(local) = shards.touch(log) else { return };
+        if !local.install(now, generation, base) {
             // The log advanced past the snapshot. The next attempt reuses the received data.
             self.next = now;
             return;
         }
-        self.orders.end(log);
-        self.arrived.insert(log, None);
+        self.resyncs.clear(log);
+        self.newly_installed.insert(log, None);
         let progress = receiving.machine.progress();
         let (database, shard) = shards.name_of(log);
-        cx.out.push_back(Output::Event(Event::CopyDone {
+        cx.out.push_back(Output::Event(Event::TransferCompleted {
             database,
             shard,
             donor: progress.donor,
             bytes: progress.total,
-            kept: progress.kept,
+            resumed_bytes: progress.reused,
             ms: u64::try_from(now.since(receiving.began).as_millis()).unwrap_or(u64::MAX),
         }));
     }
@@ -604,18 +628,18 @@ impl Receiver {
     pub(in crate::node) fn copies_lost_link(
         &mut self,
         cx: &mut Context<'_>,
-        shards: &Shards,
+        shards: &ShardRegistry,
         peer: NodeId,
     ) {
         let now = cx.now;
-        let from = |(_, receiving): &(&LogId, &Receiving)| {
+        let from = |(_, receiving): &(&LogId, &InboundTransfer)| {
             receiving.machine.donor() == peer && receiving.machine.needs_donor()
         };
         let cut: Vec<LogId> = self.incoming.iter().filter(from).map(|(log, _)| *log).collect();
         for log in cut {
             self.incoming.remove(&log);
-            self.rests.insert((log, peer), now + DONOR_REST);
-            tell_copy_failed(
+            self.donor_backoffs.insert((log, peer), now + DONOR_BACKOFF);
+            emit_transfer_failed(
                 cx,
                 shards,
                 log,
@@ -627,8 +651,8 @@ impl Receiver {
     }
 
     /// Schedules a retry after a file cleanup failed.
-    pub(in crate::node) fn tidy_again(&mut self, log: LogId, live: Generation, at: Time) {
-        if let Some((of, again)) = self.tidy.get_mut(&log)
+    pub(in crate::node) fn retry_cleanup(&mut self, log: LogId, live: Generation, at: Time) {
+        if let Some((of, again)) = self.cleanups.get_mut(&log)
             && *of == live
         {
             *again = Some(at);
@@ -637,51 +661,51 @@ impl Receiver {
 
     /// Archives or deletes obsolete files next to each live copy, after a restart, a swap or a
     /// transfer.
-    pub(super) fn put_in_order(&mut self, cx: &mut Context<'_>, shards: &Shards) {
+    pub(super) fn clean_up_copy_files(&mut self, cx: &mut Context<'_>, shards: &ShardRegistry) {
         let now = cx.now;
-        let open = shards.all.iter().filter(|(_, held)| held.is_open());
+        let open = shards.all.iter().filter(|(_, local)| local.is_open());
         // Skip shards with a transfer: the received file may be live by the time the cleanup runs.
         let open = open.filter(|(log, _)| !self.incoming.contains_key(*log));
-        let due = open.filter_map(|(log, held)| {
-            let live = held.generation()?;
+        let due = open.filter_map(|(log, local)| {
+            let live = local.generation()?;
             let done = |(of, again): &(Generation, Option<Time>)| {
                 *of == live && again.is_none_or(|again| now < again)
             };
-            (!self.tidy.get(log).is_some_and(done)).then_some((*log, live))
+            (!self.cleanups.get(log).is_some_and(done)).then_some((*log, live))
         });
         let due: Vec<(LogId, Generation)> = due.collect();
         for (log, live) in due {
-            let before = self.tidy.get(&log).is_some_and(|(of, _)| *of == live);
+            let before = self.cleanups.get(&log).is_some_and(|(of, _)| *of == live);
             // After a restart, it takes a while to learn whether the peers' logs allow a delta
             // sync.
-            let receiving = !before || may_be_fetched(cx, shards, log);
-            self.tidy.insert(log, (live, receiving.then_some(now + HEARD)));
+            let receiving = !before || may_need_snapshot(cx, shards, log);
+            self.cleanups.insert(log, (live, receiving.then_some(now + PARTIAL_FILE_GRACE)));
             let name = shards.name_of(log);
-            let call = CopyCall::Tidy { live: Some(live), receiving, name };
+            let call = CopyCall::Cleanup { live: Some(live), receiving, name };
             cx.out.push_back(Output::Copy { log, call });
         }
     }
 }
 
-fn tell_copy_failed(
+fn emit_transfer_failed(
     cx: &mut Context<'_>,
-    shards: &Shards,
+    shards: &ShardRegistry,
     log: LogId,
     donor: Option<NodeId>,
     reason: String,
 ) {
     let (database, shard) = shards.name_of(log);
-    let failed = Event::CopyFailed { database, shard, donor, reason };
+    let failed = Event::TransferFailed { database, shard, donor, reason };
     cx.out.push_back(Output::Event(failed));
 }
 
 /// Whether a healthy copy may still need a snapshot, so that partly received data is worth keeping.
-fn may_be_fetched(cx: &View<'_>, shards: &Shards, log: LogId) -> bool {
-    let shard = cx.document.and_then(|document| document.shard_of(log));
+fn may_need_snapshot(cx: &View<'_>, shards: &ShardRegistry, log: LogId) -> bool {
+    let shard = cx.cluster_config.and_then(|config| config.shard_of(log));
     let status = shard.and_then(|shard| shard.shard.copies.get(&cx.id()).copied());
     let behind = matches!(status, Some(CopyStatus::NotAvailable | CopyStatus::Synchronizing));
-    let held = shards.all.get(&log);
-    behind || held.is_some_and(|h| h.needs_copy().is_some() || h.log().leader().is_none())
+    let local = shards.all.get(&log);
+    behind || local.is_some_and(|h| h.needs_full_sync().is_some() || h.log().leader().is_none())
 }
 
 #[cfg(test)]
@@ -692,12 +716,12 @@ mod tests {
     #[test]
     fn a_resync_request_without_a_donor_expires() {
         let (mut node, mut receiver, log) = (Fixture::new(), Receiver::default(), LogId(1));
-        receiver.orders.give(log, node.now);
-        receiver.look_at_order(&mut node.context(), &Shards::default(), log);
-        assert!(receiver.orders.stands(log));
+        receiver.resyncs.request(log, node.now);
+        receiver.check_resync_timeout(&mut node.context(), &ShardRegistry::default(), log);
+        assert!(receiver.resyncs.is_pending(log));
         node.now = node.now + Duration::from_secs(60);
-        receiver.look_at_order(&mut node.context(), &Shards::default(), log);
-        assert!(!receiver.orders.stands(log));
-        assert!(matches!(node.outputs()[..], [Output::Event(Event::CopyFailed { .. })]));
+        receiver.check_resync_timeout(&mut node.context(), &ShardRegistry::default(), log);
+        assert!(!receiver.resyncs.is_pending(log));
+        assert!(matches!(node.outputs()[..], [Output::Event(Event::TransferFailed { .. })]));
     }
 }

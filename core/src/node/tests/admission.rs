@@ -1,6 +1,6 @@
 //! A cluster with users and the default password admits no new node from another host.
 
-use super::databases::make_demo;
+use super::databases::create_demo_with_table;
 use super::lifecycle::{SECOND, dynamic};
 use super::world::World;
 use crate::configuration::{ConfigCommand, Rejection, Settings, UserChange, UserRole};
@@ -21,7 +21,7 @@ pub(super) fn on_hosts(hosts: &[u8]) -> World {
 #[track_caller]
 pub(super) fn start(world: &mut World, nodes: &[usize], expected_members: &[usize]) {
     nodes.iter().for_each(|node| world.start(*node));
-    assert!(world.until(SECOND * 20, |w| w.agree(expected_members)), "{world:?}");
+    assert!(world.until(SECOND * 20, |w| w.has_converged(expected_members)), "{world:?}");
 }
 
 fn add_user(world: &mut World) {
@@ -36,14 +36,14 @@ fn only_local_and_returning_nodes_are_admitted() {
     start(&mut world, &[0, 1], &[0, 1]);
     add_user(&mut world);
     world.command(1, Command::Stop);
-    assert!(world.until(SECOND * 20, |w| w.machines[1].stopped.is_some() && w.agree(&[0])));
+    assert!(world.until(SECOND * 20, |w| w.machines[1].stopped.is_some() && w.has_converged(&[0])));
     start(&mut world, &[1, 2], &[0, 1, 2]);
 
-    world.machines[4].config.protocol = Protocol::PROMISED;
+    world.machines[4].config.protocol = Protocol::ACK_WATERMARKS;
     world.start(3);
     world.start(4);
     world.run(SECOND * 5);
-    assert!(world.agree(&[0, 1, 2]), "{world:?}");
+    assert!(world.has_converged(&[0, 1, 2]), "{world:?}");
     let refusal = |node| world.node(node).status(world.now).join_refused;
     assert_eq!(refusal(3), Some(Rejection::DefaultPassword));
     assert_eq!(refusal(4), None, "an older release could not decode it");
@@ -58,7 +58,7 @@ fn a_cluster_on_another_host_is_not_merged_in_either_direction() {
         start(&mut world, &[1], &[1]);
         add_user(&mut world);
         if ours_has_data {
-            make_demo(&mut world, 0, &Settings::default());
+            create_demo_with_table(&mut world, 0, &Settings::default());
         }
         if theirs_has_data {
             let (name, id, rules) = ("other".to_owned(), DatabaseId(8), Box::default());
@@ -67,7 +67,7 @@ fn a_cluster_on_another_host_is_not_merged_in_either_direction() {
         world.run(SECOND);
         world.heal();
         world.run(SECOND * 15);
-        assert!(world.agree(&[0]) && world.agree(&[1]), "{world:?}");
+        assert!(world.has_converged(&[0]) && world.has_converged(&[1]), "{world:?}");
         let events = &world.machines[0].events;
         assert!(events.iter().any(|event| matches!(event, Event::PeerNotAdmitted { .. })));
     }

@@ -25,10 +25,10 @@ fn wait(world: &mut World, scope: BarrierScope) -> Vec<NodeId> {
 fn a_new_database_is_usable_despite_a_silent_server_and_an_old_release() {
     let mut world = cluster(5, &Defaults::default());
     world.kill(3);
-    world.machines[3].config.protocol = Protocol::PROMISED;
+    world.machines[3].config.protocol = Protocol::ACK_WATERMARKS;
     world.start(3);
     world.run(SECOND * 2);
-    world.machines[2].sync = SECOND;
+    world.machines[2].sync_latency = SECOND;
     (0..4).for_each(|at| world.cut(at, 4));
     let (name, id, rules) = ("demo".to_owned(), DatabaseId(7), Box::default());
     run(&mut world, Command::Change(ConfigCommand::CreateDatabase { name, id, rules }));
@@ -48,7 +48,7 @@ fn a_slow_server_is_awaited_and_named_at_the_timeout() {
     let log = log(&world, 0, "demo");
     let slow = (1..3).find(|at| !world.node(*at).shard(log).unwrap().is_owner()).unwrap();
     world.machines[slow].engine = SECOND * 7;
-    let index = write(&mut world, 0, insert(1)).done_at().unwrap().index;
+    let index = write(&mut world, 0, insert(1)).applied_at().unwrap().index;
     assert_eq!(wait(&mut world, BarrierScope::Entry { log, index }), [world.id(slow)]);
     assert_eq!(wait(&mut world, BarrierScope::Entry { log, index }), []);
     assert_eq!(keys(&world, slow, log), [1]);

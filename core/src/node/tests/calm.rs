@@ -1,23 +1,23 @@
 //! Skipping cluster-level work while a node is idle. Debug builds also assert that the skipped work
 //! has no effect.
 
-use super::databases::{done, insert, keys, log, with_database, write};
+use super::databases::{insert, is_done, keys, log, with_database, write};
 use super::lifecycle::SECOND;
 use super::world::World;
 use crate::LogId;
 use crate::configuration::{Defaults, Settings};
-use crate::node::shards::Touched;
+use crate::node::shards::DirtyLogs;
 
-fn all_calm(world: &World, count: usize) -> bool {
-    (0..count).all(|number| world.node(number).is_calm())
+fn all_idle(world: &World, count: usize) -> bool {
+    (0..count).all(|number| world.node(number).is_cluster_idle())
 }
 
 #[test]
 fn stable_cluster_is_idle_between_timers_even_under_writes() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 1..=20 {
-        assert!(world.until(SECOND, |w| all_calm(w, 3)), "never idle: {world:?}");
-        assert!(done(&write(&mut world, 1, insert(key))));
+        assert!(world.until(SECOND, |w| all_idle(w, 3)), "never idle: {world:?}");
+        assert!(is_done(&write(&mut world, 1, insert(key))));
     }
     let log = log(&world, 0, "demo");
     assert!(world.until(SECOND, |w| (0..3).all(|at| keys(w, at, log).len() == 20)), "{world:?}");
@@ -26,18 +26,18 @@ fn stable_cluster_is_idle_between_timers_even_under_writes() {
 #[test]
 fn partitioned_node_is_not_idle_until_it_has_a_leader_again() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    assert!(world.until(SECOND, |w| all_calm(w, 3)));
+    assert!(world.until(SECOND, |w| all_idle(w, 3)));
     let others = [1, 2];
     others.iter().for_each(|other| world.cut(0, *other));
     world.run(SECOND * 2);
-    assert!(!world.node(0).is_calm(), "idle without a leader: {world:?}");
+    assert!(!world.node(0).is_cluster_idle(), "idle without a leader: {world:?}");
     world.heal();
-    assert!(world.until(SECOND * 10, |w| all_calm(w, 3)), "never idle again: {world:?}");
+    assert!(world.until(SECOND * 10, |w| all_idle(w, 3)), "never idle again: {world:?}");
 }
 
 #[test]
 fn dirty_logs_are_deduplicated_and_sorted() {
-    let mut touched = Touched::default();
+    let mut touched = DirtyLogs::default();
     [5, 2, 9, 5, 2, 7].into_iter().for_each(|log| touched.insert(LogId(log)));
     touched.remove(LogId(7));
     touched.remove(LogId(8));

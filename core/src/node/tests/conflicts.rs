@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::bringing::{TABLE, all_hold, ask, change, fill, insert, make, rows};
-use super::databases::{self, answer, done};
+use super::bringing::{
+    TABLE, await_keys_everywhere, change, create_database, fill, insert, rows, send_write,
+};
+use super::databases::{self, await_reply, is_done};
 use super::lifecycle::{SECOND, coordinator};
-use super::merging::{apart, become_one, recover, restart_the_dissolved};
+use super::merging::{await_single_cluster, partitioned_clusters, recover, restart_dissolved};
 use super::world::{STEP, World};
-use crate::configuration::{ConfigCommand, DatabaseRules, PlaceRule, Rejection, ShardRules};
+use crate::configuration::{ConfigCommand, DatabaseRules, PlacementRule, Rejection, ShardRules};
 use crate::node::MergeError;
 use crate::shard::SqlKind;
 use crate::{Command, CommandError, Event, Protocol, Reply, StopReason};
@@ -17,7 +19,7 @@ const JOINER: usize = 2;
 
 /// Two separated clusters, each with a database `demo`: rows 0..3 in the first, 10..13 in the second.
 fn conflict(first: usize, second: usize) -> World {
-    let (mut world, _) = apart(&[first, second]);
+    let (mut world, _) = partitioned_clusters(&[first, second]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
     fill(&mut world, first, "demo", DatabaseRules::default(), 10..13);
     world.run(SECOND);
@@ -56,7 +58,7 @@ fn assert_stays_split(world: &mut World, at: usize) {
         assert_eq!(world.node(at).status(world.now).split_with.len(), 1, "{world:?}");
     }
     let key = i64::try_from(world.now.0).unwrap();
-    assert!(done(&insert(world, at, "demo", key)));
+    assert!(is_done(&insert(world, at, "demo", key)));
 }
 
 fn request_merge(world: &mut World, at: usize, target: usize) -> Reply {
@@ -66,7 +68,7 @@ fn request_merge(world: &mut World, at: usize, target: usize) -> Reply {
 }
 
 fn await_reservation(world: &mut World) {
-    let reserved = |w: &World| !w.node(0).configuration().unwrap().bringing.is_empty();
+    let reserved = |w: &World| !w.node(0).configuration().unwrap().reservations.is_empty();
     assert!(world.until(SECOND * 10, reserved), "{world:?}");
 }
 
@@ -77,8 +79,8 @@ fn a_starting_server_archives_conflicts_and_imports_the_rest() {
     restart(&mut world, JOINER);
     world.heal();
     assert_eq!(archived_rows(&mut world, JOINER), rows(10..13));
-    assert!(all_hold(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
-    assert!(all_hold(&mut world, "solo", "main", &rows(20..22)), "{world:?}");
+    assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
+    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(20..22)), "{world:?}");
     let mut events = world.machines.iter().flat_map(|machine| &machine.events);
     assert!(!events.any(|event| matches!(event, Event::Split { .. })));
 }
@@ -120,7 +122,7 @@ fn opting_out_or_an_older_cluster_prevents_archiving() {
     assert_stays_split(&mut world, JOINER);
 
     world.machines[JOINER].config.join.auto_archive = true;
-    (0..2).for_each(|at| world.machines[at].config.protocol = Protocol::PROMISED);
+    (0..2).for_each(|at| world.machines[at].config.protocol = Protocol::ACK_WATERMARKS);
     (0..3).for_each(|at| restart(&mut world, at));
     assert_stays_split(&mut world, JOINER);
     assert_eq!(
@@ -132,22 +134,22 @@ fn opting_out_or_an_older_cluster_prevents_archiving() {
 
 #[test]
 fn a_cluster_without_rows_does_not_win_even_if_it_gains_rows_later() {
-    let (mut world, _) = apart(&[2, 1]);
+    let (mut world, _) = partitioned_clusters(&[2, 1]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..0);
     fill(&mut world, JOINER, "demo", DatabaseRules::default(), 10..13);
     restart(&mut world, JOINER);
     assert_stays_split(&mut world, JOINER);
-    assert!(done(&insert(&mut world, 0, "demo", 1)));
+    assert!(is_done(&insert(&mut world, 0, "demo", 1)));
     assert_stays_split(&mut world, JOINER);
 }
 
 #[test]
 fn a_written_database_without_tables_does_not_replace_data() {
-    let (mut world, _) = apart(&[1, 1]);
-    make(&mut world, 0, "demo", 7, DatabaseRules::default());
+    let (mut world, _) = partitioned_clusters(&[1, 1]);
+    create_database(&mut world, 0, "demo", 7, DatabaseRules::default());
     let no_statements = crate::engine::Transaction { statements: Vec::new() };
     let session = world.sql(0, "demo", SqlKind::OpenSession, no_statements);
-    let reply = answer(&mut world, 0, session);
+    let reply = await_reply(&mut world, 0, session);
     assert!(matches!(reply, crate::shard::Reply::Session { .. }), "{reply:?}");
     fill(&mut world, 1, "demo", DatabaseRules::default(), 10..13);
     point(&mut world, 1, 0);
@@ -167,7 +169,7 @@ fn of_two_single_servers_only_one_that_points_at_the_other_gives_way() {
         point(&mut world, joiner, target);
         restart(&mut world, joiner);
         assert_eq!(archived_rows(&mut world, joiner), rows(archived));
-        assert!(all_hold(&mut world, "demo", "main", &rows(kept)), "{world:?}");
+        assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(kept)), "{world:?}");
     }
 }
 
@@ -184,15 +186,15 @@ fn two_servers_that_point_at_each_other_stay_split() {
 #[test]
 fn a_never_written_database_gives_way_on_either_side() {
     for (written, unwritten) in [(2, 1), (1, 1), (1, 3), (2, 2)] {
-        let (mut world, _) = apart(&[written, unwritten]);
+        let (mut world, _) = partitioned_clusters(&[written, unwritten]);
         fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
-        make(&mut world, written, "DEMO", 7, DatabaseRules::default());
+        create_database(&mut world, written, "DEMO", 7, DatabaseRules::default());
         world.run(SECOND * 11);
         point(&mut world, 0, written);
         restart(&mut world, 0);
         world.heal();
         assert!(
-            all_hold(&mut world, "demo", "main", &rows(0..3)),
+            await_keys_everywhere(&mut world, "demo", "main", &rows(0..3)),
             "{written}+{unwritten}: {world:?}"
         );
     }
@@ -200,16 +202,16 @@ fn a_never_written_database_gives_way_on_either_side() {
 
 #[test]
 fn a_first_write_that_commits_during_sealing_cancels_the_merge() {
-    let (mut world, _) = apart(&[2, 1]);
+    let (mut world, _) = partitioned_clusters(&[2, 1]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
-    make(&mut world, JOINER, "demo", 7, DatabaseRules::default());
+    create_database(&mut world, JOINER, "demo", 7, DatabaseRules::default());
     world.heal();
     await_reservation(&mut world);
     world.machines[JOINER].engine = SECOND / 5;
-    let write = ask(&mut world, JOINER, "demo", "main", TABLE, 0);
-    assert!(done(&answer(&mut world, JOINER, write)));
+    let write = send_write(&mut world, JOINER, "demo", "main", TABLE, 0);
+    assert!(is_done(&await_reply(&mut world, JOINER, write)));
     assert_stays_split(&mut world, JOINER);
-    assert!(world.node(0).configuration().unwrap().bringing.is_empty());
+    assert!(world.node(0).configuration().unwrap().reservations.is_empty());
 }
 
 #[test]
@@ -250,11 +252,11 @@ fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive
         world.start(JOINER);
         writes.push((999, world.sql(JOINER, "demo", SqlKind::Write, databases::insert(999))));
         let archived = BTreeSet::from_iter(archived_rows(&mut world, JOINER));
-        writes.retain(|(_, id)| world.machines[JOINER].answers.get(id).is_some_and(done));
+        writes.retain(|(_, id)| world.machines[JOINER].sql_replies.get(id).is_some_and(is_done));
         assert!(
             writes.iter().map(|(key, _)| *key).chain(10..13).all(|key| archived.contains(&key))
         );
-        assert!(all_hold(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
+        assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
     }
 }
 
@@ -266,7 +268,7 @@ fn a_reservation_without_databases_expires_when_its_server_disappears() {
     await_reservation(&mut world);
     world.kill(JOINER);
     world.run(SECOND * 8);
-    assert!(world.node(0).configuration().unwrap().bringing.is_empty());
+    assert!(world.node(0).configuration().unwrap().reservations.is_empty());
 }
 
 #[test]
@@ -276,8 +278,8 @@ fn an_operator_merges_several_servers_from_a_follower_that_lacks_a_shard() {
         let leader = coordinator(&world, target_size);
         let follower = (target_size..).find(|at| *at != leader).unwrap();
         let owner = format!("n{leader}");
-        let places = Some(vec![PlaceRule::Server(owner.clone())]);
-        let shard = ShardRules { places, owner: Some(owner), ..ShardRules::default() };
+        let placements = Some(vec![PlacementRule::Server(owner.clone())]);
+        let shard = ShardRules { placements, owner: Some(owner), ..ShardRules::default() };
         let rules =
             DatabaseRules { shards: [("local".to_owned(), shard)].into(), ..Default::default() };
         fill(&mut world, leader, "solo", rules, 20..22);
@@ -285,8 +287,8 @@ fn an_operator_merges_several_servers_from_a_follower_that_lacks_a_shard() {
         world.run(SECOND * 3);
         assert!(matches!(request_merge(&mut world, follower, 0), Reply::Done { .. }));
         assert_eq!(archived_rows(&mut world, follower), rows(10..13));
-        assert!(all_hold(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
-        assert!(all_hold(&mut world, "solo", "main", &rows(20..22)), "{world:?}");
+        assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
+        assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(20..22)), "{world:?}");
         world.run(SECOND * 3);
         let log = world.node(0).configuration().unwrap().databases["solo"].shards["local"].log;
         assert_eq!(databases::keys(&world, leader, log), rows(20..22));
@@ -301,7 +303,7 @@ fn removed_servers_rejoin_when_a_merge_is_interrupted() {
     await_reservation(&mut world);
     restart(&mut world, JOINER);
     assert_stays_split(&mut world, JOINER);
-    assert!(world.agree(&[2, 3, 4]), "{world:?}");
+    assert!(world.has_converged(&[2, 3, 4]), "{world:?}");
 }
 
 #[test]
@@ -327,18 +329,18 @@ fn opposite_requests_and_duplicate_server_names_are_refused() {
 #[test]
 fn an_abandoned_cluster_and_its_recovered_successor_merge_in_either_direction() {
     for (at, target) in [(1, 0), (0, 1)] {
-        let (mut world, _) = apart(&[3]);
+        let (mut world, _) = partitioned_clusters(&[3]);
         fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
         world.run(SECOND);
         world.kill(0);
         recover(&mut world, 0);
         world.start(0);
         world.run(SECOND * 8);
-        assert!(done(&insert(&mut world, at, "demo", 3)));
+        assert!(is_done(&insert(&mut world, at, "demo", 3)));
         assert!(matches!(request_merge(&mut world, at, target), Reply::Done { .. }));
         assert_eq!(archived_rows(&mut world, at), rows(0..4));
-        restart_the_dissolved(&mut world);
-        assert!(become_one(&mut world, 30), "{world:?}");
-        assert!(all_hold(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
+        restart_dissolved(&mut world);
+        assert!(await_single_cluster(&mut world, 30), "{world:?}");
+        assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
     }
 }

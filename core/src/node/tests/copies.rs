@@ -5,27 +5,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::databases::{answer, done, insert, keys, log, online, owner, sql, with_database, write};
+use super::databases::{
+    await_reply, insert, is_done, keys, log, online, owner, sql, with_database, write,
+};
 use super::lifecycle::SECOND;
 use super::moving::{configure, places};
 use super::world::World;
 use crate::configuration::{
-    ConfigCommand, CopyStatus, DatabaseRules, Defaults, PlaceRule, ServerStatus, Settings, Shard,
-    ShardRules,
+    ConfigCommand, CopyStatus, DatabaseRules, Defaults, PlacementRule, ServerStatus, Settings,
+    Shard, ShardRules,
 };
 use crate::copies::CopyState;
 use crate::engine::Fault;
 use crate::marks::reaches;
-use crate::node::{CopyOrder, OwnCopy};
+use crate::node::{LocalCopyStatus, ResyncStatus};
 use crate::shard::{Consistency, ShardLimits, SqlKind};
 use crate::wire::Request;
-use crate::{Command, Event, Generation, Index, LogId, Reply, SyncStart};
+use crate::{Command, Event, Generation, Index, LogId, Reply, SyncMethod};
 
 /// Three servers with a database of a few hundred chunks. Machine `at` is left stopped.
 pub(super) fn with_rows(rows: i64, at: usize) -> (World, LogId) {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..rows {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     world.run(SECOND);
     let log = log(&world, 0, "demo");
@@ -50,23 +52,23 @@ pub(super) fn online_with_rows(settings: &Settings) -> (World, LogId) {
     let log = log(&world, 0, "demo");
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
     for key in 0..20 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     (world, log)
 }
 
-fn whole(world: &World, at: usize, log: LogId) -> bool {
-    let held = world.machines[at].node.as_ref().and_then(|node| node.shard(log));
-    held.is_some_and(|held| held.is_open()) && world.machines[at].files.contains_key(&log)
+fn has_open_copy(world: &World, at: usize, log: LogId) -> bool {
+    let local = world.machines[at].node.as_ref().and_then(|node| node.shard(log));
+    local.is_some_and(|local| local.is_open()) && world.machines[at].files.contains_key(&log)
 }
 
-fn events(world: &World, at: usize) -> (usize, usize, Vec<(u64, u64)>) {
+fn transfer_counts(world: &World, at: usize) -> (usize, usize, Vec<(u64, u64)>) {
     let (mut began, mut failed, mut kept) = (0, 0, Vec::new());
     for event in &world.machines[at].events {
         match event {
-            Event::CopyBegan { .. } => began += 1,
-            Event::CopyFailed { .. } => failed += 1,
-            Event::CopyDone { kept: k, bytes, .. } => kept.push((*k, *bytes)),
+            Event::TransferStarted { .. } => began += 1,
+            Event::TransferFailed { .. } => failed += 1,
+            Event::TransferCompleted { resumed_bytes: k, bytes, .. } => kept.push((*k, *bytes)),
             _ => {}
         }
     }
@@ -79,17 +81,17 @@ fn missing_copy_is_fetched_and_then_comes_online() {
     world.machines[2].files.clear();
     world.start(2);
     assert!(
-        world.until(SECOND * 5, |w| whole(w, 2, log) && online(w, 0, "demo") == 3),
+        world.until(SECOND * 5, |w| has_open_copy(w, 2, log) && online(w, 0, "demo") == 3),
         "{world:?}"
     );
     assert_eq!(world.machines[2].disk.logs[&log].copy, Some(Generation(2)));
     assert_eq!(keys(&world, 2, log), keys(&world, 0, log));
-    let (began, failed, done_copies) = events(&world, 2);
+    let (began, failed, done_copies) = transfer_counts(&world, 2);
     assert_eq!((began, failed, done_copies.len()), (1, 0, 1));
     // The donor has deleted its export.
     world.run(SECOND);
     assert!(world.machines.iter().all(|m| m.files[&log].exports.is_empty()));
-    assert!(done(&write(&mut world, 2, insert(1000))));
+    assert!(is_done(&write(&mut world, 2, insert(1000))));
     world.run(SECOND);
     assert_eq!(keys(&world, 2, log).last(), Some(&1000));
 }
@@ -104,13 +106,13 @@ fn incomplete_copy_is_not_recorded_as_online() {
     let mut seen = Vec::new();
     while world.now < end {
         world.run(super::world::STEP);
-        let document = world.node(0).configuration().unwrap().clone();
-        let status = document.databases["demo"].shards["main"].copies[&id];
+        let config = world.node(0).configuration().unwrap().clone();
+        let status = config.databases["demo"].shards["main"].copies[&id];
         if seen.last() != Some(&status) {
             seen.push(status);
         }
         // The initial `Online` is outdated until the leader receives the copy's report.
-        let lacks = !whole(&world, 2, log);
+        let lacks = !has_open_copy(&world, 2, log);
         if status == CopyStatus::Online && seen.len() > 1 {
             assert!(!lacks);
         }
@@ -130,20 +132,20 @@ fn resync_runs_with_a_donor_and_expires_without_one() {
     world.command(owner, order.clone());
     world.run(SECOND * 5);
     assert_ne!(world.machines[owner].disk.logs[&log].copy, before, "{world:?}");
-    assert_eq!(events(&world, owner).0, 1);
+    assert_eq!(transfer_counts(&world, owner).0, 1);
     world.command(owner, order.clone());
     for other in (0..3).filter(|at| *at != owner) {
         world.kill(other);
     }
     world.run(SECOND * 40);
-    let asked = world.command(owner, order);
-    let said = vec![("main".to_owned(), SyncStart::NobodyElse)];
-    assert_eq!(world.machines[owner].replies[&asked], Reply::Syncing { shards: said });
-    let lapsed = |event: &&Event| match event {
-        Event::CopyFailed { donor: None, reason, .. } => reason.contains("expired"),
+    let request_id = world.command(owner, order);
+    let expected = vec![("main".to_owned(), SyncMethod::NobodyElse)];
+    assert_eq!(world.machines[owner].replies[&request_id], Reply::Syncing { shards: expected });
+    let expired = |event: &&Event| match event {
+        Event::TransferFailed { donor: None, reason, .. } => reason.contains("expired"),
         _ => false,
     };
-    assert_eq!(world.machines[owner].events.iter().filter(lapsed).count(), 1);
+    assert_eq!(world.machines[owner].events.iter().filter(expired).count(), 1);
     let live = world.machines[owner].disk.logs[&log].copy;
     (0..3).filter(|at| *at != owner).for_each(|other| world.start(other));
     assert!(world.until(SECOND * 10, |w| online(w, owner, "demo") == 3), "{world:?}");
@@ -154,7 +156,7 @@ fn resync_runs_with_a_donor_and_expires_without_one() {
     );
 }
 
-fn order_all() -> Command {
+fn force_resync() -> Command {
     Command::Sync { database: "demo".into(), shard: None, full: true, force: true }
 }
 
@@ -171,18 +173,18 @@ fn queued_resync_requests_do_not_expire() {
     let all_online = |w: &World| {
         let shards = &w.node(2).configuration().unwrap().databases["demo"].shards;
         let online = |status: &CopyStatus| *status == CopyStatus::Online;
-        let whole =
+        let has_open_copy =
             |shard: &Arc<Shard>| shard.copies.len() == 3 && shard.copies.values().all(online);
-        shards.len() == 6 && shards.values().all(whole)
+        shards.len() == 6 && shards.values().all(has_open_copy)
     };
     assert!(world.until(SECOND * 10, all_online), "{world:?}");
     world.run(SECOND);
     // There are more shards than transfer slots, and each transfer takes longer than the resync
     // timeout.
-    world.machines.iter_mut().for_each(|machine| machine.copied_aside = SECOND * 40);
-    world.command(2, order_all());
+    world.machines.iter_mut().for_each(|machine| machine.export_latency = SECOND * 40);
+    world.command(2, force_resync());
     world.run(SECOND * 100);
-    assert_eq!(events(&world, 2).1, 0, "{world:?}");
+    assert_eq!(transfer_counts(&world, 2).1, 0, "{world:?}");
     let status = world.node(2).status(world.now);
     assert_eq!(status.own_copies.len(), 6);
     for own in status.own_copies.values() {
@@ -196,22 +198,22 @@ fn resync_fails_and_is_reported_when_the_disk_is_full() {
     let own = |w: &World| w.node(2).status(w.now).own_copies[&log].clone();
     let live = own(&world).generation;
     world.machines[2].files.get_mut(&log).unwrap().fail = Some(Fault::Full("no space".into()));
-    let asked = world.command(2, order_all());
-    let said = vec![("main".to_owned(), SyncStart::Full { replaces: live })];
-    assert_eq!(world.machines[2].replies[&asked], Reply::Syncing { shards: said });
-    assert_eq!(own(&world).order, Some(CopyOrder::Stands));
+    let request_id = world.command(2, force_resync());
+    let expected = vec![("main".to_owned(), SyncMethod::Full { replaces: live })];
+    assert_eq!(world.machines[2].replies[&request_id], Reply::Syncing { shards: expected });
+    assert_eq!(own(&world).order, Some(ResyncStatus::Stands));
     world.run(SECOND * 20);
-    let OwnCopy { generation, order } = own(&world);
+    let LocalCopyStatus { generation, order } = own(&world);
     assert!(
-        matches!(&order, Some(CopyOrder::Failed(why)) if why.contains("no space")),
+        matches!(&order, Some(ResyncStatus::Failed(reason)) if reason.contains("no space")),
         "{order:?}"
     );
     assert_eq!(generation, live);
-    assert_eq!(events(&world, 2).0, 1, "a failed request must not be retried");
+    assert_eq!(transfer_counts(&world, 2).0, 1, "a failed request must not be retried");
     assert_eq!(world.machines[2].files[&log].incoming, None, "the partly received file is deleted");
     // A new request starts afresh.
-    world.command(2, order_all());
-    assert_eq!(own(&world).order, Some(CopyOrder::Stands));
+    world.command(2, force_resync());
+    assert_eq!(own(&world).order, Some(ResyncStatus::Stands));
     assert!(world.until(SECOND * 10, |w| own(w).generation > live), "{world:?}");
     assert_eq!(own(&world).order, None);
 }
@@ -234,19 +236,20 @@ fn deposed_owner_does_not_mark_a_copy_online() {
     assert_eq!(online(&world), ServerStatus::Online);
     assert_ne!(status(&world, deposed), CopyStatus::Online);
     let node = world.machines[deposed].node.as_mut().unwrap();
-    let judged_at = node.configuration().unwrap().version;
-    let grant = ConfigCommand::SetCopy { log, node: id, status: CopyStatus::Online, judged_at };
-    node.begin_duty(Request::Change(grant));
+    let observed_version = node.configuration().unwrap().version;
+    let grant =
+        ConfigCommand::SetCopy { log, node: id, status: CopyStatus::Online, observed_version };
+    node.submit_shard_request(Request::Change(grant));
     let end = world.now + SECOND;
     while world.now < end {
         world.run(super::world::STEP);
         let granted = (0..2).any(|at| status(&world, at) == CopyStatus::Online);
-        assert!(!granted || whole(&world, 2, log), "{world:?}");
+        assert!(!granted || has_open_copy(&world, 2, log), "{world:?}");
     }
 }
 
 /// Whether more than half of a snapshot has been received.
-fn has_half(world: &World, at: usize, log: LogId) -> bool {
+fn has_received_half(world: &World, at: usize, log: LogId) -> bool {
     let report = world.node(at).status(world.now).copies.into_iter();
     let mut own = report.filter(|(of, node, _)| *of == log && *node == world.id(at));
     own.any(|(_, _, r)| match r.state {
@@ -260,17 +263,17 @@ fn transfer_resumes_even_if_rereading_the_partial_file_is_slow() {
     let (mut world, log) = with_rows(200, 2);
     world.machines[2].files.clear();
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| has_half(w, 2, log)), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| has_received_half(w, 2, log)), "{world:?}");
     world.kill(2);
-    world.machines[2].filing = SECOND * 60;
+    world.machines[2].file_latency = SECOND * 60;
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| events(w, 2).0 == 2), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| transfer_counts(w, 2).0 == 2), "{world:?}");
     world.run(SECOND);
-    world.machines[2].filing = super::world::STEP;
+    world.machines[2].file_latency = super::world::STEP;
     world.run(SECOND * 50);
-    assert!(!whole(&world, 2, log), "the partial file is still being read");
-    assert!(world.until(SECOND * 15, |w| whole(w, 2, log)), "{world:?}");
-    let (began, failed, copies) = events(&world, 2);
+    assert!(!has_open_copy(&world, 2, log), "the partial file is still being read");
+    assert!(world.until(SECOND * 15, |w| has_open_copy(w, 2, log)), "{world:?}");
+    let (began, failed, copies) = transfer_counts(&world, 2);
     assert_eq!((began, failed), (2, 0));
     let (kept, bytes) = copies[0];
     assert!(kept * 3 > bytes, "{kept} of {bytes}");
@@ -285,17 +288,17 @@ fn transfer_resumes_from_another_donor_after_a_crash() {
     let (mut world, log) = with_rows(200, 2);
     world.machines[2].files.clear();
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| has_half(w, 2, log)), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| has_received_half(w, 2, log)), "{world:?}");
     let donor = world.machines[2].events.iter().find_map(|event| match event {
-        Event::CopyBegan { donor, .. } => Some(*donor),
+        Event::TransferStarted { donor, .. } => Some(*donor),
         _ => None,
     });
     let donor = (0..2).find(|m| Some(world.id(*m)) == donor).unwrap();
     let owner = world.node(2).shard(log).unwrap().log().leader();
     assert_ne!(owner, Some(world.id(donor)), "the owner is not the preferred donor");
     world.kill(donor);
-    assert!(world.until(SECOND * 8, |w| whole(w, 2, log)), "{world:?}");
-    let (began, failed, copies) = events(&world, 2);
+    assert!(world.until(SECOND * 8, |w| has_open_copy(w, 2, log)), "{world:?}");
+    let (began, failed, copies) = transfer_counts(&world, 2);
     assert!(began >= 2 && failed >= 1, "{began} {failed}");
     let (kept, bytes) = copies[0];
     assert!(kept * 3 > bytes, "{kept} of {bytes}");
@@ -308,8 +311,8 @@ fn writes_continue_during_a_transfer_and_reach_the_new_copy() {
     world.machines[2].files.clear();
     world.start(2);
     let mut key = 1000;
-    while !whole(&world, 2, log) {
-        assert!(done(&write(&mut world, 0, insert(key))));
+    while !has_open_copy(&world, 2, log) {
+        assert!(is_done(&write(&mut world, 0, insert(key))));
         key += 1;
         assert!(key < 3000, "{world:?}");
     }
@@ -323,8 +326,8 @@ fn writes_continue_during_a_transfer_and_reach_the_new_copy() {
 fn slow_export_completes_although_the_log_advances() {
     let (mut world, log) = with_rows(60, 2);
     for machine in &mut world.machines {
-        machine.keep_little_log();
-        machine.copied_aside = SECOND * 8;
+        machine.compact_aggressively();
+        machine.export_latency = SECOND * 8;
     }
     for machine in 0..2 {
         world.kill(machine);
@@ -336,106 +339,106 @@ fn slow_export_completes_although_the_log_advances() {
     world.start(2);
     let end = world.now + SECOND * 20;
     let mut key = 1000;
-    while !whole(&world, 2, log) && world.now < end {
-        assert!(done(&write(&mut world, 0, insert(key))));
+    while !has_open_copy(&world, 2, log) && world.now < end {
+        assert!(is_done(&write(&mut world, 0, insert(key))));
         world.run(SECOND / 10);
         key += 1;
     }
-    assert!(whole(&world, 2, log), "{world:?}");
-    assert_eq!(events(&world, 2).1, 0, "no transfer fails");
+    assert!(has_open_copy(&world, 2, log), "{world:?}");
+    assert_eq!(transfer_counts(&world, 2).1, 0, "no transfer fails");
     world.run(SECOND * 2);
     assert_eq!(keys(&world, 2, log), keys(&world, 0, log));
     // The log retained for the transfer is compacted afterwards.
     for key in 2000..2010 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
         world.run(SECOND);
     }
     for at in 0..2 {
-        let held = world.node(at).shard(log).unwrap().log();
-        assert!(held.snapshot().index.0 + 5 > held.commit().0, "{at}: {:?}", held.snapshot());
+        let local = world.node(at).shard(log).unwrap().log();
+        assert!(local.snapshot().index.0 + 5 > local.commit().0, "{at}: {:?}", local.snapshot());
         assert!(world.machines[at].files[&log].exports.is_empty());
     }
 }
 
 #[test]
 fn unusable_export_is_refused_and_deleted() {
-    use crate::copies::{CopyAnswer, CopyCall, CopyMessage, Outgoing, OutgoingStep};
+    use crate::copies::{CopyCall, CopyMessage, CopyResult, DonorAction, SnapshotDonor};
     use crate::engine::Position;
     let now = crate::Time::from_millis(1000);
     let fault = Fault::Full("no space".into());
-    let useless: [fn(&mut Outgoing, Fault); 2] = [
-        |given, _| given.on_made(None, Position::default(), 100),
-        |given, fault| given.on_answer(CopyAnswer::ExportFailed { export: 3, fault }),
+    let useless: [fn(&mut SnapshotDonor, Fault); 2] = [
+        |donor_side, _| donor_side.on_snapshot_ready(None, Position::default(), 100),
+        |donor_side, fault| donor_side.on_answer(CopyResult::ExportFailed { export: 3, fault }),
     ];
     for useless in useless {
-        let mut given = Outgoing::new(3, (Generation(1), Index(5)), 64, now);
-        given.ask(now, (crate::NodeId(7), 1));
-        while given.next_step().is_some() {}
-        useless(&mut given, fault.clone());
-        let steps: Vec<_> = std::iter::from_fn(|| given.next_step()).collect();
-        let refuses = |step: &_| matches!(step, OutgoingStep::Send(_, CopyMessage::Refused { .. }));
+        let mut donor_side = SnapshotDonor::new(3, (Generation(1), Index(5)), 64, now);
+        donor_side.add_receiver(now, (crate::NodeId(7), 1));
+        while donor_side.next_action().is_some() {}
+        useless(&mut donor_side, fault.clone());
+        let steps: Vec<_> = std::iter::from_fn(|| donor_side.next_action()).collect();
+        let refuses = |step: &_| matches!(step, DonorAction::Send(_, CopyMessage::Refused { .. }));
         assert!(steps.iter().any(refuses), "{steps:?}");
-        let removes = OutgoingStep::Call(CopyCall::EndExport { export: 3 });
+        let removes = DonorAction::Call(CopyCall::EndExport { export: 3 });
         assert!(steps.contains(&removes), "{steps:?}");
-        assert!(given.is_over());
+        assert!(donor_side.is_finished());
     }
 }
 
 #[test]
 fn donor_with_a_hung_disk_refuses_its_receivers() {
-    use crate::copies::{CopyMessage, Outgoing, OutgoingStep};
+    use crate::copies::{CopyMessage, DonorAction, SnapshotDonor};
     use crate::engine::Position;
     let second = |at: u64| crate::Time::from_millis(at * 1000);
-    let told = |given: &mut Outgoing| -> Vec<&str> {
-        let steps = std::iter::from_fn(|| given.next_step());
-        let told = steps.filter_map(|step| match step {
-            OutgoingStep::Send(_, CopyMessage::Preparing { .. }) => Some("wait"),
-            OutgoingStep::Send(_, CopyMessage::Refused { .. }) => Some("no"),
-            OutgoingStep::Send(_, CopyMessage::Offer { .. }) => Some("here"),
+    let reported = |donor_side: &mut SnapshotDonor| -> Vec<&str> {
+        let steps = std::iter::from_fn(|| donor_side.next_action());
+        let reported = steps.filter_map(|step| match step {
+            DonorAction::Send(_, CopyMessage::Preparing { .. }) => Some("wait"),
+            DonorAction::Send(_, CopyMessage::Refused { .. }) => Some("no"),
+            DonorAction::Send(_, CopyMessage::Offer { .. }) => Some("here"),
             _ => None,
         });
-        told.collect()
+        reported.collect()
     };
     let (first, other) = ((crate::NodeId(7), 1), (crate::NodeId(8), 1));
-    let mut given = Outgoing::new(3, (Generation(1), Index(5)), 64, second(0));
-    given.ask(second(0), first);
+    let mut donor_side = SnapshotDonor::new(3, (Generation(1), Index(5)), 64, second(0));
+    donor_side.add_receiver(second(0), first);
     // The export is slow but makes progress.
     for at in 1..60 {
-        given.tick(second(at));
-        assert_eq!(told(&mut given).last(), Some(&"wait"), "{at}");
+        donor_side.tick(second(at));
+        assert_eq!(reported(&mut donor_side).last(), Some(&"wait"), "{at}");
         if at % 10 == 0 {
-            given.on_growth(second(at));
+            donor_side.on_progress(second(at));
         }
     }
     // The export hangs: both the waiting receiver and a new one are refused.
-    (60..90).for_each(|at| given.tick(second(at)));
-    let all = told(&mut given);
+    (60..90).for_each(|at| donor_side.tick(second(at)));
+    let all = reported(&mut donor_side);
     assert!(all.ends_with(&["wait", "no"]), "{all:?}");
-    given.end(first);
-    given.ask(second(90), other);
-    assert_eq!(told(&mut given), ["no"]);
-    assert!(!given.is_over(), "a new export would block another thread");
+    donor_side.remove_receiver(first);
+    donor_side.add_receiver(second(90), other);
+    assert_eq!(reported(&mut donor_side), ["no"]);
+    assert!(!donor_side.is_finished(), "a new export would block another thread");
     // The disk recovers.
-    given.on_made(Some(crate::raft::Snapshot::default()), Position::default(), 100);
-    given.ask(second(91), other);
-    assert_eq!(told(&mut given), ["here"]);
+    donor_side.on_snapshot_ready(Some(crate::raft::Snapshot::default()), Position::default(), 100);
+    donor_side.add_receiver(second(91), other);
+    assert_eq!(reported(&mut donor_side), ["here"]);
 }
 
 #[test]
 fn reports_of_a_removed_server_are_forgotten() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let gone = world.id(2);
-    let told = |w: &World, at: usize| {
+    let reported = |w: &World, at: usize| {
         let all = w.node(at).status(w.now).copies;
         all.iter().any(|(of, node, _)| *of == log && *node == gone)
     };
-    assert!(told(&world, 0) && told(&world, 1));
+    assert!(reported(&world, 0) && reported(&world, 1));
     let server = "n2".to_owned();
     world.command(0, Command::RemoveServer { server });
     let removed = |w: &World| !w.node(0).configuration().unwrap().servers.contains_key(&gone);
     assert!(world.until(SECOND * 5, removed), "{world:?}");
     world.run(SECOND);
-    assert!(!told(&world, 0) && !told(&world, 1), "{world:?}");
+    assert!(!reported(&world, 0) && !reported(&world, 1), "{world:?}");
 }
 
 #[test]
@@ -445,15 +448,21 @@ fn full_disk_only_delays_a_transfer() {
     world.start(2);
     world.machines[2].files.entry(log).or_default().fail = Some(Fault::Full("no space".into()));
     world.run(SECOND * 3);
-    assert!(!whole(&world, 2, log));
+    assert!(!has_open_copy(&world, 2, log));
     let report = world.node(2).status(world.now).copies;
     let id = world.id(2);
     let own = report.iter().find(|(_, node, _)| *node == id).unwrap();
-    assert!(matches!(&own.2.state, CopyState::Lacking(why) if why.contains("no space")), "{own:?}");
+    assert!(
+        matches!(&own.2.state, CopyState::NeedsSnapshot(reason) if reason.contains("no space")),
+        "{own:?}"
+    );
     // The other servers see the same state.
-    let told = world.node(0).status(world.now).copies;
-    assert!(told.iter().any(|(_, node, r)| *node == id && r.state == own.2.state), "{told:?}");
-    assert!(world.until(SECOND * 10, |w| whole(w, 2, log)), "{world:?}");
+    let reported = world.node(0).status(world.now).copies;
+    assert!(
+        reported.iter().any(|(_, node, r)| *node == id && r.state == own.2.state),
+        "{reported:?}"
+    );
+    assert!(world.until(SECOND * 10, |w| has_open_copy(w, 2, log)), "{world:?}");
 }
 
 #[test]
@@ -466,8 +475,8 @@ fn donor_that_finds_its_copy_corrupt_gets_a_new_one() {
     world.machines[donor].files.get_mut(&log).unwrap().fail = fail;
     world.start(2);
     let repaired = |w: &World| {
-        let fetched = |e: &Event| matches!(e, Event::CopyBegan { .. });
-        w.machines[donor].events.iter().any(fetched) && (0..3).all(|at| whole(w, at, log))
+        let fetched = |e: &Event| matches!(e, Event::TransferStarted { .. });
+        w.machines[donor].events.iter().any(fetched) && (0..3).all(|at| has_open_copy(w, at, log))
     };
     assert!(world.until(SECOND * 10, repaired), "{world:?}");
     assert_eq!(keys(&world, donor, log), keys(&world, owner, log));
@@ -489,23 +498,26 @@ fn unopenable_copy_is_replaced_only_if_a_donor_exists() {
     let live = make_unopenable(&mut world, at, log);
     world.run(SECOND * 25);
     assert_eq!(world.machines[at].disk.logs[&log].copy, Some(live), "the copy may still recover");
-    let replaced = |w: &World| whole(w, at, log) && online(w, at, "demo") == 3;
+    let replaced = |w: &World| has_open_copy(w, at, log) && online(w, at, "demo") == 3;
     assert!(world.until(SECOND * 15, replaced), "{world:?}");
     assert_eq!(world.machines[at].disk.logs[&log].copy, Some(live.next()));
-    assert!(done(&write(&mut world, at, insert(100))));
+    assert!(is_done(&write(&mut world, at, insert(100))));
     world.run(SECOND);
     assert_eq!(keys(&world, at, log), keys(&world, (at + 1) % 3, log));
 
     let mut alone = with_database(1, &Defaults::default(), &Settings::default());
     let log = super::databases::log(&alone, 0, "demo");
-    assert!(done(&write(&mut alone, 0, insert(1))));
+    assert!(is_done(&write(&mut alone, 0, insert(1))));
     let live = make_unopenable(&mut alone, 0, log);
     alone.run(SECOND * 60);
-    assert!(alone.node(0).shard(log).unwrap().lack().is_some(), "the failure is reported");
+    assert!(
+        alone.node(0).shard(log).unwrap().blocked_reason().is_some(),
+        "the failure is reported"
+    );
     alone.machines[0].unopenable.clear();
     alone.run(SECOND * 5);
     assert_eq!(alone.machines[0].disk.logs[&log].copy, Some(live));
-    assert!(done(&write(&mut alone, 0, insert(2))));
+    assert!(is_done(&write(&mut alone, 0, insert(2))));
     alone.run(SECOND);
     assert_eq!(keys(&alone, 0, log), [1, 2]);
 }
@@ -516,8 +528,8 @@ fn resync_replaces_an_unopenable_copy() {
     let at = (owner(&world, log) + 1) % 3;
     let live = make_unopenable(&mut world, at, log);
     world.run(SECOND);
-    world.command(at, order_all());
-    assert!(world.until(SECOND * 5, |w| whole(w, at, log)), "{world:?}");
+    world.command(at, force_resync());
+    assert!(world.until(SECOND * 5, |w| has_open_copy(w, at, log)), "{world:?}");
     assert_eq!(world.machines[at].disk.logs[&log].copy, Some(live.next()));
 }
 
@@ -530,7 +542,7 @@ fn copy_found_corrupt_by_a_read_is_replaced_only_if_a_donor_exists() {
         world.sql(at, "demo", SqlKind::Read(Consistency::Local), all);
     };
     let live = world.machines[at].disk.logs[&log].copy.expect("the copy exists");
-    world.machines[at].rotten.insert((log, live));
+    world.machines[at].corrupt_on_read.insert((log, live));
     world.run(SECOND);
     assert_eq!(
         world.machines[at].disk.logs[&log].copy,
@@ -539,15 +551,15 @@ fn copy_found_corrupt_by_a_read_is_replaced_only_if_a_donor_exists() {
     );
     read(&mut world, at);
     let replaced = |w: &World| w.machines[at].disk.logs[&log].copy == Some(live.next());
-    assert!(world.until(SECOND * 5, |w| replaced(w) && whole(w, at, log)), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| replaced(w) && has_open_copy(w, at, log)), "{world:?}");
 
     let mut alone = with_database(1, &Defaults::default(), &Settings::default());
     let log = super::databases::log(&alone, 0, "demo");
     let live = alone.machines[0].disk.logs[&log].copy.expect("the copy exists");
-    alone.machines[0].rotten.insert((log, live));
+    alone.machines[0].corrupt_on_read.insert((log, live));
     read(&mut alone, 0);
     alone.run(SECOND);
-    assert!(done(&write(&mut alone, 0, insert(1))), "the rest of the copy stays usable");
+    assert!(is_done(&write(&mut alone, 0, insert(1))), "the rest of the copy stays usable");
 }
 
 #[test]
@@ -555,7 +567,7 @@ fn copies_found_corrupt_together_are_not_all_discarded() {
     let (mut world, log) = online_with_rows(&Settings::default());
     for at in 0..3 {
         let live = world.machines[at].disk.logs[&log].copy.expect("the copy exists");
-        world.machines[at].rotten.insert((log, live));
+        world.machines[at].corrupt_on_read.insert((log, live));
     }
     for at in 0..3 {
         let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
@@ -577,7 +589,7 @@ fn crash_at_any_step_of_a_transfer_leaves_a_complete_copy() {
         let old = world.machines[2].files[&log].generations[&live].clone();
         world.start(2);
         world.run(SECOND);
-        world.distrust(2, log);
+        world.mark_diverged(2, log);
         for _ in 0..steps {
             world.run(super::world::STEP);
         }
@@ -586,11 +598,11 @@ fn crash_at_any_step_of_a_transfer_leaves_a_complete_copy() {
         let machine = &world.machines[2];
         let named = machine.disk.logs[&log].copy.unwrap();
         let files = &machine.files[&log];
-        let held = files.generations.get(&named);
-        let held = held.unwrap_or_else(|| panic!("step {steps}: the live generation is missing"));
-        assert!(held.table("t").len() >= old.table("t").len(), "step {steps}");
+        let local = files.generations.get(&named);
+        let local = local.unwrap_or_else(|| panic!("step {steps}: the live generation is missing"));
+        assert!(local.table("t").len() >= old.table("t").len(), "step {steps}");
         world.start(2);
-        assert!(world.until(SECOND * 8, |w| whole(w, 2, log)), "step {steps}: {world:?}");
+        assert!(world.until(SECOND * 8, |w| has_open_copy(w, 2, log)), "step {steps}: {world:?}");
         world.run(SECOND * 12);
         assert_eq!(keys(&world, 2, log), keys(&world, 0, log), "step {steps}");
         let files = &world.machines[2].files[&log];
@@ -611,7 +623,7 @@ fn copy_is_archived_only_after_the_drop_is_durable() {
     for keep in 0..4 {
         let (mut world, log) = online_with_rows(&Settings::default());
         let copies = |w: &World| w.machines[2].files[&log].generations.len();
-        world.machines[2].sync = SECOND / 2;
+        world.machines[2].sync_latency = SECOND / 2;
         let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
         world.command(0, Command::Change(drop));
         let knows = |w: &World| w.node(2).configuration().unwrap().databases.is_empty();
@@ -628,17 +640,17 @@ fn copy_is_archived_only_after_the_drop_is_durable() {
 fn partly_received_snapshot_survives_a_restart() {
     let (mut world, log) = with_rows(60, 2);
     for machine in 0..2 {
-        world.machines[machine].keep_little_log();
+        world.machines[machine].compact_aggressively();
         world.kill(machine);
         world.start(machine);
     }
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") >= 2), "{world:?}");
     for key in 1000..1100 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     world.run(SECOND);
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| has_half(w, 2, log)), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| has_received_half(w, 2, log)), "{world:?}");
     world.kill(2);
     // The node reconnects only after its first file cleanup.
     world.cut(0, 2);
@@ -646,8 +658,8 @@ fn partly_received_snapshot_survives_a_restart() {
     world.start(2);
     world.run(SECOND);
     world.heal();
-    assert!(world.until(SECOND * 9, |w| !events(w, 2).2.is_empty()), "{world:?}");
-    let (kept, bytes) = events(&world, 2).2[0];
+    assert!(world.until(SECOND * 9, |w| !transfer_counts(w, 2).2.is_empty()), "{world:?}");
+    let (kept, bytes) = transfer_counts(&world, 2).2[0];
     assert!(kept * 3 > bytes, "{kept} of {bytes}");
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
     world.run(SECOND * 20);
@@ -660,25 +672,25 @@ fn partly_received_snapshot_survives_a_restart() {
 #[test]
 fn fully_received_snapshot_no_longer_needs_its_donor() {
     use crate::copies::{
-        ChunkData, CopyAnswer, CopyCall, CopyMessage, CopyRefusal, FileShape, Goal, Incoming,
-        IncomingStep,
+        ChunkData, ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult, ReceiverAction,
+        SnapshotReceiver, TransferGoal,
     };
     let now = crate::Time::from_millis(1000);
-    let goal = Goal::Copy { generation: Generation(2), at_least: Index(1) };
-    let mut fetched = Incoming::new((1, crate::NodeId(7)), goal, None, now);
+    let goal = TransferGoal::Copy { generation: Generation(2), at_least: Index(1) };
+    let mut fetched = SnapshotReceiver::new((1, crate::NodeId(7)), goal, None, now);
     let base = Box::new(crate::raft::Snapshot { index: Index(3), ..Default::default() });
-    let shape = FileShape { bytes: 64, chunk: 64 };
+    let shape = ChunkLayout { bytes: 64, chunk: 64 };
     fetched.on_message(now, CopyMessage::Offer { transfer: 1, base, shape });
-    fetched.on_answer(now, CopyAnswer::Receiving { transfer: 1, known: vec![[7; 32]] });
-    let (hash, data) = ([7; 32], ChunkData::Same);
+    fetched.on_answer(now, CopyResult::Receiving { transfer: 1, known: vec![[7; 32]] });
+    let (hash, data) = ([7; 32], ChunkData::Unchanged);
     fetched.on_message(now, CopyMessage::Chunk { transfer: 1, chunk: 0, hash, data });
-    let steps: Vec<_> = std::iter::from_fn(|| fetched.next_step()).collect();
-    let finishes = |step: &_| matches!(step, IncomingStep::Call(CopyCall::Finish { .. }));
+    let steps: Vec<_> = std::iter::from_fn(|| fetched.next_action()).collect();
+    let finishes = |step: &_| matches!(step, ReceiverAction::Call(CopyCall::Finish { .. }));
     assert!(steps.iter().any(finishes) && !fetched.needs_donor(), "{steps:?}");
     fetched.on_message(now, CopyMessage::Refused { transfer: 1, reason: CopyRefusal::NoCopy });
-    fetched.on_answer(now, CopyAnswer::Finished { transfer: 1 });
-    let steps: Vec<_> = std::iter::from_fn(|| fetched.next_step()).collect();
-    assert!(matches!(steps.last(), Some(IncomingStep::Ready { .. })), "{steps:?}");
+    fetched.on_answer(now, CopyResult::Finished { transfer: 1 });
+    let steps: Vec<_> = std::iter::from_fn(|| fetched.next_action()).collect();
+    assert!(matches!(steps.last(), Some(ReceiverAction::Ready { .. })), "{steps:?}");
 }
 
 #[test]
@@ -688,7 +700,7 @@ fn lagging_copy_comes_online_only_when_caught_up() {
     let away = |w: &World| online(w, 0, "demo") == 2;
     assert!(world.until(SECOND * 20, away), "{world:?}");
     for key in 1000..1300 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     // The copy applies twice as fast as the leader writes.
     world.machines[2].config.shards.as_mut().unwrap().apply_max = 4;
@@ -696,14 +708,14 @@ fn lagging_copy_comes_online_only_when_caught_up() {
     world.start(2);
     let mut key = 2000;
     while online(&world, 0, "demo") < 3 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
         world.run(Duration::from_millis(50));
         key += 1;
         assert!(key < 3000, "{world:?}");
     }
     let (commit, applied) = {
-        let held = |at: usize| world.node(at).shard(log).unwrap();
-        (held(0).log().commit().0, held(2).applied().0)
+        let local = |at: usize| world.node(at).shard(log).unwrap();
+        (local(0).log().commit().0, local(2).applied().0)
     };
     assert!(commit - applied < 40, "{applied} of {commit}");
 }
@@ -732,7 +744,7 @@ fn log_of_a_dropped_database_is_deleted_only_after_archiving() {
         let full = Fault::Full("no space for a backup".into());
         world.machines[0].files.get_mut(&log).unwrap().fail = Some(full);
         // Archiving fails on machine 0 and is slow on machine 1.
-        world.machines[1].filing = SECOND * 2;
+        world.machines[1].file_latency = SECOND * 2;
         let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
         world.command(0, Command::Change(drop));
         world.run(SECOND);
@@ -744,7 +756,7 @@ fn log_of_a_dropped_database_is_deleted_only_after_archiving() {
         if killed {
             for at in 0..2 {
                 world.kill(at);
-                world.machines[at].filing = super::world::STEP;
+                world.machines[at].file_latency = super::world::STEP;
                 world.start(at);
             }
         }
@@ -761,7 +773,7 @@ fn log_of_a_dropped_database_is_deleted_only_after_archiving() {
 fn failed_cleanup_of_old_generations_is_retried() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let live = world.machines[2].disk.logs[&log].copy;
-    world.distrust(2, log);
+    world.mark_diverged(2, log);
     assert!(world.until(SECOND * 5, |w| w.machines[2].disk.logs[&log].copy != live), "{world:?}");
     world.machines[2].files.get_mut(&log).unwrap().fail = Some(Fault::Io("no reason".into()));
     world.run(SECOND * 5);
@@ -777,13 +789,13 @@ fn reads_are_forwarded_while_the_local_copy_is_being_fetched() {
     world.machines[2].files.clear();
     world.start(2);
     let receives =
-        |w: &World| w.machines[2].events.iter().any(|e| matches!(e, Event::CopyBegan { .. }));
+        |w: &World| w.machines[2].events.iter().any(|e| matches!(e, Event::TransferStarted { .. }));
     assert!(world.until(SECOND * 5, receives), "{world:?}");
-    assert!(!whole(&world, 2, log));
+    assert!(!has_open_copy(&world, 2, log));
     let all = super::databases::sql("SELECT k, v FROM t ORDER BY k", &[]);
     let id = world.sql(2, "demo", SqlKind::Read(Consistency::Local), all);
-    let reply = answer(&mut world, 2, id);
-    assert!(done(&reply), "{reply:?}");
+    let reply = await_reply(&mut world, 2, id);
+    assert!(is_done(&reply), "{reply:?}");
 }
 
 #[test]
@@ -795,30 +807,30 @@ fn new_server_uses_a_snapshot_only_for_a_long_log() {
             world.sql(0, "demo", SqlKind::Write, insert(key));
         }
         world.run(SECOND * 2);
-        let held = world.node(0).shard(log).unwrap().log().last_index().0;
-        assert_eq!(keys(&world, 0, log).len(), usize::try_from(rows).unwrap(), "{held}");
+        let local = world.node(0).shard(log).unwrap().log().last_index().0;
+        assert_eq!(keys(&world, 0, log).len(), usize::try_from(rows).unwrap(), "{local}");
         while rows > 1000 && world.node(0).shard(log).unwrap().applied().0 < 1000 {
             let key = 10_000 + i64::try_from(world.packets).unwrap();
-            assert!(done(&write(&mut world, 0, insert(key))));
+            assert!(is_done(&write(&mut world, 0, insert(key))));
         }
         let late = world.add("late", Defaults::default());
         world.start(late);
         assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{rows}: {world:?}");
-        assert_eq!(events(&world, late).2.len(), whole_copies, "{rows}");
+        assert_eq!(transfer_counts(&world, late).2.len(), whole_copies, "{rows}");
         assert_eq!(keys(&world, late, log), keys(&world, 0, log));
         // The new copy accepts writes.
-        assert!(done(&write(&mut world, late, insert(1_000_000))));
+        assert!(is_done(&write(&mut world, late, insert(1_000_000))));
     }
 }
 
 #[test]
 fn new_server_replays_the_log_if_no_donor_can_export() {
-    reaches!(DonorRefused, BlankTakesLog);
+    reaches!(DonorRefused, EmptyCopyReplaysLog);
     let mut world = with_database(2, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     while world.node(0).shard(log).unwrap().applied().0 < 1000 {
         let key = i64::try_from(world.packets).unwrap();
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     for machine in &mut world.machines {
         let files = machine.files.get_mut(&log).unwrap();
@@ -832,33 +844,35 @@ fn new_server_replays_the_log_if_no_donor_can_export() {
 
 #[test]
 fn slow_local_disk_is_awaited_but_a_silent_donor_is_not() {
-    reaches!(DonorSilent);
-    use crate::copies::{CopyAnswer, CopyMessage, FileShape, Goal, Incoming, IncomingStep};
-    let goal = || Goal::Copy { generation: Generation(2), at_least: crate::Index(5) };
-    let start = |now| Incoming::new((1, crate::NodeId(7)), goal(), None, now);
+    reaches!(DonorTimedOut);
+    use crate::copies::{
+        ChunkLayout, CopyMessage, CopyResult, ReceiverAction, SnapshotReceiver, TransferGoal,
+    };
+    let goal = || TransferGoal::Copy { generation: Generation(2), at_least: crate::Index(5) };
+    let start = |now| SnapshotReceiver::new((1, crate::NodeId(7)), goal(), None, now);
     let second = |n: u64| crate::Time::from_millis(n * 1000);
     // The donor never responds.
     let mut silent = start(second(0));
-    while silent.next_step().is_some() {}
+    while silent.next_action().is_some() {}
     silent.tick(second(4));
-    assert!(silent.next_step().is_none());
+    assert!(silent.next_action().is_none());
     silent.tick(second(6));
-    let steps: Vec<_> = std::iter::from_fn(|| silent.next_step()).collect();
-    assert!(steps.iter().any(|s| matches!(s, IncomingStep::DonorFailed { .. })), "{steps:?}");
+    let steps: Vec<_> = std::iter::from_fn(|| silent.next_action()).collect();
+    assert!(steps.iter().any(|s| matches!(s, ReceiverAction::DonorFailed { .. })), "{steps:?}");
     // The donor offers a snapshot, and the local disk takes a minute to prepare.
     let mut slow = start(second(0));
     let base = Box::new(crate::raft::Snapshot { index: crate::Index(9), ..Default::default() });
-    let shape = FileShape { bytes: 100, chunk: 64 };
+    let shape = ChunkLayout { bytes: 100, chunk: 64 };
     slow.on_message(second(1), CopyMessage::Offer { transfer: 1, base, shape });
-    while slow.next_step().is_some() {}
+    while slow.next_action().is_some() {}
     for n in 2..60 {
         slow.tick(second(n));
-        assert!(slow.next_step().is_none());
-        assert!(slow.next() > second(n), "the receiver must not busy-poll");
+        assert!(slow.next_action().is_none());
+        assert!(slow.next_timeout() > second(n), "the receiver must not busy-poll");
     }
-    slow.on_answer(second(60), CopyAnswer::Receiving { transfer: 1, known: Vec::new() });
-    let asked = std::iter::from_fn(|| slow.next_step()).count();
-    assert_eq!(asked, 2, "both chunks are requested");
+    slow.on_answer(second(60), CopyResult::Receiving { transfer: 1, known: Vec::new() });
+    let request_id = std::iter::from_fn(|| slow.next_action()).count();
+    assert_eq!(request_id, 2, "both chunks are requested");
 }
 
 #[test]
@@ -868,11 +882,11 @@ fn empty_copy_stops_fetching_from_donors_without_data() {
     // The log has entries, but a snapshot may still cover none of them.
     assert!(world.node(0).shard(log).unwrap().applied() > Index::ZERO);
     let late = world.add("late", Defaults::default());
-    let limits = ShardLimits { blank_worth: 1, ..ShardLimits::default() };
+    let limits = ShardLimits { full_sync_threshold: 1, ..ShardLimits::default() };
     world.machines[late].config.shards = Some(limits);
     world.start(late);
     assert!(world.until(SECOND * 10, |w| online(w, 0, "demo") == 4), "{world:?}");
-    assert!(done(&write(&mut world, late, insert(1))));
+    assert!(is_done(&write(&mut world, late, insert(1))));
 }
 
 #[test]
@@ -884,11 +898,11 @@ fn offline_copy_that_votes_is_repaired() {
     world.kill(2);
     world.machines[2].files.clear();
     world.start(2);
-    assert!(world.until(SECOND * 20, |w| whole(w, 2, log)), "{world:?}");
+    assert!(world.until(SECOND * 20, |w| has_open_copy(w, 2, log)), "{world:?}");
     // With another server down, its vote is needed.
     world.kill(1);
     world.run(SECOND * 2);
-    assert!(done(&write(&mut world, 0, insert(100))));
+    assert!(is_done(&write(&mut world, 0, insert(100))));
 }
 
 #[test]
@@ -906,10 +920,11 @@ fn offline_copy_is_the_donor_when_no_other_has_the_data() {
     for machine in 1..3 {
         world.start(machine);
     }
-    let mended = |w: &World| online(w, 0, "demo") == 2 && [1, 2].iter().all(|m| whole(w, *m, log));
-    assert!(world.until(SECOND * 20, mended), "{world:?}");
+    let repaired =
+        |w: &World| online(w, 0, "demo") == 2 && [1, 2].iter().all(|m| has_open_copy(w, *m, log));
+    assert!(world.until(SECOND * 20, repaired), "{world:?}");
     assert_eq!(keys(&world, 1, log), keys(&world, 0, log));
-    assert!(done(&write(&mut world, 1, insert(100))));
+    assert!(is_done(&write(&mut world, 1, insert(100))));
 }
 
 #[test]
@@ -920,8 +935,8 @@ fn without_auto_deploy_members_are_repaired_but_no_copy_is_added() {
     world.kill(2);
     world.machines[2].files.clear();
     world.start(2);
-    let mended = |w: &World| whole(w, 2, log) && online(w, 0, "demo") == 3;
-    assert!(world.until(SECOND * 10, mended), "{world:?}");
+    let repaired = |w: &World| has_open_copy(w, 2, log) && online(w, 0, "demo") == 3;
+    assert!(world.until(SECOND * 10, repaired), "{world:?}");
     assert_eq!(keys(&world, 2, log), keys(&world, 0, log));
     let late = world.add("late", Defaults::default());
     world.start(late);
@@ -946,14 +961,15 @@ fn shard_with_a_compacted_log_moves_to_an_empty_server() {
     }
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
     for key in 100..110 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     world.run(SECOND);
     let begins = world.node(0).shard(log).unwrap().log().snapshot().index;
     assert!(begins > Index(50), "{begins}");
     let place = |world: &mut World, names: &[&str]| {
-        let places = names.iter().map(|name| PlaceRule::Server((*name).to_owned())).collect();
-        let settings = Settings { places, ..Settings::default() };
+        let placements =
+            names.iter().map(|name| PlacementRule::Server((*name).to_owned())).collect();
+        let settings = Settings { placements, ..Settings::default() };
         let id = world.node(0).configuration().unwrap().databases["demo"].id;
         let rules = Box::new(DatabaseRules { settings, shards: BTreeMap::new() });
         let name = "demo".to_owned();
@@ -963,17 +979,17 @@ fn shard_with_a_compacted_log_moves_to_an_empty_server() {
     };
     place(&mut world, &["n0", "n1", "n2"]);
     world.start(late);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2, late])), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, late])), "{world:?}");
     assert!(world.node(late).shard(log).is_none());
     // All current holders lose their placement at once.
     place(&mut world, &["late"]);
     let only = |w: &World| {
         let log = w.machines[late].node.as_ref().and_then(|node| node.shard(log));
-        log.is_some_and(|held| held.is_owner() && held.log().membership().voters().len() == 1)
+        log.is_some_and(|local| local.is_owner() && local.log().membership().voters().len() == 1)
     };
     assert!(world.until(SECOND * 15, only), "{world:?}");
     assert_eq!(keys(&world, late, log).len(), 70);
-    assert!(done(&write(&mut world, 0, insert(1000))));
+    assert!(is_done(&write(&mut world, 0, insert(1000))));
 }
 
 /// The remaining servers already vote, so the log excludes the removed server immediately.
@@ -989,24 +1005,27 @@ fn removed_server_first_transfers_the_only_complete_copy() {
     (0..3).for_each(|machine| world.start(machine));
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
     for key in 100..110 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     world.run(SECOND);
     assert!(world.node(0).shard(log).unwrap().log().snapshot().index > Index(20));
     for machine in 1..3 {
         world.kill(machine);
         world.machines[machine].files.clear();
-        world.machines[machine].filing = SECOND / 2;
+        world.machines[machine].file_latency = SECOND / 2;
     }
     (1..3).for_each(|machine| world.start(machine));
     world.run(SECOND);
-    assert!((1..3).all(|machine| !whole(&world, machine, log)), "the transfers finished too early");
+    assert!(
+        (1..3).all(|machine| !has_open_copy(&world, machine, log)),
+        "the transfers finished too early"
+    );
     configure(&mut world, 0, places(&["n1", "n2"]));
     world.run(SECOND / 5);
     world.command(0, Command::RemoveServer { server: "n0".to_owned() });
     let gone = |w: &World| w.machines[0].stopped.is_some();
     assert!(world.until(SECOND * 60, gone), "{world:?}");
-    assert!(world.until(SECOND * 10, |w| (1..3).all(|at| whole(w, at, log))), "{world:?}");
+    assert!(world.until(SECOND * 10, |w| (1..3).all(|at| has_open_copy(w, at, log))), "{world:?}");
     assert_eq!(keys(&world, 1, log).len(), 30);
 }
 
@@ -1017,24 +1036,24 @@ fn cleanup_never_archives_a_generation_that_is_being_installed() {
         let mut world = with_database(3, &Defaults::default(), &Settings::default());
         let log = log(&world, 0, "demo");
         for machine in 0..3 {
-            world.machines[machine].keep_little_log();
+            world.machines[machine].compact_aggressively();
             world.kill(machine);
             world.start(machine);
         }
         world.run(SECOND * 4);
         assert_eq!(online(&world, 0, "demo"), 3);
         for key in 0..20 {
-            assert!(done(&write(&mut world, 0, insert(key))));
+            assert!(is_done(&write(&mut world, 0, insert(key))));
         }
         let late = world.add("late", Defaults::default());
         // The empty copy finishes opening while the snapshot is being installed.
         world.machines[late].engine = opening;
-        world.machines[late].filing = Duration::from_millis(400);
+        world.machines[late].file_latency = Duration::from_millis(400);
         world.start(late);
         let end = world.now + SECOND * 5;
         while world.now < end {
             world.run(super::world::STEP * 20);
-            let live = world.machines[late].disk.logs.get(&log).and_then(|held| held.copy);
+            let live = world.machines[late].disk.logs.get(&log).and_then(|local| local.copy);
             let Some(live) = live else { continue };
             let there = world.machines[late].files[&log].generations.contains_key(&live);
             assert!(there, "{live:?} is live but was archived; opening took {opening:?}");
@@ -1050,12 +1069,12 @@ fn copy_on_a_slower_disk_comes_online_under_continuous_writes() {
     let mut world = with_database(2, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let late = world.add("n2", Defaults::default());
-    world.machines[late].sync = Duration::from_millis(40);
+    world.machines[late].sync_latency = Duration::from_millis(40);
     world.start(late);
     let id = world.id(late);
     let votes = |w: &World| {
-        let held = w.node(0).shard(log).map(|held| held.log().membership().clone());
-        online(w, 0, "demo") == 3 && held.is_some_and(|m| !m.is_joint() && m.is_voter(id))
+        let local = w.node(0).shard(log).map(|local| local.log().membership().clone());
+        online(w, 0, "demo") == 3 && local.is_some_and(|m| !m.is_joint() && m.is_voter(id))
     };
     let mut written = Vec::new();
     while !votes(&world) {
@@ -1070,8 +1089,8 @@ fn copy_on_a_slower_disk_comes_online_under_continuous_writes() {
     }
     world.run(SECOND);
     for id in written {
-        let reply = &world.machines[0].answers[&id];
-        assert!(done(reply), "{reply:?}");
+        let reply = &world.machines[0].sql_replies[&id];
+        assert!(is_done(reply), "{reply:?}");
     }
 }
 
@@ -1083,7 +1102,7 @@ fn owner_with_a_full_disk_does_not_regain_the_shard() {
     world.machines[first].full = true;
     let other = (first + 1) % 3;
     let began = world.now;
-    assert!(done(&write(&mut world, other, insert(100))));
+    assert!(is_done(&write(&mut world, other, insert(100))));
     let took = world.now.since(began);
     assert!(took < SECOND * 2, "{took:?}");
     world.run(SECOND);

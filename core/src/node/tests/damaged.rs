@@ -2,7 +2,7 @@
 //! the corruption.
 
 use super::copies::{online_with_rows, with_rows};
-use super::databases::{done, insert, log, online, with_database, write};
+use super::databases::{insert, is_done, log, online, with_database, write};
 use super::lifecycle::SECOND;
 use super::world::World;
 use crate::configuration::{ConfigCommand, Defaults, Settings};
@@ -10,34 +10,34 @@ use crate::copies::CopyState;
 use crate::{Command, Event, Index, LogId, Term};
 
 /// Marks a stopped machine's log as corrupt and deletes its last `lost` entries.
-fn damage(world: &mut World, at: usize, log: LogId, lost: usize) {
-    let held = world.machines[at].disk.logs.get_mut(&log).expect("the log exists");
-    held.entries.truncate(held.entries.len() - lost);
-    held.damaged = true;
+fn corrupt_log(world: &mut World, at: usize, log: LogId, lost: usize) {
+    let stored = world.machines[at].disk.logs.get_mut(&log).expect("the log exists");
+    stored.entries.truncate(stored.entries.len() - lost);
+    stored.damaged = true;
 }
 
-fn told(world: &World, at: usize) -> Vec<LogId> {
-    let told = world.machines[at].events.iter().filter_map(|event| match event {
+fn reported_corrupt(world: &World, at: usize) -> Vec<LogId> {
+    let reported_corrupt = world.machines[at].events.iter().filter_map(|event| match event {
         Event::Damaged { log } => Some(*log),
         _ => None,
     });
-    told.collect()
+    reported_corrupt.collect()
 }
 
 #[test]
 fn corrupt_shard_log_is_reported_and_its_copy_is_not_online() {
     let (mut world, log) = with_rows(20, 2);
-    damage(&mut world, 2, log, 5);
+    corrupt_log(&mut world, 2, log, 5);
     world.start(2);
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 2), "{world:?}");
-    assert_eq!(told(&world, 2), [log]);
+    assert_eq!(reported_corrupt(&world, 2), [log]);
     assert!(world.node(2).status(world.now).damaged);
     let id = world.id(2);
     let copies = world.node(0).status(world.now).copies;
-    let told = copies.iter().find(|(of, node, _)| (*of, *node) == (log, id));
-    let Some((.., report)) = told else { panic!("{copies:?}") };
+    let reported_corrupt = copies.iter().find(|(of, node, _)| (*of, *node) == (log, id));
+    let Some((.., report)) = reported_corrupt else { panic!("{copies:?}") };
     assert!(
-        matches!(&report.state, CopyState::Lacking(why) if why.contains("--new-identity")),
+        matches!(&report.state, CopyState::NeedsSnapshot(reason) if reason.contains("--new-identity")),
         "{report:?}"
     );
 }
@@ -46,12 +46,12 @@ fn corrupt_shard_log_is_reported_and_its_copy_is_not_online() {
 fn copy_with_a_corrupt_log_is_not_replaced() {
     // Installing a snapshot would restart the log with less than the node has acknowledged.
     let (mut world, log) = with_rows(20, 2);
-    damage(&mut world, 2, log, 5);
+    corrupt_log(&mut world, 2, log, 5);
     let before = world.machines[2].disk.logs[&log].clone();
     world.machines[2].files.clear();
     world.start(2);
     world.run(SECOND * 5);
-    let began = |event: &Event| matches!(event, Event::CopyBegan { .. });
+    let began = |event: &Event| matches!(event, Event::TransferStarted { .. });
     assert!(!world.machines[2].events.iter().any(began), "{:?}", world.machines[2].events);
     let after = &world.machines[2].disk.logs[&log];
     assert_eq!(after.snapshot.index, before.snapshot.index);
@@ -62,7 +62,7 @@ fn copy_with_a_corrupt_log_is_not_replaced() {
 fn abstaining_node_reports_owners_with_the_correct_term() {
     let (mut world, log) = online_with_rows(&Settings::default());
     world.kill(2);
-    damage(&mut world, 2, log, 5);
+    corrupt_log(&mut world, 2, log, 5);
     world.start(2);
     world.run(SECOND * 2);
     let owner = world.node(0).shard(log).and_then(|shard| shard.log().leader()).expect("led");
@@ -89,11 +89,11 @@ fn abstaining_node_reports_owners_with_the_correct_term() {
 fn node_with_a_corrupt_config_log_initializes_no_shard_log() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..10 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     let log = log(&world, 0, "demo");
-    let mut made = world.machines[2].disk.logs[&LogId::CONFIGURATION].clone();
-    made.hard_state.commit = made.entries.last().expect("entries").index;
+    let mut old_log = world.machines[2].disk.logs[&LogId::CONFIGURATION].clone();
+    old_log.hard_state.commit = old_log.entries.last().expect("entries").index;
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
     let id = world.command(0, Command::Change(drop));
     let gone = |w: &World| (0..3).all(|at| w.node(at).shard(log).is_none());
@@ -101,23 +101,23 @@ fn node_with_a_corrupt_config_log_initializes_no_shard_log() {
     world.run(SECOND * 2);
     world.kill(2);
     // The readable part of the configuration log still lists the database, whose log is deleted.
-    let held = &mut world.machines[2].disk;
-    held.logs.retain(|held, _| *held == LogId::CONFIGURATION);
-    held.logs.insert(LogId::CONFIGURATION, made);
-    damage(&mut world, 2, LogId::CONFIGURATION, 0);
+    let stored = &mut world.machines[2].disk;
+    stored.logs.retain(|stored, _| *stored == LogId::CONFIGURATION);
+    stored.logs.insert(LogId::CONFIGURATION, old_log);
+    corrupt_log(&mut world, 2, LogId::CONFIGURATION, 0);
     world.start(2);
     world.run(SECOND * 5);
     assert!(!world.machines[2].disk.logs.contains_key(&log));
-    assert_eq!(told(&world, 2), [LogId::CONFIGURATION]);
+    assert_eq!(reported_corrupt(&world, 2), [LogId::CONFIGURATION]);
 }
 
 #[test]
 fn corrupt_config_log_marks_all_shard_logs_corrupt() {
     let (mut world, log) = with_rows(20, 2);
-    damage(&mut world, 2, LogId::CONFIGURATION, 1);
+    corrupt_log(&mut world, 2, LogId::CONFIGURATION, 1);
     world.start(2);
     world.run(SECOND * 5);
-    assert_eq!(told(&world, 2), [LogId::CONFIGURATION, log]);
-    let held = world.node(2).shard(log).expect("the shard is open").log();
-    assert!(held.abstains() && held.commit() > Index::ZERO);
+    assert_eq!(reported_corrupt(&world, 2), [LogId::CONFIGURATION, log]);
+    let stored = world.node(2).shard(log).expect("the shard is open").log();
+    assert!(stored.abstains() && stored.commit() > Index::ZERO);
 }

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use super::lifecycle::{SECOND, cluster, dynamic};
 use super::world::World;
 use crate::configuration::{
-    ConfigCommand, CopyStatus, DatabaseRules, Defaults, PlaceRule, QuorumRule, Role, Settings,
+    ConfigCommand, CopyStatus, DatabaseRules, Defaults, PlacementRule, QuorumRule, Role, Settings,
 };
 use crate::engine::{Statement, Transaction, Value};
 use crate::marks::reaches;
-use crate::shard::{Consistency, Once, Reply, ShardError, ShardId, SqlKind, Token};
+use crate::shard::{
+    Consistency, ConsistencyToken, IdempotencyKey, Reply, ShardError, ShardId, SqlKind,
+};
 use crate::{Command, CommandId, DatabaseId, LogId, NodeId};
 
 pub(super) fn sql(text: &str, args: &[i64]) -> Transaction {
@@ -30,14 +32,14 @@ pub(super) fn keys(world: &World, at: usize, log: LogId) -> Vec<i64> {
 }
 
 pub(super) fn online(world: &World, at: usize, database: &str) -> usize {
-    let document = world.node(at).configuration().unwrap();
-    let copies = &document.databases[database].shards["main"].copies;
+    let config = world.node(at).configuration().unwrap();
+    let copies = &config.databases[database].shards["main"].copies;
     copies.values().filter(|status| **status == CopyStatus::Online).count()
 }
 
 pub(super) fn write(world: &mut World, at: usize, transaction: Transaction) -> Reply {
     let id = world.sql(at, "demo", SqlKind::Write, transaction);
-    answer(world, at, id)
+    await_reply(world, at, id)
 }
 
 fn all() -> Transaction {
@@ -46,19 +48,19 @@ fn all() -> Transaction {
 
 fn read(world: &mut World, at: usize, consistency: Consistency) -> Vec<Vec<Value>> {
     let id = world.sql(at, "demo", SqlKind::Read(consistency), all());
-    match answer(world, at, id) {
+    match await_reply(world, at, id) {
         Reply::Done { rows, .. } => rows[0].rows.clone(),
         other => panic!("{other:?}"),
     }
 }
 
-pub(super) fn answer(world: &mut World, at: usize, id: CommandId) -> Reply {
-    let told = world.until(SECOND * 8, |w| w.machines[at].answers.contains_key(&id));
-    assert!(told, "no reply: {world:?}");
-    world.machines[at].answers[&id].clone()
+pub(super) fn await_reply(world: &mut World, at: usize, id: CommandId) -> Reply {
+    let result = world.until(SECOND * 8, |w| w.machines[at].sql_replies.contains_key(&id));
+    assert!(result, "no reply: {world:?}");
+    world.machines[at].sql_replies[&id].clone()
 }
 
-pub(super) fn done(reply: &Reply) -> bool {
+pub(super) fn is_done(reply: &Reply) -> bool {
     matches!(reply, Reply::Done { .. })
 }
 
@@ -70,35 +72,35 @@ fn create_demo(rules: DatabaseRules) -> ConfigCommand {
 /// A cluster with the database `demo` and its table.
 pub(super) fn with_database(count: usize, defaults: &Defaults, settings: &Settings) -> World {
     let mut world = cluster(count, defaults);
-    make_demo(&mut world, count - 1, settings);
+    create_demo_with_table(&mut world, count - 1, settings);
     world
 }
 
 /// Creates the database `demo` through machine `at`, and then its table.
-pub(super) fn make_demo(world: &mut World, at: usize, settings: &Settings) {
+pub(super) fn create_demo_with_table(world: &mut World, at: usize, settings: &Settings) {
     let create = create_demo(DatabaseRules { settings: settings.clone(), shards: BTreeMap::new() });
     let id = world.command(at, Command::Change(create));
     assert!(world.until(SECOND * 3, |w| w.machines[at].replies.contains_key(&id)));
     let table = write(world, 0, sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]));
-    assert!(done(&table), "{table:?}");
+    assert!(is_done(&table), "{table:?}");
 }
 
 #[test]
 fn read_watermark_is_kept_until_the_database_is_dropped() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
-    assert!(done(&write(&mut world, 0, insert(1))));
-    let document = world.node(0).configuration().unwrap().clone();
-    let of = ShardId::of(document.shard("demo", "main").unwrap());
-    let shown = |world: &World| world.node(0).sql.shown.of(of).is_some();
+    assert!(is_done(&write(&mut world, 0, insert(1))));
+    let config = world.node(0).configuration().unwrap().clone();
+    let of = ShardId::transaction_id(config.shard("demo", "main").unwrap());
+    let has_watermark = |world: &World| world.node(0).sql.watermarks.get(of).is_some();
     let change = |world: &mut World, change| {
         world.command(0, Command::Change(change));
         world.run(SECOND);
     };
     let (id, rules) = (DatabaseId(8), Box::default());
     change(&mut world, ConfigCommand::CreateDatabase { name: "other".to_owned(), id, rules });
-    assert!(shown(&world), "an unrelated change keeps the watermark");
+    assert!(has_watermark(&world), "an unrelated change keeps the watermark");
     change(&mut world, ConfigCommand::DropDatabase { name: "demo".to_owned() });
-    assert!(!shown(&world));
+    assert!(!has_watermark(&world));
 }
 
 #[test]
@@ -107,7 +109,7 @@ fn database_is_writable_through_any_node_and_replicated_to_all() {
         let mut world = with_database(count, &Defaults::default(), &Settings::default());
         for (at, key) in (0..count).zip(1..) {
             let reply = write(&mut world, at, insert(key));
-            assert!(done(&reply), "{at}: {reply:?}");
+            assert!(is_done(&reply), "{at}: {reply:?}");
         }
         world.run(SECOND);
         let log = log(&world, 0, "demo");
@@ -125,7 +127,7 @@ fn database_is_writable_through_any_node_and_replicated_to_all() {
 fn late_joiner_gets_a_copy_and_a_vote() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..50 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     let late = world.add("late", Defaults::default());
     world.start(late);
@@ -138,7 +140,7 @@ fn late_joiner_gets_a_copy_and_a_vote() {
     assert!(world.until(SECOND * 5, whole), "{world:?}");
     world.run(SECOND);
     assert_eq!(keys(&world, late, log).len(), 50);
-    assert!(done(&write(&mut world, late, insert(100))));
+    assert!(is_done(&write(&mut world, late, insert(100))));
 }
 
 #[test]
@@ -164,9 +166,9 @@ fn owner_failover_loses_no_acknowledged_write() {
     assert!(acknowledged.len() >= 199, "{}", acknowledged.len());
     world.run(SECOND * 8);
     for at in 0..3 {
-        let held = keys(&world, at, log);
-        assert!(acknowledged.iter().all(|key| held.contains(key)), "{at}");
-        assert_eq!(held, keys(&world, 0, log));
+        let stored = keys(&world, at, log);
+        assert!(acknowledged.iter().all(|key| stored.contains(key)), "{at}");
+        assert_eq!(stored, keys(&world, 0, log));
     }
 }
 
@@ -187,7 +189,7 @@ fn returning_owner_catches_up_and_regains_its_shard() {
     world.run(SECOND * 7);
     let through = (first + 1) % 3;
     for key in 0..30 {
-        assert!(done(&write(&mut world, through, insert(key))), "{key}");
+        assert!(is_done(&write(&mut world, through, insert(key))), "{key}");
     }
     let before = world.machines[first].engine(log).clone();
     world.start(first);
@@ -205,7 +207,7 @@ fn one_of_two_servers_writes_with_quorum_one_but_not_with_majority() {
     for (quorum, works) in [(QuorumRule::Majority, false), (QuorumRule::Count(1), true)] {
         let settings = Settings { write_quorum: quorum, ..Settings::default() };
         let mut world = with_database(2, &Defaults::default(), &settings);
-        assert!(done(&write(&mut world, 0, insert(1))));
+        assert!(is_done(&write(&mut world, 0, insert(1))));
         let log = log(&world, 0, "demo");
         let tie = world.node(0).shard(log).unwrap().log().membership().incoming.tie_breaker;
         let (stays, goes) = if tie == Some(world.id(0)) { (0, 1) } else { (1, 0) };
@@ -222,7 +224,7 @@ fn one_of_two_servers_writes_with_quorum_one_but_not_with_majority() {
         }
         world.start(goes);
         world.run(SECOND * 3);
-        assert!(done(&write(&mut world, goes, insert(3))));
+        assert!(is_done(&write(&mut world, goes, insert(3))));
     }
 }
 
@@ -230,7 +232,7 @@ fn one_of_two_servers_writes_with_quorum_one_but_not_with_majority() {
 fn survivor_of_two_dynamic_servers_keeps_running() {
     reaches!(ElectedByTieBreaker);
     let mut world = with_database(2, &dynamic(), &Settings::default());
-    assert!(done(&write(&mut world, 0, insert(1))));
+    assert!(is_done(&write(&mut world, 0, insert(1))));
     let tie = world.node(0).configuration_log().unwrap().membership().incoming.tie_breaker;
     let (stays, goes) = if tie == Some(world.id(0)) { (0, 1) } else { (1, 0) };
     world.kill(goes);
@@ -242,7 +244,7 @@ fn survivor_of_two_dynamic_servers_keeps_running() {
     let log = log(&world, stays, "demo");
     let shard_tie = world.node(stays).shard(log).unwrap().log().membership().incoming.tie_breaker;
     if shard_tie == Some(world.id(stays)) {
-        assert!(done(&reply), "{reply:?}");
+        assert!(is_done(&reply), "{reply:?}");
     } else {
         let missing = vec![world.id(goes)];
         assert!(
@@ -253,7 +255,7 @@ fn survivor_of_two_dynamic_servers_keeps_running() {
     world.start(goes);
     world.run(SECOND * 5);
     let reply = write(&mut world, goes, insert(3));
-    assert!(done(&reply), "{reply:?}");
+    assert!(is_done(&reply), "{reply:?}");
 }
 
 #[test]
@@ -264,10 +266,10 @@ fn shards_follow_their_placement_and_fail_independently() {
         let number = world.add(name, Defaults::default());
         world.start(number);
     }
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
     let on = |names: &[&str]| {
-        let places = names.iter().map(|n| PlaceRule::Server((*n).to_owned())).collect();
-        ShardRules { places: Some(places), ..ShardRules::default() }
+        let places = names.iter().map(|n| PlacementRule::Server((*n).to_owned())).collect();
+        ShardRules { placements: Some(places), ..ShardRules::default() }
     };
     let shards = [
         ("client_usa".to_owned(), on(&["usa", "europe"])),
@@ -279,8 +281,8 @@ fn shards_follow_their_placement_and_fail_independently() {
     world.command(2, Command::Change(create));
     world.run(SECOND * 2);
     let holders = |w: &World, shard: &str| -> Vec<usize> {
-        let document = w.node(0).configuration().unwrap();
-        let log = document.databases["demo"].shards[shard].log;
+        let config = w.node(0).configuration().unwrap();
+        let log = config.databases["demo"].shards[shard].log;
         (0..3).filter(|n| w.machines[*n].disk.logs.contains_key(&log)).collect()
     };
     assert_eq!(holders(&world, "client_usa"), [0, 1]);
@@ -296,10 +298,10 @@ fn shards_follow_their_placement_and_fail_independently() {
         };
         let id = world.next_command_id();
         world.input(at, crate::Input::Sql { id, request });
-        answer(world, at, id)
+        await_reply(world, at, id)
     };
     // The write goes through a node without a copy.
-    assert!(done(&create_in(&mut world, 2, "client_europe")));
+    assert!(is_done(&create_in(&mut world, 2, "client_europe")));
     world.kill(1);
     world.run(SECOND);
     let reply = create_in(&mut world, 2, "client_europe");
@@ -308,7 +310,7 @@ fn shards_follow_their_placement_and_fail_independently() {
         matches!(&reply, Reply::Failed(ShardError::NoQuorum { missing: m, .. }) if *m == missing),
         "{reply:?}"
     );
-    assert!(done(&create_in(&mut world, 2, "client_china")), "other shards are unaffected");
+    assert!(is_done(&create_in(&mut world, 2, "client_china")), "other shards are unaffected");
 }
 
 #[test]
@@ -316,7 +318,7 @@ fn replica_serves_reads_but_neither_votes_nor_owns() {
     let roles = [("*".to_owned(), Role::Master), ("n2".to_owned(), Role::Replica)];
     let defaults = Defaults { roles: roles.into(), ..Defaults::default() };
     let mut world = with_database(3, &defaults, &Settings::default());
-    assert!(done(&write(&mut world, 2, insert(1))), "a replica forwards writes");
+    assert!(is_done(&write(&mut world, 2, insert(1))), "a replica forwards writes");
     world.run(SECOND);
     assert_eq!(read(&mut world, 2, Consistency::Local).len(), 1);
     let log = log(&world, 0, "demo");
@@ -328,7 +330,7 @@ fn replica_serves_reads_but_neither_votes_nor_owns() {
 fn unknown_database_is_named_in_the_error() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
     let id = world.sql(0, "nothing", SqlKind::Write, insert(1));
-    let reply = answer(&mut world, 0, id);
+    let reply = await_reply(&mut world, 0, id);
     let unknown = ShardError::UnknownDatabase { name: "nothing".to_owned() };
     assert_eq!(reply, Reply::Failed(unknown));
 }
@@ -336,7 +338,7 @@ fn unknown_database_is_named_in_the_error() {
 #[test]
 fn recreated_database_starts_empty() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    assert!(done(&write(&mut world, 0, insert(1))));
+    assert!(is_done(&write(&mut world, 0, insert(1))));
     let old = log(&world, 0, "demo");
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
     world.command(1, Command::Change(drop));
@@ -348,7 +350,7 @@ fn recreated_database_starts_empty() {
     assert!((0..3).all(|n| !world.machines[n].disk.logs.contains_key(&old)));
     assert_ne!(log(&world, 0, "demo"), old);
     let table = write(&mut world, 0, sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]));
-    assert!(done(&table), "{table:?}");
+    assert!(is_done(&table), "{table:?}");
     assert!(read(&mut world, 1, Consistency::Linearizable).is_empty());
 }
 
@@ -361,7 +363,7 @@ fn stopping_server_hands_over_its_shards() {
     assert!(world.until(SECOND * 5, |w| w.machines[first].stopped.is_some()));
     let began = world.now;
     let reply = write(&mut world, (first + 1) % 3, insert(1));
-    assert!(done(&reply), "{reply:?}");
+    assert!(is_done(&reply), "{reply:?}");
     let took = world.now.since(began);
     assert!(took < SECOND / 5, "a handover needs no election timeout: {took:?}");
 }
@@ -390,7 +392,7 @@ fn only_cluster_servers_may_forward_requests() {
 fn restart_with_an_older_config_does_not_reinitialize_a_dropped_log() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..10 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     let log = log(&world, 0, "demo");
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
@@ -400,7 +402,8 @@ fn restart_with_an_older_config_does_not_reinitialize_a_dropped_log() {
     // No node has persisted a commit index that covers the drop yet.
     (0..3).for_each(|at| world.kill(at));
     for at in 0..3 {
-        let known = |w: &World| w.machines[at].disk.logs.get(&log).map(|held| held.entries.len());
+        let known =
+            |w: &World| w.machines[at].disk.logs.get(&log).map(|stored| stored.entries.len());
         let before = known(&world);
         world.start(at);
         world.run(SECOND / 2);
@@ -433,8 +436,8 @@ fn pending_requests_fail_when_the_database_is_dropped() {
     let read = world.sql(0, "demo", SqlKind::Read(Consistency::Linearizable), all);
     assert!(world.node(0).shard(log).is_some(), "the requests arrive before the drop");
     assert!(world.until(SECOND, |w| w.node(0).shard(log).is_none()));
-    let told = |id| world.machines[0].answers.get(&id).cloned();
-    let (write, read) = (told(write), told(read));
+    let result = |id| world.machines[0].sql_replies.get(&id).cloned();
+    let (write, read) = (result(write), result(read));
     assert!(matches!(write, Some(Reply::Failed(ShardError::OutcomeUnknown))), "{write:?}");
     assert!(matches!(read, Some(Reply::Failed(ShardError::Unavailable(_)))), "{read:?}");
 }
@@ -448,12 +451,12 @@ fn reads_time_out_when_the_engine_hangs() {
     for consistency in [Consistency::Local, Consistency::Linearizable, Consistency::AsConfigured] {
         let id = world.sql(0, "demo", SqlKind::Read(consistency), all());
         world.run(SECOND * 4);
-        assert_eq!(world.machines[0].answers.get(&id), None, "{consistency:?}");
+        assert_eq!(world.machines[0].sql_replies.get(&id), None, "{consistency:?}");
         world.run(SECOND + SECOND / 2);
-        assert_eq!(world.machines[0].answers.get(&id), Some(&timed_out), "{consistency:?}");
+        assert_eq!(world.machines[0].sql_replies.get(&id), Some(&timed_out), "{consistency:?}");
     }
     // The executing read timed out too, after the transaction time limit.
-    assert_eq!(world.machines[0].answers.get(&first), Some(&timed_out));
+    assert_eq!(world.machines[0].sql_replies.get(&first), Some(&timed_out));
     // The engine's late results cause no second reply.
     world.run(SECOND * 60);
     world.machines[0].engine = SECOND / 1000;
@@ -472,10 +475,10 @@ fn read_executing_at_its_deadline_is_allowed_to_finish() {
     {
         let id = world.sql(asked, "demo", SqlKind::Read(consistency), all());
         world.run(SECOND * 7);
-        assert_eq!(world.machines[asked].answers.get(&id), None, "{consistency:?}");
+        assert_eq!(world.machines[asked].sql_replies.get(&id), None, "{consistency:?}");
         world.run(SECOND * 2);
-        let told = world.machines[asked].answers.get(&id);
-        assert!(told.is_some_and(done), "{consistency:?}: {told:?}");
+        let result = world.machines[asked].sql_replies.get(&id);
+        assert!(result.is_some_and(is_done), "{consistency:?}: {result:?}");
     }
 }
 
@@ -483,14 +486,14 @@ fn read_executing_at_its_deadline_is_allowed_to_finish() {
 fn database_dropped_during_log_initialization_leaves_no_log() {
     let mut world = cluster(3, &Defaults::default());
     let slow = (0..3).find(|at| !world.node(*at).is_coordinator()).unwrap();
-    world.machines[slow].sync = SECOND;
-    let held = |w: &World| w.node(slow).configuration().unwrap().databases.contains_key("demo");
+    world.machines[slow].sync_latency = SECOND;
+    let stored = |w: &World| w.node(slow).configuration().unwrap().databases.contains_key("demo");
     world.command(slow, Command::Change(create_demo(DatabaseRules::default())));
-    assert!(world.until(SECOND * 5, held));
+    assert!(world.until(SECOND * 5, stored));
     let log = log(&world, slow, "demo");
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
     world.command((slow + 1) % 3, Command::Change(drop));
-    assert!(world.until(SECOND * 5, |w| !held(w)));
+    assert!(world.until(SECOND * 5, |w| !stored(w)));
     assert!(
         !world.machines[slow].disk.logs.contains_key(&log),
         "the first entry is not durable yet"
@@ -516,7 +519,7 @@ fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
     let id = world.command(through, Command::Change(set));
     assert!(world.until(SECOND * 3, |w| w.machines[through].replies.contains_key(&id)));
     // The write is redirected until the static owner has taken over.
-    assert!(done(&write(&mut world, through, insert(1))));
+    assert!(is_done(&write(&mut world, through, insert(1))));
     assert_eq!(owner(&world, log), fixed);
     world.kill(fixed);
     world.run(SECOND);
@@ -525,13 +528,13 @@ fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
         let away = Reply::Failed(ShardError::OwnerAway { owner: name.clone() });
         assert_eq!(write(&mut world, through, insert(key)), away);
         let update = sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, 1]);
-        assert!(done(&write(&mut world, through, update)), "{key}");
+        assert!(is_done(&write(&mut world, through, update)), "{key}");
         world.run(SECOND * 8);
     }
     assert_eq!(read(&mut world, through, Consistency::Linearizable).len(), 1);
     world.start(fixed);
     assert!(world.until(SECOND * 10, |w| online(w, through, "demo") == 3));
-    assert!(done(&write(&mut world, through, insert(2))));
+    assert!(is_done(&write(&mut world, through, insert(2))));
     assert_eq!(owner(&world, log), fixed);
     world.run(SECOND);
     for at in 0..3 {
@@ -539,9 +542,9 @@ fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
     }
 }
 
-fn compare(world: &mut World, at: usize) -> BTreeMap<NodeId, crate::shard::Hashed> {
+fn compare(world: &mut World, at: usize) -> BTreeMap<NodeId, crate::shard::HashResult> {
     let id = world.sql(at, "demo", SqlKind::Compare, Transaction::default());
-    match answer(world, at, id) {
+    match await_reply(world, at, id) {
         Reply::Compared { copies } => {
             copies.into_iter().map(|copy| (copy.node, copy.hashed)).collect()
         }
@@ -553,31 +556,31 @@ fn compare(world: &mut World, at: usize) -> BTreeMap<NodeId, crate::shard::Hashe
 fn comparison_reports_diverged_and_unreachable_copies() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..20 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     let log = log(&world, 0, "demo");
     for at in 0..3 {
-        let told = compare(&mut world, at);
-        assert_eq!(told.len(), 3);
-        let first = told.values().next().unwrap().clone().unwrap();
-        assert!(told.values().all(|hashed| *hashed == Ok(first)), "{told:?}");
+        let result = compare(&mut world, at);
+        assert_eq!(result.len(), 3);
+        let first = result.values().next().unwrap().clone().unwrap();
+        assert!(result.values().all(|hashed| *hashed == Ok(first)), "{result:?}");
         assert!(first.at.index > crate::Index(20));
     }
     let bad = (owner(&world, log) + 1) % 3;
     let files = world.machines[bad].files.get_mut(&log).unwrap();
-    files.generations.values_mut().for_each(|copy| copy.spoil("t", 7));
-    let told = compare(&mut world, 0);
-    let others = told.iter().filter(|(node, _)| **node != world.id(bad)).map(|(_, h)| h.clone());
+    files.generations.values_mut().for_each(|copy| copy.corrupt_row("t", 7));
+    let result = compare(&mut world, 0);
+    let others = result.iter().filter(|(node, _)| **node != world.id(bad)).map(|(_, h)| h.clone());
     let others: Vec<_> = others.map(Result::unwrap).collect();
     assert_eq!(others[0], others[1]);
-    let spoiled = told[&world.id(bad)].clone().unwrap();
+    let spoiled = result[&world.id(bad)].clone().unwrap();
     assert_eq!(spoiled.at, others[0].at);
     assert_ne!(spoiled.hash, others[0].hash);
     world.kill(bad);
     world.run(SECOND);
-    let told = compare(&mut world, (bad + 1) % 3);
-    assert_eq!(told[&world.id(bad)], Err(crate::shard::NoHash::OutOfReach));
-    assert_eq!(told.values().filter(|hashed| hashed.is_ok()).count(), 2);
+    let result = compare(&mut world, (bad + 1) % 3);
+    assert_eq!(result[&world.id(bad)], Err(crate::shard::HashUnavailable::Unreachable));
+    assert_eq!(result.values().filter(|hashed| hashed.is_ok()).count(), 2);
 }
 
 #[test]
@@ -585,40 +588,40 @@ fn unplaced_voter_keeps_its_vote_across_a_restart() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let names: Vec<String> = (0..2).map(|at| format!("n{at}")).collect();
-    let places = names.into_iter().map(PlaceRule::Server).collect();
-    let settings = Settings { places, ..Settings::default() };
+    let placements = names.into_iter().map(PlacementRule::Server).collect();
+    let settings = Settings { placements, ..Settings::default() };
     let rules = Box::new(DatabaseRules { settings, shards: BTreeMap::new() });
     let id = DatabaseId(7);
     let name = "demo".to_owned();
     let drop = std::collections::BTreeSet::new();
     world.command(0, Command::Change(ConfigCommand::Configure { name, id, rules, drop }));
     let out = |w: &World| {
-        let document = w.node(2).configuration().unwrap();
-        !document.databases["demo"].shards["main"].copies.contains_key(&w.id(2))
+        let config = w.node(2).configuration().unwrap();
+        !config.databases["demo"].shards["main"].copies.contains_key(&w.id(2))
     };
     assert!(world.until(SECOND * 2, out));
     (0..3).for_each(|at| world.kill(at));
     world.start(2);
     world.run(SECOND / 2);
     let me = world.id(2);
-    let held = world.node(2).shard(log).expect("the unplaced voter reopens its log");
-    assert!(held.log().membership().is_voter(me));
+    let stored = world.node(2).shard(log).expect("the unplaced voter reopens its log");
+    assert!(stored.log().membership().is_voter(me));
     // Its vote lets the log commit its own exclusion.
     world.start(0);
     world.run(SECOND * 3);
     world.start(1);
     let gone = |w: &World| {
-        (0..2).any(|at| w.node(at).shard(log).is_some_and(|s| s.log().is_settled_leader()))
+        (0..2).any(|at| w.node(at).shard(log).is_some_and(|s| s.log().is_established_leader()))
             && (0..2).all(|at| !w.node(at).shard(log).unwrap().log().membership().is_voter(me))
     };
     assert!(world.until(SECOND * 8, gone), "{world:?}");
 }
 
 /// Three stopped servers with 20 rows each, and the shard's log id.
-fn with_all_gone() -> (World, LogId) {
+fn stopped_cluster() -> (World, LogId) {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..20 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     world.run(SECOND);
     (0..3).for_each(|n| world.kill(n));
@@ -628,7 +631,7 @@ fn with_all_gone() -> (World, LogId) {
 
 #[test]
 fn recovered_survivor_owns_its_shards_with_all_its_data() {
-    let (mut world, log) = with_all_gone();
+    let (mut world, log) = stopped_cluster();
     let recovery =
         crate::recover_unsafe(&world.machines[2].disk, &Default::default(), crate::ClusterId(42))
             .unwrap();
@@ -639,10 +642,10 @@ fn recovered_survivor_owns_its_shards_with_all_its_data() {
     world.run(SECOND * 2);
     assert_eq!(read(&mut world, 2, Consistency::Linearizable).len(), 20);
     let reply = write(&mut world, 2, insert(20));
-    assert!(done(&reply), "{reply:?}");
+    assert!(is_done(&reply), "{reply:?}");
     assert_eq!(read(&mut world, 2, Consistency::Local).len(), 21);
-    let held = world.node(2).shard(log).unwrap().log();
-    assert_eq!(held.membership().voters(), [world.id(2)].into());
+    let stored = world.node(2).shard(log).unwrap().log();
+    assert_eq!(stored.membership().voters(), [world.id(2)].into());
     // A new server gets all data from the survivor.
     let new = world.add("new", Defaults::default());
     world.start(new);
@@ -654,7 +657,7 @@ fn recovered_survivor_owns_its_shards_with_all_its_data() {
 /// the only copy holds all data.
 #[test]
 fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
-    let (mut world, log) = with_all_gone();
+    let (mut world, log) = stopped_cluster();
     let machine = &mut world.machines[2];
     let at = crate::engine::Engine::position(machine.engine(log));
     let copy = machine.disk.logs[&log].copy;
@@ -669,7 +672,7 @@ fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
     world.run(SECOND * 2);
     assert_eq!(read(&mut world, 2, Consistency::Linearizable).len(), 20);
     let reply = write(&mut world, 2, insert(20));
-    assert!(done(&reply), "{reply:?}");
+    assert!(is_done(&reply), "{reply:?}");
     // The term jumps far ahead, so no new entry shares an index and term with one on the lost
     // servers.
     let Reply::Done { at, .. } = reply else { unreachable!() };
@@ -679,28 +682,28 @@ fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
 /// A frame of the log is corrupt, and no other server has the database.
 #[test]
 fn survivor_with_a_corrupt_log_is_recovered_from_its_copy() {
-    let (mut world, log) = with_all_gone();
+    let (mut world, log) = stopped_cluster();
     let machine = &mut world.machines[2];
     let at = crate::engine::Engine::position(machine.engine(log));
-    let held = machine.disk.logs.get_mut(&log).unwrap();
-    held.entries.truncate(held.entries.len() / 2);
-    held.damaged = true;
+    let stored = machine.disk.logs.get_mut(&log).unwrap();
+    stored.entries.truncate(stored.entries.len() / 2);
+    stored.damaged = true;
     let recovery =
         crate::recover_unsafe(&machine.disk, &[(log, at)].into(), crate::ClusterId(42)).unwrap();
     recovery.ops.iter().for_each(|op| machine.disk.apply(op));
     world.start(2);
     world.run(SECOND * 2);
     assert_eq!(read(&mut world, 2, Consistency::Linearizable).len(), 20);
-    assert!(done(&write(&mut world, 2, insert(20))));
+    assert!(is_done(&write(&mut world, 2, insert(20))));
 }
 
 #[test]
 fn survivor_keeps_a_shard_that_was_moving_to_lost_servers() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    assert!(done(&write(&mut world, 0, insert(1))));
+    assert!(is_done(&write(&mut world, 0, insert(1))));
     let next = world.add("next", Defaults::default());
     world.start(next);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2, next])), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, next])), "{world:?}");
     let log = log(&world, 0, "demo");
     world.kill(next);
     let places = super::moving::places(&["next"]);
@@ -709,24 +712,24 @@ fn survivor_keeps_a_shard_that_was_moving_to_lost_servers() {
     (0..3).for_each(|n| world.kill(n));
     super::merging::recover(&mut world, 0);
     world.start(0);
-    let leads = |w: &World| w.node(0).shard(log).is_some_and(|held| held.is_owner());
+    let leads = |w: &World| w.node(0).shard(log).is_some_and(|stored| stored.is_owner());
     assert!(world.until(SECOND * 10, leads), "{world:?}");
-    assert!(done(&write(&mut world, 0, insert(2))));
+    assert!(is_done(&write(&mut world, 0, insert(2))));
     assert_eq!(read(&mut world, 0, Consistency::Linearizable).len(), 2);
 }
 
 #[test]
 fn only_holder_of_a_failed_copy_reports_the_failure() {
-    use crate::configuration::{PlaceRule, ShardRules};
+    use crate::configuration::{PlacementRule, ShardRules};
     let mut world = cluster(3, &Defaults::default());
     let holder = world.node(0).configuration().unwrap().name_of(world.id(2));
-    let places = Some(vec![PlaceRule::Server(holder)]);
-    let shards = [("main".to_owned(), ShardRules { places, ..ShardRules::default() })].into();
+    let placements = Some(vec![PlacementRule::Server(holder)]);
+    let shards = [("main".to_owned(), ShardRules { placements, ..ShardRules::default() })].into();
     let create = create_demo(DatabaseRules { settings: Settings::default(), shards });
     world.command(0, Command::Change(create));
     world.run(SECOND * 3);
-    let made = write(&mut world, 0, sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]));
-    assert!(done(&made), "{made:?}");
+    let created = write(&mut world, 0, sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]));
+    assert!(is_done(&created), "{created:?}");
     let log = log(&world, 0, "demo");
     world.kill(2);
     world.machines[2].files.get_mut(&log).unwrap().generations.clear();
@@ -755,7 +758,7 @@ fn heartbeats_of_many_shards_are_coalesced() {
 
 #[test]
 fn write_without_a_reachable_quorum_fails_early() {
-    reaches!(NobodyInReach);
+    reaches!(QuorumUnreachable);
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let owner = owner(&world, log);
@@ -767,10 +770,10 @@ fn write_without_a_reachable_quorum_fails_early() {
     let mut missing = [world.id(owner), world.id(other)];
     missing.sort_unstable();
     match write(&mut world, stays, insert(1)) {
-        Reply::Failed(ShardError::NoQuorum { missing: told, needed: 2, voters: 3 }) => {
-            assert_eq!(told, missing);
+        Reply::Failed(ShardError::NoQuorum { missing: result, needed: 2, voters: 3 }) => {
+            assert_eq!(result, missing);
         }
-        told => panic!("{told:?}"),
+        result => panic!("{result:?}"),
     }
     let took = world.now.since(asked);
     assert!(took < SECOND * 2, "took {took:?} of the 5 s timeout");
@@ -778,12 +781,16 @@ fn write_without_a_reachable_quorum_fails_early() {
     world.run(SECOND / 2);
     world.start(owner);
     // A write succeeds if a voter returns within the grace period.
-    assert!(done(&answer(&mut world, stays, id)));
+    assert!(is_done(&await_reply(&mut world, stays, id)));
 }
 
-fn token(world: &World, at: usize, position: crate::engine::Position) -> Token {
-    let document = world.node(at).configuration().unwrap();
-    Token { database: document.databases["demo"].id, log: log(world, at, "demo"), at: position }
+fn token(world: &World, at: usize, position: crate::engine::Position) -> ConsistencyToken {
+    let config = world.node(at).configuration().unwrap();
+    ConsistencyToken {
+        database: config.databases["demo"].id,
+        log: log(world, at, "demo"),
+        at: position,
+    }
 }
 
 #[test]
@@ -810,8 +817,8 @@ fn token_gives_read_your_writes_on_any_node_until_the_database_is_dropped() {
     for lost in [ahead, elsewhere] {
         let select = sql("SELECT k, v FROM t ORDER BY k", &[]);
         let id = world.sql(other, "demo", SqlKind::Read(Consistency::Since(lost)), select);
-        let told = answer(&mut world, other, id);
-        assert_eq!(told, Reply::Failed(ShardError::TokenOfAnotherHistory { at: lost.at }));
+        let result = await_reply(&mut world, other, id);
+        assert_eq!(result, Reply::Failed(ShardError::TokenOfAnotherHistory { at: lost.at }));
     }
 
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
@@ -824,7 +831,7 @@ fn token_gives_read_your_writes_on_any_node_until_the_database_is_dropped() {
     let select = sql("SELECT k, v FROM t ORDER BY k", &[]);
     let id = world.sql(other, "demo", SqlKind::Read(all), select);
     let stale = ShardError::StaleToken { database: "demo".to_owned() };
-    assert_eq!(answer(&mut world, other, id), Reply::Failed(stale));
+    assert_eq!(await_reply(&mut world, other, id), Reply::Failed(stale));
 }
 
 #[test]
@@ -837,7 +844,7 @@ fn read_with_a_token_is_never_weaker_than_the_default() {
     let Reply::Done { at, .. } = write(&mut world, owner, insert(1)) else { panic!("written") };
     let old = Consistency::Since(token(&world, owner, at));
     for key in 2..6 {
-        assert!(done(&write(&mut world, owner, insert(key))));
+        assert!(is_done(&write(&mut world, owner, insert(key))));
         let rows = read(&mut world, other, old);
         assert_eq!(
             rows.len(),
@@ -850,24 +857,24 @@ fn read_with_a_token_is_never_weaker_than_the_default() {
 #[test]
 fn session_of_another_cluster_is_rejected() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
-    assert!(done(&write(&mut world, 0, insert(1))));
+    assert!(is_done(&write(&mut world, 0, insert(1))));
     let opened = world.sql(0, "demo", SqlKind::OpenSession, Transaction::default());
-    let Reply::Session { session } = answer(&mut world, 0, opened) else { panic!("opened") };
+    let Reply::Session { session } = await_reply(&mut world, 0, opened) else { panic!("opened") };
     let (cluster, log) = (world.node(0).cluster().unwrap(), log(&world, 0, "demo"));
     let add = |world: &mut World, cluster| {
-        let once = Once { cluster, log, session, sequence: 1, acknowledged: 0 };
+        let once = IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0 };
         let add = sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, 1]);
-        let id = world.sql(0, "demo", SqlKind::Once(once), add);
-        answer(world, 0, id)
+        let id = world.sql(0, "demo", SqlKind::IdempotentWrite(once), add);
+        await_reply(world, 0, id)
     };
     let elsewhere = add(&mut world, crate::ClusterId(cluster.0 ^ 1));
     assert_eq!(elsewhere, Reply::Failed(ShardError::SessionExpired));
     let mine = add(&mut world, cluster);
-    assert!(done(&mine));
+    assert!(is_done(&mine));
     assert_eq!(add(&mut world, cluster), mine, "the retry is deduplicated");
     world.run(SECOND / 10);
-    let held = world.machines[0].engine(log).table("t");
-    assert_eq!(held[&1], Value::Integer(2));
+    let stored = world.machines[0].engine(log).table("t");
+    assert_eq!(stored[&1], Value::Integer(2));
 }
 
 #[test]
@@ -881,12 +888,12 @@ fn read_quorum_above_one_makes_default_reads_linearizable() {
     world.cut(lone, owner);
     world.cut(lone, other);
     world.run(SECOND);
-    assert!(done(&write(&mut world, owner, insert(1))));
+    assert!(is_done(&write(&mut world, owner, insert(1))));
     assert_eq!(read(&mut world, other, Consistency::AsConfigured).len(), 1);
     let select = sql("SELECT k, v FROM t ORDER BY k", &[]);
     let id = world.sql(lone, "demo", SqlKind::Read(Consistency::AsConfigured), select);
-    let told = answer(&mut world, lone, id);
-    assert!(matches!(told, Reply::Failed(ShardError::NoQuorum { .. })), "{told:?}");
+    let result = await_reply(&mut world, lone, id);
+    assert!(matches!(result, Reply::Failed(ShardError::NoQuorum { .. })), "{result:?}");
     assert_eq!(
         read(&mut world, lone, Consistency::Local).len(),
         0,
@@ -902,23 +909,26 @@ fn default_reads_wait_for_the_watermark_on_a_best_effort_basis() {
     let other = (owner + 1) % 3;
     world.run(SECOND);
     for count in 1..=20 {
-        assert!(done(&write(&mut world, other, insert(count))));
+        assert!(is_done(&write(&mut world, other, insert(count))));
         let seen = read(&mut world, other, Consistency::AsConfigured).len();
         assert_eq!(i64::try_from(seen), Ok(count), "the read waits for the local copy");
     }
     world.run(SECOND);
     // Partition the node right after the reply, so its copy never learns that the write committed.
     let id = world.sql(other, "demo", SqlKind::Write, insert(21));
-    assert!(world.until(SECOND, |w| w.machines[other].answers.contains_key(&id)));
+    assert!(world.until(SECOND, |w| w.machines[other].sql_replies.contains_key(&id)));
     world.cut(other, owner);
     world.cut(other, (owner + 2) % 3);
     let select = sql("SELECT k, v FROM t ORDER BY k", &[]);
     let rows = |world: &mut World, within| {
         let kind = SqlKind::Read(Consistency::AsConfigured);
         let id = world.sql(other, "demo", kind, select.clone());
-        assert!(world.until(within, |w| w.machines[other].answers.contains_key(&id)), "no reply");
-        let Reply::Done { rows, .. } = &world.machines[other].answers[&id] else {
-            panic!("{:?}", world.machines[other].answers[&id]);
+        assert!(
+            world.until(within, |w| w.machines[other].sql_replies.contains_key(&id)),
+            "no reply"
+        );
+        let Reply::Done { rows, .. } = &world.machines[other].sql_replies[&id] else {
+            panic!("{:?}", world.machines[other].sql_replies[&id]);
         };
         rows[0].rows.len()
     };
@@ -938,8 +948,8 @@ fn comparison_forwarded_to_a_follower_leaves_no_state() {
     let packet = Packet::Sql { id: 1, log, transaction, kind, timeout_ms: 5000 };
     world.input(other, crate::Input::Packet { link, bytes: encode_packet(&packet).into() });
     world.run(SECOND / 10);
-    let told = compare(&mut world, owner);
-    assert!(told.len() == 3 && told.values().all(Result::is_ok), "{told:?}");
+    let result = compare(&mut world, owner);
+    assert!(result.len() == 3 && result.values().all(Result::is_ok), "{result:?}");
 }
 
 #[test]
@@ -949,7 +959,7 @@ fn comparisons_that_fail_to_start_leave_no_waiters() {
     let owner = owner(&world, log);
     let to = world.node((owner + 1) % 3).id();
     // The successor hears nothing, so the leadership transfer stays in progress.
-    world.deafen(owner, (owner + 1) % 3);
+    world.block(owner, (owner + 1) % 3);
     world.machines[owner]
         .node
         .as_mut()
@@ -957,15 +967,15 @@ fn comparisons_that_fail_to_start_leave_no_waiters() {
         .shards
         .touch(log)
         .unwrap()
-        .hand_over(world.now, to);
+        .transfer_ownership(world.now, to);
     for _ in 0..40 {
         world.sql(owner, "demo", SqlKind::Compare, Transaction::default());
         world.run(SECOND / 1000);
     }
     world.heal();
     world.run(SECOND);
-    let told = compare(&mut world, owner);
-    assert!(told.len() == 3 && told.values().all(Result::is_ok), "{told:?}");
+    let result = compare(&mut world, owner);
+    assert!(result.len() == 3 && result.values().all(Result::is_ok), "{result:?}");
 }
 
 #[test]
@@ -975,14 +985,14 @@ fn comparison_is_restarted_by_the_next_owner() {
     let owner = owner(&world, log);
     let others = [(owner + 1) % 3, (owner + 2) % 3];
     // The owner's messages are dropped, so the marker is lost with its term.
-    others.into_iter().for_each(|other| world.deafen(owner, other));
+    others.into_iter().for_each(|other| world.block(owner, other));
     let asked = world.sql(owner, "demo", SqlKind::Compare, Transaction::default());
     let deposed = |w: &World| w.node(owner).shard(log).is_some_and(|s| !s.log().is_leader());
     assert!(world.until(SECOND * 4, deposed), "the owner is deposed");
     world.heal();
-    assert!(world.until(SECOND * 2, |w| w.machines[owner].answers.contains_key(&asked)));
-    let Reply::Compared { copies } = &world.machines[owner].answers[&asked] else {
-        panic!("{:?}", world.machines[owner].answers[&asked]);
+    assert!(world.until(SECOND * 2, |w| w.machines[owner].sql_replies.contains_key(&asked)));
+    let Reply::Compared { copies } = &world.machines[owner].sql_replies[&asked] else {
+        panic!("{:?}", world.machines[owner].sql_replies[&asked]);
     };
     assert!(copies.len() == 3 && copies.iter().all(|copy| copy.hashed.is_ok()), "{copies:?}");
 }
@@ -995,8 +1005,8 @@ fn command_reply_waits_until_the_local_node_has_applied_it() {
         let create = ConfigCommand::create_database(&name, DatabaseId(number));
         let id = world.command(at, Command::Change(create));
         assert!(world.until(SECOND * 3, |w| w.machines[at].replies.contains_key(&id)));
-        let held = world.node(at).configuration().unwrap();
-        assert!(held.databases.contains_key(&name), "{name} is not known at {at}");
+        let stored = world.node(at).configuration().unwrap();
+        assert!(stored.databases.contains_key(&name), "{name} is not known at {at}");
     }
 }
 
@@ -1007,23 +1017,29 @@ fn requests_forwarded_to_a_paused_owner_are_rerouted_after_the_election() {
     let owner = owner(&world, log);
     let other = (owner + 1) % 3;
     let opened = world.sql(other, "demo", SqlKind::OpenSession, Transaction::default());
-    let Reply::Session { session } = answer(&mut world, other, opened) else { panic!("opened") };
+    let Reply::Session { session } = await_reply(&mut world, other, opened) else {
+        panic!("opened")
+    };
     let cluster = world.node(0).cluster().unwrap();
     // The links stay open, but no packet passes in either direction.
     for peer in (0..3).filter(|peer| *peer != owner) {
-        world.deafen(owner, peer);
-        world.deafen(peer, owner);
+        world.block(owner, peer);
+        world.block(peer, owner);
     }
-    let once = Once { cluster, log, session, sequence: 1, acknowledged: 0 };
-    let (write, read) = (SqlKind::Once(once), SqlKind::Read(Consistency::Linearizable));
+    let once = IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0 };
+    let (write, read) = (SqlKind::IdempotentWrite(once), SqlKind::Read(Consistency::Linearizable));
     let select = sql("SELECT k, v FROM t ORDER BY k", &[]);
     let asked =
         [world.sql(other, "demo", write, insert(1)), world.sql(other, "demo", read, select)];
-    let all = |w: &World| asked.iter().all(|id| w.machines[other].answers.contains_key(id));
+    let all = |w: &World| asked.iter().all(|id| w.machines[other].sql_replies.contains_key(id));
     // Little more than an election, which is far less than the link timeout.
-    assert!(world.until(SECOND * 3 / 2, all), "{:?}", world.machines[other].answers);
+    assert!(world.until(SECOND * 3 / 2, all), "{:?}", world.machines[other].sql_replies);
     for id in asked {
-        assert!(done(&world.machines[other].answers[&id]), "{:?}", world.machines[other].answers);
+        assert!(
+            is_done(&world.machines[other].sql_replies[&id]),
+            "{:?}",
+            world.machines[other].sql_replies
+        );
     }
 }
 
@@ -1041,7 +1057,7 @@ fn oversized_request_is_redirected_and_keeps_the_link_open() {
     let node = world.node(owner).id();
     assert_eq!(reply, Reply::Failed(ShardError::NotOwner { owner: Some(node) }));
     assert_eq!(world.link_between(other, owner), link);
-    assert!(done(&write(&mut world, other, insert(1))));
+    assert!(is_done(&write(&mut world, other, insert(1))));
 }
 
 #[test]
@@ -1049,9 +1065,10 @@ fn generated_columns_are_hashed_only_while_every_copy_supports_it() {
     use crate::Protocol;
     use crate::engine::HashScope;
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    for (protocol, scope) in
-        [(Protocol::PROMISED, HashScope::WithoutGenerated), (Protocol::NEWEST, HashScope::Full)]
-    {
+    for (protocol, scope) in [
+        (Protocol::ACK_WATERMARKS, HashScope::WithoutGenerated),
+        (Protocol::NEWEST, HashScope::Full),
+    ] {
         world.kill(2);
         world.machines[2].config.protocol = protocol;
         world.start(2);

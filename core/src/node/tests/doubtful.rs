@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::copies::online_with_rows;
-use super::databases::{done, insert, keys, log, owner, with_database, write};
+use super::databases::{insert, is_done, keys, log, owner, with_database, write};
 use super::lifecycle::{SECOND, cluster, coordinator, dynamic, status_of};
 use super::world::World;
 use crate::configuration::{ConfigCommand, Defaults, Role, Settings};
@@ -49,7 +49,7 @@ fn rollback_within_an_incarnation_is_detected_from_a_shard_log() {
         let files = world.machines[voter].files.clone();
         [leads, voter].into_iter().for_each(|other| world.cut(other, lags));
         for key in 20..25 {
-            assert!(done(&write(&mut world, leads, insert(key))));
+            assert!(is_done(&write(&mut world, leads, insert(key))));
         }
         world.kill(voter);
         let end = |disk: &crate::Recovered| disk.logs[&LogId::CONFIGURATION].end();
@@ -66,11 +66,13 @@ fn rollback_within_an_incarnation_is_detected_from_a_shard_log() {
         world.start(voter);
         let ended = world.until(SECOND * 2, |w| w.machines[voter].stopped.is_some());
         assert!(ended, "{down} {forgotten}: {world:?}");
-        let why = world.machines[voter].stopped.clone();
-        let Some(StopReason::StaleDisk(StaleReason::LogShrank { acknowledged, held })) = why else {
-            panic!("{why:?}")
+        let reason = world.machines[voter].stopped.clone();
+        let Some(StopReason::StaleDisk(StaleReason::LogShrank { acknowledged, last_index })) =
+            reason
+        else {
+            panic!("{reason:?}")
         };
-        assert!(held < acknowledged);
+        assert!(last_index < acknowledged);
         world.heal();
         let whole = |w: &World| [leads, lags].iter().all(|n| keys(w, *n, log).len() == 25);
         assert!(world.until(SECOND * 10, whole), "{world:?}");
@@ -83,7 +85,7 @@ fn node_with_entries_lost_by_all_others_stops_and_keeps_them() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let old = [0, 1, 2].map(|n| {
         for key in 0..5 {
-            assert!(done(&write(&mut world, n, insert(20 + 5 * n as i64 + key))));
+            assert!(is_done(&write(&mut world, n, insert(20 + 5 * n as i64 + key))));
         }
         world.run(SECOND);
         (world.machines[n].disk.clone(), world.machines[n].files.clone())
@@ -95,13 +97,13 @@ fn node_with_entries_lost_by_all_others_stops_and_keeps_them() {
     let held = world.machines[2].disk.clone();
     [0, 1].into_iter().for_each(|n| world.start(n));
     world.run(SECOND * 3);
-    assert!(done(&write(&mut world, 0, insert(100))));
+    assert!(is_done(&write(&mut world, 0, insert(100))));
     world.start(2);
     assert!(world.until(SECOND * 5, |w| w.machines[2].stopped.is_some()), "{world:?}");
-    let why = world.machines[2].stopped.clone();
+    let reason = world.machines[2].stopped.clone();
     assert!(
-        matches!(why, Some(StopReason::ForgottenByOthers { log: of, .. }) if of == log),
-        "{why:?}"
+        matches!(reason, Some(StopReason::CommittedEntryLost { log: of, .. }) if of == log),
+        "{reason:?}"
     );
     assert_eq!(world.machines[2].disk.logs[&log].end(), held.logs[&log].end());
 }
@@ -119,7 +121,7 @@ fn single_server_never_reuses_a_term_after_a_restore() {
             (world.machines[0].disk, world.machines[0].files) = old.clone();
             world.start(0);
             world.run(SECOND);
-            assert!(done(&write(&mut world, 0, insert(1))));
+            assert!(is_done(&write(&mut world, 0, insert(1))));
             world.node(0).shard(log).unwrap().log().term()
         })
         .collect();
@@ -147,32 +149,32 @@ fn deleted_log_of_a_dropped_database_is_not_a_rollback() {
     world.start(others[1]);
     assert!(world.node(leads).shard(log).is_some());
     world.heal();
-    assert!(world.until(SECOND * 20, |w| w.agree(&[0, 1, 2])), "{world:?}");
+    assert!(world.until(SECOND * 20, |w| w.has_converged(&[0, 1, 2])), "{world:?}");
     assert!(world.node(leads).shard(log).is_none());
 }
 
 #[test]
 fn server_that_cannot_send_is_removed_and_rejoins() {
     let mut world = cluster(3, &dynamic());
-    world.deafen(2, 0);
-    world.deafen(2, 1);
+    world.block(2, 0);
+    world.block(2, 1);
     assert!(world.until(SECOND * 12, |w| status_of(w, 0, 2).is_none()));
     let campaigns = world.node(0).status(world.now).counters.campaigns;
     world.run(SECOND * 10);
     assert_eq!(world.node(0).status(world.now).counters.campaigns, campaigns);
     world.heal();
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])), "{world:?}");
 }
 
 #[test]
 fn server_that_cannot_receive_does_not_disrupt_the_cluster() {
     let mut world = cluster(3, &dynamic());
-    world.deafen(0, 2);
-    world.deafen(1, 2);
+    world.block(0, 2);
+    world.block(1, 2);
     world.run(SECOND * 15);
     assert!(world.node(0).configuration_log().unwrap().leader().is_some());
     world.heal();
-    assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1, 2])), "{world:?}");
+    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2])), "{world:?}");
 }
 
 #[test]
@@ -183,7 +185,7 @@ fn server_cut_off_only_from_the_coordinator_is_not_removed() {
     assert!(status_of(&world, 1, 2).is_some(), "another voter hears from it");
     assert!(status_of(&world, 1, 0).is_some());
     world.heal();
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
 }
 
 #[test]
@@ -237,9 +239,9 @@ fn joining_server_that_dies_is_removed() {
     let there = |w: &World| status_of(w, 0, 2).is_some();
     assert!(world.until(SECOND * 3, there));
     world.kill(2);
-    assert!(world.until(SECOND * 10, |w| !there(w) && w.agree(&[0, 1])));
+    assert!(world.until(SECOND * 10, |w| !there(w) && w.has_converged(&[0, 1])));
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
 }
 
 #[test]
@@ -273,7 +275,7 @@ fn half_open_link_is_replaced_without_a_dial_storm() {
         let before = world.dials;
         world.forget_link(at, other);
         world.run(SECOND * 5);
-        assert!(world.agree(&[0, 1]));
+        assert!(world.has_converged(&[0, 1]));
         assert!(world.dials - before < 12, "{} dials", world.dials - before);
     }
 }
@@ -312,8 +314,8 @@ fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
 
 #[test]
 fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
-    use crate::ids::{ClusterId, ConfigVersion, Start};
-    use crate::wire::{Hello, Info, Packet, encode_packet};
+    use crate::ids::{ClusterId, ConfigVersion, Incarnation};
+    use crate::wire::{Hello, Packet, PeerInfo, encode_packet};
     use crate::{Input, LinkId, Node, NodeConfig, NodeId, Output, Recovered, Time};
     use std::time::Duration;
 
@@ -341,7 +343,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
     let packet =
         |link, packet: &Packet| Some(Input::Packet { link, bytes: encode_packet(packet).into() });
     let info = |cluster: Option<ClusterId>| {
-        Packet::Info(Info {
+        Packet::PeerInfo(PeerInfo {
             cluster,
             seeking: cluster.is_none(),
             version: ConfigVersion(u64::from(cluster.is_some())),
@@ -354,15 +356,15 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
             leaving: false,
             your_cluster: None,
             damaged: false,
-            clash: None,
+            import_conflict: None,
         })
     };
     for link in [first, second] {
         handle(&mut node, Some(Input::LinkUp { link, peer, dialed: None, same_host: true }));
         let hello = Hello {
             name: "other".to_owned(),
-            start: Start::new(1, 5),
-            recent: vec![Start::new(1, 5)],
+            incarnation: Incarnation::new(1, 5),
+            recent: vec![Incarnation::new(1, 5)],
             remembered: None,
             last_index: Default::default(),
             term: Default::default(),
@@ -370,7 +372,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
             addresses: config.addresses,
         };
         handle(&mut node, packet(link, &Packet::Hello(hello)));
-        handle(&mut node, packet(link, &Packet::Welcome { start: own }));
+        handle(&mut node, packet(link, &Packet::Welcome { incarnation: own }));
         handle(&mut node, packet(link, &info(None)));
     }
     // The peer bootstraps, reports that on the link it keeps, and closes the other.

@@ -9,53 +9,53 @@ use crate::Input;
 use crate::configuration::Defaults;
 
 /// The address at which a machine is actually reachable.
-fn real(number: usize) -> SocketAddr {
+fn real_address(number: usize) -> SocketAddr {
     let last = u8::try_from(number + 1).unwrap();
     SocketAddr::from(([192, 168, 56, last], 2434))
 }
 
 /// Machines that all advertise the same unreachable address.
-fn misled(count: usize, believed: SocketAddr) -> World {
+fn with_wrong_address(count: usize, advertised: SocketAddr) -> World {
     let mut world = World::new();
     for number in 0..count {
         let number = world.add(&format!("n{number}"), Defaults::default());
-        world.leads.insert(real(number), number);
+        world.routes.insert(real_address(number), number);
         let config = &mut world.machines[number].config;
-        config.addresses.node = believed;
-        config.found_where_heard = true;
+        config.addresses.node = advertised;
+        config.use_announce_source_ip = true;
     }
     world
 }
 
 #[test]
 fn nodes_with_a_wrong_advertised_address_connect_by_announcement_source() {
-    let mut world = misled(2, "10.0.2.15:2434".parse().unwrap());
+    let mut world = with_wrong_address(2, "10.0.2.15:2434".parse().unwrap());
     (0..2).for_each(|number| world.start(number));
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1])), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1])), "{world:?}");
 }
 
 #[test]
 fn corrected_addresses_let_the_cluster_survive_its_seed() {
-    let mut world = misled(3, "127.0.0.1:2434".parse().unwrap());
+    let mut world = with_wrong_address(3, "127.0.0.1:2434".parse().unwrap());
     for number in 0..3 {
         // With multicast they would find each other anyway.
         world.machines[number].config.multicast = false;
-        world.machines[number].config.seeds = vec![real(0)];
+        world.machines[number].config.seeds = vec![real_address(0)];
         world.start(number);
     }
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])), "{world:?}");
     assert_eq!(coordinator(&world, 1), 0);
     for number in 0..3 {
         let mut addresses = world.machines[number].config.addresses;
-        addresses.node = real(number);
+        addresses.node = real_address(number);
         world.machines[number].config.addresses = addresses;
-        world.input(number, Input::Moved { addresses });
+        world.input(number, Input::AddressesChanged { addresses });
     }
     let listed = |w: &World| {
-        let document = w.node(1).configuration().unwrap();
-        (0..3).all(|number| document.servers[&w.id(number)].addresses.node == real(number))
+        let config = w.node(1).configuration().unwrap();
+        (0..3).all(|number| config.servers[&w.id(number)].addresses.node == real_address(number))
     };
-    assert!(world.until(SECOND, |w| listed(w) && w.agree(&[0, 1, 2])), "{world:?}");
+    assert!(world.until(SECOND, |w| listed(w) && w.has_converged(&[0, 1, 2])), "{world:?}");
     world.run(SECOND);
     world.kill(0);
     world.run(SECOND * 2);
@@ -72,7 +72,7 @@ fn address_that_once_led_to_this_node_is_retried() {
         world.add(&format!("n{number}"), Defaults::default());
         world.machines[number].config.multicast = false;
         world.machines[number].config.seeds = vec![balanced];
-        world.leads.insert(balanced, number);
+        world.routes.insert(balanced, number);
         world.start(number);
         world.run(SECOND * 2);
     }
@@ -80,16 +80,16 @@ fn address_that_once_led_to_this_node_is_retried() {
     let before = world.dials;
     world.run(SECOND * 5);
     assert!(world.dials - before <= 2, "{} dials in 5 s", world.dials - before);
-    world.leads.insert(balanced, 0);
+    world.routes.insert(balanced, 0);
     assert!(world.until(SECOND * 15, |w| w.link_between(0, 1).is_some()), "{world:?}");
 }
 
 /// Two machines near the end of a seed range that both list. Dials to all other addresses time out.
-fn in_a_range() -> World {
+fn in_seed_range() -> World {
     let at = |last: u8, port: u16| SocketAddr::from(([192, 168, 1, last], port));
     let all = (0..=255).flat_map(|last| (2434..2437).map(move |port| at(last, port)));
     let mut world = World::new();
-    world.unanswered = SECOND * 5;
+    world.dial_timeout = SECOND * 5;
     for (number, last) in [(0, 240), (1, 250)] {
         world.add(&format!("n{number}"), Defaults::default());
         let config = &mut world.machines[number].config;
@@ -102,17 +102,17 @@ fn in_a_range() -> World {
 
 #[test]
 fn large_seed_range_does_not_delay_connecting() {
-    let mut world = in_a_range();
+    let mut world = in_seed_range();
     (0..2).for_each(|number| world.start(number));
     assert!(world.until(Duration::from_millis(50), |w| w.link_between(0, 1).is_some()));
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1])), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1])), "{world:?}");
     // They also reconnect quickly later, when the whole range is retried at maximum backoff.
     world.run(SECOND * 120);
     world.cut(0, 1);
     world.run(SECOND * 10);
     world.heal();
     // A dial in flight must time out first.
-    let soon = world.unanswered + SECOND * 2;
+    let soon = world.dial_timeout + SECOND * 2;
     assert!(world.until(soon, |w| w.link_between(0, 1).is_some()), "{world:?}");
     let before = world.dials;
     world.run(SECOND * 60);
@@ -121,7 +121,7 @@ fn large_seed_range_does_not_delay_connecting() {
 
 #[test]
 fn lone_node_bootstraps_despite_a_large_seed_range() {
-    let mut world = in_a_range();
+    let mut world = in_seed_range();
     world.start(0);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0])), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0])), "{world:?}");
 }

@@ -48,8 +48,8 @@ impl Fixture {
             state: State::Discovering,
             links: &self.links,
             raft: None,
-            document: None,
-            told: None,
+            cluster_config: None,
+            relayed_config: None,
         };
         Context { view, out: &mut self.out, rng: &mut self.rng, counters: &mut self.counters }
     }

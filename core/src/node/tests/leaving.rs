@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
-use super::databases::{answer, done, insert, keys, log, online, sql, with_database, write};
+use super::databases::{
+    await_reply, insert, is_done, keys, log, online, sql, with_database, write,
+};
 use super::lifecycle::{SECOND, cluster, coordinator, dynamic, status_of};
 use super::world::World;
 use crate::configuration::{
-    ConfigCommand, Defaults, PlaceRule, QuorumRule, Registration, Rejection, Role, Settings,
+    ConfigCommand, Defaults, PlacementRule, QuorumRule, Registration, Rejection, Role, Settings,
     ShardRules,
 };
 use crate::shard::SqlKind;
@@ -34,7 +36,7 @@ fn servers_stopped_together_all_stop_promptly() {
             );
             (0..count).for_each(|n| world.start(n));
             let all: Vec<usize> = (0..count).collect();
-            assert!(world.until(SECOND * 10, |w| w.agree(&all)), "{count}: {world:?}");
+            assert!(world.until(SECOND * 10, |w| w.has_converged(&all)), "{count}: {world:?}");
         }
     }
 }
@@ -61,7 +63,7 @@ fn dynamic_servers_stopped_together_leave_exactly_one_in_the_cluster() {
         let alone = |n: &usize| {
             let mut world = World::clone_disks(&world);
             world.start(*n);
-            world.until(SECOND * 3, |w| w.agree(&[*n]))
+            world.until(SECOND * 3, |w| w.has_converged(&[*n]))
         };
         assert_eq!((0..count).filter(alone).count(), 1);
     }
@@ -74,9 +76,9 @@ fn last_reachable_dynamic_server_does_not_leave_the_cluster_to_a_dead_one() {
     world.command(0, Command::Stop);
     assert!(world.until(SECOND * 11, |w| w.machines[0].stopped.is_some()));
     world.start(0);
-    assert!(world.until(SECOND * 12, |w| w.agree(&[0])), "{world:?}");
+    assert!(world.until(SECOND * 12, |w| w.has_converged(&[0])), "{world:?}");
     world.start(1);
-    assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1])), "{world:?}");
+    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1])), "{world:?}");
 }
 
 #[test]
@@ -97,7 +99,7 @@ fn shutdown_without_a_quorum_is_bounded_and_reported() {
     world.kill(1);
     world.command(2, Command::Stop);
     assert!(world.until(SECOND * 5, |w| w.machines[2].stopped.is_some()));
-    assert_eq!(world.machines[2].stopped, Some(StopReason::LeftUnheard));
+    assert_eq!(world.machines[2].stopped, Some(StopReason::LeftUnacknowledged));
 }
 
 #[test]
@@ -115,7 +117,7 @@ fn removal_that_leaves_only_dead_servers_is_rejected() {
     assert!(matches!(reply, Some(Reply::Failed(CommandError::Refused(_)))), "{reply:?}");
     // The dead server can be removed.
     world.command(0, remove("n1"));
-    assert!(world.until(SECOND * 3, |w| w.agree(&[0])));
+    assert!(world.until(SECOND * 3, |w| w.has_converged(&[0])));
 }
 
 #[test]
@@ -125,7 +127,7 @@ fn an_operator_removes_the_coordinator() {
     let (a, b) = ((leader + 1) % 3, (leader + 2) % 3);
     let id = world.command(a, remove(&format!("n{leader}")));
     assert!(world.until(SECOND * 3, |w| w.machines[leader].stopped == Some(StopReason::Removed)));
-    assert!(world.until(SECOND * 3, |w| w.agree(&[a, b])));
+    assert!(world.until(SECOND * 3, |w| w.has_converged(&[a, b])));
     assert!(matches!(world.machines[a].replies.get(&id), Some(Reply::Done { .. })));
 }
 
@@ -143,13 +145,13 @@ fn the_last_server_cannot_be_removed() {
 fn removed_server_with_a_slow_disk_still_stops() {
     for ms in [1, 50, 200, 400] {
         let mut world = cluster(3, &Defaults::default());
-        world.machines[2].sync = std::time::Duration::from_millis(ms);
+        world.machines[2].sync_latency = std::time::Duration::from_millis(ms);
         world.command(0, remove("n2"));
         assert!(
             world.until(SECOND * 5, |w| w.machines[2].stopped == Some(StopReason::Removed)),
             "{ms} ms: {world:?}"
         );
-        assert!(world.until(SECOND, |w| w.agree(&[0, 1])));
+        assert!(world.until(SECOND, |w| w.has_converged(&[0, 1])));
     }
 }
 
@@ -196,7 +198,7 @@ fn a_replica_never_leads_and_never_counts() {
 fn an_offline_dynamic_server_is_removed_as_configured() {
     use crate::configuration::AutoRemove;
     for (auto_remove, at_8_s, at_14_s) in [
-        (AutoRemove::AtOnce, false, false),
+        (AutoRemove::Immediately, false, false),
         (AutoRemove::AfterMs(6_000), true, false),
         (AutoRemove::Never, true, true),
     ] {
@@ -207,7 +209,7 @@ fn an_offline_dynamic_server_is_removed_as_configured() {
         world.run(SECOND * 6);
         assert_eq!(status_of(&world, 0, 2).is_some(), at_14_s, "{auto_remove:?}");
         world.start(2);
-        assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])), "{auto_remove:?}");
+        assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])), "{auto_remove:?}");
     }
     let defaults = Defaults { auto_remove: AutoRemove::AfterMs(6_000), ..dynamic() };
     let mut world = cluster(3, &defaults);
@@ -215,7 +217,7 @@ fn an_offline_dynamic_server_is_removed_as_configured() {
     world.run(SECOND * 8);
     world.start(2);
     world.run(SECOND * 10);
-    assert!(world.agree(&[0, 1, 2]), "a server that returns in time stays");
+    assert!(world.has_converged(&[0, 1, 2]), "a server that returns in time stays");
     let registration = world.node(0).configuration().unwrap().servers[&world.id(2)].registration;
     assert_eq!(registration, Registration::Dynamic);
 }
@@ -234,7 +236,7 @@ fn reply_to_a_leaving_sender_has_the_version_with_its_change() {
     // The server is removed, creates a database and stops, all at once. The database is dropped
     // right after.
     world.command(leader, remove(&format!("n{leaver}")));
-    let made = world.command(leaver, create("brief"));
+    let created = world.command(leaver, create("brief"));
     world.command(leaver, Command::Stop);
     let there = |w: &World| w.node(leader).configuration().unwrap().databases.contains_key("brief");
     assert!(world.until(SECOND, there));
@@ -242,14 +244,14 @@ fn reply_to_a_leaving_sender_has_the_version_with_its_change() {
     let dropped = world.command(leader, Command::Change(drop));
     world.run(SECOND * 3);
     assert!(matches!(world.machines[leader].replies[&dropped], Reply::Done { .. }));
-    let Reply::Done { version } = world.machines[leaver].replies[&made] else {
+    let Reply::Done { version } = world.machines[leaver].replies[&created] else {
         panic!("{:?}", world.machines[leaver].replies)
     };
-    let mut documents = world.machines[third].events.iter().filter_map(|event| match event {
-        crate::Event::Configuration(document) => Some(document),
+    let mut configs = world.machines[third].events.iter().filter_map(|event| match event {
+        crate::Event::Configuration(config) => Some(config),
         _ => None,
     });
-    let answered = documents.find(|document| document.version == version);
+    let answered = configs.find(|config| config.version == version);
     assert!(answered.is_some_and(|d| d.databases.contains_key("brief")), "{version} {answered:?}");
 }
 
@@ -265,13 +267,13 @@ fn two_with_databases(defaults: &Defaults) -> World {
     assert!(world.until(SECOND * 3, |w| w.machines[0].replies.contains_key(&id)));
     let table = sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]);
     let id = world.sql(0, "second", SqlKind::Write, table);
-    assert!(done(&answer(&mut world, 0, id)));
+    assert!(is_done(&await_reply(&mut world, 0, id)));
     let whole = |w: &World| ["demo", "second"].iter().all(|name| online(w, 0, name) == 2);
     assert!(world.until(SECOND * 3, whole), "{world:?}");
     world.run(SECOND);
     let tie = |name| {
-        let held = world.node(0).shard(log(&world, 0, name)).unwrap();
-        held.log().membership().incoming.tie_breaker
+        let local = world.node(0).shard(log(&world, 0, name)).unwrap();
+        local.log().membership().incoming.tie_breaker
     };
     assert_ne!(tie("demo"), tie("second"));
     world
@@ -279,19 +281,19 @@ fn two_with_databases(defaults: &Defaults) -> World {
 
 /// Lets either server depart at any offset between two runs of the leader tasks, and checks that
 /// the other can still write.
-fn the_other_writes_on(defaults: &Defaults, goes: impl Fn(&mut World, usize)) {
+fn assert_remaining_server_writes(defaults: &Defaults, depart: impl Fn(&mut World, usize)) {
     for leaver in [0, 1] {
         for offset_ms in (0..100).step_by(10) {
             let mut world = two_with_databases(defaults);
             world.run(Duration::from_millis(offset_ms));
-            goes(&mut world, leaver);
+            depart(&mut world, leaver);
             let stopped = |w: &World| w.machines[leaver].stopped.is_some();
             assert!(world.until(SECOND * 3, stopped), "n{leaver} + {offset_ms} ms: {world:?}");
             world.run(SECOND * 3);
             for name in ["demo", "second"] {
                 let id = world.sql(1 - leaver, name, SqlKind::Write, insert(1));
-                let reply = answer(&mut world, 1 - leaver, id);
-                assert!(done(&reply), "n{leaver} + {offset_ms} ms, {name}: {reply:?}");
+                let reply = await_reply(&mut world, 1 - leaver, id);
+                assert!(is_done(&reply), "n{leaver} + {offset_ms} ms, {name}: {reply:?}");
             }
         }
     }
@@ -299,7 +301,7 @@ fn the_other_writes_on(defaults: &Defaults, goes: impl Fn(&mut World, usize)) {
 
 #[test]
 fn stopping_dynamic_server_leaves_shards_with_a_quorum() {
-    the_other_writes_on(&dynamic(), |world, leaver| {
+    assert_remaining_server_writes(&dynamic(), |world, leaver| {
         world.command(leaver, Command::Stop);
     });
 }
@@ -307,7 +309,7 @@ fn stopping_dynamic_server_leaves_shards_with_a_quorum() {
 #[test]
 fn removed_server_leaves_shards_with_a_quorum() {
     for defaults in [Defaults::default(), dynamic()] {
-        the_other_writes_on(&defaults, |world, leaver| {
+        assert_remaining_server_writes(&defaults, |world, leaver| {
             world.command(1 - leaver, remove(&format!("n{leaver}")));
         });
     }
@@ -315,7 +317,7 @@ fn removed_server_leaves_shards_with_a_quorum() {
 
 #[test]
 fn stopping_static_server_hands_over_its_tie_breakers() {
-    the_other_writes_on(&Defaults::default(), |world, leaver| {
+    assert_remaining_server_writes(&Defaults::default(), |world, leaver| {
         world.command(leaver, Command::Stop);
     });
 }
@@ -324,7 +326,7 @@ fn stopping_static_server_hands_over_its_tie_breakers() {
 /// quorum.
 #[test]
 fn partition_during_shutdown_is_never_reported_as_graceful_if_a_vote_is_needed() {
-    let (mut in_order, mut unheard) = (0, 0);
+    let (mut graceful, mut unacknowledged) = (0, 0);
     for heals in [false, true] {
         for (leaver, ms) in (0..200).step_by(4).flat_map(|ms| [(0, ms), (1, ms)]) {
             let mut world = two_with_databases(&dynamic());
@@ -337,27 +339,27 @@ fn partition_during_shutdown_is_never_reported_as_graceful_if_a_vote_is_needed()
             }
             let stopped = |w: &World| w.machines[leaver].stopped.is_some();
             assert!(world.until(SECOND * 9, stopped), "n{leaver} + {ms} ms: {world:?}");
-            if world.machines[leaver].stopped == Some(StopReason::LeftUnheard) {
-                unheard += 1;
+            if world.machines[leaver].stopped == Some(StopReason::LeftUnacknowledged) {
+                unacknowledged += 1;
                 continue;
             }
-            in_order += 1;
+            graceful += 1;
             world.run(SECOND * 3);
             for name in ["demo", "second"] {
                 let id = world.sql(1 - leaver, name, SqlKind::Write, insert(1));
-                let reply = answer(&mut world, 1 - leaver, id);
-                assert!(done(&reply), "n{leaver} + {ms} ms, {name}: {reply:?}");
+                let reply = await_reply(&mut world, 1 - leaver, id);
+                assert!(is_done(&reply), "n{leaver} + {ms} ms, {name}: {reply:?}");
             }
         }
     }
-    assert!(in_order > 0 && unheard > 0, "{in_order} {unheard}");
+    assert!(graceful > 0 && unacknowledged > 0, "{graceful} {unacknowledged}");
 }
 
 /// Regression for seed 9738434: a removed server restarts and is stopped while no peer is reachable
 /// to report its removal.
 #[test]
 fn isolated_removed_server_never_stops_gracefully_if_its_vote_is_needed() {
-    let mut unheard = 0;
+    let mut unacknowledged = 0;
     for leaver in [0, 1] {
         let mut world = two_with_databases(&dynamic());
         let (other, id) = (1 - leaver, world.id(leaver));
@@ -372,17 +374,17 @@ fn isolated_removed_server_never_stops_gracefully_if_its_vote_is_needed() {
         world.forget_link(leaver, other);
         world.command(leaver, Command::Stop);
         assert!(world.until(SECOND * 12, |w| w.machines[leaver].stopped.is_some()), "{world:?}");
-        if world.machines[leaver].stopped == Some(StopReason::LeftUnheard) {
-            unheard += 1;
+        if world.machines[leaver].stopped == Some(StopReason::LeftUnacknowledged) {
+            unacknowledged += 1;
             continue;
         }
         for name in ["demo", "second"] {
             let id = world.sql(other, name, SqlKind::Write, insert(1));
-            let reply = answer(&mut world, other, id);
-            assert!(done(&reply), "n{leaver}, {name}: {reply:?}");
+            let reply = await_reply(&mut world, other, id);
+            assert!(is_done(&reply), "n{leaver}, {name}: {reply:?}");
         }
     }
-    assert!(unheard > 0, "no shard needed the vote");
+    assert!(unacknowledged > 0, "no shard needed the vote");
 }
 
 /// Both servers stop at any time after a database is created, and the one left in the cluster
@@ -401,14 +403,14 @@ fn two_servers_stopping_together_leave_the_last_with_a_quorum() {
         let latest = |number: &usize| {
             let mut events = world.machines[*number].events.iter().rev();
             events.find_map(|event| match event {
-                Event::Configuration(document) => Some(document.clone()),
+                Event::Configuration(config) => Some(config.clone()),
                 _ => None,
             })
         };
-        let document = (0..2).filter_map(|n| latest(&n)).max_by_key(|d| d.version).unwrap();
-        let last = (0..2).find(|n| document.servers.contains_key(&world.id(*n))).unwrap();
+        let config = (0..2).filter_map(|n| latest(&n)).max_by_key(|d| d.version).unwrap();
+        let last = (0..2).find(|n| config.servers.contains_key(&world.id(*n))).unwrap();
         world.start(last);
-        for name in document.databases.keys() {
+        for name in config.databases.keys() {
             let leads = |w: &World| {
                 let shard = w.node(last).shard(log(w, last, name));
                 shard.is_some_and(|shard| shard.log().is_leader())
@@ -430,7 +432,7 @@ fn shards_stay_available_when_three_of_five_dynamic_servers_stop() {
         let stopped = |w: &World| leavers.iter().all(|n| w.machines[*n].stopped.is_some());
         assert!(world.until(SECOND * 5, stopped), "starting at n{first}: {world:?}");
         let reply = write(&mut world, (first + 3) % 5, insert(1));
-        assert!(done(&reply), "starting at n{first}: {reply:?}");
+        assert!(is_done(&reply), "starting at n{first}: {reply:?}");
     }
 }
 
@@ -438,27 +440,28 @@ fn shards_stay_available_when_three_of_five_dynamic_servers_stop() {
 /// two initial voters.
 #[test]
 fn shard_created_while_its_owner_leaves_gets_a_leader() {
-    let mut made = 0;
+    let mut created = 0;
     for wait in 0..60 {
         let mut world = cluster(3, &dynamic());
         let leaver = 1 + usize::from(coordinator(&world, 0) == 1);
-        world.machines[leaver].sync = Duration::from_millis(20);
+        world.machines[leaver].sync_latency = Duration::from_millis(20);
         world.command(leaver, Command::Stop);
         world.run(Duration::from_millis(wait));
         let at = coordinator(&world, 0);
         let names = [format!("n{at}"), format!("n{leaver}")];
-        let reply = make_side(&mut world, &[&names[0], &names[1]], Some(&names[1]));
+        let reply = create_side(&mut world, &[&names[0], &names[1]], Some(&names[1]));
         let gone = |w: &World| w.machines[leaver].stopped.is_some();
         assert!(world.until(SECOND * 12, gone), "{wait}: {world:?}");
         assert_eq!(world.machines[leaver].stopped, Some(StopReason::Left), "{wait}");
         if matches!(reply, Reply::Done { .. }) {
-            made += 1;
+            created += 1;
             let log = log(&world, at, "side");
-            let led = |w: &World| w.node(at).shard(log).is_some_and(|held| held.log().is_leader());
+            let led =
+                |w: &World| w.node(at).shard(log).is_some_and(|local| local.log().is_leader());
             assert!(world.until(SECOND * 5, led), "{wait}: {world:?}");
         }
     }
-    assert!(made > 0, "the server always left before the shard was created");
+    assert!(created > 0, "the server always left before the shard was created");
 }
 
 /// The status must explain why the node is still running, and must not report a lost quorum.
@@ -481,20 +484,20 @@ fn removed_server_reports_the_shards_that_still_need_it() {
 /// Five static servers, with the database `side` placed on `servers`.
 fn five_with_a_database_on(servers: &[&str]) -> World {
     let mut world = cluster(5, &Defaults::default());
-    make_side(&mut world, servers, None);
+    create_side(&mut world, servers, None);
     world.run(SECOND);
     assert_eq!(online(&world, 0, "side"), servers.len());
     world
 }
 
 /// Creates the database `side` on `servers`.
-fn make_side(world: &mut World, servers: &[&str], owner: Option<&str>) -> Reply {
-    let places = servers.iter().map(|name| PlaceRule::Server((*name).to_owned())).collect();
+fn create_side(world: &mut World, servers: &[&str], owner: Option<&str>) -> Reply {
+    let places = servers.iter().map(|name| PlacementRule::Server((*name).to_owned())).collect();
     let owner = owner.map(str::to_owned);
-    let rules = ShardRules { places: Some(places), owner, ..ShardRules::default() };
+    let rules = ShardRules { placements: Some(places), owner, ..ShardRules::default() };
     let mut create = ConfigCommand::create_database("side", DatabaseId(8));
-    if let ConfigCommand::CreateDatabase { rules: held, .. } = &mut create {
-        held.shards = [("main".to_owned(), rules)].into();
+    if let ConfigCommand::CreateDatabase { rules: local, .. } = &mut create {
+        local.shards = [("main".to_owned(), rules)].into();
     }
     let id = world.command(0, Command::Change(create));
     assert!(world.until(SECOND * 5, |w| w.machines[0].replies.contains_key(&id)), "{world:?}");
@@ -503,7 +506,7 @@ fn make_side(world: &mut World, servers: &[&str], owner: Option<&str>) -> Reply 
 
 /// Replaces the fifth server, which is away, with a new one of the same name. Then restarts the old
 /// one, whose join is rejected.
-fn succeed_the_fifth(world: &mut World) -> usize {
+fn replace_fifth_server(world: &mut World) -> usize {
     let successor = world.add("n4", Defaults::default());
     world.start(successor);
     let (old, new) = (world.id(4), world.id(successor));
@@ -521,16 +524,16 @@ fn succeed_the_fifth(world: &mut World) -> usize {
 fn removed_server_initializes_a_shard_created_while_it_was_away() {
     let mut world = cluster(5, &Defaults::default());
     (0..4).for_each(|n| world.cut(n, 4));
-    make_side(&mut world, &["n4"], None);
+    create_side(&mut world, &["n4"], None);
     world.kill(4);
     world.heal();
-    let successor = succeed_the_fifth(&mut world);
+    let successor = replace_fifth_server(&mut world);
     let log = log(&world, 0, "side");
-    let led = |w: &World| w.node(successor).shard(log).is_some_and(|held| held.log().is_leader());
+    let led = |w: &World| w.node(successor).shard(log).is_some_and(|local| local.log().is_leader());
     assert!(world.until(SECOND * 20, led), "{world:?}");
     for transaction in [sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]), insert(1)] {
         let id = world.sql(0, "side", SqlKind::Write, transaction);
-        assert!(done(&answer(&mut world, 0, id)));
+        assert!(is_done(&await_reply(&mut world, 0, id)));
     }
 }
 
@@ -555,19 +558,19 @@ fn removed_servers_do_not_wait_for_a_dropped_database() {
 
 #[test]
 fn successor_gets_a_shard_from_the_replaced_only_holder() {
-    a_successor_gets_a_shard(false);
+    assert_successor_gets_shard(false);
 }
 
 /// The replaced server still leads the log and is the only possible donor.
 #[test]
 fn successor_gets_a_snapshot_from_the_replaced_only_holder() {
-    a_successor_gets_a_shard(true);
+    assert_successor_gets_shard(true);
 }
 
-fn a_successor_gets_a_shard(begins_late: bool) {
+fn assert_successor_gets_shard(compacted: bool) {
     let mut world = five_with_a_database_on(&["n4"]);
-    if begins_late {
-        world.machines[4].keep_little_log();
+    if compacted {
+        world.machines[4].compact_aggressively();
         world.kill(4);
         world.start(4);
         assert!(world.until(SECOND * 5, |w| online(w, 0, "side") == 1), "{world:?}");
@@ -576,17 +579,19 @@ fn a_successor_gets_a_shard(begins_late: bool) {
     let table = sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]);
     for transaction in [table, insert(1)] {
         let id = world.sql(0, "side", SqlKind::Write, transaction);
-        assert!(done(&answer(&mut world, 0, id)));
+        assert!(is_done(&await_reply(&mut world, 0, id)));
     }
     world.kill(4);
     // The old server holds the only copy.
-    let successor = succeed_the_fifth(&mut world);
+    let successor = replace_fifth_server(&mut world);
     let (old, log) = (world.id(4), log(&world, 0, "side"));
-    let moved = |w: &World| w.node(successor).shard(log).is_some_and(|held| held.log().is_leader());
+    let moved =
+        |w: &World| w.node(successor).shard(log).is_some_and(|local| local.log().is_leader());
     assert!(world.until(SECOND * 20, moved), "{world:?}");
     assert_eq!(keys(&world, successor, log), [1]);
-    let whole = |event: &Event| matches!(event, Event::CopyDone { donor, .. } if *donor == old);
-    assert_eq!(world.machines[successor].events.iter().any(whole), begins_late, "{world:?}");
+    let whole =
+        |event: &Event| matches!(event, Event::TransferCompleted { donor, .. } if *donor == old);
+    assert_eq!(world.machines[successor].events.iter().any(whole), compacted, "{world:?}");
     let id = world.sql(0, "side", SqlKind::Write, insert(2));
-    assert!(done(&answer(&mut world, 0, id)));
+    assert!(is_done(&await_reply(&mut world, 0, id)));
 }

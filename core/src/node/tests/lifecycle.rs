@@ -24,7 +24,7 @@ pub(super) fn cluster(count: usize, defaults: &Defaults) -> World {
     }
     let all: Vec<usize> = (0..count).collect();
     assert!(
-        world.until(SECOND * 5, |w| w.agree(&all)),
+        world.until(SECOND * 5, |w| w.has_converged(&all)),
         "no cluster of {count} within 5 s: {world:?}"
     );
     world
@@ -53,19 +53,19 @@ fn a_late_fourth_joins_quickly() {
     world.add("late", Defaults::default());
     let began = world.now;
     world.start(3);
-    assert!(world.until(SECOND * 2, |w| w.agree(&[0, 1, 2, 3])));
+    assert!(world.until(SECOND * 2, |w| w.has_converged(&[0, 1, 2, 3])));
     assert!(world.now.since(began) < Duration::from_millis(300), "{:?}", world.now.since(began));
 }
 
 #[test]
 fn node_joins_despite_a_slow_coordinator_disk() {
     let mut world = cluster(1, &Defaults::default());
-    world.machines[0].sync = SECOND * 3;
+    world.machines[0].sync_latency = SECOND * 3;
     world.add("late", Defaults::default());
     // The slow disk also delays the link, so keep the new node from bootstrapping.
-    world.machines[1].config.timings.found_wait = SECOND * 10;
+    world.machines[1].config.timings.bootstrap_wait = SECOND * 10;
     world.start(1);
-    assert!(world.until(SECOND * 60, |w| w.agree(&[0, 1])), "{world:?}");
+    assert!(world.until(SECOND * 60, |w| w.has_converged(&[0, 1])), "{world:?}");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_killed_static_server_is_away_and_still_counted() {
     let raft = world.node(0).configuration_log().unwrap();
     assert_eq!(raft.membership().incoming.voters.len(), 3);
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])
         && status_of(w, 0, 2) == Some(ServerStatus::Online)));
 }
 
@@ -100,9 +100,9 @@ fn a_killed_coordinator_is_replaced_quickly() {
 fn a_dynamic_cluster_shrinks_one_at_a_time_to_the_tie_breaker() {
     let mut world = cluster(3, &dynamic());
     world.kill(2);
-    assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1]) && status_of(w, 0, 2).is_none()));
+    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1]) && status_of(w, 0, 2).is_none()));
     world.kill(1);
-    assert!(world.until(SECOND * 10, |w| w.agree(&[0]) && status_of(w, 0, 1).is_none()));
+    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0]) && status_of(w, 0, 1).is_none()));
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn survivor_of_two_without_the_tie_breaker_reports_no_quorum() {
     assert_eq!(reason.tie_breaker, Some("n0".to_owned()));
     assert_eq!(status_of(&world, 1, 0), Some(ServerStatus::Online), "nothing was committed");
     world.start(0);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1])));
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn of_two_partitioned_dynamic_servers_only_the_tie_breaker_commits() {
     assert!(status_of(&world, 0, 1).is_none(), "the tie-breaker removed the other");
     assert!(status_of(&world, 1, 0).is_some(), "the other server removed no one");
     world.heal();
-    assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1])));
+    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1])));
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn minority_never_removes_a_server() {
     );
     world.heal();
     assert!(
-        world.until(SECOND * 10, |w| w.agree(&[0, 1, 2])),
+        world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2])),
         "{:?}",
         (0..3).map(|n| world.node(n).status(world.now)).collect::<Vec<_>>()
     );
@@ -160,7 +160,7 @@ fn a_graceful_stop_of_a_dynamic_server_removes_it_at_once() {
     let (a, b) = ((leader + 1) % 3, (leader + 2) % 3);
     assert!(world.until(SECOND * 3, |w| w.machines[leader].stopped.is_some()));
     assert_eq!(world.machines[leader].stopped, Some(StopReason::Left));
-    assert!(world.until(SECOND, |w| w.agree(&[a, b])));
+    assert!(world.until(SECOND, |w| w.has_converged(&[a, b])));
 }
 
 #[test]
@@ -203,9 +203,13 @@ fn server_removed_while_down_rejoins_on_restart() {
     world.kill(2);
     world.run(SECOND * 7);
     world.command(1, Command::RemoveServer { server: "n2".to_owned() });
-    assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1])));
+    assert!(world.until(SECOND * 3, |w| w.has_converged(&[0, 1])));
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])), "{:?}", world.machines[2].events);
+    assert!(
+        world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])),
+        "{:?}",
+        world.machines[2].events
+    );
 }
 
 #[test]
@@ -220,7 +224,7 @@ fn a_full_stop_and_a_start_in_reverse_order_ends_with_one_cluster() {
         world.start(number);
         world.run(SECOND);
     }
-    assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2])));
     assert_eq!(world.node(0).cluster(), cluster_id);
 }
 
@@ -229,7 +233,7 @@ fn single_server_restarts_without_any_peer() {
     let mut world = cluster(1, &Defaults::default());
     world.kill(0);
     world.start(0);
-    assert!(world.until(SECOND, |w| w.agree(&[0])));
+    assert!(world.until(SECOND, |w| w.has_converged(&[0])));
 }
 
 #[test]
@@ -262,7 +266,7 @@ fn stopping_server_keeps_its_name_until_it_has_stopped() {
         let other = world.node(1 - first).configuration().unwrap();
         assert!(other.servers.contains_key(&world.id(first)), "{world:?}");
     }
-    assert!(world.until(SECOND * 12, |w| w.agree(&[1 - first, 2])), "{world:?}");
+    assert!(world.until(SECOND * 12, |w| w.has_converged(&[1 - first, 2])), "{world:?}");
 }
 
 #[test]
@@ -271,7 +275,7 @@ fn a_wiped_disk_returns_under_its_old_name_with_a_new_id() {
     world.kill(2);
     world.add("n2", Defaults::default());
     world.start(3);
-    assert!(world.until(SECOND * 12, |w| w.agree(&[0, 1, 3])));
+    assert!(world.until(SECOND * 12, |w| w.has_converged(&[0, 1, 3])));
     assert_eq!(world.node(0).configuration().unwrap().servers.len(), 3);
 }
 
@@ -299,11 +303,12 @@ fn voter_restored_to_before_its_join_is_stale() {
         world.add("n2", Defaults::default());
         world.start(2);
         let id = world.id(2);
-        let met = |w: &World| (0..2).all(|n| w.machines[n].disk.peer_starts.contains_key(&id));
+        let met =
+            |w: &World| (0..2).all(|n| w.machines[n].disk.peer_incarnations.contains_key(&id));
         assert!(world.until(SECOND, met), "{world:?}");
         let old = world.machines[2].disk.clone();
-        assert!(old.identity.cluster.is_none() && !old.identity.starts.is_empty());
-        assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])), "{world:?}");
+        assert!(old.identity.cluster.is_none() && !old.identity.incarnations.is_empty());
+        assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])), "{world:?}");
         let leader = coordinator(&world, 0);
         if led_by_another {
             // The new leader has seen none of its acknowledgements.
@@ -341,7 +346,7 @@ fn wrong_password_is_refused_without_affecting_the_cluster() {
     world.kill(2);
     world.machines[2].password = "secret";
     world.start(2);
-    assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 3, |w| w.has_converged(&[0, 1, 2])));
 }
 
 #[test]
@@ -356,7 +361,7 @@ fn two_empty_clusters_of_one_group_merge() {
     for number in 0..4 {
         world.start(number);
     }
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1]) && w.agree(&[2, 3])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1]) && w.has_converged(&[2, 3])));
     world.heal();
     assert!(world.until(SECOND * 15, |w| {
         w.machines.iter().filter(|m| m.stopped.is_some()).count() == 2
@@ -372,7 +377,7 @@ fn two_empty_clusters_of_one_group_merge() {
         world.machines[*number].disk = crate::Recovered::after_dissolve(id, from);
         world.start(*number);
     }
-    assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1, 2, 3])));
+    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2, 3])));
 }
 
 #[test]
@@ -392,7 +397,7 @@ fn expect_rejects_the_first_database_until_enough_servers_joined() {
     assert_eq!(world.node(0).status(world.now).expect, Some((1, 3)));
     world.add("n2", Defaults::default());
     world.start(2);
-    assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 3, |w| w.has_converged(&[0, 1, 2])));
     let id = create(&mut world);
     world.run(SECOND);
     assert!(matches!(world.machines[0].replies.get(&id), Some(Reply::Done { .. })));
@@ -402,15 +407,18 @@ fn expect_rejects_the_first_database_until_enough_servers_joined() {
 fn an_operator_changes_role_and_removes_a_server() {
     let mut world = cluster(3, &Defaults::default());
     let id = world.command(1, Command::SetRole { server: "n2".to_owned(), role: Role::Replica });
-    assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1, 2])
+    assert!(world.until(SECOND * 3, |w| w.has_converged(&[0, 1, 2])
         && w.machines[1].replies.contains_key(&id)
         && w.node(0).configuration_log().unwrap().membership().incoming.voters.len() == 2));
     world.command(1, Command::RemoveServer { server: "n2".to_owned() });
     assert!(world.until(SECOND * 5, |w| w.machines[2].stopped.is_some()));
     assert_eq!(world.machines[2].stopped, Some(StopReason::Removed));
-    assert!(world.until(SECOND, |w| w.agree(&[0, 1])));
+    assert!(world.until(SECOND, |w| w.has_converged(&[0, 1])));
     world.start(2);
-    assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1, 2])), "the restarted server rejoins");
+    assert!(
+        world.until(SECOND * 3, |w| w.has_converged(&[0, 1, 2])),
+        "the restarted server rejoins"
+    );
 }
 
 #[test]
@@ -425,7 +433,7 @@ fn paused_node_removes_no_server() {
     world.input(0, crate::Input::Timer);
     world.run(SECOND * 2);
     assert!(status_of(&world, 0, 1).is_some());
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1])));
 }
 
 /// A pause neither counts as silence of the peers nor resets that silence.
@@ -434,14 +442,14 @@ fn frequent_pauses_do_not_prevent_failure_detection() {
     let defaults = Defaults { auto_remove: AutoRemove::AfterMs(6_000), ..dynamic() };
     let mut world = cluster(3, &defaults);
     let leader = coordinator(&world, 0);
-    let [dead, stutters] = [(leader + 1) % 3, (leader + 2) % 3];
+    let [dead, pausing] = [(leader + 1) % 3, (leader + 2) % 3];
     world.kill(dead);
     for _ in 0..10 {
         world.run(SECOND * 3);
-        let node = world.machines[stutters].node.take().unwrap();
+        let node = world.machines[pausing].node.take().unwrap();
         world.run(SECOND / 2);
-        world.machines[stutters].node = Some(node);
-        world.input(stutters, crate::Input::Timer);
+        world.machines[pausing].node = Some(node);
+        world.input(pausing, crate::Input::Timer);
     }
     assert_eq!(status_of(&world, leader, dead), None, "{world:?}");
 }
@@ -454,7 +462,7 @@ fn removed_server_of_two_stops_only_when_its_vote_is_not_needed() {
         world.command(stays, Command::RemoveServer { server: format!("n{gone}") });
         let ended = world.until(SECOND * 5, |w| w.machines[gone].stopped.is_some());
         assert!(ended && world.machines[gone].stopped == Some(StopReason::Removed), "{world:?}");
-        assert!(world.until(SECOND * 3, |w| w.agree(&[stays])), "{world:?}");
+        assert!(world.until(SECOND * 3, |w| w.has_converged(&[stays])), "{world:?}");
         assert_eq!(world.node(stays).configuration_log().unwrap().leader(), Some(world.id(stays)));
     }
 }
@@ -465,11 +473,11 @@ fn late_joiner_detects_a_restored_directory() {
     let old = world.machines[2].disk.clone();
     world.kill(2);
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
     world.run(SECOND);
     world.add("n3", Defaults::default());
     world.start(3);
-    assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1, 2, 3])));
+    assert!(world.until(SECOND * 3, |w| w.has_converged(&[0, 1, 2, 3])));
     world.kill(2);
     world.machines[2].disk = old;
     // Partition it from the servers that met its later incarnation.
@@ -486,14 +494,16 @@ fn late_joiner_detects_an_old_directory_of_a_removed_server() {
     let old = world.machines[2].disk.clone();
     world.kill(2);
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
     world.run(SECOND);
     let server = world.machines[2].config.name.clone().expect("the server has a name");
     world.command(0, Command::RemoveServer { server });
-    assert!(world.until(SECOND * 5, |w| w.machines[2].stopped.is_some() && w.agree(&[0, 1])));
+    assert!(
+        world.until(SECOND * 5, |w| w.machines[2].stopped.is_some() && w.has_converged(&[0, 1]))
+    );
     world.add("n3", Defaults::default());
     world.start(3);
-    assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1, 3])));
+    assert!(world.until(SECOND * 3, |w| w.has_converged(&[0, 1, 3])));
     // Partition it from the servers that met its later incarnation, so only the new server can
     // detect it.
     world.machines[2].disk = old;

@@ -21,7 +21,7 @@ fn accepts(world: &World, node: usize, token: u8) -> bool {
 fn tokens_reach_neither_other_hosts_nor_older_releases() {
     let mut world = on_hosts(&[1, 1, 2, 1]);
     set_token(&mut world, 0, 1);
-    world.machines[3].config.protocol = Protocol::PROMISED;
+    world.machines[3].config.protocol = Protocol::ACK_WATERMARKS;
     start(&mut world, &[0, 1, 2, 3], &[0, 1, 2, 3]);
     world.run(SECOND);
     assert_eq!([1, 2, 3].map(|node| accepts(&world, node, 1)), [true, false, false]);

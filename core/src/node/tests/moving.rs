@@ -3,16 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::databases::{done, insert, keys, log, make_demo, online, with_database, write};
+use super::databases::{
+    create_demo_with_table, insert, is_done, keys, log, online, with_database, write,
+};
 use super::lifecycle::{SECOND, cluster, coordinator};
 use super::world::{STEP, World};
-use crate::configuration::{ConfigCommand, DatabaseRules, Defaults, PlaceRule, Settings};
+use crate::configuration::{ConfigCommand, DatabaseRules, Defaults, PlacementRule, Settings};
 use crate::engine::Fault;
 use crate::{Command, Index, LogId};
 
 pub(super) fn places(names: &[&str]) -> Settings {
-    let places = names.iter().map(|name| PlaceRule::Server((*name).to_owned())).collect();
-    Settings { places, ..Settings::default() }
+    let placements = names.iter().map(|name| PlacementRule::Server((*name).to_owned())).collect();
+    Settings { placements, ..Settings::default() }
 }
 
 /// Reconfigures `demo` with these settings and waits for the change to be applied.
@@ -39,41 +41,41 @@ fn keep_short_logs(world: &mut World) {
 
 /// Places 20 rows on the first three of five servers. The third is down, and the others have
 /// compacted the entries that it needs. Also returns their snapshot index.
-fn one_left_behind() -> (World, LogId, Index) {
+fn with_lagging_voter() -> (World, LogId, Index) {
     let mut world = with_database(5, &Defaults::default(), &places(&["n0", "n1", "n2"]));
     let log = log(&world, 0, "demo");
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
     keep_short_logs(&mut world);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2, 3, 4])), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, 3, 4])), "{world:?}");
     world.kill(2);
     let last = world.machines[2].disk.logs[&log].entries.last().unwrap().index;
     world.run(SECOND * 7);
     for key in 0..20 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     world.run(SECOND);
-    let begins = world.node(0).shard(log).unwrap().log().snapshot().index;
-    assert!(begins > last, "{begins} {last}");
-    (world, log, begins)
+    let snapshot_index = world.node(0).shard(log).unwrap().log().snapshot().index;
+    assert!(snapshot_index > last, "{snapshot_index} {last}");
+    (world, log, snapshot_index)
 }
 
 #[test]
 fn shard_is_not_left_to_a_lagging_voter() {
-    let (mut world, log, begins) = one_left_behind();
-    world.machines[2].filing = SECOND * 600;
+    let (mut world, log, snapshot_index) = with_lagging_voter();
+    world.machines[2].file_latency = SECOND * 600;
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2, 3, 4])), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, 3, 4])), "{world:?}");
     configure(&mut world, 0, places(&["n2"]));
     world.run(SECOND * 2);
-    assert!(done(&write(&mut world, 0, insert(100))));
+    assert!(is_done(&write(&mut world, 0, insert(100))));
     world.kill(2);
-    assert!(done(&write(&mut world, 0, insert(101))));
-    world.machines[2].filing = STEP;
+    assert!(is_done(&write(&mut world, 0, insert(101))));
+    world.machines[2].file_latency = STEP;
     world.start(2);
     let only = BTreeSet::from([world.id(2)]);
     let moved = |w: &World| {
-        let held = w.node(2).shard(log).filter(|held| held.applied() > begins);
-        held.is_some_and(|held| held.log().membership().voters() == only)
+        let local = w.node(2).shard(log).filter(|local| local.applied() > snapshot_index);
+        local.is_some_and(|local| local.log().membership().voters() == only)
     };
     assert!(world.until(SECOND * 20, moved), "{world:?}");
     assert_eq!(keys(&world, 2, log).len(), 22);
@@ -81,42 +83,43 @@ fn shard_is_not_left_to_a_lagging_voter() {
 
 #[test]
 fn unplaced_voter_is_repaired_while_its_vote_is_needed() {
-    let (mut world, log, begins) = one_left_behind();
+    let (mut world, log, snapshot_index) = with_lagging_voter();
     // Only one of the three voters is running when all lose their placement.
     world.kill(1);
     configure(&mut world, 0, places(&["n3", "n4"]));
     world.start(2);
     let new = [world.id(3), world.id(4)];
     let moved = |w: &World| {
-        let held = w.node(3).shard(log).map(|held| held.log().membership());
-        held.is_some_and(|m| !m.is_joint() && m.incoming.voters == BTreeSet::from(new))
+        let local = w.node(3).shard(log).map(|local| local.log().membership());
+        local.is_some_and(|m| !m.is_joint() && m.incoming.voters == BTreeSet::from(new))
     };
     assert!(world.until(SECOND * 20, moved), "{world:?}");
-    assert!(done(&write(&mut world, 3, insert(100))));
+    assert!(is_done(&write(&mut world, 3, insert(100))));
     assert_eq!(keys(&world, 3, log).len(), 21);
-    assert!(world.node(2).shard(log).unwrap().applied() >= begins);
+    assert!(world.node(2).shard(log).unwrap().applied() >= snapshot_index);
 }
 
 #[test]
 fn replaced_voter_is_repaired_while_its_vote_is_needed() {
-    let (mut world, log, begins) = one_left_behind();
+    let (mut world, log, snapshot_index) = with_lagging_voter();
     // A new server takes over its name and placement, but is slow to get a copy.
     let late = world.add("n2", Defaults::default());
-    world.machines[late].filing = SECOND * 600;
+    world.machines[late].file_latency = SECOND * 600;
     world.start(late);
     let (old, new) = (world.id(2), world.id(late));
     let taken = |w: &World| {
-        let document = w.node(0).configuration().unwrap();
-        document.servers.contains_key(&new) && !document.servers.contains_key(&old)
+        let config = w.node(0).configuration().unwrap();
+        config.servers.contains_key(&new) && !config.servers.contains_key(&old)
     };
     assert!(world.until(SECOND * 20, taken), "{world:?}");
     world.kill(1);
     world.start(2);
-    let mended = |w: &World| w.node(2).shard(log).is_some_and(|held| held.applied() >= begins);
-    assert!(world.until(SECOND * 20, mended), "{world:?}");
+    let repaired =
+        |w: &World| w.node(2).shard(log).is_some_and(|local| local.applied() >= snapshot_index);
+    assert!(world.until(SECOND * 20, repaired), "{world:?}");
     let voters = world.node(0).shard(log).unwrap().log().membership().voters();
     assert!(voters.contains(&old) && !voters.contains(&new), "{voters:?}");
-    assert!(done(&write(&mut world, 0, insert(100))));
+    assert!(is_done(&write(&mut world, 0, insert(100))));
 }
 
 #[test]
@@ -128,7 +131,7 @@ fn repeated_leader_requests_are_deduplicated_while_commits_are_slow() {
     let leads = coordinator(&world, 0);
     let others = [(leads + 1) % 3, (leads + 2) % 3];
     for other in others {
-        world.machines[other].sync = SECOND * 60;
+        world.machines[other].sync_latency = SECOND * 60;
     }
     let last = |w: &World| w.node(leads).status(w.now).last_index;
     let before = last(&world);
@@ -137,12 +140,12 @@ fn repeated_leader_requests_are_deduplicated_while_commits_are_slow() {
     for machine in &mut world.machines {
         machine.files.get_mut(&log).unwrap().fail = Some(Fault::Full("no space".to_owned()));
     }
-    world.distrust(others[0], log);
+    world.mark_diverged(others[0], log);
     world.run(SECOND * 20);
     assert!((1..=3).contains(&(last(&world) - before)), "{} entries", last(&world) - before);
     assert_eq!(coordinator(&world, leads), leads);
     for machine in &mut world.machines {
-        machine.sync = STEP;
+        machine.sync_latency = STEP;
         machine.files.get_mut(&log).unwrap().fail = None;
     }
     world.run(SECOND * 90);
@@ -155,7 +158,7 @@ fn copies_come_online_one_at_a_time_without_rejected_entries() {
     let mut world = cluster(7, &Defaults::default());
     let last = |w: &World| w.node(0).configuration_log().unwrap().last_index().0;
     let before = last(&world);
-    make_demo(&mut world, 0, &Settings::default());
+    create_demo_with_table(&mut world, 0, &Settings::default());
     let began = world.now;
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 7), "{world:?}");
     let (took, entries) = (world.now.since(began), last(&world) - before);

@@ -11,7 +11,7 @@ fn joining_node_recovers_from_a_crash_after_any_write() {
     for writes in 0..24 {
         let mut world = cluster(2, &Defaults::default());
         world.add("n2", Defaults::default());
-        world.machines[2].sync = std::time::Duration::from_millis(7);
+        world.machines[2].sync_latency = std::time::Duration::from_millis(7);
         world.machines[2].crash_after = Some(writes);
         world.start(2);
         world.run(SECOND * 3);
@@ -19,7 +19,7 @@ fn joining_node_recovers_from_a_crash_after_any_write() {
             world.start(2);
         }
         assert!(
-            world.until(SECOND * 10, |w| w.agree(&[0, 1, 2])),
+            world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2])),
             "after {writes} writes: {world:?}"
         );
         assert_eq!(world.node(0).configuration().unwrap().servers.len(), 3);
@@ -37,19 +37,22 @@ fn bootstrapping_node_recovers_from_a_crash_after_any_write() {
         if world.machines[0].node.is_none() {
             world.start(0);
         }
-        assert!(world.until(SECOND * 5, |w| w.agree(&[0])), "after {writes} writes: {world:?}");
+        assert!(
+            world.until(SECOND * 5, |w| w.has_converged(&[0])),
+            "after {writes} writes: {world:?}"
+        );
     }
 }
 
 #[test]
 fn leftovers_of_an_interrupted_bootstrap_are_harmless_in_another_cluster() {
-    for founding in 0..8 {
-        for joining in [usize::MAX, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12] {
+    for bootstrap_writes in 0..8 {
+        for join_writes in [usize::MAX, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12] {
             let mut world = World::new();
             for number in 0..3 {
                 world.add(&format!("n{number}"), Defaults::default());
             }
-            world.machines[0].crash_after = Some(founding);
+            world.machines[0].crash_after = Some(bootstrap_writes);
             world.start(0);
             world.run(SECOND * 2);
             if world.machines[0].node.is_some() || world.machines[0].disk.identity.cluster.is_some()
@@ -58,17 +61,17 @@ fn leftovers_of_an_interrupted_bootstrap_are_harmless_in_another_cluster() {
             }
             world.start(1);
             world.start(2);
-            assert!(world.until(SECOND * 5, |w| w.agree(&[1, 2])));
+            assert!(world.until(SECOND * 5, |w| w.has_converged(&[1, 2])));
             let written = world.machines[0].written;
-            world.machines[0].crash_after = written.checked_add(joining);
+            world.machines[0].crash_after = written.checked_add(join_writes);
             world.start(0);
             world.run(SECOND * 3);
             if world.machines[0].node.is_none() {
                 world.start(0);
             }
             assert!(
-                world.until(SECOND * 10, |w| w.agree(&[0, 1, 2])),
-                "{founding} then {joining}: {world:?}"
+                world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2])),
+                "{bootstrap_writes} then {join_writes}: {world:?}"
             );
         }
     }
@@ -81,7 +84,7 @@ fn servers_that_crash_together_after_any_write_form_a_cluster_again() {
             let mut world = World::new();
             for number in 0..3 {
                 world.add(&format!("n{number}"), dynamic());
-                world.machines[number].sync = std::time::Duration::from_millis(3);
+                world.machines[number].sync_latency = std::time::Duration::from_millis(3);
             }
             world.machines[victim].crash_after = Some(writes);
             (0..3).for_each(|n| world.start(n));
@@ -89,7 +92,7 @@ fn servers_that_crash_together_after_any_write_form_a_cluster_again() {
             (0..3).for_each(|n| world.crash(n, 0));
             world.machines[victim].crash_after = None;
             (0..3).for_each(|n| world.start(n));
-            let one = world.until(SECOND * 15, |w| w.agree(&[0, 1, 2]));
+            let one = world.until(SECOND * 15, |w| w.has_converged(&[0, 1, 2]));
             if !one {
                 // Two clusters may have been bootstrapped, in which case one dissolves.
                 let stopped = world.machines.iter().any(|m| m.stopped.is_some());
@@ -105,11 +108,15 @@ fn five_nodes_with_staggered_starts_and_disks_form_one_cluster() {
         let mut world = World::new();
         for number in 0..5_u64 {
             let index = world.add(&format!("n{number}"), Defaults::default());
-            world.machines[index].sync = std::time::Duration::from_millis(1 + number * 9 % 31);
+            world.machines[index].sync_latency =
+                std::time::Duration::from_millis(1 + number * 9 % 31);
             world.start(index);
             world.run(std::time::Duration::from_millis(step_ms));
         }
-        assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2, 3, 4])), "{step_ms}: {world:?}");
+        assert!(
+            world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, 3, 4])),
+            "{step_ms}: {world:?}"
+        );
     }
 }
 
@@ -119,7 +126,7 @@ fn seed_list_with_slow_disks_bootstraps_one_cluster() {
     for number in 0..3 {
         world.add(&format!("n{number}"), Defaults::default());
         world.machines[number].config.multicast = false;
-        world.machines[number].sync = std::time::Duration::from_millis(600);
+        world.machines[number].sync_latency = std::time::Duration::from_millis(600);
     }
     let seeds: Vec<_> = world.machines.iter().map(|m| m.config.addresses.node).collect();
     for machine in &mut world.machines {
@@ -128,9 +135,9 @@ fn seed_list_with_slow_disks_bootstraps_one_cluster() {
     (0..3).for_each(|n| world.start(n));
     world.run(std::time::Duration::from_millis(1_300));
     for machine in &mut world.machines {
-        machine.sync = super::world::STEP;
+        machine.sync_latency = super::world::STEP;
     }
-    let one = world.until(SECOND * 5, |w| w.agree(&[0, 1, 2]));
+    let one = world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2]));
     assert!(one, "{world:?}");
 }
 
@@ -139,9 +146,9 @@ fn single_node_wins_an_election_with_a_disk_slower_than_the_timeout() {
     reaches!(OwnVoteSlow);
     let mut world = World::new();
     world.add("n0", Defaults::default());
-    world.machines[0].sync = SECOND;
+    world.machines[0].sync_latency = SECOND;
     world.start(0);
-    assert!(world.until(SECOND * 20, |w| w.agree(&[0])), "{world:?}");
+    assert!(world.until(SECOND * 20, |w| w.has_converged(&[0])), "{world:?}");
 }
 
 #[test]
@@ -149,13 +156,13 @@ fn coordinator_is_elected_with_disks_slower_than_the_election_timeout() {
     let mut world = cluster(3, &Defaults::default());
     world.run(SECOND);
     for machine in &mut world.machines {
-        machine.sync = std::time::Duration::from_millis(700);
+        machine.sync_latency = std::time::Duration::from_millis(700);
     }
     let gone = coordinator(&world, 0);
     world.kill(gone);
     let left = [(gone + 1) % 3, (gone + 2) % 3];
     let led = |w: &World| {
-        left.iter().any(|n| w.node(*n).configuration_log().unwrap().is_settled_leader())
+        left.iter().any(|n| w.node(*n).configuration_log().unwrap().is_established_leader())
     };
     assert!(world.until(SECOND * 30, led), "{world:?}");
     let (server, registration) = (format!("n{gone}"), Registration::Dynamic);

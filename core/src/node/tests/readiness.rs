@@ -1,6 +1,6 @@
 //! When a node reports that it is ready.
 
-use super::databases::{done, insert, keys, log, with_database, write};
+use super::databases::{insert, is_done, keys, log, with_database, write};
 use super::lifecycle::SECOND;
 use super::world::World;
 use crate::configuration::{Defaults, QuorumRule, Settings};
@@ -27,7 +27,7 @@ fn a_restarted_node_is_ready_only_once_it_has_applied_what_it_missed() {
             world.kill(node);
             world.run(outage);
             for key in 0..10 {
-                assert!(done(&write(&mut world, (node + 1) % 3, insert(key))));
+                assert!(is_done(&write(&mut world, (node + 1) % 3, insert(key))));
             }
             world.machines[node].engine = SECOND / 4;
             world.start(node);

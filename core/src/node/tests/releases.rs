@@ -8,7 +8,7 @@ use crate::{Command, LogId, Protocol, Reply, State, StopReason};
 
 #[test]
 fn servers_of_an_older_release_are_sent_only_what_they_understand() {
-    reaches!(OlderReleaseSpared);
+    reaches!(PacketWithheldFromOlderRelease);
     let mut world = cluster(4, &Defaults::default());
     for older in 2..4 {
         world.kill(older);
@@ -16,8 +16,8 @@ fn servers_of_an_older_release_are_sent_only_what_they_understand() {
         world.start(older);
     }
     let back = |w: &super::world::World| {
-        let document = w.node(0).configuration().unwrap();
-        let known = |n: usize| document.servers.get(&w.id(n)).map(|s| (s.status, s.start));
+        let config = w.node(0).configuration().unwrap();
+        let known = |n: usize| config.servers.get(&w.id(n)).map(|s| (s.status, s.incarnation));
         (2..4).all(|n| {
             let start = known(n).filter(|(status, _)| *status == ServerStatus::Online);
             start.and_then(|(_, start)| start).is_some_and(|s| s.protocol == Protocol::FIRST)

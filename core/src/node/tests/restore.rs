@@ -1,12 +1,14 @@
 //! Restores on complete nodes: either all copies take the file's content at one log entry, or
 //! nothing changes.
 
-use super::databases::{answer, done, insert, keys, log, online, sql, with_database, write};
+use super::databases::{
+    await_reply, insert, is_done, keys, log, online, sql, with_database, write,
+};
 use super::lifecycle::SECOND;
 use super::moving::{configure, places};
 use super::world::{STEP, World};
 use crate::configuration::{ConfigCommand, Defaults, QuorumRule, Settings};
-use crate::engine::memory::Memory;
+use crate::engine::memory::MemoryEngine;
 use crate::engine::{Engine as _, Fault, Position, SqlLimits};
 use crate::ids::{Index, Term};
 use crate::node::SqlRequest;
@@ -15,18 +17,18 @@ use crate::{Command, CommandId, Input, LogId, NodeId};
 
 /// A database file with the table `t` and these keys.
 fn file(keys: std::ops::Range<i64>) -> Vec<u8> {
-    let mut made = Memory::default();
+    let mut database = MemoryEngine::default();
     let mut batch = vec![sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[])];
     batch.extend(keys.map(insert));
-    made.execute(&batch, &SqlLimits::default()).unwrap();
-    made.commit(Position { index: Index(1), term: Term(1) }, &[]).unwrap();
-    made.to_file()
+    database.execute(&batch, &SqlLimits::default()).unwrap();
+    database.commit(Position { index: Index(1), term: Term(1) }, &[]).unwrap();
+    database.to_file()
 }
 
 const FILE: std::ops::Range<i64> = 500..560;
 
 /// Uploads a file to a node and starts restoring `demo` from it.
-fn begin(world: &mut World, at: usize, content: Vec<u8>) -> CommandId {
+fn start_restore(world: &mut World, at: usize, content: Vec<u8>) -> CommandId {
     let log = log(world, at, "demo");
     let number = 77;
     world.machines[at].files.entry(log).or_default().uploads.insert(number, content);
@@ -42,7 +44,7 @@ fn upload_is_kept_open_for_a_copy_with_a_slow_disk() {
     let upload = Upload { node: world.id(source), number: 77 };
     let files = world.machines[source].files.get_mut(&log).unwrap();
     files.uploads.insert(upload.number, file(FILE));
-    world.machines[slow].filing = SECOND * 60;
+    world.machines[slow].file_latency = SECOND * 60;
     let id = world.next_command_id();
     let request = SqlRequest {
         database: "demo".to_owned(),
@@ -53,9 +55,9 @@ fn upload_is_kept_open_for_a_copy_with_a_slow_disk() {
     };
     world.input(source, Input::Sql { id, request });
     world.run(SECOND);
-    world.machines[slow].filing = STEP;
+    world.machines[slow].file_latency = STEP;
     world.run(SECOND * 70);
-    assert!(done(&world.machines[source].answers[&id]), "{world:?}");
+    assert!(is_done(&world.machines[source].sql_replies[&id]), "{world:?}");
     for at in 0..3 {
         assert_eq!(keys(&world, at, log), FILE.collect::<Vec<_>>(), "{at}");
     }
@@ -66,14 +68,14 @@ fn upload_is_kept_open_for_a_copy_with_a_slow_disk() {
 }
 
 fn restore(world: &mut World, at: usize, content: Vec<u8>) -> Reply {
-    let id = begin(world, at, content);
-    answer(world, at, id)
+    let id = start_restore(world, at, content);
+    await_reply(world, at, id)
 }
 
 fn with_rows(count: usize) -> (World, LogId) {
     let mut world = with_database(count, &Defaults::default(), &Settings::default());
     for key in 0..20 {
-        assert!(done(&write(&mut world, 0, insert(key))));
+        assert!(is_done(&write(&mut world, 0, insert(key))));
     }
     world.run(SECOND);
     for machine in &mut world.machines {
@@ -85,28 +87,28 @@ fn with_rows(count: usize) -> (World, LogId) {
     for machine in 0..count {
         world.start(machine);
     }
-    assert!(world.until(SECOND * 5, |w| whole(w, count)), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| all_online(w, count)), "{world:?}");
     world.run(SECOND);
     let log = log(&world, 0, "demo");
     (world, log)
 }
 
-fn is_whole(world: &World, at: usize) -> bool {
+fn has_open_copy(world: &World, at: usize) -> bool {
     let Some(node) = world.machines[at].node.as_ref() else { return false };
-    let Some(document) = node.configuration() else { return false };
-    let Some(found) = document.databases.get("demo") else { return false };
-    node.shard(found.shards["main"].log).is_some_and(|held| held.is_open())
+    let Some(config) = node.configuration() else { return false };
+    let Some(found) = config.databases.get("demo") else { return false };
+    node.shard(found.shards["main"].log).is_some_and(|stored| stored.is_open())
 }
 
 /// Whether all copies are open and online.
-fn whole(world: &World, count: usize) -> bool {
-    (0..count).all(|at| is_whole(world, at)) && online(world, 0, "demo") == count
+fn all_online(world: &World, count: usize) -> bool {
+    (0..count).all(|at| has_open_copy(world, at)) && online(world, 0, "demo") == count
 }
 
 fn owner(world: &World, log: LogId) -> Option<usize> {
     (0..world.machines.len()).find(|at| {
         let node = world.machines[*at].node.as_ref();
-        node.and_then(|n| n.shard(log)).is_some_and(|held| held.log().is_settled_leader())
+        node.and_then(|n| n.shard(log)).is_some_and(|stored| stored.log().is_established_leader())
     })
 }
 
@@ -115,7 +117,7 @@ fn lsn(world: &World, at: usize, log: LogId) -> Position {
 }
 
 /// Asserts that all copies have the same hash.
-fn equal(world: &World, log: LogId) {
+fn assert_copies_equal(world: &World, log: LogId) {
     let first = world.machines[0].engine(log).hash();
     for machine in &world.machines {
         assert_eq!(machine.engine(log).hash(), first);
@@ -124,19 +126,19 @@ fn equal(world: &World, log: LogId) {
 
 /// Asserts that all copies hold entirely the old or entirely the new content, followed by a new
 /// write.
-fn settled(world: &mut World, log: LogId, restored: bool) {
+fn assert_converged(world: &mut World, log: LogId, restored: bool) {
     let count = world.machines.len();
-    let all = |w: &World| whole(w, count) && owner(w, log).is_some();
+    let all = |w: &World| all_online(w, count) && owner(w, log).is_some();
     assert!(world.until(SECOND * 20, all), "{world:?}");
-    assert!(done(&write(world, 0, insert(9000))));
+    assert!(is_done(&write(world, 0, insert(9000))));
     world.run(SECOND * 3);
-    equal(world, log);
-    let held = keys(world, 0, log);
+    assert_copies_equal(world, log);
+    let stored = keys(world, 0, log);
     let old: Vec<i64> = (0..20).chain([9000]).collect();
     let new: Vec<i64> = FILE.chain([9000]).collect();
     match restored {
-        true => assert_eq!(held, new),
-        false => assert!(held == old || held == new, "{held:?}"),
+        true => assert_eq!(stored, new),
+        false => assert!(stored == old || stored == new, "{stored:?}"),
     }
     for machine in &world.machines {
         let files = &machine.files[&log];
@@ -162,7 +164,7 @@ fn restore_replaces_all_copies_and_keeps_the_log_index_increasing() {
                 assert!(files.staged.is_empty() && files.staging.is_none());
             }
             assert_eq!(keys(&world, at, log), FILE.collect::<Vec<i64>>());
-            settled(&mut world, log, true);
+            assert_converged(&mut world, log, true);
         }
     }
 }
@@ -171,9 +173,9 @@ fn restore_replaces_all_copies_and_keeps_the_log_index_increasing() {
 fn restore_discards_earlier_writes_and_keeps_later_ones() {
     let (mut world, log) = with_rows(3);
     let mut key = 1000;
-    let id = begin(&mut world, 1, file(FILE));
+    let id = start_restore(&mut world, 1, file(FILE));
     let mut done_at = Vec::new();
-    while !world.machines[1].answers.contains_key(&id) {
+    while !world.machines[1].sql_replies.contains_key(&id) {
         let write = write(&mut world, 0, insert(key));
         match write {
             Reply::Done { at, .. } => done_at.push((at, key)),
@@ -187,18 +189,18 @@ fn restore_discards_earlier_writes_and_keeps_later_ones() {
         done_at.push((at, key));
         key += 1;
     }
-    let Reply::Done { at: entry, .. } = answer(&mut world, 1, id) else {
+    let Reply::Done { at: entry, .. } = await_reply(&mut world, 1, id) else {
         panic!("the restore failed")
     };
     world.run(SECOND);
-    let behind = done_at.iter().filter(|(at, _)| at.index > entry.index).map(|(_, key)| *key);
-    let expected: Vec<i64> = FILE.chain(behind).collect();
+    let later_keys = done_at.iter().filter(|(at, _)| at.index > entry.index).map(|(_, key)| *key);
+    let expected: Vec<i64> = FILE.chain(later_keys).collect();
     assert_eq!(keys(&world, 0, log), expected);
     assert!(
         done_at.iter().any(|(at, _)| at.index < entry.index),
         "some writes precede the restore"
     );
-    equal(&world, log);
+    assert_copies_equal(&world, log);
 }
 
 #[test]
@@ -211,28 +213,28 @@ fn crash_at_any_step_leaves_entirely_the_old_or_the_new_content() {
             // The file is uploaded to a follower.
             let at = (owner + 1) % 3;
             let victim = [owner, at, (owner + 2) % 3][role];
-            let id = begin(&mut world, at, file(FILE));
+            let id = start_restore(&mut world, at, file(FILE));
             for _ in 0..steps {
                 world.run(STEP);
             }
-            let told = world.machines[at].answers.get(&id).cloned();
+            let outcome = world.machines[at].sql_replies.get(&id).cloned();
             world.crash(victim, steps % 3);
             world.run(SECOND / 10);
             world.start(victim);
-            let told = match (&told, victim == at) {
-                (Some(told), _) => Some(told.clone()),
+            let outcome = match (&outcome, victim == at) {
+                (Some(outcome), _) => Some(outcome.clone()),
                 (None, true) => None,
-                (None, false) => Some(answer(&mut world, at, id)),
+                (None, false) => Some(await_reply(&mut world, at, id)),
             };
-            let restored = told.as_ref().is_some_and(done);
+            let restored = outcome.as_ref().is_some_and(is_done);
             done_once |= restored;
-            settled(&mut world, log, restored);
-            let held = keys(&world, 0, log);
-            if let Some(Reply::Failed(error)) = &told
+            assert_converged(&mut world, log, restored);
+            let stored = keys(&world, 0, log);
+            if let Some(Reply::Failed(error)) = &outcome
                 && !matches!(error, ShardError::OutcomeUnknown)
                 && !matches!(error, ShardError::CommittedBelowQuorum { .. })
             {
-                assert_eq!(held.len(), 21, "the restore failed but was applied: {error}");
+                assert_eq!(stored.len(), 21, "the restore failed but was applied: {error}");
             }
             if restored && steps > 60 {
                 break;
@@ -248,7 +250,7 @@ fn committed_restore_survives_the_loss_of_the_owner() {
     let (mut world, log) = with_rows(3);
     let owner = owner(&world, log).unwrap();
     let at = (owner + 1) % 3;
-    begin(&mut world, at, file(FILE));
+    start_restore(&mut world, at, file(FILE));
     let committed = |w: &World| {
         let entry = w.node(owner).is_restoring(log).flatten();
         entry.is_some_and(|e| w.node(owner).shard(log).unwrap().log().commit() >= e.index)
@@ -256,14 +258,14 @@ fn committed_restore_survives_the_loss_of_the_owner() {
     assert!(world.until(SECOND * 5, committed), "{world:?}");
     world.kill(owner);
     world.machines[owner].files.clear();
-    let others = |w: &World| (0..3).filter(|m| *m != owner).all(|m| is_whole(w, m));
+    let others = |w: &World| (0..3).filter(|m| *m != owner).all(|m| has_open_copy(w, m));
     world.run(SECOND * 3);
     assert!(world.until(SECOND * 5, others), "{world:?}");
     for other in (0..3).filter(|m| *m != owner) {
         assert_eq!(keys(&world, other, log), FILE.collect::<Vec<i64>>());
     }
     world.start(owner);
-    settled(&mut world, log, true);
+    assert_converged(&mut world, log, true);
 }
 
 #[test]
@@ -274,10 +276,10 @@ fn copy_without_the_staged_file_gets_a_snapshot() {
     world.kill(away);
     world.run(SECOND);
     let reply = restore(&mut world, owner, file(FILE));
-    assert!(done(&reply), "{reply:?}");
+    assert!(is_done(&reply), "{reply:?}");
     world.start(away);
-    settled(&mut world, log, true);
-    let fetched = |event: &crate::Event| matches!(event, crate::Event::CopyDone { .. });
+    assert_converged(&mut world, log, true);
+    let fetched = |event: &crate::Event| matches!(event, crate::Event::TransferCompleted { .. });
     assert_eq!(world.machines[away].events.iter().filter(|e| fetched(e)).count(), 1);
 }
 
@@ -286,14 +288,14 @@ fn staged_file_survives_a_restart() {
     let (mut world, log) = with_rows(3);
     let owner = owner(&world, log).unwrap();
     let late = (owner + 1) % 3;
-    let id = begin(&mut world, owner, file(FILE));
+    let id = start_restore(&mut world, owner, file(FILE));
     assert!(world.until(SECOND * 5, |w| !w.machines[late].files[&log].staged.is_empty()));
     world.kill(late);
-    assert!(done(&answer(&mut world, owner, id)));
+    assert!(is_done(&await_reply(&mut world, owner, id)));
     assert_eq!(world.machines[late].files[&log].staged.len(), 1);
     world.start(late);
-    settled(&mut world, log, true);
-    let copies = |event: &crate::Event| matches!(event, crate::Event::CopyBegan { .. });
+    assert_converged(&mut world, log, true);
+    let copies = |event: &crate::Event| matches!(event, crate::Event::TransferStarted { .. });
     assert!(
         !world.machines[late].events.iter().any(copies),
         "the staged file makes a snapshot unnecessary"
@@ -309,20 +311,20 @@ fn restore_needs_the_write_quorum_of_its_own_entry() {
     world.run(SECOND * 2);
     let owner = owner(&world, log).unwrap();
     let late = (owner + 1) % 3;
-    let id = begin(&mut world, owner, file(FILE));
+    let id = start_restore(&mut world, owner, file(FILE));
     assert!(world.until(SECOND * 5, |w| !w.machines[late].files[&log].staged.is_empty()));
     // This copy has staged the file but is slow to install it.
-    world.machines[late].filing = SECOND * 600;
+    world.machines[late].file_latency = SECOND * 600;
     let put = |w: &World| w.node(owner).is_restoring(log).flatten().is_some();
     assert!(world.until(SECOND * 5, put), "{world:?}");
     let stay: Vec<String> = (0..3).filter(|at| *at != late).map(|at| format!("n{at}")).collect();
     configure(&mut world, owner, all(&stay.iter().map(String::as_str).collect::<Vec<_>>()));
     let others = |w: &World| {
-        let held = w.node(owner).shard(log).unwrap().log().membership();
-        !held.is_joint() && held.incoming.voters.len() == 2
+        let stored = w.node(owner).shard(log).unwrap().log().membership();
+        !stored.is_joint() && stored.incoming.voters.len() == 2
     };
     assert!(world.until(SECOND * 3, others), "{world:?}");
-    let reply = answer(&mut world, owner, id);
+    let reply = await_reply(&mut world, owner, id);
     assert!(matches!(reply, Reply::Failed(ShardError::CommittedBelowQuorum { .. })), "{reply:?}");
     assert_eq!(keys(&world, owner, log), FILE.collect::<Vec<i64>>());
 }
@@ -330,28 +332,28 @@ fn restore_needs_the_write_quorum_of_its_own_entry() {
 #[test]
 fn concurrent_restore_is_rejected() {
     let (mut world, log) = with_rows(3);
-    let first = begin(&mut world, 0, file(FILE));
+    let first = start_restore(&mut world, 0, file(FILE));
     world.run(STEP * 3);
     let second = restore(&mut world, 1, file(0..3));
     assert_eq!(second, Reply::Failed(ShardError::Restoring));
-    assert!(done(&answer(&mut world, 0, first)));
-    settled(&mut world, log, true);
+    assert!(is_done(&await_reply(&mut world, 0, first)));
+    assert_converged(&mut world, log, true);
     // A new restore is allowed after the first has finished.
     let third = restore(&mut world, 1, file(FILE));
-    assert!(done(&third), "{third:?}");
-    settled(&mut world, log, true);
+    assert!(is_done(&third), "{third:?}");
+    assert_converged(&mut world, log, true);
 }
 
 #[test]
 fn dropping_the_database_during_a_restore_leaves_no_busy_timer() {
     let (mut world, log) = with_rows(1);
-    world.machines[0].filing = SECOND;
-    let id = begin(&mut world, 0, file(FILE));
+    world.machines[0].file_latency = SECOND;
+    let id = start_restore(&mut world, 0, file(FILE));
     world.run(SECOND / 2);
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
     world.command(0, Command::Change(drop));
     assert!(world.until(SECOND, |w| w.node(0).shard(log).is_none()), "{world:?}");
-    assert_eq!(world.machines[0].answers[&id], Reply::Failed(ShardError::OutcomeUnknown));
+    assert_eq!(world.machines[0].sql_replies[&id], Reply::Failed(ShardError::OutcomeUnknown));
     world.run(SECOND * 5);
     let rests = (0..20).any(|_| {
         world.run(STEP * 7);
@@ -365,8 +367,8 @@ fn invalid_file_is_rejected_and_changes_nothing() {
     let (mut world, log) = with_rows(3);
     let before = lsn(&world, 0, log);
     let reply = restore(&mut world, 1, vec![255; 300]);
-    let Reply::Failed(ShardError::NotStaged(why)) = &reply else { panic!("{reply:?}") };
-    assert!(why.contains("the file is not a database"), "{why}");
+    let Reply::Failed(ShardError::NotStaged(reason)) = &reply else { panic!("{reply:?}") };
+    assert!(reason.contains("the file is not a database"), "{reason}");
     world.run(SECOND);
     assert_eq!(lsn(&world, 0, log), before);
     for machine in &world.machines {
@@ -387,15 +389,15 @@ fn restore_tolerates_a_full_disk_only_on_a_minority() {
         }
         let reply = restore(&mut world, owner, file(FILE));
         match full {
-            1 => assert!(done(&reply), "{reply:?}"),
+            1 => assert!(is_done(&reply), "{reply:?}"),
             _ => {
-                let refused = matches!(&reply, Reply::Failed(ShardError::NotStaged(why))
-                    if why.contains("no space"));
+                let refused = matches!(&reply, Reply::Failed(ShardError::NotStaged(reason))
+                    if reason.contains("no space"));
                 assert!(refused, "{reply:?}");
                 assert_eq!(keys(&world, owner, log).len(), 20);
             }
         }
-        settled(&mut world, log, full == 1);
+        assert_converged(&mut world, log, full == 1);
         assert!(world.machines.iter().all(|m| m.files[&log].staged.is_empty()));
     }
 }
@@ -404,16 +406,16 @@ fn restore_tolerates_a_full_disk_only_on_a_minority() {
 fn restore_without_a_quorum_leaves_no_staged_file() {
     let (mut world, log) = with_rows(3);
     let owner = owner(&world, log).unwrap();
-    let id = begin(&mut world, owner, file(FILE));
+    let id = start_restore(&mut world, owner, file(FILE));
     for other in (0..3).filter(|m| *m != owner) {
         world.kill(other);
     }
-    let reply = answer(&mut world, owner, id);
+    let reply = await_reply(&mut world, owner, id);
     assert!(matches!(reply, Reply::Failed(_)), "{reply:?}");
     for other in (0..3).filter(|m| *m != owner) {
         world.start(other);
     }
-    settled(&mut world, log, false);
+    assert_converged(&mut world, log, false);
     assert_eq!(keys(&world, 0, log).len(), 21);
     // A later term guarantees that no entry refers to the staged file.
     assert!(world.machines.iter().all(|m| m.files[&log].staged.is_empty()), "{world:?}");
@@ -423,12 +425,12 @@ fn restore_without_a_quorum_leaves_no_staged_file() {
 fn token_from_before_a_restore_is_still_valid() {
     let (mut world, _) = with_rows(3);
     let Reply::Done { at, .. } = write(&mut world, 0, insert(300)) else { panic!() };
-    assert!(done(&restore(&mut world, 2, file(FILE))));
+    assert!(is_done(&restore(&mut world, 2, file(FILE))));
     let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
     for machine in 0..3 {
         let read = SqlKind::Read(Consistency::AtLeast(at));
         let id = world.sql(machine, "demo", read, all.clone());
-        let reply = answer(&mut world, machine, id);
-        assert!(done(&reply), "{reply:?}");
+        let reply = await_reply(&mut world, machine, id);
+        assert!(is_done(&reply), "{reply:?}");
     }
 }

@@ -31,7 +31,7 @@ fn tie_breaker_that_restarts_alone_has_a_quorum() {
     world.kill(1);
     world.kill(0);
     world.start(0);
-    assert!(world.until(SECOND * 12, |w| w.agree(&[0]) && status_of(w, 0, 1).is_none()));
+    assert!(world.until(SECOND * 12, |w| w.has_converged(&[0]) && status_of(w, 0, 1).is_none()));
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn a_dynamic_pair_that_died_restarts_in_either_order() {
         world.start(order[0]);
         world.run(SECOND * 3);
         world.start(order[1]);
-        assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1])), "{order:?} {world:?}");
+        assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1])), "{order:?} {world:?}");
     }
 }
 
@@ -55,9 +55,9 @@ fn dynamic_server_rejoins_with_its_data_after_a_graceful_stop() {
         let all: Vec<usize> = (0..count).collect();
         world.command(last, Command::Stop);
         assert!(world.until(SECOND * 3, |w| w.machines[last].stopped == Some(StopReason::Left)));
-        assert!(world.until(SECOND * 3, |w| w.agree(&all[..last])));
+        assert!(world.until(SECOND * 3, |w| w.has_converged(&all[..last])));
         world.start(last);
-        assert!(world.until(SECOND * 3, |w| w.agree(&all)), "{world:?}");
+        assert!(world.until(SECOND * 3, |w| w.has_converged(&all)), "{world:?}");
     }
 }
 
@@ -67,12 +67,12 @@ fn returning_server_does_not_join_twice() {
     world.kill(2);
     assert!(world.until(SECOND * 10, |w| status_of(w, 0, 2) == Some(ServerStatus::Away)));
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
     world.run(SECOND * 5);
-    let document = world.node(0).configuration().unwrap();
-    assert_eq!(document.servers.len(), 3);
+    let config = world.node(0).configuration().unwrap();
+    assert_eq!(config.servers.len(), 3);
     // The bootstrap, two joins, one away and one online.
-    assert_eq!(document.version.0, 5);
+    assert_eq!(config.version.0, 5);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn server_restarted_at_a_new_address_is_recorded_there() {
     world.machines[2].config.addresses.node.set_port(9_999);
     world.start(2);
     let at = |w: &World| w.node(0).configuration().unwrap().servers[&w.id(2)].addresses.node.port();
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2]) && at(w) == 9_999));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2]) && at(w) == 9_999));
 }
 
 #[test]
@@ -92,13 +92,13 @@ fn a_server_that_returns_under_a_new_name_is_renamed_and_keeps_that_name() {
     world.kill(2);
     world.machines[2].config.name = Some("other".to_owned());
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2]) && name(w) == "other"));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2]) && name(w) == "other"));
     // Restarted without a name, it keeps the previous one.
     world.kill(2);
     world.machines[2].config.name = None;
     world.start(2);
     world.run(SECOND * 5);
-    assert!(world.agree(&[0, 1, 2]));
+    assert!(world.has_converged(&[0, 1, 2]));
     assert_eq!(name(&world), "other");
 }
 
@@ -109,7 +109,7 @@ fn a_new_name_that_is_taken_changes_nothing() {
     world.machines[2].config.name = Some("n0".to_owned());
     world.start(2);
     world.run(SECOND * 3);
-    assert!(world.agree(&[0, 1, 2]));
+    assert!(world.has_converged(&[0, 1, 2]));
     assert_eq!(world.node(0).configuration().unwrap().servers[&world.id(2)].name, "n2");
 }
 
@@ -122,7 +122,7 @@ fn dynamic_cluster_recovers_from_a_simultaneous_crash_in_any_order() {
             world.start(number);
             world.run(SECOND);
         }
-        assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1, 2])), "{order:?}: {world:?}");
+        assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2])), "{order:?}: {world:?}");
     }
 }
 
@@ -133,13 +133,13 @@ fn lagging_peer_does_not_evict_a_server_that_rejoined() {
     assert_eq!(leader, 0);
     // n1 sees the removal of n3, but not its rejoin.
     let id = world.command(0, Command::RemoveServer { server: "n3".to_owned() });
-    assert!(world.until(SECOND * 3, |w| done(w, 0, id) && w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 3, |w| done(w, 0, id) && w.has_converged(&[0, 1, 2])));
     assert!(world.until(SECOND * 3, |w| w.machines[3].stopped == Some(StopReason::Removed)));
     world.cut(0, 1);
     world.cut(1, 2);
     world.cut(1, 3);
     world.start(3);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 2, 3])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 2, 3])));
     world.kill(3);
     world.cut.remove(&(1, 3));
     world.start(3);
@@ -147,7 +147,7 @@ fn lagging_peer_does_not_evict_a_server_that_rejoined() {
     world.run(SECOND * 3);
     assert_eq!(world.machines[3].stopped, None);
     world.heal();
-    assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1, 2, 3])));
+    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2, 3])));
 }
 
 #[test]
@@ -175,12 +175,12 @@ fn address_taken_over_by_another_server_is_not_redialled() {
 fn restored_directory_is_detected_however_often_it_was_restarted() {
     let mut world = cluster(3, &Defaults::default());
     let old = world.machines[2].disk.clone();
-    let start = |w: &World| w.node(0).configuration().unwrap().servers[&w.id(2)].start;
+    let start = |w: &World| w.node(0).configuration().unwrap().servers[&w.id(2)].incarnation;
     let first = start(&world);
     world.kill(2);
     world.run(SECOND);
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2]) && start(w) != first));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2]) && start(w) != first));
     world.kill(2);
     world.machines[2].disk = old;
     [0, 1].into_iter().for_each(|n| world.cut(n, 2));
@@ -198,8 +198,8 @@ fn restored_directory_is_detected_however_often_it_was_restarted() {
     assert_eq!(world.machines[2].stopped, None);
     world.heal();
     [0, 1].into_iter().for_each(|n| world.cut(n, 2));
-    let found_out = |w: &World| matches!(w.machines[2].stopped, Some(StopReason::StaleDisk(_)));
-    assert!(world.until(SECOND * 10, found_out), "{world:?}");
+    let detected = |w: &World| matches!(w.machines[2].stopped, Some(StopReason::StaleDisk(_)));
+    assert!(world.until(SECOND * 10, detected), "{world:?}");
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn replaced_server_elected_coordinator_readmits_itself() {
     };
     assert!(world.until(SECOND * 3, leads), "{world:?}");
     world.heal();
-    assert!(world.until(SECOND * 15, |w| w.agree(&[other, 2])), "{world:?}");
+    assert!(world.until(SECOND * 15, |w| w.has_converged(&[other, 2])), "{world:?}");
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn server_that_commits_its_own_old_leave_after_a_restart_rejoins() {
     let payload = Payload::Data(data);
     log.entries.push(Entry { index: last.index.next(), term: last.term, payload });
     world.start(0);
-    assert!(world.until(SECOND * 12, |w| w.agree(&[0])), "{world:?}");
+    assert!(world.until(SECOND * 12, |w| w.has_converged(&[0])), "{world:?}");
     world.start(1);
-    assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1])), "{world:?}");
+    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1])), "{world:?}");
 }

@@ -44,7 +44,7 @@ fn a_pending_or_failed_provider_prevents_bootstrap() {
     report(&mut world, 0, failed(), &[0, 1]);
     assert!(!bootstraps(&mut world, 0));
     report(&mut world, 0, OK, &[0, 1]);
-    assert!(world.until(SECOND * 10, |world| world.agree(&[0, 1])), "{world:?}");
+    assert!(world.until(SECOND * 10, |world| world.has_converged(&[0, 1])), "{world:?}");
 }
 
 #[test]

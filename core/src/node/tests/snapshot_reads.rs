@@ -1,6 +1,8 @@
 //! Read snapshots: routing, limits and loss.
 
-use super::databases::{answer, done, insert, log, online, owner, sql, with_database, write};
+use super::databases::{
+    await_reply, insert, is_done, log, online, owner, sql, with_database, write,
+};
 use super::lifecycle::SECOND;
 use super::moving::places;
 use super::world::World;
@@ -22,7 +24,7 @@ fn send(world: &mut World, at: usize, request: SnapshotRequest) -> Reply {
     let mut read = sql("SELECT k, v FROM t ORDER BY k", &[]);
     read.statements.push(request.marker());
     let id = world.sql(at, "demo", SqlKind::Read(Consistency::Local), read);
-    answer(world, at, id)
+    await_reply(world, at, id)
 }
 
 /// Opens a snapshot and returns its id and content.
@@ -52,7 +54,7 @@ fn snapshot_is_readable_through_any_node_and_survives_owner_failover() {
     let (id, content) = open(&mut world, (owner + 1) % 3);
     world.kill(owner);
     world.run(SECOND * 3);
-    assert!(done(&write(&mut world, WITHOUT_COPY, insert(1))));
+    assert!(is_done(&write(&mut world, WITHOUT_COPY, insert(1))));
     world.run(SECOND);
     for at in (0..4).filter(|at| *at != owner) {
         assert_eq!(send(&mut world, at, Read(id)), content);
@@ -91,7 +93,7 @@ fn snapshot_count_is_limited_until_one_is_closed() {
     let all: Vec<_> = (0..128).map(|_| open(&mut world, 0)).collect();
     let Reply::Failed(error) = send(&mut world, 0, Open) else { panic!("no limit") };
     assert!(error.to_string().contains("128 per copy"), "{error}");
-    assert!(done(&send(&mut world, 1, Close(all[7].0))));
+    assert!(is_done(&send(&mut world, 1, Close(all[7].0))));
     open(&mut world, 0);
     assert_eq!(send(&mut world, 0, Read(all[0].0)), all[0].1);
 }
@@ -100,7 +102,7 @@ fn snapshot_count_is_limited_until_one_is_closed() {
 fn snapshot_released_by_the_engine_never_returns_newer_data() {
     let mut world = cluster();
     let (id, _) = open(&mut world, 0);
-    assert!(done(&write(&mut world, 0, insert(1))));
+    assert!(is_done(&write(&mut world, 0, insert(1))));
     world.run(SECOND);
     assert!(release_in_engine(&mut world, 0, id));
     assert_lost(&send(&mut world, 0, Read(id)), "released");

@@ -1,12 +1,12 @@
 //! DDL is refused while a shard's servers run different SQLite versions.
 
-use super::databases::{answer, done, insert, keys, log, sql, with_database, write};
+use super::databases::{await_reply, insert, is_done, keys, log, sql, with_database, write};
 use super::lifecycle::SECOND;
 use super::moving::places;
 use super::world::World;
 use crate::configuration::{Defaults, Settings};
 use crate::engine::Transaction;
-use crate::shard::{Once, Reply, ShardError, SqlKind};
+use crate::shard::{IdempotencyKey, Reply, ShardError, SqlKind};
 use crate::{Command, Protocol, SqliteVersion};
 
 fn three_servers() -> World {
@@ -36,7 +36,7 @@ fn insert_then_ddl(key: i64) -> Transaction {
 
 fn run(world: &mut World, kind: SqlKind, transaction: Transaction) -> Reply {
     let id = world.sql(0, "demo", kind, transaction);
-    answer(world, 0, id)
+    await_reply(world, 0, id)
 }
 
 #[track_caller]
@@ -58,10 +58,10 @@ fn ddl_is_refused_during_a_rolling_upgrade_and_other_writes_continue() {
         upgrade(&mut world, at);
         assert_refused(&write(&mut world, at, insert_then_ddl(50)));
         assert_refused(&write(&mut world, 2, sql("/* comment */ drop table t", &[])));
-        assert!(done(&write(&mut world, at, insert(key))));
+        assert!(is_done(&write(&mut world, at, insert(key))));
     }
     upgrade(&mut world, 2);
-    assert!(done(&write(&mut world, 0, ddl())));
+    assert!(is_done(&write(&mut world, 0, ddl())));
     assert_eq!(keys(&world, 0, log(&world, 0, "demo")), [0, 1]);
 }
 
@@ -72,10 +72,10 @@ fn refused_ddl_leaves_an_interactive_transaction_open() {
     let began = run(&mut world, SqlKind::Begin, Transaction::default());
     let Reply::Began { transaction } = began else { panic!("{began:?}") };
     assert_refused(&run(&mut world, SqlKind::Step(transaction), insert_then_ddl(1)));
-    assert!(done(&run(&mut world, SqlKind::Finish(transaction, None), Transaction::default())));
+    assert!(is_done(&run(&mut world, SqlKind::Finish(transaction, None), Transaction::default())));
     (1..3).for_each(|at| upgrade(&mut world, at));
     assert_eq!(keys(&world, 0, log(&world, 0, "demo")), [1]);
-    assert!(done(&write(&mut world, 0, ddl())));
+    assert!(is_done(&write(&mut world, 0, ddl())));
 }
 
 #[test]
@@ -85,7 +85,13 @@ fn a_duplicate_of_a_refused_request_is_refused_after_the_upgrade() {
     let opened = run(&mut world, SqlKind::OpenSession, Transaction::default());
     let Reply::Session { session } = opened else { panic!("{opened:?}") };
     let (cluster, log) = (world.node(0).cluster().unwrap(), log(&world, 0, "demo"));
-    let once = SqlKind::Once(Once { cluster, log, session, sequence: 1, acknowledged: 0 });
+    let once = SqlKind::IdempotentWrite(IdempotencyKey {
+        cluster,
+        log,
+        session,
+        sequence: 1,
+        acknowledged: 0,
+    });
     assert_refused(&run(&mut world, once, ddl()));
     (1..3).for_each(|at| upgrade(&mut world, at));
     assert_refused(&run(&mut world, once, ddl()));
@@ -99,15 +105,15 @@ fn an_absent_server_counts_with_its_last_version_until_it_is_removed() {
     assert_refused(&write(&mut world, 0, ddl()));
     world.command(0, Command::RemoveServer { server: "n2".to_owned() });
     world.run(SECOND * 2);
-    assert!(done(&write(&mut world, 0, ddl())));
+    assert!(is_done(&write(&mut world, 0, ddl())));
 }
 
 #[test]
 fn an_old_release_counts_as_the_version_it_bundles() {
     let mut world = three_servers();
-    world.machines[2].config.protocol = Protocol::PROMISED;
+    world.machines[2].config.protocol = Protocol::ACK_WATERMARKS;
     restart(&mut world, 2);
-    assert!(done(&write(&mut world, 0, sql("DROP TABLE t", &[]))));
+    assert!(is_done(&write(&mut world, 0, sql("DROP TABLE t", &[]))));
     (0..2).for_each(|at| upgrade(&mut world, at));
     assert_refused(&write(&mut world, 0, ddl()));
     assert_eq!(world.node(2).status(world.now).counters.packets_bad, 0);
@@ -117,5 +123,5 @@ fn an_old_release_counts_as_the_version_it_bundles() {
 fn a_server_without_a_copy_does_not_count() {
     let mut world = with_database(3, &Defaults::default(), &places(&["n0", "n1"]));
     upgrade(&mut world, 2);
-    assert!(done(&write(&mut world, 2, ddl())));
+    assert!(is_done(&write(&mut world, 2, ddl())));
 }

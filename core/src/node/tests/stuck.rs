@@ -1,11 +1,11 @@
 //! Recovery from a committed entry that fails on every copy.
 
-use super::databases::{answer, done, insert, keys, log, online, with_database, write};
+use super::databases::{await_reply, insert, is_done, keys, log, online, with_database, write};
 use super::lifecycle::SECOND;
 use super::world::{STEP, World};
 use crate::configuration::{Defaults, Settings};
 use crate::engine::Transaction;
-use crate::engine::memory::Memory;
+use crate::engine::memory::MemoryEngine;
 use crate::node::SqlRequest;
 use crate::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
 use crate::{CommandId, Index, Input, LogId};
@@ -16,12 +16,18 @@ fn replay_with_failure(servers: usize, poisoned: usize) -> (World, LogId, Index)
     let mut world = with_database(servers, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let entries: Vec<Index> =
-        (0..10).map(|key| write(&mut world, 0, insert(key)).done_at().unwrap().index).collect();
+        (0..10).map(|key| write(&mut world, 0, insert(key)).applied_at().unwrap().index).collect();
     world.run(SECOND);
     for at in 0..servers {
         world.kill(at);
         let machine = &mut world.machines[at];
-        machine.files.get_mut(&log).unwrap().generations.values_mut().for_each(Memory::lose_power);
+        machine
+            .files
+            .get_mut(&log)
+            .unwrap()
+            .generations
+            .values_mut()
+            .for_each(MemoryEngine::lose_power);
         machine.poisoned = Some(entries[5]).filter(|_| at < poisoned);
         // The search for the restore entry has to read the log from disk.
         machine.config.limits.window.entries_max = 2;
@@ -52,16 +58,16 @@ fn start_restore(world: &mut World, log: LogId, file: Vec<u8>) -> CommandId {
 
 fn restore(world: &mut World, log: LogId, file: Vec<u8>) {
     let id = start_restore(world, log, file);
-    assert!(world.until(SECOND * 121, |w| w.machines[0].answers.contains_key(&id)));
-    let reply = &world.machines[0].answers[&id];
-    assert!(done(reply), "{reply:?}");
+    assert!(world.until(SECOND * 121, |w| w.machines[0].sql_replies.contains_key(&id)));
+    let reply = &world.machines[0].sql_replies[&id];
+    assert!(is_done(reply), "{reply:?}");
 }
 
 fn assert_recovered(world: &mut World, log: LogId, kept: i64) {
     let servers = world.machines.len();
     world.run(SECOND * 3);
     assert!(world.until(SECOND * 30, |w| online(w, 0, "demo") == servers), "{world:?}");
-    assert!(done(&write(world, 0, insert(100))));
+    assert!(is_done(&write(world, 0, insert(100))));
     world.run(SECOND);
     for at in 0..servers {
         assert_eq!(keys(world, at, log), (0..kept).chain([100]).collect::<Vec<_>>());
@@ -81,7 +87,7 @@ fn copies_stop_just_before_the_failed_entry_until_an_operator_restores() {
             for kind in [SqlKind::Write, SqlKind::Read(Consistency::Local)] {
                 let id = world.sql(at, "demo", kind, Transaction::default());
                 let expected = Reply::Failed(ShardError::Unavailable(stuck.to_string()));
-                assert_eq!(answer(&mut world, at, id), expected);
+                assert_eq!(await_reply(&mut world, at, id), expected);
             }
         }
         let file = backup(&world, log);
@@ -99,7 +105,7 @@ fn one_healthy_copy_repairs_the_others_without_loss() {
 #[test]
 fn a_slow_restore_is_not_interrupted_by_handovers() {
     let (mut world, log, _) = replay_with_failure(3, 3);
-    world.machines.iter_mut().for_each(|machine| machine.filing = SECOND * 3);
+    world.machines.iter_mut().for_each(|machine| machine.file_latency = SECOND * 3);
     let file = backup(&world, log);
     restore(&mut world, log, file);
     assert_recovered(&mut world, log, 5);

@@ -3,26 +3,26 @@
 use std::time::Duration;
 
 use super::bringing::{fill, insert};
-use super::databases::done;
+use super::databases::is_done;
 use super::lifecycle::{SECOND, cluster, dynamic};
-use super::merging::{apart, restart_the_dissolved};
+use super::merging::{partitioned_clusters, restart_dissolved};
 use super::world::World;
 use crate::configuration::{DatabaseRules, Defaults};
 use crate::marks::reaches;
 use crate::{Command, Recovered, State, StopReason};
 
 /// Starts another machine on `directory`.
-fn twin(world: &mut World, directory: Recovered) -> usize {
-    let twin = world.add("twin", Defaults::default());
-    world.machines[twin].disk = directory;
-    world.start(twin);
-    twin
+fn clone_node(world: &mut World, directory: Recovered) -> usize {
+    let clone_node = world.add("twin", Defaults::default());
+    world.machines[clone_node].disk = directory;
+    world.start(clone_node);
+    clone_node
 }
 
 fn restarted(world: &mut World, number: usize) {
     world.kill(number);
     world.start(number);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
     world.run(SECOND);
 }
 
@@ -40,9 +40,9 @@ fn stale_clone_stops_even_without_a_third_node() {
         world.command(other, Command::Stop);
         assert!(world.until(SECOND * 5, |w| w.machines[other].stopped.is_some()));
     }
-    assert!(world.until(SECOND * 5, |w| w.agree(&[2])));
-    let twin = twin(&mut world, old);
-    assert!(world.until(SECOND * 10, |w| is_stale(w, twin)), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[2])));
+    let clone_node = clone_node(&mut world, old);
+    assert!(world.until(SECOND * 10, |w| is_stale(w, clone_node)), "{world:?}");
     world.run(SECOND);
     assert_eq!(world.machines[2].stopped, None);
 }
@@ -56,15 +56,15 @@ fn node_does_not_yield_to_a_clone_with_a_shorter_log() {
         world.start(number);
         assert!(world.until(SECOND * 5, |w| w.node(number).state() == State::Member));
     }
-    assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
     (0..3).for_each(|number| world.kill(number));
     // The clone dates from when the server was the only voter, so it elects itself.
-    let twin = twin(&mut world, alone);
-    assert!(world.until(SECOND * 5, |w| w.agree(&[twin])));
+    let clone_node = clone_node(&mut world, alone);
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&[clone_node])));
     world.start(0);
     world.run(SECOND * 20);
     assert_eq!(
-        (world.machines[0].stopped.clone(), world.machines[twin].stopped.clone()),
+        (world.machines[0].stopped.clone(), world.machines[clone_node].stopped.clone()),
         (None, None)
     );
     assert_eq!(world.node(0).state(), State::Returning);
@@ -77,19 +77,19 @@ fn neither_clone_stops_until_one_is_an_active_member() {
     restarted(&mut world, 2);
     (0..2).for_each(|other| world.kill(other));
     world.run(SECOND * 10);
-    let twin = twin(&mut world, old);
+    let clone_node = clone_node(&mut world, old);
     world.run(SECOND * 20);
     assert_eq!(
-        (world.machines[2].stopped.clone(), world.machines[twin].stopped.clone()),
+        (world.machines[2].stopped.clone(), world.machines[clone_node].stopped.clone()),
         (None, None)
     );
-    (0..2).for_each(|other| world.cut(other, twin));
+    (0..2).for_each(|other| world.cut(other, clone_node));
     world.start(0);
     assert!(
-        world.until(SECOND * 20, |w| is_stale(w, twin)),
+        world.until(SECOND * 20, |w| is_stale(w, clone_node)),
         "the active member proves the clone stale"
     );
-    assert!(world.until(SECOND * 10, |w| w.agree(&[0, 2])));
+    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 2])));
 }
 
 /// The clone is active while the original is starting. The configuration log barely grows, so it
@@ -102,22 +102,22 @@ fn server_that_is_a_quorum_alone_never_yields_to_its_clone() {
             let mut world = cluster(servers, &Defaults::default());
             (1..servers).for_each(|other| world.kill(other));
             let old = world.machines[0].disk.clone();
-            let twin = twin(&mut world, old);
+            let clone_node = clone_node(&mut world, old);
             world.run(SECOND * 5);
             world.kill(0);
             world.run(Duration::from_millis(ms));
-            world.machines[0].sync = SECOND / 10;
+            world.machines[0].sync_latency = SECOND / 10;
             world.start(0);
             world.run(SECOND * 5);
             assert_eq!(world.machines[0].stopped, None, "{servers} servers, {ms} ms");
-            assert_eq!(world.machines[twin].stopped, None, "{servers} servers, {ms} ms");
+            assert_eq!(world.machines[clone_node].stopped, None, "{servers} servers, {ms} ms");
         }
     }
 }
 
 #[test]
 fn cluster_with_databases_does_not_follow_an_old_clone_that_dissolved() {
-    let (mut world, _) = apart(&[1, 2]);
+    let (mut world, _) = partitioned_clusters(&[1, 2]);
     let others = [1, 2];
     fill(&mut world, 1, "other", DatabaseRules::default(), 0..2);
     // The clone dates from when this server was alone and had no database.
@@ -128,14 +128,14 @@ fn cluster_with_databases_does_not_follow_an_old_clone_that_dissolved() {
         others.iter().for_each(|other| world.cut(*other, *number));
         world.start(*number);
     }
-    assert!(world.until(SECOND * 5, |w| w.agree(&cluster)), "{world:?}");
+    assert!(world.until(SECOND * 5, |w| w.has_converged(&cluster)), "{world:?}");
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
     world.run(SECOND);
     cluster.iter().for_each(|number| world.cut(*number, 5));
-    let twin = twin(&mut world, old);
-    let there = |w: &World| w.agree(&[1, 2, twin]);
+    let clone_node = clone_node(&mut world, old);
+    let there = |w: &World| w.has_converged(&[1, 2, clone_node]);
     let followed = (0..40).any(|_| {
-        restart_the_dissolved(&mut world);
+        restart_dissolved(&mut world);
         world.until(SECOND / 4, there)
     });
     assert!(followed, "{world:?}");
@@ -143,7 +143,7 @@ fn cluster_with_databases_does_not_follow_an_old_clone_that_dissolved() {
     world.run(SECOND * 20);
     for number in [3, 4] {
         assert_eq!(world.machines[number].stopped, None, "n{number}: {world:?}");
-        assert!(done(&insert(&mut world, number, "demo", 100 + number as i64)));
+        assert!(is_done(&insert(&mut world, number, "demo", 100 + number as i64)));
     }
     for number in [1, 2, 3, 4] {
         let clashes = world.node(number).status(world.now).clashes;

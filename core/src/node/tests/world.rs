@@ -5,21 +5,25 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::configuration::{Defaults, Origin};
+use crate::configuration::{Defaults, ImportOrigin};
 use crate::copies::memory::MemoryFiles;
-use crate::copies::{CopyAnswer, CopyCall};
-use crate::engine::memory::Memory;
-use crate::engine::{Engine as _, Fault, Note, Position, Reader as _, SqlLimits, Transaction};
+use crate::copies::{CopyCall, CopyResult};
+use crate::engine::memory::MemoryEngine;
+use crate::engine::{
+    Engine as _, Fault, MetadataRecord, Position, Reader as _, SqlLimits, Transaction,
+};
 use crate::measures::Traffic;
 use crate::node::SqlRequest;
-use crate::shard::{Answer, Call, CallKind, Reply as SqlReply, ShardLimits, SqlKind};
+use crate::shard::{
+    EngineCall, EngineCallKind, EngineResponse, Reply as SqlReply, ShardLimits, SqlKind,
+};
 use crate::{
     Command, CommandId, DialError, Event, Generation, Input, LinkId, LogId, Node, NodeConfig,
     NodeId, Output, Recovered, Reply, State, StopReason, StorageOp, Time,
 };
 
 /// Data directories archived after a dissolution, by former node id.
-pub(crate) type Aside = BTreeMap<NodeId, (Recovered, BTreeMap<LogId, MemoryFiles>)>;
+pub(crate) type ArchivedDirs = BTreeMap<NodeId, (Recovered, BTreeMap<LogId, MemoryFiles>)>;
 
 /// A machine, whose disk survives restarts of its process.
 pub(crate) struct Machine {
@@ -29,18 +33,18 @@ pub(crate) struct Machine {
     pub events: Vec<Event>,
     pub stopped: Option<StopReason>,
     pub replies: BTreeMap<CommandId, Reply>,
-    pub answers: BTreeMap<CommandId, SqlReply>,
+    pub sql_replies: BTreeMap<CommandId, SqlReply>,
     /// The database files on disk.
     pub files: BTreeMap<LogId, MemoryFiles>,
     /// The directories archived after earlier dissolutions.
-    pub aside: Aside,
+    pub archived: ArchivedDirs,
     /// The open generation of each shard.
     open: BTreeMap<LogId, Generation>,
     /// The epoch in which each shard's engine failed.
     failed: BTreeMap<LogId, u64>,
     pub password: &'static str,
     /// How long a write takes to become durable.
-    pub sync: Duration,
+    pub sync_latency: Duration,
     /// How long an engine call takes.
     pub engine: Duration,
     /// Simulates a full disk: databases open, but every write fails.
@@ -48,13 +52,13 @@ pub(crate) struct Machine {
     /// Copies that fail to open with an I/O error.
     pub unopenable: BTreeSet<(LogId, Generation)>,
     /// Copies whose corruption only reads detect.
-    pub rotten: BTreeSet<(LogId, Generation)>,
+    pub corrupt_on_read: BTreeSet<(LogId, Generation)>,
     /// A log entry that this machine's engines cannot apply.
     pub poisoned: Option<crate::Index>,
     /// How long a file operation takes.
-    pub filing: Duration,
+    pub file_latency: Duration,
     /// How long a snapshot export takes after its position is fixed.
-    pub copied_aside: Duration,
+    pub export_latency: Duration,
     /// Crash once this many storage operations were issued. Exactly those survive.
     pub crash_after: Option<usize>,
     /// The number of storage operations issued, across restarts.
@@ -69,17 +73,17 @@ pub(crate) struct Machine {
 }
 
 #[derive(PartialEq)]
-struct Due {
+struct ScheduledEvent {
     at: Time,
     order: u64,
     to: usize,
     /// The incarnation that the event is for. It is dropped after a restart.
     start: u8,
-    what: What,
+    event: WorldEvent,
 }
 
 #[derive(PartialEq)]
-enum What {
+enum WorldEvent {
     Wake,
     Durable(crate::PersistId),
     Packet(LinkId, bytes::Bytes),
@@ -88,22 +92,22 @@ enum What {
     Up(LinkId, NodeId, Option<SocketAddr>),
     Failed(SocketAddr, DialError),
     Refused(SocketAddr),
-    Engine(LogId, Call),
+    Engine(LogId, EngineCall),
     ReadLog(LogId, crate::raft::LogRead),
     Copy(LogId, CopyCall),
-    Copied(LogId, CopyAnswer),
+    Copied(LogId, CopyResult),
     Traffic,
 }
 
-impl Eq for Due {}
+impl Eq for ScheduledEvent {}
 
-impl Ord for Due {
+impl Ord for ScheduledEvent {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (other.at, other.order).cmp(&(self.at, self.order))
     }
 }
 
-impl PartialOrd for Due {
+impl PartialOrd for ScheduledEvent {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
@@ -112,7 +116,7 @@ impl PartialOrd for Due {
 pub(crate) struct World {
     pub now: Time,
     pub machines: Vec<Machine>,
-    queue: BinaryHeap<Due>,
+    queue: BinaryHeap<ScheduledEvent>,
     order: u64,
     links: BTreeMap<LinkId, (usize, usize)>,
     next_link: u64,
@@ -120,11 +124,11 @@ pub(crate) struct World {
     /// Pairs that cannot reach each other.
     pub cut: BTreeSet<(usize, usize)>,
     /// One-way partitions: packets from the first machine to the second are dropped.
-    pub deaf: BTreeSet<(usize, usize)>,
+    pub blocked: BTreeSet<(usize, usize)>,
     /// Addresses that lead to a machine regardless of what it advertises.
-    pub leads: BTreeMap<SocketAddr, usize>,
+    pub routes: BTreeMap<SocketAddr, usize>,
     /// How long a dial to an unused address takes to fail.
-    pub unanswered: Duration,
+    pub dial_timeout: Duration,
     /// The total number of dials.
     pub dials: usize,
     /// The total number of packets sent.
@@ -136,106 +140,118 @@ pub(crate) const STEP: Duration = Duration::from_millis(1);
 const DIALS_MAX: usize = 512;
 
 impl Machine {
-    fn carry_out(&mut self, log: LogId, call: &Call) -> Option<Answer> {
+    fn execute(&mut self, log: LogId, call: &EngineCall) -> Option<EngineResponse> {
         let files = self.files.entry(log).or_default();
         let limits = SqlLimits::default();
-        if self.failed.get(&log) == Some(&call.epoch) && !call.what.is_for_readers() {
+        if self.failed.get(&log) == Some(&call.epoch) && !call.kind.is_for_readers() {
             return None;
         }
-        if let CallKind::Open { generation, .. } = call.what {
+        if let EngineCallKind::Open { generation, .. } = call.kind {
             self.open.insert(log, generation);
         }
         let live = self.open.get(&log).copied().unwrap_or_default();
-        if let CallKind::CloseSnapshot(key) = call.what {
+        if let EngineCallKind::CloseSnapshot(key) = call.kind {
             files.generations.get_mut(&live)?.close_snapshot(key);
             return None;
         }
-        let engine = match call.what {
-            CallKind::Open { generation, .. } if self.unopenable.contains(&(log, generation)) => {
+        let engine = match call.kind {
+            EngineCallKind::Open { generation, .. }
+                if self.unopenable.contains(&(log, generation)) =>
+            {
                 Err(Fault::Io("injected fault".to_owned()))
             }
-            CallKind::Open { generation, create } => files.open(generation, create),
+            EngineCallKind::Open { generation, create } => files.open(generation, create),
             _ => Ok(files.generations.get_mut(&live).expect("the engine is open")),
         };
-        let writes =
-            matches!(call.what, CallKind::Execute(..) | CallKind::Commit(..) | CallKind::Apply(..));
-        let answer = engine.and_then(|engine| match &call.what {
+        let writes = matches!(
+            call.kind,
+            EngineCallKind::Execute(..) | EngineCallKind::Commit(..) | EngineCallKind::Apply(..)
+        );
+        let answer = engine.and_then(|engine| match &call.kind {
             _ if writes && self.full => Err(Fault::Full("injected fault".to_owned())),
-            CallKind::Open { .. } => Ok(Answer::Opened(engine.position(), engine.notes()?)),
-            CallKind::Execute(batch, limits) => engine.execute(batch, limits).map(Answer::Executed),
-            CallKind::Commit(at, notes) => engine.commit(*at, notes).map(|()| Answer::Committed),
-            CallKind::Rollback => engine.rollback().map(|()| Answer::RolledBack),
-            CallKind::Apply(entries, notes) => {
+            EngineCallKind::Open { .. } => {
+                Ok(EngineResponse::Opened(engine.position(), engine.metadata()?))
+            }
+            EngineCallKind::Execute(batch, limits) => {
+                engine.execute(batch, limits).map(EngineResponse::Executed)
+            }
+            EngineCallKind::Commit(at, notes) => {
+                engine.commit(*at, notes).map(|()| EngineResponse::Committed)
+            }
+            EngineCallKind::Rollback => engine.rollback().map(|()| EngineResponse::RolledBack),
+            EngineCallKind::Apply(entries, notes) => {
                 match entries.iter().find(|entry| Some(entry.at.index) == self.poisoned) {
                     Some(entry) => {
                         Err(Fault::Conflict { at: entry.at, reason: "poisoned".to_owned() })
                     }
-                    None => engine.apply(entries, notes).map(|()| Answer::Applied),
+                    None => engine.apply(entries, notes).map(|()| EngineResponse::Applied),
                 }
             }
-            CallKind::Sync => engine.sync().map(Answer::Synced),
-            CallKind::Query(id, _) if self.rotten.contains(&(log, live)) => {
-                Ok(Answer::Queried(*id, Err(Fault::Corrupt("malformed".to_owned()))))
+            EngineCallKind::Sync => engine.sync().map(EngineResponse::Synced),
+            EngineCallKind::Query(id, _) if self.corrupt_on_read.contains(&(log, live)) => {
+                Ok(EngineResponse::Queried(*id, Err(Fault::Corrupt("malformed".to_owned()))))
             }
-            CallKind::Query(id, transaction) => {
-                Ok(Answer::Queried(*id, engine.query(transaction, &limits)))
+            EngineCallKind::Query(id, transaction) => {
+                Ok(EngineResponse::Queried(*id, engine.query(transaction, &limits)))
             }
-            CallKind::QuerySnapshot(id, key, transaction) => {
-                Ok(Answer::Queried(*id, engine.snapshot(*key).query(transaction, &limits)))
+            EngineCallKind::QuerySnapshot(id, key, transaction) => {
+                Ok(EngineResponse::Queried(*id, engine.snapshot(*key).query(transaction, &limits)))
             }
-            CallKind::CloseSnapshot(_) => unreachable!("handled above"),
-            CallKind::Begin(rights, _) => {
+            EngineCallKind::CloseSnapshot(_) => unreachable!("handled above"),
+            EngineCallKind::Begin(rights, _) => {
                 let limits = SqlLimits { rights: *rights, ..SqlLimits::default() };
-                engine.begin(&limits).map(|()| Answer::Begun)
+                engine.begin(&limits).map(|()| EngineResponse::Begun)
             }
-            CallKind::Step(statements) => engine.step(statements).map(Answer::Stepped),
-            CallKind::Finish => engine.finish().map(Answer::Executed),
-            CallKind::Hash(mark, _) => Ok(Answer::Hashed(*mark, Ok(engine.hash()))),
+            EngineCallKind::Step(statements) => {
+                engine.step(statements).map(EngineResponse::Stepped)
+            }
+            EngineCallKind::Finish => engine.finish().map(EngineResponse::Executed),
+            EngineCallKind::Hash(mark, _) => Ok(EngineResponse::Hashed(*mark, Ok(engine.hash()))),
         });
         Some(answer.unwrap_or_else(|fault| {
             self.failed.insert(log, call.epoch);
-            Answer::Failed(fault)
+            EngineResponse::Failed(fault)
         }))
     }
 }
 
 impl Machine {
     /// From the next start, compacts logs immediately, so that a lagging follower needs a snapshot.
-    pub(crate) fn keep_little_log(&mut self) {
+    pub(crate) fn compact_aggressively(&mut self) {
         let limits = self.config.shards.as_mut().unwrap();
         (limits.retain_bytes, limits.retain_bytes_max, limits.sync_after) = (0, 0, 1);
         limits.retain_age = Duration::ZERO;
     }
 
     /// Archives the data directory, as a power failure would leave it, and replaces it with `disk`.
-    pub(crate) fn move_aside(&mut self, disk: Recovered) {
+    pub(crate) fn archive_directory(&mut self, disk: Recovered) {
         let was = std::mem::replace(&mut self.disk, disk);
         let mut files = std::mem::take(&mut self.files);
         let engines = files.values_mut().flat_map(|files| files.generations.values_mut());
-        engines.for_each(Memory::lose_power);
+        engines.for_each(MemoryEngine::lose_power);
         self.open.clear();
         self.failed.clear();
-        self.aside.insert(was.identity.node, (was, files));
+        self.archived.insert(was.identity.node, (was, files));
     }
 
     fn import(
         &mut self,
         log: LogId,
-        origin: Origin,
-        at: (Position, &[Note]),
+        origin: ImportOrigin,
+        at: (Position, &[MetadataRecord]),
         to: Generation,
     ) -> Result<(), Fault> {
         let missing = || Fault::Missing("the archived file does not exist".to_owned());
-        let (disk, files) = self.aside.get(&origin.node).ok_or_else(missing)?;
-        let live = disk.logs.get(&origin.log).and_then(|held| held.copy).ok_or_else(missing)?;
-        let held = files.get(&origin.log).and_then(|files| files.generations.get(&live));
-        let held = held.ok_or_else(missing)?;
-        self.files.entry(log).or_default().import(held, at, to);
+        let (disk, files) = self.archived.get(&origin.node).ok_or_else(missing)?;
+        let live = disk.logs.get(&origin.log).and_then(|stored| stored.copy).ok_or_else(missing)?;
+        let stored = files.get(&origin.log).and_then(|files| files.generations.get(&live));
+        let stored = stored.ok_or_else(missing)?;
+        self.files.entry(log).or_default().import(stored, at, to);
         Ok(())
     }
 
     /// The live copy of a shard.
-    pub(crate) fn engine(&self, log: LogId) -> &Memory {
+    pub(crate) fn engine(&self, log: LogId) -> &MemoryEngine {
         let live = self.disk.logs[&log].copy.expect("a live generation is recorded");
         &self.files[&log].generations[&live]
     }
@@ -252,9 +268,9 @@ impl World {
             next_link: 1,
             next_command: 1,
             cut: BTreeSet::new(),
-            deaf: BTreeSet::new(),
-            leads: BTreeMap::new(),
-            unanswered: STEP,
+            blocked: BTreeSet::new(),
+            routes: BTreeMap::new(),
+            dial_timeout: STEP,
             dials: 0,
             packets: 0,
         }
@@ -289,20 +305,20 @@ impl World {
             events: Vec::new(),
             stopped: None,
             replies: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            sql_replies: BTreeMap::new(),
             files: BTreeMap::new(),
-            aside: BTreeMap::new(),
+            archived: BTreeMap::new(),
             open: BTreeMap::new(),
             failed: BTreeMap::new(),
             password: "secret",
-            sync: STEP,
+            sync_latency: STEP,
             engine: STEP,
             full: false,
             unopenable: BTreeSet::new(),
-            rotten: BTreeSet::new(),
+            corrupt_on_read: BTreeSet::new(),
             poisoned: None,
-            filing: STEP,
-            copied_aside: Duration::ZERO,
+            file_latency: STEP,
+            export_latency: Duration::ZERO,
             crash_after: None,
             written: 0,
             durable_at: Time::ZERO,
@@ -352,7 +368,7 @@ impl World {
             .collect();
         for (link, other) in gone {
             self.links.remove(&link);
-            self.later(other, What::Down(link));
+            self.schedule_next_step(other, WorldEvent::Down(link));
         }
     }
 
@@ -367,18 +383,18 @@ impl World {
             self.links.iter().filter(|(_, pair)| between(pair)).map(|(link, _)| *link).collect();
         for link in gone {
             self.links.remove(&link);
-            self.later(at, What::Down(link));
+            self.schedule_next_step(at, WorldEvent::Down(link));
         }
     }
 
     /// Drops all packets from `from` to `to`.
-    pub(crate) fn deafen(&mut self, from: usize, to: usize) {
-        self.deaf.insert((from, to));
+    pub(crate) fn block(&mut self, from: usize, to: usize) {
+        self.blocked.insert((from, to));
     }
 
     pub(crate) fn heal(&mut self) {
         self.cut.clear();
-        self.deaf.clear();
+        self.blocked.clear();
     }
 
     pub(crate) fn command(&mut self, number: usize, command: Command) -> CommandId {
@@ -416,7 +432,7 @@ impl World {
     }
 
     /// Marks a machine's copy as diverged from the others.
-    pub(crate) fn distrust(&mut self, number: usize, log: LogId) {
+    pub(crate) fn mark_diverged(&mut self, number: usize, log: LogId) {
         let node = self.machines[number].node.as_mut().expect("the node is running");
         node.distrust_copy(log);
         self.input(number, Input::Timer);
@@ -457,22 +473,24 @@ impl World {
             return;
         }
         let node = self.machines[due.to].node.as_ref();
-        if due.what == What::Wake && node.and_then(Node::next_timeout).is_none_or(|t| t > self.now)
+        if due.event == WorldEvent::Wake
+            && node.and_then(Node::next_timeout).is_none_or(|t| t > self.now)
         {
             return; // The timer was rescheduled.
         }
-        let answers_dial = matches!(due.what, What::Failed(..) | What::Up(_, _, Some(_)));
+        let answers_dial =
+            matches!(due.event, WorldEvent::Failed(..) | WorldEvent::Up(_, _, Some(_)));
         self.machines[due.to].dialing -= usize::from(answers_dial);
         let reachable = |link: &LinkId| {
             let pair = self.links.get(link);
             pair.is_some_and(|(a, b)| {
                 let from = if *a == due.to { *b } else { *a };
-                self.passes(from, due.to)
+                self.can_deliver(from, due.to)
             })
         };
-        let input = match due.what {
-            What::Wake => Input::Timer,
-            What::Durable(id) => {
+        let input = match due.event {
+            WorldEvent::Wake => Input::Timer,
+            WorldEvent::Durable(id) => {
                 let machine = &mut self.machines[due.to];
                 if let Some((first, ops)) = machine.unsynced.pop_front() {
                     assert_eq!(first, id, "batches become durable in order");
@@ -480,20 +498,20 @@ impl World {
                 }
                 Input::Persisted { id }
             }
-            What::Packet(link, _) if !reachable(&link) => return,
-            What::Packet(link, bytes) => Input::Packet { link, bytes },
-            What::Datagram(from, bytes) => Input::Datagram { from, bytes },
-            What::Down(link) => Input::LinkDown { link },
-            What::Up(link, peer, dialed) => {
+            WorldEvent::Packet(link, _) if !reachable(&link) => return,
+            WorldEvent::Packet(link, bytes) => Input::Packet { link, bytes },
+            WorldEvent::Datagram(from, bytes) => Input::Datagram { from, bytes },
+            WorldEvent::Down(link) => Input::LinkDown { link },
+            WorldEvent::Up(link, peer, dialed) => {
                 let host = |machine: &Machine| machine.config.addresses.node.ip();
                 let here = host(&self.machines[due.to]);
                 let same_host =
                     self.machines.iter().any(|m| m.disk.identity.node == peer && host(m) == here);
                 Input::LinkUp { link, peer, dialed, same_host }
             }
-            What::Failed(addr, error) => Input::DialFailed { addr, error },
-            What::Refused(from) => Input::PeerRefused { from },
-            What::Traffic => {
+            WorldEvent::Failed(addr, error) => Input::DialFailed { addr, error },
+            WorldEvent::Refused(from) => Input::PeerRefused { from },
+            WorldEvent::Traffic => {
                 let linked = |(a, b): &(usize, usize)| match due.to {
                     to if to == *a => Some(*b),
                     to if to == *b => Some(*a),
@@ -504,53 +522,57 @@ impl World {
                 let traffic = peers.into_iter().map(|peer| (id(peer), Traffic::default()));
                 Input::Traffic { traffic: traffic.collect() }
             }
-            What::ReadLog(log, read) => {
-                let held = self.machines[due.to].disk.logs.get(&log);
-                let entries = held.map_or(Vec::new(), |held| held.read(read));
+            WorldEvent::ReadLog(log, read) => {
+                let stored = self.machines[due.to].disk.logs.get(&log);
+                let entries = stored.map_or(Vec::new(), |stored| stored.read(read));
                 Input::LogRead { log, id: read.id, result: Ok(entries) }
             }
-            What::Engine(log, call) => {
-                let Some(answer) = self.machines[due.to].carry_out(log, &call) else { return };
+            WorldEvent::Engine(log, call) => {
+                let Some(answer) = self.machines[due.to].execute(log, &call) else { return };
                 Input::Engine { log, epoch: call.epoch, answer }
             }
-            What::Copy(log, CopyCall::Import { origin, at, notes, generation }) => {
-                let at = (at, notes.as_slice());
+            WorldEvent::Copy(log, CopyCall::Import { origin, at, metadata, generation }) => {
+                let at = (at, metadata.as_slice());
                 let result = self.machines[due.to].import(log, origin, at, generation);
-                Input::Copy { log, answer: CopyAnswer::Imported { result } }
+                Input::Copy { log, answer: CopyResult::Imported { result } }
             }
-            What::Copy(log, call) => {
+            WorldEvent::Copy(log, call) => {
                 let files = self.machines[due.to].files.entry(log).or_default();
-                let Some(answer) = files.carry_out(call) else { return };
-                let aside = self.machines[due.to].copied_aside;
-                if let CopyAnswer::Exported { export, .. } = answer
-                    && !aside.is_zero()
+                let Some(answer) = files.perform(call) else { return };
+                let export_latency = self.machines[due.to].export_latency;
+                if let CopyResult::Exported { export, .. } = answer
+                    && !export_latency.is_zero()
                 {
-                    for second in 1..aside.as_secs() {
-                        let grows = What::Copied(log, CopyAnswer::Exporting { export });
-                        self.at(self.now + Duration::from_secs(second), due.to, grows);
+                    for second in 1..export_latency.as_secs() {
+                        let grows = WorldEvent::Copied(log, CopyResult::Exporting { export });
+                        self.schedule(self.now + Duration::from_secs(second), due.to, grows);
                     }
-                    self.at(self.now + aside, due.to, What::Copied(log, answer));
+                    self.schedule(
+                        self.now + export_latency,
+                        due.to,
+                        WorldEvent::Copied(log, answer),
+                    );
                     return;
                 }
                 Input::Copy { log, answer }
             }
-            What::Copied(log, answer) => Input::Copy { log, answer },
+            WorldEvent::Copied(log, answer) => Input::Copy { log, answer },
         };
         self.input(due.to, input);
     }
 
-    fn passes(&self, from: usize, to: usize) -> bool {
-        !self.cut.contains(&(from.min(to), from.max(to))) && !self.deaf.contains(&(from, to))
+    fn can_deliver(&self, from: usize, to: usize) -> bool {
+        !self.cut.contains(&(from.min(to), from.max(to))) && !self.blocked.contains(&(from, to))
     }
 
-    fn later(&mut self, to: usize, what: What) {
-        self.at(self.now + STEP, to, what);
+    fn schedule_next_step(&mut self, to: usize, event: WorldEvent) {
+        self.schedule(self.now + STEP, to, event);
     }
 
-    fn at(&mut self, at: Time, to: usize, what: What) {
+    fn schedule(&mut self, at: Time, to: usize, event: WorldEvent) {
         self.order += 1;
         let start = self.machines[to].starts;
-        self.queue.push(Due { at, order: self.order, to, start, what });
+        self.queue.push(ScheduledEvent { at, order: self.order, to, start, event });
     }
 
     pub(crate) fn input(&mut self, number: usize, input: Input) {
@@ -573,20 +595,20 @@ impl World {
             if self.machines[number].node.is_none() {
                 return;
             }
-            self.carry_out(number, output);
+            self.execute(number, output);
         }
         if let Some(due) = self.machines[number].node.as_ref().and_then(|n| n.next_timeout()) {
-            self.at(due.max(self.now), number, What::Wake);
+            self.schedule(due.max(self.now), number, WorldEvent::Wake);
         }
     }
 
-    fn carry_out(&mut self, number: usize, output: Output) {
+    fn execute(&mut self, number: usize, output: Output) {
         match output {
             Output::Persist { id, ops } => {
                 let machine = &mut self.machines[number];
                 machine.written += ops.len();
                 machine.unsynced.push_back((id, ops));
-                let at = machine.durable_at.max(self.now + machine.sync);
+                let at = machine.durable_at.max(self.now + machine.sync_latency);
                 let beyond = machine.crash_after;
                 machine.durable_at = at;
                 match beyond.and_then(|limit| machine.written.checked_sub(limit)) {
@@ -596,49 +618,57 @@ impl World {
                         machine.written -= lost;
                         self.crash(number, open - lost);
                     }
-                    None => self.at(at, number, What::Durable(id)),
+                    None => self.schedule(at, number, WorldEvent::Durable(id)),
                 }
             }
             Output::Datagram { bytes } => {
-                let from = self.place(number);
+                let from = self.address_of(number);
                 for other in 0..self.machines.len() {
-                    if other != number && self.passes(number, other) {
-                        self.later(other, What::Datagram(from, bytes.clone()));
+                    if other != number && self.can_deliver(number, other) {
+                        self.schedule_next_step(other, WorldEvent::Datagram(from, bytes.clone()));
                     }
                 }
             }
             Output::Dial { addr } => self.dial(number, addr),
             Output::Close { link } => {
                 if let Some((a, b)) = self.links.remove(&link) {
-                    self.later(if a == number { b } else { a }, What::Down(link));
+                    self.schedule_next_step(
+                        if a == number { b } else { a },
+                        WorldEvent::Down(link),
+                    );
                 }
             }
             Output::Packet { link, bytes } => {
                 self.packets += 1;
                 if let Some((a, b)) = self.links.get(&link).copied() {
-                    self.later(if a == number { b } else { a }, What::Packet(link, bytes));
+                    self.schedule_next_step(
+                        if a == number { b } else { a },
+                        WorldEvent::Packet(link, bytes),
+                    );
                 }
             }
             Output::Reply { id, reply } => {
                 self.machines[number].replies.insert(id, reply);
             }
-            Output::SqlReply { id, reply, of: _ } => {
-                let before = self.machines[number].answers.insert(id, reply);
+            Output::SqlReply { id, reply, shard: _ } => {
+                let before = self.machines[number].sql_replies.insert(id, reply);
                 assert_eq!(before, None, "{id:?} got two replies");
             }
             Output::Engine { log, call } => {
                 let at = self.now + self.machines[number].engine;
-                self.at(at, number, What::Engine(log, call));
+                self.schedule(at, number, WorldEvent::Engine(log, call));
             }
-            Output::ReadLog { log, read } => self.later(number, What::ReadLog(log, read)),
+            Output::ReadLog { log, read } => {
+                self.schedule_next_step(number, WorldEvent::ReadLog(log, read))
+            }
             Output::CloseEngine { log } => {
                 self.machines[number].open.remove(&log);
             }
             Output::Copy { log, call } => {
-                let at = self.now + self.machines[number].filing;
-                self.at(at, number, What::Copy(log, call));
+                let at = self.now + self.machines[number].file_latency;
+                self.schedule(at, number, WorldEvent::Copy(log, call));
             }
-            Output::CountTraffic => self.later(number, What::Traffic),
+            Output::CountTraffic => self.schedule_next_step(number, WorldEvent::Traffic),
             Output::Event(event) => self.machines[number].events.push(event),
             Output::Stop(reason) => {
                 self.machines[number].stopped = Some(reason);
@@ -648,8 +678,8 @@ impl World {
     }
 
     /// The address at which other machines see this one.
-    fn place(&self, number: usize) -> SocketAddr {
-        let leads = self.leads.iter().find(|(_, to)| **to == number);
+    fn address_of(&self, number: usize) -> SocketAddr {
+        let leads = self.routes.iter().find(|(_, to)| **to == number);
         leads.map_or(self.machines[number].config.addresses.node, |(addr, _)| *addr)
     }
 
@@ -657,42 +687,42 @@ impl World {
         self.dials += 1;
         self.machines[number].dialing += 1;
         if self.machines[number].dialing > DIALS_MAX {
-            self.later(number, What::Failed(addr, DialError::Unreachable));
+            self.schedule_next_step(number, WorldEvent::Failed(addr, DialError::Unreachable));
             return;
         }
-        let says_so = || self.machines.iter().position(|m| m.config.addresses.node == addr);
-        let there = self.leads.get(&addr).copied().or_else(says_so);
+        let advertised = || self.machines.iter().position(|m| m.config.addresses.node == addr);
+        let there = self.routes.get(&addr).copied().or_else(advertised);
         let running = there.filter(|other| self.machines[*other].node.is_some());
-        let reached =
-            running.filter(|other| self.passes(number, *other) && self.passes(*other, number));
+        let reached = running
+            .filter(|other| self.can_deliver(number, *other) && self.can_deliver(*other, number));
         let Some(other) = reached else {
-            let at = self.now + self.unanswered;
-            self.at(at, number, What::Failed(addr, DialError::Unreachable));
+            let at = self.now + self.dial_timeout;
+            self.schedule(at, number, WorldEvent::Failed(addr, DialError::Unreachable));
             return;
         };
         if other == number {
-            self.later(number, What::Failed(addr, DialError::Myself));
+            self.schedule_next_step(number, WorldEvent::Failed(addr, DialError::Myself));
             return;
         }
-        let from = self.place(number);
-        let (mine, theirs) = (&self.machines[number], &self.machines[other]);
-        if (mine.password, &mine.config.group) != (theirs.password, &theirs.config.group) {
-            self.later(number, What::Failed(addr, DialError::Refused));
-            self.later(other, What::Refused(from));
+        let from = self.address_of(number);
+        let (local, remote) = (&self.machines[number], &self.machines[other]);
+        if (local.password, &local.config.group) != (remote.password, &remote.config.group) {
+            self.schedule_next_step(number, WorldEvent::Failed(addr, DialError::Refused));
+            self.schedule_next_step(other, WorldEvent::Refused(from));
             return;
         }
         let link = LinkId(self.next_link);
         self.next_link += 1;
         self.links.insert(link, (number, other));
-        self.later(number, What::Up(link, self.id(other), Some(addr)));
-        self.later(other, What::Up(link, self.id(number), None));
+        self.schedule_next_step(number, WorldEvent::Up(link, self.id(other), Some(addr)));
+        self.schedule_next_step(other, WorldEvent::Up(link, self.id(number), None));
     }
 
     /// Whether all machines in `numbers` are members with the same configuration and a leader, and
     /// the voters are exactly the masters.
-    pub(crate) fn agree(&self, numbers: &[usize]) -> bool {
+    pub(crate) fn has_converged(&self, numbers: &[usize]) -> bool {
         let Some(first) = numbers.first() else { return true };
-        let Some(document) = self.machines[*first].node.as_ref().and_then(|n| n.configuration())
+        let Some(config) = self.machines[*first].node.as_ref().and_then(|n| n.configuration())
         else {
             return false;
         };
@@ -700,10 +730,10 @@ impl World {
             self.machines[*number].node.as_ref().is_some_and(|node| {
                 let raft = node.configuration_log();
                 node.state() == State::Member
-                    && node.configuration() == Some(document)
-                    && document.servers.contains_key(&node.id())
+                    && node.configuration() == Some(config)
+                    && config.servers.contains_key(&node.id())
                     && raft.is_some_and(|raft| {
-                        let masters = document.masters().map(|(id, _)| id);
+                        let masters = config.masters().map(|(id, _)| id);
                         !raft.membership().is_joint()
                             && raft.membership().incoming.voters == masters.collect()
                             && raft.leader().is_some()

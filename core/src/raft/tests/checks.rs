@@ -20,7 +20,7 @@ pub(super) struct Checks {
 
 impl Checks {
     /// Records the initial entry that all disks start with.
-    pub(super) fn founding(&mut self, entry: &Entry) {
+    pub(super) fn record_initial_entry(&mut self, entry: &Entry) {
         self.entries.insert((entry.index, entry.term), (entry.clone(), None));
     }
 
@@ -49,13 +49,13 @@ impl Checks {
             let mut before = None;
             for entry in entries {
                 let key = (entry.index, entry.term);
-                let (held, held_before) =
+                let (known, known_before) =
                     self.entries.entry(key).or_insert_with(|| (entry.clone(), before));
-                assert_eq!(held, entry, "two different entries have the same index and term");
-                if let (Some(held), Some(now)) = (&held_before, before) {
-                    assert_eq!(*held, now, "two histories before {key:?}");
+                assert_eq!(known, entry, "two different entries have the same index and term");
+                if let (Some(known), Some(now)) = (&known_before, before) {
+                    assert_eq!(*known, now, "two histories before {key:?}");
                 }
-                *held_before = held_before.or(before);
+                *known_before = known_before.or(before);
                 before = Some(entry.term);
             }
         }
@@ -63,8 +63,8 @@ impl Checks {
 
     /// Checks state machine safety: all nodes have the same state at an index.
     pub(super) fn applied(&mut self, index: Index, state: u64) {
-        let held = *self.states.entry(index).or_insert(state);
-        assert_eq!(held, state, "two states at {index}: a committed entry was lost");
+        let known = *self.states.entry(index).or_insert(state);
+        assert_eq!(known, state, "two states at {index}: a committed entry was lost");
     }
 
     /// The state hash at an index that some node has applied.
@@ -74,19 +74,19 @@ impl Checks {
 
     /// Whether `state` was the state at some index.
     pub(super) fn was_applied(&self, state: u64) -> bool {
-        self.states.values().any(|held| *held == state)
+        self.states.values().any(|known| *known == state)
     }
 
     /// Checks that term, vote and commit index never regress on disk, and that a commit index is
     /// not durable before its entries.
     pub(super) fn durable(&self, host: &Host, op: &StorageOp) {
         let StorageOp::HardState { state, .. } = op else { return };
-        let held = host.disk().hard_state;
-        assert!(state.term >= held.term, "the term decreased on disk");
-        if state.term == held.term && held.vote.is_some() {
-            assert_eq!(state.vote, held.vote, "the vote changed within a term on disk");
+        let known = host.disk().hard_state;
+        assert!(state.term >= known.term, "the term decreased on disk");
+        if state.term == known.term && known.vote.is_some() {
+            assert_eq!(state.vote, known.vote, "the vote changed within a term on disk");
         }
-        assert!(state.commit >= held.commit, "the commit index decreased on disk");
+        assert!(state.commit >= known.commit, "the commit index decreased on disk");
         let log = host.disk();
         let last = log.entries.last().map_or(log.snapshot.index, |e| e.index);
         assert!(state.commit <= last, "commit {} is durable before its entries", state.commit);
@@ -121,10 +121,10 @@ impl Checks {
                 );
             }
             Body::Appended { matched } if *matched > raft.snapshot().index => {
-                let held = host.durable_term(*matched);
-                let meant = raft.term_at(*matched);
-                assert!(held.is_some(), "{matched} acknowledged, not durable");
-                assert_eq!(held, meant, "{matched} acknowledged, another entry is durable");
+                let known = host.durable_term(*matched);
+                let expected = raft.term_at(*matched);
+                assert!(known.is_some(), "{matched} acknowledged, not durable");
+                assert_eq!(known, expected, "{matched} acknowledged, another entry is durable");
             }
             _ => {}
         }
@@ -156,7 +156,7 @@ impl Checks {
     }
 
     /// The number of terms that had a leader.
-    pub(super) fn reigns(&self) -> usize {
+    pub(super) fn terms_with_leader(&self) -> usize {
         self.leaders.len()
     }
 }

@@ -12,18 +12,18 @@ fn vote(term: u64, last: u64, transfer: bool) -> Message {
 #[test]
 fn pre_vote_changes_no_state() {
     let mut net = Net::of(&[A, B, C]);
-    net.pass(1000);
-    let waits_until = net.at(B).next_timeout();
+    net.advance_clock(1000);
+    let waits_until = net.raft(B).next_timeout();
     net.timeout(A);
     net.deliver(A, B);
     assert!(matches!(net.wire(B, A)[..], [Body::PreVoteReply { granted: true, .. }]));
     assert_eq!(
-        net.at(B).next_timeout(),
+        net.raft(B).next_timeout(),
         waits_until,
         "a pre-vote must not reset the election timer"
     );
     for node in [A, B] {
-        assert_eq!((net.at(node).term(), net.at(node).vote()), (Term(1), None));
+        assert_eq!((net.raft(node).term(), net.raft(node).vote()), (Term(1), None));
         assert_eq!(net.unwritten(node), 0);
     }
     // So b can still grant another pre-vote, and vote for that node.
@@ -32,18 +32,18 @@ fn pre_vote_changes_no_state() {
     net.deliver(B, C);
     net.persist(C);
     net.deliver_all(C, B);
-    assert_eq!((net.at(B).term(), net.at(B).vote()), (Term(2), Some(C)));
+    assert_eq!((net.raft(B).term(), net.raft(B).vote()), (Term(2), Some(C)));
 }
 
 #[test]
 fn pre_vote_replies_do_not_count_as_votes() {
     let mut net = Net::of(&[A, B, C]);
-    net.pass(1000);
+    net.advance_clock(1000);
     net.timeout(A);
     net.deliver(A, B);
     net.deliver(B, A);
     net.persist(A);
-    assert_eq!((net.at(A).role(), net.at(A).term()), (Role::Candidate, Term(2)));
+    assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::Candidate, Term(2)));
     // Deliver c's late pre-vote reply, and others with various terms.
     net.deliver(A, C);
     net.deliver(C, A);
@@ -51,67 +51,67 @@ fn pre_vote_replies_do_not_count_as_votes() {
         let body = Body::PreVoteReply { next: Term(next), granted: true };
         net.inject(C, A, Message { term: Term(term), body });
     }
-    assert_eq!(net.at(A).role(), Role::Candidate);
+    assert_eq!(net.raft(A).role(), Role::Candidate);
 }
 
 #[test]
 fn vote_does_not_count_as_a_pre_vote() {
     let mut net = Net::of(&[A, B, C, D, E]);
-    let say = |net: &mut Net, from, term, body| {
+    let deliver = |net: &mut Net, from, term, body| {
         net.inject(from, A, Message { term: Term(term), body });
     };
     let yes = |next| Body::PreVoteReply { next: Term(next), granted: true };
-    net.pass(1000);
+    net.advance_clock(1000);
     net.timeout(A);
-    say(&mut net, B, 1, yes(2));
-    say(&mut net, C, 1, yes(2));
+    deliver(&mut net, B, 1, yes(2));
+    deliver(&mut net, C, 1, yes(2));
     net.persist(A);
-    assert_eq!((net.at(A).role(), net.at(A).term()), (Role::Candidate, Term(2)));
+    assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::Candidate, Term(2)));
     net.timeout(A);
-    say(&mut net, B, 2, yes(3));
-    assert_eq!(net.at(A).role(), Role::PreCandidate);
+    deliver(&mut net, B, 2, yes(3));
+    assert_eq!(net.raft(A).role(), Role::PreCandidate);
     // Now a has two pre-votes for term 3 and two votes in term 2, which must not be combined.
-    say(&mut net, C, 2, Body::VoteReply { granted: true });
-    assert_eq!((net.at(A).role(), net.at(A).term()), (Role::PreCandidate, Term(2)));
+    deliver(&mut net, C, 2, Body::VoteReply { granted: true });
+    assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::PreCandidate, Term(2)));
 }
 
 /// Node a has campaigned in term 2 and timed out into a new pre-vote. Node b is still persisting
 /// its vote for a, and c is down.
-fn asks_anew() -> Net {
+fn with_slow_vote() -> Net {
     let mut net = Net::of(&[A, B, C]);
     net.crash(C, 0);
-    net.pass(1000);
+    net.advance_clock(1000);
     net.timeout(A);
     net.deliver(A, B);
     net.deliver(B, A);
     net.persist(A);
     net.deliver(A, B);
-    assert_eq!((net.at(B).term(), net.at(B).vote()), (Term(2), Some(A)));
+    assert_eq!((net.raft(B).term(), net.raft(B).vote()), (Term(2), Some(A)));
     net.timeout(A);
-    assert_eq!((net.at(A).role(), net.at(A).term()), (Role::PreCandidate, Term(2)));
+    assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::PreCandidate, Term(2)));
     net
 }
 
 #[test]
 fn slow_vote_still_counts_in_its_term() {
-    let mut net = asks_anew();
+    let mut net = with_slow_vote();
     net.persist(B);
     net.deliver(B, A);
-    assert_eq!((net.at(A).role(), net.at(A).term()), (Role::Leader, Term(2)));
+    assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::Leader, Term(2)));
 }
 
 #[test]
 fn votes_from_before_a_restart_are_ignored() {
-    let mut net = asks_anew();
+    let mut net = with_slow_vote();
     // The node may have led in that term, and lost the entries that it appended.
     net.crash(A, 0);
     net.restart(A);
     net.timeout(A);
-    assert_eq!((net.at(A).role(), net.at(A).term()), (Role::PreCandidate, Term(2)));
+    assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::PreCandidate, Term(2)));
     for voter in [B, C] {
         net.inject(voter, A, Message { term: Term(2), body: Body::VoteReply { granted: true } });
     }
-    assert_eq!((net.at(A).role(), net.at(A).term()), (Role::PreCandidate, Term(2)));
+    assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::PreCandidate, Term(2)));
 }
 
 #[test]
@@ -119,11 +119,11 @@ fn follower_in_a_higher_term_responds_to_a_stale_leader() {
     // Node c reached a higher term while isolated. Without a response, the leader would send to it
     // forever and be ignored forever.
     for probe in ["heartbeat", "append", "install"] {
-        let mut net = Net::led(&[A, B, C], &[]);
+        let mut net = Net::with_leader(&[A, B, C], &[]);
         net.isolate(C);
         net.with(C, |raft, now| {
             raft.leader_heard = None;
-            raft.adopt(now, Term(7));
+            raft.become_follower(now, Term(7));
         });
         while net.persist(C) {}
         net.cut.clear();
@@ -131,22 +131,22 @@ fn follower_in_a_higher_term_responds_to_a_stale_leader() {
             "heartbeat" => net.tick(A),
             "append" => drop(net.propose(A, "x").unwrap()),
             _ => {
-                let snapshot = net.at(A).snapshot().clone();
-                let term = net.at(A).term();
+                let snapshot = net.raft(A).snapshot().clone();
+                let term = net.raft(A).term();
                 net.inject(A, C, Message { term, body: Body::Install { snapshot } });
             }
         }
-        net.pass(HEARTBEAT_MS);
+        net.advance_clock(HEARTBEAT_MS);
         if probe == "heartbeat" {
             net.tick(A);
         }
         net.deliver_all(A, C);
         net.deliver_all(C, A);
-        assert_eq!((net.at(A).term(), net.at(A).role()), (Term(7), Role::Follower), "{probe}");
+        assert_eq!((net.raft(A).term(), net.raft(A).role()), (Term(7), Role::Follower), "{probe}");
         net.run(3000);
         let leader = net.leader().expect("a new leader is elected");
-        assert!(net.at(leader).term() > Term(7));
-        assert_eq!(net.at(C).leader(), Some(leader), "{probe}");
+        assert!(net.raft(leader).term() > Term(7));
+        assert_eq!(net.raft(C).leader(), Some(leader), "{probe}");
     }
 }
 
@@ -157,60 +157,64 @@ fn rejected_pre_vote_teaches_the_current_term() {
     net.elect(A);
     net.crash(A, 0);
     net.heal();
-    assert!(net.at(C).term() < net.at(B).term());
+    assert!(net.raft(C).term() < net.raft(B).term());
     net.timeout(C);
     net.deliver_all(C, B);
     net.deliver_all(B, C);
-    assert_eq!(net.at(C).term(), net.at(B).term());
+    assert_eq!(net.raft(C).term(), net.raft(B).term());
     net.run(3000);
     assert_eq!(net.leader(), Some(B), "the node with the longer log must win");
 }
 
 #[test]
 fn returning_node_does_not_disrupt_the_leader() {
-    let mut net = Net::led(&[A, B, C], &[]);
-    let term = net.at(A).term();
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    let term = net.raft(A).term();
     net.isolate(C);
     net.run(10_000);
-    assert!(net.at(C).campaigns() > 10);
-    assert_eq!(net.at(C).term(), term, "pre-votes must not raise the term");
+    assert!(net.raft(C).campaigns() > 10);
+    assert_eq!(net.raft(C).term(), term, "pre-votes must not raise the term");
     net.heal();
     net.run(3000);
-    assert_eq!((net.leader(), net.at(A).term()), (Some(A), term));
-    assert_eq!(net.at(C).leader(), Some(A));
+    assert_eq!((net.leader(), net.raft(A).term()), (Some(A), term));
+    assert_eq!(net.raft(C).leader(), Some(A));
 }
 
 #[test]
 fn vote_request_is_ignored_during_the_leaders_lease() {
     reaches!(DisruptionIgnored);
-    let mut net = Net::led(&[A, B, C], &[]);
-    let term = net.at(A).term();
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    let term = net.raft(A).term();
     net.run(1000);
     for node in [A, B] {
         net.inject(C, node, vote(9, 5, false));
-        assert_eq!(net.at(node).term(), term);
+        assert_eq!(net.raft(node).term(), term);
         assert_eq!(net.unwritten(node), 0);
     }
     // It is granted during a leadership transfer, and after the lease has expired.
     net.inject(C, B, vote(9, 5, true));
-    assert_eq!((net.at(B).term(), net.at(B).vote()), (Term(9), Some(C)));
-    let mut net = Net::led(&[A, B, C], &[]);
-    net.pass(ELECTION_MIN_MS);
+    assert_eq!((net.raft(B).term(), net.raft(B).vote()), (Term(9), Some(C)));
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    net.advance_clock(ELECTION_MIN_MS);
     net.inject(C, B, vote(9, 5, false));
-    assert_eq!(net.at(B).vote(), Some(C));
+    assert_eq!(net.raft(B).vote(), Some(C));
 }
 
 #[test]
 fn node_that_cannot_receive_does_not_livelock_elections() {
     // Node d can send but not receive, so it campaigns forever.
-    let mut net = Net::led(&[A, B, C, D, E], &[]);
+    let mut net = Net::with_leader(&[A, B, C, D, E], &[]);
     for other in [A, B, C, E] {
         net.cut_one_way(other, D);
     }
-    let term = net.at(A).term();
+    let term = net.raft(A).term();
     net.run(5000);
-    assert!(net.at(D).campaigns() > 5);
-    assert_eq!((net.leader(), net.at(A).term()), (Some(A), term), "the leader must be undisturbed");
+    assert!(net.raft(D).campaigns() > 5);
+    assert_eq!(
+        (net.leader(), net.raft(A).term()),
+        (Some(A), term),
+        "the leader must be undisturbed"
+    );
     net.crash(A, 0);
     for _ in 0..30 {
         // Node d campaigns more often than the other nodes time out.
@@ -218,38 +222,38 @@ fn node_that_cannot_receive_does_not_livelock_elections() {
         net.run(HEARTBEAT_MS);
     }
     let leader = net.leader().expect("a leader is elected despite d");
-    let term = net.at(leader).term();
+    let term = net.raft(leader).term();
     assert!(term <= Term(5), "too many elections: term {term}");
     net.run(5000);
-    assert_eq!((net.leader(), net.at(leader).term()), (Some(leader), term));
+    assert_eq!((net.leader(), net.raft(leader).term()), (Some(leader), term));
 }
 
 #[test]
 fn leader_that_cannot_receive_is_replaced() {
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     net.cut_one_way(B, A);
     net.cut_one_way(C, A);
     net.run(5000);
     let leader = net.leader().expect("another node leads");
     assert_ne!(leader, A);
-    assert!(!net.at(A).is_leader());
-    let term = net.at(leader).term();
+    assert!(!net.raft(A).is_leader());
+    let term = net.raft(leader).term();
     net.run(5000);
-    assert_eq!(net.at(leader).term(), term);
+    assert_eq!(net.raft(leader).term(), term);
 }
 
 #[test]
 fn vote_is_repeated_only_for_the_same_candidate() {
     let mut net = Net::of(&[A, B, C]);
-    net.pass(1000);
+    net.advance_clock(1000);
     let yes = |net: &Net, to| net.wire(B, to).last().cloned();
-    let ask = vote(5, 1, false);
-    net.inject(A, B, ask.clone());
+    let request = vote(5, 1, false);
+    net.inject(A, B, request.clone());
     net.persist(B);
     for round in 0..3 {
-        net.inject(C, B, ask.clone());
+        net.inject(C, B, request.clone());
         assert_eq!(yes(&net, C), Some(Body::VoteReply { granted: false }), "round {round}");
-        net.inject(A, B, ask.clone());
+        net.inject(A, B, request.clone());
         assert_eq!(yes(&net, A), Some(Body::VoteReply { granted: true }), "round {round}");
         net.lose_everything();
         if round == 1 {
@@ -268,8 +272,8 @@ fn candidate_with_an_outdated_log_gets_no_vote() {
     net.elect(A);
     net.crash(A, 0);
     net.heal();
-    net.pass(1000);
-    let term = net.at(B).term().0 + 1;
+    net.advance_clock(1000);
+    let term = net.raft(B).term().0 + 1;
     for (last_index, last_term, granted) in [(9, 1, false), (1, 2, false), (2, 2, true)] {
         let (last_index, last_term) = (Index(last_index), Term(last_term));
         let body = Body::PreVote { next: Term(term), last_index, last_term };
@@ -289,23 +293,23 @@ fn candidate_with_an_outdated_log_gets_no_vote() {
 #[test]
 fn node_with_a_corrupt_log_abstains() {
     reaches!(VoterAbstains);
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     net.propose(A, "kept").unwrap();
-    net.settle();
+    net.run_until_idle();
     net.crash(C, 0);
     net.hosts.get_mut(&C).unwrap().damage();
     net.restart(C);
     net.heal();
     net.run(2000);
-    assert!(net.at(C).abstains());
-    assert_eq!(net.at(C).leader(), Some(A), "an abstaining node still tracks the leader");
-    assert!(!net.at(A).is_active(net.now, C));
+    assert!(net.raft(C).abstains());
+    assert_eq!(net.raft(C).leader(), Some(A), "an abstaining node still tracks the leader");
+    assert!(!net.raft(A).is_active(net.now, C));
     // The node also stays silent when a restore installs a new copy.
-    let at = net.at(C).commit();
+    let at = net.raft(C).commit();
     let base = Snapshot {
         index: at,
-        term: net.at(C).term_at(at).expect("the entry is in the log"),
-        membership: net.at(C).membership_at(at).clone(),
+        term: net.raft(C).term_at(at).expect("the entry is in the log"),
+        membership: net.raft(C).membership_at(at).clone(),
         data: Bytes::new(),
     };
     net.with(C, |raft, _| raft.install_copy(Generation(9), base));
@@ -315,7 +319,7 @@ fn node_with_a_corrupt_log_abstains() {
     net.crash(A, 0);
     net.run(5000);
     assert_eq!(net.leader(), None);
-    assert_eq!(net.at(C).campaigns(), 0);
+    assert_eq!(net.raft(C).campaigns(), 0);
     assert_eq!(net.host(C).disk().hard_state.vote, Some(A), "the vote must be unchanged");
     net.restart(A);
     net.run(3000);
@@ -325,27 +329,27 @@ fn node_with_a_corrupt_log_abstains() {
 #[test]
 fn leader_without_a_quorum_steps_down() {
     reaches!(LeaderWithoutQuorum);
-    let mut net = Net::led(&[A, B, C, D], &[]);
+    let mut net = Net::with_leader(&[A, B, C, D], &[]);
     net.cut(A, B);
     net.cut(A, C);
     net.run(2000);
-    assert!(net.at(A).is_leader(), "half with the tie-breaker is a quorum");
+    assert!(net.raft(A).is_leader(), "half with the tie-breaker is a quorum");
     net.cut(A, D);
     net.run(2000);
-    assert!(!net.at(A).is_leader());
+    assert!(!net.raft(A).is_leader());
 }
 
 #[test]
 fn lost_link_triggers_a_campaign_but_the_lease_protects_the_leader() {
-    let mut net = Net::led(&[A, B, C], &[]);
-    let term = net.at(A).term();
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    let term = net.raft(A).term();
     net.run(1000);
     net.cut(A, B);
     net.with(B, |raft, now| raft.link_lost(now, A));
-    assert!(net.at(B).next_timeout() <= net.now + std::time::Duration::from_millis(HEARTBEAT_MS));
+    assert!(net.raft(B).next_timeout() <= net.now + std::time::Duration::from_millis(HEARTBEAT_MS));
     net.run(200);
-    assert!(net.at(B).campaigns() > 0);
-    assert_eq!((net.leader(), net.at(A).term()), (Some(A), term));
+    assert!(net.raft(B).campaigns() > 0);
+    assert_eq!((net.leader(), net.raft(A).term()), (Some(A), term));
     // If all followers lose their link, they elect a leader without waiting for the timeout.
     net.crash(A, 0);
     net.with(C, |raft, now| raft.link_lost(now, A));

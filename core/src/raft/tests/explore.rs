@@ -26,7 +26,7 @@ struct Explorer {
     /// The highest index applied on any node when each read began, by token.
     reads: BTreeMap<u64, Index>,
     committed: Index,
-    asked: u64,
+    requests: u64,
     version: u64,
     /// Coverage counts, to verify that the runs reach the interesting cases.
     marks: BTreeMap<&'static str, u64>,
@@ -55,13 +55,13 @@ impl Explorer {
             let entries_max = usize::try_from(rng.next_u64() % 5).unwrap();
             let bytes_max = [usize::MAX, 100, 300][usize::try_from(rng.next_u64() % 3).unwrap()];
             net.limits.window = Window { entries_max, bytes_max };
-            net.content = Content::Apart;
+            net.snapshot_data = SnapshotData::External;
             net.copies = true;
             net.restart_all();
         }
         let (reads, marks) = (BTreeMap::new(), BTreeMap::new());
         let committed = Index(1);
-        Self { net, rng, chaos, reads, committed, asked: 0, version: 1, marks }
+        Self { net, rng, chaos, reads, committed, requests: 0, version: 1, marks }
     }
 
     fn below(&mut self, bound: usize) -> usize {
@@ -83,7 +83,7 @@ impl Explorer {
     fn step(&mut self) {
         match self.rng.next_u64() % 100 {
             0..48 => self.deliver(),
-            48..55 => self.answer_read(),
+            48..55 => self.complete_read(),
             55..78 => {
                 let node = self.node();
                 self.net.persist(node);
@@ -93,12 +93,12 @@ impl Explorer {
             92..96 => self.change(),
             96 if self.chance(2) => self.links(),
             97 => self.crash_or_restart(),
-            98 => self.owner(),
+            98 => self.admin_action(),
             // A fault-free phase, because most interesting cases need a leader.
-            99 if self.chance(3) => self.calm(),
+            99 if self.chance(3) => self.run_fault_free(),
             _ => self.deliver(),
         }
-        self.look();
+        self.check_reads();
     }
 
     fn deliver(&mut self) {
@@ -127,10 +127,10 @@ impl Explorer {
     }
 
     /// Completes or fails a pending disk read, or delivers a snapshot.
-    fn answer_read(&mut self) {
+    fn complete_read(&mut self) {
         let node = self.node();
-        let Some(read) = self.net.host(node).wanted.front().copied() else {
-            if self.chance(2) && self.net.is_up(node) && self.net.copy_to(node) {
+        let Some(read) = self.net.host(node).pending_reads.front().copied() else {
+            if self.chance(2) && self.net.is_up(node) && self.net.transfer_snapshot(node) {
                 self.mark("copy");
             }
             return self.deliver();
@@ -140,16 +140,16 @@ impl Explorer {
         }
         if self.chance(6) {
             self.mark("unreadable");
-            self.net.refuse_read(node, Index(read.from.0 + self.rng.next_u64() % 3));
+            self.net.fail_read(node, Index(read.from.0 + self.rng.next_u64() % 3));
         } else {
             self.mark("read");
-            self.net.answer_read(node);
+            self.net.complete_read(node);
         }
     }
 
     fn time(&mut self) {
         let ms = 1 + self.rng.next_u64() % 150;
-        self.net.pass(ms);
+        self.net.advance_clock(ms);
         let now = self.net.now;
         for node in self.net.nodes() {
             let due = self.net.host(node).raft.as_ref().is_some_and(|r| r.next_timeout() <= now);
@@ -162,21 +162,21 @@ impl Explorer {
     fn leader(&mut self) -> Option<NodeId> {
         let nodes = self.net.nodes();
         let leaders =
-            nodes.into_iter().filter(|n| self.net.is_up(*n) && self.net.at(*n).is_leader());
+            nodes.into_iter().filter(|n| self.net.is_up(*n) && self.net.raft(*n).is_leader());
         let leaders: Vec<NodeId> = leaders.collect();
         (!leaders.is_empty()).then(|| leaders[self.below(leaders.len())])
     }
 
     fn client(&mut self) {
         let Some(leader) = self.leader() else { return };
-        self.asked += 1;
+        self.requests += 1;
         if self.chance(3) {
-            let token = self.asked;
+            let token = self.requests;
             if self.net.with(leader, |raft, _| raft.read(token)).is_ok() {
                 self.reads.insert(token, self.committed);
             }
         } else {
-            let text = format!("{}", self.asked);
+            let text = format!("{}", self.requests);
             self.net.propose(leader, &text).ok();
         }
     }
@@ -184,33 +184,34 @@ impl Explorer {
     fn change(&mut self) {
         let Some(leader) = self.leader() else { return };
         let now = self.net.now;
-        let present = self.net.at(leader).membership().clone();
-        let mut half = present.incoming.clone();
+        let current = self.net.raft(leader).membership().clone();
+        let mut voter_set = current.incoming.clone();
         // A typical change: promote some learners, remove some voters and move the tie-breaker.
         for id in (1..=NODES).map(NodeId) {
-            let ready = present.learners.contains(&id) && self.net.at(leader).is_caught_up(now, id);
-            if half.voters.contains(&id) {
-                if self.chance(5) && half.voters.len() > 1 {
-                    half.voters.remove(&id);
+            let ready =
+                current.learners.contains(&id) && self.net.raft(leader).is_caught_up(now, id);
+            if voter_set.voters.contains(&id) {
+                if self.chance(5) && voter_set.voters.len() > 1 {
+                    voter_set.voters.remove(&id);
                 }
             } else if ready && self.chance(2) {
-                half.voters.insert(id);
+                voter_set.voters.insert(id);
             }
         }
-        let kept = half.tie_breaker.is_some_and(|tie| half.voters.contains(&tie));
+        let kept = voter_set.tie_breaker.is_some_and(|tie| voter_set.voters.contains(&tie));
         if !kept || self.chance(3) {
-            let voters: Vec<NodeId> = half.voters.iter().copied().collect();
+            let voters: Vec<NodeId> = voter_set.voters.iter().copied().collect();
             let tie = voters[self.below(voters.len())];
-            half.tie_breaker = (!self.chance(5)).then_some(tie);
+            voter_set.tie_breaker = (!self.chance(5)).then_some(tie);
         }
         let out: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
-        let learners = out.into_iter().filter(|id| !half.voters.contains(id));
+        let learners = out.into_iter().filter(|id| !voter_set.voters.contains(id));
         let learners = learners.filter(|_| !self.chance(4)).collect();
         self.version += 1;
         let version = ConfigVersion(self.version);
-        let joint = half != present.incoming;
-        let without_leader = !half.voters.contains(&leader);
-        if self.net.change(leader, Change { half, learners, version }).is_ok() {
+        let joint = voter_set != current.incoming;
+        let without_leader = !voter_set.voters.contains(&leader);
+        if self.net.change(leader, MembershipChange { voter_set, learners, version }).is_ok() {
             self.mark(if joint { "joint change" } else { "learners changed" });
             if without_leader {
                 self.mark("leader removes itself");
@@ -250,13 +251,13 @@ impl Explorer {
         }
     }
 
-    fn calm(&mut self) {
+    fn run_fault_free(&mut self) {
         self.net.heal();
         let ms = 100 * (1 + self.rng.next_u64() % 15);
         self.net.run(ms);
     }
 
-    fn owner(&mut self) {
+    fn admin_action(&mut self) {
         let (node, other) = (self.node(), self.node());
         if !self.net.is_up(node) {
             return;
@@ -275,7 +276,7 @@ impl Explorer {
     }
 
     /// Tracks the applied index and checks that reads are linearizable.
-    fn look(&mut self) {
+    fn check_reads(&mut self) {
         for host in self.net.hosts.values_mut() {
             if let Some(raft) = &host.raft {
                 self.committed = self.committed.max(raft.applied());
@@ -297,8 +298,8 @@ impl Explorer {
         self.net.heal();
         for _ in 0..RECOVERY_MS / 100 {
             self.net.run(100);
-            self.look();
-            if self.trouble().is_none() {
+            self.check_reads();
+            if self.convergence_problem().is_none() {
                 return;
             }
         }
@@ -308,21 +309,21 @@ impl Explorer {
             .iter()
             .map(|(id, host)| super::show::state(*id, host.raft.as_ref().unwrap()))
             .collect();
-        panic!("{}:\n{}", self.trouble().unwrap_or_default(), nodes.join("\n"));
+        panic!("{}:\n{}", self.convergence_problem().unwrap_or_default(), nodes.join("\n"));
     }
 
     /// Why the cluster has not converged, if it has not.
-    fn trouble(&self) -> Option<String> {
+    fn convergence_problem(&self) -> Option<String> {
         let Some(leader) = self.net.leader() else { return Some("there is no leader".to_owned()) };
-        let raft = self.net.at(leader);
+        let raft = self.net.raft(leader);
         let membership = raft.membership();
-        if !raft.is_settled_leader() || raft.commit() < raft.last_index() {
+        if !raft.is_established_leader() || raft.commit() < raft.last_index() {
             return Some("the leader cannot commit".to_owned());
         }
         if membership.is_joint() || !membership.is_voter(leader) {
             return Some("the membership change has not finished".to_owned());
         }
-        let behind = |id: &NodeId| self.net.at(*id).commit() < raft.commit();
+        let behind = |id: &NodeId| self.net.raft(*id).commit() < raft.commit();
         let lagging = membership.members().into_iter().find(behind);
         lagging.map(|id| format!("{} does not catch up", super::show::name(id)))
     }
@@ -330,7 +331,7 @@ impl Explorer {
 
 fn explore(seeds: std::ops::Range<u64>) {
     let mut marks: BTreeMap<&'static str, u64> = BTreeMap::new();
-    let mut reigns = 0;
+    let mut led_terms = 0;
     for seed in seeds {
         let run = std::panic::AssertUnwindSafe(|| {
             let mut explorer = Explorer::new(seed);
@@ -338,11 +339,11 @@ fn explore(seeds: std::ops::Range<u64>) {
                 explorer.step();
             }
             explorer.recover();
-            (explorer.marks, explorer.net.checks.reigns())
+            (explorer.marks, explorer.net.checks.terms_with_leader())
         });
         match std::panic::catch_unwind(run) {
             Ok((reached, led)) => {
-                reigns += led;
+                led_terms += led;
                 for (mark, count) in reached {
                     *marks.entry(mark).or_default() += count;
                 }
@@ -369,7 +370,7 @@ fn explore(seeds: std::ops::Range<u64>) {
             "insufficient coverage of {mark}: {marks:?}"
         );
     }
-    assert!(reigns > 1000, "only {reigns} terms had a leader");
+    assert!(led_terms > 1000, "only {led_terms} terms had a leader");
 }
 
 #[test]

@@ -44,10 +44,10 @@ pub(super) struct Host {
     /// Confirmed reads, as token and read index.
     pub reads: Vec<(u64, Index)>,
     /// Pending disk reads.
-    pub wanted: VecDeque<LogRead>,
+    pub pending_reads: VecDeque<LogRead>,
     /// Indexes that the node reported as unreadable.
     pub unreadable: Vec<Index>,
-    starts: u64,
+    incarnations: u64,
 }
 
 impl Host {
@@ -86,7 +86,7 @@ pub(super) struct Net {
     /// Limits for nodes that start from now on.
     pub limits: Limits,
     /// Snapshot mode for nodes that start from now on.
-    pub content: Content,
+    pub snapshot_data: SnapshotData,
     /// Whether a node that needs a snapshot transfer gets one automatically.
     pub copies: bool,
     seed: u64,
@@ -95,7 +95,7 @@ pub(super) struct Net {
 /// An initial membership. The first voter is the tie-breaker.
 pub(super) fn membership(voters: &[NodeId], learners: &[NodeId]) -> Membership {
     Membership {
-        incoming: half(voters),
+        incoming: voter_set(voters),
         outgoing: None,
         learners: learners.iter().copied().collect(),
         version: ConfigVersion(1),
@@ -103,14 +103,14 @@ pub(super) fn membership(voters: &[NodeId], learners: &[NodeId]) -> Membership {
 }
 
 /// A voter set. The first voter is the tie-breaker.
-pub(super) fn half(voters: &[NodeId]) -> Half {
-    Half { voters: voters.iter().copied().collect(), tie_breaker: voters.first().copied() }
+pub(super) fn voter_set(voters: &[NodeId]) -> VoterSet {
+    VoterSet { voters: voters.iter().copied().collect(), tie_breaker: voters.first().copied() }
 }
 
 /// A membership change. The first voter is the tie-breaker.
-pub(super) fn change(voters: &[NodeId], learners: &[NodeId], version: u64) -> Change {
-    Change {
-        half: half(voters),
+pub(super) fn change(voters: &[NodeId], learners: &[NodeId], version: u64) -> MembershipChange {
+    MembershipChange {
+        voter_set: voter_set(voters),
         learners: learners.iter().copied().collect(),
         version: ConfigVersion(version),
     }
@@ -118,10 +118,10 @@ pub(super) fn change(voters: &[NodeId], learners: &[NodeId], version: u64) -> Ch
 
 /// Takes the newly committed entries, from memory or else from disk.
 fn committed(raft: &mut Raft, disk: &Recovered) -> Vec<Entry> {
-    if raft.settings.content == Content::InSnapshots {
+    if raft.settings.snapshot_data == SnapshotData::Inline {
         return std::iter::from_fn(|| raft.take_committed()).collect();
     }
-    let Some((first, last)) = raft.pass_committed() else { return Vec::new() };
+    let Some((first, last)) = raft.skip_committed() else { return Vec::new() };
     let on_disk = |index: u64| {
         let held = disk.logs[&LOG].entries.iter().find(|e| e.index.0 == index);
         held.expect("an entry that is not in memory must be on disk").clone()
@@ -143,12 +143,12 @@ impl Net {
             checks: Checks::default(),
             transcript: None,
             limits: Limits::default(),
-            content: Content::InSnapshots,
+            snapshot_data: SnapshotData::Inline,
             copies: false,
             seed,
         };
         let entry = Entry { index: Index(1), term: Term(1), payload: Payload::Membership(first) };
-        net.checks.founding(&entry);
+        net.checks.record_initial_entry(&entry);
         let Payload::Membership(first) = &entry.payload else { unreachable!() };
         for node in first.members() {
             let mut disk = Recovered::fresh(node);
@@ -166,7 +166,7 @@ impl Net {
     }
 
     /// A network in which the first voter is the leader and tie-breaker.
-    pub(super) fn led(voters: &[NodeId], learners: &[NodeId]) -> Self {
+    pub(super) fn with_leader(voters: &[NodeId], learners: &[NodeId]) -> Self {
         let mut net = Self::with_membership(membership(voters, learners), 1);
         net.elect(voters[0]);
         net
@@ -186,9 +186,9 @@ impl Net {
             applied: Vec::new(),
             state: 0,
             reads: Vec::new(),
-            wanted: VecDeque::new(),
+            pending_reads: VecDeque::new(),
             unreadable: Vec::new(),
-            starts: 0,
+            incarnations: 0,
         };
         self.hosts.insert(node, host);
         self.restart(node);
@@ -203,7 +203,7 @@ impl Net {
     }
 
     /// The Raft instance of a running node.
-    pub(super) fn at(&self, node: NodeId) -> &Raft {
+    pub(super) fn raft(&self, node: NodeId) -> &Raft {
         self.host(node).raft.as_ref().expect("the node is running")
     }
 
@@ -241,7 +241,7 @@ impl Net {
         let messages: Vec<_> = std::iter::from_fn(|| raft.next_message()).collect();
         let restored = raft.take_restored();
         let committed = committed(raft, &host.disk);
-        host.wanted.extend(std::iter::from_fn(|| raft.next_read()));
+        host.pending_reads.extend(std::iter::from_fn(|| raft.next_read()));
         host.unreadable.extend(raft.take_unreadable());
         host.reads.extend(std::iter::from_fn(|| raft.take_read()));
         if let Some(batch) = batch {
@@ -274,9 +274,9 @@ impl Net {
         let host = self.hosts.get_mut(&node).expect("the node exists");
         if let Some(snapshot) = restored {
             let raft = host.raft.as_ref().expect("the node is running");
-            host.state = match raft.settings.content {
-                Content::InSnapshots => Checks::state_of(&snapshot),
-                Content::Apart => self.checks.state_at(snapshot.index),
+            host.state = match raft.settings.snapshot_data {
+                SnapshotData::Inline => Checks::state_of(&snapshot),
+                SnapshotData::External => self.checks.state_at(snapshot.index),
             };
             self.checks.applied(snapshot.index, host.state);
             if let Some(lines) = &mut lines {
@@ -298,7 +298,7 @@ impl Net {
     }
 
     /// Advances the clock without firing timers.
-    pub(super) fn pass(&mut self, ms: u64) {
+    pub(super) fn advance_clock(&mut self, ms: u64) {
         self.now = self.now + Duration::from_millis(ms);
     }
 
@@ -310,7 +310,7 @@ impl Net {
     /// Fires the node's election timeout.
     pub(super) fn timeout(&mut self, node: NodeId) {
         self.with(node, |raft, now| {
-            raft.election = now;
+            raft.election_deadline = now;
             raft.tick(now);
         });
     }
@@ -371,33 +371,33 @@ impl Net {
     }
 
     /// Completes the node's oldest disk read. Returns whether there was one.
-    pub(super) fn answer_read(&mut self, node: NodeId) -> bool {
+    pub(super) fn complete_read(&mut self, node: NodeId) -> bool {
         let host = self.hosts.get_mut(&node).expect("the node exists");
-        let Some(read) = host.wanted.pop_front() else { return false };
+        let Some(read) = host.pending_reads.pop_front() else { return false };
         let entries = host.disk().read(read);
         self.with(node, |raft, now| raft.log_read(now, read.id, Ok(entries)));
         true
     }
 
     /// Fails the node's oldest disk read at `index`.
-    pub(super) fn refuse_read(&mut self, node: NodeId, index: Index) {
-        let read = self.hosts.get_mut(&node).and_then(|host| host.wanted.pop_front());
+    pub(super) fn fail_read(&mut self, node: NodeId, index: Index) {
+        let read = self.hosts.get_mut(&node).and_then(|host| host.pending_reads.pop_front());
         let id = read.expect("a read is pending").id;
-        self.with(node, |raft, now| raft.log_read(now, id, Err(Unreadable { index })));
+        self.with(node, |raft, now| raft.log_read(now, id, Err(UnreadableEntry { index })));
     }
 
     /// If `node` needs a snapshot, installs one from the most advanced node. Returns whether it
     /// did.
-    pub(super) fn copy_to(&mut self, node: NodeId) -> bool {
+    pub(super) fn transfer_snapshot(&mut self, node: NodeId) -> bool {
         if !self.is_up(node) {
             return false;
         }
-        let Some(wanted) = self.at(node).wanted() else { return false };
+        let Some(wanted) = self.raft(node).snapshot_needed() else { return false };
         let up = self.nodes().into_iter().filter(|n| self.is_up(*n));
-        let donor = up.max_by_key(|n| self.at(*n).applied()).expect("itself");
-        let raft = self.at(donor);
+        let donor = up.max_by_key(|n| self.raft(*n).applied()).expect("itself");
+        let raft = self.raft(donor);
         let index = raft.applied();
-        if index < wanted || index < self.at(node).snapshot().index {
+        if index < wanted || index < self.raft(node).snapshot().index {
             return false;
         }
         let term = raft.term_at(index).expect("the entry is in the log");
@@ -409,22 +409,22 @@ impl Net {
 
     /// Persists batches and delivers messages until the network is idle. Does not advance the
     /// clock.
-    pub(super) fn settle(&mut self) {
-        self.settle_but(&[]);
+    pub(super) fn run_until_idle(&mut self) {
+        self.run_until_idle_stalling(&[]);
     }
 
-    /// Like [`Net::settle`], but the disks of `stuck` make no progress.
-    pub(super) fn settle_but(&mut self, stuck: &[NodeId]) {
+    /// Like [`Net::run_until_idle`], but the disks of `stuck` make no progress.
+    pub(super) fn run_until_idle_stalling(&mut self, stuck: &[NodeId]) {
         for _ in 0..10_000 {
             let mut quiet = true;
             for node in self.nodes() {
                 while !stuck.contains(&node) && self.persist(node) {
                     quiet = false;
                 }
-                while self.is_up(node) && self.answer_read(node) {
+                while self.is_up(node) && self.complete_read(node) {
                     quiet = false;
                 }
-                if self.copies && self.copy_to(node) {
+                if self.copies && self.transfer_snapshot(node) {
                     quiet = false;
                 }
             }
@@ -442,29 +442,29 @@ impl Net {
 
     /// Runs for `ms` milliseconds, firing timers, persisting batches and delivering messages.
     pub(super) fn run(&mut self, ms: u64) {
-        self.run_but(ms, &[]);
+        self.run_stalling(ms, &[]);
     }
 
     /// Like [`Net::run`], but the disks of `stuck` make no progress.
-    pub(super) fn run_but(&mut self, ms: u64, stuck: &[NodeId]) {
+    pub(super) fn run_stalling(&mut self, ms: u64, stuck: &[NodeId]) {
         let end = self.now + Duration::from_millis(ms);
         while self.now < end {
-            self.pass(5);
+            self.advance_clock(5);
             for node in self.nodes() {
                 let now = self.now;
                 if self.host(node).raft.as_ref().is_some_and(|r| r.next_timeout() <= now) {
                     self.tick(node);
                 }
             }
-            self.settle_but(stuck);
+            self.run_until_idle_stalling(stuck);
         }
     }
 
     /// Like [`Net::run`], but drops the messages to and from `node` that match `lost`.
-    pub(super) fn run_but_lose(&mut self, ms: u64, node: NodeId, lost: impl Fn(&Body) -> bool) {
+    pub(super) fn run_dropping(&mut self, ms: u64, node: NodeId, lost: impl Fn(&Body) -> bool) {
         let end = self.now + Duration::from_millis(ms);
         while self.now < end {
-            self.pass(5);
+            self.advance_clock(5);
             for id in self.nodes() {
                 self.tick(id);
             }
@@ -535,25 +535,25 @@ impl Net {
 
     /// Starts a node from its disk.
     pub(super) fn restart(&mut self, node: NodeId) {
-        let settings = Settings {
+        let settings = RaftSettings {
             limits: self.limits,
             node,
             log: LOG,
-            content: self.content,
+            snapshot_data: self.snapshot_data,
             heartbeat: Duration::from_millis(HEARTBEAT_MS),
             election_min: Duration::from_millis(ELECTION_MIN_MS),
             election_max: Duration::from_millis(ELECTION_MAX_MS),
         };
         let host = self.hosts.get_mut(&node).expect("the node exists");
-        host.starts += 1;
+        host.incarnations += 1;
         host.applied.clear();
         host.reads.clear();
-        host.wanted.clear();
+        host.pending_reads.clear();
         host.state = 0;
-        let seed = self.seed.wrapping_mul(1009) + host.starts * 31;
+        let seed = self.seed.wrapping_mul(1009) + host.incarnations * 31;
         let rng = ChaCha8Rng::seed_from_u64(seed ^ u64::try_from(node.0 << 32).unwrap_or(0));
         let mut recovered = host.disk().clone();
-        if self.content == Content::Apart {
+        if self.snapshot_data == SnapshotData::External {
             recovered = recovered.within(self.limits.window);
         }
         host.raft = Some(Raft::new(settings, recovered, rng, self.now));
@@ -572,10 +572,10 @@ impl Net {
 
     /// Elects `node` and commits its first entry on all reachable nodes.
     pub(super) fn elect(&mut self, node: NodeId) {
-        self.pass(2 * ELECTION_MAX_MS);
+        self.advance_clock(2 * ELECTION_MAX_MS);
         self.timeout(node);
-        self.settle();
-        assert!(self.at(node).is_settled_leader(), "{} was not elected", show::name(node));
+        self.run_until_idle();
+        assert!(self.raft(node).is_established_leader(), "{} was not elected", show::name(node));
     }
 
     /// Proposes `text` on `node`.
@@ -584,16 +584,20 @@ impl Net {
         self.with(node, |raft, _| raft.propose(data)).map(|(index, _)| index)
     }
 
-    pub(super) fn change(&mut self, node: NodeId, change: Change) -> Result<Index, ChangeError> {
+    pub(super) fn change(
+        &mut self,
+        node: NodeId,
+        change: MembershipChange,
+    ) -> Result<Index, ChangeError> {
         self.with(node, |raft, now| raft.change(now, change))
     }
 
     /// Compacts the node's log up to its applied index.
     pub(super) fn compact(&mut self, node: NodeId) {
         let state = self.host(node).state;
-        self.with(node, |raft, _| match raft.settings.content {
-            Content::InSnapshots => raft.compact(Checks::snapshot_data(state)),
-            Content::Apart => raft.compact_to(raft.applied()),
+        self.with(node, |raft, _| match raft.settings.snapshot_data {
+            SnapshotData::Inline => raft.compact(Checks::snapshot_data(state)),
+            SnapshotData::External => raft.compact_to(raft.applied()),
         });
     }
 

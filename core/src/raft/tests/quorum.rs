@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::super::{ConfigVersion, Half, Index, Membership, NodeId, Quorum};
+use super::super::{ConfigVersion, Index, Membership, NodeId, Quorum, VoterSet};
 
 /// The nodes selected by the bit mask `bits`.
 fn nodes(bits: u8) -> BTreeSet<NodeId> {
@@ -17,18 +17,18 @@ fn bit(node: NodeId) -> u8 {
 }
 
 /// Every non-empty voter set within the bit mask `universe`, with every tie-breaker and with none.
-fn halves(universe: u8) -> Vec<Half> {
+fn voter_sets(universe: u8) -> Vec<VoterSet> {
     let mut all = Vec::new();
     for bits in (1..=u8::MAX >> 1).filter(|bits| bits & !universe == 0) {
         let voters = nodes(bits);
-        all.push(Half { voters: voters.clone(), tie_breaker: None });
-        let with = |tie: &NodeId| Half { voters: voters.clone(), tie_breaker: Some(*tie) };
+        all.push(VoterSet { voters: voters.clone(), tie_breaker: None });
+        let with = |tie: &NodeId| VoterSet { voters: voters.clone(), tie_breaker: Some(*tie) };
         all.extend(voters.iter().map(with));
     }
     all
 }
 
-fn joint(outgoing: &Half, incoming: &Half) -> Membership {
+fn joint(outgoing: &VoterSet, incoming: &VoterSet) -> Membership {
     Membership {
         incoming: incoming.clone(),
         outgoing: Some(outgoing.clone()),
@@ -37,8 +37,8 @@ fn joint(outgoing: &Half, incoming: &Half) -> Membership {
     }
 }
 
-fn met(half: &Half, bits: u8) -> bool {
-    Quorum::of_half(half).is_met(|node| bits & bit(node) != 0)
+fn met(half: &VoterSet, bits: u8) -> bool {
+    Quorum::of_voter_set(half).is_met(|node| bits & bit(node) != 0)
 }
 
 fn joint_met(membership: &Membership, bits: u8) -> bool {
@@ -46,13 +46,13 @@ fn joint_met(membership: &Membership, bits: u8) -> bool {
 }
 
 /// A truth table: bit `s` is set if the node set with mask `s` is a quorum.
-fn table(half: &Half) -> u128 {
+fn table(half: &VoterSet) -> u128 {
     (0..128).filter(|s| met(half, *s)).fold(0, |table, s| table | 1 << s)
 }
 
 #[test]
 fn quorum_is_a_majority_or_half_with_the_tie_breaker() {
-    for half in halves(0x7f) {
+    for half in voter_sets(0x7f) {
         let size = half.voters.len();
         for bits in 0..128 {
             let agree = nodes(bits).intersection(&half.voters).count();
@@ -65,7 +65,7 @@ fn quorum_is_a_majority_or_half_with_the_tie_breaker() {
 
 #[test]
 fn any_two_quorums_of_one_membership_intersect() {
-    for half in halves(0x7f) {
+    for half in voter_sets(0x7f) {
         for one in (0..128).filter(|s| met(&half, *s)) {
             // A disjoint quorum would be a subset of the complement.
             assert!(!met(&half, !one & 0x7f), "{half:?}: {one:b} and its complement");
@@ -75,7 +75,7 @@ fn any_two_quorums_of_one_membership_intersect() {
 
 #[test]
 fn superset_of_a_quorum_is_a_quorum() {
-    for half in halves(0x7f) {
+    for half in voter_sets(0x7f) {
         for (bits, one_more) in (0..128).flat_map(|s| (0..7).map(move |i| (s, s | 1 << i))) {
             assert!(!met(&half, bits) || met(&half, one_more), "{half:?}: {bits:b}, {one_more:b}");
         }
@@ -84,9 +84,9 @@ fn superset_of_a_quorum_is_a_quorum() {
 
 #[test]
 fn joint_quorum_is_a_quorum_of_both_sets() {
-    let halves = halves(0x1f);
-    for old in &halves {
-        for new in &halves {
+    let voter_sets = voter_sets(0x1f);
+    for old in &voter_sets {
+        for new in &voter_sets {
             let membership = joint(old, new);
             for bits in 0..32 {
                 let both = met(old, bits) && met(new, bits);
@@ -99,7 +99,7 @@ fn joint_quorum_is_a_quorum_of_both_sets() {
 #[test]
 fn joint_quorums_intersect_old_and_new_quorums() {
     // A joint quorum is a quorum of both sets, as tested above, so its table is their conjunction.
-    let tables: Vec<u128> = halves(0x7f).iter().map(table).collect();
+    let tables: Vec<u128> = voter_sets(0x7f).iter().map(table).collect();
     for old in &tables {
         for new in &tables {
             let joint = old & new;
@@ -121,10 +121,10 @@ fn joint_quorums_intersect_old_and_new_quorums() {
 fn single_step_change_would_be_unsafe() {
     // {t, b} -> {t, b, c}: t alone is a quorum of the old set, and b with c of the new one.
     let (t, b, c) = (NodeId(1), NodeId(2), NodeId(3));
-    let old = Half { voters: BTreeSet::from([t, b]), tie_breaker: Some(t) };
-    let new = Half { voters: BTreeSet::from([t, b, c]), tie_breaker: Some(t) };
-    assert!(Quorum::of_half(&old).is_met(|n| n == t));
-    assert!(Quorum::of_half(&new).is_met(|n| n == b || n == c));
+    let old = VoterSet { voters: BTreeSet::from([t, b]), tie_breaker: Some(t) };
+    let new = VoterSet { voters: BTreeSet::from([t, b, c]), tie_breaker: Some(t) };
+    assert!(Quorum::of_voter_set(&old).is_met(|n| n == t));
+    assert!(Quorum::of_voter_set(&new).is_met(|n| n == b || n == c));
     // Under joint consensus neither is a quorum.
     let joint = joint(&old, &new);
     assert!(!Quorum::of(&joint).is_met(|n| n == t));
@@ -134,12 +134,12 @@ fn single_step_change_would_be_unsafe() {
 #[test]
 fn adding_one_voter_to_an_even_set_with_tie_breaker_allows_disjoint_quorums() {
     let mut found = 0;
-    for old in halves(0x3f).iter().filter(|h| h.voters.len() % 2 == 0) {
+    for old in voter_sets(0x3f).iter().filter(|h| h.voters.len() % 2 == 0) {
         let Some(tie) = old.tie_breaker else { continue };
         let newcomer = NodeId(7);
         let mut voters = old.voters.clone();
         voters.insert(newcomer);
-        let new = Half { voters, tie_breaker: Some(tie) };
+        let new = VoterSet { voters, tie_breaker: Some(tie) };
         let everyone = nodes(0x7f).iter().map(|n| bit(*n)).sum::<u8>();
         let disjoint = (0..128).find(|s| met(old, *s) && met(&new, everyone & !s));
         assert!(disjoint.is_some(), "{old:?} -> {new:?}");
@@ -147,10 +147,10 @@ fn adding_one_voter_to_an_even_set_with_tie_breaker_allows_disjoint_quorums() {
     }
     // Without a tie-breaker this never happens, which is why Raft normally allows single-server
     // changes.
-    for old in halves(0x3f).iter().filter(|h| h.tie_breaker.is_none()) {
+    for old in voter_sets(0x3f).iter().filter(|h| h.tie_breaker.is_none()) {
         let mut voters = old.voters.clone();
         voters.insert(NodeId(7));
-        let new = Half { voters, tie_breaker: None };
+        let new = VoterSet { voters, tie_breaker: None };
         assert!((0..128).all(|s| !met(old, s) || !met(&new, 0x7f & !s)), "{old:?} -> {new:?}");
     }
     assert_eq!(
@@ -162,23 +162,23 @@ fn adding_one_voter_to_an_even_set_with_tie_breaker_allows_disjoint_quorums() {
 
 #[test]
 fn tie_breaker_has_no_effect_at_odd_sizes() {
-    for half in halves(0x7f).iter().filter(|h| h.voters.len() % 2 == 1) {
-        let plain = Half { tie_breaker: None, ..half.clone() };
+    for half in voter_sets(0x7f).iter().filter(|h| h.voters.len() % 2 == 1) {
+        let plain = VoterSet { tie_breaker: None, ..half.clone() };
         assert_eq!(table(half), table(&plain), "{half:?}");
     }
 }
 
 #[test]
 fn empty_voter_set_has_no_quorum() {
-    assert!(!Quorum::of_half(&Half::default()).is_met(|_| true));
+    assert!(!Quorum::of_voter_set(&VoterSet::default()).is_met(|_| true));
     assert_eq!(Quorum::of(&Membership::default()).index(|_| Index(9)), Index::ZERO);
-    let to_nobody = joint(&Half { voters: nodes(1), tie_breaker: None }, &Half::default());
-    assert!(!Quorum::of(&to_nobody).is_met(|_| true));
+    let to_empty = joint(&VoterSet { voters: nodes(1), tie_breaker: None }, &VoterSet::default());
+    assert!(!Quorum::of(&to_empty).is_met(|_| true));
 }
 
 #[test]
 fn learners_do_not_count() {
-    let mut membership = joint(&halves(0x3)[0], &halves(0x3)[0]);
+    let mut membership = joint(&voter_sets(0x3)[0], &voter_sets(0x3)[0]);
     membership.learners = nodes(0x7c);
     for bits in 0..128 {
         assert_eq!(joint_met(&membership, bits), joint_met(&membership, bits & !0x7c));
@@ -188,9 +188,9 @@ fn learners_do_not_count() {
 
 #[test]
 fn vote_is_lost_exactly_when_the_remaining_voters_are_no_quorum() {
-    for half in halves(0x1f) {
+    for half in voter_sets(0x1f) {
         for refuse in 0..32 {
-            let lost = Quorum::of_half(&half).is_lost(|n| refuse & bit(n) != 0);
+            let lost = Quorum::of_voter_set(&half).is_lost(|n| refuse & bit(n) != 0);
             // Any combination of the nodes that have not refused may still agree.
             let winnable = (0..32).any(|agree| agree & refuse == 0 && met(&half, agree));
             assert_eq!(lost, !winnable, "{half:?} when {refuse:b} refuse");
@@ -213,42 +213,42 @@ fn index_of(quorum: Quorum<'_>, held: &[u64]) -> Index {
 
 #[test]
 fn quorum_index_matches_brute_force() {
-    for half in halves(0x1f) {
+    for half in voter_sets(0x1f) {
         for number in 0..4_u64.pow(5) {
             let held: Vec<u64> = (0..5).map(|i| number / 4_u64.pow(i) % 4).collect();
             let expected = brute_force(|bits| met(&half, bits), &held);
-            assert_eq!(index_of(Quorum::of_half(&half), &held), expected, "{half:?} {held:?}");
+            assert_eq!(index_of(Quorum::of_voter_set(&half), &held), expected, "{half:?} {held:?}");
         }
     }
 }
 
-fn any_half() -> impl Strategy<Value = Half> {
+fn any_voter_set() -> impl Strategy<Value = VoterSet> {
     (1_u8..128, 0_usize..8).prop_map(|(bits, tie)| {
         let voters = nodes(bits);
         let tie_breaker = voters.iter().nth(tie).copied();
-        Half { voters, tie_breaker }
+        VoterSet { voters, tie_breaker }
     })
 }
 
 proptest! {
     #[test]
     fn joint_index_is_the_minimum_of_both_sets(
-        old in any_half(),
-        new in any_half(),
+        old in any_voter_set(),
+        new in any_voter_set(),
         held in prop::collection::vec(0_u64..12, 7),
     ) {
         let membership = joint(&old, &new);
         let index = index_of(Quorum::of(&membership), &held);
-        let lower = index_of(Quorum::of_half(&old), &held)
-            .min(index_of(Quorum::of_half(&new), &held));
+        let lower = index_of(Quorum::of_voter_set(&old), &held)
+            .min(index_of(Quorum::of_voter_set(&new), &held));
         prop_assert_eq!(index, lower);
         prop_assert_eq!(index, brute_force(|bits| joint_met(&membership, bits), &held));
     }
 
     #[test]
     fn joint_quorum_of_seven_is_a_quorum_of_both_sets(
-        old in any_half(),
-        new in any_half(),
+        old in any_voter_set(),
+        new in any_voter_set(),
         bits in 0_u8..128,
     ) {
         let both = met(&old, bits) && met(&new, bits);

@@ -15,9 +15,9 @@ fn round_trip(net: &mut Net, leader: NodeId, node: NodeId) {
 
 #[test]
 fn read_waits_for_a_quorum_and_returns_the_commit_index() {
-    let mut net = Net::led(&[A, B, C], &[D]);
+    let mut net = Net::with_leader(&[A, B, C], &[D]);
     let index = net.propose(A, "x").unwrap();
-    net.settle();
+    net.run_until_idle();
     read(&mut net, A, 7).unwrap();
     round_trip(&mut net, A, D);
     assert_eq!(net.host(A).reads, [], "a learner must not confirm a read");
@@ -27,8 +27,8 @@ fn read_waits_for_a_quorum_and_returns_the_commit_index() {
 
 #[test]
 fn reply_to_an_earlier_heartbeat_confirms_no_read() {
-    let mut net = Net::led(&[A, B, C], &[]);
-    net.pass(HEARTBEAT_MS);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    net.advance_clock(HEARTBEAT_MS);
     net.tick(A);
     net.deliver_all(A, B);
     read(&mut net, A, 7).unwrap();
@@ -41,32 +41,32 @@ fn reply_to_an_earlier_heartbeat_confirms_no_read() {
 fn read_requires_a_commit_in_the_current_term() {
     let mut net = Net::of(&[A, B, C]);
     assert_eq!(read(&mut net, A, 1), Err(ReadError::NotLeader));
-    net.pass(1000);
+    net.advance_clock(1000);
     net.timeout(A);
-    while !net.at(A).is_leader() {
+    while !net.raft(A).is_leader() {
         net.persist(A);
         net.persist(B);
         round_trip(&mut net, A, B);
     }
     assert_eq!(read(&mut net, A, 2), Err(ReadError::NoOwnEntry));
-    net.settle();
+    net.run_until_idle();
     assert_eq!(read(&mut net, A, 3), Ok(()));
 }
 
 #[test]
 fn joint_membership_confirms_a_read_with_both_sets() {
-    let mut net = Net::led(&[A, B, C], &[D, E]);
+    let mut net = Net::with_leader(&[A, B, C], &[D, E]);
     // {a, b, c} to {c, d, e}: the membership stays joint while d and e do not persist.
     net.change(A, change(&[C, D, E], &[], 2)).unwrap();
-    net.settle_but(&[D, E]);
-    assert!(net.at(A).membership().is_joint());
+    net.run_until_idle_stalling(&[D, E]);
+    assert!(net.raft(A).membership().is_joint());
     read(&mut net, A, 7).unwrap();
     round_trip(&mut net, A, B);
     round_trip(&mut net, A, C);
     assert_eq!(net.host(A).reads, [], "a quorum of the old set is not enough");
     round_trip(&mut net, A, D);
     assert_eq!(net.host(A).reads.len(), 1);
-    net.settle_but(&[D, E]);
+    net.run_until_idle_stalling(&[D, E]);
     read(&mut net, A, 8).unwrap();
     round_trip(&mut net, A, D);
     round_trip(&mut net, A, E);
@@ -77,14 +77,14 @@ fn joint_membership_confirms_a_read_with_both_sets() {
 
 #[test]
 fn deposed_leader_serves_no_read() {
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     net.isolate(A);
     net.elect(B);
     net.propose(B, "later").unwrap();
-    net.settle();
-    assert!(net.at(A).is_leader(), "a does not know that it was deposed");
+    net.run_until_idle();
+    assert!(net.raft(A).is_leader(), "a does not know that it was deposed");
     read(&mut net, A, 7).unwrap();
-    net.settle();
+    net.run_until_idle();
     net.heal();
     net.run(3000);
     assert_eq!(net.host(A).reads, []);
@@ -94,7 +94,7 @@ fn deposed_leader_serves_no_read() {
 #[test]
 fn leader_that_is_a_quorum_alone_confirms_reads_itself() {
     for voters in [&[A, B][..], &[A]] {
-        let mut net = Net::led(voters, &[]);
+        let mut net = Net::with_leader(voters, &[]);
         if voters.len() > 1 {
             net.isolate(A);
         }
@@ -105,9 +105,9 @@ fn leader_that_is_a_quorum_alone_confirms_reads_itself() {
 
 #[test]
 fn pending_reads_are_bounded() {
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     net.isolate(A);
-    let taken = (0..5000).take_while(|token| read(&mut net, A, *token).is_ok()).count();
-    assert_eq!(taken, 4096);
+    let accepted = (0..5000).take_while(|token| read(&mut net, A, *token).is_ok()).count();
+    assert_eq!(accepted, 4096);
     assert_eq!(read(&mut net, A, 9), Err(ReadError::Busy));
 }

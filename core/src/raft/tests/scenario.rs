@@ -54,7 +54,7 @@ fn members(words: &[&str]) -> (Vec<NodeId>, Vec<NodeId>, Option<NodeId>) {
 }
 
 impl Player {
-    fn say(&mut self, line: String) {
+    fn print(&mut self, line: String) {
         self.out.push(line);
     }
 
@@ -67,7 +67,9 @@ impl Player {
             "log" => self.log(node(rest[0])),
             "disk" => self.disk(node(rest[0])),
             "run" => self.run(rest[0].parse().expect("milliseconds")),
-            "propose" | "change" | "transfer" | "read" => self.ask(verb, node(rest[0]), &rest[1..]),
+            "propose" | "change" | "transfer" | "read" => {
+                self.request(verb, node(rest[0]), &rest[1..])
+            }
             _ => self.world(verb, rest),
         }
         let lines = self.net.transcript.replace(Vec::new()).unwrap_or_default();
@@ -92,17 +94,17 @@ impl Player {
                 Some(raft) => show::state(id, raft),
                 None => format!("{}: down", show::name(id)),
             };
-            self.say(line);
+            self.print(line);
         }
     }
 
     fn log(&mut self, id: NodeId) {
-        let raft = self.net.at(id);
+        let raft = self.net.raft(id);
         let entries: Vec<Entry> = (raft.snapshot().index.0 + 1..=raft.last_index().0)
             .filter_map(|index| raft.entry(Index(index)).cloned())
             .collect();
         for entry in entries {
-            self.say(format!("  {}", show::entry(&entry)));
+            self.print(format!("  {}", show::entry(&entry)));
         }
     }
 
@@ -110,12 +112,12 @@ impl Player {
         let disk = self.net.host(id).disk().clone();
         let HardState { term, vote, commit } = disk.hard_state;
         let vote = vote.map_or("nobody".to_owned(), |v| show::name(v).to_string());
-        self.say(format!("  term {term} vote {vote} commit {commit}"));
+        self.print(format!("  term {term} vote {vote} commit {commit}"));
         if disk.snapshot.index > Index::ZERO {
-            self.say(format!("  snapshot {}/{}", disk.snapshot.index, disk.snapshot.term));
+            self.print(format!("  snapshot {}/{}", disk.snapshot.index, disk.snapshot.term));
         }
         for entry in &disk.entries {
-            self.say(format!("  {}", show::entry(entry)));
+            self.print(format!("  {}", show::entry(entry)));
         }
     }
 
@@ -126,13 +128,13 @@ impl Player {
         self.show(&[]);
     }
 
-    fn ask(&mut self, verb: &str, id: NodeId, words: &[&str]) {
+    fn request(&mut self, verb: &str, id: NodeId, words: &[&str]) {
         let answer = match verb {
             "propose" => self.net.propose(id, &words.join(" ")).err().map(|e| e.to_string()),
             "transfer" => {
                 let to = node(words[0]);
-                let asked = self.net.with(id, |raft, now| raft.transfer(now, to));
-                asked.err().map(|e| e.to_string())
+                let requested = self.net.with(id, |raft, now| raft.transfer(now, to));
+                requested.err().map(|e| e.to_string())
             }
             "read" => {
                 let token = words[0].parse().expect("a number");
@@ -141,9 +143,9 @@ impl Player {
             _ => {
                 let version = words[0].trim_start_matches('v').parse().expect("v and a number");
                 let (voters, learners, tie) = members(&words[1..]);
-                let mut asked = change(&voters, &learners, version);
-                asked.half.tie_breaker = tie;
-                match self.net.change(id, asked) {
+                let mut requested = change(&voters, &learners, version);
+                requested.voter_set.tie_breaker = tie;
+                match self.net.change(id, requested) {
                     Err(ChangeError::NotCaughtUp(lagging)) => {
                         Some(format!("{} is not a learner that has caught up", show::name(lagging)))
                     }
@@ -151,8 +153,8 @@ impl Player {
                 }
             }
         };
-        if let Some(why) = answer {
-            self.say(format!("{} refuses: {why}", show::name(id)));
+        if let Some(reason) = answer {
+            self.print(format!("{} refuses: {reason}", show::name(id)));
         }
     }
 
@@ -164,7 +166,7 @@ impl Player {
             "new" => net.add(at(0)),
             "timeout" => net.timeout(at(0)),
             "tick" => net.tick(at(0)),
-            "pass" => net.pass(words[0].parse().expect("milliseconds")),
+            "pass" => net.advance_clock(words[0].parse().expect("milliseconds")),
             "deliver" => {
                 for _ in 0..number(2).unwrap_or(1) {
                     assert!(net.deliver(at(0), at(1)), "no message is in flight: {words:?}");
@@ -172,7 +174,7 @@ impl Player {
             }
             "settle" => {
                 let stuck: Vec<NodeId> = words.iter().skip(1).map(|w| node(w)).collect();
-                net.settle_but(&stuck);
+                net.run_until_idle_stalling(&stuck);
             }
             "persist" => assert!(net.persist(at(0)), "no write is pending: {words:?}"),
             "lose" => net.lose(at(0), at(1)),
@@ -206,13 +208,13 @@ fn play(text: &str) -> String {
     let mut player = Player { net, out: Vec::new() };
     for line in text.lines() {
         if let Some(command) = line.strip_prefix("> ") {
-            player.say(line.to_owned());
+            player.print(line.to_owned());
             player.command(command);
         } else if line.is_empty() || line.starts_with('#') {
-            player.say(line.to_owned());
+            player.print(line.to_owned());
         }
     }
-    assert!(player.net.checks.reigns() > 0, "a scenario must elect at least one leader");
+    assert!(player.net.checks.terms_with_leader() > 0, "a scenario must elect at least one leader");
     player.out.join("\n") + "\n"
 }
 

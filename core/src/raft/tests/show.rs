@@ -12,7 +12,7 @@ fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
     nodes.into_iter().map(|n| name(*n).to_string()).collect::<Vec<_>>().join(" ")
 }
 
-fn half(half: &Half) -> String {
+fn half(half: &VoterSet) -> String {
     let voters = half.voters.iter().map(|v| {
         let star = if half.tie_breaker == Some(*v) { "*" } else { "" };
         format!("{}{star}", name(*v))

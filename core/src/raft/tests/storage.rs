@@ -8,103 +8,103 @@ use crate::marks::reaches;
 fn follower_with_a_slow_disk_still_answers_heartbeats() {
     // The commit index is persisted with entries, but heartbeat replies do not wait for it.
     // Otherwise two slow disks out of three would depose the leader.
-    let mut net = Net::led(&[A, B, C], &[]);
-    let term = net.at(A).term();
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    let term = net.raft(A).term();
     for number in 0..5 {
         net.propose(A, &format!("{number}")).unwrap();
-        net.run_but(1000, &[B, C]);
+        net.run_stalling(1000, &[B, C]);
     }
-    assert_eq!((net.leader(), net.at(A).term()), (Some(A), term));
+    assert_eq!((net.leader(), net.raft(A).term()), (Some(A), term));
     assert!(net.unwritten(B) > 0);
     assert_eq!(net.texts(A), [""; 0]);
-    net.settle();
+    net.run_until_idle();
     assert_eq!(net.texts(A).len(), 5);
 }
 
 #[test]
 fn held_messages_are_bounded_when_a_disk_hangs() {
-    let mut net = Net::led(&[A, B, C, D, E], &[]);
+    let mut net = Net::with_leader(&[A, B, C, D, E], &[]);
     // Node b enters a new term but never persists it.
     net.isolate(A);
-    net.run_but(5_000, &[B]);
+    net.run_stalling(5_000, &[B]);
     assert!(net.unwritten(B) > 0);
-    let before = net.at(B).outbox.held().count();
-    net.run_but(60_000, &[B]);
-    let after = net.at(B).outbox.held().count();
+    let before = net.raft(B).outbox.held().count();
+    net.run_stalling(60_000, &[B]);
+    let after = net.raft(B).outbox.held().count();
     assert!(after <= before + 5, "held messages grew from {before} to {after} in a minute");
 }
 
 #[test]
 fn held_acks_are_deduplicated_when_a_disk_hangs() {
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     net.propose(A, "x").unwrap();
-    net.run_but(120_000, &[B]);
+    net.run_stalling(120_000, &[B]);
     assert!(net.unwritten(B) > 0);
-    let held = net.at(B).outbox.held().count();
-    assert!(held <= outbox::HELD_MANY + 5, "{held} messages are held");
+    let held = net.raft(B).outbox.held().count();
+    assert!(held <= outbox::HELD_DEDUP_THRESHOLD + 5, "{held} messages are held");
 }
 
 #[test]
 fn write_from_an_older_term_does_not_count_as_a_vote() {
     // Node a can elect itself once its vote is durable, but an older write completes first.
     let mut net = Net::of(&[A, B]);
-    net.with(A, |raft, now| raft.adopt(now, Term(4)));
+    net.with(A, |raft, now| raft.become_follower(now, Term(4)));
     net.timeout(A);
-    assert_eq!((net.at(A).role(), net.at(A).term()), (Role::Candidate, Term(5)));
+    assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::Candidate, Term(5)));
     assert_eq!(net.host(A).writes.len(), 2);
     net.persist(A);
-    assert_eq!(net.at(A).role(), Role::Candidate, "term 4 is durable, the vote of term 5 is not");
+    assert_eq!(net.raft(A).role(), Role::Candidate, "term 4 is durable, the vote of term 5 is not");
     net.persist(A);
-    assert_eq!(net.at(A).role(), Role::Leader);
+    assert_eq!(net.raft(A).role(), Role::Leader);
 }
 
 #[test]
 fn write_from_an_older_term_does_not_mark_truncated_entries_durable() {
     // Node a leads in term 2 and slowly persists entries 3 to 5. Node b is elected and truncates
     // them while a's old batches are still in flight.
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     net.isolate(A);
     for text in ["3", "4", "5"] {
         net.propose(A, text).unwrap();
     }
-    net.pass(1000);
+    net.advance_clock(1000);
     net.timeout(B);
-    net.settle_but(&[A]);
+    net.run_until_idle_stalling(&[A]);
     net.heal();
-    net.settle_but(&[A]);
-    assert_eq!(net.at(A).last_index(), Index(3));
+    net.run_until_idle_stalling(&[A]);
+    assert_eq!(net.raft(A).last_index(), Index(3));
     assert!(net.unwritten(A) >= 4, "none of the writes is durable yet");
     assert!(net.wire(A, B).is_empty());
     while net.persist(A) {
         // Each completion releases held messages, which the invariant checks compare with the disk.
     }
-    net.settle();
-    assert_eq!(net.copies(Index(3), net.at(B).term()), 3);
+    net.run_until_idle();
+    assert_eq!(net.copies(Index(3), net.raft(B).term()), 3);
 }
 
 #[test]
 fn leader_counts_itself_only_when_durable() {
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     let index = net.propose(A, "x").unwrap();
     net.deliver_all(A, B);
     net.persist(B);
     net.deliver_all(B, A);
-    assert!(net.at(A).commit() < index, "only one of three disks has the entry");
+    assert!(net.raft(A).commit() < index, "only one of three disks has the entry");
     net.persist(A);
-    assert_eq!(net.at(A).commit(), index);
+    assert_eq!(net.raft(A).commit(), index);
     // Two followers are a quorum without the leader.
     let index = net.propose(A, "y").unwrap();
-    net.settle_but(&[A]);
-    assert_eq!(net.at(A).commit(), index);
-    assert_ne!(net.host(A).durable_term(index), Some(net.at(A).term()));
+    net.run_until_idle_stalling(&[A]);
+    assert_eq!(net.raft(A).commit(), index);
+    assert_ne!(net.host(A).durable_term(index), Some(net.raft(A).term()));
 }
 
 #[test]
 fn entry_from_an_old_term_is_not_committed_by_counting() {
-    reaches!(EarlierTermHeld);
+    reaches!(EarlierTermOnQuorum);
     // Figure 8 of the Raft paper. Entry 3 of term 2 reaches only b, and is large enough to be sent
     // alone.
-    let mut net = Net::led(&[A, B, C, D, E], &[]);
+    let mut net = Net::with_leader(&[A, B, C, D, E], &[]);
     net.isolate(A);
     net.cut.remove(&(A, B));
     let big = Bytes::from(vec![7; 2 * APPEND_BYTES_MAX]);
@@ -115,10 +115,10 @@ fn entry_from_an_old_term_is_not_committed_by_counting() {
     net.crash(A, 0);
     net.crash(B, 0);
     // Node e leads in term 3 with a different entry 3, which it does not replicate.
-    net.pass(1000);
+    net.advance_clock(1000);
     net.timeout(E);
     for _ in 0..20 {
-        if net.at(E).is_leader() {
+        if net.raft(E).is_leader() {
             break;
         }
         for node in [C, D, E] {
@@ -133,11 +133,11 @@ fn entry_from_an_old_term_is_not_committed_by_counting() {
     // Node b leads in term 4 and replicates the old entry to c and d, but not its own.
     net.restart(B);
     net.cut.clear();
-    net.pass(1000);
+    net.advance_clock(1000);
     net.timeout(B);
     net.deliver_all(B, C);
     net.deliver_all(C, B);
-    assert_eq!(net.at(B).term(), Term(3), "b first learns of term 3");
+    assert_eq!(net.raft(B).term(), Term(3), "b first learns of term 3");
     net.timeout(B);
     let old = (Index(3), Term(2));
     for _ in 0..20 {
@@ -156,10 +156,10 @@ fn entry_from_an_old_term_is_not_committed_by_counting() {
     for node in [C, D] {
         net.deliver_all(node, B);
         net.lose(B, node);
-        assert_eq!(net.at(B).matched(node), Some(old.0));
+        assert_eq!(net.raft(B).matched(node), Some(old.0));
     }
     assert_eq!(
-        net.at(B).commit(),
+        net.raft(B).commit(),
         Index(2),
         "the entry is on four of five disks but must not commit"
     );
@@ -169,14 +169,14 @@ fn entry_from_an_old_term_is_not_committed_by_counting() {
     net.restart(E);
     net.run(3000);
     assert_eq!(net.leader(), Some(E));
-    assert_eq!(net.at(C).entry(old.0).map(|e| e.term), Some(Term(3)));
+    assert_eq!(net.raft(C).entry(old.0).map(|e| e.term), Some(Term(3)));
 }
 
 #[test]
 fn held_messages_are_dropped_when_the_term_changes() {
     // Entry 3 of term 2 and its replacement arrive before the first write. The first
     // acknowledgement must never be sent, because it is false by the time both are durable.
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     let append = |term, text: &str| {
         let payload = Payload::Data(Bytes::copy_from_slice(text.as_bytes()));
         let entries = vec![Entry { index: Index(3), term: Term(term), payload }];
@@ -198,32 +198,32 @@ fn node_recovers_from_every_prefix_of_its_pending_writes() {
     let history = || {
         // Entries 3 and 4 of term 2 reach only c. Under the new leader b, node c truncates them and
         // receives a snapshot, more entries and a membership. None of this is durable on c.
-        let mut net = Net::led(&[A, B, C, D, E], &[]);
+        let mut net = Net::with_leader(&[A, B, C, D, E], &[]);
         net.isolate(A);
         net.cut.remove(&(A, C));
         net.propose(A, "cut off").unwrap();
         net.propose(A, "cut off too").unwrap();
         net.deliver_all(A, C);
         net.isolate(C);
-        net.pass(1000);
+        net.advance_clock(1000);
         net.timeout(B);
-        net.settle_but(&[C]);
+        net.run_until_idle_stalling(&[C]);
         let reach = |net: &mut Net| {
             net.cut.retain(|ends| [ends.0, ends.1].contains(&A));
             net.with(B, |raft, now| raft.link_open(now, C));
-            net.run_but(300, &[C]);
+            net.run_stalling(300, &[C]);
         };
         reach(&mut net);
         net.propose(B, "one").unwrap();
-        net.run_but(300, &[C]);
+        net.run_stalling(300, &[C]);
         net.isolate(C);
         net.propose(B, "two").unwrap();
-        net.settle_but(&[C]);
+        net.run_until_idle_stalling(&[C]);
         net.compact(B);
         reach(&mut net);
         net.propose(B, "three").unwrap();
         net.change(B, change(&[B, C, D, E], &[A], 2)).unwrap();
-        net.run_but(300, &[C]);
+        net.run_stalling(300, &[C]);
         net.compact(C);
         net
     };
@@ -237,19 +237,19 @@ fn node_recovers_from_every_prefix_of_its_pending_writes() {
         net.heal();
         net.run(3000);
         let leader = net.leader().expect("a leader");
-        assert_eq!(net.at(C).commit(), net.at(leader).commit(), "after {survive} of {writes}");
+        assert_eq!(net.raft(C).commit(), net.raft(leader).commit(), "after {survive} of {writes}");
         assert_eq!(net.host(C).state, net.host(leader).state);
         assert!(net.checks.was_applied(state), "a committed entry was lost");
-        assert!(net.at(C).membership().learners.contains(&A));
+        assert!(net.raft(C).membership().learners.contains(&A));
     }
 }
 
 #[test]
 fn restart_of_all_nodes_loses_nothing_committed() {
-    let mut net = Net::led(&[A, B, C], &[D]);
+    let mut net = Net::with_leader(&[A, B, C], &[D]);
     for number in 0..10 {
         net.propose(A, &format!("{number}")).unwrap();
-        net.settle();
+        net.run_until_idle();
         if number % 4 == 0 {
             net.compact(A);
         }
@@ -268,7 +268,7 @@ fn restart_of_all_nodes_loses_nothing_committed() {
 #[test]
 fn bootstrap_node_is_elected_from_its_initial_log() {
     let (hard_state, entries) =
-        Raft::founding(A, Bytes::from_static(b"document"), ConfigVersion(1));
+        Raft::bootstrap_log(A, Bytes::from_static(b"document"), ConfigVersion(1));
     let mut net = Net::with_membership(membership(&[A], &[]), 1);
     net.crash(A, 0);
     let disk = &mut net.hosts.get_mut(&A).unwrap().disk;
@@ -277,28 +277,28 @@ fn bootstrap_node_is_elected_from_its_initial_log() {
     net.restart(A);
     assert_eq!(net.texts(A), ["document"]);
     net.run(10);
-    assert!(net.at(A).is_settled_leader());
-    assert_eq!(net.at(A).term(), Term(2));
+    assert!(net.raft(A).is_established_leader());
+    assert_eq!(net.raft(A).term(), Term(2));
 }
 
 #[test]
 fn acks_from_before_a_restart_count_only_when_repeated() {
-    let mut net = Net::led(&[A, B, C], &[]);
-    net.settle();
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    net.run_until_idle();
     net.cut(A, C);
     net.cut(B, C);
     let last = net.propose(A, "acknowledged").unwrap();
-    net.settle_but(&[A]);
-    assert_eq!(net.at(A).matched(B), Some(last));
+    net.run_until_idle_stalling(&[A]);
+    assert_eq!(net.raft(A).matched(B), Some(last));
     // Roll back b's disk to before the acknowledged entry.
     net.crash(B, 0);
     let held = net.hosts.get_mut(&B).unwrap().disk.logs.get_mut(&LogId::CONFIGURATION).unwrap();
     assert_eq!(held.entries.pop().map(|entry| entry.index), Some(last));
     net.with(A, |raft, _| raft.restarted(B));
     while net.persist(A) {}
-    assert!(net.at(A).commit() < last, "only the leader has the entry");
+    assert!(net.raft(A).commit() < last, "only the leader has the entry");
     net.restart(B);
     net.with(A, |raft, now| raft.link_open(now, B));
-    net.settle();
-    assert_eq!((net.at(A).matched(B), net.at(A).commit()), (Some(last), last));
+    net.run_until_idle();
+    assert_eq!((net.raft(A).matched(B), net.raft(A).commit()), (Some(last), last));
 }

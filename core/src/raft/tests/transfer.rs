@@ -10,115 +10,119 @@ fn transfer(net: &mut Net, from: NodeId, to: NodeId) -> Result<(), TransferError
 
 #[test]
 fn transfer_needs_no_election_timeout() {
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     net.run(1000);
-    let term = net.at(A).term();
+    let term = net.raft(A).term();
     transfer(&mut net, A, C).unwrap();
-    net.settle();
-    assert_eq!((net.leader(), net.at(C).term()), (Some(C), term.next()));
-    assert!(net.at(C).is_settled_leader());
-    assert!(!net.at(A).is_leader());
+    net.run_until_idle();
+    assert_eq!((net.leader(), net.raft(C).term()), (Some(C), term.next()));
+    assert!(net.raft(C).is_established_leader());
+    assert!(!net.raft(A).is_leader());
     assert_eq!(transfer(&mut net, A, B), Err(TransferError::NotLeader));
 }
 
 #[test]
 fn lagging_target_catches_up_first() {
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     net.isolate(C);
     for number in 0..5 {
         net.propose(A, &format!("{number}")).unwrap();
-        net.settle();
+        net.run_until_idle();
     }
     net.heal();
     transfer(&mut net, A, C).unwrap();
     assert!(!net.wire(A, C).contains(&Body::TimeoutNow));
-    net.settle();
+    net.run_until_idle();
     assert_eq!(net.leader(), Some(C));
     assert_eq!(net.texts(C).len(), 5);
 }
 
 #[test]
 fn proposals_are_rejected_until_the_transfer_times_out() {
-    reaches!(TransferGivenUp);
-    let mut net = Net::led(&[A, B, C], &[]);
+    reaches!(TransferTimedOut);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     net.cut(A, C);
     transfer(&mut net, A, C).unwrap();
     assert_eq!(net.propose(A, "x"), Err(ProposeError::Transferring));
     net.run(ELECTION_MIN_MS);
     assert_eq!(net.propose(A, "x"), Err(ProposeError::Transferring));
     net.run(ELECTION_MAX_MS);
-    assert!(net.at(A).is_leader() && !net.at(A).is_transferring());
+    assert!(net.raft(A).is_leader() && !net.raft(A).is_transferring());
     assert!(net.propose(A, "x").is_ok());
 }
 
 #[test]
 fn timeout_now_is_accepted_only_from_the_current_leader() {
-    let mut net = Net::led(&[A, B, C], &[D]);
-    let term = net.at(A).term();
+    let mut net = Net::with_leader(&[A, B, C], &[D]);
+    let term = net.raft(A).term();
     net.inject(C, B, Message { term, body: Body::TimeoutNow });
     net.inject(A, B, Message { term: Term(1), body: Body::TimeoutNow });
     net.inject(A, D, Message { term, body: Body::TimeoutNow });
-    assert_eq!((net.at(B).term(), net.at(D).term()), (term, term));
+    assert_eq!((net.raft(B).term(), net.raft(D).term()), (term, term));
     net.inject(A, B, Message { term, body: Body::TimeoutNow });
-    assert_eq!(net.at(B).role(), Role::Candidate);
+    assert_eq!(net.raft(B).role(), Role::Candidate);
 }
 
 #[test]
 fn leader_with_a_slow_disk_transfers_leadership() {
     reaches!(SlowLeader);
-    let mut net = Net::led(&[A, B, C], &[]);
-    let term = net.at(A).term();
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    let term = net.raft(A).term();
     net.propose(A, "x").unwrap();
-    net.run_but(3 * ELECTION_MAX_MS, &[A]);
+    net.run_stalling(3 * ELECTION_MAX_MS, &[A]);
     let leader = net.leader().expect("another node leads");
     assert_ne!(leader, A);
-    assert_eq!(net.at(leader).term(), term.next(), "expected a transfer, not a contested election");
+    assert_eq!(
+        net.raft(leader).term(),
+        term.next(),
+        "expected a transfer, not a contested election"
+    );
     assert_eq!(net.texts(leader), ["x"]);
     // A disk that is merely busy does not trigger a transfer.
-    let mut net = Net::led(&[A, B, C], &[]);
+    let mut net = Net::with_leader(&[A, B, C], &[]);
     for _ in 0..20 {
         net.propose(A, "x").unwrap();
-        net.run_but(ELECTION_MIN_MS, &[A]);
-        net.settle();
+        net.run_stalling(ELECTION_MIN_MS, &[A]);
+        net.run_until_idle();
     }
-    assert_eq!((net.leader(), net.at(A).term()), (Some(A), term));
+    assert_eq!((net.leader(), net.raft(A).term()), (Some(A), term));
 }
 
 #[test]
 fn slow_leader_stays_if_no_disk_is_faster() {
-    let mut net = Net::led(&[A, B, C], &[]);
-    let term = net.at(A).term();
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    let term = net.raft(A).term();
     net.propose(A, "x").unwrap();
     for _ in 0..30 {
-        net.run_but(HEARTBEAT_MS, &[A, B, C]);
-        assert!(net.at(A).is_leader() && !net.at(A).is_transferring());
+        net.run_stalling(HEARTBEAT_MS, &[A, B, C]);
+        assert!(net.raft(A).is_leader() && !net.raft(A).is_transferring());
     }
-    assert_eq!(net.at(A).term(), term);
+    assert_eq!(net.raft(A).term(), term);
     assert!(net.propose(A, "y").is_ok());
     // Once another disk is ahead, the leader transfers.
-    net.run_but(3 * ELECTION_MAX_MS, &[A]);
+    net.run_stalling(3 * ELECTION_MAX_MS, &[A]);
     assert_ne!(net.leader(), Some(A));
 }
 
 #[test]
 fn tie_breaker_of_two_keeps_leadership_despite_a_slow_disk() {
-    let mut net = Net::led(&[A, B], &[]);
+    let mut net = Net::with_leader(&[A, B], &[]);
     net.propose(A, "x").unwrap();
-    net.run_but(3 * ELECTION_MAX_MS, &[A]);
-    assert!(net.at(A).is_leader());
-    net.settle();
+    net.run_stalling(3 * ELECTION_MAX_MS, &[A]);
+    assert!(net.raft(A).is_leader());
+    net.run_until_idle();
     assert_eq!(net.texts(B), ["x"]);
 }
 
 #[test]
 fn best_successor_is_active_and_most_up_to_date() {
-    let mut net = Net::led(&[A, B, C, D], &[E]);
-    assert_eq!(net.at(A).best_successor(net.now, |_| true), Some(B), "the lowest ID wins a tie");
+    let mut net = Net::with_leader(&[A, B, C, D], &[E]);
+    assert_eq!(net.raft(A).best_successor(net.now, |_| true), Some(B), "the lowest ID wins a tie");
     net.cut(A, B);
     net.propose(A, "x").unwrap();
-    net.settle();
-    assert_eq!(net.at(A).best_successor(net.now, |_| true), Some(C));
+    net.run_until_idle();
+    assert_eq!(net.raft(A).best_successor(net.now, |_| true), Some(C));
     net.isolate(A);
-    net.pass(2000);
-    assert_eq!(net.at(A).best_successor(net.now, |_| true), None);
+    net.advance_clock(2000);
+    assert_eq!(net.raft(A).best_successor(net.now, |_| true), None);
 }

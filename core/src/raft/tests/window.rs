@@ -8,7 +8,7 @@ use crate::storage::Window;
 /// A network led by `A` in which nodes keep two entries in memory and send two at a time.
 fn narrow(voters: &[NodeId]) -> Net {
     let mut net = Net::of(voters);
-    net.content = Content::Apart;
+    net.snapshot_data = SnapshotData::External;
     net.limits.window = Window { entries_max: 2, bytes_max: usize::MAX };
     net.limits.append_count_max = 2;
     net.restart_all();
@@ -19,13 +19,13 @@ fn narrow(voters: &[NodeId]) -> Net {
 fn propose(net: &mut Net, count: usize) -> Index {
     for number in 0..count {
         net.propose(A, &format!("entry {number}")).unwrap();
-        net.settle();
+        net.run_until_idle();
     }
-    net.at(A).last_index()
+    net.raft(A).last_index()
 }
 
 /// Like [`narrow`], but `C` lacks ten entries and has just been reconnected.
-fn behind() -> Net {
+fn with_lagging_follower() -> Net {
     let mut net = narrow(&[A, B, C]);
     net.isolate(C);
     propose(&mut net, 10);
@@ -35,9 +35,9 @@ fn behind() -> Net {
 }
 
 /// Runs the network until `A` issues a disk read.
-fn until_asked(net: &mut Net) -> LogRead {
+fn run_until_disk_read(net: &mut Net) -> LogRead {
     for _ in 0..100 {
-        if let Some(read) = net.host(A).wanted.front() {
+        if let Some(read) = net.host(A).pending_reads.front() {
             return *read;
         }
         for node in net.nodes() {
@@ -45,7 +45,7 @@ fn until_asked(net: &mut Net) -> LogRead {
             net.deliver_all(node, A);
             net.deliver_all(A, node);
         }
-        net.pass(5);
+        net.advance_clock(5);
         net.tick(A);
     }
     panic!("no disk read was issued");
@@ -57,7 +57,7 @@ fn old_entries_are_evicted_but_their_terms_are_kept() {
     let last = propose(&mut net, 50);
     net.run(10);
     for node in [A, B, C] {
-        let raft = net.at(node);
+        let raft = net.raft(node);
         let held = (1..=last.0).filter(|i| raft.entry(Index(*i)).is_some()).count();
         assert_eq!(held, 2, "{node:?}");
         let terms: Vec<_> = (1..=last.0).map(|i| raft.term_at(Index(i))).collect();
@@ -75,8 +75,8 @@ fn non_durable_or_uncommitted_entries_stay_in_memory() {
     for number in 0..20 {
         net.propose(A, &format!("{number}")).unwrap();
     }
-    let (commit, last) = (net.at(A).commit(), net.at(A).last_index());
-    let all = |net: &Net| (commit.0 + 1..=last.0).all(|i| net.at(A).entry(Index(i)).is_some());
+    let (commit, last) = (net.raft(A).commit(), net.raft(A).last_index());
+    let all = |net: &Net| (commit.0 + 1..=last.0).all(|i| net.raft(A).entry(Index(i)).is_some());
     assert!(all(&net), "neither durable nor committed");
     while net.persist(A) {}
     assert!(all(&net), "durable, and not committed");
@@ -86,26 +86,26 @@ fn non_durable_or_uncommitted_entries_stay_in_memory() {
     for number in 0..20 {
         net.propose(A, &format!("{number}")).unwrap();
     }
-    net.settle_but(&[A]);
-    assert_eq!(net.at(A).commit(), last);
+    net.run_until_idle_stalling(&[A]);
+    assert_eq!(net.raft(A).commit(), last);
     assert!(all(&net), "committed, and not durable here");
-    net.settle();
+    net.run_until_idle();
     net.with(A, |_, _| ());
-    assert!(net.at(A).entry(commit.next()).is_none());
+    assert!(net.raft(A).entry(commit.next()).is_none());
 }
 
 #[test]
 fn follower_behind_the_window_catches_up_from_disk() {
-    let mut net = behind();
-    let before = net.at(C).last_index();
-    assert!(net.at(A).entry(before.next()).is_none());
-    let read = until_asked(&mut net);
+    let mut net = with_lagging_follower();
+    let before = net.raft(C).last_index();
+    assert!(net.raft(A).entry(before.next()).is_none());
+    let read = run_until_disk_read(&mut net);
     assert_eq!((read.from, read.to), (before.next(), Index(before.0 + 3)));
-    assert_eq!(net.host(A).wanted.len(), 1, "one read at a time");
+    assert_eq!(net.host(A).pending_reads.len(), 1, "one read at a time");
     net.run(300);
-    assert_eq!(net.at(C).last_index(), net.at(A).last_index());
+    assert_eq!(net.raft(C).last_index(), net.raft(A).last_index());
     assert_eq!(net.texts(C), net.texts(A));
-    assert_eq!(net.at(C).wanted(), None);
+    assert_eq!(net.raft(C).snapshot_needed(), None);
 }
 
 #[test]
@@ -115,57 +115,57 @@ fn reads_for_an_unresponsive_member_are_bounded() {
     propose(&mut net, 100);
     net.lose_everything();
     net.heal();
-    until_asked(&mut net);
+    run_until_disk_read(&mut net);
     net.deliver_all(C, A);
     let mut reads = 0;
-    while net.answer_read(A) {
+    while net.complete_read(A) {
         reads += 1;
     }
     assert_eq!(reads, 8, "the in-flight limit for entries read from disk");
     net.run(300);
-    assert_eq!(net.at(C).last_index(), net.at(A).last_index());
+    assert_eq!(net.raft(C).last_index(), net.raft(A).last_index());
 }
 
 #[test]
 fn read_completed_after_losing_leadership_is_ignored() {
-    let mut net = behind();
-    until_asked(&mut net);
+    let mut net = with_lagging_follower();
+    run_until_disk_read(&mut net);
     net.isolate(A);
-    net.pass(1000);
+    net.advance_clock(1000);
     net.timeout(B);
-    net.settle_but(&[]);
+    net.run_until_idle_stalling(&[]);
     assert_eq!(net.leader(), Some(B));
     net.heal();
     net.run(300);
-    assert!(!net.at(A).is_leader());
+    assert!(!net.raft(A).is_leader());
     // The read is issued in one term and completes when A leads again in a later one.
-    let mut net = behind();
-    let read = until_asked(&mut net);
-    let held = std::mem::take(&mut net.hosts.get_mut(&A).unwrap().wanted);
-    let higher = net.at(A).term().next();
-    net.with(A, |raft, now| raft.adopt(now, higher));
+    let mut net = with_lagging_follower();
+    let read = run_until_disk_read(&mut net);
+    let held = std::mem::take(&mut net.hosts.get_mut(&A).unwrap().pending_reads);
+    let higher = net.raft(A).term().next();
+    net.with(A, |raft, now| raft.become_follower(now, higher));
     net.elect(A);
-    assert!(net.at(A).term() > higher);
+    assert!(net.raft(A).term() > higher);
     net.run(200);
-    let open = net.host(A).wanted.len();
+    let open = net.host(A).pending_reads.len();
     assert_eq!(open, 0, "no second read for C while the first is in flight");
-    assert!(net.at(C).last_index() < net.at(A).last_index());
-    net.hosts.get_mut(&A).unwrap().wanted = held;
-    assert_eq!(net.host(A).wanted.front(), Some(&read));
+    assert!(net.raft(C).last_index() < net.raft(A).last_index());
+    net.hosts.get_mut(&A).unwrap().pending_reads = held;
+    assert_eq!(net.host(A).pending_reads.front(), Some(&read));
     net.run(300);
-    assert_eq!(net.at(C).last_index(), net.at(A).last_index());
+    assert_eq!(net.raft(C).last_index(), net.raft(A).last_index());
 }
 
 #[test]
 fn read_from_before_a_compaction_or_truncation_is_ignored() {
     // After a compaction, C is sent the snapshot position.
-    let mut net = behind();
-    until_asked(&mut net);
+    let mut net = with_lagging_follower();
+    run_until_disk_read(&mut net);
     net.compact(A);
-    let base = net.at(A).snapshot().index;
+    let base = net.raft(A).snapshot().index;
     net.run(300);
-    assert_eq!(net.at(C).wanted(), Some(base));
-    assert!(net.at(C).last_index() < base);
+    assert_eq!(net.raft(C).snapshot_needed(), Some(base));
+    assert!(net.raft(C).last_index() < base);
     // After a truncation, the read returns an entry that has been overwritten.
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 6);
@@ -200,23 +200,23 @@ fn read_result_is_cut_at_the_first_term_mismatch() {
 #[test]
 fn unreadable_entry_falls_back_to_a_snapshot() {
     reaches!(EntryUnreadable);
-    let mut net = behind();
-    let last = net.at(A).last_index();
-    let read = until_asked(&mut net);
+    let mut net = with_lagging_follower();
+    let last = net.raft(A).last_index();
+    let read = run_until_disk_read(&mut net);
     let lost = read.from.next();
-    net.refuse_read(A, lost);
+    net.fail_read(A, lost);
     net.run(300);
     assert_eq!(net.host(A).unreadable, [lost], "reported once");
-    assert_eq!(net.at(C).wanted(), Some(lost));
-    assert!(net.at(C).last_index() < lost, "nothing was acknowledged");
-    assert!(net.at(A).is_leader() && !net.at(A).abstains());
+    assert_eq!(net.raft(C).snapshot_needed(), Some(lost));
+    assert!(net.raft(C).last_index() < lost, "nothing was acknowledged");
+    assert!(net.raft(A).is_leader() && !net.raft(A).abstains());
     net.copies = true;
     net.run(300);
-    assert_eq!(net.at(C).last_index(), last);
+    assert_eq!(net.raft(C).last_index(), last);
     assert_eq!(net.host(C).state, net.host(A).state);
     // A durable entry that is missing from the store is treated as unreadable.
-    let mut net = behind();
-    let read = until_asked(&mut net);
+    let mut net = with_lagging_follower();
+    let read = run_until_disk_read(&mut net);
     net.with(A, |raft, now| raft.log_read(now, read.id, Ok(Vec::new())));
     assert_eq!(net.host(A).unreadable, [read.from]);
 }
@@ -227,19 +227,19 @@ fn unreadable_empty_and_membership_entries_are_reconstructed() {
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 3);
     net.change(A, change(&[B, A, C], &[], 2)).unwrap();
-    net.settle();
+    net.run_until_idle();
     net.elect(B);
     net.elect(A);
     propose(&mut net, 4);
     let written = net.host(A).disk().entries.clone();
-    let first_in_memory = net.at(A).log.window_start();
+    let first_in_memory = net.raft(A).log.window_start();
     let mut kinds = [0; 3];
     for entry in written.iter().filter(|entry| entry.index < first_in_memory) {
         let index = entry.index;
         let raft = net.hosts.get_mut(&A).unwrap().raft.as_mut().unwrap();
         raft.fetch(index, 1000);
         let id = raft.next_read().expect("a read was issued").id;
-        raft.log_read(Time::from_millis(9000), id, Err(Unreadable { index }));
+        raft.log_read(Time::from_millis(9000), id, Err(UnreadableEntry { index }));
         let known = raft.take_fetched().expect("a result is available");
         assert_eq!(
             raft.take_unreadable(),
@@ -266,18 +266,18 @@ fn restart_recovers_terms_and_memberships_of_unloaded_entries() {
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 5);
     net.change(A, change(&[B, A, C], &[], 2)).unwrap();
-    net.settle();
+    net.run_until_idle();
     net.elect(B);
     net.with(B, |raft, _| raft.propose(Bytes::from_static(b"of b"))).unwrap();
-    net.settle();
+    net.run_until_idle();
     net.elect(A);
     let last = propose(&mut net, 5);
-    let whole: Vec<_> = (1..=last.0).map(|i| net.at(A).term_at(Index(i))).collect();
+    let whole: Vec<_> = (1..=last.0).map(|i| net.raft(A).term_at(Index(i))).collect();
     let memberships: Vec<_> =
-        (1..=last.0).map(|i| net.at(A).membership_at(Index(i)).clone()).collect();
+        (1..=last.0).map(|i| net.raft(A).membership_at(Index(i)).clone()).collect();
     net.restart_all();
     for node in [A, B, C] {
-        let raft = net.at(node);
+        let raft = net.raft(node);
         let terms: Vec<_> = (1..=last.0).map(|i| raft.term_at(Index(i))).collect();
         assert_eq!(terms, whole, "{node:?}");
         let held: Vec<_> = (1..=last.0).map(|i| raft.membership_at(Index(i)).clone()).collect();
@@ -292,7 +292,7 @@ fn restart_recovers_terms_and_memberships_of_unloaded_entries() {
 
 #[test]
 fn lagging_member_catches_up_from_disk_after_a_full_restart() {
-    let mut net = behind();
+    let mut net = with_lagging_follower();
     net.crash(C, 0);
     for node in [A, B] {
         net.crash(node, 0);
@@ -302,7 +302,7 @@ fn lagging_member_catches_up_from_disk_after_a_full_restart() {
     net.restart(C);
     net.run(2000);
     let leader = net.leader().expect("a leader");
-    assert_eq!(net.at(C).commit(), net.at(leader).commit());
+    assert_eq!(net.raft(C).commit(), net.raft(leader).commit());
     assert_eq!(net.host(C).state, net.host(leader).state);
 }
 
@@ -312,7 +312,7 @@ fn match_hint_from_term_runs_equals_a_linear_scan() {
     let terms = [2, 2, 3, 3, 3, 5, 8, 8].map(Term);
     let base = Snapshot { index: Index(10), term: Term(2), ..Snapshot::default() };
     let entries: Vec<Entry> = (11..).zip(terms).map(|(i, t)| entry(i, t)).collect();
-    let log = Log::new(base, crate::storage::OnDisk::default(), entries);
+    let log = Log::new(base, crate::storage::UnloadedEntries::default(), entries);
     for index in 0..25 {
         for term in 0..10 {
             let mut at = Index(index).min(log.last_index());
@@ -321,21 +321,25 @@ fn match_hint_from_term_runs_equals_a_linear_scan() {
             }
             let at = at.max(Index(10));
             let expected = (at, log.term_at(at).unwrap());
-            assert_eq!(log.agree_before(Index(index), Term(term)), expected, "{index} {term}");
+            assert_eq!(
+                log.find_possible_match(Index(index), Term(term)),
+                expected,
+                "{index} {term}"
+            );
         }
     }
 }
 
 #[test]
 fn membership_before_known_history_is_the_oldest_known() {
-    let of = |voter| Membership::founder(voter, crate::ids::ConfigVersion(1));
+    let of = |voter| Membership::single_voter(voter, crate::ids::ConfigVersion(1));
     let cut = |index, voter| Snapshot {
         index: Index(index),
         term: Term(1),
         membership: of(voter),
         ..Snapshot::default()
     };
-    let mut log = log::Log::new(cut(57, A), crate::storage::OnDisk::default(), Vec::new());
+    let mut log = log::Log::new(cut(57, A), crate::storage::UnloadedEntries::default(), Vec::new());
     for (index, payload) in [(58, Payload::Membership(of(C))), (59, Payload::Empty)] {
         log.push(Entry { index: Index(index), term: Term(1), payload });
     }

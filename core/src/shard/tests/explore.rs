@@ -12,9 +12,9 @@ use crate::configuration::QuorumRule;
 use crate::engine::{Fault, Transaction};
 use crate::storage::Window;
 
-struct Dice(ChaCha8Rng);
+struct TestRng(ChaCha8Rng);
 
-impl Dice {
+impl TestRng {
     fn below(&mut self, n: u64) -> u64 {
         self.0.next_u64() % n
     }
@@ -30,18 +30,18 @@ impl Dice {
 
 /// The keys that must, or must not, exist once the run has settled.
 #[derive(Default)]
-struct Claims {
-    asked: BTreeMap<RequestId, i64>,
+struct Expectations {
+    pending: BTreeMap<RequestId, i64>,
     reads: BTreeMap<RequestId, BTreeSet<i64>>,
     done: BTreeSet<i64>,
     not_done: BTreeSet<i64>,
-    counter: Counter,
-    stepper: Stepper,
+    counter: CounterClient,
+    interactive: InteractiveClient,
 }
 
 /// A client request to an interactive transaction.
 #[derive(Clone, Copy)]
-enum Call {
+enum ClientCall {
     Begin,
     /// Inserts this key.
     Step(i64),
@@ -51,8 +51,8 @@ enum Call {
 
 /// A client that inserts keys in interactive transactions and expects each to be atomic.
 #[derive(Default)]
-struct Stepper {
-    asked: Option<(RequestId, Call)>,
+struct InteractiveClient {
+    pending: Option<(RequestId, ClientCall)>,
     open: Option<TransactionId>,
     /// The keys inserted in the open transaction. `failed` holds those whose insert was rejected.
     keys: BTreeSet<i64>,
@@ -61,76 +61,80 @@ struct Stepper {
     lost: u64,
 }
 
-impl Stepper {
-    fn act(&mut self, world: &mut World, dice: &mut Dice, node: NodeId, key: &mut i64) {
+impl InteractiveClient {
+    fn act(&mut self, world: &mut World, rng: &mut TestRng, node: NodeId, key: &mut i64) {
         let Some(of) = self.open else {
-            self.asked = Some((world.begin(node), Call::Begin));
+            self.pending = Some((world.begin(node), ClientCall::Begin));
             return;
         };
-        self.asked = Some(match dice.below(8) {
+        self.pending = Some(match rng.below(8) {
             0..5 => {
                 *key += 1;
-                (world.step(node, of, insert(*key)), Call::Step(*key))
+                (world.step(node, of, insert(*key)), ClientCall::Step(*key))
             }
-            5 => (world.abandon(node, of), Call::Abandon),
-            _ => (world.finish(node, of, None), Call::Finish),
+            5 => (world.rollback(node, of), ClientCall::Abandon),
+            _ => (world.finish(node, of, None), ClientCall::Finish),
         });
-        if let Some((_, Call::Step(key))) = self.asked {
+        if let Some((_, ClientCall::Step(key))) = self.pending {
             self.keys.insert(key);
         }
     }
 
     /// Handles the reply to the pending request. With `gives_up`, a missing reply counts as a
     /// timeout.
-    fn hear(
+    fn observe_replies(
         &mut self,
         world: &World,
         done: &mut BTreeSet<i64>,
-        not: &mut BTreeSet<i64>,
+        not_done: &mut BTreeSet<i64>,
         gives_up: bool,
     ) {
-        let Some((id, call)) = self.asked else { return };
+        let Some((id, call)) = self.pending else { return };
         let reply = world.replies.get(&id);
         if reply.is_none() && !gives_up {
             return;
         }
-        self.asked = None;
+        self.pending = None;
         match (call, reply) {
-            (Call::Begin, Some(Reply::Began { transaction })) => self.open = Some(*transaction),
-            (Call::Begin, _) => {}
-            (Call::Step(_), Some(Reply::Stepped { error: None, .. })) => {}
-            (Call::Step(key), Some(Reply::Stepped { error: Some(_), .. })) => {
+            (ClientCall::Begin, Some(Reply::Began { transaction })) => {
+                self.open = Some(*transaction)
+            }
+            (ClientCall::Begin, _) => {}
+            (ClientCall::Step(_), Some(Reply::Stepped { error: None, .. })) => {}
+            (ClientCall::Step(key), Some(Reply::Stepped { error: Some(_), .. })) => {
                 self.failed.insert(key);
             }
             (
-                Call::Finish,
+                ClientCall::Finish,
                 Some(Reply::Done { .. } | Reply::Failed(ShardError::CommittedBelowQuorum { .. })),
             ) => {
                 self.finished += 1;
                 done.extend(self.keys.difference(&self.failed));
-                not.extend(self.failed.iter());
+                not_done.extend(self.failed.iter());
                 self.end();
             }
-            (Call::Finish, Some(Reply::Failed(ShardError::TransactionLost { .. }))) => {
+            (ClientCall::Finish, Some(Reply::Failed(ShardError::TransactionLost { .. }))) => {
                 self.lost += 1;
-                self.never(not);
+                self.expect_rolled_back(not_done);
             }
             // It may be committed, now or later.
-            (Call::Finish, None | Some(Reply::Failed(ShardError::OutcomeUnknown))) => self.end(),
+            (ClientCall::Finish, None | Some(Reply::Failed(ShardError::OutcomeUnknown))) => {
+                self.end()
+            }
             // The finish did not run. The transaction may still be open, so it is retried.
-            (Call::Finish, Some(Reply::Failed(_))) => {}
+            (ClientCall::Finish, Some(Reply::Failed(_))) => {}
             (_, Some(Reply::Failed(ShardError::TransactionLost { .. }))) => {
                 self.lost += 1;
-                self.never(not);
+                self.expect_rolled_back(not_done);
             }
             // The client never finishes this transaction, so it cannot commit.
-            (Call::Step(_) | Call::Abandon, _) => self.never(not),
+            (ClientCall::Step(_) | ClientCall::Abandon, _) => self.expect_rolled_back(not_done),
             (_, Some(other)) => panic!("{other:?}"),
         }
     }
 
-    fn never(&mut self, not: &mut BTreeSet<i64>) {
-        not.extend(self.keys.iter());
+    fn expect_rolled_back(&mut self, not_done: &mut BTreeSet<i64>) {
+        not_done.extend(self.keys.iter());
         self.end();
     }
 
@@ -141,7 +145,7 @@ impl Stepper {
 
 /// A client that increments one row within a session and retries until it knows the outcome.
 #[derive(Default)]
-struct Counter {
+struct CounterClient {
     session: Option<SessionId>,
     opening: Option<RequestId>,
     sequence: u64,
@@ -151,15 +155,15 @@ struct Counter {
     attempts: BTreeMap<RequestId, (SessionId, u64)>,
     done: i64,
     unknown: i64,
-    again: u64,
+    retries: u64,
 }
 
-impl Counter {
+impl CounterClient {
     const ROW: i64 = -1;
 
     fn act(&mut self, world: &mut World, node: NodeId) {
         let Some(session) = self.session else {
-            let id = world.send(node, Transaction::default(), Delivery::Opens);
+            let id = world.send(node, Transaction::default(), WriteKind::OpenSession);
             self.opening = Some(id);
             return;
         };
@@ -167,16 +171,21 @@ impl Counter {
             self.sequence += 1;
             self.current = Some((session, self.sequence));
         } else {
-            self.again += 1;
+            self.retries += 1;
         }
         let (session, sequence) = self.current.expect("an increment is in progress");
-        let once =
-            Once { cluster: CLUSTER, log: LOG, session, sequence, acknowledged: self.acknowledged };
-        let id = world.send(node, add(Self::ROW, 1), Delivery::Once(once));
+        let once = IdempotencyKey {
+            cluster: CLUSTER,
+            log: LOG,
+            session,
+            sequence,
+            acknowledged: self.acknowledged,
+        };
+        let id = world.send(node, add(Self::ROW, 1), WriteKind::Idempotent(once));
         self.attempts.insert(id, (session, sequence));
     }
 
-    fn hear(&mut self, world: &World) {
+    fn observe_replies(&mut self, world: &World) {
         if let Some(Reply::Session { session }) = self.opening.and_then(|id| world.replies.get(&id))
         {
             (self.session, self.opening) = (Some(*session), None);
@@ -217,10 +226,10 @@ impl Counter {
     }
 }
 
-impl Claims {
-    fn hear(&mut self, world: &World) {
-        self.counter.hear(world);
-        self.stepper.hear(world, &mut self.done, &mut self.not_done, false);
+impl Expectations {
+    fn observe_replies(&mut self, world: &World) {
+        self.counter.observe_replies(world);
+        self.interactive.observe_replies(world, &mut self.done, &mut self.not_done, false);
         for (id, reply) in &world.replies {
             if let Some(acknowledged) = self.reads.remove(id) {
                 if let Reply::Done { rows, .. } = reply {
@@ -237,7 +246,7 @@ impl Claims {
                 }
                 continue;
             }
-            let Some(key) = self.asked.remove(id) else { continue };
+            let Some(key) = self.pending.remove(id) else { continue };
             match reply {
                 Reply::Done { .. } | Reply::Failed(ShardError::CommittedBelowQuorum { .. }) => {
                     self.done.insert(key);
@@ -256,35 +265,35 @@ impl Claims {
 }
 
 fn explore(seed: u64, steps: u32) -> [bool; 5] {
-    let mut dice = Dice(ChaCha8Rng::seed_from_u64(seed));
-    let nodes: &[NodeId] = if dice.one_in(3) { &[A, B] } else { &[A, B, C] };
-    let (mut world, owner) = World::led(nodes);
-    world.write(owner, insert(Counter::ROW));
+    let mut rng = TestRng(ChaCha8Rng::seed_from_u64(seed));
+    let nodes: &[NodeId] = if rng.one_in(3) { &[A, B] } else { &[A, B, C] };
+    let (mut world, owner) = World::with_owner(nodes);
+    world.write(owner, insert(CounterClient::ROW));
     world.settle();
-    world.limits.session_time_to_live = Duration::from_millis(dice.pick(&[100, 2_000, 600_000]));
-    let write_quorum = dice.pick(&[QuorumRule::Majority, QuorumRule::All, QuorumRule::Count(1)]);
-    let terms = Terms { write_quorum, asynchronous: dice.one_in(4), ..world.terms.clone() };
-    world.set_terms(terms);
+    world.limits.session_time_to_live = Duration::from_millis(rng.pick(&[100, 2_000, 600_000]));
+    let write_quorum = rng.pick(&[QuorumRule::Majority, QuorumRule::All, QuorumRule::Count(1)]);
+    let terms = ShardPolicy { write_quorum, asynchronous: rng.one_in(4), ..world.policy.clone() };
+    world.set_policy(terms);
     world.sql.effect_bytes = 200;
     world.limits.sync_after = 5;
-    world.limits.interactive_time = Duration::from_millis(dice.pick(&[300, 5_000]));
-    world.limits.interactive_idle = Duration::from_millis(dice.pick(&[100, 2_000]));
-    if dice.one_in(2) {
+    world.limits.interactive_timeout = Duration::from_millis(rng.pick(&[300, 5_000]));
+    world.limits.interactive_idle_timeout = Duration::from_millis(rng.pick(&[100, 2_000]));
+    if rng.one_in(2) {
         // Retain almost no log, in memory or on disk.
         world.window = Window { entries_max: 3, bytes_max: 300 };
         world.limits.retain_bytes = 500;
         world.limits.retain_bytes_max = 2000;
-        world.limits.retain_age = Duration::from_millis(dice.below(500));
+        world.limits.retain_age = Duration::from_millis(rng.below(500));
         for node in nodes {
             world.kill(*node, usize::MAX, false);
             world.start(*node);
         }
     }
-    let mut claims = Claims::default();
+    let mut expected = Expectations::default();
     let mut key = 0;
     for _ in 0..steps {
-        step(&mut world, &mut dice, &mut claims, &mut key, nodes);
-        claims.hear(&world);
+        step(&mut world, &mut rng, &mut expected, &mut key, nodes);
+        expected.observe_replies(&world);
     }
     // Stop injecting faults and let the shard settle.
     world.cut.clear();
@@ -296,21 +305,21 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
     }
     for _ in 0..10 {
         world.run(1000);
-        nodes.iter().for_each(|node| _ = world.copy_to(*node));
+        nodes.iter().for_each(|node| _ = world.full_sync(*node));
     }
     world.run(1000);
-    claims.hear(&world);
+    expected.observe_replies(&world);
     let mut keys = world.keys(nodes[0]);
-    assert!(keys.contains(&Counter::ROW));
+    assert!(keys.contains(&CounterClient::ROW));
     for node in nodes {
-        assert_eq!(world.at(*node).broken(), None, "seed {seed}");
+        assert_eq!(world.shard(*node).broken(), None, "seed {seed}");
         assert_eq!(world.keys(*node), keys, "seed {seed}: {node:?} differs");
-        assert_eq!(world.at(*node).applied(), world.at(*node).log().commit(), "seed {seed}");
+        assert_eq!(world.shard(*node).applied(), world.shard(*node).log().commit(), "seed {seed}");
     }
-    keys.remove(&Counter::ROW);
-    let counter = &claims.counter;
+    keys.remove(&CounterClient::ROW);
+    let counter = &expected.counter;
     let open = i64::from(counter.current.is_some());
-    let held = match world.hosts[&nodes[0]].engine.table("t")[&Counter::ROW] {
+    let held = match world.hosts[&nodes[0]].engine.table("t")[&CounterClient::ROW] {
         crate::engine::Value::Integer(value) => value - 1,
         ref other => panic!("{other:?}"),
     };
@@ -320,21 +329,22 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
         counter.done,
         counter.unknown
     );
-    let lost: Vec<_> = claims.done.difference(&keys).collect();
+    let lost: Vec<_> = expected.done.difference(&keys).collect();
     assert!(lost.is_empty(), "seed {seed}: acknowledged writes were lost: {lost:?}");
-    let ghosts: Vec<_> = claims.not_done.intersection(&keys).collect();
+    let ghosts: Vec<_> = expected.not_done.intersection(&keys).collect();
     assert!(ghosts.is_empty(), "seed {seed}: rejected writes were applied: {ghosts:?}");
     let owner = world.owner().unwrap_or_else(|| panic!("seed {seed}: the shard has no owner"));
     let mark = world.mark(owner);
     let last = world.write(owner, insert(key + 1));
     world.run(200);
     assert!(matches!(world.replies[&last], Reply::Done { .. }), "seed {seed}");
-    let compacted = nodes.iter().any(|node| world.at(*node).log().snapshot().index > Index::ZERO);
+    let compacted =
+        nodes.iter().any(|node| world.shard(*node).log().snapshot().index > Index::ZERO);
     let hashed = world.hashes[&mark].values().filter(|hashed| hashed.is_ok()).count();
     assert_eq!(hashed, nodes.len(), "seed {seed}: {:?}", world.hashes[&mark]);
-    let stepper = &claims.stepper;
-    let (finished, lost) = (stepper.finished > 0, stepper.lost > 0);
-    [compacted, world.reads > 0, claims.counter.again > 0, finished, lost]
+    let interactive = &expected.interactive;
+    let (finished, lost) = (interactive.finished > 0, interactive.lost > 0);
+    [compacted, world.reads > 0, expected.counter.retries > 0, finished, lost]
 }
 
 /// Runs all seeds and checks that enough of them covered each interesting case.
@@ -348,39 +358,45 @@ fn explore_all(seeds: std::ops::Range<u64>, steps: u32) {
         "an interactive transaction was finished",
         "an interactive transaction was lost",
     ];
-    for (what, name) in names.iter().enumerate() {
-        let runs = reached.iter().filter(|run| run[what]).count();
+    for (case, name) in names.iter().enumerate() {
+        let runs = reached.iter().filter(|run| run[case]).count();
         assert!(runs > count / 15, "{name} in {runs} of {count} runs");
     }
 }
 
-fn step(world: &mut World, dice: &mut Dice, claims: &mut Claims, key: &mut i64, nodes: &[NodeId]) {
-    let (node, other) = (dice.pick(nodes), dice.pick(nodes));
+fn step(
+    world: &mut World,
+    rng: &mut TestRng,
+    expected: &mut Expectations,
+    key: &mut i64,
+    nodes: &[NodeId],
+) {
+    let (node, other) = (rng.pick(nodes), rng.pick(nodes));
     let up = world.hosts[&node].shard.is_some();
-    match dice.below(100) {
-        0..6 if up => claims.counter.act(world, node),
+    match rng.below(100) {
+        0..6 if up => expected.counter.act(world, node),
         6..11 => {
-            let Claims { stepper, done, not_done, .. } = claims;
-            if stepper.asked.is_some() && dice.one_in(8) {
-                stepper.hear(world, done, not_done, true);
+            let Expectations { interactive, done, not_done, .. } = expected;
+            if interactive.pending.is_some() && rng.one_in(8) {
+                interactive.observe_replies(world, done, not_done, true);
             }
-            let owner = world.owner().filter(|_| !dice.one_in(8)).unwrap_or(node);
-            if stepper.asked.is_none() && world.hosts[&owner].shard.is_some() {
-                stepper.act(world, dice, owner, key);
+            let owner = world.owner().filter(|_| !rng.one_in(8)).unwrap_or(node);
+            if interactive.pending.is_none() && world.hosts[&owner].shard.is_some() {
+                interactive.act(world, rng, owner, key);
             }
         }
         11..20 if up => {
             *key += 1;
             let id = world.write(node, insert(*key));
-            claims.asked.insert(id, *key);
+            expected.pending.insert(id, *key);
         }
         20 if up => {
             world.mark(node);
         }
         21..24 if up => {
-            let acknowledged = claims.done.clone();
+            let acknowledged = expected.done.clone();
             let id = world.read(node, select(), Consistency::Linearizable);
-            claims.reads.insert(id, acknowledged);
+            expected.reads.insert(id, acknowledged);
         }
         24..50 if node != other => {
             world.deliver(node, other);
@@ -392,25 +408,25 @@ fn step(world: &mut World, dice: &mut Dice, claims: &mut Claims, key: &mut i64, 
             world.step_engine(node);
         }
         80..88 => {
-            world.now = world.now + Duration::from_millis(dice.below(40));
+            world.now = world.now + Duration::from_millis(rng.below(40));
             world.tick_all();
         }
         88..90 => {
-            let _ = world.answer_read(node) || (dice.one_in(4) && world.copy_to(node));
+            let _ = world.complete_log_read(node) || (rng.one_in(4) && world.full_sync(node));
         }
-        90..92 if dice.one_in(2) => world.settle(),
-        92 if dice.one_in(3) && node != other => world.cut(node, other),
-        93 if dice.one_in(2) => world.cut.clear(),
-        94 if dice.one_in(2) => {
+        90..92 if rng.one_in(2) => world.settle(),
+        92 if rng.one_in(3) && node != other => world.cut(node, other),
+        93 if rng.one_in(2) => world.cut.clear(),
+        94 if rng.one_in(2) => {
             let fault = Fault::Io("injected".to_owned());
             world.hosts.get_mut(&node).unwrap().engine.fail = Some(fault);
         }
-        95 if up && dice.one_in(6) => {
-            let keep = usize::try_from(dice.below(4)).unwrap();
-            let power = dice.one_in(2);
+        95 if up && rng.one_in(6) => {
+            let keep = usize::try_from(rng.below(4)).unwrap();
+            let power = rng.one_in(2);
             world.kill(node, keep, power);
             // The outcome of the requests that it had not answered is unknown.
-            claims.asked.retain(|id, _| world.replies.contains_key(id) || !dice.one_in(3));
+            expected.pending.retain(|id, _| world.replies.contains_key(id) || !rng.one_in(3));
         }
         96..98 if !up => world.start(node),
         98 if node != other => {
@@ -419,9 +435,9 @@ fn step(world: &mut World, dice: &mut Dice, claims: &mut Claims, key: &mut i64, 
             }
         }
         99 => {
-            let preferred = Some(node).filter(|_| dice.one_in(2));
-            let terms = Terms { preferred, ..world.terms.clone() };
-            world.set_terms(terms);
+            let preferred = Some(node).filter(|_| rng.one_in(2));
+            let terms = ShardPolicy { preferred, ..world.policy.clone() };
+            world.set_policy(terms);
         }
         _ => {}
     }

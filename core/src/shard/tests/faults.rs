@@ -11,12 +11,12 @@ fn io() -> Option<Fault> {
 
 #[test]
 fn failed_engine_commit_is_reapplied_and_acknowledged() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let id = world.write(owner, insert(1));
     world.step_engine(owner);
     world.settle_but(&[owner]);
     let host = world.hosts.get_mut(&owner).unwrap();
-    assert!(matches!(host.calls.front().map(|c| &c.what), Some(CallKind::Commit(..))));
+    assert!(matches!(host.calls.front().map(|c| &c.kind), Some(EngineCallKind::Commit(..))));
     host.engine.fail = io();
     world.run(500);
     assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies.get(&id));
@@ -25,7 +25,7 @@ fn failed_engine_commit_is_reapplied_and_acknowledged() {
 
 #[test]
 fn failed_batch_is_rerun_after_reopening() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let id = world.write(owner, insert(1));
     world.hosts.get_mut(&owner).unwrap().engine.fail = io();
     world.run(500);
@@ -35,7 +35,7 @@ fn failed_batch_is_rerun_after_reopening() {
 /// Simulates a data directory that was copied while in use, log first.
 #[test]
 fn sole_copy_ahead_of_its_log_reports_it_and_rejects_writes() {
-    let (mut world, owner) = World::led(&[A]);
+    let (mut world, owner) = World::with_owner(&[A]);
     for key in 0..4 {
         world.write(owner, insert(key));
         world.settle();
@@ -46,8 +46,8 @@ fn sole_copy_ahead_of_its_log_reports_it_and_rejects_writes() {
     log.hard_state.commit = log.entries.last().unwrap().index;
     world.start(owner);
     world.run(3000);
-    let lack = world.at(owner).lack().expect("the copy is blocked");
-    assert!(lack.contains("the copy is ahead of the log, which ends at entry"), "{lack}");
+    let reason = world.shard(owner).blocked_reason().expect("the copy is blocked");
+    assert!(reason.contains("the copy is ahead of the log, which ends at entry"), "{reason}");
     let id = world.write(owner, insert(9));
     world.run(100);
     assert!(matches!(world.error(id), ShardError::Unavailable(_)));
@@ -56,10 +56,10 @@ fn sole_copy_ahead_of_its_log_reports_it_and_rejects_writes() {
 
 #[test]
 fn failing_engine_is_retried_with_backoff() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
-    let epoch = world.at(other).follow.epoch;
+    let epoch = world.shard(other).apply_state.epoch;
     world.hosts.get_mut(&other).unwrap().engine.fail = io();
     world.write(owner, insert(1));
     world.settle();
@@ -67,7 +67,7 @@ fn failing_engine_is_retried_with_backoff() {
         world.hosts.get_mut(&other).unwrap().engine.fail = io();
         world.run(10);
     }
-    let tries = world.at(other).follow.epoch - epoch;
+    let tries = world.shard(other).apply_state.epoch - epoch;
     assert!((3..12).contains(&tries), "{tries} tries in two seconds");
     world.hosts.get_mut(&other).unwrap().engine.fail = None;
     world.run(4000);
@@ -78,7 +78,7 @@ fn failing_engine_is_retried_with_backoff() {
 #[test]
 fn persistent_io_errors_trigger_replacement_but_a_full_disk_does_not() {
     for (fault, replaced) in [(io(), true), (Some(Fault::Full("injected".to_owned())), false)] {
-        let (mut world, owner) = World::led(&[A, B, C]);
+        let (mut world, owner) = World::with_owner(&[A, B, C]);
         world.run(200);
         let other = world.other_than(owner);
         world.hosts.get_mut(&other).unwrap().engine.fail = fault.clone();
@@ -90,48 +90,54 @@ fn persistent_io_errors_trigger_replacement_but_a_full_disk_does_not() {
             }
         };
         fails_for(&mut world, 29_000);
-        assert_eq!(world.at(other).needs_copy(), None, "it may still recover");
+        assert_eq!(world.shard(other).needs_full_sync(), None, "it may still recover");
         fails_for(&mut world, 2000);
-        assert_eq!(world.at(other).needs_copy().is_some(), replaced);
-        assert!(world.at(other).lack().is_some());
+        assert_eq!(world.shard(other).needs_full_sync().is_some(), replaced);
+        assert!(world.shard(other).blocked_reason().is_some());
         // Until it is replaced it is still retried, because it may be the last copy.
         world.hosts.get_mut(&other).unwrap().engine.fail = None;
         world.run(4000);
         assert_eq!(world.keys(other), [1].into());
-        assert_eq!((world.at(other).needs_copy(), world.at(other).lack()), (None, None));
+        assert_eq!(
+            (world.shard(other).needs_full_sync(), world.shard(other).blocked_reason()),
+            (None, None)
+        );
     }
 }
 
 #[test]
 fn copy_that_applies_but_cannot_sync_is_replaced() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
-    world.hosts.get_mut(&other).unwrap().unsynced = true;
+    world.hosts.get_mut(&other).unwrap().sync_fails = true;
     world.with(other, |shard, _| shard.limits.sync_after = 4);
     for key in 0..320 {
         world.write(owner, insert(key));
         world.run(100);
     }
     assert!(world.keys(other).len() > 300, "it keeps applying entries");
-    assert!(world.at(other).needs_copy().is_some(), "otherwise its log would grow without bound");
-    world.hosts.get_mut(&other).unwrap().unsynced = false;
+    assert!(
+        world.shard(other).needs_full_sync().is_some(),
+        "otherwise its log would grow without bound"
+    );
+    world.hosts.get_mut(&other).unwrap().sync_fails = false;
     world.run(4000);
-    assert_eq!((world.at(other).needs_copy(), world.keys(other).len()), (None, 320));
+    assert_eq!((world.shard(other).needs_full_sync(), world.keys(other).len()), (None, 320));
 }
 
 #[test]
 fn backoff_grows_across_reopens_and_resets_on_progress() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
-    let epoch = world.at(other).follow.epoch;
-    world.hosts.get_mut(&other).unwrap().full = true;
+    let epoch = world.shard(other).apply_state.epoch;
+    world.hosts.get_mut(&other).unwrap().disk_full = true;
     world.write(owner, insert(1));
     world.run(2000);
-    let tries = world.at(other).follow.epoch - epoch;
+    let tries = world.shard(other).apply_state.epoch - epoch;
     assert!((3..12).contains(&tries), "{tries} tries in two seconds");
-    world.hosts.get_mut(&other).unwrap().full = false;
+    world.hosts.get_mut(&other).unwrap().disk_full = false;
     world.run(4000);
     assert_eq!(world.keys(other), [1].into());
     // The backoff has been reset, so the next failure is retried quickly.
@@ -144,35 +150,35 @@ fn backoff_grows_across_reopens_and_resets_on_progress() {
 #[test]
 fn diverged_copy_stops_and_is_not_overwritten() {
     // Either a different term, or the same term with a row that bypassed the log.
-    for term_off in [7, 0] {
-        let (mut world, owner) = World::led(&[A, B, C]);
+    for term_offset in [7, 0] {
+        let (mut world, owner) = World::with_owner(&[A, B, C]);
         world.run(200);
         let other = world.other_than(owner);
         let engine = &mut world.hosts.get_mut(&other).unwrap().engine;
-        let held = engine.position();
-        let term = crate::ids::Term(held.term.0 + term_off);
-        let at = Position { index: held.index.next(), term };
+        let position = engine.position();
+        let term = crate::ids::Term(position.term.0 + term_offset);
+        let at = Position { index: position.index.next(), term };
         engine.execute(&[insert(2)], &crate::engine::SqlLimits::default()).unwrap();
         engine.commit(at, &[]).unwrap();
         world.kill(other, 0, false);
         world.start(other);
         world.write(owner, insert(1));
         world.settle();
-        if term_off == 0 {
+        if term_offset == 0 {
             world.write(owner, add(1, 5));
         }
         world.run(1000);
-        let fault = world.at(other).broken().cloned();
-        assert!(matches!(fault, Some(Fault::Conflict { .. })), "{term_off}: {fault:?}");
+        let fault = world.shard(other).broken().cloned();
+        assert!(matches!(fault, Some(Fault::Conflict { .. })), "{term_offset}: {fault:?}");
         assert_eq!(world.keys(other), [2].into());
         // Its Raft log keeps replicating and still counts towards quorums.
-        assert_eq!(world.at(other).log().commit(), world.at(owner).log().commit());
+        assert_eq!(world.shard(other).log().commit(), world.shard(owner).log().commit());
     }
 }
 
 #[test]
 fn owner_with_a_corrupt_copy_transfers_ownership() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Corrupt("injected".to_owned()));
     world.write(owner, insert(1));
@@ -186,9 +192,9 @@ fn owner_with_a_corrupt_copy_transfers_ownership() {
 
 #[test]
 fn owner_with_a_full_disk_steps_down_and_later_catches_up() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
-    world.hosts.get_mut(&owner).unwrap().full = true;
+    world.hosts.get_mut(&owner).unwrap().disk_full = true;
     let id = world.write(owner, insert(1));
     world.run(3000);
     let next = world.owner().expect("a new owner");
@@ -199,33 +205,33 @@ fn owner_with_a_full_disk_steps_down_and_later_catches_up() {
     assert!(matches!(world.replies[&id], Reply::Done { .. }));
     // The copy opens each time, but applying fails, and the status gives the reason.
     world.run(1000);
-    let lack = world.at(owner).lack().expect("the copy is blocked");
+    let reason = world.shard(owner).blocked_reason().expect("the copy is blocked");
     assert!(
-        lack.contains("writes to the copy are failing") && lack.contains("no disk space"),
-        "{lack}"
+        reason.contains("writes to the copy are failing") && reason.contains("no disk space"),
+        "{reason}"
     );
-    world.hosts.get_mut(&owner).unwrap().full = false;
+    world.hosts.get_mut(&owner).unwrap().disk_full = false;
     world.run(4000);
-    assert_eq!(world.at(owner).lack(), None);
+    assert_eq!(world.shard(owner).blocked_reason(), None);
     assert_eq!(world.keys(owner), [2].into());
 }
 
 #[test]
 fn transient_failure_does_not_change_the_owner() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
-    world.hosts.get_mut(&owner).unwrap().full = true;
+    world.hosts.get_mut(&owner).unwrap().disk_full = true;
     let id = world.write(owner, insert(1));
     world.run(100);
-    world.hosts.get_mut(&owner).unwrap().full = false;
+    world.hosts.get_mut(&owner).unwrap().disk_full = false;
     world.run(3000);
     assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies.get(&id));
-    assert_eq!((world.owner(), world.at(owner).lack()), (Some(owner), None));
+    assert_eq!((world.owner(), world.shard(owner).blocked_reason()), (Some(owner), None));
 }
 
 #[test]
 fn batches_of_one_owner_at_the_same_index_are_both_answered() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
     // Propose two marks while a batch runs, so that its entry follows them. No peer receives any.
@@ -236,7 +242,7 @@ fn batches_of_one_owner_at_the_same_index_are_both_answered() {
     let ran = |world: &mut World| {
         while world.step_engine(owner) {}
         while world.persist(owner) {}
-        world.at(owner).log().last_index()
+        world.shard(owner).log().last_index()
     };
     let place = ran(&mut world);
     for _ in 0..100 {
@@ -248,7 +254,7 @@ fn batches_of_one_owner_at_the_same_index_are_both_answered() {
     let next = world.owner().filter(|other| *other != owner).expect("a new owner is elected");
     world.cut.clear();
     world.run(400);
-    world.with(next, |shard, now| shard.hand_over(now, owner));
+    world.with(next, |shard, now| shard.transfer_ownership(now, owner));
     world.run(400);
     assert_eq!(world.owner(), Some(owner));
     others.iter().for_each(|other| world.cut(owner, *other));
@@ -265,7 +271,7 @@ fn batches_of_one_owner_at_the_same_index_are_both_answered() {
 #[test]
 fn crash_between_log_commit_and_engine_commit_replays_the_entry() {
     for power in [false, true] {
-        let (mut world, owner) = World::led(&[A, B, C]);
+        let (mut world, owner) = World::with_owner(&[A, B, C]);
         world.write(owner, insert(1));
         world.step_engine(owner);
         world.settle_but(&[owner]);
@@ -280,7 +286,7 @@ fn crash_between_log_commit_and_engine_commit_replays_the_entry() {
 fn copy_ahead_of_its_persisted_log_recovers_after_a_crash() {
     // The followers persisted the entry, so it was committed and applied before the owner's own log
     // had it on disk.
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
     let id = world.write(owner, insert(1));
@@ -294,9 +300,9 @@ fn copy_ahead_of_its_persisted_log_recovers_after_a_crash() {
     assert!(matches!(world.replies[&id], Reply::Done { .. }));
     world.kill(owner, 0, false);
     world.start(owner);
-    assert!(world.at(owner).log().last_index() < world.hosts[&owner].engine.position().index);
+    assert!(world.shard(owner).log().last_index() < world.hosts[&owner].engine.position().index);
     world.run(3000);
-    assert_eq!(world.at(owner).broken(), None);
+    assert_eq!(world.shard(owner).broken(), None);
     let next = world.owner().expect("an owner");
     world.write(next, insert(2));
     world.run(500);
@@ -305,7 +311,7 @@ fn copy_ahead_of_its_persisted_log_recovers_after_a_crash() {
 
 #[test]
 fn entry_of_a_newer_version_stops_the_copy() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
     world.write(owner, insert(1));
@@ -315,7 +321,7 @@ fn entry_of_a_newer_version_stops_the_copy() {
     world.settle_but(&[other]);
     world.run(200);
     for node in [A, B, C] {
-        let fault = world.at(node).broken().cloned();
+        let fault = world.shard(node).broken().cloned();
         assert!(matches!(fault, Some(Fault::Unreadable { .. })), "{node:?}: {fault:?}");
         assert_eq!(world.keys(node), [1].into());
     }
@@ -324,13 +330,13 @@ fn entry_of_a_newer_version_stops_the_copy() {
 #[test]
 fn replica_without_log_state_ignores_vote_requests() {
     use crate::ids::{LogId, Term};
-    use crate::raft::{Body, Limits, Message, Raft, Settings};
+    use crate::raft::{Body, Limits, Message, Raft, RaftSettings};
     use rand_core::SeedableRng as _;
 
-    let settings = Settings {
+    let settings = RaftSettings {
         node: C,
         log: LogId(7),
-        content: crate::raft::Content::Apart,
+        snapshot_data: crate::raft::SnapshotData::External,
         heartbeat: Duration::from_millis(100),
         election_min: Duration::from_millis(300),
         election_max: Duration::from_millis(600),
@@ -350,37 +356,37 @@ fn replica_without_log_state_ignores_vote_requests() {
 #[test]
 fn copy_of_another_history_is_detected_on_open() {
     reaches!(CopyDiverged);
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
-    let held = world.hosts[&other].engine.position();
+    let position = world.hosts[&other].engine.position();
     // Write more entries, so that the persisted commit index covers this one.
     for key in 1..4 {
         world.write(owner, insert(key));
         world.run(200);
     }
-    let mut foreign = crate::engine::memory::Memory::default();
+    let mut foreign = crate::engine::memory::MemoryEngine::default();
     foreign.execute(&[create(), insert(9)], &crate::engine::SqlLimits::default()).unwrap();
-    let term = crate::ids::Term(held.term.0 + 7);
-    foreign.commit(Position { term, ..held }, &[]).unwrap();
+    let term = crate::ids::Term(position.term.0 + 7);
+    foreign.commit(Position { term, ..position }, &[]).unwrap();
     world.kill(other, usize::MAX, false);
     world.hosts.get_mut(&other).unwrap().engine = foreign;
     world.start(other);
     world.run(500);
-    let fault = world.at(other).broken().cloned();
+    let fault = world.shard(other).broken().cloned();
     assert!(matches!(fault, Some(Fault::Conflict { .. })), "{fault:?}");
 }
 
 #[test]
 fn broken_leader_without_a_successor_fails_requests_with_the_reason() {
-    let (mut world, owner) = World::led(&[A]);
+    let (mut world, owner) = World::with_owner(&[A]);
     world.write(owner, insert(1));
     world.settle();
     let damage = Fault::Corrupt("file is not a database".to_owned());
     world.hosts.get_mut(&owner).unwrap().engine.fail = Some(damage);
     let lost = world.write(owner, insert(2));
     world.settle();
-    assert!(world.at(owner).broken().is_some());
+    assert!(world.shard(owner).broken().is_some());
     let read = world.read(owner, select(), Consistency::Linearizable);
     world.run(1500);
     for id in [lost, read] {
@@ -394,23 +400,23 @@ fn broken_leader_without_a_successor_fails_requests_with_the_reason() {
 #[test]
 fn copy_of_another_shard_is_detected_even_at_a_matching_position() {
     reaches!(CopyDiverged);
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     world.settle();
     world.run(200);
     let other = world.other_than(owner);
-    let held = world.hosts[&other].engine.position();
-    let notes = world.hosts.get_mut(&other).unwrap().engine.notes().unwrap();
-    assert_eq!(Name::of(&notes), Some(name()));
-    let theirs = Name::new(crate::ids::ClusterId(1), crate::ids::LogId(8));
-    let mut foreign = crate::engine::memory::Memory::default();
+    let position = world.hosts[&other].engine.position();
+    let notes = world.hosts.get_mut(&other).unwrap().engine.metadata().unwrap();
+    assert_eq!(CopyIdentity::from_records(&notes), Some(identity()));
+    let foreign_identity = CopyIdentity::new(crate::ids::ClusterId(1), crate::ids::LogId(8));
+    let mut foreign = crate::engine::memory::MemoryEngine::default();
     foreign.execute(&[create(), insert(9)], &crate::engine::SqlLimits::default()).unwrap();
-    foreign.commit(held, &[theirs.note()]).unwrap();
+    foreign.commit(position, &[foreign_identity.to_record()]).unwrap();
     world.kill(other, usize::MAX, false);
     world.hosts.get_mut(&other).unwrap().engine = foreign;
     world.start(other);
     world.run(500);
-    let Some(Fault::Foreign(why)) = world.at(other).broken() else {
+    let Some(Fault::Foreign(why)) = world.shard(other).broken() else {
         panic!("the foreign copy was accepted")
     };
     assert!(why.contains("found log 8 of cluster"), "{why}");

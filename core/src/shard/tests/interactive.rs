@@ -7,12 +7,12 @@ use super::world::*;
 use crate::engine::{Fault, Rows, SqlErrorKind, Statement, Transaction, Value};
 use crate::marks::reaches;
 
-fn all() -> (World, NodeId) {
-    World::led(&[A, B, C])
+fn three_copies() -> (World, NodeId) {
+    World::with_owner(&[A, B, C])
 }
 
-fn once(session: SessionId, sequence: u64, acknowledged: u64) -> Once {
-    Once { cluster: CLUSTER, log: LOG, session, sequence, acknowledged }
+fn idempotency_key(session: SessionId, sequence: u64, acknowledged: u64) -> IdempotencyKey {
+    IdempotencyKey { cluster: CLUSTER, log: LOG, session, sequence, acknowledged }
 }
 
 /// The results of a successful step.
@@ -25,15 +25,15 @@ fn stepped(world: &World, id: RequestId) -> Vec<Rows> {
 }
 
 #[track_caller]
-fn lost(world: &World, id: RequestId, says: &str) {
+fn assert_lost(world: &World, id: RequestId, expected: &str) {
     match world.error(id) {
-        ShardError::TransactionLost { reason } if reason.contains(says) => {}
-        other => panic!("{other:?} does not contain {says:?}"),
+        ShardError::TransactionLost { reason } if reason.contains(expected) => {}
+        other => panic!("{other:?} does not contain {expected:?}"),
     }
 }
 
 #[track_caller]
-fn done(world: &World, id: RequestId) {
+fn assert_done(world: &World, id: RequestId) {
     assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies[&id]);
 }
 
@@ -44,12 +44,12 @@ fn value(world: &World, key: i64) -> Option<Value> {
 
 #[test]
 fn steps_become_one_entry_and_are_invisible_until_commit() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    let last = world.at(owner).log().last_index();
-    let first = world.step(owner, of, insert(1));
-    let second = world.step(owner, of, add(1, 5));
-    let third = world.step(owner, of, select());
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    let last = world.shard(owner).log().last_index();
+    let first = world.step(owner, txn, insert(1));
+    let second = world.step(owner, txn, add(1, 5));
+    let third = world.step(owner, txn, select());
     world.settle();
     stepped(&world, first);
     stepped(&world, second);
@@ -57,11 +57,11 @@ fn steps_become_one_entry_and_are_invisible_until_commit() {
     let read = world.read(owner, select(), Consistency::Linearizable);
     world.settle();
     assert!(world.rows(read)[0].rows.is_empty());
-    assert_eq!(world.at(owner).log().last_index(), last);
-    let id = world.finish(owner, of, None);
+    assert_eq!(world.shard(owner).log().last_index(), last);
+    let id = world.finish(owner, txn, None);
     world.run(100);
     assert!(world.rows(id).is_empty());
-    assert_eq!(world.at(owner).log().last_index(), last.next());
+    assert_eq!(world.shard(owner).log().last_index(), last.next());
     for node in [A, B, C] {
         assert_eq!(world.hosts[&node].engine.table("t")[&1], Value::Integer(6));
     }
@@ -69,47 +69,47 @@ fn steps_become_one_entry_and_are_invisible_until_commit() {
 
 #[test]
 fn failed_statement_ends_the_step_but_not_the_transaction() {
-    let (mut world, owner) = all();
+    let (mut world, owner) = three_copies();
     world.write(owner, insert(1));
-    let of = world.began(owner);
+    let txn = world.open_transaction(owner);
     let mut three = insert(2);
     three.statements.extend(insert(1).statements);
     three.statements.extend(insert(3).statements);
-    let id = world.step(owner, of, three);
+    let id = world.step(owner, txn, three);
     world.settle();
     let Reply::Stepped { rows, error: Some(error) } = &world.replies[&id] else {
         panic!("{:?}", world.replies[&id]);
     };
     assert_eq!((rows.len(), error.kind, error.statement), (1, SqlErrorKind::Constraint, 1));
-    let id = world.finish(owner, of, None);
+    let id = world.finish(owner, txn, None);
     world.settle();
-    done(&world, id);
+    assert_done(&world, id);
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [1, 2]);
 }
 
 #[test]
 fn sqlite_rollback_aborts_the_transaction_and_unblocks_writes() {
-    let (mut world, owner) = all();
+    let (mut world, owner) = three_copies();
     world.write(owner, insert(1));
-    let of = world.began(owner);
-    world.step(owner, of, insert(2));
+    let txn = world.open_transaction(owner);
+    world.step(owner, txn, insert(2));
     let sql = "INSERT OR ROLLBACK INTO t (k, v) VALUES (?, ?)";
     let args = vec![Value::Integer(1), Value::Integer(1)];
     let clash = Transaction { statements: vec![Statement::with(sql, args)] };
-    let id = world.step(owner, of, clash);
-    let behind = world.step(owner, of, insert(3));
+    let id = world.step(owner, txn, clash);
+    let behind = world.step(owner, txn, insert(3));
     let write = world.write(owner, insert(4));
     world.settle();
-    lost(&world, id, "UNIQUE constraint failed");
-    lost(&world, behind, "UNIQUE constraint failed");
-    done(&world, write);
+    assert_lost(&world, id, "UNIQUE constraint failed");
+    assert_lost(&world, behind, "UNIQUE constraint failed");
+    assert_done(&world, write);
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [1, 4]);
 }
 
 #[test]
 fn queued_writes_wait_and_run_before_the_next_transaction() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
     let second = world.begin(owner);
     let writes: Vec<RequestId> = (1..5).map(|key| world.write(owner, insert(key))).collect();
     let third = world.begin(owner);
@@ -118,7 +118,7 @@ fn queued_writes_wait_and_run_before_the_next_transaction() {
         assert!(!world.replies.contains_key(id), "the request did not wait");
     }
     // Run one engine call at a time and check the replies after each.
-    let id = world.abandon(owner, of);
+    let id = world.rollback(owner, txn);
     while !world.replies.contains_key(&second) {
         assert!(!world.replies.contains_key(&third));
         let moved = world.step_engine(owner);
@@ -126,114 +126,114 @@ fn queued_writes_wait_and_run_before_the_next_transaction() {
             world.settle_but(&[owner]);
         }
     }
-    done(&world, id);
-    writes.iter().for_each(|id| done(&world, *id));
+    assert_done(&world, id);
+    writes.iter().for_each(|id| assert_done(&world, *id));
     let Reply::Began { transaction } = world.replies[&second] else {
         panic!("the transaction did not begin")
     };
-    assert!(transaction > of);
+    assert!(transaction > txn);
     // A later write runs after the second transaction ends and before the third begins.
     let late = world.write(owner, insert(9));
     world.settle();
     assert!(!world.replies.contains_key(&late));
     let id = world.finish(owner, transaction, None);
     world.settle();
-    done(&world, id);
-    done(&world, late);
+    assert_done(&world, id);
+    assert_done(&world, late);
     assert!(matches!(world.replies[&third], Reply::Began { .. }));
 }
 
 #[test]
 fn rollback_discards_changes_and_is_idempotent() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    let step = world.step(owner, of, insert(1));
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    let step = world.step(owner, txn, insert(1));
     // Roll back while a step is running.
-    let first = world.abandon(owner, of);
-    lost(&world, step, "the client rolled it back");
+    let first = world.rollback(owner, txn);
+    assert_lost(&world, step, "the client rolled it back");
     world.settle();
-    let again = world.abandon(owner, of);
-    let step = world.step(owner, of, insert(1));
-    let finish = world.finish(owner, of, None);
+    let again = world.rollback(owner, txn);
+    let step = world.step(owner, txn, insert(1));
+    let finish = world.finish(owner, txn, None);
     world.settle();
-    done(&world, first);
-    done(&world, again);
-    lost(&world, step, "the client rolled it back");
-    lost(&world, finish, "the client rolled it back");
+    assert_done(&world, first);
+    assert_done(&world, again);
+    assert_lost(&world, step, "the client rolled it back");
+    assert_lost(&world, finish, "the client rolled it back");
     assert!(world.keys(owner).is_empty());
     let write = world.write(owner, insert(1));
     world.settle();
-    done(&world, write);
+    assert_done(&world, write);
 }
 
 #[test]
 fn transaction_is_aborted_at_the_time_limit() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
     let begun = world.now;
-    let step = world.step(owner, of, insert(1));
+    let step = world.step(owner, txn, insert(1));
     world.settle();
     stepped(&world, step);
     let waits = world.write(owner, insert(2));
     for _ in 0..4 {
         world.run(1000);
-        let step = world.step(owner, of, add(1, 1));
+        let step = world.step(owner, txn, add(1, 1));
         world.settle();
         stepped(&world, step);
         assert!(!world.replies.contains_key(&waits));
     }
     world.run(990);
     world.run(20);
-    assert!(world.now < begun + world.limits.interactive_time + Duration::from_millis(50));
-    done(&world, waits);
-    let step = world.step(owner, of, add(1, 1));
-    let finish = world.finish(owner, of, None);
+    assert!(world.now < begun + world.limits.interactive_timeout + Duration::from_millis(50));
+    assert_done(&world, waits);
+    let step = world.step(owner, txn, add(1, 1));
+    let finish = world.finish(owner, txn, None);
     world.settle();
-    lost(&world, step, "5000 ms");
-    lost(&world, finish, "5000 ms");
+    assert_lost(&world, step, "5000 ms");
+    assert_lost(&world, finish, "5000 ms");
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [2]);
 }
 
 #[test]
 fn idle_transaction_is_aborted_and_unblocks_writes() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    world.step(owner, of, insert(1));
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    world.step(owner, txn, insert(1));
     world.settle();
     let waits = world.write(owner, insert(2));
     world.run(1950);
     assert!(!world.replies.contains_key(&waits));
     world.run(100);
-    done(&world, waits);
-    let finish = world.finish(owner, of, None);
+    assert_done(&world, waits);
+    let finish = world.finish(owner, txn, None);
     world.settle();
-    lost(&world, finish, "the idle limit of 2000 ms");
+    assert_lost(&world, finish, "the idle limit of 2000 ms");
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [2]);
 }
 
 #[test]
 fn step_timeout_aborts_the_transaction() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
     let id = RequestId(1 << 40);
     let deadline = world.now + Duration::from_millis(300);
-    let step = Step { id, of, transaction: insert(1), deadline };
+    let step = TransactionStep { id, transaction_id: txn, transaction: insert(1), deadline };
     world.with(owner, |shard, now| shard.step(now, step));
     world.run_but(400, &[owner]);
-    lost(&world, id, "one of its requests timed out");
+    assert_lost(&world, id, "one of its requests timed out");
     world.settle();
     let write = world.write(owner, insert(2));
     world.settle();
-    done(&world, write);
+    assert_done(&world, write);
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [2]);
 }
 
 #[test]
 fn transaction_does_not_outlive_its_term() {
-    reaches!(InteractiveCut);
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    let step = world.step(owner, of, insert(1));
+    reaches!(InteractiveAbortedByTerm);
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    let step = world.step(owner, txn, insert(1));
     world.settle();
     stepped(&world, step);
     for other in [A, B, C] {
@@ -245,32 +245,32 @@ fn transaction_does_not_outlive_its_term() {
     let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
     let write = world.write(next, insert(2));
-    let here = world.finish(next, of, None);
+    let here = world.finish(next, txn, None);
     world.settle();
-    done(&world, write);
-    lost(&world, here, "changed");
+    assert_done(&world, write);
+    assert_lost(&world, here, "changed");
     world.cut.clear();
     // The old owner leads again, but its earlier transaction is gone.
-    let terms = Terms { preferred: Some(owner), ..world.terms.clone() };
-    world.set_terms(terms);
+    let terms = ShardPolicy { preferred: Some(owner), ..world.policy.clone() };
+    world.set_policy(terms);
     world.run(8000);
     assert_eq!(world.owner(), Some(owner));
-    let step = world.step(owner, of, insert(3));
-    let finish = world.finish(owner, of, None);
+    let step = world.step(owner, txn, insert(3));
+    let finish = world.finish(owner, txn, None);
     world.settle();
-    lost(&world, step, "changed");
-    lost(&world, finish, "changed");
+    assert_lost(&world, step, "changed");
+    assert_lost(&world, finish, "changed");
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [2]);
 }
 
 #[test]
 fn non_owner_redirects_transaction_requests() {
-    let (mut world, owner) = all();
+    let (mut world, owner) = three_copies();
     let other = world.other_than(owner);
-    let of = world.began(owner);
+    let txn = world.open_transaction(owner);
     let begin = world.begin(other);
-    let step = world.step(other, of, insert(1));
-    let abandon = world.abandon(other, of);
+    let step = world.step(other, txn, insert(1));
+    let abandon = world.rollback(other, txn);
     for id in [begin, step, abandon] {
         assert_eq!(world.error(id), ShardError::NotOwner { owner: Some(owner) });
     }
@@ -278,20 +278,20 @@ fn non_owner_redirects_transaction_requests() {
 
 #[test]
 fn retried_finish_is_answered_from_the_session_by_any_owner() {
-    let (mut world, owner) = all();
+    let (mut world, owner) = three_copies();
     let session = world.session(owner);
-    let of = world.began(owner);
-    world.step(owner, of, insert(1));
-    let first = world.finish(owner, of, Some(once(session, 1, 0)));
+    let txn = world.open_transaction(owner);
+    world.step(owner, txn, insert(1));
+    let first = world.finish(owner, txn, Some(idempotency_key(session, 1, 0)));
     // Retry while the first attempt is still in flight.
-    let second = world.finish(owner, of, Some(once(session, 1, 0)));
+    let second = world.finish(owner, txn, Some(idempotency_key(session, 1, 0)));
     world.settle();
-    done(&world, first);
+    assert_done(&world, first);
     assert_eq!(world.replies[&first], world.replies[&second]);
     world.kill(owner, 0, true);
     world.run(3000);
     let next = world.owner().expect("a new owner");
-    let again = world.finish(next, of, Some(once(session, 1, 0)));
+    let again = world.finish(next, txn, Some(idempotency_key(session, 1, 0)));
     world.settle();
     assert_eq!(world.replies[&first], world.replies[&again]);
     assert_eq!(value(&world, 1), Some(Value::Integer(1)));
@@ -299,30 +299,30 @@ fn retried_finish_is_answered_from_the_session_by_any_owner() {
 
 #[test]
 fn finish_of_a_lost_transaction_is_never_executed() {
-    let (mut world, owner) = all();
+    let (mut world, owner) = three_copies();
     let session = world.session(owner);
-    let of = world.began(owner);
-    world.step(owner, of, insert(1));
+    let txn = world.open_transaction(owner);
+    world.step(owner, txn, insert(1));
     world.settle();
     world.kill(owner, 0, true);
     world.run(3000);
     let next = world.owner().expect("a new owner");
-    let finish = world.finish(next, of, Some(once(session, 1, 0)));
+    let finish = world.finish(next, txn, Some(idempotency_key(session, 1, 0)));
     let unknown = SessionId { number: 9, ..session };
-    let elsewhere = world.finish(next, of, Some(once(unknown, 1, 0)));
+    let elsewhere = world.finish(next, txn, Some(idempotency_key(unknown, 1, 0)));
     world.settle();
-    lost(&world, finish, "changed");
+    assert_lost(&world, finish, "changed");
     assert_eq!(world.error(elsewhere), ShardError::SessionExpired);
     assert!(world.keys(next).is_empty());
     // The session recorded nothing, so the sequence number can be reused.
-    let write = world.send(next, insert(2), Delivery::Once(once(session, 1, 0)));
+    let write = world.send(next, insert(2), WriteKind::Idempotent(idempotency_key(session, 1, 0)));
     world.settle();
-    done(&world, write);
+    assert_done(&world, write);
 }
 
 #[test]
 fn stale_leader_does_not_report_a_newer_transaction_as_lost() {
-    let (mut world, old) = all();
+    let (mut world, old) = three_copies();
     let session = world.session(old);
     world.run(200);
     for other in [A, B, C].into_iter().filter(|node| *node != old) {
@@ -336,16 +336,16 @@ fn stale_leader_does_not_report_a_newer_transaction_as_lost() {
         }
     }
     let new = world.owner().filter(|owner| *owner != old).expect("a new owner is elected");
-    let of = world.began(new);
-    world.step(new, of, insert(1));
-    let first = world.finish(new, of, Some(once(session, 1, 0)));
+    let txn = world.open_transaction(new);
+    world.step(new, txn, insert(1));
+    let first = world.finish(new, txn, Some(idempotency_key(session, 1, 0)));
     world.settle();
-    done(&world, first);
-    assert!(world.at(old).is_owner(), "the old owner has not noticed yet");
+    assert_done(&world, first);
+    assert!(world.shard(old).is_owner(), "the old owner has not noticed yet");
     // The reply was lost, so the client retries at the old owner.
-    let finish = world.finish(old, of, Some(once(session, 1, 0)));
-    let step = world.step(old, of, insert(2));
-    let abandon = world.abandon(old, of);
+    let finish = world.finish(old, txn, Some(idempotency_key(session, 1, 0)));
+    let step = world.step(old, txn, insert(2));
+    let abandon = world.rollback(old, txn);
     world.settle();
     for id in [finish, step, abandon] {
         assert_eq!(world.error(id), ShardError::NotOwner { owner: None });
@@ -355,16 +355,16 @@ fn stale_leader_does_not_report_a_newer_transaction_as_lost() {
 #[test]
 fn appended_finish_succeeds_only_if_its_entry_commits() {
     for committed in [true, false] {
-        let (mut world, owner) = all();
+        let (mut world, owner) = three_copies();
         let session = world.session(owner);
-        let of = world.began(owner);
-        world.step(owner, of, insert(1));
+        let txn = world.open_transaction(owner);
+        world.step(owner, txn, insert(1));
         world.settle();
         let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
         if !committed {
             others.iter().for_each(|other| world.cut(owner, *other));
         }
-        let first = world.finish(owner, of, Some(once(session, 1, 0)));
+        let first = world.finish(owner, txn, Some(idempotency_key(session, 1, 0)));
         if committed {
             world.settle();
         } else {
@@ -374,11 +374,11 @@ fn appended_finish_succeeds_only_if_its_entry_commits() {
         world.cut.clear();
         world.run(3000);
         let next = world.owner().expect("a new owner");
-        let again = world.finish(next, of, Some(once(session, 1, 0)));
+        let again = world.finish(next, txn, Some(idempotency_key(session, 1, 0)));
         world.settle();
         match committed {
             true => assert_eq!(world.replies[&again], world.replies[&first]),
-            false => lost(&world, again, "changed"),
+            false => assert_lost(&world, again, "changed"),
         }
         assert_eq!(value(&world, 1).is_some(), committed);
     }
@@ -386,12 +386,12 @@ fn appended_finish_succeeds_only_if_its_entry_commits() {
 
 #[test]
 fn second_finish_without_a_session_reports_already_done() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    world.step(owner, of, insert(1));
-    let first = world.finish(owner, of, None);
-    let second = world.finish(owner, of, None);
-    let step = world.step(owner, of, insert(2));
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    world.step(owner, txn, insert(1));
+    let first = world.finish(owner, txn, None);
+    let second = world.finish(owner, txn, None);
+    let step = world.step(owner, txn, insert(2));
     world.settle();
     let Reply::Done { at, .. } = world.replies[&first] else { panic!("the finish failed") };
     assert_eq!(world.error(second), ShardError::AlreadyDone { at });
@@ -405,66 +405,66 @@ fn second_finish_without_a_session_reports_already_done() {
 
 #[test]
 fn finish_without_changes_waits_for_leadership_confirmation() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    world.step(owner, of, select());
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    world.step(owner, txn, select());
     world.settle();
     for other in [A, B, C] {
         if other != owner {
             world.cut(owner, other);
         }
     }
-    let id = world.finish(owner, of, None);
+    let id = world.finish(owner, txn, None);
     world.settle();
     assert!(!world.replies.contains_key(&id), "leadership is not confirmed yet");
     world.cut.clear();
     world.run(200);
-    done(&world, id);
+    assert_done(&world, id);
 }
 
 #[test]
 fn finish_without_a_write_quorum_leaves_the_transaction_open() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    world.step(owner, of, insert(1));
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    world.step(owner, txn, insert(1));
     world.settle();
     let terms =
-        Terms { write_quorum: crate::configuration::QuorumRule::All, ..world.terms.clone() };
-    world.set_terms(terms);
+        ShardPolicy { write_quorum: crate::configuration::QuorumRule::All, ..world.policy.clone() };
+    world.set_policy(terms);
     let other = world.other_than(owner);
     world.kill(other, 0, false);
     world.run(1000);
-    let id = world.finish(owner, of, None);
+    let id = world.finish(owner, txn, None);
     world.settle();
     assert!(matches!(world.error(id), ShardError::NoQuorum { .. }), "{:?}", world.error(id));
     world.start(other);
     world.run(500);
-    let id = world.finish(owner, of, None);
+    let id = world.finish(owner, txn, None);
     world.run(100);
-    done(&world, id);
+    assert_done(&world, id);
 }
 
 #[test]
 fn engine_failure_aborts_the_transaction_and_the_owner_recovers() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
     let begin = world.begin(owner);
-    world.step(owner, of, insert(1));
+    world.step(owner, txn, insert(1));
     world.settle();
     world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
-    let step = world.step(owner, of, insert(2));
+    let step = world.step(owner, txn, insert(2));
     world.settle();
-    lost(&world, step, "had to reopen its copy");
-    let finish = world.finish(owner, of, None);
+    assert_lost(&world, step, "had to reopen its copy");
+    let finish = world.finish(owner, txn, None);
     world.run(300);
-    lost(&world, finish, "had to reopen its copy");
+    assert_lost(&world, finish, "had to reopen its copy");
     assert!(matches!(world.replies[&begin], Reply::Began { .. }), "{:?}", world.replies[&begin]);
     assert!(world.keys(owner).is_empty());
 }
 
 #[test]
 fn begin_is_retried_after_the_copy_reopens() {
-    let (mut world, owner) = all();
+    let (mut world, owner) = three_copies();
     world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
     let begin = world.begin(owner);
     world.run(300);
@@ -473,18 +473,18 @@ fn begin_is_retried_after_the_copy_reopens() {
 
 #[test]
 fn transfer_to_the_preferred_owner_waits_and_blocks_new_transactions() {
-    let (mut world, owner) = all();
+    let (mut world, owner) = three_copies();
     let preferred = world.other_than(owner);
-    let of = world.began(owner);
-    world.step(owner, of, insert(1));
-    let terms = Terms { preferred: Some(preferred), ..world.terms.clone() };
-    world.set_terms(terms);
+    let txn = world.open_transaction(owner);
+    world.step(owner, txn, insert(1));
+    let terms = ShardPolicy { preferred: Some(preferred), ..world.policy.clone() };
+    world.set_policy(terms);
     let next = world.begin(owner);
     world.run(1000);
     assert_eq!(world.owner(), Some(owner), "the transfer waits");
-    let id = world.finish(owner, of, None);
+    let id = world.finish(owner, txn, None);
     world.run(1000);
-    done(&world, id);
+    assert_done(&world, id);
     assert_eq!(world.owner(), Some(preferred));
     assert!(matches!(world.error(next), ShardError::NotOwner { .. }));
     assert!(world.keys(preferred).contains(&1));
@@ -492,26 +492,26 @@ fn transfer_to_the_preferred_owner_waits_and_blocks_new_transactions() {
 
 #[test]
 fn transfer_waits_no_longer_than_the_transaction_limits() {
-    let (mut world, owner) = all();
+    let (mut world, owner) = three_copies();
     let preferred = world.other_than(owner);
-    let of = world.began(owner);
-    let terms = Terms { preferred: Some(preferred), ..world.terms.clone() };
-    world.set_terms(terms);
+    let txn = world.open_transaction(owner);
+    let terms = ShardPolicy { preferred: Some(preferred), ..world.policy.clone() };
+    world.set_policy(terms);
     world.run(2500);
     assert_eq!(world.owner(), Some(preferred));
-    let id = world.finish(preferred, of, None);
+    let id = world.finish(preferred, txn, None);
     world.settle();
-    lost(&world, id, "changed");
+    assert_lost(&world, id, "changed");
 }
 
 #[test]
 fn shutdown_aborts_the_transaction_immediately() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    let step = world.step(owner, of, insert(1));
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    let step = world.step(owner, txn, insert(1));
     let next = world.other_than(owner);
-    world.with(owner, |shard, now| shard.hand_over(now, next));
-    lost(&world, step, "is being transferred");
+    world.with(owner, |shard, now| shard.transfer_ownership(now, next));
+    assert_lost(&world, step, "is being transferred");
     world.run(300);
     assert_eq!(world.owner(), Some(next));
     assert!(world.keys(next).is_empty());
@@ -519,15 +519,15 @@ fn shutdown_aborts_the_transaction_immediately() {
 
 #[test]
 fn sealing_aborts_the_transaction_immediately() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    world.step(owner, of, insert(1));
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    world.step(owner, txn, insert(1));
     world.settle();
     world.with(owner, |shard, now| shard.seal(now, true));
-    let step = world.step(owner, of, insert(2));
+    let step = world.step(owner, txn, insert(2));
     world.run(100);
-    lost(&world, step, "another cluster");
-    assert!(world.at(owner).is_sealed());
+    assert_lost(&world, step, "another cluster");
+    assert!(world.shard(owner).is_sealed());
     let begin = world.begin(owner);
     assert!(matches!(world.error(begin), ShardError::NotOwner { .. }));
     assert!(world.keys(owner).is_empty());
@@ -535,22 +535,22 @@ fn sealing_aborts_the_transaction_immediately() {
 
 #[test]
 fn restore_waits_and_blocks_new_transactions() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    let term = world.at(owner).log().term();
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    let term = world.shard(owner).log().term();
     let stage = StageId { term, number: 1 };
     let holders = [A, B, C].into_iter().collect();
-    world.with(owner, |shard, now| shard.put_restore(now, stage, holders));
+    world.with(owner, |shard, now| shard.request_restore(now, stage, holders));
     let next = world.begin(owner);
-    let step = world.step(owner, of, insert(1));
+    let step = world.step(owner, txn, insert(1));
     world.settle();
     stepped(&world, step);
-    assert_eq!(world.at(owner).restore_state(stage), Some(&RestoreState::Waiting));
-    let id = world.finish(owner, of, None);
+    assert_eq!(world.shard(owner).restore_state(stage), Some(&RestoreState::Waiting));
+    let id = world.finish(owner, txn, None);
     world.settle();
-    done(&world, id);
+    assert_done(&world, id);
     let Reply::Done { at, .. } = world.replies[&id] else { unreachable!() };
-    let put = world.at(owner).restore_state(stage).cloned();
+    let put = world.shard(owner).restore_state(stage).cloned();
     assert!(
         matches!(put, Some(RestoreState::Proposed(behind)) if behind.index == at.index.next()),
         "{put:?}"
@@ -560,19 +560,19 @@ fn restore_waits_and_blocks_new_transactions() {
 
 #[test]
 fn change_of_owner_rights_aborts_the_transaction() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    let step = world.step(owner, of, insert(1));
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    let step = world.step(owner, txn, insert(1));
     world.settle();
     stepped(&world, step);
     let away = StaticOwner { name: "away".to_owned(), node: None };
-    world.set_terms(Terms { static_owner: Some(away), ..world.terms.clone() });
-    let finish = world.finish(owner, of, None);
+    world.set_policy(ShardPolicy { static_owner: Some(away), ..world.policy.clone() });
+    let finish = world.finish(owner, txn, None);
     world.settle();
-    lost(&world, finish, "static owner changed");
+    assert_lost(&world, finish, "static owner changed");
     // A caretaker also runs interactive transactions, but rejects inserts in them.
-    let of = world.began(owner);
-    let step = world.step(owner, of, insert(1));
+    let txn = world.open_transaction(owner);
+    let step = world.step(owner, txn, insert(1));
     world.settle();
     let Reply::Stepped { error: Some(error), .. } = &world.replies[&step] else {
         panic!("{:?}", world.replies[&step]);
@@ -582,50 +582,50 @@ fn change_of_owner_rights_aborts_the_transaction() {
 
 #[test]
 fn copies_can_be_compared_during_a_transaction() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    let step = world.step(owner, of, insert(1));
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    let step = world.step(owner, txn, insert(1));
     let mark = world.mark(owner);
     world.run(100);
     stepped(&world, step);
     assert_eq!(world.hashes[&mark].values().filter(|hash| hash.is_ok()).count(), 3);
-    let id = world.finish(owner, of, None);
+    let id = world.finish(owner, txn, None);
     world.settle();
-    done(&world, id);
+    assert_done(&world, id);
 }
 
 #[test]
 fn queued_requests_are_bounded() {
-    let (mut world, owner) = all();
-    let of = world.began(owner);
-    let steps: Vec<RequestId> = (0..40).map(|key| world.step(owner, of, insert(key))).collect();
-    let finish = world.finish(owner, of, None);
+    let (mut world, owner) = three_copies();
+    let txn = world.open_transaction(owner);
+    let steps: Vec<RequestId> = (0..40).map(|key| world.step(owner, txn, insert(key))).collect();
+    let finish = world.finish(owner, txn, None);
     let busy = steps.iter().filter(|id| world.replies.contains_key(id)).count();
     assert_eq!(busy, 40 - 17, "one runs, and sixteen wait");
     assert_eq!(world.error(finish), ShardError::Busy);
     world.settle();
-    let id = world.finish(owner, of, None);
+    let id = world.finish(owner, txn, None);
     world.settle();
-    done(&world, id);
+    assert_done(&world, id);
     assert_eq!(world.keys(owner).len(), 17);
 }
 
 #[test]
 fn transaction_ids_are_unique_and_old_outcomes_are_forgotten() {
-    let (mut world, owner) = all();
+    let (mut world, owner) = three_copies();
     let names: Vec<TransactionId> = (0..100)
         .map(|key| {
-            let of = world.began(owner);
-            world.step(owner, of, insert(key));
-            let id = world.finish(owner, of, None);
+            let txn = world.open_transaction(owner);
+            world.step(owner, txn, insert(key));
+            let id = world.finish(owner, txn, None);
             world.settle();
-            done(&world, id);
-            of
+            assert_done(&world, id);
+            txn
         })
         .collect();
     assert!(names.is_sorted_by(|a, b| a < b), "ids are unique and increasing");
     // For a transaction that ended long ago, the owner knows only that it is not open.
     let long_ago = world.finish(owner, names[0], None);
     world.settle();
-    lost(&world, long_ago, "does not know this transaction");
+    assert_lost(&world, long_ago, "does not know this transaction");
 }

@@ -7,35 +7,35 @@ use crate::marks::reaches;
 
 #[test]
 fn preferred_node_becomes_owner_without_losing_writes() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let preferred = world.other_than(owner);
     let first: Vec<RequestId> = (0..20).map(|key| world.write(owner, insert(key))).collect();
-    let terms = Terms { preferred: Some(preferred), ..world.terms.clone() };
-    world.set_terms(terms);
+    let terms = ShardPolicy { preferred: Some(preferred), ..world.policy.clone() };
+    world.set_policy(terms);
     world.run(2000);
     assert_eq!(world.owner(), Some(preferred));
     for (key, id) in (0..20).zip(first) {
-        let there = world.keys(preferred).contains(&key);
+        let applied = world.keys(preferred).contains(&key);
         match &world.replies[&id] {
-            Reply::Done { .. } => assert!(there, "{key}"),
-            Reply::Failed(ShardError::NotOwner { .. }) => assert!(!there, "{key}"),
+            Reply::Done { .. } => assert!(applied, "{key}"),
+            Reply::Failed(ShardError::NotOwner { .. }) => assert!(!applied, "{key}"),
             other => panic!("{other:?}"),
         }
     }
-    let term = world.at(preferred).log().term();
+    let term = world.shard(preferred).log().term();
     world.run(6000);
-    assert_eq!(world.at(preferred).log().term(), term, "ownership is stable");
+    assert_eq!(world.shard(preferred).log().term(), term, "ownership is stable");
 }
 
 #[test]
 fn transfer_waits_for_an_indivisible_statement() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let preferred = world.other_than(owner);
     let index = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
-    let terms = Terms { preferred: Some(preferred), ..world.terms.clone() };
-    world.set_terms(terms);
+    let terms = ShardPolicy { preferred: Some(preferred), ..world.policy.clone() };
+    world.set_policy(terms);
     world.run_but(4000, &[owner]);
-    assert!(world.at(owner).log().is_leader());
+    assert!(world.shard(owner).log().is_leader());
     world.run(1000);
     assert!(matches!(world.replies[&index], Reply::Done { .. }));
     assert_eq!(world.owner(), Some(preferred));
@@ -43,10 +43,10 @@ fn transfer_waits_for_an_indivisible_statement() {
 
 #[test]
 fn preferred_node_regains_ownership_after_catching_up() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let preferred = world.other_than(owner);
-    let terms = Terms { preferred: Some(preferred), ..world.terms.clone() };
-    world.set_terms(terms);
+    let terms = ShardPolicy { preferred: Some(preferred), ..world.policy.clone() };
+    world.set_policy(terms);
     world.run(2000);
     world.kill(preferred, 0, false);
     world.run(2000);
@@ -63,14 +63,14 @@ fn preferred_node_regains_ownership_after_catching_up() {
 
 #[test]
 fn new_owner_applies_its_log_before_running_writes() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let next = world.other_than(owner);
     world.write(owner, insert(1));
     world.settle_but(&[next]);
-    let terms = Terms { preferred: Some(next), ..world.terms.clone() };
-    world.set_terms(terms);
+    let terms = ShardPolicy { preferred: Some(next), ..world.policy.clone() };
+    world.set_policy(terms);
     world.settle_but(&[next]);
-    assert!(world.at(next).log().is_settled_leader());
+    assert!(world.shard(next).log().is_established_leader());
     // Its copy has not applied the row yet. A duplicate key must still fail.
     let id = world.write(next, insert(1));
     world.settle();
@@ -79,7 +79,7 @@ fn new_owner_applies_its_log_before_running_writes() {
 
 #[test]
 fn leader_runs_nothing_until_it_knows_the_commit_index() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let next = world.other_than(owner);
     let third = [A, B, C].into_iter().find(|n| ![owner, next].contains(n)).unwrap();
@@ -93,7 +93,7 @@ fn leader_runs_nothing_until_it_knows_the_commit_index() {
         world.now = world.now + Duration::from_millis(10);
         world.tick_all();
         for _ in 0..4 {
-            if world.at(next).log().is_leader() {
+            if world.shard(next).log().is_leader() {
                 break;
             }
             for (from, to) in [(next, third), (third, next)] {
@@ -101,23 +101,25 @@ fn leader_runs_nothing_until_it_knows_the_commit_index() {
             }
             while world.persist(next) || world.persist(third) {}
         }
-        if world.at(next).log().is_leader() {
+        if world.shard(next).log().is_leader() {
             break;
         }
     }
-    assert!(world.at(next).log().is_leader() && !world.at(next).log().is_settled_leader());
+    assert!(
+        world.shard(next).log().is_leader() && !world.shard(next).log().is_established_leader()
+    );
     // The row may be committed, but the new leader has not applied it yet.
     let id = world.write(next, insert(1));
     while world.step_engine(next) {}
     world.settle();
     assert!(matches!(world.error(id), ShardError::Sql(_)), "{:?}", world.replies[&id]);
-    assert_eq!(world.at(third).broken(), None);
+    assert_eq!(world.shard(third).broken(), None);
 }
 
 #[test]
 fn batch_executed_in_an_earlier_term_is_not_appended() {
     reaches!(DeposedWhileRunning);
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
     // The engine is slow. It responds only after the next owner has inserted the same key and
@@ -137,13 +139,13 @@ fn batch_executed_in_an_earlier_term_is_not_appended() {
     without_engine(&mut world, 100);
     assert!(matches!(world.replies[&id], Reply::Done { .. }));
     world.cut.clear();
-    world.set_terms(Terms { preferred: Some(owner), ..world.terms.clone() });
+    world.set_policy(ShardPolicy { preferred: Some(owner), ..world.policy.clone() });
     without_engine(&mut world, 1000);
-    assert!(world.at(owner).log().is_settled_leader());
+    assert!(world.shard(owner).log().is_established_leader());
     world.run(500);
-    let told = world.replies.get(&slow);
-    assert!(!matches!(told, Some(Reply::Done { .. })), "{told:?}");
-    assert!([A, B, C].into_iter().all(|n| world.at(n).broken().is_none()));
+    let reply = world.replies.get(&slow);
+    assert!(!matches!(reply, Some(Reply::Done { .. })), "{reply:?}");
+    assert!([A, B, C].into_iter().all(|n| world.shard(n).broken().is_none()));
     let id = world.write(owner, insert(2));
     world.settle();
     assert!(matches!(world.replies[&id], Reply::Done { .. }));
@@ -155,11 +157,11 @@ fn static_owner(node: Option<NodeId>) -> Option<StaticOwner> {
 
 #[test]
 fn caretaker_allows_updates_but_rejects_inserts_naming_the_owner() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let before = world.write(owner, insert(1));
     world.settle();
     assert!(matches!(world.replies[&before], Reply::Done { .. }));
-    world.set_terms(Terms { static_owner: static_owner(None), ..world.terms.clone() });
+    world.set_policy(ShardPolicy { static_owner: static_owner(None), ..world.policy.clone() });
     let refused = world.write(owner, insert(2));
     let mixed = Transaction { statements: [add(1, 7).statements, insert(3).statements].concat() };
     let mixed = world.write(owner, mixed);
@@ -172,7 +174,7 @@ fn caretaker_allows_updates_but_rejects_inserts_naming_the_owner() {
     let read = world.read(owner, select(), Consistency::Linearizable);
     world.run(200);
     assert_eq!(world.rows(read)[0].rows, [[Value::Integer(1), Value::Integer(6)]]);
-    world.set_terms(Terms { static_owner: None, ..world.terms.clone() });
+    world.set_policy(ShardPolicy { static_owner: None, ..world.policy.clone() });
     let after = world.write(owner, insert(2));
     world.settle();
     assert!(matches!(world.replies[&after], Reply::Done { .. }));
@@ -180,11 +182,12 @@ fn caretaker_allows_updates_but_rejects_inserts_naming_the_owner() {
 
 #[test]
 fn insert_is_redirected_while_the_static_owner_is_reachable() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let next = world.other_than(owner);
     // No preferred owner is set, so leadership is not transferred.
-    world.set_terms(Terms { static_owner: static_owner(Some(next)), ..world.terms.clone() });
+    world
+        .set_policy(ShardPolicy { static_owner: static_owner(Some(next)), ..world.policy.clone() });
     let id = world.write(owner, insert(1));
     world.settle();
     assert_eq!(world.error(id), ShardError::NotOwner { owner: None });

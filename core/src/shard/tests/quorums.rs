@@ -8,9 +8,9 @@ use crate::configuration::QuorumRule;
 use crate::marks::reaches;
 
 fn with_quorum(voters: &[NodeId], write_quorum: QuorumRule) -> (World, NodeId) {
-    let (mut world, owner) = World::led(voters);
-    let terms = Terms { write_quorum, ..world.terms.clone() };
-    world.set_terms(terms);
+    let (mut world, owner) = World::with_owner(voters);
+    let terms = ShardPolicy { write_quorum, ..world.policy.clone() };
+    world.set_policy(terms);
     (world, owner)
 }
 
@@ -86,8 +86,8 @@ fn losing_a_copy_under_quorum_all_commits_below_quorum() {
 #[test]
 fn asynchronous_write_is_acknowledged_at_commit_and_not_before() {
     let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
-    let terms = Terms { asynchronous: true, ..world.terms.clone() };
-    world.set_terms(terms);
+    let terms = ShardPolicy { asynchronous: true, ..world.policy.clone() };
+    world.set_policy(terms);
     let slow = world.other_than(owner);
     world.cut(owner, slow);
     let id = world.write(owner, insert(1));
@@ -99,8 +99,8 @@ fn asynchronous_write_is_acknowledged_at_commit_and_not_before() {
 
 #[test]
 fn partitioned_owner_reports_an_unknown_outcome() {
-    reaches!(OpenUndone);
-    let (mut world, owner) = World::led(&[A, B, C]);
+    reaches!(OpenBatchRolledBack);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
     others.iter().for_each(|other| world.cut(owner, *other));
     let id = world.write(owner, insert(1));
@@ -118,8 +118,8 @@ fn partitioned_owner_reports_an_unknown_outcome() {
 
 #[test]
 fn old_owner_acknowledges_an_entry_that_its_successor_commits() {
-    reaches!(CommittedAfterAll);
-    let (mut world, owner) = World::led(&[A, B, C]);
+    reaches!(InDoubtEntryCommitted);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let id = world.write(owner, insert(1));
     world.step_engine(owner);
     // The entry reaches the followers, their responses are lost, and one of them is elected.
@@ -142,8 +142,8 @@ fn old_owner_acknowledges_an_entry_that_its_successor_commits() {
 fn tie_breaker_commit_waits_for_the_majority_write_quorum() {
     let (mut world, owner) = with_quorum(&[A, B], QuorumRule::Majority);
     if owner != A {
-        let terms = Terms { preferred: Some(A), ..world.terms.clone() };
-        world.set_terms(terms);
+        let terms = ShardPolicy { preferred: Some(A), ..world.policy.clone() };
+        world.set_policy(terms);
         world.run(2000);
     }
     world.run(500);
@@ -161,10 +161,10 @@ fn new_owner_waits_before_reporting_missing_voters() {
     world.run(500);
     let next = world.other_than(owner);
     let third = [A, B, C].into_iter().find(|n| ![owner, next].contains(n)).unwrap();
-    world.set_terms(Terms { preferred: Some(next), ..world.terms.clone() });
+    world.set_policy(ShardPolicy { preferred: Some(next), ..world.policy.clone() });
     // The third voter's responses are delayed.
     for _ in 0..200 {
-        if world.at(next).log().is_settled_leader() {
+        if world.shard(next).log().is_established_leader() {
             break;
         }
         world.now = world.now + Duration::from_millis(1);
@@ -176,7 +176,7 @@ fn new_owner_waits_before_reporting_missing_voters() {
             while world.persist(node) || world.step_engine(node) {}
         }
     }
-    assert!(world.at(next).log().is_settled_leader());
+    assert!(world.shard(next).log().is_established_leader());
     let id = world.write(next, insert(1));
     while world.step_engine(next) {}
     assert!(!world.replies.contains_key(&id), "{:?}", world.replies.get(&id));
@@ -221,11 +221,15 @@ fn with_short_logs() -> (World, NodeId) {
 }
 
 /// Removes `gone` from the shard, then writes until the log is compacted past `at`.
-fn without(world: &mut World, owner: NodeId, gone: NodeId, at: Index) {
+fn remove_and_compact(world: &mut World, owner: NodeId, gone: NodeId, at: Index) {
     let voters = [A, B, C].into_iter().filter(|node| *node != gone).collect();
-    let half = crate::raft::Half { voters, tie_breaker: Some(owner) };
+    let voter_set = crate::raft::VoterSet { voters, tie_breaker: Some(owner) };
     let version = crate::ids::ConfigVersion(2);
-    let change = crate::raft::Change { half, learners: std::collections::BTreeSet::new(), version };
+    let change = crate::raft::MembershipChange {
+        voter_set,
+        learners: std::collections::BTreeSet::new(),
+        version,
+    };
     world.with(owner, |shard, now| shard.change(now, change)).expect("the owner leads");
     world.settle();
     for key in 100..120 {
@@ -233,7 +237,7 @@ fn without(world: &mut World, owner: NodeId, gone: NodeId, at: Index) {
         world.settle();
         assert!(matches!(world.replies[&later], Reply::Done { .. }), "{:?}", world.replies[&later]);
     }
-    assert!(world.at(owner).log().snapshot().index > at, "the entry is compacted");
+    assert!(world.shard(owner).log().snapshot().index > at, "the entry is compacted");
 }
 
 #[test]
@@ -243,14 +247,14 @@ fn retry_is_not_acknowledged_by_a_later_membership() {
     let once = |sequence| {
         let (session, acknowledged) = (session, 0);
         let (cluster, log) = (CLUSTER, LOG);
-        Delivery::Once(Once { cluster, log, session, sequence, acknowledged })
+        WriteKind::Idempotent(IdempotencyKey { cluster, log, session, sequence, acknowledged })
     };
     let slow = world.other_than(owner);
     world.cut(owner, slow);
     let first = world.send(owner, insert(1), once(1));
     world.settle();
-    let at = world.at(owner).position().index;
-    without(&mut world, owner, slow, at);
+    let at = world.shard(owner).position().index;
+    remove_and_compact(&mut world, owner, slow, at);
     world.run(6000);
     assert!(matches!(world.error(first), ShardError::CommittedBelowQuorum { .. }));
     let again = world.send(owner, insert(1), once(1));
@@ -269,9 +273,9 @@ fn write_quorum_uses_the_entrys_membership_after_compaction() {
     let id = world.write(owner, insert(1));
     world.settle();
     assert!(!world.replies.contains_key(&id), "committed, but not on all copies");
-    let at = world.at(owner).position().index;
+    let at = world.shard(owner).position().index;
     // Remove the missing voter, so that later writes reach all remaining voters.
-    without(&mut world, owner, slow, at);
+    remove_and_compact(&mut world, owner, slow, at);
     assert!(!world.replies.contains_key(&id), "{:?}", world.replies.get(&id));
     world.run(6000);
     assert!(matches!(world.error(id), ShardError::CommittedBelowQuorum { .. }));
@@ -280,19 +284,19 @@ fn write_quorum_uses_the_entrys_membership_after_compaction() {
 #[test]
 fn write_during_voter_removal_counts_the_removed_voter() {
     let (mut world, _) = with_quorum(&[A, B], QuorumRule::Majority);
-    let terms = Terms { preferred: Some(A), ..world.terms.clone() };
-    world.set_terms(terms);
+    let terms = ShardPolicy { preferred: Some(A), ..world.policy.clone() };
+    world.set_policy(terms);
     world.run(8000);
     assert_eq!(world.owner(), Some(A));
     // The write runs as the change begins, so the joint membership governs it.
     let id = world.write(A, insert(1));
-    let half = crate::raft::Half { voters: [A].into(), tie_breaker: Some(A) };
+    let voter_set = crate::raft::VoterSet { voters: [A].into(), tie_breaker: Some(A) };
     let (learners, version) = (std::collections::BTreeSet::new(), crate::ids::ConfigVersion(2));
-    let change = crate::raft::Change { half, learners, version };
+    let change = crate::raft::MembershipChange { voter_set, learners, version };
     world.with(A, |shard, now| shard.change(now, change)).expect("the owner leads");
     while world.step_engine(A) {}
     world.settle();
-    assert!(!world.at(A).log().membership().contains(B));
+    assert!(!world.shard(A).log().membership().contains(B));
     assert!(
         matches!(world.replies.get(&id), Some(Reply::Done { .. })),
         "{:?}",
@@ -302,8 +306,8 @@ fn write_during_voter_removal_counts_the_removed_voter() {
 
 #[test]
 fn overwritten_entry_is_reported_as_not_applied() {
-    reaches!(AppendedInVain);
-    let (mut world, owner) = World::led(&[A, B, C]);
+    reaches!(InDoubtEntryReplaced);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
     others.iter().for_each(|other| world.cut(owner, *other));
     let id = world.write(owner, insert(1));

@@ -6,7 +6,7 @@ use crate::engine::{Engine, Position};
 
 #[test]
 fn local_read_never_sees_an_open_batch() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     world.write(owner, insert(1));
     world.step_engine(owner);
@@ -23,7 +23,7 @@ fn local_read_never_sees_an_open_batch() {
 
 #[test]
 fn read_with_a_position_waits_for_that_entry() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let slow = world.other_than(owner);
     world.settle();
     let id = world.write(owner, insert(1));
@@ -42,7 +42,7 @@ fn read_with_a_position_waits_for_that_entry() {
 /// it.
 #[test]
 fn read_with_a_position_is_as_fresh_as_a_local_read_at_the_owner() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let first = world.write(owner, insert(1));
     world.settle();
     let Reply::Done { at: old, .. } = world.replies[&first].clone() else {
@@ -64,7 +64,7 @@ fn read_with_a_position_is_as_fresh_as_a_local_read_at_the_owner() {
 
 #[test]
 fn linearizable_read_requires_a_quorum() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     world.settle();
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
@@ -82,64 +82,65 @@ fn linearizable_read_requires_a_quorum() {
 
 #[test]
 fn offline_copy_serves_no_local_reads() {
-    let (mut world, owner) = World::led(&[A, B, C]);
-    let terms = Terms { online: false, ..world.terms.clone() };
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    let terms = ShardPolicy { online: false, ..world.policy.clone() };
     let other = world.other_than(owner);
-    world.with(other, |shard, now| shard.set_terms(now, terms));
+    world.with(other, |shard, now| shard.set_policy(now, terms));
     let id = world.read(other, select(), Consistency::Local);
     assert!(matches!(world.error(id), ShardError::Unavailable(_)));
 }
 
 #[test]
 fn concurrent_reads_share_a_read_index_round() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.settle();
     let ids: Vec<RequestId> =
         (0..50).map(|_| world.read(owner, select(), Consistency::Linearizable)).collect();
     let other = world.other_than(owner);
-    let asked = world.wires.get(&(owner, other)).map_or(0, std::collections::VecDeque::len);
-    assert!(asked <= 2, "{asked} messages");
+    let sent = world.wires.get(&(owner, other)).map_or(0, std::collections::VecDeque::len);
+    assert!(sent <= 2, "{sent} messages");
     world.settle();
     assert!(ids.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
 }
 
 #[test]
 fn linearizable_read_waits_for_the_read_index_to_be_applied() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let next = world.other_than(owner);
     world.write(owner, insert(1));
     world.settle_but(&[next]);
-    world.set_terms(Terms { preferred: Some(next), ..world.terms.clone() });
+    world.set_policy(ShardPolicy { preferred: Some(next), ..world.policy.clone() });
     world.settle_but(&[next]);
-    assert!(world.at(next).log().is_settled_leader());
+    assert!(world.shard(next).log().is_established_leader());
     let id = world.read(next, select(), Consistency::Linearizable);
     world.settle_but(&[next]);
-    let asked = |call: &Call| matches!(call.what, CallKind::Query(..));
-    assert!(!world.hosts[&next].calls.iter().any(asked), "the row is not in the copy yet");
+    let is_query = |call: &EngineCall| matches!(call.kind, EngineCallKind::Query(..));
+    assert!(!world.hosts[&next].calls.iter().any(is_query), "the row is not in the copy yet");
     world.settle();
     assert_eq!(world.rows(id)[0].rows.len(), 1);
 }
 
 #[test]
 fn membership_change_during_a_long_batch_does_not_block_reads() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
-    let half = crate::raft::Half { voters: [owner].into(), tie_breaker: Some(owner) };
+    let voter_set = crate::raft::VoterSet { voters: [owner].into(), tie_breaker: Some(owner) };
     let version = crate::ids::ConfigVersion(2);
-    let change = Change { half, learners: std::collections::BTreeSet::new(), version };
+    let change =
+        MembershipChange { voter_set, learners: std::collections::BTreeSet::new(), version };
     world.with(owner, |shard, now| shard.change(now, change)).expect("the owner leads");
     world.settle_but(&[owner]);
     world.read(owner, select(), Consistency::Linearizable);
     world.settle_but(&[owner]);
-    let asked = |call: &Call| matches!(call.what, CallKind::Query(..));
-    assert!(world.hosts[&owner].calls.iter().any(asked));
+    let is_query = |call: &EngineCall| matches!(call.kind, EngineCallKind::Query(..));
+    assert!(world.hosts[&owner].calls.iter().any(is_query));
 }
 
 #[test]
 fn copy_ahead_of_its_log_accepts_tokens_for_its_content() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let other = world.other_than(owner);
     let id = world.write(owner, insert(1));
     world.run(500);
@@ -160,13 +161,13 @@ fn copy_ahead_of_its_log_accepts_tokens_for_its_content() {
 
 #[test]
 fn read_with_an_uncommitted_position_waits_for_that_entry() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let first = world.write(owner, insert(1));
     world.settle();
     let Reply::Done { at, .. } = world.replies[&first].clone() else { panic!("written") };
     // The next entry happens to have the same position as a token from another cluster.
     let named = Position { index: at.index.next(), ..at };
-    let read = world.read(owner, select(), Consistency::Holding(named));
+    let read = world.read(owner, select(), Consistency::LinearizableAtLeast(named));
     world.write(owner, insert(2));
     world.settle();
     match world.replies[&read].clone() {
@@ -178,25 +179,26 @@ fn read_with_an_uncommitted_position_waits_for_that_entry() {
 /// Seed 8623046: an operator resynced an owner's copy, and the new copy was older than the old one.
 #[test]
 fn query_on_an_older_replacement_copy_is_rejected() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     world.settle();
     let mut older = world.hosts[&owner].engine.clone();
     older.kill();
     older.sync().expect("the sync succeeds");
-    let base = world.at(owner).base_at(older.position()).expect("the log contains the position");
+    let base =
+        world.shard(owner).snapshot_at(older.position()).expect("the log contains the position");
     let second = world.write(owner, insert(2));
     world.settle();
     let Reply::Done { at, .. } = world.replies[&second].clone() else { panic!("the write failed") };
     let id = world.read(owner, select(), Consistency::AtLeast(at));
     let query =
         world.hosts.get_mut(&owner).unwrap().calls.pop_front().expect("the query was submitted");
-    assert!(matches!(query.what, CallKind::Query(..)));
-    let generation = world.at(owner).next_generation();
+    assert!(matches!(query.kind, EngineCallKind::Query(..)));
+    let generation = world.shard(owner).next_generation();
     assert!(world.with(owner, |shard, now| shard.install(now, generation, base)));
     world.settle_but(&[owner]);
     let host = world.hosts.get_mut(&owner).unwrap();
-    assert!(matches!(host.calls[0].what, CallKind::Open { .. }));
+    assert!(matches!(host.calls[0].kind, EngineCallKind::Open { .. }));
     host.engine = older;
     host.calls.push_front(query);
     world.step_engine(owner);

@@ -8,8 +8,14 @@ use crate::configuration::QuorumRule;
 use crate::engine::{Fault, Position, SqlErrorKind, Transaction, Value};
 use crate::marks::reaches;
 
-fn once(session: SessionId, sequence: u64, acknowledged: u64) -> Delivery {
-    Delivery::Once(Once { cluster: CLUSTER, log: LOG, session, sequence, acknowledged })
+fn idempotent(session: SessionId, sequence: u64, acknowledged: u64) -> WriteKind {
+    WriteKind::Idempotent(IdempotencyKey {
+        cluster: CLUSTER,
+        log: LOG,
+        session,
+        sequence,
+        acknowledged,
+    })
 }
 
 /// The value of a row on the current owner.
@@ -19,7 +25,7 @@ fn value(world: &mut World, key: i64) -> Option<Value> {
 }
 
 fn led_with_row() -> (World, NodeId, SessionId) {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     let session = world.session(owner);
     (world, owner, session)
@@ -29,9 +35,9 @@ fn led_with_row() -> (World, NodeId, SessionId) {
 fn retry_gets_the_cached_response_without_running_again() {
     reaches!(SessionReplayed);
     let (mut world, owner, session) = led_with_row();
-    let first = world.send(owner, add(1, 1), once(session, 1, 0));
+    let first = world.send(owner, add(1, 1), idempotent(session, 1, 0));
     world.settle();
-    let again = world.send(owner, add(1, 1), once(session, 1, 0));
+    let again = world.send(owner, add(1, 1), idempotent(session, 1, 0));
     world.settle();
     assert_eq!(world.replies[&first], world.replies[&again]);
     assert!(matches!(world.replies[&again], Reply::Done { .. }));
@@ -41,13 +47,13 @@ fn retry_gets_the_cached_response_without_running_again() {
 #[test]
 fn new_owner_deduplicates_requests_of_the_previous_owner() {
     let (mut world, owner, session) = led_with_row();
-    let first = world.send(owner, add(1, 1), once(session, 1, 0));
+    let first = world.send(owner, add(1, 1), idempotent(session, 1, 0));
     world.settle();
     world.kill(owner, 0, true);
     world.run(3000);
     let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
-    let again = world.send(next, add(1, 1), once(session, 1, 0));
+    let again = world.send(next, add(1, 1), idempotent(session, 1, 0));
     world.settle();
     assert_eq!(world.replies[&first], world.replies[&again]);
     assert_eq!(value(&mut world, 1), Some(Value::Integer(2)));
@@ -57,9 +63,9 @@ fn new_owner_deduplicates_requests_of_the_previous_owner() {
 fn duplicate_of_a_running_request_is_applied_once() {
     let (mut world, owner, session) = led_with_row();
     let ids: Vec<RequestId> =
-        (0..3).map(|_| world.send(owner, add(1, 1), once(session, 1, 0))).collect();
+        (0..3).map(|_| world.send(owner, add(1, 1), idempotent(session, 1, 0))).collect();
     world.step_engine(owner);
-    let late = world.send(owner, add(1, 1), once(session, 1, 0));
+    let late = world.send(owner, add(1, 1), idempotent(session, 1, 0));
     world.settle();
     for id in ids.iter().chain([&late]) {
         assert!(matches!(world.replies[id], Reply::Done { .. }), "{:?}", world.replies[id]);
@@ -72,7 +78,7 @@ fn duplicates_in_one_batch_are_applied_once() {
     reaches!(DuplicateInBatch);
     let (mut world, owner, session) = led_with_row();
     world.write(owner, insert(2));
-    let ids = [1, 2].map(|_| world.send(owner, add(1, 1), once(session, 1, 0)));
+    let ids = [1, 2].map(|_| world.send(owner, add(1, 1), idempotent(session, 1, 0)));
     world.settle();
     assert_eq!(world.replies[&ids[0]], world.replies[&ids[1]]);
     assert!(matches!(world.replies[&ids[0]], Reply::Done { .. }));
@@ -82,7 +88,7 @@ fn duplicates_in_one_batch_are_applied_once() {
 #[test]
 fn cached_error_is_replayed_even_if_a_rerun_would_succeed() {
     let (mut world, owner, session) = led_with_row();
-    let refused = world.send(owner, insert(1), once(session, 1, 0));
+    let refused = world.send(owner, insert(1), idempotent(session, 1, 0));
     world.settle();
     let kind = |error: ShardError| match error {
         ShardError::Sql(error) => error.kind,
@@ -93,7 +99,7 @@ fn cached_error_is_replayed_even_if_a_rerun_would_succeed() {
         crate::engine::Statement::with("DELETE FROM t WHERE k = ?", [Value::Integer(1)]);
     world.write(owner, Transaction { statements: vec![statement] });
     world.settle();
-    let late = world.send(owner, insert(1), once(session, 1, 0));
+    let late = world.send(owner, insert(1), idempotent(session, 1, 0));
     world.settle();
     assert_eq!(kind(world.error(late)), SqlErrorKind::Constraint);
     assert_eq!(value(&mut world, 1), None);
@@ -102,12 +108,12 @@ fn cached_error_is_replayed_even_if_a_rerun_would_succeed() {
 #[test]
 fn response_of_a_write_without_changes_is_cached() {
     let (mut world, owner, session) = led_with_row();
-    let none = world.send(owner, add(7, 1), once(session, 1, 0));
+    let none = world.send(owner, add(7, 1), idempotent(session, 1, 0));
     world.settle();
     assert_eq!(world.rows(none)[0].affected, 0);
     world.write(owner, insert(7));
     world.settle();
-    let late = world.send(owner, add(7, 1), once(session, 1, 0));
+    let late = world.send(owner, add(7, 1), idempotent(session, 1, 0));
     world.settle();
     assert_eq!(world.rows(late)[0].affected, 0);
     assert_eq!(value(&mut world, 7), Some(Value::Integer(1)));
@@ -118,14 +124,14 @@ fn acknowledged_responses_are_dropped_and_never_rerun() {
     reaches!(Superseded);
     let (mut world, owner, session) = led_with_row();
     for sequence in 1..=20 {
-        world.send(owner, add(1, 1), once(session, sequence, sequence - 1));
+        world.send(owner, add(1, 1), idempotent(session, sequence, sequence - 1));
         world.settle();
     }
     world.run(200);
-    let notes = world.hosts[&owner].engine.noted().clone();
+    let notes = world.hosts[&owner].engine.committed_metadata().clone();
     assert_eq!(notes.len(), 2, "one session record and the identity record");
     assert!(notes.values().all(|note| note.len() < 100), "{notes:?}");
-    let late = world.send(owner, add(1, 1), once(session, 3, 2));
+    let late = world.send(owner, add(1, 1), idempotent(session, 3, 2));
     world.settle();
     assert_eq!(world.error(late), ShardError::Superseded);
     assert_eq!(value(&mut world, 1), Some(Value::Integer(21)));
@@ -135,7 +141,7 @@ fn acknowledged_responses_are_dropped_and_never_rerun() {
 fn session_requests_may_be_reordered() {
     let (mut world, owner, session) = led_with_row();
     for sequence in [3, 1, 2, 1, 3] {
-        let id = world.send(owner, add(1, 1), once(session, sequence, 0));
+        let id = world.send(owner, add(1, 1), idempotent(session, sequence, 0));
         world.settle();
         assert!(matches!(world.replies[&id], Reply::Done { .. }));
     }
@@ -150,25 +156,25 @@ fn unused_session_expires_in_log_time() {
     // Log time is carried by entries, so keep writing in another session.
     for sequence in 1..=70 {
         world.run(10_000);
-        let id = world.send(owner, add(1, 1), once(used, sequence, sequence - 1));
+        let id = world.send(owner, add(1, 1), idempotent(used, sequence, sequence - 1));
         world.settle();
         assert!(matches!(world.replies[&id], Reply::Done { .. }), "{sequence}");
     }
     assert_eq!(world.owner(), Some(owner));
-    let id = world.send(owner, add(1, 1), once(session, 1, 0));
+    let id = world.send(owner, add(1, 1), idempotent(session, 1, 0));
     world.settle();
     assert_eq!(world.error(id), ShardError::SessionExpired);
     assert_eq!(value(&mut world, 1), Some(Value::Integer(71)));
     world.run(200);
     for node in [A, B, C] {
-        let noted = world.hosts[&node].engine.noted();
+        let noted = world.hosts[&node].engine.committed_metadata();
         assert_eq!(noted.len(), 2, "{node:?} keeps only the live session and its identity record");
     }
 }
 
 #[test]
 fn expired_sessions_do_not_count_towards_the_limit() {
-    let (mut world, _) = World::led(&[A, B, C]);
+    let (mut world, _) = World::with_owner(&[A, B, C]);
     world.limits.sessions_max = 2;
     world.limits.session_time_to_live = Duration::from_secs(5);
     for node in [A, B, C] {
@@ -178,18 +184,18 @@ fn expired_sessions_do_not_count_towards_the_limit() {
     world.run(3000);
     let owner = world.owner().expect("an owner");
     let old = [(); 2].map(|()| world.session(owner));
-    let third = world.send(owner, Transaction::default(), Delivery::Opens);
+    let third = world.send(owner, Transaction::default(), WriteKind::OpenSession);
     world.settle();
     assert_eq!(world.error(third), ShardError::Busy);
     // Nothing is written meanwhile, and only an entry removes sessions from the table.
     world.run(5000);
     let new = [(); 2].map(|()| world.session(owner));
     assert!(new.iter().all(|session| !old.contains(session)));
-    let third = world.send(owner, Transaction::default(), Delivery::Opens);
+    let third = world.send(owner, Transaction::default(), WriteKind::OpenSession);
     world.run(200);
     assert_eq!(world.error(third), ShardError::Busy);
     for node in [A, B, C] {
-        let noted = world.hosts[&node].engine.noted();
+        let noted = world.hosts[&node].engine.committed_metadata();
         assert_eq!(
             noted.len(),
             3,
@@ -204,13 +210,14 @@ fn session_ids_are_unique_and_unknown_ids_are_rejected() {
     let terms = SessionId { at: Position { term: crate::ids::Term(99), ..session.at }, ..session };
     let never = SessionId { number: 9, ..session };
     for unknown in [terms, never] {
-        let id = world.send(owner, add(1, 1), once(unknown, 1, 0));
+        let id = world.send(owner, add(1, 1), idempotent(unknown, 1, 0));
         world.settle();
         assert_eq!(world.error(id), ShardError::SessionExpired);
     }
     world.write(owner, add(1, 1));
-    let ids: Vec<RequestId> =
-        (0..300).map(|_| world.send(owner, Transaction::default(), Delivery::Opens)).collect();
+    let ids: Vec<RequestId> = (0..300)
+        .map(|_| world.send(owner, Transaction::default(), WriteKind::OpenSession))
+        .collect();
     world.settle();
     let sessions: std::collections::BTreeSet<SessionId> = ids
         .iter()
@@ -221,7 +228,7 @@ fn session_ids_are_unique_and_unknown_ids_are_rejected() {
         .collect();
     assert_eq!(sessions.len(), 300);
     for session in sessions {
-        let id = world.send(owner, add(1, 1), once(session, 1, 0));
+        let id = world.send(owner, add(1, 1), idempotent(session, 1, 0));
         world.settle();
         assert!(matches!(world.replies[&id], Reply::Done { .. }));
     }
@@ -242,7 +249,7 @@ fn sessions_survive_restarts_and_full_sync() {
     }
     world.run(3000);
     let owner = world.owner().expect("an owner");
-    world.send(owner, add(1, 1), once(session, 1, 0));
+    world.send(owner, add(1, 1), idempotent(session, 1, 0));
     for key in 10..60 {
         world.write(owner, insert(key));
         world.settle();
@@ -250,7 +257,7 @@ fn sessions_survive_restarts_and_full_sync() {
     world.run(500);
     world.start(gone);
     world.run(1000);
-    assert!(world.copy_to(gone), "the log is compacted, so a full sync is needed");
+    assert!(world.full_sync(gone), "the log is compacted, so a full sync is needed");
     world.run(1000);
     // Make the fully synced copy the owner.
     let third = [A, B, C].into_iter().find(|n| *n != gone && *n != owner).expect("a third");
@@ -258,11 +265,11 @@ fn sessions_survive_restarts_and_full_sync() {
     world.run(3000);
     let next = world.owner().expect("one of the others");
     if next == third {
-        world.with(third, |shard, now| shard.hand_over(now, gone));
+        world.with(third, |shard, now| shard.transfer_ownership(now, gone));
         world.run(1000);
     }
     assert_eq!(world.owner(), Some(gone));
-    let again = world.send(gone, add(1, 1), once(session, 1, 0));
+    let again = world.send(gone, add(1, 1), idempotent(session, 1, 0));
     world.settle();
     assert!(matches!(world.replies[&again], Reply::Done { .. }), "{:?}", world.replies[&again]);
     assert_eq!(value(&mut world, 1), Some(Value::Integer(2)));
@@ -270,7 +277,7 @@ fn sessions_survive_restarts_and_full_sync() {
 
 #[test]
 fn oversized_response_is_replayed_as_already_done() {
-    reaches!(AnswerNotKept);
+    reaches!(ResultNotCached);
     let (mut world, owner, session) = led_with_row();
     let text = Value::Text("x".repeat(70_000));
     let long = crate::engine::Statement::with(
@@ -278,10 +285,10 @@ fn oversized_response_is_replayed_as_already_done() {
         vec![text, Value::Integer(1)],
     );
     let both = Transaction { statements: [vec![long], select().statements].concat() };
-    let first = world.send(owner, both.clone(), once(session, 1, 0));
+    let first = world.send(owner, both.clone(), idempotent(session, 1, 0));
     world.settle();
     let Reply::Done { at, .. } = world.replies[&first] else { panic!("the write failed") };
-    let again = world.send(owner, both, once(session, 1, 0));
+    let again = world.send(owner, both, idempotent(session, 1, 0));
     world.settle();
     assert_eq!(world.error(again), ShardError::AlreadyDone { at });
 }
@@ -296,19 +303,20 @@ fn acknowledged_responses_free_cache_space() {
             vec![text, Value::Integer(1)],
         );
         let both = Transaction { statements: [vec![set], select().statements].concat() };
-        let told = [(); 2].map(|()| {
-            let asked = world.send(owner, both.clone(), once(session, sequence, sequence - 1));
+        let reply = [(); 2].map(|()| {
+            let request =
+                world.send(owner, both.clone(), idempotent(session, sequence, sequence - 1));
             world.settle();
-            world.replies[&asked].clone()
+            world.replies[&request].clone()
         });
-        assert!(matches!(&told[0], Reply::Done { rows, .. } if rows.len() == 2));
-        assert_eq!(told[0], told[1]);
+        assert!(matches!(&reply[0], Reply::Done { rows, .. } if rows.len() == 2));
+        assert_eq!(reply[0], reply[1]);
     }
 }
 
 #[test]
 fn oversized_error_is_not_replayed_as_success() {
-    let (mut world, _) = World::led(&[A, B, C]);
+    let (mut world, _) = World::with_owner(&[A, B, C]);
     world.limits.session_bytes_max = 0;
     for node in [A, B, C] {
         world.kill(node, usize::MAX, false);
@@ -318,9 +326,9 @@ fn oversized_error_is_not_replayed_as_success() {
     let owner = world.owner().expect("an owner");
     let session = world.session(owner);
     let twice = [(); 2].map(|()| {
-        let asked = world.send(owner, sql("CREATE TABLE t (k)"), once(session, 1, 0));
+        let request = world.send(owner, sql("CREATE TABLE t (k)"), idempotent(session, 1, 0));
         world.settle();
-        world.error(asked)
+        world.error(request)
     });
     let ShardError::Sql(first) = &twice[0] else { panic!("{twice:?}") };
     let ShardError::Sql(again) = &twice[1] else { panic!("{twice:?}") };
@@ -331,13 +339,13 @@ fn oversized_error_is_not_replayed_as_success() {
 #[test]
 fn retry_also_waits_for_the_write_quorum() {
     let (mut world, owner, session) = led_with_row();
-    let terms = Terms { write_quorum: QuorumRule::All, ..world.terms.clone() };
-    world.set_terms(terms);
+    let terms = ShardPolicy { write_quorum: QuorumRule::All, ..world.policy.clone() };
+    world.set_policy(terms);
     let slow = world.other_than(owner);
     world.cut(owner, slow);
-    let first = world.send(owner, add(1, 1), once(session, 1, 0));
+    let first = world.send(owner, add(1, 1), idempotent(session, 1, 0));
     world.settle();
-    let again = world.send(owner, add(1, 1), once(session, 1, 0));
+    let again = world.send(owner, add(1, 1), idempotent(session, 1, 0));
     world.settle();
     assert!(!world.replies.contains_key(&first) && !world.replies.contains_key(&again));
     world.cut.clear();
@@ -353,25 +361,25 @@ fn caretaker_rejection_is_not_final_even_below_quorum() {
     let (mut world, owner, session) = led_with_row();
     let write_quorum = QuorumRule::All;
     let usa = StaticOwner { name: "usa".to_owned(), node: None };
-    let terms = Terms { write_quorum, static_owner: Some(usa), ..world.terms.clone() };
-    world.set_terms(terms);
+    let terms = ShardPolicy { write_quorum, static_owner: Some(usa), ..world.policy.clone() };
+    world.set_policy(terms);
     world.run(200);
     let slow = world.other_than(owner);
     world.cut(owner, slow);
     // The writes queued behind the first form one entry, which reaches two of three copies.
     world.write(owner, add(1, 1));
     let update = world.write(owner, add(1, 5));
-    let refused = world.send(owner, insert(2), once(session, 1, 0));
+    let refused = world.send(owner, insert(2), idempotent(session, 1, 0));
     world.settle();
     world.run(5200);
     assert!(matches!(world.error(update), ShardError::CommittedBelowQuorum { .. }));
-    let told = world.error(refused);
-    assert!(!told.is_final(), "{told:?}");
+    let reply = world.error(refused);
+    assert!(!reply.is_final(), "{reply:?}");
     world.cut.clear();
-    world.set_terms(Terms { static_owner: None, ..world.terms.clone() });
+    world.set_policy(ShardPolicy { static_owner: None, ..world.policy.clone() });
     world.run(1000);
     let owner = world.owner().expect("an owner");
-    let again = world.send(owner, insert(2), once(session, 1, 0));
+    let again = world.send(owner, insert(2), idempotent(session, 1, 0));
     world.settle();
     assert!(matches!(world.replies[&again], Reply::Done { .. }), "{:?}", world.replies[&again]);
 }
@@ -393,7 +401,7 @@ fn stale_leader_does_not_report_a_newer_session_as_expired() {
     }
     let new = world.owner().filter(|owner| *owner != old).expect("a new owner is elected");
     let session = world.session(new);
-    let id = world.send(old, add(1, 1), once(session, 1, 0));
+    let id = world.send(old, add(1, 1), idempotent(session, 1, 0));
     world.run(100);
     world.cut.clear();
     world.run(2000);
@@ -404,14 +412,14 @@ fn stale_leader_does_not_report_a_newer_session_as_expired() {
 #[test]
 fn session_state_is_rebuilt_after_a_failed_engine_commit() {
     let (mut world, owner, session) = led_with_row();
-    world.send(owner, add(1, 1), once(session, 1, 0));
+    world.send(owner, add(1, 1), idempotent(session, 1, 0));
     world.step_engine(owner);
     world.settle_but(&[owner]);
     // The engine commit fails, so the entry and its session records are applied from the log.
     world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
     world.run(1000);
     let owner = world.owner().expect("an owner");
-    let again = world.send(owner, add(1, 1), once(session, 1, 0));
+    let again = world.send(owner, add(1, 1), idempotent(session, 1, 0));
     world.settle();
     assert!(matches!(world.replies[&again], Reply::Done { .. }));
     assert_eq!(value(&mut world, 1), Some(Value::Integer(2)));

@@ -8,39 +8,39 @@ use crate::marks::reaches;
 
 #[test]
 fn stalled_owner_steps_down_until_its_engine_responds() {
-    reaches!(EngineSilent);
-    let (mut world, owner) = World::led(&[A, B, C]);
+    reaches!(EngineStalled);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let caught = world.write(owner, insert(1));
     world.run_but(15_000, &[owner]);
     assert_eq!(
-        (world.owner(), world.at(owner).lack()),
+        (world.owner(), world.shard(owner).blocked_reason()),
         (Some(owner), None),
         "not considered stalled yet"
     );
     world.run_but(7000, &[owner]);
     let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
-    let told = world.error(caught);
-    assert!(matches!(told, ShardError::NotOwner { .. }), "{told:?}");
+    let error = world.error(caught);
+    assert!(matches!(error, ShardError::NotOwner { .. }), "{error:?}");
     let id = world.write(next, insert(2));
     world.run_but(1000, &[owner]);
     assert!(matches!(world.replies[&id], Reply::Done { .. }));
-    let lack = world.at(owner).lack().expect("the copy is blocked");
-    assert!(lack.contains("has not responded"), "{lack}");
+    let reason = world.shard(owner).blocked_reason().expect("the copy is blocked");
+    assert!(reason.contains("has not responded"), "{reason}");
     world.run(1000);
-    assert_eq!(world.at(owner).lack(), None);
+    assert_eq!(world.shard(owner).blocked_reason(), None);
     assert_eq!(world.keys(owner), [2].into(), "the stalled write is rolled back");
 }
 
 #[test]
 fn long_ddl_is_not_a_stall_before_its_deadline() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let index = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
-    world.send_within(owner, index, Delivery::Plain, Duration::from_secs(60));
+    world.send_within(owner, index, WriteKind::Plain, Duration::from_secs(60));
     world.run_but(75_000, &[owner]);
-    assert_eq!((world.owner(), world.at(owner).lack()), (Some(owner), None));
+    assert_eq!((world.owner(), world.shard(owner).blocked_reason()), (Some(owner), None));
     world.run_but(7000, &[owner]);
     assert_ne!(world.owner().expect("a new owner"), owner);
 }
@@ -48,7 +48,7 @@ fn long_ddl_is_not_a_stall_before_its_deadline() {
 /// Building an index takes as long on the followers as it did on the owner.
 #[test]
 fn slow_apply_on_a_new_owner_is_not_a_fault() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
     let index = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
@@ -58,9 +58,9 @@ fn slow_apply_on_a_new_owner_is_not_a_fault() {
     world.run_but(30_000, &others);
     let now = world.now;
     for other in others {
-        assert_eq!(world.at(other).lack(), None);
+        assert_eq!(world.shard(other).blocked_reason(), None);
         assert!(
-            world.at(other).applies_long(now),
+            world.shard(other).is_apply_slow(now),
             "another server should own the shard if possible"
         );
     }
@@ -68,16 +68,16 @@ fn slow_apply_on_a_new_owner_is_not_a_fault() {
 
 #[test]
 fn stalled_owner_without_a_successor_fails_waiting_requests() {
-    reaches!(EngineSilent);
-    let (mut world, owner) = World::led(&[A]);
+    reaches!(EngineStalled);
+    let (mut world, owner) = World::with_owner(&[A]);
     world.run(200);
     let running = world.write(owner, insert(1));
     world.run_but(20_500, &[owner]);
     let waiting = world.write(owner, insert(2));
     world.run_but(1000, &[owner]);
     for id in [running, waiting] {
-        let told = world.error(id);
-        assert!(matches!(told, ShardError::Unavailable(_)), "{told:?}");
+        let error = world.error(id);
+        assert!(matches!(error, ShardError::Unavailable(_)), "{error:?}");
     }
     world.run(1000);
     assert_eq!(world.keys(owner), [].into(), "the failed writes are not applied");

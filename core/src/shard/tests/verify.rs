@@ -6,7 +6,7 @@ use crate::ids::Index;
 
 #[test]
 fn copies_are_hashed_at_one_position_during_writes() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let late = world.other_than(owner);
     (0..10).for_each(|key| {
         world.write(owner, insert(key));
@@ -19,11 +19,11 @@ fn copies_are_hashed_at_one_position_during_writes() {
     assert_eq!(world.hashes[&mark].len(), 2);
     assert!(behind.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
     world.settle();
-    let told = &world.hashes[&mark];
-    assert_eq!(told.len(), 3);
-    let at = told[&late].clone().unwrap().at;
-    assert!(at < world.at(late).position(), "the hash is of an earlier position");
-    assert!(told.values().all(|hashed| hashed.as_ref().is_ok_and(|hash| hash.at == at)));
+    let results = &world.hashes[&mark];
+    assert_eq!(results.len(), 3);
+    let at = results[&late].clone().unwrap().at;
+    assert!(at < world.shard(late).position(), "the hash is of an earlier position");
+    assert!(results.values().all(|hashed| hashed.as_ref().is_ok_and(|hash| hash.at == at)));
     let next = world.mark(owner);
     world.settle();
     world.run(20);
@@ -32,7 +32,7 @@ fn copies_are_hashed_at_one_position_during_writes() {
 
 #[test]
 fn mark_before_the_entry_of_a_running_batch_does_not_abort_it() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let id = world.write(owner, insert(1));
     // The batch is executing, so the mark gets the earlier index.
     let mark = world.mark(owner);
@@ -47,18 +47,18 @@ fn mark_before_the_entry_of_a_running_batch_does_not_abort_it() {
 
 #[test]
 fn diverged_copy_is_detected_and_a_broken_copy_reports_why() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     world.settle();
     world.run(10);
     let bad = world.other_than(owner);
-    world.spoiled = true;
-    world.hosts.get_mut(&bad).unwrap().engine.spoil("t", 1);
+    world.allow_divergence = true;
+    world.hosts.get_mut(&bad).unwrap().engine.corrupt_row("t", 1);
     let mark = world.mark(owner);
     world.settle();
     world.run(10);
-    let told = world.hashes[&mark].clone();
-    let hash = |node: NodeId| told[&node].clone().unwrap().hash;
+    let results = world.hashes[&mark].clone();
+    let hash = |node: NodeId| results[&node].clone().unwrap().hash;
     let third = [A, B, C].into_iter().find(|n| ![owner, bad].contains(n)).unwrap();
     assert_eq!(hash(owner), hash(third));
     assert_ne!(hash(owner), hash(bad));
@@ -67,31 +67,35 @@ fn diverged_copy_is_detected_and_a_broken_copy_reports_why() {
     world.write(owner, add(1, 1));
     world.settle();
     world.run(10);
-    assert!(world.at(bad).broken().is_some());
+    assert!(world.shard(bad).broken().is_some());
     let mark = world.mark(owner);
     assert!(
-        matches!(&world.hashes[&mark][&bad], Err(NoHash::Failed(why)) if why.contains("conflict with this copy"))
+        matches!(&world.hashes[&mark][&bad], Err(HashUnavailable::Failed(why)) if why.contains("conflict with this copy"))
     );
 }
 
 #[test]
 fn late_mark_times_out_and_is_skipped() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let away = world.other_than(owner);
     world.cut(owner, away);
     let mark = world.mark(owner);
     world.run(4000);
     assert!(!world.hashes[&mark].contains_key(&away), "not timed out yet");
     world.run(2000);
-    assert_eq!(world.hashes[&mark][&away], Err(NoHash::TooLate));
+    assert_eq!(world.hashes[&mark][&away], Err(HashUnavailable::TimedOut));
     world.cut.clear();
     world.run(5000);
-    assert_eq!(world.at(away).applied(), world.at(away).log().commit(), "the mark is skipped");
+    assert_eq!(
+        world.shard(away).applied(),
+        world.shard(away).log().commit(),
+        "the mark is skipped"
+    );
 }
 
 #[test]
 fn replay_skips_unexpected_marks() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     for key in 0..5 {
         world.write(owner, insert(key));
         world.mark(owner);
@@ -100,7 +104,7 @@ fn replay_skips_unexpected_marks() {
     let other = world.other_than(owner);
     world.kill(other, 0, false);
     let host = world.hosts.get_mut(&other).unwrap();
-    host.engine = crate::engine::memory::Memory::default();
+    host.engine = crate::engine::memory::MemoryEngine::default();
     world.start(other);
     let mut hashes = 0;
     for _ in 0..500 {
@@ -108,18 +112,18 @@ fn replay_skips_unexpected_marks() {
         world.tick_all();
         world.settle_but(&[other]);
         let calls = &world.hosts[&other].calls;
-        hashes += calls.iter().filter(|call| matches!(call.what, CallKind::Hash(..))).count();
+        hashes += calls.iter().filter(|call| matches!(call.kind, EngineCallKind::Hash(..))).count();
         world.step_engine(other);
     }
     assert_eq!(hashes, 0);
     assert_eq!(world.keys(other).len(), 5);
-    assert!(world.at(other).position().index > Index(5));
+    assert!(world.shard(other).position().index > Index(5));
 }
 
 /// Seed 10149991: marks expire quickly, and the engine may stall for longer.
 #[test]
 fn hash_calls_to_a_stalled_engine_are_bounded() {
-    let (mut world, owner) = World::led(&[A]);
+    let (mut world, owner) = World::with_owner(&[A]);
     world.settle();
     for _ in 0..40 {
         world.mark(owner);
@@ -128,7 +132,7 @@ fn hash_calls_to_a_stalled_engine_are_bounded() {
         world.tick_all();
     }
     let calls = &world.hosts[&owner].calls;
-    let hashes = calls.iter().filter(|call| matches!(call.what, CallKind::Hash(..))).count();
+    let hashes = calls.iter().filter(|call| matches!(call.kind, EngineCallKind::Hash(..))).count();
     assert_eq!(hashes, 8);
     // Hashing resumes once the engine responds.
     world.settle();

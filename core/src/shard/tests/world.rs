@@ -7,13 +7,14 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
 use super::super::*;
-use crate::engine::memory::Memory;
+use crate::engine::memory::MemoryEngine;
 use crate::engine::{
     ContentHash, Engine as _, Fault, Reader as _, Rows, SqlLimits, Statement, Transaction, Value,
 };
 use crate::ids::LogId;
 use crate::raft::{
-    ConfigVersion, Entry, Half, Limits, Membership, Payload, Settings, Snapshot, Unreadable,
+    ConfigVersion, Entry, Limits, Membership, Payload, RaftSettings, Snapshot, UnreadableEntry,
+    VoterSet,
 };
 use crate::storage::{HardState, RecoveredLog};
 
@@ -30,18 +31,18 @@ pub(super) struct Host {
     pub shard: Option<Shard>,
     pub disk: RecoveredLog,
     unwritten: VecDeque<(Ticket, Vec<StorageOp>)>,
-    pub engine: Memory,
+    pub engine: MemoryEngine,
     /// The disk is full: the copy opens, but every write fails.
-    pub full: bool,
+    pub disk_full: bool,
     /// Applying works, but every sync fails.
-    pub unsynced: bool,
-    pub calls: VecDeque<Call>,
+    pub sync_fails: bool,
+    pub calls: VecDeque<EngineCall>,
     /// Pending log reads.
-    pub wanted: VecDeque<LogRead>,
+    pub log_reads: VecDeque<LogRead>,
     /// An entry that cannot be read back.
     pub unreadable: Option<Index>,
     /// The epoch in which a call failed. Its remaining calls are dropped.
-    failed: u64,
+    failed_epoch: u64,
     opened: bool,
     starts: u64,
 }
@@ -53,7 +54,7 @@ pub(super) struct World {
     pub wires: BTreeMap<(NodeId, NodeId), VecDeque<Message>>,
     pub cut: BTreeSet<(NodeId, NodeId)>,
     pub replies: BTreeMap<RequestId, Reply>,
-    pub terms: Terms,
+    pub policy: ShardPolicy,
     pub limits: ShardLimits,
     pub sql: SqlLimits,
     pub window: crate::storage::Window,
@@ -64,13 +65,13 @@ pub(super) struct World {
     /// The content that was first seen at each position, which all copies must match.
     contents: BTreeMap<Position, (NodeId, ContentHash, BTreeMap<u64, bytes::Bytes>)>,
     /// A test has modified a copy directly, so hashes may differ.
-    pub spoiled: bool,
-    pub hashes: BTreeMap<Mark, BTreeMap<NodeId, Hashed>>,
+    pub allow_divergence: bool,
+    pub hashes: BTreeMap<VerifyMark, BTreeMap<NodeId, HashResult>>,
 }
 
 /// The identity of the test shard's copies.
-pub(super) fn name() -> Name {
-    Name::new(crate::ids::ClusterId(1), LogId(7))
+pub(super) fn identity() -> CopyIdentity {
+    CopyIdentity::new(crate::ids::ClusterId(1), LogId(7))
 }
 
 pub(super) fn insert(key: i64) -> Transaction {
@@ -98,9 +99,11 @@ pub(super) fn create() -> Transaction {
 }
 
 impl World {
-    pub(super) fn of(voters: &[NodeId]) -> Self {
-        let half =
-            Half { voters: voters.iter().copied().collect(), tie_breaker: voters.first().copied() };
+    pub(super) fn new(voters: &[NodeId]) -> Self {
+        let half = VoterSet {
+            voters: voters.iter().copied().collect(),
+            tie_breaker: voters.first().copied(),
+        };
         let first = Membership {
             incoming: half,
             outgoing: None,
@@ -113,7 +116,7 @@ impl World {
             wires: BTreeMap::new(),
             cut: BTreeSet::new(),
             replies: BTreeMap::new(),
-            terms: Terms { shard: Some(SHARD), online: true, ..Terms::default() },
+            policy: ShardPolicy { shard: Some(SHARD), online: true, ..ShardPolicy::default() },
             limits: ShardLimits::default(),
             sql: SqlLimits::default(),
             window: crate::storage::Window::default(),
@@ -121,7 +124,7 @@ impl World {
             reads: 0,
             first,
             contents: BTreeMap::new(),
-            spoiled: false,
+            allow_divergence: false,
             hashes: BTreeMap::new(),
         };
         for node in voters {
@@ -133,13 +136,13 @@ impl World {
                 shard: None,
                 disk,
                 unwritten: VecDeque::new(),
-                engine: Memory::default(),
-                full: false,
-                unsynced: false,
+                engine: MemoryEngine::default(),
+                disk_full: false,
+                sync_fails: false,
                 calls: VecDeque::new(),
-                wanted: VecDeque::new(),
+                log_reads: VecDeque::new(),
                 unreadable: None,
-                failed: 0,
+                failed_epoch: 0,
                 opened: false,
                 starts: 0,
             };
@@ -150,8 +153,8 @@ impl World {
     }
 
     /// An idle shard with an owner and a table.
-    pub(super) fn led(voters: &[NodeId]) -> (Self, NodeId) {
-        let mut world = Self::of(voters);
+    pub(super) fn with_owner(voters: &[NodeId]) -> (Self, NodeId) {
+        let mut world = Self::new(voters);
         world.run(3000);
         let leader = world.owner().expect("an owner");
         let id = world.write(leader, create());
@@ -164,10 +167,10 @@ impl World {
         let (limits, now) = (self.limits, self.now);
         let host = self.hosts.get_mut(&node).expect("a host");
         host.starts += 1;
-        let settings = Settings {
+        let settings = RaftSettings {
             node,
             log: LOG,
-            content: crate::raft::Content::Apart,
+            snapshot_data: crate::raft::SnapshotData::External,
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(300),
             election_max: Duration::from_millis(600),
@@ -179,10 +182,10 @@ impl World {
         let copy = host.disk.copy;
         let recovered = host.disk.clone().within(self.window);
         let raft = Raft::new(settings, recovered, ChaCha8Rng::from_seed(seed), now);
-        let mut shard = Shard::new(raft, (copy, Some(name())), limits, now);
-        shard.set_terms(now, self.terms.clone());
+        let mut shard = Shard::new(raft, (copy, Some(identity())), limits, now);
+        shard.set_policy(now, self.policy.clone());
         host.shard = Some(shard);
-        (host.failed, host.opened) = (0, false);
+        (host.failed_epoch, host.opened) = (0, false);
         self.drain(node);
     }
 
@@ -192,7 +195,7 @@ impl World {
         let host = self.hosts.get_mut(&node).expect("a host");
         host.shard = None;
         host.calls.clear();
-        host.wanted.clear();
+        host.log_reads.clear();
         if power {
             host.engine.lose_power();
         } else {
@@ -206,7 +209,7 @@ impl World {
         self.wires.retain(|(from, to), _| *from != node && *to != node);
     }
 
-    pub(super) fn at(&self, node: NodeId) -> &Shard {
+    pub(super) fn shard(&self, node: NodeId) -> &Shard {
         self.hosts[&node].shard.as_ref().expect("the node is running")
     }
 
@@ -231,7 +234,7 @@ impl World {
         while let Some(call) = shard.next_call() {
             host.calls.push_back(call);
         }
-        host.wanted.extend(std::iter::from_fn(|| shard.next_read()));
+        host.log_reads.extend(std::iter::from_fn(|| shard.next_read()));
         let base = shard.log().snapshot().index;
         let synced = host.engine.synced_at().index;
         assert!(
@@ -239,12 +242,15 @@ impl World {
             "{node:?}: the log is compacted to {base}, but the copy is synced only to {synced}"
         );
         while let Some((mark, hashed)) = shard.next_hash() {
-            let told = self.hashes.entry(mark).or_default();
-            let before = told.insert(node, hashed);
+            let results = self.hashes.entry(mark).or_default();
+            let before = results.insert(node, hashed);
             assert_eq!(before, None, "{node:?} answers {mark:?} twice");
-            let mut hashes = told.values().filter_map(|hashed| hashed.as_ref().ok());
+            let mut hashes = results.values().filter_map(|hashed| hashed.as_ref().ok());
             let first = hashes.next();
-            assert!(self.spoiled || hashes.all(|other| Some(other) == first), "{told:?}");
+            assert!(
+                self.allow_divergence || hashes.all(|other| Some(other) == first),
+                "{results:?}"
+            );
         }
         while let Some((id, reply)) = shard.next_reply() {
             let before = self.replies.insert(id, reply.clone());
@@ -253,14 +259,14 @@ impl World {
     }
 
     pub(super) fn write(&mut self, node: NodeId, transaction: Transaction) -> RequestId {
-        self.send(node, transaction, Delivery::Plain)
+        self.send(node, transaction, WriteKind::Plain)
     }
 
     pub(super) fn send(
         &mut self,
         node: NodeId,
         transaction: Transaction,
-        delivery: Delivery,
+        delivery: WriteKind,
     ) -> RequestId {
         self.send_within(node, transaction, delivery, Duration::from_secs(5))
     }
@@ -269,22 +275,22 @@ impl World {
         &mut self,
         node: NodeId,
         transaction: Transaction,
-        delivery: Delivery,
+        kind: WriteKind,
         time: Duration,
     ) -> RequestId {
         let (id, deadline) = (self.next_id(), self.now + time);
-        let write = Write { id, transaction, delivery, deadline };
+        let write = Write { id, transaction, kind, deadline };
         self.with(node, |shard, now| shard.write(now, write));
         id
     }
 
     /// Requests an interactive transaction.
     pub(super) fn begin(&mut self, node: NodeId) -> RequestId {
-        self.send(node, Transaction::default(), Delivery::Begins)
+        self.send(node, Transaction::default(), WriteKind::Begin)
     }
 
     /// Begins an interactive transaction and waits until it is open.
-    pub(super) fn began(&mut self, owner: NodeId) -> TransactionId {
+    pub(super) fn open_transaction(&mut self, owner: NodeId) -> TransactionId {
         let id = self.begin(owner);
         self.settle();
         match &self.replies[&id] {
@@ -296,11 +302,11 @@ impl World {
     pub(super) fn step(
         &mut self,
         node: NodeId,
-        of: TransactionId,
+        txn: TransactionId,
         transaction: Transaction,
     ) -> RequestId {
         let (id, deadline) = (self.next_id(), self.now + Duration::from_secs(5));
-        let step = Step { id, of, transaction, deadline };
+        let step = TransactionStep { id, transaction_id: txn, transaction, deadline };
         self.with(node, |shard, now| shard.step(now, step));
         id
     }
@@ -308,21 +314,21 @@ impl World {
     pub(super) fn finish(
         &mut self,
         node: NodeId,
-        of: TransactionId,
-        once: Option<Once>,
+        txn: TransactionId,
+        once: Option<IdempotencyKey>,
     ) -> RequestId {
-        self.send(node, Transaction::default(), Delivery::Finishes(of, once))
+        self.send(node, Transaction::default(), WriteKind::Finish(txn, once))
     }
 
-    pub(super) fn abandon(&mut self, node: NodeId, of: TransactionId) -> RequestId {
+    pub(super) fn rollback(&mut self, node: NodeId, txn: TransactionId) -> RequestId {
         let id = self.next_id();
-        self.with(node, |shard, now| shard.abandon(now, id, of));
+        self.with(node, |shard, now| shard.rollback_interactive(now, id, txn));
         id
     }
 
     /// Opens a session and waits for it.
     pub(super) fn session(&mut self, owner: NodeId) -> SessionId {
-        let id = self.send(owner, Transaction::default(), Delivery::Opens);
+        let id = self.send(owner, Transaction::default(), WriteKind::OpenSession);
         self.settle();
         match &self.replies[&id] {
             Reply::Session { session } => *session,
@@ -343,9 +349,9 @@ impl World {
     }
 
     /// Makes every running copy expect a new mark, and has `node` propose it.
-    pub(super) fn mark(&mut self, node: NodeId) -> Mark {
-        let term = self.at(node).log().term();
-        let mark = Mark { term, number: self.next_id().0 };
+    pub(super) fn mark(&mut self, node: NodeId) -> VerifyMark {
+        let term = self.shard(node).log().term();
+        let mark = VerifyMark { term, number: self.next_id().0 };
         let until = self.now + Duration::from_secs(5);
         let all: Vec<NodeId> = self.hosts.keys().copied().collect();
         for other in all {
@@ -354,7 +360,7 @@ impl World {
             }
         }
         // Fails if the node is not the leader.
-        let _ = self.with(node, |shard, now| shard.put_mark(now, mark));
+        let _ = self.with(node, |shard, now| shard.propose_mark(now, mark));
         mark
     }
 
@@ -376,9 +382,9 @@ impl World {
     }
 
     /// Completes the node's oldest log read.
-    pub(super) fn answer_read(&mut self, node: NodeId) -> bool {
+    pub(super) fn complete_log_read(&mut self, node: NodeId) -> bool {
         let host = self.hosts.get_mut(&node).expect("a host");
-        let Some(read) = host.wanted.pop_front().filter(|_| host.shard.is_some()) else {
+        let Some(read) = host.log_reads.pop_front().filter(|_| host.shard.is_some()) else {
             return false;
         };
         let mut entries = host.disk.read(read);
@@ -387,7 +393,7 @@ impl World {
         let lost = entries.iter().position(|entry| host.unreadable == Some(entry.index));
         entries.truncate(lost.unwrap_or(usize::MAX));
         let read_back = match lost {
-            Some(0) => Err(Unreadable { index: read.from }),
+            Some(0) => Err(UnreadableEntry { index: read.from }),
             _ => Ok(entries),
         };
         self.with(node, |shard, now| shard.log_read(now, read.id, read_back));
@@ -395,17 +401,18 @@ impl World {
     }
 
     /// Performs a full sync if `node` needs compacted entries. Returns whether it did.
-    pub(super) fn copy_to(&mut self, node: NodeId) -> bool {
-        let Some(wanted) = self.hosts[&node].shard.as_ref().and_then(|s| s.log().wanted()) else {
+    pub(super) fn full_sync(&mut self, node: NodeId) -> bool {
+        let Some(wanted) = self.hosts[&node].shard.as_ref().and_then(|s| s.log().snapshot_needed())
+        else {
             return false;
         };
         let up = self.hosts.iter().filter(|(n, host)| **n != node && host.shard.is_some());
         let Some((_, donor)) = up.max_by_key(|(_, host)| host.engine.position().index) else {
             return false;
         };
-        let (base, engine) = sent(donor);
+        let (base, engine) = snapshot_of(donor);
         let begins = donor.shard.as_ref().expect("the node is running").log().snapshot().index;
-        let held = self.at(node).log().snapshot().index;
+        let held = self.shard(node).log().snapshot().index;
         if base.index < wanted || base.index < held || begins > base.index {
             return false;
         }
@@ -414,7 +421,7 @@ impl World {
             let generation = Generation(shard.generation.map_or(1, |g| g.0 + 1));
             shard.raft.install_copy(generation, base);
             shard.generation = Some(generation);
-            shard.break_copy(Fault::Missing("the copy is being replaced".to_owned()));
+            shard.mark_broken(Fault::Missing("the copy is being replaced".to_owned()));
             shard.copy = CopyState::Closed { until: now };
             shard.drive();
         });
@@ -439,20 +446,22 @@ impl World {
         if host.shard.is_none() {
             return false;
         }
-        let Some(Call { epoch, what }) = host.calls.pop_front() else { return false };
+        let Some(EngineCall { epoch, kind }) = host.calls.pop_front() else { return false };
         let before = host.engine.position();
-        let answer = match what {
-            CallKind::Query(id, transaction) => {
-                Some(Answer::Queried(id, host.engine.query(&transaction, &sql)))
+        let answer = match kind {
+            EngineCallKind::Query(id, transaction) => {
+                Some(EngineResponse::Queried(id, host.engine.query(&transaction, &sql)))
             }
-            _ if host.failed == epoch => None,
-            CallKind::Hash(mark, _) => Some(Answer::Hashed(mark, Ok(host.engine.hash()))),
-            what => Some(match carry_out(host, what, &sql) {
+            _ if host.failed_epoch == epoch => None,
+            EngineCallKind::Hash(mark, _) => {
+                Some(EngineResponse::Hashed(mark, Ok(host.engine.hash())))
+            }
+            kind => Some(match run_engine_call(host, kind, &sql) {
                 Ok(answer) => answer,
                 Err(fault) => {
                     assert!(!matches!(fault, Fault::Misuse { .. }), "{node:?}: {fault}");
-                    host.failed = epoch;
-                    Answer::Failed(fault)
+                    host.failed_epoch = epoch;
+                    EngineResponse::Failed(fault)
                 }
             }),
         };
@@ -461,7 +470,7 @@ impl World {
             let fault = host.engine.fail.take();
             let hash = host.engine.content_hash().expect("hashing succeeds");
             host.engine.fail = fault;
-            let notes = host.engine.noted().clone();
+            let notes = host.engine.committed_metadata().clone();
             let held = self.contents.entry(at).or_insert_with(|| (node, hash, notes.clone()));
             assert_eq!(held.1, hash, "{node:?} differs from {:?} at {at:?}", held.0);
             assert_eq!(
@@ -471,7 +480,7 @@ impl World {
             );
         }
         if let Some(answer) = answer {
-            self.with(node, |shard, now| shard.answer(now, epoch, answer));
+            self.with(node, |shard, now| shard.on_engine_response(now, epoch, answer));
         }
         true
     }
@@ -488,7 +497,7 @@ impl World {
                 while !stuck.contains(node) && self.step_engine(*node) {
                     moved = true;
                 }
-                while self.answer_read(*node) {
+                while self.complete_log_read(*node) {
                     moved = true;
                 }
             }
@@ -527,7 +536,7 @@ impl World {
         let running: Vec<NodeId> =
             self.hosts.iter().filter(|(_, h)| h.shard.is_some()).map(|(n, _)| *n).collect();
         for node in running {
-            if self.at(node).next_timeout() <= self.now {
+            if self.shard(node).next_timeout() <= self.now {
                 self.with(node, |shard, now| shard.tick(now));
             }
         }
@@ -537,12 +546,12 @@ impl World {
         self.cut.insert((one.min(other), one.max(other)));
     }
 
-    pub(super) fn set_terms(&mut self, terms: Terms) {
-        self.terms = terms.clone();
+    pub(super) fn set_policy(&mut self, policy: ShardPolicy) {
+        self.policy = policy.clone();
         let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
         for node in nodes {
             if self.hosts[&node].shard.is_some() {
-                self.with(node, |shard, now| shard.set_terms(now, terms.clone()));
+                self.with(node, |shard, now| shard.set_policy(now, policy.clone()));
             }
         }
     }
@@ -580,7 +589,7 @@ impl World {
 }
 
 /// The snapshot metadata and content that a full sync from `donor` would deliver.
-pub(super) fn sent(donor: &Host) -> (Snapshot, Memory) {
+pub(super) fn snapshot_of(donor: &Host) -> (Snapshot, MemoryEngine) {
     let mut engine = donor.engine.clone();
     engine.kill();
     engine.sync().expect("the sync succeeds");
@@ -589,44 +598,53 @@ pub(super) fn sent(donor: &Host) -> (Snapshot, Memory) {
     (Snapshot { index: at.index, term: at.term, membership, data: bytes::Bytes::new() }, engine)
 }
 
-fn carry_out(host: &mut Host, what: CallKind, sql: &SqlLimits) -> Result<Answer, Fault> {
+fn run_engine_call(
+    host: &mut Host,
+    kind: EngineCallKind,
+    sql: &SqlLimits,
+) -> Result<EngineResponse, Fault> {
     let engine = &mut host.engine;
     assert!(
-        host.opened || matches!(what, CallKind::Open { .. }),
-        "{what:?} before the copy is open"
+        host.opened || matches!(kind, EngineCallKind::Open { .. }),
+        "{kind:?} before the copy is open"
     );
-    let writes = matches!(what, CallKind::Execute(..) | CallKind::Commit(..) | CallKind::Apply(..));
-    if host.full && writes {
+    let writes = matches!(
+        kind,
+        EngineCallKind::Execute(..) | EngineCallKind::Commit(..) | EngineCallKind::Apply(..)
+    );
+    if host.disk_full && writes {
         return Err(Fault::Full("injected".to_owned()));
     }
-    Ok(match what {
-        CallKind::Open { .. } => {
+    Ok(match kind {
+        EngineCallKind::Open { .. } => {
             if let Some(fault) = engine.fail.take() {
                 return Err(fault);
             }
             engine.kill();
             host.opened = true;
-            Answer::Opened(engine.position(), engine.notes()?)
+            EngineResponse::Opened(engine.position(), engine.metadata()?)
         }
-        CallKind::Execute(batch, SqlLimits { rights, .. }) => {
-            Answer::Executed(engine.execute(&batch, &SqlLimits { rights, ..*sql })?)
+        EngineCallKind::Execute(batch, SqlLimits { rights, .. }) => {
+            EngineResponse::Executed(engine.execute(&batch, &SqlLimits { rights, ..*sql })?)
         }
-        CallKind::Begin(rights, _) => {
-            engine.begin(&SqlLimits { rights, ..*sql }).map(|()| Answer::Begun)?
+        EngineCallKind::Begin(rights, _) => {
+            engine.begin(&SqlLimits { rights, ..*sql }).map(|()| EngineResponse::Begun)?
         }
-        CallKind::Step(statements) => Answer::Stepped(engine.step(&statements)?),
-        CallKind::Finish => Answer::Executed(engine.finish()?),
-        CallKind::Commit(at, notes) => engine.commit(at, &notes).map(|()| Answer::Committed)?,
-        CallKind::Rollback => engine.rollback().map(|()| Answer::RolledBack)?,
-        CallKind::Apply(entries, notes) => {
-            engine.apply(&entries, &notes).map(|()| Answer::Applied)?
+        EngineCallKind::Step(statements) => EngineResponse::Stepped(engine.step(&statements)?),
+        EngineCallKind::Finish => EngineResponse::Executed(engine.finish()?),
+        EngineCallKind::Commit(at, notes) => {
+            engine.commit(at, &notes).map(|()| EngineResponse::Committed)?
         }
-        CallKind::Sync if host.unsynced => return Err(Fault::Io("injected".to_owned())),
-        CallKind::Sync => Answer::Synced(engine.sync()?),
-        CallKind::QuerySnapshot(..) | CallKind::CloseSnapshot(_) => {
+        EngineCallKind::Rollback => engine.rollback().map(|()| EngineResponse::RolledBack)?,
+        EngineCallKind::Apply(entries, notes) => {
+            engine.apply(&entries, &notes).map(|()| EngineResponse::Applied)?
+        }
+        EngineCallKind::Sync if host.sync_fails => return Err(Fault::Io("injected".to_owned())),
+        EngineCallKind::Sync => EngineResponse::Synced(engine.sync()?),
+        EngineCallKind::QuerySnapshot(..) | EngineCallKind::CloseSnapshot(_) => {
             unreachable!("snapshots are tested with whole nodes")
         }
-        CallKind::Query(..) | CallKind::Hash(..) => unreachable!("answered elsewhere"),
+        EngineCallKind::Query(..) | EngineCallKind::Hash(..) => unreachable!("answered elsewhere"),
     })
 }
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use super::super::*;
 use super::world::*;
-use crate::engine::{Engine as _, Executed, SqlErrorKind, SqlLimits, Value};
+use crate::engine::{Engine as _, ExecuteResult, SqlErrorKind, SqlLimits, Value};
 
 #[test]
 fn write_is_acknowledged_after_commit_and_reaches_every_copy() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let id = world.write(owner, insert(1));
     assert!(!world.replies.contains_key(&id));
     world.settle();
@@ -21,7 +21,7 @@ fn write_is_acknowledged_after_commit_and_reaches_every_copy() {
 
 #[test]
 fn no_request_is_answered_before_its_entry_commits() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let good = world.write(owner, insert(1));
     let bad = world.write(owner, sql("nonsense"));
     let seen = world.write(owner, select());
@@ -38,7 +38,7 @@ fn no_request_is_answered_before_its_entry_commits() {
 }
 
 /// Returns an acknowledged write that the owner's engine has not committed yet.
-fn answered_first(world: &mut World, owner: NodeId) -> RequestId {
+fn acknowledged_but_unapplied(world: &mut World, owner: NodeId) -> RequestId {
     let id = world.write(owner, insert(1));
     assert!(world.step_engine(owner));
     world.settle_but(&[owner]);
@@ -49,19 +49,19 @@ fn answered_first(world: &mut World, owner: NodeId) -> RequestId {
 
 #[test]
 fn local_read_at_the_owner_sees_acknowledged_writes() {
-    let (mut world, owner) = World::led(&[A, B, C]);
-    answered_first(&mut world, owner);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    acknowledged_but_unapplied(&mut world, owner);
     let read = world.read(owner, select(), Consistency::Local);
-    let asked = |call: &Call| matches!(call.what, CallKind::Query(..));
-    assert!(!world.hosts[&owner].calls.iter().any(asked), "the copy does not hold it yet");
+    let is_query = |call: &EngineCall| matches!(call.kind, EngineCallKind::Query(..));
+    assert!(!world.hosts[&owner].calls.iter().any(is_query), "the copy does not hold it yet");
     world.settle();
     assert_eq!(world.rows(read)[0].rows, [[Value::Integer(1), Value::Integer(1)]]);
 }
 
 #[test]
 fn acknowledged_write_is_reapplied_after_a_failed_engine_commit() {
-    let (mut world, owner) = World::led(&[A, B, C]);
-    answered_first(&mut world, owner);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    acknowledged_but_unapplied(&mut world, owner);
     world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
     world.settle();
     assert!(world.keys(owner).is_empty());
@@ -71,7 +71,7 @@ fn acknowledged_write_is_reapplied_after_a_failed_engine_commit() {
 
 #[test]
 fn follower_batches_applies_unless_a_read_waits() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
     let ids: Vec<RequestId> = (0..6)
@@ -92,17 +92,17 @@ fn follower_batches_applies_unless_a_read_waits() {
 
 #[test]
 fn writes_queued_behind_a_batch_become_one_entry() {
-    let (mut world, owner) = World::led(&[A, B, C]);
-    let before = world.at(owner).log().last_index();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    let before = world.shard(owner).log().last_index();
     let ids: Vec<RequestId> = (0..65).map(|key| world.write(owner, insert(key))).collect();
     world.settle();
     assert!(ids.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
-    assert_eq!(world.at(owner).log().last_index().0, before.0 + 2, "one, then all the others");
+    assert_eq!(world.shard(owner).log().last_index().0, before.0 + 2, "one, then all the others");
 }
 
 #[test]
 fn failed_transaction_is_rolled_back_without_affecting_its_batch() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     let mut both = insert(2);
     both.statements.extend(insert(1).statements);
@@ -120,7 +120,7 @@ fn failed_transaction_is_rolled_back_without_affecting_its_batch() {
 
 #[test]
 fn oversized_batch_is_split_and_an_oversized_transaction_is_rejected() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.sql.effect_bytes = 40;
     world.write(owner, insert(0));
     let ids: Vec<RequestId> = (1..20).map(|key| world.write(owner, insert(key))).collect();
@@ -136,7 +136,7 @@ fn oversized_batch_is_split_and_an_oversized_transaction_is_rejected() {
 
 #[test]
 fn non_owner_redirects_writes_to_the_owner() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
     let id = world.write(other, insert(1));
@@ -147,19 +147,19 @@ fn non_owner_redirects_writes_to_the_owner() {
 
 #[test]
 fn write_without_changes_confirms_leadership_instead_of_appending() {
-    let (mut world, owner) = World::led(&[A, B, C]);
-    let before = world.at(owner).log().last_index();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    let before = world.shard(owner).log().last_index();
     let id = world.write(owner, select());
     while world.step_engine(owner) {}
     assert!(!world.replies.contains_key(&id), "the owner may have been deposed");
     world.settle();
     assert!(world.rows(id)[0].rows.is_empty());
-    assert_eq!(world.at(owner).log().last_index(), before);
+    assert_eq!(world.shard(owner).log().last_index(), before);
 }
 
 #[test]
 fn full_queue_reports_busy_and_timed_out_writes_are_not_applied() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let max = world.limits.queue_max;
     let ids: Vec<RequestId> =
         (0..i64::try_from(max).unwrap() + 2).map(|key| world.write(owner, insert(key))).collect();
@@ -177,7 +177,7 @@ fn full_queue_reports_busy_and_timed_out_writes_are_not_applied() {
 
 #[test]
 fn copy_syncs_periodically_and_replays_the_rest_after_power_loss() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let other = world.other_than(owner);
     world.limits.sync_after = 8;
     world.kill(other, usize::MAX, false);
@@ -188,7 +188,7 @@ fn copy_syncs_periodically_and_replays_the_rest_after_power_loss() {
         world.settle();
     }
     world.run(200);
-    let shard = world.at(other);
+    let shard = world.shard(other);
     let (held, durable) = (shard.position().index.0, shard.synced().index.0);
     assert!(durable > 0 && held - durable < 8, "{durable} of {held}");
     world.kill(other, usize::MAX, true);
@@ -200,18 +200,18 @@ fn copy_syncs_periodically_and_replays_the_rest_after_power_loss() {
 
 #[test]
 fn ddl_runs_alone_and_may_use_its_whole_deadline() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let create = |table: &str| sql(&format!("CREATE TABLE {table} (k INTEGER PRIMARY KEY, v)"));
     let mut ids = vec![world.write(owner, insert(1)), world.write(owner, insert(2))];
     ids.push(world.write(owner, insert(3)));
     // Like CREATE INDEX, this may scan a whole table and cannot be split.
     let hour = Duration::from_secs(3600);
-    ids.push(world.send_within(owner, create("u"), Delivery::Plain, hour));
+    ids.push(world.send_within(owner, create("u"), WriteKind::Plain, hour));
     ids.push(world.write(owner, create("w")));
     ids.push(world.write(owner, insert(4)));
     let mut ran = Vec::new();
     while !ids.iter().all(|id| world.replies.contains_key(id)) {
-        if let Some(Call { what: CallKind::Execute(batch, limits), .. }) =
+        if let Some(EngineCall { kind: EngineCallKind::Execute(batch, limits), .. }) =
             world.hosts[&owner].calls.front()
         {
             ran.push((batch.len(), limits.time_ms));
@@ -226,10 +226,10 @@ fn ddl_runs_alone_and_may_use_its_whole_deadline() {
 
 #[test]
 fn write_queued_behind_long_ddl_times_out_at_its_own_deadline() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let long = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
     let hour = Duration::from_secs(3600);
-    let index = world.send_within(owner, long, Delivery::Plain, hour);
+    let index = world.send_within(owner, long, WriteKind::Plain, hour);
     let waits = world.write(owner, insert(1));
     world.run_but(6000, &[owner]);
     assert_eq!(world.error(waits), ShardError::TimedOut);
@@ -240,7 +240,7 @@ fn write_queued_behind_long_ddl_times_out_at_its_own_deadline() {
 
 #[test]
 fn sync_runs_between_batches_under_continuous_load() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.limits.sync_after = 4;
     for node in [A, B, C] {
         world.kill(node, usize::MAX, false);
@@ -253,10 +253,10 @@ fn sync_runs_between_batches_under_continuous_load() {
         // Another write is always queued when a batch is answered.
         world.write(owner, insert(key));
         while let Some(call) = world.hosts[&owner].calls.front() {
-            match &call.what {
-                CallKind::Execute(..) => open = true,
-                CallKind::Commit(..) | CallKind::Rollback => open = false,
-                CallKind::Sync => {
+            match &call.kind {
+                EngineCallKind::Execute(..) => open = true,
+                EngineCallKind::Commit(..) | EngineCallKind::Rollback => open = false,
+                EngineCallKind::Sync => {
                     assert!(!open, "SQLite cannot restart its WAL while a batch is open");
                     synced += 1;
                 }
@@ -271,15 +271,15 @@ fn sync_runs_between_batches_under_continuous_load() {
 
 #[test]
 fn preparatory_engine_work_becomes_its_own_entry() {
-    let (mut world, owner) = World::led(&[A, B, C]);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let id = world.write(owner, insert(1));
     let host = world.hosts.get_mut(&owner).unwrap();
-    let Some(Call { epoch, .. }) = host.calls.pop_front() else {
+    let Some(EngineCall { epoch, .. }) = host.calls.pop_front() else {
         panic!("no engine call was issued")
     };
     let first = host.engine.execute(&[insert(7)], &SqlLimits::default()).unwrap();
-    let answer = Answer::Executed(Executed { outcomes: Vec::new(), ..first });
-    world.with(owner, |shard, now| shard.answer(now, epoch, answer));
+    let answer = EngineResponse::Executed(ExecuteResult { outcomes: Vec::new(), ..first });
+    world.with(owner, |shard, now| shard.on_engine_response(now, epoch, answer));
     world.run(200);
     assert_eq!(world.rows(id)[0].affected, 1);
     for node in [A, B, C] {

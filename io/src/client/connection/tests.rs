@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use quorate_core::client::{Kind, Reading, greeting};
+use quorate_core::client::{ReadConsistency, RequestKind, greeting};
 use quorate_core::engine::{Position, Rows, Statement, Value};
 use quorate_core::shard::{Reply, SessionId, ShardId, SqlKind};
 use quorate_core::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
@@ -21,12 +21,12 @@ const MIB: usize = 1024 * 1024;
 /// A value that nearly fills a message. It is text because text decodes in one step. In a debug
 /// build, decoding a BLOB of this size would block the thread, which client and server share here,
 /// for longer than the client's ping timeout.
-fn long() -> String {
+fn large_text() -> String {
     "x".repeat(4 * MIB - 1024)
 }
 
 /// A fake server's response. Every read returns one large value.
-fn answer(message: ToServer) -> ToClient {
+fn respond(message: ToServer) -> ToClient {
     let (id, kind) = match message {
         ToServer::Ping(number) => return ToClient::Pong(number),
         ToServer::Sql { id, kind, .. } => (id, kind),
@@ -35,28 +35,28 @@ fn answer(message: ToServer) -> ToClient {
     let row = |value| vec![Rows { rows: vec![vec![value]], ..Rows::default() }];
     let reply = match kind {
         SqlKind::OpenSession => Reply::Session { session: SessionId { at, number: 0 } },
-        SqlKind::Read(_) => Reply::Done { at, rows: row(Value::Text(long())) },
+        SqlKind::Read(_) => Reply::Done { at, rows: row(Value::Text(large_text())) },
         _ => Reply::Done { at, rows: Vec::new() },
     };
     let of = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(7) };
-    ToClient::Reply { id, reply, of: Some(of) }
+    ToClient::Reply { id, reply, shard: Some(of) }
 }
 
 async fn serve(stream: TcpStream) {
     let (reader, mut writer) = stream.into_split();
-    let mut incoming = Incoming::<_, Hello>::new(reader, HELLO_BYTES_MAX);
+    let mut incoming = MessageReader::<_, Hello>::new(reader, HELLO_BYTES_MAX);
     let Some(Ok(_)) = incoming.next().await else { return };
-    let mut incoming = incoming.then::<ToServer>(REQUEST_BYTES_MAX);
+    let mut incoming = incoming.switch_to::<ToServer>(REQUEST_BYTES_MAX);
     let mut out = BytesMut::new();
     wire::frame(&greeting(NodeId(1)), &mut out);
     while writer.write_all_buf(&mut out).await.is_ok() {
         let Some(Ok(message)) = incoming.next().await else { return };
-        wire::frame(&answer(message), &mut out);
+        wire::frame(&respond(message), &mut out);
     }
 }
 
 /// Forwards data at 1 MiB/s.
-async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
+async fn throttle(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
     let mut part = vec![0; MIB / 32];
     while let Ok(length @ 1..) = from.read(&mut part).await {
         let passed = to.write_all(&part[..length]).await;
@@ -67,7 +67,7 @@ async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
     }
 }
 
-fn listening() -> tokio::net::TcpListener {
+fn listener() -> tokio::net::TcpListener {
     let socket = TcpSocket::new_v4().unwrap();
     // Keep the buffer small: data buffered at the relay has not crossed the slow link yet.
     socket.set_recv_buffer_size(32 * 1024).unwrap();
@@ -76,8 +76,8 @@ fn listening() -> tokio::net::TcpListener {
 }
 
 /// Connects a client to a fake server through a link of 1 MiB/s.
-async fn over_a_slow_link() -> Client {
-    let (server, relay) = (listening(), listening());
+async fn client_over_slow_link() -> Client {
+    let (server, relay) = (listener(), listener());
     let (there, here) = (server.local_addr().unwrap(), relay.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((stream, _)) = server.accept().await {
@@ -88,35 +88,35 @@ async fn over_a_slow_link() -> Client {
         while let Ok((near, _)) = relay.accept().await {
             let (from, to) = near.into_split();
             let (back, on) = TcpStream::connect(there).await.unwrap().into_split();
-            tokio::spawn(carry(from, on));
-            tokio::spawn(carry(back, to));
+            tokio::spawn(throttle(from, on));
+            tokio::spawn(throttle(back, to));
         }
     });
     let options = Options::new(vec![(here.ip().to_string(), here.port())]);
-    Client::with(options, "demo", None).await.unwrap()
+    Client::connect_with(options, "demo", None).await.unwrap()
 }
 
 #[tokio::test]
 async fn large_response_completes_over_a_slow_link() {
-    let client = over_a_slow_link().await;
+    let client = client_over_slow_link().await;
     let statements = vec![Statement::new("SELECT content FROM file")];
-    let done = client.run(statements, Kind::Read(Reading::Local)).await.unwrap();
-    assert_eq!(done.rows[0].rows[0], [Value::Text(long())]);
+    let done = client.run(statements, RequestKind::Read(ReadConsistency::Local)).await.unwrap();
+    assert_eq!(done.rows[0].rows[0], [Value::Text(large_text())]);
 }
 
 #[tokio::test]
 async fn large_request_completes_over_a_slow_link() {
-    let client = over_a_slow_link().await;
-    client.execute("INSERT INTO file (content) VALUES (?)", (long(),)).await.unwrap();
+    let client = client_over_slow_link().await;
+    client.execute("INSERT INTO file (content) VALUES (?)", (large_text(),)).await.unwrap();
 }
 
 /// A stream that buffers writes until it is flushed, as TLS does when the socket is full.
-struct Keeps {
+struct BufferedStream {
     inner: DuplexStream,
-    kept: BytesMut,
+    buffer: BytesMut,
 }
 
-impl AsyncRead for Keeps {
+impl AsyncRead for BufferedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -126,21 +126,21 @@ impl AsyncRead for Keeps {
     }
 }
 
-impl AsyncWrite for Keeps {
+impl AsyncWrite for BufferedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<std::io::Result<usize>> {
-        self.kept.extend_from_slice(buf);
+        self.buffer.extend_from_slice(buf);
         Poll::Ready(Ok(buf.len()))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        let Self { inner, kept } = &mut *self;
-        while !kept.is_empty() {
-            let written = ready!(Pin::new(&mut *inner).poll_write(cx, kept))?;
-            let _ = kept.split_to(written);
+        let Self { inner, buffer } = &mut *self;
+        while !buffer.is_empty() {
+            let written = ready!(Pin::new(&mut *inner).poll_write(cx, buffer))?;
+            let _ = buffer.split_to(written);
         }
         Pin::new(inner).poll_flush(cx)
     }
@@ -157,17 +157,19 @@ async fn every_message_is_flushed() {
     let (inner, there) = tokio::io::duplex(16);
     let token = Some("secret".to_owned());
     let (send, outgoing) = mpsc::unbounded_channel();
-    let (arrive, _arrivals) = mpsc::channel(ARRIVALS_MAX);
-    let stream = Keeps { inner, kept: BytesMut::new() };
-    tokio::spawn(async move { talk(ConnectionId(1), stream, token, outgoing, &arrive).await });
-    let patience = Duration::from_secs(10);
-    let mut incoming = Incoming::<_, Hello>::new(there, HELLO_BYTES_MAX);
+    let (events, _receiver) = mpsc::channel(CONNECTION_EVENTS_MAX);
+    let stream = BufferedStream { inner, buffer: BytesMut::new() };
+    tokio::spawn(async move {
+        exchange_messages(ConnectionId(1), stream, token, outgoing, &events).await
+    });
+    let timeout = Duration::from_secs(10);
+    let mut incoming = MessageReader::<_, Hello>::new(there, HELLO_BYTES_MAX);
     let hello =
-        tokio::time::timeout(patience, incoming.next()).await.expect("the whole hello arrives");
+        tokio::time::timeout(timeout, incoming.next()).await.expect("the whole hello arrives");
     assert_eq!(hello.unwrap().unwrap().token.as_deref(), Some("secret"));
     send.send(ToServer::Ping(5)).unwrap();
-    let mut incoming = incoming.then::<ToServer>(REQUEST_BYTES_MAX);
+    let mut incoming = incoming.switch_to::<ToServer>(REQUEST_BYTES_MAX);
     let ping =
-        tokio::time::timeout(patience, incoming.next()).await.expect("the whole ping arrives");
+        tokio::time::timeout(timeout, incoming.next()).await.expect("the whole ping arrives");
     assert_eq!(ping.unwrap().unwrap(), ToServer::Ping(5));
 }

@@ -11,7 +11,7 @@ use quorate_core::configuration::{AutoRemove, Defaults, Registration, Role};
 
 use super::error::ConfigError;
 use super::file;
-use super::hazelcast::At;
+use super::hazelcast::Located;
 use super::note::{Note, Notes};
 
 /// A parsed database configuration file. Defaults are given in parentheses.
@@ -43,7 +43,7 @@ pub struct DatabaseConfig {
     pub version: u64,
     /// `autoRemoveOfflineServers`, if present. This key is a Quorate extension; in OrientDB it is a
     /// server setting.
-    pub auto_remove: Option<At<AutoRemove>>,
+    pub auto_remove: Option<Located<AutoRemove>>,
 }
 
 /// `executionMode`: when a write is acknowledged.
@@ -81,7 +81,7 @@ pub struct DataCenter {
     pub servers: Vec<String>,
 }
 
-/// The rules of one shard. `None` or an empty list inherits from `*`, and then from the top level
+/// The rules of one shard. `NotNeeded` or an empty list inherits from `*`, and then from the top level
 /// of the file.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShardRules {
@@ -128,7 +128,7 @@ pub struct EffectiveRules {
 impl Default for DatabaseConfig {
     /// The configuration used without a file, equal to the file that OrientDB 2.2 ships.
     fn default() -> Self {
-        let every = ShardRules { servers: vec![Placement::NewNode], ..ShardRules::default() };
+        let wildcard = ShardRules { servers: vec![Placement::NewNode], ..ShardRules::default() };
         Self {
             auto_deploy: true,
             execution_mode: ExecutionMode::Undefined,
@@ -140,7 +140,7 @@ impl Default for DatabaseConfig {
             data_centers: BTreeMap::new(),
             shards: BTreeMap::from([
                 ("internal".to_owned(), ShardRules::default()),
-                ("*".to_owned(), every),
+                ("*".to_owned(), wildcard),
             ]),
             version: 0,
             auto_remove: None,
@@ -190,10 +190,10 @@ impl DatabaseConfig {
     /// inherited together, and only if the shard sets neither.
     #[must_use]
     pub fn effective(&self, name: &str) -> EffectiveRules {
-        let nothing = ShardRules::default();
-        let every = self.shards.get("*").unwrap_or(&nothing);
-        let own = self.shards.get(name).unwrap_or(every);
-        let placed = if own.servers.is_empty() && own.owner.is_none() { every } else { own };
+        let empty = ShardRules::default();
+        let wildcard = self.shards.get("*").unwrap_or(&empty);
+        let own = self.shards.get(name).unwrap_or(wildcard);
+        let placed = if own.servers.is_empty() && own.owner.is_none() { wildcard } else { own };
         let first = placed.servers.iter().find_map(|placement| match placement {
             Placement::Server(name) => Some(name.clone()),
             Placement::NewNode => None,
@@ -202,11 +202,11 @@ impl DatabaseConfig {
             servers: placed.servers.clone(),
             owner: placed.owner.clone().or(first),
             owner_is_static: placed.owner.is_some(),
-            write_quorum: own.write_quorum.or(every.write_quorum).unwrap_or(self.write_quorum),
-            read_quorum: own.read_quorum.or(every.read_quorum).unwrap_or(self.read_quorum),
+            write_quorum: own.write_quorum.or(wildcard.write_quorum).unwrap_or(self.write_quorum),
+            read_quorum: own.read_quorum.or(wildcard.read_quorum).unwrap_or(self.read_quorum),
             read_your_writes: own
                 .read_your_writes
-                .or(every.read_your_writes)
+                .or(wildcard.read_your_writes)
                 .unwrap_or(self.read_your_writes),
         }
     }

@@ -6,8 +6,8 @@ use quorate_core::configuration::{
     AutoRemove, Configuration, Registration, Role, check_server_name,
 };
 
-use super::super::error::{ConfigError, Place};
-use super::super::hazelcast::{AUTO_REMOVE, At, auto_remove_of};
+use super::super::error::{ConfigError, Location};
+use super::super::hazelcast::{AUTO_REMOVE_SYNTAX, Located, auto_remove_from_ms};
 use super::super::json::{Json, Kind, join};
 use super::super::note::Notes;
 use super::{DataCenter, DatabaseConfig, ExecutionMode, Placement, QuorumRule, ShardRules};
@@ -18,7 +18,7 @@ const QUORUM: &str = "a number from 1 to 64, \"majority\", \"all\" or \"localDat
 const SERVER: &str = "a server name (1 to 64 letters, digits, - or _)";
 const OBJECT: &str = "an object: {\"name\": value, …}";
 const LIST: &str = "a list: [value, …]";
-const OLD: &str = "ignored: this setting was removed in OrientDB 2.2";
+const OBSOLETE_NOTE: &str = "ignored: this setting was removed in OrientDB 2.2";
 const KEYS: [&str; 12] = [
     "autoDeploy",
     "executionMode",
@@ -44,29 +44,32 @@ struct Field<'a> {
 pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<DatabaseConfig> {
     let root = Field { file, path: String::new(), json };
     let mut config = DatabaseConfig { shards: BTreeMap::new(), ..DatabaseConfig::default() };
-    let mut local = Vec::new();
+    let mut local_dc_uses = Vec::new();
     for (name, field) in root.fields()? {
         match name {
             "autoDeploy" => config.auto_deploy = field.bool()?,
             "executionMode" => config.execution_mode = execution_mode(&field)?,
-            "readQuorum" => config.read_quorum = quorum(&field, &mut local, notes)?,
-            "writeQuorum" => config.write_quorum = quorum(&field, &mut local, notes)?,
+            "readQuorum" => config.read_quorum = quorum(&field, &mut local_dc_uses, notes)?,
+            "writeQuorum" => config.write_quorum = quorum(&field, &mut local_dc_uses, notes)?,
             "readYourWrites" => config.read_your_writes = field.bool()?,
             "newNodeStrategy" => config.new_node_strategy = strategy(&field)?,
             "servers" => config.servers = roles(&field)?,
             "dataCenters" => config.data_centers = data_centers(&field, notes)?,
-            "clusters" => config.shards = shards(&field, &mut local, notes)?,
+            "clusters" => config.shards = shards(&field, &mut local_dc_uses, notes)?,
             "version" => config.version = version(&field)?,
             "autoRemoveOfflineServers" => {
-                config.auto_remove = Some(At { value: auto_remove(&field)?, place: field.place() });
+                config.auto_remove =
+                    Some(Located { value: auto_remove(&field)?, location: field.location() });
             }
-            "hotAlignment" | "failureAvailableNodesLessQuorum" => notes.info(field.place(), OLD),
-            _ => unknown(name, &field, notes),
+            "hotAlignment" | "failureAvailableNodesLessQuorum" => {
+                notes.info(field.location(), OBSOLETE_NOTE)
+            }
+            _ => note_unknown_key(name, &field, notes),
         }
     }
-    match local.into_iter().next() {
-        Some(place) if config.data_centers.is_empty() => Err(ConfigError::value(
-            place,
+    match local_dc_uses.into_iter().next() {
+        Some(location) if config.data_centers.is_empty() => Err(ConfigError::value(
+            location,
             "localDataCenter",
             "a number from 1 to 64, \"majority\" or \"all\" (\"localDataCenter\" requires \
              \"dataCenters\")",
@@ -76,12 +79,12 @@ pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<Dat
 }
 
 impl<'a> Field<'a> {
-    fn place(&self) -> Place {
+    fn location(&self) -> Location {
         let path = if self.path.is_empty() { "top level".to_owned() } else { self.path.clone() };
-        Place { file: self.file.to_owned(), line: self.json.line, path }
+        Location { file: self.file.to_owned(), line: self.json.line, path }
     }
 
-    fn refused(&self, allowed: impl Into<String>) -> ConfigError {
+    fn invalid_value(&self, expected: impl Into<String>) -> ConfigError {
         let value = match &self.json.kind {
             Kind::Null => "null".to_owned(),
             Kind::Bool(value) => value.to_string(),
@@ -90,11 +93,11 @@ impl<'a> Field<'a> {
             Kind::List(_) => "a list".to_owned(),
             Kind::Object(_) => "an object".to_owned(),
         };
-        ConfigError::value(self.place(), &value, allowed)
+        ConfigError::value(self.location(), &value, expected)
     }
 
     fn fields(&self) -> Result<impl Iterator<Item = (&'a str, Field<'a>)>> {
-        let Kind::Object(fields) = &self.json.kind else { return Err(self.refused(OBJECT)) };
+        let Kind::Object(fields) = &self.json.kind else { return Err(self.invalid_value(OBJECT)) };
         let (file, path) = (self.file, self.path.clone());
         Ok(fields.iter().map(move |(name, json)| {
             (name.as_str(), Field { file, path: join(&path, name), json })
@@ -102,19 +105,21 @@ impl<'a> Field<'a> {
     }
 
     fn items(&self) -> Result<impl Iterator<Item = Field<'a>>> {
-        let Kind::List(items) = &self.json.kind else { return Err(self.refused(LIST)) };
+        let Kind::List(items) = &self.json.kind else { return Err(self.invalid_value(LIST)) };
         let (file, path) = (self.file, self.path.clone());
         let with_path = move |(at, json)| Field { file, path: format!("{path}[{at}]"), json };
         Ok(items.iter().enumerate().map(with_path))
     }
 
     fn bool(&self) -> Result<bool> {
-        let Kind::Bool(value) = self.json.kind else { return Err(self.refused("true or false")) };
+        let Kind::Bool(value) = self.json.kind else {
+            return Err(self.invalid_value("true or false"));
+        };
         Ok(value)
     }
 
     /// Returns a string value in lower case, because keywords are case-insensitive.
-    fn word(&self) -> Option<String> {
+    fn keyword(&self) -> Option<String> {
         let Kind::Text(text) = &self.json.kind else { return None };
         Some(text.trim().to_ascii_lowercase())
     }
@@ -127,59 +132,63 @@ impl<'a> Field<'a> {
     fn server(&self) -> Result<String> {
         match &self.json.kind {
             Kind::Text(name) if check_server_name(name).is_ok() => Ok(name.clone()),
-            _ => Err(self.refused(SERVER)),
+            _ => Err(self.invalid_value(SERVER)),
         }
     }
 }
 
-fn unknown(name: &str, field: &Field<'_>, notes: &mut Notes) {
+fn note_unknown_key(name: &str, field: &Field<'_>, notes: &mut Notes) {
     match KEYS.iter().find(|key| **key != name && key.eq_ignore_ascii_case(name)) {
         Some(key) => notes.warn(
-            field.place(),
+            field.location(),
             format!("ignored: keys are case-sensitive; did you mean {key:?}?"),
         ),
-        None => notes.info(field.place(), "ignored: not used by Quorate"),
+        None => notes.info(field.location(), "ignored: not used by Quorate"),
     }
 }
 
 fn execution_mode(field: &Field<'_>) -> Result<ExecutionMode> {
-    match field.word().as_deref() {
+    match field.keyword().as_deref() {
         Some("undefined") => Ok(ExecutionMode::Undefined),
         Some("synchronous") => Ok(ExecutionMode::Synchronous),
         Some("asynchronous") => Ok(ExecutionMode::Asynchronous),
-        _ => Err(field.refused("\"undefined\", \"synchronous\" or \"asynchronous\"")),
+        _ => Err(field.invalid_value("\"undefined\", \"synchronous\" or \"asynchronous\"")),
     }
 }
 
-/// Parses a quorum. Uses of `localDataCenter` are collected in `local`, because they can be
+/// Parses a quorum. Uses of `localDataCenter` are collected in `local_dc_uses`, because they can be
 /// validated only after `dataCenters` has been read.
-fn quorum(field: &Field<'_>, local: &mut Vec<Place>, notes: &mut Notes) -> Result<QuorumRule> {
+fn quorum(
+    field: &Field<'_>,
+    local_dc_uses: &mut Vec<Location>,
+    notes: &mut Notes,
+) -> Result<QuorumRule> {
     if let Some(number) = field.integer() {
         if number == 0 {
-            notes.warn(field.place(), "a quorum of 0 is treated as 1");
+            notes.warn(field.location(), "a quorum of 0 is treated as 1");
             return Ok(QuorumRule::Count(1));
         }
-        let most = Configuration::SERVERS_MAX;
-        let count = usize::try_from(number).ok().filter(|count| (1..=most).contains(count));
+        let max = Configuration::SERVERS_MAX;
+        let count = usize::try_from(number).ok().filter(|count| (1..=max).contains(count));
         let count = count.and_then(|count| u32::try_from(count).ok());
-        return count.map(QuorumRule::Count).ok_or_else(|| field.refused(QUORUM));
+        return count.map(QuorumRule::Count).ok_or_else(|| field.invalid_value(QUORUM));
     }
-    match field.word().as_deref() {
+    match field.keyword().as_deref() {
         Some("majority") => Ok(QuorumRule::Majority),
         Some("all") => Ok(QuorumRule::All),
         Some("localdatacenter") => {
-            local.push(field.place());
+            local_dc_uses.push(field.location());
             Ok(QuorumRule::LocalDataCenter)
         }
-        _ => Err(field.refused(QUORUM)),
+        _ => Err(field.invalid_value(QUORUM)),
     }
 }
 
 fn strategy(field: &Field<'_>) -> Result<Registration> {
-    match field.word().as_deref() {
+    match field.keyword().as_deref() {
         Some("static") => Ok(Registration::Static),
         Some("dynamic") => Ok(Registration::Dynamic),
-        _ => Err(field.refused("\"static\" or \"dynamic\"")),
+        _ => Err(field.invalid_value("\"static\" or \"dynamic\"")),
     }
 }
 
@@ -187,13 +196,13 @@ fn roles(field: &Field<'_>) -> Result<BTreeMap<String, Role>> {
     let mut roles = BTreeMap::new();
     for (name, role) in field.fields()? {
         if name != "*" && check_server_name(name).is_err() {
-            let allowed = format!("{SERVER}, or * for all others");
-            return Err(ConfigError::value(role.place(), name, allowed));
+            let expected = format!("{SERVER}, or * for all others");
+            return Err(ConfigError::value(role.location(), name, expected));
         }
-        let value = match role.word().as_deref() {
+        let value = match role.keyword().as_deref() {
             Some("master") => Role::Master,
             Some("replica") => Role::Replica,
-            _ => return Err(role.refused("\"master\" or \"replica\"")),
+            _ => return Err(role.invalid_value("\"master\" or \"replica\"")),
         };
         roles.insert(name.to_owned(), value);
     }
@@ -202,7 +211,7 @@ fn roles(field: &Field<'_>) -> Result<BTreeMap<String, Role>> {
 
 fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String, DataCenter>> {
     let mut all = BTreeMap::new();
-    let mut taken: BTreeMap<String, u32> = BTreeMap::new();
+    let mut first_lines: BTreeMap<String, u32> = BTreeMap::new();
     for (name, center) in field.fields()? {
         let mut read = DataCenter { write_quorum: QuorumRule::Majority, servers: Vec::new() };
         for (key, value) in center.fields()? {
@@ -210,31 +219,34 @@ fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String,
                 "writeQuorum" => {
                     read.write_quorum = quorum(&value, &mut Vec::new(), notes)?;
                     if read.write_quorum == QuorumRule::LocalDataCenter {
-                        let allowed = "a number from 1 to 64, \"majority\" or \"all\"";
-                        return Err(value.refused(allowed));
+                        let expected = "a number from 1 to 64, \"majority\" or \"all\"";
+                        return Err(value.invalid_value(expected));
                     }
                 }
                 "servers" => {
                     for item in value.items()? {
                         let server = item.server()?;
-                        if let Some(first) = taken.insert(server.clone(), item.json.line) {
-                            let place = item.place();
-                            return Err(ConfigError::Duplicate { place, first });
+                        if let Some(first) = first_lines.insert(server.clone(), item.json.line) {
+                            let location = item.location();
+                            return Err(ConfigError::Duplicate { location, first });
                         }
                         read.servers.push(server);
                     }
                 }
-                _ => unknown(key, &value, notes),
+                _ => note_unknown_key(key, &value, notes),
             }
         }
         if read.servers.is_empty() {
-            return Err(ConfigError::Missing { place: center.place(), missing: "\"servers\"" });
+            return Err(ConfigError::Missing {
+                location: center.location(),
+                missing: "\"servers\"",
+            });
         }
         all.insert(name.to_owned(), read);
     }
     if !all.is_empty() {
         notes.warn(
-            field.place(),
+            field.location(),
             "used only to route clients to nearby servers; quorums count the masters of all data \
              centers",
         );
@@ -244,27 +256,33 @@ fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String,
 
 fn shards(
     field: &Field<'_>,
-    local: &mut Vec<Place>,
+    local_dc_uses: &mut Vec<Location>,
     notes: &mut Notes,
 ) -> Result<BTreeMap<String, ShardRules>> {
     let mut all = BTreeMap::new();
     for (name, shard) in field.fields()? {
-        all.insert(name.to_owned(), rules(&shard, local, notes)?);
+        all.insert(name.to_owned(), rules(&shard, local_dc_uses, notes)?);
     }
     Ok(all)
 }
 
-fn rules(shard: &Field<'_>, local: &mut Vec<Place>, notes: &mut Notes) -> Result<ShardRules> {
+fn rules(
+    shard: &Field<'_>,
+    local_dc_uses: &mut Vec<Location>,
+    notes: &mut Notes,
+) -> Result<ShardRules> {
     let mut rules = ShardRules::default();
     for (key, value) in shard.fields()? {
         match key {
             "servers" => rules.servers = placements(&value, notes)?,
             "owner" => rules.owner = owner(&value)?,
-            "writeQuorum" => rules.write_quorum = Some(quorum(&value, local, notes)?),
-            "readQuorum" => rules.read_quorum = Some(quorum(&value, local, notes)?),
+            "writeQuorum" => rules.write_quorum = Some(quorum(&value, local_dc_uses, notes)?),
+            "readQuorum" => rules.read_quorum = Some(quorum(&value, local_dc_uses, notes)?),
             "readYourWrites" => rules.read_your_writes = Some(value.bool()?),
-            "hotAlignment" | "failureAvailableNodesLessQuorum" => notes.info(value.place(), OLD),
-            _ => unknown(key, &value, notes),
+            "hotAlignment" | "failureAvailableNodesLessQuorum" => {
+                notes.info(value.location(), OBSOLETE_NOTE)
+            }
+            _ => note_unknown_key(key, &value, notes),
         }
     }
     Ok(rules)
@@ -274,16 +292,16 @@ fn placements(field: &Field<'_>, notes: &mut Notes) -> Result<Vec<Placement>> {
     let mut all = Vec::new();
     let mut seen = BTreeSet::new();
     for item in field.items()? {
-        let placement = match item.word().as_deref() {
+        let placement = match item.keyword().as_deref() {
             Some("<new_node>") => Placement::NewNode,
             _ => Placement::Server(
-                item.server().map_err(|_| item.refused(format!("<NEW_NODE> or {SERVER}")))?,
+                item.server().map_err(|_| item.invalid_value(format!("<NEW_NODE> or {SERVER}")))?,
             ),
         };
         if seen.insert(placement.clone()) {
             all.push(placement);
         } else {
-            notes.warn(item.place(), "ignored: duplicate entry in this list");
+            notes.warn(item.location(), "ignored: duplicate entry in this list");
         }
     }
     Ok(all)
@@ -300,9 +318,12 @@ fn owner(field: &Field<'_>) -> Result<Option<String>> {
 
 fn version(field: &Field<'_>) -> Result<u64> {
     let number = field.integer().and_then(|number| u64::try_from(number).ok());
-    number.ok_or_else(|| field.refused("a non-negative integer"))
+    number.ok_or_else(|| field.invalid_value("a non-negative integer"))
 }
 
 fn auto_remove(field: &Field<'_>) -> Result<AutoRemove> {
-    field.integer().and_then(auto_remove_of).ok_or_else(|| field.refused(AUTO_REMOVE))
+    field
+        .integer()
+        .and_then(auto_remove_from_ms)
+        .ok_or_else(|| field.invalid_value(AUTO_REMOVE_SYNTAX))
 }

@@ -1,7 +1,9 @@
 //! Converts a database configuration file to the rules stored in the cluster configuration.
 
 use quorate_core::configuration as core;
-use quorate_core::configuration::{DatabaseRules, EVERY, HOLLOW, PlaceRule, Settings};
+use quorate_core::configuration::{
+    DatabaseRules, IGNORED_SHARD_NAMES, PlacementRule, Settings, WILDCARD,
+};
 
 use super::{DatabaseConfig, ExecutionMode, Placement, QuorumRule, ShardRules};
 
@@ -16,26 +18,28 @@ impl DatabaseConfig {
     /// clients, and `localDataCenter` is treated as a majority of all masters.
     #[must_use]
     pub fn rules(&self) -> DatabaseRules {
-        let nothing = ShardRules::default();
-        let every = self.shards.get(EVERY).unwrap_or(&nothing);
-        let everywhere = vec![PlaceRule::NewNode];
+        let empty = ShardRules::default();
+        let wildcard = self.shards.get(WILDCARD).unwrap_or(&empty);
+        let everywhere = vec![PlacementRule::NewNode];
         let settings = Settings {
-            write_quorum: quorum(every.write_quorum.unwrap_or(self.write_quorum)),
-            read_quorum: quorum(every.read_quorum.unwrap_or(self.read_quorum)),
-            read_your_writes: every.read_your_writes.unwrap_or(self.read_your_writes),
+            write_quorum: quorum(wildcard.write_quorum.unwrap_or(self.write_quorum)),
+            read_quorum: quorum(wildcard.read_quorum.unwrap_or(self.read_quorum)),
+            read_your_writes: wildcard.read_your_writes.unwrap_or(self.read_your_writes),
             execution_mode: execution_mode(self.execution_mode),
             auto_deploy: self.auto_deploy,
             roles: self.servers.clone(),
-            places: places(&every.servers).unwrap_or(everywhere),
-            owner: every.owner.clone(),
+            placements: places(&wildcard.servers).unwrap_or(everywhere),
+            owner: wildcard.owner.clone(),
             data_centers: self
                 .data_centers
                 .iter()
                 .map(|(name, center)| (name.clone(), center.servers.clone()))
                 .collect(),
         };
-        let hollow = |name: &str| HOLLOW.iter().any(|hollow| hollow.eq_ignore_ascii_case(name));
-        let named = self.shards.iter().filter(|(name, _)| *name != EVERY && !hollow(name));
+        let is_reserved = |name: &str| {
+            IGNORED_SHARD_NAMES.iter().any(|is_reserved| is_reserved.eq_ignore_ascii_case(name))
+        };
+        let named = self.shards.iter().filter(|(name, _)| *name != WILDCARD && !is_reserved(name));
         let shards = named.map(|(name, rules)| (name.clone(), shard(rules))).collect();
         DatabaseRules { settings, shards }
     }
@@ -43,7 +47,7 @@ impl DatabaseConfig {
 
 fn shard(rules: &ShardRules) -> core::ShardRules {
     core::ShardRules {
-        places: places(&rules.servers),
+        placements: places(&rules.servers),
         owner: rules.owner.clone(),
         write_quorum: rules.write_quorum.map(quorum),
         read_quorum: rules.read_quorum.map(quorum),
@@ -51,11 +55,11 @@ fn shard(rules: &ShardRules) -> core::ShardRules {
     }
 }
 
-/// Converts a `servers` list. An empty list becomes `None`, which inherits.
-fn places(servers: &[Placement]) -> Option<Vec<PlaceRule>> {
+/// Converts a `servers` list. An empty list becomes `NotNeeded`, which inherits.
+fn places(servers: &[Placement]) -> Option<Vec<PlacementRule>> {
     let place = |placement: &Placement| match placement {
-        Placement::Server(name) => PlaceRule::Server(name.clone()),
-        Placement::NewNode => PlaceRule::NewNode,
+        Placement::Server(name) => PlacementRule::Server(name.clone()),
+        Placement::NewNode => PlacementRule::NewNode,
     };
     (!servers.is_empty()).then(|| servers.iter().map(place).collect())
 }

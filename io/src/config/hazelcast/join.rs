@@ -4,66 +4,67 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use super::super::error::{Bounds, ConfigError};
+use super::super::error::{ConfigError, ConfigLimits};
 use super::super::members::{MEMBER_SYNTAX, Member, Members};
 use super::super::note::Notes;
 use super::super::provider::{ProviderConfig, ProviderOptions};
-use super::super::xml::Node;
+use super::super::xml::XmlNode;
 use super::read::{
-    attribute_number, attributes, flag, ignored, patterns, port, repeated, text_number, unless_off,
+    attribute_number, bool_attribute, lenient_if_disabled, note_ignored, note_unknown_attributes,
+    patterns, port, text_number, warn_if_repeated,
 };
 use super::{Hazelcast, Join, Multicast, TcpIp};
 
 type Result<T> = std::result::Result<T, ConfigError>;
 
 /// Hazelcast's elements for cloud discovery, including the unsupported ones.
-const CLOUDS: [&str; 5] = ["aws", "kubernetes", "gcp", "azure", "eureka"];
+const CLOUD_ELEMENTS: [&str; 5] = ["aws", "kubernetes", "gcp", "azure", "eureka"];
 const SUPPORTED: &str = "use <multicast>, <tcp-ip>, <aws>, <kubernetes> or --discover dns:NAME";
 /// The valid range of timeouts in seconds, up to one day.
-const TIMEOUT: std::ops::RangeInclusive<u32> = 1..=86_400;
+const TIMEOUT_RANGE: std::ops::RangeInclusive<u32> = 1..=86_400;
 
 /// Accumulates the `<join>` elements of a `<network>`. As in Hazelcast, later ones add to earlier
 /// ones.
 #[derive(Default)]
-pub(super) struct Reader {
+pub(super) struct JoinParser {
     join: Join,
     /// The name of the enabled discovery element.
     enabled: Option<String>,
     /// Whether there is a `<multicast>` element, enabled or not.
     has_multicast: bool,
-    /// Whether `<auto-detection>` is enabled; `None` without that element.
+    /// Whether `<auto-detection>` is enabled; `NotNeeded` without that element.
     auto_detection: Option<bool>,
 }
 
-impl Reader {
-    pub(super) fn read(&mut self, node: &Node<'_>, notes: &mut Notes) -> Result<()> {
-        attributes(node, &[], notes);
+impl JoinParser {
+    pub(super) fn read(&mut self, node: &XmlNode<'_>, notes: &mut Notes) -> Result<()> {
+        note_unknown_attributes(node, &[], notes);
         for child in node.children() {
             match child.name() {
                 "multicast" => {
                     self.has_multicast = true;
                     self.join.multicast = multicast(&child, notes)?;
-                    self.only_one(&child, self.join.multicast.enabled)?;
+                    self.check_single_method(&child, self.join.multicast.enabled)?;
                 }
                 "tcp-ip" => {
                     self.join.tcp_ip = tcp_ip(&child, notes)?;
-                    self.only_one(&child, self.join.tcp_ip.enabled)?;
+                    self.check_single_method(&child, self.join.tcp_ip.enabled)?;
                 }
                 "auto-detection" => {
-                    self.auto_detection = Some(flag(&child, "enabled")?.unwrap_or(false))
+                    self.auto_detection = Some(bool_attribute(&child, "enabled")?.unwrap_or(false))
                 }
                 "discovery-strategies" => self.strategies(&child, notes)?,
-                name if CLOUDS.contains(&name) => self.provider(&child, name, notes)?,
-                _ => ignored(&child, notes),
+                name if CLOUD_ELEMENTS.contains(&name) => self.provider(&child, name, notes)?,
+                _ => note_ignored(&child, notes),
             }
         }
         Ok(())
     }
 
-    fn strategies(&mut self, node: &Node<'_>, notes: &mut Notes) -> Result<()> {
+    fn strategies(&mut self, node: &XmlNode<'_>, notes: &mut Notes) -> Result<()> {
         for child in node.children() {
             if child.name() != "discovery-strategy" {
-                ignored(&child, notes);
+                note_ignored(&child, notes);
                 continue;
             }
             let class = child.attribute("class").unwrap_or_default();
@@ -73,47 +74,52 @@ impl Reader {
     }
 
     /// Reads a cloud element or a `<discovery-strategy>`. `kind` is the element or class name.
-    fn provider(&mut self, node: &Node<'_>, kind: &str, notes: &mut Notes) -> Result<()> {
+    fn provider(&mut self, node: &XmlNode<'_>, kind: &str, notes: &mut Notes) -> Result<()> {
         const TIMEOUT_ATTRIBUTE: &str = "connection-timeout-seconds";
-        if flag(node, "enabled")? != Some(true) {
-            notes.info(node.place(), "ignored: not enabled");
+        if bool_attribute(node, "enabled")? != Some(true) {
+            notes.info(node.location(), "ignored: not enabled");
             return Ok(());
         }
-        self.only_one(node, true)?;
+        self.check_single_method(node, true)?;
         let read = match kind {
             "aws" | "AwsDiscoveryStrategy" => ProviderConfig::ec2,
             "kubernetes" | "HazelcastKubernetesDiscoveryStrategy" => ProviderConfig::kubernetes,
-            _ => return Err(ConfigError::NotBuilt { place: node.place(), instead: SUPPORTED }),
+            _ => {
+                return Err(ConfigError::UnsupportedJoinMethod {
+                    location: node.location(),
+                    instead: SUPPORTED,
+                });
+            }
         };
-        attributes(node, &["enabled", "class", TIMEOUT_ATTRIBUTE], notes);
+        note_unknown_attributes(node, &["enabled", "class", TIMEOUT_ATTRIBUTE], notes);
         let mut options = ProviderOptions::default();
         if let Some(timeout) = node.attribute(TIMEOUT_ATTRIBUTE) {
             options.insert(TIMEOUT_ATTRIBUTE, timeout);
         }
         let (lists, elements): (Vec<_>, Vec<_>) =
             node.children().partition(|child| child.name() == "properties");
-        let settings = elements.into_iter().chain(lists.iter().flat_map(Node::children));
+        let settings = elements.into_iter().chain(lists.iter().flat_map(XmlNode::children));
         let settings: Vec<_> = settings
             .map(|child| (child.attribute("name").unwrap_or(child.name()), child))
             .collect();
         for (key, child) in &settings {
             options.insert(key, child.text());
         }
-        let invalid = |reason| ConfigError::Provider { place: node.place(), reason };
+        let invalid = |reason| ConfigError::Provider { location: node.location(), reason };
         self.join.providers.push(read(&mut options).map_err(invalid)?);
         for (key, child) in settings.iter().filter(|(key, _)| options.contains(key)) {
-            notes.warn(child.place(), format!("ignored: {key} is not a supported setting"));
+            notes.warn(child.location(), format!("ignored: {key} is not a supported setting"));
         }
         Ok(())
     }
 
-    fn only_one(&mut self, node: &Node<'_>, enabled: bool) -> Result<()> {
+    fn check_single_method(&mut self, node: &XmlNode<'_>, enabled: bool) -> Result<()> {
         if !enabled {
             return Ok(());
         }
         match self.enabled.replace(node.name().to_owned()) {
-            Some(first) if first != node.name() => Err(ConfigError::Joiners {
-                place: node.place(),
+            Some(first) if first != node.name() => Err(ConfigError::MultipleJoinMethods {
+                location: node.location(),
                 first: format!("<{first}>"),
                 second: format!("<{}>", node.name()),
             }),
@@ -123,7 +129,7 @@ impl Reader {
 
     /// Applies the default: as in Hazelcast, multicast is used if no method is enabled, unless the
     /// file disables it.
-    pub(super) fn finish(mut self, network: &Node<'_>, notes: &mut Notes) -> Join {
+    pub(super) fn finish(mut self, network: &XmlNode<'_>, notes: &mut Notes) -> Join {
         if self.enabled.is_some() {
             return self.join;
         }
@@ -133,7 +139,7 @@ impl Reader {
         self.join.auto_detect = self.auto_detection == Some(true);
         self.join.multicast.enabled = self.auto_detection.unwrap_or(!self.has_multicast);
         if !self.join.multicast.enabled {
-            notes.warn(network.place(), "no discovery method is enabled in <join>");
+            notes.warn(network.location(), "no discovery method is enabled in <join>");
         }
         self.join
     }
@@ -143,24 +149,24 @@ fn seconds(number: u32) -> Duration {
     Duration::from_secs(u64::from(number))
 }
 
-fn multicast(node: &Node<'_>, notes: &mut Notes) -> Result<Multicast> {
-    attributes(node, &["enabled", "loopbackmodeenabled"], notes);
-    let enabled = flag(node, "enabled")?.unwrap_or(false);
-    let loopback = flag(node, "loopbackmodeenabled")?.unwrap_or(false);
-    let read = unless_off(enabled, multicast_content(node, notes), notes)?;
+fn multicast(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Multicast> {
+    note_unknown_attributes(node, &["enabled", "loopbackmodeenabled"], notes);
+    let enabled = bool_attribute(node, "enabled")?.unwrap_or(false);
+    let loopback = bool_attribute(node, "loopbackmodeenabled")?.unwrap_or(false);
+    let read = lenient_if_disabled(enabled, multicast_content(node, notes), notes)?;
     Ok(Multicast { enabled, loopback, ..read.unwrap_or_default() })
 }
 
-fn multicast_content(node: &Node<'_>, notes: &mut Notes) -> Result<Multicast> {
+fn multicast_content(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Multicast> {
     let mut multicast = Multicast::default();
     let mut seen = BTreeSet::new();
     for child in node.children() {
-        repeated(&child, &mut seen, notes);
+        warn_if_repeated(&child, &mut seen, notes);
         match child.name() {
             "multicast-group" => {
                 let group = child.text().parse::<Ipv4Addr>().ok().filter(Ipv4Addr::is_multicast);
                 multicast.group = group.ok_or_else(|| {
-                    child.refused("an IPv4 multicast address, 224.0.0.0 to 239.255.255.255")
+                    child.invalid_value("an IPv4 multicast address, 224.0.0.0 to 239.255.255.255")
                 })?;
             }
             "multicast-port" => multicast.port = port(&child)?,
@@ -169,27 +175,27 @@ fn multicast_content(node: &Node<'_>, notes: &mut Notes) -> Result<Multicast> {
                 multicast.time_to_live = u8::try_from(hops).unwrap_or(u8::MAX);
             }
             "multicast-timeout-seconds" => {
-                let limit = text_number(&child, TIMEOUT, " of seconds")?;
+                let limit = text_number(&child, TIMEOUT_RANGE, " of seconds")?;
                 multicast.timeout = Some(seconds(limit));
             }
             "trusted-interfaces" => multicast.trusted = patterns(&child, notes)?,
-            _ => ignored(&child, notes),
+            _ => note_ignored(&child, notes),
         }
     }
     Ok(multicast)
 }
 
-fn tcp_ip(node: &Node<'_>, notes: &mut Notes) -> Result<TcpIp> {
-    attributes(node, &["enabled", "connection-timeout-seconds"], notes);
-    let enabled = flag(node, "enabled")?.unwrap_or(false);
-    let read = unless_off(enabled, tcp_ip_content(node, notes), notes)?;
+fn tcp_ip(node: &XmlNode<'_>, notes: &mut Notes) -> Result<TcpIp> {
+    note_unknown_attributes(node, &["enabled", "connection-timeout-seconds"], notes);
+    let enabled = bool_attribute(node, "enabled")?.unwrap_or(false);
+    let read = lenient_if_disabled(enabled, tcp_ip_content(node, notes), notes)?;
     let tcp_ip = TcpIp { enabled, ..read.unwrap_or_default() };
     if enabled && tcp_ip.members.is_empty() && tcp_ip.required_member.is_none() {
-        return Err(ConfigError::Missing { place: node.place(), missing: "<member>" });
+        return Err(ConfigError::Missing { location: node.location(), missing: "<member>" });
     }
     if enabled && tcp_ip.required_member.is_some() {
         notes.warn(
-            node.place(),
+            node.location(),
             "<required-member> is tried first but not enforced; to keep a small group of nodes \
              from operating on its own, start every node with --expect",
         );
@@ -197,10 +203,10 @@ fn tcp_ip(node: &Node<'_>, notes: &mut Notes) -> Result<TcpIp> {
     Ok(tcp_ip)
 }
 
-fn tcp_ip_content(node: &Node<'_>, notes: &mut Notes) -> Result<TcpIp> {
+fn tcp_ip_content(node: &XmlNode<'_>, notes: &mut Notes) -> Result<TcpIp> {
     let mut tcp_ip = TcpIp::default();
     if let Some(limit) =
-        attribute_number(node, "connection-timeout-seconds", TIMEOUT, " of seconds")?
+        attribute_number(node, "connection-timeout-seconds", TIMEOUT_RANGE, " of seconds")?
     {
         tcp_ip.connection_timeout = seconds(limit);
     }
@@ -211,7 +217,7 @@ fn tcp_ip_content(node: &Node<'_>, notes: &mut Notes) -> Result<TcpIp> {
                 for entry in child.children() {
                     match entry.name() {
                         "member" => add_members(&entry, &mut tcp_ip.members)?,
-                        _ => ignored(&entry, notes),
+                        _ => note_ignored(&entry, notes),
                     }
                 }
             }
@@ -219,11 +225,11 @@ fn tcp_ip_content(node: &Node<'_>, notes: &mut Notes) -> Result<TcpIp> {
             "required-member" => {
                 let member = member(&child, child.text())?;
                 if matches!(&member, Member::Addresses { pattern, .. } if pattern.count() != 1) {
-                    return Err(child.refused("a single host or host:port"));
+                    return Err(child.invalid_value("a single host or host:port"));
                 }
                 tcp_ip.required_member = Some(member);
             }
-            _ => ignored(&child, notes),
+            _ => note_ignored(&child, notes),
         }
     }
     Ok(tcp_ip)
@@ -231,40 +237,42 @@ fn tcp_ip_content(node: &Node<'_>, notes: &mut Notes) -> Result<TcpIp> {
 
 /// Adds the members listed in `node`. As in Hazelcast, they are separated by commas, semicolons or
 /// whitespace.
-fn add_members(node: &Node<'_>, members: &mut Vec<Member>) -> Result<()> {
+fn add_members(node: &XmlNode<'_>, members: &mut Vec<Member>) -> Result<()> {
     let pieces = node.text().split([',', ';', ' ', '\t', '\n', '\r']);
     for piece in pieces.filter(|piece| !piece.is_empty()) {
         let member = member(node, piece)?;
         if members.contains(&member) {
             continue;
         }
-        if members.len() >= Bounds::CANDIDATES {
-            let (place, max) = (node.place(), Bounds::CANDIDATES);
-            return Err(ConfigError::Bound { place, max, what: "members" });
+        if members.len() >= ConfigLimits::CANDIDATES {
+            let (location, max) = (node.location(), ConfigLimits::CANDIDATES);
+            return Err(ConfigError::LimitExceeded { location, max, what: "members" });
         }
         members.push(member);
     }
     Ok(())
 }
 
-fn member(node: &Node<'_>, text: &str) -> Result<Member> {
-    Member::parse(text).ok_or_else(|| ConfigError::value(node.place(), text, MEMBER_SYNTAX))
+fn member(node: &XmlNode<'_>, text: &str) -> Result<Member> {
+    Member::parse(text).ok_or_else(|| ConfigError::value(node.location(), text, MEMBER_SYNTAX))
 }
 
 /// Checks that the member list does not expand to too many addresses. The error points to the
 /// `<tcp-ip>` element.
-pub(super) fn check_candidates(network: &Node<'_>, read: &Hazelcast) -> Result<()> {
-    let Some(Err(error)) = Members::of(read).map(|members| members.expand()) else { return Ok(()) };
-    let place = network
+pub(super) fn check_candidates(network: &XmlNode<'_>, read: &Hazelcast) -> Result<()> {
+    let Some(Err(error)) = Members::from_hazelcast(read).map(|members| members.expand()) else {
+        return Ok(());
+    };
+    let location = network
         .children()
         .filter(|child| child.name() == "join")
         .flat_map(|join| {
             let blocks = join.children().filter(|child| child.name() == "tcp-ip");
-            blocks.map(|block| block.place()).collect::<Vec<_>>()
+            blocks.map(|block| block.location()).collect::<Vec<_>>()
         })
         .last()
-        .unwrap_or_else(|| network.place());
-    let allowed =
+        .unwrap_or_else(|| network.location());
+    let expected =
         format!("at most {}; narrow the ranges or give each entry an explicit port", error.max);
-    Err(ConfigError::value(place, &format!("{} addresses and ports", error.count), allowed))
+    Err(ConfigError::value(location, &format!("{} addresses and ports", error.count), expected))
 }

@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
-use super::error::{ConfigError, Place};
+use super::error::{ConfigError, Location};
 use super::file;
 use super::interfaces::{Interfaces, Patterns};
 use super::members::Member;
@@ -19,8 +19,8 @@ use super::public::PublicAddress;
 use super::secret::Secret;
 use super::variables::Variables;
 
-pub(super) use properties::{AUTO_REMOVE, auto_remove_of};
-pub use properties::{At, Properties};
+pub(super) use properties::{AUTO_REMOVE_SYNTAX, auto_remove_from_ms};
+pub use properties::{Located, Properties};
 
 /// The group name and password in OrientDB's default files. The value is public, so it provides no
 /// authentication.
@@ -228,11 +228,11 @@ impl Hazelcast {
         let text = file::text(name, bytes)?;
         let mut notes = Notes::default();
         let root = super::xml::read(name, text, variables, &mut notes)?;
-        let node = super::xml::Node::root(name, &root);
+        let node = super::xml::XmlNode::root(name, &root);
         if node.name() != "hazelcast" {
-            let Place { file, line, .. } = node.place();
-            let place = Place { file, line, path: node.name().to_owned() };
-            return Err(ConfigError::Root { place, found: node.name().to_owned() });
+            let Location { file, line, .. } = node.location();
+            let location = Location { file, line, path: node.name().to_owned() };
+            return Err(ConfigError::WrongRoot { location, found: node.name().to_owned() });
         }
         let hazelcast = read::hazelcast(&node, &mut notes)?;
         Ok((hazelcast, notes.finish()))

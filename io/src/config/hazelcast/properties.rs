@@ -5,86 +5,87 @@ use std::ops::RangeInclusive;
 
 use quorate_core::configuration::AutoRemove;
 
-use super::super::error::{ConfigError, Place};
+use super::super::error::{ConfigError, Location};
 use super::super::note::Notes;
-use super::super::xml::Node;
-use super::read::{attributes, number};
+use super::super::xml::XmlNode;
+use super::read::{note_unknown_attributes, number};
 
 type Result<T> = std::result::Result<T, ConfigError>;
 
 /// A value with its location in the file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct At<T> {
+pub struct Located<T> {
     /// The value.
     pub value: T,
     /// The location of the value.
-    pub place: Place,
+    pub location: Location,
 }
 
-/// The properties that Quorate recognizes. `None` means absent from the file. Durations are in
+/// The properties that Quorate recognizes. `NotNeeded` means absent from the file. Durations are in
 /// seconds, and Hazelcast's defaults are given in parentheses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Properties {
     /// `hazelcast.wait.seconds.before.join` (5): how long to look for an existing cluster before
     /// bootstrapping one.
-    pub wait_before_join: Option<At<u32>>,
+    pub wait_before_join: Option<Located<u32>>,
     /// `hazelcast.max.wait.seconds.before.join` (20): the longest total delay before bootstrapping.
-    pub max_wait_before_join: Option<At<u32>>,
+    pub max_wait_before_join: Option<Located<u32>>,
     /// `hazelcast.max.join.seconds` (300): when Hazelcast stops trying to join. Quorate retries
     /// indefinitely.
-    pub max_join: Option<At<u32>>,
+    pub max_join: Option<Located<u32>>,
     /// `hazelcast.heartbeat.interval.seconds` (5), at least 1.
-    pub heartbeat_interval: Option<At<u32>>,
+    pub heartbeat_interval: Option<Located<u32>>,
     /// `hazelcast.max.no.heartbeat.seconds` (300; OrientDB ships 30), at least 1.
-    pub max_no_heartbeat: Option<At<u32>>,
+    pub max_no_heartbeat: Option<Located<u32>>,
     /// `hazelcast.merge.first.run.delay.seconds` (300).
-    pub merge_first_run_delay: Option<At<u32>>,
+    pub merge_first_run_delay: Option<Located<u32>>,
     /// `hazelcast.merge.next.run.delay.seconds` (120; OrientDB ships 15).
-    pub merge_next_run_delay: Option<At<u32>>,
+    pub merge_next_run_delay: Option<Located<u32>>,
     /// `hazelcast.initial.min.cluster.size` (0).
-    pub initial_min_cluster_size: Option<At<u32>>,
+    pub initial_min_cluster_size: Option<Located<u32>>,
     /// `hazelcast.tcp.join.port.try.count` (3), at least 1.
-    pub tcp_join_port_try_count: Option<At<u32>>,
+    pub tcp_join_port_try_count: Option<Located<u32>>,
     /// `distributed.autoRemoveOfflineServers`, a setting of the OrientDB server.
-    pub auto_remove: Option<At<AutoRemove>>,
+    pub auto_remove: Option<Located<AutoRemove>>,
 }
 
 /// About ten years, large enough for values that mean "never".
 const SECONDS_MAX: u32 = 315_360_000;
 
-pub(super) fn read(node: &Node<'_>, notes: &mut Notes) -> Result<Properties> {
+pub(super) fn read(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Properties> {
     let mut properties = Properties::default();
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
-    attributes(node, &[], notes);
+    note_unknown_attributes(node, &[], notes);
     for child in node.children() {
         // Hazelcast also accepts the form <the.name>value</the.name>.
         let name = match (child.name(), child.attribute("name")) {
             ("property", Some(name)) => name,
             ("property", None) => {
                 let missing = "attribute \"name\"";
-                return Err(ConfigError::Missing { place: child.place(), missing });
+                return Err(ConfigError::Missing { location: child.location(), missing });
             }
             (name, _) => name,
         };
-        let mut place = child.place();
+        let mut location = child.location();
         if child.name() == "property" {
             let shown: String = name.chars().take(80).collect();
-            place.path.push_str(&format!("[{shown}]"));
+            location.path.push_str(&format!("[{shown}]"));
         }
         let name = name.to_ascii_lowercase();
-        if !property(&mut properties, &name, child.text(), &place)? {
-            notes.info(place, "ignored: not used by Quorate");
-        } else if seen.insert(name, place.line).is_some() {
-            notes.warn(place, "duplicate setting; this one overrides the earlier one");
+        if !property(&mut properties, &name, child.text(), &location)? {
+            notes.info(location, "ignored: not used by Quorate");
+        } else if seen.insert(name, location.line).is_some() {
+            notes.warn(location, "duplicate setting; this one overrides the earlier one");
         }
     }
     Ok(properties)
 }
 
 /// Parses one property into `all`. Returns false if the property is not recognized.
-fn property(all: &mut Properties, name: &str, text: &str, place: &Place) -> Result<bool> {
+fn property(all: &mut Properties, name: &str, text: &str, location: &Location) -> Result<bool> {
     if name == "distributed.autoremoveofflineservers" {
-        all.auto_remove = Some(At { value: auto_remove(text, place)?, place: place.clone() });
+        all.auto_remove =
+            Some(Located { value: auto_remove(text, location)?, location: location.clone() });
         return Ok(true);
     }
     let (slot, range, unit) = match name {
@@ -111,7 +112,10 @@ fn property(all: &mut Properties, name: &str, text: &str, place: &Place) -> Resu
         }
         _ => return Ok(false),
     };
-    *slot = Some(At { value: ranged(text, &range, unit, place)?, place: place.clone() });
+    *slot = Some(Located {
+        value: parse_in_range(text, &range, unit, location)?,
+        location: location.clone(),
+    });
     Ok(true)
 }
 
@@ -119,29 +123,34 @@ const SECONDS: &str = " of seconds";
 /// [`quorate_core::configuration::Configuration::SERVERS_MAX`] as a `u32`.
 const SERVERS_MAX: u32 = 64;
 
-fn ranged(text: &str, range: &RangeInclusive<u32>, unit: &str, place: &Place) -> Result<u32> {
+fn parse_in_range(
+    text: &str,
+    range: &RangeInclusive<u32>,
+    unit: &str,
+    location: &Location,
+) -> Result<u32> {
     number(text, range).ok_or_else(|| {
-        let allowed = format!("a whole number{unit} from {} to {}", range.start(), range.end());
-        ConfigError::value(place.clone(), text, allowed)
+        let expected = format!("a whole number{unit} from {} to {}", range.start(), range.end());
+        ConfigError::value(location.clone(), text, expected)
     })
 }
 
 /// The valid values of `autoRemoveOfflineServers`, for error messages.
-pub(in crate::config) const AUTO_REMOVE: &str =
+pub(in crate::config) const AUTO_REMOVE_SYNTAX: &str =
     "-1 (never), 0 (immediately) or a whole number of milliseconds";
 
-fn auto_remove(text: &str, place: &Place) -> Result<AutoRemove> {
+fn auto_remove(text: &str, location: &Location) -> Result<AutoRemove> {
     let number = text.parse::<i64>().ok();
     number
-        .and_then(auto_remove_of)
-        .ok_or_else(|| ConfigError::value(place.clone(), text, AUTO_REMOVE))
+        .and_then(auto_remove_from_ms)
+        .ok_or_else(|| ConfigError::value(location.clone(), text, AUTO_REMOVE_SYNTAX))
 }
 
-/// Converts -1, 0 or a number of milliseconds. Returns `None` for other negative numbers.
-pub(in crate::config) fn auto_remove_of(number: i64) -> Option<AutoRemove> {
+/// Converts -1, 0 or a number of milliseconds. Returns `NotNeeded` for other negative numbers.
+pub(in crate::config) fn auto_remove_from_ms(number: i64) -> Option<AutoRemove> {
     match number {
         -1 => Some(AutoRemove::Never),
-        0 => Some(AutoRemove::AtOnce),
+        0 => Some(AutoRemove::Immediately),
         _ => u64::try_from(number).ok().map(AutoRemove::AfterMs),
     }
 }

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use proptest::prelude::*;
 
 use super::super::{
-    AddressPattern, Bounds, Hazelcast, Interfaces, Member, Members, Patterns, Port, PublicAddress,
-    Variables, parse_outbound_ports,
+    AddressPattern, ConfigLimits, Hazelcast, Interfaces, Member, Members, Patterns, Port,
+    PublicAddress, Variables, parse_outbound_ports,
 };
 
 fn ip(text: &str) -> IpAddr {
@@ -237,7 +237,7 @@ fn oversized_list_is_rejected_before_expansion() {
     let wide: Vec<&str> = wide.iter().map(String::as_str).collect();
     assert!(list(Port::default(), &wide[..16]).expand().is_ok());
     let error = list(Port::default(), &wide).expand().expect_err("4352 addresses");
-    assert_eq!((error.count, error.max), (17 * 256, Bounds::CANDIDATES));
+    assert_eq!((error.count, error.max), (17 * 256, ConfigLimits::CANDIDATES));
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn required_member_is_listed_first_and_once() {
         <member>b</member><required-member>b</required-member></tcp-ip></join></network>\
         </hazelcast>";
     let read = Hazelcast::parse("x.xml", xml, &Variables::none()).expect("accepted").0;
-    let members = Members::of(&read).expect("enabled");
+    let members = Members::from_hazelcast(&read).expect("enabled");
     let names: Vec<_> = members.expand().expect("two").hosts.into_iter().map(|h| h.0).collect();
     assert_eq!(names, ["b", "a"]);
     assert_eq!(members.required, Member::parse("b"));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::configuration::{
-    self as core, AutoRemove, DatabaseRules, Defaults, PlaceRule, Registration, Role,
+    self as core, AutoRemove, DatabaseRules, Defaults, PlacementRule, Registration, Role,
 };
 
 use super::super::{DatabaseConfig, ExecutionMode, Level, Note, Placement, QuorumRule, ShardRules};
@@ -58,7 +58,7 @@ fn all_keys_are_parsed_and_keywords_are_case_insensitive() {
     assert_eq!(europe.owner.as_deref(), Some("europe-1"));
     assert_eq!(europe.read_your_writes, Some(true));
     assert_eq!(notes.len(), 1);
-    assert_eq!((notes[0].level, notes[0].place.path.as_str()), (Level::Warning, "dataCenters"));
+    assert_eq!((notes[0].level, notes[0].location.path.as_str()), (Level::Warning, "dataCenters"));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn strategy_defaults_to_static_and_servers_set_roles() {
     let defaults = read.defaults(None, 3);
     assert_eq!(defaults.new_node_strategy, Registration::Static);
     assert_eq!((defaults.role_of("a"), defaults.role_of("b")), (Role::Replica, Role::Master));
-    assert_eq!((defaults.auto_remove, defaults.expect), (AutoRemove::AtOnce, 3));
+    assert_eq!((defaults.auto_remove, defaults.expect), (AutoRemove::Immediately, 3));
     assert_eq!(DatabaseConfig::default().defaults(None, 0), Defaults::default());
 }
 
@@ -109,8 +109,11 @@ fn listed_server_is_static_even_with_dynamic_strategy() {
 
 #[test]
 fn auto_remove_values_are_parsed() {
-    let cases =
-        [("-1", AutoRemove::Never), ("0", AutoRemove::AtOnce), ("100", AutoRemove::AfterMs(100))];
+    let cases = [
+        ("-1", AutoRemove::Never),
+        ("0", AutoRemove::Immediately),
+        ("100", AutoRemove::AfterMs(100)),
+    ];
     for (text, expected) in cases {
         let (read, _) = read(&format!("{{\"autoRemoveOfflineServers\": {text}}}"));
         assert_eq!(read.defaults(None, 0).auto_remove, expected);
@@ -152,7 +155,7 @@ fn quorum_of_zero_becomes_one_and_65_is_rejected() {
 fn duplicate_server_is_listed_once() {
     let (read, notes) = read(r#"{"clusters": {"*": {"servers": ["a", "<NEW_NODE>", "a"]}}}"#);
     assert_eq!(read.shards["*"].servers, [on("a"), Placement::NewNode]);
-    assert_eq!(notes[0].place.path, "clusters.*.servers[2]");
+    assert_eq!(notes[0].location.path, "clusters.*.servers[2]");
 }
 
 #[test]
@@ -180,8 +183,8 @@ fn shipped_file_yields_the_default_rules() {
 fn converted_rules_match_the_effective_rules() {
     let (read, _) = read(include_str!("../testdata/sharded-db-config.json"));
     let rules = read.rules();
-    let place = |name: &str| PlaceRule::Server(name.to_owned());
-    assert_eq!(rules.settings.places, [place("europe-0"), PlaceRule::NewNode]);
+    let place = |name: &str| PlacementRule::Server(name.to_owned());
+    assert_eq!(rules.settings.placements, [place("europe-0"), PlacementRule::NewNode]);
     assert_eq!(rules.settings.write_quorum, core::QuorumRule::Majority, "inherited from *");
     assert_eq!(rules.settings.read_quorum, core::QuorumRule::All, "inherited from the top level");
     assert_eq!(rules.settings.execution_mode, core::ExecutionMode::Asynchronous);
@@ -190,16 +193,16 @@ fn converted_rules_match_the_effective_rules() {
     let names: Vec<&String> = rules.shards.keys().collect();
     assert_eq!(names, ["client_europe", "client_usa", "notes"]);
     let usa = &rules.shards["client_usa"];
-    assert_eq!(usa.places, Some(vec![place("usa-0"), place("europe-0")]));
+    assert_eq!(usa.placements, Some(vec![place("usa-0"), place("europe-0")]));
     assert_eq!(usa.write_quorum, Some(core::QuorumRule::Count(1)));
     let europe = &rules.shards["client_europe"];
     assert_eq!((europe.owner.as_deref(), europe.read_your_writes), (Some("europe-1"), Some(true)));
-    assert_eq!((&rules.shards["notes"].places, &rules.shards["notes"].owner), (&None, &None));
+    assert_eq!((&rules.shards["notes"].placements, &rules.shards["notes"].owner), (&None, &None));
     // The file's effective rules and the converted rules must agree.
     for name in ["main", "client_usa", "client_europe", "notes"] {
         let effective = read.effective(name);
         let own = rules.shards.get(name).cloned().unwrap_or_default();
-        let places = own.places.unwrap_or_else(|| rules.settings.places.clone());
+        let places = own.placements.unwrap_or_else(|| rules.settings.placements.clone());
         assert_eq!(places.len(), effective.servers.len(), "{name}");
         let write = own.write_quorum.unwrap_or(rules.settings.write_quorum);
         assert_eq!(format!("{write:?}"), format!("{:?}", effective.write_quorum), "{name}");

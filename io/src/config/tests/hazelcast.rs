@@ -16,7 +16,7 @@ fn in_network(inner: &str) -> String {
     format!("<hazelcast><group/><network>{inner}</network></hazelcast>")
 }
 
-fn shown(notes: &[Note]) -> Vec<String> {
+fn messages(notes: &[Note]) -> Vec<String> {
     notes.iter().map(ToString::to_string).collect()
 }
 
@@ -42,9 +42,9 @@ fn orientdb_22_default_file_loads_unchanged() {
     assert_eq!(read.properties.merge_next_run_delay.as_ref().map(|at| at.value), Some(15));
     assert!(notes.iter().all(|note| note.level == Level::Info), "{notes:#?}");
     let path = "hazelcast/properties/property[hazelcast.rest.enabled]";
-    assert!(shown(&notes).contains(&format!("x.xml:15: {path}: ignored: not used by Quorate")));
+    assert!(messages(&notes).contains(&format!("x.xml:15: {path}: ignored: not used by Quorate")));
     let executor = "x.xml:35: hazelcast/executor-service: ignored: not used by Quorate";
-    assert_eq!(shown(&notes).last().map(String::as_str), Some(executor));
+    assert_eq!(messages(&notes).last().map(String::as_str), Some(executor));
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn orientdb_3_default_file_loads_unchanged() {
     assert!(read.network.join.multicast.enabled);
     assert!(read.network.join.providers.is_empty());
     let off = "x.xml:17: hazelcast/network/join/kubernetes: ignored: not enabled";
-    assert!(shown(&notes).contains(&off.to_owned()), "{notes:#?}");
+    assert!(messages(&notes).contains(&off.to_owned()), "{notes:#?}");
 }
 
 #[test]
@@ -121,7 +121,10 @@ fn all_settings_are_parsed_with_a_namespace_prefix() {
     let values = values.map(|at| at.as_ref().map(|at| at.value));
     assert_eq!(values, [3, 21, 301, 10, 60, 31, 32, 3, 2].map(Some));
     assert_eq!(p.auto_remove.as_ref().map(|at| at.value), Some(AutoRemove::Never));
-    assert!(!shown(&notes).iter().any(|note| note.contains("not used by Quorate")), "{notes:#?}");
+    assert!(
+        !messages(&notes).iter().any(|note| note.contains("not used by Quorate")),
+        "{notes:#?}"
+    );
 }
 
 #[test]
@@ -187,7 +190,7 @@ fn variables_expand_once_and_undefined_ones_warn() {
     assert_eq!(read.group.name, "${port}-${nobody}");
     assert_eq!(read.network.port, Port { first: 2434, auto_increment: false, count: 100 });
     let warning = "x.xml:2: hazelcast/group/name: undefined variable ${nobody} is left unchanged";
-    assert_eq!(shown(&notes), [warning]);
+    assert_eq!(messages(&notes), [warning]);
     assert_eq!(notes[0].level, Level::Warning);
 }
 
@@ -222,7 +225,7 @@ fn invalid_value_in_disabled_block_is_a_warning() {
     let (read, notes) = read(&in_network(inner));
     assert!(read.network.join.multicast.enabled);
     let warning = notes.iter().find(|note| note.level == Level::Warning).expect("a warning");
-    assert_eq!(warning.place.line, 3);
+    assert_eq!(warning.location.line, 3);
     assert!(
         warning.message.starts_with("invalid value \"a.host.300\" in a disabled block"),
         "{warning}"
@@ -243,7 +246,7 @@ fn unknown_elements_attributes_and_properties_are_noted_by_path() {
         format!("x.xml:5: hazelcast/network/join/multicast/x: {ignored}"),
         format!("x.xml:6: hazelcast/properties/property[a.b]: {ignored}"),
     ];
-    assert_eq!(shown(&read(xml).1), expected);
+    assert_eq!(messages(&read(xml).1), expected);
 }
 
 #[test]
@@ -260,7 +263,7 @@ fn second_port_overrides_the_first_with_a_warning() {
     let again =
         "x.xml:2: hazelcast/network/port: duplicate setting; this one overrides the earlier one"
             .to_owned();
-    assert!(shown(&notes).contains(&again));
+    assert!(messages(&notes).contains(&again));
 }
 
 #[test]
@@ -313,7 +316,7 @@ fn cluster_name_sets_the_group_unless_the_group_has_a_name() {
     let (read, notes) = with("<group><name>old</name></group>");
     assert_eq!(read.group.name, "old");
     assert_eq!(
-        (notes[0].level, notes[0].place.path.as_str()),
+        (notes[0].level, notes[0].location.path.as_str()),
         (Level::Warning, "hazelcast/cluster-name")
     );
 }

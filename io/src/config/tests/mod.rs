@@ -9,7 +9,7 @@ mod settings;
 
 use proptest::prelude::*;
 
-use super::{Bounds, ConfigError, DatabaseConfig, Hazelcast, Settings, Variables};
+use super::{ConfigError, ConfigLimits, DatabaseConfig, Hazelcast, Settings, Variables};
 
 /// Parses an invalid file, builds the settings, and returns the error message.
 fn message(name: &str, bytes: &[u8]) -> String {
@@ -159,7 +159,7 @@ const SEEDS: [&[u8]; 7] = [
 ];
 
 /// Tokens that the parsers recognize, so that generated input gets past the first checks.
-const WORDS: [&str; 24] = [
+const TOKENS: [&str; 24] = [
     "<hazelcast>",
     "</hazelcast>",
     "<network>",
@@ -188,12 +188,12 @@ const WORDS: [&str; 24] = [
 
 /// Parses `bytes` as both file types and builds the settings. Checks that nothing panics or hangs,
 /// and that accepted input yields usable settings.
-fn survive(bytes: &[u8]) {
+fn parse_without_panic(bytes: &[u8]) {
     let lookup = |name: &str| name.starts_with('a').then(|| name.repeat(3));
     let hazelcast = Hazelcast::parse("x.xml", bytes, &Variables::new(&lookup));
     let database = DatabaseConfig::parse("x.json", bytes);
     if let Ok((_, notes)) = &hazelcast {
-        assert!(notes.len() <= Bounds::NOTES);
+        assert!(notes.len() <= ConfigLimits::NOTES);
     }
     let (hazelcast, database) = (hazelcast.ok(), database.ok());
     let settings = Settings::new(hazelcast.map(|read| read.0), database.map(|read| read.0));
@@ -209,21 +209,21 @@ proptest! {
 
     #[test]
     fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..512)) {
-        survive(&bytes);
+        parse_without_panic(&bytes);
     }
 
     #[test]
     fn random_token_sequences_never_panic(
-        words in prop::collection::vec(prop::sample::select(&WORDS[..]), 0..40),
+        words in prop::collection::vec(prop::sample::select(&TOKENS[..]), 0..40),
     ) {
-        survive(words.concat().as_bytes());
+        parse_without_panic(words.concat().as_bytes());
     }
 
     #[test]
     fn mutated_valid_files_never_panic(
         seed in 0..SEEDS.len(),
         edits in prop::collection::vec(
-            (any::<prop::sample::Index>(), 0..24_usize, prop::sample::select(&WORDS[..]), any::<u8>()),
+            (any::<prop::sample::Index>(), 0..24_usize, prop::sample::select(&TOKENS[..]), any::<u8>()),
             1..8,
         ),
     ) {
@@ -237,7 +237,7 @@ proptest! {
                 _ => bytes.truncate(at),
             }
         }
-        survive(&bytes);
+        parse_without_panic(&bytes);
     }
 }
 
@@ -250,13 +250,13 @@ fn oversized_file_is_rejected() {
     let folder = tempfile::tempdir().expect("a scratch directory");
     let path = folder.path().join("big.xml");
     let mut bytes = b"<hazelcast>".to_vec();
-    bytes.resize(Bounds::FILE_BYTES, b' ');
+    bytes.resize(ConfigLimits::FILE_BYTES, b' ');
     bytes.extend_from_slice(b"</hazelcast>");
     std::fs::write(&path, &bytes).expect("written");
     let xml = Hazelcast::load(&path, &Variables::none());
-    assert!(matches!(xml, Err(ConfigError::TooLarge { max: Bounds::FILE_BYTES, .. })));
+    assert!(matches!(xml, Err(ConfigError::TooLarge { max: ConfigLimits::FILE_BYTES, .. })));
     let json = DatabaseConfig::load(&path);
-    assert!(matches!(json, Err(ConfigError::TooLarge { max: Bounds::FILE_BYTES, .. })));
+    assert!(matches!(json, Err(ConfigError::TooLarge { max: ConfigLimits::FILE_BYTES, .. })));
 }
 
 #[test]
@@ -269,19 +269,28 @@ fn missing_file_error_names_the_path() {
 #[test]
 fn excessive_nesting_is_rejected() {
     let deep = format!("<hazelcast>{}{}</hazelcast>", "<a>".repeat(40), "</a>".repeat(40));
-    assert!(matches!(parse(&deep), Err(ConfigError::Bound { max: Bounds::DEPTH, .. })));
+    assert!(matches!(
+        parse(&deep),
+        Err(ConfigError::LimitExceeded { max: ConfigLimits::DEPTH, .. })
+    ));
     let deep = format!("{{\"x\": {}{}}}", "[".repeat(100_000), "]".repeat(100_000));
     let read = DatabaseConfig::parse("x.json", deep.as_bytes());
-    assert!(matches!(read, Err(ConfigError::Bound { .. } | ConfigError::Syntax { .. })));
+    assert!(matches!(read, Err(ConfigError::LimitExceeded { .. } | ConfigError::Syntax { .. })));
 }
 
 #[test]
 fn too_many_elements_or_attributes_are_rejected() {
-    let many = format!("<hazelcast>{}</hazelcast>", "<a/>".repeat(Bounds::ELEMENTS));
-    assert!(matches!(parse(&many), Err(ConfigError::Bound { max: Bounds::ELEMENTS, .. })));
-    let all: String = (0..=Bounds::ATTRIBUTES).map(|n| format!(" a{n}=''")).collect();
+    let many = format!("<hazelcast>{}</hazelcast>", "<a/>".repeat(ConfigLimits::ELEMENTS));
+    assert!(matches!(
+        parse(&many),
+        Err(ConfigError::LimitExceeded { max: ConfigLimits::ELEMENTS, .. })
+    ));
+    let all: String = (0..=ConfigLimits::ATTRIBUTES).map(|n| format!(" a{n}=''")).collect();
     let many = format!("<hazelcast><a{all}/></hazelcast>");
-    assert!(matches!(parse(&many), Err(ConfigError::Bound { max: Bounds::ATTRIBUTES, .. })));
+    assert!(matches!(
+        parse(&many),
+        Err(ConfigError::LimitExceeded { max: ConfigLimits::ATTRIBUTES, .. })
+    ));
 }
 
 #[test]
@@ -289,7 +298,7 @@ fn variable_expansion_is_limited() {
     let lookup = |_: &str| Some("x".repeat(1_000));
     let xml = format!("<hazelcast><group><name>{}</name></group></hazelcast>", "${a}".repeat(200));
     let read = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::new(&lookup));
-    assert!(matches!(read, Err(ConfigError::Bound { max: Bounds::TEXT_BYTES, .. })));
+    assert!(matches!(read, Err(ConfigError::LimitExceeded { max: ConfigLimits::TEXT_BYTES, .. })));
 }
 
 #[test]
@@ -297,7 +306,7 @@ fn notes_are_limited_and_report_the_omitted_count() {
     let xml = format!("<hazelcast>{}</hazelcast>", "<a/>".repeat(1_000));
     let (_, notes) =
         Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).expect("accepted");
-    assert_eq!(notes.len(), Bounds::NOTES);
+    assert_eq!(notes.len(), ConfigLimits::NOTES);
     let last = notes.last().expect("a note");
     // 1,000 unknown elements and the missing group.
     assert_eq!(last.message, "746 more notes are not shown");
@@ -342,7 +351,7 @@ fn messages_escape_control_characters() {
 
 #[test]
 fn whitespace_between_elements_does_not_count_as_text() {
-    let indent = " ".repeat(Bounds::TEXT_BYTES / 2);
+    let indent = " ".repeat(ConfigLimits::TEXT_BYTES / 2);
     let map = format!("\n{indent}<map/>");
     let xml =
         format!("<hazelcast>{}<group><name> &amp; &lt; </name></group></hazelcast>", map.repeat(9));

@@ -8,13 +8,13 @@ use quorate_core::configuration::{AutoRemove, Defaults};
 
 use super::super::{DatabaseConfig, Hazelcast, Level, Note, Settings, Variables};
 
-fn of(xml: &str) -> (Settings, Vec<Note>) {
+fn settings_from_xml(xml: &str) -> (Settings, Vec<Note>) {
     let read = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).expect("accepted").0;
     Settings::new(Some(read), None).expect("settings")
 }
 
 /// Builds a file that contains only these properties. Names omit the `hazelcast.` prefix.
-fn with(properties: &[(&str, u32)]) -> String {
+fn xml_with_properties(properties: &[(&str, u32)]) -> String {
     let all: String = properties
         .iter()
         .map(|(name, value)| format!("\n<property name='hazelcast.{name}'>{value}</property>"))
@@ -48,10 +48,11 @@ fn defaults_are_quorate_timings_and_orientdb_network() {
 
 #[test]
 fn orientdb_default_file_keeps_fast_elections() {
-    let (settings, notes) = of(include_str!("../testdata/orientdb-2.2-hazelcast.xml"));
+    let (settings, notes) =
+        settings_from_xml(include_str!("../testdata/orientdb-2.2-hazelcast.xml"));
     let expected = Timings {
         max_no_heartbeat: Duration::from_secs(30),
-        found_wait: Duration::from_secs(5),
+        bootstrap_wait: Duration::from_secs(5),
         defer_wait: Duration::from_secs(6),
         ..Timings::default()
     };
@@ -61,7 +62,7 @@ fn orientdb_default_file_keeps_fast_elections() {
 
 #[test]
 fn all_file_values_reach_the_settings() {
-    let (settings, _) = of(include_str!("../testdata/full-hazelcast.xml"));
+    let (settings, _) = settings_from_xml(include_str!("../testdata/full-hazelcast.xml"));
     assert_eq!((settings.group.as_str(), settings.password.expose()), ("shop", "<p&w>"));
     assert!(!settings.password_is_public());
     assert!(settings.multicast.is_none());
@@ -76,13 +77,14 @@ fn all_file_values_reach_the_settings() {
     assert_eq!(settings.defaults.auto_remove, AutoRemove::Never);
     assert_eq!(settings.timings.heartbeat, Duration::from_millis(200));
     assert_eq!(settings.timings.max_no_heartbeat, Duration::from_secs(60));
-    assert_eq!(settings.timings.found_wait, Duration::from_secs(3));
+    assert_eq!(settings.timings.bootstrap_wait, Duration::from_secs(3));
 }
 
 #[test]
 fn election_timeout_scales_with_the_heartbeat() {
     for (interval, heartbeat_ms) in [(1, 100), (5, 100), (10, 200), (50, 1_000), (3_600, 1_000)] {
-        let (settings, _) = of(&with(&[(INTERVAL, interval), (LIMIT, interval * 6)]));
+        let (settings, _) =
+            settings_from_xml(&xml_with_properties(&[(INTERVAL, interval), (LIMIT, interval * 6)]));
         let timings = settings.timings;
         assert_eq!(timings.heartbeat, Duration::from_millis(heartbeat_ms), "{interval}");
         assert_eq!(timings.election_min, timings.heartbeat * 3);
@@ -93,24 +95,29 @@ fn election_timeout_scales_with_the_heartbeat() {
 
 #[test]
 fn timeout_below_three_intervals_is_kept_with_a_warning() {
-    let (settings, notes) = of(&with(&[(INTERVAL, 5), (LIMIT, 14)]));
+    let (settings, notes) = settings_from_xml(&xml_with_properties(&[(INTERVAL, 5), (LIMIT, 14)]));
     assert_eq!(settings.timings.max_no_heartbeat, Duration::from_secs(14));
     let shown: Vec<String> = notes.iter().map(ToString::to_string).collect();
     let expected = "x.xml:3: hazelcast/properties/property[hazelcast.max.no.heartbeat.seconds]: shorter than \
          three heartbeat intervals, so a brief pause may remove healthy servers; use 15 or more";
     assert!(shown.contains(&expected.to_owned()), "{shown:#?}");
-    assert_eq!(warnings(&of(&with(&[(INTERVAL, 5), (LIMIT, 15)])).1), 0);
+    assert_eq!(
+        warnings(&settings_from_xml(&xml_with_properties(&[(INTERVAL, 5), (LIMIT, 15)])).1),
+        0
+    );
 }
 
 #[test]
 fn heartbeat_timeout_near_the_election_timeout_is_a_warning() {
-    assert_eq!(warnings(&of(&with(&[(LIMIT, 1)])).1), 1);
-    assert_eq!(warnings(&of(&with(&[(LIMIT, 2)])).1), 0);
+    assert_eq!(warnings(&settings_from_xml(&xml_with_properties(&[(LIMIT, 1)])).1), 1);
+    assert_eq!(warnings(&settings_from_xml(&xml_with_properties(&[(LIMIT, 2)])).1), 0);
 }
 
 #[test]
 fn heartbeat_timeout_defaults_to_six_intervals() {
-    let limit = |interval| of(&with(&[(INTERVAL, interval)])).0.timings.max_no_heartbeat;
+    let limit = |interval| {
+        settings_from_xml(&xml_with_properties(&[(INTERVAL, interval)])).0.timings.max_no_heartbeat
+    };
     assert_eq!(limit(5), Duration::from_secs(30));
     assert_eq!(limit(20), Duration::from_secs(120));
     assert_eq!(limit(1), Duration::from_secs(6));
@@ -118,26 +125,26 @@ fn heartbeat_timeout_defaults_to_six_intervals() {
 
 #[test]
 fn zero_wait_is_raised_to_two_announcement_intervals() {
-    let (settings, notes) = of(&with(&[(WAIT, 0)]));
-    assert_eq!(settings.timings.found_wait, settings.timings.announce_seeking * 2);
+    let (settings, notes) = settings_from_xml(&xml_with_properties(&[(WAIT, 0)]));
+    assert_eq!(settings.timings.bootstrap_wait, settings.timings.announce_seeking * 2);
     assert_eq!(warnings(&notes), 1);
 }
 
 #[test]
 fn defer_wait_exceeds_the_bootstrap_wait() {
-    let (settings, _) = of(&with(&[(WAIT, 7)]));
-    assert_eq!(settings.timings.found_wait, Duration::from_secs(7));
-    assert!(settings.timings.defer_wait > settings.timings.found_wait);
+    let (settings, _) = settings_from_xml(&xml_with_properties(&[(WAIT, 7)]));
+    assert_eq!(settings.timings.bootstrap_wait, Duration::from_secs(7));
+    assert!(settings.timings.defer_wait > settings.timings.bootstrap_wait);
 }
 
 #[test]
 fn max_wait_limits_the_sum_of_both_waits() {
-    let (settings, notes) = of(&with(&[(WAIT, 5), (MAX_WAIT, 8)]));
-    assert_eq!(settings.timings.found_wait, Duration::from_secs(5));
+    let (settings, notes) = settings_from_xml(&xml_with_properties(&[(WAIT, 5), (MAX_WAIT, 8)]));
+    assert_eq!(settings.timings.bootstrap_wait, Duration::from_secs(5));
     assert_eq!(settings.timings.defer_wait, Duration::from_secs(3));
     assert_eq!(warnings(&notes), 0);
-    let (settings, notes) = of(&with(&[(WAIT, 5), (MAX_WAIT, 2)]));
-    assert_eq!(settings.timings.found_wait, Duration::from_secs(5));
+    let (settings, notes) = settings_from_xml(&xml_with_properties(&[(WAIT, 5), (MAX_WAIT, 2)]));
+    assert_eq!(settings.timings.bootstrap_wait, Duration::from_secs(5));
     assert_eq!(warnings(&notes), 1);
 }
 
@@ -150,9 +157,9 @@ fn multicast_timeout_applies_without_the_wait_property() {
              <properties>{properties}</properties></hazelcast>"
         )
     };
-    let found_wait = |xml: &str| of(xml).0.timings.found_wait;
+    let found_wait = |xml: &str| settings_from_xml(xml).0.timings.bootstrap_wait;
     assert_eq!(found_wait(&xml(true, "")), Duration::from_secs(4));
-    assert_eq!(found_wait(&xml(false, "")), Timings::default().found_wait);
+    assert_eq!(found_wait(&xml(false, "")), Timings::default().bootstrap_wait);
     let wait = "<property name='hazelcast.wait.seconds.before.join'>6</property>";
     assert_eq!(found_wait(&xml(true, wait)), Duration::from_secs(6));
 }

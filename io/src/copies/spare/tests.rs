@@ -1,11 +1,11 @@
 //! Which archives are evicted when disk space runs out, and which never are.
 
 use quorate_core::Generation;
-use quorate_core::copies::FileShape;
+use quorate_core::copies::ChunkLayout;
 use tempfile::TempDir;
 
 use super::*;
-use crate::copies::Incoming;
+use crate::copies::IncomingFile;
 
 const LOG: LogId = LogId(7);
 const LIVE: Generation = Generation(3);
@@ -19,10 +19,10 @@ fn main_of_demo() -> (String, String) {
 /// A server with one live copy and several archives, the oldest of which belongs to another shard.
 struct Server {
     dir: TempDir,
-    files: Files,
+    files: CopyFiles,
 }
 
-const PUT_AWAY: [&str; 7] = [
+const ARCHIVES: [&str; 7] = [
     "databases/dropped/20200101T000000Z-main-1",
     "databases/demo/20200102T000000Z-eu-1",
     "databases/demo/20200103T000000Z-eu-2",
@@ -35,15 +35,15 @@ const PUT_AWAY: [&str; 7] = [
 impl Server {
     fn new() -> Self {
         let dir = TempDir::new().unwrap();
-        let files = Files::new(dir.path());
+        let files = CopyFiles::new(dir.path());
         drop(files.create(LOG, LIVE).unwrap());
-        files.tidy(LOG, Some(LIVE), false, &main_of_demo()).unwrap();
+        files.archive_old_generations(LOG, Some(LIVE), false, &main_of_demo()).unwrap();
         let server = Self { dir, files };
-        for name in PUT_AWAY {
+        for name in ARCHIVES {
             std::fs::create_dir_all(server.path(name)).unwrap();
             std::fs::write(server.path(name).join(FILE), [7; 1 << 20]).unwrap();
         }
-        note_gone(&server.path(PUT_AWAY[0]));
+        mark_removed(&server.path(ARCHIVES[0]));
         server
     }
 
@@ -51,18 +51,18 @@ impl Server {
         self.dir.path().join("backup").join(name)
     }
 
-    /// The indexes in [`PUT_AWAY`] of the archives that still exist.
+    /// The indexes in [`ARCHIVES`] of the archives that still exist.
     fn left(&self) -> Vec<usize> {
-        (0..PUT_AWAY.len()).filter(|at| self.path(PUT_AWAY[*at]).exists()).collect()
+        (0..ARCHIVES.len()).filter(|at| self.path(ARCHIVES[*at]).exists()).collect()
     }
 
     /// Starts receiving a copy while the disk is `missing` bytes short.
     fn receive(&self, missing: u64) -> Result<(), Fault> {
-        let shape = FileShape { bytes: 5 * BYTES, chunk: 4096 };
+        let shape = ChunkLayout { bytes: 5 * BYTES, chunk: 4096 };
         room::FREE.set(Some(0));
         let needed = room::missing(self.dir.path(), shape.bytes).unwrap();
         room::FREE.set(Some(needed - missing));
-        let begun = Incoming::begin(&self.files, LOG, shape);
+        let begun = IncomingFile::begin(&self.files, LOG, shape);
         room::FREE.set(None);
         begun.map(drop)
     }
@@ -108,10 +108,10 @@ fn last_archive_is_kept_if_the_shard_has_no_live_copy() {
 #[test]
 fn archive_of_a_dropped_database_is_marked_evictable() {
     let server = Server::new();
-    server.files.tidy(LOG, None, false, &main_of_demo()).unwrap();
-    let put_away = list(&server.path("databases/demo")).unwrap();
-    let last = put_away.iter().rfind(|path| name_of(path).ends_with("-main-3")).unwrap();
-    assert!(last.join(GONE).exists() && last.join(FILE).exists());
+    server.files.archive_old_generations(LOG, None, false, &main_of_demo()).unwrap();
+    let archives = list(&server.path("databases/demo")).unwrap();
+    let last = archives.iter().rfind(|path| name_of(path).ends_with("-main-3")).unwrap();
+    assert!(last.join(REMOVED_MARKER).exists() && last.join(FILE).exists());
 }
 
 #[test]
@@ -121,12 +121,12 @@ fn archives_are_evicted_to_restore_the_log_reserve() {
     let needed = room::missing(server.dir.path(), 0).unwrap();
     for (missing, left) in [(0, &[0, 1, 2, 3, 4, 5, 6][..]), (1, &[1, 2, 3, 4, 5, 6])] {
         room::FREE.set(Some(needed - missing));
-        server.files.leave_room().unwrap();
+        server.files.restore_log_reserve().unwrap();
         assert_eq!(server.left(), left);
     }
     // The last archive of a shard that is still here and the operator's files are never evicted.
     room::FREE.set(Some(0));
-    server.files.leave_room().unwrap();
+    server.files.restore_log_reserve().unwrap();
     room::FREE.set(None);
     assert_eq!(server.left(), [2, 4, 5, 6]);
 }
@@ -155,19 +155,20 @@ fn no_wait_for_free_space_if_nothing_was_evicted() {
     let dir = TempDir::new().unwrap();
     room::FREE.set(Some(0));
     let began = std::time::Instant::now();
-    (0..10).for_each(|_| Files::new(dir.path()).leave_room().unwrap());
+    (0..10).for_each(|_| CopyFiles::new(dir.path()).restore_log_reserve().unwrap());
     room::FREE.set(None);
-    assert!(began.elapsed() < 5 * room::FREED_WITHIN, "{:?}", began.elapsed());
+    assert!(began.elapsed() < 5 * room::FREE_SPACE_TIMEOUT, "{:?}", began.elapsed());
 }
 
 #[test]
 fn eviction_is_suspended_after_it_frees_no_space() {
     let server = Server::new();
-    let one = |at: usize| vec![Spare { path: server.path(PUT_AWAY[at]), bytes: 1 << 50 }];
+    let one =
+        |at: usize| vec![EvictableArchive { path: server.path(ARCHIVES[at]), bytes: 1 << 50 }];
     // Ask for far more than the disk holds, so that the eviction appears to free nothing.
-    let (needed, mut in_vain) = ((server.dir.path(), 1 << 45), None);
-    remove(&mut in_vain, one(0), needed, "a test").unwrap();
-    assert!(in_vain.is_some());
-    remove(&mut in_vain, one(1), needed, "a test").unwrap();
+    let (needed, mut last_futile) = ((server.dir.path(), 1 << 45), None);
+    evict(&mut last_futile, one(0), needed, "a test").unwrap();
+    assert!(last_futile.is_some());
+    evict(&mut last_futile, one(1), needed, "a test").unwrap();
     assert_eq!(server.left(), [1, 2, 3, 4, 5, 6]);
 }

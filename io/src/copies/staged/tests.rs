@@ -2,14 +2,14 @@
 //! behind.
 
 use bytes::Bytes;
-use quorate_core::copies::{ChunkData, FileShape};
-use quorate_core::engine::{Engine as _, Note, SqlLimits, Statement, Transaction};
+use quorate_core::copies::{ChunkData, ChunkLayout};
+use quorate_core::engine::{Engine as _, MetadataRecord, SqlLimits, Statement, Transaction};
 use quorate_core::{Index, LogId};
 use rusqlite::Connection;
 use tempfile::TempDir;
 
 use super::*;
-use crate::copies::{Incoming, Outgoing};
+use crate::copies::{IncomingFile, OutgoingFile};
 use crate::engine::SqliteEngine;
 
 const LOG: LogId = LogId(7);
@@ -26,9 +26,9 @@ fn at(index: u64) -> Position {
     Position { index: Index(index), term: Term(3) }
 }
 
-fn server() -> (TempDir, Files) {
+fn server() -> (TempDir, CopyFiles) {
     let dir = TempDir::new().unwrap();
-    let files = Files::new(dir.path());
+    let files = CopyFiles::new(dir.path());
     drop(files.create(LOG, Generation(1)).unwrap());
     (dir, files)
 }
@@ -43,7 +43,7 @@ fn database(sql: &str) -> Vec<u8> {
     std::fs::read(&path).unwrap()
 }
 
-fn hand(files: &Files, content: &[u8]) -> UploadFile {
+fn upload(files: &CopyFiles, content: &[u8]) -> UploadFile {
     let mut file = UploadFile::begin(files, LOG, 9).unwrap();
     content.chunks(1000).for_each(|part| file.write(part).unwrap());
     file
@@ -51,12 +51,12 @@ fn hand(files: &Files, content: &[u8]) -> UploadFile {
 
 fn refusal(content: &[u8]) -> String {
     let (dir, files) = server();
-    let mut file = hand(&files, content);
-    let said = file.check().expect_err("the file is rejected").to_string();
+    let mut file = upload(&files, content);
+    let message = file.check().expect_err("the file is rejected").to_string();
     drop(file);
     let left = std::fs::read_dir(dir.path().join("shards/7")).unwrap();
     assert_eq!(left.count(), 1, "the upload is removed");
-    said
+    message
 }
 
 const ROWS: &str = "CREATE TABLE t (k TEXT PRIMARY KEY, v);
@@ -79,28 +79,28 @@ fn plain_database_becomes_a_writable_copy() {
     for wal in ["", "PRAGMA journal_mode = WAL;"] {
         let content = database(&format!("{wal}{ROWS}"));
         let ((_keep, files), (_away, others)) = (server(), server());
-        let mut file = hand(&files, &content);
+        let mut file = upload(&files, &content);
         file.check().unwrap();
-        files.stage_own(LOG, STAGE, 9).unwrap();
+        files.stage_upload(LOG, STAGE, 9).unwrap();
         // The other server receives the file in chunks.
-        let given = Outgoing::of_upload(&files, LOG, 9).unwrap();
-        let shape = FileShape { bytes: given.bytes(), chunk: 4096 };
-        let (mut taken, _) = Incoming::begin_stage(&others, LOG, STAGE, shape).unwrap();
+        let outgoing = OutgoingFile::from_upload(&files, LOG, 9).unwrap();
+        let shape = ChunkLayout { bytes: outgoing.bytes(), chunk: 4096 };
+        let (mut incoming, _) = IncomingFile::begin_stage(&others, LOG, STAGE, shape).unwrap();
         for chunk in 0..shape.chunks() {
-            let (place, len) = shape.place(chunk);
-            let (hash, data) = given.read(place, len, None, true).unwrap();
-            assert_ne!(data, ChunkData::Same);
-            taken.write(place, len, hash, &data).unwrap();
+            let (place, len) = shape.chunk_range(chunk);
+            let (hash, data) = outgoing.read(place, len, None, true).unwrap();
+            assert_ne!(data, ChunkData::Unchanged);
+            incoming.write(place, len, hash, &data).unwrap();
         }
-        taken.finish_stage(shape.bytes, STAGE).unwrap();
-        drop((given, file));
+        incoming.finish_stage(shape.bytes, STAGE).unwrap();
+        drop((outgoing, file));
         let mut hashes = Vec::new();
         for files in [&files, &others] {
             // After a crash before the log record, the installation is repeated.
             for _ in 0..3 {
-                files.place(LOG, STAGE, (at(40), &[]), Generation(2)).unwrap();
+                files.install_staged(LOG, STAGE, (at(40), &[]), Generation(2)).unwrap();
             }
-            files.unstage(LOG, Unneeded::One(STAGE)).unwrap();
+            files.unstage(LOG, StageSelector::One(STAGE)).unwrap();
             let mut engine = files.open(LOG, Generation(2)).unwrap();
             assert_eq!(engine.position(), at(40));
             assert_eq!(rows(engine.path()), rows_in(&content));
@@ -133,22 +133,24 @@ fn backup_of_a_copy_is_restored_with_its_settings() {
     let statements = off.map(Statement::new).to_vec();
     let done = engine.execute(&[Transaction { statements }], &SqlLimits::default()).unwrap();
     assert!(done.outcomes[0].is_ok(), "{:?}", done.outcomes);
-    let note = Note { key: 7, value: Bytes::from_static(b"of another log") };
+    let note = MetadataRecord { key: 7, value: Bytes::from_static(b"of another log") };
     engine.commit(at(5), &[note]).unwrap();
     let before = engine.content_hash().unwrap();
     let saved = dir.path().join("saved.sqlite");
     crate::engine::snapshot_to(engine.path(), &saved, |_| true).unwrap();
-    let mut file = hand(&files, &std::fs::read(saved).unwrap());
+    let mut file = upload(&files, &std::fs::read(saved).unwrap());
     file.check().unwrap();
-    files.stage_own(LOG, STAGE, 9).unwrap();
-    let name = Note { key: 0, value: b"a name"[..].into() };
+    files.stage_upload(LOG, STAGE, 9).unwrap();
+    let name = MetadataRecord { key: 0, value: b"a name"[..].into() };
     for _ in 0..2 {
-        files.place(LOG, STAGE, (at(90), std::slice::from_ref(&name)), Generation(2)).unwrap();
+        files
+            .install_staged(LOG, STAGE, (at(90), std::slice::from_ref(&name)), Generation(2))
+            .unwrap();
     }
     let mut restored = files.open(LOG, Generation(2)).unwrap();
     let after = restored.content_hash().unwrap();
     assert_eq!((after.at, after.hash), (at(90), before.hash));
-    let notes = restored.notes();
+    let notes = restored.metadata();
     assert_eq!(notes, Ok(vec![name]), "the other log's metadata records are dropped");
 }
 
@@ -164,8 +166,8 @@ fn invalid_database_file_is_rejected_with_the_reason() {
     assert!(refusal(&torn).contains("corrupt"));
     let mut later = good;
     (later[18], later[19]) = (3, 3);
-    let said = refusal(&later);
-    assert!(said.contains("newer version") && said.contains("format 3"), "{said}");
+    let message = refusal(&later);
+    assert!(message.contains("newer version") && message.contains("format 3"), "{message}");
 }
 
 #[test]
@@ -191,8 +193,8 @@ fn unsupported_schema_is_rejected_with_the_reason() {
     let latin = "PRAGMA writable_schema = ON; INSERT INTO sqlite_schema VALUES('view', 'v', 'v', 0,
         CAST(CAST('CREATE VIEW v AS SELECT 1 AS \"caf' AS BLOB) || x'e9' || CAST('\"' AS BLOB) AS TEXT))";
     for (sql, part) in cases.into_iter().chain([(latin, "view v: its CREATE statement")]) {
-        let said = refusal(&database(sql));
-        assert!(said.contains(part), "{sql}: {said}");
+        let message = refusal(&database(sql));
+        assert!(message.contains(part), "{sql}: {message}");
     }
 }
 
@@ -201,19 +203,21 @@ fn stages_survive_startup_and_are_removed_by_id_or_term() {
     let (_keep, files) = server();
     let stages = [(2, 1), (3, 1), (3, 2), (10, 1)];
     let stages = stages.map(|(term, number)| StageId { term: Term(term), number });
-    let mut file = hand(&files, &database(ROWS));
+    let mut file = upload(&files, &database(ROWS));
     file.check().unwrap();
-    stages.iter().for_each(|stage| files.stage_own(LOG, *stage, 9).unwrap());
-    files.sweep().unwrap();
-    files.tidy(LOG, Some(Generation(1)), false, &("demo".into(), "main".into())).unwrap();
-    let held = || stages.map(|stage| files.staged(LOG, stage).exists());
-    assert_eq!(held(), [true; 4]);
-    assert!(Outgoing::of_upload(&files, LOG, 9).is_err(), "startup removes uploads");
-    files.unstage(LOG, Unneeded::One(stages[1])).unwrap();
-    assert_eq!(held(), [true, false, true, true]);
-    files.unstage(LOG, Unneeded::Before(Term(4))).unwrap();
-    assert_eq!(held(), [false, false, false, true]);
-    let missing = files.place(LOG, stages[0], (at(3), &[]), Generation(2));
+    stages.iter().for_each(|stage| files.stage_upload(LOG, *stage, 9).unwrap());
+    files.remove_temporary_files().unwrap();
+    files
+        .archive_old_generations(LOG, Some(Generation(1)), false, &("demo".into(), "main".into()))
+        .unwrap();
+    let exist = || stages.map(|stage| files.staged(LOG, stage).exists());
+    assert_eq!(exist(), [true; 4]);
+    assert!(OutgoingFile::from_upload(&files, LOG, 9).is_err(), "startup removes uploads");
+    files.unstage(LOG, StageSelector::One(stages[1])).unwrap();
+    assert_eq!(exist(), [true, false, true, true]);
+    files.unstage(LOG, StageSelector::Before(Term(4))).unwrap();
+    assert_eq!(exist(), [false, false, false, true]);
+    let missing = files.install_staged(LOG, stages[0], (at(3), &[]), Generation(2));
     assert!(matches!(missing, Err(Fault::Missing(_))), "{missing:?}");
 }
 
@@ -226,7 +230,7 @@ fn files_that_do_not_fit_are_rejected_and_leave_nothing() {
         names.iter().map(|path| name_of(path).to_owned()).collect::<Vec<_>>()
     };
     let content = database(ROWS);
-    let mut whole = hand(&files, &content);
+    let mut whole = upload(&files, &content);
     whole.check().unwrap();
     free(Some(0));
     // An upload in progress is removed at once, although its handle is still open.
@@ -235,11 +239,11 @@ fn files_that_do_not_fit_are_rejected_and_leave_nothing() {
     assert_eq!(left(), ["1", "upload-9"]);
     drop(file);
     // Staging a file and taking a snapshot fail too.
-    assert!(matches!(files.stage_own(LOG, STAGE, 9), Err(Fault::Full(_))));
-    let taken = Outgoing::take(&files, LOG, Generation(1), 3, || true);
-    assert!(matches!(taken, Err(Fault::Full(_))), "{taken:?}");
+    assert!(matches!(files.stage_upload(LOG, STAGE, 9), Err(Fault::Full(_))));
+    let snapshot = OutgoingFile::take(&files, LOG, Generation(1), 3, || true);
+    assert!(matches!(snapshot, Err(Fault::Full(_))), "{snapshot:?}");
     assert_eq!(left(), ["1", "upload-9"]);
     free(None);
-    files.stage_own(LOG, STAGE, 9).unwrap();
+    files.stage_upload(LOG, STAGE, 9).unwrap();
     assert_eq!(left(), ["1", "staged-3-2", "upload-9"]);
 }

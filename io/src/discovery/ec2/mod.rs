@@ -16,7 +16,7 @@ use ureq::http::{Request, Response};
 use ureq::tls::RootCerts;
 
 use super::http::{HttpClient, TIMEOUT, base_url};
-use super::{Lookup, Provider, first_env};
+use super::{LookupResult, Provider, first_env};
 use crate::config::Ec2Config;
 
 const PAGE_SIZE: &str = "100";
@@ -45,7 +45,7 @@ impl Provider for Ec2 {
         "aws".to_owned()
     }
 
-    fn lookup(&self) -> Lookup {
+    fn lookup(&self) -> LookupResult {
         let mut cached = self.session.lock().unwrap_or_else(PoisonError::into_inner);
         let session = cached.take().map_or_else(|| self.new_session(), Ok)?;
         let ips = self.instance_addresses(&session)?;

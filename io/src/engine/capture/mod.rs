@@ -1,8 +1,8 @@
 //! Change capture: records the row changes of a batch as effects while it runs.
 //!
-//! Every row change passes through [`Capture::row`] in order, whether it comes from the statement,
-//! a trigger, a cascade, REPLACE or a virtual table's shadow tables. [`Capture::mark`] and
-//! [`Capture::back_to`] mirror SQLite's savepoints and discard changes that were rolled back. A
+//! Every row change passes through [`Capture::on_row_change`] in order, whether it comes from the statement,
+//! a trigger, a cascade, REPLACE or a virtual table's shadow tables. [`Capture::begin_transaction`] and
+//! [`Capture::rollback_to`] mirror SQLite's savepoints and discard changes that were rolled back. A
 //! change that arrives while capture is off makes the commit fail, because it would not be
 //! replicated.
 
@@ -14,23 +14,23 @@ use std::sync::Arc;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
 
-use super::effects::{self, Key};
-use super::ffi::preupdate::{Change, NoValue, RowChange};
-use super::tables::{Table, TableError, quoted};
-use super::watch::Watch;
+use super::effects::{self, RowKey};
+use super::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
+use super::tables::{TableError, TableInfo, quoted};
+use super::watch::StatementWatch;
 use row::{
     encoded, old_value, put_delete, put_insert, put_update, replaces_stale_value, stored_checksum,
 };
 
 /// Which row changes are recorded.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Listen {
+pub(super) enum CaptureMode {
     /// No change is expected. Any change is a stray and fails the commit.
-    Closed,
+    Off,
     /// Every change is recorded.
     All,
     /// Changes are ignored, for example because followers reproduce them by running the statement.
-    Nothing,
+    Ignore,
     /// These tables are being dropped: the one that the statement names, then its shadow tables.
     /// Changes to them are ignored, and a change to any other user table fails the statement.
     Dropping(Vec<String>),
@@ -38,9 +38,9 @@ pub(super) enum Listen {
 
 /// A savepoint in the captured effects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Mark {
+pub(super) struct CaptureMark {
     length: usize,
-    named: usize,
+    declared: usize,
     generation: usize,
     stored_checksums: usize,
     needs_normalizing: bool,
@@ -48,7 +48,7 @@ pub(super) struct Mark {
 
 /// Why the captured effects are invalid.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Trouble {
+pub(super) enum CaptureError {
     /// SQLite ran out of memory while reading a value.
     Memory,
     /// The table cannot be replicated, or its schema cannot be read.
@@ -57,8 +57,8 @@ pub(super) enum Trouble {
 
 /// A row whose BLOB is being written in place, as full-text indexes do. Only its old content is
 /// known.
-struct Rewritten {
-    table: Arc<Table>,
+struct BlobWrite {
+    table: Arc<TableInfo>,
     rowid: i64,
     /// The old values, encoded as in effects.
     old: Vec<Vec<u8>>,
@@ -67,22 +67,22 @@ struct Rewritten {
 
 /// The effects of the batch that is being executed.
 pub(super) struct Capture {
-    pub(super) listen: Listen,
+    pub(super) mode: CaptureMode,
     bytes: Vec<u8>,
     /// Bytes that were counted but discarded because the size limit was exceeded.
     skipped: usize,
-    watch: Arc<Watch>,
+    watch: Arc<StatementWatch>,
     limit: usize,
     /// The offset in `bytes` at which the current transaction starts.
-    begin: usize,
-    tables: HashMap<Box<str>, Arc<Table>>,
+    transaction_start: usize,
+    tables: HashMap<Box<str>, Arc<TableInfo>>,
     /// The tables declared since the last script, in order of their numbers.
-    named: Vec<Box<str>>,
+    declared: Vec<Box<str>>,
     /// The number of scripts so far. Each script invalidates earlier table numbers.
     generation: usize,
-    trouble: Option<Trouble>,
+    capture_error: Option<CaptureError>,
     stray: Option<String>,
-    rewritten: Option<Rewritten>,
+    blob_write: Option<BlobWrite>,
     inserted: bool,
     /// The tables whose `…_data` shadow table the current transaction wrote. Full-text indexes
     /// store their segments there.
@@ -96,20 +96,20 @@ pub(super) struct Capture {
 }
 
 impl Capture {
-    pub(super) fn new(watch: Arc<Watch>) -> Self {
+    pub(super) fn new(watch: Arc<StatementWatch>) -> Self {
         Self {
             watch,
-            listen: Listen::Closed,
+            mode: CaptureMode::Off,
             bytes: Vec::new(),
             skipped: 0,
             limit: 0,
-            begin: 0,
+            transaction_start: 0,
             tables: HashMap::new(),
-            named: Vec::new(),
+            declared: Vec::new(),
             generation: 0,
-            trouble: None,
+            capture_error: None,
             stray: None,
-            rewritten: None,
+            blob_write: None,
             inserted: false,
             indexes: Vec::new(),
             scratch: Vec::new(),
@@ -125,16 +125,16 @@ impl Capture {
         self.bytes.push(effects::VERSION);
         self.skipped = 0;
         self.limit = limit;
-        self.begin = self.bytes.len();
-        self.named.clear();
+        self.transaction_start = self.bytes.len();
+        self.declared.clear();
         self.generation = 0;
         self.stored_checksums.clear();
         self.checksums_begin = 0;
         self.needs_normalizing = false;
-        self.trouble = None;
-        self.rewritten = None;
+        self.capture_error = None;
+        self.blob_write = None;
         self.indexes.clear();
-        self.listen = Listen::Closed;
+        self.mode = CaptureMode::Off;
     }
 
     /// Whether nothing was captured in this batch.
@@ -144,7 +144,7 @@ impl Capture {
 
     /// Takes the captured effects. The next batch starts with a new buffer.
     pub(super) fn take(&mut self) -> Vec<u8> {
-        self.named.clear();
+        self.declared.clear();
         let capacity = self.bytes.len().min(64 * 1024);
         let mut bytes = std::mem::replace(&mut self.bytes, Vec::with_capacity(capacity));
         if !self.needs_normalizing {
@@ -160,18 +160,18 @@ impl Capture {
     }
 
     /// Starts a transaction and returns the savepoint that precedes it.
-    pub(super) fn mark(&mut self) -> Mark {
-        self.begin = self.bytes.len();
+    pub(super) fn begin_transaction(&mut self) -> CaptureMark {
+        self.transaction_start = self.bytes.len();
         self.checksums_begin = self.stored_checksums.len();
         self.indexes.clear();
-        self.here()
+        self.current_mark()
     }
 
     /// A savepoint at the current end of the effects.
-    pub(super) fn here(&self) -> Mark {
-        Mark {
+    pub(super) fn current_mark(&self) -> CaptureMark {
+        CaptureMark {
             length: self.bytes.len(),
-            named: self.named.len(),
+            declared: self.declared.len(),
             generation: self.generation,
             stored_checksums: self.stored_checksums.len(),
             needs_normalizing: self.needs_normalizing,
@@ -179,57 +179,59 @@ impl Capture {
     }
 
     /// Discards everything captured after `mark`.
-    pub(super) fn back_to(&mut self, mark: Mark) {
+    pub(super) fn rollback_to(&mut self, mark: CaptureMark) {
         self.bytes.truncate(mark.length);
         self.stored_checksums.truncate(mark.stored_checksums);
         self.needs_normalizing = mark.needs_normalizing;
         self.skipped = 0;
-        self.trouble = None;
-        self.rewritten = None;
+        self.capture_error = None;
+        self.blob_write = None;
         if self.generation == mark.generation {
-            self.named.truncate(mark.named);
+            self.declared.truncate(mark.declared);
         } else {
             // A discarded script had reset the table numbers. Later declarations continue the
             // numbering in the remaining bytes, so recover it from them.
-            self.named.clear();
+            self.declared.clear();
             self.generation = mark.generation;
-            self.recount();
+            self.rebuild_declared();
         }
     }
 
     /// Rebuilds the list of declared tables from the captured bytes.
-    fn recount(&mut self) {
+    fn rebuild_declared(&mut self) {
         let Ok(mut decoder) = effects::Decoder::new(&self.bytes) else { return };
-        let mut named = Vec::new();
+        let mut declared = Vec::new();
         while let Ok(Some(segment)) = decoder.next() {
             match segment {
-                effects::Segment::Script(_) => named.clear(),
-                effects::Segment::Table { name, .. } => named.push(name.into()),
+                effects::Segment::Script(_) => declared.clear(),
+                effects::Segment::Table { name, .. } => declared.push(name.into()),
                 _ => {}
             }
         }
-        self.named = named;
+        self.declared = declared;
     }
 
     /// The size of the current transaction's effects, including discarded bytes.
-    pub(super) fn own_bytes(&self) -> usize {
+    pub(super) fn transaction_bytes(&self) -> usize {
         let checksums = self.stored_checksums.len() - self.checksums_begin;
-        self.bytes.len() - self.begin + self.skipped + effects::stored_checksums_size(checksums)
+        self.bytes.len() - self.transaction_start
+            + self.skipped
+            + effects::stored_checksums_size(checksums)
     }
 
     /// Whether the batch exceeds its size limit.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn exceeds_limit(&self) -> bool {
         let checksums = effects::stored_checksums_size(self.stored_checksums.len());
         self.skipped > 0 || self.bytes.len() + checksums > self.limit
     }
 
     /// If the current transaction alone exceeds the limit, the tables whose `…_data` it wrote.
-    pub(super) fn overfull(&self) -> Vec<String> {
-        if self.own_bytes() > self.limit { self.indexes.clone() } else { Vec::new() }
+    pub(super) fn oversized_fts_tables(&self) -> Vec<String> {
+        if self.transaction_bytes() > self.limit { self.indexes.clone() } else { Vec::new() }
     }
 
-    pub(super) fn trouble(&self) -> Option<&Trouble> {
-        self.trouble.as_ref()
+    pub(super) fn capture_error(&self) -> Option<&CaptureError> {
+        self.capture_error.as_ref()
     }
 
     /// The table of a change that arrived while capture was off, if any.
@@ -250,14 +252,14 @@ impl Capture {
     /// Records SQL for followers to run.
     pub(super) fn script(&mut self, sql: &str) {
         self.add(|out| effects::put_script(out, sql));
-        self.named.clear();
+        self.declared.clear();
         self.generation += 1;
         self.forget_tables();
     }
 
     /// Records a segment other than a row change from the hook.
     pub(super) fn add(&mut self, put: impl FnOnce(&mut Vec<u8>)) {
-        if self.is_over() {
+        if self.exceeds_limit() {
             let before = self.scratch.len();
             put(&mut self.scratch);
             self.skipped += self.scratch.len() - before;
@@ -270,11 +272,11 @@ impl Capture {
     /// Records an insert for an existing row that the preupdate hook did not report.
     pub(super) fn existing_row(
         &mut self,
-        table: &Arc<Table>,
+        table: &Arc<TableInfo>,
         rowid: Option<i64>,
         values: &[ValueRef<'_>],
     ) {
-        let number = self.number(table);
+        let number = self.table_number(table);
         self.add(|out| {
             effects::put_insert(out, number, rowid);
             values.iter().for_each(|value| effects::put_value(out, *value));
@@ -282,39 +284,39 @@ impl Capture {
     }
 
     /// The preupdate hook: records a row that is about to change.
-    pub(super) fn row(&mut self, row: &RowChange<'_>) {
-        if row.change == Change::Insert && row.is_direct() {
+    pub(super) fn on_row_change(&mut self, row: &RowChange<'_>) {
+        if row.change == ChangeKind::Insert && row.is_direct() {
             self.inserted = true;
         }
-        match &self.listen {
-            Listen::Nothing => return,
-            Listen::Dropping(tables)
+        match &self.mode {
+            CaptureMode::Ignore => return,
+            CaptureMode::Dropping(tables)
                 if tables.iter().any(|t| t.eq_ignore_ascii_case(row.table)) =>
             {
                 return;
             }
-            _ if is_apart(row.table) => return,
-            Listen::Closed => {
+            _ if is_excluded(row.table) => return,
+            CaptureMode::Off => {
                 self.stray = Some(row.table.to_owned());
                 return;
             }
-            Listen::Dropping(tables) if !row.table.starts_with("sqlite_") => {
-                self.trouble.get_or_insert_with(|| cascading_drop(&tables[0], row.table));
+            CaptureMode::Dropping(tables) if !row.table.starts_with("sqlite_") => {
+                self.capture_error.get_or_insert_with(|| cascading_drop(&tables[0], row.table));
             }
-            Listen::All | Listen::Dropping(_) => {}
+            CaptureMode::All | CaptureMode::Dropping(_) => {}
         }
-        if self.trouble.is_some() {
+        if self.capture_error.is_some() {
             return;
         }
-        if let Err(trouble) = self.changed(row) {
-            self.trouble = Some(trouble);
+        if let Err(capture_error) = self.record_change(row) {
+            self.capture_error = Some(capture_error);
         }
     }
 
-    fn changed(&mut self, row: &RowChange<'_>) -> Result<(), Trouble> {
-        if self.rewritten.is_some() {
+    fn record_change(&mut self, row: &RowChange<'_>) -> Result<(), CaptureError> {
+        if self.blob_write.is_some() {
             let conn = row.connection().map_err(|error| unreadable(row.table, &error))?;
-            self.settle_rewritten(&conn)?;
+            self.record_blob_write(&conn)?;
         }
         let table = self.table(row)?;
         if let Some(index) = row.table.strip_suffix("_data")
@@ -326,36 +328,43 @@ impl Capture {
             let mut check = Vec::new();
             let mut old = Vec::with_capacity(table.columns.len());
             for column in &table.columns {
-                let value = old_value(row, column).map_err(|NoValue| Trouble::Memory)?;
+                let value =
+                    old_value(row, column).map_err(|ValueUnavailable| CaptureError::Memory)?;
                 effects::put_check_value(&mut check, value);
                 old.push(encoded(value));
             }
             let check = crc32c::crc32c(&check);
-            self.rewritten = Some(Rewritten { table, rowid: row.old_rowid, old, check });
+            self.blob_write = Some(BlobWrite { table, rowid: row.old_rowid, old, check });
             return Ok(());
         }
-        self.write(row, &table).map_err(|NoValue| Trouble::Memory)
+        self.write(row, &table).map_err(|ValueUnavailable| CaptureError::Memory)
     }
 
     /// Records the new content of a BLOB that was written in place. Call after every statement.
-    pub(super) fn settle(&mut self, conn: &Connection) {
-        if let Err(trouble) = self.settle_rewritten(conn) {
-            self.trouble.get_or_insert(trouble);
+    pub(super) fn flush_blob_write(&mut self, conn: &Connection) {
+        if let Err(capture_error) = self.record_blob_write(conn) {
+            self.capture_error.get_or_insert(capture_error);
         }
     }
 
-    fn settle_rewritten(&mut self, conn: &Connection) -> Result<(), Trouble> {
-        let Some(Rewritten { table, rowid, old, check }) = self.rewritten.take() else {
+    fn record_blob_write(&mut self, conn: &Connection) -> Result<(), CaptureError> {
+        let Some(BlobWrite { table, rowid, old, check }) = self.blob_write.take() else {
             return Ok(());
         };
         let new: Option<Vec<Vec<u8>>> = conn
-            .query_row(&format!("{} WHERE {}", table.select(), table.is_row(1)), [rowid], |row| {
-                (0..table.columns.len()).map(|place| row.get_ref(place + 1).map(encoded)).collect()
-            })
+            .query_row(
+                &format!("{} WHERE {}", table.select(), table.row_condition(1)),
+                [rowid],
+                |row| {
+                    (0..table.columns.len())
+                        .map(|place| row.get_ref(place + 1).map(encoded))
+                        .collect()
+                },
+            )
             .optional()
             .map_err(|error| unreadable(&table.name, &error))?;
         let new = new.ok_or_else(|| {
-            Trouble::Table(format!(
+            CaptureError::Table(format!(
                 "row {rowid} of table {} was deleted without being captured",
                 table.name
             ))
@@ -365,9 +374,9 @@ impl Capture {
         if changed.is_empty() {
             return Ok(());
         }
-        let number = self.number(&table);
+        let number = self.table_number(&table);
         self.add(|out| {
-            effects::put_update(out, number, &Key::Rowid(rowid), check, None, changed.len());
+            effects::put_update(out, number, &RowKey::Rowid(rowid), check, None, changed.len());
             for place in changed {
                 effects::put_number(out, place as u64);
                 out.extend_from_slice(&new[place]);
@@ -376,38 +385,42 @@ impl Capture {
         Ok(())
     }
 
-    fn table(&mut self, row: &RowChange<'_>) -> Result<Arc<Table>, Trouble> {
+    fn table(&mut self, row: &RowChange<'_>) -> Result<Arc<TableInfo>, CaptureError> {
         if let Some(table) = self.tables.get(row.table) {
             return Ok(Arc::clone(table));
         }
         let loaded = row
             .connection()
             .map_err(TableError::Sql)
-            .and_then(|conn| Table::load_to_tell(&conn, row.table));
+            .and_then(|conn| TableInfo::load_for_capture(&conn, row.table));
         let table = Arc::new(loaded.map_err(|error| match error {
-            TableError::Refused(why) => Trouble::Table(why),
+            TableError::Unsupported(reason) => CaptureError::Table(reason),
             TableError::Sql(error) => unreadable(row.table, &error),
         })?);
         self.tables.insert(row.table.into(), Arc::clone(&table));
         Ok(table)
     }
 
-    fn write(&mut self, row: &RowChange<'_>, table: &Arc<Table>) -> Result<(), NoValue> {
-        let stale = row.change == Change::Update && replaces_stale_value(row, table)?;
+    fn write(
+        &mut self,
+        row: &RowChange<'_>,
+        table: &Arc<TableInfo>,
+    ) -> Result<(), ValueUnavailable> {
+        let stale = row.change == ChangeKind::Update && replaces_stale_value(row, table)?;
         self.needs_normalizing |=
-            stale || (row.change != Change::Delete && table.expressions.reads_subtypes());
+            stale || (row.change != ChangeKind::Delete && table.expressions.reads_subtypes());
         let checksum = stored_checksum(row, table)?;
-        let (before, named) = (self.bytes.len(), self.named.len());
-        let over = self.is_over();
-        let number = if over { 0 } else { self.number(table) };
+        let (before, declared) = (self.bytes.len(), self.declared.len());
+        let over = self.exceeds_limit();
+        let number = if over { 0 } else { self.table_number(table) };
         let mut out = std::mem::take(if over { &mut self.scratch } else { &mut self.bytes });
         let start = out.len();
         let result = match row.change {
-            Change::Insert => put_insert(&mut out, number, row, table),
-            Change::Delete if over => put_delete(&mut out, &mut Vec::new(), number, row, table),
-            Change::Delete => put_delete(&mut out, &mut self.scratch, number, row, table),
+            ChangeKind::Insert => put_insert(&mut out, number, row, table),
+            ChangeKind::Delete if over => put_delete(&mut out, &mut Vec::new(), number, row, table),
+            ChangeKind::Delete => put_delete(&mut out, &mut self.scratch, number, row, table),
             // SQLite updates an index on a generated column only if one of its inputs is assigned.
-            Change::Update => put_update(&mut out, number, row, table, stale),
+            ChangeKind::Update => put_update(&mut out, number, row, table, stale),
         };
         if out.len() > start {
             self.stored_checksums.extend(checksum);
@@ -416,14 +429,14 @@ impl Capture {
             self.skipped += out.len() - start;
             out.clear();
             self.scratch = out;
-            if self.own_bytes() > self.limit {
-                self.watch.give_up();
+            if self.transaction_bytes() > self.limit {
+                self.watch.abort_too_large();
             }
         } else {
             if result.is_err() || out.len() == start {
                 // No change was recorded, so drop the table declaration too.
                 out.truncate(before);
-                self.named.truncate(named);
+                self.declared.truncate(declared);
             }
             self.bytes = out;
         }
@@ -431,24 +444,24 @@ impl Capture {
     }
 
     /// The number of `table` in the effects. Declares the table first if necessary.
-    fn number(&mut self, table: &Arc<Table>) -> usize {
-        if let Some(number) = self.named.iter().rposition(|named| **named == *table.name) {
+    fn table_number(&mut self, table: &Arc<TableInfo>) -> usize {
+        if let Some(number) = self.declared.iter().rposition(|declared| **declared == *table.name) {
             return number;
         }
         effects::put_table(&mut self.bytes, &table.name, table.columns.len(), table.key.len());
-        self.named.push(table.name.as_str().into());
-        self.named.len() - 1
+        self.declared.push(table.name.as_str().into());
+        self.declared.len() - 1
     }
 }
 
 /// Whether a table is replicated by other means, or not at all.
-fn is_apart(table: &str) -> bool {
-    table == "sqlite_sequence" || super::open::is_ours(table)
+fn is_excluded(table: &str) -> bool {
+    table == "sqlite_sequence" || super::open::is_internal_table(table)
 }
 
 /// Migration tools rebuild a table by dropping it, and assume that foreign keys are off.
-fn cascading_drop(parent: &str, child: &str) -> Trouble {
-    Trouble::Table(format!(
+fn cascading_drop(parent: &str, child: &str) -> CaptureError {
+    CaptureError::Table(format!(
         "DROP TABLE {parent} would delete or update rows of table {child} through a foreign key \
          action; the statement made no changes. To keep those rows, as when a migration rebuilds \
          the table, first run: quorate sql DATABASE \"PRAGMA foreign_keys = OFF\" (or create the \
@@ -457,12 +470,12 @@ fn cascading_drop(parent: &str, child: &str) -> Trouble {
     ))
 }
 
-fn unreadable(table: &str, error: &rusqlite::Error) -> Trouble {
+fn unreadable(table: &str, error: &rusqlite::Error) -> CaptureError {
     let (code, message) = super::errors::code_and_message(error);
     if code & 0xff == rusqlite::ffi::SQLITE_NOMEM {
-        return Trouble::Memory;
+        return CaptureError::Memory;
     }
-    Trouble::Table(format!(
+    CaptureError::Table(format!(
         "cannot capture a change to table {table} because it cannot be read: {message}"
     ))
 }

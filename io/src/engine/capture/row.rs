@@ -2,16 +2,16 @@
 
 use rusqlite::types::ValueRef;
 
-use crate::engine::effects::{self, Key};
-use crate::engine::ffi::preupdate::{Change, NoValue, RowChange};
-use crate::engine::tables::{Column, Table};
+use crate::engine::effects::{self, RowKey};
+use crate::engine::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
+use crate::engine::tables::{Column, TableInfo};
 
 pub(super) fn put_insert(
     out: &mut Vec<u8>,
     number: usize,
     row: &RowChange<'_>,
-    table: &Table,
-) -> Result<(), NoValue> {
+    table: &TableInfo,
+) -> Result<(), ValueUnavailable> {
     effects::put_insert(out, number, table.rowid.as_ref().map(|_| row.new_rowid));
     for column in &table.columns {
         effects::put_value(out, row.new_value(column.number)?);
@@ -24,8 +24,8 @@ pub(super) fn put_delete(
     scratch: &mut Vec<u8>,
     number: usize,
     row: &RowChange<'_>,
-    table: &Table,
-) -> Result<(), NoValue> {
+    table: &TableInfo,
+) -> Result<(), ValueUnavailable> {
     scratch.clear();
     for column in &table.columns {
         effects::put_check_value(scratch, old_value(row, column)?);
@@ -39,9 +39,9 @@ pub(super) fn put_update(
     out: &mut Vec<u8>,
     number: usize,
     row: &RowChange<'_>,
-    table: &Table,
+    table: &TableInfo,
     all_columns: bool,
-) -> Result<(), NoValue> {
+) -> Result<(), ValueUnavailable> {
     let mut old_row = Vec::with_capacity(64);
     let mut changed = Vec::new();
     for (place, column) in table.columns.iter().enumerate() {
@@ -65,10 +65,13 @@ pub(super) fn put_update(
     Ok(())
 }
 
-/// The checksum of the row's STORED generated values before the change. `None` for an insert, or
+/// The checksum of the row's STORED generated values before the change. `NotNeeded` for an insert, or
 /// if the table has no such columns.
-pub(super) fn stored_checksum(row: &RowChange<'_>, table: &Table) -> Result<Option<u32>, NoValue> {
-    if row.change == Change::Insert || table.stored.is_empty() {
+pub(super) fn stored_checksum(
+    row: &RowChange<'_>,
+    table: &TableInfo,
+) -> Result<Option<u32>, ValueUnavailable> {
+    if row.change == ChangeKind::Insert || table.stored.is_empty() {
         return Ok(None);
     }
     let mut bytes = Vec::new();
@@ -80,7 +83,10 @@ pub(super) fn stored_checksum(row: &RowChange<'_>, table: &Table) -> Result<Opti
 
 /// Whether an update changes a STORED generated value although none of its inputs change. This
 /// happens when the old value was computed elsewhere, for example by another version of SQLite.
-pub(super) fn replaces_stale_value(row: &RowChange<'_>, table: &Table) -> Result<bool, NoValue> {
+pub(super) fn replaces_stale_value(
+    row: &RowChange<'_>,
+    table: &TableInfo,
+) -> Result<bool, ValueUnavailable> {
     let changes =
         |column: &Column| Ok(!same(old_value(row, column)?, row.new_value(column.number)?));
     for stored in &table.stored {
@@ -99,7 +105,10 @@ pub(super) fn replaces_stale_value(row: &RowChange<'_>, table: &Table) -> Result
 
 /// A column's value before the change. For a row that predates the column, SQLite reports the
 /// default as written in the schema, so an integer default must be converted for a REAL column.
-pub(super) fn old_value<'a>(row: &RowChange<'a>, column: &Column) -> Result<ValueRef<'a>, NoValue> {
+pub(super) fn old_value<'a>(
+    row: &RowChange<'a>,
+    column: &Column,
+) -> Result<ValueRef<'a>, ValueUnavailable> {
     Ok(match row.old_value(column.number)? {
         #[expect(clippy::cast_precision_loss, reason = "matches SQLite's conversion")]
         ValueRef::Integer(number) if column.is_real => ValueRef::Real(number as f64),
@@ -107,12 +116,12 @@ pub(super) fn old_value<'a>(row: &RowChange<'a>, column: &Column) -> Result<Valu
     })
 }
 
-fn key<'a>(row: &RowChange<'a>, table: &Table) -> Result<Key<'a>, NoValue> {
+fn key<'a>(row: &RowChange<'a>, table: &TableInfo) -> Result<RowKey<'a>, ValueUnavailable> {
     if table.rowid.is_some() {
-        return Ok(Key::Rowid(row.old_rowid));
+        return Ok(RowKey::Rowid(row.old_rowid));
     }
-    let values = table.key.iter().map(|key| row.old_value(table.columns[key.place].number));
-    Ok(Key::Columns(values.collect::<Result<_, _>>()?))
+    let values = table.key.iter().map(|key| row.old_value(table.columns[key.index].number));
+    Ok(RowKey::Columns(values.collect::<Result<_, _>>()?))
 }
 
 pub(super) fn encoded(value: ValueRef<'_>) -> Vec<u8> {

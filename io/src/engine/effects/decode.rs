@@ -3,17 +3,17 @@
 use rusqlite::types::ValueRef;
 
 use super::{
-    CHECKSUM_DIGITS, COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, Key, SCRIPT, SEQUENCES, STATISTICS,
-    STORED_CHECKSUMS, Segment, Statistics, TABLE, UPDATE, VERSION,
+    CHECKSUM_DIGITS, COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, RowKey, SCRIPT, SEQUENCES,
+    STATISTICS, STORED_CHECKSUMS, Segment, Statistics, TABLE, UPDATE, VERSION,
 };
 
 /// Why effects cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in super::super) struct Unreadable(pub(in super::super) &'static str);
+pub(in super::super) struct DecodeError(pub(in super::super) &'static str);
 
 /// The column counts of a declared table.
 #[derive(Clone, Copy)]
-struct Shape {
+struct TableShape {
     columns: usize,
     key_columns: usize,
 }
@@ -21,28 +21,28 @@ struct Shape {
 /// A streaming decoder for segments.
 pub(in super::super) struct Decoder<'a> {
     rest: &'a [u8],
-    tables: Vec<Shape>,
+    tables: Vec<TableShape>,
 }
 
 impl<'a> Decoder<'a> {
     /// # Errors
     /// The input is empty or has an unsupported version.
-    pub(in super::super) fn new(effects: &'a [u8]) -> Result<Self, Unreadable> {
+    pub(in super::super) fn new(effects: &'a [u8]) -> Result<Self, DecodeError> {
         match effects.split_first() {
             Some((&VERSION, rest)) => Ok(Self { rest, tables: Vec::new() }),
-            Some((version, _)) if *version > VERSION => Err(Unreadable(
+            Some((version, _)) if *version > VERSION => Err(DecodeError(
                 "the effects were written by a newer version of Quorate; upgrade this node to \
                  that version",
             )),
-            _ => Err(Unreadable("the effects have no valid version byte")),
+            _ => Err(DecodeError("the effects have no valid version byte")),
         }
     }
 
-    /// The next segment, or `None` at the end.
+    /// The next segment, or `NotNeeded` at the end.
     ///
     /// # Errors
     /// The input is malformed.
-    pub(in super::super) fn next(&mut self) -> Result<Option<Segment<'a>>, Unreadable> {
+    pub(in super::super) fn next(&mut self) -> Result<Option<Segment<'a>>, DecodeError> {
         let Some((&tag, rest)) = self.rest.split_first() else { return Ok(None) };
         self.rest = rest;
         let segment = match tag {
@@ -65,45 +65,45 @@ impl<'a> Decoder<'a> {
             SEQUENCES => self.sequences()?,
             FOREIGN_KEYS => Segment::ForeignKeys(self.flag()?),
             STATISTICS => self.statistics()?,
-            _ => return Err(Unreadable("a segment has an unknown kind")),
+            _ => return Err(DecodeError("a segment has an unknown kind")),
         };
         Ok(Some(segment))
     }
 
-    fn table(&mut self) -> Result<Segment<'a>, Unreadable> {
+    fn table(&mut self) -> Result<Segment<'a>, DecodeError> {
         let name = self.text()?;
         let columns = self.size()?;
         let key_columns = self.size()?;
         // A key may list a column twice with different collations, so it can be wider than the
         // table.
         if columns > COLUMNS_MAX || key_columns > COLUMNS_MAX {
-            return Err(Unreadable("a table exceeds the maximum number of columns"));
+            return Err(DecodeError("a table exceeds the maximum number of columns"));
         }
-        self.tables.push(Shape { columns, key_columns });
+        self.tables.push(TableShape { columns, key_columns });
         Ok(Segment::Table { name, columns, key_columns })
     }
 
-    fn update(&mut self) -> Result<Segment<'a>, Unreadable> {
+    fn update(&mut self) -> Result<Segment<'a>, DecodeError> {
         let (table, shape) = self.shape()?;
         let key = self.key(shape)?;
         let check = self.check()?;
         let rowid = if self.flag()? { Some(self.signed()?) } else { None };
         let changed = self.size()?;
         if changed > shape.columns {
-            return Err(Unreadable("an update changes more columns than the table has"));
+            return Err(DecodeError("an update changes more columns than the table has"));
         }
         let mut values = Vec::with_capacity(changed);
         for _ in 0..changed {
             let column = self.size()?;
             if column >= shape.columns {
-                return Err(Unreadable("an update changes a column that does not exist"));
+                return Err(DecodeError("an update changes a column that does not exist"));
             }
             values.push((column, self.value()?));
         }
         Ok(Segment::Update { table, key, check, rowid, values })
     }
 
-    fn sequences(&mut self) -> Result<Segment<'a>, Unreadable> {
+    fn sequences(&mut self) -> Result<Segment<'a>, DecodeError> {
         let all = self.flag()?;
         let mut names = Vec::new();
         for _ in 0..self.size()? {
@@ -117,13 +117,13 @@ impl<'a> Decoder<'a> {
         Ok(Segment::Sequences { all, names })
     }
 
-    fn statistics(&mut self) -> Result<Segment<'a>, Unreadable> {
+    fn statistics(&mut self) -> Result<Segment<'a>, DecodeError> {
         let mut tables = Vec::new();
         for _ in 0..self.size()? {
             let table = self.text()?;
             let (rows, columns) = (self.size()?, self.size()?);
             if columns > COLUMNS_MAX {
-                return Err(Unreadable("a table exceeds the maximum number of columns"));
+                return Err(DecodeError("a table exceeds the maximum number of columns"));
             }
             let mut read = Vec::new();
             for _ in 0..rows {
@@ -134,85 +134,85 @@ impl<'a> Decoder<'a> {
         Ok(Segment::Statistics(tables))
     }
 
-    fn shape(&mut self) -> Result<(usize, Shape), Unreadable> {
+    fn shape(&mut self) -> Result<(usize, TableShape), DecodeError> {
         let table = self.size()?;
         match self.tables.get(table) {
             Some(shape) => Ok((table, *shape)),
-            None => Err(Unreadable("a row refers to an undeclared table")),
+            None => Err(DecodeError("a row refers to an undeclared table")),
         }
     }
 
-    fn key(&mut self, shape: Shape) -> Result<Key<'a>, Unreadable> {
+    fn key(&mut self, shape: TableShape) -> Result<RowKey<'a>, DecodeError> {
         if shape.key_columns == 0 {
-            Ok(Key::Rowid(self.signed()?))
+            Ok(RowKey::Rowid(self.signed()?))
         } else {
-            Ok(Key::Columns(self.values(shape.key_columns)?))
+            Ok(RowKey::Columns(self.values(shape.key_columns)?))
         }
     }
 
-    fn values(&mut self, count: usize) -> Result<Vec<ValueRef<'a>>, Unreadable> {
+    fn values(&mut self, count: usize) -> Result<Vec<ValueRef<'a>>, DecodeError> {
         if count > self.rest.len() {
-            return Err(ENDS);
+            return Err(TRUNCATED);
         }
         (0..count).map(|_| self.value()).collect()
     }
 
-    fn value(&mut self) -> Result<ValueRef<'a>, Unreadable> {
+    fn value(&mut self) -> Result<ValueRef<'a>, DecodeError> {
         Ok(match self.byte()? {
             0 => ValueRef::Null,
             1 => ValueRef::Integer(self.signed()?),
             2 => {
-                let (bits, rest) = self.rest.split_first_chunk().ok_or(ENDS)?;
+                let (bits, rest) = self.rest.split_first_chunk().ok_or(TRUNCATED)?;
                 self.rest = rest;
                 ValueRef::Real(f64::from_bits(u64::from_le_bytes(*bits)))
             }
             3 => ValueRef::Text(self.bytes()?),
             4 => ValueRef::Blob(self.bytes()?),
-            _ => return Err(Unreadable("a value has an unknown type")),
+            _ => return Err(DecodeError("a value has an unknown type")),
         })
     }
 
-    fn text(&mut self) -> Result<&'a str, Unreadable> {
-        std::str::from_utf8(self.bytes()?).map_err(|_| Unreadable("a name or script is not UTF-8"))
+    fn text(&mut self) -> Result<&'a str, DecodeError> {
+        std::str::from_utf8(self.bytes()?).map_err(|_| DecodeError("a name or script is not UTF-8"))
     }
 
-    fn bytes(&mut self) -> Result<&'a [u8], Unreadable> {
+    fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let length = self.size()?;
-        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(ENDS)?;
+        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(TRUNCATED)?;
         self.rest = rest;
         Ok(bytes)
     }
 
-    fn check(&mut self) -> Result<u32, Unreadable> {
-        let (bytes, rest) = self.rest.split_first_chunk().ok_or(ENDS)?;
+    fn check(&mut self) -> Result<u32, DecodeError> {
+        let (bytes, rest) = self.rest.split_first_chunk().ok_or(TRUNCATED)?;
         self.rest = rest;
         Ok(u32::from_le_bytes(*bytes))
     }
 
-    fn flag(&mut self) -> Result<bool, Unreadable> {
+    fn flag(&mut self) -> Result<bool, DecodeError> {
         match self.byte()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Unreadable("a flag is neither 0 nor 1")),
+            _ => Err(DecodeError("a flag is neither 0 nor 1")),
         }
     }
 
-    fn byte(&mut self) -> Result<u8, Unreadable> {
-        let (&byte, rest) = self.rest.split_first().ok_or(ENDS)?;
+    fn byte(&mut self) -> Result<u8, DecodeError> {
+        let (&byte, rest) = self.rest.split_first().ok_or(TRUNCATED)?;
         self.rest = rest;
         Ok(byte)
     }
 
-    fn size(&mut self) -> Result<usize, Unreadable> {
-        usize::try_from(self.number()?).map_err(|_| ENDS)
+    fn size(&mut self) -> Result<usize, DecodeError> {
+        usize::try_from(self.number()?).map_err(|_| TRUNCATED)
     }
 
-    fn signed(&mut self) -> Result<i64, Unreadable> {
+    fn signed(&mut self) -> Result<i64, DecodeError> {
         let number = self.number()?;
         Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
     }
 
-    fn number(&mut self) -> Result<u64, Unreadable> {
+    fn number(&mut self) -> Result<u64, DecodeError> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
@@ -225,7 +225,7 @@ impl<'a> Decoder<'a> {
                 return Ok(number);
             }
         }
-        Err(Unreadable("a number has more than 64 bits"))
+        Err(DecodeError("a number has more than 64 bits"))
     }
 }
 
@@ -236,4 +236,4 @@ fn stored_checksums(script: &str) -> Option<Vec<u32>> {
     chunks.map(|digits| u32::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()).collect()
 }
 
-const ENDS: Unreadable = Unreadable("the effects end in the middle of a segment");
+const TRUNCATED: DecodeError = DecodeError("the effects end in the middle of a segment");

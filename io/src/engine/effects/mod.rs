@@ -13,7 +13,7 @@ mod decode;
 
 use rusqlite::types::ValueRef;
 
-pub(super) use decode::{Decoder, Unreadable};
+pub(super) use decode::{DecodeError, Decoder};
 
 /// The only format version that is written or read.
 pub(super) const VERSION: u8 = 1;
@@ -36,7 +36,7 @@ const CHECKSUM_DIGITS: usize = 8;
 
 /// Identifies a row within its table.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) enum Key<'a> {
+pub(super) enum RowKey<'a> {
     /// Its rowid.
     Rowid(i64),
     /// Its primary key values, in a WITHOUT ROWID table.
@@ -51,11 +51,11 @@ pub(super) enum Segment<'a> {
     /// Inserts a row. If it has no rowid, its key is among the values.
     Insert { table: usize, rowid: Option<i64>, values: Vec<ValueRef<'a>> },
     /// Deletes a row. `check` is the checksum of its old values.
-    Delete { table: usize, key: Key<'a>, check: u32 },
+    Delete { table: usize, key: RowKey<'a>, check: u32 },
     /// Changes some columns of a row, or its rowid.
     Update {
         table: usize,
-        key: Key<'a>,
+        key: RowKey<'a>,
         check: u32,
         rowid: Option<i64>,
         values: Vec<(usize, ValueRef<'a>)>,
@@ -154,7 +154,7 @@ pub(super) fn put_insert(out: &mut Vec<u8>, table: usize, rowid: Option<i64>) {
     }
 }
 
-pub(super) fn put_delete(out: &mut Vec<u8>, table: usize, key: &Key<'_>, check: u32) {
+pub(super) fn put_delete(out: &mut Vec<u8>, table: usize, key: &RowKey<'_>, check: u32) {
     out.push(DELETE);
     put_number(out, table as u64);
     put_key(out, key);
@@ -165,7 +165,7 @@ pub(super) fn put_delete(out: &mut Vec<u8>, table: usize, key: &Key<'_>, check: 
 pub(super) fn put_update(
     out: &mut Vec<u8>,
     table: usize,
-    key: &Key<'_>,
+    key: &RowKey<'_>,
     check: u32,
     rowid: Option<i64>,
     changed: usize,
@@ -184,10 +184,10 @@ pub(super) fn put_update(
     put_number(out, changed as u64);
 }
 
-fn put_key(out: &mut Vec<u8>, key: &Key<'_>) {
+fn put_key(out: &mut Vec<u8>, key: &RowKey<'_>) {
     match key {
-        Key::Rowid(rowid) => put_signed(out, *rowid),
-        Key::Columns(values) => values.iter().for_each(|value| put_value(out, *value)),
+        RowKey::Rowid(rowid) => put_signed(out, *rowid),
+        RowKey::Columns(values) => values.iter().for_each(|value| put_value(out, *value)),
     }
 }
 

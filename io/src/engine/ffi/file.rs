@@ -10,7 +10,7 @@ use rusqlite::{Connection, ffi};
 /// The number of frames in the connection's WAL (0 if it has none) and how many of them are
 /// checkpointed, or SQLite's error code. Unlike the PRAGMA, this reads no database page.
 pub(crate) fn wal_frames(conn: &Connection) -> Result<(u32, u32), c_int> {
-    let (mut frames, mut moved): (c_int, c_int) = (0, 0);
+    let (mut frames, mut checkpointed): (c_int, c_int) = (0, 0);
     // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
     let rc = unsafe {
         ffi::sqlite3_wal_checkpoint_v2(
@@ -18,17 +18,17 @@ pub(crate) fn wal_frames(conn: &Connection) -> Result<(u32, u32), c_int> {
             c"main".as_ptr(),
             ffi::SQLITE_CHECKPOINT_NOOP,
             &raw mut frames,
-            &raw mut moved,
+            &raw mut checkpointed,
         )
     };
     let number = |count| u32::try_from(count).unwrap_or(0);
-    if rc == ffi::SQLITE_OK { Ok((number(frames), number(moved))) } else { Err(rc) }
+    if rc == ffi::SQLITE_OK { Ok((number(frames), number(checkpointed))) } else { Err(rc) }
 }
 
 /// Syncs the database file, or returns SQLite's error code.
 pub(crate) fn sync(conn: &Connection) -> Result<(), c_int> {
-    let file = of(conn)?;
-    // SAFETY: `file` is valid while `conn` is borrowed; see `of`.
+    let file = main_file(conn)?;
+    // SAFETY: `file` is valid while `conn` is borrowed; see `main_file`.
     let sync = unsafe { (*file).pMethods.as_ref() }.and_then(|methods| methods.xSync);
     let sync = sync.ok_or(ffi::SQLITE_CANTOPEN)?;
     // SAFETY: this is the file's own method, and no other thread uses `conn`, which is not `Sync`.
@@ -42,8 +42,8 @@ pub(crate) fn sync(conn: &Connection) -> Result<(), c_int> {
 pub(crate) fn read(conn: &Connection, at: u64, into: &mut [u8]) -> Result<(), c_int> {
     let offset = i64::try_from(at).map_err(|_| ffi::SQLITE_TOOBIG)?;
     let bytes = c_int::try_from(into.len()).map_err(|_| ffi::SQLITE_TOOBIG)?;
-    let file = of(conn)?;
-    // SAFETY: `file` is valid while `conn` is borrowed; see `of`.
+    let file = main_file(conn)?;
+    // SAFETY: `file` is valid while `conn` is borrowed; see `main_file`.
     let read = unsafe { (*file).pMethods.as_ref() }.and_then(|methods| methods.xRead);
     let read = read.ok_or(ffi::SQLITE_CANTOPEN)?;
     // SAFETY: this is the file's own method, and it writes at most `bytes` bytes, the length of
@@ -56,7 +56,7 @@ pub(crate) fn read(conn: &Connection, at: u64, into: &mut [u8]) -> Result<(), c_
 
 /// The connection's main database file, which lives as long as the connection. Its `pMethods` is
 /// null unless the file is open.
-fn of(conn: &Connection) -> Result<*mut ffi::sqlite3_file, c_int> {
+fn main_file(conn: &Connection) -> Result<*mut ffi::sqlite3_file, c_int> {
     let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
     // SAFETY: the handle is open while `conn` is borrowed, and this opcode writes one pointer.
     let rc = unsafe {

@@ -5,7 +5,7 @@ use std::ptr;
 
 use rusqlite::{Connection, Error, ffi};
 
-use crate::engine::functions::{self, Ends};
+use crate::engine::functions::{self, TrimEnds};
 
 type Function =
     unsafe extern "C" fn(*mut ffi::sqlite3_context, c_int, *mut *mut ffi::sqlite3_value);
@@ -63,22 +63,22 @@ fn create(
 }
 
 /// The context and arguments of one function call. Both are valid until the call returns.
-struct Call {
+struct FunctionCall {
     context: *mut ffi::sqlite3_context,
     values: *mut *mut ffi::sqlite3_value,
 }
 
 /// A duplicate of a value, which can be converted to another type without affecting the original.
-struct Copied(*mut ffi::sqlite3_value);
+struct ValueCopy(*mut ffi::sqlite3_value);
 
-impl Drop for Copied {
+impl Drop for ValueCopy {
     fn drop(&mut self) {
         // SAFETY: the pointer came from `sqlite3_value_dup`. Null is allowed.
         unsafe { ffi::sqlite3_value_free(self.0) }
     }
 }
 
-impl Call {
+impl FunctionCall {
     /// The argument at index `at`, which must be less than the registered argument count.
     fn value(&self, at: usize) -> *mut ffi::sqlite3_value {
         // SAFETY: SQLite passes as many arguments as the function was registered with.
@@ -90,9 +90,9 @@ impl Call {
         unsafe { ffi::sqlite3_value_type(self.value(at)) }
     }
 
-    fn copy(&self, at: usize) -> Copied {
+    fn copy(&self, at: usize) -> ValueCopy {
         // SAFETY: the value is valid during the call.
-        Copied(unsafe { ffi::sqlite3_value_dup(self.value(at)) })
+        ValueCopy(unsafe { ffi::sqlite3_value_dup(self.value(at)) })
     }
 
     fn text(&self, at: usize) -> Option<&[u8]> {
@@ -113,7 +113,7 @@ impl Call {
     }
 
     /// Returns an integer result. A position within a value always fits in an `i64`.
-    fn number(&self, number: usize) {
+    fn result_int(&self, number: usize) {
         // SAFETY: the context is valid during the call.
         unsafe { ffi::sqlite3_result_int64(self.context, i64::try_from(number).unwrap_or(0)) }
     }
@@ -124,8 +124,8 @@ impl Call {
     }
 
     /// Allocates a result buffer through SQLite, so that it counts towards the memory limit. Sets
-    /// the call's error and returns `None` if that fails or the result would be too long.
-    fn room(&self, bytes: usize) -> Option<Room> {
+    /// the call's error and returns `NotNeeded` if that fails or the result would be too long.
+    fn allocate(&self, bytes: usize) -> Option<SqliteBuffer> {
         // SAFETY: the context is valid during the call. Passing -1 only reads the limit.
         let longest = unsafe {
             let conn = ffi::sqlite3_context_db_handle(self.context);
@@ -145,38 +145,38 @@ impl Call {
         }
         // SAFETY: `bytes + 1` bytes were just allocated.
         unsafe { ptr::write_bytes(start, 0, bytes + 1) };
-        Some(Room { start, bytes })
+        Some(SqliteBuffer { start, bytes })
     }
 }
 
 /// A zero-initialized buffer from SQLite's allocator.
-struct Room {
+struct SqliteBuffer {
     start: *mut u8,
     bytes: usize,
 }
 
-impl Room {
+impl SqliteBuffer {
     fn bytes(&mut self) -> &mut [u8] {
         // SAFETY: the buffer has this many initialized bytes, and `self` owns it exclusively.
         unsafe { std::slice::from_raw_parts_mut(self.start, self.bytes) }
     }
 
     /// Releases ownership, for passing the buffer to SQLite.
-    fn leave(self) -> *mut u8 {
+    fn into_raw(self) -> *mut u8 {
         let start = self.start;
         std::mem::forget(self);
         start
     }
 }
 
-impl Drop for Room {
+impl Drop for SqliteBuffer {
     fn drop(&mut self) {
         // SAFETY: the buffer came from SQLite's allocator, and `self` owns it exclusively.
         unsafe { ffi::sqlite3_free(self.start.cast()) }
     }
 }
 
-/// A value as text. Returns `None` for NULL or if memory runs out.
+/// A value as text. Returns `NotNeeded` for NULL or if memory runs out.
 ///
 /// # Safety
 /// The value must outlive the returned slice and must not be converted to another type meanwhile.
@@ -206,15 +206,17 @@ unsafe extern "C" fn instr(
     _: c_int,
     values: *mut *mut ffi::sqlite3_value,
 ) {
-    let call = Call { context, values };
+    let call = FunctionCall { context, values };
     let types = [call.type_of(0), call.type_of(1)];
     if types.contains(&ffi::SQLITE_NULL) {
         return;
     }
     match types.map(|of| of == ffi::SQLITE_BLOB) {
-        [true, true] => call.number(functions::position_in_blob(call.blob(0), call.blob(1))),
+        [true, true] => call.result_int(functions::position_in_blob(call.blob(0), call.blob(1))),
         [false, false] => match (call.text(0), call.text(1)) {
-            (Some(text), Some(needle)) => call.number(functions::position_in_text(text, needle)),
+            (Some(text), Some(needle)) => {
+                call.result_int(functions::position_in_text(text, needle))
+            }
             _ => call.out_of_memory(),
         },
         // The BLOB is compared as text. Convert duplicates, so that later readers still see a BLOB.
@@ -225,10 +227,10 @@ unsafe extern "C" fn instr(
                 // In UTF-16 a one-byte BLOB converts to empty text. SQLite then matches the first
                 // NUL, which may be the text's terminator.
                 (Some(text), Some([])) if !call.blob(1).is_empty() => {
-                    call.number(functions::position_in_text(&[text, &[0]].concat(), &[0]));
+                    call.result_int(functions::position_in_text(&[text, &[0]].concat(), &[0]));
                 }
                 (Some(text), Some(needle)) => {
-                    call.number(functions::position_in_text(text, needle));
+                    call.result_int(functions::position_in_text(text, needle));
                 }
                 _ => call.out_of_memory(),
             }
@@ -241,20 +243,22 @@ unsafe extern "C" fn replace(
     _: c_int,
     values: *mut *mut ffi::sqlite3_value,
 ) {
-    let call = Call { context, values };
+    let call = FunctionCall { context, values };
     let (Some(text), Some(pattern)) = (call.text(0), call.text(1)) else { return };
     // Like SQLite, treat a pattern that starts with NUL as empty and ignore the third argument.
     if pattern.first().is_none_or(|first| *first == 0) {
-        return answer_text(&call, text);
+        return result_text(&call, text);
     }
     let Some(by) = call.text(2) else { return };
-    let Some(mut room) = call.room(functions::replaced_length(text, pattern, by)) else { return };
-    functions::replace(text, pattern, by, room.bytes());
-    let length = room.bytes as u64;
+    let Some(mut buffer) = call.allocate(functions::replaced_length(text, pattern, by)) else {
+        return;
+    };
+    functions::replace(text, pattern, by, buffer.bytes());
+    let length = buffer.bytes as u64;
     // SAFETY: the context is valid during the call, and SQLite frees the buffer that it allocated.
     unsafe {
         let free = Some(ffi::sqlite3_free as unsafe extern "C" fn(_));
-        ffi::sqlite3_result_text64(context, room.leave().cast(), length, free, UTF8);
+        ffi::sqlite3_result_text64(context, buffer.into_raw().cast(), length, free, UTF8);
     }
 }
 
@@ -263,14 +267,14 @@ unsafe extern "C" fn trim<const LEFT: bool, const RIGHT: bool>(
     _: c_int,
     values: *mut *mut ffi::sqlite3_value,
 ) {
-    let call = Call { context, values };
+    let call = FunctionCall { context, values };
     let (Some(text), Some(characters)) = (call.text(0), call.text(1)) else { return };
-    let ends = Ends { left: LEFT, right: RIGHT };
-    answer_text(&call, functions::trimmed(text, characters, ends));
+    let ends = TrimEnds { left: LEFT, right: RIGHT };
+    result_text(&call, functions::trimmed(text, characters, ends));
 }
 
 /// Returns a text result, which SQLite copies.
-fn answer_text(call: &Call, text: &[u8]) {
+fn result_text(call: &FunctionCall, text: &[u8]) {
     // SAFETY: the context is valid during the call, and `text` is valid while SQLite copies it.
     unsafe {
         ffi::sqlite3_result_text64(
@@ -288,12 +292,12 @@ unsafe extern "C" fn unhex(
     _: c_int,
     values: *mut *mut ffi::sqlite3_value,
 ) {
-    let call = Call { context, values };
+    let call = FunctionCall { context, values };
     let (Some(text), Some(between)) = (call.text(0), call.text(1)) else { return };
-    let Some(mut room) = call.room(text.len() / 2) else { return };
+    let Some(mut buffer) = call.allocate(text.len() / 2) else { return };
     let mut length = 0;
     let put = |byte| {
-        if let Some(place) = room.bytes().get_mut(length) {
+        if let Some(place) = buffer.bytes().get_mut(length) {
             *place = byte;
             length += 1;
         }
@@ -304,6 +308,6 @@ unsafe extern "C" fn unhex(
     // SAFETY: the context is valid during the call, and SQLite frees the buffer that it allocated.
     unsafe {
         let free = Some(ffi::sqlite3_free as unsafe extern "C" fn(_));
-        ffi::sqlite3_result_blob64(context, room.leave().cast(), length as u64, free);
+        ffi::sqlite3_result_blob64(context, buffer.into_raw().cast(), length as u64, free);
     }
 }

@@ -17,14 +17,14 @@ const UNLIMITED: i64 = i64::MAX / 2;
 
 thread_local! {
     /// This thread's remaining budget in bytes.
-    static LEFT: Cell<i64> = const { Cell::new(UNLIMITED) };
+    static REMAINING: Cell<i64> = const { Cell::new(UNLIMITED) };
 }
 
 /// SQLite's original allocator, saved before it is replaced.
-static BELOW: OnceLock<Methods> = OnceLock::new();
+static INNER: OnceLock<Allocator> = OnceLock::new();
 
 #[derive(Clone, Copy)]
-struct Methods {
+struct Allocator {
     malloc: unsafe extern "C" fn(c_int) -> *mut c_void,
     free: unsafe extern "C" fn(*mut c_void),
     realloc: unsafe extern "C" fn(*mut c_void, c_int) -> *mut c_void,
@@ -32,7 +32,7 @@ struct Methods {
 }
 
 /// Asks the C library to return freed memory to the operating system, which it rarely does unasked.
-pub(crate) fn give_back() {
+pub(crate) fn release_to_os() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         unsafe extern "C" {
@@ -45,12 +45,12 @@ pub(crate) fn give_back() {
 
 /// Whether this thread currently has a memory limit.
 pub(super) fn is_limited() -> bool {
-    LEFT.get() < UNLIMITED / 2
+    REMAINING.get() < UNLIMITED / 2
 }
 
 /// Runs `work` with a budget of `bytes` for SQLite's net allocation.
 pub(crate) fn limited<T>(bytes: u64, work: impl FnOnce() -> T) -> T {
-    Allowance::new(bytes).limited(work)
+    MemoryBudget::new(bytes).limited(work)
 }
 
 /// Runs `work` with a budget of `bytes`, and also returns the remaining budget.
@@ -58,46 +58,46 @@ fn limited_to<T>(bytes: i64, work: impl FnOnce() -> T) -> (T, i64) {
     struct Restore;
     impl Drop for Restore {
         fn drop(&mut self) {
-            LEFT.set(UNLIMITED);
+            REMAINING.set(UNLIMITED);
         }
     }
     let _restore = Restore;
-    LEFT.set(bytes);
+    REMAINING.set(bytes);
     let result = work();
-    (result, LEFT.get())
+    (result, REMAINING.get())
 }
 
 /// A memory budget shared by several calls on one thread.
 #[derive(Debug)]
-pub(crate) struct Allowance {
-    left: i64,
+pub(crate) struct MemoryBudget {
+    remaining: i64,
 }
 
-impl Allowance {
+impl MemoryBudget {
     pub(crate) fn new(bytes: u64) -> Self {
-        Self { left: i64::try_from(bytes).unwrap_or(UNLIMITED).min(UNLIMITED) }
+        Self { remaining: i64::try_from(bytes).unwrap_or(UNLIMITED).min(UNLIMITED) }
     }
 
     /// Runs `work` with the remaining budget.
     pub(crate) fn limited<T>(&mut self, work: impl FnOnce() -> T) -> T {
-        let (result, left) = limited_to(self.left, work);
-        self.left = left;
+        let (result, remaining) = limited_to(self.remaining, work);
+        self.remaining = remaining;
         result
     }
 
     /// Runs `work` without a limit, but still accounts for its net allocation.
     pub(crate) fn unlimited<T>(&mut self, work: impl FnOnce() -> T) -> T {
-        let (result, left) = limited_to(UNLIMITED, work);
-        self.left += left - UNLIMITED;
+        let (result, remaining) = limited_to(UNLIMITED, work);
+        self.remaining += remaining - UNLIMITED;
         result
     }
 }
 
 /// Runs `work` without a limit. For operations that must not fail, such as a rollback.
 pub(crate) fn unlimited<T>(work: impl FnOnce() -> T) -> T {
-    let before = LEFT.replace(UNLIMITED);
+    let before = REMAINING.replace(UNLIMITED);
     let result = work();
-    LEFT.set(before);
+    REMAINING.set(before);
     result
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn install() -> Result<(), &'static str> {
 }
 
 fn wrap() -> bool {
-    let mut below = ffi::sqlite3_mem_methods {
+    let mut inner = ffi::sqlite3_mem_methods {
         xMalloc: None,
         xFree: None,
         xRealloc: None,
@@ -128,64 +128,64 @@ fn wrap() -> bool {
     };
     // SAFETY: this option fills the structure behind the pointer. It fails without effect if SQLite
     // is already initialized.
-    if unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut below) }
+    if unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut inner) }
         != ffi::SQLITE_OK
     {
         return false;
     }
     let (Some(malloc), Some(free), Some(realloc), Some(size)) =
-        (below.xMalloc, below.xFree, below.xRealloc, below.xSize)
+        (inner.xMalloc, inner.xFree, inner.xRealloc, inner.xSize)
     else {
         return false;
     };
-    if BELOW.set(Methods { malloc, free, realloc, size }).is_err() {
+    if INNER.set(Allocator { malloc, free, realloc, size }).is_err() {
         return false;
     }
-    let ours = ffi::sqlite3_mem_methods {
+    let wrapped = ffi::sqlite3_mem_methods {
         xMalloc: Some(counted_malloc),
         xFree: Some(counted_free),
         xRealloc: Some(counted_realloc),
-        ..below
+        ..inner
     };
     // SAFETY: SQLite copies the structure. All its functions are static, and the wrappers keep the
     // contracts of the functions that they wrap.
-    unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const ours) == ffi::SQLITE_OK }
+    unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const wrapped) == ffi::SQLITE_OK }
 }
 
 unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
-    let (Some(below), true) = (BELOW.get(), i64::from(bytes) <= LEFT.get()) else {
+    let (Some(inner), true) = (INNER.get(), i64::from(bytes) <= REMAINING.get()) else {
         return std::ptr::null_mut();
     };
     // SAFETY: forwards SQLite's arguments to its original allocator.
-    let memory = unsafe { (below.malloc)(bytes) };
+    let memory = unsafe { (inner.malloc)(bytes) };
     if !memory.is_null() {
         // SAFETY: `memory` was just returned by that allocator.
-        LEFT.set(LEFT.get() - i64::from(unsafe { (below.size)(memory) }));
+        REMAINING.set(REMAINING.get() - i64::from(unsafe { (inner.size)(memory) }));
     }
     memory
 }
 
 unsafe extern "C" fn counted_free(memory: *mut c_void) {
-    if let Some(below) = BELOW.get() {
+    if let Some(inner) = INNER.get() {
         // SAFETY: SQLite frees only pointers that the wrappers got from the original allocator.
-        LEFT.set(LEFT.get() + i64::from(unsafe { (below.size)(memory) }));
+        REMAINING.set(REMAINING.get() + i64::from(unsafe { (inner.size)(memory) }));
         // SAFETY: as above, and the pointer is not used again.
-        unsafe { (below.free)(memory) }
+        unsafe { (inner.free)(memory) }
     }
 }
 
 unsafe extern "C" fn counted_realloc(memory: *mut c_void, bytes: c_int) -> *mut c_void {
-    let Some(below) = BELOW.get() else { return std::ptr::null_mut() };
+    let Some(inner) = INNER.get() else { return std::ptr::null_mut() };
     // SAFETY: SQLite reallocates only pointers that the wrappers got from the original allocator.
-    let before = i64::from(unsafe { (below.size)(memory) });
-    if i64::from(bytes) - before > LEFT.get() {
+    let before = i64::from(unsafe { (inner.size)(memory) });
+    if i64::from(bytes) - before > REMAINING.get() {
         return std::ptr::null_mut();
     }
     // SAFETY: as above.
-    let moved = unsafe { (below.realloc)(memory, bytes) };
+    let moved = unsafe { (inner.realloc)(memory, bytes) };
     if !moved.is_null() {
         // SAFETY: `moved` was just returned by that allocator.
-        LEFT.set(LEFT.get() + before - i64::from(unsafe { (below.size)(moved) }));
+        REMAINING.set(REMAINING.get() + before - i64::from(unsafe { (inner.size)(moved) }));
     }
     moved
 }

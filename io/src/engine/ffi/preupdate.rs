@@ -11,7 +11,7 @@ use rusqlite::{Connection, ffi};
 type Observer = Box<dyn FnMut(&RowChange<'_>) + Send>;
 
 /// A connection with a preupdate hook.
-pub(crate) struct Observed {
+pub(crate) struct ObservedConnection {
     conn: Connection,
     /// From `Box::into_raw`. SQLite holds the pointer until `drop` removes the hook.
     observer: *mut Observer,
@@ -19,9 +19,9 @@ pub(crate) struct Observed {
 
 // SAFETY: `Connection` and the observer are `Send`, and only the thread that uses the connection
 // calls the observer.
-unsafe impl Send for Observed {}
+unsafe impl Send for ObservedConnection {}
 
-impl Observed {
+impl ObservedConnection {
     /// Calls `observer` for each row that `conn` is about to change. The observer must not write
     /// through the connection.
     pub(crate) fn new(
@@ -31,13 +31,17 @@ impl Observed {
         let observer: *mut Observer = Box::into_raw(Box::new(Box::new(observer)));
         // SAFETY: the handle is open, and `observer` stays valid until `drop` removes the hook.
         unsafe {
-            ffi::sqlite3_preupdate_hook(conn.handle(), Some(observed), observer.cast::<c_void>());
+            ffi::sqlite3_preupdate_hook(
+                conn.handle(),
+                Some(preupdate_callback),
+                observer.cast::<c_void>(),
+            );
         }
         Self { conn, observer }
     }
 }
 
-impl Deref for Observed {
+impl Deref for ObservedConnection {
     type Target = Connection;
 
     fn deref(&self) -> &Connection {
@@ -45,7 +49,7 @@ impl Deref for Observed {
     }
 }
 
-impl Drop for Observed {
+impl Drop for ObservedConnection {
     fn drop(&mut self) {
         // SAFETY: the handle is open, since `conn` is dropped after this. Once the hook is removed
         // nothing refers to the observer, which came from `Box::into_raw`.
@@ -58,7 +62,7 @@ impl Drop for Observed {
 
 /// The kind of row change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Change {
+pub(crate) enum ChangeKind {
     /// The row is inserted.
     Insert,
     /// The row's values or rowid change.
@@ -70,7 +74,7 @@ pub(crate) enum Change {
 /// A row that is about to change. Valid only while the observer runs.
 pub(crate) struct RowChange<'a> {
     db: *mut ffi::sqlite3,
-    pub(crate) change: Change,
+    pub(crate) change: ChangeKind,
     pub(crate) table: &'a str,
     /// The rowid before the change. Undefined for inserts and WITHOUT ROWID tables.
     pub(crate) old_rowid: i64,
@@ -81,7 +85,7 @@ pub(crate) struct RowChange<'a> {
 
 /// A column value could not be read because memory ran out.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NoValue;
+pub(crate) struct ValueUnavailable;
 
 impl<'a> RowChange<'a> {
     /// Whether the statement itself changes the row, rather than a trigger or a foreign key action.
@@ -98,12 +102,12 @@ impl<'a> RowChange<'a> {
     }
 
     /// The value of a column, by table column number, before an update or delete.
-    pub(crate) fn old_value(&self, column: usize) -> Result<ValueRef<'a>, NoValue> {
+    pub(crate) fn old_value(&self, column: usize) -> Result<ValueRef<'a>, ValueUnavailable> {
         self.value(column, ffi::sqlite3_preupdate_old)
     }
 
     /// The value of a column, by table column number, after an update or insert.
-    pub(crate) fn new_value(&self, column: usize) -> Result<ValueRef<'a>, NoValue> {
+    pub(crate) fn new_value(&self, column: usize) -> Result<ValueRef<'a>, ValueUnavailable> {
         self.value(column, ffi::sqlite3_preupdate_new)
     }
 
@@ -118,14 +122,14 @@ impl<'a> RowChange<'a> {
         &self,
         column: usize,
         read: unsafe extern "C" fn(*mut ffi::sqlite3, c_int, *mut *mut ffi::sqlite3_value) -> c_int,
-    ) -> Result<ValueRef<'a>, NoValue> {
-        let column = c_int::try_from(column).map_err(|_| NoValue)?;
+    ) -> Result<ValueRef<'a>, ValueUnavailable> {
+        let column = c_int::try_from(column).map_err(|_| ValueUnavailable)?;
         let mut value = std::ptr::null_mut();
         // SAFETY: the hook is running, and SQLite range-checks `column`. When out of memory it may
         // return OK without setting the pointer, so null is checked too.
         let rc = unsafe { read(self.db, column, &raw mut value) };
         if rc != ffi::SQLITE_OK || value.is_null() {
-            return Err(NoValue);
+            return Err(ValueUnavailable);
         }
         // SAFETY: this is a protected value that lives until the hook returns. The type, bytes and
         // length are read in the order that SQLite requires.
@@ -149,12 +153,12 @@ impl<'a> RowChange<'a> {
 
 /// # Safety
 /// `start` must be null or point to `length` bytes that are valid for `'a`.
-unsafe fn bytes<'a>(start: *const u8, length: c_int) -> Result<&'a [u8], NoValue> {
-    let length = usize::try_from(length).map_err(|_| NoValue)?;
+unsafe fn bytes<'a>(start: *const u8, length: c_int) -> Result<&'a [u8], ValueUnavailable> {
+    let length = usize::try_from(length).map_err(|_| ValueUnavailable)?;
     if length == 0 {
         Ok(&[])
     } else if start.is_null() {
-        Err(NoValue)
+        Err(ValueUnavailable)
     } else {
         // SAFETY: guaranteed by the caller.
         Ok(unsafe { std::slice::from_raw_parts(start, length) })
@@ -162,7 +166,7 @@ unsafe fn bytes<'a>(start: *const u8, length: c_int) -> Result<&'a [u8], NoValue
 }
 
 /// The callback that SQLite invokes. A panic aborts the process, since it cannot unwind through C.
-unsafe extern "C" fn observed(
+unsafe extern "C" fn preupdate_callback(
     observer: *mut c_void,
     db: *mut ffi::sqlite3,
     op: c_int,
@@ -172,9 +176,9 @@ unsafe extern "C" fn observed(
     new_rowid: ffi::sqlite3_int64,
 ) {
     let change = match op {
-        ffi::SQLITE_INSERT => Change::Insert,
-        ffi::SQLITE_UPDATE => Change::Update,
-        _ => Change::Delete,
+        ffi::SQLITE_INSERT => ChangeKind::Insert,
+        ffi::SQLITE_UPDATE => ChangeKind::Update,
+        _ => ChangeKind::Delete,
     };
     // SAFETY: SQLite passes a C string that is valid while the hook runs.
     let table = unsafe { CStr::from_ptr(table) }.to_str().unwrap_or_default();

@@ -13,7 +13,7 @@ use rusqlite::ffi;
 use super::memory;
 
 /// How many bytes a thread writes between checks of the free disk space.
-const LOOK_BYTES: usize = 1024 * 1024;
+const CHECK_INTERVAL_BYTES: usize = 1024 * 1024;
 
 type Open = unsafe extern "C" fn(
     *mut ffi::sqlite3_vfs,
@@ -26,10 +26,10 @@ type Write =
     unsafe extern "C" fn(*mut ffi::sqlite3_file, *const c_void, c_int, ffi::sqlite3_int64) -> c_int;
 
 /// The original VFS entry point, and the disk space check.
-struct Below {
+struct InnerVfs {
     open: Open,
     /// Returns the reason if there is not enough disk space.
-    lacks_room: fn() -> Option<String>,
+    space_shortage: fn() -> Option<String>,
 }
 
 /// The original write method and the wrapped method table. All temporary files share one table.
@@ -38,7 +38,7 @@ struct Methods {
     counted: ffi::sqlite3_io_methods,
 }
 
-static BELOW: OnceLock<Below> = OnceLock::new();
+static INNER: OnceLock<InnerVfs> = OnceLock::new();
 static METHODS: OnceLock<Methods> = OnceLock::new();
 
 thread_local! {
@@ -49,30 +49,30 @@ thread_local! {
 }
 
 /// Sets SQLite's temporary directory. Call once, before any other use of SQLite.
-pub(crate) fn put_into(dir: CString) {
+pub(crate) fn set_directory(dir: CString) {
     // SAFETY: SQLite is not in use yet, so nothing reads the variable, and the string is leaked.
     unsafe { ffi::sqlite3_temp_directory = dir.into_raw() }
 }
 
-/// Makes temporary file writes fail when `lacks_room` returns a reason. Applies to memory-limited
+/// Makes temporary file writes fail when `space_shortage` returns a reason. Applies to memory-limited
 /// calls (see [`memory::limited`]) on connections opened afterwards. Call once.
 ///
 /// # Errors
 /// The VFS wrapper cannot be installed.
-pub(crate) fn bound(lacks_room: fn() -> Option<String>) -> Result<(), &'static str> {
+pub(crate) fn limit_writes(space_shortage: fn() -> Option<String>) -> Result<(), &'static str> {
     memory::install()?;
     let failed = "cannot install the SQLite VFS wrapper";
     // SAFETY: the default VFS lives for the whole process and is never modified.
-    let own = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()).as_ref() }.ok_or(failed)?;
-    let open = own.xOpen.ok_or(failed)?;
-    BELOW
-        .set(Below { open, lacks_room })
+    let original = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()).as_ref() }.ok_or(failed)?;
+    let open = original.xOpen.ok_or(failed)?;
+    INNER
+        .set(InnerVfs { open, space_shortage })
         .map_err(|_| "the SQLite VFS wrapper is already installed")?;
     let wrapped = ffi::sqlite3_vfs {
         pNext: std::ptr::null_mut(),
         zName: c"quorate".as_ptr(),
         xOpen: Some(open_counted),
-        ..*own
+        ..*original
     };
     // SAFETY: the structure is leaked, so it lives for the whole process. Its functions are
     // SQLite's own, which rely only on the copied fields, plus one that forwards to SQLite's.
@@ -83,7 +83,7 @@ pub(crate) fn bound(lacks_room: fn() -> Option<String>) -> Result<(), &'static s
 }
 
 /// Takes the reason why this thread's last temporary file write was refused, if it was.
-pub(crate) fn refused() -> Option<String> {
+pub(crate) fn take_refusal() -> Option<String> {
     REFUSED.take()
 }
 
@@ -94,22 +94,22 @@ unsafe extern "C" fn open_counted(
     flags: c_int,
     out_flags: *mut c_int,
 ) -> c_int {
-    let Some(below) = BELOW.get() else { return ffi::SQLITE_CANTOPEN };
+    let Some(inner) = INNER.get() else { return ffi::SQLITE_CANTOPEN };
     // SAFETY: forwards SQLite's arguments to the original function.
-    let rc = unsafe { (below.open)(vfs, name, file, flags, out_flags) };
+    let rc = unsafe { (inner.open)(vfs, name, file, flags, out_flags) };
     if rc != ffi::SQLITE_OK || flags & ffi::SQLITE_OPEN_DELETEONCLOSE == 0 {
         return rc;
     }
     // SAFETY: an open file has a method table, which lives for the whole process.
-    let Some(own) = (unsafe { (*file).pMethods.as_ref() }) else { return rc };
-    let Some(write) = own.xWrite else { return rc };
+    let Some(original) = (unsafe { (*file).pMethods.as_ref() }) else { return rc };
+    let Some(write) = original.xWrite else { return rc };
     let methods = METHODS.get_or_init(|| Methods {
         write,
         // Version 3 adds memory mapping, through which files grow and are written without `xWrite`.
         counted: ffi::sqlite3_io_methods {
-            iVersion: own.iVersion.min(2),
+            iVersion: original.iVersion.min(2),
             xWrite: Some(write_counted),
-            ..*own
+            ..*original
         },
     });
     if std::ptr::fn_addr_eq(methods.write, write) {
@@ -127,7 +127,7 @@ unsafe extern "C" fn write_counted(
     at: ffi::sqlite3_int64,
 ) -> c_int {
     let Some(methods) = METHODS.get() else { return ffi::SQLITE_IOERR_WRITE };
-    if memory::is_limited() && !has_room(usize::try_from(count).unwrap_or(0)) {
+    if memory::is_limited() && !has_disk_space(usize::try_from(count).unwrap_or(0)) {
         return ffi::SQLITE_FULL;
     }
     // SAFETY: forwards SQLite's arguments to the file's original method.
@@ -135,16 +135,16 @@ unsafe extern "C" fn write_counted(
 }
 
 /// Counts `bytes` as written, and returns false if there is not enough disk space.
-fn has_room(bytes: usize) -> bool {
+fn has_disk_space(bytes: usize) -> bool {
     let written = WRITTEN.get() + bytes;
-    if written < LOOK_BYTES {
+    if written < CHECK_INTERVAL_BYTES {
         WRITTEN.set(written);
         return true;
     }
-    let reason = BELOW.get().and_then(|below| (below.lacks_room)());
+    let reason = INNER.get().and_then(|inner| (inner.space_shortage)());
     // After a refusal, check again on the next write, however small.
-    WRITTEN.set(if reason.is_some() { LOOK_BYTES } else { 0 });
-    let has = reason.is_none();
+    WRITTEN.set(if reason.is_some() { CHECK_INTERVAL_BYTES } else { 0 });
+    let has_space = reason.is_none();
     REFUSED.set(reason);
-    has
+    has_space
 }

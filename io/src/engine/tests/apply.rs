@@ -33,7 +33,7 @@ fn diverge(behind: &str, statement: &str) -> (Copies, Fault) {
 
 #[test]
 fn diverged_copy_stops_with_a_conflict_and_changes_nothing() {
-    for (behind, statement, says) in [
+    for (behind, statement, expected) in [
         ("UPDATE t SET v = 'x' WHERE id = 1", "UPDATE t SET v = 'c' WHERE id = 1", "rowid 1"),
         ("UPDATE t SET v = 'x' WHERE id = 1", "DELETE FROM t WHERE id = 1", "different values"),
         ("DELETE FROM t WHERE id = 2", "DELETE FROM t WHERE id = 2", "no row with rowid 2"),
@@ -49,7 +49,7 @@ fn diverged_copy_stops_with_a_conflict_and_changes_nothing() {
         match &fault {
             Fault::Conflict { at: entry, reason } => {
                 assert_eq!(*entry, at(3));
-                assert!(reason.contains(says), "{behind}; {statement}: {reason}");
+                assert!(reason.contains(expected), "{behind}; {statement}: {reason}");
             }
             other => panic!("{behind}; {statement}: {other}"),
         }

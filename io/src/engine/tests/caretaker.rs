@@ -1,6 +1,6 @@
 //! A caretaker rejects every statement that inserts rows directly.
 
-use quorate_core::engine::Rights;
+use quorate_core::engine::WriteRights;
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn copies() -> Copies {
 
 fn caretaker() -> Copies {
     let mut copies = copies();
-    copies.limits.rights = Rights::Caretaker;
+    copies.limits.rights = WriteRights::Caretaker;
     // Reopen, so that statements are recompiled and virtual tables are reconnected.
     let path = copies.owner.path().to_owned();
     copies.owner = SqliteEngine::open(&path).unwrap();
@@ -82,9 +82,9 @@ fn cached_insert_is_rejected_once_the_owner_becomes_a_caretaker() {
     let mut copies = copies();
     let insert = "INSERT INTO t(v) VALUES(random())";
     copies.run(&[insert]);
-    copies.limits.rights = Rights::Caretaker;
+    copies.limits.rights = WriteRights::Caretaker;
     assert_eq!(copies.refused(&[insert]).kind, SqlErrorKind::OwnerOnly);
-    copies.limits.rights = Rights::Owner;
+    copies.limits.rights = WriteRights::Owner;
     copies.run(&[insert]);
     copies.finish();
 }

@@ -1,28 +1,28 @@
 //! Runs the engine conformance suite on SQLite files, and checks that SQLite gives the same results
 //! as the simulator's in-memory engine.
 
-use quorate_core::engine::conformance::{self, Bench, InMemory};
+use quorate_core::engine::conformance::{self, EngineHarness, InMemory};
 
 use super::*;
 
 /// Creates copies as files in a temporary directory.
-struct OnFiles {
+struct FileBench {
     dir: TempDir,
-    made: usize,
+    created: usize,
 }
 
-impl OnFiles {
+impl FileBench {
     fn new() -> Self {
-        Self { dir: TempDir::new().unwrap(), made: 0 }
+        Self { dir: TempDir::new().unwrap(), created: 0 }
     }
 }
 
-impl Bench for OnFiles {
+impl EngineHarness for FileBench {
     type Copy = SqliteEngine;
 
     fn fresh(&mut self) -> SqliteEngine {
-        self.made += 1;
-        SqliteEngine::create(&self.dir.path().join(format!("{}.db", self.made))).unwrap()
+        self.created += 1;
+        SqliteEngine::create(&self.dir.path().join(format!("{}.db", self.created))).unwrap()
     }
 
     fn restart(&mut self, copy: SqliteEngine) -> SqliteEngine {
@@ -31,23 +31,23 @@ impl Bench for OnFiles {
         SqliteEngine::open(&path).unwrap()
     }
 
-    fn query(&mut self, copy: &mut SqliteEngine, asked: &Transaction) -> (Position, Outcome) {
-        copy.reader().unwrap().query(asked, &SqlLimits::default()).unwrap()
+    fn query(&mut self, copy: &mut SqliteEngine, transaction: &Transaction) -> (Position, Outcome) {
+        copy.reader().unwrap().query(transaction, &SqlLimits::default()).unwrap()
     }
 }
 
 #[test]
 fn sqlite_engine_passes_the_conformance_suite() {
-    for (promise, case) in conformance::cases() {
-        println!("{promise}");
-        case(&mut OnFiles::new());
+    for (name, case) in conformance::cases() {
+        println!("{name}");
+        case(&mut FileBench::new());
     }
 }
 
 #[test]
 fn sqlite_engine_matches_the_in_memory_engine() {
     for seed in 0..40 {
-        let files = conformance::transcript(&mut OnFiles::new(), seed, 40);
+        let files = conformance::transcript(&mut FileBench::new(), seed, 40);
         let memory = conformance::transcript(&mut InMemory, seed, 40);
         for (step, (on_file, in_memory)) in files.iter().zip(&memory).enumerate() {
             assert_eq!(on_file, in_memory, "seed {seed}, step {step}");

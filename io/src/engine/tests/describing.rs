@@ -7,9 +7,9 @@ fn described(copy: &SqliteEngine, sql: &str) -> Vec<Vec<Value>> {
     query(copy, &format!("DESCRIBE {sql}"))
 }
 
-fn row(what: &str, name: Option<&str>, decltype: Option<&str>) -> Vec<Value> {
+fn row(kind: &str, name: Option<&str>, decltype: Option<&str>) -> Vec<Value> {
     let optional = |given: Option<&str>| given.map_or(Value::Null, text);
-    vec![text(what), optional(name), optional(decltype)]
+    vec![text(kind), optional(name), optional(decltype)]
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn writes_are_reported_but_not_executed() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let before = copies.owner.content_hash().unwrap();
-    for (sql, what) in [
+    for (sql, kind) in [
         ("SELECT 1", "read"),
         ("INSERT INTO t VALUES (1)", "write"),
         ("INSERT INTO t VALUES (1) RETURNING a", "write"),
@@ -51,7 +51,7 @@ fn writes_are_reported_but_not_executed() {
         ("EXPLAIN QUERY PLAN SELECT 1", "explain"),
     ] {
         let reader = described(&copies.owner, sql);
-        assert_eq!(reader[0][1], text(what), "{sql}");
+        assert_eq!(reader[0][1], text(kind), "{sql}");
         // The writer returns the same description and produces no effects.
         let executed = copies
             .owner
@@ -69,8 +69,8 @@ fn describe_sees_the_current_schema() {
     copies.run(&["CREATE TABLE t(a)"]);
     let mut reader = copies.owner.reader().unwrap();
     let columns = |reader: &mut SqliteReader| {
-        let ask = transaction(&["DESCRIBE SELECT * FROM t", "SELECT * FROM t"]);
-        let (_, outcome) = reader.query(&ask, &SqlLimits::default()).unwrap();
+        let request = transaction(&["DESCRIBE SELECT * FROM t", "SELECT * FROM t"]);
+        let (_, outcome) = reader.query(&request, &SqlLimits::default()).unwrap();
         outcome.unwrap()[0].rows.len() - 1
     };
     assert_eq!(columns(&mut reader), 1);
@@ -85,7 +85,7 @@ fn describe_sees_the_current_schema() {
 fn invalid_statements_fail_to_be_described() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
-    for (sql, kind, says) in [
+    for (sql, kind, expected) in [
         ("DESCRIBE SELECT * FROM nosuch", SqlErrorKind::Statement, "no such table"),
         ("DESCRIBE ", SqlErrorKind::Statement, "no SQL"),
         ("DESCRIBE SELECT 1; SELECT 2", SqlErrorKind::Statement, "more than one statement"),
@@ -100,7 +100,7 @@ fn invalid_statements_fail_to_be_described() {
     ] {
         let mut reader = copies.owner.reader().unwrap();
         let (_, outcome) = reader.query(&transaction(&[sql]), &SqlLimits::default()).unwrap();
-        assert_kind(&outcome.unwrap_err(), kind, says);
-        assert_kind(&copies.refused(&[sql]), kind, says);
+        assert_kind(&outcome.unwrap_err(), kind, expected);
+        assert_kind(&copies.refused(&[sql]), kind, expected);
     }
 }

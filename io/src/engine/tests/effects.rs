@@ -123,7 +123,7 @@ proptest! {
         let values = [ValueRef::Null, ValueRef::Integer(integer), ValueRef::Real(real),
             ValueRef::Text(&blob), ValueRef::Blob(&blob)];
         values.iter().for_each(|value| super::super::effects::put_value(&mut bytes, *value));
-        let key = super::super::effects::Key::Rowid(integer);
+        let key = super::super::effects::RowKey::Rowid(integer);
         super::super::effects::put_delete(&mut bytes, 0, &key, check);
         let mut decoder = Decoder::new(&bytes).unwrap();
         decoder.next().unwrap();

@@ -331,11 +331,11 @@ fn unsynced_partial_checkpoint_blocks_reopening_after_a_fault() {
     }
     copies.owner.sync().unwrap();
     copies.owner = SqliteEngine::create(&copies.dir.path().join("another.db")).unwrap();
-    let refused = SqliteEngine::open_after_a_fault(&path).err().unwrap();
+    let refused = SqliteEngine::open_after_fault(&path).err().unwrap();
     assert!(refused.to_string().contains("once all readers have closed it"), "{refused}");
     drop(SqliteEngine::open(&path).unwrap());
     drop(reading);
-    copies.owner = SqliteEngine::open_after_a_fault(&path).unwrap();
+    copies.owner = SqliteEngine::open_after_fault(&path).unwrap();
     copies.run(&["INSERT INTO t VALUES(3)"]);
     copies.finish();
 }
@@ -346,7 +346,10 @@ fn descriptor_exhaustion_is_a_transient_fault() {
     let fault = |errno: Errno| io_fault(std::path::Path::new("copy.sqlite"), &errno.into());
     for errno in [Errno::MFILE, Errno::NFILE] {
         let fault = fault(errno);
-        assert!(matches!(&fault, Fault::Full(said) if said.contains("LimitNOFILE")), "{fault}");
+        assert!(
+            matches!(&fault, Fault::Full(message) if message.contains("LimitNOFILE")),
+            "{fault}"
+        );
     }
     assert!(matches!(fault(Errno::NOSPC), Fault::Full(_)));
     assert!(matches!(fault(Errno::IO), Fault::Io(_)));

@@ -25,9 +25,9 @@ fn both(encoding: &str) -> [Connection; 2] {
         conn.execute_batch(&format!("PRAGMA encoding = '{encoding}'; CREATE TABLE t(a)")).unwrap();
         conn
     };
-    let ours = open();
-    functions::install(&ours).unwrap();
-    [open(), ours]
+    let replaced = open();
+    functions::install(&replaced).unwrap();
+    [open(), replaced]
 }
 
 /// Texts over a small alphabet, so that matches are likely, with multi-byte and truncated
@@ -79,7 +79,7 @@ proptest! {
         encoding in prop::sample::select(vec!["UTF-8", "UTF-8", "UTF-16le"]),
     ) {
         let [first, second, third] = &values;
-        let [theirs, ours] = both(encoding);
+        let [builtin, replaced] = both(encoding);
         for call in CALLS {
             // Also read the argument types afterwards, since a call must not change them.
             let sql = format!(
@@ -87,8 +87,8 @@ proptest! {
                    FROM (SELECT {first} AS a, {second} AS b, {third} AS c)"
             );
             let sql = sql.replace("?1", "a").replace("?2", "b").replace("?3", "c");
-            let ask = |conn: &Connection| conn.query_row(&sql, [], |row| row.get::<_, String>(0));
-            prop_assert_eq!(ask(&theirs), ask(&ours), "{}", sql);
+            let evaluate = |conn: &Connection| conn.query_row(&sql, [], |row| row.get::<_, String>(0));
+            prop_assert_eq!(evaluate(&builtin), evaluate(&replaced), "{}", sql);
         }
     }
 }

@@ -8,9 +8,9 @@ use std::fmt::Write as _;
 use super::*;
 
 /// A small, portable random number generator (splitmix64).
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -35,30 +35,30 @@ impl Dice {
 /// The columns that every generated table has.
 const COLUMNS: [&str; 4] = ["k", "u", "n", "x"];
 
-struct World {
-    dice: Dice,
+struct SqlGenerator {
+    rng: TestRng,
     tables: Vec<String>,
     made: usize,
     full_text: bool,
 }
 
-impl World {
+impl SqlGenerator {
     fn table(&mut self) -> String {
-        let at = self.dice.below(self.tables.len());
+        let at = self.rng.below(self.tables.len());
         self.tables[at].clone()
     }
 
     fn column(&mut self) -> &'static str {
-        self.dice.pick(&COLUMNS)
+        self.rng.pick(&COLUMNS)
     }
 
     fn value(&mut self) -> String {
-        let small = self.dice.below(12);
-        match self.dice.below(18) {
+        let small = self.rng.below(12);
+        match self.rng.below(18) {
             14 => format!("json('[{}]')", small % 3),
             15 => format!("'[{}]'", small % 3),
             16 => format!("{small} / 3.0"),
-            17 => self.dice.pick(&["-0.0", "1e18", "9007199254740993", "json_quote(1)"]).into(),
+            17 => self.rng.pick(&["-0.0", "1e18", "9007199254740993", "json_quote(1)"]).into(),
             0 => "NULL".into(),
             1..=4 => small.to_string(),
             5 => format!("{small}.5"),
@@ -78,7 +78,7 @@ impl World {
         let column = self.column();
         // JSON cannot hold BLOBs. `iif` passes the subtype of other values on.
         let json = format!("iif(typeof({column}) = 'blob', 0, {column})");
-        match self.dice.below(9) {
+        match self.rng.below(9) {
             0 => format!("json_array({json})"),
             1 => format!("json_object('k', {json})"),
             2 => format!("json_set('{{}}', '$.k', {json})"),
@@ -95,8 +95,8 @@ impl World {
     fn computed_schema(&mut self) -> String {
         self.made += 1;
         let (table, column, made) = (self.table(), self.column(), self.made);
-        let (expression, unique) = (self.expression(), self.dice.pick(&["", "", "UNIQUE "]));
-        let alter = match self.dice.below(11) {
+        let (expression, unique) = (self.expression(), self.rng.pick(&["", "", "UNIQUE "]));
+        let alter = match self.rng.below(11) {
             0 | 1 => return format!("CREATE {unique}INDEX i{made} ON {table}({expression})"),
             2 | 3 => {
                 let filter = format!("length({expression}) % 4 < 2");
@@ -116,17 +116,17 @@ impl World {
 
     fn condition(&mut self) -> String {
         let column = self.column();
-        match self.dice.below(5) {
+        match self.rng.below(5) {
             0 => format!("{column} IS NULL"),
             1 => format!("{column} = {}", self.value()),
-            2 => format!("{column} < {}", self.dice.below(12)),
+            2 => format!("{column} < {}", self.rng.below(12)),
             3 => format!("abs(random()) % 3 = 0 OR {column} = 1"),
             _ => format!("{column} LIKE 't%'"),
         }
     }
 
     fn or(&mut self) -> &'static str {
-        self.dice.pick(&[
+        self.rng.pick(&[
             "",
             "",
             "",
@@ -141,8 +141,8 @@ impl World {
     fn create(&mut self) -> String {
         self.made += 1;
         let name = format!("t{}", self.made);
-        let on = self.dice.pick(&["", "", " ON CONFLICT REPLACE", " ON CONFLICT IGNORE"]);
-        let key = match self.dice.below(7) {
+        let on = self.rng.pick(&["", "", " ON CONFLICT REPLACE", " ON CONFLICT IGNORE"]);
+        let key = match self.rng.below(7) {
             0 => "k INTEGER PRIMARY KEY".to_owned(),
             1 => "k INTEGER PRIMARY KEY AUTOINCREMENT".to_owned(),
             2 => format!("k TEXT PRIMARY KEY{on}"),
@@ -151,24 +151,24 @@ impl World {
             _ => "k".to_owned(),
         };
         let without =
-            key.contains("PRIMARY KEY") && !key.contains("AUTOINCREMENT") && self.dice.one_in(3);
+            key.contains("PRIMARY KEY") && !key.contains("AUTOINCREMENT") && self.rng.one_in(3);
         let unique =
-            self.dice.pick(&["", " UNIQUE", " UNIQUE ON CONFLICT REPLACE", " NOT NULL DEFAULT 3"]);
+            self.rng.pick(&["", " UNIQUE", " UNIQUE ON CONFLICT REPLACE", " NOT NULL DEFAULT 3"]);
         let number =
-            self.dice.pick(&["", " INT", " REAL", " NUMERIC", " TEXT", " REAL DEFAULT (random())"]);
+            self.rng.pick(&["", " INT", " REAL", " NUMERIC", " TEXT", " REAL DEFAULT (random())"]);
         let mut extra = String::new();
-        if self.dice.one_in(3) {
+        if self.rng.one_in(3) {
             extra.push_str(", g AS (n || 'v'), s AS (coalesce(u, 0) + 1) STORED");
         }
-        for number in 0..self.dice.below(3) {
-            let affinity = self.dice.pick(&["", "TEXT", "REAL", "INT"]);
-            let kind = self.dice.pick(&["STORED", "STORED", "STORED UNIQUE", "VIRTUAL UNIQUE"]);
+        for number in 0..self.rng.below(3) {
+            let affinity = self.rng.pick(&["", "TEXT", "REAL", "INT"]);
+            let kind = self.rng.pick(&["STORED", "STORED", "STORED UNIQUE", "VIRTUAL UNIQUE"]);
             let _ = write!(extra, ", e{number} {affinity} AS ({}) {kind}", self.expression());
         }
-        if self.dice.one_in(2) {
+        if self.rng.one_in(2) {
             let parent = self.table();
-            let action = self.dice.pick(&["CASCADE", "SET NULL", "SET DEFAULT", "NO ACTION"]);
-            let when = self.dice.pick(&["", " DEFERRABLE INITIALLY DEFERRED"]);
+            let action = self.rng.pick(&["CASCADE", "SET NULL", "SET DEFAULT", "NO ACTION"]);
+            let when = self.rng.pick(&["", " DEFERRABLE INITIALLY DEFERRED"]);
             let _ = write!(
                 extra,
                 ", p REFERENCES {parent}(u) ON DELETE {action} ON UPDATE {action}{when}"
@@ -182,10 +182,10 @@ impl World {
     fn trigger(&mut self) -> String {
         self.made += 1;
         let (table, other) = (self.table(), self.table());
-        let when = self.dice.pick(&["BEFORE", "AFTER"]);
-        let what = self.dice.pick(&["INSERT", "UPDATE", "DELETE"]);
-        let row = if what == "DELETE" { "OLD" } else { "NEW" };
-        let body = match self.dice.below(4) {
+        let when = self.rng.pick(&["BEFORE", "AFTER"]);
+        let event = self.rng.pick(&["INSERT", "UPDATE", "DELETE"]);
+        let row = if event == "DELETE" { "OLD" } else { "NEW" };
+        let body = match self.rng.below(4) {
             0 => format!(
                 "INSERT OR IGNORE INTO {other}(k, u, x) VALUES({row}.n, random() % 50, {row}.x)"
             ),
@@ -193,16 +193,16 @@ impl World {
             2 => format!("DELETE FROM {other} WHERE n = {row}.n"),
             _ => format!("SELECT RAISE(IGNORE) WHERE {row}.n = 3"),
         };
-        format!("CREATE TRIGGER g{} {when} {what} ON {table} BEGIN {body}; END", self.made)
+        format!("CREATE TRIGGER g{} {when} {event} ON {table} BEGIN {body}; END", self.made)
     }
 
     fn schema(&mut self) -> String {
         let table = self.table();
-        match self.dice.below(18) {
-            15 => format!("ALTER TABLE {table} DROP COLUMN a{}", self.dice.below(self.made + 1)),
+        match self.rng.below(18) {
+            15 => format!("ALTER TABLE {table} DROP COLUMN a{}", self.rng.below(self.made + 1)),
             16 => {
                 self.made += 1;
-                let from = self.dice.below(self.made);
+                let from = self.rng.below(self.made);
                 format!("ALTER TABLE {table} RENAME COLUMN a{from} TO a{}", self.made)
             }
             17 => "REINDEX".into(),
@@ -211,7 +211,7 @@ impl World {
             4 => {
                 self.made += 1;
                 let column = self.column();
-                let unique = self.dice.pick(&["", "UNIQUE "]);
+                let unique = self.rng.pick(&["", "UNIQUE "]);
                 format!("CREATE {unique}INDEX i{} ON {table}({column}, n)", self.made)
             }
             5 => {
@@ -227,7 +227,7 @@ impl World {
                 format!(
                     "ALTER TABLE {table} ADD COLUMN a{} DEFAULT {}",
                     self.made,
-                    self.dice.below(9)
+                    self.rng.below(9)
                 )
             }
             7 if self.tables.len() > 3 => {
@@ -242,9 +242,9 @@ impl World {
                 format!("DROP TABLE {table}")
             }
             9 => "ANALYZE".into(),
-            10 => format!("PRAGMA foreign_keys = {}", self.dice.pick(&["ON", "OFF"])),
+            10 => format!("PRAGMA foreign_keys = {}", self.rng.pick(&["ON", "OFF"])),
             11 => "PRAGMA defer_foreign_keys = ON".into(),
-            12 => format!("PRAGMA user_version = {}", self.dice.below(99)),
+            12 => format!("PRAGMA user_version = {}", self.rng.below(99)),
             13 => format!("CREATE TABLE IF NOT EXISTS {table}(other)"),
             _ if !self.full_text => {
                 self.full_text = true;
@@ -256,9 +256,9 @@ impl World {
 
     fn write(&mut self) -> String {
         let (table, or) = (self.table(), self.or());
-        match self.dice.below(12) {
+        match self.rng.below(12) {
             0..=3 => {
-                let rows: Vec<String> = (0..=self.dice.below(4))
+                let rows: Vec<String> = (0..=self.rng.below(4))
                     .map(|_| {
                         let values: Vec<String> = (0..4).map(|_| self.value()).collect();
                         format!("({})", values.join(", "))
@@ -282,14 +282,14 @@ impl World {
                 format!("UPDATE {or}{table} SET {column} = {column} + 1, x = k")
             }
             8 => format!("DELETE FROM {table} WHERE {}", self.condition()),
-            9 if self.full_text => match self.dice.below(4) {
+            9 if self.full_text => match self.rng.below(4) {
                 0 => format!("INSERT INTO ft SELECT x FROM {table}"),
                 1 => "DELETE FROM ft WHERE rowid % 4 = 1".into(),
                 2 => format!("UPDATE ft SET x = {} WHERE rowid % 5 = 2", self.value()),
                 _ => format!(
                     "INSERT INTO ft VALUES('word{} and {}')",
-                    self.dice.below(30),
-                    self.dice.below(9)
+                    self.rng.below(30),
+                    self.rng.below(9)
                 ),
             },
             10 => format!(
@@ -297,33 +297,33 @@ impl World {
                 self.value(),
                 self.value()
             ),
-            11 if self.dice.one_in(4) => {
-                format!("UPDATE sqlite_sequence SET seq = seq + {} ", self.dice.below(5))
+            11 if self.rng.one_in(4) => {
+                format!("UPDATE sqlite_sequence SET seq = seq + {} ", self.rng.below(5))
             }
             _ => format!("INSERT {or}INTO {table}(x) VALUES({})", self.value()),
         }
     }
 
     fn transaction(&mut self) -> Transaction {
-        let statements = (0..=self.dice.below(4))
+        let statements = (0..=self.rng.below(4))
             .map(|_| {
-                let sql = match self.dice.below(60) {
-                    0 => format!("PRAGMA foreign_keys = {}", self.dice.below(2)),
+                let sql = match self.rng.below(60) {
+                    0 => format!("PRAGMA foreign_keys = {}", self.rng.below(2)),
                     1..=10 => self.schema(),
                     11..=14 => self.computed_schema(),
                     _ => self.write(),
                 };
                 // SQLite treats some of these spaces as part of a name.
                 let spaces = ["", "", "", " ", "\n", "\u{a0}", "\t\u{3000}"];
-                let (before, behind) = (self.dice.pick(&spaces), self.dice.pick(&spaces));
-                Statement::new(format!("{before}{sql}{behind}"))
+                let (before, after) = (self.rng.pick(&spaces), self.rng.pick(&spaces));
+                Statement::new(format!("{before}{sql}{after}"))
             })
             .collect();
         Transaction { statements }
     }
 }
 
-struct Seed {
+struct CopySet {
     dir: TempDir,
     owner: SqliteEngine,
     follower: SqliteEngine,
@@ -335,7 +335,7 @@ struct Seed {
     finished: usize,
 }
 
-impl Seed {
+impl CopySet {
     fn new() -> Self {
         let dir = TempDir::new().unwrap();
         let create = |name| SqliteEngine::create(&dir.path().join(name)).unwrap();
@@ -380,7 +380,7 @@ impl Seed {
 
     /// Runs the transactions as steps of one interactive transaction, continuing after failed
     /// steps.
-    fn steps(&mut self, batch: &[Transaction], limits: &SqlLimits) -> Executed {
+    fn steps(&mut self, batch: &[Transaction], limits: &SqlLimits) -> ExecuteResult {
         self.owner.begin(limits).unwrap();
         for statements in batch {
             let stepped = self.owner.step(statements).unwrap();
@@ -389,14 +389,14 @@ impl Seed {
                 assert_eq!(error.statement, stepped.rows.len());
             }
             if stepped.lost {
-                return Executed { outcomes: Vec::new(), effects: Vec::new().into() };
+                return ExecuteResult { outcomes: Vec::new(), effects: Vec::new().into() };
             }
         }
         self.finished += 1;
         self.owner.finish().unwrap()
     }
 
-    fn catch_up(&mut self, dice: &mut Dice) {
+    fn catch_up(&mut self, rng: &mut TestRng) {
         self.late.apply(&self.waiting, &[]).unwrap();
         self.waiting.clear();
         let expected = dump(&self.owner);
@@ -406,10 +406,10 @@ impl Seed {
         }
         assert_eq!(self.late.content_hash().unwrap(), self.owner.content_hash().unwrap());
         let path = self.late.path().to_owned();
-        if dice.one_in(2) {
+        if rng.one_in(2) {
             self.late = SqliteEngine::open(&path).unwrap();
         }
-        match dice.below(4) {
+        match rng.below(4) {
             0 => std::mem::swap(&mut self.owner, &mut self.follower),
             1 => std::mem::swap(&mut self.owner, &mut self.late),
             2 => {
@@ -422,44 +422,45 @@ impl Seed {
 }
 
 fn run(seed: u64, batches: usize) -> [usize; 2] {
-    let mut world = World { dice: Dice(seed), tables: Vec::new(), made: 0, full_text: false };
-    let mut copies = Seed::new();
+    let mut generator =
+        SqlGenerator { rng: TestRng(seed), tables: Vec::new(), made: 0, full_text: false };
+    let mut copies = CopySet::new();
     copies.batch(
         &[transaction(&["CREATE TABLE t0(k INTEGER PRIMARY KEY AUTOINCREMENT, u UNIQUE, n, x)"])],
         false,
     );
-    world.tables.push("t0".into());
+    generator.tables.push("t0".into());
     for _ in 0..batches {
         let batch: Vec<Transaction> =
-            (0..=world.dice.below(5)).map(|_| world.transaction()).collect();
-        let in_steps = world.dice.one_in(3);
+            (0..=generator.rng.below(5)).map(|_| generator.transaction()).collect();
+        let in_steps = generator.rng.one_in(3);
         copies.batch(&batch, in_steps);
-        if world.dice.one_in(8) {
+        if generator.rng.one_in(8) {
             copies.owner.execute(&batch, &SqlLimits::default()).unwrap();
             copies.owner.rollback().unwrap();
             copies.owner.begin(&SqlLimits::default()).unwrap();
             copies.owner.step(&batch[0]).unwrap();
             copies.owner.rollback().unwrap();
         }
-        if world.dice.one_in(6) {
-            copies.catch_up(&mut world.dice);
-        } else if world.dice.one_in(5) {
+        if generator.rng.one_in(6) {
+            copies.catch_up(&mut generator.rng);
+        } else if generator.rng.one_in(5) {
             std::mem::swap(&mut copies.owner, &mut copies.follower);
         }
         // Stop writing to tables that were dropped or never created.
-        let there = query(&copies.owner, "SELECT name FROM sqlite_schema WHERE type = 'table'");
-        world.tables.retain(|table| there.contains(&vec![text(table)]));
-        world.full_text = there.contains(&vec![text("ft")]);
-        if world.tables.is_empty() {
-            let made = world.made;
+        let existing = query(&copies.owner, "SELECT name FROM sqlite_schema WHERE type = 'table'");
+        generator.tables.retain(|table| existing.contains(&vec![text(table)]));
+        generator.full_text = existing.contains(&vec![text("ft")]);
+        if generator.tables.is_empty() {
+            let made = generator.made;
             copies.batch(
                 &[transaction(&[&format!("CREATE TABLE e{made}(k, u UNIQUE, n, x)")])],
                 false,
             );
-            world.tables.push(format!("e{made}"));
+            generator.tables.push(format!("e{made}"));
         }
     }
-    copies.catch_up(&mut world.dice);
+    copies.catch_up(&mut generator.rng);
     assert!(copies.dir.path().exists());
     assert!(copies.finished > 0, "no interactive transaction was finished");
     copies.done

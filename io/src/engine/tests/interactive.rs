@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::Stepped;
+use quorate_core::engine::StepResult;
 
-use super::super::ffi::memory::Allowance;
+use super::super::ffi::memory::MemoryBudget;
 use super::*;
 
 impl Copies {
@@ -12,14 +12,14 @@ impl Copies {
         self.owner.begin(&self.limits).unwrap();
     }
 
-    fn try_step(&mut self, statements: &[&str]) -> Stepped {
+    fn try_step(&mut self, statements: &[&str]) -> StepResult {
         self.owner.step(&transaction(statements)).unwrap()
     }
 
     /// Runs a step that must succeed.
     #[track_caller]
     fn step(&mut self, statements: &[&str]) -> Vec<Rows> {
-        let Stepped { rows, error, lost } = self.try_step(statements);
+        let StepResult { rows, error, lost } = self.try_step(statements);
         assert_eq!((error, lost), (None, false), "{statements:?}");
         rows
     }
@@ -27,7 +27,7 @@ impl Copies {
     /// Runs one statement that must fail without ending the transaction.
     #[track_caller]
     fn fails(&mut self, statement: &str) -> SqlError {
-        let Stepped { rows, error, lost } = self.try_step(&[statement]);
+        let StepResult { rows, error, lost } = self.try_step(&[statement]);
         assert_eq!((rows.len(), lost), (0, false), "{statement}");
         error.expect("the statement should fail")
     }
@@ -35,8 +35,8 @@ impl Copies {
     /// Finishes the transaction, replicates any changes, and checks that both copies are equal.
     #[track_caller]
     fn end(&mut self) -> Outcome {
-        let Executed { mut outcomes, effects } = self.owner.finish().unwrap();
-        self.enter(effects);
+        let ExecuteResult { mut outcomes, effects } = self.owner.finish().unwrap();
+        self.replicate(effects);
         self.assert_same();
         assert_eq!(outcomes.len(), 1);
         outcomes.remove(0)
@@ -143,7 +143,7 @@ fn sqlite_rollback_ends_the_transaction() {
            BEGIN SELECT RAISE(ROLLBACK, 'too much'); END",
     ]);
     let before = copies.owner.content_hash().unwrap();
-    for (sql, says) in [
+    for (sql, expected) in [
         ("INSERT OR ROLLBACK INTO t VALUES(1)", "UNIQUE"),
         ("INSERT INTO t VALUES(11)", "too much"),
     ] {
@@ -154,7 +154,7 @@ fn sqlite_rollback_ends_the_transaction() {
         copies.step(&["INSERT INTO t VALUES(2)", "PRAGMA foreign_keys = OFF"]);
         let stepped = copies.try_step(&["SELECT 1", sql, "INSERT INTO t VALUES(3)"]);
         assert_eq!((stepped.rows.len(), stepped.lost), (1, true));
-        assert_kind(&stepped.error.unwrap(), SqlErrorKind::Constraint, says);
+        assert_kind(&stepped.error.unwrap(), SqlErrorKind::Constraint, expected);
         assert_eq!(copies.owner.content_hash().unwrap(), before);
         assert!(copies.owner.finish().is_err(), "nothing is open");
     }
@@ -276,15 +276,14 @@ fn memory_limit_covers_net_allocation_of_all_steps() {
     // Memory that stays allocated between calls counts against each of them.
     let conn = rusqlite::Connection::open_in_memory().unwrap();
     conn.execute_batch("CREATE TABLE t(a)").unwrap();
-    let mut allowance = Allowance::new(20_000_000);
-    let mut insert = || {
-        allowance.limited(|| conn.execute("INSERT INTO t VALUES(zeroblob(6000000))", [])).is_ok()
-    };
+    let mut budget = MemoryBudget::new(20_000_000);
+    let mut insert =
+        || budget.limited(|| conn.execute("INSERT INTO t VALUES(zeroblob(6000000))", [])).is_ok();
     let fit = (0..10).take_while(|_| insert()).count();
     assert!((1..4).contains(&fit), "{fit} inserts fit, although each would fit on its own");
-    let deleted = allowance.unlimited(|| conn.execute_batch("DELETE FROM t; VACUUM"));
+    let deleted = budget.unlimited(|| conn.execute_batch("DELETE FROM t; VACUUM"));
     assert_eq!(deleted, Ok(()));
-    let again = allowance.limited(|| conn.execute("INSERT INTO t VALUES(zeroblob(6000000))", []));
+    let again = budget.limited(|| conn.execute("INSERT INTO t VALUES(zeroblob(6000000))", []));
     assert_eq!(again, Ok(1));
 }
 

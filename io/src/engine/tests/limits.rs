@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::super::ffi::memory;
 use super::super::open;
-use super::super::watch::Watch;
+use super::super::watch::StatementWatch;
 use super::*;
 
 const ENDLESS: &str =
@@ -44,7 +44,7 @@ fn slow_statement_is_interrupted_and_rolled_back_alone() {
 #[test]
 fn watchdog_interrupts_without_the_progress_handler() {
     let mut conn = rusqlite::Connection::open_in_memory().unwrap();
-    let watch = Watch::over(&mut conn).unwrap();
+    let watch = StatementWatch::install(&mut conn).unwrap();
     conn.progress_handler(0, None::<fn() -> bool>).unwrap();
     let some = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < ?1)
                 SELECT count(*) FROM n";
@@ -221,7 +221,7 @@ fn words(n: u32) -> String {
 
 /// Retries a transaction until it has an outcome, as a shard does. Also returns the number of merge
 /// steps that preceded it.
-fn answered(copies: &mut Copies, statements: &[&str]) -> (Outcome, u32) {
+fn run_until_done(copies: &mut Copies, statements: &[&str]) -> (Outcome, u32) {
     let batch = [transaction(statements)];
     for merged in 0..30 {
         if let Some(outcome) = copies.batch(&batch).pop() {
@@ -237,7 +237,7 @@ fn large_fts_index_keeps_accepting_rows() {
     copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(body)"]);
     let mut merged = 0;
     for n in 0..700 {
-        let (outcome, times) = answered(&mut copies, &[&words(n)]);
+        let (outcome, times) = run_until_done(&mut copies, &[&words(n)]);
         outcome.unwrap_or_else(|error| panic!("row {n}: {error}"));
         merged += times;
         if n % 50 == 0 {
@@ -251,14 +251,15 @@ fn large_fts_index_keeps_accepting_rows() {
     for n in 0..40 {
         let rows: Vec<String> = (0..100).map(|row| words(700 + n * 100 + row)).collect();
         let rows: Vec<&str> = rows.iter().map(String::as_str).collect();
-        answered(&mut copies, &rows).0.unwrap_or_else(|error| panic!("rows {n}: {error}"));
+        run_until_done(&mut copies, &rows).0.unwrap_or_else(|error| panic!("rows {n}: {error}"));
     }
     copies.assert_same();
-    answered(&mut copies, &["DELETE FROM ft WHERE rowid % 100 = 0"]).0.unwrap();
+    run_until_done(&mut copies, &["DELETE FROM ft WHERE rowid % 100 = 0"]).0.unwrap();
     copies.run(&["INSERT INTO ft(ft) VALUES('integrity-check')"]);
     let found = "SELECT count(*) FROM ft WHERE ft MATCH 'c7'";
     assert_eq!(query(&copies.follower, found), [[int(4653)]]);
-    let error = answered(&mut copies, &["INSERT INTO ft(ft) VALUES('optimize')"]).0.unwrap_err();
+    let error =
+        run_until_done(&mut copies, &["INSERT INTO ft(ft) VALUES('optimize')"]).0.unwrap_err();
     assert_kind(&error, SqlErrorKind::TooLarge, "full-text index ft");
     copies.finish();
 }
@@ -282,8 +283,8 @@ fn fts_index_is_merged_before_retrying_an_interactive_transaction() {
                 copies.owner.rollback().unwrap();
             }
         }
-        let Executed { effects, .. } = copies.owner.finish().unwrap();
-        copies.enter(effects);
+        let ExecuteResult { effects, .. } = copies.owner.finish().unwrap();
+        copies.replicate(effects);
     }
     assert!(refused > 0, "no separate merge was ever needed");
     copies.finish();
@@ -301,9 +302,9 @@ fn fts_index_with_a_pending_merge_can_be_dropped_or_renamed() {
                 copies.owner.rollback().unwrap();
                 return false;
             }
-            let Executed { outcomes, effects } = copies.owner.finish().unwrap();
+            let ExecuteResult { outcomes, effects } = copies.owner.finish().unwrap();
             assert!(outcomes[0].is_ok(), "{outcomes:?}");
-            copies.enter(effects);
+            copies.replicate(effects);
             true
         };
         assert!((0..700).any(|n| !step(&words(n))), "no write was ever too large");
@@ -318,7 +319,7 @@ fn large_statements_do_not_accumulate_in_the_cache() {
     for n in 0..40 {
         let sql = format!("SELECT '{}', {n}", "x".repeat(1_000_000));
         copies.batch(&[transaction(&[&sql])])[0].as_ref().unwrap();
-        assert!(copies.owner.executor.statements.kept_bytes() < 2_000_000);
+        assert!(copies.owner.executor.statements.cached_sql_bytes() < 2_000_000);
     }
     copies.finish();
 }
@@ -331,17 +332,17 @@ fn idle_copy_releases_its_page_cache() {
         copies.run(&["INSERT INTO t VALUES (randomblob(2900000))"]);
     }
     // The query exceeds the limit unless released memory is credited to the budget first.
-    let taken = |engine: &mut SqliteEngine, at_rest: bool| {
+    let allocate = |engine: &mut SqliteEngine, release: bool| {
         memory::limited(1 << 20, || {
-            if at_rest {
-                engine.rest().unwrap();
+            if release {
+                engine.release_idle_resources().unwrap();
             }
             let blob = "SELECT length(hex(randomblob(4000000)))";
             engine.viewer.query_row(blob, [], |row| row.get::<_, i64>(0))
         })
     };
-    assert!(taken(&mut copies.owner, false).is_err());
-    assert_eq!(taken(&mut copies.owner, true), Ok(8_000_000));
+    assert!(allocate(&mut copies.owner, false).is_err());
+    assert_eq!(allocate(&mut copies.owner, true), Ok(8_000_000));
     let wal = open::with_suffix(copies.owner.path(), "-wal");
     assert_eq!(wal.metadata().unwrap().len(), 0, "the WAL is truncated too");
     copies.run(&["INSERT INTO t VALUES (2)"]);
@@ -385,7 +386,7 @@ fn transaction_memory_does_not_grow_with_the_number_of_statements() {
             }
         }
         let effects = copies.owner.finish().unwrap().effects;
-        copies.enter(effects);
+        copies.replicate(effects);
         assert_eq!(query(&copies.follower, "SELECT count(*) FROM t"), [[int(rows)]]);
     }
 }

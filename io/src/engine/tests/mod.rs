@@ -20,8 +20,8 @@ mod transactions;
 
 use bytes::Bytes;
 use quorate_core::engine::{
-    Effect, Engine, Executed, HashScope, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind,
-    SqlLimits, Statement, Transaction, Value,
+    Effect, Engine, ExecuteResult, HashScope, Outcome, Position, Reader, Rows, SqlError,
+    SqlErrorKind, SqlLimits, Statement, Transaction, Value,
 };
 use quorate_core::{Index, Term};
 use tempfile::TempDir;
@@ -66,13 +66,13 @@ impl Copies {
 
     /// Executes and commits a batch, and applies it to the follower.
     fn batch(&mut self, batch: &[Transaction]) -> Vec<Outcome> {
-        let Executed { outcomes, effects } = self.owner.execute(batch, &self.limits).unwrap();
-        self.enter(effects);
+        let ExecuteResult { outcomes, effects } = self.owner.execute(batch, &self.limits).unwrap();
+        self.replicate(effects);
         outcomes
     }
 
     /// Commits the owner's open transaction and applies it to the follower, if it has effects.
-    fn enter(&mut self, effects: Bytes) {
+    fn replicate(&mut self, effects: Bytes) {
         if effects.is_empty() {
             return;
         }
@@ -171,7 +171,7 @@ fn query(copy: &SqliteEngine, sql: &str) -> Vec<Vec<Value>> {
 }
 
 #[track_caller]
-fn assert_kind(error: &SqlError, kind: SqlErrorKind, says: &str) {
+fn assert_kind(error: &SqlError, kind: SqlErrorKind, expected: &str) {
     assert_eq!(error.kind, kind, "{error}");
-    assert!(error.message.contains(says), "{:?} does not contain {says:?}", error.message);
+    assert!(error.message.contains(expected), "{:?} does not contain {expected:?}", error.message);
 }

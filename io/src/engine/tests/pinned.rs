@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_core::engine::{Engine as _, SqlLimits, Statement, Transaction};
 use rusqlite::Connection;
 
-use super::super::{Pinned, SqliteEngine, Syncer};
+use super::super::{PinnedFile, SqliteEngine, Syncer};
 use super::{Copies, at, transaction};
 
 const ACCOUNTS: u64 = 500;
@@ -43,7 +43,7 @@ fn accounts(path: &Path) -> SqliteEngine {
     engine
 }
 
-fn whole(pinned: &Pinned) -> Vec<u8> {
+fn read_all(pinned: &PinnedFile) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(pinned.bytes()).unwrap()];
     for (part, bytes) in bytes.chunks_mut(10_000).enumerate() {
         pinned.read(part as u64 * 10_000, bytes).unwrap();
@@ -71,24 +71,24 @@ fn pinned_file_stays_at_one_position_during_writes() {
             }
             index
         });
-        let mut held = 0;
+        let mut pins = 0;
         for _ in 0..15 {
-            let Some(pinned) = Pinned::open(&path).unwrap() else { continue };
-            held += 1;
-            let first = whole(&pinned);
+            let Some(pinned) = PinnedFile::open(&path).unwrap() else { continue };
+            pins += 1;
+            let first = read_all(&pinned);
             std::thread::sleep(std::time::Duration::from_millis(20));
-            assert!(first == whole(&pinned), "the file changed while it was pinned");
+            assert!(first == read_all(&pinned), "the file changed while it was pinned");
             std::fs::write(&target, first).unwrap();
-            let given = SqliteEngine::open(&target).unwrap();
-            assert_eq!(given.position(), pinned.position());
-            drop(given);
+            let received = SqliteEngine::open(&target).unwrap();
+            assert_eq!(received.position(), pinned.position());
+            drop(received);
             let conn = Connection::open(&target).unwrap();
             let one = |sql: &str| conn.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
             assert_eq!(one("SELECT i FROM n").cast_unsigned(), pinned.position().index.0);
             assert_eq!(one("SELECT sum(v) FROM a"), 50_000);
-            let sound: String =
+            let integrity: String =
                 conn.query_row("PRAGMA integrity_check", [], |row| row.get(0)).unwrap();
-            assert_eq!(sound, "ok");
+            assert_eq!(integrity, "ok");
             drop(conn);
             for suffix in ["", "-wal", "-shm"] {
                 let _ = std::fs::remove_file(dir.path().join(format!("given.db{suffix}")));
@@ -96,7 +96,7 @@ fn pinned_file_stays_at_one_position_during_writes() {
         }
         stop.store(true, Ordering::Relaxed);
         let last = writer.join().unwrap();
-        assert!(held >= 5, "too few pins succeeded: {held} of 15");
+        assert!(pins >= 5, "too few pins succeeded: {pins} of 15");
         assert!(last > 20, "too few concurrent writes: {last}");
     });
     // The engine is not blocked afterwards.
@@ -111,10 +111,10 @@ fn file_cannot_be_pinned_while_an_older_reader_is_open() {
     Syncer::open(&path).unwrap().sync().unwrap();
     let view = copies.owner.view(quorate_core::engine::HashScope::Full).unwrap();
     copies.outcome(&["INSERT INTO t VALUES(1)"]).unwrap();
-    let behind = Pinned::open(&path).unwrap();
+    let behind = PinnedFile::open(&path).unwrap();
     assert!(behind.is_none(), "the view reads an older state");
     drop(view);
-    let pinned = Pinned::open(&path).unwrap().expect("no other reader is open");
+    let pinned = PinnedFile::open(&path).unwrap().expect("no other reader is open");
     assert_eq!(pinned.position(), at(2));
     let before = pinned.wal_bytes().unwrap();
     copies.outcome(&["INSERT INTO t VALUES(2)"]).unwrap();

@@ -48,13 +48,13 @@ fn reader_sees_a_consistent_state_during_writes() {
 #[test]
 fn reader_reports_the_foreign_keys_setting() {
     let mut copies = Copies::new();
-    let ask = transaction(&["PRAGMA foreign_keys"]);
+    let request = transaction(&["PRAGMA foreign_keys"]);
     let mut readers = [copies.owner.reader().unwrap(), copies.follower.reader().unwrap()];
     for (change, on) in [("ON", 1), ("OFF", 0), ("ON", 1)] {
         copies
             .run(&["CREATE TABLE IF NOT EXISTS t(a)", &format!("PRAGMA foreign_keys = {change}")]);
         for reader in &mut readers {
-            let (_, outcome) = reader.query(&ask, &SqlLimits::default()).unwrap();
+            let (_, outcome) = reader.query(&request, &SqlLimits::default()).unwrap();
             assert_eq!(outcome.unwrap()[0].rows, [[int(on)]], "{change}");
         }
     }
@@ -122,7 +122,7 @@ fn view_hash_is_unaffected_by_later_writes() {
     copies.owner.commit(at(2), &[]).unwrap();
     assert_ne!(copies.owner.content_hash().unwrap(), before);
     let (to, from) = std::sync::mpsc::channel();
-    let hashing = super::super::Hashing::start(view, "hashes".into(), move |hash| {
+    let hashing = super::super::HashTask::start(view, "hashes".into(), move |hash| {
         to.send(hash).unwrap();
     });
     let hashing = hashing.unwrap();
@@ -141,7 +141,7 @@ fn dropping_a_hash_task_stops_it() {
     copies.run(&[fill]);
     let (to, from) = std::sync::mpsc::channel();
     let view = copies.owner.view(HashScope::Full).unwrap();
-    let hashing = super::super::Hashing::start(view, "hashes".into(), move |hash| {
+    let hashing = super::super::HashTask::start(view, "hashes".into(), move |hash| {
         to.send(hash).unwrap();
     });
     drop(hashing.unwrap());

@@ -192,7 +192,7 @@ fn entries_of_earlier_releases_still_apply() {
     let (one, two) = ([1, 2], [1, 4]);
     effects::put_insert(&mut bytes, 0, Some(1));
     bytes.extend(one);
-    effects::put_update(&mut bytes, 0, &effects::Key::Rowid(1), crc32c::crc32c(&one), None, 1);
+    effects::put_update(&mut bytes, 0, &effects::RowKey::Rowid(1), crc32c::crc32c(&one), None, 1);
     bytes.push(0);
     bytes.extend(two);
     let mut copies = Copies::new();

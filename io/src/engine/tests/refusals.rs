@@ -3,14 +3,14 @@
 use rusqlite::Connection;
 
 use super::super::adopt::adopt;
-use super::super::open::make_meta;
+use super::super::open::create_tables_sql;
 use super::*;
 
 #[track_caller]
-fn unsupported(copies: &mut Copies, sql: &str, says: &str) {
+fn unsupported(copies: &mut Copies, sql: &str, expected: &str) {
     let error = copies.refused(&["INSERT INTO t VALUES(1)", sql]);
     assert_eq!(error.statement, 1, "{sql}: {error}");
-    assert_kind(&error, SqlErrorKind::Unsupported, says);
+    assert_kind(&error, SqlErrorKind::Unsupported, expected);
 }
 
 fn table() -> Copies {
@@ -45,10 +45,10 @@ fn connection_setting_pragmas_can_be_read() {
     let mut copies = table();
     let mut reader = copies.owner.reader().unwrap();
     for pragma in ["read_uncommitted", "secure_delete", "temp_store", "trusted_schema"] {
-        let ask = transaction(&[&format!("PRAGMA {pragma}")]);
-        let (_, told) = reader.query(&ask, &SqlLimits::default()).unwrap();
-        assert_eq!(told.unwrap()[0].rows.len(), 1, "{pragma}");
-        assert!(copies.batch(&[ask])[0].is_ok(), "{pragma}");
+        let request = transaction(&[&format!("PRAGMA {pragma}")]);
+        let (_, outcome) = reader.query(&request, &SqlLimits::default()).unwrap();
+        assert_eq!(outcome.unwrap()[0].rows.len(), 1, "{pragma}");
+        assert!(copies.batch(&[request])[0].is_ok(), "{pragma}");
     }
     copies.run(&["PRAGMA read_uncommitted = 0"]);
     unsupported(&mut copies, "PRAGMA read_uncommitted = 1", "read_uncommitted");
@@ -59,7 +59,7 @@ fn connection_setting_pragmas_can_be_read() {
 fn cached_internal_statements_are_rejected_for_clients() {
     let mut copies = table();
     copies.run(&["INSERT INTO t VALUES(1)"]);
-    for sql in super::super::open::OWN {
+    for sql in super::super::open::INTERNAL_STATEMENTS {
         unsupported(&mut copies, sql, "");
         unsupported(&mut copies, &format!(" {sql} "), "");
     }
@@ -275,7 +275,7 @@ fn file_with_a_trigger_on_internal_tables_is_not_adopted() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("x.sqlite");
     let conn = Connection::open(&path).unwrap();
-    conn.execute_batch(&make_meta()).unwrap();
+    conn.execute_batch(&create_tables_sql()).unwrap();
     conn.execute_batch(
         "CREATE TRIGGER x AFTER UPDATE OF position_index ON _quorate_meta
          BEGIN UPDATE _quorate_meta SET position_index = position_index + 1000; END",

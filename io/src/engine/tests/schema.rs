@@ -369,7 +369,7 @@ fn drop_table_is_refused_only_if_it_would_change_another_table() {
         let remedy = transaction(&["PRAGMA foreign_keys = OFF", "DROP TABLE a"]);
         assert_eq!(copies.owner.step(&remedy).unwrap().error, None);
         let effects = copies.owner.finish().unwrap().effects;
-        copies.enter(effects);
+        copies.replicate(effects);
         assert_eq!(query(&copies.follower, "SELECT a FROM b"), [[int(2)]]);
         copies.finish();
     }

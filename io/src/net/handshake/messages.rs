@@ -36,9 +36,9 @@ pub const PROTOCOL_VERSION: u16 = 1;
 /// The first bytes that each side sends.
 pub const MAGIC: [u8; 4] = *b"QRTN";
 /// Size of the header (magic and version), which has the same format in every version.
-pub const HEAD_BYTES: usize = 6;
+pub const HEADER_BYTES: usize = 6;
 /// Length of message 1.
-pub const HELLO_BYTES: usize = HEAD_BYTES + 16;
+pub const HELLO_BYTES: usize = HEADER_BYTES + 16;
 /// Length of message 2.
 pub const CHALLENGE_BYTES: usize = HELLO_BYTES + ELEMENT_BYTES;
 /// Length of message 3.
@@ -48,9 +48,9 @@ pub const ANSWER_BYTES: usize = CONFIRM_BYTES + NOISE_BYTES;
 
 const ELEMENT_BYTES: usize = 32;
 const CONFIRM_BYTES: usize = 32;
-const MARK_BYTES: usize = 16;
+const PROCESS_ID_BYTES: usize = 16;
 /// Size of a Noise message: an X25519 public key and the sender's encrypted process id.
-const NOISE_BYTES: usize = 32 + MARK_BYTES + TAG_BYTES;
+const NOISE_BYTES: usize = 32 + PROCESS_ID_BYTES + TAG_BYTES;
 
 const NOISE_PATTERN: &str = "Noise_NNpsk0_25519_AESGCM_BLAKE2s";
 const TRANSCRIPT_CONTEXT: &str = "quorate 2026 node handshake: transcript";
@@ -64,19 +64,19 @@ const SIDE_B: u8 = b'B';
 
 /// Returns this node's header: magic and version.
 #[must_use]
-pub fn head() -> [u8; HEAD_BYTES] {
-    let mut head = [0; HEAD_BYTES];
-    head[..4].copy_from_slice(&MAGIC);
-    head[4..].copy_from_slice(&PROTOCOL_VERSION.to_be_bytes());
-    head
+pub fn header() -> [u8; HEADER_BYTES] {
+    let mut header = [0; HEADER_BYTES];
+    header[..4].copy_from_slice(&MAGIC);
+    header[4..].copy_from_slice(&PROTOCOL_VERSION.to_be_bytes());
+    header
 }
 
 /// Validates the peer's header.
 ///
 /// # Errors
 /// [`HandshakeError::NotQuorate`] or [`HandshakeError::VersionMismatch`].
-pub fn check_head(head: &[u8; HEAD_BYTES]) -> Result<(), HandshakeError> {
-    let [m0, m1, m2, m3, high, low] = *head;
+pub fn check_header(header: &[u8; HEADER_BYTES]) -> Result<(), HandshakeError> {
+    let [m0, m1, m2, m3, high, low] = *header;
     if [m0, m1, m2, m3] != MAGIC {
         return Err(HandshakeError::NotQuorate);
     }
@@ -89,14 +89,14 @@ pub fn check_head(head: &[u8; HEAD_BYTES]) -> Result<(), HandshakeError> {
 
 fn hello(me: NodeId) -> [u8; HELLO_BYTES] {
     let mut hello = [0; HELLO_BYTES];
-    hello[..HEAD_BYTES].copy_from_slice(&head());
-    hello[HEAD_BYTES..].copy_from_slice(&me.0.to_be_bytes());
+    hello[..HEADER_BYTES].copy_from_slice(&header());
+    hello[HEADER_BYTES..].copy_from_slice(&me.0.to_be_bytes());
     hello
 }
 
-fn id_of(hello: &[u8]) -> NodeId {
+fn node_id_of(hello: &[u8]) -> NodeId {
     let mut id = [0; 16];
-    id.copy_from_slice(&hello[HEAD_BYTES..HELLO_BYTES]);
+    id.copy_from_slice(&hello[HEADER_BYTES..HELLO_BYTES]);
     NodeId(u128::from_be_bytes(id))
 }
 
@@ -108,11 +108,11 @@ pub struct Initiator {
 }
 
 /// The dialing side, after it has sent its proof.
-pub struct Proving {
+pub struct AwaitingAnswer {
     peer: NodeId,
     keys: Keys,
     noise: HandshakeState,
-    mark: [u8; MARK_BYTES],
+    process_id: [u8; PROCESS_ID_BYTES],
 }
 
 /// The accepting side, after it has sent its challenge.
@@ -120,7 +120,7 @@ pub struct Responder {
     peer: NodeId,
     transcript: blake3::Hasher,
     spake: Spake2<Ed25519Group>,
-    mark: [u8; MARK_BYTES],
+    process_id: [u8; PROCESS_ID_BYTES],
 }
 
 /// The keys that both sides derive from the SPAKE2 secret and the transcript.
@@ -143,13 +143,13 @@ impl Initiator {
     /// that fails verification.
     ///
     /// # Errors
-    /// As [`check_head`].
+    /// As [`check_header`].
     pub fn prove(
         self,
         challenge: &[u8; CHALLENGE_BYTES],
-    ) -> Result<(Proving, [u8; PROOF_BYTES]), HandshakeError> {
-        check_head(challenge.first_chunk().unwrap_or(&[0; HEAD_BYTES]))?;
-        let peer = id_of(challenge);
+    ) -> Result<(AwaitingAnswer, [u8; PROOF_BYTES]), HandshakeError> {
+        check_header(challenge.first_chunk().unwrap_or(&[0; HEADER_BYTES]))?;
+        let peer = node_id_of(challenge);
         let (ids, password) = (identities(self.me, peer), Password::new(self.credentials.key()));
         let (spake, x) = Spake2::<Ed25519Group>::start_a(&password, &ids.0, &ids.1);
         let mut transcript = transcript(&self.credentials, &self.hello, challenge);
@@ -159,13 +159,13 @@ impl Initiator {
         let mut proof = [0; PROOF_BYTES];
         proof[..ELEMENT_BYTES].copy_from_slice(&x[1..]);
         proof[ELEMENT_BYTES..][..CONFIRM_BYTES].copy_from_slice(keys.confirm_initiator.as_bytes());
-        let mark = self.credentials.mark();
-        write_noise(&mut noise, &mark, &mut proof[ELEMENT_BYTES + CONFIRM_BYTES..]);
-        Ok((Proving { peer, keys, noise, mark }, proof))
+        let process_id = self.credentials.process_id();
+        write_noise(&mut noise, &process_id, &mut proof[ELEMENT_BYTES + CONFIRM_BYTES..]);
+        Ok((AwaitingAnswer { peer, keys, noise, process_id }, proof))
     }
 }
 
-impl Proving {
+impl AwaitingAnswer {
     /// Verifies the responder's confirmation and completes the handshake.
     ///
     /// # Errors
@@ -176,7 +176,7 @@ impl Proving {
         if self.keys.confirm_responder != *confirm {
             return Err(HandshakeError::Refused);
         }
-        let same_process = read_noise(&mut self.noise, noise)? == self.mark;
+        let same_process = read_noise(&mut self.noise, noise)? == self.process_id;
         established(self.peer, same_process, self.noise)
     }
 }
@@ -185,21 +185,21 @@ impl Responder {
     /// Processes the hello and returns the challenge to send.
     ///
     /// # Errors
-    /// As [`check_head`].
+    /// As [`check_header`].
     pub fn challenge(
         credentials: &Credentials,
         me: NodeId,
         their_hello: &[u8; HELLO_BYTES],
     ) -> Result<(Self, [u8; CHALLENGE_BYTES]), HandshakeError> {
-        check_head(their_hello.first_chunk().unwrap_or(&[0; HEAD_BYTES]))?;
-        let peer = id_of(their_hello);
+        check_header(their_hello.first_chunk().unwrap_or(&[0; HEADER_BYTES]))?;
+        let peer = node_id_of(their_hello);
         let (ids, password) = (identities(peer, me), Password::new(credentials.key()));
         let (spake, y) = Spake2::<Ed25519Group>::start_b(&password, &ids.0, &ids.1);
         let mut challenge = [0; CHALLENGE_BYTES];
         challenge[..HELLO_BYTES].copy_from_slice(&hello(me));
         challenge[HELLO_BYTES..].copy_from_slice(&y[1..]);
         let transcript = transcript(credentials, their_hello, &challenge);
-        Ok((Self { peer, transcript, spake, mark: credentials.mark() }, challenge))
+        Ok((Self { peer, transcript, spake, process_id: credentials.process_id() }, challenge))
     }
 
     /// Verifies the proof. Returns the established session and the answer to send.
@@ -218,10 +218,10 @@ impl Responder {
             return Err(HandshakeError::Refused);
         }
         let mut noise = keys.noise(false);
-        let same_process = read_noise(&mut noise, noise_1)? == self.mark;
+        let same_process = read_noise(&mut noise, noise_1)? == self.process_id;
         let mut answer = [0; ANSWER_BYTES];
         answer[..CONFIRM_BYTES].copy_from_slice(keys.confirm_responder.as_bytes());
-        write_noise(&mut noise, &self.mark, &mut answer[CONFIRM_BYTES..]);
+        write_noise(&mut noise, &self.process_id, &mut answer[CONFIRM_BYTES..]);
         Ok((established(self.peer, same_process, noise)?, answer))
     }
 }
@@ -242,13 +242,13 @@ impl Keys {
     fn derive(
         spake: Spake2<Ed25519Group>,
         their_side: u8,
-        theirs: &[u8],
+        peer_element: &[u8],
         transcript: &blake3::Hasher,
     ) -> Self {
-        let mut marked = [their_side; 1 + ELEMENT_BYTES];
-        marked[1..].copy_from_slice(theirs);
+        let mut prefixed = [their_side; 1 + ELEMENT_BYTES];
+        prefixed[1..].copy_from_slice(peer_element);
         let mut shared = Zeroizing::new([0; 32]);
-        match spake.finish(&marked) {
+        match spake.finish(&prefixed) {
             Ok(key) if key.len() == shared.len() => shared.copy_from_slice(&Zeroizing::new(key)),
             _ => shared.copy_from_slice(&refusal()[..32]),
         }
@@ -295,9 +295,9 @@ fn transcript(
     hasher
 }
 
-fn write_noise(noise: &mut HandshakeState, mark: &[u8; MARK_BYTES], out: &mut [u8]) {
+fn write_noise(noise: &mut HandshakeState, process_id: &[u8; PROCESS_ID_BYTES], out: &mut [u8]) {
     debug_assert_eq!(out.len(), NOISE_BYTES);
-    let written = noise.write_message(mark, out);
+    let written = noise.write_message(process_id, out);
     assert_eq!(
         written.ok(),
         Some(NOISE_BYTES),
@@ -308,10 +308,10 @@ fn write_noise(noise: &mut HandshakeState, mark: &[u8; MARK_BYTES], out: &mut [u
 fn read_noise(
     noise: &mut HandshakeState,
     message: &[u8],
-) -> Result<[u8; MARK_BYTES], HandshakeError> {
+) -> Result<[u8; PROCESS_ID_BYTES], HandshakeError> {
     let mut payload = [0; NOISE_BYTES];
     match noise.read_message(message, &mut payload) {
-        Ok(MARK_BYTES) => payload.first_chunk().copied().ok_or(HandshakeError::Refused),
+        Ok(PROCESS_ID_BYTES) => payload.first_chunk().copied().ok_or(HandshakeError::Refused),
         Ok(_) | Err(_) => Err(HandshakeError::Refused),
     }
 }

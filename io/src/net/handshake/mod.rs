@@ -11,7 +11,7 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use self::messages::{
-    ANSWER_BYTES, CHALLENGE_BYTES, HEAD_BYTES, HELLO_BYTES, Initiator, PROOF_BYTES, Responder,
+    ANSWER_BYTES, CHALLENGE_BYTES, HEADER_BYTES, HELLO_BYTES, Initiator, PROOF_BYTES, Responder,
 };
 use self::session::Session;
 use super::credentials::Credentials;
@@ -66,7 +66,7 @@ where
 {
     let (initiator, hello) = Initiator::new(credentials, me);
     stream.write_all(&hello).await?;
-    let challenge: [u8; CHALLENGE_BYTES] = read_with_head(stream).await?;
+    let challenge: [u8; CHALLENGE_BYTES] = read_with_header(stream).await?;
     let (proving, proof) = initiator.prove(&challenge)?;
     stream.write_all(&proof).await?;
     let mut answer = [0; ANSWER_BYTES];
@@ -87,10 +87,10 @@ pub async fn respond<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let hello: [u8; HELLO_BYTES] = match read_with_head(stream).await {
+    let hello: [u8; HELLO_BYTES] = match read_with_header(stream).await {
         Err(mismatch @ HandshakeError::VersionMismatch { .. }) => {
             // Send our version, so that the peer can log both.
-            stream.write_all(&messages::head()).await?;
+            stream.write_all(&messages::header()).await?;
             return Err(mismatch);
         }
         read => read?,
@@ -106,17 +106,17 @@ where
 
 /// Reads a message that starts with a header. The header is validated first, because the rest has a
 /// different length in other versions.
-async fn read_with_head<S, const BYTES: usize>(
+async fn read_with_header<S, const BYTES: usize>(
     stream: &mut S,
 ) -> Result<[u8; BYTES], HandshakeError>
 where
     S: AsyncRead + Unpin,
 {
     let mut message = [0; BYTES];
-    let mut head = [0; HEAD_BYTES];
-    stream.read_exact(&mut head).await?;
-    messages::check_head(&head)?;
-    message[..HEAD_BYTES].copy_from_slice(&head);
-    stream.read_exact(&mut message[HEAD_BYTES..]).await?;
+    let mut header = [0; HEADER_BYTES];
+    stream.read_exact(&mut header).await?;
+    messages::check_header(&header)?;
+    message[..HEADER_BYTES].copy_from_slice(&header);
+    stream.read_exact(&mut message[HEADER_BYTES..]).await?;
     Ok(message)
 }

@@ -28,7 +28,7 @@ pub enum SessionError {
 }
 
 /// The cipher state of both directions, shared by the sealer and the opener.
-type Shared = Arc<RwLock<StatelessTransportState>>;
+type SharedCipherState = Arc<RwLock<StatelessTransportState>>;
 
 /// The sending and receiving halves of a session.
 pub struct Session {
@@ -42,25 +42,25 @@ impl Session {
     pub(crate) fn new(state: StatelessTransportState) -> Self {
         let state = Arc::new(RwLock::new(state));
         Self {
-            sealer: Sealer { state: state.clone(), nonce: 0, rekey: REKEY_RECORDS },
-            opener: Opener { state, nonce: 0, rekey: REKEY_RECORDS },
+            sealer: Sealer { state: state.clone(), nonce: 0, rekey_interval: REKEY_RECORDS },
+            opener: Opener { state, nonce: 0, rekey_interval: REKEY_RECORDS },
         }
     }
 
     /// Overrides the rekey interval. Both sides must use the same value.
     #[cfg(test)]
     pub(crate) fn rekey_every(mut self, records: u64) -> Self {
-        self.sealer.rekey = records;
-        self.opener.rekey = records;
+        self.sealer.rekey_interval = records;
+        self.opener.rekey_interval = records;
         self
     }
 }
 
 /// Encrypts records in sequence.
 pub struct Sealer {
-    state: Shared,
+    state: SharedCipherState,
     nonce: u64,
-    rekey: u64,
+    rekey_interval: u64,
 }
 
 impl Sealer {
@@ -74,7 +74,7 @@ impl Sealer {
     pub fn seal(&mut self, plain: &[u8], out: &mut Vec<u8>) -> Result<(), SessionError> {
         assert!(plain.len() <= PLAIN_BYTES_MAX, "plaintext exceeds the record size");
         let next = self.nonce.checked_add(1).ok_or(SessionError::Exhausted)?;
-        if self.nonce > 0 && self.nonce.is_multiple_of(self.rekey) {
+        if self.nonce > 0 && self.nonce.is_multiple_of(self.rekey_interval) {
             self.state.write().unwrap_or_else(PoisonError::into_inner).rekey_outgoing();
         }
         let start = out.len();
@@ -97,9 +97,9 @@ impl Sealer {
 
 /// Decrypts records in the order in which they were encrypted.
 pub struct Opener {
-    state: Shared,
+    state: SharedCipherState,
     nonce: u64,
-    rekey: u64,
+    rekey_interval: u64,
 }
 
 impl Opener {
@@ -116,7 +116,7 @@ impl Opener {
         let bytes = sealed.len().checked_sub(TAG_BYTES).ok_or(SessionError::Forged)?;
         assert!(plain.len() >= bytes, "output buffer is too small for the record");
         let next = self.nonce.checked_add(1).ok_or(SessionError::Exhausted)?;
-        if self.nonce > 0 && self.nonce.is_multiple_of(self.rekey) {
+        if self.nonce > 0 && self.nonce.is_multiple_of(self.rekey_interval) {
             self.state.write().unwrap_or_else(PoisonError::into_inner).rekey_incoming();
         }
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);

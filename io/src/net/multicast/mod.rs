@@ -16,9 +16,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use self::sockets::Sender;
 use super::bind::StartError;
 use super::config::MulticastConfig;
-use super::events::{NetEvent, Trouble};
+use super::events::{NetEvent, NetNotice};
 use super::interfaces::{self, HostAddress, MulticastInterface};
-use super::shared::Shared;
+use super::shared::TransportState;
 use crate::config::Patterns;
 
 /// Membership of the multicast group on all selected interfaces.
@@ -27,26 +27,26 @@ pub(crate) struct Multicast {
     group: SocketAddrV4,
     bind: IpAddr,
     filter: Patterns,
-    shared: Arc<Shared>,
-    ports: Mutex<BTreeMap<MulticastInterface, Port>>,
+    shared: Arc<TransportState>,
+    interface_states: Mutex<BTreeMap<MulticastInterface, InterfaceState>>,
 }
 
 /// The state of one selected interface.
 #[derive(Default)]
-struct Port {
+struct InterfaceState {
     /// The sending socket, if it could be opened.
     sender: Option<Sender>,
     /// Whether the group has been joined on this interface.
     is_joined: bool,
     /// The last reported status, so that only changes are logged.
-    said: Said,
+    reported: ReportedStatus,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Said {
+enum ReportedStatus {
     #[default]
-    Nothing,
-    Works,
+    Unreported,
+    Active,
     Failing(io::ErrorKind),
 }
 
@@ -54,40 +54,40 @@ impl Multicast {
     /// Joins the group on all selected interfaces and starts a task that tracks interface changes.
     ///
     /// # Errors
-    /// [`StartError::NotAGroup`], [`StartError::Multicast`] or [`StartError::Interfaces`]. A
+    /// [`StartError::NotMulticast`], [`StartError::Multicast`] or [`StartError::Interfaces`]. A
     /// failure on an individual interface is not an error and is retried.
     pub(crate) fn start(
         config: MulticastConfig,
         bind: IpAddr,
         filter: Patterns,
-        shared: Arc<Shared>,
+        shared: Arc<TransportState>,
     ) -> Result<Arc<Self>, StartError> {
         if !config.group.is_multicast() {
-            return Err(StartError::NotAGroup(config.group));
+            return Err(StartError::NotMulticast(config.group));
         }
         let group = SocketAddrV4::new(config.group, config.port);
         let failed = |error| StartError::Multicast { group: group.into(), error };
         let receiver = sockets::receiver(group).map_err(failed)?;
         let now = interfaces::list().map_err(StartError::Interfaces)?;
-        let ports = Mutex::default();
-        let this = Arc::new(Self { config, group, bind, filter, shared, ports });
-        this.follow(&receiver, &now);
-        if this.ports().is_empty() {
-            this.shared.trouble(Trouble::NoMulticastInterface);
+        let interface_states = Mutex::default();
+        let this = Arc::new(Self { config, group, bind, filter, shared, interface_states });
+        this.update_interfaces(&receiver, &now);
+        if this.interface_states().is_empty() {
+            this.shared.report_notice(NetNotice::NoMulticastInterface);
         }
         let routed = |host: &HostAddress| matches!(host.ip, IpAddr::V6(ip) if !ip.is_loopback() && !ip.is_unicast_link_local());
         if !bind.is_loopback()
-            && this.ports().keys().all(|interface| interface.ip.is_loopback())
+            && this.interface_states().keys().all(|interface| interface.ip.is_loopback())
             && now.iter().any(|host| host.up && routed(host))
         {
-            this.shared.trouble(Trouble::AnnouncedHereAlone);
+            this.shared.report_notice(NetNotice::NoIpv4Interface);
         }
         this.shared.tasks.spawn(this.clone().run(receiver));
         Ok(this)
     }
 
-    fn ports(&self) -> MutexGuard<'_, BTreeMap<MulticastInterface, Port>> {
-        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
+    fn interface_states(&self) -> MutexGuard<'_, BTreeMap<MulticastInterface, InterfaceState>> {
+        self.interface_states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends a datagram on every working interface.
@@ -100,36 +100,44 @@ impl Multicast {
             self.shared.count(|c| c.datagrams_oversized += 1);
             return;
         }
-        for (interface, port) in self.ports().iter_mut() {
-            let Some(sender) = &port.sender else { continue };
+        for (interface, state) in self.interface_states().iter_mut() {
+            let Some(sender) = &state.sender else { continue };
             match sender.send(datagram, self.group) {
-                Ok(()) if port.is_joined => self.say(interface, port, Ok(())),
+                Ok(()) if state.is_joined => self.report_status(interface, state, Ok(())),
                 Ok(()) => {}
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                     self.shared.count(|c| c.datagrams_dropped += 1);
                 }
-                Err(error) => self.say(interface, port, Err(error)),
+                Err(error) => self.report_status(interface, state, Err(error)),
             }
         }
     }
 
     /// Reports the status of an interface if it has changed.
-    fn say(&self, interface: &MulticastInterface, port: &mut Port, now: io::Result<()>) {
+    fn report_status(
+        &self,
+        interface: &MulticastInterface,
+        state: &mut InterfaceState,
+        now: io::Result<()>,
+    ) {
         let name = format!("{} ({})", interface.name, interface.ip);
-        let said = now.as_ref().map_or_else(|e| Said::Failing(e.kind()), |()| Said::Works);
-        if said == port.said {
+        let reported = now
+            .as_ref()
+            .map_or_else(|e| ReportedStatus::Failing(e.kind()), |()| ReportedStatus::Active);
+        if reported == state.reported {
             return;
         }
-        port.said = said;
-        self.shared.trouble(match now {
-            Ok(()) => Trouble::MulticastWorks { interface: name },
-            Err(error) => Trouble::MulticastFailing { interface: name, error },
+        state.reported = reported;
+        self.shared.report_notice(match now {
+            Ok(()) => NetNotice::MulticastActive { interface: name },
+            Err(error) => NetNotice::MulticastFailing { interface: name, error },
         });
     }
 
     /// Receives datagrams and polls the interfaces until the transport stops.
     async fn run(self: Arc<Self>, receiver: UdpSocket) {
-        let mut poll = interval(self.config.poll.max(std::time::Duration::from_millis(10)));
+        let mut poll =
+            interval(self.config.poll_interval.max(std::time::Duration::from_millis(10)));
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // One byte more than the limit, to detect oversized datagrams.
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
@@ -141,7 +149,7 @@ impl Multicast {
                     Err(_) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
                 },
                 _ = poll.tick() => match interfaces::list() {
-                    Ok(now) => self.follow(&receiver, &now),
+                    Ok(now) => self.update_interfaces(&receiver, &now),
                     Err(error) => tracing::debug!(%error, "cannot list network interfaces"),
                 },
                 () = self.shared.stopped() => return,
@@ -156,8 +164,8 @@ impl Multicast {
         if !self.config.trusted.allows(from.ip()) {
             return self.shared.count(|c| c.datagrams_untrusted += 1);
         }
-        let mine = |p: &Port| p.sender.as_ref().is_some_and(|s| s.local() == from);
-        if self.ports().values().any(mine) {
+        let is_own = |p: &InterfaceState| p.sender.as_ref().is_some_and(|s| s.local() == from);
+        if self.interface_states().values().any(is_own) {
             return;
         }
         let bytes = Bytes::copy_from_slice(bytes);
@@ -168,38 +176,38 @@ impl Multicast {
     }
 
     /// Leaves the group on removed interfaces, joins it on new ones, and retries failed ones.
-    fn follow(&self, receiver: &UdpSocket, now: &[HostAddress]) {
+    fn update_interfaces(&self, receiver: &UdpSocket, now: &[HostAddress]) {
         let chosen: BTreeSet<MulticastInterface> =
             interfaces::for_multicast(now, self.bind, &self.filter);
-        let mut ports = self.ports();
-        ports.retain(|interface, port| {
+        let mut interface_states = self.interface_states();
+        interface_states.retain(|interface, state| {
             if chosen.contains(interface) {
                 return true;
             }
             // This fails harmlessly if the interface was removed, which also ended its membership.
             let _ = sockets::leave(receiver, *self.group.ip(), interface.index);
             // Loopback is deselected when a real network comes back, which is not worth reporting.
-            if port.said != Said::Nothing && !interface.ip.is_loopback() {
+            if state.reported != ReportedStatus::Unreported && !interface.ip.is_loopback() {
                 let interface = format!("{} ({})", interface.name, interface.ip);
-                self.shared.trouble(Trouble::InterfaceGone { interface });
+                self.shared.report_notice(NetNotice::InterfaceDown { interface });
             }
             false
         });
         for interface in chosen {
-            let mut port = ports.remove(&interface).unwrap_or_default();
-            if !port.is_joined {
-                let joined = self.join(receiver, &interface, &mut ports);
-                port.is_joined = joined.is_ok();
-                self.say(&interface, &mut port, joined);
+            let mut state = interface_states.remove(&interface).unwrap_or_default();
+            if !state.is_joined {
+                let joined = self.join(receiver, &interface, &mut interface_states);
+                state.is_joined = joined.is_ok();
+                self.report_status(&interface, &mut state, joined);
             }
             // Open the sender even if joining failed: peers may still receive our announcements.
-            if port.sender.is_none() {
+            if state.sender.is_none() {
                 match Sender::open(&interface, &self.config) {
-                    Ok(sender) => port.sender = Some(sender),
-                    Err(error) => self.say(&interface, &mut port, Err(error)),
+                    Ok(sender) => state.sender = Some(sender),
+                    Err(error) => self.report_status(&interface, &mut state, Err(error)),
                 }
             }
-            ports.insert(interface, port);
+            interface_states.insert(interface, state);
         }
     }
 
@@ -209,14 +217,15 @@ impl Multicast {
         &self,
         receiver: &UdpSocket,
         interface: &MulticastInterface,
-        ports: &mut BTreeMap<MulticastInterface, Port>,
+        interface_states: &mut BTreeMap<MulticastInterface, InterfaceState>,
     ) -> io::Result<()> {
         let joined = sockets::join(receiver, *self.group.ip(), interface.index);
-        let of_containers = interfaces::is_of_containers;
-        let (Err(_), false) = (&joined, of_containers(&interface.name)) else { return joined };
-        let bridge = ports.iter_mut().find(|(i, port)| port.is_joined && of_containers(&i.name));
-        let Some((bridge, port)) = bridge else { return joined };
-        port.is_joined = false;
+        let is_container = interfaces::is_container_interface;
+        let (Err(_), false) = (&joined, is_container(&interface.name)) else { return joined };
+        let bridge =
+            interface_states.iter_mut().find(|(i, state)| state.is_joined && is_container(&i.name));
+        let Some((bridge, state)) = bridge else { return joined };
+        state.is_joined = false;
         let _ = sockets::leave(receiver, *self.group.ip(), bridge.index);
         sockets::join(receiver, *self.group.ip(), interface.index)
     }

@@ -6,7 +6,7 @@ use quorate_core::NodeId;
 use quorate_core::wire::PACKET_BYTES_MAX;
 
 use super::credentials;
-use crate::net::frame::{FrameError, FrameReader, FrameWriter, PacketReader, RECORD_HEAD_BYTES};
+use crate::net::frame::{FrameError, FrameReader, FrameWriter, PacketReader, RECORD_HEADER_BYTES};
 use crate::net::handshake::Established;
 use crate::net::handshake::messages::{Initiator, Responder};
 use crate::net::handshake::session::{RECORD_BYTES_MAX, Session, SessionError, TAG_BYTES};
@@ -40,7 +40,7 @@ fn small_packets_share_a_record_and_large_ones_span_several() {
         writer.push(&[n; 10]).unwrap();
     }
     writer.flush().unwrap();
-    let one_record = RECORD_HEAD_BYTES + 100 * 14 + TAG_BYTES;
+    let one_record = RECORD_HEADER_BYTES + 100 * 14 + TAG_BYTES;
     assert_eq!(writer.sealed().len(), one_record);
     let long = vec![9; PACKET_BYTES_MAX];
     writer.push(&long).unwrap();
@@ -53,10 +53,10 @@ fn small_packets_share_a_record_and_large_ones_span_several() {
     for chunk in writer.sealed()[one_record..].chunks(100_000) {
         reader.buffer().extend_from_slice(chunk);
         packets.extend(read_all(&mut reader).unwrap());
-        assert!(reader.held_bytes() <= PACKET_BYTES_MAX + 2 * RECORD_BYTES_MAX + 100_000);
+        assert!(reader.buffered_bytes() <= PACKET_BYTES_MAX + 2 * RECORD_BYTES_MAX + 100_000);
     }
     assert_eq!(packets, [long]);
-    assert_eq!(reader.held_bytes(), 0);
+    assert_eq!(reader.buffered_bytes(), 0);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn replayed_dropped_and_reordered_records_are_detected() {
         writer.push(text).unwrap();
         writer.flush().unwrap();
         let sealed = writer.sealed().to_vec();
-        writer.written(0);
+        writer.clear_output(0);
         sealed
     };
     let forged = Err(FrameError::Session(SessionError::Forged));
@@ -128,7 +128,7 @@ fn both_sides_rekey_at_the_same_record() {
             writer.push(&[n]).unwrap();
             writer.flush().unwrap();
             reader.buffer().extend_from_slice(writer.sealed());
-            writer.written(0);
+            writer.clear_output(0);
             assert_eq!(read_all(reader).unwrap(), [vec![n]]);
         }
     }
@@ -170,7 +170,7 @@ proptest! {
             got.extend(read_all(&mut reader).unwrap());
         }
         prop_assert_eq!(got, packets);
-        prop_assert_eq!(reader.held_bytes(), 0);
+        prop_assert_eq!(reader.buffered_bytes(), 0);
     }
 
     #[test]
@@ -221,7 +221,7 @@ proptest! {
             packets.feed(chunk);
             fed += chunk.len();
             loop {
-                prop_assert!(packets.held_bytes() <= fed);
+                prop_assert!(packets.buffered_bytes() <= fed);
                 match packets.next_packet() {
                     Ok(Some(packet)) => fed -= packet.len() + 4,
                     Ok(None) => break,

@@ -7,9 +7,9 @@ use quorate_core::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::timeout;
 
-use super::{PATIENCE, credentials, settings, wrong};
+use super::{TEST_TIMEOUT, credentials, settings, wrong_credentials};
 use crate::net::handshake::messages::{
-    ANSWER_BYTES, CHALLENGE_BYTES, HEAD_BYTES, HELLO_BYTES, Initiator, MAGIC, PROOF_BYTES,
+    ANSWER_BYTES, CHALLENGE_BYTES, HEADER_BYTES, HELLO_BYTES, Initiator, MAGIC, PROOF_BYTES,
     PROTOCOL_VERSION, Responder, refusal,
 };
 use crate::net::handshake::{Established, HandshakeError, initiate, respond};
@@ -25,25 +25,25 @@ type Outcome = Result<Established, HandshakeError>;
 fn exchange(
     initiators: &Credentials,
     responders: &Credentials,
-    on_the_way: impl Fn(usize, &mut [u8]),
+    tamper: impl Fn(usize, &mut [u8]),
 ) -> (Outcome, Outcome) {
     let (initiator, mut hello) = Initiator::new(initiators, A);
-    on_the_way(1, &mut hello);
+    tamper(1, &mut hello);
     let (responder, mut challenge) = match Responder::challenge(responders, B, &hello) {
         Ok(challenged) => challenged,
         Err(error) => return (Err(HandshakeError::NotQuorate), Err(error)),
     };
-    on_the_way(2, &mut challenge);
+    tamper(2, &mut challenge);
     let (proving, mut proof) = match initiator.prove(&challenge) {
         Ok(proven) => proven,
         Err(error) => return (Err(error), Err(HandshakeError::NotQuorate)),
     };
-    on_the_way(3, &mut proof);
+    tamper(3, &mut proof);
     let (responded, mut answer) = match responder.answer(&proof) {
         Ok((established, answer)) => (Ok(established), answer),
         Err(error) => (Err(error), refusal()),
     };
-    on_the_way(4, &mut answer);
+    tamper(4, &mut answer);
     (proving.finish(&answer), responded)
 }
 
@@ -89,11 +89,11 @@ fn any_difference_in_encryption_settings_is_rejected() {
 
 #[test]
 fn both_sides_report_the_same_error_for_any_mismatch() {
-    for (what, other) in wrong() {
+    for (difference, other) in wrong_credentials() {
         for (initiators, responders) in [(other, &credentials()), (&credentials(), other)] {
             let (initiated, responded) = exchange(initiators, responders, |_, _| {});
-            assert!(is_refused(&initiated), "{what}");
-            assert!(is_refused(&responded), "{what}");
+            assert!(is_refused(&initiated), "{difference}");
+            assert!(is_refused(&responded), "{difference}");
             let texts = [initiated, responded].map(|o| o.err().unwrap().to_string());
             assert_eq!(texts[0], texts[1]);
             assert!(texts[0].contains("group name, password or encryption settings differ"));
@@ -106,7 +106,7 @@ fn swapped_node_id_is_rejected_by_both_sides() {
     for message in [1, 2] {
         let (initiated, responded) = exchange(&credentials(), &credentials(), |n, bytes| {
             if n == message {
-                bytes[HEAD_BYTES..HELLO_BYTES].copy_from_slice(&0xc_u128.to_be_bytes());
+                bytes[HEADER_BYTES..HELLO_BYTES].copy_from_slice(&0xc_u128.to_be_bytes());
             }
         });
         assert!(is_refused(&initiated), "message {message}");
@@ -171,7 +171,7 @@ fn invalid_group_elements_fail_like_a_wrong_password() {
 }
 
 /// Returns the bytes of each direction of one handshake, as an eavesdropper sees them.
-async fn overheard(initiators: Credentials, responders: Credentials) -> (Vec<u8>, Vec<u8>) {
+async fn eavesdrop(initiators: Credentials, responders: Credentials) -> (Vec<u8>, Vec<u8>) {
     async fn pump(
         mut from: impl AsyncReadExt + Unpin,
         mut to: impl AsyncWriteExt + Unpin,
@@ -202,30 +202,30 @@ async fn overheard(initiators: Credentials, responders: Credentials) -> (Vec<u8>
         }
         drop(b);
     };
-    timeout(PATIENCE, async { tokio::join!(initiating, responding) }).await.unwrap();
+    timeout(TEST_TIMEOUT, async { tokio::join!(initiating, responding) }).await.unwrap();
     (forth.await.unwrap(), back.await.unwrap())
 }
 
 #[tokio::test]
 async fn eavesdropper_cannot_distinguish_success_from_failure() {
-    let right = overheard(credentials(), credentials()).await;
+    let right = eavesdrop(credentials(), credentials()).await;
     assert_eq!(right.0.len(), HELLO_BYTES + PROOF_BYTES);
     assert_eq!(right.1.len(), CHALLENGE_BYTES + ANSWER_BYTES);
-    for (what, other) in wrong() {
-        let seen = overheard(credentials(), other.clone()).await;
-        assert_eq!((seen.0.len(), seen.1.len()), (right.0.len(), right.1.len()), "{what}");
+    for (difference, other) in wrong_credentials() {
+        let seen = eavesdrop(credentials(), other.clone()).await;
+        assert_eq!((seen.0.len(), seen.1.len()), (right.0.len(), right.1.len()), "{difference}");
         // The non-random part is identical and contains only magic, version and id.
-        assert_eq!(seen.0[..HELLO_BYTES], right.0[..HELLO_BYTES], "{what}");
-        assert_eq!(seen.1[..HELLO_BYTES], right.1[..HELLO_BYTES], "{what}");
-        assert_ne!(seen.0[HELLO_BYTES..], right.0[HELLO_BYTES..], "{what}");
+        assert_eq!(seen.0[..HELLO_BYTES], right.0[..HELLO_BYTES], "{difference}");
+        assert_eq!(seen.1[..HELLO_BYTES], right.1[..HELLO_BYTES], "{difference}");
+        assert_ne!(seen.0[HELLO_BYTES..], right.0[HELLO_BYTES..], "{difference}");
     }
 }
 
 #[tokio::test]
 async fn handshakes_share_only_magic_version_and_ids() {
     let (one, two) = (
-        overheard(credentials(), credentials()).await,
-        overheard(credentials(), credentials()).await,
+        eavesdrop(credentials(), credentials()).await,
+        eavesdrop(credentials(), credentials()).await,
     );
     for (one, two) in [(&one.0, &two.0), (&one.1, &two.1)] {
         let later = one[HELLO_BYTES..].chunks(16).zip(two[HELLO_BYTES..].chunks(16));
@@ -241,13 +241,13 @@ async fn version_mismatch_is_reported_to_both_sides() {
         head.extend_from_slice(&(PROTOCOL_VERSION + 1).to_be_bytes());
         head.extend_from_slice(b"?");
         theirs.write_all(&head).await.unwrap();
-        let mut told = [0; HEAD_BYTES];
-        theirs.read_exact(&mut told).await.unwrap();
-        told
+        let mut received_header = [0; HEADER_BYTES];
+        theirs.read_exact(&mut received_header).await.unwrap();
+        received_header
     };
     let credentials = credentials();
-    let (responded, told) = tokio::join!(respond(&mut ours, &credentials, B), newer);
-    assert_eq!(told[4..], PROTOCOL_VERSION.to_be_bytes());
+    let (responded, received_header) = tokio::join!(respond(&mut ours, &credentials, B), newer);
+    assert_eq!(received_header[4..], PROTOCOL_VERSION.to_be_bytes());
     let mismatch = |outcome: &Outcome| match outcome {
         Err(HandshakeError::VersionMismatch { theirs, ours }) => Some((*theirs, *ours)),
         _ => None,
@@ -270,7 +270,7 @@ async fn foreign_protocol_is_detected_by_its_header() {
 }
 
 /// Sends arbitrary bytes as one side of the handshake, then disconnects.
-async fn play(mut stream: DuplexStream, bytes: Vec<u8>) {
+async fn send_and_disconnect(mut stream: DuplexStream, bytes: Vec<u8>) {
     let _ = stream.write_all(&bytes).await;
     let _ = stream.shutdown().await;
     let _ = timeout(Duration::from_millis(20), stream.read_to_end(&mut Vec::new())).await;
@@ -310,15 +310,15 @@ proptest! {
             bytes.truncate(prefix);
             bytes.extend(garbage);
             let (mut ours, theirs) = duplex(2048);
-            let playing = tokio::spawn(play(theirs, bytes.clone()));
-            let responded = timeout(PATIENCE, respond(&mut ours, &credentials(), B)).await;
+            let playing = tokio::spawn(send_and_disconnect(theirs, bytes.clone()));
+            let responded = timeout(TEST_TIMEOUT, respond(&mut ours, &credentials(), B)).await;
             assert!(responded.expect("the handshake terminates").is_err());
             drop(ours);
             playing.await.unwrap();
 
             let (mut ours, theirs) = duplex(2048);
-            let playing = tokio::spawn(play(theirs, bytes));
-            let initiated = timeout(PATIENCE, initiate(&mut ours, &credentials(), A)).await;
+            let playing = tokio::spawn(send_and_disconnect(theirs, bytes));
+            let initiated = timeout(TEST_TIMEOUT, initiate(&mut ours, &credentials(), A)).await;
             assert!(initiated.expect("the handshake terminates").is_err());
             drop(ours);
             playing.await.unwrap();

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::{Credentials, EncryptionSettings, NetConfig, NetEvent, NetLimits, Transport};
 
 /// A timeout that is generous even on a busy machine. Reaching it fails the test.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The credentials of most tests. Cached, because key derivation is deliberately slow.
 fn credentials() -> Credentials {
@@ -35,7 +35,7 @@ fn settings(passphrase: &str, salt: &str, iteration_count: u32) -> EncryptionSet
 }
 
 /// Credentials that each differ from [`credentials`] in one respect.
-fn wrong() -> &'static [(&'static str, Credentials)] {
+fn wrong_credentials() -> &'static [(&'static str, Credentials)] {
     static WRONG: OnceLock<Vec<(&str, Credentials)>> = OnceLock::new();
     WRONG.get_or_init(|| {
         let encrypted = settings("thepass", "thesalt", 19);
@@ -77,33 +77,33 @@ impl Peer {
     /// Returns the next event that is not stale.
     async fn event(&mut self) -> NetEvent {
         loop {
-            let event = timeout(PATIENCE, self.events.recv()).await.expect("an event in time");
+            let event = timeout(TEST_TIMEOUT, self.events.recv()).await.expect("an event in time");
             let event = event.expect("the transport runs");
-            if self.net.admits(&event) {
+            if self.net.is_current(&event) {
                 return event;
             }
         }
     }
 
     /// Returns the next event, skipping notices.
-    async fn news(&mut self) -> NetEvent {
+    async fn non_notice_event(&mut self) -> NetEvent {
         loop {
             match self.event().await {
-                NetEvent::Trouble(_) => {}
-                news => return news,
+                NetEvent::Notice(_) => {}
+                non_notice_event => return non_notice_event,
             }
         }
     }
 
     async fn link_up(&mut self) -> (LinkId, NodeId, Option<SocketAddr>) {
-        match self.news().await {
+        match self.non_notice_event().await {
             NetEvent::LinkUp { link, peer, dialed, .. } => (link, peer, dialed),
             other => panic!("expected LinkUp, got {other:?}"),
         }
     }
 
     async fn packet(&mut self) -> Bytes {
-        match self.news().await {
+        match self.non_notice_event().await {
             NetEvent::Packet { bytes, .. } => bytes,
             other => panic!("expected Packet, got {other:?}"),
         }
@@ -111,26 +111,29 @@ impl Peer {
 
     /// Whether no event other than a notice arrives within 200 ms.
     async fn is_quiet(&mut self) -> bool {
-        timeout(Duration::from_millis(200), self.news()).await.is_err()
+        timeout(Duration::from_millis(200), self.non_notice_event()).await.is_err()
     }
 }
 
 /// Starts two transports and links them. The first one dials.
-async fn linked() -> (Peer, LinkId, Peer, LinkId) {
+async fn linked_pair() -> (Peer, LinkId, Peer, LinkId) {
     let (mut a, mut b) = (Peer::start(config(), 1), Peer::start(config(), 2));
     a.net.dial(b.addr());
-    let (at_a, peer, dialed) = a.link_up().await;
+    let (link_a, peer, dialed) = a.link_up().await;
     assert_eq!((peer, dialed), (NodeId(2), Some(b.addr())));
-    let (at_b, peer, dialed) = b.link_up().await;
+    let (link_b, peer, dialed) = b.link_up().await;
     assert_eq!((peer, dialed), (NodeId(1), None));
-    (a, at_a, b, at_b)
+    (a, link_a, b, link_b)
 }
 
 /// Starts node 1 with a minimal write queue and links it to a node 2 that never reads.
-async fn unread() -> (Peer, LinkId, TcpStream) {
+async fn link_to_stalled_peer() -> (Peer, LinkId, TcpStream) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let limits =
-        NetLimits { write_queue_bytes_max: 0, unread_max: Duration::ZERO, ..Default::default() };
+    let limits = NetLimits {
+        write_queue_bytes_max: 0,
+        write_stall_timeout: Duration::ZERO,
+        ..Default::default()
+    };
     let mut a = Peer::start(NetConfig { limits, ..config() }, 1);
     a.net.dial(listener.local_addr().unwrap());
     let (mut stream, _) = listener.accept().await.unwrap();

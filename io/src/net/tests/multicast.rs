@@ -23,7 +23,7 @@ fn node(group: &MulticastConfig, node: u128) -> Peer {
 }
 
 async fn datagram(peer: &mut Peer) -> Bytes {
-    match peer.news().await {
+    match peer.non_notice_event().await {
         NetEvent::Datagram { from, bytes } => {
             assert!(from.ip().is_loopback());
             bytes
@@ -33,7 +33,7 @@ async fn datagram(peer: &mut Peer) -> Bytes {
 }
 
 /// Opens a plain UDP socket that multicasts on the loopback interface.
-fn stranger() -> UdpSocket {
+fn raw_socket() -> UdpSocket {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     SockRef::from(&socket).set_multicast_if_v4(&Ipv4Addr::LOCALHOST).unwrap();
     socket
@@ -71,11 +71,11 @@ async fn other_groups_on_the_same_port_are_not_received() {
 async fn oversized_datagrams_are_dropped_and_counted() {
     let group = group(3);
     let mut a = node(&group, 1);
-    let stranger = stranger();
+    let raw_socket = raw_socket();
     let to = (group.group, group.port);
-    stranger.send_to(&vec![1; DATAGRAM_BYTES_MAX + 1], to).unwrap();
-    stranger.send_to(&vec![2; 20_000], to).unwrap();
-    stranger.send_to(&vec![3; DATAGRAM_BYTES_MAX], to).unwrap();
+    raw_socket.send_to(&vec![1; DATAGRAM_BYTES_MAX + 1], to).unwrap();
+    raw_socket.send_to(&vec![2; 20_000], to).unwrap();
+    raw_socket.send_to(&vec![3; DATAGRAM_BYTES_MAX], to).unwrap();
     assert_eq!(datagram(&mut a).await, vec![3; DATAGRAM_BYTES_MAX]);
     assert_eq!(a.net.counters().datagrams_oversized, 2);
 }
@@ -83,9 +83,9 @@ async fn oversized_datagrams_are_dropped_and_counted() {
 #[tokio::test]
 async fn untrusted_sources_are_dropped() {
     let trusted = Patterns(vec![AddressPattern::parse("10.0.0.*").unwrap()]);
-    let distrustful = MulticastConfig { trusted, ..group(4) };
-    let (mut a, mut b) = (node(&distrustful, 1), node(&group(4), 2));
-    stranger().send_to(b"hello", (distrustful.group, distrustful.port)).unwrap();
+    let restricted = MulticastConfig { trusted, ..group(4) };
+    let (mut a, mut b) = (node(&restricted, 1), node(&group(4), 2));
+    raw_socket().send_to(b"hello", (restricted.group, restricted.port)).unwrap();
     assert_eq!(datagram(&mut b).await, "hello");
     assert!(a.is_quiet().await);
     assert_eq!(a.net.counters().datagrams_untrusted, 1);
@@ -95,11 +95,11 @@ async fn untrusted_sources_are_dropped() {
 async fn flood_is_dropped_when_the_event_channel_is_full() {
     let group = group(5);
     let a = node(&group, 1);
-    let stranger = stranger();
+    let raw_socket = raw_socket();
     let mut counters = a.net.counters();
     while counters.datagrams_dropped == 0 {
         for _ in 0..50 {
-            stranger.send_to(b"flood", (group.group, group.port)).unwrap();
+            raw_socket.send_to(b"flood", (group.group, group.port)).unwrap();
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
         counters = a.net.counters();

@@ -16,8 +16,8 @@ use quorate_core::{DialError, NodeId};
 use tokio::runtime::Builder;
 use tokio::sync::mpsc;
 
-use super::{PATIENCE, Peer, credentials};
-use crate::net::{MulticastConfig, NetConfig, NetEvent, NetLimits, Transport, Trouble};
+use super::{Peer, TEST_TIMEOUT, credentials};
+use crate::net::{MulticastConfig, NetConfig, NetEvent, NetLimits, NetNotice, Transport};
 
 const A: &str = "10.77.0.1";
 const B: &str = "10.77.0.2";
@@ -25,19 +25,19 @@ const B: &str = "10.77.0.2";
 fn ip(arguments: &str) {
     let output = Command::new("ip").args(arguments.split_whitespace()).output();
     let output = output.expect("the tests need the `ip` command (iproute2)");
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success(),
-        "`ip {arguments}` failed, and the tests need network namespaces (run as root): {said}"
+        "`ip {arguments}` failed, and the tests need network namespaces (run as root): {stderr}"
     );
 }
 
 /// Two network namespaces connected by a veth pair.
-struct Wire {
+struct VethPair {
     name: String,
 }
 
-impl Wire {
+impl VethPair {
     fn new(test: &str) -> Self {
         let wire = Self { name: format!("qn{}{test}", std::process::id()) };
         for host in [wire.a(), wire.b()] {
@@ -72,7 +72,7 @@ impl Wire {
     }
 }
 
-impl Drop for Wire {
+impl Drop for VethPair {
     fn drop(&mut self) {
         for host in [self.a(), self.b()] {
             let _ = Command::new("ip").args(["netns", "delete", &host]).output();
@@ -83,7 +83,7 @@ impl Drop for Wire {
 /// A transport on a dedicated thread inside a namespace. It multicasts ten times per second and
 /// forwards its events.
 struct Remote {
-    heard: Receiver<NetEvent>,
+    events: Receiver<NetEvent>,
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -91,7 +91,7 @@ struct Remote {
 fn config() -> NetConfig {
     NetConfig {
         multicast: Some(MulticastConfig {
-            poll: Duration::from_millis(100),
+            poll_interval: Duration::from_millis(100),
             ttl: 1,
             ..Default::default()
         }),
@@ -109,24 +109,24 @@ impl Remote {
             // A single-threaded runtime, so that all sockets are created in this thread's
             // namespace.
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(chat(node, config, &events, &stopped));
+            runtime.block_on(run_node(node, config, &events, &stopped));
         });
-        Self { heard, stop: Some(stop), thread: Some(thread) }
+        Self { events: heard, stop: Some(stop), thread: Some(thread) }
     }
 
-    /// Waits for an event that satisfies `fits`.
-    fn wait_for(&self, what: &str, fits: impl Fn(&NetEvent) -> bool) {
-        let until = Instant::now() + PATIENCE;
+    /// Waits for an event that satisfies `matches`.
+    fn wait_for(&self, what: &str, matches: impl Fn(&NetEvent) -> bool) {
+        let until = Instant::now() + TEST_TIMEOUT;
         loop {
             let left = until.saturating_duration_since(Instant::now());
-            let event = self.heard.recv_timeout(left);
-            if fits(&event.unwrap_or_else(|e| panic!("waiting for {what}: {e}"))) {
+            let event = self.events.recv_timeout(left);
+            if matches(&event.unwrap_or_else(|e| panic!("waiting for {what}: {e}"))) {
                 return;
             }
         }
     }
 
-    fn hears(&self, host: &str) {
+    fn expect_datagram_from(&self, host: &str) {
         let expected: IpAddr = host.parse().unwrap();
         self.wait_for(
             &format!("a datagram from {host}"),
@@ -135,8 +135,8 @@ impl Remote {
     }
 
     /// Discards all events received so far.
-    fn forget(&self) {
-        while self.heard.try_recv().is_ok() {}
+    fn drain_events(&self) {
+        while self.events.try_recv().is_ok() {}
     }
 }
 
@@ -153,7 +153,12 @@ fn enter(namespace: &str) {
     setns(file, CloneFlags::CLONE_NEWNET).expect("root may enter a namespace");
 }
 
-async fn chat(node: u128, config: NetConfig, events: &Sender<NetEvent>, stopped: &Receiver<()>) {
+async fn run_node(
+    node: u128,
+    config: NetConfig,
+    events: &Sender<NetEvent>,
+    stopped: &Receiver<()>,
+) {
     let (sender, mut receiver) = mpsc::channel(256);
     let net = Transport::start(config, NodeId(node), sender).unwrap();
     let mut tick = tokio::time::interval(Duration::from_millis(100));
@@ -169,42 +174,42 @@ async fn chat(node: u128, config: NetConfig, events: &Sender<NetEvent>, stopped:
 #[test]
 #[ignore = "needs root; run by tests/system.sh"]
 fn multicast_resumes_after_an_interface_is_down_or_recreated() {
-    let wire = Wire::new("m");
+    let wire = VethPair::new("m");
     let a = Remote::start(wire.a(), 1, config());
     let b = Remote::start(wire.b(), 2, config());
-    a.hears(B);
-    b.hears(A);
+    a.expect_datagram_from(B);
+    b.expect_datagram_from(A);
 
     ip(&format!("-n {} link set eth0 down", wire.a()));
     a.wait_for("the interface to go down", |e| {
-        matches!(e, NetEvent::Trouble(Trouble::InterfaceGone { .. }))
+        matches!(e, NetEvent::Notice(NetNotice::InterfaceDown { .. }))
     });
     ip(&format!("-n {} link set eth0 up", wire.a()));
-    a.hears(B);
-    b.forget();
-    b.hears(A);
+    a.expect_datagram_from(B);
+    b.drain_events();
+    b.expect_datagram_from(A);
 
     wire.unplug();
     a.wait_for("the interface to go down", |e| {
-        matches!(e, NetEvent::Trouble(Trouble::InterfaceGone { .. }))
+        matches!(e, NetEvent::Notice(NetNotice::InterfaceDown { .. }))
     });
-    a.forget();
-    b.forget();
+    a.drain_events();
+    b.drain_events();
     wire.plug();
-    a.hears(B);
-    b.hears(A);
+    a.expect_datagram_from(B);
+    b.expect_datagram_from(A);
 }
 
 #[test]
 #[ignore = "needs root; run by tests/system.sh"]
 fn interface_that_flaps_between_polls_is_rejoined() {
-    let wire = Wire::new("q");
+    let wire = VethPair::new("q");
     let a = Remote::start(wire.a(), 1, config());
     let b = Remote::start(wire.b(), 2, config());
     let at_a = |command: &str| ip(&format!("-n {} {command}", wire.a()));
     for round in 0..6 {
-        a.hears(B);
-        b.hears(A);
+        a.expect_datagram_from(B);
+        b.expect_datagram_from(A);
         match round % 3 {
             0 => {
                 wire.unplug();
@@ -219,29 +224,29 @@ fn interface_that_flaps_between_polls_is_rejoined() {
                 at_a(&format!("address add {A}/24 dev eth0"));
             }
         }
-        a.forget();
-        b.forget();
+        a.drain_events();
+        b.drain_events();
     }
-    a.hears(B);
-    b.hears(A);
+    a.expect_datagram_from(B);
+    b.expect_datagram_from(A);
 }
 
 #[test]
 #[ignore = "needs root; run by tests/system.sh"]
 fn interface_added_after_startup_is_joined() {
-    let wire = Wire::new("l");
+    let wire = VethPair::new("l");
     wire.unplug();
     let a = Remote::start(wire.a(), 1, config());
     wire.plug();
     let b = Remote::start(wire.b(), 2, config());
-    a.hears(B);
-    b.hears(A);
+    a.expect_datagram_from(B);
+    b.expect_datagram_from(A);
 }
 
 #[test]
 #[ignore = "needs root; run by tests/system.sh"]
 fn wildcard_bind_advertises_the_reachable_address() {
-    let wire = Wire::new("d");
+    let wire = VethPair::new("d");
     let (a, b) = (wire.a(), wire.b());
     let at_a = thread::spawn(move || {
         enter(&a);
@@ -257,14 +262,14 @@ fn wildcard_bind_advertises_the_reachable_address() {
             }
         });
     });
-    let dialling = Remote::dialling(b, (Ipv4Addr::new(10, 77, 0, 1), 2434).into());
+    let dialling = Remote::spawn_dialer(b, (Ipv4Addr::new(10, 77, 0, 1), 2434).into());
     dialling.join().unwrap();
     at_a.join().unwrap();
 }
 
 impl Remote {
     /// Spawns a thread in `namespace` that dials until a link is up.
-    fn dialling(namespace: String, to: std::net::SocketAddr) -> JoinHandle<()> {
+    fn spawn_dialer(namespace: String, to: std::net::SocketAddr) -> JoinHandle<()> {
         thread::spawn(move || {
             enter(&namespace);
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
@@ -274,7 +279,7 @@ impl Remote {
                     peer.net.dial(to);
                     let answer = loop {
                         match peer.event().await {
-                            NetEvent::Datagram { .. } | NetEvent::Trouble(_) => {}
+                            NetEvent::Datagram { .. } | NetEvent::Notice(_) => {}
                             answer => break answer,
                         }
                     };
@@ -291,7 +296,7 @@ impl Remote {
 #[test]
 #[ignore = "needs root; run by tests/system.sh"]
 fn absent_host_is_unreachable_after_the_connect_timeout() {
-    let wire = Wire::new("t");
+    let wire = VethPair::new("t");
     let a = wire.a();
     let dialling = thread::spawn(move || {
         enter(&a);
@@ -300,12 +305,12 @@ fn absent_host_is_unreachable_after_the_connect_timeout() {
             let connect_timeout = Duration::from_millis(50);
             let limits = NetLimits { connect_timeout, ..Default::default() };
             let mut peer = Peer::start(NetConfig { multicast: None, limits, ..config() }, 1);
-            let nobody = "10.77.0.99:2434".parse().unwrap();
-            peer.net.dial(nobody);
-            let failed = peer.news().await;
+            let absent = "10.77.0.99:2434".parse().unwrap();
+            peer.net.dial(absent);
+            let failed = peer.non_notice_event().await;
             assert!(matches!(
                 failed,
-                NetEvent::DialFailed { addr, error: DialError::Unreachable } if addr == nobody
+                NetEvent::DialFailed { addr, error: DialError::Unreachable } if addr == absent
             ));
         });
     });

@@ -11,18 +11,20 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-use super::{PATIENCE, Peer, config, credentials, linked, unread, wrong};
+use super::{
+    Peer, TEST_TIMEOUT, config, credentials, link_to_stalled_peer, linked_pair, wrong_credentials,
+};
 use crate::net::handshake::messages::{HELLO_BYTES, Initiator, PROTOCOL_VERSION};
 use crate::net::handshake::{Established, initiate};
-use crate::net::{Credentials, NetConfig, NetEvent, NetLimits, StartError, Transport, Trouble};
+use crate::net::{Credentials, NetConfig, NetEvent, NetLimits, NetNotice, StartError, Transport};
 
 #[tokio::test]
 async fn packets_of_all_lengths_arrive_in_order_in_both_directions() {
-    let (mut a, at_a, mut b, at_b) = linked().await;
+    let (mut a, link_a, mut b, link_b) = linked_pair().await;
     let lengths = [0, 1, 1200, 65_515, 65_519, 65_520, 300_000, PACKET_BYTES_MAX, 5];
     for (n, length) in (0_u8..).zip(lengths) {
-        a.net.send(at_a, vec![n; length].into());
-        b.net.send(at_b, vec![n; length].into());
+        a.net.send(link_a, vec![n; length].into());
+        b.net.send(link_b, vec![n; length].into());
     }
     for (n, length) in (0_u8..).zip(lengths) {
         assert!(b.packet().await == vec![n; length]);
@@ -32,48 +34,51 @@ async fn packets_of_all_lengths_arrive_in_order_in_both_directions() {
 
 #[tokio::test]
 async fn close_flushes_the_queue_and_notifies_only_the_peer() {
-    let (mut a, at_a, mut b, at_b) = linked().await;
+    let (mut a, link_a, mut b, link_b) = linked_pair().await;
     // Unread data at the closing side must not make the peer lose the last packets.
-    b.net.send(at_b, vec![1; 3_000_000].into());
+    b.net.send(link_b, vec![1; 3_000_000].into());
     for n in 100..200_u8 {
-        a.net.send(at_a, vec![n; 10_000].into());
+        a.net.send(link_a, vec![n; 10_000].into());
     }
-    a.net.close(at_a);
-    a.net.send(at_a, Bytes::from_static(b"too late"));
+    a.net.close(link_a);
+    a.net.send(link_a, Bytes::from_static(b"too late"));
     for n in 100..200_u8 {
         assert_eq!(b.packet().await, vec![n; 10_000]);
     }
-    assert!(matches!(b.news().await, NetEvent::LinkDown { link } if link == at_b));
+    assert!(matches!(b.non_notice_event().await, NetEvent::LinkDown { link } if link == link_b));
     assert!(a.is_quiet().await);
 }
 
 #[tokio::test]
 async fn queued_events_of_a_closed_link_are_stale() {
-    let (mut a, at_a, b, at_b) = linked().await;
-    b.net.send(at_b, Bytes::from_static(b"one"));
-    b.net.close(at_b);
-    let first = timeout(PATIENCE, a.events.recv()).await.unwrap().unwrap();
-    let second = timeout(PATIENCE, a.events.recv()).await.unwrap().unwrap();
-    assert!(matches!(first, NetEvent::Packet { .. }) && a.net.admits(&first));
+    let (mut a, link_a, b, link_b) = linked_pair().await;
+    b.net.send(link_b, Bytes::from_static(b"one"));
+    b.net.close(link_b);
+    let first = timeout(TEST_TIMEOUT, a.events.recv()).await.unwrap().unwrap();
+    let second = timeout(TEST_TIMEOUT, a.events.recv()).await.unwrap().unwrap();
+    assert!(matches!(first, NetEvent::Packet { .. }) && a.net.is_current(&first));
     assert!(matches!(second, NetEvent::LinkDown { .. }));
-    a.net.close(at_a);
-    assert!(!a.net.admits(&first) && !a.net.admits(&second));
+    a.net.close(link_a);
+    assert!(!a.net.is_current(&first) && !a.net.is_current(&second));
 }
 
 #[tokio::test]
 async fn wrong_credentials_are_rejected_and_later_dials_succeed() {
     let mut b = Peer::start(config(), 2);
-    for (what, other) in wrong() {
+    for (difference, other) in wrong_credentials() {
         let mut a = Peer::start(NetConfig { credentials: other.clone(), ..config() }, 1);
         a.net.dial(b.addr());
-        let refused = a.news().await;
+        let refused = a.non_notice_event().await;
         let expected = b.addr();
         assert!(
             matches!(refused, NetEvent::DialFailed { addr, error: DialError::Refused } if addr == expected),
-            "{what}: {refused:?}"
+            "{difference}: {refused:?}"
         );
-        assert!(matches!(b.news().await, NetEvent::PeerRefused { .. }), "{what}");
-        assert!(a.is_quiet().await && b.is_quiet().await, "{what}: unexpected further events");
+        assert!(matches!(b.non_notice_event().await, NetEvent::PeerRefused { .. }), "{difference}");
+        assert!(
+            a.is_quiet().await && b.is_quiet().await,
+            "{difference}: unexpected further events"
+        );
     }
     let mut a = Peer::start(config(), 1);
     a.net.dial(b.addr());
@@ -91,7 +96,8 @@ async fn tap(listener: TcpListener, to: SocketAddr) -> (u64, u64) {
 #[tokio::test]
 async fn rejection_and_success_have_the_same_length_on_the_wire() {
     let mut seen = Vec::new();
-    let all = std::iter::once(credentials()).chain(wrong().iter().map(|(_, c)| c.clone()));
+    let all =
+        std::iter::once(credentials()).chain(wrong_credentials().iter().map(|(_, c)| c.clone()));
     for credentials in all {
         let mut b = Peer::start(config(), 2);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -99,11 +105,11 @@ async fn rejection_and_success_have_the_same_length_on_the_wire() {
         let tap = tokio::spawn(tap(listener, b.addr()));
         let mut a = Peer::start(NetConfig { credentials, ..config() }, 1);
         a.net.dial(tapped);
-        if let NetEvent::LinkUp { link, .. } = a.news().await {
+        if let NetEvent::LinkUp { link, .. } = a.non_notice_event().await {
             b.link_up().await;
             a.net.close(link);
         }
-        seen.push(timeout(PATIENCE, tap).await.unwrap().unwrap());
+        seen.push(timeout(TEST_TIMEOUT, tap).await.unwrap().unwrap());
     }
     assert!(seen[0].0 > 0 && seen.iter().all(|s| *s == seen[0]), "{seen:?}");
 }
@@ -115,14 +121,14 @@ async fn version_mismatch_is_reported_on_both_sides() {
     let mut hello = Initiator::new(&credentials(), NodeId(1)).1;
     hello[5] += 1;
     stream.write_all(&hello).await.unwrap();
-    let told = b.event().await;
+    let event = b.event().await;
     let theirs = PROTOCOL_VERSION + 1;
     assert!(
-        matches!(told, NetEvent::Trouble(Trouble::VersionMismatch { theirs: t, ours, .. }) if t == theirs && ours == PROTOCOL_VERSION),
-        "{told:?}"
+        matches!(event, NetEvent::Notice(NetNotice::VersionMismatch { theirs: t, ours, .. }) if t == theirs && ours == PROTOCOL_VERSION),
+        "{event:?}"
     );
     let mut answer = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut answer)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer)).await.unwrap().unwrap();
     assert_eq!(answer[4..], PROTOCOL_VERSION.to_be_bytes());
 
     let newer = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -130,7 +136,7 @@ async fn version_mismatch_is_reported_on_both_sides() {
     let (mut stream, _) = newer.accept().await.unwrap();
     stream.write_all(&hello[..6]).await.unwrap();
     // The notice is rate-limited per address and not repeated, but the dial still fails.
-    let failed = b.news().await;
+    let failed = b.non_notice_event().await;
     assert!(matches!(failed, NetEvent::DialFailed { error: DialError::Unreachable, .. }));
 }
 
@@ -141,7 +147,7 @@ async fn closed_port_fails_immediately_and_can_be_redialed() {
     for _ in 0..3 {
         a.net.dial(closed);
         let before = Instant::now();
-        let failed = a.news().await;
+        let failed = a.non_notice_event().await;
         assert!(
             matches!(failed, NetEvent::DialFailed { addr, error: DialError::Unreachable } if addr == closed)
         );
@@ -158,7 +164,10 @@ async fn silent_peer_is_unreachable_after_the_handshake_timeout() {
     let limits = NetLimits { handshake_timeout: Duration::from_millis(100), ..Default::default() };
     let mut a = Peer::start(NetConfig { limits, ..config() }, 1);
     a.net.dial(silent.local_addr().unwrap());
-    assert!(matches!(a.news().await, NetEvent::DialFailed { error: DialError::Unreachable, .. }));
+    assert!(matches!(
+        a.non_notice_event().await,
+        NetEvent::DialFailed { error: DialError::Unreachable, .. }
+    ));
 }
 
 #[tokio::test]
@@ -166,7 +175,7 @@ async fn self_dial_is_detected() {
     let mut a = Peer::start(config(), 1);
     let me = a.addr();
     a.net.dial(me);
-    let failed = a.news().await;
+    let failed = a.non_notice_event().await;
     assert!(
         matches!(failed, NetEvent::DialFailed { addr, error: DialError::Myself } if addr == me)
     );
@@ -184,8 +193,8 @@ async fn duplicate_node_id_is_reported_on_both_sides() {
     let mut copy = Peer::start(NetConfig { credentials, ..config() }, 1);
     copy.net.dial(a.addr());
     for peer in [&mut a, &mut copy] {
-        let told = peer.event().await;
-        assert!(matches!(told, NetEvent::Trouble(Trouble::SameNodeId { .. })), "{told:?}");
+        let event = peer.event().await;
+        assert!(matches!(event, NetEvent::Notice(NetNotice::DuplicateNodeId { .. })), "{event:?}");
         assert_eq!(
             peer.link_up().await.1,
             NodeId(1),
@@ -261,7 +270,7 @@ async fn port_auto_increments_and_the_error_names_the_range() {
         assert!(full.to_string().contains(&format!("{port} to {last}")));
         let fixed = NetConfig { port_auto_increment: false, ..next(3) };
         let taken = start(fixed).err().unwrap();
-        assert!(matches!(taken, StartError::PortTaken { port: p, .. } if p == port), "{taken}");
+        assert!(matches!(taken, StartError::PortInUse { port: p, .. } if p == port), "{taken}");
         return;
     }
     panic!("no three free ports in a row in fifty attempts");
@@ -269,7 +278,7 @@ async fn port_auto_increments_and_the_error_names_the_range() {
 
 #[tokio::test]
 async fn port_can_be_rebound_immediately_after_shutdown() {
-    let (a, _, b, _) = linked().await;
+    let (a, _, b, _) = linked_pair().await;
     let addr = b.addr();
     b.net.shutdown().await;
     let again = NetConfig { port: addr.port(), port_auto_increment: false, ..config() };
@@ -287,10 +296,10 @@ async fn outgoing_connections_use_the_allowed_ports() {
     let mut a = Peer::start(NetConfig { outbound_ports: vec![ports.clone()], ..config() }, 1);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     a.net.dial(listener.local_addr().unwrap());
-    let (stream, from) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    let (stream, from) = timeout(TEST_TIMEOUT, listener.accept()).await.unwrap().unwrap();
     assert!(ports.contains(&from.port()), "{from} not in {ports:?}");
     drop(stream);
-    assert!(matches!(a.news().await, NetEvent::DialFailed { .. }));
+    assert!(matches!(a.non_notice_event().await, NetEvent::DialFailed { .. }));
 }
 
 #[tokio::test]
@@ -314,7 +323,7 @@ async fn public_address_defaults_to_the_bound_port() {
 
 #[tokio::test]
 async fn stalled_peer_is_disconnected_with_bounded_memory() {
-    let (mut a, link, _unread) = unread().await;
+    let (mut a, link, _unread) = link_to_stalled_peer().await;
     let packet = Bytes::from(vec![7; 1024 * 1024]);
     let mut sent = 0;
     let trouble = loop {
@@ -325,50 +334,52 @@ async fn stalled_peer_is_disconnected_with_bounded_memory() {
             break event;
         }
     };
-    let NetEvent::Trouble(Trouble::SlowPeer { queued_bytes, .. }) = trouble else {
+    let NetEvent::Notice(NetNotice::SlowPeer { queued_bytes, .. }) = trouble else {
         panic!("expected SlowPeer, got {trouble:?}");
     };
     assert!(queued_bytes <= 2 * PACKET_BYTES_MAX + 2 * packet.len(), "{queued_bytes}");
-    assert!(matches!(a.news().await, NetEvent::LinkDown { link: l } if l == link));
+    assert!(matches!(a.non_notice_event().await, NetEvent::LinkDown { link: l } if l == link));
     assert_eq!(a.net.counters().links_slow, 1);
 }
 
 /// Both peers are healthy; the queue is just temporarily large.
 #[tokio::test]
 async fn burst_of_large_responses_neither_closes_nor_blocks_the_link() {
-    let (a, at_a, mut b, _) = linked().await;
+    let (a, link_a, mut b, _) = linked_pair().await;
     let answer = wire::encode_packet(&Packet::SqlReply {
         id: 7,
         reply: Reply::Failed(ShardError::Unavailable("x".repeat(4 * 1024 * 1024))),
     });
     let answer = Bytes::from(answer);
     for _ in 0..40 {
-        a.net.send(at_a, answer.clone());
+        a.net.send(link_a, answer.clone());
     }
     let alive = Bytes::from(wire::encode_packet(&Packet::Alive { heard: vec![] }));
-    a.net.send(at_a, alive.clone());
-    let mut came = Vec::new();
-    while came.len() < 41 {
-        let NetEvent::Packet { bytes, .. } = b.news().await else { panic!("the link was closed") };
-        came.push(bytes);
+    a.net.send(link_a, alive.clone());
+    let mut received = Vec::new();
+    while received.len() < 41 {
+        let NetEvent::Packet { bytes, .. } = b.non_notice_event().await else {
+            panic!("the link was closed")
+        };
+        received.push(bytes);
     }
-    let at = came.iter().position(|bytes| *bytes == alive).expect("the heartbeat arrived");
+    let at = received.iter().position(|bytes| *bytes == alive).expect("the heartbeat arrived");
     assert!(at < 5, "{at} responses arrived before the heartbeat");
-    assert!(came.iter().enumerate().all(|(n, bytes)| n == at || *bytes == answer));
+    assert!(received.iter().enumerate().all(|(n, bytes)| n == at || *bytes == answer));
 }
 
 /// A snapshot transfer can saturate the link for a long time.
 #[tokio::test]
 async fn responses_are_not_starved_by_priority_traffic() {
-    let (a, at_a, mut b, _) = linked().await;
+    let (a, link_a, mut b, _) = linked_pair().await;
     // These packets have the same priority as snapshot chunks.
     let part = Bytes::from(vec![200; 256 * 1024]);
     for _ in 0..400 {
-        a.net.send(at_a, part.clone());
+        a.net.send(link_a, part.clone());
     }
     let reply = Reply::Failed(ShardError::Busy);
     let answer = Bytes::from(wire::encode_packet(&Packet::SqlReply { id: 7, reply }));
-    a.net.send(at_a, answer.clone());
+    a.net.send(link_a, answer.clone());
     let mut before = 0;
     while b.packet().await != answer {
         before += 1;
@@ -378,10 +389,10 @@ async fn responses_are_not_starved_by_priority_traffic() {
 
 #[tokio::test]
 async fn oversized_packet_closes_the_link() {
-    let (mut a, at_a, mut b, _) = linked().await;
-    a.net.send(at_a, vec![0; PACKET_BYTES_MAX + 1].into());
-    assert!(matches!(a.news().await, NetEvent::LinkDown { .. }));
-    assert!(matches!(b.news().await, NetEvent::LinkDown { .. }));
+    let (mut a, link_a, mut b, _) = linked_pair().await;
+    a.net.send(link_a, vec![0; PACKET_BYTES_MAX + 1].into());
+    assert!(matches!(a.non_notice_event().await, NetEvent::LinkDown { .. }));
+    assert!(matches!(b.non_notice_event().await, NetEvent::LinkDown { .. }));
 }
 
 /// Opens a raw connection to `peer` and completes the handshake.
@@ -414,7 +425,7 @@ async fn invalid_records_close_only_their_own_link() {
         if attack == 2 {
             assert_eq!(b.packet().await, [9][..], "the first of the two is genuine");
         }
-        assert!(matches!(b.news().await, NetEvent::LinkDown { .. }), "attack {attack}");
+        assert!(matches!(b.non_notice_event().await, NetEvent::LinkDown { .. }), "attack {attack}");
     }
     assert_eq!(b.net.counters().links_bad, 3, "a truncated record is only a lost connection");
     let mut record = vec![0, 4 + 1 + 16];
@@ -436,18 +447,18 @@ async fn half_open_connections_are_limited_and_time_out() {
     for _ in 0..50 {
         idle.push(TcpStream::connect(b.addr()).await.unwrap());
     }
-    let mut turned_away = 0;
-    let mut most = 0;
-    while turned_away < 42 {
-        turned_away = b.net.counters().handshakes_turned_away;
-        most = most.max(b.net.open().1);
+    let mut rejected = 0;
+    let mut max_half_open = 0;
+    while rejected < 42 {
+        rejected = b.net.counters().handshakes_rejected;
+        max_half_open = max_half_open.max(b.net.connection_counts().1);
         sleep(Duration::from_millis(5)).await;
     }
-    assert!(most <= 8);
+    assert!(max_half_open <= 8);
     // The admitted connections eventually time out, which frees their slots.
     let mut left = vec![0; 1];
     for stream in &mut idle {
-        let end = timeout(PATIENCE, stream.read(&mut left)).await.expect("closed in time");
+        let end = timeout(TEST_TIMEOUT, stream.read(&mut left)).await.expect("closed in time");
         assert!(matches!(end, Ok(0) | Err(_)));
     }
     let mut a = Peer::start(config(), 1);
@@ -459,7 +470,7 @@ async fn half_open_connections_are_limited_and_time_out() {
 #[tokio::test]
 async fn password_guessing_is_throttled_without_delaying_valid_peers() {
     let limits = NetLimits {
-        penalty_first: Duration::from_secs(30),
+        penalty_initial: Duration::from_secs(30),
         penalty_max: Duration::from_secs(30),
         half_open_per_source_max: 3,
         ..Default::default()
@@ -467,12 +478,12 @@ async fn password_guessing_is_throttled_without_delaying_valid_peers() {
     let mut b = Peer::start(NetConfig { limits, ..config() }, 2);
     let guess = async |b: &mut Peer| {
         let mut stream = TcpStream::connect(b.addr()).await.unwrap();
-        let (initiator, hello) = Initiator::new(&wrong()[1].1, NodeId(1));
+        let (initiator, hello) = Initiator::new(&wrong_credentials()[1].1, NodeId(1));
         stream.write_all(&hello).await.unwrap();
         let mut challenge = [0; HELLO_BYTES + 32];
         stream.read_exact(&mut challenge).await.unwrap();
         stream.write_all(&initiator.prove(&challenge).unwrap().1).await.unwrap();
-        assert!(matches!(b.news().await, NetEvent::PeerRefused { .. }));
+        assert!(matches!(b.non_notice_event().await, NetEvent::PeerRefused { .. }));
         // Disconnect without waiting for the answer. This must not free the slot.
     };
     guess(&mut b).await;
@@ -482,10 +493,10 @@ async fn password_guessing_is_throttled_without_delaying_valid_peers() {
     a.link_up().await;
     b.link_up().await;
     guess(&mut b).await;
-    assert_eq!(b.net.open().1, 3);
+    assert_eq!(b.net.connection_counts().1, 3);
     let mut stream = TcpStream::connect(b.addr()).await.unwrap();
     let mut end = [0; 1];
-    let read = timeout(PATIENCE, stream.read(&mut end)).await.unwrap();
+    let read = timeout(TEST_TIMEOUT, stream.read(&mut end)).await.unwrap();
     assert!(matches!(read, Ok(0) | Err(_)), "the fourth guess is rejected before the handshake");
 }
 
@@ -496,15 +507,15 @@ async fn foreign_protocol_is_reported_once_and_not_as_an_auth_failure() {
         let mut stream = TcpStream::connect(b.addr()).await.unwrap();
         stream.write_all(b"GET /status HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         let mut end = [0; 1];
-        let _ = timeout(PATIENCE, stream.read(&mut end)).await.expect("closed in time");
+        let _ = timeout(TEST_TIMEOUT, stream.read(&mut end)).await.expect("closed in time");
     }
-    let told = b.event().await;
-    assert!(matches!(told, NetEvent::Trouble(Trouble::NotQuorate { .. })), "{told:?}");
+    let event = b.event().await;
+    assert!(matches!(event, NetEvent::Notice(NetNotice::NotQuorate { .. })), "{event:?}");
     assert!(
         timeout(Duration::from_millis(100), b.event()).await.is_err(),
         "the notice is sent only once"
     );
-    assert_eq!(b.net.counters().handshakes_broken, 3);
+    assert_eq!(b.net.counters().handshakes_failed, 3);
     assert_eq!(b.net.counters().peers_refused, 0);
 }
 
@@ -517,9 +528,9 @@ async fn links_beyond_the_limit_are_rejected() {
     let mut stream = TcpStream::connect(b.addr()).await.unwrap();
     let _three = initiate(&mut stream, &credentials(), NodeId(7)).await.unwrap();
     let mut end = [0; 1];
-    let read = timeout(PATIENCE, stream.read(&mut end)).await.expect("closed in time");
+    let read = timeout(TEST_TIMEOUT, stream.read(&mut end)).await.expect("closed in time");
     assert!(matches!(read, Ok(0) | Err(_)));
-    assert_eq!(b.net.open().0, 2);
+    assert_eq!(b.net.connection_counts().0, 2);
 }
 
 #[tokio::test]
@@ -534,11 +545,11 @@ async fn stalled_peer_does_not_block_close_or_shutdown() {
         }
     }
     b.net.close(quorate_core::LinkId(1));
-    timeout(PATIENCE, b.net.shutdown()).await.expect("shutdown completes");
+    timeout(TEST_TIMEOUT, b.net.shutdown()).await.expect("shutdown completes");
     for stream in [&mut closed, &mut stopped] {
         // Nothing was read so far. Expect the data in the kernel's buffers, then the end of the
         // stream.
-        let rest = timeout(PATIENCE, tokio::io::copy(stream, &mut tokio::io::sink())).await;
+        let rest = timeout(TEST_TIMEOUT, tokio::io::copy(stream, &mut tokio::io::sink())).await;
         let rest = rest.expect("the connection has ended");
         assert!(rest.is_err() || rest.is_ok_and(|bytes| bytes < 32 * 1024 * 1024));
     }

@@ -7,19 +7,19 @@ use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::*;
-use crate::engine::PANICS;
+use crate::engine::PANIC_SQL;
 
 const LOG: LogId = LogId(7);
 const GENERATION: Generation = Generation(1);
 
-struct Asked {
+struct Fixture {
     engines: Engines,
-    answers: UnboundedReceiver<Answered>,
+    answers: UnboundedReceiver<TaggedResponse>,
 }
 
-impl Asked {
-    fn ask(&mut self, what: CallKind) -> Answer {
-        self.engines.call(LOG, Call { epoch: 1, what });
+impl Fixture {
+    fn call(&mut self, kind: EngineCallKind) -> EngineResponse {
+        self.engines.call(LOG, EngineCall { epoch: 1, kind });
         self.answers.blocking_recv().expect("the engine responds").2
     }
 
@@ -30,15 +30,15 @@ impl Asked {
         while outcomes.len() < all.len() {
             let one = |sql: &&str| Transaction { statements: vec![Statement::new(*sql)] };
             let batch = all[outcomes.len()..].iter().map(one).collect();
-            let answer = self.ask(CallKind::Execute(batch, SqlLimits::default()));
-            let Answer::Executed(executed) = answer else { panic!("{answer:?}") };
+            let answer = self.call(EngineCallKind::Execute(batch, SqlLimits::default()));
+            let EngineResponse::Executed(executed) = answer else { panic!("{answer:?}") };
             assert!(!executed.outcomes.is_empty(), "the batch made no progress");
             outcomes.extend(executed.outcomes);
             if !executed.effects.is_empty() {
                 *at += 1;
                 let position = Position { index: Index(*at), term: Term(1) };
-                let committed = self.ask(CallKind::Commit(position, Vec::new()));
-                assert_eq!(committed, Answer::Committed);
+                let committed = self.call(EngineCallKind::Commit(position, Vec::new()));
+                assert_eq!(committed, EngineResponse::Committed);
             }
         }
         outcomes
@@ -49,14 +49,16 @@ impl Asked {
 fn engine_is_reopened_after_a_panic() {
     let dir = TempDir::new().unwrap();
     let (to, answers) = unbounded_channel();
-    let mut asked = Asked { engines: Engines::new(dir.path(), to), answers };
-    let opened = asked.ask(CallKind::Open { generation: GENERATION, create: true });
-    assert!(matches!(opened, Answer::Opened(..)), "{opened:?}");
+    let mut fixture = Fixture { engines: Engines::new(dir.path(), to), answers };
+    let opened = fixture.call(EngineCallKind::Open { generation: GENERATION, create: true });
+    assert!(matches!(opened, EngineResponse::Opened(..)), "{opened:?}");
     let mut at = 0;
-    assert!(asked.run(&mut at, &["CREATE TABLE t(a)"])[0].is_ok());
+    assert!(fixture.run(&mut at, &["CREATE TABLE t(a)"])[0].is_ok());
 
-    let outcomes =
-        asked.run(&mut at, &["INSERT INTO t VALUES(1)", PANICS, "INSERT INTO t VALUES(2)", PANICS]);
+    let outcomes = fixture.run(
+        &mut at,
+        &["INSERT INTO t VALUES(1)", PANIC_SQL, "INSERT INTO t VALUES(2)", PANIC_SQL],
+    );
     let done: Vec<bool> = outcomes.iter().map(Result::is_ok).collect();
     assert_eq!(done, [true, false, true, false]);
     let error = outcomes[1].as_ref().unwrap_err();
@@ -64,12 +66,12 @@ fn engine_is_reopened_after_a_panic() {
 
     let mut read = |sql: &str| {
         let transaction = Transaction { statements: vec![Statement::new(sql)] };
-        match asked.ask(CallKind::Query(RequestId(1), transaction)) {
-            Answer::Queried(_, result) => result,
+        match fixture.call(EngineCallKind::Query(RequestId(1), transaction)) {
+            EngineResponse::Queried(_, result) => result,
             other => panic!("{other:?}"),
         }
     };
-    assert!(matches!(read(PANICS), Err(Fault::Io(said)) if said.contains("panicked")));
+    assert!(matches!(read(PANIC_SQL), Err(Fault::Io(message)) if message.contains("panicked")));
     let (position, rows) = read("SELECT a FROM t").unwrap();
     assert_eq!((position.index.0, rows.unwrap()[0].rows.len()), (at, 2));
 }
@@ -78,19 +80,20 @@ fn engine_is_reopened_after_a_panic() {
 fn slow_query_does_not_block_others() {
     let dir = TempDir::new().unwrap();
     let (to, answers) = unbounded_channel();
-    let mut asked = Asked { engines: Engines::new(dir.path(), to), answers };
-    asked.ask(CallKind::Open { generation: GENERATION, create: true });
+    let mut fixture = Fixture { engines: Engines::new(dir.path(), to), answers };
+    fixture.call(EngineCallKind::Open { generation: GENERATION, create: true });
     let long = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 5000000)
         SELECT count(*) FROM n";
     for (id, sql) in [(1, long), (2, "SELECT 2"), (3, "SELECT 3")] {
         let transaction = Transaction { statements: vec![Statement::new(sql)] };
-        asked
-            .engines
-            .call(LOG, Call { epoch: 1, what: CallKind::Query(RequestId(id), transaction) });
+        fixture.engines.call(
+            LOG,
+            EngineCall { epoch: 1, kind: EngineCallKind::Query(RequestId(id), transaction) },
+        );
     }
     let order: Vec<u64> = (0..3)
-        .map(|_| match asked.answers.blocking_recv() {
-            Some((.., Answer::Queried(RequestId(id), Ok((_, Ok(_)))))) => id,
+        .map(|_| match fixture.answers.blocking_recv() {
+            Some((.., EngineResponse::Queried(RequestId(id), Ok((_, Ok(_)))))) => id,
             other => panic!("{other:?}"),
         })
         .collect();
@@ -107,21 +110,24 @@ fn queries_never_read_a_previous_generation() {
                 SELECT count(*) FROM n";
     let queries = 24;
     for epoch in 1..=3 {
-        let open = CallKind::Open { generation: Generation(epoch), create: true };
-        engines.call(LOG, Call { epoch, what: open });
+        let open = EngineCallKind::Open { generation: Generation(epoch), create: true };
+        engines.call(LOG, EngineCall { epoch, kind: open });
         // Each generation is at a different log index.
         let at = Position { index: Index(epoch), term: Term(1) };
         let entry = Effect { at, effects: Bytes::new() };
-        engines.call(LOG, Call { epoch, what: CallKind::Apply(vec![entry], Vec::new()) });
-        while !matches!(answers.blocking_recv(), Some((_, of, Answer::Applied)) if of == epoch) {}
+        engines
+            .call(LOG, EngineCall { epoch, kind: EngineCallKind::Apply(vec![entry], Vec::new()) });
+        while !matches!(answers.blocking_recv(), Some((_, of, EngineResponse::Applied)) if of == epoch)
+        {
+        }
         for id in 0..queries {
             let transaction = Transaction { statements: vec![Statement::new(slow)] };
-            let what = CallKind::Query(RequestId(id), transaction);
-            engines.call(LOG, Call { epoch, what });
+            let kind = EngineCallKind::Query(RequestId(id), transaction);
+            engines.call(LOG, EngineCall { epoch, kind });
         }
         // Half of the queries are still in flight when the next generation is opened.
         for _ in 0..queries / 2 {
-            let Some((_, of, Answer::Queried(_, result))) = answers.blocking_recv() else {
+            let Some((_, of, EngineResponse::Queried(_, result))) = answers.blocking_recv() else {
                 panic!("expected a query response");
             };
             assert_eq!(result.unwrap().0.index.0, of);
@@ -133,35 +139,38 @@ fn queries_never_read_a_previous_generation() {
 fn oversized_wal_is_truncated_between_queries() {
     let dir = TempDir::new().unwrap();
     let (to, answers) = unbounded_channel();
-    let mut asked = Asked { engines: Engines::new(dir.path(), to), answers };
-    asked.ask(CallKind::Open { generation: GENERATION, create: true });
+    let mut fixture = Fixture { engines: Engines::new(dir.path(), to), answers };
+    fixture.call(EngineCallKind::Open { generation: GENERATION, create: true });
     let mut at = 0;
     let grow = "INSERT INTO t VALUES(randomblob(1000000))";
-    asked.run(&mut at, &["CREATE TABLE t(a)", grow, grow]);
-    let wal = asked.engines.files.copy(LOG, GENERATION).with_file_name("copy.sqlite-wal");
+    fixture.run(&mut at, &["CREATE TABLE t(a)", grow, grow]);
+    let wal = fixture.engines.files.copy(LOG, GENERATION).with_file_name("copy.sqlite-wal");
     let length = || wal.metadata().unwrap().len();
     assert!(length() > 2_000_000);
 
     let long = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 3000000)
         SELECT count(*), (SELECT count(*) FROM t) FROM n";
-    let query = |asked: &mut Asked, id, sql: &str| {
+    let query = |fixture: &mut Fixture, id, sql: &str| {
         let transaction = Transaction { statements: vec![Statement::new(sql)] };
-        let what = CallKind::Query(RequestId(id), transaction);
-        asked.engines.call(LOG, Call { epoch: 1, what });
+        let kind = EngineCallKind::Query(RequestId(id), transaction);
+        fixture.engines.call(LOG, EngineCall { epoch: 1, kind });
     };
-    query(&mut asked, 1, long);
-    query(&mut asked, 2, long);
+    query(&mut fixture, 1, long);
+    query(&mut fixture, 2, long);
     std::thread::sleep(Duration::from_millis(30));
-    asked.engines.copies[&LOG].readers.overgrown().store(true, Ordering::Relaxed);
+    fixture.engines.copies[&LOG].readers.wal_too_large().store(true, Ordering::Relaxed);
     for id in 3..6 {
-        query(&mut asked, id, "SELECT count(*) FROM t");
+        query(&mut fixture, id, "SELECT count(*) FROM t");
     }
     for _ in 1..6 {
-        let answer = asked.answers.blocking_recv();
-        assert!(matches!(answer, Some((.., Answer::Queried(_, Ok((_, Ok(_))))))), "{answer:?}");
+        let answer = fixture.answers.blocking_recv();
+        assert!(
+            matches!(answer, Some((.., EngineResponse::Queried(_, Ok((_, Ok(_))))))),
+            "{answer:?}"
+        );
     }
     assert_eq!(length(), 0);
-    assert!(asked.run(&mut at, &[grow])[0].is_ok());
+    assert!(fixture.run(&mut at, &[grow])[0].is_ok());
 }
 
 /// SQLite's full-text search reports corruption when it cannot prepare one of its internal
@@ -170,10 +179,10 @@ fn oversized_wal_is_truncated_between_queries() {
 fn false_corruption_report_fails_only_the_statement() {
     let dir = TempDir::new().unwrap();
     let (to, answers) = unbounded_channel();
-    let mut asked = Asked { engines: Engines::new(dir.path(), to), answers };
-    asked.ask(CallKind::Open { generation: GENERATION, create: true });
+    let mut fixture = Fixture { engines: Engines::new(dir.path(), to), answers };
+    fixture.call(EngineCallKind::Open { generation: GENERATION, create: true });
     let mut at = 0;
-    let made = asked.run(
+    let made = fixture.run(
         &mut at,
         &[
             "CREATE VIRTUAL TABLE f USING fts5(x, y UNINDEXED, content='', contentless_unindexed=1)",
@@ -184,44 +193,48 @@ fn false_corruption_report_fails_only_the_statement() {
     assert!(made.iter().all(Result::is_ok), "{made:?}");
     let write = "INSERT INTO g(rowid, x) VALUES(3, 'one')";
     let outcomes =
-        asked.run(&mut at, &["INSERT INTO t VALUES(1)", write, "INSERT INTO t VALUES(2)"]);
+        fixture.run(&mut at, &["INSERT INTO t VALUES(1)", write, "INSERT INTO t VALUES(2)"]);
     assert!(outcomes[0].is_ok() && outcomes[2].is_ok(), "{outcomes:?}");
     let error = outcomes[1].as_ref().unwrap_err();
     assert!(error.message.contains("integrity check of the database has been started"), "{error}");
 
     let transaction = |sql: &str| Transaction { statements: vec![Statement::new(sql)] };
     let read = transaction("SELECT y FROM g WHERE g MATCH 'one' OR rowid = 3");
-    let answer = asked.ask(CallKind::Query(RequestId(1), read));
-    assert!(matches!(answer, Answer::Queried(_, Ok(_))), "{answer:?}");
-    asked.ask(CallKind::Begin(quorate_core::engine::Rights::Owner, Duration::from_secs(9)));
-    let Answer::Stepped(stepped) = asked.ask(CallKind::Step(transaction(write))) else {
+    let answer = fixture.call(EngineCallKind::Query(RequestId(1), read));
+    assert!(matches!(answer, EngineResponse::Queried(_, Ok(_))), "{answer:?}");
+    fixture.call(EngineCallKind::Begin(
+        quorate_core::engine::WriteRights::Owner,
+        Duration::from_secs(9),
+    ));
+    let EngineResponse::Stepped(stepped) = fixture.call(EngineCallKind::Step(transaction(write)))
+    else {
         panic!("the copy was treated as corrupt")
     };
     assert!(stepped.lost && stepped.error.is_some(), "{stepped:?}");
-    assert!(asked.run(&mut at, &["INSERT INTO t VALUES(3)"])[0].is_ok());
+    assert!(fixture.run(&mut at, &["INSERT INTO t VALUES(3)"])[0].is_ok());
 }
 
 #[test]
 fn snapshots_are_released_when_the_wal_is_too_large() {
     let dir = TempDir::new().unwrap();
     let (to, answers) = unbounded_channel();
-    let mut asked = Asked { engines: Engines::new(dir.path(), to), answers };
-    asked.ask(CallKind::Open { generation: GENERATION, create: true });
-    let read_position = |asked: &mut Asked| {
+    let mut fixture = Fixture { engines: Engines::new(dir.path(), to), answers };
+    fixture.call(EngineCallKind::Open { generation: GENERATION, create: true });
+    let read_position = |fixture: &mut Fixture| {
         let transaction = Transaction { statements: vec![Statement::new("SELECT * FROM t")] };
         let key = quorate_core::snapshot_read::SnapshotKey(1);
-        match asked.ask(CallKind::QuerySnapshot(RequestId(1), key, transaction)) {
-            Answer::Queried(_, Ok((at, Ok(_)))) => at.index,
+        match fixture.call(EngineCallKind::QuerySnapshot(RequestId(1), key, transaction)) {
+            EngineResponse::Queried(_, Ok((at, Ok(_)))) => at.index,
             other => panic!("{other:?}"),
         }
     };
     let mut at = 0;
-    asked.run(&mut at, &["CREATE TABLE t(a)"]);
-    assert_eq!(read_position(&mut asked), Index(1));
-    asked.run(&mut at, &["INSERT INTO t VALUES(1)"]);
-    assert_eq!(read_position(&mut asked), Index(1));
-    asked.engines.copies[&LOG].readers.overgrown().store(true, Ordering::SeqCst);
-    assert_eq!(read_position(&mut asked), Index(2));
-    let wal = asked.engines.files.copy(LOG, GENERATION).with_file_name("copy.sqlite-wal");
+    fixture.run(&mut at, &["CREATE TABLE t(a)"]);
+    assert_eq!(read_position(&mut fixture), Index(1));
+    fixture.run(&mut at, &["INSERT INTO t VALUES(1)"]);
+    assert_eq!(read_position(&mut fixture), Index(1));
+    fixture.engines.copies[&LOG].readers.wal_too_large().store(true, Ordering::SeqCst);
+    assert_eq!(read_position(&mut fixture), Index(2));
+    let wal = fixture.engines.files.copy(LOG, GENERATION).with_file_name("copy.sqlite-wal");
     assert_eq!(wal.metadata().unwrap().len(), 0);
 }

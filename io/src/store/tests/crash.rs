@@ -5,25 +5,25 @@ use proptest::prelude::*;
 use quorate_core::Recovered;
 
 use super::super::Options;
-use super::model::{Step, batches, history, play};
-use super::world::{Dice, Faults, World};
+use super::model::{HistoryStep, batches, history, materialize};
+use super::world::{Faults, SimFs, TestRng};
 use super::{append, open, small};
 
 /// The possible states, and how many batches were acknowledged before the crash.
-struct Promise {
+struct Expectation {
     states: Vec<Recovered>,
     acknowledged: usize,
 }
 
 /// Writes the history, reopening the store halfway, until it ends or the simulated machine crashes.
-fn run(world: &World, history: &[Vec<Step>]) -> Option<Promise> {
-    let mut opened = open(world, &small()).ok()?;
-    let (ops, states) = play(&opened.recovered, history);
+fn run(fs: &SimFs, history: &[Vec<HistoryStep>]) -> Option<Expectation> {
+    let mut opened = open(fs, &small()).ok()?;
+    let (ops, states) = materialize(&opened.recovered, history);
     let mut acknowledged = 0;
     for (at, batch) in ops.iter().enumerate() {
         if at == history.len() / 2 {
-            let Ok(again) = open(world, &small()) else {
-                return Some(Promise { states, acknowledged });
+            let Ok(again) = open(fs, &small()) else {
+                return Some(Expectation { states, acknowledged });
             };
             assert_eq!(again.recovered, states[acknowledged]);
             opened = again;
@@ -36,17 +36,17 @@ fn run(world: &World, history: &[Vec<Step>]) -> Option<Promise> {
         }
         acknowledged += 1;
     }
-    Some(Promise { states, acknowledged })
+    Some(Expectation { states, acknowledged })
 }
 
 /// Opens the store after a crash, checks the recovered state, and returns it.
-fn check(world: &World, promise: Option<&Promise>, when: &str) -> Recovered {
-    let opened = open(world, &small()).unwrap_or_else(|error| panic!("{when}: {error}"));
+fn check(fs: &SimFs, expectation: Option<&Expectation>, when: &str) -> Recovered {
+    let opened = open(fs, &small()).unwrap_or_else(|error| panic!("{when}: {error}"));
     assert_eq!(opened.findings, [], "{when}: a torn write was reported as corruption");
     let recovered = opened.recovered;
     assert!(recovered.logs.values().all(|log| !log.damaged), "{when}");
-    super::check_tail(&opened.log.shared(), &recovered);
-    if let Some(Promise { states, acknowledged }) = promise {
+    super::check_windowed_recovery(&opened.log.shared(), &recovered);
+    if let Some(Expectation { states, acknowledged }) = expectation {
         // The first unacknowledged batch may have survived. No later batch was started.
         let allowed = &states[*acknowledged..(*acknowledged + 2).min(states.len())];
         assert!(
@@ -58,28 +58,28 @@ fn check(world: &World, promise: Option<&Promise>, when: &str) -> Recovered {
 }
 
 /// Crashes at every file system change of a run, with several power-loss outcomes for each.
-fn crash_everywhere(history: &[Vec<Step>], seeds: u64) {
-    let counting = World::new();
+fn crash_everywhere(history: &[Vec<HistoryStep>], seeds: u64) {
+    let counting = SimFs::new();
     run(&counting, history).expect("no fault was set");
     let (changes, ..) = counting.counts();
     for die_at in 0..=changes {
-        let world = World::new();
-        world.set(Faults { die_at: Some(die_at), ..Faults::default() });
-        let promise = run(&world, history);
+        let fs = SimFs::new();
+        fs.set_faults(Faults { crash_at: Some(die_at), ..Faults::default() });
+        let expectation = run(&fs, history);
         for seed in 0..seeds {
             let when = format!("stopped at change {die_at} of {changes}, seed {seed}");
-            let power = world.copy();
+            let power = fs.copy();
             power.lose_power(seed.wrapping_mul(0x1234_5678_9ABC_DEF1) ^ die_at);
-            let first = check(&power, promise.as_ref(), &when);
+            let first = check(&power, expectation.as_ref(), &when);
             // The node may have acted on the recovered state, so another crash must not change it.
             power.lose_power(seed);
-            assert_eq!(check(&power, promise.as_ref(), &when), first, "{when}, and again");
+            assert_eq!(check(&power, expectation.as_ref(), &when), first, "{when}, and again");
         }
         let when = format!("process killed at change {die_at} of {changes}");
-        world.restart_process();
-        let first = check(&world, promise.as_ref(), &when);
-        world.lose_power(die_at);
-        assert_eq!(check(&world, promise.as_ref(), &when), first, "{when}, then the power failed");
+        fs.restart_process();
+        let first = check(&fs, expectation.as_ref(), &when);
+        fs.lose_power(die_at);
+        assert_eq!(check(&fs, expectation.as_ref(), &when), first, "{when}, then the power failed");
     }
 }
 
@@ -93,52 +93,52 @@ fn crash_at_any_point_keeps_all_acknowledged_batches() {
 #[test]
 fn crash_during_recovery_loses_nothing() {
     let history = history(11, 20);
-    let world = World::new();
-    let mut promise = run(&world, &history).expect("no fault was set");
+    let fs = SimFs::new();
+    let mut expectation = run(&fs, &history).expect("no fault was set");
     // The last batch is written but not synced.
-    let more = play(&promise.states[promise.acknowledged], &history);
-    let mut opened = open(&world, &small()).unwrap();
-    let (.., syncs_before) = (0, world.counts().1);
-    world.set(Faults { fail_sync_at: Some(syncs_before), ..Faults::default() });
+    let more = materialize(&expectation.states[expectation.acknowledged], &history);
+    let mut opened = open(&fs, &small()).unwrap();
+    let (.., syncs_before) = (0, fs.counts().1);
+    fs.set_faults(Faults { fail_sync_at: Some(syncs_before), ..Faults::default() });
     append(&mut opened.log, &more.0[0]).expect_err("the sync fails");
-    promise.states.push(more.1[1].clone());
-    let before = world.counts().0;
-    let counting = world.copy();
+    expectation.states.push(more.1[1].clone());
+    let before = fs.counts().0;
+    let counting = fs.copy();
     counting.restart_process();
-    check(&counting, Some(&promise), "counting");
+    check(&counting, Some(&expectation), "counting");
     let steps = counting.counts().0 - before;
     assert!(steps > 5, "recovery must write something for this test to be meaningful");
     for die_at in 0..steps {
-        let again = world.copy();
+        let again = fs.copy();
         again.restart_process();
-        again.set(Faults { die_at: Some(before + die_at), ..Faults::default() });
+        again.set_faults(Faults { crash_at: Some(before + die_at), ..Faults::default() });
         let _ = open(&again, &small());
         again.lose_power(die_at);
-        check(&again, Some(&promise), &format!("recovery stopped at change {die_at}"));
+        check(&again, Some(&expectation), &format!("recovery stopped at change {die_at}"));
     }
 }
 
 #[test]
 fn kill_then_power_loss_during_recovery_loses_nothing() {
     let history = history(3, 30);
-    let counting = World::new();
+    let counting = SimFs::new();
     run(&counting, &history).expect("no fault was set");
     let (changes, ..) = counting.counts();
     for die_at in 0..changes {
-        let killed = World::new();
-        killed.set(Faults { die_at: Some(die_at), ..Faults::default() });
-        let promise = run(&killed, &history);
+        let killed = SimFs::new();
+        killed.set_faults(Faults { crash_at: Some(die_at), ..Faults::default() });
+        let expectation = run(&killed, &history);
         killed.restart_process();
         let begun = killed.counts().0;
         for step in 0.. {
-            let world = killed.copy();
-            world.set(Faults { die_at: Some(begun + step), ..Faults::default() });
-            let finished = open(&world, &small()).is_ok();
+            let fs = killed.copy();
+            fs.set_faults(Faults { crash_at: Some(begun + step), ..Faults::default() });
+            let finished = open(&fs, &small()).is_ok();
             for seed in 0..3 {
-                let power = world.copy();
+                let power = fs.copy();
                 power.lose_power(seed ^ (die_at << 16) ^ step);
                 let when = format!("killed at change {die_at}, then at change {step} of opening");
-                check(&power, promise.as_ref(), &when);
+                check(&power, expectation.as_ref(), &when);
             }
             if finished {
                 break;
@@ -149,13 +149,13 @@ fn kill_then_power_loss_during_recovery_loses_nothing() {
 
 #[test]
 fn checkpoints_remove_old_segments() {
-    let world = World::new();
+    let fs = SimFs::new();
     let history = history(3, 200);
-    let promise = run(&world, &history).expect("no fault was set");
-    let names = super::segments(&world);
+    let expectation = run(&fs, &history).expect("no fault was set");
+    let names = super::segments(&fs);
     assert!(!names[0].ends_with("0000000000000001.seg"), "the first segment was never removed");
     assert!(names.len() < 20, "{} segments are left", names.len());
-    check(&world, Some(&promise), "after checkpoints");
+    check(&fs, Some(&expectation), "after checkpoints");
 }
 
 /// Every start writes a checkpoint that may remove any segment. Superseded entries and snapshots in
@@ -164,14 +164,14 @@ fn checkpoints_remove_old_segments() {
 fn recovery_is_exact_whichever_segments_are_reclaimed() {
     let options = Options { checkpoint_bytes_min: 0, allocation_bytes: 4 << 10, ..small() };
     for seed in 0..200 {
-        let world = World::new();
-        let mut dice = Dice(seed);
-        let mut opened = open(&world, &options).unwrap();
-        let (ops, states) = play(&opened.recovered, &history(seed, 60));
+        let fs = SimFs::new();
+        let mut rng = TestRng(seed);
+        let mut opened = open(&fs, &options).unwrap();
+        let (ops, states) = materialize(&opened.recovered, &history(seed, 60));
         for (batch, state) in ops.iter().zip(&states[1..]) {
             append(&mut opened.log, batch).unwrap();
-            if dice.below(3) == 0 {
-                opened = open(&world, &options).unwrap();
+            if rng.below(3) == 0 {
+                opened = open(&fs, &options).unwrap();
                 assert!(opened.recovered == *state, "seed {seed}: recovered state differs");
                 assert_eq!(opened.findings, []);
             }
@@ -181,54 +181,54 @@ fn recovery_is_exact_whichever_segments_are_reclaimed() {
 
 #[test]
 fn restarts_do_not_accumulate_segments() {
-    let world = World::new();
+    let fs = SimFs::new();
     for _ in 0..100 {
-        open(&world, &small()).unwrap().log.seal(true).unwrap();
+        open(&fs, &small()).unwrap().log.seal(true).unwrap();
     }
-    assert!(super::segments(&world).len() < 10);
+    assert!(super::segments(&fs).len() < 10);
 }
 
 #[test]
 fn failed_sync_loses_no_acknowledged_batch() {
     let history = history(5, 16);
-    let counting = World::new();
+    let counting = SimFs::new();
     run(&counting, &history).expect("no fault was set");
     for fail_at in 0..counting.counts().1 {
-        let world = World::new();
-        world.set(Faults { fail_sync_at: Some(fail_at), ..Faults::default() });
-        let promise = run(&world, &history);
+        let fs = SimFs::new();
+        fs.set_faults(Faults { fail_sync_at: Some(fail_at), ..Faults::default() });
+        let expectation = run(&fs, &history);
         let when = format!("sync {fail_at} failed");
         // The next process sees cached pages that never reached the disk. It must make what it
         // reads durable.
-        world.restart_process();
-        let first = check(&world, promise.as_ref(), &when);
-        world.lose_power(fail_at);
-        assert_eq!(check(&world, promise.as_ref(), &when), first, "{when}, then the power failed");
+        fs.restart_process();
+        let first = check(&fs, expectation.as_ref(), &when);
+        fs.lose_power(fail_at);
+        assert_eq!(check(&fs, expectation.as_ref(), &when), first, "{when}, then the power failed");
     }
 }
 
 #[test]
 fn failed_write_or_sync_poisons_the_store() {
     for (sync, write) in [(true, false), (false, true)] {
-        let world = World::new();
-        let mut opened = open(&world, &small()).unwrap();
-        let (ops, states) = play(&opened.recovered, &history(1, 6));
+        let fs = SimFs::new();
+        let mut opened = open(&fs, &small()).unwrap();
+        let (ops, states) = materialize(&opened.recovered, &history(1, 6));
         append(&mut opened.log, &ops[0]).unwrap();
-        let (_, syncs, writes) = world.counts();
-        world.set(Faults {
+        let (_, syncs, writes) = fs.counts();
+        fs.set_faults(Faults {
             fail_sync_at: sync.then_some(syncs),
             fail_write_at: write.then_some(writes),
             ..Faults::default()
         });
         append(&mut opened.log, &ops[1]).expect_err("the fault was set");
-        let (changes, ..) = world.counts();
+        let (changes, ..) = fs.counts();
         for batch in &ops[2..] {
             append(&mut opened.log, batch).expect_err("poisoned");
         }
         opened.log.seal(true).expect("sealing a poisoned log is a no-op");
-        assert_eq!(world.counts().0, changes, "something was written after the failure");
-        world.lose_power(9);
-        check(&world, Some(&Promise { states, acknowledged: 1 }), "after the failure");
+        assert_eq!(fs.counts().0, changes, "something was written after the failure");
+        fs.lose_power(9);
+        check(&fs, Some(&Expectation { states, acknowledged: 1 }), "after the failure");
     }
 }
 
@@ -236,22 +236,22 @@ fn failed_write_or_sync_poisons_the_store() {
 fn full_disk_stops_the_store_without_loss() {
     let history = history(2, 40);
     for space in (16..160).map(|kib| kib << 10) {
-        let world = World::new();
-        world.set(Faults { space: Some(space), ..Faults::default() });
-        let promise = run(&world, &history);
-        world.lose_power(space as u64);
-        check(&world, promise.as_ref(), &format!("{space} bytes of space"));
+        let fs = SimFs::new();
+        fs.set_faults(Faults { space: Some(space), ..Faults::default() });
+        let expectation = run(&fs, &history);
+        fs.lose_power(space as u64);
+        check(&fs, expectation.as_ref(), &format!("{space} bytes of space"));
     }
 }
 
 #[test]
 fn short_reads_and_writes_are_handled() {
     let history = history(4, 30);
-    let world = World::new();
-    world.set(Faults { short: true, ..Faults::default() });
-    let promise = run(&world, &history).expect("short I/O is not an error");
-    assert_eq!(promise.acknowledged, history.len());
-    check(&world, Some(&promise), "short");
+    let fs = SimFs::new();
+    fs.set_faults(Faults { short: true, ..Faults::default() });
+    let expectation = run(&fs, &history).expect("short I/O is not an error");
+    assert_eq!(expectation.acknowledged, history.len());
+    check(&fs, Some(&expectation), "short");
 }
 
 proptest! {

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use quorate_core::raft::{Entry, Index, Payload};
 use quorate_core::{LogId, NodeId, PersistId, StorageOp, Term, Window};
 
-use super::super::directory::move_aside;
+use super::super::directory::archive_contents;
 use super::super::fs::FileSystem;
 use super::super::{self as store, DataDir, Options, StoreError};
-use super::world::{Faults, World};
+use super::world::{Faults, SimFs};
 use super::{append, data_dir, segments, small};
 
 fn ignore(_: store::Completion) {}
@@ -47,7 +47,7 @@ fn newest_archive_of_a_node_is_found() {
         let format = format!("quorate 2\nnode {node}\n");
         std::fs::write(clusters.join(name).join("FORMAT"), format).expect("write FORMAT");
     }
-    let found = store::put_aside(temp.path(), node).expect("list the archives");
+    let found = store::find_archive(temp.path(), node).expect("list the archives");
     assert_eq!(found, Some(clusters.join(times[1].0)));
 }
 
@@ -106,7 +106,8 @@ fn a_second_process_is_refused_and_a_killed_one_loses_nothing_acknowledged() {
     );
     let dir = temp.path().canonicalize().expect("the directory exists");
     assert!(error.to_string().contains(&dir.display().to_string()), "{error}");
-    let error = store::read_only(temp.path(), Window::WHOLE).expect_err("a reader is refused too");
+    let error =
+        store::read_only(temp.path(), Window::UNLIMITED).expect_err("a reader is refused too");
     assert!(matches!(error, StoreError::Locked { holder: Some(_), .. }), "{error}");
     child.kill().expect("kill the child");
     child.wait().expect("wait for the child");
@@ -114,22 +115,23 @@ fn a_second_process_is_refused_and_a_killed_one_loses_nothing_acknowledged() {
         acknowledged = more;
     }
     let (_store, found) = store::open(temp.path(), Options::default(), ignore).unwrap();
-    let held = found.logs[&LogId::CONFIGURATION].entries.len() as u64;
-    assert!(held >= acknowledged, "{acknowledged} were acknowledged, {held} are there");
+    let stored = found.logs[&LogId::CONFIGURATION].entries.len() as u64;
+    assert!(stored >= acknowledged, "{acknowledged} were acknowledged, {stored} are there");
     assert!(found.logs.values().all(|log| !log.damaged));
 }
 
 fn write_until_killed(dir: &Path) -> ! {
     // Keep eight batches in flight.
-    let (room, left) = sync_channel(8);
-    let say = move |done: store::Completion| {
+    let (permits, in_flight) = sync_channel(8);
+    let on_complete = move |done: store::Completion| {
         done.result.expect("the write succeeds");
         println!("done {}", done.id.0);
-        left.recv().expect("the submitter is running");
+        in_flight.recv().expect("the submitter is running");
     };
-    let (store, _) = store::open(dir, Options::default(), say).expect("the directory is new");
+    let (store, _) =
+        store::open(dir, Options::default(), on_complete).expect("the directory is new");
     for index in 1.. {
-        room.send(()).expect("the thread runs");
+        permits.send(()).expect("the thread runs");
         store.submit(PersistId(index), &entry(index)).expect("the thread runs");
     }
     unreachable!("the loop runs until the process is killed")
@@ -139,8 +141,8 @@ fn write_until_killed(dir: &Path) -> ! {
 fn offline_read_append_and_new_identity() {
     let temp = tempfile::tempdir().expect("a scratch directory");
     let dir = temp.path().join("data");
-    assert!(matches!(store::read_only(&dir, Window::WHOLE), Err(StoreError::Absent { .. })));
-    assert!(matches!(store::append_offline(&dir, &entry(1)), Err(StoreError::Absent { .. })));
+    assert!(matches!(store::read_only(&dir, Window::UNLIMITED), Err(StoreError::NoNode { .. })));
+    assert!(matches!(store::append_offline(&dir, &entry(1)), Err(StoreError::NoNode { .. })));
     assert!(!dir.exists(), "a failed offline operation created the directory");
 
     let (send, done) = channel();
@@ -151,7 +153,7 @@ fn offline_read_append_and_new_identity() {
     drop(opened);
     store::append_offline(&dir, &entry(2)).unwrap();
     let before: Vec<_> = std::fs::read_dir(dir.join("log")).expect("there").flatten().collect();
-    let view = store::read_only(&dir, Window::WHOLE).unwrap();
+    let view = store::read_only(&dir, Window::UNLIMITED).unwrap();
     let after: Vec<_> = std::fs::read_dir(dir.join("log")).expect("there").flatten().collect();
     assert_eq!(before.len(), after.len(), "the read-only open modified the log directory");
     assert_eq!(view.findings, []);
@@ -160,15 +162,15 @@ fn offline_read_append_and_new_identity() {
     assert_eq!(view.recovered.logs[&LogId::CONFIGURATION].entries.len(), 2);
 
     std::fs::write(dir.join("token"), "secret").expect("write a token file");
-    let (node, aside) = store::new_identity(&dir).unwrap();
-    let aside = aside.expect("there was something to move");
+    let (node, archive) = store::new_identity(&dir).unwrap();
+    let archive = archive.expect("there was something to move");
     assert_ne!(node, fresh.identity.node);
-    assert!(aside.starts_with(dir.canonicalize().expect("there").join("backup/clusters")));
-    assert_eq!(std::fs::read_to_string(aside.join("token")).expect("moved"), "secret");
-    let old =
-        store::read_only(&aside, Window::WHOLE).expect("the archive is a complete data directory");
+    assert!(archive.starts_with(dir.canonicalize().expect("there").join("backup/clusters")));
+    assert_eq!(std::fs::read_to_string(archive.join("token")).expect("moved"), "secret");
+    let old = store::read_only(&archive, Window::UNLIMITED)
+        .expect("the archive is a complete data directory");
     assert_eq!(old.recovered, view.recovered);
-    let new = store::read_only(&dir, Window::WHOLE).unwrap();
+    let new = store::read_only(&dir, Window::UNLIMITED).unwrap();
     assert_eq!(new.recovered, quorate_core::Recovered::fresh(node));
 }
 
@@ -179,12 +181,12 @@ fn lock_is_held_while_archiving() {
     let dir = opened.close();
     let locked = || matches!(DataDir::lock(temp.path()), Err(StoreError::Locked { .. }));
     assert!(locked());
-    let aside = dir.move_aside().unwrap().expect("there was something to move");
-    assert_eq!(dir.move_aside().unwrap(), None, "nothing is left to move");
+    let archive = dir.archive_contents().unwrap().expect("there was something to move");
+    assert_eq!(dir.archive_contents().unwrap(), None, "nothing is left to move");
     let (opened, second) = dir.open(Options::default(), ignore).unwrap();
     assert!(locked());
     assert_ne!(first.identity.node, second.identity.node);
-    assert_eq!(store::read_only(&aside, Window::WHOLE).expect("whole").recovered, first);
+    assert_eq!(store::read_only(&archive, Window::UNLIMITED).expect("whole").recovered, first);
     drop(opened);
     assert!(!locked());
 }
@@ -192,16 +194,20 @@ fn lock_is_held_while_archiving() {
 #[test]
 fn archiving_handles_lost_and_found_and_a_backup_on_another_device() {
     let now = UNIX_EPOCH + Duration::from_secs(1_769_904_000);
-    for backup_is_far in [false, true] {
-        let world = World::new();
-        let node = super::open(&world, &small()).unwrap().recovered.identity.node;
-        FileSystem::make_dir(&world, &data_dir().join("lost+found")).expect("create lost+found");
-        world.set(Faults { backup_is_far, ..Faults::default() });
-        let aside = move_aside(&world, &data_dir(), now).unwrap().expect("moved");
-        assert_eq!(aside.starts_with(data_dir().join("backup")), !backup_is_far, "{aside:?}");
-        assert!(world.names(&aside).contains(&"FORMAT".to_owned()));
-        assert_eq!(move_aside(&world, &data_dir(), now).unwrap(), None, "nothing is left");
-        let next = super::open(&world, &small()).unwrap().recovered.identity.node;
+    for backup_on_other_device in [false, true] {
+        let fs = SimFs::new();
+        let node = super::open(&fs, &small()).unwrap().recovered.identity.node;
+        FileSystem::make_dir(&fs, &data_dir().join("lost+found")).expect("create lost+found");
+        fs.set_faults(Faults { backup_on_other_device, ..Faults::default() });
+        let archive = archive_contents(&fs, &data_dir(), now).unwrap().expect("moved");
+        assert_eq!(
+            archive.starts_with(data_dir().join("backup")),
+            !backup_on_other_device,
+            "{archive:?}"
+        );
+        assert!(fs.names(&archive).contains(&"FORMAT".to_owned()));
+        assert_eq!(archive_contents(&fs, &data_dir(), now).unwrap(), None, "nothing is left");
+        let next = super::open(&fs, &small()).unwrap().recovered.identity.node;
         assert_ne!(next, node);
     }
 }
@@ -226,17 +232,17 @@ fn files_written_by_root_inherit_the_directory_owner() {
     store::append_offline(&dir, &entry(2)).unwrap();
     assert!(all().len() > before, "there is a new segment");
     for path in all() {
-        let held = path.metadata().expect("there");
-        assert_eq!((held.uid(), held.gid()), (4711, 4712), "{path:?}");
+        let stored = path.metadata().expect("there");
+        assert_eq!((stored.uid(), stored.gid()), (4711, 4712), "{path:?}");
     }
 }
 
 /// Returns the contents of all segments and FORMAT files in `dirs`.
-fn contents(world: &World, dirs: &[PathBuf]) -> Vec<Vec<u8>> {
+fn contents(fs: &SimFs, dirs: &[PathBuf]) -> Vec<Vec<u8>> {
     let mut all: Vec<Vec<u8>> = Vec::new();
     for dir in dirs {
-        for name in world.names(dir).iter().filter(|n| n.ends_with(".seg") || *n == "FORMAT") {
-            all.push(world.content(&dir.join(name)));
+        for name in fs.names(dir).iter().filter(|n| n.ends_with(".seg") || *n == "FORMAT") {
+            all.push(fs.content(&dir.join(name)));
         }
     }
     all.sort();
@@ -245,40 +251,40 @@ fn contents(world: &World, dirs: &[PathBuf]) -> Vec<Vec<u8>> {
 
 #[test]
 fn crash_while_archiving_leaves_the_old_node_or_a_complete_archive() {
-    move_aside_and_crash(false);
+    archive_and_crash(false);
 }
 
 #[test]
 fn crash_while_archiving_a_mounted_log_directory_is_safe() {
-    move_aside_and_crash(true);
+    archive_and_crash(true);
 }
 
-fn move_aside_and_crash(log_is_mounted: bool) {
+fn archive_and_crash(log_is_mounted: bool) {
     let now = UNIX_EPOCH + Duration::from_secs(1_769_904_000);
-    let world = World::new();
-    let mut opened = super::open(&world, &small()).unwrap();
+    let fs = SimFs::new();
+    let mut opened = super::open(&fs, &small()).unwrap();
     append(&mut opened.log, &entry(1)).unwrap();
     opened.log.seal(true).unwrap();
     let node = opened.recovered.identity.node;
-    let before = contents(&world, &[data_dir(), data_dir().join("log")]);
-    let start = world.counts().0;
-    let counting = world.copy();
+    let before = contents(&fs, &[data_dir(), data_dir().join("log")]);
+    let start = fs.counts().0;
+    let counting = fs.copy();
     let mounted = Faults { log_is_mounted, ..Faults::default() };
-    counting.set(mounted.clone());
-    let target = move_aside(&counting, &data_dir(), now).unwrap().expect("moved");
+    counting.set_faults(mounted.clone());
+    let target = archive_contents(&counting, &data_dir(), now).unwrap().expect("moved");
     let expected = format!("/data/backup/clusters/20260201T000000Z-{}", node.short());
     assert_eq!(target, PathBuf::from(expected));
     assert_eq!(counting.names(&data_dir()).contains(&"log".to_owned()), log_is_mounted);
     let steps = counting.counts().0 - start;
-    assert_eq!(move_aside(&counting, &data_dir(), now).unwrap(), None, "nothing is left");
+    assert_eq!(archive_contents(&counting, &data_dir(), now).unwrap(), None, "nothing is left");
     let (mut kept, mut moved) = (0, 0);
     for die_at in 0..=steps {
         for seed in 0..8 {
-            let crashed = world.copy();
-            crashed.set(Faults { die_at: Some(start + die_at), ..mounted.clone() });
-            let _ = move_aside(&crashed, &data_dir(), now);
+            let crashed = fs.copy();
+            crashed.set_faults(Faults { crash_at: Some(start + die_at), ..mounted.clone() });
+            let _ = archive_contents(&crashed, &data_dir(), now);
             crashed.lose_power(seed ^ (die_at << 8));
-            crashed.set(mounted.clone());
+            crashed.set_faults(mounted.clone());
             let opened =
                 super::open(&crashed, &small()).expect("the directory opens in either state");
             if opened.recovered.identity.node == node {
@@ -286,8 +292,8 @@ fn move_aside_and_crash(log_is_mounted: bool) {
                 assert_eq!(opened.recovered.logs[&LogId::CONFIGURATION].entries.len(), 1);
             } else {
                 moved += 1;
-                let whole = [target.clone(), target.join("log")];
-                assert_eq!(contents(&crashed, &whole), before, "stopped at change {die_at}");
+                let archive_dirs = [target.clone(), target.join("log")];
+                assert_eq!(contents(&crashed, &archive_dirs), before, "stopped at change {die_at}");
                 assert_eq!(segments(&crashed).len(), 1);
             }
         }

@@ -6,15 +6,15 @@ use proptest::prelude::*;
 use quorate_core::{LogId, NodeId};
 
 use super::super::frame::{
-    BLOCK, FrameHeader, Kind, Position, SegmentHeader, encode_frame, frame_bytes_max,
+    BLOCK, FrameHeader, FrameKind, FramePosition, SegmentHeader, encode_frame, frame_bytes_max,
 };
-use super::super::item::{Touched, decode_changes, decode_entry, decode_snapshot};
+use super::super::item::{WriteSet, decode_changes, decode_entry, decode_snapshot};
 
 const SEGMENT: SegmentHeader = SegmentHeader {
     number: 5,
     salt: 77,
     first_frame: 100,
-    born_with: 2,
+    initial_frames: 2,
     previous_salt: 76,
     size: 1 << 20,
     checkpoint: true,
@@ -22,10 +22,10 @@ const SEGMENT: SegmentHeader = SegmentHeader {
 };
 
 /// Builds a segment with one frame in its second block.
-fn segment_with_frame(touched: &Touched, payload: &[u8]) -> Vec<u8> {
-    let at = Position { segment: 5, salt: 77, offset: BLOCK, number: 103, synced: 102 };
+fn segment_with_frame(write_set: &WriteSet, payload: &[u8]) -> Vec<u8> {
+    let at = FramePosition { segment: 5, salt: 77, offset: BLOCK, number: 103, synced: 102 };
     let mut frame = Vec::new();
-    encode_frame(&mut frame, at, Kind::Data, touched, payload);
+    encode_frame(&mut frame, at, FrameKind::Data, write_set, payload);
     assert!(frame.len() as u64 <= frame_bytes_max(payload.len()));
     [SEGMENT.encode(), frame].concat()
 }
@@ -43,7 +43,7 @@ fn segment_header_round_trips_and_detects_bit_flips() {
 
 #[test]
 fn frame_is_valid_only_in_its_own_segment_and_offset() {
-    let bytes = segment_with_frame(&Touched::default(), &[9; 100]);
+    let bytes = segment_with_frame(&WriteSet::default(), &[9; 100]);
     assert!(FrameHeader::decode(&SEGMENT, &bytes, BLOCK).is_some());
     let other_salt = SegmentHeader { salt: 78, ..SEGMENT };
     assert_eq!(FrameHeader::decode(&other_salt, &bytes, BLOCK), None);
@@ -62,38 +62,38 @@ proptest! {
         peers in any::<bool>(),
         bit in any::<prop::sample::Index>(),
     ) {
-        let touched = Touched { identity, peers, everything: false, logs };
-        let bytes = segment_with_frame(&touched, &payload);
+        let write_set = WriteSet { identity, peers, everything: false, logs };
+        let bytes = segment_with_frame(&write_set, &payload);
         let found = FrameHeader::decode(&SEGMENT, &bytes, BLOCK).expect("just written");
-        prop_assert_eq!((found.number, found.synced, found.kind), (103, 102, Kind::Data));
+        prop_assert_eq!((found.number, found.synced, found.kind), (103, 102, FrameKind::Data));
         prop_assert_eq!(found.payload(&bytes), Some(&payload[..]));
         prop_assert_eq!(found.stride() + BLOCK, bytes.len() as u64);
         // Too many logs to list are written as "everything".
-        let listed = touched.logs.len() <= 128;
-        prop_assert_eq!(found.touched.everything, !listed);
-        let logs = if listed { touched.logs } else { BTreeSet::new() };
-        prop_assert_eq!(&found.touched.logs, &logs);
-        prop_assert_eq!((found.touched.identity, found.touched.peers), (identity, peers));
+        let listed = write_set.logs.len() <= 128;
+        prop_assert_eq!(found.write_set.everything, !listed);
+        let logs = if listed { write_set.logs } else { BTreeSet::new() };
+        prop_assert_eq!(&found.write_set.logs, &logs);
+        prop_assert_eq!((found.write_set.identity, found.write_set.peers), (identity, peers));
 
         let used = found.header_bytes as usize + payload.len();
         let bit = bit.index(used * 8);
         let mut changed = bytes.clone();
         changed[4096 + bit / 8] ^= 1 << (bit % 8);
-        let sound = FrameHeader::decode(&SEGMENT, &changed, BLOCK)
+        let valid = FrameHeader::decode(&SEGMENT, &changed, BLOCK)
             .is_some_and(|header| header.payload(&changed).is_some());
-        prop_assert!(!sound, "bit {} was changed unnoticed", bit);
+        prop_assert!(!valid, "bit {} was changed unnoticed", bit);
     }
 
     #[test]
     fn decoding_arbitrary_bytes_never_panics(
         bytes in prop::collection::vec(any::<u8>(), 0..5000),
-        sound in any::<bool>(),
+        valid in any::<bool>(),
     ) {
         let _ = SegmentHeader::decode(&bytes);
         let _ = FrameHeader::decode(&SEGMENT, &bytes, 0);
         // Also test arbitrary bodies with a valid length and checksum.
         let mut item = bytes;
-        if sound && item.len() >= 8 {
+        if valid && item.len() >= 8 {
             let length = u32::try_from(item.len() - 8).expect("it is short");
             let crc = crc32c::crc32c(&item[8..]);
             item[..4].copy_from_slice(&length.to_le_bytes());

@@ -17,11 +17,11 @@ use quorate_core::{LogId, Recovered, StorageOp, Window};
 
 use super::directory::open_log;
 use super::item::Batch;
-use super::log::Log;
-use super::scan::Finding;
-use super::shared::Shared;
+use super::log::SegmentedLog;
+use super::scan::CorruptionFinding;
+use super::shared::DurableState;
 use super::{Options, StoreError, read_shared};
-use world::World;
+use world::SimFs;
 
 /// Small limits, so that a short history spans several segments and checkpoints.
 fn small() -> Options {
@@ -30,7 +30,7 @@ fn small() -> Options {
         allocation_bytes: 8 << 10,
         checkpoint_bytes_min: 48 << 10,
         carry_bytes_max: 16 << 10,
-        window: Window::WHOLE,
+        window: Window::UNLIMITED,
         ..Options::default()
     }
 }
@@ -40,7 +40,7 @@ fn data_dir() -> PathBuf {
 }
 
 /// Checks recovery with small windows against the fully loaded state `whole`.
-fn check_tail(shared: &RwLock<Shared>, whole: &Recovered) {
+fn check_windowed_recovery(shared: &RwLock<DurableState>, whole: &Recovered) {
     for entries_max in [0, 1, 3] {
         let window = Window { entries_max, bytes_max: 5000 };
         let mut shared = shared.write().unwrap_or_else(PoisonError::into_inner);
@@ -63,19 +63,19 @@ fn check_tail(shared: &RwLock<Shared>, whole: &Recovered) {
 }
 
 struct Opened {
-    log: Log,
+    log: SegmentedLog,
     recovered: Recovered,
-    findings: Vec<Finding>,
+    findings: Vec<CorruptionFinding>,
 }
 
 /// Opens the data directory on a simulated file system.
-fn open(world: &World, options: &Options) -> Result<Opened, StoreError> {
+fn open(world: &SimFs, options: &Options) -> Result<Opened, StoreError> {
     let (log, findings) = open_log(Arc::new(world.clone()), &data_dir(), options.clone())?;
     let recovered = read_shared(&log.shared()).recovered()?;
     Ok(Opened { log, recovered, findings })
 }
 
-fn append(log: &mut Log, ops: &[StorageOp]) -> Result<(), StoreError> {
+fn append(log: &mut SegmentedLog, ops: &[StorageOp]) -> Result<(), StoreError> {
     log.append(&Batch::encode(ops).expect("a valid batch"))
 }
 
@@ -84,7 +84,7 @@ fn log_dir() -> PathBuf {
 }
 
 /// Lists the segments, oldest first.
-fn segments(world: &World) -> Vec<PathBuf> {
+fn segments(world: &SimFs) -> Vec<PathBuf> {
     let names = world.names(&log_dir());
     names.iter().filter(|n| n.ends_with(".seg")).map(|n| log_dir().join(n)).collect()
 }

@@ -4,15 +4,15 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::raft::{Entry, Index, Membership, Payload, Snapshot};
 use quorate_core::{
-    ClusterId, ConfigVersion, Generation, HardState, LogId, NodeId, Recovered, Start, StorageOp,
-    Term,
+    ClusterId, ConfigVersion, Generation, HardState, Incarnation, LogId, NodeId, Recovered,
+    StorageOp, Term,
 };
 
-use super::world::Dice;
+use super::world::TestRng;
 
 /// An abstract operation, which is made concrete against the current state.
 #[derive(Clone, Debug)]
-pub(super) enum Step {
+pub(super) enum HistoryStep {
     Identity(u64),
     PeerStart(u64),
     HardState(u64, u64),
@@ -23,75 +23,79 @@ pub(super) enum Step {
     DropLog(u64),
 }
 
-pub(super) fn step() -> impl Strategy<Value = Step> {
+pub(super) fn step() -> impl Strategy<Value = HistoryStep> {
     prop_oneof![
-        1 => (0..9u64).prop_map(Step::Identity),
-        1 => (0..9u64).prop_map(Step::PeerStart),
-        2 => (0..3u64, 0..9u64).prop_map(|(log, n)| Step::HardState(log, n)),
+        1 => (0..9u64).prop_map(HistoryStep::Identity),
+        1 => (0..9u64).prop_map(HistoryStep::PeerStart),
+        2 => (0..3u64, 0..9u64).prop_map(|(log, n)| HistoryStep::HardState(log, n)),
         6 => (0..3u64, 0..3u64, 0..4u64, 0..6000usize)
-            .prop_map(|(log, back, count, bytes)| Step::Append { log, back, count, bytes }),
-        1 => (0..3u64, 0..3u64).prop_map(|(log, back)| Step::Truncate { log, back }),
+            .prop_map(|(log, back, count, bytes)| HistoryStep::Append { log, back, count, bytes }),
+        1 => (0..3u64, 0..3u64).prop_map(|(log, back)| HistoryStep::Truncate { log, back }),
         2 => (0..3u64, 0..4u64, any::<bool>(), 0..3000usize)
-            .prop_map(|(log, back, reset, bytes)| Step::Snapshot { log, back, reset, bytes }),
-        1 => (0..3u64, 1..9u64).prop_map(|(log, n)| Step::Copy(log, n)),
-        1 => (0..3u64).prop_map(Step::DropLog),
+            .prop_map(|(log, back, reset, bytes)| HistoryStep::Snapshot { log, back, reset, bytes }),
+        1 => (0..3u64, 1..9u64).prop_map(|(log, n)| HistoryStep::Copy(log, n)),
+        1 => (0..3u64).prop_map(HistoryStep::DropLog),
     ]
 }
 
-pub(super) fn batches() -> impl Strategy<Value = Vec<Vec<Step>>> {
+pub(super) fn batches() -> impl Strategy<Value = Vec<Vec<HistoryStep>>> {
     prop::collection::vec(prop::collection::vec(step(), 1..4), 1..16)
 }
 
 /// Draws a random step, for tests that iterate over seeds.
-fn drawn(dice: &mut Dice) -> Step {
-    let log = dice.roll() % 3;
-    match dice.below(15) {
-        0 => Step::Identity(dice.roll() % 9),
-        1 => Step::PeerStart(dice.roll() % 9),
-        2 | 3 => Step::HardState(log, dice.roll() % 9),
-        4 => Step::Truncate { log, back: dice.roll() % 3 },
-        5 | 6 => Step::Snapshot {
+fn random_step(rng: &mut TestRng) -> HistoryStep {
+    let log = rng.next_u64() % 3;
+    match rng.below(15) {
+        0 => HistoryStep::Identity(rng.next_u64() % 9),
+        1 => HistoryStep::PeerStart(rng.next_u64() % 9),
+        2 | 3 => HistoryStep::HardState(log, rng.next_u64() % 9),
+        4 => HistoryStep::Truncate { log, back: rng.next_u64() % 3 },
+        5 | 6 => HistoryStep::Snapshot {
             log,
-            back: dice.roll() % 4,
-            reset: dice.below(2) == 0,
-            bytes: dice.below(3000),
+            back: rng.next_u64() % 4,
+            reset: rng.below(2) == 0,
+            bytes: rng.below(3000),
         },
-        7 => Step::DropLog(log),
-        8 => Step::Copy(log, 1 + dice.roll() % 8),
-        _ => Step::Append {
+        7 => HistoryStep::DropLog(log),
+        8 => HistoryStep::Copy(log, 1 + rng.next_u64() % 8),
+        _ => HistoryStep::Append {
             log,
-            back: dice.roll() % 3,
-            count: dice.roll() % 4,
-            bytes: dice.below(6000),
+            back: rng.next_u64() % 3,
+            count: rng.next_u64() % 4,
+            bytes: rng.below(6000),
         },
     }
 }
 
-pub(super) fn history(seed: u64, batches: usize) -> Vec<Vec<Step>> {
-    let mut dice = Dice(seed);
-    (0..batches).map(|_| (0..=dice.below(3)).map(|_| drawn(&mut dice)).collect()).collect()
+pub(super) fn history(seed: u64, batches: usize) -> Vec<Vec<HistoryStep>> {
+    let mut rng = TestRng(seed);
+    (0..batches).map(|_| (0..=rng.below(3)).map(|_| random_step(&mut rng)).collect()).collect()
 }
 
-impl Step {
+impl HistoryStep {
     /// Converts this step to a valid operation for `state`.
     pub(super) fn op(&self, state: &Recovered) -> StorageOp {
         let last = |log: u64| {
-            let held = state.logs.get(&LogId(log));
-            let base = held.map_or(0, |held| held.snapshot.index.0);
-            (base, held.and_then(|held| held.entries.last()).map_or(base, |entry| entry.index.0))
+            let stored = state.logs.get(&LogId(log));
+            let base = stored.map_or(0, |stored| stored.snapshot.index.0);
+            (
+                base,
+                stored.and_then(|stored| stored.entries.last()).map_or(base, |entry| entry.index.0),
+            )
         };
         match *self {
             Self::Identity(n) => {
                 let mut identity = state.identity.clone();
                 identity.name = Some(format!("name-{n}"));
                 identity.cluster = Some(ClusterId(u128::from(n)));
-                let number = identity.starts.len() as u64 + 1;
-                identity.starts.push(Start::new(number, n));
+                let number = identity.incarnations.len() as u64 + 1;
+                identity.incarnations.push(Incarnation::new(number, n));
                 StorageOp::Identity(identity)
             }
-            Self::PeerStart(n) => {
-                StorageOp::PeerStart { peer: NodeId(u128::from(n % 3)), start: Start::new(n, n) }
-            }
+            Self::PeerStart(n) => StorageOp::PeerIncarnation {
+                peer: NodeId(u128::from(n % 3)),
+                incarnation: Incarnation::new(n, n),
+            },
             Self::HardState(log, n) => StorageOp::HardState {
                 log: LogId(log),
                 state: HardState { term: Term(n), vote: Some(NodeId(7)), commit: Index(n) },
@@ -104,7 +108,10 @@ impl Step {
                     term: Term(back),
                     payload: match bytes % 5 {
                         0 => Payload::Empty,
-                        1 => Payload::Membership(Membership::founder(NodeId(1), ConfigVersion(2))),
+                        1 => Payload::Membership(Membership::single_voter(
+                            NodeId(1),
+                            ConfigVersion(2),
+                        )),
                         _ => Payload::Data(Bytes::from(vec![0xAB; bytes])),
                     },
                 };
@@ -130,9 +137,9 @@ impl Step {
 }
 
 /// Returns the operations of each batch, and the states before the first batch and after each one.
-pub(super) fn play(
+pub(super) fn materialize(
     start: &Recovered,
-    batches: &[Vec<Step>],
+    batches: &[Vec<HistoryStep>],
 ) -> (Vec<Vec<StorageOp>>, Vec<Recovered>) {
     let mut state = start.clone();
     let mut states = vec![state.clone()];

@@ -13,10 +13,10 @@ use super::parent;
 const SECTOR: usize = 512;
 
 /// A small deterministic RNG (SplitMix64, Steele et al. 2014).
-pub(super) struct Dice(pub(super) u64);
+pub(super) struct TestRng(pub(super) u64);
 
-impl Dice {
-    pub(super) fn roll(&mut self) -> u64 {
+impl TestRng {
+    pub(super) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -25,7 +25,7 @@ impl Dice {
     }
 
     pub(super) fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.roll() % bound.max(1) as u64).expect("the value fits in a usize")
+        usize::try_from(self.next_u64() % bound.max(1) as u64).expect("the value fits in a usize")
     }
 }
 
@@ -63,7 +63,7 @@ struct NameChange {
 #[derive(Default, Clone)]
 pub(super) struct Faults {
     /// The machine crashes instead of performing this change.
-    pub(super) die_at: Option<u64>,
+    pub(super) crash_at: Option<u64>,
     /// This file sync fails, and some of its pages never reach the disk.
     pub(super) fail_sync_at: Option<u64>,
     /// This write fails.
@@ -73,13 +73,13 @@ pub(super) struct Faults {
     /// Reads and writes transfer only part of the requested bytes.
     pub(super) short: bool,
     /// `backup` is on another file system.
-    pub(super) backup_is_far: bool,
+    pub(super) backup_on_other_device: bool,
     /// `/data/log` is a mount point.
     pub(super) log_is_mounted: bool,
 }
 
 /// The error returned for a bad sector.
-fn refusal() -> io::Error {
+fn eio() -> io::Error {
     rustix::io::Errno::IO.into()
 }
 
@@ -93,14 +93,14 @@ struct Disk {
     syncs: u64,
     writes: u64,
     bytes: u64,
-    dead: bool,
+    crashed: bool,
 }
 
 /// A simulated file system. Clones share the same state.
 #[derive(Clone)]
-pub(super) struct World(Arc<Mutex<Disk>>);
+pub(super) struct SimFs(Arc<Mutex<Disk>>);
 
-impl World {
+impl SimFs {
     /// Creates a file system with an empty, durable `/data` directory.
     pub(super) fn new() -> Self {
         let data = Names::default();
@@ -115,7 +115,7 @@ impl World {
         Self(Arc::new(Mutex::new(self.lock().clone())))
     }
 
-    pub(super) fn set(&self, faults: Faults) {
+    pub(super) fn set_faults(&self, faults: Faults) {
         self.lock().faults = faults;
     }
 
@@ -133,25 +133,25 @@ impl World {
     /// Simulates a process restart without a reboot, so unsynced writes remain visible.
     pub(super) fn restart_process(&self) {
         let mut disk = self.lock();
-        disk.dead = false;
+        disk.crashed = false;
         disk.faults = Faults::default();
     }
 
     /// Simulates a power failure: each unsynced sector and directory change survives at random.
     pub(super) fn lose_power(&self, seed: u64) {
-        let mut dice = Dice(seed);
+        let mut rng = TestRng(seed);
         let mut disk = self.lock();
         for inode in &mut disk.inodes {
             for (offset, bytes) in std::mem::take(&mut inode.dirty) {
-                write_some(&mut inode.durable, offset, &bytes, &mut dice);
+                write_some(&mut inode.durable, offset, &bytes, &mut rng);
             }
             inode.current = inode.durable.clone();
         }
         // Either a prefix of the directory changes survives, or an arbitrary subset.
         let journal = std::mem::take(&mut disk.journal);
-        let prefix = (dice.below(2) == 0).then(|| dice.below(journal.len() + 1));
+        let prefix = (rng.below(2) == 0).then(|| rng.below(journal.len() + 1));
         for (at, change) in journal.into_iter().enumerate() {
-            let survives = prefix.map_or_else(|| dice.below(2) == 0, |prefix| at < prefix);
+            let survives = prefix.map_or_else(|| rng.below(2) == 0, |prefix| at < prefix);
             if survives {
                 disk.make_durable(change);
             }
@@ -159,7 +159,7 @@ impl World {
         for names in &mut disk.dirs {
             names.current = names.durable.clone();
         }
-        disk.dead = false;
+        disk.crashed = false;
         disk.faults = Faults::default();
     }
 
@@ -179,12 +179,12 @@ impl World {
     }
 
     /// Makes the sector that contains byte `at` permanently unreadable.
-    pub(super) fn spoil(&self, path: &Path, at: usize) {
-        self.spoil_for(path, at, u32::MAX);
+    pub(super) fn add_bad_sector(&self, path: &Path, at: usize) {
+        self.add_transient_bad_sector(path, at, u32::MAX);
     }
 
     /// Makes the sector that contains byte `at` unreadable for this many pauses.
-    pub(super) fn spoil_for(&self, path: &Path, at: usize, pauses: u32) {
+    pub(super) fn add_transient_bad_sector(&self, path: &Path, at: usize, pauses: u32) {
         let mut disk = self.lock();
         let inode = disk.file(path).expect("the file exists");
         disk.inodes[inode].bad.insert(at / SECTOR * SECTOR, pauses);
@@ -198,7 +198,7 @@ impl World {
     }
 
     /// Durably removes a directory entry, bypassing the store.
-    pub(super) fn vanish(&self, path: &Path) {
+    pub(super) fn force_remove(&self, path: &Path) {
         let mut disk = self.lock();
         let dir = disk.dir(parent(path)).expect("the directory exists");
         disk.dirs[dir].current.remove(&name(path));
@@ -211,11 +211,11 @@ impl World {
 
     fn change(&self) -> io::Result<MutexGuard<'_, Disk>> {
         let mut disk = self.lock();
-        if disk.faults.die_at == Some(disk.changes) {
-            disk.dead = true;
+        if disk.faults.crash_at == Some(disk.changes) {
+            disk.crashed = true;
         }
         disk.changes += 1;
-        if disk.dead {
+        if disk.crashed {
             Err(io::Error::other("the simulated machine has crashed"))
         } else {
             Ok(disk)
@@ -235,13 +235,13 @@ fn write_at(bytes: &mut Vec<u8>, offset: usize, new: &[u8]) {
 }
 
 /// Writes a random subset of the sectors of `new`, with a bias towards all or none.
-fn write_some(bytes: &mut Vec<u8>, offset: usize, new: &[u8], dice: &mut Dice) {
-    let mode = dice.below(4);
+fn write_some(bytes: &mut Vec<u8>, offset: usize, new: &[u8], rng: &mut TestRng) {
+    let mode = rng.below(4);
     for (at, sector) in new.chunks(SECTOR).enumerate() {
         let survives = match mode {
             0 => true,
             1 => false,
-            _ => dice.below(2) == 0,
+            _ => rng.below(2) == 0,
         };
         if survives {
             write_at(bytes, offset + at * SECTOR, sector);
@@ -269,7 +269,7 @@ impl Disk {
         }
     }
 
-    fn note(&mut self, change: NameChange) {
+    fn apply_name_change(&mut self, change: NameChange) {
         if let Some((dir, name)) = &change.unlink {
             self.dirs[*dir].current.remove(name);
         }
@@ -293,19 +293,19 @@ impl Disk {
         if self.dirs[dir].current.contains_key(&name(path)) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        self.note(NameChange { unlink: None, link: Some((dir, name(path), node)) });
+        self.apply_name_change(NameChange { unlink: None, link: Some((dir, name(path), node)) });
         Ok(())
     }
 }
 
 struct SimFile {
-    world: World,
+    fs: SimFs,
     inode: usize,
 }
 
 impl StoreFile for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        let disk = self.world.lock();
+        let disk = self.fs.lock();
         let bytes = &disk.inodes[self.inode].current;
         let start = usize::try_from(offset).expect("files are small").min(bytes.len());
         let mut len = buf.len().min(bytes.len() - start);
@@ -316,7 +316,7 @@ impl StoreFile for SimFile {
         let from = (start + 1).saturating_sub(SECTOR);
         if let Some((bad, _)) = disk.inodes[self.inode].bad.range(from..start + len).next() {
             if *bad <= start {
-                return Err(refusal());
+                return Err(eio());
             }
             len = bad - start;
         }
@@ -325,7 +325,7 @@ impl StoreFile for SimFile {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
-        let mut disk = self.world.change()?;
+        let mut disk = self.fs.change()?;
         let this = disk.writes;
         disk.writes += 1;
         if disk.faults.fail_write_at == Some(this) {
@@ -353,16 +353,16 @@ impl StoreFile for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut disk = self.world.change()?;
+        let mut disk = self.fs.change()?;
         let this = disk.syncs;
         disk.syncs += 1;
         let failed = disk.faults.fail_sync_at == Some(this);
         let inode = &mut disk.inodes[self.inode];
-        let mut dice = Dice(this);
+        let mut rng = TestRng(this);
         for (offset, bytes) in std::mem::take(&mut inode.dirty) {
             if failed {
                 // As on Linux, pages that did not reach the disk are marked clean and stay visible.
-                write_some(&mut inode.durable, offset, &bytes, &mut dice);
+                write_some(&mut inode.durable, offset, &bytes, &mut rng);
             } else {
                 write_at(&mut inode.durable, offset, &bytes);
             }
@@ -371,22 +371,22 @@ impl StoreFile for SimFile {
     }
 
     fn size(&self) -> io::Result<u64> {
-        Ok(self.world.lock().inodes[self.inode].current.len() as u64)
+        Ok(self.fs.lock().inodes[self.inode].current.len() as u64)
     }
 }
 
-impl FileSystem for World {
+impl FileSystem for SimFs {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn StoreFile>> {
         let mut disk = self.change()?;
         let inode = disk.inodes.len();
         disk.link(path, Node::File(inode))?;
         disk.inodes.push(Inode::default());
-        Ok(Arc::new(SimFile { world: self.clone(), inode }))
+        Ok(Arc::new(SimFile { fs: self.clone(), inode }))
     }
 
     fn open(&self, path: &Path, _write: bool) -> io::Result<Arc<dyn StoreFile>> {
         let inode = self.lock().file(path)?;
-        Ok(Arc::new(SimFile { world: self.clone(), inode }))
+        Ok(Arc::new(SimFile { fs: self.clone(), inode }))
     }
 
     fn make_dir(&self, path: &Path) -> io::Result<()> {
@@ -408,8 +408,8 @@ impl FileSystem for World {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut disk = self.change()?;
-        let is_far = |path: &Path| path.components().any(|name| name.as_os_str() == "backup");
-        if disk.faults.backup_is_far && is_far(from) != is_far(to) {
+        let in_backup = |path: &Path| path.components().any(|name| name.as_os_str() == "backup");
+        if disk.faults.backup_on_other_device && in_backup(from) != in_backup(to) {
             return Err(io::ErrorKind::CrossesDevices.into());
         }
         let mount = Path::new("/data/log");
@@ -429,7 +429,7 @@ impl FileSystem for World {
         let (from_dir, to_dir) = (disk.dir(parent(from))?, disk.dir(parent(to))?);
         let node = disk.dirs[from_dir].current.get(&name(from)).copied();
         let node = node.ok_or(io::ErrorKind::NotFound)?;
-        disk.note(NameChange {
+        disk.apply_name_change(NameChange {
             unlink: Some((from_dir, name(from))),
             link: Some((to_dir, name(to), node)),
         });
@@ -450,7 +450,7 @@ impl FileSystem for World {
         let mut disk = self.change()?;
         disk.file(path)?;
         let dir = disk.dir(parent(path))?;
-        disk.note(NameChange { unlink: Some((dir, name(path))), link: None });
+        disk.apply_name_change(NameChange { unlink: Some((dir, name(path))), link: None });
         Ok(())
     }
 

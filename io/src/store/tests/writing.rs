@@ -9,10 +9,10 @@ use bytes::Bytes;
 use quorate_core::raft::{Entry, Index, Payload, Snapshot};
 use quorate_core::{LogId, PersistId, StorageOp, Term};
 
-use super::super::shared::Shared;
+use super::super::shared::DurableState;
 use super::super::writer::Writer;
 use super::super::{self as store, Completion, Options, StoreError};
-use super::world::{Faults, World};
+use super::world::{Faults, SimFs};
 use super::{append, open, segments, small};
 
 const LOG: LogId = LogId(4);
@@ -26,18 +26,18 @@ fn entries(from: u64, to: u64, bytes: usize) -> StorageOp {
 }
 
 /// A writer whose thread blocks in the first batch's completion until the test releases it.
-struct Held {
-    world: World,
+struct PausedWriter {
+    fs: SimFs,
     writer: Writer,
     done: Receiver<Completion>,
-    go: Sender<()>,
+    resume: Sender<()>,
 }
 
-fn held(options: &Options) -> Held {
-    let world = World::new();
-    let log = open(&world, options).unwrap().log;
+fn paused(options: &Options) -> PausedWriter {
+    let fs = SimFs::new();
+    let log = open(&fs, options).unwrap().log;
     let (send, done) = channel();
-    let (go, gate) = channel::<()>();
+    let (resume, gate) = channel::<()>();
     let mut first = true;
     let complete = move |completion: Completion| {
         send.send(completion).expect("the test is receiving");
@@ -47,10 +47,10 @@ fn held(options: &Options) -> Held {
     };
     let writer = Writer::start(log, options.clone(), complete).expect("a thread");
     writer.submit(PersistId(1), &[entries(1, 1, 10)]).expect("the thread runs");
-    Held { world, writer, done, go }
+    PausedWriter { fs, writer, done, resume }
 }
 
-impl Held {
+impl PausedWriter {
     /// Waits until the first batch is durable and the thread is blocked in its completion.
     fn wait_for_first(&self) {
         let first = self.done.recv().expect("the first completes");
@@ -61,100 +61,100 @@ impl Held {
 
 #[test]
 fn queued_batches_share_one_write_and_sync_and_complete_in_order() {
-    let held = held(&Options::default());
-    held.wait_for_first();
-    let (_, syncs, writes) = held.world.counts();
+    let paused = paused(&Options::default());
+    paused.wait_for_first();
+    let (_, syncs, writes) = paused.fs.counts();
     for id in 2..=100 {
-        held.writer.submit(PersistId(id), &[entries(id, id, 100)]).expect("the thread runs");
+        paused.writer.submit(PersistId(id), &[entries(id, id, 100)]).expect("the thread runs");
     }
-    held.go.send(()).expect("the thread is paused");
+    paused.resume.send(()).expect("the thread is paused");
     for id in 2..=100 {
-        let completion = held.done.recv().expect("every batch completes");
+        let completion = paused.done.recv().expect("every batch completes");
         assert_eq!(completion.id, PersistId(id));
         completion.result.unwrap();
         if id == 2 {
-            let (_, syncs_now, writes_now) = held.world.counts();
+            let (_, syncs_now, writes_now) = paused.fs.counts();
             assert_eq!((syncs_now - syncs, writes_now - writes), (1, 1));
         }
     }
-    let Held { world, writer, .. } = held;
+    let PausedWriter { fs, writer, .. } = paused;
     drop(writer);
-    world.lose_power(1);
-    let recovered = open(&world, &small()).unwrap().recovered;
+    fs.lose_power(1);
+    let recovered = open(&fs, &small()).unwrap().recovered;
     assert_eq!(recovered.logs[&LOG].entries.len(), 100);
 }
 
 #[test]
 fn group_size_is_limited() {
-    let held = held(&Options { group_bytes_max: 1000, ..Options::default() });
-    held.wait_for_first();
-    let (_, syncs, _) = held.world.counts();
+    let paused = paused(&Options { group_bytes_max: 1000, ..Options::default() });
+    paused.wait_for_first();
+    let (_, syncs, _) = paused.fs.counts();
     for id in 2..=9 {
-        held.writer.submit(PersistId(id), &[entries(id, id, 400)]).expect("the thread runs");
+        paused.writer.submit(PersistId(id), &[entries(id, id, 400)]).expect("the thread runs");
     }
-    held.go.send(()).expect("the thread is paused");
-    let results: Vec<_> = (2..=9).map(|_| held.done.recv().expect("it completes")).collect();
+    paused.resume.send(()).expect("the thread is paused");
+    let results: Vec<_> = (2..=9).map(|_| paused.done.recv().expect("it completes")).collect();
     assert!(results.iter().all(|completion| completion.result.is_ok()));
-    assert_eq!(held.world.counts().1 - syncs, 4, "two batches per group");
+    assert_eq!(paused.fs.counts().1 - syncs, 4, "two batches per group");
 }
 
 #[test]
 fn failed_sync_fails_all_later_batches_in_order() {
-    let held = held(&Options::default());
-    held.wait_for_first();
-    held.world.set(Faults { fail_sync_at: Some(held.world.counts().1), ..Faults::default() });
-    held.writer.submit(PersistId(2), &[entries(2, 2, 10)]).expect("the thread runs");
-    held.go.send(()).expect("the thread is paused");
+    let paused = paused(&Options::default());
+    paused.wait_for_first();
+    paused.fs.set_faults(Faults { fail_sync_at: Some(paused.fs.counts().1), ..Faults::default() });
+    paused.writer.submit(PersistId(2), &[entries(2, 2, 10)]).expect("the thread runs");
+    paused.resume.send(()).expect("the thread is paused");
     for id in 2..=6 {
         if id > 2 {
-            held.writer.submit(PersistId(id), &[entries(id, id, 10)]).expect("the thread runs");
+            paused.writer.submit(PersistId(id), &[entries(id, id, 10)]).expect("the thread runs");
         }
-        let completion = held.done.recv().expect("every batch completes");
+        let completion = paused.done.recv().expect("every batch completes");
         assert_eq!(completion.id, PersistId(id));
         let error = completion.result.expect_err("the sync failed");
         assert!(error.to_string().contains("input/output error"), "{error}");
-        assert_eq!(matches!(error, StoreError::Failed(_)), id > 2);
+        assert_eq!(matches!(error, StoreError::Poisoned(_)), id > 2);
     }
 }
 
 #[test]
 fn invalid_batch_fails_later_batches_but_not_earlier_ones() {
-    let held = held(&Options::default());
-    held.wait_for_first();
+    let paused = paused(&Options::default());
+    paused.wait_for_first();
     let StorageOp::Append { log, mut entries } = entries(3, 5, 10) else { unreachable!() };
     entries.swap(0, 1);
     let bad = [StorageOp::Append { log, entries }];
-    held.writer.submit(PersistId(2), &[self::entries(2, 2, 10)]).expect("the thread runs");
-    held.writer.submit(PersistId(3), &bad).expect("the thread runs");
-    held.writer.submit(PersistId(4), &[self::entries(3, 3, 10)]).expect("the thread runs");
-    held.go.send(()).expect("the thread is paused");
-    let results: Vec<_> = (2..=4).map(|_| held.done.recv().expect("it completes")).collect();
+    paused.writer.submit(PersistId(2), &[self::entries(2, 2, 10)]).expect("the thread runs");
+    paused.writer.submit(PersistId(3), &bad).expect("the thread runs");
+    paused.writer.submit(PersistId(4), &[self::entries(3, 3, 10)]).expect("the thread runs");
+    paused.resume.send(()).expect("the thread is paused");
+    let results: Vec<_> = (2..=4).map(|_| paused.done.recv().expect("it completes")).collect();
     assert!(results[0].result.is_ok());
     assert!(matches!(results[1].result, Err(StoreError::BadBatch { id: PersistId(3), .. })));
-    assert!(matches!(results[2].result, Err(StoreError::Failed(_))));
-    let Held { world, writer, .. } = held;
+    assert!(matches!(results[2].result, Err(StoreError::Poisoned(_))));
+    let PausedWriter { fs, writer, .. } = paused;
     drop(writer);
-    let recovered = open(&world, &small()).unwrap().recovered;
+    let recovered = open(&fs, &small()).unwrap().recovered;
     assert_eq!(recovered.logs[&LOG].entries.len(), 2);
 }
 
 #[test]
 fn submit_never_waits_for_the_disk() {
-    let held = held(&Options::default());
-    held.wait_for_first();
+    let paused = paused(&Options::default());
+    paused.wait_for_first();
     for id in 2..=100 {
-        held.writer.submit(PersistId(id), &[entries(id, id, 1 << 20)]).expect("the thread runs");
+        paused.writer.submit(PersistId(id), &[entries(id, id, 1 << 20)]).expect("the thread runs");
     }
-    assert_eq!(held.writer.waiting(), 99);
-    held.go.send(()).expect("the thread is paused");
+    assert_eq!(paused.writer.queued_batches(), 99);
+    paused.resume.send(()).expect("the thread is paused");
     for id in 2..=100 {
-        assert_eq!(held.done.recv().expect("it completes").id, PersistId(id));
+        assert_eq!(paused.done.recv().expect("it completes").id, PersistId(id));
     }
 }
 
 #[test]
 fn submit_fails_after_the_thread_has_exited() {
-    let log = open(&World::new(), &small()).unwrap().log;
+    let log = open(&SimFs::new(), &small()).unwrap().log;
     let complete = |_| panic!("deliberate panic in the callback");
     let writer = Writer::start(log, small(), complete).expect("a thread");
     let deadline = Instant::now() + Duration::from_secs(20);
@@ -169,34 +169,34 @@ fn submit_fails_after_the_thread_has_exited() {
 
 #[test]
 fn idle_store_seals_its_last_frame() {
-    let world = World::new();
+    let fs = SimFs::new();
     // With preallocated space a batch takes one write, so the next write is the seal.
     let options = Options { allocation_bytes: 1 << 20, ..Options::default() };
-    let log = open(&world, &options).unwrap().log;
+    let log = open(&fs, &options).unwrap().log;
     let (send, done) = channel();
     let complete = move |completion| send.send(completion).expect("the test listens");
     let writer = Writer::start(log, options, complete).expect("a thread");
-    let (.., before) = world.counts();
+    let (.., before) = fs.counts();
     writer.submit(PersistId(1), &[entries(1, 1, 64)]).expect("the thread runs");
     done.recv().expect("it completes").result.unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
-    while world.counts().2 < before + 2 {
+    while fs.counts().2 < before + 2 {
         assert!(Instant::now() < deadline, "no seal was written");
         std::thread::sleep(Duration::from_millis(1));
     }
     // Simulate a kill: the writes are visible, but the store was not closed.
-    let left = world.copy();
-    let path = segments(&left).pop().expect("at least one segment");
-    left.tamper(&path, |bytes| {
+    let after_kill = fs.copy();
+    let path = segments(&after_kill).pop().expect("at least one segment");
+    after_kill.tamper(&path, |bytes| {
         let at = bytes.windows(60).position(|w| w.iter().all(|b| *b == 0x77)).expect("the entry");
         bytes[at] = 0;
     });
-    let found = open(&left, &small()).expect("the identity is readable").recovered;
+    let found = open(&after_kill, &small()).expect("the identity is readable").recovered;
     assert!(found.logs[&LOG].damaged, "the loss of the last batch went unnoticed");
 }
 
-fn read(shared: &Arc<RwLock<Shared>>, from: u64, to: u64) -> Vec<u64> {
-    let places = shared.read().unwrap_or_else(PoisonError::into_inner).places(
+fn read(shared: &Arc<RwLock<DurableState>>, from: u64, to: u64) -> Vec<u64> {
+    let places = shared.read().unwrap_or_else(PoisonError::into_inner).locations(
         LOG,
         Index(from)..Index(to),
         usize::MAX,
@@ -243,12 +243,12 @@ fn entries_are_read_across_segments_and_checkpoints() {
 
 #[test]
 fn only_durable_entries_are_read() {
-    let world = World::new();
-    let mut opened = open(&world, &small()).unwrap();
+    let fs = SimFs::new();
+    let mut opened = open(&fs, &small()).unwrap();
     append(&mut opened.log, &[entries(1, 3, 10)]).unwrap();
     let shared = opened.log.shared();
     assert_eq!(read(&shared, 0, 9), [1, 2, 3]);
-    world.set(Faults { fail_sync_at: Some(world.counts().1), ..Faults::default() });
+    fs.set_faults(Faults { fail_sync_at: Some(fs.counts().1), ..Faults::default() });
     append(&mut opened.log, &[entries(4, 5, 10)]).expect_err("the sync fails");
     assert_eq!(read(&shared, 0, 9), [1, 2, 3]);
 }

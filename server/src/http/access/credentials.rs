@@ -8,77 +8,80 @@ use zeroize::Zeroizing;
 use super::passwords::Password;
 
 /// The credentials in an `Authorization` header.
-pub(in crate::http) enum Given<'a> {
+pub(in crate::http) enum Credentials<'a> {
     /// No credentials.
-    Nothing,
+    Missing,
     /// A bearer token.
     Bearer(&'a str),
     /// A user name and password (RFC 7617).
     Basic { user: String, password: Password },
     /// A malformed header, an unknown scheme, or several headers.
-    Unreadable,
+    Malformed,
 }
 
-impl<'a> Given<'a> {
-    pub(in crate::http) fn of(headers: &'a HeaderMap) -> Self {
+impl<'a> Credentials<'a> {
+    pub(in crate::http) fn from_headers(headers: &'a HeaderMap) -> Self {
         let mut all = headers.get_all(header::AUTHORIZATION).iter();
         let (first, more) = (all.next(), all.next());
-        let Some(value) = first else { return Self::Nothing };
+        let Some(value) = first else { return Self::Missing };
         let Some(text) = value.to_str().ok().filter(|_| more.is_none()) else {
-            return Self::Unreadable;
+            return Self::Malformed;
         };
-        let (scheme, shown) = text.split_once(' ').unwrap_or((text, ""));
-        let shown = shown.trim_matches(' ');
+        let (scheme, encoded) = text.split_once(' ').unwrap_or((text, ""));
+        let encoded = encoded.trim_matches(' ');
         if scheme.eq_ignore_ascii_case("bearer") {
             // Without a token, the libSQL crate and its bindings send an empty value, and PyPI's
-            // libsql-client sends `None`.
-            let none = shown.is_empty() || shown == "None";
-            return if none { Self::Nothing } else { Self::Bearer(shown) };
+            // libsql-client sends `NotNeeded`.
+            let none = encoded.is_empty() || encoded == "None";
+            return if none { Self::Missing } else { Self::Bearer(encoded) };
         }
         if scheme.eq_ignore_ascii_case("basic") {
-            return basic(shown).unwrap_or(Self::Unreadable);
+            return basic(encoded).unwrap_or(Self::Malformed);
         }
-        Self::Unreadable
+        Self::Malformed
     }
 }
 
-fn basic(shown: &str) -> Option<Given<'static>> {
-    let bytes = Zeroizing::new(BASE64.decode(shown).ok()?);
+fn basic(encoded: &str) -> Option<Credentials<'static>> {
+    let bytes = Zeroizing::new(BASE64.decode(encoded).ok()?);
     let (user, password) = std::str::from_utf8(&bytes).ok()?.split_once(':')?;
-    Some(Given::Basic { user: user.to_owned(), password: Password::from(password.to_owned()) })
+    Some(Credentials::Basic {
+        user: user.to_owned(),
+        password: Password::from(password.to_owned()),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn given(values: &[&str]) -> String {
+    fn parse(values: &[&str]) -> String {
         let mut headers = HeaderMap::new();
         for value in values {
             headers.append(header::AUTHORIZATION, value.parse().unwrap());
         }
-        match Given::of(&headers) {
-            Given::Nothing => "nothing".to_owned(),
-            Given::Bearer(token) => format!("bearer {token}"),
-            Given::Basic { user, password } => format!("basic {user} {}", password.expose()),
-            Given::Unreadable => "unreadable".to_owned(),
+        match Credentials::from_headers(&headers) {
+            Credentials::Missing => "nothing".to_owned(),
+            Credentials::Bearer(token) => format!("bearer {token}"),
+            Credentials::Basic { user, password } => format!("basic {user} {}", password.expose()),
+            Credentials::Malformed => "unreadable".to_owned(),
         }
     }
 
     #[test]
     fn authorization_header_is_parsed_strictly() {
-        assert_eq!(given(&[]), "nothing");
-        assert_eq!(given(&["Bearer abc"]), "bearer abc");
-        assert_eq!(given(&["bearer  abc "]), "bearer abc");
+        assert_eq!(parse(&[]), "nothing");
+        assert_eq!(parse(&["Bearer abc"]), "bearer abc");
+        assert_eq!(parse(&["bearer  abc "]), "bearer abc");
         for none in ["Bearer", "Bearer ", "Bearer None"] {
-            assert_eq!(given(&[none]), "nothing", "{none}");
+            assert_eq!(parse(&[none]), "nothing", "{none}");
         }
         let basic = |text: &str| format!("Basic {}", BASE64.encode(text));
-        assert_eq!(given(&[&basic("ada:se:cret")]), "basic ada se:cret");
-        assert_eq!(given(&[&basic("ada:")]), "basic ada ");
+        assert_eq!(parse(&[&basic("ada:se:cret")]), "basic ada se:cret");
+        assert_eq!(parse(&[&basic("ada:")]), "basic ada ");
         for wrong in ["", "Basic", "Basic ???", "Digest x", &basic("ada")] {
-            assert_eq!(given(&[wrong]), "unreadable", "{wrong}");
+            assert_eq!(parse(&[wrong]), "unreadable", "{wrong}");
         }
-        assert_eq!(given(&["Bearer a", "Bearer b"]), "unreadable", "several headers are ambiguous");
+        assert_eq!(parse(&["Bearer a", "Bearer b"]), "unreadable", "several headers are ambiguous");
     }
 }

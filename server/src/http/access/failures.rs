@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate_io::net::{Source, make_room};
+use quorate_io::net::{Source, evict};
 
 /// Burst size: the number of failures allowed before throttling starts.
 const ATTEMPTS_MAX: u32 = 10;
@@ -14,38 +14,38 @@ const ATTEMPTS_MAX: u32 = 10;
 const REFILL: Duration = Duration::from_secs(3);
 /// Multiplier for an address's limit across all user names, because many users may share an
 /// address.
-const NAMES: u32 = 10;
+const PER_ADDRESS_FACTOR: u32 = 10;
 /// Maximum number of tracked keys. Beyond it, the key that expires first is evicted.
-const PARTIES_MAX: usize = 4096;
+const KEYS_MAX: usize = 4096;
 
 /// Limits password attempts per address and user name, so that guessing one user's password does
 /// not lock out others behind the same address. A higher limit per address slows down password
 /// spraying.
 #[derive(Default)]
-pub(super) struct Guesses {
-    names: RandomState,
+pub(super) struct PasswordLimiter {
+    name_hasher: RandomState,
     /// Keyed by address and hash of the user name.
-    at_one: Failures<(Source, u64)>,
+    per_user: FailureLimiter<(Source, u64)>,
     /// Keyed by address.
-    at_all: Failures<Source>,
+    per_address: FailureLimiter<Source>,
 }
 
-impl Guesses {
-    /// Records a password attempt for `user`. Call [`Guesses::pardon`] if the password is correct.
+impl PasswordLimiter {
+    /// Records a password attempt for `user`. Call [`PasswordLimiter::refund`] if the password is correct.
     ///
     /// # Errors
     /// The number of seconds to wait, if the limit is exceeded.
     pub(super) fn attempt(&self, ip: IpAddr, user: &str, now: Instant) -> Result<(), u64> {
-        let one = (Source::from(ip), self.names.hash_one(user));
-        self.at_one.count(one, REFILL, now)?;
-        let all = self.at_all.count(Source::from(ip), REFILL / NAMES, now);
-        all.inspect_err(|_| self.at_one.take_back(one, REFILL))
+        let one = (Source::from(ip), self.name_hasher.hash_one(user));
+        self.per_user.count(one, REFILL, now)?;
+        let all = self.per_address.count(Source::from(ip), REFILL / PER_ADDRESS_FACTOR, now);
+        all.inspect_err(|_| self.per_user.refund(one, REFILL))
     }
 
     /// Refunds an attempt that succeeded or was never checked.
-    pub(super) fn pardon(&self, ip: IpAddr, user: &str) {
-        self.at_one.take_back((Source::from(ip), self.names.hash_one(user)), REFILL);
-        self.at_all.take_back(Source::from(ip), REFILL / NAMES);
+    pub(super) fn refund(&self, ip: IpAddr, user: &str) {
+        self.per_user.refund((Source::from(ip), self.name_hasher.hash_one(user)), REFILL);
+        self.per_address.refund(Source::from(ip), REFILL / PER_ADDRESS_FACTOR);
     }
 }
 
@@ -53,17 +53,17 @@ impl Guesses {
 ///
 /// Each attempt advances that time by one interval. An attempt is rejected if the time would be
 /// more than [`ATTEMPTS_MAX`] times [`REFILL`] ahead.
-pub(super) struct Failures<P> {
-    forgotten: Mutex<HashMap<P, Instant>>,
+pub(super) struct FailureLimiter<P> {
+    empty_at: Mutex<HashMap<P, Instant>>,
 }
 
-impl<P> Default for Failures<P> {
+impl<P> Default for FailureLimiter<P> {
     fn default() -> Self {
-        Self { forgotten: Mutex::default() }
+        Self { empty_at: Mutex::default() }
     }
 }
 
-impl Failures<Source> {
+impl FailureLimiter<Source> {
     /// Records a failed attempt from `ip`.
     ///
     /// # Errors
@@ -73,25 +73,25 @@ impl Failures<Source> {
     }
 }
 
-impl<P: Copy + Eq + Hash> Failures<P> {
-    fn count(&self, party: P, each: Duration, now: Instant) -> Result<(), u64> {
-        let mut forgotten = self.forgotten.lock().unwrap_or_else(PoisonError::into_inner);
-        let ahead = forgotten.get(&party).map_or(Duration::ZERO, |at| at.duration_since(now));
+impl<P: Copy + Eq + Hash> FailureLimiter<P> {
+    fn count(&self, key: P, each: Duration, now: Instant) -> Result<(), u64> {
+        let mut empty_at = self.empty_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let ahead = empty_at.get(&key).map_or(Duration::ZERO, |at| at.duration_since(now));
         let ahead = ahead + each;
         let over = ahead.saturating_sub(REFILL * ATTEMPTS_MAX);
         if over > Duration::ZERO {
             return Err(over.as_secs() + 1);
         }
-        if !forgotten.contains_key(&party) {
-            make_room(&mut forgotten, PARTIES_MAX, now, |at| *at);
+        if !empty_at.contains_key(&key) {
+            evict(&mut empty_at, KEYS_MAX, now, |at| *at);
         }
-        forgotten.insert(party, now + ahead);
+        empty_at.insert(key, now + ahead);
         Ok(())
     }
 
-    fn take_back(&self, party: P, each: Duration) {
-        let mut forgotten = self.forgotten.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(at) = forgotten.get_mut(&party) {
+    fn refund(&self, key: P, each: Duration) {
+        let mut empty_at = self.empty_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(at) = empty_at.get_mut(&key) {
             *at = at.checked_sub(each).unwrap_or(*at);
         }
     }
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn burst_of_ten_then_one_attempt_every_three_seconds() {
-        let (failures, begin) = (Failures::default(), Instant::now());
+        let (failures, begin) = (FailureLimiter::default(), Instant::now());
         let guesser = ip("10.0.0.1");
         for _ in 0..10 {
             assert_eq!(failures.attempt(guesser, begin), Ok(()));
@@ -133,29 +133,29 @@ mod tests {
 
     #[test]
     fn successful_attempts_are_not_counted() {
-        let (guesses, now) = (Guesses::default(), Instant::now());
+        let (limiter, now) = (PasswordLimiter::default(), Instant::now());
         for _ in 0..1000 {
-            assert_eq!(guesses.attempt(ip("::1"), "ada", now), Ok(()));
-            guesses.pardon(ip("::1"), "ada");
+            assert_eq!(limiter.attempt(ip("::1"), "ada", now), Ok(()));
+            limiter.refund(ip("::1"), "ada");
         }
     }
 
     #[test]
     fn attempts_are_limited_per_user_and_per_address() {
-        let (guesses, now, shared) = (Guesses::default(), Instant::now(), ip("10.0.0.1"));
+        let (limiter, now, shared) = (PasswordLimiter::default(), Instant::now(), ip("10.0.0.1"));
         let count =
-            |user: &str| (0..50).take_while(|_| guesses.attempt(shared, user, now).is_ok()).count();
+            |user: &str| (0..50).take_while(|_| limiter.attempt(shared, user, now).is_ok()).count();
         assert_eq!(count("nobody"), 10);
-        assert_eq!(guesses.attempt(shared, "ada", now), Ok(()));
+        assert_eq!(limiter.attempt(shared, "ada", now), Ok(()));
         let more: usize = (0..50).map(|number| count(&format!("user{number}"))).sum();
         assert_eq!(more, 100 - 11);
-        assert!(guesses.attempt(shared, "ada", now).is_err());
-        assert_eq!(guesses.attempt(ip("10.0.0.2"), "ada", now), Ok(()));
+        assert!(limiter.attempt(shared, "ada", now).is_err());
+        assert_eq!(limiter.attempt(ip("10.0.0.2"), "ada", now), Ok(()));
     }
 
     #[test]
     fn ipv6_prefix_shares_one_limit() {
-        let (failures, now) = (Failures::default(), Instant::now());
+        let (failures, now) = (FailureLimiter::default(), Instant::now());
         for number in 0..10 {
             assert_eq!(failures.attempt(ip(&format!("2001:db8::{number}")), now), Ok(()));
         }
@@ -165,10 +165,10 @@ mod tests {
 
     #[test]
     fn tracked_addresses_are_bounded() {
-        let (failures, now) = (Failures::default(), Instant::now());
+        let (failures, now) = (FailureLimiter::default(), Instant::now());
         for number in 0..10_000_u32 {
             assert_eq!(failures.attempt(IpAddr::V4(number.into()), now), Ok(()));
         }
-        assert!(failures.forgotten.lock().unwrap().len() <= PARTIES_MAX);
+        assert!(failures.empty_at.lock().unwrap().len() <= KEYS_MAX);
     }
 }

@@ -24,29 +24,29 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use quorate_core::client::Rights;
+use quorate_core::client::AccessLevel;
 use quorate_core::configuration::{Configuration, PasswordHash, TokenHash, UserRole};
 use quorate_io::net::Source;
 
 pub(crate) use passwords::Password;
-pub(super) use tokens::{generate, is_over};
+pub(super) use tokens::{generate, is_expired};
 
-pub(super) use self::credentials::Given;
-use self::failures::{Failures, Guesses};
-pub(super) use self::pages::is_by_address;
-use self::passwords::{Passwords, Unverified};
-pub(super) use self::refusals::Shut;
-use self::refusals::{Denied, denied, may_not};
-use self::still::Judged;
+pub(super) use self::credentials::Credentials;
+use self::failures::{FailureLimiter, PasswordLimiter};
+pub(super) use self::pages::host_is_ip_or_localhost;
+use self::passwords::{PasswordError, PasswordService};
+pub(super) use self::refusals::AuthRejection;
+use self::refusals::{AuthError, auth_error_response, insufficient_role};
+use self::still::ReauthorizingBody;
 use self::tokens::Tokens;
-use super::{App, refuse};
-use crate::token::{self, Token};
+use super::{App, error_response};
+use crate::token::{self, AdminToken};
 
 /// The level of access that a route requires.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Need {
+pub(super) enum RequiredRole {
     /// View status and layout. Requires a reader, or a local connection while there are no users.
-    Look,
+    View,
     /// Read databases. Requires a reader.
     Query,
     /// Write to databases. Requires a writer.
@@ -55,10 +55,10 @@ pub(super) enum Need {
     Admin,
 }
 
-impl Need {
+impl RequiredRole {
     fn role(self) -> UserRole {
         match self {
-            Self::Look | Self::Query => UserRole::Reader,
+            Self::View | Self::Query => UserRole::Reader,
             Self::Write => UserRole::Writer,
             Self::Admin => UserRole::Admin,
         }
@@ -87,7 +87,7 @@ impl Peer {
 /// How a principal authenticated. It is checked again on every use, because roles and tokens can
 /// change.
 #[derive(Clone, Debug)]
-enum Proof {
+enum AuthMethod {
     /// An anonymous local connection, while the cluster has no users.
     Local,
     /// The node's admin token.
@@ -102,45 +102,45 @@ enum Proof {
 
 /// An authenticated client.
 #[derive(Clone, Debug)]
-pub(crate) struct Who(Proof);
+pub(crate) struct Principal(AuthMethod);
 
 #[cfg(test)]
-impl Who {
+impl Principal {
     /// The holder of the admin token.
     pub(super) fn admin() -> Self {
-        Self(Proof::AdminToken)
+        Self(AuthMethod::AdminToken)
     }
 
     /// A user who authenticated with a password.
     pub(super) fn user(name: &str) -> Self {
-        Self(Proof::Password { user: name.to_owned(), hash: PasswordHash(String::new()) })
+        Self(AuthMethod::Password { user: name.to_owned(), hash: PasswordHash(String::new()) })
     }
 }
 
-impl Who {
+impl Principal {
     /// Name for messages and logs.
     pub(super) fn name(&self) -> &str {
         match &self.0 {
-            Proof::Local => "anonymous local client",
-            Proof::AdminToken => "admin token",
-            Proof::PeerAdminToken(_) => "admin token of another node",
-            Proof::Token { user, .. } | Proof::Password { user, .. } => user,
+            AuthMethod::Local => "anonymous local client",
+            AuthMethod::AdminToken => "admin token",
+            AuthMethod::PeerAdminToken(_) => "admin token of another node",
+            AuthMethod::Token { user, .. } | AuthMethod::Password { user, .. } => user,
         }
     }
 
-    /// The principal's role in `document`. `None` if it has no role or its credentials are no
+    /// The principal's role in `config`. `NotNeeded` if it has no role or its credentials are no
     /// longer valid.
-    fn role(&self, document: Option<&Configuration>) -> Option<UserRole> {
-        let user = |name: &str| document.and_then(|document| document.users.get(name));
+    fn role(&self, config: Option<&Configuration>) -> Option<UserRole> {
+        let user = |name: &str| config.and_then(|config| config.users.get(name));
         match &self.0 {
-            Proof::Local | Proof::PeerAdminToken(_) => None,
-            Proof::AdminToken => Some(UserRole::Admin),
-            Proof::Token { user: name, token, hash } => {
+            AuthMethod::Local | AuthMethod::PeerAdminToken(_) => None,
+            AuthMethod::AdminToken => Some(UserRole::Admin),
+            AuthMethod::Token { user: name, token, hash } => {
                 let user = user(name)?;
-                let held = user.tokens.get(token).filter(|held| held.hash == *hash)?;
-                (!tokens::is_over(held, SystemTime::now())).then_some(user.role)
+                let entry = user.tokens.get(token).filter(|entry| entry.hash == *hash)?;
+                (!tokens::is_expired(entry, SystemTime::now())).then_some(user.role)
             }
-            Proof::Password { user: name, hash } => {
+            AuthMethod::Password { user: name, hash } => {
                 let user = user(name)?;
                 (user.password.as_ref() == Some(hash)).then_some(user.role)
             }
@@ -148,8 +148,8 @@ impl Who {
     }
 
     /// Whether `other` is the same identity, even if it authenticated differently.
-    pub(super) fn is(&self, other: &Self) -> bool {
-        use Proof::{AdminToken, Local, Password, Token};
+    pub(super) fn is_same_identity(&self, other: &Self) -> bool {
+        use AuthMethod::{AdminToken, Local, Password, Token};
         match (&self.0, &other.0) {
             (Local, Local) | (AdminToken, AdminToken) => true,
             (
@@ -160,47 +160,47 @@ impl Who {
         }
     }
 
-    /// Whether the principal has the access `need` according to `document`.
-    pub(super) fn may(&self, need: Need, document: Option<&Configuration>) -> bool {
+    /// Whether the principal has the access `need` according to `config`.
+    pub(super) fn is_allowed(&self, need: RequiredRole, config: Option<&Configuration>) -> bool {
         match &self.0 {
-            Proof::Local => need == Need::Look && !has_users(document),
-            _ => self.role(document).is_some_and(|role| role >= need.role()),
+            AuthMethod::Local => need == RequiredRole::View && !has_users(config),
+            _ => self.role(config).is_some_and(|role| role >= need.role()),
         }
     }
 }
 
-fn has_users(document: Option<&Configuration>) -> bool {
-    document.is_some_and(|document| !document.users.is_empty())
+fn has_users(config: Option<&Configuration>) -> bool {
+    config.is_some_and(|config| !config.users.is_empty())
 }
 
 /// The result of the non-blocking part of authentication.
-enum Known {
-    Yes(Who),
-    No(Denied),
+enum AuthResult {
+    Authenticated(Principal),
+    Rejected(AuthError),
     /// The password needs a full, slow verification.
-    Verify {
+    VerifyPassword {
         user: String,
         password: Password,
     },
 }
 
 /// A node's authentication state: admin token, credential caches and rate limiters.
-pub(super) struct Access {
-    admin: Token,
+pub(super) struct Authenticator {
+    admin_token: AdminToken,
     tokens: Tokens,
-    passwords: Passwords,
-    guesses: Guesses,
-    wrong_tokens: Failures<Source>,
+    passwords: PasswordService,
+    password_limiter: PasswordLimiter,
+    token_limiter: FailureLimiter<Source>,
 }
 
-impl Access {
-    pub(super) fn new(admin: Token) -> std::io::Result<Self> {
+impl Authenticator {
+    pub(super) fn new(admin_token: AdminToken) -> std::io::Result<Self> {
         Ok(Self {
-            admin,
+            admin_token,
             tokens: Tokens::default(),
-            passwords: Passwords::new()?,
-            guesses: Guesses::default(),
-            wrong_tokens: Failures::default(),
+            passwords: PasswordService::new()?,
+            password_limiter: PasswordLimiter::default(),
+            token_limiter: FailureLimiter::default(),
         })
     }
 
@@ -211,84 +211,94 @@ impl Access {
     /// An error response if the password is invalid or too many are queued.
     pub(super) async fn hash(&self, password: Password) -> Result<PasswordHash, Response> {
         self.passwords.hash(password).await.map_err(|problem| match problem {
-            Unverified::Busy => denied(&Denied::Busy),
-            Unverified::Unfit(problem) => refuse(StatusCode::BAD_REQUEST, problem),
+            PasswordError::Busy => auth_error_response(&AuthError::Busy),
+            PasswordError::Invalid(problem) => error_response(StatusCode::BAD_REQUEST, problem),
         })
     }
 
-    /// Like [`Access::known`], for an HTTP request. Also applies the browser checks.
-    fn asking(
+    /// Like [`Authenticator::authenticate`], for an HTTP request. Also applies the browser checks.
+    fn authenticate_request(
         &self,
         peer: Peer,
         headers: &HeaderMap,
-        document: Option<&Arc<Configuration>>,
-    ) -> Known {
-        let given = Given::of(headers);
-        if matches!(given, Given::Basic { .. }) && pages::has_sent(headers) {
-            return Known::No(Denied::Page);
+        config: Option<&Arc<Configuration>>,
+    ) -> AuthResult {
+        let credentials = Credentials::from_headers(headers);
+        if matches!(credentials, Credentials::Basic { .. }) && pages::has_origin_header(headers) {
+            return AuthResult::Rejected(AuthError::BrowserPassword);
         }
-        match self.known(peer, given, document) {
+        match self.authenticate(peer, credentials, config) {
             // A web page in a local browser also connects locally (DNS rebinding).
-            Known::Yes(Who(Proof::Local)) if !pages::is_by_address(headers) => {
-                Known::No(Denied::ByName)
+            AuthResult::Authenticated(Principal(AuthMethod::Local))
+                if !pages::host_is_ip_or_localhost(headers) =>
+            {
+                AuthResult::Rejected(AuthError::UntrustedHost)
             }
             known => known,
         }
     }
 
-    fn known(&self, peer: Peer, given: Given<'_>, document: Option<&Arc<Configuration>>) -> Known {
-        let users = has_users(document.map(Arc::as_ref));
+    fn authenticate(
+        &self,
+        peer: Peer,
+        credentials: Credentials<'_>,
+        config: Option<&Arc<Configuration>>,
+    ) -> AuthResult {
+        let users = has_users(config.map(Arc::as_ref));
         if !users && !peer.local {
-            return Known::No(match document {
-                Some(_) => Denied::NotLocal,
-                None => Denied::InNoCluster,
+            return AuthResult::Rejected(match config {
+                Some(_) => AuthError::NotLocal,
+                None => AuthError::NotInCluster,
             });
         }
-        if let Given::Bearer(token) = &given
-            && self.admin.is(token)
+        if let Credentials::Bearer(token) = &credentials
+            && self.admin_token.matches(token)
         {
-            return Known::Yes(Who(Proof::AdminToken));
+            return AuthResult::Authenticated(Principal(AuthMethod::AdminToken));
         }
-        let Some(document) = document.filter(|_| users) else {
-            return Known::Yes(Who(Proof::Local));
+        let Some(config) = config.filter(|_| users) else {
+            return AuthResult::Authenticated(Principal(AuthMethod::Local));
         };
-        match given {
-            Given::Nothing => Known::No(Denied::Nameless),
-            Given::Unreadable => Known::No(Denied::Unreadable),
-            Given::Bearer(token) => self.by_token(token, document),
-            Given::Basic { user, password } => {
-                let stored = document.users.get(&user).and_then(|held| held.password.as_ref());
-                match stored.filter(|stored| self.passwords.remembers(&user, &password, stored)) {
+        match credentials {
+            Credentials::Missing => AuthResult::Rejected(AuthError::MissingCredentials),
+            Credentials::Malformed => AuthResult::Rejected(AuthError::MalformedHeader),
+            Credentials::Bearer(token) => self.authenticate_token(token, config),
+            Credentials::Basic { user, password } => {
+                let stored = config.users.get(&user).and_then(|entry| entry.password.as_ref());
+                match stored.filter(|stored| self.passwords.is_cached(&user, &password, stored)) {
                     Some(hash) => {
                         let hash = hash.clone();
-                        Known::Yes(Who(Proof::Password { user, hash }))
+                        AuthResult::Authenticated(Principal(AuthMethod::Password { user, hash }))
                     }
-                    None => Known::Verify { user, password },
+                    None => AuthResult::VerifyPassword { user, password },
                 }
             }
         }
     }
 
-    fn by_token(&self, token: &str, document: &Arc<Configuration>) -> Known {
-        let Some((user, name, hash)) = self.tokens.find(token, document) else {
-            return Known::No(Denied::Wrong);
+    fn authenticate_token(&self, token: &str, config: &Arc<Configuration>) -> AuthResult {
+        let Some((user, name, hash)) = self.tokens.find(token, config) else {
+            return AuthResult::Rejected(AuthError::InvalidCredentials);
         };
-        let who = Who(Proof::Token { user: user.clone(), token: name.clone(), hash });
-        match who.role(Some(document)) {
-            Some(_) => Known::Yes(who),
-            None => Known::No(Denied::Expired { user, token: name }),
+        let principal =
+            Principal(AuthMethod::Token { user: user.clone(), token: name.clone(), hash });
+        match principal.role(Some(config)) {
+            Some(_) => AuthResult::Authenticated(principal),
+            None => AuthResult::Rejected(AuthError::Expired { user, token: name }),
         }
     }
 
     /// Counts an invalid token against its source address. Tokens cannot be guessed, but attempts
     /// are still throttled. The limiter is separate from the one for passwords, so password users
     /// behind the same address are unaffected.
-    fn counted(&self, peer: Peer, why: Denied) -> Denied {
+    fn throttle(&self, peer: Peer, why: AuthError) -> AuthError {
         match why {
-            Denied::Wrong => match self.wrong_tokens.attempt(peer.ip, Instant::now()) {
-                Ok(()) => Denied::Wrong,
-                Err(seconds) => Denied::TooOften { seconds },
-            },
+            AuthError::InvalidCredentials => {
+                match self.token_limiter.attempt(peer.ip, Instant::now()) {
+                    Ok(()) => AuthError::InvalidCredentials,
+                    Err(seconds) => AuthError::RateLimited { seconds },
+                }
+            }
             other => other,
         }
     }
@@ -298,42 +308,47 @@ impl Access {
         peer: Peer,
         user: String,
         password: Password,
-        document: &Configuration,
-    ) -> Result<Who, Denied> {
+        config: &Configuration,
+    ) -> Result<Principal, AuthError> {
         // Concurrent requests with the same credentials, as from a connection pool, share one
         // verification.
-        let turn = self.passwords.turn(&user, &password);
+        let turn = self.passwords.verification_lock(&user, &password);
         let _turn = turn.lock().await;
-        let stored = document.users.get(&user).and_then(|held| held.password.clone());
-        let remembered = |held: &&PasswordHash| self.passwords.remembers(&user, &password, held);
+        let stored = config.users.get(&user).and_then(|entry| entry.password.clone());
+        let remembered = |entry: &&PasswordHash| self.passwords.is_cached(&user, &password, entry);
         if let Some(hash) = stored.as_ref().filter(remembered).cloned() {
-            return Ok(Who(Proof::Password { user, hash }));
+            return Ok(Principal(AuthMethod::Password { user, hash }));
         }
         // Count the attempt before verifying it, so that concurrent guesses cannot exceed the
         // limit.
         let now = Instant::now();
-        let counted = self.guesses.attempt(peer.ip, &user, now);
-        counted.map_err(|seconds| Denied::TooOften { seconds })?;
-        match self.passwords.verify(&user, password, stored, document).await {
+        let counted = self.password_limiter.attempt(peer.ip, &user, now);
+        counted.map_err(|seconds| AuthError::RateLimited { seconds })?;
+        match self.passwords.verify(&user, password, stored, config).await {
             Ok(Some(hash)) => {
-                self.guesses.pardon(peer.ip, &user);
-                Ok(Who(Proof::Password { user, hash }))
+                self.password_limiter.refund(peer.ip, &user);
+                Ok(Principal(AuthMethod::Password { user, hash }))
             }
-            Ok(None) => Err(Denied::Wrong),
+            Ok(None) => Err(AuthError::InvalidCredentials),
             Err(_) => {
-                self.guesses.pardon(peer.ip, &user);
-                Err(Denied::Busy)
+                self.password_limiter.refund(peer.ip, &user);
+                Err(AuthError::Busy)
             }
         }
     }
 }
 
 /// Whether the request is authorized without a slow password verification.
-pub(super) fn at_once(app: &App, peer: Peer, headers: &HeaderMap, need: Need) -> bool {
-    let document = app.handle.configuration();
-    match app.access.asking(peer, headers, document.as_ref()) {
-        Known::Yes(who) => who.may(need, document.as_deref()),
-        Known::No(_) | Known::Verify { .. } => false,
+pub(super) fn is_authorized_now(
+    app: &App,
+    peer: Peer,
+    headers: &HeaderMap,
+    need: RequiredRole,
+) -> bool {
+    let config = app.handle.configuration();
+    match app.access.authenticate_request(peer, headers, config.as_ref()) {
+        AuthResult::Authenticated(principal) => principal.is_allowed(need, config.as_deref()),
+        AuthResult::Rejected(_) | AuthResult::VerifyPassword { .. } => false,
     }
 }
 
@@ -342,90 +357,97 @@ pub(super) fn at_once(app: &App, peer: Peer, headers: &HeaderMap, need: Need) ->
 /// # Errors
 /// The reason for the rejection, and whether it is final, meaning that every other node would
 /// reject the client too.
-pub(crate) fn client(app: &App, peer: Peer, token: Option<&str>) -> Result<Who, (String, bool)> {
-    let document = app.handle.configuration();
-    let foreign =
-        token.filter(|token| token::has_admin_format(token) && !app.access.admin.is(token));
+pub(crate) fn authenticate_client(
+    app: &App,
+    peer: Peer,
+    token: Option<&str>,
+) -> Result<Principal, (String, bool)> {
+    let config = app.handle.configuration();
+    let foreign = token
+        .filter(|token| token::has_admin_format(token) && !app.access.admin_token.matches(token));
     if let Some(hash) = foreign.map(token::hash)
         && peer.local
         && app.handle.is_local_admin_token(hash)
     {
-        return Ok(Who(Proof::PeerAdminToken(hash)));
+        return Ok(Principal(AuthMethod::PeerAdminToken(hash)));
     }
-    let given = token.map_or(Given::Nothing, Given::Bearer);
-    let why = match app.access.known(peer, given, document.as_ref()) {
+    let credentials = token.map_or(Credentials::Missing, Credentials::Bearer);
+    let why = match app.access.authenticate(peer, credentials, config.as_ref()) {
         // Refusing makes the client try another node, instead of staying here without rights.
-        Known::Yes(Who(Proof::Local)) if foreign.is_some() => {
+        AuthResult::Authenticated(Principal(AuthMethod::Local)) if foreign.is_some() => {
             let reason = "the admin token does not belong to a cluster member on this host";
             return Err((reason.to_owned(), app.handle.layout().coordinator.is_some()));
         }
-        Known::Yes(who) => return Ok(who),
-        Known::No(Denied::Nameless) => {
-            let said = "authentication required: provide a token; an admin can create one with `quorate \
+        AuthResult::Authenticated(principal) => return Ok(principal),
+        AuthResult::Rejected(AuthError::MissingCredentials) => {
+            let message = "authentication required: provide a token; an admin can create one with `quorate \
                  user token add NAME`";
-            return Err((said.to_owned(), true));
+            return Err((message.to_owned(), true));
         }
-        Known::No(why) => app.access.counted(peer, why),
+        AuthResult::Rejected(why) => app.access.throttle(peer, why),
         // Unreachable in practice: only passwords need verification.
-        Known::Verify { .. } => Denied::Wrong,
+        AuthResult::VerifyPassword { .. } => AuthError::InvalidCredentials,
     };
     tracing::debug!(peer = %peer.ip, ?why, "client authentication failed");
     // A node that has just started may have an outdated user list.
     let behind = app.handle.layout().coordinator.is_none();
-    let here_only =
-        behind || matches!(why, Denied::InNoCluster | Denied::TooOften { .. } | Denied::Busy);
-    Err((refusals::in_words(&why).1, !here_only))
+    let is_node_specific = behind
+        || matches!(why, AuthError::NotInCluster | AuthError::RateLimited { .. } | AuthError::Busy);
+    Err((refusals::status_and_message(&why).1, !is_node_specific))
 }
 
-/// The current rights of an authenticated native-protocol client. `None` if it has lost all access.
-pub(crate) fn rights(app: &App, who: &Who) -> Option<Rights> {
-    if let Proof::PeerAdminToken(hash) = who.0 {
-        return app.handle.is_local_admin_token(hash).then_some(Rights::Write);
+/// The current rights of an authenticated native-protocol client. `NotNeeded` if it has lost all access.
+pub(crate) fn client_rights(app: &App, principal: &Principal) -> Option<AccessLevel> {
+    if let AuthMethod::PeerAdminToken(hash) = principal.0 {
+        return app.handle.is_local_admin_token(hash).then_some(AccessLevel::Write);
     }
-    let document = app.handle.configuration();
-    let may = |need| who.may(need, document.as_deref());
-    let all =
-        [(Need::Write, Rights::Write), (Need::Query, Rights::Read), (Need::Look, Rights::Look)];
-    all.into_iter().find(|(need, _)| may(*need)).map(|(_, rights)| rights)
+    let config = app.handle.configuration();
+    let may = |need| principal.is_allowed(need, config.as_deref());
+    let all = [
+        (RequiredRole::Write, AccessLevel::Write),
+        (RequiredRole::Query, AccessLevel::Read),
+        (RequiredRole::View, AccessLevel::Observe),
+    ];
+    all.into_iter().find(|(need, _)| may(*need)).map(|(_, client_rights)| client_rights)
 }
 
-/// Whether `who` may still view the cluster according to `document`.
-pub(super) fn still(who: &Who, document: &Configuration) -> bool {
-    who.may(Need::Look, Some(document))
+/// Whether `principal` may still view the cluster according to `config`.
+pub(super) fn may_view(principal: &Principal, config: &Configuration) -> bool {
+    principal.is_allowed(RequiredRole::View, Some(config))
 }
 
-/// Middleware that requires [`Need::Look`].
-pub(super) async fn look(state: State<App>, request: Request, next: Next) -> Response {
-    guard(state.0, Need::Look, request, next).await
+/// Middleware that requires [`RequiredRole::View`].
+pub(super) async fn require_view(state: State<App>, request: Request, next: Next) -> Response {
+    guard(state.0, RequiredRole::View, request, next).await
 }
 
-/// Middleware that requires [`Need::Query`].
-pub(super) async fn query(state: State<App>, request: Request, next: Next) -> Response {
-    guard(state.0, Need::Query, request, next).await
+/// Middleware that requires [`RequiredRole::Query`].
+pub(super) async fn require_query(state: State<App>, request: Request, next: Next) -> Response {
+    guard(state.0, RequiredRole::Query, request, next).await
 }
 
-/// Middleware that requires [`Need::Write`].
-pub(super) async fn write(state: State<App>, request: Request, next: Next) -> Response {
-    guard(state.0, Need::Write, request, next).await
+/// Middleware that requires [`RequiredRole::Write`].
+pub(super) async fn require_write(state: State<App>, request: Request, next: Next) -> Response {
+    guard(state.0, RequiredRole::Write, request, next).await
 }
 
-/// Middleware that requires [`Need::Admin`].
-pub(super) async fn admin(state: State<App>, request: Request, next: Next) -> Response {
-    guard(state.0, Need::Admin, request, next).await
+/// Middleware that requires [`RequiredRole::Admin`].
+pub(super) async fn require_admin(state: State<App>, request: Request, next: Next) -> Response {
+    guard(state.0, RequiredRole::Admin, request, next).await
 }
 
-async fn guard(app: App, need: Need, mut request: Request, next: Next) -> Response {
+async fn guard(app: App, need: RequiredRole, mut request: Request, next: Next) -> Response {
     // The listener sets this on every request. Fail closed if it is missing.
     let Some(peer) = request.extensions().get::<Peer>().copied() else {
-        return denied(&Denied::NotLocal);
+        return auth_error_response(&AuthError::NotLocal);
     };
-    match admit(&app, peer, request.headers(), need).await {
-        Ok(who) => {
-            request.extensions_mut().insert(who.clone());
-            let may = move || who.may(need, app.handle.configuration().as_deref());
-            next.run(request.map(|body| Judged::wrap(body, may))).await
+    match authorize(&app, peer, request.headers(), need).await {
+        Ok(principal) => {
+            request.extensions_mut().insert(principal.clone());
+            let may = move || principal.is_allowed(need, app.handle.configuration().as_deref());
+            next.run(request.map(|body| ReauthorizingBody::wrap(body, may))).await
         }
-        Err(shut) => shut.into_response(),
+        Err(rejection) => rejection.into_response(),
     }
 }
 
@@ -433,28 +455,28 @@ async fn guard(app: App, need: Need, mut request: Request, next: Next) -> Respon
 ///
 /// # Errors
 /// The rejection to send to the client.
-pub(super) async fn admit(
+pub(super) async fn authorize(
     app: &App,
     peer: Peer,
     headers: &HeaderMap,
-    need: Need,
-) -> Result<Who, Shut> {
-    let document = app.handle.configuration();
-    let who = match app.access.asking(peer, headers, document.as_ref()) {
-        Known::Yes(who) => Ok(who),
-        Known::No(why) => Err(app.access.counted(peer, why)),
-        Known::Verify { user, password } => match document.as_deref() {
-            Some(document) => app.access.verify(peer, user, password, document).await,
-            None => Err(Denied::InNoCluster),
+    need: RequiredRole,
+) -> Result<Principal, AuthRejection> {
+    let config = app.handle.configuration();
+    let principal = match app.access.authenticate_request(peer, headers, config.as_ref()) {
+        AuthResult::Authenticated(principal) => Ok(principal),
+        AuthResult::Rejected(why) => Err(app.access.throttle(peer, why)),
+        AuthResult::VerifyPassword { user, password } => match config.as_deref() {
+            Some(config) => app.access.verify(peer, user, password, config).await,
+            None => Err(AuthError::NotInCluster),
         },
     };
-    match who {
+    match principal {
         Err(why) => {
             tracing::debug!(peer = %peer.ip, ?why, "authentication failed");
-            Err(Shut::from(&why))
+            Err(AuthRejection::from(&why))
         }
-        Ok(who) if who.may(need, document.as_deref()) => Ok(who),
-        Ok(who) => Err(may_not(&who, need, document.as_deref())),
+        Ok(principal) if principal.is_allowed(need, config.as_deref()) => Ok(principal),
+        Ok(principal) => Err(insufficient_role(&principal, need, config.as_deref())),
     }
 }
 

@@ -9,14 +9,14 @@ use std::net::IpAddr;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, header};
 
-/// Whether a web page made this request. Browsers set `Origin` on all state-changing requests.
-pub(in crate::http) fn has_sent(headers: &HeaderMap) -> bool {
+/// Whether a web page made this request. Browsers set `ImportOrigin` on all state-changing requests.
+pub(in crate::http) fn has_origin_header(headers: &HeaderMap) -> bool {
     headers.contains_key(header::ORIGIN)
 }
 
 /// Whether the `Host` header rules out DNS rebinding: it is an IP address, `localhost`, or absent
 /// (browsers always send it).
-pub(in crate::http) fn is_by_address(headers: &HeaderMap) -> bool {
+pub(in crate::http) fn host_is_ip_or_localhost(headers: &HeaderMap) -> bool {
     headers.get_all(header::HOST).iter().all(|host| {
         let host = host.to_str().ok().and_then(|host| host.parse::<Authority>().ok());
         host.is_some_and(|host| {
@@ -35,7 +35,7 @@ mod tests {
     fn only_ip_addresses_and_localhost_are_safe_hosts() {
         let is = |hosts: &[&str]| {
             let host = |host: &&str| (header::HOST, host.parse().unwrap());
-            is_by_address(&hosts.iter().map(host).collect())
+            host_is_ip_or_localhost(&hosts.iter().map(host).collect())
         };
         let here =
             ["127.0.0.1", "10.0.0.1:2480", "[::1]", "[::1]:2480", "localhost:1", "LOCALHOST"];

@@ -10,19 +10,19 @@ use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
 
 /// A request body that fails at its end if the sender is no longer authorized.
-pub(super) struct Judged<F> {
+pub(super) struct ReauthorizingBody<F> {
     body: Body,
-    may: F,
+    is_authorized: F,
 }
 
-impl<F: Fn() -> bool + Send + Unpin + 'static> Judged<F> {
+impl<F: Fn() -> bool + Send + Unpin + 'static> ReauthorizingBody<F> {
     /// Wraps `body`, unless it is already complete.
-    pub(super) fn wrap(body: Body, may: F) -> Body {
-        if body.is_end_stream() { body } else { Body::new(Self { body, may }) }
+    pub(super) fn wrap(body: Body, is_authorized: F) -> Body {
+        if body.is_end_stream() { body } else { Body::new(Self { body, is_authorized }) }
     }
 }
 
-impl<F: Fn() -> bool + Unpin> HttpBody for Judged<F> {
+impl<F: Fn() -> bool + Unpin> HttpBody for ReauthorizingBody<F> {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -31,7 +31,7 @@ impl<F: Fn() -> bool + Unpin> HttpBody for Judged<F> {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if frame.is_none() && !(self.may)() {
+        if frame.is_none() && !(self.is_authorized)() {
             let error =
                 "permission denied: access was revoked while the request was being received";
             return Poll::Ready(Some(Err(error.into())));
@@ -56,12 +56,13 @@ mod tests {
     #[tokio::test]
     async fn body_fails_if_access_is_revoked_during_upload() {
         for stays in [true, false] {
-            let may = Arc::new(AtomicBool::new(true));
-            let asks = Arc::clone(&may);
-            let mut body = Judged::wrap(Body::from("all"), move || asks.load(Ordering::Relaxed));
+            let is_authorized = Arc::new(AtomicBool::new(true));
+            let flag = Arc::clone(&is_authorized);
+            let mut body =
+                ReauthorizingBody::wrap(Body::from("all"), move || flag.load(Ordering::Relaxed));
             let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
             assert_eq!(first, "all");
-            may.store(stays, Ordering::Relaxed);
+            is_authorized.store(stays, Ordering::Relaxed);
             assert_eq!(body.collect().await.is_ok(), stays);
         }
     }

@@ -18,7 +18,7 @@ const PREFIX: &str = "quorate_";
 const BYTES_MAX: usize = 128;
 
 /// User name and token name.
-type Owner = (String, String);
+type TokenOwner = (String, String);
 
 /// Index of tokens by hash, rebuilt when the cluster configuration changes.
 #[derive(Default)]
@@ -30,7 +30,7 @@ struct Index {
     /// The indexed configuration. Holding it keeps its address from being reused, so `Arc::ptr_eq`
     /// is a valid staleness check.
     of: Arc<Configuration>,
-    by_hash: BTreeMap<TokenHash, Owner>,
+    by_hash: BTreeMap<TokenHash, TokenOwner>,
 }
 
 impl Tokens {
@@ -41,15 +41,15 @@ impl Tokens {
     pub(super) fn find(
         &self,
         token: &str,
-        document: &Arc<Configuration>,
+        config: &Arc<Configuration>,
     ) -> Option<(String, String, TokenHash)> {
         if token.len() > BYTES_MAX {
             return None;
         }
         let hash = hash(token);
         let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
-        if index.as_ref().is_none_or(|index| !Arc::ptr_eq(&index.of, document)) {
-            *index = Some(Index::of(document));
+        if index.as_ref().is_none_or(|index| !Arc::ptr_eq(&index.of, config)) {
+            *index = Some(Index::of(config));
         }
         let (user, name) = index.as_ref()?.by_hash.get(&hash)?.clone();
         Some((user, name, hash))
@@ -57,13 +57,13 @@ impl Tokens {
 }
 
 impl Index {
-    fn of(document: &Arc<Configuration>) -> Self {
+    fn of(config: &Arc<Configuration>) -> Self {
         let mut by_hash = BTreeMap::new();
-        for (user, held) in &document.users {
-            let own = held.tokens.iter();
+        for (user, entry) in &config.users {
+            let own = entry.tokens.iter();
             by_hash.extend(own.map(|(name, token)| (token.hash, (user.clone(), name.clone()))));
         }
-        Self { of: Arc::clone(document), by_hash }
+        Self { of: Arc::clone(config), by_hash }
     }
 }
 
@@ -80,7 +80,7 @@ pub(in crate::http) fn generate() -> io::Result<(Zeroizing<String>, TokenHash)> 
 }
 
 /// Whether the token has expired.
-pub(in crate::http) fn is_over(token: &AccessToken, now: SystemTime) -> bool {
+pub(in crate::http) fn is_expired(token: &AccessToken, now: SystemTime) -> bool {
     let now = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     token.expires.is_some_and(|expires| now >= expires)
 }
@@ -105,10 +105,10 @@ mod tests {
 
     #[test]
     fn token_expires_at_its_expiry_second() {
-        let token = |expires| AccessToken { hash: TokenHash([0; 32]), made: 0, expires };
+        let token = |expires| AccessToken { hash: TokenHash([0; 32]), created: 0, expires };
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
-        assert!(!is_over(&token(None), at(u32::MAX.into())));
-        assert!(!is_over(&token(Some(100)), at(99)));
-        assert!(is_over(&token(Some(100)), at(100)));
+        assert!(!is_expired(&token(None), at(u32::MAX.into())));
+        assert!(!is_expired(&token(Some(100)), at(99)));
+        assert!(is_expired(&token(Some(100)), at(100)));
     }
 }

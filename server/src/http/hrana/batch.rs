@@ -9,18 +9,18 @@ use std::ops::Range;
 use quorate_core::engine::{Rows, Statement};
 use quorate_core::shard::ShardError;
 
-use super::super::backend::Undone;
+use super::super::backend::BackendError;
 use super::super::sql::SQL_BYTES_MAX;
 use super::proto::{Batch, BatchResult, Condition, Error, StmtResult};
-use super::stream::{Run, is_read_only, read_only};
-use super::text::{self, Kind, Mode};
+use super::stream::{StreamExecutor, is_read_only, read_only_error};
+use super::text::{self, BeginMode, StatementKind};
 
 /// Maximum number of steps in a batch.
 const STEPS_MAX: usize = 16 * 1024;
 
 /// The outcome of one step.
 #[derive(Debug)]
-pub(super) enum Step {
+pub(super) enum StepOutcome {
     /// Its condition was false.
     Skipped,
     Done(StmtResult),
@@ -28,10 +28,10 @@ pub(super) enum Step {
 }
 
 /// A validated and classified step.
-struct Ready {
+struct PreparedStep {
     condition: Option<Condition>,
     statement: Statement,
-    kind: Kind,
+    kind: StatementKind,
     without_rows: bool,
 }
 
@@ -40,22 +40,25 @@ struct Ready {
 /// # Errors
 /// The batch is malformed and was not run, or it failed in a way that cannot be attributed to one
 /// step.
-pub(super) async fn run(run: &mut Run<'_>, batch: Batch) -> Result<Vec<Step>, Error> {
-    let steps = ready(run, batch)?;
-    match Together::of(&steps).filter(|_| run.stream.is_autocommit()) {
-        Some(shape) => together(run, steps, &shape).await,
-        None => Ok(one_by_one(run, steps).await),
+pub(super) async fn run(
+    run: &mut StreamExecutor<'_>,
+    batch: Batch,
+) -> Result<Vec<StepOutcome>, Error> {
+    let steps = prepare_steps(run, batch)?;
+    match AtomicBatch::detect(&steps).filter(|_| run.stream.is_autocommit()) {
+        Some(shape) => run_atomic_batch(run, steps, &shape).await,
+        None => Ok(run_sequentially(run, steps).await),
     }
 }
 
 /// Converts step outcomes to the form used in a pipeline response.
-pub(super) fn result(steps: Vec<Step>) -> BatchResult {
+pub(super) fn result(steps: Vec<StepOutcome>) -> BatchResult {
     let mut result = BatchResult::default();
     for step in steps {
         let (done, failed) = match step {
-            Step::Skipped => (None, None),
-            Step::Done(done) => (Some(done), None),
-            Step::Failed(error) => (None, Some(error)),
+            StepOutcome::Skipped => (None, None),
+            StepOutcome::Done(done) => (Some(done), None),
+            StepOutcome::Failed(error) => (None, Some(error)),
         };
         result.step_results.push(done);
         result.step_errors.push(failed);
@@ -63,7 +66,7 @@ pub(super) fn result(steps: Vec<Step>) -> BatchResult {
     result
 }
 
-fn ready(run: &mut Run<'_>, batch: Batch) -> Result<Vec<Ready>, Error> {
+fn prepare_steps(run: &mut StreamExecutor<'_>, batch: Batch) -> Result<Vec<PreparedStep>, Error> {
     let malformed = |message: String| Err(Error::new("HRANA_PROTO_ERROR", message));
     if batch.steps.len() > STEPS_MAX {
         return malformed(format!(
@@ -73,30 +76,35 @@ fn ready(run: &mut Run<'_>, batch: Batch) -> Result<Vec<Ready>, Error> {
     }
     let mut steps = Vec::with_capacity(batch.steps.len());
     for (number, step) in batch.steps.into_iter().enumerate() {
-        if let Some(wrong) = step.condition.as_ref().and_then(|cond| cond.names_beyond(number)) {
+        if let Some(wrong) =
+            step.condition.as_ref().and_then(|cond| cond.find_forward_reference(number))
+        {
             return malformed(format!(
                 "the condition of step {number} refers to step {wrong}, which does not precede \
                  it; no steps were executed"
             ));
         }
         let without_rows = step.stmt.want_rows == Some(false);
-        let statement = run.ready(step.stmt)?;
+        let statement = run.prepare(step.stmt)?;
         let kind = text::kind(&statement.sql);
-        steps.push(Ready { condition: step.condition, statement, kind, without_rows });
+        steps.push(PreparedStep { condition: step.condition, statement, kind, without_rows });
     }
     Ok(steps)
 }
 
-async fn one_by_one(run: &mut Run<'_>, steps: Vec<Ready>) -> Vec<Step> {
-    let mut done: Vec<Step> = Vec::with_capacity(steps.len());
+async fn run_sequentially(
+    run: &mut StreamExecutor<'_>,
+    steps: Vec<PreparedStep>,
+) -> Vec<StepOutcome> {
+    let mut done: Vec<StepOutcome> = Vec::with_capacity(steps.len());
     for step in steps {
         let autocommit = run.stream.is_autocommit();
-        let holds = step.condition.as_ref().is_none_or(|cond| cond.holds(&done, autocommit));
+        let holds = step.condition.as_ref().is_none_or(|cond| cond.evaluate(&done, autocommit));
         done.push(match holds {
-            false => Step::Skipped,
+            false => StepOutcome::Skipped,
             true => match run.statement(step.statement).await {
-                Ok(rows) => Step::Done(StmtResult { rows, without_rows: step.without_rows }),
-                Err(error) => Step::Failed(error),
+                Ok(rows) => StepOutcome::Done(StmtResult { rows, without_rows: step.without_rows }),
+                Err(error) => StepOutcome::Failed(error),
             },
         });
     }
@@ -105,39 +113,39 @@ async fn one_by_one(run: &mut Run<'_>, steps: Vec<Ready>) -> Vec<Step> {
 
 impl Condition {
     /// Returns a referenced step whose index is `limit` or higher, if any.
-    fn names_beyond(&self, limit: usize) -> Option<usize> {
+    fn find_forward_reference(&self, limit: usize) -> Option<usize> {
         match self {
             Self::Ok { step } | Self::Error { step } => Some(*step).filter(|step| *step >= limit),
-            Self::Not { cond } => cond.names_beyond(limit),
+            Self::Not { cond } => cond.find_forward_reference(limit),
             Self::And { conds } | Self::Or { conds } => {
-                conds.iter().find_map(|cond| cond.names_beyond(limit))
+                conds.iter().find_map(|cond| cond.find_forward_reference(limit))
             }
             Self::IsAutocommit => None,
         }
     }
 
-    fn holds(&self, done: &[Step], autocommit: bool) -> bool {
+    fn evaluate(&self, done: &[StepOutcome], autocommit: bool) -> bool {
         match self {
-            Self::Ok { step } => matches!(done.get(*step), Some(Step::Done(_))),
-            Self::Error { step } => matches!(done.get(*step), Some(Step::Failed(_))),
-            Self::Not { cond } => !cond.holds(done, autocommit),
-            Self::And { conds } => conds.iter().all(|cond| cond.holds(done, autocommit)),
-            Self::Or { conds } => conds.iter().any(|cond| cond.holds(done, autocommit)),
+            Self::Ok { step } => matches!(done.get(*step), Some(StepOutcome::Done(_))),
+            Self::Error { step } => matches!(done.get(*step), Some(StepOutcome::Failed(_))),
+            Self::Not { cond } => !cond.evaluate(done, autocommit),
+            Self::And { conds } => conds.iter().all(|cond| cond.evaluate(done, autocommit)),
+            Self::Or { conds } => conds.iter().any(|cond| cond.evaluate(done, autocommit)),
             Self::IsAutocommit => autocommit,
         }
     }
 
     /// Whether the condition requires `step` to succeed and, at most, also an open transaction.
     /// Visits each node once, because the client controls the nesting depth.
-    fn follows(&self, step: usize) -> bool {
+    fn requires_success_of(&self, step: usize) -> bool {
         match self {
             Self::Ok { step: named } => *named == step,
             Self::And { conds } => {
                 let mut one = false;
                 conds.iter().all(|cond| {
-                    let follows = cond.follows(step);
+                    let follows = cond.requires_success_of(step);
                     one |= follows;
-                    follows || cond.is_inside()
+                    follows || cond.requires_open_transaction()
                 }) && one
             }
             _ => false,
@@ -145,51 +153,56 @@ impl Condition {
     }
 
     /// Whether the condition is exactly "a transaction is open".
-    fn is_inside(&self) -> bool {
+    fn requires_open_transaction(&self) -> bool {
         matches!(self, Self::Not { cond } if matches!(**cond, Self::IsAutocommit))
     }
 
     /// Whether the condition is "`step` did not succeed".
-    fn is_unless(&self, step: usize) -> bool {
-        matches!(self, Self::Not { cond } if cond.follows(step))
+    fn requires_failure_of(&self, step: usize) -> bool {
+        matches!(self, Self::Not { cond } if cond.requires_success_of(step))
     }
 }
 
 /// Step positions of a batch that forms one transaction. The JavaScript driver's `migrate` also
 /// turns foreign keys off before it and on after it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Together {
+struct AtomicBatch {
     begin: usize,
-    mode: Mode,
+    mode: BeginMode,
     body: Range<usize>,
     /// Index of `COMMIT`. It is followed by `ROLLBACK` and an optional `PRAGMA foreign_keys`.
     commit: usize,
 }
 
-impl Together {
-    fn of(steps: &[Ready]) -> Option<Self> {
+impl AtomicBatch {
+    fn detect(steps: &[PreparedStep]) -> Option<Self> {
         let always = |at: usize| steps.get(at).filter(|step| step.condition.is_none());
-        let sets = |at: usize| matches!(always(at)?.kind, Kind::ForeignKeys(Some(_))).then_some(());
+        let sets = |at: usize| {
+            matches!(always(at)?.kind, StatementKind::ForeignKeys(Some(_))).then_some(())
+        };
         let follows = |at: usize| {
             steps.get(at).filter(|step| {
-                step.condition.as_ref().is_some_and(|cond| cond.follows(at.wrapping_sub(1)))
+                step.condition
+                    .as_ref()
+                    .is_some_and(|cond| cond.requires_success_of(at.wrapping_sub(1)))
             })
         };
         let begin = usize::from(sets(0).is_some());
-        let Kind::Begin(mode) = always(begin)?.kind else { return None };
+        let StatementKind::Begin(mode) = always(begin)?.kind else { return None };
         let first = begin + 1;
-        let plain = |kind: Kind| matches!(kind, Kind::Read { .. } | Kind::Write);
+        let plain =
+            |kind: StatementKind| matches!(kind, StatementKind::Read { .. } | StatementKind::Write);
         let count = steps[first..].iter().take_while(|step| plain(step.kind)).count();
         let body = first..first + count;
-        let nests = |at: usize| text::nests(&steps[at].statement.sql);
+        let nests = |at: usize| text::is_savepoint_statement(&steps[at].statement.sql);
         if !body.clone().all(|at| follows(at).is_some() && !nests(at)) {
             return None;
         }
         let commit = body.end;
-        let commits = follows(commit)?.kind == Kind::Commit;
+        let commits = follows(commit)?.kind == StatementKind::Commit;
         let rollback = steps.get(commit + 1)?;
-        let rolls_back = rollback.kind == Kind::Rollback
-            && rollback.condition.as_ref().is_some_and(|cond| cond.is_unless(commit));
+        let rolls_back = rollback.kind == StatementKind::Rollback
+            && rollback.condition.as_ref().is_some_and(|cond| cond.requires_failure_of(commit));
         let ends = match steps.len() - (commit + 2) {
             0 => true,
             1 => sets(commit + 2).is_some(),
@@ -199,111 +212,123 @@ impl Together {
     }
 }
 
-async fn together(
-    run: &mut Run<'_>,
-    steps: Vec<Ready>,
-    shape: &Together,
-) -> Result<Vec<Step>, Error> {
+async fn run_atomic_batch(
+    run: &mut StreamExecutor<'_>,
+    steps: Vec<PreparedStep>,
+    shape: &AtomicBatch,
+) -> Result<Vec<StepOutcome>, Error> {
     let count = steps.len();
-    if let Kind::ForeignKeys(Some(on)) = steps[0].kind {
+    if let StatementKind::ForeignKeys(Some(on)) = steps[0].kind {
         run.stream.foreign_keys = Some(on);
     }
     let after = match steps.last().map(|step| step.kind) {
-        Some(Kind::ForeignKeys(Some(on))) if count > shape.commit + 2 => Some(on),
+        Some(StatementKind::ForeignKeys(Some(on))) if count > shape.commit + 2 => Some(on),
         _ => None,
     };
-    let body: Vec<Ready> =
+    let body: Vec<PreparedStep> =
         steps.into_iter().skip(shape.body.start).take(shape.body.len()).collect();
     let wants: Vec<bool> = body.iter().map(|step| step.without_rows).collect();
     let done = transaction(run, body, shape.mode).await;
     if let Some(on) = after {
         run.stream.foreign_keys = Some(on);
     }
-    let mut told: Vec<Step> = Vec::with_capacity(count);
-    told.extend((0..=shape.begin).map(|_| nothing()));
+    let mut outcomes: Vec<StepOutcome> = Vec::with_capacity(count);
+    outcomes.extend((0..=shape.begin).map(|_| empty_result()));
     match done? {
-        Ended::Done(rows) => {
-            rows.iter().for_each(|rows| run.spend(rows));
-            let result = |(rows, without_rows)| Step::Done(StmtResult { rows, without_rows });
-            told.extend(rows.into_iter().zip(wants).map(result));
-            told.extend([nothing(), Step::Skipped]);
+        TransactionOutcome::Done(rows) => {
+            rows.iter().for_each(|rows| run.count_response_bytes(rows));
+            let result =
+                |(rows, without_rows)| StepOutcome::Done(StmtResult { rows, without_rows });
+            outcomes.extend(rows.into_iter().zip(wants).map(result));
+            outcomes.extend([empty_result(), StepOutcome::Skipped]);
         }
-        Ended::Failed(at, error) => {
+        TransactionOutcome::Failed(at, error) => {
             // Steps before the failure were rolled back, so they report no changes.
-            told.extend((0..at).map(|_| nothing()));
-            told.push(Step::Failed(error));
-            told.extend((at..shape.body.len()).map(|_| Step::Skipped));
-            told.push(nothing());
+            outcomes.extend((0..at).map(|_| empty_result()));
+            outcomes.push(StepOutcome::Failed(error));
+            outcomes.extend((at..shape.body.len()).map(|_| StepOutcome::Skipped));
+            outcomes.push(empty_result());
         }
     }
-    told.extend((told.len()..count).map(|_| nothing()));
-    Ok(told)
+    outcomes.extend((outcomes.len()..count).map(|_| empty_result()));
+    Ok(outcomes)
 }
 
 /// The outcome of an atomic batch.
-enum Ended {
+enum TransactionOutcome {
     Done(Vec<Rows>),
     /// Rolled back because of the statement at this index. An index equal to the statement count
     /// means that the commit failed.
     Failed(usize, Error),
 }
 
-fn nothing() -> Step {
-    Step::Done(StmtResult::default())
+fn empty_result() -> StepOutcome {
+    StepOutcome::Done(StmtResult::default())
 }
 
-async fn transaction(run: &mut Run<'_>, body: Vec<Ready>, mode: Mode) -> Result<Ended, Error> {
-    run.has_room()?;
-    let reads = mode == Mode::ReadOnly || !run.may_write();
-    let write = body.iter().position(|step| step.kind == Kind::Write);
+async fn transaction(
+    run: &mut StreamExecutor<'_>,
+    body: Vec<PreparedStep>,
+    mode: BeginMode,
+) -> Result<TransactionOutcome, Error> {
+    run.check_response_size()?;
+    let reads = mode == BeginMode::ReadOnly || !run.may_write();
+    let write = body.iter().position(|step| step.kind == StatementKind::Write);
     if let Some(at) = write.filter(|_| reads) {
-        return Ok(Ended::Failed(at, no_write(run, mode)));
+        return Ok(TransactionOutcome::Failed(at, write_denied(run, mode)));
     }
-    let may_write = body.iter().any(|step| !matches!(step.kind, Kind::Read { may_write: false }));
+    let may_write =
+        body.iter().any(|step| !matches!(step.kind, StatementKind::Read { may_write: false }));
     let statements: Vec<Statement> = body.into_iter().map(|step| step.statement).collect();
     if statements.is_empty() {
-        return Ok(Ended::Done(Vec::new()));
+        return Ok(TransactionOutcome::Done(Vec::new()));
     }
     let bytes: usize = statements.iter().map(super::stream::size).sum();
     if bytes > SQL_BYTES_MAX {
         return Err(super::stream::too_big(bytes));
     }
     if let Some(at) = write {
-        let done = run.done(statements, true).await;
-        return ended(run, done, at);
+        let done = run.run_atomically(statements, true).await;
+        return classify_result(run, done, at);
     }
-    let again = may_write.then(|| statements.clone());
-    match (run.done(statements, false).await, again) {
-        (Err(Undone::Shard(ShardError::Sql(error))), Some(again))
+    let retry = may_write.then(|| statements.clone());
+    match (run.run_atomically(statements, false).await, retry) {
+        (Err(BackendError::Shard(ShardError::Sql(error))), Some(retry))
             if is_read_only(&ShardError::Sql(error.clone()).into()) =>
         {
             if reads {
-                return Ok(Ended::Failed(error.statement, no_write(run, mode)));
+                return Ok(TransactionOutcome::Failed(error.statement, write_denied(run, mode)));
             }
-            let done = run.done(again, true).await;
-            ended(run, done, error.statement)
+            let done = run.run_atomically(retry, true).await;
+            classify_result(run, done, error.statement)
         }
-        (done, _) => ended(run, done, 0),
+        (done, _) => classify_result(run, done, 0),
     }
 }
 
-fn no_write(run: &Run<'_>, mode: Mode) -> Error {
+fn write_denied(run: &StreamExecutor<'_>, mode: BeginMode) -> Error {
     match mode {
-        Mode::ReadOnly => read_only(),
-        _ => Error::may_not_write(run.who.name()),
+        BeginMode::ReadOnly => read_only_error(),
+        _ => Error::writer_role_required(run.holder.name()),
     }
 }
 
 /// Attributes an SQL error to its step, and a permission error to the first writing step, `write`.
 /// Other errors, such as an unknown outcome or no quorum, fail the whole batch.
-fn ended(run: &Run<'_>, done: Result<Vec<Rows>, Undone>, write: usize) -> Result<Ended, Error> {
+fn classify_result(
+    run: &StreamExecutor<'_>,
+    done: Result<Vec<Rows>, BackendError>,
+    write: usize,
+) -> Result<TransactionOutcome, Error> {
     match done {
-        Ok(rows) => Ok(Ended::Done(rows)),
-        Err(Undone::Shard(ShardError::Sql(error))) => {
-            Ok(Ended::Failed(error.statement, Error::of_sql(&error)))
+        Ok(rows) => Ok(TransactionOutcome::Done(rows)),
+        Err(BackendError::Shard(ShardError::Sql(error))) => {
+            Ok(TransactionOutcome::Failed(error.statement, Error::from_sql(&error)))
         }
-        Err(error @ Undone::Denied(_)) => Ok(Ended::Failed(write, run.told(&error))),
-        Err(error) => Err(run.told(&error)),
+        Err(error @ BackendError::PermissionDenied(_)) => {
+            Ok(TransactionOutcome::Failed(write, run.to_hrana_error(&error)))
+        }
+        Err(error) => Err(run.to_hrana_error(&error)),
     }
 }
 
@@ -313,14 +338,14 @@ mod tests {
 
     use super::*;
 
-    fn steps(steps: &[(Value, &str)]) -> Vec<Ready> {
-        let ready = |(condition, sql): &(Value, &str)| Ready {
+    fn steps(steps: &[(Value, &str)]) -> Vec<PreparedStep> {
+        let prepare_steps = |(condition, sql): &(Value, &str)| PreparedStep {
             condition: serde_json::from_value(condition.clone()).unwrap(),
             statement: Statement::new(*sql),
             kind: text::kind(sql),
             without_rows: false,
         };
-        steps.iter().map(ready).collect()
+        steps.iter().map(prepare_steps).collect()
     }
 
     fn ok(step: usize) -> Value {
@@ -345,8 +370,8 @@ mod tests {
             (ok(2), "COMMIT"),
             (not(ok(3)), "ROLLBACK"),
         ]);
-        let expected = Together { begin: 0, mode: Mode::Deferred, body: 1..3, commit: 3 };
-        assert_eq!(Together::of(&python), Some(expected));
+        let expected = AtomicBatch { begin: 0, mode: BeginMode::Deferred, body: 1..3, commit: 3 };
+        assert_eq!(AtomicBatch::detect(&python), Some(expected));
         let migrate = steps(&[
             (none.clone(), "PRAGMA foreign_keys=off"),
             (none.clone(), "BEGIN IMMEDIATE"),
@@ -355,15 +380,15 @@ mod tests {
             (not(ok(3)), "ROLLBACK"),
             (none.clone(), "PRAGMA foreign_keys=on"),
         ]);
-        let expected = Together { begin: 1, mode: Mode::Immediate, body: 2..3, commit: 3 };
-        assert_eq!(Together::of(&migrate), Some(expected));
+        let expected = AtomicBatch { begin: 1, mode: BeginMode::Immediate, body: 2..3, commit: 3 };
+        assert_eq!(AtomicBatch::detect(&migrate), Some(expected));
         let empty = steps(&[
             (none, "BEGIN TRANSACTION READONLY"),
             (ok(0), "COMMIT"),
             (not(ok(1)), "ROLLBACK"),
         ]);
-        let expected = Together { begin: 0, mode: Mode::ReadOnly, body: 1..1, commit: 1 };
-        assert_eq!(Together::of(&empty), Some(expected));
+        let expected = AtomicBatch { begin: 0, mode: BeginMode::ReadOnly, body: 1..1, commit: 1 };
+        assert_eq!(AtomicBatch::detect(&empty), Some(expected));
     }
 
     /// Uses the deepest nesting that the JSON parser accepts, ordered so that a naive check would
@@ -371,7 +396,7 @@ mod tests {
     #[test]
     fn deeply_nested_condition_is_checked_in_linear_time() {
         let open = not(json!({ "type": "is_autocommit" }));
-        for (innermost, together) in [(ok(0), true), (ok(1), false)] {
+        for (innermost, is_atomic) in [(ok(0), true), (ok(1), false)] {
             let mut condition = innermost;
             for _ in 0..58 {
                 condition = json!({ "type": "and", "conds": [open, condition] });
@@ -385,7 +410,7 @@ mod tests {
                 (ok(1), "COMMIT"),
                 (not(ok(2)), "ROLLBACK"),
             ]);
-            assert_eq!(Together::of(&batch).is_some(), together);
+            assert_eq!(AtomicBatch::detect(&batch).is_some(), is_atomic);
         }
     }
 
@@ -451,16 +476,17 @@ mod tests {
             ],
         ];
         for case in cases {
-            assert_eq!(Together::of(&steps(&case)), None, "{case:?}");
+            assert_eq!(AtomicBatch::detect(&steps(&case)), None, "{case:?}");
         }
     }
 
     #[test]
     fn skipped_steps_match_neither_ok_nor_error() {
-        let done = [nothing(), Step::Failed(Error::new("X", "x")), Step::Skipped];
+        let done =
+            [empty_result(), StepOutcome::Failed(Error::new("X", "x")), StepOutcome::Skipped];
         let holds = |condition: Value, autocommit: bool| {
             let condition: Condition = serde_json::from_value(condition).unwrap();
-            condition.holds(&done, autocommit)
+            condition.evaluate(&done, autocommit)
         };
         let error = |step: usize| json!({ "type": "error", "step": step });
         assert!(holds(ok(0), true) && !holds(ok(1), true) && !holds(ok(2), true));
@@ -476,7 +502,7 @@ mod tests {
     #[test]
     fn condition_may_refer_only_to_earlier_steps() {
         let beyond = |condition: Value, limit: usize| {
-            serde_json::from_value::<Condition>(condition).unwrap().names_beyond(limit)
+            serde_json::from_value::<Condition>(condition).unwrap().find_forward_reference(limit)
         };
         assert_eq!(beyond(ok(2), 3), None);
         assert_eq!(beyond(ok(3), 3), Some(3));

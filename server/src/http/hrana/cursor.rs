@@ -7,54 +7,55 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use super::batch::Step;
-use super::proto::{Col, CursorAnswer, Error, Told, cols, told};
+use super::batch::StepOutcome;
+use super::proto::{Col, CursorResponse, Error, ResponseValue, cols, response_row};
 
 /// A response line after the first.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-enum Entry<'e> {
+enum CursorEntry<'e> {
     StepBegin { step: usize, cols: Vec<Col<'e>> },
-    Row { row: Vec<Told<'e>> },
+    Row { row: Vec<ResponseValue<'e>> },
     StepEnd { affected_row_count: u64, last_insert_rowid: Option<String> },
     StepError { step: usize, error: &'e Error },
     Error { error: &'e Error },
 }
 
 /// Builds the response to a cursor request.
-pub(super) fn answer(baton: Option<String>, steps: Result<Vec<Step>, Error>) -> Response {
+pub(super) fn response(baton: Option<String>, steps: Result<Vec<StepOutcome>, Error>) -> Response {
     let body = lines(baton, &steps);
     ([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response()
 }
 
-fn lines(baton: Option<String>, steps: &Result<Vec<Step>, Error>) -> Vec<u8> {
+fn lines(baton: Option<String>, steps: &Result<Vec<StepOutcome>, Error>) -> Vec<u8> {
     let mut out = Vec::new();
-    put(&mut out, &CursorAnswer { baton, base_url: None });
+    write_line(&mut out, &CursorResponse { baton, base_url: None });
     match steps {
-        Err(error) => put(&mut out, &Entry::Error { error }),
+        Err(error) => write_line(&mut out, &CursorEntry::Error { error }),
         Ok(steps) => {
-            steps.iter().enumerate().for_each(|(number, step)| put_step(&mut out, number, step));
+            steps.iter().enumerate().for_each(|(number, step)| write_step(&mut out, number, step));
         }
     }
     out
 }
 
-fn put_step(out: &mut Vec<u8>, step: usize, what: &Step) {
-    match what {
-        Step::Skipped => {}
-        Step::Failed(error) => put(out, &Entry::StepError { step, error }),
-        Step::Done(result) => {
-            put(out, &Entry::StepBegin { step, cols: cols(&result.rows.columns) });
+fn write_step(out: &mut Vec<u8>, step: usize, outcome: &StepOutcome) {
+    match outcome {
+        StepOutcome::Skipped => {}
+        StepOutcome::Failed(error) => write_line(out, &CursorEntry::StepError { step, error }),
+        StepOutcome::Done(result) => {
+            write_line(out, &CursorEntry::StepBegin { step, cols: cols(&result.rows.columns) });
             let rows = if result.without_rows { &[] } else { result.rows.rows.as_slice() };
-            rows.iter().for_each(|row| put(out, &Entry::Row { row: told(row) }));
+            rows.iter()
+                .for_each(|row| write_line(out, &CursorEntry::Row { row: response_row(row) }));
             let last_insert_rowid = result.rows.last_insert_rowid.map(|id| id.to_string());
             let affected_row_count = result.rows.affected;
-            put(out, &Entry::StepEnd { affected_row_count, last_insert_rowid });
+            write_line(out, &CursorEntry::StepEnd { affected_row_count, last_insert_rowid });
         }
     }
 }
 
-fn put(out: &mut Vec<u8>, line: &impl Serialize) {
+fn write_line(out: &mut Vec<u8>, line: &impl Serialize) {
     // Cannot fail: the output is in memory and all map keys are strings.
     let written = serde_json::to_writer(&mut *out, line);
     debug_assert!(written.is_ok(), "{written:?}");
@@ -77,9 +78,9 @@ mod tests {
             last_insert_rowid: Some(7),
         };
         let steps = vec![
-            Step::Done(StmtResult { rows, without_rows: false }),
-            Step::Skipped,
-            Step::Failed(Error::new("SQLITE_ERROR", "no\nsuch")),
+            StepOutcome::Done(StmtResult { rows, without_rows: false }),
+            StepOutcome::Skipped,
+            StepOutcome::Failed(Error::new("SQLITE_ERROR", "no\nsuch")),
         ];
         let text = String::from_utf8(lines(Some("b".to_owned()), &Ok(steps))).unwrap();
         let expected = r#"{"baton":"b","base_url":null}

@@ -4,16 +4,16 @@ use quorate_core::engine::{Rows, Statement, Value};
 use quorate_core::shard::{Consistency, SqlKind};
 
 use super::super::sql::SQL_BYTES_MAX;
-use super::asking::first;
-use super::inside::Inside;
+use super::asking::first_result;
+use super::inside::TransactionState;
 use super::proto::{DescribedColumn, Description, Error, Parameter, SqlText};
-use super::stream::{Run, is_unknown, no_statement, too_big};
-use super::text::{self, Kind};
+use super::stream::{StreamExecutor, is_prepare_error, no_statement, too_big};
+use super::text::{self, StatementKind};
 
-impl Run<'_> {
+impl StreamExecutor<'_> {
     /// Returns a statement's parameters, columns and kind without running it.
     pub(super) async fn describe(&mut self, given: &SqlText) -> Result<Description, Error> {
-        self.has_room()?;
+        self.check_response_size()?;
         let sql = self.sql(given)?;
         // A driver may prepare text with several statements. It runs only the first, so describe
         // that one.
@@ -22,9 +22,11 @@ impl Run<'_> {
         if sql.len() > SQL_BYTES_MAX {
             return Err(too_big(sql.len()));
         }
-        let of_transactions =
-            matches!(text::kind(&sql), Kind::Begin(_) | Kind::Commit | Kind::Rollback);
-        if of_transactions || text::nests(&sql) {
+        let controls_transaction = matches!(
+            text::kind(&sql),
+            StatementKind::Begin(_) | StatementKind::Commit | StatementKind::Rollback
+        );
+        if controls_transaction || text::is_savepoint_statement(&sql) {
             return Ok(Description {
                 params: Vec::new(),
                 cols: Vec::new(),
@@ -33,25 +35,26 @@ impl Run<'_> {
             });
         }
         let describe = Statement::new(format!("DESCRIBE {sql}"));
-        let rows = match self.stream.inside {
-            Inside::Open(_) => self.step(describe).await?,
+        let rows = match self.stream.transaction_state {
+            TransactionState::Open(_) => self.run_in_transaction(describe).await?,
             _ => {
-                let described = match self.done(vec![describe.clone()], false).await {
+                let described = match self.run_atomically(vec![describe.clone()], false).await {
                     // The local copy may lag and lack a new column.
-                    Err(error) if is_unknown(&error) => {
-                        self.ask(vec![describe], SqlKind::Read(Consistency::Linearizable)).await
+                    Err(error) if is_prepare_error(&error) => {
+                        self.request_rows(vec![describe], SqlKind::Read(Consistency::Linearizable))
+                            .await
                     }
                     described => described,
                 };
-                described.map_err(|e| self.told(&e)).map(first)?
+                described.map_err(|e| self.to_hrana_error(&e)).map(first_result)?
             }
         };
-        Ok(description(rows))
+        Ok(parse_description(rows))
     }
 }
 
 /// Parses the rows returned by the engine's `DESCRIBE` statement.
-fn description(rows: Rows) -> Description {
+fn parse_description(rows: Rows) -> Description {
     let (mut params, mut cols) = (Vec::new(), Vec::new());
     let (mut is_explain, mut is_readonly) = (false, false);
     let text = |value: Option<Value>| match value {
@@ -60,8 +63,8 @@ fn description(rows: Rows) -> Description {
     };
     for row in rows.rows {
         let mut row = row.into_iter();
-        let (what, name, decltype) = (text(row.next()), text(row.next()), text(row.next()));
-        match (what.as_deref(), name) {
+        let (kind, name, decltype) = (text(row.next()), text(row.next()), text(row.next()));
+        match (kind.as_deref(), name) {
             (Some("column"), name) => {
                 cols.push(DescribedColumn { name: name.unwrap_or_default(), decltype });
             }
@@ -82,31 +85,31 @@ mod tests {
 
     #[test]
     fn description_is_parsed_from_engine_rows() {
-        let row = |what: &str, name: Option<&str>, decltype: Option<&str>| -> Vec<Value> {
+        let row = |kind: &str, name: Option<&str>, decltype: Option<&str>| -> Vec<Value> {
             let text = |text: &str| Value::Text(text.to_owned());
             let optional = |given: Option<&str>| given.map_or(Value::Null, text);
-            vec![text(what), optional(name), optional(decltype)]
+            vec![text(kind), optional(name), optional(decltype)]
         };
-        let read = |what: &str| {
+        let read = |kind: &str| {
             let rows = vec![
-                row("statement", Some(what), None),
+                row("statement", Some(kind), None),
                 row("column", Some("id"), Some("INTEGER")),
                 row("column", Some("explain"), None),
                 row("parameter", None, None),
                 row("parameter", Some(":n"), None),
             ];
-            description(Rows { rows, ..Rows::default() })
+            parse_description(Rows { rows, ..Rows::default() })
         };
-        let told = read("write");
-        assert!(!told.is_explain && !told.is_readonly);
+        let described = read("write");
+        assert!(!described.is_explain && !described.is_readonly);
         assert!(read("explain").is_explain && read("explain").is_readonly);
         assert!(!read("read").is_explain && read("read").is_readonly);
         let column = |name: &str, decltype: Option<&str>| DescribedColumn {
             name: name.to_owned(),
             decltype: decltype.map(str::to_owned),
         };
-        assert_eq!(told.cols, [column("id", Some("INTEGER")), column("explain", None)]);
-        let names: Vec<Option<&str>> = told.params.iter().map(|p| p.name.as_deref()).collect();
+        assert_eq!(described.cols, [column("id", Some("INTEGER")), column("explain", None)]);
+        let names: Vec<Option<&str>> = described.params.iter().map(|p| p.name.as_deref()).collect();
         assert_eq!(names, [None, Some(":n")]);
     }
 }

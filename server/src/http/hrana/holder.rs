@@ -1,50 +1,52 @@
 //! Identifies the client that a stream belongs to.
 
-use super::super::access::{Need, Who};
+use super::super::access::{Principal, RequiredRole};
 use super::super::backend::Backend;
-use super::super::proxy::Shown;
+use super::super::proxy::TokenKey;
 
 /// The client that a stream belongs to.
 #[derive(Clone, Debug)]
-pub(super) enum Holder {
+pub(super) enum StreamHolder {
     /// A principal that this node has authenticated.
-    Known(Who),
+    Authenticated(Principal),
     /// A proxy client, identified by its token. Only the cluster can validate it.
-    Shown(Shown),
+    Proxied(TokenKey),
 }
 
-impl Holder {
+impl StreamHolder {
     /// Name for messages and logs.
     pub(super) fn name(&self) -> &str {
         match self {
-            Self::Known(who) => who.name(),
-            Self::Shown(_) => "this token",
+            Self::Authenticated(principal) => principal.name(),
+            Self::Proxied(_) => "this token",
         }
     }
 
     /// Whether the holder currently has the access `need`. Always true in a proxy, where the
     /// cluster authorizes each request.
-    pub(super) fn may(&self, need: Need, backend: &Backend) -> bool {
+    pub(super) fn is_allowed(&self, need: RequiredRole, backend: &Backend) -> bool {
         match (backend, self) {
-            (Backend::Node(app), Self::Known(who)) => {
-                who.may(need, app.handle.configuration().as_deref())
+            (Backend::Node(app), Self::Authenticated(principal)) => {
+                principal.is_allowed(need, app.handle.configuration().as_deref())
             }
             _ => true,
         }
     }
 
     /// Whether `other` is the same identity.
-    pub(super) fn is(&self, other: &Self) -> bool {
+    pub(super) fn is_same_identity(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Known(who), Self::Known(other)) => who.is(other),
-            (Self::Shown(shown), Self::Shown(other)) => shown == other,
+            (Self::Authenticated(principal), Self::Authenticated(other)) => {
+                principal.is_same_identity(other)
+            }
+            (Self::Proxied(token), Self::Proxied(other)) => token == other,
             _ => false,
         }
     }
 }
 
-impl From<Who> for Holder {
-    fn from(who: Who) -> Self {
-        Self::Known(who)
+impl From<Principal> for StreamHolder {
+    fn from(principal: Principal) -> Self {
+        Self::Authenticated(principal)
     }
 }

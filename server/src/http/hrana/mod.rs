@@ -18,9 +18,9 @@
 //! Limits:
 //! - Request body, and the SQL that it references: [`BODY_BYTES_MAX`].
 //! - Requests per pipeline: [`REQUESTS_MAX`].
-//! - Response size: [`stream::ANSWER_BYTES_MAX`] plus one result.
-//! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_MAX`], or
-//!   [`streams::IDLE_MAX_INSIDE`] in a transaction.
+//! - Response size: [`lease_stream::RESPONSE_BYTES_MAX`] plus one result.
+//! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_TIMEOUT`], or
+//!   [`streams::TRANSACTION_IDLE_TIMEOUT`] in a transaction.
 
 mod asking;
 mod batch;
@@ -50,23 +50,23 @@ use quorate_core::NodeId;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
-pub(super) use path::{Asked, asked};
-use streams::Streams;
+pub(super) use path::{HranaRoute, parse_route};
+use streams::StreamRegistry;
 
-use self::holder::Holder;
-use self::path::{Endpoint, Which};
-use self::problem::Refusal;
+use self::holder::StreamHolder;
+use self::path::{DatabaseSelector, Endpoint};
+use self::problem::HranaRejection;
 use self::proto::{
-    Answer, BatchRequest, ExecuteRequest, PipelineAnswer, PipelineRequest, StreamResult,
+    BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, StreamResult, V1Response,
 };
-use self::stream::{Run, Stream, TIMEOUT};
-use self::streams::Lease;
+use self::stream::{Stream, StreamExecutor, TIMEOUT};
+use self::streams::StreamLease;
 pub(crate) use self::text::sets_foreign_keys;
 
 use super::App;
-use super::access::{self, Need, Peer};
+use super::access::{self, Peer, RequiredRole};
 use super::backend::Backend;
-use super::coming::Coming;
+use super::coming::BodyReadTimeout;
 use super::proxy;
 
 /// Maximum request body size in bytes. Allows for base64-encoded BLOBs.
@@ -77,27 +77,27 @@ const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum number of requests in a pipeline.
 const REQUESTS_MAX: usize = 4096;
 /// Interval between checks for expired streams.
-const SWEEP: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The Hrana state of a node or proxy.
-pub(super) struct Hrana {
+pub(super) struct HranaState {
     /// The database for requests that name none.
     default: Option<String>,
-    streams: Streams,
+    streams: StreamRegistry,
     /// Whether the sweeper task is running.
     sweeping: AtomicBool,
     /// Cached ID of this node, which is embedded in batons.
     node: OnceCell<NodeId>,
 }
 
-impl Hrana {
-    /// `default` is the database for requests that name none. If it is `None`, the only database is
+impl HranaState {
+    /// `default` is the database for requests that name none. If it is `NotNeeded`, the only database is
     /// used.
     ///
     /// # Errors
     /// The OS random number generator failed.
     pub(super) fn new(default: Option<String>) -> std::io::Result<Self> {
-        let (streams, sweeping) = (Streams::new()?, AtomicBool::new(false));
+        let (streams, sweeping) = (StreamRegistry::new()?, AtomicBool::new(false));
         Ok(Self { default, streams, sweeping, node: OnceCell::new() })
     }
 }
@@ -106,51 +106,54 @@ impl Hrana {
 pub(super) async fn serve(
     app: App,
     peer: Peer,
-    asked: Asked,
-    request: Request<Coming>,
+    route: HranaRoute,
+    request: Request<BodyReadTimeout>,
 ) -> Response {
-    let admit = async |headers: &HeaderMap, which| Caller::of(&app, peer, headers, which).await;
-    respond(admit, asked, request).await.unwrap_or_else(Refusal::into_response)
+    let admit = async |headers: &HeaderMap, which| {
+        RequestContext::for_node(&app, peer, headers, which).await
+    };
+    respond(admit, route, request).await.unwrap_or_else(HranaRejection::into_response)
 }
 
 /// Handles a Hrana request on a proxy.
-pub(super) async fn serve_through(
+pub(super) async fn serve_proxied(
     proxy: &proxy::Proxy,
-    asked: Asked,
-    request: Request<Coming>,
+    route: HranaRoute,
+    request: Request<BodyReadTimeout>,
 ) -> Response {
-    let admit = async |headers: &HeaderMap, which| Caller::through(proxy, headers, which).await;
-    respond(admit, asked, request).await.unwrap_or_else(Refusal::into_response)
+    let admit =
+        async |headers: &HeaderMap, which| RequestContext::for_proxy(proxy, headers, which).await;
+    respond(admit, route, request).await.unwrap_or_else(HranaRejection::into_response)
 }
 
 async fn respond<'a>(
-    admit: impl AsyncFnOnce(&HeaderMap, Which) -> Result<Caller<'a>, Refusal>,
-    Asked { which, endpoint }: Asked,
-    request: Request<Coming>,
-) -> Result<Response, Refusal> {
+    admit: impl AsyncFnOnce(&HeaderMap, DatabaseSelector) -> Result<RequestContext<'a>, HranaRejection>,
+    HranaRoute { which, endpoint }: HranaRoute,
+    request: Request<BodyReadTimeout>,
+) -> Result<Response, HranaRejection> {
     let (parts, body) = request.into_parts();
-    let probes = endpoint == Endpoint::Probe;
-    let fits = match probes {
+    let is_probe = endpoint == Endpoint::Probe;
+    let method_allowed = match is_probe {
         true => matches!(parts.method, Method::GET | Method::HEAD),
         false => parts.method == Method::POST,
     };
-    if !fits {
-        let method = if probes { "GET" } else { "POST" };
+    if !method_allowed {
+        let method = if is_probe { "GET" } else { "POST" };
         let code = StatusCode::METHOD_NOT_ALLOWED;
-        return Err(Refusal::new(
+        return Err(HranaRejection::new(
             code,
             "HRANA_PROTO_ERROR",
             format!("method not allowed: use {method}"),
         ));
     }
-    if probes {
+    if is_probe {
         // Drivers probe without a token, and the response reveals nothing.
         let plain = [(header::CONTENT_TYPE, "text/plain")];
         return Ok((StatusCode::OK, plain, "Hrana over HTTP, JSON\n").into_response());
     }
     let caller = admit(&parts.headers, which).await?;
-    let body = read(body).await?;
-    caller.check_again()?;
+    let body = read_body(body).await?;
+    caller.reauthorize()?;
     match endpoint {
         Endpoint::Execute => caller.execute(body).await,
         Endpoint::Batch => caller.batch(body).await,
@@ -160,68 +163,72 @@ async fn respond<'a>(
 }
 
 /// An authenticated request's client, backend and database.
-struct Caller<'a> {
-    hrana: &'a Arc<Hrana>,
+struct RequestContext<'a> {
+    hrana: &'a Arc<HranaState>,
     backend: Backend,
-    who: Holder,
+    who: StreamHolder,
     database: String,
 }
 
-impl<'a> Caller<'a> {
-    async fn of(
+impl<'a> RequestContext<'a> {
+    async fn for_node(
         app: &'a App,
         peer: Peer,
         headers: &HeaderMap,
-        which: Which,
-    ) -> Result<Self, Refusal> {
-        let who = access::admit(app, peer, headers, Need::Query).await?;
-        let document = app.handle.configuration();
-        let Some(document) = document else {
+        which: DatabaseSelector,
+    ) -> Result<Self, HranaRejection> {
+        let who = access::authorize(app, peer, headers, RequiredRole::Query).await?;
+        let config = app.handle.configuration();
+        let Some(config) = config else {
             let code = StatusCode::SERVICE_UNAVAILABLE;
             let message = "this node has not joined a cluster yet; retry later or use another node";
-            return Err(Refusal::new(code, "UNAVAILABLE", message));
+            return Err(HranaRejection::new(code, "UNAVAILABLE", message));
         };
-        let known = document.databases.keys().map(String::as_str).collect();
+        let known = config.databases.keys().map(String::as_str).collect();
         let database = database(which, app.hrana.default.as_deref(), &known)?;
         let backend = Backend::Node(app.clone());
         Ok(Self { hrana: &app.hrana, backend, who: who.into(), database })
     }
 
     /// Authenticates a proxy client against the cluster, which then authorizes each request.
-    async fn through(
+    async fn for_proxy(
         proxy: &'a proxy::Proxy,
         headers: &HeaderMap,
-        which: Which,
-    ) -> Result<Self, Refusal> {
+        which: DatabaseSelector,
+    ) -> Result<Self, HranaRejection> {
         let caller = proxy.caller(headers)?;
-        let layout = caller.let_in(TIMEOUT).await?;
+        let layout = caller.authenticate(TIMEOUT).await?;
         let mut known: BTreeSet<&str> =
             layout.shards.iter().map(|shard| shard.database.as_str()).collect();
         // A new database may not be in the layout yet, so ask the cluster.
-        if let Which::Named(name) = &which
+        if let DatabaseSelector::Named(name) = &which
             && !known.contains(name.as_str())
-            && caller.has(name).await?
+            && caller.database_exists(name).await?
         {
             known.insert(name);
         }
         let database = database(which.clone(), proxy.hrana.default.as_deref(), &known)?;
-        let who = Holder::Shown(caller.shown());
+        let who = StreamHolder::Proxied(caller.token_key());
         let backend = Backend::Cluster(caller);
         Ok(Self { hrana: &proxy.hrana, backend, who, database })
     }
 
     /// Authorizes again after the body has been read, since access may have been revoked meanwhile.
-    fn check_again(&self) -> Result<(), Refusal> {
-        if self.who.may(Need::Query, &self.backend) {
+    fn reauthorize(&self) -> Result<(), HranaRejection> {
+        if self.who.is_allowed(RequiredRole::Query, &self.backend) {
             return Ok(());
         }
         let message = "permission denied: access was revoked; no changes were made";
-        Err(Refusal::new(StatusCode::FORBIDDEN, "AUTH_FORBIDDEN", message))
+        Err(HranaRejection::new(StatusCode::FORBIDDEN, "AUTH_FORBIDDEN", message))
     }
 
     /// Leases the stream that `baton` refers to, or a new one. `body` is used to detect duplicate
     /// requests.
-    fn stream(&self, baton: Option<&str>, body: &[u8]) -> Result<Lease<'a>, Refusal> {
+    fn lease_stream(
+        &self,
+        baton: Option<&str>,
+        body: &[u8],
+    ) -> Result<StreamLease<'a>, HranaRejection> {
         let streams = &self.hrana.streams;
         let Some(baton) = baton else {
             return streams.open(Stream::new(self.who.clone(), self.database.clone()));
@@ -231,15 +238,15 @@ impl<'a> Caller<'a> {
     }
 
     /// Returns the lease and, unless the stream is closed, its next baton.
-    async fn keep(&self, mut lease: Lease<'a>) -> Option<String> {
+    async fn release_stream(&self, mut lease: StreamLease<'a>) -> Option<String> {
         if lease.stream().is_closed {
             return None;
         }
         let node = match &self.backend {
             Backend::Cluster(caller) => caller.proxy(),
             Backend::Node(app) => {
-                let asked = async || app.handle.status().await.map(|status| status.node);
-                let node = self.hrana.node.get_or_try_init(asked).await;
+                let node_id = async || app.handle.status().await.map(|status| status.node);
+                let node = self.hrana.node.get_or_try_init(node_id).await;
                 node.copied().unwrap_or(NodeId(0))
             }
         };
@@ -250,73 +257,73 @@ impl<'a> Caller<'a> {
         Some(baton)
     }
 
-    async fn pipeline(self, body: Bytes) -> Result<Response, Refusal> {
+    async fn pipeline(self, body: Bytes) -> Result<Response, HranaRejection> {
         let PipelineRequest { baton, requests } = json(&body)?;
         if requests.len() > REQUESTS_MAX {
-            return Err(Refusal::malformed(format!(
+            return Err(HranaRejection::malformed(format!(
                 "pipeline has {} requests, but the limit is {REQUESTS_MAX}; no changes were made",
                 requests.len()
             )));
         }
-        let mut lease = self.stream(baton.as_deref(), &body)?;
+        let mut lease = self.lease_stream(baton.as_deref(), &body)?;
         let mut results = Vec::with_capacity(requests.len());
-        let mut run = Run::new(&self.backend, lease.stream(), &self.who);
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
         for request in requests {
             results.push(match run.request(request).await {
                 Ok(response) => StreamResult::Ok { response },
                 Err(error) => StreamResult::Error { error },
             });
         }
-        let baton = self.keep(lease).await;
-        Ok(Json(PipelineAnswer { baton, base_url: None, results }).into_response())
+        let baton = self.release_stream(lease).await;
+        Ok(Json(PipelineResponse { baton, base_url: None, results }).into_response())
     }
 
-    async fn cursor(self, body: Bytes) -> Result<Response, Refusal> {
+    async fn cursor(self, body: Bytes) -> Result<Response, HranaRejection> {
         let proto::CursorRequest { baton, batch } = json(&body)?;
-        let mut lease = self.stream(baton.as_deref(), &body)?;
-        let mut run = Run::new(&self.backend, lease.stream(), &self.who);
+        let mut lease = self.lease_stream(baton.as_deref(), &body)?;
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
         let steps = batch::run(&mut run, batch).await;
-        let baton = self.keep(lease).await;
-        Ok(cursor::answer(baton, steps))
+        let baton = self.release_stream(lease).await;
+        Ok(cursor::response(baton, steps))
     }
 
-    async fn execute(self, body: Bytes) -> Result<Response, Refusal> {
+    async fn execute(self, body: Bytes) -> Result<Response, HranaRejection> {
         let ExecuteRequest { stmt } = json(&body)?;
-        let mut lease = self.stream(None, &body)?;
-        let mut run = Run::new(&self.backend, lease.stream(), &self.who);
+        let mut lease = self.lease_stream(None, &body)?;
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
         let result = run.execute(stmt).await;
-        run.abandon().await;
-        Ok(Json(Answer { result: result.map_err(Refusal::of)? }).into_response())
+        run.abort_transaction().await;
+        Ok(Json(V1Response { result: result.map_err(HranaRejection::from_error)? }).into_response())
     }
 
-    async fn batch(self, body: Bytes) -> Result<Response, Refusal> {
+    async fn batch(self, body: Bytes) -> Result<Response, HranaRejection> {
         let BatchRequest { batch } = json(&body)?;
-        let mut lease = self.stream(None, &body)?;
-        let mut run = Run::new(&self.backend, lease.stream(), &self.who);
+        let mut lease = self.lease_stream(None, &body)?;
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
         let steps = batch::run(&mut run, batch).await;
-        run.abandon().await;
-        let result = batch::result(steps.map_err(Refusal::of)?);
-        Ok(Json(Answer { result }).into_response())
+        run.abort_transaction().await;
+        let result = batch::result(steps.map_err(HranaRejection::from_error)?);
+        Ok(Json(V1Response { result }).into_response())
     }
 }
 
 /// Resolves the requested database among the `known` ones.
 fn database(
-    which: Which,
+    which: DatabaseSelector,
     default: Option<&str>,
     known: &BTreeSet<&str>,
-) -> Result<String, Refusal> {
-    let lost = match &which {
-        Which::Lost => {
+) -> Result<String, HranaRejection> {
+    let hint = match &which {
+        DatabaseSelector::NameDropped => {
             "; this driver drops the database name unless its URL has a trailing slash: \
              http://HOST:PORT/db/NAME/"
         }
-        Which::Named(_) | Which::Default => "",
+        DatabaseSelector::Named(_) | DatabaseSelector::Default => "",
     };
     let only = known.first().filter(|_| known.len() == 1);
     let name = match which {
-        Which::Named(name) => Some(name),
-        Which::Default | Which::Lost => {
+        DatabaseSelector::Named(name) => Some(name),
+        DatabaseSelector::Default | DatabaseSelector::NameDropped => {
             default.map(str::to_owned).or_else(|| only.map(|only| (*only).to_owned()))
         }
     };
@@ -335,47 +342,51 @@ fn database(
         ),
     };
     let code = StatusCode::NOT_FOUND;
-    Err(Refusal::new(code, "UNKNOWN_DATABASE", format!("{problem}{lost}")))
+    Err(HranaRejection::new(code, "UNKNOWN_DATABASE", format!("{problem}{hint}")))
 }
 
 /// Reads the whole request body, up to the size limit.
-async fn read(mut body: Coming) -> Result<Bytes, Refusal> {
-    let mut held = Vec::new();
+async fn read_body(mut body: BodyReadTimeout) -> Result<Bytes, HranaRejection> {
+    let mut buffer = Vec::new();
     let mut length = 0_usize;
     while let Some(frame) = body.frame().await {
         let Ok(frame) = frame else {
-            return Err(Refusal::malformed("incomplete request body; no changes were made"));
+            return Err(HranaRejection::malformed("incomplete request body; no changes were made"));
         };
         let Ok(data) = frame.into_data() else { continue };
         length += data.len();
         if length <= BODY_BYTES_MAX {
-            held.extend_from_slice(&data);
+            buffer.extend_from_slice(&data);
         } else if length > DRAIN_BYTES_MAX {
             break;
         } else {
-            held = Vec::new();
+            buffer = Vec::new();
         }
     }
     if length > BODY_BYTES_MAX {
         let message = format!(
             "request is longer than {BODY_BYTES_MAX} bytes; split it. No changes were made"
         );
-        return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", message));
+        return Err(HranaRejection::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "REQUEST_TOO_LARGE",
+            message,
+        ));
     }
-    Ok(held.into())
+    Ok(buffer.into())
 }
 
 /// Parses a body as JSON, ignoring its content type.
-fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, HranaRejection> {
     serde_json::from_slice(body).map_err(|error| {
-        Refusal::malformed(format!("malformed request: {error}; no changes were made"))
+        HranaRejection::malformed(format!("malformed request: {error}; no changes were made"))
     })
 }
 
 /// Closes expired streams periodically. Exits when no streams remain.
-async fn sweep(hrana: Arc<Hrana>) {
+async fn sweep(hrana: Arc<HranaState>) {
     loop {
-        tokio::time::sleep(SWEEP).await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
         if !hrana.streams.sweep(Instant::now()) {
             hrana.sweeping.store(false, Ordering::Release);
             // A stream stored just before the flag was cleared did not start a sweeper, so check
@@ -393,21 +404,21 @@ mod tests {
 
     #[test]
     fn database_resolves_to_named_then_default_then_only() {
-        let named = |name: &str| Which::Named(name.to_owned());
+        let named = |name: &str| DatabaseSelector::Named(name.to_owned());
         let of = |which, default, names: &[&str]| {
             let known = names.iter().copied().collect();
             database(which, default, &known).map_err(|refusal| refusal.message().to_owned())
         };
         let both = ["demo", "other"];
         assert_eq!(of(named("demo"), Some("other"), &both), Ok("demo".to_owned()));
-        assert_eq!(of(Which::Default, Some("other"), &both), Ok("other".to_owned()));
-        assert_eq!(of(Which::Lost, None, &["demo"]), Ok("demo".to_owned()));
+        assert_eq!(of(DatabaseSelector::Default, Some("other"), &both), Ok("other".to_owned()));
+        assert_eq!(of(DatabaseSelector::NameDropped, None, &["demo"]), Ok("demo".to_owned()));
         for (which, default, names, part) in [
             (named("x"), None, both.as_slice(), "database 'x' does not exist"),
-            (Which::Default, None, &both, "2 databases"),
-            (Which::Lost, None, &both, "trailing slash"),
-            (Which::Default, None, &[], "no database exists"),
-            (Which::Default, Some("x"), &both, "database 'x' does not exist"),
+            (DatabaseSelector::Default, None, &both, "2 databases"),
+            (DatabaseSelector::NameDropped, None, &both, "trailing slash"),
+            (DatabaseSelector::Default, None, &[], "no database exists"),
+            (DatabaseSelector::Default, Some("x"), &both, "database 'x' does not exist"),
         ] {
             let problem = of(which, default, names).unwrap_err();
             assert!(problem.contains(part), "{problem}");

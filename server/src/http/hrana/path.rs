@@ -24,34 +24,34 @@ pub(super) enum Endpoint {
 
 /// How a path selects the database.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Which {
+pub(super) enum DatabaseSelector {
     /// `/db/{db}`.
     Named(String),
     /// The path names no database.
     Default,
     /// The driver resolved its path against `http://host/db/NAME` without a trailing slash, which
     /// dropped the name.
-    Lost,
+    NameDropped,
 }
 
-/// Parses a path. Returns `None` if it is not a Hrana path.
-pub(in crate::http) fn asked(path: &str) -> Option<Asked> {
+/// Parses a path. Returns `NotNeeded` if it is not a Hrana path.
+pub(in crate::http) fn parse_route(path: &str) -> Option<HranaRoute> {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     let (which, rest) = match parts.as_slice() {
-        ["db", rest @ ..] if endpoint(rest).is_some() => (Which::Lost, rest),
+        ["db", rest @ ..] if endpoint(rest).is_some() => (DatabaseSelector::NameDropped, rest),
         ["db", name, rest @ ..] => {
             let name = percent_decode_str(name).decode_utf8().unwrap_or(Cow::Borrowed(name));
-            (Which::Named(name.into_owned()), rest)
+            (DatabaseSelector::Named(name.into_owned()), rest)
         }
-        rest => (Which::Default, rest),
+        rest => (DatabaseSelector::Default, rest),
     };
-    Some(Asked { which, endpoint: endpoint(rest)? })
+    Some(HranaRoute { which, endpoint: endpoint(rest)? })
 }
 
 /// A parsed Hrana path.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::http) struct Asked {
-    pub(super) which: Which,
+pub(in crate::http) struct HranaRoute {
+    pub(super) which: DatabaseSelector,
     pub(super) endpoint: Endpoint,
 }
 
@@ -72,7 +72,9 @@ mod tests {
 
     #[test]
     fn trailing_and_repeated_slashes_are_ignored() {
-        let named = |endpoint| Some(Asked { which: Which::Named("demo".to_owned()), endpoint });
+        let named = |endpoint| {
+            Some(HranaRoute { which: DatabaseSelector::Named("demo".to_owned()), endpoint })
+        };
         for (path, expected) in [
             ("/db/demo/v2/pipeline", named(Endpoint::Pipeline)),
             ("/db/demo//v3/pipeline", named(Endpoint::Pipeline)),
@@ -80,16 +82,37 @@ mod tests {
             ("/db/demo/v1/execute/", named(Endpoint::Execute)),
             ("/db/d%65mo/v1/batch", named(Endpoint::Batch)),
             ("/db/demo/v2", named(Endpoint::Probe)),
-            ("/v3/", Some(Asked { which: Which::Default, endpoint: Endpoint::Probe })),
-            ("/v2/pipeline", Some(Asked { which: Which::Default, endpoint: Endpoint::Pipeline })),
-            ("/db/v2/pipeline", Some(Asked { which: Which::Lost, endpoint: Endpoint::Pipeline })),
-            ("/db/v1/execute", Some(Asked { which: Which::Lost, endpoint: Endpoint::Execute })),
+            (
+                "/v3/",
+                Some(HranaRoute { which: DatabaseSelector::Default, endpoint: Endpoint::Probe }),
+            ),
+            (
+                "/v2/pipeline",
+                Some(HranaRoute { which: DatabaseSelector::Default, endpoint: Endpoint::Pipeline }),
+            ),
+            (
+                "/db/v2/pipeline",
+                Some(HranaRoute {
+                    which: DatabaseSelector::NameDropped,
+                    endpoint: Endpoint::Pipeline,
+                }),
+            ),
+            (
+                "/db/v1/execute",
+                Some(HranaRoute {
+                    which: DatabaseSelector::NameDropped,
+                    endpoint: Endpoint::Execute,
+                }),
+            ),
             (
                 "/db/v2/v2/pipeline",
-                Some(Asked { which: Which::Named("v2".to_owned()), endpoint: Endpoint::Pipeline }),
+                Some(HranaRoute {
+                    which: DatabaseSelector::Named("v2".to_owned()),
+                    endpoint: Endpoint::Pipeline,
+                }),
             ),
         ] {
-            assert_eq!(asked(path), expected, "{path}");
+            assert_eq!(parse_route(path), expected, "{path}");
         }
     }
 
@@ -111,7 +134,7 @@ mod tests {
             "/demo/v2/pipeline",
             "/db/a/b/v2/pipeline",
         ] {
-            assert_eq!(asked(path), None, "{path}");
+            assert_eq!(parse_route(path), None, "{path}");
         }
     }
 }

@@ -7,22 +7,22 @@ use quorate_core::engine::{SqlError, SqlErrorKind};
 use quorate_core::shard::ShardError;
 use serde_json::json;
 
-use super::super::access::Shut;
-use super::super::backend::{Backend, Undone};
+use super::super::access::AuthRejection;
+use super::super::backend::{Backend, BackendError};
 use super::super::sql;
 use super::proto::Error;
 
 /// An HTTP-level rejection of a whole request. It leaves the request's stream untouched unless the
 /// message says otherwise.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Refusal {
+pub(super) struct HranaRejection {
     status: StatusCode,
     error: Error,
     /// Value of the `Retry-After` header for a rate-limited client, in seconds.
     retry_after: Option<u64>,
 }
 
-impl Refusal {
+impl HranaRejection {
     pub(super) fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
         Self { status, error: Error::new(code, message), retry_after: None }
     }
@@ -33,7 +33,7 @@ impl Refusal {
     }
 
     /// Maps an error to an HTTP status, because Hrana 1 has no in-band error results.
-    pub(super) fn of(error: Error) -> Self {
+    pub(super) fn from_error(error: Error) -> Self {
         let status = match error.code.as_str() {
             "UNKNOWN_DATABASE" => StatusCode::NOT_FOUND,
             "AUTH_REQUIRED" => StatusCode::UNAUTHORIZED,
@@ -58,7 +58,7 @@ impl Refusal {
 }
 
 #[cfg(test)]
-impl Refusal {
+impl HranaRejection {
     pub(super) fn code(&self) -> &str {
         &self.error.code
     }
@@ -68,24 +68,27 @@ impl Refusal {
     }
 }
 
-impl From<Shut> for Refusal {
-    fn from(shut: Shut) -> Self {
-        let code = match shut.status {
+impl From<AuthRejection> for HranaRejection {
+    fn from(rejection: AuthRejection) -> Self {
+        let code = match rejection.status {
             StatusCode::UNAUTHORIZED => "AUTH_REQUIRED",
             StatusCode::FORBIDDEN => "AUTH_FORBIDDEN",
             StatusCode::TOO_MANY_REQUESTS => "AUTH_TOO_OFTEN",
             _ => "UNAVAILABLE",
         };
-        Self { retry_after: shut.retry_after, ..Self::new(shut.status, code, shut.said) }
+        Self {
+            retry_after: rejection.retry_after,
+            ..Self::new(rejection.status, code, rejection.message)
+        }
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for HranaRejection {
     fn into_response(self) -> Response {
         let Error { message, code } = self.error;
         // The Go driver reads the message from `error`.
-        let said = json!({ "message": message, "code": code, "error": message });
-        let mut response = (self.status, Json(said)).into_response();
+        let body = json!({ "message": message, "code": code, "error": message });
+        let mut response = (self.status, Json(body)).into_response();
         if self.status == StatusCode::UNAUTHORIZED {
             let scheme = HeaderValue::from_static("Bearer realm=\"quorate\"");
             response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
@@ -103,27 +106,27 @@ impl Error {
     }
 
     /// Converts a backend error.
-    pub(super) fn of(backend: &Backend, error: &Undone) -> Self {
+    pub(super) fn from_backend(backend: &Backend, error: &BackendError) -> Self {
         match error {
-            Undone::Shard(ShardError::Sql(error)) => Self::of_sql(error),
+            BackendError::Shard(ShardError::Sql(error)) => Self::from_sql(error),
             // Make clear that this is not an ordinary failure, so that the write is not blindly
             // retried.
-            Undone::Shard(ShardError::OutcomeUnknown) => Self::new(
+            BackendError::Shard(ShardError::OutcomeUnknown) => Self::new(
                 "OUTCOME_UNKNOWN",
                 "outcome unknown: the node running the request failed before it responded. Check \
                  whether the request was applied before retrying",
             ),
-            Undone::NotLetIn(_) => Self::new("AUTH_REQUIRED", error.to_string()),
-            Undone::Denied(_) => Self::new("SQLITE_AUTH", error.to_string()),
+            BackendError::Unauthenticated(_) => Self::new("AUTH_REQUIRED", error.to_string()),
+            BackendError::PermissionDenied(_) => Self::new("SQLITE_AUTH", error.to_string()),
             other => {
                 let code = sql::kind(other).to_ascii_uppercase().replace('-', "_");
-                Self::new(&code, backend.in_words(other))
+                Self::new(&code, backend.describe_error(other))
             }
         }
     }
 
     /// Converts an error from SQLite or from the checks for replicable SQL.
-    pub(super) fn of_sql(error: &SqlError) -> Self {
+    pub(super) fn from_sql(error: &SqlError) -> Self {
         let code = match (error.kind, error.code) {
             (SqlErrorKind::Statement, 0) => "ARGS_INVALID",
             (SqlErrorKind::Unsupported, _) => "NOT_SUPPORTED",
@@ -141,7 +144,7 @@ impl Error {
     }
 
     /// The error for a write by a user with the reader role.
-    pub(super) fn may_not_write(name: &str) -> Self {
+    pub(super) fn writer_role_required(name: &str) -> Self {
         let message = format!(
             "permission denied: this statement requires the writer role, but '{name}' is a \
              reader; no changes were made. An admin can change the role with `quorate user role \
@@ -168,11 +171,11 @@ fn name(code: i32) -> &'static str {
         3091 => "SQLITE_CONSTRAINT_DATATYPE",
         267 => "SQLITE_CORRUPT_VTAB",
         257 => "SQLITE_ERROR_MISSING_COLLSEQ",
-        _ => primary(code & 0xff),
+        _ => primary_code_name(code & 0xff),
     }
 }
 
-fn primary(code: i32) -> &'static str {
+fn primary_code_name(code: i32) -> &'static str {
     match code {
         1 => "SQLITE_ERROR",
         2 => "SQLITE_INTERNAL",
@@ -208,9 +211,9 @@ mod tests {
 
     use super::*;
 
-    fn told(kind: SqlErrorKind, code: i32) -> String {
+    fn code_for(kind: SqlErrorKind, code: i32) -> String {
         let error = SqlError { kind, code, message: "m".to_owned(), statement: 0 };
-        Error::of_sql(&error).code
+        Error::from_sql(&error).code
     }
 
     #[test]
@@ -235,7 +238,7 @@ mod tests {
             (TooLarge, 0, "SQLITE_TOOBIG"),
             (Engine, 200, "SQLITE_UNKNOWN"),
         ] {
-            assert_eq!(told(kind, code), expected);
+            assert_eq!(code_for(kind, code), expected);
         }
     }
 
@@ -249,7 +252,7 @@ mod tests {
             message: error.clone(),
             statement: 0,
         };
-        assert_eq!(Error::of_sql(&sql(1)).message, format!("SQLite error: {error}"));
-        assert_eq!(Error::of_sql(&sql(0)).message, error);
+        assert_eq!(Error::from_sql(&sql(1)).message, format!("SQLite error: {error}"));
+        assert_eq!(Error::from_sql(&sql(0)).message, error);
     }
 }

@@ -23,7 +23,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// The body of `POST v2/pipeline` and `v3/pipeline`.
 #[derive(Debug, Deserialize)]
 pub(super) struct PipelineRequest {
-    /// Identifies the stream. `None` opens a new one.
+    /// Identifies the stream. `NotNeeded` opens a new one.
     #[serde(default)]
     pub(super) baton: Option<String>,
     pub(super) requests: Vec<StreamRequest>,
@@ -78,7 +78,7 @@ pub(super) struct Stmt {
     #[serde(flatten)]
     pub(super) text: SqlText,
     #[serde(default)]
-    pub(super) args: Option<Vec<Given>>,
+    pub(super) args: Option<Vec<RequestValue>>,
     #[serde(default)]
     pub(super) named_args: Option<Vec<NamedArg>>,
     #[serde(default)]
@@ -89,7 +89,7 @@ pub(super) struct Stmt {
 #[derive(Debug, Deserialize)]
 pub(super) struct NamedArg {
     pub(super) name: String,
-    pub(super) value: Given,
+    pub(super) value: RequestValue,
 }
 
 /// A list of conditional statements.
@@ -120,11 +120,11 @@ pub(super) enum Condition {
 
 /// An SQL value in a request.
 #[derive(Debug, PartialEq)]
-pub(super) struct Given(pub(super) Value);
+pub(super) struct RequestValue(pub(super) Value);
 
 #[derive(Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-enum Sent {
+enum TaggedValue {
     Null,
     Integer {
         #[serde(deserialize_with = "integer")]
@@ -142,14 +142,14 @@ enum Sent {
     },
 }
 
-impl<'de> Deserialize<'de> for Given {
+impl<'de> Deserialize<'de> for RequestValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self(match Sent::deserialize(deserializer)? {
-            Sent::Null => Value::Null,
-            Sent::Integer { value } => Value::Integer(value),
-            Sent::Float { value } => Value::Real(value),
-            Sent::Text { value } => Value::Text(value),
-            Sent::Blob { base64 } => Value::Blob(base64),
+        Ok(Self(match TaggedValue::deserialize(deserializer)? {
+            TaggedValue::Null => Value::Null,
+            TaggedValue::Integer { value } => Value::Integer(value),
+            TaggedValue::Float { value } => Value::Real(value),
+            TaggedValue::Text { value } => Value::Text(value),
+            TaggedValue::Blob { base64 } => Value::Blob(base64),
         }))
     }
 }
@@ -188,9 +188,9 @@ fn blob<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error>
 
 /// An SQL value in a response.
 #[derive(Debug)]
-pub(super) struct Told<'v>(pub(super) &'v Value);
+pub(super) struct ResponseValue<'v>(pub(super) &'v Value);
 
-impl Serialize for Told<'_> {
+impl Serialize for ResponseValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(2))?;
         match self.0 {
@@ -236,8 +236,8 @@ pub(super) struct Error {
 
 /// The response to a pipeline request.
 #[derive(Debug, Serialize)]
-pub(super) struct PipelineAnswer {
-    /// The baton for the next request. `None` if the stream is closed.
+pub(super) struct PipelineResponse {
+    /// The baton for the next request. `NotNeeded` if the stream is closed.
     pub(super) baton: Option<String>,
     /// Never set: the client keeps using the same URL.
     pub(super) base_url: Option<String>,
@@ -246,7 +246,7 @@ pub(super) struct PipelineAnswer {
 
 /// The first line of a cursor response.
 #[derive(Debug, Serialize)]
-pub(super) struct CursorAnswer {
+pub(super) struct CursorResponse {
     pub(super) baton: Option<String>,
     pub(super) base_url: Option<String>,
 }
@@ -275,7 +275,7 @@ pub(super) enum StreamResponse {
 
 /// A Hrana 1 response.
 #[derive(Debug, Serialize)]
-pub(super) struct Answer<T> {
+pub(super) struct V1Response<T> {
     pub(super) result: T,
 }
 
@@ -291,7 +291,7 @@ impl Serialize for StmtResult {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Rows { columns, rows, affected, last_insert_rowid } = &self.rows;
         let rows = if self.without_rows { &[] } else { rows.as_slice() };
-        let rows: Vec<Vec<Told<'_>>> = rows.iter().map(|row| told(row)).collect();
+        let rows: Vec<Vec<ResponseValue<'_>>> = rows.iter().map(|row| response_row(row)).collect();
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("cols", &cols(columns))?;
         map.serialize_entry("rows", &rows)?;
@@ -302,8 +302,8 @@ impl Serialize for StmtResult {
 }
 
 /// Wraps a row for serialization.
-pub(super) fn told(row: &[Value]) -> Vec<Told<'_>> {
-    row.iter().map(Told).collect()
+pub(super) fn response_row(row: &[Value]) -> Vec<ResponseValue<'_>> {
+    row.iter().map(ResponseValue).collect()
 }
 
 /// Wraps columns for serialization.
@@ -354,16 +354,18 @@ mod tests {
 
     use super::*;
 
-    fn given(value: serde_json::Value) -> Result<Value, String> {
+    fn parse(value: serde_json::Value) -> Result<Value, String> {
         // Parse from text, as for a real request.
-        serde_json::from_str::<Given>(&value.to_string()).map(|v| v.0).map_err(|e| e.to_string())
+        serde_json::from_str::<RequestValue>(&value.to_string())
+            .map(|v| v.0)
+            .map_err(|e| e.to_string())
     }
 
     #[test]
     fn floats_are_parsed_exactly() {
         for text in ["216.67000000000002", "0.9452706955539223"] {
             let sent = format!(r#"{{"type": "float", "value": {text}}}"#);
-            let read = serde_json::from_str::<Given>(&sent).unwrap().0;
+            let read = serde_json::from_str::<RequestValue>(&sent).unwrap().0;
             assert_eq!(read, Value::Real(text.parse().unwrap()));
         }
     }
@@ -383,24 +385,27 @@ mod tests {
             (json!({ "type": "blob", "base64": "" }), Value::Blob(Vec::new())),
         ];
         for (text, value) in cases {
-            assert_eq!(given(text.clone()), Ok(value.clone()), "{text}");
-            assert_eq!(serde_json::to_value(Told(&value)).unwrap(), text);
+            assert_eq!(parse(text.clone()), Ok(value.clone()), "{text}");
+            assert_eq!(serde_json::to_value(ResponseValue(&value)).unwrap(), text);
         }
     }
 
     #[test]
     fn driver_specific_encodings_are_accepted() {
         // JavaScript sends every number as a float, and writes 1.0 as 1.
-        assert_eq!(given(json!({ "type": "float", "value": 1 })), Ok(Value::Real(1.0)));
-        assert_eq!(given(json!({ "type": "integer", "value": 7 })), Ok(Value::Integer(7)));
+        assert_eq!(parse(json!({ "type": "float", "value": 1 })), Ok(Value::Real(1.0)));
+        assert_eq!(parse(json!({ "type": "integer", "value": 7 })), Ok(Value::Integer(7)));
         let padded = json!({ "type": "blob", "base64": "AP8=" });
-        assert_eq!(given(padded), Ok(Value::Blob(vec![0, 255])));
+        assert_eq!(parse(padded), Ok(Value::Blob(vec![0, 255])));
         // Strings with escapes must be accepted.
         let escaped = r#"{"type":"blob","base64":"\u002f\/8="}"#;
-        let read = serde_json::from_str::<Given>(escaped).unwrap();
-        assert_eq!(read, Given(Value::Blob(vec![0xff, 0xff])));
+        let read = serde_json::from_str::<RequestValue>(escaped).unwrap();
+        assert_eq!(read, RequestValue(Value::Blob(vec![0xff, 0xff])));
         let escaped = r#"{"type":"integer","value":"\u0034"}"#;
-        assert_eq!(serde_json::from_str::<Given>(escaped).unwrap(), Given(Value::Integer(4)));
+        assert_eq!(
+            serde_json::from_str::<RequestValue>(escaped).unwrap(),
+            RequestValue(Value::Integer(4))
+        );
     }
 
     #[test]
@@ -414,16 +419,16 @@ mod tests {
             (json!({ "value": 1 }), "type"),
             (json!(1), "type"),
         ] {
-            let error = given(wrong.clone()).unwrap_err();
+            let error = parse(wrong.clone()).unwrap_err();
             assert!(error.contains(part), "{wrong}: {error}");
         }
     }
 
     #[test]
     fn infinity_serializes_as_overflowing_number() {
-        let text = serde_json::to_string(&Told(&Value::Real(f64::NEG_INFINITY))).unwrap();
+        let text = serde_json::to_string(&ResponseValue(&Value::Real(f64::NEG_INFINITY))).unwrap();
         assert_eq!(text, r#"{"type":"float","value":-1e999}"#);
-        let text = serde_json::to_string(&Told(&Value::Real(f64::INFINITY))).unwrap();
+        let text = serde_json::to_string(&ResponseValue(&Value::Real(f64::INFINITY))).unwrap();
         assert_eq!(text, r#"{"type":"float","value":1e999}"#);
     }
 

@@ -5,7 +5,7 @@ use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
 use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
 
-use super::super::backend::{Answer, Backend, Undone};
+use super::super::backend::{Backend, BackendError, BackendResponse};
 
 /// An open snapshot, which is released on drop.
 pub(super) struct Snapshot {
@@ -25,12 +25,12 @@ impl Drop for Snapshot {
     }
 }
 
-/// Runs a read in `snapshot`. If that is `None`, opens one with the consistency of `request`.
+/// Runs a read in `snapshot`. If that is `NotNeeded`, opens one with the consistency of `request`.
 pub(super) async fn read(
     backend: &Backend,
     snapshot: &mut Option<Snapshot>,
     mut request: SqlRequest,
-) -> Answer {
+) -> BackendResponse {
     let kind = SqlKind::Read(Consistency::Local);
     let (database, timeout) = (request.database.clone(), request.timeout);
     let marker_index = request.transaction.statements.len();
@@ -53,7 +53,7 @@ pub(super) async fn read(
             }
             None => answer.result = Err(unsupported()),
         },
-        Err(Undone::Shard(ShardError::Sql(error))) if error.statement == marker_index => {
+        Err(BackendError::Shard(ShardError::Sql(error))) if error.statement == marker_index => {
             answer.result = Err(unsupported());
         }
         Ok(_) | Err(_) => {}
@@ -61,7 +61,7 @@ pub(super) async fn read(
     answer
 }
 
-fn unsupported() -> Undone {
+fn unsupported() -> BackendError {
     let message = "the server that received this read runs an earlier release without snapshot \
                    reads; upgrade it, or send the reads as one batch"
         .to_owned();

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::engine::{ConnectionState, Rows, SqlErrorKind, Statement, Value};
-use quorate_core::shard::{ShardError, Token};
+use quorate_core::shard::{ConsistencyToken, ShardError};
 
-use super::super::access::Need;
-use super::super::backend::{Backend, Undone};
+use super::super::access::RequiredRole;
+use super::super::backend::{Backend, BackendError};
 use super::super::sql::SQL_BYTES_MAX;
-use super::asking::first;
-use super::holder::Holder;
-use super::inside::Inside;
+use super::asking::first_result;
+use super::holder::StreamHolder;
+use super::inside::TransactionState;
 use super::proto::{Error, SqlText, Stmt, StmtResult, StreamRequest, StreamResponse};
-use super::text::{self, Kind, Mode};
+use super::text::{self, BeginMode, StatementKind};
 use super::{BODY_BYTES_MAX, batch, inside};
 
 /// Timeout for each backend request.
@@ -24,21 +24,21 @@ const STORED_MAX: usize = 128;
 const STORED_BYTES_MAX: usize = 512 * 1024;
 /// Once a response exceeds this size, further statements are rejected. A single result is at most 4
 /// MiB.
-pub(super) const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub(super) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The state of one stream.
 pub(super) struct Stream {
     /// The client that the stream belongs to.
-    pub(super) who: Holder,
+    pub(super) holder: StreamHolder,
     pub(super) database: String,
     /// The newest position returned on this stream. Later reads are at least as new.
-    pub(super) seen: Option<Token>,
+    pub(super) seen: Option<ConsistencyToken>,
     /// The state that SQLite would keep for this stream's connection.
     pub(super) connection: ConnectionState,
     stored: BTreeMap<i32, String>,
-    /// The stream's `PRAGMA foreign_keys` override. `None` uses the database's setting.
+    /// The stream's `PRAGMA foreign_keys` override. `NotNeeded` uses the database's setting.
     pub(super) foreign_keys: Option<bool>,
-    pub(super) inside: Inside,
+    pub(super) transaction_state: TransactionState,
     /// The current or most recent request did more than read.
     pub(super) has_written: bool,
     /// The client has closed the stream.
@@ -46,35 +46,38 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(who: Holder, database: String) -> Self {
+    pub(super) fn new(holder: StreamHolder, database: String) -> Self {
         Self {
-            who,
+            holder,
             database,
             seen: None,
             connection: ConnectionState::default(),
             stored: BTreeMap::new(),
             foreign_keys: None,
-            inside: Inside::Nothing,
+            transaction_state: TransactionState::Autocommit,
             has_written: false,
             is_closed: false,
         }
     }
 
     /// Whether a transaction is open.
-    pub(super) fn is_inside(&self) -> bool {
-        self.inside.is_open()
+    pub(super) fn in_transaction(&self) -> bool {
+        self.transaction_state.is_open()
     }
 
     /// Whether the stream is in a write transaction, open or lost, and so must not be evicted.
-    pub(super) fn may_have_written(&self) -> bool {
-        matches!(self.inside, Inside::Open(_) | Inside::Lost(_))
+    pub(super) fn in_write_transaction(&self) -> bool {
+        matches!(self.transaction_state, TransactionState::Open(_) | TransactionState::Lost(_))
     }
 
     /// Whether the next statement would autocommit. False while a transaction is lost: drivers send
     /// `COMMIT` and `ROLLBACK` only inside a transaction, and the client must either see the error
     /// or roll back.
     pub(super) fn is_autocommit(&self) -> bool {
-        matches!(self.inside, Inside::Nothing | Inside::CommitFailed)
+        matches!(
+            self.transaction_state,
+            TransactionState::Autocommit | TransactionState::CommitFailed
+        )
     }
 
     /// Whether the stream has stored SQL that the client refers to by ID.
@@ -83,9 +86,9 @@ impl Stream {
     }
 
     /// Resolves inline or stored SQL text.
-    fn sql<'s>(&'s self, given: &'s SqlText) -> Result<&'s str, Error> {
+    fn sql<'s>(&'s self, source: &'s SqlText) -> Result<&'s str, Error> {
         let malformed = |message: String| Error::new("HRANA_PROTO_ERROR", message);
-        match (&given.sql, given.sql_id) {
+        match (&source.sql, source.sql_id) {
             (Some(sql), None) => Ok(sql),
             (None, Some(id)) => match self.stored.get(&id) {
                 Some(sql) => Ok(sql),
@@ -166,25 +169,29 @@ fn value_size(value: &Value) -> usize {
 }
 
 /// Executes one HTTP request on a stream.
-pub(super) struct Run<'r> {
+pub(super) struct StreamExecutor<'r> {
     pub(super) backend: &'r Backend,
     pub(super) stream: &'r mut Stream,
     /// The stream's holder, with the credentials of this request.
-    pub(super) who: &'r Holder,
+    pub(super) holder: &'r StreamHolder,
     /// Approximate size of the response so far, in bytes.
-    spent: usize,
+    response_bytes: usize,
     /// Total size of the SQL referenced by the request so far, in bytes.
-    named: usize,
+    sql_bytes: usize,
 }
 
-impl<'r> Run<'r> {
-    pub(super) fn new(backend: &'r Backend, stream: &'r mut Stream, who: &'r Holder) -> Self {
-        Self { backend, stream, who, spent: 0, named: 0 }
+impl<'r> StreamExecutor<'r> {
+    pub(super) fn new(
+        backend: &'r Backend,
+        stream: &'r mut Stream,
+        holder: &'r StreamHolder,
+    ) -> Self {
+        Self { backend, stream, holder, response_bytes: 0, sql_bytes: 0 }
     }
 
     /// Whether the client currently has permission to write.
     pub(super) fn may_write(&self) -> bool {
-        self.who.may(Need::Write, self.backend)
+        self.holder.is_allowed(RequiredRole::Write, self.backend)
     }
 
     /// Resolves SQL text and counts it against the request's size limit. Stored SQL counts on every
@@ -192,10 +199,10 @@ impl<'r> Run<'r> {
     ///
     /// # Errors
     /// The text does not exist or exceeds the limit. This is checked before the text is processed.
-    pub(super) fn sql<'s>(&'s mut self, given: &'s SqlText) -> Result<&'s str, Error> {
-        let sql = self.stream.sql(given)?;
-        self.named = self.named.saturating_add(sql.len());
-        if self.named > BODY_BYTES_MAX {
+    pub(super) fn sql<'s>(&'s mut self, source: &'s SqlText) -> Result<&'s str, Error> {
+        let sql = self.stream.sql(source)?;
+        self.sql_bytes = self.sql_bytes.saturating_add(sql.len());
+        if self.sql_bytes > BODY_BYTES_MAX {
             let message = format!(
                 "request references more than {BODY_BYTES_MAX} bytes of SQL, counting each use of \
                  stored SQL; this statement was not executed. Send it in another request"
@@ -206,7 +213,7 @@ impl<'r> Run<'r> {
     }
 
     /// Resolves and validates a single statement with its arguments.
-    pub(super) fn ready(&mut self, stmt: Stmt) -> Result<Statement, Error> {
+    pub(super) fn prepare(&mut self, stmt: Stmt) -> Result<Statement, Error> {
         self.sql(&stmt.text)?;
         self.stream.statement(stmt)
     }
@@ -223,7 +230,7 @@ impl<'r> Run<'r> {
         match request {
             StreamRequest::Close => {
                 self.stream.is_closed = true;
-                self.abandon().await;
+                self.abort_transaction().await;
                 Ok(StreamResponse::Close)
             }
             StreamRequest::Execute { stmt } => {
@@ -234,12 +241,12 @@ impl<'r> Run<'r> {
                 let steps = batch::run(self, batch).await?;
                 Ok(StreamResponse::Batch { result: batch::result(steps) })
             }
-            StreamRequest::Sequence(given) => {
-                self.sequence(&given).await?;
+            StreamRequest::Sequence(source) => {
+                self.sequence(&source).await?;
                 Ok(StreamResponse::Sequence)
             }
-            StreamRequest::Describe(given) => {
-                let result = self.describe(&given).await?;
+            StreamRequest::Describe(source) => {
+                let result = self.describe(&source).await?;
                 Ok(StreamResponse::Describe { result })
             }
             StreamRequest::StoreSql { sql_id, sql } => {
@@ -259,15 +266,15 @@ impl<'r> Run<'r> {
     /// Executes one statement.
     pub(super) async fn execute(&mut self, stmt: Stmt) -> Result<StmtResult, Error> {
         let without_rows = stmt.want_rows == Some(false);
-        let statement = self.ready(stmt)?;
+        let statement = self.prepare(stmt)?;
         let rows = self.statement(statement).await?;
         Ok(StmtResult { rows, without_rows })
     }
 
     /// Executes a script statement by statement, stopping at the first error. As in sqld, earlier
     /// statements stay committed unless the script began a transaction.
-    async fn sequence(&mut self, given: &SqlText) -> Result<(), Error> {
-        let script = self.sql(given)?.to_owned();
+    async fn sequence(&mut self, source: &SqlText) -> Result<(), Error> {
+        let script = self.sql(source)?.to_owned();
         for statement in text::statements(&script) {
             if statement.len() > SQL_BYTES_MAX {
                 return Err(too_big(statement.len()));
@@ -280,92 +287,102 @@ impl<'r> Run<'r> {
     /// Dispatches a statement according to its kind and the transaction state.
     pub(super) async fn statement(&mut self, statement: Statement) -> Result<Rows, Error> {
         let kind = text::kind(&statement.sql);
-        if !matches!(kind, Kind::Commit | Kind::Rollback) {
+        if !matches!(kind, StatementKind::Commit | StatementKind::Rollback) {
             // A later ROLLBACK must not appear to undo this statement.
-            if matches!(self.stream.inside, Inside::CommitFailed) {
-                self.stream.inside = Inside::Nothing;
+            if matches!(self.stream.transaction_state, TransactionState::CommitFailed) {
+                self.stream.transaction_state = TransactionState::Autocommit;
             }
-            self.has_room()?;
+            self.check_response_size()?;
         }
-        if !matches!(kind, Kind::Begin(_) | Kind::Commit | Kind::Rollback) {
-            match &self.stream.inside {
-                Inside::Lost(reason) => return Err(inside::lost(reason)),
-                Inside::Elsewhere(error) => return Err(error.clone()),
-                Inside::Nothing | Inside::CommitFailed | Inside::ReadOnly(_) | Inside::Open(_) => {}
+        if !matches!(
+            kind,
+            StatementKind::Begin(_) | StatementKind::Commit | StatementKind::Rollback
+        ) {
+            match &self.stream.transaction_state {
+                TransactionState::Lost(reason) => return Err(inside::transaction_lost(reason)),
+                TransactionState::Orphaned(error) => return Err(error.clone()),
+                TransactionState::Autocommit
+                | TransactionState::CommitFailed
+                | TransactionState::ReadOnly(_)
+                | TransactionState::Open(_) => {}
             }
         }
         match kind {
-            Kind::Begin(mode) => self.begin(mode).await.map(|()| Rows::default()),
-            Kind::Commit => self.commit().await.map(|()| Rows::default()),
-            Kind::Rollback => self.rollback().await.map(|()| Rows::default()),
-            Kind::ForeignKeys(Some(on)) => {
+            StatementKind::Begin(mode) => self.begin(mode).await.map(|()| Rows::default()),
+            StatementKind::Commit => self.commit().await.map(|()| Rows::default()),
+            StatementKind::Rollback => self.rollback().await.map(|()| Rows::default()),
+            StatementKind::ForeignKeys(Some(on)) => {
                 // As in SQLite, the pragma has no effect inside a transaction.
-                if !self.stream.is_inside() {
+                if !self.stream.in_transaction() {
                     self.stream.foreign_keys = Some(on);
                 }
                 Ok(Rows::default())
             }
-            Kind::ForeignKeys(None) => self.ask_foreign_keys().await,
-            Kind::Read { .. } | Kind::Write => {
-                let rows = match self.stream.inside {
-                    Inside::Open(_) => self.step(statement).await?,
-                    _ => self.alone(statement, kind).await?,
+            StatementKind::ForeignKeys(None) => self.query_foreign_keys().await,
+            StatementKind::Read { .. } | StatementKind::Write => {
+                let rows = match self.stream.transaction_state {
+                    TransactionState::Open(_) => self.run_in_transaction(statement).await?,
+                    _ => self.run_standalone(statement, kind).await?,
                 };
-                self.spend(&rows);
+                self.count_response_bytes(&rows);
                 Ok(rows)
             }
         }
     }
 
     /// Runs a statement in autocommit mode or in a read-only transaction.
-    async fn alone(&mut self, statement: Statement, kind: Kind) -> Result<Rows, Error> {
-        let only_reads = matches!(self.stream.inside, Inside::ReadOnly(_));
-        if let Kind::Write = kind {
+    async fn run_standalone(
+        &mut self,
+        statement: Statement,
+        kind: StatementKind,
+    ) -> Result<Rows, Error> {
+        let only_reads = matches!(self.stream.transaction_state, TransactionState::ReadOnly(_));
+        if let StatementKind::Write = kind {
             if only_reads {
-                return Err(read_only());
+                return Err(read_only_error());
             }
             return self.autocommit_write(statement).await;
         }
-        let again = match kind {
-            Kind::Read { may_write: true } if !only_reads => Some(statement.clone()),
+        let retry = match kind {
+            StatementKind::Read { may_write: true } if !only_reads => Some(statement.clone()),
             _ => None,
         };
-        match (self.done(vec![statement], false).await, again) {
+        match (self.run_atomically(vec![statement], false).await, retry) {
             // Retry at the owner if the statement writes after all, or if the local copy may lag
             // and lack a new column.
             (Err(error), Some(statement))
-                if is_read_only(&error) || is_unknown(&error) && self.may_write() =>
+                if is_read_only(&error) || is_prepare_error(&error) && self.may_write() =>
             {
                 self.autocommit_write(statement).await
             }
-            (Err(Undone::Shard(ShardError::TransactionLost { reason })), _) if only_reads => {
-                Err(self.lose(reason))
+            (Err(BackendError::Shard(ShardError::TransactionLost { reason })), _) if only_reads => {
+                Err(self.mark_lost(reason))
             }
-            (result, _) => result.map_err(|error| self.told(&error)).map(first),
+            (result, _) => result.map_err(|error| self.to_hrana_error(&error)).map(first_result),
         }
     }
 
     /// Runs one writing statement in its own transaction.
     async fn autocommit_write(&mut self, statement: Statement) -> Result<Rows, Error> {
-        self.check_right()?;
-        let result = self.done(vec![statement], true).await;
-        if let Err(Undone::Shard(ShardError::Sql(error))) = &result {
+        self.check_write_permission()?;
+        let result = self.run_atomically(vec![statement], true).await;
+        if let Err(BackendError::Shard(ShardError::Sql(error))) = &result {
             self.stream.connection.autocommit_failed(error);
         }
-        result.map_err(|error| self.told(&error)).map(first)
+        result.map_err(|error| self.to_hrana_error(&error)).map(first_result)
     }
 
-    pub(super) fn told(&self, error: &Undone) -> Error {
-        Error::of(self.backend, error)
+    pub(super) fn to_hrana_error(&self, error: &BackendError) -> Error {
+        Error::from_backend(self.backend, error)
     }
 
-    pub(super) fn check_right(&self) -> Result<(), Error> {
-        if self.may_write() { Ok(()) } else { Err(Error::may_not_write(self.who.name())) }
+    pub(super) fn check_write_permission(&self) -> Result<(), Error> {
+        if self.may_write() { Ok(()) } else { Err(Error::writer_role_required(self.holder.name())) }
     }
 
     /// Runs `BEGIN`.
-    async fn begin(&mut self, mode: Mode) -> Result<(), Error> {
-        if self.stream.is_inside() {
+    async fn begin(&mut self, mode: BeginMode) -> Result<(), Error> {
+        if self.stream.in_transaction() {
             return Err(Error::new(
                 "SQLITE_ERROR",
                 "SQLite error: cannot start a transaction within a transaction",
@@ -373,21 +390,23 @@ impl<'r> Run<'r> {
         }
         match mode {
             // A reader needs only a snapshot.
-            Mode::Deferred if !self.may_write() => self.stream.inside = Inside::ReadOnly(None),
-            Mode::ReadOnly => self.stream.inside = Inside::ReadOnly(None),
-            Mode::Deferred | Mode::Immediate => {
-                self.check_right()?;
-                match self.open().await {
+            BeginMode::Deferred if !self.may_write() => {
+                self.stream.transaction_state = TransactionState::ReadOnly(None)
+            }
+            BeginMode::ReadOnly => self.stream.transaction_state = TransactionState::ReadOnly(None),
+            BeginMode::Deferred | BeginMode::Immediate => {
+                self.check_write_permission()?;
+                match self.begin_at_owner().await {
                     // A proxy learns only now that the client is a reader.
-                    Err(Undone::Denied(_)) if mode == Mode::Deferred => {
-                        self.stream.inside = Inside::ReadOnly(None);
+                    Err(BackendError::PermissionDenied(_)) if mode == BeginMode::Deferred => {
+                        self.stream.transaction_state = TransactionState::ReadOnly(None);
                     }
-                    opened => opened.map_err(|error| self.told(&error))?,
+                    opened => opened.map_err(|error| self.to_hrana_error(&error))?,
                 }
-                if let Err(error) = self.turn_foreign_keys().await {
+                if let Err(error) = self.apply_foreign_keys_override().await {
                     // The client sees `BEGIN` fail, so its next statements must not run in this
                     // transaction.
-                    self.abandon().await;
+                    self.abort_transaction().await;
                     return Err(error);
                 }
             }
@@ -396,53 +415,53 @@ impl<'r> Run<'r> {
     }
 
     /// Fails if the response has reached its size limit.
-    pub(super) fn has_room(&self) -> Result<(), Error> {
-        if self.spent <= ANSWER_BYTES_MAX {
+    pub(super) fn check_response_size(&self) -> Result<(), Error> {
+        if self.response_bytes <= RESPONSE_BYTES_MAX {
             return Ok(());
         }
         Err(Error::new(
             "RESPONSE_TOO_LARGE",
             format!(
-                "response already exceeds {ANSWER_BYTES_MAX} bytes; this statement was not \
+                "response already exceeds {RESPONSE_BYTES_MAX} bytes; this statement was not \
                  executed. Send it in another request"
             ),
         ))
     }
 
-    pub(super) fn spend(&mut self, rows: &Rows) {
+    pub(super) fn count_response_bytes(&mut self, rows: &Rows) {
         let values = rows.rows.iter().flatten().map(value_size);
-        self.spent += 64 + values.sum::<usize>();
+        self.response_bytes += 64 + values.sum::<usize>();
     }
 }
 
-pub(super) fn is_read_only(error: &Undone) -> bool {
-    matches!(error, Undone::Shard(ShardError::Sql(error)) if error.kind == SqlErrorKind::ReadOnly)
+pub(super) fn is_read_only(error: &BackendError) -> bool {
+    matches!(error, BackendError::Shard(ShardError::Sql(error)) if error.kind == SqlErrorKind::ReadOnly)
 }
 
 /// Whether SQLite could not prepare the statement, for example because of an unknown table or
 /// column.
-pub(super) fn is_unknown(error: &Undone) -> bool {
-    matches!(error, Undone::Shard(ShardError::Sql(error)) if error.kind == SqlErrorKind::Statement)
+pub(super) fn is_prepare_error(error: &BackendError) -> bool {
+    matches!(error, BackendError::Shard(ShardError::Sql(error)) if error.kind == SqlErrorKind::Statement)
 }
 
 /// The error for a write in a read-only transaction.
-pub(super) fn read_only() -> Error {
+pub(super) fn read_only_error() -> Error {
     let message = "cannot write in a READONLY transaction; no changes were made";
     Error::new("SQLITE_READONLY", message)
 }
 
 #[cfg(test)]
 impl Stream {
-    pub(super) fn go_inside(&mut self) {
-        self.inside = Inside::ReadOnly(None);
+    pub(super) fn begin_read_only(&mut self) {
+        self.transaction_state = TransactionState::ReadOnly(None);
     }
 
-    pub(super) fn store_something(&mut self) {
+    pub(super) fn store_test_sql(&mut self) {
         self.stored.insert(1, "SELECT 1".to_owned());
     }
 
     pub(super) fn lose(&mut self) {
-        self.inside = Inside::Lost(String::new());
+        self.transaction_state = TransactionState::Lost(String::new());
     }
 }
 
@@ -453,7 +472,7 @@ mod tests {
     use serde_json::json;
     use tokio::sync::watch;
 
-    use super::super::super::access::Who;
+    use super::super::super::access::Principal;
     use super::super::super::proxy::Proxy;
     use super::*;
 
@@ -465,7 +484,7 @@ mod tests {
     }
 
     fn stream() -> Stream {
-        Stream::new(Who::admin().into(), "demo".to_owned())
+        Stream::new(Principal::admin().into(), "demo".to_owned())
     }
 
     fn by_id(id: i32) -> SqlText {
@@ -501,32 +520,32 @@ mod tests {
 
     #[tokio::test]
     async fn each_use_of_stored_sql_counts_against_request_limit() {
-        let (backend, mut stream, who) = (backend(), stream(), Who::admin().into());
+        let (backend, mut stream, holder) = (backend(), stream(), Principal::admin().into());
         let long = "x".repeat(STORED_BYTES_MAX / 2 - 100);
         // The whole text must be scanned to find that it has no statement.
         stream.store(1, format!("-- {long}")).unwrap();
         stream.store(2, format!("SELECT 1 -- {long}")).unwrap();
-        for (what, first) in
+        for (kind, first) in
             [("execute", "SQL_NO_STATEMENT"), ("sequence", ""), ("describe", "SQL_NO_STATEMENT")]
         {
-            let request = match what {
-                "execute" => json!({ "type": what, "stmt": { "sql_id": 1 } }),
-                _ => json!({ "type": what, "sql_id": 1 }),
+            let request = match kind {
+                "execute" => json!({ "type": kind, "stmt": { "sql_id": 1 } }),
+                _ => json!({ "type": kind, "sql_id": 1 }),
             };
-            let mut run = Run::new(&backend, &mut stream, &who);
+            let mut run = StreamExecutor::new(&backend, &mut stream, &holder);
             let mut codes = Vec::new();
             for _ in 0..40 {
                 let request = serde_json::from_value(request.clone()).unwrap();
                 let answer = run.request(request).await;
                 codes.push(answer.err().map_or(String::new(), |error| error.code));
             }
-            assert_eq!((codes[0].as_str(), codes[39].as_str()), (first, "SQLITE_TOOBIG"), "{what}");
+            assert_eq!((codes[0].as_str(), codes[39].as_str()), (first, "SQLITE_TOOBIG"), "{kind}");
         }
         // The condition is false, so none of these steps runs.
         let never = json!({ "type": "not", "cond": { "type": "is_autocommit" } });
         let step = json!({ "condition": never, "stmt": { "sql_id": 2 } });
         let batch = |count: usize| serde_json::from_value(json!({ "steps": vec![&step; count] }));
-        let mut run = Run::new(&backend, &mut stream, &who);
+        let mut run = StreamExecutor::new(&backend, &mut stream, &holder);
         assert_eq!(batch::run(&mut run, batch(20).unwrap()).await.unwrap().len(), 20);
         let error = batch::run(&mut run, batch(20).unwrap()).await.unwrap_err();
         assert_eq!(error.code, "SQLITE_TOOBIG", "earlier references in the request also count");
@@ -534,12 +553,12 @@ mod tests {
 
     #[tokio::test]
     async fn commit_and_rollback_work_when_response_is_full() {
-        let (backend, who) = (backend(), Who::admin().into());
+        let (backend, holder) = (backend(), Principal::admin().into());
         for end in ["COMMIT", "ROLLBACK"] {
             let mut stream = stream();
-            stream.go_inside();
-            let mut run = Run::new(&backend, &mut stream, &who);
-            run.spent = ANSWER_BYTES_MAX + 1;
+            stream.begin_read_only();
+            let mut run = StreamExecutor::new(&backend, &mut stream, &holder);
+            run.response_bytes = RESPONSE_BYTES_MAX + 1;
             let read = run.statement(Statement::new("SELECT 1")).await.unwrap_err();
             assert_eq!(read.code, "RESPONSE_TOO_LARGE");
             run.statement(Statement::new(end)).await.unwrap();

@@ -8,14 +8,14 @@ use quorate_io::engine::text::{Token, Tokens};
 
 /// The kind of a statement, judged by its first keywords.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
+pub(super) enum StatementKind {
     /// `BEGIN`.
-    Begin(Mode),
+    Begin(BeginMode),
     /// `COMMIT` or `END`.
     Commit,
     /// `ROLLBACK`, not to a savepoint.
     Rollback,
-    /// `PRAGMA foreign_keys`, which is per-stream state. Holds the new value, or `None` for a
+    /// `PRAGMA foreign_keys`, which is per-stream state. Holds the new value, or `NotNeeded` for a
     /// query.
     ForeignKeys(Option<bool>),
     /// Looks like a read. `may_write` is set for `WITH` and `PRAGMA`, which can also write.
@@ -26,7 +26,7 @@ pub(super) enum Kind {
 
 /// The mode of a `BEGIN` statement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Mode {
+pub(super) enum BeginMode {
     /// The transaction may or may not write.
     Deferred,
     /// The transaction will write.
@@ -36,7 +36,7 @@ pub(super) enum Mode {
 }
 
 /// Classifies a statement.
-pub(super) fn kind(statement: &str) -> Kind {
+pub(super) fn kind(statement: &str) -> StatementKind {
     let mut tokens = Tokens(statement).filter(|token| *token != Token::Space);
     let mut words: Vec<String> = Vec::new();
     let mut words_only = true;
@@ -52,21 +52,24 @@ pub(super) fn kind(statement: &str) -> Kind {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let transaction = |words: &[&str]| matches!(words, [] | ["transaction"]) && words_only;
     match words.as_slice() {
-        ["begin", rest @ ..] if words_only => begin(rest).map_or(Kind::Write, Kind::Begin),
-        ["commit" | "end", rest @ ..] if transaction(rest) => Kind::Commit,
-        ["rollback", rest @ ..] if transaction(rest) => Kind::Rollback,
-        ["pragma", ..] => {
-            foreign_keys(statement).map_or(Kind::Read { may_write: true }, Kind::ForeignKeys)
+        ["begin", rest @ ..] if words_only => {
+            begin(rest).map_or(StatementKind::Write, StatementKind::Begin)
         }
-        ["with", ..] => Kind::Read { may_write: true },
-        ["select" | "values" | "explain" | "describe", ..] => Kind::Read { may_write: false },
-        _ => Kind::Write,
+        ["commit" | "end", rest @ ..] if transaction(rest) => StatementKind::Commit,
+        ["rollback", rest @ ..] if transaction(rest) => StatementKind::Rollback,
+        ["pragma", ..] => foreign_keys(statement)
+            .map_or(StatementKind::Read { may_write: true }, StatementKind::ForeignKeys),
+        ["with", ..] => StatementKind::Read { may_write: true },
+        ["select" | "values" | "explain" | "describe", ..] => {
+            StatementKind::Read { may_write: false }
+        }
+        _ => StatementKind::Write,
     }
 }
 
 /// Whether the statement is `SAVEPOINT`, `RELEASE` or `ROLLBACK TO`, which require an interactive
 /// transaction.
-pub(super) fn nests(statement: &str) -> bool {
+pub(super) fn is_savepoint_statement(statement: &str) -> bool {
     let words = Tokens(statement).filter(|token| *token != Token::Space).take(3);
     let words: Vec<Token<'_>> = words.collect();
     match words.as_slice() {
@@ -77,15 +80,15 @@ pub(super) fn nests(statement: &str) -> bool {
 }
 
 /// `BEGIN [DEFERRED|IMMEDIATE|EXCLUSIVE] [TRANSACTION] [READONLY]`.
-fn begin(words: &[&str]) -> Option<Mode> {
+fn begin(words: &[&str]) -> Option<BeginMode> {
     let mode = |word: &str| match word {
-        "deferred" => Some(Mode::Deferred),
-        "immediate" | "exclusive" | "concurrent" => Some(Mode::Immediate),
-        "readonly" => Some(Mode::ReadOnly),
+        "deferred" => Some(BeginMode::Deferred),
+        "immediate" | "exclusive" | "concurrent" => Some(BeginMode::Immediate),
+        "readonly" => Some(BeginMode::ReadOnly),
         _ => None,
     };
     match words {
-        [] | ["transaction"] => Some(Mode::Deferred),
+        [] | ["transaction"] => Some(BeginMode::Deferred),
         [word] | [word, "transaction"] | ["transaction", word] => mode(word),
         _ => None,
     }
@@ -93,10 +96,10 @@ fn begin(words: &[&str]) -> Option<Mode> {
 
 /// Whether the statement turns foreign keys on or off.
 pub(crate) fn sets_foreign_keys(statement: &str) -> bool {
-    matches!(kind(statement), Kind::ForeignKeys(Some(_)))
+    matches!(kind(statement), StatementKind::ForeignKeys(Some(_)))
 }
 
-/// Parses `PRAGMA [main.]foreign_keys [= value]`. Returns `None` for any other statement.
+/// Parses `PRAGMA [main.]foreign_keys [= value]`. Returns `NotNeeded` for any other statement.
 fn foreign_keys(pragma: &str) -> Option<Option<bool>> {
     let tokens: Vec<Token<'_>> =
         Tokens(pragma).filter(|token| *token != Token::Space).take(8).collect();
@@ -122,7 +125,7 @@ fn foreign_keys(pragma: &str) -> Option<Option<bool>> {
     }
 }
 
-/// Strips the quotes. Returns `None` if they are unterminated, which SQLite rejects.
+/// Strips the quotes. Returns `NotNeeded` if they are unterminated, which SQLite rejects.
 fn unquoted(text: &str) -> Option<&str> {
     let mut inside = text.chars();
     let open = inside.next()?;
@@ -208,15 +211,15 @@ mod tests {
 
     #[test]
     fn statements_are_classified_by_first_keywords() {
-        use Kind::{Begin, Commit, ForeignKeys, Read, Rollback, Write};
+        use StatementKind::{Begin, Commit, ForeignKeys, Read, Rollback, Write};
         let (read, unsure) = (Read { may_write: false }, Read { may_write: true });
         let cases = [
-            ("BEGIN", Begin(Mode::Deferred)),
-            (" begin -- now\n deferred transaction;", Begin(Mode::Deferred)),
-            ("BEGIN IMMEDIATE", Begin(Mode::Immediate)),
-            ("BEGIN EXCLUSIVE TRANSACTION", Begin(Mode::Immediate)),
-            ("BEGIN TRANSACTION READONLY", Begin(Mode::ReadOnly)),
-            ("BEGIN READONLY", Begin(Mode::ReadOnly)),
+            ("BEGIN", Begin(BeginMode::Deferred)),
+            (" begin -- now\n deferred transaction;", Begin(BeginMode::Deferred)),
+            ("BEGIN IMMEDIATE", Begin(BeginMode::Immediate)),
+            ("BEGIN EXCLUSIVE TRANSACTION", Begin(BeginMode::Immediate)),
+            ("BEGIN TRANSACTION READONLY", Begin(BeginMode::ReadOnly)),
+            ("BEGIN READONLY", Begin(BeginMode::ReadOnly)),
             ("BEGIN SOMETHING", Write),
             ("BEGIN (1)", Write),
             ("COMMIT", Commit),

@@ -2,35 +2,35 @@
 
 use quorate_core::NodeId;
 use quorate_core::configuration::Configuration;
-use quorate_core::measures::{Measures, Traffic};
+use quorate_core::measures::{NodeStats, Traffic};
 use quorate_core::raft::Latency;
 use quorate_core::wire::PacketKind;
 
 use super::{Metrics, Samples};
 
-pub(super) fn servers(
+pub(super) fn peer_metrics(
     metrics: &mut Metrics,
     configuration: Option<&Configuration>,
-    measures: &Measures,
+    stats: &NodeStats,
 ) {
     let name = |node: NodeId| configuration.map_or_else(|| node.short(), |c| c.name_of(node));
-    owned(metrics, measures);
-    replication(metrics, measures, &name);
-    packets(metrics, measures, &name);
-    links(metrics, measures, &name);
+    owned(metrics, stats);
+    replication(metrics, stats, &name);
+    packets(metrics, stats, &name);
+    links(metrics, stats, &name);
 }
 
-fn owned(metrics: &mut Metrics, measures: &Measures) {
+fn owned(metrics: &mut Metrics, stats: &NodeStats) {
     let owned = "Number of shards that this node owns.";
-    metrics.family("shards_owned", owned, vec![(vec![], measures.owned.len())]);
-    let refused = measures.owned.iter().filter(|owned| owned.refuses.is_some()).count();
+    metrics.family("shards_owned", owned, vec![(vec![], stats.owned.len())]);
+    let refused = stats.owned.iter().filter(|owned| owned.write_error.is_some()).count();
     let help = "Number of owned shards that currently reject writes or inserts.";
     metrics.family("shards_refusing_writes", help, vec![(vec![], refused)]);
 }
 
-fn replication(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId) -> String) {
+fn replication(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -> String) {
     let of_each = |value: fn(&Latency) -> Option<f64>| {
-        let all = measures.followers.iter();
+        let all = stats.followers.iter();
         all.filter_map(|(node, of)| Some((label(name(*node)), value(of)?))).collect::<Samples<_>>()
     };
     for (name, help, samples) in [
@@ -55,15 +55,15 @@ fn replication(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId)
         metrics.family(name, help, samples);
     }
     let help = "Entries of this node's shards that the peer has not acknowledged.";
-    let behind = measures.followers.iter().map(|(node, of)| (label(name(*node)), of.behind));
+    let behind = stats.followers.iter().map(|(node, of)| (label(name(*node)), of.behind));
     metrics.family("replication_behind_entries", help, behind.collect());
 }
 
-fn packets(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId) -> String) {
+fn packets(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -> String) {
     for (direction, is_sent) in [("sent", true), ("received", false)] {
         for (unit, in_bytes) in [("messages", false), ("bytes", true)] {
             let mut samples = Samples::new();
-            for (node, traffic) in &measures.traffic {
+            for (node, traffic) in &stats.traffic {
                 let tallies = if is_sent { &traffic.sent } else { &traffic.received };
                 let kinds = PacketKind::ALL.into_iter().zip(tallies);
                 for (kind, tally) in kinds.filter(|(_, tally)| tally.messages > 0) {
@@ -79,9 +79,9 @@ fn packets(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId) -> 
     }
 }
 
-fn links(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId) -> String) {
+fn links(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -> String) {
     let of_each = |value: fn(&Traffic) -> u64| {
-        let all = measures.traffic.iter();
+        let all = stats.traffic.iter();
         all.map(|(node, of)| (label(name(*node)), value(of))).collect::<Samples<_>>()
     };
     let queued = "Packets queued for the peer";
@@ -106,7 +106,7 @@ fn seconds(us: u64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::measures::Tally;
+    use quorate_core::measures::PacketCount;
 
     use super::*;
 
@@ -120,15 +120,15 @@ mod tests {
             ..Latency::default()
         };
         let mut traffic = Traffic { links: 2, ..Traffic::default() };
-        traffic.sent[PacketKind::Entries as usize] = Tally { messages: 7, bytes: 900 };
+        traffic.sent[PacketKind::Entries as usize] = PacketCount { messages: 7, bytes: 900 };
         let (one, two) = (NodeId(1 << 120), NodeId(2 << 120));
-        let measures = Measures {
+        let stats = NodeStats {
             owned: Vec::new(),
             followers: vec![(one, latency), (two, Latency::default())],
             traffic: vec![(one, traffic)],
         };
         let mut metrics = Metrics::new();
-        servers(&mut metrics, None, &measures);
+        peer_metrics(&mut metrics, None, &stats);
         metrics.family("escaped", "", vec![(label("a\"b\\c\nd".to_owned()), 1_u64)]);
         let text = metrics.encode();
         for line in [

@@ -15,41 +15,41 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use serde_json::json;
 
-use super::{Caller, Proxy, layout};
+use super::{Proxy, ProxyCaller, layout};
 use crate::http::backend::Backend;
-use crate::http::coming::Coming;
-use crate::http::sql::{self, Access, OfShard, SQL_BYTES_MAX, SqlBody};
-use crate::http::{hrana, refuse};
+use crate::http::coming::BodyReadTimeout;
+use crate::http::sql::{self, SQL_BYTES_MAX, ShardParam, SqlAccess, SqlBody};
+use crate::http::{error_response, hrana};
 
 /// How long `/readyz` waits for a server.
-const READY_MAX_WAIT: Duration = Duration::from_secs(2);
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Answering = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
 
 /// The service for one connection. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Front {
+pub(super) struct ProxyService {
     proxy: Proxy,
     router: TowerToHyperService<Router>,
 }
 
-impl Front {
+impl ProxyService {
     /// `router` comes from [`routes`].
     pub(super) fn new(proxy: Proxy, router: TowerToHyperService<Router>) -> Self {
         Self { proxy, router }
     }
 }
 
-impl Service<Request<Coming>> for Front {
+impl Service<Request<BodyReadTimeout>> for ProxyService {
     type Response = Response;
     type Error = Infallible;
-    type Future = Answering;
+    type Future = ResponseFuture;
 
-    fn call(&self, request: Request<Coming>) -> Answering {
-        match hrana::asked(request.uri().path()) {
-            Some(asked) => {
+    fn call(&self, request: Request<BodyReadTimeout>) -> ResponseFuture {
+        match hrana::parse_route(request.uri().path()) {
+            Some(route) => {
                 let proxy = self.proxy.clone();
-                Box::pin(async move { Ok(hrana::serve_through(&proxy, asked, request).await) })
+                Box::pin(async move { Ok(hrana::serve_proxied(&proxy, route, request).await) })
             }
             None => Box::pin(self.router.call(request)),
         }
@@ -58,20 +58,23 @@ impl Service<Request<Coming>> for Front {
 
 /// Builds the router for all non-Hrana paths, which all connections share.
 pub(super) fn routes(proxy: Proxy) -> TowerToHyperService<Router> {
-    let asking = Router::new()
+    let authenticated = Router::new()
         .route("/db/{db}/query", post(query))
         .route("/db/{db}/execute", post(execute))
         .layer(DefaultBodyLimit::max(SQL_BYTES_MAX))
         .route("/layout", get(layout::show))
         .route("/events", get(layout::events))
-        .layer(middleware::from_fn_with_state(proxy.clone(), known));
+        .layer(middleware::from_fn_with_state(proxy.clone(), identify_caller));
     let open = Router::new().route("/healthz", get(healthz)).route("/readyz", get(readyz));
-    let all = open.merge(asking).fallback(nowhere).method_not_allowed_fallback(otherwise);
+    let all = open
+        .merge(authenticated)
+        .fallback(not_found)
+        .method_not_allowed_fallback(method_not_allowed);
     TowerToHyperService::new(all.with_state(proxy))
 }
 
 /// Middleware that identifies the caller by its token.
-async fn known(
+async fn identify_caller(
     State(proxy): State<Proxy>,
     mut request: axum::extract::Request,
     next: Next,
@@ -81,26 +84,26 @@ async fn known(
             request.extensions_mut().insert(caller);
             next.run(request).await
         }
-        Err(shut) => shut.into_response(),
+        Err(rejection) => rejection.into_response(),
     }
 }
 
 async fn query(
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<ProxyCaller>,
     Path(database): Path<String>,
-    Query(of): Query<OfShard>,
+    Query(of): Query<ShardParam>,
     body: Result<Json<SqlBody>, JsonRejection>,
 ) -> Response {
-    sql::read_and_run(&Backend::Cluster(caller), database, of, body, Access::Read).await
+    sql::parse_and_run(&Backend::Cluster(caller), database, of, body, SqlAccess::Read).await
 }
 
 async fn execute(
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<ProxyCaller>,
     Path(database): Path<String>,
-    Query(of): Query<OfShard>,
+    Query(of): Query<ShardParam>,
     body: Result<Json<SqlBody>, JsonRejection>,
 ) -> Response {
-    sql::read_and_run(&Backend::Cluster(caller), database, of, body, Access::Write).await
+    sql::parse_and_run(&Backend::Cluster(caller), database, of, body, SqlAccess::Write).await
 }
 
 async fn healthz() -> Response {
@@ -110,7 +113,7 @@ async fn healthz() -> Response {
 /// Reports whether any server is reachable. A server that rejects anonymous clients counts, because
 /// requests carry their own tokens.
 async fn readyz(State(proxy): State<Proxy>) -> Response {
-    match proxy.unreached(READY_MAX_WAIT).await {
+    match proxy.unreachable_reason(READY_TIMEOUT).await {
         None => Json(json!({ "ready": true })).into_response(),
         Some(reason) => {
             let body = json!({ "ready": false, "reason": reason });
@@ -120,15 +123,15 @@ async fn readyz(State(proxy): State<Proxy>) -> Response {
 }
 
 /// List of routes, for error messages.
-const SERVED: &str = "a proxy serves POST /db/NAME/query, /db/NAME/execute and the libSQL API (/db/NAME/v1 to v3), \
+const ROUTES_HINT: &str = "a proxy serves POST /db/NAME/query, /db/NAME/execute and the libSQL API (/db/NAME/v1 to v3), \
      and GET /layout, /events, /healthz and /readyz";
 
-async fn nowhere() -> Response {
-    let said = format!("no such path: {SERVED}; send other requests directly to a node");
-    refuse(StatusCode::NOT_FOUND, &said)
+async fn not_found() -> Response {
+    let message = format!("no such path: {ROUTES_HINT}; send other requests directly to a node");
+    error_response(StatusCode::NOT_FOUND, &message)
 }
 
-async fn otherwise() -> Response {
-    let said = format!("method not allowed: {SERVED}");
-    refuse(StatusCode::METHOD_NOT_ALLOWED, &said)
+async fn method_not_allowed() -> Response {
+    let message = format!("method not allowed: {ROUTES_HINT}");
+    error_response(StatusCode::METHOD_NOT_ALLOWED, &message)
 }

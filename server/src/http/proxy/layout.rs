@@ -14,12 +14,12 @@ use axum::{Extension, Json};
 use futures_util::stream;
 use quorate_core::client::Layout;
 use quorate_core::configuration::ServerStatus;
-use quorate_io::client::{Client, View};
+use quorate_io::client::{Client, ClusterView};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::{Caller, Proxy};
-use crate::http::{ANSWER_MAX_WAIT, EVENTS_MAX, refuse};
+use super::{Proxy, ProxyCaller};
+use crate::http::{EVENTS_MAX, HANDLER_TIMEOUT, error_response};
 use crate::view::{LayoutCopy, LayoutShard};
 
 /// Keep-alive interval, so that both ends detect a dead connection.
@@ -27,16 +27,16 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// The layout as the proxy serves it.
 #[derive(Debug, Serialize)]
-struct Told {
+struct ProxyLayoutView {
     cluster: Option<String>,
     version: u64,
-    servers: Vec<Server>,
+    servers: Vec<ProxyServerView>,
     databases: Vec<String>,
     shards: Vec<LayoutShard>,
 }
 
 #[derive(Debug, Serialize)]
-struct Server {
+struct ProxyServerView {
     id: String,
     name: String,
     status: ServerStatus,
@@ -45,9 +45,9 @@ struct Server {
     data_centers: Vec<String>,
 }
 
-impl Told {
+impl ProxyLayoutView {
     fn of(layout: &Layout) -> Self {
-        let server = |server: &quorate_core::client::LayoutServer| Server {
+        let server = |server: &quorate_core::client::LayoutServer| ProxyServerView {
             id: server.node.to_string(),
             name: server.name.clone(),
             status: if server.is_online { ServerStatus::Online } else { ServerStatus::Away },
@@ -81,44 +81,45 @@ impl Told {
     }
 }
 
-pub(super) async fn show(Extension(caller): Extension<Caller>) -> Response {
-    match caller.let_in(ANSWER_MAX_WAIT).await {
-        Ok(layout) => Json(Told::of(&layout)).into_response(),
-        Err(shut) => shut.into_response(),
+pub(super) async fn show(Extension(caller): Extension<ProxyCaller>) -> Response {
+    match caller.authenticate(HANDLER_TIMEOUT).await {
+        Ok(layout) => Json(ProxyLayoutView::of(&layout)).into_response(),
+        Err(rejection) => rejection.into_response(),
     }
 }
 
-struct Listener {
+struct EventSubscriber {
     /// Keeps the cluster client alive.
     _client: Client,
-    view: watch::Receiver<View>,
+    view: watch::Receiver<ClusterView>,
     ended: watch::Receiver<bool>,
     /// The layout last sent.
-    told: Option<Arc<Layout>>,
+    last_sent: Option<Arc<Layout>>,
     /// Releases the subscriber slot on drop.
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Streams the current layout and then every change, for as long as the cluster accepts the token.
 /// A slow subscriber skips to the latest version.
 pub(super) async fn events(
     State(proxy): State<Proxy>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<ProxyCaller>,
 ) -> Response {
-    let Ok(place) = Arc::clone(&proxy.listeners).try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&proxy.subscriber_slots).try_acquire_owned() else {
         let message = format!("too many event subscribers (limit {EVENTS_MAX})");
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, &message);
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, &message);
     };
-    let client = match caller.client_let_in(ANSWER_MAX_WAIT).await {
+    let client = match caller.authenticated_client(HANDLER_TIMEOUT).await {
         Ok(client) => client,
-        Err(shut) => return shut.into_response(),
+        Err(rejection) => return rejection.into_response(),
     };
     let (view, ended) = (client.watch(), proxy.ended.clone());
-    let listener = Listener { _client: client, view, ended, told: None, _place: place };
+    let listener =
+        EventSubscriber { _client: client, view, ended, last_sent: None, _permit: permit };
     let events = stream::unfold(listener, |mut listener| async move {
         let layout = listener.next().await?;
         // Serializing a view cannot fail.
-        let json = serde_json::to_string(&Told::of(&layout)).unwrap_or_default();
+        let json = serde_json::to_string(&ProxyLayoutView::of(&layout)).unwrap_or_default();
         let event = Event::default().event("layout").id(layout.version.0.to_string()).data(json);
         Some((Ok::<_, Infallible>(event), listener))
     });
@@ -126,20 +127,21 @@ pub(super) async fn events(
     Sse::new(events).keep_alive(keep_alive).into_response()
 }
 
-impl Listener {
+impl EventSubscriber {
     async fn next(&mut self) -> Option<Arc<Layout>> {
-        let told = self.told.clone();
-        let other = |view: &View| {
-            view.refused.is_some() || told.as_ref().is_none_or(|told| *told != view.layout)
+        let last_sent = self.last_sent.clone();
+        let changed = |view: &ClusterView| {
+            view.rejection_reason.is_some()
+                || last_sent.as_ref().is_none_or(|last_sent| *last_sent != view.layout)
         };
         let layout = tokio::select! {
-            view = self.view.wait_for(other) => {
+            view = self.view.wait_for(changed) => {
                 let view = view.ok()?;
-                view.refused.is_none().then(|| Arc::clone(&view.layout))?
+                view.rejection_reason.is_none().then(|| Arc::clone(&view.layout))?
             }
             _ = self.ended.wait_for(|ended| *ended) => return None,
         };
-        self.told = Some(Arc::clone(&layout));
+        self.last_sent = Some(Arc::clone(&layout));
         Some(layout)
     }
 }

@@ -29,40 +29,40 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
-pub(super) use caller::Caller;
-pub(super) use pool::Shown;
+pub(super) use caller::ProxyCaller;
+pub(super) use pool::TokenKey;
 
-use self::front::{Front, routes};
-use self::pool::Pool;
+use self::front::{ProxyService, routes};
+use self::pool::ClientPool;
 use super::EVENTS_MAX;
-use super::access::{Given, Shut, is_by_address};
-use super::hrana::Hrana;
-use super::server::serve_by;
-use crate::listening::Listening;
+use super::access::{AuthRejection, Credentials, host_is_ip_or_localhost};
+use super::hrana::HranaState;
+use super::server::serve_with;
+use crate::listening::BoundListener;
 
 /// Time allowed for in-flight requests at shutdown.
-pub(crate) const DRAIN_MAX_WAIT: Duration = Duration::from_secs(15);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// State shared by all of the proxy's handlers.
 #[derive(Clone)]
-pub(crate) struct Proxy(Arc<Parts>);
+pub(crate) struct Proxy(Arc<ProxyState>);
 
 /// The contents of a [`Proxy`].
-pub(crate) struct Parts {
-    pool: Pool,
+pub(crate) struct ProxyState {
+    pool: ClientPool,
     /// The operator's token, used for requests without one.
-    lent: Option<Arc<str>>,
-    pub(super) hrana: Arc<Hrana>,
+    default_token: Option<Arc<str>>,
+    pub(super) hrana: Arc<HranaState>,
     /// Random ID that identifies this process in batons.
     id: NodeId,
-    listeners: Arc<Semaphore>,
+    subscriber_slots: Arc<Semaphore>,
     ended: watch::Receiver<bool>,
 }
 
 impl Deref for Proxy {
-    type Target = Parts;
+    type Target = ProxyState;
 
-    fn deref(&self) -> &Parts {
+    fn deref(&self) -> &ProxyState {
         &self.0
     }
 }
@@ -78,15 +78,15 @@ impl Proxy {
         database: Option<String>,
         ended: watch::Receiver<bool>,
     ) -> io::Result<Self> {
-        let lent = options.token.take().map(Into::into);
+        let default_token = options.token.take().map(Into::into);
         let mut id = [0; 16];
         getrandom::fill(&mut id).map_err(io::Error::other)?;
-        Ok(Self(Arc::new(Parts {
-            pool: Pool::new(options),
-            lent,
-            hrana: Arc::new(Hrana::new(database)?),
+        Ok(Self(Arc::new(ProxyState {
+            pool: ClientPool::new(options),
+            default_token,
+            hrana: Arc::new(HranaState::new(database)?),
             id: NodeId(u128::from_le_bytes(id)),
-            listeners: Arc::new(Semaphore::new(EVENTS_MAX)),
+            subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
             ended,
         })))
     }
@@ -95,19 +95,20 @@ impl Proxy {
     ///
     /// # Errors
     /// A setup error that would make every request fail.
-    pub(crate) async fn begin(&self) -> Result<(), ConnectError> {
-        let shown = Shown::of(self.lent.as_deref());
-        self.pool.client(shown, self.lent.as_deref()).await.map(|_| ())
+    pub(crate) async fn start_connecting(&self) -> Result<(), ConnectError> {
+        let token_key = TokenKey::of(self.default_token.as_deref());
+        self.pool.client(token_key, self.default_token.as_deref()).await.map(|_| ())
     }
 
     /// Returns the reason if no server is reachable within `timeout`.
-    pub(crate) async fn unreached(&self, timeout: Duration) -> Option<String> {
-        let caller = Caller::new(self.clone(), self.lent.clone());
+    pub(crate) async fn unreachable_reason(&self, timeout: Duration) -> Option<String> {
+        let caller = ProxyCaller::new(self.clone(), self.default_token.clone());
         let deadline = Instant::now() + timeout;
-        match caller.let_in(timeout).await {
-            Ok(_) => caller.without_server(deadline).await,
-            Err(shut) => (shut.status != StatusCode::UNAUTHORIZED || self.lent.is_some())
-                .then_some(shut.said),
+        match caller.authenticate(timeout).await {
+            Ok(_) => caller.disconnected_reason(deadline).await,
+            Err(rejection) => (rejection.status != StatusCode::UNAUTHORIZED
+                || self.default_token.is_some())
+            .then_some(rejection.message),
         }
     }
 
@@ -115,13 +116,15 @@ impl Proxy {
     ///
     /// # Errors
     /// The credentials cannot be forwarded, or an anonymous request may come from a web page.
-    pub(super) fn caller(&self, headers: &HeaderMap) -> Result<Caller, Shut> {
-        let no = |status, said: &str| Err(Shut::new(status, said));
-        let token = match Given::of(headers) {
-            Given::Bearer(token) => Some(token.into()),
+    pub(super) fn caller(&self, headers: &HeaderMap) -> Result<ProxyCaller, AuthRejection> {
+        let reject = |status, message: &str| Err(AuthRejection::new(status, message));
+        let token = match Credentials::from_headers(headers) {
+            Credentials::Bearer(token) => Some(token.into()),
             // Any web page in a local browser can reach this port (CSRF).
-            Given::Nothing if self.lent.is_some() && headers.contains_key(header::ORIGIN) => {
-                return no(
+            Credentials::Missing
+                if self.default_token.is_some() && headers.contains_key(header::ORIGIN) =>
+            {
+                return reject(
                     StatusCode::UNAUTHORIZED,
                     "the proxy's token is not used for requests from a browser page (Origin \
                      header); send a user token as `Authorization: Bearer TOKEN`",
@@ -129,40 +132,40 @@ impl Proxy {
             }
             // Prevent DNS rebinding. This matters even without a default token, because a cluster
             // without users trusts the proxy as a local client.
-            Given::Nothing if !is_by_address(headers) => {
-                return no(
+            Credentials::Missing if !host_is_ip_or_localhost(headers) => {
+                return reject(
                     StatusCode::UNAUTHORIZED,
                     "requests without a token must address the proxy by IP address or as \
                      localhost, to prevent DNS rebinding from a browser. To use a host name, send \
                      a user token as `Authorization: Bearer TOKEN`",
                 );
             }
-            Given::Nothing => self.lent.clone(),
-            Given::Basic { .. } => {
-                return no(
+            Credentials::Missing => self.default_token.clone(),
+            Credentials::Basic { .. } => {
+                return reject(
                     StatusCode::UNAUTHORIZED,
                     "the proxy does not support password authentication: send a user token as \
                      `Authorization: Bearer TOKEN`; an admin can create one with `quorate user \
                      token add NAME`",
                 );
             }
-            Given::Unreadable => {
-                return no(
+            Credentials::Malformed => {
+                return reject(
                     StatusCode::UNAUTHORIZED,
                     "malformed Authorization header: expected `Bearer TOKEN`",
                 );
             }
         };
-        Ok(Caller::new(self.clone(), token))
+        Ok(ProxyCaller::new(self.clone(), token))
     }
 }
 
-/// Serves until shutdown, then drains in-flight requests for up to [`DRAIN_MAX_WAIT`].
-pub(crate) async fn serve(listening: Listening, proxy: Proxy, tls: Option<TlsAcceptor>) {
+/// Serves until shutdown, then drains in-flight requests for up to [`DRAIN_TIMEOUT`].
+pub(crate) async fn serve(listening: BoundListener, proxy: Proxy, tls: Option<TlsAcceptor>) {
     let (routes, ended) = (routes(proxy.clone()), proxy.ended.clone());
     let sweeping = tokio::spawn(pool::sweep(proxy.clone()));
-    let front = move |_| Front::new(proxy.clone(), routes.clone());
-    serve_by(listening, front, tls, ended, DRAIN_MAX_WAIT).await;
+    let front = move |_| ProxyService::new(proxy.clone(), routes.clone());
+    serve_with(listening, front, tls, ended, DRAIN_TIMEOUT).await;
     sweeping.abort();
 }
 
@@ -176,25 +179,28 @@ mod tests {
         Proxy::new(options, None, watch::channel(false).1).unwrap()
     }
 
-    fn shown(proxy: &Proxy, headers: &[(&'static str, &str)]) -> Result<Shown, StatusCode> {
+    fn token_key(proxy: &Proxy, headers: &[(&'static str, &str)]) -> Result<TokenKey, StatusCode> {
         let pairs = headers
             .iter()
             .map(|(name, value)| (header::HeaderName::from_static(name), value.parse().unwrap()));
         let headers: HeaderMap = pairs.collect();
-        proxy.caller(&headers).map(|caller| caller.shown()).map_err(|shut| shut.status)
+        proxy
+            .caller(&headers)
+            .map(|caller| caller.token_key())
+            .map_err(|rejection| rejection.status)
     }
 
     #[test]
     fn proxy_token_is_used_only_for_requests_without_one() {
         let (own, lending) = (proxy(None), proxy(Some("lent")));
-        let of = |token| Ok(Shown::of(token));
+        let of = |token| Ok(TokenKey::of(token));
         for proxy in [&own, &lending] {
             let mine = [("authorization", "Bearer mine")];
-            assert_eq!(shown(proxy, &mine), of(Some("mine")));
+            assert_eq!(token_key(proxy, &mine), of(Some("mine")));
             let page = [mine[0], ("origin", "http://localhost")];
-            assert_eq!(shown(proxy, &page), of(Some("mine")));
+            assert_eq!(token_key(proxy, &page), of(Some("mine")));
             for wrong in ["Basic YTpi", "Bearer a b c", "Digest x"] {
-                let is = shown(proxy, &[("authorization", wrong)]);
+                let is = token_key(proxy, &[("authorization", wrong)]);
                 // The token's format is left for the cluster to validate.
                 let expected = match wrong {
                     "Bearer a b c" => of(Some("a b c")),
@@ -205,27 +211,27 @@ mod tests {
         }
         // Drivers without a token send a bare `Bearer`.
         for nothing in [&[][..], &[("authorization", "Bearer")]] {
-            assert_eq!(shown(&own, nothing), of(None));
-            assert_eq!(shown(&lending, nothing), of(Some("lent")));
+            assert_eq!(token_key(&own, nothing), of(None));
+            assert_eq!(token_key(&lending, nothing), of(Some("lent")));
         }
     }
 
     #[test]
     fn browser_page_does_not_get_proxy_token() {
         let page = [("origin", "http://elsewhere.example")];
-        assert_eq!(shown(&proxy(Some("lent")), &page), Err(StatusCode::UNAUTHORIZED));
+        assert_eq!(token_key(&proxy(Some("lent")), &page), Err(StatusCode::UNAUTHORIZED));
         // Without a default token, the cluster decides.
-        assert_eq!(shown(&proxy(None), &page), Ok(Shown::of(None)));
+        assert_eq!(token_key(&proxy(None), &page), Ok(TokenKey::of(None)));
     }
 
     #[test]
     fn request_by_host_name_requires_token() {
         for proxy in [proxy(Some("lent")), proxy(None)] {
             let name = ("host", "evil.example:8081");
-            assert_eq!(shown(&proxy, &[name]), Err(StatusCode::UNAUTHORIZED));
+            assert_eq!(token_key(&proxy, &[name]), Err(StatusCode::UNAUTHORIZED));
             let mine = [name, ("authorization", "Bearer mine")];
-            assert_eq!(shown(&proxy, &mine), Ok(Shown::of(Some("mine"))));
-            assert!(shown(&proxy, &[("host", "localhost:8081")]).is_ok());
+            assert_eq!(token_key(&proxy, &mine), Ok(TokenKey::of(Some("mine"))));
+            assert!(token_key(&proxy, &[("host", "localhost:8081")]).is_ok());
         }
     }
 

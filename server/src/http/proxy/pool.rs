@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_core::client::Layout;
-use quorate_io::client::{Client, ConnectError, Options, Reading};
+use quorate_io::client::{Client, ConnectError, Options, ReadConsistency};
 use tokio::sync::OnceCell;
 
 use super::Proxy;
@@ -18,32 +18,32 @@ use crate::token::has_admin_format;
 /// the least recently used. The evicted token's reads may then go back in time.
 pub(super) const CLIENTS_MAX: usize = 256;
 /// Unused clients are dropped after this long.
-const IDLE_MAX: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a rejection by the cluster is cached.
-const REFUSED_KEPT: Duration = Duration::from_secs(2);
+const REJECTION_TTL: Duration = Duration::from_secs(2);
 /// Interval between checks for idle clients.
-const SWEEP: Duration = Duration::from_secs(30);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The hash of a token, or `None` for anonymous requests.
+/// The hash of a token, or `NotNeeded` for anonymous requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(in crate::http) struct Shown(Option<[u8; 32]>);
+pub(in crate::http) struct TokenKey(Option<[u8; 32]>);
 
-impl Shown {
+impl TokenKey {
     pub(super) fn of(token: Option<&str>) -> Self {
         Self(token.map(|token| blake3::hash(token.as_bytes()).into()))
     }
 
     /// Whether there is no token.
-    pub(super) fn is_nothing(self) -> bool {
+    pub(super) fn is_anonymous(self) -> bool {
         self.0.is_none()
     }
 }
 
 /// Cluster clients by token.
-pub(super) struct Pool {
+pub(super) struct ClientPool {
     /// Options for new clients, except for the token.
     options: Options,
-    slots: Mutex<BTreeMap<Shown, Slot>>,
+    slots: Mutex<BTreeMap<TokenKey, Slot>>,
     /// Lets a new client find the cluster when the servers in `options` are down.
     last_layout: Mutex<Arc<Layout>>,
 }
@@ -56,7 +56,7 @@ struct Slot {
     refused: Option<Instant>,
 }
 
-impl Pool {
+impl ClientPool {
     pub(super) fn new(options: Options) -> Self {
         Self { options, slots: Mutex::default(), last_layout: Mutex::default() }
     }
@@ -68,8 +68,8 @@ impl Pool {
     }
 
     /// The default read consistency.
-    pub(super) fn reading(&self) -> Reading {
-        self.options.reading
+    pub(super) fn default_consistency(&self) -> ReadConsistency {
+        self.options.read_consistency
     }
 
     /// Returns the client for a token, creating it if needed. It may not be connected yet.
@@ -78,10 +78,10 @@ impl Pool {
     /// No server's host name resolves, or TLS cannot be set up.
     pub(super) async fn client(
         &self,
-        shown: Shown,
+        key: TokenKey,
         token: Option<&str>,
     ) -> Result<Client, ConnectError> {
-        let cell = self.cell(shown, Instant::now());
+        let cell = self.cell(key, Instant::now());
         if let Some(client) = cell.get() {
             return Ok(client.clone());
         }
@@ -91,7 +91,7 @@ impl Pool {
             known_layout: self.remember_layout(),
             ..self.options.clone()
         };
-        let begin = || Client::beginning(options, "", None);
+        let begin = || Client::connect_lazy(options, "", None);
         // Spawn, so that a slow DNS lookup survives a cancelled request and the next one can use
         // its result.
         let begun = tokio::spawn(async move { cell.get_or_try_init(begin).await.cloned() });
@@ -99,29 +99,29 @@ impl Pool {
     }
 
     /// Returns the client for a token if it already exists.
-    pub(super) fn present(&self, shown: Shown) -> Option<Client> {
-        self.slots().get(&shown).and_then(|slot| slot.client.get().cloned())
+    pub(super) fn existing(&self, key: TokenKey) -> Option<Client> {
+        self.slots().get(&key).and_then(|slot| slot.client.get().cloned())
     }
 
-    fn cell(&self, shown: Shown, now: Instant) -> Arc<OnceCell<Client>> {
+    fn cell(&self, key: TokenKey, now: Instant) -> Arc<OnceCell<Client>> {
         let mut slots = self.slots();
-        if let Some(slot) = slots.get_mut(&shown)
-            && !slot.is_refused_for_long(now)
+        if let Some(slot) = slots.get_mut(&key)
+            && !slot.rejection_expired(now)
         {
             slot.used = now;
             return Arc::clone(&slot.client);
         }
-        let mut left = slots.remove(&shown);
+        let mut evicted = slots.remove(&key);
         if slots.len() >= CLIENTS_MAX {
-            let first = slots.iter().min_by_key(|(_, slot)| (slot.is_let_in(), slot.used));
-            let first = first.map(|(shown, _)| *shown);
-            left = first.and_then(|first| slots.remove(&first));
+            let first = slots.iter().min_by_key(|(_, slot)| (slot.is_authenticated(), slot.used));
+            let first = first.map(|(key, _)| *key);
+            evicted = first.and_then(|first| slots.remove(&first));
         }
         let slot = Slot { client: Arc::default(), used: now, refused: None };
         let cell = Arc::clone(&slot.client);
-        slots.insert(shown, slot);
+        slots.insert(key, slot);
         drop(slots);
-        drop(left);
+        drop(evicted);
         cell
     }
 
@@ -141,31 +141,32 @@ impl Pool {
     /// Drops idle clients.
     fn sweep(&self, now: Instant) {
         self.remember_layout();
-        let idle = |slot: &Slot| now.saturating_duration_since(slot.used) >= IDLE_MAX;
-        let left: Vec<(Shown, Slot)> = self.slots().extract_if(.., |_, slot| idle(slot)).collect();
-        drop(left);
+        let idle = |slot: &Slot| now.saturating_duration_since(slot.used) >= IDLE_TIMEOUT;
+        let evicted: Vec<(TokenKey, Slot)> =
+            self.slots().extract_if(.., |_, slot| idle(slot)).collect();
+        drop(evicted);
     }
 
-    fn slots(&self) -> MutexGuard<'_, BTreeMap<Shown, Slot>> {
+    fn slots(&self) -> MutexGuard<'_, BTreeMap<TokenKey, Slot>> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Slot {
-    fn is_refused_for_long(&mut self, now: Instant) -> bool {
-        let refused = |client: &Client| client.watch().borrow().refused.is_some();
+    fn rejection_expired(&mut self, now: Instant) -> bool {
+        let refused = |client: &Client| client.watch().borrow().rejection_reason.is_some();
         if !self.client.get().is_some_and(refused) {
             return false;
         }
         let since = *self.refused.get_or_insert(now);
-        now.saturating_duration_since(since) >= REFUSED_KEPT
+        now.saturating_duration_since(since) >= REJECTION_TTL
     }
 
-    fn is_let_in(&self) -> bool {
+    fn is_authenticated(&self) -> bool {
         self.client.get().is_some_and(|client| {
             let view = client.watch();
             let view = view.borrow();
-            view.refused.is_none() && view.layout.cluster.is_some()
+            view.rejection_reason.is_none() && view.layout.cluster.is_some()
         })
     }
 }
@@ -173,7 +174,7 @@ impl Slot {
 /// Drops idle clients periodically, for as long as the proxy runs.
 pub(super) async fn sweep(proxy: Proxy) {
     loop {
-        tokio::time::sleep(SWEEP).await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
         proxy.pool.sweep(Instant::now());
     }
 }
@@ -182,33 +183,37 @@ pub(super) async fn sweep(proxy: Proxy) {
 mod tests {
     use super::*;
 
-    fn pool() -> Pool {
-        Pool::new(Options::new(vec![("127.0.0.1".to_owned(), 1)]))
+    fn pool() -> ClientPool {
+        ClientPool::new(Options::new(vec![("127.0.0.1".to_owned(), 1)]))
     }
 
     #[test]
     fn each_token_has_its_own_client() {
         let (pool, now) = (pool(), Instant::now());
-        let [one, two] = ["one", "two"].map(|token| Shown::of(Some(token)));
+        let [one, two] = ["one", "two"].map(|token| TokenKey::of(Some(token)));
         let first = pool.cell(one, now);
         assert!(Arc::ptr_eq(&first, &pool.cell(one, now)));
         assert!(!Arc::ptr_eq(&first, &pool.cell(two, now)));
-        assert!(!Arc::ptr_eq(&first, &pool.cell(Shown::of(None), now)));
-        assert_ne!(Shown::of(None), Shown::of(Some("")), "an empty token differs from no token");
+        assert!(!Arc::ptr_eq(&first, &pool.cell(TokenKey::of(None), now)));
+        assert_ne!(
+            TokenKey::of(None),
+            TokenKey::of(Some("")),
+            "an empty token differs from no token"
+        );
     }
 
     #[test]
     fn pool_is_bounded_and_evicts_least_recently_used() {
         let (pool, now) = (pool(), Instant::now());
-        let shown = |number: usize| Shown::of(Some(&number.to_string()));
+        let key = |number: usize| TokenKey::of(Some(&number.to_string()));
         let at = |number: usize| now + Duration::from_millis(number as u64);
-        let cells: Vec<_> = (0..CLIENTS_MAX).map(|n| pool.cell(shown(n), at(n))).collect();
+        let cells: Vec<_> = (0..CLIENTS_MAX).map(|n| pool.cell(key(n), at(n))).collect();
         // Touch the first client, so that the second is the least recently used.
-        assert!(Arc::ptr_eq(&cells[0], &pool.cell(shown(0), at(CLIENTS_MAX))));
-        pool.cell(shown(CLIENTS_MAX), at(CLIENTS_MAX + 1));
+        assert!(Arc::ptr_eq(&cells[0], &pool.cell(key(0), at(CLIENTS_MAX))));
+        pool.cell(key(CLIENTS_MAX), at(CLIENTS_MAX + 1));
         assert_eq!(pool.slots().len(), CLIENTS_MAX);
-        assert!(pool.slots().contains_key(&shown(0)) && !pool.slots().contains_key(&shown(1)));
-        pool.sweep(at(CLIENTS_MAX) + IDLE_MAX);
+        assert!(pool.slots().contains_key(&key(0)) && !pool.slots().contains_key(&key(1)));
+        pool.sweep(at(CLIENTS_MAX) + IDLE_TIMEOUT);
         assert_eq!(pool.slots().len(), 1, "all other clients have expired");
     }
 }

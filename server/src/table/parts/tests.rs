@@ -3,7 +3,7 @@
 use quorate_core::configuration::{Registration, Role};
 
 use super::*;
-use crate::gathered::{CopyCell, Gathered, QuorumShown, SentShown, Unanswered};
+use crate::gathered::{ClusterStats, CopyCell, QuorumView, SentTraffic, UnresponsiveServer};
 use crate::table::render;
 use crate::view::ServerView;
 
@@ -25,8 +25,9 @@ fn view(count: u16) -> StatusView {
         heard_ms: None,
         older_release: false,
     };
-    let last = Unanswered { server: format!("db{count}"), why: "no answer in time".to_owned() };
-    let gathered = Gathered { unanswered: vec![last], ..Gathered::default() };
+    let last =
+        UnresponsiveServer { server: format!("db{count}"), why: "no answer in time".to_owned() };
+    let gathered = ClusterStats { unanswered: vec![last], ..ClusterStats::default() };
     StatusView {
         servers: (1..=count).map(server).collect(),
         gathered,
@@ -47,16 +48,16 @@ fn shard(name: &str, owner: usize, marks: &[&str]) -> ShardRow {
         shard: name.to_owned(),
         owner: Some(format!("db{owner}")),
         term: Some(3),
-        writes: Writes::Yes,
+        writes: WriteAvailability::Yes,
         why: None,
-        write_quorum: QuorumShown { rule: "majority".to_owned(), copies: 2, of: 3 },
-        read_quorum: QuorumShown { rule: "1".to_owned(), copies: 1, of: 3 },
+        write_quorum: QuorumView { rule: "majority".to_owned(), copies: 2, of: 3 },
+        read_quorum: QuorumView { rule: "1".to_owned(), copies: 1, of: 3 },
         copies: copies.collect(),
         awaited: Vec::new(),
     }
 }
 
-fn shown(view: &StatusView, width: Option<usize>) -> String {
+fn rendered(view: &StatusView, width: Option<usize>) -> String {
     let text = render(view, false, Screen { width, colors: false });
     let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
     // Skip the summary lines, which are tested elsewhere.
@@ -68,12 +69,12 @@ fn shard_table_shows_owners_copies_and_legend() {
     let mut view = view(4);
     let refuses = ShardRow {
         owner: None,
-        writes: Writes::No,
+        writes: WriteAvailability::No,
         why: Some("no owner, because 2 of its 3 masters are missing: db3, db4".to_owned()),
         ..shard("west", 0, &["", "42%", "-", "?"])
     };
     let inserts = ShardRow {
-        writes: Writes::NoInserts,
+        writes: WriteAvailability::NoInserts,
         awaited: vec!["db9".to_owned()],
         ..shard("index", 1, &["X", "b", "off", ""])
     };
@@ -92,7 +93,7 @@ X owner   o copy   b backing up   - not available   off set offline   ? server n
 ! WRITES: shop/west is not writable: no owner, because 2 of its 3 masters are missing: db3, db4.
 ! AWAITED: shop/index is placed on servers that have not joined: db9.
 ! NO ANSWER: db4 (no answer in time). Their values are shown as `?`.";
-    assert_eq!(shown(&view, None), expected);
+    assert_eq!(rendered(&view, None), expected);
 }
 
 #[test]
@@ -101,16 +102,16 @@ fn fifteen_servers_fit_eighty_columns() {
     let marks = ["X", "o", "o", "o", "o", "o", "o", "o", "o", "o", "o", "o", "o", "-", "?"];
     view.gathered.shards = Some(vec![shard("main", 1, &marks)]);
     view.gathered.latency = Some(vec![]);
-    let text = shown(&view, Some(80));
+    let text = rendered(&view, Some(80));
     let table = text.lines().take_while(|line| !line.starts_with('!'));
     let long: Vec<&str> = table.filter(|line| line.chars().count() > 80).collect();
     assert!(long.is_empty(), "{long:#?}\n{text}");
     let row = text.lines().find(|line| line.starts_with("main")).unwrap();
     let online = row.split_whitespace().filter(|cell| *cell == "o").count();
     assert_eq!(online, 12, "all in one row:\n{text}");
-    let wide = shown(&view, Some(160));
+    let wide = rendered(&view, Some(160));
     assert!(wide.contains(" db14  "), "names are shown if they fit:\n{wide}");
-    let narrow = shown(&view, Some(30));
+    let narrow = rendered(&view, Some(30));
     let rows: Vec<&str> = narrow.lines().filter(|line| line.starts_with("main")).collect();
     assert!(rows.len() > 1, "the table is split between columns:\n{narrow}");
     assert_eq!(rows.iter().map(|row| row.matches('o').count()).sum::<usize>(), 12, "{narrow}");
@@ -119,7 +120,7 @@ fn fifteen_servers_fit_eighty_columns() {
 #[test]
 fn unknown_latency_is_not_shown_as_a_number() {
     let mut view = view(4);
-    let pair = |from: &str, to: &str, measured: Option<LatencyShown>| PairLatency {
+    let pair = |from: &str, to: &str, measured: Option<LatencyView>| PairLatency {
         from: from.to_owned(),
         to: to.to_owned(),
         measured,
@@ -128,7 +129,7 @@ fn unknown_latency_is_not_shown_as_a_number() {
         let acknowledged = u64::from(average_us > 0);
         let given = |us| (acknowledged > 0).then_some(us);
         let (average_us, worst_us) = (given(average_us), given(worst_us));
-        Some(LatencyShown { acknowledged, average_us, worst_us, waiting_us, behind })
+        Some(LatencyView { acknowledged, average_us, worst_us, waiting_us, behind })
     };
     view.gathered.latency = Some(vec![
         pair("db1", "db2", measured(850, 12_345, 0, 0)),
@@ -153,18 +154,18 @@ db4         ?      ?          ?         \\
 ! BEHIND: db3 has not acknowledged 7 entries from db1; the oldest is 61 s old.
 ! BEHIND: db3 has not acknowledged 1 entries from db2; the oldest is 5 s old.
 ! NO ANSWER: db4 (no answer in time). Their values are shown as `?`.";
-    assert_eq!(shown(&view, None), expected);
+    assert_eq!(rendered(&view, None), expected);
 }
 
 #[test]
 fn traffic_of_unresponsive_server_is_unknown_not_zero() {
     let mut view = view(3);
-    let tally = |messages, bytes| Tally { messages, bytes };
-    let tallies = |messages, bytes| Tallies {
+    let tally = |messages, bytes| PacketCount { messages, bytes };
+    let tallies = |messages, bytes| MessageCounts {
         total: tally(messages, bytes),
         kinds: [("entries".to_owned(), tally(messages, bytes))].into(),
     };
-    let sent = |messages, bytes, links| SentShown {
+    let sent = |messages, bytes, links| SentTraffic {
         written: tallies(messages, bytes),
         queued: tally(2, 200),
         dropped: tally(0, 0),
@@ -182,7 +183,7 @@ fn traffic_of_unresponsive_server_is_unknown_not_zero() {
         pair("db2", "db1", Some(sent(999, 1_000, 1)), Some(tallies(999, 1_000))),
         pair("db3", "db1", None, Some(tallies(5, 60))),
     ]);
-    let text = shown(&view, None);
+    let text = rendered(&view, None);
     let expected = "\
 messages sent, counted by the sender: messages/bytes
 FROM \\ TO     db1       db2       db3

@@ -3,26 +3,28 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::client::{Answer, ClientError, Input, Kind, Reading, Request, TicketId};
+use quorate_core::client::{
+    ClientError, ClientResult, Input, ReadConsistency, Request, RequestKind, TicketId,
+};
 use quorate_core::engine::{Statement, Transaction, Value};
 use quorate_core::shard::{Consistency, Reply, ShardError};
 use quorate_core::{ClusterId, LogId, Time};
 
-use super::steps::Stepping;
-use super::{Happening, World};
-use crate::checks::guarantees::Bound;
-use crate::checks::histories::{Did, Outcome};
+use super::steps::Transfer;
+use super::{FailoverEvent, World};
+use crate::checks::guarantees::SessionBound;
+use crate::checks::histories::{RegisterOp, RegisterOutcome};
 use crate::checks::workloads::{
-    APPENDS, Asked, BANK, Before, COUNTERS, Operation, REGISTERS, number,
+    APPENDS, BANK, COUNTERS, Operation, REGISTERS, RequestRecord, ShardProgress, as_integer,
 };
 use crate::counts::Count;
 use crate::network::MS;
-use crate::outcome::{Verdict, Violation};
-use crate::plan::{AppPlan, Task};
-use crate::trace::tell;
-use crate::view::{Ask, Became, Lane, Told};
-use crate::world::What;
-use crate::world::workload::{append, statement, table};
+use crate::outcome::{CheckResult, Violation};
+use crate::plan::{AppPlan, AppWorkload};
+use crate::trace::trace_event;
+use crate::view::{Lane, RequestOutcome, RequestRef, TraceEvent};
+use crate::world::SimEvent;
+use crate::world::workload::{append, create_table, statement};
 
 /// The first register used by failover clients. Lower ones belong to direct clients.
 const FIRST_REGISTER: i64 = 1_000;
@@ -30,169 +32,173 @@ const FIRST_REGISTER: i64 = 1_000;
 const SLACK: Duration = Duration::from_millis(3);
 /// Set in the operation ids of failover clients, to keep them distinct from those of direct
 /// clients.
-pub(super) const OPERATIONS: u64 = 1 << 63;
+pub(super) const OPERATION_ID_BIT: u64 = 1 << 63;
 /// In the fault-free phase, each application retries a final write at this base interval until it
 /// succeeds.
-const LAST_EVERY: u64 = 300 * MS;
+const FINAL_WRITE_INTERVAL: u64 = 300 * MS;
 /// The timeout of the final write.
-const LAST_TIMEOUT_MS: u64 = 4_000;
+const FINAL_WRITE_TIMEOUT_MS: u64 = 4_000;
 
 /// An application request that has not been answered yet.
 #[derive(Debug)]
-pub(super) struct Asking {
+pub(super) struct AppRequest {
     /// The operation id used by the checks, which is the same for all retries.
     pub(super) operation: u64,
     /// The counter that it increments, if any.
-    pub(super) adds: Option<i64>,
+    pub(super) counter: Option<i64>,
     pub(super) statements: Vec<Statement>,
-    pub(super) what: Operation,
+    pub(super) op: Operation,
     /// The deadline on the client's clock.
     pub(super) deadline: Time,
     /// The progress of each shard when the request was made.
-    pub(super) before: BTreeMap<(ClusterId, LogId), Before>,
+    pub(super) before: BTreeMap<(ClusterId, LogId), ShardProgress>,
     /// The positions that this client had observed by then.
-    pub(super) bound: Bound,
-    pub(super) reading: Option<Reading>,
+    pub(super) bound: SessionBound,
+    pub(super) reading: Option<ReadConsistency>,
     /// The register and operation number in the linearizability history.
-    pub(super) noted: Option<(i64, u64)>,
+    pub(super) history_entry: Option<(i64, u64)>,
     /// Whether it was made in the fault-free phase.
-    pub(super) is_last: bool,
+    pub(super) is_final_write: bool,
     /// The interactive transaction that it is part of, if any.
-    pub(super) steps: Option<Box<Stepping>>,
+    pub(super) transfer: Option<Box<Transfer>>,
 }
 
 impl World {
     /// Lets an application make its next request and schedules its next turn.
-    pub(super) fn turn(&mut self, which: usize) -> Verdict {
-        let calm = self.peace.is_some();
+    pub(super) fn app_turn(&mut self, app_index: usize) -> CheckResult {
+        let fault_free = self.fault_free.is_some();
         let Some(failover) = &mut self.failover else { return Ok(()) };
-        let every = failover.apps[which].plan.every_ms * MS;
-        let wait = 1 + failover.dice.tailed(every);
-        let app = &failover.apps[which];
+        let every = failover.apps[app_index].plan.every_ms * MS;
+        let wait = 1 + failover.rng.long_tailed(every);
+        let app = &failover.apps[app_index];
         // Back off, so that a client that cannot be served does not prevent convergence.
-        let after = if calm { LAST_EVERY << app.in_vain.min(5) } else { wait };
-        let busy = app.open.len() >= app.plan.at_once;
-        let done = calm && app.at_rest.is_ok();
+        let after =
+            if fault_free { FINAL_WRITE_INTERVAL << app.consecutive_failures.min(5) } else { wait };
+        let busy = app.open.len() >= app.plan.concurrency;
+        let done = fault_free && app.final_write.is_ok();
         if !done {
-            self.queue.push(self.now + after, What::Failover(Happening::Turn(which)));
+            self.queue.push(self.now + after, SimEvent::Failover(FailoverEvent::Turn(app_index)));
         }
-        let last_asked = app.open.values().any(|asking| asking.is_last);
-        if done || (busy && !calm) || last_asked {
+        let final_write_pending = app.open.values().any(|pending| pending.is_final_write);
+        if done || (busy && !fault_free) || final_write_pending {
             return Ok(());
         }
-        self.begin(which)
+        self.begin_app_request(app_index)
     }
 
-    fn begin(&mut self, which: usize) -> Verdict {
-        let is_last = self.peace.is_some();
-        if let Some(failover) = self.failover.as_mut().filter(|_| !is_last) {
-            let app = &failover.apps[which];
-            let moves = app.plan.task == Task::Bank && !app.lacks_table;
-            if moves && failover.dice.one_in(4) {
-                return self.begin_steps(which);
+    fn begin_app_request(&mut self, app_index: usize) -> CheckResult {
+        let is_final_write = self.fault_free.is_some();
+        if let Some(failover) = self.failover.as_mut().filter(|_| !is_final_write) {
+            let app = &failover.apps[app_index];
+            let transfers = app.plan.task == AppWorkload::Bank && !app.lacks_table;
+            if transfers && failover.rng.one_in(4) {
+                return self.begin_app_transfer(app_index);
             }
         }
-        let (what, mut statements, reading) = self.next_of(which, is_last);
-        let before = self.checks.before_all();
+        let (op, mut statements, reading) = self.next_app_operation(app_index, is_final_write);
+        let before = self.checks.all_shard_progress();
         let now = self.now;
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let number = failover.next();
-        let operation = OPERATIONS | number;
+        let operation = OPERATION_ID_BIT | number;
         if let (None, Some(first)) = (reading, statements.first_mut()) {
             // Add a unique, unused argument so that each write can be recognized on the wire. The
             // engine ignores it.
             first.args.push(Value::Integer(i64::try_from(number).unwrap_or(i64::MAX)));
         }
         let ticket = TicketId(failover.next());
-        let timeout_ms = failover.dice.pick(&failover.apps[which].plan.timeouts_ms);
-        let timeout_ms = if is_last { LAST_TIMEOUT_MS } else { timeout_ms };
-        let did = match &what {
-            Operation::Set(key, value) => Some((*key, Did::Set(*value))),
-            Operation::Swap { key, old, new } => Some((*key, Did::Swap(*old, *new))),
-            Operation::Read(key, Consistency::Linearizable) => Some((*key, Did::Read)),
+        let timeout_ms = failover.rng.pick(&failover.apps[app_index].plan.timeouts_ms);
+        let timeout_ms = if is_final_write { FINAL_WRITE_TIMEOUT_MS } else { timeout_ms };
+        let register_op = match &op {
+            Operation::Set(key, value) => Some((*key, RegisterOp::Set(*value))),
+            Operation::Swap { key, old, new } => Some((*key, RegisterOp::Swap(*old, *new))),
+            Operation::Read(key, Consistency::Linearizable) => Some((*key, RegisterOp::Read)),
             _ => None,
         };
-        let noted = did.map(|(key, did)| (key, failover.histories.begins(key, which, did)));
-        let app = &mut failover.apps[which];
+        let history_entry = register_op.map(|(key, register_op)| {
+            (key, failover.histories.record_call(key, app_index, register_op))
+        });
+        let app = &mut failover.apps[app_index];
         let timeout = Duration::from_millis(timeout_ms);
         let deadline = app.clock.local(now) + timeout;
-        let adds = match what {
-            Operation::Count(row) => Some(row),
+        let counter = match op {
+            Operation::Increment(row) => Some(row),
             _ => None,
         };
         let bound = app.guarantees.bound();
-        let kind = reading.map_or(Kind::Write, Kind::Read);
+        let kind = reading.map_or(RequestKind::Write, RequestKind::Read);
         let request = request(&app.plan, &statements, kind, timeout);
-        let asking = Asking {
+        let pending = AppRequest {
             operation,
-            adds,
+            counter,
             statements,
-            what,
+            op,
             deadline,
             before,
             bound,
             reading,
-            noted,
-            is_last,
-            steps: None,
+            history_entry,
+            is_final_write,
+            transfer: None,
         };
-        let (who, ask) = (Lane::Failover(which), Ask::Ticket(which, ticket.0));
-        let told = Told::Asks { ask, who, host: None, log: None, what: &asking.what };
-        tell!(
+        let (lane, id) = (Lane::Failover(app_index), RequestRef::Ticket(app_index, ticket.0));
+        let event =
+            TraceEvent::Request { id, lane, host: None, log: None, description: &pending.op };
+        trace_event!(
             self,
-            told,
-            "client {which} receives request {}: {:?}, timeout {timeout_ms} ms",
+            event,
+            "client {app_index} receives request {}: {:?}, timeout {timeout_ms} ms",
             ticket.0,
-            asking.what
+            pending.op
         );
         self.counts.add(Count::ClientRequests);
-        app.open.insert(ticket, asking);
-        self.tell_client(which, Input::Request(ticket, request))
+        app.open.insert(ticket, pending);
+        self.deliver_to_client(app_index, Input::Request(ticket, request))
     }
 
     /// Generates an application's next operation.
-    fn next_of(
+    fn next_app_operation(
         &mut self,
-        which: usize,
-        is_last: bool,
-    ) -> (Operation, Vec<Statement>, Option<Reading>) {
+        app_index: usize,
+        is_final_write: bool,
+    ) -> (Operation, Vec<Statement>, Option<ReadConsistency>) {
         let Some(failover) = &mut self.failover else { return (Operation::Compare, vec![], None) };
-        let app = &failover.apps[which];
+        let app = &failover.apps[app_index];
         let (task, place) = (app.plan.task, (app.plan.database, app.plan.shard));
-        let reading = failover.dice.pick(&app.plan.readings);
+        let reading = failover.rng.pick(&app.plan.readings);
         let name = match task {
-            _ if is_last => APPENDS,
-            Task::Registers => REGISTERS,
-            Task::Appends => APPENDS,
-            Task::Counts => COUNTERS,
-            Task::Bank => BANK,
+            _ if is_final_write => APPENDS,
+            AppWorkload::Registers => REGISTERS,
+            AppWorkload::Appends => APPENDS,
+            AppWorkload::Counters => COUNTERS,
+            AppWorkload::Bank => BANK,
         };
-        if std::mem::take(&mut failover.apps[which].lacks_table) {
-            let (operation, statements) = table(name);
+        if std::mem::take(&mut failover.apps[app_index].lacks_table) {
+            let (operation, statements) = create_table(name);
             return (operation, statements, None);
         }
-        if is_last {
+        if is_final_write {
             let (operation, statements) = append(failover.unique());
             return (operation, statements, None);
         }
         match task {
-            Task::Appends => {
+            AppWorkload::Appends => {
                 let (operation, statements) = append(failover.unique());
                 (operation, statements, None)
             }
-            Task::Counts => {
-                let row = i64::try_from(which % 8).unwrap_or(0);
+            AppWorkload::Counters => {
+                let row = i64::try_from(app_index % 8).unwrap_or(0);
                 let sql = format!("UPDATE {COUNTERS} SET v = v + ? WHERE k = ?");
-                (Operation::Count(row), vec![statement(sql, &[1, row])], None)
+                (Operation::Increment(row), vec![statement(sql, &[1, row])], None)
             }
-            Task::Bank if failover.dice.one_in(3) => {
+            AppWorkload::Bank if failover.rng.one_in(3) => {
                 let consistency = consistency(reading, false);
                 let sql = format!("SELECT k, v FROM {BANK} ORDER BY k");
                 (Operation::ReadBank(consistency), vec![statement(sql, &[])], Some(reading))
             }
-            Task::Bank => {
-                let sum = i64::try_from(failover.dice.between(1, 9)).unwrap_or(1);
-                let (from, to) = (failover.dice.below(4), failover.dice.below(4));
+            AppWorkload::Bank => {
+                let sum = i64::try_from(failover.rng.between(1, 9)).unwrap_or(1);
+                let (from, to) = (failover.rng.below(4), failover.rng.below(4));
                 let account = |drawn: u64| i64::try_from(drawn).unwrap_or(0);
                 let sql = format!("UPDATE {BANK} SET v = v + ? WHERE k = ?");
                 let both = [
@@ -201,19 +207,19 @@ impl World {
                 ];
                 (Operation::Transfer, both.to_vec(), None)
             }
-            Task::Registers => {
-                let most = failover.plan.register_max;
+            AppWorkload::Registers => {
+                let max_calls = failover.plan.register_max;
                 let next = FIRST_REGISTER + i64::try_from(failover.registers.len()).unwrap_or(0);
                 let key = *failover.registers.entry(place).or_insert(next * 100_000);
-                let key = if failover.histories.is_full(key, most) {
+                let key = if failover.histories.is_full(key, max_calls) {
                     failover.registers.insert(place, key + 1);
                     key + 1
                 } else {
                     key
                 };
-                let strict = failover.plan.linearizable.contains(&place.0);
-                let known = failover.apps[which].read.filter(|(of, _)| *of == key);
-                match (failover.dice.below(5), known) {
+                let linearizable = failover.plan.linearizable.contains(&place.0);
+                let known = failover.apps[app_index].read.filter(|(of, _)| *of == key);
+                match (failover.rng.below(5), known) {
                     (0 | 1, _) => {
                         let new = failover.unique();
                         let sql =
@@ -228,7 +234,7 @@ impl World {
                     }
                     _ => {
                         let sql = format!("SELECT v FROM {REGISTERS} WHERE k = ?");
-                        let read = Operation::Read(key, consistency(reading, strict));
+                        let read = Operation::Read(key, consistency(reading, linearizable));
                         (read, vec![statement(sql, &[key])], Some(reading))
                     }
                 }
@@ -237,25 +243,31 @@ impl World {
     }
 
     /// Checks and handles a response that a failover client returns to its application.
-    pub(super) fn app_answered(
+    pub(super) fn on_app_response(
         &mut self,
-        which: usize,
+        app_index: usize,
         ticket: TicketId,
-        answer: &Answer,
-    ) -> Verdict {
-        let told = Told::Answered(Ask::Ticket(which, ticket.0), Became::from(answer));
-        tell!(self, told, "client {which} completes request {}: {answer:?}", ticket.0);
+        answer: &ClientResult,
+    ) -> CheckResult {
+        let event = TraceEvent::Response(
+            RequestRef::Ticket(app_index, ticket.0),
+            RequestOutcome::from(answer),
+        );
+        trace_event!(self, event, "client {app_index} completes request {}: {answer:?}", ticket.0);
         let (now, late) = (self.now, Duration::from_micros(self.plan.clocks.lateness_us));
         let Some(failover) = &mut self.failover else { return Ok(()) };
-        let of = failover.told_by;
-        let app = &mut failover.apps[which];
-        let Some(asking) = app.open.remove(&ticket) else {
-            let detail =
-                format!("client {which} completes request {} a second time: {answer:?}", ticket.0);
+        let of = failover.replying_shard;
+        let app = &mut failover.apps[app_index];
+        let Some(pending) = app.open.remove(&ticket) else {
+            let detail = format!(
+                "client {app_index} completes request {} a second time: {answer:?}",
+                ticket.0
+            );
             return Err(Violation::new("duplicate-response", detail));
         };
-        if app.plan.stranger && answer.is_ok() {
-            let detail = format!("client {which} has an unknown user but was served: {answer:?}");
+        if app.plan.unknown_user && answer.is_ok() {
+            let detail =
+                format!("client {app_index} has an unknown user but was served: {answer:?}");
             return Err(Violation::new("unknown-user-served", detail));
         }
         let local = app.clock.local(now);
@@ -263,16 +275,16 @@ impl World {
         // time.
         let jumped = now - app.jumped < 60 * MS;
         // Allow for timer lateness around the deadline.
-        if local > asking.deadline + late + late + SLACK && !jumped {
+        if local > pending.deadline + late + late + SLACK && !jumped {
             let detail = format!(
-                "client {which} completes {:?} {} ms after its deadline: {answer:?}",
-                asking.what,
-                local.since(asking.deadline).as_millis()
+                "client {app_index} completes {:?} {} ms after its deadline: {answer:?}",
+                pending.op,
+                local.since(pending.deadline).as_millis()
             );
             return Err(Violation::new("response-after-deadline", detail));
         }
-        app.in_vain = match (self.peace.is_some(), answer) {
-            (true, Err(_)) => app.in_vain.saturating_add(1),
+        app.consecutive_failures = match (self.fault_free.is_some(), answer) {
+            (true, Err(_)) => app.consecutive_failures.saturating_add(1),
             _ => 0,
         };
         self.counts.add(match answer {
@@ -286,86 +298,92 @@ impl World {
             Err(_) => Count::ClientFailed,
         });
         let of = of.map(|of| (of.cluster, of.log));
-        if let (Operation::Finish { .. }, Ok(_)) = (&asking.what, answer) {
+        if let (Operation::Finish { .. }, Ok(_)) = (&pending.op, answer) {
             self.counts.add(Count::ClientTransactionsDone);
         }
-        if self.step_answered(which, &asking, answer)? {
+        if self.on_transfer_response(app_index, &pending, answer)? {
             return Ok(());
         }
-        let mut asking = asking;
-        let strict = of.is_some_and(|(cluster, log)| self.checks.is_strict(cluster, log));
-        if let (Operation::Read(_, consistency), Some(Reading::Session), false) =
-            (&mut asking.what, asking.reading, strict)
+        let mut pending = pending;
+        let linearizable =
+            of.is_some_and(|(cluster, log)| self.checks.has_linearizable_reads(cluster, log));
+        if let (Operation::Read(_, consistency), Some(ReadConsistency::Session), false) =
+            (&mut pending.op, pending.reading, linearizable)
         {
             // The database may have been recreated or reconfigured without linearizable reads.
-            (*consistency, asking.noted) = (Consistency::AsConfigured, None);
+            (*consistency, pending.history_entry) = (Consistency::AsConfigured, None);
         }
-        self.note_history(&asking, of, answer);
-        self.judge_answer(which, &asking, of, answer)?;
-        self.learn_of(which, &asking, answer);
+        self.record_register_outcome(&pending, of, answer);
+        self.check_app_response(app_index, &pending, of, answer)?;
+        self.update_app(app_index, &pending, answer);
         Ok(())
     }
 
-    fn note_history(&mut self, asking: &Asking, of: Option<(ClusterId, LogId)>, answer: &Answer) {
-        let Some((key, number)) = asking.noted else { return };
+    fn record_register_outcome(
+        &mut self,
+        pending: &AppRequest,
+        of: Option<(ClusterId, LogId)>,
+        answer: &ClientResult,
+    ) {
+        let Some((key, number)) = pending.history_entry else { return };
         let Some(failover) = &mut self.failover else { return };
         let affected = |rows: &[quorate_core::engine::Rows]| {
             rows.iter().map(|rows| rows.affected).sum::<u64>() > 0
         };
         let outcome = match answer {
-            Ok(done) => match asking.what {
-                Operation::Read(..) => Outcome::Held(value(&done.rows)),
-                Operation::Swap { .. } => Outcome::Swapped(affected(&done.rows)),
-                _ => Outcome::Done,
+            Ok(done) => match pending.op {
+                Operation::Read(..) => RegisterOutcome::Value(value(&done.rows)),
+                Operation::Swap { .. } => RegisterOutcome::Swapped(affected(&done.rows)),
+                _ => RegisterOutcome::Done,
             },
-            Err(ClientError::Shard(error)) if error.done_at().is_some() => Outcome::Done,
-            Err(ClientError::OutcomeUnknown { .. }) => Outcome::Unknown,
-            Err(_) => Outcome::Nothing,
+            Err(ClientError::Shard(error)) if error.applied_at().is_some() => RegisterOutcome::Done,
+            Err(ClientError::OutcomeUnknown { .. }) => RegisterOutcome::Unknown,
+            Err(_) => RegisterOutcome::NotApplied,
         };
-        failover.histories.ends(key, number, outcome, of);
+        failover.histories.record_response(key, number, outcome, of);
     }
 
     /// Checks a response against the shard's history and the client's session guarantees.
-    fn judge_answer(
+    fn check_app_response(
         &mut self,
-        which: usize,
-        asking: &Asking,
+        app_index: usize,
+        pending: &AppRequest,
         of: Option<(ClusterId, LogId)>,
-        answer: &Answer,
-    ) -> Verdict {
+        answer: &ClientResult,
+    ) -> CheckResult {
         let reply = match answer {
-            Ok(done) => Reply::Done { at: done.at, rows: done.rows.clone() },
+            Ok(done) => Reply::Done { at: done.position, rows: done.rows.clone() },
             Err(ClientError::Shard(error)) => Reply::Failed(error.clone()),
             Err(ClientError::OutcomeUnknown { .. }) => Reply::Failed(ShardError::OutcomeUnknown),
             Err(_) => Reply::Failed(ShardError::TimedOut),
         };
-        let not_done = matches!(
+        let definitely_failed = matches!(
             &reply,
-            Reply::Failed(error) if error.done_at().is_none() && *error != ShardError::OutcomeUnknown
+            Reply::Failed(error) if error.applied_at().is_none() && *error != ShardError::OutcomeUnknown
         );
         if let (
             Operation::Append(key) | Operation::Finish { key: Some(key), .. },
             true,
             Some(failover),
-        ) = (&asking.what, not_done, &mut self.failover)
+        ) = (&pending.op, definitely_failed, &mut self.failover)
         {
-            failover.refused.insert(*key);
-            self.checks.nobody_holds(*key)?;
+            failover.rejected_keys.insert(*key);
+            self.checks.check_key_absent(*key)?;
         }
-        let gone = matches!(
+        let token_rejected = matches!(
             reply,
             Reply::Failed(ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. })
         );
-        if let (true, Some(failover)) = (gone, &mut self.failover) {
-            failover.apps[which].guarantees.forget();
+        if let (true, Some(failover)) = (token_rejected, &mut self.failover) {
+            failover.apps[app_index].guarantees.reset();
         }
         let Some((cluster, log)) = of else {
             return match answer {
                 // If the shard is gone, so is the transaction, and a rollback succeeds trivially.
-                Ok(_) if matches!(asking.what, Operation::Abandon(_)) => Ok(()),
+                Ok(_) if matches!(pending.op, Operation::Abandon(_)) => Ok(()),
                 Ok(done) => {
                     let detail =
-                        format!("{:?} succeeded with {done:?}, but no shard replied", asking.what);
+                        format!("{:?} succeeded with {done:?}, but no shard replied", pending.op);
                     Err(Violation::new("success-without-shard", detail))
                 }
                 Err(_) => Ok(()),
@@ -373,59 +391,66 @@ impl World {
         };
         if reply == Reply::Failed(ShardError::Superseded) {
             let detail = format!(
-                "client {which}: {:?} was reported as superseded while still waiting for its reply",
-                asking.what
+                "client {app_index}: {:?} was reported as superseded while still waiting for its reply",
+                pending.op
             );
             return Err(Violation::new("superseded-before-acknowledged", detail));
         }
-        let before = asking.before.get(&(cluster, log)).copied().unwrap_or_default();
-        let asked = Asked { cluster, log, operation: asking.what.clone(), before };
-        self.checks.answered(&asked, &reply)?;
-        if let Operation::Abandon(_) = asking.what {
+        let before = pending.before.get(&(cluster, log)).copied().unwrap_or_default();
+        let asked = RequestRecord { cluster, log, operation: pending.op.clone(), before };
+        self.checks.check_reply(&asked, &reply)?;
+        if let Operation::Abandon(_) = pending.op {
             return Ok(());
         }
-        let Some(at) = reply.done_at() else { return Ok(()) };
+        let Some(at) = reply.applied_at() else { return Ok(()) };
         let known = self.checks.shard(cluster, log).map(|ledger| &ledger.content);
         let Some(failover) = &mut self.failover else { return Ok(()) };
-        let guarantees = &mut failover.apps[which].guarantees;
-        let counts = asking.reading != Some(Reading::Local) && asking.bound.is_of(guarantees);
-        let who = || format!("client {which}, {:?}", asking.what);
+        let guarantees = &mut failover.apps[app_index].guarantees;
+        let counts =
+            pending.reading != Some(ReadConsistency::Local) && pending.bound.is_current(guarantees);
+        let who = || format!("client {app_index}, {:?}", pending.op);
         if counts && let Some(content) = known {
-            asking.bound.holds(who, (cluster, log), at.index, content, asking.reading.is_some())?;
+            pending.bound.check_reply(
+                who,
+                (cluster, log),
+                at.index,
+                content,
+                pending.reading.is_some(),
+            )?;
         }
-        guarantees.saw((cluster, log), at.index, asking.reading.is_some());
+        guarantees.record_reply((cluster, log), at.index, pending.reading.is_some());
         Ok(())
     }
 
-    fn learn_of(&mut self, which: usize, asking: &Asking, answer: &Answer) {
+    fn update_app(&mut self, app_index: usize, pending: &AppRequest, answer: &ClientResult) {
         let Some(failover) = &mut self.failover else { return };
-        let app = &mut failover.apps[which];
+        let app = &mut failover.apps[app_index];
         match answer {
             Ok(done) => {
-                if let (Operation::Read(key, _), Some(value)) = (&asking.what, value(&done.rows)) {
+                if let (Operation::Read(key, _), Some(value)) = (&pending.op, value(&done.rows)) {
                     app.read = Some((*key, value));
                 }
-                if asking.is_last && matches!(asking.what, Operation::Append(_)) {
-                    app.at_rest = Ok(());
+                if pending.is_final_write && matches!(pending.op, Operation::Append(_)) {
+                    app.final_write = Ok(());
                 }
             }
             Err(error) => {
                 if let ClientError::Shard(ShardError::Sql(sql)) = error {
                     app.lacks_table = sql.message.starts_with("no such table");
-                } else if let Operation::Make(_) = asking.what {
+                } else if let Operation::CreateTable(_) = pending.op {
                     app.lacks_table = true;
                 }
-                if asking.is_last && app.at_rest.is_err() {
-                    app.at_rest = Err(error.to_string());
+                if pending.is_final_write && app.final_write.is_err() {
+                    app.final_write = Err(error.to_string());
                 }
             }
         }
         // A final write that is committed below its write quorum still shows that the client makes
         // progress.
-        if asking.is_last
+        if pending.is_final_write
             && let Err(ClientError::Shard(ShardError::CommittedBelowQuorum { .. })) = answer
         {
-            app.at_rest = Ok(());
+            app.final_write = Ok(());
         }
     }
 }
@@ -434,7 +459,7 @@ impl World {
 pub(super) fn request(
     plan: &AppPlan,
     statements: &[Statement],
-    kind: Kind,
+    kind: RequestKind,
     timeout: Duration,
 ) -> Request {
     Request {
@@ -449,15 +474,17 @@ pub(super) fn request(
 fn value(rows: &[quorate_core::engine::Rows]) -> Option<i64> {
     let row = rows.first().and_then(|rows| rows.rows.first());
     let value: Option<&Value> = row.and_then(|row| row.first());
-    number(value)
+    as_integer(value)
 }
 
 /// The consistency level that the position-based check should expect of a read.
-fn consistency(reading: Reading, strict: bool) -> Consistency {
+fn consistency(reading: ReadConsistency, linearizable: bool) -> Consistency {
     match reading {
-        Reading::Linearizable => Consistency::Linearizable,
-        Reading::Session | Reading::Since(_) if strict => Consistency::Linearizable,
-        Reading::Session | Reading::Since(_) => Consistency::AsConfigured,
-        Reading::Local => Consistency::Local,
+        ReadConsistency::Linearizable => Consistency::Linearizable,
+        ReadConsistency::Session | ReadConsistency::Since(_) if linearizable => {
+            Consistency::Linearizable
+        }
+        ReadConsistency::Session | ReadConsistency::Since(_) => Consistency::AsConfigured,
+        ReadConsistency::Local => Consistency::Local,
     }
 }

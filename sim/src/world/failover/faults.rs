@@ -1,16 +1,16 @@
 //! Faults that affect only failover clients: two-way and one-way partitions, connection resets and
 //! clock errors.
 
-use super::Happening;
+use super::FailoverEvent;
 use crate::network::MS;
 use crate::plan::FailoverPlan;
-use crate::trace::tell;
-use crate::view::Told;
-use crate::world::{What, World};
+use crate::trace::trace_event;
+use crate::view::TraceEvent;
+use crate::world::{SimEvent, World};
 
 /// A partition between a client and some hosts, in one or both directions.
 #[derive(Debug)]
-pub(super) struct ClientCut {
+pub(super) struct ClientPartition {
     /// The id used to heal it.
     pub(super) number: u64,
     app: usize,
@@ -20,30 +20,30 @@ pub(super) struct ClientCut {
     to_client: bool,
 }
 
-impl ClientCut {
-    pub(super) fn stops(&self, app: usize, host: usize, to_host: bool) -> bool {
-        let way = if to_host { self.to_host } else { self.to_client };
-        way && self.app == app && self.hosts & (1 << host) != 0
+impl ClientPartition {
+    pub(super) fn blocks(&self, app: usize, host: usize, to_host: bool) -> bool {
+        let is_blocked = if to_host { self.to_host } else { self.to_client };
+        is_blocked && self.app == app && self.hosts & (1 << host) != 0
     }
 }
 
 impl World {
-    pub(super) fn client_fault(&mut self) {
-        if self.peace.is_some() {
+    pub(super) fn inject_client_fault(&mut self) {
+        if self.fault_free.is_some() {
             return;
         }
         let now = self.now;
         let Some(failover) = &mut self.failover else { return };
         let every = failover.plan.fault_every_ms * MS;
-        let next = now + 1 + failover.dice.tailed(every);
-        let kind = FailoverPlan::FAULTS[failover.dice.weighted(&failover.plan.fault_weights)];
-        let app = failover.dice.index(failover.apps.len());
-        let hosts = u32::try_from(failover.dice.bits() & u64::from(u32::MAX)).unwrap_or(0);
-        let all = failover.dice.one_in(3);
-        let lasts = failover.dice.tailed(3_000 * MS);
-        let drift = i32::try_from(failover.dice.below(100_001)).unwrap_or(0) - 50_000;
-        let ahead = failover.dice.tailed(2_000 * MS);
-        let jumps = failover.dice.one_in(2);
+        let next = now + 1 + failover.rng.long_tailed(every);
+        let kind = FailoverPlan::FAULTS[failover.rng.weighted(&failover.plan.fault_weights)];
+        let app = failover.rng.index(failover.apps.len());
+        let hosts = u32::try_from(failover.rng.bits() & u64::from(u32::MAX)).unwrap_or(0);
+        let all = failover.rng.one_in(3);
+        let lasts = failover.rng.long_tailed(3_000 * MS);
+        let drift = i32::try_from(failover.rng.below(100_001)).unwrap_or(0) - 50_000;
+        let ahead = failover.rng.long_tailed(2_000 * MS);
+        let jumps = failover.rng.one_in(2);
         let number = failover.next();
         let hosts = if all { u32::MAX } else { hosts };
         let (to_host, to_client) = match kind {
@@ -53,13 +53,14 @@ impl World {
             _ => (false, false),
         };
         if to_host || to_client {
-            failover.cuts.push(ClientCut { number, app, hosts, to_host, to_client });
-            self.queue.push(now + lasts, What::Failover(Happening::Heal(number)));
+            failover.partitions.push(ClientPartition { number, app, hosts, to_host, to_client });
+            self.queue.push(now + lasts, SimEvent::Failover(FailoverEvent::Heal(number)));
         }
         match kind {
             "client-resets" => {
-                let held: Vec<u64> = failover.apps[app].lines.values().copied().collect();
-                held.into_iter().for_each(|line| self.break_line(line));
+                let connections: Vec<u64> =
+                    failover.apps[app].connections.values().copied().collect();
+                connections.into_iter().for_each(|connection| self.reset_connection(connection));
             }
             "client-clock" => {
                 let clock = &mut failover.apps[app].clock;
@@ -73,16 +74,21 @@ impl World {
             }
             _ => {}
         }
-        let told = Told::ClientFault(app, kind, lasts);
-        tell!(self, told, "FAULT {kind} of client {app}, hosts {hosts:#b}, for {} ms", lasts / MS);
-        self.queue.push(next, What::Failover(Happening::Fault));
+        let event = TraceEvent::ClientFault(app, kind, lasts);
+        trace_event!(
+            self,
+            event,
+            "FAULT {kind} of client {app}, hosts {hosts:#b}, for {} ms",
+            lasts / MS
+        );
+        self.queue.push(next, SimEvent::Failover(FailoverEvent::Fault));
     }
 
     /// Heals all client partitions and stops clock drift.
-    pub(in crate::world) fn clients_in_peace(&mut self) {
+    pub(in crate::world) fn end_client_faults(&mut self) {
         let now = self.now;
         let Some(failover) = &mut self.failover else { return };
-        failover.cuts.clear();
+        failover.partitions.clear();
         let apps = failover.apps.len();
         for app in &mut failover.apps {
             app.clock.set_rate(now, 0);

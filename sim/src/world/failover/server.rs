@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::client::{
-    Input as ClientInput, Layout, Rights, Served, Service, ToClient, ToServer, greeting,
+    AccessLevel, Input as ClientInput, Layout, Service, ServiceAction, ToClient, ToServer, greeting,
 };
 use quorate_core::configuration::MAIN;
 use quorate_core::copies::CopyReport;
@@ -12,35 +12,35 @@ use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, ShardError, ShardId, SqlKind};
 use quorate_core::{CommandId, Input, LogId, NodeId};
 
-use crate::checks::workloads::{self, Before, Operation};
+use crate::checks::workloads::{self, Operation, ShardProgress};
 use crate::counts::Count;
-use crate::outcome::{Verdict, Violation};
-use crate::plan::NEVER_ENDS;
-use crate::trace::tell;
-use crate::view::{Kind, Lane, Mark, Told};
-use crate::world::clients::Acknowledged;
-use crate::world::outputs::Late;
-use crate::world::shown::Shows;
-use crate::world::{Failover, RunRef, World};
+use crate::outcome::{CheckResult, Violation};
+use crate::plan::UNLIMITED_SESSION_TTL;
+use crate::trace::trace_event;
+use crate::view::{EventKind, Lane, MessageId, TraceEvent};
+use crate::world::clients::AckKind;
+use crate::world::outputs::DeferredCheck;
+use crate::world::shown::WatermarkRequest;
+use crate::world::{FailoverClients, ProcessId, World};
 
 /// Command ids from this value on belong to failover clients.
-const FIRST: u64 = 1 << 62;
+const FIRST_COMMAND_ID: u64 = 1 << 62;
 /// The maximum number of pending client requests across all hosts.
-const ASKED_MAX: usize = 16 * 1024;
+const PENDING_MAX: usize = 16 * 1024;
 
 /// Whether a command is a request of a failover client.
-pub(in crate::world) fn is_of_a_client(id: CommandId) -> bool {
-    id.0 >= FIRST
+pub(in crate::world) fn is_failover_request(id: CommandId) -> bool {
+    id.0 >= FIRST_COMMAND_ID
 }
 
 /// The client connections of one host.
 #[derive(Debug, Default)]
 pub(super) struct HostEnd {
     services: BTreeMap<u64, Service>,
-    /// Messages, and new connections (`None`), that arrived while the process was paused.
+    /// Messages, and new connections (`NotNeeded`), that arrived while the process was paused.
     inbox: Vec<(u64, Option<ToServer>)>,
     /// The layout last pushed to clients.
-    told: Option<Layout>,
+    last_layout: Option<Layout>,
     /// Whether the layout may have changed since it was last pushed.
     stale: bool,
     /// The reports of unhealthy copies last pushed to clients.
@@ -49,31 +49,36 @@ pub(super) struct HostEnd {
 
 /// A failover client's request that is pending at a node.
 #[derive(Debug)]
-pub(super) struct Asked {
-    by: RunRef,
-    line: u64,
+pub(super) struct ServerRequest {
+    by: ProcessId,
+    connection: u64,
     id: u64,
     kind: SqlKind,
     /// The context for the read watermark check, if the node knows the shard.
-    shows: Option<Shows>,
+    watermark: Option<WatermarkRequest>,
 }
 
-impl Failover {
+impl FailoverClients {
     /// The pending requests, in the form that the read watermark check takes.
-    pub(in crate::world) fn open_shows(&self) -> impl Iterator<Item = Shows> {
-        self.asked.values().filter_map(|asked| asked.shows)
+    pub(in crate::world) fn pending_watermark_requests(
+        &self,
+    ) -> impl Iterator<Item = WatermarkRequest> {
+        self.pending.values().filter_map(|pending_request| pending_request.watermark)
     }
 }
 
 impl World {
     fn host_end(&mut self, host: usize) -> Option<&mut HostEnd> {
-        self.failover.as_mut().map(|failover| &mut failover.ends[host])
+        self.failover.as_mut().map(|failover| &mut failover.host_ends[host])
     }
 
     /// Handles a connection that a host has accepted.
-    pub(super) fn accepted(&mut self, number: u64) {
-        let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else { return };
-        let host = line.host;
+    pub(super) fn on_client_accepted(&mut self, number: u64) {
+        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
+        else {
+            return;
+        };
+        let host = connection.host;
         if self.hosts[host].paused {
             self.counts.add(Count::ClientFrozen);
             if let Some(end) = self.host_end(host) {
@@ -81,17 +86,17 @@ impl World {
             }
             return;
         }
-        self.greet(host, number);
+        self.greet_client(host, number);
     }
 
-    fn greet(&mut self, host: usize, number: u64) {
+    fn greet_client(&mut self, host: usize, number: u64) {
         let Some(node) = &self.hosts[host].node else { return };
         let failover = self.failover.as_ref();
-        let line = failover.and_then(|failover| failover.lines.get(&number));
-        let app = line.and_then(|line| Some(&failover?.apps[line.app]));
-        if app.is_some_and(|app| app.plan.stranger) {
+        let connection = failover.and_then(|failover| failover.connections.get(&number));
+        let app = connection.and_then(|connection| Some(&failover?.apps[connection.app]));
+        if app.is_some_and(|app| app.plan.unknown_user) {
             let reason = "there is no such user".to_owned();
-            self.send_to_client(number, ToClient::Refused { reason, final_: true });
+            self.send_to_client(number, ToClient::Refused { reason, permanent: true });
             return;
         }
         let (welcome, layout) = (greeting(node.id()), node.layout());
@@ -109,19 +114,25 @@ impl World {
     }
 
     /// Handles a client message that arrives at a host.
-    pub(super) fn at_host(
+    pub(super) fn on_message_at_host(
         &mut self,
         number: u64,
         message: ToServer,
-        mark: Option<Mark>,
-    ) -> Verdict {
-        let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else {
+        trace_id: Option<MessageId>,
+    ) -> CheckResult {
+        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
+        else {
             return Ok(());
         };
-        let (host, run) = (line.host, line.run);
-        let there = line.host_open && run.is_some_and(|run| self.is_now(run));
-        self.trace.ends(self.now, mark, Lane::Host(host), self.hosts[host].fate(there));
-        if !there {
+        let (host, run) = (connection.host, connection.run);
+        let is_listening = connection.host_open && run.is_some_and(|run| self.is_alive(run));
+        self.trace.record_delivery(
+            self.now,
+            trace_id,
+            Lane::Host(host),
+            self.hosts[host].delivery_outcome(is_listening),
+        );
+        if !is_listening {
             return Ok(());
         }
         if self.hosts[host].paused {
@@ -131,40 +142,42 @@ impl World {
             }
             return Ok(());
         }
-        self.serve(host, number, message)
+        self.serve_client_message(host, number, message)
     }
 
-    fn serve(&mut self, host: usize, number: u64, message: ToServer) -> Verdict {
+    fn serve_client_message(&mut self, host: usize, number: u64, message: ToServer) -> CheckResult {
         let Some(end) = self.host_end(host) else { return Ok(()) };
         let Some(service) = end.services.get_mut(&number) else { return Ok(()) };
-        match service.received(message, Rights::Write) {
-            Ok(Served::Send(answer)) => self.send_to_client(number, answer),
-            Ok(Served::Ask(id, request)) => {
+        match service.on_message(message, AccessLevel::Write) {
+            Ok(ServiceAction::Send(answer)) => self.send_to_client(number, answer),
+            Ok(ServiceAction::Execute(id, request)) => {
                 let Some(failover) = &mut self.failover else { return Ok(()) };
-                let command = FIRST + failover.next();
-                let by = RunRef { host, run: self.hosts[host].run };
+                let command = FIRST_COMMAND_ID + failover.next();
+                let by = ProcessId { host, run: self.hosts[host].run };
                 let kind = request.kind;
-                let shows = self.shows(by, &request);
+                let watermark = self.watermark_request(by, &request);
                 let Some(failover) = &mut self.failover else { return Ok(()) };
-                failover.asked.insert(command, Asked { by, line: number, id, kind, shows });
-                if failover.asked.len() > ASKED_MAX {
+                failover
+                    .pending
+                    .insert(command, ServerRequest { by, connection: number, id, kind, watermark });
+                if failover.pending.len() > PENDING_MAX {
                     let detail = format!(
                         "{} client requests are pending at the nodes",
-                        failover.asked.len()
+                        failover.pending.len()
                     );
                     return Err(Violation::new("queue-unbounded", detail));
                 }
                 self.counts.add(Count::Requests);
-                tell!(
+                trace_event!(
                     self,
-                    Told::at(host, Kind::Requests),
+                    TraceEvent::at(host, EventKind::Requests),
                     "host {host} receives request {command} on connection {number}: {kind:?}"
                 );
                 let input = Input::Sql { id: CommandId(command), request };
                 return self.deliver(host, input, false);
             }
-            Err(wrong) => {
-                let detail = format!("host {host}, connection {number}: {wrong}");
+            Err(error) => {
+                let detail = format!("host {host}, connection {number}: {error}");
                 return Err(Violation::new("protocol-broken-by-client", detail));
             }
         }
@@ -172,32 +185,42 @@ impl World {
     }
 
     /// Captures the context for the read watermark check of a request.
-    fn shows(&self, by: RunRef, request: &SqlRequest) -> Option<Shows> {
-        let document = self.hosts[by.host].node.as_ref()?.configuration()?;
-        let shard = document.shard(&request.database, request.shard.as_deref().unwrap_or(MAIN));
-        let of = (document.cluster, shard?.shard.log);
-        let shown = self.clients.shown.of(by, of.0, of.1);
+    fn watermark_request(&self, by: ProcessId, request: &SqlRequest) -> Option<WatermarkRequest> {
+        let config = self.hosts[by.host].node.as_ref()?.configuration()?;
+        let shard = config.shard(&request.database, request.shard.as_deref().unwrap_or(MAIN));
+        let of = (config.cluster, shard?.shard.log);
+        let highest_index = self.clients.watermarks.get(by, of.0, of.1);
         let as_configured = request.kind == SqlKind::Read(Consistency::AsConfigured);
-        Some(Shows { by, of, at: self.now, timeout: request.timeout, shown, as_configured })
+        Some(WatermarkRequest {
+            by,
+            of,
+            at: self.now,
+            timeout: request.timeout,
+            watermark: highest_index,
+            as_configured,
+        })
     }
 
     /// Checks a node's reply to a failover client's request and sends it to the client.
-    pub(in crate::world) fn client_replied(
+    pub(in crate::world) fn on_failover_reply(
         &mut self,
         host: usize,
         id: CommandId,
         reply: Reply,
         of: Option<ShardId>,
-    ) -> Verdict {
-        tell!(
+    ) -> CheckResult {
+        trace_event!(
             self,
-            Told::at(host, Kind::Requests),
+            TraceEvent::at(host, EventKind::Requests),
             "host {host} replies to {} for {of:?}: {reply:?}",
             id.0
         );
-        let run = self.run_of(host);
-        let asked = self.failover.as_mut().and_then(|failover| failover.asked.remove(&id.0));
-        let Some(asked) = asked.filter(|asked| asked.by == run) else {
+        let run = self.process_of(host);
+        let pending_request =
+            self.failover.as_mut().and_then(|failover| failover.pending.remove(&id.0));
+        let Some(pending_request) =
+            pending_request.filter(|pending_request| pending_request.by == run)
+        else {
             let detail = format!(
                 "host {host} replies to command {} with {reply:?}, but no such request is pending",
                 id.0
@@ -205,48 +228,61 @@ impl World {
             return Err(Violation::new("unexpected-reply", detail));
         };
         self.count_reply(&reply);
-        if let Some(shows) = asked.shows {
-            self.note_shown(shows, &reply);
+        if let Some(watermark) = pending_request.watermark {
+            self.track_watermark(watermark, &reply);
         }
-        self.judge_reply(host, &asked, &reply, of);
+        self.queue_reply_checks(host, &pending_request, &reply, of);
         let Some(end) = self.host_end(host) else { return Ok(()) };
-        let service = end.services.get_mut(&asked.line);
-        if let Some(answer) = service.and_then(|service| service.replied(asked.id, reply, of)) {
-            self.send_to_client(asked.line, answer);
+        let service = end.services.get_mut(&pending_request.connection);
+        if let Some(answer) =
+            service.and_then(|service| service.on_reply(pending_request.id, reply, of))
+        {
+            self.send_to_client(pending_request.connection, answer);
         }
         Ok(())
     }
 
     /// Queues the checks of a reply, to run after all outputs of the current input.
-    fn judge_reply(&mut self, host: usize, asked: &Asked, reply: &Reply, of: Option<ShardId>) {
+    fn queue_reply_checks(
+        &mut self,
+        host: usize,
+        pending_request: &ServerRequest,
+        reply: &Reply,
+        of: Option<ShardId>,
+    ) {
         let Some(of) = of else { return };
-        let promises = Acknowledged::of(asked.kind);
-        self.late.push(Late::Promises(of.log, promises, reply.clone()));
+        let ack_kind = AckKind::of(pending_request.kind);
+        self.deferred_checks.push(DeferredCheck::WriteQuorum(of.log, ack_kind, reply.clone()));
         let key = (of.cluster, of.log);
         if let Reply::Session { .. } = reply {
             self.counts.add(Count::SessionsOpened);
-            let (cluster, log, before) = (of.cluster, of.log, Before::default());
-            let opened = workloads::Asked { cluster, log, operation: Operation::Open, before };
-            self.late.push(Late::Answered(Box::new(opened), reply.clone()));
+            let (cluster, log, before) = (of.cluster, of.log, ShardProgress::default());
+            let opened = workloads::RequestRecord {
+                cluster,
+                log,
+                operation: Operation::OpenSession,
+                before,
+            };
+            self.deferred_checks.push(DeferredCheck::ClientReply(Box::new(opened), reply.clone()));
         }
-        let Some(once) = asked.kind.once() else { return };
+        let Some(once) = pending_request.kind.idempotency_key() else { return };
         let sent = (once.session.key(), once.sequence);
         if reply.is_final() && (once.cluster, once.log) == key {
-            self.late.push(Late::Once(key, sent, reply.clone()));
+            self.deferred_checks.push(DeferredCheck::SessionReply(key, sent, reply.clone()));
         }
         if *reply == Reply::Failed(ShardError::SessionExpired) {
             self.counts.add(Count::SessionsExpired);
             let ends = self.plan.databases.as_ref().map(|plan| plan.limits.session_time_to_live);
             let node = self.hosts[host].node.as_ref();
             let here = node.and_then(|node| node.cluster()) == Some(once.cluster);
-            if here && once.log == of.log && ends == Some(NEVER_ENDS) {
-                self.late.push(Late::Expired(key, once.session));
+            if here && once.log == of.log && ends == Some(UNLIMITED_SESSION_TTL) {
+                self.deferred_checks.push(DeferredCheck::SessionExpired(key, once.session));
             }
         }
     }
 
     /// Notes that a node reported a change that may affect the layout.
-    pub(in crate::world) fn layout_is_stale(&mut self, host: usize) {
+    pub(in crate::world) fn mark_layout_stale(&mut self, host: usize) {
         if let Some(end) = self.host_end(host) {
             end.stale = true;
         }
@@ -255,15 +291,15 @@ impl World {
     /// Pushes the layout to a host's clients if it has changed.
     pub(in crate::world) fn push_layout(&mut self, host: usize) {
         let Some(failover) = &mut self.failover else { return };
-        let end = &mut failover.ends[host];
+        let end = &mut failover.host_ends[host];
         if !std::mem::take(&mut end.stale) {
             return;
         }
         let layout = self.hosts[host].node.as_ref().and_then(|node| node.layout());
-        if layout == end.told {
+        if layout == end.last_layout {
             return;
         }
-        end.told.clone_from(&layout);
+        end.last_layout.clone_from(&layout);
         if let Some(layout) = layout {
             self.send_to_clients(host, &ToClient::Layout(layout));
         }
@@ -281,15 +317,15 @@ impl World {
     }
 
     fn send_to_clients(&mut self, host: usize, message: &ToClient) {
-        let lines = self.host_end(host).map(|end| end.services.keys().copied().collect());
-        let lines: Vec<u64> = lines.unwrap_or_default();
-        for line in lines {
-            self.send_to_client(line, message.clone());
+        let connections = self.host_end(host).map(|end| end.services.keys().copied().collect());
+        let connections: Vec<u64> = connections.unwrap_or_default();
+        for connection in connections {
+            self.send_to_client(connection, message.clone());
         }
     }
 
     /// Processes the connections and messages that arrived while a process was paused.
-    pub(in crate::world) fn clients_resume(&mut self, host: usize) -> Verdict {
+    pub(in crate::world) fn resume_client_connections(&mut self, host: usize) -> CheckResult {
         let run = self.hosts[host].run;
         let inbox =
             self.host_end(host).map(|end| std::mem::take(&mut end.inbox)).unwrap_or_default();
@@ -298,74 +334,77 @@ impl World {
                 return Ok(());
             }
             match message {
-                None => self.greet(host, number),
-                Some(message) => self.serve(host, number, message)?,
+                None => self.greet_client(host, number),
+                Some(message) => self.serve_client_message(host, number, message)?,
             }
         }
         Ok(())
     }
 
     /// Closes all client connections of a process that has stopped.
-    pub(in crate::world) fn clients_end(&mut self, host: usize, silent: bool) {
-        let by = self.run_of(host);
+    pub(in crate::world) fn close_client_connections(&mut self, host: usize, silent: bool) {
+        let by = self.process_of(host);
         let Some(failover) = &mut self.failover else { return };
-        failover.ends[host] = HostEnd::default();
-        failover.asked.retain(|_, asked| asked.by != by);
-        let lines =
-            failover.lines.iter().filter(|(_, line)| line.run == Some(by) && line.host_open);
-        let lines: Vec<u64> = lines.map(|(number, _)| *number).collect();
-        for line in lines {
-            self.host_closes(line, silent);
+        failover.host_ends[host] = HostEnd::default();
+        failover.pending.retain(|_, pending_request| pending_request.by != by);
+        let connections = failover
+            .connections
+            .iter()
+            .filter(|(_, connection)| connection.run == Some(by) && connection.host_open);
+        let connections: Vec<u64> = connections.map(|(number, _)| *number).collect();
+        for connection in connections {
+            self.host_close(connection, silent);
         }
     }
 
     /// Handles a host noticing that a connection has closed.
-    pub(super) fn hung_up(&mut self, number: u64) {
+    pub(super) fn on_closed_at_host(&mut self, number: u64) {
         let Some(failover) = &mut self.failover else { return };
-        let Some(line) = failover.lines.get_mut(&number) else { return };
-        line.host_open = false;
-        let (host, app, id) = (line.host, line.app, line.id);
-        failover.ends[host].services.remove(&number);
-        failover.ends[host].inbox.retain(|(of, _)| *of != number);
-        if !failover.apps[app].lines.contains_key(&id) {
-            failover.lines.remove(&number);
+        let Some(connection) = failover.connections.get_mut(&number) else { return };
+        connection.host_open = false;
+        let (host, app, id) = (connection.host, connection.app, connection.id);
+        failover.host_ends[host].services.remove(&number);
+        failover.host_ends[host].inbox.retain(|(of, _)| *of != number);
+        if !failover.apps[app].connections.contains_key(&id) {
+            failover.connections.remove(&number);
         }
     }
 
     /// Delivers a server's message to a client's state machine.
-    pub(super) fn received(
+    pub(super) fn receive_at_client(
         &mut self,
-        which: usize,
+        app_index: usize,
         id: quorate_core::client::ConnectionId,
         message: ToClient,
-    ) -> Verdict {
-        tell!(
+    ) -> CheckResult {
+        trace_event!(
             self,
-            Told::In(Lane::Failover(which), Kind::Clients),
-            "client {which} receives on connection {}: {message:?}",
+            TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
+            "client {app_index} receives on connection {}: {message:?}",
             id.0
         );
         let Some(failover) = &mut self.failover else { return Ok(()) };
-        failover.told_by = match &message {
-            ToClient::Reply { of, .. } => *of,
+        failover.replying_shard = match &message {
+            ToClient::Reply { shard, .. } => *shard,
             _ => None,
         };
-        if let (ToClient::Layout(layout), Some(machine)) = (&message, &failover.apps[which].machine)
+        if let (ToClient::Layout(layout), Some(machine)) =
+            (&message, &failover.apps[app_index].client)
         {
             let known = machine.layout();
             if known.cluster == layout.cluster && layout.version < known.version {
                 self.counts.add(Count::ClientLayoutsOlder);
             }
         }
-        self.tell_client(which, ClientInput::Received(id, message))?;
+        self.deliver_to_client(app_index, ClientInput::Received(id, message))?;
         if let Some(failover) = &mut self.failover {
-            failover.told_by = None;
+            failover.replying_shard = None;
         }
         Ok(())
     }
 
     /// The host that runs `node`.
     pub(super) fn host_of(&self, node: NodeId) -> Option<usize> {
-        self.running().find(|(_, held)| held.id() == node).map(|(host, _)| host)
+        self.running().find(|(_, candidate)| candidate.id() == node).map(|(host, _)| host)
     }
 }

@@ -6,17 +6,17 @@
 
 use std::time::Duration;
 
-use quorate_core::client::{Answer, ClientError, Input, Kind, TicketId};
+use quorate_core::client::{ClientError, ClientResult, Input, RequestKind, TicketId};
 use quorate_core::engine::Statement;
 use quorate_core::shard::{ShardError, TransactionId};
 
 use super::World;
-use super::app::{Asking, OPERATIONS, request};
+use super::app::{AppRequest, OPERATION_ID_BIT, request};
 use crate::checks::workloads::{BANK, Operation};
 use crate::counts::Count;
-use crate::outcome::Verdict;
-use crate::trace::tell;
-use crate::view::{Ask, Lane, Told};
+use crate::outcome::CheckResult;
+use crate::trace::trace_event;
+use crate::view::{Lane, RequestRef, TraceEvent};
 use crate::world::steps::balance;
 use crate::world::workload::{ACCOUNTS, append, statement};
 
@@ -33,153 +33,164 @@ enum Stage {
 
 /// The state of an application's transfer.
 #[derive(Clone, Debug)]
-pub(super) struct Stepping {
+pub(super) struct Transfer {
     stage: Stage,
     pub(super) transaction: Option<TransactionId>,
     accounts: [i64; 2],
-    sum: i64,
+    amount: i64,
     key: i64,
-    keyed: bool,
+    key_inserted: bool,
 }
 
 impl World {
     /// Starts a transfer between two random accounts.
-    pub(super) fn begin_steps(&mut self, which: usize) -> Verdict {
+    pub(super) fn begin_app_transfer(&mut self, app_index: usize) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let accounts = u64::try_from(ACCOUNTS).unwrap_or(2);
-        let from = failover.dice.below(accounts);
-        let to = (from + 1 + failover.dice.below(accounts - 1)) % accounts;
-        let stepping = Stepping {
+        let from = failover.rng.below(accounts);
+        let to = (from + 1 + failover.rng.below(accounts - 1)) % accounts;
+        let transfer = Transfer {
             stage: Stage::Begin,
             transaction: None,
             accounts: [from, to].map(|account| i64::try_from(account).unwrap_or(0)),
-            sum: i64::try_from(failover.dice.between(1, 9)).unwrap_or(1),
+            amount: i64::try_from(failover.rng.between(1, 9)).unwrap_or(1),
             key: failover.unique(),
-            keyed: false,
+            key_inserted: false,
         };
-        self.ask_in_steps(which, stepping, Kind::Begin, Operation::Step, Vec::new())
+        self.send_transfer_step(
+            app_index,
+            transfer,
+            RequestKind::Begin,
+            Operation::Step,
+            Vec::new(),
+        )
     }
 
-    fn ask_in_steps(
+    fn send_transfer_step(
         &mut self,
-        which: usize,
-        stepping: Stepping,
-        kind: Kind,
-        what: Operation,
+        app_index: usize,
+        transfer: Transfer,
+        kind: RequestKind,
+        op: Operation,
         statements: Vec<Statement>,
-    ) -> Verdict {
-        let before = self.checks.before_all();
+    ) -> CheckResult {
+        let before = self.checks.all_shard_progress();
         let now = self.now;
         let Some(failover) = &mut self.failover else { return Ok(()) };
-        let operation = OPERATIONS | failover.next();
+        let operation = OPERATION_ID_BIT | failover.next();
         let ticket = TicketId(failover.next());
-        let timeout_ms = failover.dice.pick(&failover.apps[which].plan.timeouts_ms);
+        let timeout_ms = failover.rng.pick(&failover.apps[app_index].plan.timeouts_ms);
         let timeout = Duration::from_millis(timeout_ms);
-        let app = &mut failover.apps[which];
+        let app = &mut failover.apps[app_index];
         let request = request(&app.plan, &statements, kind, timeout);
-        let asking = Asking {
+        let pending = AppRequest {
             operation,
-            adds: None,
+            counter: None,
             statements,
-            what,
+            op,
             deadline: app.clock.local(now) + timeout,
             before,
             bound: app.guarantees.bound(),
             reading: None,
-            noted: None,
-            is_last: false,
-            steps: Some(Box::new(stepping)),
+            history_entry: None,
+            is_final_write: false,
+            transfer: Some(Box::new(transfer)),
         };
-        let (who, ask) = (Lane::Failover(which), Ask::Ticket(which, ticket.0));
-        let told = Told::Asks { ask, who, host: None, log: None, what: &kind };
-        tell!(
+        let (lane, id) = (Lane::Failover(app_index), RequestRef::Ticket(app_index, ticket.0));
+        let event = TraceEvent::Request { id, lane, host: None, log: None, description: &kind };
+        trace_event!(
             self,
-            told,
-            "client {which} receives request {}: {kind:?}, timeout {timeout_ms} ms",
+            event,
+            "client {app_index} receives request {}: {kind:?}, timeout {timeout_ms} ms",
             ticket.0
         );
         self.counts.add(Count::ClientRequests);
-        app.open.insert(ticket, asking);
-        self.tell_client(which, Input::Request(ticket, request))
+        app.open.insert(ticket, pending);
+        self.deliver_to_client(app_index, Input::Request(ticket, request))
     }
 
     /// Handles the response to an intermediate step of a transfer and sends the next step. Returns
     /// false if the request was not such a step.
-    pub(super) fn step_answered(
+    pub(super) fn on_transfer_response(
         &mut self,
-        which: usize,
-        asking: &Asking,
-        answer: &Answer,
+        app_index: usize,
+        pending: &AppRequest,
+        answer: &ClientResult,
     ) -> Result<bool, crate::outcome::Violation> {
-        let Some(stepping) = asking.steps.as_deref().filter(|_| asking.what == Operation::Step)
+        let Some(transfer) = pending.transfer.as_deref().filter(|_| pending.op == Operation::Step)
         else {
             return Ok(false);
         };
-        let mut stepping = stepping.clone();
-        let held: Vec<i64> = match answer {
+        let mut transfer = transfer.clone();
+        let balances: Vec<i64> = match answer {
             Ok(done) => done.rows.iter().filter_map(balance).collect(),
-            Err(ClientError::Shard(ShardError::Sql(_))) if stepping.stage == Stage::AddKey => {
+            Err(ClientError::Shard(ShardError::Sql(_))) if transfer.stage == Stage::AddKey => {
                 Vec::new()
             }
             Err(error) => {
                 if let ClientError::Shard(ShardError::TransactionLost { .. }) = error {
                     self.counts.add(Count::ClientTransactionsLost);
                 }
-                return self.leave_steps(which, &stepping, error).map(|()| true);
+                return self.abandon_app_transfer(app_index, &transfer, error).map(|()| true);
             }
         };
         let Some(failover) = &mut self.failover else { return Ok(true) };
-        let next: (fn(TransactionId) -> Kind, _, _) = match stepping.stage {
+        let next: (fn(TransactionId) -> RequestKind, _, _) = match transfer.stage {
             Stage::Begin => {
-                stepping.transaction = answer.as_ref().ok().and_then(|done| done.transaction);
-                stepping.stage = Stage::Read;
+                transfer.transaction = answer.as_ref().ok().and_then(|done| done.transaction);
+                transfer.stage = Stage::Read;
                 let sql = format!("SELECT v FROM {BANK} WHERE k = ?");
-                let both = stepping.accounts.map(|account| statement(sql.clone(), &[account]));
-                (Kind::Step, Operation::Step, both.to_vec())
+                let both = transfer.accounts.map(|account| statement(sql.clone(), &[account]));
+                (RequestKind::Step, Operation::Step, both.to_vec())
             }
-            Stage::Read if held.len() == stepping.accounts.len() => {
-                stepping.stage = Stage::Write;
+            Stage::Read if balances.len() == transfer.accounts.len() => {
+                transfer.stage = Stage::Write;
                 let sql = format!("UPDATE {BANK} SET v = ? WHERE k = ?");
-                let after = [held[0] - stepping.sum, held[1] + stepping.sum];
-                let both = after.iter().zip(stepping.accounts);
+                let after = [balances[0] - transfer.amount, balances[1] + transfer.amount];
+                let both = after.iter().zip(transfer.accounts);
                 let both = both.map(|(v, k)| statement(sql.clone(), &[*v, k])).collect();
-                (Kind::Step, Operation::Step, both)
+                (RequestKind::Step, Operation::Step, both)
             }
             // One of the accounts does not exist.
             Stage::Read => {
-                stepping.stage = Stage::End;
-                (Kind::Abandon, Operation::Abandon(None), Vec::new())
+                transfer.stage = Stage::End;
+                (RequestKind::Abandon, Operation::Abandon(None), Vec::new())
             }
             Stage::Write => {
-                stepping.stage = Stage::AddKey;
-                (Kind::Step, Operation::Step, append(stepping.key).1)
+                transfer.stage = Stage::AddKey;
+                (RequestKind::Step, Operation::Step, append(transfer.key).1)
             }
             Stage::AddKey | Stage::End => {
                 // The insertion fails if the table for keys does not exist.
-                stepping.keyed = answer.is_ok();
-                stepping.stage = Stage::End;
-                let key = stepping.keyed.then_some(stepping.key);
-                if failover.dice.one_in(6) {
-                    (Kind::Abandon, Operation::Abandon(key), Vec::new())
+                transfer.key_inserted = answer.is_ok();
+                transfer.stage = Stage::End;
+                let key = transfer.key_inserted.then_some(transfer.key);
+                if failover.rng.one_in(6) {
+                    (RequestKind::Abandon, Operation::Abandon(key), Vec::new())
                 } else {
-                    (Kind::Finish, Operation::Finish { key, late: false }, Vec::new())
+                    (RequestKind::Finish, Operation::Finish { key, late: false }, Vec::new())
                 }
             }
         };
-        let (Some(of), (kind, what, statements)) = (stepping.transaction, next) else {
+        let (Some(of), (kind, what, statements)) = (transfer.transaction, next) else {
             return Ok(true);
         };
-        self.ask_in_steps(which, stepping, kind(of), what, statements).map(|()| true)
+        self.send_transfer_step(app_index, transfer, kind(of), what, statements).map(|()| true)
     }
 
     /// Drops a transfer after an error. It was never committed, so its key must stay absent.
-    fn leave_steps(&mut self, which: usize, stepping: &Stepping, error: &ClientError) -> Verdict {
+    fn abandon_app_transfer(
+        &mut self,
+        app_index: usize,
+        transfer: &Transfer,
+        error: &ClientError,
+    ) -> CheckResult {
         if let Some(failover) = &mut self.failover {
-            failover.refused.insert(stepping.key);
+            failover.rejected_keys.insert(transfer.key);
             if let ClientError::Shard(ShardError::Sql(sql)) = error {
-                failover.apps[which].lacks_table |= sql.message.starts_with("no such table");
+                failover.apps[app_index].lacks_table |= sql.message.starts_with("no such table");
             }
         }
-        self.checks.nobody_holds(stepping.key)
+        self.checks.check_key_absent(transfer.key)
     }
 }

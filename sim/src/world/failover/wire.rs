@@ -6,13 +6,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use quorate_core::client::{ConnectionId, Input, ToClient, ToServer};
 
-use super::{Failover, Happening};
+use super::{FailoverClients, FailoverEvent};
 use crate::counts::Count;
 use crate::network::{MS, host_at};
-use crate::outcome::Verdict;
-use crate::trace::tell;
-use crate::view::{Fate, Kind, Lane, Mark, Told};
-use crate::world::{RunRef, What, World};
+use crate::outcome::CheckResult;
+use crate::trace::trace_event;
+use crate::view::{DeliveryOutcome, EventKind, Lane, MessageId, TraceEvent};
+use crate::world::{ProcessId, SimEvent, World};
 
 /// The simulated client port.
 const PORT: u16 = 2424;
@@ -33,7 +33,7 @@ fn listener_at(address: SocketAddr) -> Option<usize> {
 
 /// A client connection. It exists until both ends know that it has closed.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct Connection {
     /// The client's index.
     pub(super) app: usize,
     /// The client's id for the connection.
@@ -41,7 +41,7 @@ pub(super) struct Line {
     /// The host's index.
     pub(super) host: usize,
     /// The process that accepted the connection.
-    pub(super) run: Option<RunRef>,
+    pub(super) run: Option<ProcessId>,
     /// Whether the client considers the connection open.
     client_open: bool,
     /// Whether the host considers the connection open.
@@ -53,44 +53,45 @@ pub(super) struct Line {
     /// The earliest time for the next arrival at the client and at the host, which keeps messages
     /// in order.
     horizon: [u64; 2],
-    to_host: VecDeque<(ToServer, Option<Mark>)>,
-    to_client: VecDeque<(ToClient, Option<Mark>)>,
+    to_host: VecDeque<(ToServer, Option<MessageId>)>,
+    to_client: VecDeque<(ToClient, Option<MessageId>)>,
     stalled_since: [u64; 2],
 }
 
 const TO_CLIENT: usize = 0;
 const TO_HOST: usize = 1;
 
-impl Failover {
+impl FailoverClients {
     /// The host at the other end of a connection.
-    pub(in crate::world) fn host_of_line(&self, number: u64) -> Option<usize> {
-        self.lines.get(&number).map(|line| line.host)
+    pub(in crate::world) fn host_of_connection(&self, number: u64) -> Option<usize> {
+        self.connections.get(&number).map(|connection| connection.host)
     }
 
     /// Draws the delay of one message between a client and a host.
     fn delay(&mut self, app: usize, host: usize, slow: u64) -> u64 {
-        let base = self.base[app][host];
-        base + self.dice.below(base + 1) + slow
+        let base = self.base_delay[app][host];
+        base + self.rng.below(base + 1) + slow
     }
 }
 
 impl World {
     /// Whether no partition blocks the given direction between a client and a host.
-    fn is_open(&self, app: usize, host: usize, to_host: bool) -> bool {
+    fn is_client_path_open(&self, app: usize, host: usize, to_host: bool) -> bool {
         let Some(failover) = &self.failover else { return false };
-        if self.peace.is_some() {
+        if self.fault_free.is_some() {
             return true;
         }
-        let cut = failover.cuts.iter().any(|cut| cut.stops(app, host, to_host));
-        let beside = failover.apps[app].plan.beside.filter(|beside| *beside != host);
-        let parted = beside.is_some_and(|beside| {
-            let (from, to) = if to_host { (beside, host) } else { (host, beside) };
-            !self.network.cuts.stream_open(from, to)
+        let cut = failover.partitions.iter().any(|cut| cut.blocks(app, host, to_host));
+        let colocated =
+            failover.apps[app].plan.colocated_with.filter(|colocated| *colocated != host);
+        let partitioned = colocated.is_some_and(|colocated| {
+            let (from, to) = if to_host { (colocated, host) } else { (host, colocated) };
+            !self.network.partitions.stream_open(from, to)
         });
-        !cut && !parted
+        !cut && !partitioned
     }
 
-    fn line_delay(&mut self, app: usize, host: usize) -> u64 {
+    fn connection_delay(&mut self, app: usize, host: usize) -> u64 {
         let slow = self.network.slow[host];
         self.failover.as_mut().map_or(MS, |failover| failover.delay(app, host, slow))
     }
@@ -99,311 +100,371 @@ impl World {
         self.network.plan.give_up_ms * MS
     }
 
-    pub(super) fn dial_of_client(&mut self, app: usize, id: ConnectionId, to: SocketAddr) {
+    pub(super) fn client_dial(&mut self, app: usize, id: ConnectionId, to: SocketAddr) {
         let hosts = self.hosts.len();
         let host = listener_at(to).filter(|host| *host < hosts);
-        let delay = self.line_delay(app, host.unwrap_or(0));
+        let delay = self.connection_delay(app, host.unwrap_or(0));
         let Some(failover) = &mut self.failover else { return };
         let number = failover.next();
         let ppm = failover.plan.after_close_ppm;
-        let line = Line {
+        let connection = Connection {
             app,
             id,
             host: host.unwrap_or(0),
             run: None,
             client_open: true,
             host_open: false,
-            after_close: failover.dice.chance(ppm),
+            after_close: failover.rng.chance(ppm),
             dead: host.is_none(),
             horizon: [0; 2],
             to_host: VecDeque::new(),
             to_client: VecDeque::new(),
             stalled_since: [0; 2],
         };
-        failover.lines.insert(number, line);
-        failover.apps[app].lines.insert(id, number);
-        self.queue.push(self.now + delay, What::Failover(Happening::Knock(number)));
+        failover.connections.insert(number, connection);
+        failover.apps[app].connections.insert(id, number);
+        self.queue.push(self.now + delay, SimEvent::Failover(FailoverEvent::DialArrives(number)));
     }
 
     /// Handles a dial that reaches its host. It is accepted, refused, or times out.
-    pub(super) fn knock_of_client(&mut self, number: u64) -> Verdict {
-        let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else {
+    pub(super) fn on_client_dial(&mut self, number: u64) -> CheckResult {
+        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
+        else {
             return Ok(());
         };
-        let (app, host, nowhere) = (line.app, line.host, line.dead);
-        if !line.client_open {
-            self.forget_line(number);
+        let (app, host, nowhere) = (connection.app, connection.host, connection.dead);
+        if !connection.client_open {
+            self.remove_connection(number);
             return Ok(());
         }
         let late = self.give_up_after();
-        let open = self.is_open(app, host, true) && self.is_open(app, host, false);
-        let delay = self.line_delay(app, host);
+        let open =
+            self.is_client_path_open(app, host, true) && self.is_client_path_open(app, host, false);
+        let delay = self.connection_delay(app, host);
         if nowhere || !open || !self.hosts[host].is_up() {
             self.counts.add(Count::ClientDialsFailed);
             let Some(failover) = &mut self.failover else { return Ok(()) };
             // If only the process is down, the OS refuses the connection at once. If the machine is
             // down too, the dial times out.
-            let silent = !open || failover.dice.one_in(4);
+            let silent = !open || failover.rng.one_in(4);
             let after = if silent { late } else { delay };
-            if let Some(line) = failover.lines.get_mut(&number) {
-                line.dead = true;
+            if let Some(connection) = failover.connections.get_mut(&number) {
+                connection.dead = true;
             }
-            self.queue.push(self.now + after, What::Failover(Happening::Gone(number)));
+            self.queue
+                .push(self.now + after, SimEvent::Failover(FailoverEvent::ClosedAtClient(number)));
             return Ok(());
         }
-        let run = self.run_of(host);
-        if let Some(line) = self.failover.as_mut().and_then(|f| f.lines.get_mut(&number)) {
-            (line.run, line.host_open) = (Some(run), true);
+        let run = self.process_of(host);
+        if let Some(connection) =
+            self.failover.as_mut().and_then(|f| f.connections.get_mut(&number))
+        {
+            (connection.run, connection.host_open) = (Some(run), true);
         }
         self.counts.add(Count::ClientConnections);
-        self.accepted(number);
+        self.on_client_accepted(number);
         Ok(())
     }
 
     /// Sends a message from a client to a host.
     pub(super) fn send_to_host(&mut self, app: usize, id: ConnectionId, message: ToServer) {
         let Some(failover) = &mut self.failover else { return };
-        let Some(number) = failover.apps[app].lines.get(&id).copied() else { return };
-        if self.breaks_now(number) {
+        let Some(number) = failover.apps[app].connections.get(&id).copied() else { return };
+        if self.draw_connection_reset(number) {
             return;
         }
-        let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else { return };
-        if line.dead {
+        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
+        else {
+            return;
+        };
+        if connection.dead {
             return;
         }
-        let host = line.host;
-        let mark = self.trace.speaks(self.now, (Lane::Failover(app), Lane::Host(host)), &message);
-        if !line.to_host.is_empty() || !self.is_open(app, host, true) {
-            return self.stall(number, TO_HOST, |line| line.to_host.push_back((message, mark)));
+        let host = connection.host;
+        let trace_id = self.trace.record_client_message(
+            self.now,
+            (Lane::Failover(app), Lane::Host(host)),
+            &message,
+        );
+        if !connection.to_host.is_empty() || !self.is_client_path_open(app, host, true) {
+            return self.stall_connection(number, TO_HOST, |connection| {
+                connection.to_host.push_back((message, trace_id))
+            });
         }
-        let at = self.arrives_at(number, TO_HOST);
-        self.queue.push(at, What::Failover(Happening::AtHost(number, Box::new(message), mark)));
+        let at = self.draw_arrival_time(number, TO_HOST);
+        self.queue.push(
+            at,
+            SimEvent::Failover(FailoverEvent::AtHost(number, Box::new(message), trace_id)),
+        );
     }
 
     /// Sends a message from a host to a client.
     pub(super) fn send_to_client(&mut self, number: u64, message: ToClient) {
-        if self.breaks_now(number) {
+        if self.draw_connection_reset(number) {
             return;
         }
-        let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else { return };
-        if line.dead || !line.host_open {
+        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
+        else {
+            return;
+        };
+        if connection.dead || !connection.host_open {
             return;
         }
-        let (app, host) = (line.app, line.host);
-        let mark = self.trace.speaks(self.now, (Lane::Host(host), Lane::Failover(app)), &message);
-        if !line.to_client.is_empty() || !self.is_open(app, host, false) {
-            return self.stall(number, TO_CLIENT, |line| line.to_client.push_back((message, mark)));
+        let (app, host) = (connection.app, connection.host);
+        let trace_id = self.trace.record_client_message(
+            self.now,
+            (Lane::Host(host), Lane::Failover(app)),
+            &message,
+        );
+        if !connection.to_client.is_empty() || !self.is_client_path_open(app, host, false) {
+            return self.stall_connection(number, TO_CLIENT, |connection| {
+                connection.to_client.push_back((message, trace_id))
+            });
         }
-        self.carry_to_client(number, message, mark);
+        self.schedule_at_client(number, message, trace_id);
     }
 
-    fn carry_to_client(&mut self, number: u64, message: ToClient, mark: Option<Mark>) {
-        let at = self.arrives_at(number, TO_CLIENT);
-        let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else { return };
+    fn schedule_at_client(&mut self, number: u64, message: ToClient, trace_id: Option<MessageId>) {
+        let at = self.draw_arrival_time(number, TO_CLIENT);
+        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
+        else {
+            return;
+        };
         let message = Box::new(message);
-        let what = Happening::AtClient { line: number, app: line.app, id: line.id, message, mark };
-        self.queue.push(at, What::Failover(what));
+        let event = FailoverEvent::AtClient {
+            connection: number,
+            app: connection.app,
+            id: connection.id,
+            message,
+            trace_id,
+        };
+        self.queue.push(at, SimEvent::Failover(event));
     }
 
     /// Draws the arrival time of a message sent now, after all earlier messages in the same
     /// direction.
-    fn arrives_at(&mut self, number: u64, way: usize) -> u64 {
-        let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else {
+    fn draw_arrival_time(&mut self, number: u64, direction: usize) -> u64 {
+        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
+        else {
             return self.now;
         };
-        let (app, host) = (line.app, line.host);
-        let mut at = self.now + self.line_delay(app, host);
-        let calm = self.peace.is_some();
+        let (app, host) = (connection.app, connection.host);
+        let mut at = self.now + self.connection_delay(app, host);
+        let fault_free = self.fault_free.is_some();
         let Some(failover) = &mut self.failover else { return at };
         let late = failover.plan.late_ppm;
-        if !calm && failover.dice.chance(late) {
-            at += failover.dice.between(100 * MS, 1_000 * MS);
+        if !fault_free && failover.rng.chance(late) {
+            at += failover.rng.between(100 * MS, 1_000 * MS);
         }
-        if let Some(line) = failover.lines.get_mut(&number) {
-            at = at.max(line.horizon[way]);
-            line.horizon[way] = at + 1;
+        if let Some(connection) = failover.connections.get_mut(&number) {
+            at = at.max(connection.horizon[direction]);
+            connection.horizon[direction] = at + 1;
         }
         at
     }
 
     /// Randomly resets a connection on a send. Returns whether it did.
-    fn breaks_now(&mut self, number: u64) -> bool {
-        let calm = self.peace.is_some();
+    fn draw_connection_reset(&mut self, number: u64) -> bool {
+        let fault_free = self.fault_free.is_some();
         let Some(failover) = &mut self.failover else { return false };
         let ppm = failover.plan.reset_ppm;
-        let breaks = !calm && failover.dice.chance(ppm);
+        let breaks = !fault_free && failover.rng.chance(ppm);
         if breaks {
-            self.break_line(number);
+            self.reset_connection(number);
         }
         breaks
     }
 
     /// Breaks a connection, losing the messages in flight. Each end notices after its own delay.
-    pub(super) fn break_line(&mut self, number: u64) {
+    pub(super) fn reset_connection(&mut self, number: u64) {
         let late = self.give_up_after();
         let Some(failover) = &mut self.failover else { return };
-        let half_open = failover.dice.one_in(4);
-        let soon = [failover.dice.below(5 * MS), failover.dice.below(5 * MS)];
-        let Some(line) = failover.lines.get_mut(&number).filter(|line| !line.dead) else { return };
-        line.dead = true;
-        line.to_host.clear();
-        line.to_client.clear();
+        let half_open = failover.rng.one_in(4);
+        let soon = [failover.rng.below(5 * MS), failover.rng.below(5 * MS)];
+        let Some(connection) =
+            failover.connections.get_mut(&number).filter(|connection| !connection.dead)
+        else {
+            return;
+        };
+        connection.dead = true;
+        connection.to_host.clear();
+        connection.to_client.clear();
         self.counts.add(Count::ClientConnectionsLost);
         let at = self.now + if half_open { late } else { soon[0] };
-        self.queue.push(at, What::Failover(Happening::Gone(number)));
-        self.queue.push(self.now + soon[1], What::Failover(Happening::HungUp(number)));
+        self.queue.push(at, SimEvent::Failover(FailoverEvent::ClosedAtClient(number)));
+        self.queue
+            .push(self.now + soon[1], SimEvent::Failover(FailoverEvent::ClosedAtHost(number)));
     }
 
-    fn stall(&mut self, number: u64, way: usize, keep: impl FnOnce(&mut Line)) {
+    fn stall_connection(
+        &mut self,
+        number: u64,
+        direction: usize,
+        keep: impl FnOnce(&mut Connection),
+    ) {
         let now = self.now;
         let Some(failover) = &mut self.failover else { return };
-        let wait = failover.dice.between(100 * MS, 300 * MS);
-        let Some(line) = failover.lines.get_mut(&number) else { return };
-        let waiting = line.to_host.len() + line.to_client.len();
-        let first =
-            if way == TO_HOST { line.to_host.is_empty() } else { line.to_client.is_empty() };
+        let wait = failover.rng.between(100 * MS, 300 * MS);
+        let Some(connection) = failover.connections.get_mut(&number) else { return };
+        let waiting = connection.to_host.len() + connection.to_client.len();
+        let first = if direction == TO_HOST {
+            connection.to_host.is_empty()
+        } else {
+            connection.to_client.is_empty()
+        };
         if first {
-            line.stalled_since[way] = now;
-            let again = Happening::Again(number, way == TO_HOST);
-            self.queue.push(now + wait, What::Failover(again));
+            connection.stalled_since[direction] = now;
+            let again = FailoverEvent::Retransmit(number, direction == TO_HOST);
+            self.queue.push(now + wait, SimEvent::Failover(again));
         }
-        keep(line);
+        keep(connection);
         if waiting >= STALLED_MAX {
-            self.break_line(number);
+            self.reset_connection(number);
         }
     }
 
     /// Retries the messages blocked by a partition, or resets the connection if they have waited
     /// too long.
-    pub(super) fn try_line_again(&mut self, number: u64, to_host: bool) {
+    pub(super) fn retransmit_connection(&mut self, number: u64, to_host: bool) {
         let give_up = self.give_up_after();
         let now = self.now;
-        let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else { return };
-        let way = if to_host { TO_HOST } else { TO_CLIENT };
-        let waited = now - line.stalled_since[way];
-        if line.dead {
+        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
+        else {
+            return;
+        };
+        let direction = if to_host { TO_HOST } else { TO_CLIENT };
+        let waited = now - connection.stalled_since[direction];
+        if connection.dead {
             return;
         }
-        if self.is_open(line.app, line.host, to_host) {
+        if self.is_client_path_open(connection.app, connection.host, to_host) {
             let Some(failover) = &mut self.failover else { return };
-            let Some(line) = failover.lines.get_mut(&number) else { return };
+            let Some(connection) = failover.connections.get_mut(&number) else { return };
             if to_host {
-                for (message, mark) in std::mem::take(&mut line.to_host) {
-                    let at = self.arrives_at(number, TO_HOST);
+                for (message, trace_id) in std::mem::take(&mut connection.to_host) {
+                    let at = self.draw_arrival_time(number, TO_HOST);
                     self.queue.push(
                         at,
-                        What::Failover(Happening::AtHost(number, Box::new(message), mark)),
+                        SimEvent::Failover(FailoverEvent::AtHost(
+                            number,
+                            Box::new(message),
+                            trace_id,
+                        )),
                     );
                 }
             } else {
-                for (message, mark) in std::mem::take(&mut line.to_client) {
-                    self.carry_to_client(number, message, mark);
+                for (message, trace_id) in std::mem::take(&mut connection.to_client) {
+                    self.schedule_at_client(number, message, trace_id);
                 }
             }
         } else if waited > give_up {
-            self.break_line(number);
+            self.reset_connection(number);
         } else {
             let again = now + (waited / 2).clamp(100 * MS, 2_000 * MS);
-            self.queue.push(again, What::Failover(Happening::Again(number, to_host)));
+            self.queue.push(again, SimEvent::Failover(FailoverEvent::Retransmit(number, to_host)));
         }
     }
 
     /// Closes the client's end of a connection.
-    pub(super) fn close_of_client(&mut self, app: usize, id: ConnectionId) {
+    pub(super) fn client_close(&mut self, app: usize, id: ConnectionId) {
         let Some(failover) = &mut self.failover else { return };
-        let Some(number) = failover.apps[app].lines.remove(&id) else { return };
-        let Some(line) = failover.lines.get_mut(&number) else { return };
-        line.client_open = false;
-        line.to_host.clear();
-        let (host, heard) = (line.host, line.host_open && !line.dead);
-        if !heard {
-            if line.run.is_some() && !line.host_open {
-                self.forget_line(number);
+        let Some(number) = failover.apps[app].connections.remove(&id) else { return };
+        let Some(connection) = failover.connections.get_mut(&number) else { return };
+        connection.client_open = false;
+        connection.to_host.clear();
+        let (host, host_notices) = (connection.host, connection.host_open && !connection.dead);
+        if !host_notices {
+            if connection.run.is_some() && !connection.host_open {
+                self.remove_connection(number);
             }
             return;
         }
-        let delay = self.line_delay(app, host);
-        let after = if self.is_open(app, host, true) { delay } else { self.give_up_after() };
-        let horizon = self.failover.as_ref().and_then(|f| f.lines.get(&number));
-        let at = horizon.map_or(0, |line| line.horizon[TO_HOST]).max(self.now + after);
-        self.queue.push(at, What::Failover(Happening::HungUp(number)));
+        let delay = self.connection_delay(app, host);
+        let after =
+            if self.is_client_path_open(app, host, true) { delay } else { self.give_up_after() };
+        let horizon = self.failover.as_ref().and_then(|f| f.connections.get(&number));
+        let at = horizon.map_or(0, |connection| connection.horizon[TO_HOST]).max(self.now + after);
+        self.queue.push(at, SimEvent::Failover(FailoverEvent::ClosedAtHost(number)));
     }
 
     /// Handles a message that arrives at a client.
-    pub(super) fn at_client(
+    pub(super) fn on_message_at_client(
         &mut self,
         number: u64,
-        (which, id): (usize, ConnectionId),
-        (message, mark): (ToClient, Option<Mark>),
-    ) -> Verdict {
+        (app_index, id): (usize, ConnectionId),
+        (message, trace_id): (ToClient, Option<MessageId>),
+    ) -> CheckResult {
         let Some(failover) = &self.failover else { return Ok(()) };
-        let line = failover.lines.get(&number);
-        let app = &failover.apps[which];
-        let held = app.lines.contains_key(&id);
-        let broken = line.is_some_and(|line| line.dead && line.client_open);
-        let late = line.is_none_or(|line| !line.after_close);
-        let lost = app.told_gone.contains(&id) || broken || (!held && late);
-        let fate = if lost { Fate::Nobody } else { Fate::Arrived };
-        self.trace.ends(self.now, mark, Lane::Failover(which), fate);
+        let connection = failover.connections.get(&number);
+        let app = &failover.apps[app_index];
+        let is_known = app.connections.contains_key(&id);
+        let broken = connection.is_some_and(|connection| connection.dead && connection.client_open);
+        let late = connection.is_none_or(|connection| !connection.after_close);
+        let lost = app.reported_closed.contains(&id) || broken || (!is_known && late);
+        let fate = if lost { DeliveryOutcome::NoReceiver } else { DeliveryOutcome::Arrived };
+        self.trace.record_delivery(self.now, trace_id, Lane::Failover(app_index), fate);
         if lost {
             return Ok(());
         }
-        if !held {
+        if !is_known {
             self.counts.add(Count::ClientLate);
         }
-        self.received(which, id, message)
+        self.receive_at_client(app_index, id, message)
     }
 
     /// Handles a client noticing that a connection has closed.
-    pub(super) fn line_gone(&mut self, number: u64) -> Verdict {
+    pub(super) fn on_closed_at_client(&mut self, number: u64) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
-        let Some(line) = failover.lines.get_mut(&number) else { return Ok(()) };
-        let (which, id, open) = (line.app, line.id, line.client_open);
-        line.client_open = false;
-        line.dead = true;
-        if !line.host_open {
-            failover.lines.remove(&number);
+        let Some(connection) = failover.connections.get_mut(&number) else { return Ok(()) };
+        let (app_index, id, open) = (connection.app, connection.id, connection.client_open);
+        connection.client_open = false;
+        connection.dead = true;
+        if !connection.host_open {
+            failover.connections.remove(&number);
         }
-        let app = &mut failover.apps[which];
-        if !open || app.lines.remove(&id).is_none() {
+        let app = &mut failover.apps[app_index];
+        if !open || app.connections.remove(&id).is_none() {
             return Ok(());
         }
-        app.told_gone.insert(id);
-        tell!(
+        app.reported_closed.insert(id);
+        trace_event!(
             self,
-            Told::In(Lane::Failover(which), Kind::Clients),
-            "client {which} loses connection {}",
+            TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
+            "client {app_index} loses connection {}",
             id.0
         );
-        self.tell_client(which, Input::Closed(id))
+        self.deliver_to_client(app_index, Input::Closed(id))
     }
 
-    fn forget_line(&mut self, number: u64) {
+    fn remove_connection(&mut self, number: u64) {
         if let Some(failover) = &mut self.failover {
-            failover.lines.remove(&number);
+            failover.connections.remove(&number);
         }
     }
 
     /// Closes the host's end of a connection. The client notices after a network delay or, if
     /// `silent` or partitioned, after a timeout.
-    pub(super) fn host_closes(&mut self, number: u64, silent: bool) {
+    pub(super) fn host_close(&mut self, number: u64, silent: bool) {
         let late = self.give_up_after();
-        let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else { return };
-        let (app, host, dead) = (line.app, line.host, line.dead);
-        let hears = self.is_open(app, host, false) && !silent;
-        let delay = self.line_delay(app, host);
+        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
+        else {
+            return;
+        };
+        let (app, host, dead) = (connection.app, connection.host, connection.dead);
+        let client_notices = self.is_client_path_open(app, host, false) && !silent;
+        let delay = self.connection_delay(app, host);
         let Some(failover) = &mut self.failover else { return };
-        let abrupt = failover.dice.one_in(4);
-        let Some(line) = failover.lines.get_mut(&number) else { return };
-        line.host_open = false;
-        line.dead |= abrupt || silent;
-        line.to_client.clear();
+        let abrupt = failover.rng.one_in(4);
+        let Some(connection) = failover.connections.get_mut(&number) else { return };
+        connection.host_open = false;
+        connection.dead |= abrupt || silent;
+        connection.to_client.clear();
         if dead {
             // The connection was already broken, so the client's notification is already scheduled.
             return;
         }
-        let after = self.now + if hears { delay } else { late };
-        let at = if line.dead { after } else { after.max(line.horizon[TO_CLIENT]) };
-        self.queue.push(at, What::Failover(Happening::Gone(number)));
+        let after = self.now + if client_notices { delay } else { late };
+        let at = if connection.dead { after } else { after.max(connection.horizon[TO_CLIENT]) };
+        self.queue.push(at, SimEvent::Failover(FailoverEvent::ClosedAtClient(number)));
     }
 }

@@ -20,7 +20,7 @@ impl Servers {
     pub(super) fn start(&mut self, lab: &Lab, program: &str, args: &str) {
         let path = lab.path(&format!("n{}.log", self.0.len()));
         let log = File::create(&path).expect("create a log file");
-        let mut command = lab.command_of(1, program.as_ref());
+        let mut command = lab.program_command(1, program.as_ref());
         command.args(args.split_whitespace()).current_dir(lab.path("")).stdin(Stdio::null());
         command.stderr(log.try_clone().expect("duplicate the log file")).stdout(log);
         self.0.push((command.spawn().expect("start a server"), path));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_tests::{Door, Lab, Node, eventually, measure};
+use quorate_tests::{HttpClient, Lab, Node, eventually, measure};
 use serde_json::json;
 
 use super::{Cluster, STARTUP_TIMEOUT};
@@ -20,7 +20,7 @@ impl<'a> Quorate<'a> {
     pub(crate) fn start(lab: &'a Lab) -> Self {
         let mut nodes = lab.nodes(3);
         nodes.iter_mut().for_each(Node::start);
-        lab.one_cluster(&nodes);
+        lab.await_cluster(&nodes);
         let cluster = Self { nodes, lab };
         cluster.cli(0, &["db", "create", "bench"]);
         cluster.cli(0, &["sql", "bench", "CREATE TABLE t (id INTEGER PRIMARY KEY, text TEXT)"]);
@@ -68,7 +68,8 @@ impl Cluster for Quorate<'_> {
 
     fn rows(&self, server: usize) -> Result<u64, Error> {
         let count = json!({ "sql": "SELECT count(*) FROM t" });
-        let (_, response) = Door::to(&self.nodes[server]).post("/db/bench/query", &count)?;
+        let (_, response) =
+            HttpClient::for_node(&self.nodes[server]).post("/db/bench/query", &count)?;
         Ok(response["results"][0]["rows"][0][0].as_u64().ok_or(response.to_string())?)
     }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use mysql_async::prelude::Queryable as _;
 use quorate_io::client::Client;
-use quorate_tests::{Used, worked_us};
+use quorate_tests::{ResourceUsage, system_busy_us};
 
 pub(crate) use self::etcd::Grpc;
 pub(crate) use self::quorate::{Http, admin_token};
@@ -75,7 +75,7 @@ pub(crate) struct Stats {
     /// The number of distinct log entries, if the server reports them.
     pub(crate) entries: usize,
     /// Resource usage of each server process.
-    pub(crate) servers: Used,
+    pub(crate) servers: ResourceUsage,
     /// CPU time of this process.
     pub(crate) client_cpu_us: u64,
     /// CPU usage of everything else on the machine, including kernel threads.
@@ -113,7 +113,8 @@ pub(crate) fn run(writers: Vec<Writer>, done: impl Fn() -> bool, pids: &[u32]) -
         }
         outcomes
     };
-    let usage = || (Used::now(pids), Used::now(&[std::process::id()]), worked_us());
+    let usage =
+        || (ResourceUsage::now(pids), ResourceUsage::now(&[std::process::id()]), system_busy_us());
     let (before, start) = (usage(), Instant::now());
     let outcomes = block_on(join_all(writers.into_iter().map(write)));
     let (elapsed, after) = (start.elapsed(), usage());

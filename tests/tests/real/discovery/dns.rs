@@ -60,7 +60,7 @@ fn nodes_wait_for_aaaa_records_that_appear_late() {
         wait_for_error(node, "cannot resolve all.test");
     }
     let _server = dnsmasq(&lab, &addresses, "");
-    lab.one_cluster(&nodes);
+    lab.await_cluster(&nodes);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_node_waits_for_its_join_target() {
     let (_, status) = lab.run(1, &["status", "--data", &second.data.to_string_lossy()]);
     assert!(status.contains("none of the listed nodes is reachable"), "{status}");
     first.start();
-    lab.one_cluster([&first, &second]);
+    lab.await_cluster([&first, &second]);
 }
 
 #[test]
@@ -136,5 +136,5 @@ fn the_settings_of_the_compose_file_form_a_cluster() {
         records += &format!(" --host-record={name}.test,10.77.0.{host}");
     }
     let _server = dnsmasq(&lab, &[], &records);
-    assert_eq!(lab.one_cluster(&nodes).servers.len(), 3);
+    assert_eq!(lab.await_cluster(&nodes).servers.len(), 3);
 }

@@ -170,7 +170,7 @@ fn pod_probe(lab: &Lab, name: &str, variable: String) -> Node {
 /// Starts the node alone on an empty volume, and deletes the volume afterwards.
 fn assert_empty_node_serves_nothing(lab: &Lab, node: &mut Node) {
     node.start();
-    lab.one_cluster([&*node]);
+    lab.await_cluster([&*node]);
     holds_for("the node is not ready", Duration::from_secs(1), || match node.get("/readyz")? {
         (503, _) => Ok(()),
         other => Err(format!("{other:?}")),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use quorate_tests::{Door, Lab, Node, eventually, holds_for};
+use quorate_tests::{HttpClient, Lab, Node, eventually, holds_for};
 use serde_json::{Value, json};
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(180);
@@ -15,7 +15,7 @@ pub(super) const SERVER_HOST: usize = 6;
 pub(super) const SERVER_IP: &str = "10.77.0.6";
 
 pub(super) fn network() -> Lab {
-    Lab::wired(SERVER_HOST)
+    Lab::bridged(SERVER_HOST)
 }
 
 /// The addresses of the first `count` hosts after they have changed `generation` times.
@@ -34,7 +34,7 @@ pub(super) fn tool(lab: &Lab, program: &str, args: &str) -> Command {
         .into_iter()
         .find(|path| path.exists())
         .unwrap_or_else(|| panic!("{program} is missing; run tests/install-cloud-tools.sh"));
-    let mut command = lab.command_of(SERVER_HOST, &path);
+    let mut command = lab.program_command(SERVER_HOST, &path);
     // The developer's own credentials, kubeconfig and proxy must not apply.
     command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("HOME", lab.path(""));
     command.current_dir(lab.path("")).args(args.split_whitespace()).stdin(Stdio::null());
@@ -184,7 +184,7 @@ pub(super) fn assert_no_bootstrap(nodes: &[&Node]) {
 #[track_caller]
 fn sql(node: &Node, statement: &str) -> String {
     eventually(statement, DEADLINE, || {
-        match Door::to(node).post("/db/demo/execute", &json!({ "sql": statement }))? {
+        match HttpClient::for_node(node).post("/db/demo/execute", &json!({ "sql": statement }))? {
             (200, response) => Ok(response.to_string()),
             (_, response) => Err(response.to_string()),
         }
@@ -200,7 +200,7 @@ pub(super) fn lifecycle(
 ) {
     publish(&mut nodes[..3], &addresses(3, 0));
     nodes[..3].iter_mut().for_each(Node::start);
-    lab.one_cluster(&nodes[..3]);
+    lab.await_cluster(&nodes[..3]);
     eventually("the database is created", DEADLINE, || {
         let (code, text) =
             lab.run(1, &["db", "create", "demo", "--data", &nodes[0].data.to_string_lossy()]);
@@ -211,7 +211,7 @@ pub(super) fn lifecycle(
 
     publish(nodes, &addresses(4, 0));
     nodes[3].start();
-    lab.one_cluster(&*nodes);
+    lab.await_cluster(&*nodes);
     change_addresses(lab, nodes, 1, publish);
 }
 
@@ -222,7 +222,7 @@ pub(super) fn change_addresses(
     generation: usize,
     publish: impl FnOnce(&mut [Node], &[String]),
 ) {
-    let before = lab.one_cluster(&*nodes);
+    let before = lab.await_cluster(&*nodes);
     let last_write = format!("before move {generation}");
     sql(&nodes[3], &format!("INSERT OR IGNORE INTO t VALUES ('{last_write}')"));
     nodes.iter_mut().for_each(Node::kill);
@@ -233,8 +233,8 @@ pub(super) fn change_addresses(
     }
     publish(nodes, &addresses);
     nodes.iter_mut().for_each(Node::start);
-    assert_eq!(lab.one_cluster(&*nodes).cluster, before.cluster);
-    lab.until(&nodes[0], "lists the new addresses", |view| {
+    assert_eq!(lab.await_cluster(&*nodes).cluster, before.cluster);
+    lab.wait_until(&nodes[0], "lists the new addresses", |view| {
         view.servers
             .iter()
             .zip(&addresses)
@@ -255,5 +255,5 @@ pub(super) fn assert_cluster_survives(lab: &Lab, nodes: &[Node], message: &str) 
         wait_for_error(node, message);
         sql(node, "INSERT INTO t VALUES (hex(randomblob(8)))");
     }
-    lab.one_cluster(nodes);
+    lab.await_cluster(nodes);
 }
