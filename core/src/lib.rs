@@ -53,13 +53,11 @@
 
 pub mod client;
 pub mod configuration;
-pub mod copies;
 pub mod engine;
 mod faults;
 mod ids;
 mod log_types;
 pub mod marks;
-pub mod measures;
 pub mod node;
 mod packet_kind;
 mod protocol;
@@ -67,8 +65,10 @@ pub mod raft;
 mod recover;
 pub mod shard;
 pub mod snapshot_read;
+pub mod stats;
 mod storage;
 mod time;
+pub mod transfer;
 pub mod wire;
 
 pub use faults::Fault;
@@ -89,4 +89,6 @@ pub use storage::{
 pub use time::Time;
 
 #[cfg(quorate_faults)]
-pub use faults::{active as has_fault, set as set_fault};
+pub use faults::active as has_fault;
+#[cfg(quorate_faults)]
+pub use faults::set as set_fault;

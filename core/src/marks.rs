@@ -177,7 +177,9 @@ mod counts {
 #[cfg(any(test, feature = "marks"))]
 pub(crate) use counts::reach;
 #[cfg(any(test, feature = "marks"))]
-pub use counts::{reached, take};
+pub use counts::reached;
+#[cfg(any(test, feature = "marks"))]
+pub use counts::take;
 
 /// Does nothing, because marks are not counted in this build.
 #[cfg(not(any(test, feature = "marks")))]

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 
 use thiserror::Error;
 
-use crate::configuration::{self, ConfigCommand, Configuration, Rejection};
+use crate::configuration;
+use crate::configuration::{ConfigCommand, Configuration, Rejection};
 use crate::engine::Position;
 use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Membership, Payload, Snapshot};

@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use proptest::prelude::*;
-use quorate_core::configuration::{self, Addresses, ConfigCommand, Configuration};
-use quorate_core::copies::CopyMessage;
+use quorate_core::configuration::{Addresses, ConfigCommand, Configuration};
 use quorate_core::engine::Transaction;
-use quorate_core::measures::{NodeStats, OwnedShard, PacketCount, Traffic};
 use quorate_core::raft::{AckWatermark, Body, Entry, Latency, Message, Payload, Snapshot};
 use quorate_core::shard::{HashUnavailable, Reply, ShardError, SqlKind, VerifyMark};
+use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, Traffic};
+use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::{
     Announce, DATAGRAM_BYTES_MAX, Hello, LastHeard, PACKET_BYTES_MAX, Packet, PacketKind, Request,
     Response, StaleReason, WireError, decode_announce, decode_packet, encode_announce,
     encode_packet, group_hash,
 };
-use quorate_core::{ClusterId, Incarnation, Index, LogId, NodeId, Term};
+use quorate_core::{ClusterId, Incarnation, Index, LogId, NodeId, Term, configuration};
 
 fn address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 2434))

@@ -5,10 +5,10 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use quorate_core::copies::{ChunkData, ChunkLayout};
 use quorate_core::engine::{Engine as _, Position, SqlLimits, Statement, Transaction};
+use quorate_core::transfer::{ChunkData, ChunkLayout};
 use quorate_core::{Generation, Index, LogId, Term};
-use quorate_io::copies::{CopyFiles, EvictionPolicy, IncomingFile, SnapshotSource};
+use quorate_io::snapshot::{CopyFiles, EvictionPolicy, IncomingFile, SnapshotSource};
 
 const LOG: LogId = LogId(1);
 

@@ -16,7 +16,7 @@ use quorate_core::engine::{
     Effect, Engine, Position, Reader, SqlLimits, Statement, Transaction, Value,
 };
 use quorate_core::{Index, Term};
-use quorate_io::engine::SqliteEngine;
+use quorate_io::sqlite::SqliteEngine;
 
 type BenchResult<T> = Result<T, Box<dyn Error>>;
 

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_core::raft::{Entry, Index, Payload};
 use quorate_core::{LogId, PersistId, StorageOp, Term};
-use quorate_io::store::{Completion, Options, Store, open};
+use quorate_io::log_store::{Completion, Options, Store, open};
 
 /// Payload size at which an entry's frame occupies exactly one block.
 const DATA_BYTES: usize = 3_900;

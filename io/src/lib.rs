@@ -10,16 +10,16 @@
 pub mod client;
 pub mod config;
 #[cfg(feature = "node")]
-pub mod copies;
-#[cfg(feature = "node")]
 pub mod discovery;
-#[cfg(feature = "node")]
-pub mod engine;
-mod lull;
+pub mod log_store;
 pub mod net;
 #[cfg(feature = "node")]
 pub mod runtime;
-pub mod store;
+#[cfg(feature = "node")]
+pub mod snapshot;
+mod spin_wait;
+#[cfg(feature = "node")]
+pub mod sqlite;
 
 #[cfg(feature = "node")]
 use quorate_sqlite as _;

@@ -1,11 +1,12 @@
 //! The error type shared by all commands, and the exit codes that scripts rely on.
 
-use std::io::{self, Write as _};
+use std::io;
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use thiserror::Error;
 
-use crate::terminal::printable;
+use crate::output::terminal::printable;
 
 /// A command failure. The variant determines the exit code.
 #[derive(Debug, Error)]

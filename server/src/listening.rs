@@ -110,7 +110,7 @@ impl BoundListener {
         mut ended: watch::Receiver<bool>,
         connection: impl Fn(TcpStream, SocketAddr) -> F,
     ) {
-        let all = crate::start::connection_limit(slots);
+        let all = crate::commands::start::connection_limit(slots);
         let slots = Arc::new(Semaphore::new(usize::try_from(all).unwrap_or(usize::MAX)));
         let limiter = Arc::new(ConnectionLimiter {
             per_host_max: all / 4 * 3,

@@ -2,33 +2,20 @@
 //! `quorate-core`, and the I/O in `quorate-io`.
 #![forbid(unsafe_code)]
 
+mod api;
+mod api_client;
+pub(crate) mod auth;
 mod cli;
-mod client;
-mod clients;
 mod commands;
-mod configure;
-mod copies;
-mod copy_status;
-mod databases;
 mod exit;
-mod gathered;
+pub(crate) mod hrana;
 mod http;
 mod listening;
-mod merge;
-mod playground;
-mod presence;
-mod proxy;
-mod recover;
-mod restore;
-mod shell;
+mod native;
+mod node_info;
+mod output;
+pub(crate) mod proxy;
 mod signals;
-mod start;
-mod table;
-mod terminal;
-mod token;
-mod users;
-mod verify;
-mod view;
 
 use std::process::ExitCode;
 
@@ -37,22 +24,22 @@ use cli::Command;
 
 fn main() -> ExitCode {
     let done = match cli::Cli::parse().command {
-        Command::Start(args) => start::run(&args),
+        Command::Start(args) => commands::start::run(&args),
         Command::Status(args) => commands::status(&args),
         Command::Stop(args) => commands::stop(&args),
         Command::Server(args) => commands::server(&args),
-        Command::Db(args) => databases::db(&args),
-        Command::User(args) => users::user(&args),
-        Command::Sql(args) => databases::sql(&args),
-        Command::Shell(args) => shell::run(&args),
-        Command::Proxy(args) => proxy::run(&args),
-        Command::Playground(args) => playground::run(&args),
-        Command::Verify(args) => verify::verify(&args),
-        Command::Sync(args) => copies::sync(&args),
-        Command::Backup(args) => copies::backup(&args),
-        Command::Restore(args) => restore::restore(&args),
-        Command::Merge(args) => merge::run(&args),
-        Command::Recover(args) => recover::run(&args),
+        Command::Db(args) => commands::db::db(&args),
+        Command::User(args) => commands::user::user(&args),
+        Command::Sql(args) => commands::db::sql(&args),
+        Command::Shell(args) => commands::shell::run(&args),
+        Command::Proxy(args) => commands::proxy::run(&args),
+        Command::Playground(args) => commands::playground::run(&args),
+        Command::Verify(args) => commands::verify::verify(&args),
+        Command::Sync(args) => commands::sync_backup::sync(&args),
+        Command::Backup(args) => commands::sync_backup::backup(&args),
+        Command::Restore(args) => commands::restore::restore(&args),
+        Command::Merge(args) => commands::merge::run(&args),
+        Command::Recover(args) => commands::recover::run(&args),
         Command::Completions { shell } => commands::completions(shell),
     };
     match done {

@@ -20,7 +20,7 @@ pub mod counts;
 pub mod disk;
 pub mod hash;
 pub mod liveness;
-pub mod messengers;
+pub mod message_bench;
 pub mod network;
 pub mod outcome;
 pub mod plan;

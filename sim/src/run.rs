@@ -1,7 +1,8 @@
 //! Entry points that run a seed or a plan and return its report.
 
 use std::cell::RefCell;
-use std::panic::{self, AssertUnwindSafe};
+use std::panic;
+use std::panic::AssertUnwindSafe;
 use std::sync::Once;
 
 use quorate_core::marks;

@@ -6,8 +6,8 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use quorate_core::Node;
-use quorate_core::wire::{self, Packet};
+use quorate_core::wire::Packet;
+use quorate_core::{Node, wire};
 
 use crate::view::{DeliveryOutcome, Lane, MessageId, MessageInfo, Recording, TraceEvent};
 

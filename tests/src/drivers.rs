@@ -4,7 +4,8 @@
 //! Lock files next to the scripts pin all versions and hashes. `npm` and `pip` download from
 //! whichever registry they are configured to use.
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;

@@ -12,11 +12,11 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::binary::quorate;
-use crate::limit::Watchdog;
 use crate::net::{Namespace, free_port};
 use crate::node::Node;
 use crate::view::View;
 use crate::wait::eventually;
+use crate::watchdog::Watchdog;
 
 /// The timeout for a cluster to converge, sized for a machine that is busy with other tests.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(40);

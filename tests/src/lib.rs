@@ -16,25 +16,25 @@
 //! that hangs aborts its process after 15 minutes and reports its child processes and logs.
 
 pub mod binary;
-mod door;
 pub mod drivers;
+mod http_client;
 mod lab;
-mod limit;
 mod net;
 mod node;
 mod proxy;
 mod pty;
-mod used;
+mod resource_usage;
 mod view;
 mod wait;
+mod watchdog;
 
 pub use binary::quorate;
-pub use door::HttpClient;
+pub use http_client::HttpClient;
 pub use lab::{Lab, check_converged, hazelcast_xml};
-pub use limit::Watchdog;
 pub use node::Node;
 pub use proxy::{Proxy, exchange};
 pub use pty::Pty;
-pub use used::{ResourceUsage, resident_kb, system_busy_us};
+pub use resource_usage::{ResourceUsage, resident_kb, system_busy_us};
 pub use view::{Server, View};
 pub use wait::{StopOnDrop, eventually, holds_for, measure};
+pub use watchdog::Watchdog;

@@ -1,6 +1,7 @@
 //! A `quorate start` process that tests can start, kill, freeze and query.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs;
+use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::layout::Layout;
-use crate::copies::CopyReport;
 use crate::engine::{Position, Rows, Transaction};
 use crate::ids::{LogId, NodeId};
 use crate::shard::{ConsistencyToken, Reply, ShardError, ShardId, SqlKind, TransactionId};
+use crate::transfer::CopyReport;
 
 /// Identifies a connection to a server. Assigned by the client and never reused.
 #[derive(

@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::configuration::CopyStatus;
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 

@@ -20,7 +20,7 @@
 //! layout that servers send ([`Layout::from_config`]).
 
 mod api;
-mod flights;
+mod in_flight;
 mod layout;
 mod requests;
 mod serve;
@@ -45,10 +45,11 @@ pub use serve::{
     TIMEOUT_MAX, greeting,
 };
 
-use crate::copies::CopyReport;
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::ids::{LogId, NodeId};
 use crate::time::Time;
+use crate::transfer::CopyReport;
 
 /// The sizes of a client's collections, all of which are bounded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

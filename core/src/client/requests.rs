@@ -7,14 +7,15 @@ use super::api::{
     ClientError, ClientResponse, ClientResult, ConnectionId, Output, ReadConsistency, Request,
     RequestKind, TicketId,
 };
-use super::flights::{InFlight, InFlightKind};
+use super::in_flight::{InFlight, InFlightKind};
 use super::layout::Layout;
 use super::session::{SeenPosition, Session, SessionKey};
 use super::transactions::transaction_result;
 use super::{Client, ClientUsage, backoff};
 use crate::configuration::MAIN;
 use crate::engine::{Position, Transaction};
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
 use crate::shard::{

@@ -7,11 +7,11 @@ use std::time::Duration;
 use super::api::{ConnectionId, Event, Output, Strategy, ToServer};
 use super::layout::Layout;
 use super::{Client, backoff};
-use crate::copies::CopyReport;
 use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
 use crate::shard::ShardId;
 use crate::time::Time;
+use crate::transfer::CopyReport;
 
 /// Maximum number of concurrent connection attempts.
 const DIALING_MAX: usize = 3;

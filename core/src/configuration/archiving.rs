@@ -7,10 +7,9 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::bringing::ensure_placement;
+use super::import::ensure_placement;
 use super::{
-    Absorption, Applied, ConfigCommand, Configuration, ImportedDatabase, Rejection, ShardRef,
-    merging,
+    Absorption, Applied, ConfigCommand, Configuration, ImportedDatabase, Rejection, ShardRef, merge,
 };
 use crate::ids::{ClusterId, DatabaseId, NodeId};
 
@@ -62,7 +61,7 @@ pub(super) fn dissolve(
     if !config.without(archived).matches_import(imported) {
         return Err(Rejection::ImportMismatch);
     }
-    merging::mark_dissolved(config, into, addresses, !imported.is_empty())?;
+    merge::mark_dissolved(config, into, addresses, !imported.is_empty())?;
     for database in config.databases.values_mut().filter(|db| archived.contains(&db.id)) {
         for shard in Arc::make_mut(database).shards.values_mut() {
             Arc::make_mut(shard).copies.clear();

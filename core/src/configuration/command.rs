@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::cluster::{Configuration, Defaults};
 use super::database::CopyStatus;
-use super::document::{Configuration, Defaults};
 use super::rejection::Rejection;
 use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 use super::rules::{DatabaseRules, ShardRules};

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::cluster::Configuration;
 use super::command::{Applied, ConfigCommand};
 use super::database::{CopyStatus, Database, MAIN, Shard};
-use super::document::Configuration;
 use super::ownership::ShardRef;
 use super::placement;
 use super::rejection::{Rejection, check_server_name};

@@ -1,10 +1,10 @@
 //! Applies a command to the cluster configuration by dispatching it to its transition.
 
+use super::cluster::{Absorption, Configuration, Defaults};
 use super::command::{Applied, ConfigCommand, change, server_mut};
-use super::document::{Absorption, Configuration, Defaults};
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
-use super::{archiving, bringing, databases, merging, servers, users};
+use super::{archiving, databases, import, merge, servers, users};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, LogId, NodeId};
 
 /// Applies `command` to the configuration, which is `NotNeeded` before the cluster is bootstrapped.
@@ -120,7 +120,7 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         ConfigCommand::SetRegistration { node, registration } => {
             Ok(change(&mut server_mut(config, *node)?.registration, *registration))
         }
-        ConfigCommand::Absorb { cluster } => merging::absorb(config, *cluster),
+        ConfigCommand::Absorb { cluster } => merge::absorb(config, *cluster),
         ConfigCommand::WithdrawAbsorb { cluster } => match config.absorbed.get(cluster) {
             // An offer with a reservation is released only by the source cluster or an operator.
             Some(Absorption::Offered) if config.reservations.contains_key(cluster) => {
@@ -132,28 +132,24 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
             }
             Some(Absorption::Done | Absorption::Abandoned) | None => Ok(Applied::Unchanged),
         },
-        ConfigCommand::Absorbed { cluster } => merging::mark_absorbed(config, *cluster),
-        ConfigCommand::Dissolve { into, addresses } => merging::dissolve(config, *into, addresses),
+        ConfigCommand::Absorbed { cluster } => merge::mark_absorbed(config, *cluster),
+        ConfigCommand::Dissolve { into, addresses } => merge::dissolve(config, *into, addresses),
         ConfigCommand::Reserve { cluster, reservation } => {
-            bringing::reserve(config, *cluster, reservation)
+            import::reserve(config, *cluster, reservation)
         }
-        ConfigCommand::Release { cluster, attempt } => {
-            bringing::release(config, *cluster, *attempt)
-        }
+        ConfigCommand::Release { cluster, attempt } => import::release(config, *cluster, *attempt),
         ConfigCommand::DissolveImporting { into, addresses, databases } => {
-            bringing::dissolve(config, *into, addresses, databases)
+            import::dissolve(config, *into, addresses, databases)
         }
         ConfigCommand::DissolveArchiving { into, addresses, databases, archived } => {
             archiving::dissolve(config, *into, addresses, databases, archived)
         }
         ConfigCommand::Readmit { cluster } => Ok(archiving::readmit(config, *cluster)),
-        ConfigCommand::Recover { cluster, survivor } => {
-            merging::recover(config, *cluster, *survivor)
-        }
+        ConfigCommand::Recover { cluster, survivor } => merge::recover(config, *cluster, *survivor),
         ConfigCommand::User { name, change } => users::transition(config, name, change),
         ConfigCommand::DropDatabase { name } => match config.databases.remove(name) {
             Some(_) => Ok(Applied::Changed),
-            None => bringing::drop_reserved_name(config, name)
+            None => import::drop_reserved_name(config, name)
                 .ok_or_else(|| Rejection::UnknownDatabase { name: name.clone() }),
         },
         database_command => databases::transition(config, database_command),

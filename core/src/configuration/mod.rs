@@ -18,14 +18,14 @@
 //! ```
 
 mod archiving;
-mod bringing;
+mod bootstrap;
+mod cluster;
 mod command;
 mod database;
 mod databases;
 mod dispatch;
-mod document;
-mod founding;
-mod merging;
+mod import;
+mod merge;
 mod moves;
 mod ownership;
 mod placement;
@@ -43,14 +43,14 @@ mod user;
 mod users;
 mod validation;
 
+pub use cluster::{Absorption, AutoRemove, Configuration, Defaults, Dissolved};
 pub use command::{Applied, ConfigCommand, OperatorChange, RemoveReason};
 pub use database::{
     CopyStatus, Database, ExecutionMode, IGNORED_SHARD_NAMES, ImportOrigin, MAIN, PlacementEntry,
     PlacementRule, QuorumRule, Settings, Shard, ShardBootstrap, WILDCARD,
 };
 pub use dispatch::apply;
-pub use document::{Absorption, AutoRemove, Configuration, Defaults, Dissolved};
-pub(crate) use merging::take_over;
+pub(crate) use merge::take_over;
 pub use moves::{ShardChange, ShardPresence, placement_changes, preview};
 pub use ownership::{ShardRef, preferred_owner};
 pub use plan::{PeerHealth, plan, plan_shard};

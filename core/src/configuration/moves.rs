@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use core::fmt;
 
+use super::cluster::Configuration;
 use super::command::ConfigCommand;
 use super::dispatch::apply;
-use super::document::Configuration;
 use super::ownership::ShardRef;
 use super::rejection::Rejection;
 use crate::ids::{LogId, NodeId};

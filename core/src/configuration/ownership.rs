@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::cluster::Configuration;
 use super::database::{CopyStatus, Database, PlacementEntry, QuorumRule, Shard};
-use super::document::Configuration;
 use super::rotation;
 use super::server::{Role, Server, ServerStatus};
 use crate::ids::{LogId, NodeId};

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::cluster::Configuration;
 use super::database::{CopyStatus, PlacementEntry, PlacementRule, Shard};
-use super::document::Configuration;
 use super::server::ServerStatus;
 use crate::ids::{ConfigVersion, NodeId};
 

@@ -4,11 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::cluster::Configuration;
 use super::database::CopyStatus;
-use super::document::Configuration;
 use super::ownership::ShardRef;
 use super::server::{Role, ServerStatus};
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::ids::NodeId;
 use crate::raft::{Membership, MembershipChange, Quorum, VoterSet};
 

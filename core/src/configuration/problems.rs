@@ -1,8 +1,8 @@
 //! Lists every reason why a command would be rejected.
 
+use super::cluster::Configuration;
 use super::command::ConfigCommand;
 use super::databases::{build_database, changed_database, new_database};
-use super::document::Configuration;
 use super::moves::preview;
 use super::rejection::Rejection;
 use super::validation::Validation;

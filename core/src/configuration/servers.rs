@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::cluster::Configuration;
 use super::command::{Applied, change, server_mut};
-use super::document::Configuration;
-use super::merging::mark_absorbed;
+use super::merge::mark_absorbed;
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
-use super::{
-    ConfigCommand, OperatorChange, RemoveReason, ShardRef, bringing, placement, validation,
-};
+use super::{ConfigCommand, OperatorChange, RemoveReason, ShardRef, import, placement, validation};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, NodeId};
 
 /// Adds a server, or updates the name, addresses and status of an existing one.
@@ -39,7 +37,7 @@ pub(super) fn join(
     };
     let from = from.filter(|(other, _)| *other != config.cluster);
     if !config.servers.contains_key(&node) && replaces.is_none() {
-        bringing::check_server_capacity(config, from)?;
+        import::check_server_capacity(config, from)?;
     }
     if let Some((other, Some(_))) = from
         && !config.absorbed.contains_key(&other)
@@ -84,7 +82,7 @@ pub(super) fn join(
     config.servers.insert(node, server);
     placement::add_server(config, node, replaces);
     if let Some((other, Some(was))) = from {
-        bringing::complete_import(config, other, was, node)?;
+        import::complete_import(config, other, was, node)?;
     }
     Ok(Applied::Changed)
 }
@@ -234,7 +232,7 @@ fn check_complete_copy_remains(config: &Configuration, node: NodeId) -> Result<(
 /// Rejects a change that would leave a shard without a master that has a complete copy.
 fn check_master_copy_remains(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
     for shard in config.shards() {
-        if bringing::is_pending_importer(shard.shard, node) {
+        if import::is_pending_importer(shard.shard, node) {
             return Err(last_copy(shard, node));
         }
         let is_master = shard.masters().any(|(id, _)| id == node);

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::cluster::Configuration;
 use super::command::{Applied, change};
-use super::document::Configuration;
 use super::rejection::Rejection;
 use super::user::{AccessToken, PasswordHash, User, UserChange, UserRole};
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use super::cluster::Configuration;
 use super::database::{
     CopyStatus, Database, IGNORED_SHARD_NAMES, MAIN, PlacementEntry, PlacementRule, QuorumRule,
     Settings, Shard, ShardBootstrap, WILDCARD, role_of_name,
 };
-use super::document::Configuration;
 use super::ownership::ShardRef;
 use super::placement;
 use super::rejection::{Rejection, check_server_name};

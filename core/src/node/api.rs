@@ -16,19 +16,19 @@ use super::{
 use crate::configuration::{
     Addresses, ConfigCommand, Configuration, Defaults, Registration, Rejection, Role,
 };
-use crate::copies::{CopyCall, CopyReport, CopyResult};
 use crate::engine::Transaction;
 use crate::ids::{
     ClusterId, CommandId, ConfigVersion, Generation, Incarnation, Index, LinkId, LogId, NodeId,
     PersistId, Term,
 };
-use crate::measures::{NodeStats, StatsUnavailable, Traffic};
 use crate::protocol::{Protocol, SqliteVersion};
 use crate::raft::{Entry, Limits, LogRead, ReadId, UnreadableEntry};
 use crate::shard::{
     EngineCall, EngineResponse, Reply as SqlReply, ShardId, ShardLimits, SqlKind, TransactionId,
 };
+use crate::stats::{NodeStats, StatsUnavailable, Traffic};
 use crate::storage::StorageOp;
+use crate::transfer::{CopyCall, CopyReport, CopyResult};
 use crate::wire::{BarrierScope, StaleReason};
 
 /// The node's timer intervals and timeouts.

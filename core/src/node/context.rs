@@ -12,14 +12,14 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
 use super::identity::LocalIdentity;
-use super::links::{Links, push_packet};
+use super::peers::links::{Links, push_packet};
 use super::{Counters, NodeConfig, Output, Reply, State};
 use crate::configuration::Configuration;
-use crate::copies::CopyMessage;
 use crate::ids::{CommandId, LinkId, LogId, NodeId};
 use crate::raft::Raft;
 use crate::shard::CopyIdentity;
 use crate::time::Time;
+use crate::transfer::CopyMessage;
 use crate::wire::{Hello, Packet};
 
 /// Read-only access to the time, the settings, the links and the cluster configuration.
@@ -169,4 +169,5 @@ macro_rules! context {
     };
 }
 
-pub(super) use {context, view};
+pub(super) use context;
+pub(super) use view;

@@ -13,50 +13,20 @@
 //! `context`, and returns whatever another component must act on. The `impl Node` blocks connect
 //! the components, and hold the logic that spans the node's lifecycle (joining, leaving, merging).
 
-mod admission;
-mod advice;
+mod advance;
 mod api;
-mod barrier;
-mod bringing;
-mod conflict;
 mod context;
-mod coordinator;
-mod copies;
-mod detector;
-mod dialer;
-mod discovery;
-mod document;
-mod dropped;
+mod control;
 mod identity;
-mod joining;
-mod leaving;
-mod links;
-mod local_peers;
-mod measuring;
-mod merge;
-mod orders;
+mod lifecycle;
+mod peers;
 mod persist;
-mod present;
-mod promises;
-mod reach;
-mod readiness;
-mod report;
-mod request_checks;
-mod requests;
-mod restore;
 mod schedule;
-mod seeds;
-mod settle;
-mod shard_duties;
 mod shards;
-mod shown;
-mod sql;
-mod sqlite_versions;
-mod stuck;
+mod status;
+mod sync;
 #[cfg(test)]
 mod tests;
-mod twin;
-mod verify;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -65,29 +35,30 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
-pub use advice::RecoveryAdvice;
 pub use api::{
     ArchivedShard, Command, CommandError, Counters, DialError, Event, Input, JoinOptions, NoQuorum,
     NodeConfig, Output, Reply, SqlRequest, State, Status, StopReason, SyncMethod, Timings,
 };
-pub use conflict::MergeError;
-pub use seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
+pub use lifecycle::conflict::MergeError;
+pub use peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
+pub use status::advice::RecoveryAdvice;
 
 use crate::configuration::Configuration;
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::raft::{Raft, RaftSettings, SnapshotData};
 use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
-use crate::wire::{self, Packet};
+use crate::wire;
+use crate::wire::Packet;
 use context::{context, view};
-pub use document::decode_command;
+pub use control::config_log::decode_command;
 use identity::LocalIdentity;
-pub use local_peers::{LocalAccess, LocalPeers};
-pub use orders::{LocalCopyStatus, ResyncStatus};
+pub use peers::local_peers::{LocalAccess, LocalPeers};
 use persist::AfterPersist;
-pub use readiness::{NotReady, ReadyFor};
-use sql::local_shards;
-pub use stuck::StuckShard;
+use shards::sql_router::local_shards;
+pub use shards::stuck::StuckShard;
+pub use status::readiness::{NotReady, ReadyFor};
+pub use sync::resync::{LocalCopyStatus, ResyncStatus};
 
 /// One node of a cluster. See the crate's documentation for the contract.
 #[derive(Debug)]
@@ -109,26 +80,26 @@ pub struct Node {
     /// The configuration that peers relayed after this node's removal: see [`Node::latest_config`].
     relayed_config: Option<Arc<Configuration>>,
 
-    reported: report::Reported,
-    links: links::Links,
-    twins: twin::Twins,
+    reported: status::report::Reported,
+    links: peers::links::Links,
+    twins: peers::duplicate_id::Twins,
     local_peers: LocalPeers,
-    sqlite_versions: sqlite_versions::SqliteVersions,
-    dialer: dialer::Dialer,
-    detector: detector::FailureDetector,
-    discovery: discovery::Discovery,
-    joining: joining::JoinState,
-    leaving: leaving::LeaveState,
-    coordinator: coordinator::CoordinatorState,
-    requests: requests::Requests,
-    merge: merge::MergeState,
-    import_source: bringing::ImportSource,
-    shards: shards::ShardRegistry,
-    duties: shard_duties::ShardDuties,
-    sql: sql::SqlRouter,
-    copies: copies::Copies,
-    restores: restore::Restores,
-    stats_collector: measuring::StatsCollector,
+    sqlite_versions: peers::sqlite_versions::SqliteVersions,
+    dialer: peers::dialer::Dialer,
+    detector: peers::failure_detector::FailureDetector,
+    discovery: lifecycle::discovery::Discovery,
+    joining: lifecycle::join::JoinState,
+    leaving: lifecycle::leave::LeaveState,
+    coordinator: control::coordinator::CoordinatorState,
+    requests: control::requests::Requests,
+    merge: lifecycle::merge::MergeState,
+    import_source: lifecycle::import::ImportSource,
+    shards: shards::registry::ShardRegistry,
+    duties: shards::duties::ShardDuties,
+    sql: shards::sql_router::SqlRouter,
+    copies: sync::Copies,
+    restores: sync::restore::Restores,
+    stats_collector: status::stats::StatsCollector,
     counters: Counters,
     schedule: schedule::Schedule,
 }
@@ -158,26 +129,26 @@ impl Node {
 
             cluster_config: None,
             relayed_config: None,
-            reported: report::Reported::default(),
-            links: links::Links::new(peer_incarnations),
+            reported: status::report::Reported::default(),
+            links: peers::links::Links::new(peer_incarnations),
             local_peers,
-            twins: twin::Twins::default(),
-            sqlite_versions: sqlite_versions::SqliteVersions::default(),
-            dialer: dialer::Dialer::default(),
-            detector: detector::FailureDetector::default(),
-            discovery: discovery::Discovery::default(),
-            joining: joining::JoinState::default(),
-            leaving: leaving::LeaveState::default(),
-            coordinator: coordinator::CoordinatorState::default(),
-            requests: requests::Requests::default(),
-            merge: merge::MergeState::new(now, logs.keys().copied().collect()),
-            import_source: bringing::ImportSource::default(),
-            shards: shards::ShardRegistry::default(),
-            duties: shard_duties::ShardDuties::default(),
-            sql: sql::SqlRouter::default(),
-            copies: copies::Copies::default(),
-            restores: restore::Restores::default(),
-            stats_collector: measuring::StatsCollector::default(),
+            twins: peers::duplicate_id::Twins::default(),
+            sqlite_versions: peers::sqlite_versions::SqliteVersions::default(),
+            dialer: peers::dialer::Dialer::default(),
+            detector: peers::failure_detector::FailureDetector::default(),
+            discovery: lifecycle::discovery::Discovery::default(),
+            joining: lifecycle::join::JoinState::default(),
+            leaving: lifecycle::leave::LeaveState::default(),
+            coordinator: control::coordinator::CoordinatorState::default(),
+            requests: control::requests::Requests::default(),
+            merge: lifecycle::merge::MergeState::new(now, logs.keys().copied().collect()),
+            import_source: lifecycle::import::ImportSource::default(),
+            shards: shards::registry::ShardRegistry::default(),
+            duties: shards::duties::ShardDuties::default(),
+            sql: shards::sql_router::SqlRouter::default(),
+            copies: sync::Copies::default(),
+            restores: sync::restore::Restores::default(),
+            stats_collector: status::stats::StatsCollector::default(),
             counters: Counters::default(),
             schedule: schedule::Schedule::new(now),
         };
@@ -189,7 +160,7 @@ impl Node {
                 // The shard list may be outdated, and the shards' logs may be truncated too.
                 logs.values_mut().for_each(|log| log.damaged = true);
             }
-            node.shards = shards::ShardRegistry::from_recovered(logs);
+            node.shards = shards::registry::ShardRegistry::from_recovered(logs);
             node.persist.commit = configuration.hard_state.commit.max(configuration.snapshot.index);
             node.open_log(configuration);
         }
@@ -417,7 +388,7 @@ impl Node {
                     self.on_peer_leaving();
                 }
                 self.schedule.dial_at(self.now);
-                admission::report_untrusted(context!(self), link);
+                peers::admission::report_untrusted(context!(self), link);
                 self.merge.resolver.on_contact(self.now, info.cluster);
                 self.on_info(&info);
                 if !self.stopped {

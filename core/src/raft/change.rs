@@ -8,7 +8,8 @@ use super::progress::Progress;
 use super::{
     ConfigVersion, Index, LeaderState, Membership, NodeId, Payload, Raft, RoleState, VoterSet,
 };
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::marks::sometimes;
 use crate::time::Time;
 

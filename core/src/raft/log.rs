@@ -7,7 +7,8 @@
 use std::collections::VecDeque;
 
 use super::types::{Entry, Index, Membership, NodeId, Payload, Snapshot, Term, size_of_entry};
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::storage::UnloadedEntries;
 
 /// The entries after a snapshot. Independent of roles, votes and storage.

@@ -19,6 +19,7 @@
 //! take_restored, take_committed                           apply to the state machine
 //! ```
 
+mod ack_watermark;
 mod change;
 mod election;
 mod fetch;
@@ -28,7 +29,6 @@ mod log;
 mod model;
 mod outbox;
 mod progress;
-mod promise;
 mod quorum;
 mod read;
 mod replication;
@@ -50,12 +50,12 @@ pub use fetch::UnreadableEntry;
 pub use latency::Latency;
 use log::Log;
 
+pub use ack_watermark::AckWatermark;
 #[cfg(feature = "model")]
 pub use model::TimerEvent;
 pub use outbox::Ticket;
 use outbox::{DurabilityBarrier, Outbox};
 use progress::Progress;
-pub use promise::AckWatermark;
 pub use quorum::Quorum;
 pub use read::ReadError;
 use read::Reads;
@@ -64,7 +64,8 @@ pub use types::{
     Snapshot, Term, VoterSet, size_of_entry,
 };
 
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::ids::{Generation, LogId};
 use crate::storage::{HardState, RecoveredLog, StorageOp, Window};
 use crate::time::Time;

@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 
 use super::types::{Body, Index, Message, NodeId, Term};
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::storage::StorageOp;
 use crate::time::Time;
 

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use super::latency::LatencyTracker;
-use super::types::Index;
-use super::types::ReadId;
+use super::types::{Index, ReadId};
 use crate::time::Time;
 
 /// How the leader currently replicates to a member.

@@ -6,7 +6,8 @@
 //! membership needs a quorum of both voter sets.
 
 use super::types::{Index, Membership, NodeId, VoterSet};
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 
 /// Evaluates quorums of one or two voter sets.
 #[derive(Clone, Copy, Debug)]

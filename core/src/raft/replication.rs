@@ -5,7 +5,8 @@ use super::{
     Body, COMMIT_NOTIFY_DELAY, DurabilityBarrier, Entry, Index, NodeId, Payload, Quorum, Raft,
     RoleState, Snapshot, SnapshotData, Term, size_of_entry,
 };
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::marks::sometimes;
 use crate::storage::StorageOp;
 use crate::time::Time;

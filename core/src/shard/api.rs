@@ -575,7 +575,7 @@ pub struct ShardLimits {
     pub full_sync_threshold: u64,
     /// Chunk size of a full sync in bytes, at most [`ChunkLayout::CHUNK_MAX`].
     ///
-    /// [`ChunkLayout::CHUNK_MAX`]: crate::copies::FileShape::CHUNK_MAX
+    /// [`ChunkLayout::CHUNK_MAX`]: crate::transfer::FileShape::CHUNK_MAX
     pub chunk_bytes: u32,
     /// Rate limit for one full sync in bytes per second. `NotNeeded` means unlimited.
     pub copy_rate_max: Option<u64>,

@@ -19,11 +19,12 @@
 
 use std::collections::VecDeque;
 
-use super::follow::PendingEngineCall;
+use super::apply::PendingEngineCall;
 use super::types::TransactionId;
 use super::{EngineCallKind, Reply, RequestId, Shard, ShardError, Write, WriteKind};
 use crate::engine::{Outcome, Position, StepResult, Transaction, WriteRights};
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::time::Time;
 
 /// Maximum number of queued requests per interactive transaction.

@@ -13,24 +13,24 @@
 //! * No request in a batch is answered before its entry is committed, not even an error or a read.
 //! * Any engine call may fail. The copy is then reopened and resumes from its stored position.
 
-mod answers;
 mod api;
+mod apply;
+mod backoff;
 mod catch_up;
-mod copy;
+mod compaction;
 mod entry;
-mod failing;
-mod follow;
+mod full_sync;
+mod identity;
 mod interactive;
-mod name;
 mod reads;
 mod recovery;
+mod replies;
 mod restore;
-mod retain;
 mod schema_gate;
 mod seal;
 mod session;
-mod silence;
 mod snapshots;
+mod stall_detector;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -46,8 +46,8 @@ pub use api::{
     Write,
 };
 pub use entry::{effects, is_mark, records, restored_stage};
+pub use identity::CopyIdentity;
 pub use interactive::TransactionStep;
-pub use name::CopyIdentity;
 pub use restore::{RestoreInstall, RestoreState};
 pub use session::{CachedResponse, Session};
 pub(crate) use snapshots::too_many_snapshots;
@@ -82,7 +82,7 @@ enum CopyState {
     /// Must be replaced; reopening would not help.
     Broken(Fault),
     /// Being replaced. The new copy is opened once the log record that names it is durable.
-    Swapping(copy::PendingSwap),
+    Swapping(full_sync::PendingSwap),
     /// A restore entry was reached, and its staged file is being installed.
     Restoring(restore::RestoreInstall),
 }
@@ -104,9 +104,9 @@ pub struct Shard {
     /// The identity that the copy must have. `NotNeeded` disables the check.
     identity: Option<CopyIdentity>,
     writer: writer::Writer,
-    apply_state: follow::ApplyState,
+    apply_state: apply::ApplyState,
     catch_up: catch_up::CatchUp,
-    retention: retain::LogRetention,
+    retention: compaction::LogRetention,
     reads: reads::Reads,
     restore: restore::Restore,
     recovery: recovery::Recovery,
@@ -123,7 +123,7 @@ pub struct Shard {
     /// Since when writes have been failing although the copy opens, and the latest fault.
     write_fault: Option<(Time, Fault)>,
     /// Set while engine calls are failing.
-    backoff: failing::FailureBackoff,
+    backoff: backoff::FailureBackoff,
     /// When the copy was last opened.
     open_since: Time,
     /// The earliest time for the next leadership transfer.
@@ -146,7 +146,7 @@ impl Shard {
         limits: ShardLimits,
         now: Time,
     ) -> Self {
-        let retention = retain::LogRetention::new(&raft, now);
+        let retention = compaction::LogRetention::new(&raft, now);
         let mut shard = Self {
             raft,
             limits,
@@ -158,7 +158,7 @@ impl Shard {
             generation,
             identity,
             writer: writer::Writer::default(),
-            apply_state: follow::ApplyState::default(),
+            apply_state: apply::ApplyState::default(),
             catch_up: catch_up::CatchUp::default(),
             retention,
             reads: reads::Reads::default(),
@@ -172,7 +172,7 @@ impl Shard {
             role_since: now,
             unwritable_since: None,
             write_fault: None,
-            backoff: failing::FailureBackoff::default(),
+            backoff: backoff::FailureBackoff::default(),
             open_since: now,
             next_transfer: now,
             writes_paused_until: now,

@@ -9,7 +9,8 @@ use super::{
     SnapshotAccess,
 };
 use crate::engine::{Fault as EngineFault, Outcome, Position};
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::ids::Index;
 use crate::snapshot_read::SnapshotKey;
 use crate::time::Time;

@@ -12,9 +12,9 @@
 
 use std::time::Duration;
 
-use super::entry::{self, EntryContent};
-use super::follow::PendingEngineCall;
-use super::{Shard, StageId};
+use super::apply::PendingEngineCall;
+use super::entry::EntryContent;
+use super::{Shard, StageId, entry};
 use crate::engine::{Fault, Position};
 use crate::ids::Index;
 use crate::raft::Payload;

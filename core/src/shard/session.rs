@@ -32,7 +32,8 @@ use super::api::WriteOutcome;
 use super::types::{ExecutedRequest, IdempotencyKey, SessionRecords, WriteKind, decode, key};
 use super::{CopyIdentity, ShardError, ShardLimits, Write};
 use crate::engine::{MetadataRecord, Outcome, Position, SqlError, SqlErrorKind};
-use crate::faults::{self, Fault};
+use crate::faults;
+use crate::faults::Fault;
 use crate::ids::Term;
 use crate::marks::sometimes;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::api::WriteOutcome;
-use super::follow::PendingEngineCall;
+use super::apply::PendingEngineCall;
 use super::interactive::{InteractiveTransaction, TransactionHistory};
 use super::schema_gate::SchemaGate;
 use super::session::DedupResult;

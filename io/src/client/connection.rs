@@ -14,7 +14,8 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::wire::{self, Hello, MAGIC, MessageReader, RESPONSE_BYTES_MAX};
+use super::wire;
+use super::wire::{Hello, MAGIC, MessageReader, RESPONSE_BYTES_MAX};
 
 #[cfg(test)]
 mod tests;

@@ -10,14 +10,15 @@ use quorate_core::client::{
     Client as Machine, ClientResponse, ClientResult, ConnectionId, Event, Input, Layout, Output,
     Request, RequestKind, TicketId, ToClient, ToServer,
 };
-use quorate_core::copies::{CopyReport, CopyState};
 use quorate_core::engine::Transaction;
 use quorate_core::shard::TransactionId;
+use quorate_core::transfer::{CopyReport, CopyState};
 use quorate_core::{LogId, NodeId, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::connection::{self, CONNECTION_EVENTS_MAX, ConnectSettings, ConnectionEvent};
+use super::connection;
+use super::connection::{CONNECTION_EVENTS_MAX, ConnectSettings, ConnectionEvent};
 
 /// A request from the application to the driver.
 #[derive(Debug)]

@@ -110,13 +110,13 @@ macro_rules! for_tuples {
     };
 }
 
-mod address;
 mod connection;
 mod driver;
 mod params;
 mod rows;
 mod tls;
 mod transaction;
+mod url;
 pub mod wire;
 
 use std::collections::BTreeMap;
@@ -134,15 +134,15 @@ use tokio::time::Instant;
 pub use driver::{ClusterView, IncompleteCopy};
 pub use params::{Params, ToValue};
 pub use quorate_core::client::{ClientResponse, Layout, ReadConsistency, RequestKind, Strategy};
-pub use quorate_core::copies::{CopyProgress, CopyState};
 pub use quorate_core::engine::{Position, SqlError, SqlErrorKind, Statement, Value};
 pub use quorate_core::shard::{ConsistencyToken, ShardError};
+pub use quorate_core::transfer::{CopyProgress, CopyState};
 pub use rows::{ColumnError, ColumnIndex, FromRow, FromValue, Row, Rows};
 pub use transaction::Transaction;
 
-use address::ConnectionUrl;
 use connection::ConnectSettings;
 use driver::{Driver, DriverRequest, SeedResolver};
+use url::ConnectionUrl;
 
 /// Delay before retrying when no host name resolves.
 const RESOLVE_RETRY_DELAY: Duration = Duration::from_millis(500);

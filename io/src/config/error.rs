@@ -1,8 +1,7 @@
 //! Configuration file errors and size limits. An error gives the file, line, path, offending value
 //! and expected form.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 use thiserror::Error;
 

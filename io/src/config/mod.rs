@@ -39,13 +39,13 @@ mod note;
 mod pattern;
 mod ports;
 mod provider;
-mod public;
 mod secret;
 mod settings;
 mod timings;
 mod variables;
 mod xml;
 
+mod public_address;
 #[cfg(test)]
 mod tests;
 
@@ -65,7 +65,7 @@ pub use ports::{Port, parse_outbound_ports};
 pub use provider::{
     AwsCredentials, Ec2Config, KubernetesConfig, KubernetesSelector, ProviderConfig,
 };
-pub use public::PublicAddress;
+pub use public_address::PublicAddress;
 pub use secret::Secret;
 pub use settings::{EncryptionSettings, MulticastSettings, Settings};
 pub use variables::Variables;

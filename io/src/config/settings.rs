@@ -14,7 +14,7 @@ use super::members::Members;
 use super::note::{Note, Notes};
 use super::ports::Port;
 use super::provider::ProviderConfig;
-use super::public::PublicAddress;
+use super::public_address::PublicAddress;
 use super::secret::Secret;
 use super::timings;
 

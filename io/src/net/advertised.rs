@@ -16,7 +16,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::bind::StartError;
 use super::config::NetConfig;
 use super::events::NetEvent;
-use super::interfaces::{self, HostAddress};
+use super::interfaces;
+use super::interfaces::HostAddress;
 use super::shared::TransportState;
 use crate::config::Patterns;
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_core::measures::{PacketCount, Traffic};
+use quorate_core::stats::{PacketCount, Traffic};
 use quorate_core::wire::{PACKET_BYTES_MAX, PacketKind};
 use quorate_core::{DialError, LinkId, NodeId};
 use tokio::sync::{mpsc, oneshot};

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_core::NodeId;
-use quorate_core::measures::{PacketCount, Traffic};
+use quorate_core::stats::{PacketCount, Traffic};
 use quorate_core::wire::PacketKind;
 
 /// Maximum number of peers tracked. Beyond it, a peer without an open link is evicted.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::measures::Traffic;
+use quorate_core::stats::Traffic;
 use quorate_core::{DialError, LinkId, NodeId};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -15,15 +15,15 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::advertised::{AdvertisedAddress, Reachability};
-use super::bind::{self, StartError};
+use super::bind::StartError;
 use super::config::NetConfig;
 use super::events::{NetCounters, NetEvent, NetNotice};
-use super::handshake::{self, Established, HandshakeError};
+use super::handshake::{Established, HandshakeError};
 use super::limits::HandshakePermit;
-use super::link;
 use super::links::DialStart;
 use super::multicast::Multicast;
 use super::shared::{TaskTracker, TransportState};
+use super::{bind, handshake, link};
 
 /// Delay before retrying after `accept` fails.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -18,17 +18,18 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use super::copies::{CopyResponse, Transfers, reserve_log_space};
 use super::engines::{Engines, TaggedResponse};
-use super::entries::{EntryReader, LogReadResponse};
+use super::event_logger::EventLogger;
 use super::handle::{Inbox, NodeRequest, SnapshotError, SqlResponse};
-use super::narrator::EventLogger;
-use crate::copies::CopyFiles;
-use crate::discovery::{self, SeedUpdate, Sources};
-use crate::engine::{ensure_temp_dir, prepare_watchdog};
-use crate::lull::SpinWait;
+use super::log_reader::{EntryReader, LogReadResponse};
+use super::transfers::{CopyResponse, Transfers, reserve_log_space};
+use crate::discovery;
+use crate::discovery::{SeedUpdate, Sources};
+use crate::log_store::{Completion, DataDir, Options, Store, StoreError};
 use crate::net::{NetConfig, NetEvent, NetNotice, StartError, Transport};
-use crate::store::{Completion, DataDir, Options, Store, StoreError};
+use crate::snapshot::CopyFiles;
+use crate::spin_wait::SpinWait;
+use crate::sqlite::{ensure_temp_dir, prepare_watchdog};
 
 /// Capacity of the network event channel. Each event can hold a packet of up to 8 MiB.
 const NETWORK_EVENTS_MAX: usize = 256;

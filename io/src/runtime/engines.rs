@@ -19,11 +19,11 @@ use quorate_core::{Generation, LogId};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
 
-use super::copies::reserve_log_space;
 use super::mailbox::{Receiver, Sender, mailbox};
 use super::readers::{Query, ReaderPool};
-use crate::copies::CopyFiles;
-use crate::engine::{HashTask, SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault};
+use super::transfers::reserve_log_space;
+use crate::snapshot::CopyFiles;
+use crate::sqlite::{HashTask, SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault};
 
 /// A copy that is idle for this long releases its caches.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -6,18 +6,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use quorate_core::configuration::{Configuration, TokenHash};
-use quorate_core::copies::CopyReport;
 use quorate_core::engine::Fault;
-use quorate_core::measures::NodeStats;
 use quorate_core::node::{LocalPeers, NotReady, ReadyFor, SqlRequest};
 use quorate_core::shard::{Reply as SqlReply, ShardId};
+use quorate_core::stats::NodeStats;
+use quorate_core::transfer::CopyReport;
 use quorate_core::{Command, LogId, NodeId, Reply, Status, StopReason, Term};
 use thiserror::Error;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::snapshot::Snapshot;
-use crate::copies::UploadFile;
+use crate::snapshot::UploadFile;
 
 /// Capacity of the request channel. Further callers wait.
 const QUEUED_REQUESTS_MAX: usize = 64;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::lull::SpinWait;
+use crate::spin_wait::SpinWait;
 
 struct Queue<T> {
     items: VecDeque<T>,

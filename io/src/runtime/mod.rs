@@ -12,20 +12,20 @@
 //! timer ──────────────────────┘                  └── Event ──> Handle's subscribers, and the log
 //! ```
 
-mod copies;
 mod driver;
 mod engines;
-mod entries;
 mod handle;
 mod mailbox;
-mod narrator;
 mod readers;
-mod refusals;
 mod snapshot;
 
 pub use driver::{RunOutcome, Runtime, RuntimeConfig, RuntimeError};
 pub use handle::{Handle, Inbox, Layout, SnapshotError, SqlResponse, Stopped, channel};
 pub use snapshot::Snapshot;
 
+mod event_logger;
+mod log_reader;
+mod log_throttle;
 #[cfg(test)]
 mod tests;
+mod transfers;

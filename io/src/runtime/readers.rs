@@ -22,7 +22,7 @@ use tracing::warn;
 
 use super::engines::{IDLE_TIMEOUT, TaggedResponse};
 use super::mailbox::{Helper, Receiver, Sender, mailbox};
-use crate::engine::{SqliteReader, check_copy_integrity, panic_to_fault, truncate_wal};
+use crate::sqlite::{SqliteReader, check_copy_integrity, panic_to_fault, truncate_wal};
 
 /// Maximum number of concurrent queries on one copy.
 const CONCURRENT_QUERIES_MAX: usize = 4;

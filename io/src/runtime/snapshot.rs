@@ -7,12 +7,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::copies::ChunkData;
 use quorate_core::engine::{Fault, Position};
+use quorate_core::transfer::ChunkData;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-use crate::copies::SnapshotSource;
+use crate::snapshot::SnapshotSource;
 
 /// The size of one chunk.
 const CHUNK_BYTES: u32 = 256 * 1024;

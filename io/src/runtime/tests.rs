@@ -15,8 +15,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
+use crate::log_store::{DataDir, StoreError};
 use crate::net::{Credentials, NetConfig};
-use crate::store::{DataDir, StoreError};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 

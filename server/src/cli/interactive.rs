@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::DATA_DEFAULT;
-use crate::playground::Script;
-use crate::shell::OutputMode;
+use crate::commands::playground::Script;
+use crate::commands::shell::OutputMode;
 
 /// Arguments of `quorate shell`.
 #[derive(Args, Debug)]

@@ -2,7 +2,8 @@
 
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
-use quorate_core::configuration::{self, Registration};
+use quorate_core::configuration;
+use quorate_core::configuration::Registration;
 use quorate_core::node::JoinOptions;
 use quorate_io::config::PublicAddress;
 

@@ -7,11 +7,11 @@ use quorate_io::runtime::SqlResponse;
 use thiserror::Error;
 
 use super::App;
-use super::proxy::ProxyCaller;
+use crate::proxy::ProxyCaller;
 
 /// The destination of SQL requests.
 #[derive(Clone)]
-pub(super) enum Backend {
+pub(crate) enum Backend {
     /// The node in this process.
     Node(App),
     /// A remote cluster, which authorizes the caller itself.
@@ -19,16 +19,16 @@ pub(super) enum Backend {
 }
 
 /// The response to an SQL request.
-pub(super) struct BackendResponse {
+pub(crate) struct BackendResponse {
     /// Never [`Reply::Failed`].
-    pub(super) result: Result<Reply, BackendError>,
+    pub(crate) result: Result<Reply, BackendError>,
     /// The shard that handled the request, if known.
-    pub(super) shard: Option<ShardId>,
+    pub(crate) shard: Option<ShardId>,
 }
 
 /// The reason an SQL request failed or has an unknown outcome.
 #[derive(Clone, PartialEq, Debug, Error)]
-pub(super) enum BackendError {
+pub(crate) enum BackendError {
     /// An error from the shard.
     #[error(transparent)]
     Shard(#[from] ShardError),
@@ -48,7 +48,7 @@ pub(super) enum BackendError {
 
 impl Backend {
     /// Runs an SQL request and returns within its timeout.
-    pub(super) async fn sql(&self, request: SqlRequest) -> BackendResponse {
+    pub(crate) async fn sql(&self, request: SqlRequest) -> BackendResponse {
         let is_read = matches!(request.kind, SqlKind::Read(_));
         match self {
             Self::Cluster(caller) => caller.sql(request).await,
@@ -65,7 +65,7 @@ impl Backend {
     }
 
     /// Formats an error, resolving node IDs to server names.
-    pub(super) fn describe_error(&self, error: &BackendError) -> String {
+    pub(crate) fn describe_error(&self, error: &BackendError) -> String {
         let BackendError::Shard(ShardError::NoQuorum { missing, needed, voters }) = error else {
             return error.to_string();
         };
@@ -79,7 +79,7 @@ impl Backend {
     }
 
     /// The server's name, or its short ID if the name is unknown.
-    pub(super) fn name_of(&self, node: NodeId) -> String {
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
         match self {
             Self::Node(app) => match app.handle().configuration() {
                 Some(config) => config.name_of(node),

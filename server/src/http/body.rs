@@ -9,10 +9,10 @@ use serde::de::DeserializeOwned;
 use super::error_response;
 
 /// A required JSON body.
-pub(super) struct JsonBody<T>(pub(super) T);
+pub(crate) struct JsonBody<T>(pub(super) T);
 
 /// An optional JSON body.
-pub(super) struct JsonBodyOrDefault<T>(pub(super) T);
+pub(crate) struct JsonBodyOrDefault<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = Response;
@@ -33,6 +33,6 @@ impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for JsonBodyO
     }
 }
 
-pub(super) fn rejection_response(rejection: &JsonRejection) -> Response {
+pub(crate) fn rejection_response(rejection: &JsonRejection) -> Response {
     error_response(rejection.status(), &rejection.body_text())
 }

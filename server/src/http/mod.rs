@@ -13,7 +13,7 @@
 //! | `/db/{db}/copies` | GET | reader | the status of each copy |
 //! | `/db/{db}/query` | POST | reader | run a read-only transaction; `?shard=` |
 //! | `/db/{db}/execute` | POST | writer | run a transaction; `?shard=` |
-//! | `/db/{db}/v2/pipeline` … | POST | reader or writer | the libSQL API; see [`hrana`] |
+//! | `/db/{db}/v2/pipeline` … | POST | reader or writer | the libSQL API; see [`crate::hrana`] |
 //! | `/db/{db}/session` | POST | writer | open a session for exactly-once writes; `?shard=` |
 //! | `/db/{db}/verify` | POST | admin | compare all copies; `?shard=` |
 //! | `/db/{db}/sync` | POST | admin | bring the node's copies up to date; `?shard=` |
@@ -29,45 +29,28 @@
 //! | `/users` | POST | admin | change a user or create a token |
 //!
 //! While there are no users, only local connections are accepted. They can use the reader's GET
-//! routes; everything else requires the node's admin token (see [`access`]).
+//! routes; everything else requires the node's admin token (see [`crate::auth`]).
 //!
 //! Limits:
 //! - Connections: [`server::CONNECTIONS_MAX`]. Event subscribers: [`EVENTS_MAX`].
 //! - Headers must arrive within [`server::HEADER_TIMEOUT`] of their first byte, and the next request
 //!   within [`server::IDLE_TIMEOUT`].
-//! - A request body may stall for [`coming::BODY_READ_TIMEOUT`], and a response for
-//!   [`unread::WRITE_TIMEOUT`].
-//! - Body size: [`BODY_BYTES_MAX`], [`sql::SQL_BYTES_MAX`] for SQL, or
-//!   [`quorate_io::copies::UPLOAD_BYTES_MAX`] for a restore.
+//! - A request body may stall for [`body_timeout::BODY_READ_TIMEOUT`], and a response for
+//!   [`write_timeout::WRITE_TIMEOUT`].
+//! - Body size: [`BODY_BYTES_MAX`], [`routes::sql::SQL_BYTES_MAX`] for SQL, or
+//!   [`quorate_io::snapshot::UPLOAD_BYTES_MAX`] for a restore.
 //! - Status routes respond within [`HANDLER_TIMEOUT`].
 
-mod access;
-mod admin;
-mod backend;
-mod barrier;
+pub(crate) mod backend;
 mod body;
-mod coming;
-mod copies;
-mod databases;
-mod events;
-mod front;
-mod heads;
-mod hrana;
-mod metrics;
-mod news;
-mod preview;
-mod proxy;
-mod readiness;
-mod restore;
-mod server;
-mod session;
-mod sql;
-mod status;
+pub(crate) mod body_timeout;
+mod fast_path;
+mod header_timeout;
+mod layout_feed;
+pub(crate) mod routes;
+pub(crate) mod server;
 mod tls;
-mod unread;
-mod users;
-mod verify;
-mod written;
+mod write_timeout;
 
 use std::io;
 use std::ops::Deref;
@@ -75,38 +58,41 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Json, middleware};
+use axum::{Json, Router, middleware};
 use quorate_core::Status;
 use quorate_core::configuration::DatabaseRules;
 use quorate_io::runtime::Handle;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-pub(crate) use access::{Password, Peer, Principal, authenticate_client, client_rights};
-pub(crate) use admin::{ChangeRequest, ChangeResponse, MergeRequest, ServerAction, StopResponse};
-pub(crate) use copies::{SyncBody, SyncStarted};
-pub(crate) use databases::{DatabaseRequest, DatabaseView};
-pub(crate) use hrana::sets_foreign_keys;
-pub(crate) use preview::{ChangePlan, Preview};
-pub(crate) use proxy::{Proxy, serve as serve_proxy};
-pub(crate) use restore::RestoreResponse;
+pub(crate) use crate::auth::{Password, Peer, Principal, authenticate_client, client_rights};
+pub(crate) use crate::hrana::sets_foreign_keys;
+pub(crate) use crate::proxy::{Proxy, serve as serve_proxy};
+pub(crate) use routes::admin::{
+    ChangeRequest, ChangeResponse, MergeRequest, ServerAction, StopResponse,
+};
+pub(crate) use routes::copies::{SyncBody, SyncStarted};
+pub(crate) use routes::databases::{DatabaseRequest, DatabaseView};
+pub(crate) use routes::preview::{ChangePlan, Preview};
+pub(crate) use routes::restore::RestoreResponse;
+pub(crate) use routes::sql::{
+    Args, ConsistencyBody, OWNER_AWAY, SqlBody, SqlResponse, StatementBody,
+};
+pub(crate) use routes::users::{EXPIRES_MAX, TokenView, UserRequest, UserResponse, UserView};
+pub(crate) use routes::verify::{Comparison, VerifyBody};
 pub(crate) use server::serve;
-pub(crate) use sql::{Args, ConsistencyBody, OWNER_AWAY, SqlBody, SqlResponse, StatementBody};
 pub(crate) use tls::{Tls, accept, certificates};
-pub(crate) use unread::WRITE_TIMEOUT;
-pub(crate) use users::{EXPIRES_MAX, TokenView, UserRequest, UserResponse, UserView};
-pub(crate) use verify::{Comparison, VerifyBody};
+pub(crate) use write_timeout::WRITE_TIMEOUT;
 
-use crate::token::AdminToken;
-use crate::view::{LayoutView, StatusView};
-use access::Authenticator;
-use hrana::HranaState;
-use news::LayoutFeed;
+use crate::api::view::{LayoutView, StatusView};
+use crate::auth::Authenticator;
+use crate::auth::admin_token::AdminToken;
+use crate::hrana::HranaState;
+use layout_feed::LayoutFeed;
 
 /// Default maximum request body size in bytes.
 pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
@@ -122,9 +108,9 @@ pub(crate) struct App(Arc<AppState>);
 
 /// The contents of an [`App`].
 pub(crate) struct AppState {
-    handle: Handle,
-    access: Authenticator,
-    hrana: Arc<HranaState>,
+    pub(crate) handle: Handle,
+    pub(crate) access: Authenticator,
+    pub(crate) hrana: Arc<HranaState>,
     warnings: Vec<String>,
     /// Default rules for databases created without a configuration.
     rules: DatabaseRules,
@@ -132,7 +118,7 @@ pub(crate) struct AppState {
     layout_feed: LayoutFeed,
     client_metrics: ClientMetrics,
     /// The permanent archives found when the node last started or joined.
-    pub(crate) archives: tokio::sync::watch::Sender<Vec<crate::merge::ArchiveView>>,
+    pub(crate) archives: tokio::sync::watch::Sender<Vec<crate::commands::merge::ArchiveView>>,
 }
 
 /// Counters for the native-protocol client port.
@@ -230,14 +216,14 @@ impl App {
 }
 
 /// Builds the standard error response, `{"error": "..."}`.
-fn error_response(code: StatusCode, message: &str) -> Response {
+pub(crate) fn error_response(code: StatusCode, message: &str) -> Response {
     (code, Json(json!({ "error": message }))).into_response()
 }
 
 fn router(app: App) -> Router {
     let open = Router::new()
         .route("/healthz", get(healthz))
-        .route("/readyz", get(readiness::serve))
+        .route("/readyz", get(routes::readiness::serve))
         .layer(middleware::from_fn(with_timeout));
     // Each group has its own authorization layer, so a new route inherits the requirement of its
     // group. The fallback is protected too.
@@ -251,57 +237,57 @@ fn router(app: App) -> Router {
 /// Status routes, open to readers and, while there are no users, to local connections.
 fn status_routes(app: &App) -> Router<App> {
     let quick = Router::new()
-        .route("/status", get(status::serve))
+        .route("/status", get(routes::status::serve))
         .route("/layout", get(layout))
-        .route("/db", get(databases::list))
-        .route("/db/{db}", get(databases::show))
-        .route("/db/{db}/copies", get(copies::list))
-        .route("/metrics", get(metrics::serve))
+        .route("/db", get(routes::databases::list))
+        .route("/db/{db}", get(routes::databases::show))
+        .route("/db/{db}/copies", get(routes::copies::list))
+        .route("/metrics", get(routes::metrics::serve))
         .layer(middleware::from_fn(with_timeout))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
     quick
-        .route("/events", get(events::serve))
+        .route("/events", get(routes::events::serve))
         .fallback(not_found)
-        .layer(middleware::from_fn_with_state(app.clone(), access::require_view))
+        .layer(middleware::from_fn_with_state(app.clone(), crate::auth::require_view))
 }
 
 /// Routes that require the reader role.
 fn query_routes(app: &App) -> Router<App> {
     Router::new()
-        .route("/db/{db}/query", post(sql::query))
-        .layer(DefaultBodyLimit::max(sql::SQL_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(app.clone(), access::require_query))
+        .route("/db/{db}/query", post(routes::sql::query))
+        .layer(DefaultBodyLimit::max(routes::sql::SQL_BYTES_MAX))
+        .layer(middleware::from_fn_with_state(app.clone(), crate::auth::require_query))
 }
 
 /// Routes that require the writer role.
 fn write_routes(app: &App) -> Router<App> {
     Router::new()
-        .route("/db/{db}/execute", post(sql::execute))
-        .route("/db/{db}/session", post(session::open))
-        .layer(DefaultBodyLimit::max(sql::SQL_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(app.clone(), access::require_write))
+        .route("/db/{db}/execute", post(routes::sql::execute))
+        .route("/db/{db}/session", post(routes::session::open))
+        .layer(DefaultBodyLimit::max(routes::sql::SQL_BYTES_MAX))
+        .layer(middleware::from_fn_with_state(app.clone(), crate::auth::require_write))
 }
 
 /// Routes that require the admin role.
 fn admin_routes(app: &App) -> Router<App> {
     let commands = Router::new()
-        .route("/admin/stop", post(admin::stop))
-        .route("/admin/merge", post(admin::merge))
-        .route("/admin/archives", get(admin::archives))
-        .route("/admin/server", post(admin::change))
-        .route("/users", get(users::list).post(users::change))
+        .route("/admin/stop", post(routes::admin::stop))
+        .route("/admin/merge", post(routes::admin::merge))
+        .route("/admin/archives", get(routes::admin::archives))
+        .route("/admin/server", post(routes::admin::change))
+        .route("/users", get(routes::users::list).post(routes::users::change))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
     let databases = Router::new()
-        .route("/admin/db", post(databases::change))
-        .route("/admin/db/preview", post(databases::preview))
-        .route("/db/{db}/verify", post(verify::verify))
-        .route("/db/{db}/sync", post(copies::sync))
-        .route("/db/{db}/backup", get(copies::backup))
-        .route("/db/{db}/restore", post(restore::restore))
-        .layer(DefaultBodyLimit::max(sql::SQL_BYTES_MAX));
+        .route("/admin/db", post(routes::databases::change))
+        .route("/admin/db/preview", post(routes::databases::preview))
+        .route("/db/{db}/verify", post(routes::verify::verify))
+        .route("/db/{db}/sync", post(routes::copies::sync))
+        .route("/db/{db}/backup", get(routes::copies::backup))
+        .route("/db/{db}/restore", post(routes::restore::restore))
+        .layer(DefaultBodyLimit::max(routes::sql::SQL_BYTES_MAX));
     commands
         .merge(databases)
-        .layer(middleware::from_fn_with_state(app.clone(), access::require_admin))
+        .layer(middleware::from_fn_with_state(app.clone(), crate::auth::require_admin))
 }
 
 async fn with_timeout(request: axum::extract::Request, next: middleware::Next) -> Response {
@@ -321,7 +307,9 @@ async fn not_found() -> Response {
 
 async fn layout(State(app): State<App>) -> Response {
     let layout = app.handle.layout();
-    let Some(configuration) = &layout.configuration else { return databases::not_in_cluster() };
+    let Some(configuration) = &layout.configuration else {
+        return routes::databases::not_in_cluster();
+    };
     Json(LayoutView::of(configuration, &layout)).into_response()
 }
 

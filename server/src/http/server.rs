@@ -17,12 +17,12 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::App;
-use super::access::Peer;
-use super::coming::{BODY_READ_TIMEOUT, BodyReadTimeout};
-use super::front::{FastPath, routes};
-use super::heads::{HeaderReadTimeout, RequestInProgress};
+use super::body_timeout::{BODY_READ_TIMEOUT, BodyReadTimeout};
+use super::fast_path::{FastPath, routes};
+use super::header_timeout::{HeaderReadTimeout, RequestInProgress};
 use super::tls::accept;
-use super::unread::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
+use super::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
+use crate::auth::Peer;
 use crate::listening::BoundListener;
 
 /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
@@ -59,7 +59,7 @@ pub(crate) async fn serve(
 
 /// Serves until `ended` is set, then drains in-flight requests for up to `grace`. `service` creates
 /// the service for each connection.
-pub(super) async fn serve_with<S>(
+pub(crate) async fn serve_with<S>(
     listening: BoundListener,
     service: impl Fn(Peer) -> S + Clone + Send + Sync + 'static,
     tls: Option<TlsAcceptor>,
@@ -75,7 +75,7 @@ pub(super) async fn serve_with<S>(
 }
 
 /// Alias for the service type of one connection.
-pub(super) trait HttpService:
+pub(crate) trait HttpService:
     Service<Request<BodyReadTimeout>, Response = Response, Error = Infallible>
 {
 }

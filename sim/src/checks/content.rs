@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{ContentHash, Effect, Engine as _, Position, Value};
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::shard::{self, StageId, effects, is_mark, records};
-use quorate_core::{Index, Term};
+use quorate_core::shard::{StageId, effects, is_mark, records};
+use quorate_core::{Index, Term, shard};
 
 use super::sessions::SessionModel;
 use super::workloads::{APPENDS, BANK, COUNTERS, REGISTERS};

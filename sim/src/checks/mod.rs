@@ -4,31 +4,31 @@
 //! they compute quorums independently of core. Incremental checks run after every event, and a full
 //! sweep runs periodically. Each check takes plain values, so tests can feed it an invalid history.
 
+mod cluster_config;
+mod consensus;
 mod content;
 pub mod copies;
-mod decisions;
-mod documents;
-pub mod guarantees;
-pub mod histories;
+#[cfg(test)]
+mod copy_tests;
 mod ledger;
+pub mod linearizability;
 mod messages;
 pub mod quorum;
+pub mod session_guarantees;
+#[cfg(test)]
+mod session_tests;
 mod sessions;
+mod storage_ops;
 mod sweep;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod tests_of_copies;
-#[cfg(test)]
-mod tests_of_sessions;
 pub mod workloads;
-mod writes;
 
 use std::collections::BTreeMap;
 
+pub use cluster_config::{AcknowledgedCommand, ReportedConfig};
+pub use consensus::RaftView;
 pub use content::{ShardContent, StagedFiles, restored_stage, sum_integers};
-pub use decisions::RaftView;
-pub use documents::{AcknowledgedCommand, ReportedConfig};
 pub use ledger::{Ledger, WrittenEntry};
 pub use quorate_core::ClusterId;
 use quorate_core::{LogId, NodeId, Term};

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use clap::Args;
 
-use super::beside;
+use super::madsim_comparison;
 use crate::plan::Plan;
 use crate::{Options, run_plan};
 
@@ -39,10 +39,10 @@ pub(super) struct Bench {
 impl Bench {
     pub(super) fn run(&self) -> ExitCode {
         if self.messengers {
-            return beside::run_once();
+            return madsim_comparison::run_once();
         }
         if self.beside_madsim {
-            return beside::compare(self.runs.unwrap_or(9).max(1));
+            return madsim_comparison::compare(self.runs.unwrap_or(9).max(1));
         }
         self.run_fault_free()
     }

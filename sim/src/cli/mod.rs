@@ -1,8 +1,8 @@
 //! The command-line interface of `quorate-sim`.
 
 mod bench;
-mod beside;
 mod campaign;
+mod madsim_comparison;
 #[cfg(quorate_faults)]
 mod mutants;
 mod shrink;

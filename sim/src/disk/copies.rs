@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::copies::memory::MemoryFiles;
-use quorate_core::copies::{CopyCall, CopyResult};
 use quorate_core::engine::Engine as _;
 use quorate_core::engine::memory::MemoryEngine;
+use quorate_core::transfer::memory::MemoryFiles;
+use quorate_core::transfer::{CopyCall, CopyResult};
 use quorate_core::{Generation, LogId};
 
 /// All files of one shard.

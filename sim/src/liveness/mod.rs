@@ -5,8 +5,8 @@
 //! voters, and no change left in progress. Whether convergence is impossible is decided from the
 //! disks, not from the status that nodes report.
 
+pub(crate) mod electability;
 mod health;
-pub(crate) mod quorate;
 mod shards;
 mod split;
 
@@ -156,10 +156,10 @@ fn check_credential_group(
     let of = |cluster| running.iter().filter(move |l| l.status.cluster == Some(cluster));
     let (alive, lost): (Vec<ClusterId>, Vec<ClusterId>) = clusters
         .iter()
-        .partition(|cluster| quorate::has_quorum(&of(**cluster).collect::<Vec<_>>()));
+        .partition(|cluster| electability::has_quorum(&of(**cluster).collect::<Vec<_>>()));
     for cluster in &lost {
         let members: Vec<&RunningNode<'_>> = of(*cluster).collect();
-        let ended = quorate::dissolved_into(world, *cluster);
+        let ended = electability::dissolved_into(world, *cluster);
         for member in &members {
             match ended {
                 Some(into) if alive.contains(&into) => {

@@ -7,7 +7,7 @@ use quorate_core::configuration::{Configuration, CopyStatus, QuorumRule, Role, S
 use quorate_core::raft::Membership;
 use quorate_core::{ClusterId, LogId, NodeId};
 
-use super::quorate::can_elect;
+use super::electability::can_elect;
 use super::{Assessment, RunningNode};
 use crate::disk::ShadowLog;
 use crate::world::World;

@@ -1,14 +1,14 @@
 //! The simulated network: datagrams that may be lost, duplicated, delayed or corrupted, and streams
 //! that deliver in order or break.
 
-mod cuts;
 mod datagrams;
 mod links;
+mod partitions;
 #[cfg(test)]
 mod tests;
 
-pub use cuts::{HOSTS_MAX, Partition, Partitions};
 pub use links::{Arrival, CloseNotice, Link, LinkRef, Links, Side, StreamPacket};
+pub use partitions::{HOSTS_MAX, Partition, Partitions};
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

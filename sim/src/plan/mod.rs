@@ -4,16 +4,16 @@
 //! The whole plan is drawn before the run starts. `--verbose` prints it.
 
 mod action;
-mod aimed;
 mod case;
 mod databases;
 mod failover;
 mod hosts;
 mod merges;
+mod partition_shapes;
 mod profile;
 mod schedule;
 mod sessions;
-mod shapes;
+mod targeted;
 
 pub use action::{
     Action, CrashPoint, DatabaseRequest, OperatorRequest, RestoreSource, SwapStep, TriggeredAction,

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use quorate_core::LogId;
 use serde::Serialize;
 
+use super::event::{EventKind, Lane, RequestOutcome};
 use super::recording::{
     Delivery, DeliveryOutcome, ProcessState, Recording, SentMessage, TransitFault,
 };
-use super::told::{EventKind, Lane, RequestOutcome};
 
 /// The column value for "none".
 const NONE: i64 = -1;

@@ -4,13 +4,13 @@
 //! randomness, so a run has the same events and hash with or without it.
 
 mod columns;
+mod event;
 mod message;
 mod page;
 mod recording;
 mod state;
-mod told;
 
+pub use event::{EventKind, Lane, RequestOutcome, RequestRef, TraceEvent};
 pub use message::MessageInfo;
 pub use page::page;
 pub use recording::{DeliveryOutcome, MessageId, Recording, TransitFault};
-pub use told::{EventKind, Lane, RequestOutcome, RequestRef, TraceEvent};

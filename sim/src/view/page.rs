@@ -6,9 +6,9 @@ use serde::Serialize;
 
 use super::Recording;
 use super::columns::{Columns, Lanes, micros, shards};
+use super::event::EventKind;
 use super::message::{CLASSES, KINDS};
 use super::state::LogState;
-use super::told::EventKind;
 use crate::outcome::{Report, Violation};
 use crate::plan::Plan;
 

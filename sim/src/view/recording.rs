@@ -1,14 +1,15 @@
 //! The event-by-event recording of a run for the HTML viewer.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
+use std::fmt;
+use std::fmt::Write as _;
 use std::num::NonZeroU32;
 
 use quorate_core::{LogId, NodeId};
 
+use super::event::{EventKind, Lane, RequestOutcome, RequestRef, TraceEvent};
 use super::message::MessageInfo;
 use super::state::{LogState, Track};
-use super::told::{EventKind, Lane, RequestOutcome, RequestRef, TraceEvent};
 use crate::plan::Action;
 
 /// The maximum recorded length of a trace line, in bytes.

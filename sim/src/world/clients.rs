@@ -9,10 +9,10 @@ use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
 use quorate_core::{ClusterId, CommandId, Index, Input, LinkId, LogId};
 
+use super::interactive::Transfers;
+use super::read_watermark::{WatermarkRequest, Watermarks};
 use super::sessions::{Attempt, ClientSessions};
-use super::shown::{WatermarkRequest, Watermarks};
 use super::snapshot_reads::SnapshotReads;
-use super::steps::Transfers;
 use super::{ProcessId, SimEvent, World};
 use crate::checks::copies::WriteAck;
 use crate::checks::workloads::{Operation, RequestRecord, as_integer};

@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 
 use quorate_core::configuration::ImportOrigin;
-use quorate_core::copies::{CopyCall, CopyResult};
 use quorate_core::engine::{Fault, MetadataRecord, Position};
 use quorate_core::shard::{CopyIdentity, StageId};
+use quorate_core::transfer::{CopyCall, CopyResult};
 use quorate_core::{Generation, Input, LogId};
 
 use super::{ProcessId, SimEvent, World};
@@ -162,7 +162,7 @@ impl World {
         dir: DirId,
         log: LogId,
         call: CopyCall,
-    ) -> Option<quorate_core::copies::CopyResult> {
+    ) -> Option<quorate_core::transfer::CopyResult> {
         if let CopyCall::Import { origin, at, metadata, generation } = call {
             let result = self.import_copy(host, dir, (log, generation), origin, (at, &metadata));
             return Some(CopyResult::Imported { result });

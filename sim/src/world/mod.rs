@@ -3,46 +3,46 @@
 //! This module holds the state and the main loop. The submodules add the event handlers to
 //! [`World`].
 
-mod act;
-mod ambush;
 mod archives;
 mod attempts;
 mod clients;
+mod convergence;
 mod deliver;
 mod engines;
 mod event;
 mod failover;
-mod fair;
+mod faults;
 mod files;
 mod host;
-mod orders;
+mod interactive;
+mod operator;
 mod outputs;
-mod peace;
 mod poison;
 mod probes;
 mod process;
+mod read_watermark;
 mod recovery;
 mod restores;
 mod sessions;
-mod shown;
 mod snapshot_reads;
-mod steps;
+mod stale_directories;
 mod streams;
+mod triggers;
 mod workload;
 
 pub use clients::{DirectClient, DirectClients};
+pub use convergence::FaultFreePhase;
 pub use engines::SimEngine;
 pub use event::{ProcessId, SimEvent};
 pub use failover::{FailoverClients, FailoverEvent};
 pub use files::FileCalls;
 pub use host::{Host, ObservedRaftState, PendingCrash};
-pub use orders::IssuedCommand;
-pub use peace::FaultFreePhase;
+pub use operator::IssuedCommand;
 pub use probes::{Probe, Probes};
 
 use quorate_core::StopReason;
 
-use self::ambush::Ambushes;
+use self::triggers::Ambushes;
 use crate::checks::Checks;
 use crate::clock::Clock;
 use crate::counts::{Count, Counts};

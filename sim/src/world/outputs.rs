@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus};
-use quorate_core::copies::CopyMessage;
-use quorate_core::measures::Traffic;
 use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
 use quorate_core::shard::SessionId;
-use quorate_core::wire::{self, PACKET_BYTES_MAX, Packet, Request, Response};
+use quorate_core::stats::Traffic;
+use quorate_core::transfer::CopyMessage;
+use quorate_core::wire::{PACKET_BYTES_MAX, Packet, Request, Response};
 use quorate_core::{
     ClusterId, Command, ConfigVersion, Event, Generation, Index, Input, LinkId, LogId, NodeId,
-    Output, PersistId, Reply, State, StorageOp, Term,
+    Output, PersistId, Reply, State, StorageOp, Term, wire,
 };
 
 use super::clients::AckKind;

@@ -13,7 +13,7 @@ use super::{SimEvent, World};
 use crate::checks::Ledger;
 use crate::counts::Count;
 use crate::disk::{DirId, Directory, ShadowLog};
-use crate::liveness::quorate::can_elect;
+use crate::liveness::electability::can_elect;
 use crate::network::MS;
 use crate::outcome::CheckResult;
 use crate::trace::trace_event;

@@ -10,7 +10,7 @@ use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
 use quorate_core::{ClusterId, CommandId, Index, Input, LogId};
 
 use super::World;
-use super::shown::WatermarkRequest;
+use super::read_watermark::WatermarkRequest;
 use crate::counts::Count;
 use crate::outcome::{CheckResult, Violation};
 

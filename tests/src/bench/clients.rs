@@ -8,10 +8,10 @@ use quorate_io::client::{Client, ClusterView};
 use quorate_tests::{Lab, Node};
 use serde_json::json;
 
-use crate::block_on;
 use crate::clusters::Quorate;
-use crate::report::{self, Samples, ms};
-use crate::writers::{self, Http, Writer};
+use crate::report::{Samples, ms};
+use crate::writers::{Http, Writer};
+use crate::{block_on, report, writers};
 
 #[derive(clap::Args)]
 pub(crate) struct Options {

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use quorate_tests::measure;
 
 use crate::clusters::{Cluster, System};
-use crate::report::{self, Samples, ms};
-use crate::writers::{self, Outcome, Stats, Writer};
-use crate::{Load, block_on, in_lab};
+use crate::report::{Samples, ms};
+use crate::writers::{Outcome, Stats, Writer};
+use crate::{Load, block_on, in_lab, report, writers};
 
 const WARM_UP: Duration = Duration::from_millis(500);
 /// A measurement is repeated if the leader changes or the machine is busy with other work.

@@ -1,17 +1,17 @@
 //! `bench copies`: the cost of keeping the copies of a large database in sync.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use quorate_tests::{Lab, Node, measure};
 use serde_json::{Value, json};
 
-use crate::block_on;
 use crate::clusters::{Cluster as _, Quorate};
-use crate::report::{self, Samples, ms};
-use crate::writers::{self, Http, Outcome};
+use crate::report::{Samples, ms};
+use crate::writers::{Http, Outcome};
+use crate::{block_on, report, writers};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 

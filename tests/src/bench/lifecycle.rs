@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use quorate_tests::{Lab, Node, ResourceUsage, check_converged, eventually, measure, resident_kb};
 
-use crate::report::{self, ms};
+use crate::report;
+use crate::report::ms;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long idle nodes are observed.

@@ -6,8 +6,8 @@ use quorate_io::client::Client;
 use quorate_tests::{Lab, Node, Proxy};
 
 use crate::clusters::{Cluster as _, Quorate};
-use crate::writers::{self, Http, Stats, Writer, admin_token};
-use crate::{Load, block_on};
+use crate::writers::{Http, Stats, Writer, admin_token};
+use crate::{Load, block_on, writers};
 
 /// A measurement is repeated if the owner changes while it runs.
 const ATTEMPTS_MAX: usize = 5;

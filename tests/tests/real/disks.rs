@@ -1,6 +1,7 @@
 //! Full disks and corrupt logs.
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use quorate_tests::{Lab, Node, eventually};
 
 use super::databases::{SETTLE_TIMEOUT, data_dir, ids, sql, with_database};
-use super::returning::copy_dir;
+use crate::rejoin::copy_dir;
 
 /// A small tmpfs, unmounted when dropped.
 struct SmallDisk(PathBuf);

@@ -2,10 +2,10 @@
 
 use super::super::*;
 use super::world::{Behavior, LOG, World};
-use crate::copies::{CopyProgress, CopyState};
 use crate::ids::{ClusterId, ConfigVersion, Index, NodeId, Term};
 use crate::marks::reaches;
 use crate::shard::ShardError;
+use crate::transfer::{CopyProgress, CopyState};
 
 fn layout() -> Layout {
     World::of(3).layout

@@ -2,9 +2,9 @@
 
 mod behaviour;
 mod explore;
-mod found;
 mod hanging;
 mod layouts;
+mod regressions;
 mod serve;
 mod sessions;
 mod transactions;

@@ -8,10 +8,10 @@ use super::super::{
 use super::{
     DEMO, add_shard, addresses, after, away, cluster, create, node, on, refused, remove, rules,
 };
-use crate::Protocol;
 use crate::ids::{ClusterId, DatabaseId, Incarnation, Index, LogId, Term};
 use crate::raft::{Body, Membership, Message, Snapshot};
-use crate::wire::{self, PACKET_BYTES_MAX, Packet};
+use crate::wire::{PACKET_BYTES_MAX, Packet};
+use crate::{Protocol, wire};
 
 /// A configuration with `count` servers that have long names.
 pub(super) fn servers(count: u128) -> Configuration {

@@ -1,11 +1,11 @@
 //! Tests of configuration commands and membership planning, and their shared helpers.
 
+mod bootstrap;
 mod bounds;
-mod bringing;
 mod configure;
 mod copies;
 mod databases;
-mod founding;
+mod import;
 mod invariants;
 mod ownership;
 mod plan;

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::bringing::{
+use super::databases;
+use super::databases::{await_reply, is_done};
+use super::import::{
     TABLE, await_keys_everywhere, change, create_database, fill, insert, rows, send_write,
 };
-use super::databases::{self, await_reply, is_done};
 use super::lifecycle::{SECOND, coordinator};
-use super::merging::{await_single_cluster, partitioned_clusters, recover, restart_dissolved};
+use super::merge::{await_single_cluster, partitioned_clusters, recover, restart_dissolved};
 use super::world::{STEP, World};
 use crate::configuration::{ConfigCommand, DatabaseRules, PlacementRule, Rejection, ShardRules};
 use crate::node::MergeError;

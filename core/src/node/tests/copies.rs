@@ -9,17 +9,17 @@ use super::databases::{
     await_reply, insert, is_done, keys, log, online, owner, sql, with_database, write,
 };
 use super::lifecycle::SECOND;
-use super::moving::{configure, places};
+use super::shard_moves::{configure, places};
 use super::world::World;
 use crate::configuration::{
     ConfigCommand, CopyStatus, DatabaseRules, Defaults, PlacementRule, ServerStatus, Settings,
     Shard, ShardRules,
 };
-use crate::copies::CopyState;
 use crate::engine::Fault;
 use crate::marks::reaches;
 use crate::node::{LocalCopyStatus, ResyncStatus};
 use crate::shard::{Consistency, ShardLimits, SqlKind};
+use crate::transfer::CopyState;
 use crate::wire::Request;
 use crate::{Command, Event, Generation, Index, LogId, Reply, SyncMethod};
 
@@ -362,8 +362,8 @@ fn slow_export_completes_although_the_log_advances() {
 
 #[test]
 fn unusable_export_is_refused_and_deleted() {
-    use crate::copies::{CopyCall, CopyMessage, CopyResult, DonorAction, SnapshotDonor};
     use crate::engine::Position;
+    use crate::transfer::{CopyCall, CopyMessage, CopyResult, DonorAction, SnapshotDonor};
     let now = crate::Time::from_millis(1000);
     let fault = Fault::Full("no space".into());
     let useless: [fn(&mut SnapshotDonor, Fault); 2] = [
@@ -386,8 +386,8 @@ fn unusable_export_is_refused_and_deleted() {
 
 #[test]
 fn donor_with_a_hung_disk_refuses_its_receivers() {
-    use crate::copies::{CopyMessage, DonorAction, SnapshotDonor};
     use crate::engine::Position;
+    use crate::transfer::{CopyMessage, DonorAction, SnapshotDonor};
     let second = |at: u64| crate::Time::from_millis(at * 1000);
     let reported = |donor_side: &mut SnapshotDonor| -> Vec<&str> {
         let steps = std::iter::from_fn(|| donor_side.next_action());
@@ -671,7 +671,7 @@ fn partly_received_snapshot_survives_a_restart() {
 
 #[test]
 fn fully_received_snapshot_no_longer_needs_its_donor() {
-    use crate::copies::{
+    use crate::transfer::{
         ChunkData, ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult, ReceiverAction,
         SnapshotReceiver, TransferGoal,
     };
@@ -845,7 +845,7 @@ fn new_server_replays_the_log_if_no_donor_can_export() {
 #[test]
 fn slow_local_disk_is_awaited_but_a_silent_donor_is_not() {
     reaches!(DonorTimedOut);
-    use crate::copies::{
+    use crate::transfer::{
         ChunkLayout, CopyMessage, CopyResult, ReceiverAction, SnapshotReceiver, TransferGoal,
     };
     let goal = || TransferGoal::Copy { generation: Generation(2), at_least: crate::Index(5) };

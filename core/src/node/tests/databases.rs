@@ -706,11 +706,11 @@ fn survivor_keeps_a_shard_that_was_moving_to_lost_servers() {
     assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, next])), "{world:?}");
     let log = log(&world, 0, "demo");
     world.kill(next);
-    let places = super::moving::places(&["next"]);
-    super::moving::configure(&mut world, 0, places);
+    let places = super::shard_moves::places(&["next"]);
+    super::shard_moves::configure(&mut world, 0, places);
     world.run(SECOND);
     (0..3).for_each(|n| world.kill(n));
-    super::merging::recover(&mut world, 0);
+    super::merge::recover(&mut world, 0);
     world.start(0);
     let leads = |w: &World| w.node(0).shard(log).is_some_and(|stored| stored.is_owner());
     assert!(world.until(SECOND * 10, leads), "{world:?}");
@@ -1075,7 +1075,7 @@ fn generated_columns_are_hashed_only_while_every_copy_supports_it() {
         let agreed = |world: &World| {
             (0..2).all(|at| {
                 let shard = world.node(at).configuration().unwrap().shard("demo", "main").unwrap();
-                crate::node::verify::hash_scope(shard) == scope
+                crate::node::sync::verify::hash_scope(shard) == scope
             })
         };
         assert!(world.until(SECOND * 10, agreed), "{scope:?}");

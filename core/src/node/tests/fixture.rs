@@ -8,7 +8,7 @@ use rand_core::SeedableRng as _;
 use crate::ids::NodeId;
 use crate::node::context::{Context, View};
 use crate::node::identity::LocalIdentity;
-use crate::node::links::Links;
+use crate::node::peers::links::Links;
 use crate::node::{Counters, NodeConfig, Output, State};
 use crate::storage::Identity;
 use crate::time::Time;

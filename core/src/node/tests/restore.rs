@@ -5,7 +5,7 @@ use super::databases::{
     await_reply, insert, is_done, keys, log, online, sql, with_database, write,
 };
 use super::lifecycle::SECOND;
-use super::moving::{configure, places};
+use super::shard_moves::{configure, places};
 use super::world::{STEP, World};
 use crate::configuration::{ConfigCommand, Defaults, QuorumRule, Settings};
 use crate::engine::memory::MemoryEngine;

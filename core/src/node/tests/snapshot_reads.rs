@@ -4,12 +4,12 @@ use super::databases::{
     await_reply, insert, is_done, log, online, owner, sql, with_database, write,
 };
 use super::lifecycle::SECOND;
-use super::moving::places;
+use super::shard_moves::places;
 use super::world::World;
 use crate::configuration::Defaults;
 use crate::shard::{Consistency, Reply, ShardError, SqlKind};
-use crate::snapshot_read::SnapshotId;
-use crate::snapshot_read::SnapshotRequest::{self, Close, Open, Read};
+use crate::snapshot_read::SnapshotRequest::{Close, Open, Read};
+use crate::snapshot_read::{SnapshotId, SnapshotRequest};
 
 const WITHOUT_COPY: usize = 3;
 

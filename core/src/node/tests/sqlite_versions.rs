@@ -2,7 +2,7 @@
 
 use super::databases::{await_reply, insert, is_done, keys, log, sql, with_database, write};
 use super::lifecycle::SECOND;
-use super::moving::places;
+use super::shard_moves::places;
 use super::world::World;
 use crate::configuration::{Defaults, Settings};
 use crate::engine::Transaction;

@@ -6,17 +6,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::configuration::{Defaults, ImportOrigin};
-use crate::copies::memory::MemoryFiles;
-use crate::copies::{CopyCall, CopyResult};
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{
     Engine as _, Fault, MetadataRecord, Position, Reader as _, SqlLimits, Transaction,
 };
-use crate::measures::Traffic;
 use crate::node::SqlRequest;
 use crate::shard::{
     EngineCall, EngineCallKind, EngineResponse, Reply as SqlReply, ShardLimits, SqlKind,
 };
+use crate::stats::Traffic;
+use crate::transfer::memory::MemoryFiles;
+use crate::transfer::{CopyCall, CopyResult};
 use crate::{
     Command, CommandId, DialError, Event, Generation, Input, LinkId, LogId, Node, NodeConfig,
     NodeId, Output, Recovered, Reply, State, StopReason, StorageOp, Time,

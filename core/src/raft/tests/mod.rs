@@ -4,16 +4,16 @@
 //! every step. `scenario` replays human-readable transcripts on it, and `explore` runs random
 //! schedules.
 
-mod apart;
 mod checks;
 mod election;
 mod explore;
-mod flow;
+mod external_data;
 mod liveness;
 mod membership;
 mod net;
 mod quorum;
 mod reads;
+mod replication;
 mod scenario;
 mod show;
 mod storage;

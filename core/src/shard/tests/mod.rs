@@ -1,15 +1,15 @@
 //! Tests of a shard's copies in a deterministic harness. The network, disks and engines advance
 //! only when a test or a seeded schedule tells them to.
 
+mod compaction;
 mod explore;
 mod faults;
 mod interactive;
 mod ownership;
 mod quorums;
 mod reads;
-mod retain;
 mod sessions;
-mod silence;
+mod stall_detector;
 mod verify;
 mod world;
 mod writes;

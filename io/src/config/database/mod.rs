@@ -1,7 +1,7 @@
 //! The database configuration file (`default-distributed-db-config.json`). Accepts the keys of all
 //! OrientDB versions.
 
-mod read;
+mod parse;
 mod rules;
 
 use std::collections::BTreeMap;
@@ -165,7 +165,7 @@ impl DatabaseConfig {
         let text = file::text(name, bytes)?;
         let mut notes = Notes::default();
         let json = super::json::read(name, text)?;
-        let config = read::database(name, &json, &mut notes)?;
+        let config = parse::database(name, &json, &mut notes)?;
         Ok((config, notes.finish()))
     }
 

@@ -9,7 +9,7 @@ use super::super::members::{MEMBER_SYNTAX, Member, Members};
 use super::super::note::Notes;
 use super::super::provider::{ProviderConfig, ProviderOptions};
 use super::super::xml::XmlNode;
-use super::read::{
+use super::parse::{
     attribute_number, bool_attribute, lenient_if_disabled, note_ignored, note_unknown_attributes,
     patterns, port, text_number, warn_if_repeated,
 };

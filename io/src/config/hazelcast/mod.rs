@@ -1,8 +1,8 @@
 //! The `hazelcast.xml` file, in the format of Hazelcast 3.x (used by OrientDB), 4 and 5.
 
 mod join;
+mod parse;
 mod properties;
-mod read;
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -15,7 +15,7 @@ use super::members::Member;
 use super::note::{Note, Notes};
 use super::ports::Port;
 use super::provider::ProviderConfig;
-use super::public::PublicAddress;
+use super::public_address::PublicAddress;
 use super::secret::Secret;
 use super::variables::Variables;
 
@@ -234,7 +234,7 @@ impl Hazelcast {
             let location = Location { file, line, path: node.name().to_owned() };
             return Err(ConfigError::WrongRoot { location, found: node.name().to_owned() });
         }
-        let hazelcast = read::hazelcast(&node, &mut notes)?;
+        let hazelcast = parse::hazelcast(&node, &mut notes)?;
         Ok((hazelcast, notes.finish()))
     }
 }

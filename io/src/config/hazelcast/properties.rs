@@ -8,7 +8,7 @@ use quorate_core::configuration::AutoRemove;
 use super::super::error::{ConfigError, Location};
 use super::super::note::Notes;
 use super::super::xml::XmlNode;
-use super::read::{note_unknown_attributes, number};
+use super::parse::{note_unknown_attributes, number};
 
 type Result<T> = std::result::Result<T, ConfigError>;
 

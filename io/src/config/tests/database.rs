@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use quorate_core::configuration as core;
 use quorate_core::configuration::{
-    self as core, AutoRemove, DatabaseRules, Defaults, PlacementRule, Registration, Role,
+    AutoRemove, DatabaseRules, Defaults, PlacementRule, Registration, Role,
 };
 
 use super::super::{DatabaseConfig, ExecutionMode, Level, Note, Placement, QuorumRule, ShardRules};

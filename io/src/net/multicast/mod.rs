@@ -17,7 +17,8 @@ use self::sockets::Sender;
 use super::bind::StartError;
 use super::config::MulticastConfig;
 use super::events::{NetEvent, NetNotice};
-use super::interfaces::{self, HostAddress, MulticastInterface};
+use super::interfaces;
+use super::interfaces::{HostAddress, MulticastInterface};
 use super::shared::TransportState;
 use crate::config::Patterns;
 

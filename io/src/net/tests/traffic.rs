@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::NodeId;
-use quorate_core::measures::{PacketCount, Traffic};
+use quorate_core::stats::{PacketCount, Traffic};
 use quorate_core::wire::{LastHeard, Packet, PacketKind, Request, encode_packet};
 use tokio::time::timeout;
 

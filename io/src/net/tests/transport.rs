@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_core::shard::{Reply, ShardError};
-use quorate_core::wire::{self, PACKET_BYTES_MAX, Packet};
-use quorate_core::{DialError, NodeId};
+use quorate_core::wire::{PACKET_BYTES_MAX, Packet};
+use quorate_core::{DialError, NodeId, wire};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};

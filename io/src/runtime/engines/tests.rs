@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::*;
-use crate::engine::PANIC_SQL;
+use crate::sqlite::PANIC_SQL;
 
 const LOG: LogId = LogId(7);
 const GENERATION: Generation = Generation(1);

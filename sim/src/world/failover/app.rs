@@ -10,10 +10,10 @@ use quorate_core::engine::{Statement, Transaction, Value};
 use quorate_core::shard::{Consistency, Reply, ShardError};
 use quorate_core::{ClusterId, LogId, Time};
 
-use super::steps::Transfer;
+use super::interactive::Transfer;
 use super::{FailoverEvent, World};
-use crate::checks::guarantees::SessionBound;
-use crate::checks::histories::{RegisterOp, RegisterOutcome};
+use crate::checks::linearizability::{RegisterOp, RegisterOutcome};
+use crate::checks::session_guarantees::SessionBound;
 use crate::checks::workloads::{
     APPENDS, BANK, COUNTERS, Operation, REGISTERS, RequestRecord, ShardProgress, as_integer,
 };

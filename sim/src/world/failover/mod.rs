@@ -5,11 +5,11 @@
 //! unaffected by this module.
 
 mod app;
+mod connections;
 mod faults;
-mod judge;
+mod interactive;
+mod liveness;
 mod server;
-mod steps;
-mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,15 +19,15 @@ use quorate_core::client::{
 use quorate_core::shard::{SessionId, ShardId, SqlKind};
 use quorate_core::{ClusterId, LogId};
 
-pub(super) use judge::ClientStall;
+use connections::Connection;
+pub(super) use connections::client_address;
+pub(super) use liveness::ClientStall;
 pub(super) use server::is_failover_request;
-use wire::Connection;
-pub(super) use wire::client_address;
 
 use super::{SimEvent, World};
 use crate::checks::OperationIntent;
-use crate::checks::guarantees::{LayoutHistory, SessionGuarantees};
-use crate::checks::histories::RegisterHistories;
+use crate::checks::linearizability::RegisterHistories;
+use crate::checks::session_guarantees::{LayoutHistory, SessionGuarantees};
 use crate::clock::Clock;
 use crate::counts::Count;
 use crate::network::{HOSTS_MAX, MS};
@@ -285,7 +285,7 @@ impl World {
         }
         let app = &mut failover.apps[app_index];
         let plan = &app.plan;
-        let seeds = plan.seeds.iter().map(|host| wire::client_address(*host)).collect();
+        let seeds = plan.seeds.iter().map(|host| connections::client_address(*host)).collect();
         let config = ClientConfig {
             strategy: plan.strategy,
             data_center: plan.data_center.map(str::to_owned),

@@ -7,12 +7,13 @@ use quorate_core::client::{
     AccessLevel, Input as ClientInput, Layout, Service, ServiceAction, ToClient, ToServer, greeting,
 };
 use quorate_core::configuration::MAIN;
-use quorate_core::copies::CopyReport;
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, ShardError, ShardId, SqlKind};
+use quorate_core::transfer::CopyReport;
 use quorate_core::{CommandId, Input, LogId, NodeId};
 
-use crate::checks::workloads::{self, Operation, ShardProgress};
+use crate::checks::workloads;
+use crate::checks::workloads::{Operation, ShardProgress};
 use crate::counts::Count;
 use crate::outcome::{CheckResult, Violation};
 use crate::plan::UNLIMITED_SESSION_TTL;
@@ -20,7 +21,7 @@ use crate::trace::trace_event;
 use crate::view::{EventKind, Lane, MessageId, TraceEvent};
 use crate::world::clients::AckKind;
 use crate::world::outputs::DeferredCheck;
-use crate::world::shown::WatermarkRequest;
+use crate::world::read_watermark::WatermarkRequest;
 use crate::world::{FailoverClients, ProcessId, World};
 
 /// Command ids from this value on belong to failover clients.

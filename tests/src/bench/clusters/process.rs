@@ -1,6 +1,7 @@
 //! Third-party server processes, each on its own loopback address.
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 

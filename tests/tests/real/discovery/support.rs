@@ -1,6 +1,7 @@
 //! The network, the servers and the scenarios that the tests of all providers share.
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;

@@ -1,0 +1,446 @@
+//! Imports the databases of a single-server cluster into another cluster.
+//!
+//! The *source* is a cluster whose only server, the *importer*, holds databases. It asks the
+//! *target* cluster to reserve their names with
+//! [`ConfigCommand::Reserve`](super::ConfigCommand::Reserve), seals its shards, and commits
+//! [`ConfigCommand::DissolveImporting`](super::ConfigCommand::DissolveImporting). The importer then
+//! joins the target with a new id, and that `Join` entry creates the databases.
+//!
+//! Invariants:
+//!
+//! * *Only the source decides.* The target cannot know whether the source will dissolve, so it
+//!   never releases a reservation with databases on its own. Only the source does, or an operator
+//!   who drops the name. Only the source's latest request counts ([`ImportAttempt`]), so a delayed one
+//!   changes nothing.
+//! * *The source dissolves with exactly what was reserved.* The dissolution lists the databases and
+//!   is rejected if the configuration differs by then.
+//! * *A shard is imported once.* Its log in the target is bootstrapped with the importer as the
+//!   only voter, starting from the imported copy: see [`super::ShardBootstrap`]. No write can precede the
+//!   content, and a log is initialized only once. Log indexes restart, and the database gets a new
+//!   id, so old consistency tokens are recognized as stale.
+//! * *The import is atomic.* One entry creates all shards of all reserved databases.
+//! * *Capacity is reserved too.* The source no longer exists when the importer arrives, so the
+//!   reservation also holds a server slot and space in the configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::cluster::{Absorption, Configuration};
+use super::command::Applied;
+use super::database::{CopyStatus, ImportOrigin, PlacementRule, ShardBootstrap};
+use super::rejection::Rejection;
+use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
+use super::rules::DatabaseRules;
+use super::server::{Addresses, Registration, Role, Server, ServerStatus};
+use super::validation::Validation;
+use super::{Shard, databases, placement};
+use crate::ids::{ClusterId, Incarnation, LogId, NodeId};
+use crate::protocol::Protocol;
+
+impl Configuration {
+    /// Describes this cluster's databases for an import, with their current ids as the new ids.
+    #[must_use]
+    pub fn databases_for_import(&self) -> Vec<ImportedDatabase> {
+        let databases = self.databases.iter().map(|(name, database)| ImportedDatabase {
+            name: name.clone(),
+            source_id: database.id,
+            id: database.id,
+            rules: DatabaseRules::of(database),
+            logs: database.shards.iter().map(|(name, shard)| (name.clone(), shard.log)).collect(),
+        });
+        databases.collect()
+    }
+
+    /// Whether `databases` describes exactly this cluster's databases, ignoring the new ids.
+    #[must_use]
+    pub fn matches_import(&self, databases: &[ImportedDatabase]) -> bool {
+        let as_here =
+            databases.iter().map(|it| ImportedDatabase { id: it.source_id, ..it.clone() });
+        self.databases_for_import().into_iter().eq(as_here)
+    }
+
+    /// The cluster's only server, if there is just one and it has a copy of every shard.
+    #[must_use]
+    pub fn sole_server(&self) -> Option<(NodeId, &Server)> {
+        let (id, server) = self.servers.iter().next().filter(|_| self.servers.len() == 1)?;
+        let whole = self.shards().all(|shard| shard.shard.copies.contains_key(id));
+        whole.then_some((*id, server))
+    }
+
+    /// The source cluster and reservation that hold a database name, if any.
+    #[must_use]
+    pub fn reservation_for(&self, name: &str) -> Option<(ClusterId, &ImportReservation)> {
+        let entry =
+            self.reservations.iter().find(|(_, reservation)| reservation.contains_database(name));
+        entry.map(|(cluster, reservation)| (*cluster, reservation))
+    }
+
+    /// The number of databases, including reserved ones. Both count in a merge, because a dissolved
+    /// source cluster depends on this one to import its data.
+    #[must_use]
+    pub fn database_count_with_reserved(&self) -> usize {
+        self.databases.len() + self.reserved_counts().0
+    }
+
+    /// An upper bound on the encoded size after all reserved imports have completed. Commands that
+    /// grow the configuration must leave room for them.
+    pub(super) fn encoded_bytes_with_reserved(&self) -> usize {
+        let now = self.encoded_bytes();
+        if self.reservations.is_empty() {
+            now
+        } else {
+            now.max(self.with_imports_completed().encoded_bytes())
+        }
+    }
+
+    fn with_imports_completed(&self) -> Self {
+        let mut config = self.clone();
+        let free_slots = Self::SERVERS_MAX.saturating_sub(config.servers.len());
+        // Only the encoded length of the future ids matters, and these are the longest.
+        let nodes = (0..).map(|number| NodeId(u128::MAX - number));
+        for (node, (cluster, reservation)) in nodes.zip(&self.reservations).take(free_slots) {
+            config.reservations.remove(cluster);
+            // An import that would fail needs no space.
+            let _ = simulate_import(
+                &mut config,
+                *cluster,
+                node,
+                reservation,
+                Validation::AlreadyAccepted,
+            );
+        }
+        config
+    }
+
+    /// The numbers of reserved databases and shards.
+    pub(super) fn reserved_counts(&self) -> (usize, usize) {
+        let all = self.reservations.values();
+        all.fold((0, 0), |(d, l), b| (d + b.databases.len(), l + b.log_count()))
+    }
+}
+
+/// Applies [`ConfigCommand::Reserve`](super::ConfigCommand::Reserve).
+pub(super) fn reserve(
+    config: &mut Configuration,
+    cluster: ClusterId,
+    reservation: &ImportReservation,
+) -> Result<Applied, Rejection> {
+    if cluster == config.cluster {
+        return Err(Rejection::InvalidBootstrapState);
+    }
+    if matches!(config.absorbed.get(&cluster), Some(Absorption::Done | Absorption::Abandoned)) {
+        return Err(Rejection::AlreadyMerged { cluster });
+    }
+    let before = config.reservations.remove(&cluster);
+    if let Some(before) = &before {
+        if before.attempt > reservation.attempt {
+            return Err(Rejection::StaleAttempt);
+        }
+        if before == reservation {
+            config.reservations.insert(cluster, reservation.clone());
+            return Ok(Applied::Unchanged);
+        }
+    }
+    check_name(config, cluster, reservation)?;
+    check_server_capacity(config, None)?;
+    check_names_and_limits(config, reservation)?;
+    // Reject now whatever could fail when the importer joins, because its dissolution cannot be
+    // undone.
+    let mut trial = config.clone();
+    simulate_import(&mut trial, cluster, reservation.importer, reservation, Validation::Strict)?;
+    super::merge::absorb(config, cluster)?;
+    config.reservations.insert(cluster, reservation.clone());
+    Ok(Applied::Changed)
+}
+
+/// Checks that the importer's server name is free, because it must be able to join after
+/// dissolving. A server that is away counts too: the importer would replace it.
+fn check_name(
+    config: &Configuration,
+    cluster: ClusterId,
+    reservation: &ImportReservation,
+) -> Result<(), Rejection> {
+    let name = reservation.name.clone();
+    super::rejection::check_server_name(&name)?;
+    if let Some((_, server)) = config.by_name(&name) {
+        return Err(Rejection::DuplicateName { name, holder: server.addresses.node });
+    }
+    // Only other reservations conflict. A plain join under a reserved name is allowed, because it
+    // may be that importer with an empty disk.
+    let mut others = config.reservations.iter().filter(|(other, _)| **other != cluster);
+    match others.find(|(_, other)| other.name == name) {
+        Some((cluster, _)) => Err(Rejection::ServerNameReserved { name, cluster: *cluster }),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the cluster has a free server slot, keeping one for each reservation. `from` is the
+/// joining node's former cluster and, if it imports databases, its id there.
+pub(super) fn check_server_capacity(
+    config: &Configuration,
+    from: Option<(ClusterId, Option<NodeId>)>,
+) -> Result<(), Rejection> {
+    // A node that joins from the source without databases also ends the reservation, so it may use
+    // the slot.
+    let is_its_own = |cluster: &ClusterId, reservation: &ImportReservation| {
+        from.is_some_and(|(from, was)| {
+            from == *cluster && was.is_none_or(|was| was == reservation.importer)
+        })
+    };
+    let others = config
+        .reservations
+        .iter()
+        .filter(|(cluster, reservation)| !is_its_own(cluster, reservation));
+    let max = Configuration::SERVERS_MAX;
+    if config.servers.len() + others.count() >= max {
+        Err(Rejection::ClusterFull { max })
+    } else {
+        Ok(())
+    }
+}
+
+fn check_names_and_limits(
+    config: &Configuration,
+    reservation: &ImportReservation,
+) -> Result<(), Rejection> {
+    let taken = |name: &String| {
+        config.databases.keys().any(|existing| existing.eq_ignore_ascii_case(name))
+            || config.reservation_for(name).is_some()
+    };
+    let names = reservation.databases.iter().map(|database| database.name.clone());
+    let names: Vec<String> = names.filter(taken).take(Rejection::NAMES_MAX).collect();
+    if !names.is_empty() {
+        return Err(Rejection::NamesTaken { names });
+    }
+    let (databases, logs) = config.reserved_counts();
+    if config.databases.len() + databases + reservation.databases.len()
+        > Configuration::DATABASES_MAX
+    {
+        return Err(Rejection::TooManyDatabases { max: Configuration::DATABASES_MAX });
+    }
+    let (requested, max) =
+        (config.shards().count() + logs + reservation.log_count(), Configuration::LOGS_MAX);
+    if requested > max { Err(Rejection::TooManyLogs { requested, max }) } else { Ok(()) }
+}
+
+/// Changes the configuration as if the importer had joined as `node`.
+fn simulate_import(
+    config: &mut Configuration,
+    cluster: ClusterId,
+    node: NodeId,
+    reservation: &ImportReservation,
+    validation: Validation,
+) -> Result<(), Rejection> {
+    config.servers.insert(node, placeholder_server(config, reservation));
+    placement::add_server(config, node, None);
+    create_imported_databases(config, cluster, (node, &reservation.name), reservation, validation)
+}
+
+/// A server entry for the importer, with the longest encoding for every unknown value.
+fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -> Server {
+    let far = std::net::SocketAddr::from(([u16::MAX; 8], u16::MAX));
+    Server {
+        name: reservation.name.clone(),
+        role: Role::Master,
+        registration: Registration::Static,
+        status: ServerStatus::Online,
+        addresses: Addresses { node: far, client: Some(far), http: Some(far) },
+        joined: config.version.next(),
+        incarnation: Some(Incarnation {
+            number: u64::MAX,
+            nonce: u64::MAX,
+            protocol: Protocol(u16::MAX),
+        }),
+        replaces: None,
+    }
+}
+
+/// Releases a reservation at the source cluster's request.
+pub(super) fn release(
+    config: &mut Configuration,
+    cluster: ClusterId,
+    attempt: ImportAttempt,
+) -> Result<Applied, Rejection> {
+    let Some(reservation) = config.reservations.get(&cluster) else {
+        return Ok(Applied::Unchanged);
+    };
+    if reservation.attempt > attempt {
+        return Err(Rejection::StaleAttempt);
+    }
+    config.reservations.remove(&cluster);
+    if config.absorbed.get(&cluster) == Some(&Absorption::Offered) {
+        config.absorbed.remove(&cluster);
+    }
+    Ok(Applied::Changed)
+}
+
+/// Drops a reserved database name at an operator's request. `NotNeeded` if the name is not reserved.
+pub(super) fn drop_reserved_name(config: &mut Configuration, name: &str) -> Option<Applied> {
+    let (cluster, _) = config.reservation_for(name)?;
+    let reservation = config.reservations.get_mut(&cluster)?;
+    reservation.databases.retain(|database| !database.name.eq_ignore_ascii_case(name));
+    if reservation.databases.is_empty() {
+        config.reservations.remove(&cluster);
+    }
+    Some(Applied::Changed)
+}
+
+/// Dissolves the source cluster. `databases` must match its databases exactly.
+pub(super) fn dissolve(
+    config: &mut Configuration,
+    into: ClusterId,
+    addresses: &[std::net::SocketAddr],
+    databases: &[ImportedDatabase],
+) -> Result<Applied, Rejection> {
+    if config.sole_server().is_none() {
+        return Err(Rejection::NotAlone);
+    }
+    if !config.matches_import(databases) {
+        return Err(Rejection::ImportMismatch);
+    }
+    super::merge::mark_dissolved(config, into, addresses, true)
+}
+
+/// Creates the reserved databases if the joining `node` was the importer of the dissolved
+/// `cluster`.
+pub(super) fn complete_import(
+    config: &mut Configuration,
+    cluster: ClusterId,
+    former_id: NodeId,
+    node: NodeId,
+) -> Result<Applied, Rejection> {
+    let Some(reservation) =
+        config.reservations.get(&cluster).filter(|b| b.importer == former_id).cloned()
+    else {
+        return Ok(Applied::Unchanged);
+    };
+    config.reservations.remove(&cluster);
+    let Some(server) = config.servers.get_mut(&node) else { return Ok(Applied::Unchanged) };
+    // The importer must be a master, because it is the only initial voter of the imported shards.
+    server.role = Role::Master;
+    let name = server.name.clone();
+    create_imported_databases(
+        config,
+        cluster,
+        (node, &name),
+        &reservation,
+        Validation::AlreadyAccepted,
+    )?;
+    Ok(Applied::Changed)
+}
+
+/// Creates the imported databases, with the importer as the only initial voter of each shard.
+fn create_imported_databases(
+    config: &mut Configuration,
+    cluster: ClusterId,
+    (node, name): (NodeId, &str),
+    reservation: &ImportReservation,
+    validation: Validation,
+) -> Result<(), Rejection> {
+    for database in &reservation.databases {
+        let mut rules = database.rules.clone();
+        rename(&mut rules, &reservation.name, name);
+        ensure_placement(&mut rules, &database.logs, name);
+        databases::create(config, &database.name, database.id, &rules, validation)?;
+        let version = config.version.next();
+        let Some(created) = config.databases.get_mut(&database.name).map(Arc::make_mut) else {
+            continue;
+        };
+        for (shard, log) in &database.logs {
+            let Some(shard) = created.shards.get_mut(shard).map(Arc::make_mut) else { continue };
+            bootstrap_imported_shard(
+                shard,
+                node,
+                version,
+                ImportOrigin { cluster, node: reservation.importer, log: *log },
+            );
+        }
+    }
+    Ok(())
+}
+
+/// No copy is available until the importer has initialized the log from its file.
+fn bootstrap_imported_shard(
+    shard: &mut Shard,
+    node: NodeId,
+    version: crate::ids::ConfigVersion,
+    origin: ImportOrigin,
+) {
+    shard.copies.values_mut().for_each(|status| *status = CopyStatus::NotAvailable);
+    assert!(shard.copies.contains_key(&node), "the shard must be placed on the importer");
+    let mut bootstrap = ShardBootstrap::new(BTreeSet::from([node]), node, version);
+    bootstrap.origin = Some(origin);
+    shard.bootstrap = Some(bootstrap);
+    shard.revised = version;
+}
+
+/// Updates the rules if the importer joins under a different server name.
+fn rename(rules: &mut DatabaseRules, from: &str, to: &str) {
+    if from == to {
+        return;
+    }
+    let of_places = |places: &mut Vec<PlacementRule>| {
+        let (was, is) =
+            (PlacementRule::Server(from.to_owned()), PlacementRule::Server(to.to_owned()));
+        if places.contains(&was) {
+            places.retain(|rule| *rule != is);
+            places.iter_mut().filter(|rule| **rule == was).for_each(|rule| *rule = is.clone());
+        }
+    };
+    let of_owner = |owner: &mut Option<String>| {
+        if owner.as_deref() == Some(from) {
+            *owner = Some(to.to_owned());
+        }
+    };
+    of_places(&mut rules.settings.placements);
+    of_owner(&mut rules.settings.owner);
+    match rules.settings.roles.remove(from) {
+        Some(role) => rules.settings.roles.insert(to.to_owned(), role),
+        None => rules.settings.roles.remove(to),
+    };
+    rules.settings.rename_in_data_centers(from, to);
+    for shard in rules.shards.values_mut() {
+        if let Some(places) = &mut shard.placements {
+            of_places(places);
+        }
+        of_owner(&mut shard.owner);
+    }
+}
+
+/// Changes the rules so that the server `name` is a master with a copy of every shard in `shards`.
+pub(super) fn ensure_placement(
+    rules: &mut DatabaseRules,
+    shards: &BTreeMap<String, LogId>,
+    name: &str,
+) {
+    let own = PlacementRule::Server(name.to_owned());
+    let placed = |places: &[PlacementRule]| {
+        places.contains(&own) || places.contains(&PlacementRule::NewNode)
+    };
+    for shard in shards.keys() {
+        let of_all = placed(&rules.settings.placements);
+        let shard_rules = rules.shards.entry(shard.clone()).or_default();
+        match &mut shard_rules.placements {
+            Some(places) if !placed(places) => places.insert(0, own.clone()),
+            None if !of_all => {
+                let mut places = rules.settings.placements.clone();
+                places.insert(0, own.clone());
+                shard_rules.owner =
+                    shard_rules.owner.take().or_else(|| rules.settings.owner.clone());
+                shard_rules.placements = Some(places);
+            }
+            Some(_) | None => {}
+        }
+    }
+    let listed =
+        rules.settings.roles.get(name).or_else(|| rules.settings.roles.get(super::WILDCARD));
+    if listed == Some(&Role::Replica) {
+        rules.settings.roles.insert(name.to_owned(), Role::Master);
+    }
+}
+
+/// Whether `node` has yet to import this shard, whose content no other server has.
+pub(super) fn is_pending_importer(shard: &Shard, node: NodeId) -> bool {
+    let bootstrap = shard.bootstrap.as_ref();
+    bootstrap.is_some_and(|f| f.origin.is_some() && f.unborn.contains(&node))
+}

@@ -1,0 +1,452 @@
+//! Import reservations and the databases created from them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::bounds::servers;
+use super::{
+    after, away, bootstrapped, cluster, configure, create, join, node, on, placed, places, refused,
+    rules, shard,
+};
+use crate::configuration::{
+    Absorption, Applied, ConfigCommand, Configuration, CopyStatus, DatabaseRules, Defaults,
+    ImportAttempt, ImportReservation, ImportedDatabase, MAIN, PlacementRule, QuorumRule, Rejection,
+    Role, apply,
+};
+use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
+
+/// The source cluster, and the importer's ids before and after it joins.
+const SOURCE: ClusterId = ClusterId(77);
+const IMPORTER: NodeId = NodeId(770);
+const IMPORTER_NEW_ID: NodeId = NodeId(900);
+
+fn imported(name: &str, id: u128) -> ImportedDatabase {
+    ImportedDatabase {
+        name: name.to_owned(),
+        source_id: DatabaseId(id),
+        id: DatabaseId(id << 64),
+        rules: DatabaseRules::default(),
+        logs: BTreeMap::from([(MAIN.to_owned(), LogId(1))]),
+    }
+}
+
+fn reservation(attempt: ImportAttempt, names: &[&str]) -> ImportReservation {
+    let databases = names.iter().zip(1..).map(|(name, id)| imported(name, id)).collect();
+    ImportReservation { importer: IMPORTER, name: "guest".into(), attempt, databases }
+}
+
+fn reserve(request: &ImportReservation) -> ConfigCommand {
+    ConfigCommand::Reserve { cluster: SOURCE, reservation: Box::new(request.clone()) }
+}
+
+fn reserve_names(attempt: ImportAttempt, names: &[&str]) -> ConfigCommand {
+    reserve(&reservation(attempt, names))
+}
+
+fn release(attempt: ImportAttempt) -> ConfigCommand {
+    ConfigCommand::Release { cluster: SOURCE, attempt }
+}
+
+fn create_named(name: &str, id: u128) -> ConfigCommand {
+    let rules = Box::new(DatabaseRules::default());
+    ConfigCommand::CreateDatabase { name: name.into(), id: DatabaseId(id), rules }
+}
+
+fn importer_join(name: &str) -> ConfigCommand {
+    let ConfigCommand::Join { node, name, addresses, incarnation, .. } =
+        join(IMPORTER_NEW_ID.0, name)
+    else {
+        unreachable!("the command is a join")
+    };
+    ConfigCommand::Join {
+        node,
+        name,
+        addresses,
+        incarnation,
+        dissolved_from: Some(SOURCE),
+        importer_id: Some(IMPORTER),
+    }
+}
+
+fn assert_unchanged(config: &Configuration, command: &ConfigCommand) {
+    let mut state = Some(config.clone());
+    assert_eq!(apply(&mut state, command), Ok(Applied::Unchanged));
+    assert_eq!(state.as_ref(), Some(config));
+}
+
+#[test]
+fn reserved_name_cannot_be_used() {
+    let config = after(&cluster(&["a", "b"]), &reserve_names((1, 1), &["shop", "stock"]));
+    assert_eq!(
+        refused(&config, &create_named("SHOP", 5)),
+        Rejection::NameReserved { name: "SHOP".into(), server: "guest".into(), cluster: SOURCE }
+    );
+    after(&config, &create_named("demo", 5));
+    // Another cluster cannot reserve the name either.
+    let third = ConfigCommand::Reserve {
+        cluster: ClusterId(78),
+        reservation: Box::new(ImportReservation {
+            importer: NodeId(780),
+            name: "third".into(),
+            ..reservation((1, 1), &["Stock", "x"])
+        }),
+    };
+    let taken = Rejection::NamesTaken { names: vec!["Stock".into()] };
+    assert_eq!(refused(&config, &third), taken);
+}
+
+#[test]
+fn name_conflict_lists_all_names_and_reserves_nothing() {
+    let config = after(&cluster(&["a"]), &create_named("shop", 5));
+    let config = after(&config, &create_named("stock", 6));
+    let names = vec!["Shop".to_owned(), "stock".to_owned()];
+    let command = reserve_names((1, 1), &["Shop", "free", "stock"]);
+    assert_eq!(refused(&config, &command), Rejection::NamesTaken { names });
+}
+
+#[test]
+fn only_the_latest_reservation_request_counts() {
+    let config = after(&cluster(&["a"]), &reserve_names((2, 4), &["shop"]));
+    assert_eq!(refused(&config, &reserve_names((2, 3), &["old"])), Rejection::StaleAttempt);
+    assert_eq!(refused(&config, &reserve_names((1, 9), &["old"])), Rejection::StaleAttempt);
+    assert_eq!(refused(&config, &release((2, 3))), Rejection::StaleAttempt);
+    assert_unchanged(&config, &reserve_names((2, 4), &["shop"]));
+    // A newer request replaces the whole reservation.
+    let config = after(&config, &reserve_names((3, 1), &["stock"]));
+    assert!(config.reservation_for("shop").is_none() && config.reservation_for("stock").is_some());
+    after(&config, &create_named("shop", 5));
+}
+
+#[test]
+fn rejected_request_keeps_the_previous_reservation() {
+    let config = after(&cluster(&["a"]), &create_named("mine", 5));
+    let config = after(&config, &reserve_names((1, 1), &["shop"]));
+    refused(&config, &reserve_names((1, 2), &["shop", "mine"]));
+    assert!(config.reservation_for("shop").is_some());
+}
+
+#[test]
+fn release_frees_the_names_and_allows_dissolving() {
+    let config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
+    assert_eq!(config.absorbed.get(&SOURCE), Some(&Absorption::Offered));
+    let into = ClusterId(99);
+    let dissolve = ConfigCommand::Dissolve { into, addresses: Vec::new() };
+    assert_eq!(refused(&config, &dissolve), Rejection::MergeInProgress);
+    let config = after(&config, &release((1, 2)));
+    assert!(config.reservations.is_empty() && config.absorbed.is_empty());
+    assert_unchanged(&config, &release((1, 2)));
+    after(&config, &create_named("shop", 5));
+    assert!(after(&config, &dissolve).dissolved_into.is_some());
+}
+
+#[test]
+fn cluster_cannot_import_into_itself_or_after_being_absorbed() {
+    let config = cluster(&["a"]);
+    let own = ConfigCommand::Reserve {
+        cluster: config.cluster,
+        reservation: Box::new(reservation((1, 1), &["shop"])),
+    };
+    assert_eq!(refused(&config, &own), Rejection::InvalidBootstrapState);
+    let config = after(&config, &ConfigCommand::Absorbed { cluster: SOURCE });
+    let before = Rejection::AlreadyMerged { cluster: SOURCE };
+    assert_eq!(refused(&config, &reserve_names((1, 1), &["shop"])), before);
+}
+
+#[test]
+fn join_creates_all_databases_with_the_importer_as_sole_voter() {
+    let config = cluster(&["a", "b"]);
+    let config = after(&config, &reserve_names((1, 1), &["shop", "stock"]));
+    let config = after(&config, &importer_join("guest"));
+    assert!(config.reservations.is_empty());
+    assert_eq!(config.absorbed.get(&SOURCE), Some(&Absorption::Done));
+    for (name, id) in [("shop", 1_u128), ("stock", 2)] {
+        assert_eq!(config.databases[name].id, DatabaseId(id << 64), "a new id");
+        let shard = config.shard(name, MAIN).unwrap().shard;
+        let bootstrap = shard.bootstrap.as_ref().expect("the log is not initialized yet");
+        assert_eq!(bootstrap.unborn, BTreeSet::from([IMPORTER_NEW_ID]));
+        assert_eq!(bootstrap.first.incoming.voters, BTreeSet::from([IMPORTER_NEW_ID]));
+        let origin = bootstrap.origin.expect("the log starts from the imported copy");
+        assert_eq!((origin.cluster, origin.node, origin.log), (SOURCE, IMPORTER, LogId(1)));
+        assert_eq!(shard.copies.len(), 3);
+        assert!(shard.copies.values().all(|status| *status == CopyStatus::NotAvailable));
+    }
+    // A repeated join creates nothing.
+    assert_unchanged(&config, &importer_join("guest"));
+}
+
+#[test]
+fn other_server_of_the_source_cluster_imports_nothing() {
+    let config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
+    let ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, .. } =
+        importer_join("other")
+    else {
+        unreachable!("the command is a join")
+    };
+    let importer_id = Some(NodeId(771));
+    let other =
+        ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id };
+    let config = after(&config, &other);
+    assert!(config.databases.is_empty());
+    assert!(config.reservation_for("shop").is_some(), "the reservation waits for the importer");
+    // The source now counts as absorbed, but its reservation still keeps this cluster from
+    // dissolving.
+    assert_eq!(config.absorbed.get(&SOURCE), Some(&Absorption::Done));
+    let end = ConfigCommand::Dissolve { into: ClusterId(5), addresses: Vec::new() };
+    assert_eq!(refused(&config, &end), Rejection::MergeInProgress);
+    after(&after(&config, &ConfigCommand::DropDatabase { name: "shop".into() }), &end);
+}
+
+#[test]
+fn importer_without_a_reservation_is_rejected() {
+    let not = Rejection::NotReserved { cluster: SOURCE };
+    assert_eq!(refused(&cluster(&["a"]), &importer_join("guest")), not);
+}
+
+#[test]
+fn dropped_reserved_name_is_not_imported() {
+    let config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop", "stock"]));
+    let config = after(&config, &ConfigCommand::DropDatabase { name: "Shop".into() });
+    let config = after(&config, &create_named("shop", 5));
+    let config = after(&config, &importer_join("guest"));
+    assert_eq!(config.databases["shop"].id, DatabaseId(5));
+    assert_eq!(config.databases["stock"].id, DatabaseId(2 << 64));
+}
+
+#[test]
+fn placement_follows_the_importers_new_name() {
+    let mut request = reservation((1, 1), &["shop"]);
+    let rules = &mut request.databases[0].rules;
+    rules.settings.placements = places("guest");
+    rules.settings.owner = Some("guest".into());
+    let config = after(&cluster(&["a", "b"]), &reserve(&request));
+    // The importer was restarted under another name.
+    let config = after(&config, &importer_join("visitor"));
+    let shard = config.shard("shop", MAIN).unwrap();
+    assert_eq!(shard.shard.owner.as_deref(), Some("visitor"));
+    let holders: Vec<NodeId> = shard.servers().map(|(id, _)| id).collect();
+    assert_eq!(holders, [IMPORTER_NEW_ID]);
+}
+
+#[test]
+fn reservation_is_rejected_if_the_server_name_is_taken() {
+    // If that server is online the importer could not join; if it is away the importer would
+    // replace it.
+    let config = cluster(&["a", "guest"]);
+    let name = || "guest".to_owned();
+    let taken = Rejection::DuplicateName { name: name(), holder: super::addresses(2).node };
+    assert_eq!(refused(&config, &reserve_names((1, 1), &["shop"])), taken);
+    let config = after(&config, &super::away(2));
+    assert_eq!(refused(&config, &reserve_names((1, 1), &["shop"])), taken);
+}
+
+#[test]
+fn two_importers_cannot_reserve_the_same_server_name() {
+    let config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
+    let kept = Rejection::ServerNameReserved { name: "guest".into(), cluster: SOURCE };
+    let third = ConfigCommand::Reserve {
+        cluster: ClusterId(78),
+        reservation: Box::new(ImportReservation {
+            importer: NodeId(780),
+            ..reservation((1, 1), &["x"])
+        }),
+    };
+    assert_eq!(refused(&config, &third), kept);
+    let config = after(&config, &ConfigCommand::DropDatabase { name: "shop".into() });
+    after(&config, &third);
+}
+
+#[test]
+fn wiped_importer_joins_without_databases() {
+    let config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
+    let config = after(&config, &join(5, "guest"));
+    assert!(
+        config.reservation_for("shop").is_some(),
+        "the reservation stays until an operator drops it"
+    );
+}
+
+#[test]
+fn importer_becomes_a_master_of_its_databases() {
+    let mut request = reservation((1, 1), &["shop"]);
+    request.databases[0].rules.settings.roles.insert("guest".into(), Role::Replica);
+    request.databases[0].rules.settings.placements = vec![PlacementRule::NewNode];
+    let config = after(&cluster(&["a"]), &reserve(&request));
+    let config = after(&config, &importer_join("guest"));
+    assert_eq!(config.servers[&IMPORTER_NEW_ID].role, Role::Master);
+    let shard = config.shard("shop", MAIN).unwrap();
+    assert!(shard.masters().any(|(id, _)| id == IMPORTER_NEW_ID), "{:?}", shard.shard.copies);
+}
+
+/// Regression for seed 8052250: roles changed after the reservation, when the source had already
+/// dissolved.
+#[test]
+fn role_changes_after_the_reservation_do_not_block_the_import() {
+    let count = |most| {
+        let mut request = reservation((1, 1), &["shop"]);
+        let settings = &mut request.databases[0].rules.settings;
+        settings.placements =
+            ["guest", "b"].map(|name| PlacementRule::Server(name.into())).to_vec();
+        settings.write_quorum = QuorumRule::Count(most);
+        request
+    };
+    let rejection = refused(&cluster(&["a", "b"]), &reserve(&count(3)));
+    assert!(
+        matches!(rejection, Rejection::QuorumTooLarge { requested: 3, max_masters: 2, .. }),
+        "{rejection:?}"
+    );
+    let mut request = count(2);
+    request.databases[0].rules.settings.owner = Some("b".into());
+    let config = after(&cluster(&["a", "b"]), &reserve(&request));
+    let b = config.by_name("b").unwrap().0;
+    let config = after(&config, &ConfigCommand::SetRole { node: b, role: Role::Replica });
+    let config = after(&config, &importer_join("guest"));
+    let shard = config.shard("shop", MAIN).unwrap();
+    assert_eq!(shard.masters().map(|(id, _)| id).collect::<Vec<_>>(), [IMPORTER_NEW_ID]);
+    assert_eq!(shard.write_quorum(), QuorumRule::Count(2), "the configured quorum is kept");
+    assert_eq!(shard.shard.owner.as_deref(), Some("b"));
+}
+
+/// A single-server cluster with one database.
+fn single_server() -> Configuration {
+    after(&bootstrapped(1, Defaults::default()), &create(&rules(&[("s1", "n1 +")])))
+}
+
+fn dissolve_with(databases: Vec<ImportedDatabase>) -> ConfigCommand {
+    ConfigCommand::DissolveImporting { into: SOURCE, addresses: Vec::new(), databases }
+}
+
+#[test]
+fn dissolution_requires_exactly_the_reserved_databases() {
+    let config = single_server();
+    let agreed = config.databases_for_import();
+    assert_eq!(agreed[0].logs.len(), 2, "both shards");
+    let plain = ConfigCommand::Dissolve { into: SOURCE, addresses: Vec::new() };
+    assert_eq!(refused(&config, &plain), Rejection::HoldsDatabases);
+
+    // The new ids are ignored in the comparison.
+    let mut there = agreed.clone();
+    there[0].id = DatabaseId(12345);
+    let ended =
+        after(&config, &dissolve_with(there)).dissolved_into.expect("the cluster dissolves");
+    assert!(ended.into == SOURCE && ended.imports_databases);
+
+    let more = after(&config, &create_named("more", 5));
+    assert_eq!(refused(&more, &dissolve_with(agreed.clone())), Rejection::ImportMismatch);
+    let fewer = after(&config, &ConfigCommand::DropDatabase { name: "demo".into() });
+    assert_eq!(refused(&fewer, &dissolve_with(agreed.clone())), Rejection::ImportMismatch);
+    let changed = after(&config, &configure(&rules(&[("s1", "n1 +"), ("s2", "n1")])));
+    assert_eq!(refused(&changed, &dissolve_with(agreed)), Rejection::ImportMismatch);
+}
+
+#[test]
+fn cluster_of_two_servers_cannot_import() {
+    let config = after(&single_server(), &join(2, "n2"));
+    let all = config.databases_for_import();
+    assert_eq!(refused(&config, &dissolve_with(all)), Rejection::NotAlone);
+}
+
+#[test]
+fn server_without_every_shard_cannot_import() {
+    let config = after(&bootstrapped(1, Defaults::default()), &join(2, "n2"));
+    let config = after(&config, &create(&rules(&[("s1", "n2")])));
+    assert_eq!(placed(&config, "s1"), "n2");
+    let config = after(&config, &super::away(2));
+    // The last copy cannot be removed, so use a recovery to get a single server without that shard.
+    let recovered = ConfigCommand::Recover { cluster: ClusterId(3), survivor: node(1) };
+    let config = after(&config, &recovered);
+    assert_eq!(config.servers.len(), 1);
+    assert!(!shard(&config, "s1").shard.copies.contains_key(&node(1)));
+    let all = config.databases_for_import();
+    assert_eq!(refused(&config, &dissolve_with(all)), Rejection::NotAlone);
+}
+
+#[test]
+fn cluster_with_an_open_offer_cannot_dissolve() {
+    let config = after(&single_server(), &ConfigCommand::Absorb { cluster: ClusterId(5) });
+    let all = config.databases_for_import();
+    assert_eq!(refused(&config, &dissolve_with(all)), Rejection::MergeInProgress);
+}
+
+#[test]
+fn reserved_shards_count_toward_the_limits() {
+    let mut request = reservation((1, 1), &["shop"]);
+    let shards = Configuration::LOGS_MAX;
+    request.databases[0].logs = (1..=shards as u64).map(|n| (format!("s{n}"), LogId(n))).collect();
+    request.databases[0].rules = DatabaseRules {
+        shards: (1..=shards).map(|n| (format!("s{n}"), on("+"))).collect(),
+        ..DatabaseRules::default()
+    };
+    let rejection = refused(&after(&cluster(&["a"]), &create_named("x", 5)), &reserve(&request));
+    assert!(matches!(rejection, Rejection::TooManyLogs { .. }), "{rejection}");
+}
+
+/// A cluster of `count` servers. One is away, which still counts toward the limit.
+fn cluster_with_servers(count: usize) -> Configuration {
+    after(&bootstrapped(count as u128, Defaults::default()), &away(2))
+}
+
+const FULL: Rejection = Rejection::ClusterFull { max: Configuration::SERVERS_MAX };
+
+#[test]
+fn full_cluster_rejects_reservations() {
+    let command = reserve_names((1, 1), &["shop"]);
+    assert_eq!(refused(&cluster_with_servers(Configuration::SERVERS_MAX), &command), FULL);
+}
+
+#[test]
+fn last_server_slot_is_kept_for_the_importer() {
+    let last = cluster_with_servers(Configuration::SERVERS_MAX - 1);
+    let config = after(&last, &reserve_names((1, 1), &["shop"]));
+    assert_eq!(refused(&config, &join(800, "late")), FULL);
+    let third = ConfigCommand::Reserve {
+        cluster: ClusterId(78),
+        reservation: Box::new(ImportReservation {
+            importer: NodeId(780),
+            name: "third".into(),
+            ..reservation((1, 1), &["x"])
+        }),
+    };
+    assert_eq!(refused(&config, &third), FULL);
+    // A newer request from the source reuses the slot, and replacing a server that is away needs
+    // none.
+    let config = after(&config, &reserve_names((1, 2), &["shop", "stock"]));
+    after(&config, &join(800, "n2"));
+    let arrived = after(&config, &importer_join("guest"));
+    assert_eq!(arrived.servers.len(), Configuration::SERVERS_MAX);
+    assert_eq!(arrived.databases.len(), 2);
+    let given_up = after(&last, &reserve_names((1, 1), &["shop"]));
+    let given_up = after(&given_up, &ConfigCommand::DropDatabase { name: "shop".into() });
+    after(&given_up, &join(800, "late"));
+}
+
+/// A reservation for databases with the maximum number of shards, each placed on every server.
+fn large(databases: u128) -> ImportReservation {
+    let shard = |n: usize| if n == 0 { MAIN.to_owned() } else { format!("s{n}") };
+    let names: Vec<String> = (0..Configuration::SHARDS_MAX).map(shard).collect();
+    let databases = (1..=databases).map(|number| {
+        let mut given = imported(&format!("large{number}"), (u128::MAX >> 64) - number);
+        given.rules.shards = names[1..].iter().map(|name| (name.clone(), on("+"))).collect();
+        given.logs = names.iter().cloned().zip((1..).map(LogId)).collect();
+        given
+    });
+    ImportReservation { databases: databases.collect(), ..reservation((1, 1), &[]) }
+}
+
+#[test]
+fn import_that_would_exceed_the_size_limit_is_rejected() {
+    let rejection = refused(&servers(60), &reserve(&large(12)));
+    assert!(matches!(rejection, Rejection::ConfigTooLarge { .. }), "{rejection}");
+}
+
+#[test]
+fn config_space_is_kept_for_a_reserved_import() {
+    let awaited = large(9);
+    let config = after(&servers(60), &reserve(&awaited));
+    let create = |name: &str, rules: &DatabaseRules| {
+        let (name, id, rules) = (name.to_owned(), DatabaseId(5), Box::new(rules.clone()));
+        ConfigCommand::CreateDatabase { name, id, rules }
+    };
+    let config = after(&config, &create("small", &DatabaseRules::default()));
+    let rejection = refused(&config, &create("much", &awaited.databases[0].rules));
+    assert!(matches!(rejection, Rejection::ConfigTooLarge { .. }), "{rejection}");
+    assert_eq!(after(&config, &importer_join("guest")).databases.len(), 10);
+}

@@ -1,0 +1,241 @@
+//! Runs after every input: lets each component do its due work, then emits writes and messages.
+//!
+//! Most inputs affect only shards. All other work is *cluster-level*: it depends on the
+//! configuration log, the links, the coordinator requests, the lifecycle state and time. It is
+//! skipped while the node is *idle*, meaning that it is a member with a known leader, none of that
+//! state has changed, and no cluster-level timer is due. Every change to that state must set
+//! `stirred`. Debug builds run the skipped work anyway and assert that it had no effect.
+
+use std::time::Duration;
+
+use super::context::context;
+use super::persist::LogBatch;
+use super::shards::sql_router::local_shards;
+use super::{Node, Output, State};
+use crate::ids::LogId;
+use crate::time::Time;
+use crate::wire::Packet;
+
+impl Node {
+    /// Runs all due work and emits the resulting outputs. Called after every input.
+    pub(super) fn advance(&mut self) {
+        let idle = self.is_cluster_idle();
+        self.schedule.clear_dirty();
+        if !idle {
+            self.run_cluster_tasks();
+        } else if cfg!(debug_assertions) {
+            self.assert_cluster_idle();
+        }
+        if !self.stopped {
+            self.run_shards();
+            self.run_imports();
+            self.shards.dropped.retry_archiving(context!(self));
+            self.run_copies();
+            self.sql.drive_sql(context!(self), local_shards!(self));
+            self.stats_collector.drive_stats(context!(self));
+            self.drive_barriers();
+        }
+        self.flush_logs(idle);
+        if !idle || self.schedule.is_dirty() {
+            self.update_idle_deadline();
+        }
+        self.schedule.set_due((!self.stopped).then(|| self.next_deadline()));
+        if let Some(reason) = self.stopping.take() {
+            self.out.push_back(Output::Stop(reason));
+        }
+    }
+
+    /// Whether cluster-level work can be skipped for this input.
+    pub(super) fn is_cluster_idle(&self) -> bool {
+        !self.stopped && self.schedule.is_idle()
+    }
+
+    /// Computes until when cluster-level work can be skipped, if at all.
+    fn update_idle_deadline(&mut self) {
+        // In any other state, or without a leader, the passage of time alone can create work.
+        let settled = self.state == State::Member
+            && self.identity.incarnation_durable()
+            && self.identity.known_cluster().is_some();
+        let led = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
+        let quorum_reported = self.reported.has_quorum();
+        let stays = self.merge.dissolved.is_none()
+            && !self.coordinator_inputs_changed()
+            && !self.was_expelled();
+        self.schedule
+            .set_cluster_due(self.cluster_due(), settled && led && quorum_reported && stays);
+    }
+
+    /// Debug builds only: asserts that the skipped cluster-level work has no effect.
+    fn assert_cluster_idle(&mut self) {
+        let (outputs, due) = (self.out.len(), self.schedule.cluster_due());
+        self.run_cluster_tasks();
+        assert_eq!(self.out.len(), outputs, "skipped cluster-level work produced output");
+        assert!(
+            !self.schedule.is_dirty() && !self.stopped,
+            "skipped cluster-level work changed state"
+        );
+        assert_eq!(self.cluster_due(), due, "skipped cluster-level work changed its deadline");
+    }
+
+    /// Runs the cluster-level work that is due.
+    fn run_cluster_tasks(&mut self) {
+        let now = self.now;
+        if let Some(raft) = &mut self.raft
+            && now >= raft.next_timeout()
+        {
+            raft.tick(now);
+        }
+        if self.identity.incarnation_durable() && !self.stopped {
+            self.run_timers();
+        }
+        if !self.stopped {
+            self.advance_config_log();
+        }
+    }
+
+    fn run_timers(&mut self) {
+        let now = self.now;
+        if self.schedule.take_keepalive(now + self.config.timings.keepalive_interval()) {
+            self.detector.send_keepalives(context!(self));
+            self.close_timed_out_links();
+            self.twins.close_old_duplicate_links(context!(self));
+            self.watch_split();
+            self.apply_join_options();
+            self.follow_dissolutions();
+        }
+        if self.schedule.is_due(self.discovery.next()) {
+            self.discovery.announce(context!(self));
+        }
+        if self.schedule.dial_is_due() {
+            let missing = self.dialer.dial_missing(context!(self), &self.discovery);
+            // A fully connected member can poll slowly, because any disconnect triggers a dial
+            // immediately.
+            let fully_connected = self.state == State::Member && !missing;
+            self.schedule
+                .dial_at(now + self.config.timings.redial * if fully_connected { 10 } else { 1 });
+        }
+        self.check_for_cluster();
+        self.maybe_bootstrap();
+        self.request_join();
+    }
+
+    /// Applies the configuration log and runs the tasks that depend on it.
+    fn advance_config_log(&mut self) {
+        self.apply_committed();
+        if self.stopped {
+            return;
+        }
+        self.track_leadership();
+        self.confirm_return();
+        self.coordinate();
+        self.drive_requests();
+        // A single-server cluster commits what was just proposed as soon as it is durable.
+        self.drive_leave();
+        if self.stopped {
+            return;
+        }
+        self.check_removal();
+        if self.stopped {
+            return;
+        }
+        self.stop_if_dissolved();
+        if self.stopped {
+            return;
+        }
+        self.watch_quorum();
+        if self.info_changed() {
+            self.send_infos();
+        }
+    }
+
+    /// Emits the writes and messages of all logs. An idle node has already drained its
+    /// configuration log.
+    fn flush_logs(&mut self, idle: bool) {
+        let poll_config_log = !idle || cfg!(debug_assertions);
+        let configuration = poll_config_log.then(|| self.configuration_batch()).flatten();
+        debug_assert!(
+            !idle || configuration.is_none(),
+            "the configuration log of an idle node has pending writes"
+        );
+        let mut batches = Vec::new();
+        if let Some(batch) = configuration {
+            batches.push(batch);
+        }
+        self.shards.shard_batches(self.now, &mut batches);
+        let nothing = batches.is_empty() && self.persist.is_empty();
+        if !nothing
+            && let Some((id, ops)) = self.persist.take(batches)
+            && !self.stopped
+        {
+            self.out.push_back(Output::Persist { id, ops });
+        }
+        self.drain_shards();
+        if poll_config_log {
+            let sent = self.send_configuration_messages();
+            debug_assert!(
+                !idle || sent == 0,
+                "the configuration log of an idle node has pending messages"
+            );
+        }
+    }
+
+    fn configuration_batch(&mut self) -> Option<LogBatch> {
+        let (now, log) = (self.now, LogId::CONFIGURATION);
+        let raft = self.raft.as_mut()?;
+        raft.flush(now);
+        let (ticket, ops) = raft.take_batch(now)?;
+        Some(LogBatch { log, ticket, ops })
+    }
+
+    /// Returns the number of messages taken from the configuration log.
+    fn send_configuration_messages(&mut self) -> usize {
+        let mut count = 0;
+        let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
+        let Some(cluster) = cluster else { return count };
+        while let Some((to, message)) = self.raft.as_mut().and_then(|raft| raft.next_message()) {
+            count += 1;
+            // Without a usable link the message is dropped, and Raft retransmits it.
+            if let Some(link) = self.links.usable(to) {
+                let log = LogId::CONFIGURATION;
+                self.send_packet(link, &Packet::Raft { cluster, log, message });
+            }
+        }
+        count
+    }
+
+    /// When cluster-level work is next due.
+    fn cluster_due(&self) -> Time {
+        let mut due = self.raft.as_ref().map_or(Time(u64::MAX), |raft| raft.next_timeout());
+        if self.identity.incarnation_durable() {
+            due = due.min(self.schedule.next_periodic()).min(self.discovery.next());
+            match self.state {
+                State::Discovering => {
+                    let decision =
+                        self.discovery.bootstrap_deadline(self.config.timings.bootstrap_wait);
+                    due = if decision > self.now { due.min(decision) } else { due };
+                }
+                State::Joining => due = due.min(self.joining.next()),
+                State::Leaving => due = due.min(self.leaving.deadline()),
+                _ => {}
+            }
+        }
+        let machines = [self.coordinator.next(), self.requests.next(), self.merge.dissolved];
+        machines.into_iter().flatten().fold(due, Time::min)
+    }
+
+    fn next_deadline(&self) -> Time {
+        let sooner = |due: Time, next: Option<Time>| next.map_or(due, |at| due.min(at));
+        let mut due = sooner(self.schedule.cluster_due(), self.next_import());
+        due = sooner(due, self.shards.dropped.next_archive_retry());
+        due = sooner(due, self.shards.next());
+        due = sooner(due, self.sql.next());
+        due = sooner(due, self.restores.next());
+        due = sooner(due, self.stats_collector.next());
+        due = sooner(due, self.requests.barriers.next());
+        if !self.shards.all.is_empty() {
+            due = sooner(due, self.copies.next());
+        }
+        // Never return a time in the past: a component that could not act now is retried shortly.
+        due.max(self.now + Duration::from_millis(1))
+    }
+}

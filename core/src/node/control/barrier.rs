@@ -1,0 +1,223 @@
+//! Waits until the result of a committed command is usable on every reachable server.
+//!
+//! The node that received the command polls the servers. Each evaluates the condition against its
+//! own state and answers only if it holds, so peers keep no state and lost packets need no handling.
+//! A barrier only delays a reply; it never affects what is committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::configuration::{CopyStatus, ShardRef};
+use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId};
+use crate::node::context::{Context, View, context, view};
+use crate::node::{Node, Reply};
+use crate::protocol::Protocol;
+use crate::raft::Raft;
+use crate::time::Time;
+use crate::transfer::CopyState;
+use crate::wire::{BarrierScope, Packet};
+
+/// The shortest poll interval. The interval grows to an eighth of the time already waited.
+const POLL_MIN: Duration = Duration::from_millis(10);
+
+#[derive(Debug)]
+struct Barrier {
+    version: ConfigVersion,
+    scope: BarrierScope,
+    pending: BTreeSet<NodeId>,
+    started: Time,
+    deadline: Time,
+    next_poll: Time,
+}
+
+/// The barriers started on this node.
+#[derive(Default, Debug)]
+pub(crate) struct Barriers {
+    active: BTreeMap<CommandId, Barrier>,
+}
+
+impl Barriers {
+    pub(crate) fn next(&self) -> Option<Time> {
+        self.active.values().map(|barrier| barrier.next_poll).min()
+    }
+
+    /// Records that the condition of a barrier holds on `peer`.
+    pub(crate) fn confirm(&mut self, now: Time, id: CommandId, peer: NodeId) {
+        if let Some(barrier) = self.active.get_mut(&id)
+            && barrier.pending.remove(&peer)
+            && barrier.pending.is_empty()
+        {
+            barrier.next_poll = now;
+        }
+    }
+
+    pub(crate) fn start_barrier(
+        &mut self,
+        cx: &View<'_>,
+        id: CommandId,
+        version: ConfigVersion,
+        scope: BarrierScope,
+        timeout: Duration,
+    ) {
+        let servers = cx.cluster_config.into_iter().flat_map(|document| document.servers.keys());
+        let (pending, now) = (servers.copied().collect(), cx.now);
+        let barrier = Barrier {
+            version,
+            scope,
+            pending,
+            started: now,
+            deadline: now + timeout,
+            next_poll: now,
+        };
+        self.active.insert(id, barrier);
+    }
+
+    fn take_due(&mut self, now: Time) -> Vec<(CommandId, Barrier)> {
+        self.active.extract_if(.., |_, barrier| barrier.next_poll <= now).collect()
+    }
+
+    /// Replies if the barrier has finished, and otherwise schedules its next poll.
+    fn finish_poll(&mut self, cx: &mut Context<'_>, id: CommandId, mut barrier: Barrier) {
+        let now = cx.now;
+        if barrier.pending.is_empty() || now >= barrier.deadline {
+            cx.reply(id, Reply::Barrier { pending: barrier.pending.into_iter().collect() });
+        } else {
+            let interval = POLL_MIN.max(now.since(barrier.started) / 8);
+            barrier.next_poll = barrier.deadline.min(now + interval);
+            self.active.insert(id, barrier);
+        }
+    }
+}
+
+fn membership_is_committed(raft: &Raft) -> bool {
+    !raft.membership().is_joint() && raft.membership_index() <= raft.commit()
+}
+
+impl Node {
+    /// Polls the servers of each barrier that is due, and replies to those that have finished.
+    pub(crate) fn drive_barriers(&mut self) {
+        if self.requests.barriers.active.is_empty() {
+            return;
+        }
+        for (id, mut barrier) in self.requests.barriers.take_due(self.now) {
+            barrier
+                .pending
+                .retain(|node| self.poll_server(*node, id, barrier.version, &barrier.scope));
+            self.requests.barriers.finish_poll(context!(self), id, barrier);
+        }
+    }
+
+    /// Returns whether the barrier still has to wait for `node`.
+    fn poll_server(
+        &mut self,
+        node: NodeId,
+        id: CommandId,
+        version: ConfigVersion,
+        scope: &BarrierScope,
+    ) -> bool {
+        if !view!(self).is_server(node) || !self.detector.is_responsive(view!(self), node) {
+            return false;
+        }
+        if node == self.id() {
+            return !self.barrier_holds(version, scope);
+        }
+        let Some(link) = self.links.usable(node) else { return false };
+        let understood =
+            self.links.all.get(&link).is_some_and(|link| link.supports(Protocol::BARRIER));
+        if !understood || self.config.protocol < Protocol::BARRIER {
+            // An older release only announces its configuration version.
+            return self.links.info(node).is_none_or(|info| info.version < version);
+        }
+        self.send_packet(link, &Packet::Barrier { id: id.0, version, scope: scope.clone() });
+        true
+    }
+
+    pub(crate) fn on_barrier(
+        &mut self,
+        link: LinkId,
+        id: u64,
+        version: ConfigVersion,
+        scope: &BarrierScope,
+    ) {
+        if self.barrier_holds(version, scope) {
+            self.send_packet(link, &Packet::BarrierReached { id });
+        }
+    }
+
+    fn barrier_holds(&self, version: ConfigVersion, scope: &BarrierScope) -> bool {
+        let Some(document) = self.cluster_config.as_ref().filter(|own| own.version >= version)
+        else {
+            return false;
+        };
+        match scope {
+            BarrierScope::Configuration => true,
+            BarrierScope::Membership => {
+                let settled = !self.is_coordinator()
+                    || (self.raft.as_ref().is_some_and(membership_is_committed)
+                        && self.planned_change().is_none());
+                settled && document.shards().all(|shard| self.roles_are_settled(shard))
+            }
+            BarrierScope::Database(name) => document
+                .shards()
+                .filter(|shard| shard.database_name == name)
+                .all(|shard| self.shard_is_usable(shard, None)),
+            BarrierScope::Entry { log, index } => document
+                .shard_of(*log)
+                .is_none_or(|shard| self.shard_is_usable(shard, Some(*index))),
+        }
+    }
+
+    /// On the shard's leader: whether no membership change or handover is outstanding.
+    fn roles_are_settled(&self, shard: ShardRef<'_>) -> bool {
+        let raft = self.shard(shard.shard.log).map(|own| own.log());
+        let Some(raft) = raft.filter(|raft| raft.is_leader()) else { return true };
+        membership_is_committed(raft)
+            && self.planned_shard_change(shard).is_none()
+            && self.is_expected_leader(shard, self.id())
+    }
+
+    fn is_expected_leader(&self, shard: ShardRef<'_>, leader: NodeId) -> bool {
+        shard
+            .preferred_leader()
+            .is_none_or(|node| node == leader || !self.detector.is_responsive(view!(self), node))
+    }
+
+    /// Whether requests at this node succeed and, if given, observe `entry`.
+    fn shard_is_usable(&self, shard: ShardRef<'_>, entry: Option<Index>) -> bool {
+        let (log, copies) = (shard.shard.log, &shard.shard.copies);
+        let own = self.shard(log);
+        let mut served = false;
+        for (node, status) in
+            copies.iter().filter(|(node, _)| self.detector.is_responsive(view!(self), **node))
+        {
+            let deployed = shard.database.settings.auto_deploy
+                || own.is_some_and(|own| own.log().membership().contains(*node));
+            match (
+                status,
+                self.copies
+                    .report_of(view!(self), &self.shards, log, *node)
+                    .map(|report| report.state),
+            ) {
+                // A full transfer may take hours, during which the other copies serve.
+                (CopyStatus::Online, _) | (_, Some(CopyState::Receiving(_))) => served = true,
+                (CopyStatus::Offline | CopyStatus::Backup, _) => {}
+                (CopyStatus::NotAvailable, _) if !deployed => {}
+                // A restore repairs a failed copy, but a configuration change does not.
+                (_, Some(CopyState::NeedsSnapshot(_))) if entry.is_none() => {}
+                (CopyStatus::NotAvailable | CopyStatus::Synchronizing, _) => return false,
+            }
+        }
+        // The copies of a new shard are ONLINE before their logs exist.
+        let serves_here = copies.get(&self.id()) == Some(&CopyStatus::Online);
+        let own_is_ready = !serves_here
+            || own.is_some_and(|own| {
+                own.is_open()
+                    && entry.is_none_or(|index| own.applied() >= index)
+                    && own
+                        .log()
+                        .leader()
+                        .is_some_and(|leader| self.is_expected_leader(shard, leader))
+            });
+        served && own_is_ready && self.roles_are_settled(shard) && self.stuck_shard(log).is_none()
+    }
+}

@@ -1,0 +1,198 @@
+//! Applies the configuration log to its state machine, the cluster configuration.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::configuration;
+use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
+use crate::ids::LogId;
+use crate::node::context::view;
+use crate::node::{Event, Node, Output, State, StopReason};
+use crate::raft::{Entry, Payload};
+
+pub(crate) fn encode_command(command: &ConfigCommand) -> Bytes {
+    let bytes = postcard::to_allocvec(command);
+    bytes.unwrap_or_else(|e| unreachable!("encoding a command cannot fail: {e}")).into()
+}
+
+/// Decodes the command in a configuration log entry. Returns `NotNeeded` if this release does not know
+/// it.
+#[must_use]
+pub fn decode_command(data: &[u8]) -> Option<ConfigCommand> {
+    decode_exact(data)
+}
+
+/// Also fails on trailing bytes, which a newer release may have appended.
+fn decode_exact<T: serde::de::DeserializeOwned>(data: &[u8]) -> Option<T> {
+    postcard::take_from_bytes(data).ok().filter(|(_, rest)| rest.is_empty()).map(|(value, _)| value)
+}
+
+impl Node {
+    /// Applies committed entries and compacts the log.
+    pub(crate) fn apply_committed(&mut self) {
+        let before = self.cluster_config.as_ref().map(|config| config.version);
+        let Some(raft) = &mut self.raft else { return };
+        if let Some(index) = raft.committed_conflict() {
+            return self.stop(StopReason::CommittedEntryLost { log: LogId::CONFIGURATION, index });
+        }
+        if let Some(snapshot) = raft.take_restored() {
+            match decode_exact::<Option<Configuration>>(&snapshot.data) {
+                Some(config) => self.restore_config(config),
+                None => return self.stop(StopReason::NewerRelease),
+            }
+        }
+        while let Some(entry) = self.raft.as_mut().and_then(|raft| raft.take_committed()) {
+            self.apply_entry(&entry);
+            if self.stopped {
+                return;
+            }
+        }
+        // Update shards only after all committed entries are applied. Replay after a restart passes
+        // through versions that would initialize shards which were dropped later.
+        if let Some(config) = self.cluster_config.clone()
+            && Some(config.version) != before
+        {
+            // Build the index once per batch: a cluster may have thousands of shards.
+            let listed = config.shards_by_log();
+            self.sql.watermarks.retain_listed(config.cluster, &listed);
+            self.reconcile_shards(&config, &listed);
+            self.apply_join_options();
+        }
+        let Some(raft) = &mut self.raft else { return };
+        if raft.applied().0 >= raft.snapshot().index.0 + self.config.limits.entries_before_snapshot
+        {
+            let data = postcard::to_allocvec(&self.cluster_config);
+            raft.compact(
+                data.unwrap_or_else(|e| {
+                    unreachable!("encoding the configuration cannot fail: {e}")
+                })
+                .into(),
+            );
+        }
+    }
+
+    fn restore_config(&mut self, config: Option<Configuration>) {
+        self.cluster_config = config.map(Arc::new);
+        if let Some(config) = &self.cluster_config {
+            let event = Event::Configuration(Arc::clone(config));
+            self.out.push_back(Output::Event(event));
+        }
+        self.on_config_changed();
+    }
+
+    fn apply_entry(&mut self, entry: &Entry) {
+        let outcome = match &entry.payload {
+            Payload::Data(data) => match decode_command(data) {
+                Some(command) => Some(self.apply_command(&command)),
+                None => return self.stop(StopReason::NewerRelease),
+            },
+            Payload::Empty | Payload::Membership(_) => None,
+        };
+        let changed = outcome == Some(Ok(Applied::Changed));
+        self.resolve_waiters(entry.index, entry.term, outcome);
+        if changed {
+            self.on_config_changed();
+        }
+    }
+
+    /// Applies a command to the configuration, and emits an event if it changed.
+    pub(crate) fn apply_command(&mut self, command: &ConfigCommand) -> Result<Applied, Rejection> {
+        let mut config = self.cluster_config.as_deref().cloned();
+        let result = configuration::apply(&mut config, command);
+        if result == Ok(Applied::Changed) {
+            self.cluster_config = config.map(Arc::new);
+            if let Some(config) = &self.cluster_config {
+                let event = Event::Configuration(Arc::clone(config));
+                self.out.push_back(Output::Event(event));
+            }
+        }
+        result
+    }
+
+    fn on_config_changed(&mut self) {
+        let Some(config) = self.cluster_config.clone() else { return };
+        let me = self.id();
+        self.relayed_config.take_if(|relayed| relayed.version <= config.version);
+        self.schedule.dial_at(self.now);
+        self.recheck_incarnations();
+        #[cfg(quorate_faults)]
+        self.suggest_tie_breaker(&config);
+        if config.dissolved_into.is_some() {
+            self.on_dissolved();
+            return;
+        }
+        if config.servers.contains_key(&me)
+            && self.state == State::Joining
+            && config.version > self.joining.removed_version
+            && self.identity.cluster == Some(config.cluster)
+        {
+            self.set_state(State::Member);
+        }
+    }
+
+    /// Injected fault: derives the tie-breaker from the cluster configuration instead of the log's
+    /// membership.
+    #[cfg(quorate_faults)]
+    fn suggest_tie_breaker(&mut self, config: &Configuration) {
+        let online = config
+            .masters()
+            .filter(|(_, s)| s.status == crate::configuration::ServerStatus::Online);
+        let oldest = online.map(|(id, s)| (s.joined, id)).min().map(|(_, id)| id);
+        if let Some(raft) = &mut self.raft {
+            raft.set_config_tie_breaker(oldest);
+        }
+    }
+
+    /// Reacts to this node's removal from the configuration. It stops if an operator removed it
+    /// while it was running, and otherwise requests to join again.
+    pub(crate) fn check_removal(&mut self) {
+        if self.was_expelled() {
+            // This node's votes are needed until the logs' memberships exclude it. Meanwhile it
+            // hands its shards over to remaining servers, if there are any.
+            self.hand_over_shards();
+            if self.is_released() {
+                self.stop(StopReason::Removed);
+            }
+            return;
+        }
+        let Some((config, raft)) = self.cluster_config.as_ref().zip(self.raft.as_ref()) else {
+            return;
+        };
+        let me = self.identity.node;
+        let known = config.version >= self.joining.joined_version;
+        let running = matches!(self.state, State::Member | State::Returning);
+        if !running || !known || config.servers.contains_key(&me) {
+            return;
+        }
+        if raft.is_leader() && (self.state == State::Member || !self.is_coordinator()) {
+            // A removed leader completes its own removal and then steps down. A node that was
+            // removed before this start, and leads because no other node can, rejoins.
+            return;
+        }
+        let version = config.version;
+        self.rejoin(version);
+    }
+
+    /// Whether an operator removed this node while it was running, according to its own
+    /// configuration or to a peer that is at least as current. Replication may stop before the node
+    /// receives the removal.
+    pub(crate) fn was_expelled(&self) -> bool {
+        if self.state != State::Member {
+            return false;
+        }
+        let me = self.id();
+        // A node that was removed right after joining may have no configuration yet.
+        let known = self.cluster_config.as_ref().is_some_and(|config| {
+            config.version >= self.joining.joined_version
+                && !config.servers.contains_key(&me)
+                && config.expelled.contains_key(&me)
+        });
+        let infos = self.links.all.values().filter(|link| link.usable());
+        let mut infos = infos.filter_map(|link| link.info.as_ref());
+        known
+            || infos.any(|info| {
+                info.you_were_removed && self.joining.peer_reports_removal(view!(self), info)
+            })
+    }
+}

@@ -1,0 +1,65 @@
+//! Relays the cluster configuration to removed servers.
+//!
+//! Only members of the configuration log receive its entries, but a removed server may still vote
+//! in shards or even lead them. It needs the current configuration to remove itself from those
+//! shards, to send snapshots to newer servers, and to learn of dropped databases. Every connected
+//! peer therefore sends it the configuration.
+
+use std::sync::Arc;
+
+use crate::configuration::Configuration;
+use crate::ids::LinkId;
+use crate::marks::sometimes;
+use crate::node::Node;
+use crate::node::context::view;
+use crate::protocol::Protocol;
+use crate::wire::{Packet, PeerInfo};
+
+impl Node {
+    /// Sends the configuration to a removed peer, once per version.
+    pub(crate) fn relay_config(&mut self, id: LinkId) {
+        let (Some(config), Some(cluster)) = (&self.cluster_config, self.identity.known_cluster())
+        else {
+            return;
+        };
+        let Some(link) = self.links.all.get_mut(&id).filter(|link| link.usable()) else { return };
+        let is_behind =
+            |info: &PeerInfo| info.cluster == Some(cluster) && info.version < config.version;
+        if config.servers.contains_key(&link.peer)
+            || !link.info.as_ref().is_some_and(is_behind)
+            || link.config_sent >= config.version
+        {
+            return;
+        }
+        if !link.supports(Protocol::CONFIG_RELAY) {
+            sometimes!(PacketWithheldFromOlderRelease);
+            return;
+        }
+        link.config_sent = config.version;
+        let config = Box::new(Configuration::clone(config));
+        self.send_packet(id, &Packet::RelayedConfig(config));
+    }
+
+    pub(crate) fn on_relayed_config(&mut self, config: Configuration) {
+        let known = self.latest_config().map(|known| known.version).unwrap_or_default();
+        if Some(config.cluster) != self.identity.cluster
+            || config.dissolved_into.is_some()
+            || config.version <= known
+            || config.servers.contains_key(&self.id())
+        {
+            return;
+        }
+        let config = Arc::new(config);
+        self.relayed_config = Some(Arc::clone(&config));
+        // The removed node may be an initial voter of a shard that it has not heard of yet.
+        self.open_placed_shards(&config);
+        self.shards.schedule_leader_tasks(self.now);
+    }
+
+    /// The newest committed configuration that this node knows: the applied one, or a newer one
+    /// relayed after the node's removal.
+    #[must_use]
+    pub fn latest_config(&self) -> Option<&Arc<Configuration>> {
+        view!(self).latest_config()
+    }
+}

@@ -1,0 +1,114 @@
+//! Checks that the coordinator applies to a request before proposing it.
+//!
+//! Unlike the rules in `configuration::apply`, they depend on links and on replication progress, so
+//! their result is not the same on every node.
+
+use bytes::Bytes;
+
+use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Role};
+use crate::ids::{Index, NodeId};
+use crate::node::context::View;
+use crate::raft;
+use crate::wire::Request;
+
+/// Rejects a command that does not fit in a log entry. Imported databases can have very many rules.
+pub(crate) fn too_large(encoded: &Bytes) -> Option<Rejection> {
+    let (bytes, max) = (encoded.len(), raft::ENTRY_BYTES_MAX);
+    (bytes > max).then_some(Rejection::ConfigTooLarge { bytes, max })
+}
+
+/// Whether `from` may make this request. Any node may ask to join. Only servers may make operator
+/// changes, and only nodes of this cluster may report as a shard's leader. A merge request must
+/// come from a member of the cluster that it names.
+pub(crate) fn is_authorized(cx: &View<'_>, from: NodeId, request: &Request) -> bool {
+    let is_server = cx.is_server(from);
+    match request {
+        Request::Join { .. } => true,
+        Request::Leave => is_server,
+        Request::Change(ConfigCommand::SetCopy { .. } | ConfigCommand::LogInitialized { .. }) => {
+            // A removed server may lead a shard until another can take over.
+            let known = cx.identity.known_cluster();
+            is_server || cx.links.info(from).is_some_and(|info| info.cluster == known)
+        }
+        Request::Change(command) => is_server && command.is_operator_command(),
+        Request::Dissolve { into: cluster, .. }
+        | Request::ReserveImport { cluster, .. }
+        | Request::Yield { cluster, .. }
+        | Request::CancelImport { cluster, .. } => {
+            cx.links.info(from).is_some_and(|info| info.cluster == Some(*cluster))
+        }
+    }
+}
+
+/// Rejects a join under the name of a connected server. A new node may replace a server that is
+/// away, whose disk is presumed lost. A connected one is only shutting down and may hold the last
+/// copy of a shard.
+pub(crate) fn reject_name_in_use(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+    let ConfigCommand::Join { node, name, .. } = command else { return None };
+    let (holder, server) = cx.cluster_config?.by_name(name)?;
+    let reachable = holder == cx.id() || cx.links.usable(holder).is_some();
+    (holder != *node && reachable)
+        .then(|| Rejection::DuplicateName { name: name.clone(), holder: server.addresses.node })
+}
+
+/// Protects the last copy of a shard, unless its server is unreachable: then only the operator
+/// knows whether it will return.
+pub(crate) fn reject_last_copy(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+    let gone = match command {
+        ConfigCommand::Operator { node, .. } => !cx.raft?.is_active(cx.now, *node),
+        _ => false,
+    };
+    cx.cluster_config.filter(|_| !gone)?.check_last_copy(command).err()
+}
+
+/// Rejects the first database until `--expect` servers have durably recorded their membership. A
+/// node that never learned of its admission could join another cluster and be counted there too.
+pub(crate) fn reject_below_expected(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+    let (raft, config) = (cx.raft?, cx.cluster_config?);
+    if !matches!(command, ConfigCommand::CreateDatabase { .. }) || !config.databases.is_empty() {
+        return None;
+    }
+    // A voter has acknowledged the log, which a node does only after its membership is durable.
+    let bound = |id: &NodeId| {
+        raft.membership().is_voter(*id) || raft.matched(*id).is_some_and(|m| m > Index::ZERO)
+    };
+    let present = config.servers.keys().filter(|id| bound(id)).count();
+    let (expected, present) = (config.defaults.expect, u32::try_from(present).unwrap_or(u32::MAX));
+    (present < expected).then_some(Rejection::ExpectNotMet { expected, present })
+}
+
+/// Rejects removing or demoting a reachable master unless the remaining masters form a quorum. Half
+/// of them suffice, because the tie-breaker can move to a reachable one.
+pub(crate) fn reject_quorum_loss(
+    cx: &View<'_>,
+    command: &ConfigCommand,
+    after: &Configuration,
+    is_leaving: impl Fn(NodeId) -> bool,
+) -> Option<Rejection> {
+    let node = match command {
+        ConfigCommand::Remove { node, .. }
+        | ConfigCommand::Operator {
+            node,
+            change: OperatorChange::Remove | OperatorChange::Role(Role::Replica),
+            ..
+        } => *node,
+        _ => return None,
+    };
+    let (raft, before) = (cx.raft?, cx.cluster_config?);
+    let now = cx.now;
+    if !raft.is_active(now, node) {
+        return None;
+    }
+    // A master that neither votes nor has caught up cannot take over.
+    let able = |id: NodeId| raft.membership().is_voter(id) || raft.is_caught_up(now, id);
+    let reachable = |id: NodeId| raft.is_active(now, id) && able(id);
+    // Servers that are shutting down do not count, except this node, which still commits the
+    // change.
+    let stays = |id: NodeId| id == cx.id() || reachable(id) && !is_leaving(id);
+    let (available, missing): (Vec<_>, Vec<_>) = after.masters().partition(|(id, _)| stays(*id));
+    if available.len() >= missing.len() && !available.is_empty() {
+        return None;
+    }
+    let missing = missing.into_iter().map(|(_, s)| s.name.clone()).collect();
+    Some(Rejection::MastersAway { name: before.name_of(node), missing })
+}

@@ -1,0 +1,672 @@
+//! Requests to the coordinator: sending and retrying this node's own, and serving them as the
+//! coordinator.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::barrier::Barriers;
+use super::config_log::encode_command;
+use super::request_checks;
+use crate::configuration;
+use crate::configuration::{
+    Applied, ConfigCommand, CopyStatus, OperatorChange, Rejection, RemoveReason, ServerStatus,
+};
+use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
+use crate::node::context::{Context, View, context, view};
+use crate::node::peers::admission;
+use crate::node::{Command, CommandError, Node, Output, Reply, State};
+use crate::time::Time;
+use crate::wire::{Packet, Request, Response};
+
+/// The maximum number of this node's own pending requests.
+const PENDING_MAX: usize = 256;
+/// The maximum number of log entries with waiting requesters on the coordinator.
+const WAITERS_MAX: usize = 4096;
+
+/// A requester waiting for the outcome of a log entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Waiter {
+    /// A peer's request.
+    Peer { link: LinkId, id: u64 },
+    /// One of this node's own requests, by id.
+    Local(u64),
+}
+
+/// A response to send once an entry is applied.
+#[derive(Clone, Copy, Debug)]
+struct PendingReply {
+    to: Waiter,
+    /// The server whose leave the entry records. Its response waits until the membership works
+    /// without it. All other responses are sent immediately, with a version that includes the
+    /// change.
+    leaver: Option<NodeId>,
+}
+
+/// One of this node's own requests to the coordinator.
+#[derive(Clone, Debug)]
+struct PendingRequest {
+    request: Request,
+    purpose: Purpose,
+    deadline: Time,
+    /// The link and send time while the request is in flight. The link is `NotNeeded` if this node is
+    /// the coordinator.
+    sent: Option<(Option<LinkId>, Time)>,
+    /// Whether an earlier attempt ended without a definite response, so that it may have been
+    /// applied.
+    unresolved: bool,
+}
+
+impl PendingRequest {
+    fn may_be_applied(&self) -> bool {
+        self.unresolved || self.sent.is_some()
+    }
+
+    /// Records that the attempt in flight, if any, will get no definite response.
+    fn mark_unresolved(&mut self) {
+        self.unresolved |= self.sent.take().is_some();
+    }
+}
+
+/// The origin of a request, which determines how its response is handled.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Purpose {
+    Command(CommandId),
+    Leave,
+    /// A background request, typically from a shard's leader. The response is ignored; the sender
+    /// repeats the request until the configuration shows its effect.
+    ShardLeaderTask,
+}
+
+/// Outgoing and incoming coordinator requests.
+#[derive(Default, Debug)]
+pub(crate) struct Requests {
+    last: u64,
+    pending: BTreeMap<u64, PendingRequest>,
+    waiters: BTreeMap<Index, (Term, Vec<PendingReply>)>,
+    /// Unapplied proposals from shard leaders, keyed by encoded command for deduplication.
+    proposed: BTreeMap<Bytes, (Index, Term)>,
+    /// Servers whose leave is committed but not yet reflected in the log's membership.
+    leaving: BTreeMap<NodeId, Vec<Waiter>>,
+    /// Successful commands whose reply waits until this node has applied their version, or until a
+    /// deadline.
+    awaiting_apply: Vec<(CommandId, ConfigVersion, Time)>,
+    next: Option<Time>,
+    pub(crate) barriers: Barriers,
+}
+
+impl Requests {
+    pub(crate) fn next(&self) -> Option<Time> {
+        let next = self.next.filter(|_| !self.pending.is_empty());
+        if self.awaiting_apply.is_empty() {
+            return next;
+        }
+        let awaiting_apply = self.awaiting_apply.iter().map(|(.., until)| *until).min();
+        next.into_iter().chain(awaiting_apply).min()
+    }
+
+    /// Retries pending requests immediately, because the coordinator may have changed.
+    pub(crate) fn retry(&mut self, now: Time) {
+        self.next = Some(now);
+    }
+
+    pub(crate) fn peer_is_leaving(&self, cx: &View<'_>, node: NodeId) -> bool {
+        if node == cx.id() {
+            return cx.state == State::Leaving;
+        }
+        self.leaving.contains_key(&node) || cx.links.info(node).is_some_and(|info| info.leaving)
+    }
+
+    /// Replies to commands whose version this node has applied, so that the client can read its own
+    /// change here.
+    fn reply_to_applied(&mut self, cx: &mut Context<'_>) {
+        if self.awaiting_apply.is_empty() {
+            return;
+        }
+        let local = cx.cluster_config.map(|config| config.version);
+        let now = cx.now;
+        let available = |(_, version, until): &(CommandId, ConfigVersion, Time)| {
+            local.is_some_and(|local| local >= *version) || now >= *until
+        };
+        let told: Vec<_> = self.awaiting_apply.extract_if(.., |done| available(done)).collect();
+        for (id, version, _) in told {
+            cx.reply(id, Reply::Done { version });
+        }
+    }
+
+    fn mark_sent(&mut self, now: Time, id: u64, link: Option<LinkId>) {
+        if let Some(pending) = self.pending.get_mut(&id) {
+            pending.mark_unresolved();
+            pending.sent = Some((link, now));
+        }
+    }
+}
+
+impl Node {
+    pub(crate) fn next_request(&mut self) -> u64 {
+        self.requests.last += 1;
+        self.requests.last
+    }
+
+    /// Handles an operator command.
+    pub(crate) fn on_command(&mut self, id: CommandId, command: Command) {
+        if let Command::CollectStats { timeout } = command {
+            // Allowed in every state: it is read-only, and most useful when the cluster is
+            // unhealthy.
+            self.stats_collector.collect_stats(context!(self), id, timeout);
+            return;
+        }
+        if let Command::Barrier { version, scope, timeout } = command {
+            self.requests.barriers.start_barrier(view!(self), id, version, scope, timeout);
+            return;
+        }
+        if let Command::Merge { into } = command {
+            let accepted = self.request_merge(into);
+            self.reply(id, accepted.map_or_else(Reply::Failed, |version| Reply::Done { version }));
+            return;
+        }
+        let failed = if self.state == State::Leaving {
+            Some(CommandError::Stopping)
+        } else if matches!(command, Command::Stop) {
+            self.leave(Some(id));
+            return;
+        } else if self.cluster_config.is_none() || self.state != State::Member {
+            let lost = self.no_quorum().filter(|_| self.state == State::Returning);
+            let other = CommandError::NotMember { state: self.state };
+            Some(lost.map_or(other, CommandError::NoQuorum))
+        } else if self.requests.pending.len() >= PENDING_MAX {
+            Some(CommandError::Busy)
+        } else {
+            None
+        };
+        if let Some(error) = failed {
+            self.reply(id, Reply::Failed(error));
+            return;
+        }
+        if let Command::Sync { database, shard, full, force } = command {
+            let reply = match self.sync_copies(&database, shard.as_deref(), full, force) {
+                Ok(shards) => Reply::Syncing { shards },
+                Err(rejection) => Reply::Failed(rejection.into()),
+            };
+            self.reply(id, reply);
+            return;
+        }
+        match self.to_config_command(command) {
+            Ok(change) => self.submit_request(Request::Change(change), Purpose::Command(id)),
+            Err(rejection) => self.reply(id, Reply::Failed(rejection.into())),
+        }
+    }
+
+    fn to_config_command(&self, command: Command) -> Result<ConfigCommand, Rejection> {
+        let (server, change) = match command {
+            Command::RemoveServer { server } => (server, OperatorChange::Remove),
+            Command::SetRole { server, role } => (server, OperatorChange::Role(role)),
+            Command::SetRegistration { server, registration } => {
+                (server, OperatorChange::Registration(registration))
+            }
+            Command::Change(change) => return Ok(change),
+            Command::Stop
+            | Command::Sync { .. }
+            | Command::CollectStats { .. }
+            | Command::Barrier { .. }
+            | Command::Merge { .. } => {
+                unreachable!("the command is not a configuration change")
+            }
+        };
+        let named = self.cluster_config.as_ref().and_then(|d| d.by_name(&server).map(|(id, _)| id));
+        if let Some(node) = named {
+            return Ok(ConfigCommand::Operator { node, name: Some(server), change });
+        }
+        let node = NodeId::parse(&server).ok_or(Rejection::UnknownServer { server })?;
+        Ok(ConfigCommand::Operator { node, name: None, change })
+    }
+
+    fn submit_request(&mut self, request: Request, purpose: Purpose) {
+        let id = self.next_request();
+        let timings = &self.config.timings;
+        let wait = if purpose == Purpose::Leave { timings.leave } else { timings.retry * 10 };
+        let deadline = self.now + wait;
+        let pending = PendingRequest { request, purpose, deadline, sent: None, unresolved: false };
+        self.requests.pending.insert(id, pending);
+        self.requests.next = Some(self.now);
+        self.schedule.mark_dirty();
+    }
+
+    pub(crate) fn submit_shard_request(&mut self, request: Request) {
+        if self.requests.pending.len() < PENDING_MAX {
+            self.submit_request(request, Purpose::ShardLeaderTask);
+        }
+    }
+
+    pub(crate) fn submit_leave(&mut self) {
+        self.submit_request(Request::Leave, Purpose::Leave);
+    }
+
+    /// Sends or retries pending requests, and fails those past their deadline.
+    pub(crate) fn drive_requests(&mut self) {
+        let (now, retry) = (self.now, self.config.timings.retry);
+        self.requests.reply_to_applied(context!(self));
+        if self.requests.next.is_none_or(|next| now < next) {
+            return;
+        }
+        self.requests.next = Some(now + retry / 4);
+        let ids: Vec<u64> = self.requests.pending.keys().copied().collect();
+        for id in ids {
+            let Some(pending) = self.requests.pending.get(&id) else { continue };
+            if now >= pending.deadline {
+                self.fail_request(id);
+                continue;
+            }
+            if pending.sent.is_some_and(|(_, at)| now.since(at) < retry * 6) {
+                continue;
+            }
+            let once = matches!(&pending.request, Request::Change(command) if command.is_unsafe_to_retry());
+            if (once && pending.may_be_applied()) || self.is_stale_online_request(&pending.request)
+            {
+                self.fail_request(id);
+                continue;
+            }
+            self.send_pending(id);
+        }
+    }
+
+    /// Whether the request would mark a copy online although this node no longer leads the shard. A
+    /// newer leader may have committed entries that the copy lacks.
+    fn is_stale_online_request(&self, request: &Request) -> bool {
+        let Request::Change(ConfigCommand::SetCopy { log, status: CopyStatus::Online, .. }) =
+            request
+        else {
+            return false;
+        };
+        self.shards.all.get(log).is_none_or(|local| !local.log().is_leader())
+    }
+
+    fn send_pending(&mut self, id: u64) {
+        let Some(pending) = self.requests.pending.get(&id) else { return };
+        let request = pending.request.clone();
+        if pending.purpose == Purpose::Leave && self.must_leave_last() {
+            return;
+        }
+        if self.is_coordinator() {
+            self.requests.mark_sent(self.now, id, None);
+            let me = self.id();
+            self.on_request(me, Waiter::Local(id), request);
+            return;
+        }
+        // A removed node hears from no leader, so it uses the coordinator that peers report.
+        let told = || {
+            let peers = self.links.peers();
+            let mut infos = peers
+                .values()
+                .map(|(_, info)| info)
+                .filter(|info| self.joining.peer_reports_removal(view!(self), info));
+            infos.find_map(|info| info.coordinator).map(|(node, _)| node)
+        };
+        let coordinator = self.raft.as_ref().and_then(|raft| raft.leader()).or_else(told);
+        let link = coordinator.and_then(|node| self.links.usable(node));
+        if let Some(link) = link {
+            self.requests.mark_sent(self.now, id, Some(link));
+            self.send_packet(link, &Packet::Request { id, request });
+        }
+    }
+
+    fn fail_request(&mut self, id: u64) {
+        let Some(pending) = self.requests.pending.remove(&id) else { return };
+        let Purpose::Command(command) = pending.purpose else { return };
+        let no_quorum = self.no_quorum();
+        let error = match no_quorum {
+            Some(reason) if !pending.may_be_applied() => CommandError::NoQuorum(reason),
+            _ => CommandError::OutcomeUnknown,
+        };
+        self.reply(command, Reply::Failed(error));
+    }
+
+    pub(crate) fn reply(&mut self, id: CommandId, reply: Reply) {
+        self.out.push_back(Output::Reply { id, reply });
+    }
+
+    /// Handles a closed link: retries the requests sent on it and drops the waiters behind it.
+    pub(crate) fn requests_link_down(&mut self, link: LinkId) {
+        let now = self.now;
+        self.joining.link_down(now, link);
+        self.merge.link_down(link);
+        self.import_source.link_down(link);
+        for pending in self.requests.pending.values_mut() {
+            if pending.sent.is_some_and(|(over, _)| over == Some(link)) {
+                pending.mark_unresolved();
+                self.requests.next = Some(now);
+            }
+        }
+        let keep = |w: &Waiter| !matches!(w, Waiter::Peer { link: of, .. } if *of == link);
+        for (_, waiters) in self.requests.waiters.values_mut() {
+            waiters.retain(|pending_reply| keep(&pending_reply.to));
+        }
+        for waiters in self.requests.leaving.values_mut() {
+            waiters.retain(keep);
+        }
+    }
+
+    pub(crate) fn on_peer_request(
+        &mut self,
+        link: LinkId,
+        from: NodeId,
+        id: u64,
+        request: Request,
+    ) {
+        let waiter = Waiter::Peer { link, id };
+        if !self.is_coordinator() {
+            let coordinator = self.known_coordinator();
+            self.respond(waiter, Response::NotCoordinator { coordinator });
+            return;
+        }
+        if !admission::admits(view!(self), link, &request) {
+            // An older release cannot decode the reason; it is in this node's log.
+            if self.links.all.get(&link).is_some_and(|l| l.supports(crate::Protocol::SAFE_DEFAULTS))
+            {
+                self.respond(waiter, Response::Refused(Rejection::DefaultPassword));
+            }
+            return;
+        }
+        self.on_request(from, waiter, request);
+    }
+
+    fn on_request(&mut self, from: NodeId, waiter: Waiter, request: Request) {
+        let Some(config) = &self.cluster_config else {
+            self.respond(waiter, Response::NotCoordinator { coordinator: None });
+            return;
+        };
+        if !request_checks::is_authorized(view!(self), from, &request) {
+            let server = from.short();
+            self.respond(waiter, Response::Refused(Rejection::UnknownServer { server }));
+            return;
+        }
+        let leaver = matches!(request, Request::Leave).then_some(from);
+        let gives_way = matches!(request, Request::Yield { .. });
+        let command = match request {
+            Request::Join { name, addresses, dissolved_from, imports_from } => {
+                let incarnation = self.links.hello(from).map(|hello| hello.incarnation);
+                ConfigCommand::Join {
+                    node: from,
+                    name,
+                    addresses,
+                    incarnation,
+                    dissolved_from,
+                    importer_id: imports_from,
+                }
+            }
+            Request::Leave => match config.servers.get(&from).map(|s| s.registration) {
+                Some(configuration::Registration::Dynamic) | None
+                    if config.is_auto_removable(from) =>
+                {
+                    ConfigCommand::Remove { node: from, reason: RemoveReason::Left }
+                }
+                _ => ConfigCommand::SetStatus {
+                    node: from,
+                    status: ServerStatus::Away,
+                    addresses: None,
+                    incarnation: None,
+                },
+            },
+            Request::Change(command) => command,
+            Request::ReserveImport { cluster, reservation }
+            | Request::Yield { cluster, reservation } => {
+                match self.check_import_request(from, cluster, &reservation, gives_way) {
+                    Ok(()) => ConfigCommand::Reserve { cluster, reservation },
+                    Err(rejection) => {
+                        self.respond(waiter, Response::Refused(rejection));
+                        return;
+                    }
+                }
+            }
+            Request::CancelImport { cluster, .. }
+                if !config.reservations.contains_key(&cluster) =>
+            {
+                // There is no reservation to release, so repeated requests need no log entry.
+                let (cluster, version) = (config.cluster, config.version);
+                self.respond(waiter, Response::Done { cluster, version });
+                return;
+            }
+            Request::CancelImport { cluster, attempt } => {
+                ConfigCommand::Release { cluster, attempt }
+            }
+            Request::Dissolve { into, addresses } => match self.check_dissolve_request(into) {
+                Ok(()) => ConfigCommand::Dissolve { into, addresses },
+                Err(rejection) => {
+                    self.respond(waiter, Response::Refused(rejection));
+                    return;
+                }
+            },
+        };
+        self.propose_for(PendingReply { to: waiter, leaver }, &command);
+    }
+
+    /// Proposes a command for a requester. Rejects it immediately if the current configuration
+    /// would.
+    fn propose_for(&mut self, pending_reply: PendingReply, command: &ConfigCommand) {
+        let waiter = pending_reply.to;
+        let mut trial = self.cluster_config.as_deref().cloned();
+        match configuration::apply(&mut trial, command) {
+            // Joins and reservations are retried faster than a slow disk commits them. The
+            // configuration holds only committed state, so a repeat needs no new entry.
+            Ok(Applied::Unchanged)
+                if matches!(
+                    command,
+                    ConfigCommand::Join { .. } | ConfigCommand::Reserve { .. }
+                ) =>
+            {
+                self.respond_done(waiter);
+                return;
+            }
+            Ok(_) => {}
+            Err(rejection) => {
+                self.respond(waiter, Response::Refused(rejection));
+                return;
+            }
+        }
+        let encoded = encode_command(command);
+        let refused = request_checks::reject_below_expected(view!(self), command)
+            .or_else(|| self.reject_join_during_merge(command))
+            .or_else(|| request_checks::reject_name_in_use(view!(self), command))
+            .or_else(|| request_checks::reject_last_copy(view!(self), command))
+            .or_else(|| request_checks::too_large(&encoded))
+            .or_else(|| {
+                let is_leaving = |node| self.peer_is_leaving(node);
+                request_checks::reject_quorum_loss(
+                    view!(self),
+                    command,
+                    trial.as_ref()?,
+                    is_leaving,
+                )
+            });
+        if let Some(rejection) = refused {
+            self.respond(waiter, Response::Refused(rejection));
+            return;
+        }
+        if self.requests.waiters.len() >= WAITERS_MAX {
+            self.respond(waiter, Response::Unknown);
+            return;
+        }
+        match self.propose_deduplicated(command, encoded) {
+            Some((index, term)) => {
+                let waiters = self.requests.waiters.entry(index).or_insert((term, Vec::new()));
+                waiters.1.push(pending_reply);
+            }
+            None => self.respond(waiter, Response::NotCoordinator { coordinator: None }),
+        }
+    }
+
+    /// Rejects a join while this cluster is about to dissolve. The node joins the surviving cluster
+    /// or retries.
+    fn reject_join_during_merge(&self, command: &ConfigCommand) -> Option<Rejection> {
+        let joins = matches!(command, ConfigCommand::Join { .. });
+        (joins && (self.import_source.is_joining_target() || self.merge.resolver.is_shrinking()))
+            .then_some(Rejection::MergeInProgress)
+    }
+
+    /// Appends a command to the configuration log if this node leads it.
+    pub(crate) fn propose(&mut self, command: &ConfigCommand) -> Option<(Index, Term)> {
+        self.propose_encoded(encode_command(command))
+    }
+
+    fn propose_encoded(&mut self, command: Bytes) -> Option<(Index, Term)> {
+        let proposed = self.raft.as_mut()?.propose(command).ok();
+        if proposed.is_some() {
+            self.schedule.mark_dirty();
+        }
+        proposed
+    }
+
+    /// Proposes a command, unless it is a shard leader's and an identical one is still unapplied.
+    ///
+    /// Shard leaders repeat a request until the configuration reflects it, so with slow commits the
+    /// log would grow faster than it is applied. If a later entry undoes the change, the leader
+    /// requests it again.
+    fn propose_deduplicated(
+        &mut self,
+        command: &ConfigCommand,
+        encoded: Bytes,
+    ) -> Option<(Index, Term)> {
+        let key = match command {
+            // Ignore the version in the key: if the pending entry is outdated, the leader sends a
+            // new request.
+            ConfigCommand::SetCopy { log, node, status, .. } => {
+                let (log, node, status, observed_version) =
+                    (*log, *node, *status, ConfigVersion::ZERO);
+                encode_command(&ConfigCommand::SetCopy { log, node, status, observed_version })
+            }
+            ConfigCommand::LogInitialized { .. } => encoded.clone(),
+            _ => return self.propose_encoded(encoded),
+        };
+        let mut open = std::mem::take(&mut self.requests.proposed);
+        open.retain(|_, entry| self.is_entry_pending(*entry));
+        let entry = match open.get(&key) {
+            Some(entry) => Some(*entry),
+            None => self.propose_encoded(encoded),
+        };
+        open.extend(entry.map(|entry| (key, entry)));
+        self.requests.proposed = open;
+        entry
+    }
+
+    /// Responds to the requesters waiting for the entry at `index`.
+    pub(crate) fn resolve_waiters(
+        &mut self,
+        index: Index,
+        term: Term,
+        outcome: Option<Result<Applied, Rejection>>,
+    ) {
+        let Some((expected, waiters)) = self.requests.waiters.remove(&index) else { return };
+        for pending_reply in waiters {
+            match (&outcome, expected == term) {
+                (Some(Ok(_)), true) => self.on_request_applied(pending_reply),
+                (Some(Err(rejection)), true) => {
+                    self.respond(pending_reply.to, Response::Refused(rejection.clone()));
+                }
+                _ => self.respond(pending_reply.to, Response::Unknown),
+            }
+        }
+    }
+
+    fn on_request_applied(&mut self, PendingReply { to, leaver }: PendingReply) {
+        match leaver {
+            // Respond only once the membership works without the leaving server.
+            Some(node) => self.requests.leaving.entry(node).or_default().push(to),
+            None => self.respond_done(to),
+        }
+    }
+
+    fn respond_done(&mut self, waiter: Waiter) {
+        let Some(config) = &self.cluster_config else { return };
+        let (cluster, version) = (config.cluster, config.version);
+        self.respond(waiter, Response::Done { cluster, version });
+    }
+
+    /// Responds to leave requests once the resulting membership changes are committed.
+    pub(crate) fn release_leavers(&mut self) {
+        if self.requests.leaving.is_empty() {
+            return;
+        }
+        let Some(raft) = &self.raft else { return };
+        let settled = self.is_coordinator()
+            && !raft.membership().is_joint()
+            && raft.membership_index() <= raft.commit()
+            && self.planned_change().is_none();
+        if !settled {
+            return;
+        }
+        let leaving = std::mem::take(&mut self.requests.leaving);
+        leaving.into_values().flatten().for_each(|waiter| self.respond_done(waiter));
+    }
+
+    /// Responds `Unknown` to all waiters after a leadership change: their entries may or may not
+    /// commit.
+    pub(crate) fn abort_waiters(&mut self) {
+        let waiters = std::mem::take(&mut self.requests.waiters);
+        let leaving = std::mem::take(&mut self.requests.leaving);
+        let waiting = waiters
+            .into_values()
+            .flat_map(|(_, pending_reply)| pending_reply)
+            .map(|pending_reply| pending_reply.to);
+        for waiter in waiting.chain(leaving.into_values().flatten()).collect::<Vec<_>>() {
+            self.respond(waiter, Response::Unknown);
+        }
+    }
+
+    fn respond(&mut self, waiter: Waiter, response: Response) {
+        match waiter {
+            Waiter::Peer { link, id } => {
+                if self.links.all.contains_key(&link) {
+                    self.send_packet(link, &Packet::Response { id, response });
+                }
+            }
+            Waiter::Local(id) => self.on_local_response(None, id, response),
+        }
+    }
+
+    pub(crate) fn on_response(&mut self, link: LinkId, from: NodeId, id: u64, response: Response) {
+        if self.on_join_response(from, id, &response)
+            || self.on_merge_response(from, id, &response)
+            || self.on_reservation_response(id, &response)
+        {
+            return;
+        }
+        self.on_local_response(Some(link), id, response);
+    }
+
+    fn on_local_response(&mut self, over: Option<LinkId>, id: u64, response: Response) {
+        let Some(pending) = self.requests.pending.get_mut(&id) else { return };
+        let reply = match response {
+            Response::Done { version, .. } => Reply::Done { version },
+            Response::Refused(rejection) => Reply::Failed(rejection.into()),
+            Response::NotCoordinator { .. } | Response::Unknown
+                if pending.sent.is_none_or(|(now_over, _)| now_over != over) =>
+            {
+                return; // A late response to an earlier attempt says nothing about the current one.
+            }
+            Response::NotCoordinator { .. } => {
+                // This attempt was definitely not applied. Retry with the next coordinator.
+                pending.sent = None;
+                return;
+            }
+            Response::Unknown => {
+                pending.mark_unresolved();
+                return;
+            }
+        };
+        let (purpose, deadline) = (pending.purpose, pending.deadline);
+        self.requests.pending.remove(&id);
+        match purpose {
+            Purpose::Command(command) => match reply {
+                Reply::Done { version } => {
+                    self.requests.awaiting_apply.push((command, version, deadline));
+                    self.requests.reply_to_applied(context!(self));
+                }
+                other => self.reply(command, other),
+            },
+            Purpose::ShardLeaderTask => {}
+            Purpose::Leave => {
+                self.on_left(&reply);
+            }
+        }
+    }
+}

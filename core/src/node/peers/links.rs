@@ -1,0 +1,477 @@
+//! Links to peers: the `Hello`/`Welcome` exchange, and the choice of one primary link per peer.
+//!
+//! A link is *usable* once each end has durably recorded the other's incarnation. Raft messages use
+//! only usable links, so a restored or cloned data directory is detected before it can vote.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+
+use super::rollback_check;
+use crate::configuration::Addresses;
+use crate::faults::Fault;
+use crate::ids::{ConfigVersion, Incarnation, Index, LinkId, LogId, NodeId, Term};
+use crate::marks::sometimes;
+use crate::node::context::{View, context, view};
+use crate::node::persist::AfterPersist;
+use crate::node::shards::registry::ShardRegistry;
+use crate::node::shards::sql_router::local_shards;
+use crate::node::{Event, Node, Output, StopReason};
+use crate::protocol::Protocol;
+use crate::storage::StorageOp;
+use crate::time::Time;
+use crate::wire::{Acknowledged, Hello, Packet, PeerInfo, StaleReason};
+use crate::{faults, wire};
+
+/// The maximum number of links. Further ones are closed.
+const LINKS_MAX: usize = 512;
+/// The maximum number of links per peer: one in each direction, and a replacement for each.
+const LINKS_PER_PEER_MAX: usize = 4;
+/// The maximum number of peers whose incarnations are remembered.
+const PEER_INCARNATIONS_MAX: usize = 1024;
+
+#[derive(Debug)]
+pub(crate) struct Link {
+    pub peer: NodeId,
+    pub dialed: Option<SocketAddr>,
+    pub same_host: bool,
+    pub hello: Option<Hello>,
+    /// Whether this node has durably recorded the peer's incarnation.
+    pub accepted: bool,
+    /// Whether the peer has durably recorded this node's incarnation.
+    pub welcomed: bool,
+    pub info: Option<PeerInfo>,
+    pub info_sent: Option<PeerInfo>,
+    /// Whether the peer has been sent the current `LocalPeers` table.
+    pub local_peers_sent: bool,
+    /// The latest configuration version relayed to this peer after its removal.
+    pub config_sent: ConfigVersion,
+    pub opened_at: Time,
+    pub last_heard: Time,
+}
+
+impl Link {
+    pub(crate) fn usable(&self) -> bool {
+        self.accepted && self.welcomed
+    }
+
+    /// Whether the peer's release supports `protocol`.
+    pub(crate) fn supports(&self, protocol: Protocol) -> bool {
+        let remote = self.hello.as_ref().map(|hello| hello.incarnation.protocol);
+        remote.is_some_and(|remote| remote >= protocol) || faults::active(Fault::SentToOlderRelease)
+    }
+}
+
+#[derive(Default, Debug)]
+pub(crate) struct Links {
+    pub all: BTreeMap<LinkId, Link>,
+    /// The last durably recorded incarnation of each peer.
+    pub peer_incarnations: BTreeMap<NodeId, Incarnation>,
+    /// Peer incarnations that are being written to disk.
+    pub persisting: BTreeMap<NodeId, Incarnation>,
+    /// The newest usable link of each peer. Cached because every message needs it; [`Links::update_primary`]
+    /// keeps it current.
+    primary: BTreeMap<NodeId, LinkId>,
+}
+
+impl Links {
+    /// Creates an empty link table with the peer incarnations recovered from storage.
+    pub(crate) fn new(peer_incarnations: BTreeMap<NodeId, Incarnation>) -> Self {
+        Self { peer_incarnations, ..Self::default() }
+    }
+
+    /// The primary link to `peer`: the newest usable one.
+    pub(crate) fn usable(&self, peer: NodeId) -> Option<LinkId> {
+        let link = self.primary.get(&peer).copied();
+        debug_assert_eq!(link, self.newest_usable(peer));
+        link
+    }
+
+    fn newest_usable(&self, peer: NodeId) -> Option<LinkId> {
+        let mut of_peer = self.all.iter().rev().filter(|(_, l)| l.peer == peer && l.usable());
+        of_peer.next().map(|(id, _)| *id)
+    }
+
+    /// Must be called whenever a link to `peer` closes or its usability changes.
+    fn update_primary(&mut self, peer: NodeId) {
+        match self.newest_usable(peer) {
+            Some(link) => self.primary.insert(peer, link),
+            None => self.primary.remove(&peer),
+        };
+    }
+
+    fn primary_link(&self, peer: NodeId) -> Option<&Link> {
+        self.all.get(self.primary.get(&peer)?)
+    }
+
+    pub(crate) fn any(&self, peer: NodeId) -> bool {
+        self.all.values().any(|link| link.peer == peer)
+    }
+
+    /// The peer's latest `PeerInfo` on a usable link.
+    pub(crate) fn info(&self, peer: NodeId) -> Option<&PeerInfo> {
+        let primary_link = self.primary_link(peer)?;
+        // The primary link may not have received an `PeerInfo` yet.
+        primary_link.info.as_ref().or_else(|| {
+            let of_peer = self.all.values().rev().filter(|l| l.peer == peer && l.usable());
+            of_peer.filter_map(|l| l.info.as_ref()).next()
+        })
+    }
+
+    pub(crate) fn hello(&self, peer: NodeId) -> Option<&Hello> {
+        // A usable link has always received a hello.
+        self.primary_link(peer)?.hello.as_ref()
+    }
+
+    /// The peers that have sent an `PeerInfo` on a usable link, with the newest such link.
+    pub(crate) fn peers(&self) -> BTreeMap<NodeId, (LinkId, &PeerInfo)> {
+        let usable = self.all.iter().filter(|(_, link)| link.usable());
+        usable.filter_map(|(id, l)| l.info.as_ref().map(|info| (l.peer, (*id, info)))).collect()
+    }
+}
+
+/// Queues a packet without borrowing the whole node.
+pub(crate) fn push_packet(out: &mut VecDeque<Output>, link: LinkId, packet: &Packet) {
+    let bytes = wire::encode_packet(packet).into();
+    out.push_back(Output::Packet { link, bytes });
+}
+
+impl Node {
+    pub(crate) fn on_link_up(
+        &mut self,
+        link: LinkId,
+        peer: NodeId,
+        dialed: Option<SocketAddr>,
+        same_host: bool,
+    ) {
+        if peer == self.id() {
+            self.twins.on_duplicate_link_up(context!(self), &mut self.dialer, link, dialed);
+            return;
+        }
+        if let Some(addr) = dialed {
+            self.dialer.on_connected(addr, peer);
+        }
+        let redundant = dialed.is_some()
+            && self.links.all.values().any(|other| {
+                // Two nodes may dial each other at once: the smaller id's link stays.
+                let stays = other.dialed.is_some() || self.id() > peer;
+                other.peer == peer && other.usable() && stays
+            });
+        let of_peer = self.links.all.values().filter(|l| l.peer == peer).count();
+        let full = self.links.all.len() >= LINKS_MAX || of_peer >= LINKS_PER_PEER_MAX;
+        if redundant || full {
+            self.out.push_back(Output::Close { link });
+            return;
+        }
+        let state = Link {
+            peer,
+            dialed,
+            same_host,
+            hello: None,
+            accepted: false,
+            welcomed: false,
+            info: None,
+            info_sent: None,
+            local_peers_sent: false,
+            config_sent: ConfigVersion::ZERO,
+            opened_at: self.now,
+            last_heard: self.now,
+        };
+        self.links.all.insert(link, state);
+        self.send_hello(link);
+    }
+
+    pub(crate) fn on_link_down(&mut self, link: LinkId) {
+        self.twins.link_down(link);
+        let Some(closed) = self.links.all.remove(&link) else { return };
+        self.schedule.mark_dirty();
+        self.links.update_primary(closed.peer);
+        self.requests_link_down(link);
+        self.sql.sql_link_down(context!(self), local_shards!(self), link);
+        self.stats_collector.stats_link_down(link);
+        self.schedule.dial_at(self.now);
+        if let Some(addr) = closed.dialed {
+            self.dialer.on_link_lost(self.now, addr, closed.opened_at, self.config.timings.redial);
+        }
+        if closed.usable() && self.links.usable(closed.peer).is_none() {
+            let now = self.now;
+            if let Some(raft) = &mut self.raft {
+                raft.link_lost(now, closed.peer);
+            }
+            self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, closed.peer));
+            self.copies.receiver.copies_lost_link(context!(self), &self.shards, closed.peer);
+            self.restores.staging_lost_link(closed.peer);
+        }
+    }
+
+    /// Closes a link from this side.
+    pub(crate) fn close(&mut self, link: LinkId) {
+        self.out.push_back(Output::Close { link });
+        self.on_link_down(link);
+    }
+
+    pub(crate) fn send_packet(&mut self, link: LinkId, packet: &Packet) {
+        push_packet(&mut self.out, link, packet);
+    }
+
+    pub(crate) fn send_hellos(&mut self) {
+        let links: Vec<LinkId> = self.links.all.keys().copied().collect();
+        for link in links {
+            self.send_hello(link);
+        }
+    }
+
+    /// Advertises new addresses to peers. The coordinator then records them in the configuration,
+    /// where clients find them.
+    pub(crate) fn on_addresses_changed(&mut self, addresses: Addresses) {
+        if self.config.addresses == addresses {
+            return;
+        }
+        self.config.addresses = addresses;
+        self.schedule.dial_at(self.now);
+        self.send_hellos();
+        self.discovery.announce_soon(self.now);
+        self.coordinator.schedule_now();
+    }
+
+    fn send_hello(&mut self, link: LinkId) {
+        if !self.identity.incarnation_durable() {
+            return; // A crash would lose this incarnation. The hello is sent once it is durable.
+        }
+        let Some((peer, remote)) = self.links.all.get(&link).map(|l| (l.peer, l.hello.as_ref()))
+        else {
+            return;
+        };
+        let conflicting_incarnation =
+            remote.and_then(|hello| conflicting_incarnation(view!(self), peer, hello));
+        let acknowledged = acknowledged_by(view!(self), peer);
+        let remembered =
+            conflicting_incarnation.or_else(|| known_incarnations(view!(self), peer).max());
+        let hello = Hello { remembered, acknowledged, ..view!(self).hello() };
+        self.send_packet(link, &Packet::Hello(hello));
+    }
+
+    pub(crate) fn on_hello(&mut self, id: LinkId, hello: Hello) {
+        if let Some(reason) = detect_own_staleness(view!(self), &self.shards, &hello) {
+            self.stop_as_stale(id, reason);
+            return;
+        }
+        let Some(link) = self.links.all.get_mut(&id) else { return };
+        let (peer, incarnation) = (link.peer, hello.incarnation);
+        link.hello = Some(hello);
+        if self.reject_if_stale(id) {
+            return;
+        }
+        let durable = self.links.peer_incarnations.get(&peer).copied();
+        if durable == Some(incarnation) && !self.links.persisting.contains_key(&peer) {
+            self.accept(id, peer, incarnation);
+        } else {
+            self.persist_incarnation(id, peer, incarnation);
+        }
+    }
+
+    /// Returns whether the peer's hello contradicts its known incarnations. If so, the link is no
+    /// longer accepted, and a new hello lets the peer detect that it is stale.
+    fn reject_if_stale(&mut self, id: LinkId) -> bool {
+        let Some((peer, hello)) =
+            self.links.all.get(&id).and_then(|l| Some((l.peer, l.hello.as_ref()?)))
+        else {
+            return false;
+        };
+        if conflicting_incarnation(view!(self), peer, hello).is_none() {
+            return false;
+        }
+        if let Some(link) = self.links.all.get_mut(&id) {
+            link.accepted = false;
+        }
+        self.links.update_primary(peer);
+        self.send_hello(id);
+        true
+    }
+
+    /// Rechecks accepted links, because a new configuration version may record more incarnations.
+    pub(crate) fn recheck_incarnations(&mut self) {
+        let accepted = self.links.all.iter().filter(|(_, link)| link.accepted);
+        let accepted: Vec<LinkId> = accepted.map(|(id, _)| *id).collect();
+        for link in accepted {
+            self.reject_if_stale(link);
+        }
+    }
+
+    fn persist_incarnation(&mut self, link: LinkId, peer: NodeId, incarnation: Incarnation) {
+        if self.links.peer_incarnations.len() >= PEER_INCARNATIONS_MAX {
+            let servers = self.cluster_config.as_ref().map(|d| &d.servers);
+            let foreign = |id: &NodeId| servers.is_none_or(|s| !s.contains_key(id));
+            let victim = self.links.peer_incarnations.keys().find(|id| foreign(id)).copied();
+            victim.map(|id| self.links.peer_incarnations.remove(&id));
+        }
+        self.links.persisting.insert(peer, incarnation);
+        let then = AfterPersist::PeerIncarnationDurable { link, peer, incarnation };
+        self.persist.push(StorageOp::PeerIncarnation { peer, incarnation }, Some(then));
+    }
+
+    /// Accepts the peer once its incarnation is durable.
+    pub(crate) fn on_incarnation_persisted(
+        &mut self,
+        id: LinkId,
+        peer: NodeId,
+        incarnation: Incarnation,
+    ) {
+        if self.links.persisting.get(&peer) == Some(&incarnation) {
+            self.links.persisting.remove(&peer);
+        }
+        self.links.peer_incarnations.insert(peer, incarnation);
+        self.peer_restarted(peer);
+        if !self.links.persisting.contains_key(&peer) && !self.reject_if_stale(id) {
+            self.accept(id, peer, incarnation);
+        }
+    }
+
+    /// Accepts a link whose peer's incarnation is durable, and closes links to its other
+    /// incarnations.
+    fn accept(&mut self, id: LinkId, peer: NodeId, incarnation: Incarnation) {
+        let older: Vec<LinkId> = self
+            .links
+            .all
+            .iter()
+            .filter_map(|(other, l)| {
+                let other_start = l.hello.as_ref().map(|h| h.incarnation);
+                let older =
+                    l.peer == peer && *other != id && other_start.is_some_and(|s| s != incarnation);
+                older.then_some(*other)
+            })
+            .collect();
+        for other in older {
+            self.close(other);
+        }
+        let Some(link) = self.links.all.get_mut(&id) else { return };
+        link.accepted = true;
+        self.links.update_primary(peer);
+        self.send_acknowledged_positions(id, peer);
+        if self.sqlite_versions.exchange_sqlite_versions(context!(self), id, peer, incarnation) {
+            self.refresh_all_policies();
+        }
+        self.send_packet(id, &Packet::Welcome { incarnation });
+        self.maybe_usable(id);
+    }
+
+    pub(crate) fn on_welcome(&mut self, id: LinkId, incarnation: Incarnation) {
+        let Some(link) = self.links.all.get_mut(&id) else { return };
+        if incarnation == self.identity.incarnation() && !link.welcomed {
+            link.welcomed = true;
+            let peer = link.peer;
+            self.links.update_primary(peer);
+            self.maybe_usable(id);
+        }
+    }
+
+    fn maybe_usable(&mut self, id: LinkId) {
+        let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
+        let peer = link.peer;
+        self.close_redundant_links(peer);
+        if !self.links.all.contains_key(&id) {
+            return;
+        }
+        self.detector.record_heard(peer, self.now);
+        self.send_info(id);
+        let now = self.now;
+        if let Some(raft) = &mut self.raft {
+            raft.link_open(now, peer);
+        }
+        self.shards.each_shard(self.now, |shard, now| shard.link_open(now, peer));
+        self.copies.send_copy_reports_to(context!(self), &self.shards, peer);
+    }
+
+    /// Resolves simultaneous dials: the node with the smaller id keeps its first usable outbound
+    /// link and closes the others.
+    fn close_redundant_links(&mut self, peer: NodeId) {
+        if self.id() > peer {
+            return;
+        }
+        let mine = |l: &&Link| l.peer == peer && l.usable() && l.dialed.is_some();
+        let kept = self.links.all.iter().find(|(_, l)| mine(l)).map(|(id, _)| *id);
+        let Some(kept) = kept else { return };
+        let redundant_links =
+            self.links.all.iter().filter(|(id, l)| **id != kept && l.peer == peer && l.usable());
+        let redundant_links: Vec<LinkId> = redundant_links.map(|(id, _)| *id).collect();
+        for link in redundant_links {
+            self.close(link);
+        }
+    }
+
+    /// Notifies the peer on `link` and stops, because this node's data directory is stale.
+    pub(crate) fn stop_as_stale(&mut self, link: LinkId, reason: StaleReason) {
+        self.send_packet(link, &Packet::Stale(reason));
+        sometimes!(StaleDirectory);
+        self.stop(StopReason::StaleDisk(reason));
+    }
+
+    pub(crate) fn on_stale(&mut self, id: LinkId, reason: StaleReason) {
+        let Some(link) = self.links.all.get(&id) else { return };
+        let event = Event::StalePeer { peer: link.peer, reason };
+        self.out.push_back(Output::Event(event));
+        self.close(id);
+    }
+
+    /// Closes links that have been silent for too long, so that they are redialled.
+    pub(crate) fn close_timed_out_links(&mut self) {
+        let (now, limit) = (self.now, self.config.timings.link_timeout());
+        let dead = self.links.all.iter().filter(|(_, l)| now.since(l.last_heard) > limit);
+        let dead: Vec<LinkId> = dead.map(|(id, _)| *id).collect();
+        for link in dead {
+            self.close(link);
+        }
+    }
+
+    /// Dials `addr`, where `node` is expected, unless it is connected or backing off.
+    pub(crate) fn want(&mut self, addr: SocketAddr, node: Option<NodeId>) {
+        self.dialer.ensure_link(context!(self), addr, node);
+    }
+}
+
+/// The incarnations of `peer` that this node has recorded, is recording, or finds in the
+/// configuration.
+fn known_incarnations(cx: &View<'_>, peer: NodeId) -> impl Iterator<Item = Incarnation> {
+    let links = &cx.links;
+    let config = cx.cluster_config;
+    let recorded = config.and_then(|config| config.last_incarnation(peer));
+    let own = [links.persisting.get(&peer), links.peer_incarnations.get(&peer)];
+    own.into_iter().flatten().copied().chain(recorded)
+}
+
+/// The latest known incarnation of `peer` that cannot be in the history its `hello` claims.
+/// Checking only the latest incarnation is not enough: a restored directory may since have been
+/// started more often than the one it replaced.
+fn conflicting_incarnation(cx: &View<'_>, peer: NodeId, hello: &Hello) -> Option<Incarnation> {
+    known_incarnations(cx, peer).filter(|incarnation| hello.contradicts(*incarnation)).max()
+}
+
+/// The position that `peer` is known to have acknowledged in the configuration log.
+fn acknowledged_by(cx: &View<'_>, peer: NodeId) -> Option<Acknowledged> {
+    let (raft, cluster) = cx.raft.zip(cx.identity.cluster)?;
+    let matched = raft.matched(peer).filter(|index| *index > Index::ZERO);
+    let matched = matched.map(|index| (raft.term(), index));
+    // A node becomes a voter only after it holds the log, so every voter has at least the first
+    // entry.
+    let votes = || raft.membership().is_voter(peer).then_some((Term(1), Index(1)));
+    let (term, index) = matched.or_else(votes)?;
+    Some(Acknowledged { cluster, term, index })
+}
+
+/// Whether the peer's hello proves that this node's data directory is an outdated backup or a
+/// clone.
+fn detect_own_staleness(
+    cx: &View<'_>,
+    shards: &ShardRegistry,
+    hello: &Hello,
+) -> Option<StaleReason> {
+    if let Some(incarnation) = hello.remembered
+        && !cx.identity.knows_incarnation(incarnation)
+    {
+        return Some(StaleReason::UnknownIncarnation(incarnation));
+    }
+    let claimed = hello.acknowledged?;
+    let (term, last_index) =
+        rollback_check::log_end(cx, shards, claimed.cluster, LogId::CONFIGURATION)?;
+    let shrank = term < claimed.term || (term == claimed.term && last_index < claimed.index);
+    shrank.then_some(StaleReason::LogShrank { acknowledged: claimed.index, last_index })
+}

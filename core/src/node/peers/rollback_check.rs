@@ -1,0 +1,97 @@
+//! Detects a data directory that was rolled back and has lost acknowledged log entries.
+//!
+//! Incarnations reveal a restored directory, unless the backup was taken during the last
+//! incarnation. So before it welcomes a peer, a node tells it what the peer acknowledged in the
+//! logs that this node leads or has led. By then the node accepts nothing from the peer's earlier
+//! incarnations. The peer sends no Raft message before it is welcomed, so a rollback is detected
+//! before the leader counts the peer or transfers leadership to it.
+//!
+//! If no such leader is reachable, the rollback goes undetected and the stale node may vote, as
+//! after silent disk corruption.
+
+use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, Term};
+use crate::node::Node;
+use crate::node::context::{View, view};
+use crate::node::shards::registry::ShardRegistry;
+use crate::protocol::Protocol;
+use crate::raft::{AckWatermark, Raft};
+use crate::wire::{LOGS_MAX, Packet, StaleReason};
+
+impl Node {
+    /// Tells every log that `peer` has restarted from its durable state.
+    pub(crate) fn peer_restarted(&mut self, peer: NodeId) {
+        self.raft.iter_mut().for_each(|raft| raft.restarted(peer));
+        self.shards.all.values_mut().for_each(|shard| shard.restarted(peer));
+    }
+
+    /// Sends a peer the log positions that it has acknowledged.
+    pub(crate) fn send_acknowledged_positions(&mut self, link: LinkId, peer: NodeId) {
+        let supported =
+            self.links.all.get(&link).is_some_and(|l| l.supports(Protocol::ACK_WATERMARKS));
+        let Some(cluster) = self.identity.known_cluster().filter(|_| supported) else { return };
+        let positions =
+            self.logs().filter_map(|(log, raft)| Some((log, raft.ack_watermark(peer)?)));
+        let positions: Vec<(LogId, AckWatermark)> = positions.collect();
+        for logs in positions.chunks(LOGS_MAX) {
+            self.send_packet(link, &Packet::AckWatermarks { cluster, logs: logs.to_vec() });
+        }
+    }
+
+    pub(crate) fn on_acknowledged_positions(
+        &mut self,
+        link: LinkId,
+        cluster: ClusterId,
+        logs: &[(LogId, AckWatermark)],
+    ) {
+        let lost = logs.iter().find_map(|(log, promise)| {
+            detect_rollback(view!(self), &self.shards, cluster, *log, *promise)
+        });
+        if let Some(reason) = lost {
+            self.stop_as_stale(link, reason);
+        }
+    }
+}
+
+/// The local term and last index of a log of `cluster`. `NotNeeded` if the local log cannot be compared
+/// with past acknowledgements.
+pub(crate) fn log_end(
+    cx: &View<'_>,
+    shards: &ShardRegistry,
+    cluster: ClusterId,
+    log: LogId,
+) -> Option<(Term, Index)> {
+    let empty = (Term::ZERO, Index::ZERO);
+    let Some(own) = cx.identity.known_cluster() else {
+        // A node acknowledges nothing before its cluster id is durable, and never loses that id
+        // legitimately.
+        return Some(empty);
+    };
+    let end = |raft: &Raft| (!raft.abstains()).then(|| (raft.term(), raft.last_index()));
+    // A corrupt configuration log may be too outdated to show which shards were dropped.
+    let configuration = cx.raft.filter(|_| own == cluster).and_then(end)?;
+    if log == LogId::CONFIGURATION {
+        return Some(configuration);
+    }
+    if let Some(shard) = shards.all.get(&log) {
+        return end(shard.log());
+    }
+    if let Some(recovered) = shards.recovered.get(&log) {
+        let (last, term) = recovered.end();
+        return (!recovered.damaged).then(|| (term.max(recovered.hard_state.term), last));
+    }
+    // The log of a dropped shard is deleted only after the drop is durable.
+    let is_dropped = cx.cluster_config.is_some_and(|own| own.is_dropped(log));
+    (!is_dropped).then_some(empty)
+}
+
+fn detect_rollback(
+    cx: &View<'_>,
+    shards: &ShardRegistry,
+    cluster: ClusterId,
+    log: LogId,
+    promise: AckWatermark,
+) -> Option<StaleReason> {
+    let (term, last_index) = log_end(cx, shards, cluster, log)?;
+    let reason = StaleReason::LogShrank { acknowledged: promise.index, last_index };
+    promise.is_violated_by(term, last_index).then_some(reason)
+}

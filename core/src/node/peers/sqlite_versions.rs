@@ -1,0 +1,111 @@
+//! Tracks which SQLite version each server runs.
+//!
+//! Peers exchange all versions they know before a link becomes usable. The version of every
+//! reachable server is therefore known, and that of an absent server survives a rolling restart of
+//! the others. After a full restart an absent server's version may be unknown. It then does not
+//! block DDL: the entry is committed by servers that agree, and they can send it a snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::configuration::ShardRef;
+use crate::ids::{Incarnation, LinkId, NodeId};
+use crate::node::context::{Context, View};
+use crate::protocol::{Protocol, SqliteVersion};
+use crate::wire::{Packet, VERSIONS_MAX, VersionReport};
+
+/// The latest report about each peer.
+#[derive(Default, Debug)]
+pub(crate) struct SqliteVersions {
+    reports: BTreeMap<NodeId, VersionReport>,
+}
+
+impl SqliteVersions {
+    /// Stores a report if it is first-hand or newer. Returns whether anything changed.
+    fn record(&mut self, sender: NodeId, report: VersionReport) -> bool {
+        let newer =
+            self.reports.get(&report.node).is_none_or(|old| old.incarnation < report.incarnation);
+        (newer || sender == report.node) && self.reports.insert(report.node, report) != Some(report)
+    }
+
+    /// The last known version of a server, given its last incarnation in the cluster configuration.
+    fn get(&self, node: NodeId, incarnation: Option<Incarnation>) -> Option<SqliteVersion> {
+        let implied = incarnation.and_then(|incarnation| implied_report(node, incarnation));
+        let reports = implied.iter().chain(self.reports.get(&node));
+        reports.max_by_key(|report| report.incarnation).map(|report| report.version)
+    }
+
+    /// Sends the known versions to a newly accepted peer, or records the version of an old release.
+    /// Returns whether a known version changed.
+    pub(crate) fn exchange_sqlite_versions(
+        &mut self,
+        cx: &mut Context<'_>,
+        link: LinkId,
+        peer: NodeId,
+        incarnation: Incarnation,
+    ) -> bool {
+        if let Some(report) = implied_report(peer, incarnation) {
+            return self.on_sqlite_versions(cx, peer, &[report]);
+        }
+        if cx.config.protocol >= Protocol::SQLITE_VERSIONS {
+            let version = cx.config.sqlite_version;
+            let own = VersionReport {
+                node: cx.id(),
+                incarnation: cx.identity.incarnation().number,
+                version,
+            };
+            let others = self.reports.values().copied();
+            let others = others.filter(|report| cx.is_server(report.node));
+            let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();
+            cx.send_packet(link, &Packet::SqliteVersions(reports));
+        }
+        false
+    }
+
+    /// Records the reports of a peer. Returns whether a known version changed.
+    pub(crate) fn on_sqlite_versions(
+        &mut self,
+        cx: &View<'_>,
+        sender: NodeId,
+        reports: &[VersionReport],
+    ) -> bool {
+        if self.reports.len() > VERSIONS_MAX {
+            self.reports.retain(|node, _| cx.is_server(*node) || cx.links.any(*node));
+        }
+        let mut changed = false;
+        for report in reports.iter().filter(|report| report.node != cx.id()) {
+            changed |= self.record(sender, *report);
+        }
+        changed
+    }
+
+    /// The error message for DDL if the shard's servers run different SQLite versions.
+    pub(crate) fn ddl_refusal(&self, cx: &View<'_>, shard: ShardRef<'_>) -> Option<String> {
+        let (me, own) = (cx.id(), cx.config.sqlite_version);
+        let version_of = |node: NodeId| match node == me {
+            true => Some(own),
+            false => self.get(node, shard.config.last_incarnation(node)),
+        };
+        let nodes = shard.shard.copies.keys().copied().chain([me]);
+        let versions = nodes.filter_map(|node| Some((node, version_of(node)?)));
+        if versions.clone().all(|(_, version)| version == own) {
+            return None;
+        }
+        let describe = |(node, version)| format!("{}: {version}", shard.config.name_of(node));
+        let servers: BTreeSet<String> = versions.map(describe).collect();
+        Some(format!(
+            "schema changes are refused while the servers of {}/{} run different SQLite versions \
+             ({}); the statement was not executed. Finish the upgrade, or use `quorate server \
+             remove` for a server that will not return",
+            shard.database_name,
+            shard.name,
+            Vec::from_iter(servers).join(", ")
+        ))
+    }
+}
+
+/// The version of a server whose release is too old to report it.
+fn implied_report(node: NodeId, incarnation: Incarnation) -> Option<VersionReport> {
+    let report =
+        VersionReport { node, incarnation: incarnation.number, version: SqliteVersion::UNREPORTED };
+    (incarnation.protocol < Protocol::SQLITE_VERSIONS).then_some(report)
+}

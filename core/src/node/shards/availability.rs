@@ -1,0 +1,51 @@
+//! Determines whether a shard's quorum is reachable, and which voters are missing.
+
+use std::collections::BTreeSet;
+
+use super::registry::ShardRegistry;
+use crate::configuration::{ServerStatus, ShardRef};
+use crate::ids::{LogId, NodeId};
+use crate::node::context::View;
+use crate::raft::Quorum;
+use crate::shard::ShardError;
+
+/// Whether the reachable nodes are known not to form a quorum of the shard's log.
+pub(crate) fn is_quorum_unreachable(cx: &View<'_>, shards: &ShardRegistry, log: LogId) -> bool {
+    let me = cx.id();
+    let reachable = |node: NodeId| node == me || cx.links.usable(node).is_some();
+    if let Some(local) = shards.all.get(&log).filter(|local| local.log().last_index().0 > 0) {
+        return !Quorum::of(local.log().membership()).is_met(reachable);
+    }
+    let shard = cx.cluster_config.and_then(|config| config.shard_of(log));
+    let masters: Vec<NodeId> =
+        shard.into_iter().flat_map(ShardRef::masters).map(|(node, _)| node).collect();
+    // Half may be enough with the tie-breaker, which only members of the log know.
+    masters.iter().filter(|node| reachable(**node)).count() * 2 < masters.len()
+}
+
+/// The error for a request that found no server to run it.
+pub(crate) fn unavailability_error(
+    cx: &View<'_>,
+    shards: &ShardRegistry,
+    log: LogId,
+) -> ShardError {
+    let Some(config) = cx.cluster_config else { return ShardError::TimedOut };
+    let Some(shard) = config.shard_of(log) else { return ShardError::TimedOut };
+    let local = shards.all.get(&log).map(|local| local.log().membership());
+    let voters: BTreeSet<NodeId> = match local {
+        Some(membership) => membership.voters(),
+        None => shard.masters().map(|(node, _)| node).collect(),
+    };
+    let reachable = |node: &NodeId| {
+        let listed = config.servers.get(node);
+        *node == cx.id()
+            || listed.is_some_and(|s| s.status == ServerStatus::Online)
+                && cx.links.usable(*node).is_some()
+    };
+    let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(v)).copied().collect();
+    let needed = voters.len() / 2 + 1;
+    if missing.is_empty() {
+        return ShardError::TimedOut;
+    }
+    ShardError::NoQuorum { missing, needed, voters: voters.len() }
+}

@@ -1,0 +1,180 @@
+//! Cleans up dropped shards: archives their files, then deletes their logs from storage.
+//!
+//! The order matters because a restart finds the files through the log. Without the log, files left
+//! by a crash or a failed move would never be archived. Both steps wait until the drop is durable
+//! on this node; otherwise a restart would find the shard listed and its copy missing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::engine::Fault;
+use crate::ids::{Generation, Index, LogId};
+use crate::node::context::{Context, context};
+use crate::node::persist::PersistQueue;
+use crate::node::{Node, Output};
+use crate::storage::StorageOp;
+use crate::time::Time;
+use crate::transfer::CopyCall;
+
+/// The delay before retrying a failed archive. It is long because the cause, such as a full disk,
+/// usually needs an operator, and each attempt across file systems copies the files.
+const ARCHIVE_BACKOFF: Duration = Duration::from_secs(10);
+
+/// A dropped shard whose files or log still exist.
+#[derive(Debug)]
+struct DroppedShard {
+    /// The configuration log index at which this node saw the drop. Cleanup waits until that index
+    /// is durably committed, because a restart would otherwise initialize the log again.
+    drop_index: Index,
+    /// The database and shard names, used to name the archive.
+    name: (String, String),
+    files: ArchiveState,
+}
+
+/// The progress of archiving a dropped shard's files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ArchiveState {
+    AwaitingDurableDrop,
+    InFlight,
+    RetryAt(Time),
+    Done,
+}
+
+/// The logs of dropped databases whose files or entries are still on this node.
+#[derive(Default, Debug)]
+pub(crate) struct DroppedLogs {
+    logs: BTreeMap<LogId, DroppedShard>,
+}
+
+impl DroppedLogs {
+    fn insert(&mut self, log: LogId, drop_index: Index, name: (String, String)) {
+        self.logs.insert(
+            log,
+            DroppedShard { drop_index, name, files: ArchiveState::AwaitingDurableDrop },
+        );
+    }
+
+    /// Records the result of archiving the files of `log`. Returns whether the log is known.
+    fn on_archived(&mut self, log: LogId, result: Result<(), Fault>, retry: Time) -> bool {
+        let Some(dropped) = self.logs.get_mut(&log) else { return false };
+        dropped.files = result.map_or(ArchiveState::RetryAt(retry), |()| ArchiveState::Done);
+        true
+    }
+
+    fn archive_dropped(&mut self, cx: &mut Context<'_>, log: LogId) {
+        if let Some(dropped) = self.logs.get_mut(&log) {
+            dropped.files = ArchiveState::InFlight;
+            let call =
+                CopyCall::Cleanup { live: None, receiving: false, name: dropped.name.clone() };
+            cx.out.push_back(Output::Copy { log, call });
+        }
+    }
+
+    /// Retries failed archives that are due.
+    pub(crate) fn retry_archiving(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now;
+        let dropped = self.logs.iter();
+        let due =
+            dropped.filter(|(_, d)| matches!(d.files, ArchiveState::RetryAt(at) if at <= now));
+        let due: Vec<LogId> = due.map(|(log, _)| *log).collect();
+        due.into_iter().for_each(|log| self.archive_dropped(cx, log));
+    }
+
+    pub(crate) fn next_archive_retry(&self) -> Option<Time> {
+        let again = self.logs.values().filter_map(|dropped| match dropped.files {
+            ArchiveState::RetryAt(at) => Some(at),
+            ArchiveState::AwaitingDurableDrop | ArchiveState::InFlight | ArchiveState::Done => None,
+        });
+        again.min()
+    }
+
+    /// Starts the next step of each drop. Returns whether any waits for a durable commit index.
+    fn advance_drops(&mut self, cx: &mut Context<'_>, persist: &mut PersistQueue) -> bool {
+        let durable = persist.commit;
+        let is = |files| move |(_, dropped): &(&LogId, &DroppedShard)| dropped.files == files;
+        let early = self.logs.iter().filter(is(ArchiveState::AwaitingDurableDrop));
+        let (known, early): (Vec<_>, Vec<_>) = early.partition(|(_, d)| d.drop_index <= durable);
+        let waiting = !early.is_empty();
+        let known: Vec<LogId> = known.into_iter().map(|(log, _)| *log).collect();
+        known.into_iter().for_each(|log| self.archive_dropped(cx, log));
+        let done = self.logs.iter().filter(is(ArchiveState::Done));
+        let done: Vec<LogId> = done.map(|(log, _)| *log).collect();
+        for log in done {
+            self.logs.remove(&log);
+            persist.push(StorageOp::DropLog { log }, None);
+        }
+        waiting
+    }
+}
+
+impl Node {
+    /// Starts removing all local state of a shard that was dropped.
+    pub(crate) fn drop_log(&mut self, log: LogId) {
+        let name = self.shards.name_of(log);
+        self.copies.drop_copies(context!(self), &mut self.shards, log);
+        self.restores.forget(log);
+        self.shards.names.remove(&log);
+        let known = self.raft.as_ref().map(|raft| raft.applied()).unwrap_or_default();
+        self.shards.dropped.insert(log, known, name);
+        self.advance_dropped_shards();
+    }
+
+    /// Handles the result of a file cleanup, either next to a `live` copy or for a dropped shard.
+    pub(crate) fn on_files_cleaned_up(
+        &mut self,
+        log: LogId,
+        live: Option<Generation>,
+        result: Result<(), Fault>,
+    ) {
+        let again = self.now + ARCHIVE_BACKOFF;
+        if let Some(live) = live {
+            if result.is_err() {
+                self.copies.receiver.retry_cleanup(log, live, again);
+            }
+            return;
+        }
+        if self.shards.dropped.on_archived(log, result, again) {
+            self.advance_dropped_shards();
+        }
+    }
+
+    /// Archives the files of shards whose drop is durable, and deletes the logs of those already
+    /// archived.
+    pub(crate) fn advance_dropped_shards(&mut self) {
+        if self.shards.dropped.advance_drops(context!(self), &mut self.persist)
+            && let Some(raft) = &mut self.raft
+        {
+            // Persist the commit index now: the next write may be far off, and the disk space is
+            // needed.
+            raft.write_commit();
+            self.schedule.mark_dirty();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::tests::fixture::Fixture;
+
+    #[test]
+    fn files_are_archived_after_the_drop_is_durable_and_before_the_log_is_deleted() {
+        let (mut node, mut persist, log) = (Fixture::new(), PersistQueue::default(), LogId(1));
+        let mut dropped = DroppedLogs::default();
+        dropped.insert(log, Index(5), Default::default());
+        assert!(dropped.advance_drops(&mut node.context(), &mut persist));
+        assert!(node.outputs().is_empty());
+
+        persist.commit = Index(5);
+        assert!(!dropped.advance_drops(&mut node.context(), &mut persist));
+        assert!(matches!(
+            node.outputs()[..],
+            [Output::Copy { call: CopyCall::Cleanup { .. }, .. }]
+        ));
+        assert!(persist.is_empty());
+
+        assert!(dropped.on_archived(log, Ok(()), Time::ZERO));
+        dropped.advance_drops(&mut node.context(), &mut persist);
+        assert!(!persist.is_empty());
+    }
+}

@@ -1,0 +1,187 @@
+//! The configuration changes that a shard's leader requests: which voters have initialized the log,
+//! and which copies change their status.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::registry::ShardRegistry;
+use crate::configuration::{ConfigCommand, CopyStatus, ServerStatus, ShardRef};
+use crate::faults;
+use crate::faults::Fault;
+use crate::ids::{ConfigVersion, Index, LogId, NodeId};
+use crate::node::context::View;
+use crate::node::sync::Copies;
+use crate::time::Time;
+
+/// For how many retry intervals a leader remembers a request, so that copies take turns.
+const REQUEST_HISTORY_RETRIES: u32 = 64;
+
+/// Identifies a shard leader's request: a change to one server's copy, or (`NotNeeded`) the report that
+/// the log is initialized.
+type LeaderRequestKey = (LogId, Option<NodeId>);
+
+/// Chooses the changes to request, and remembers recent requests to limit their rate.
+#[derive(Default, Debug)]
+pub(crate) struct ShardDuties {
+    /// When each leader request was last sent.
+    last_requested: BTreeMap<LeaderRequestKey, Time>,
+    /// For each shard, the time of the last copy status request and the shard's revision at that
+    /// time.
+    last_copy_request: BTreeMap<LogId, (Time, ConfigVersion)>,
+}
+
+impl ShardDuties {
+    /// Forgets old requests, so that they can be made again.
+    pub(crate) fn expire(&mut self, now: Time, retry: Duration) {
+        self.last_requested.retain(|_, at| now.since(*at) < retry * REQUEST_HISTORY_RETRIES);
+        self.last_copy_request.retain(|_, (at, _)| now.since(*at) < retry);
+    }
+
+    /// Reports the initial voters that hold the log, so that they can never initialize it again.
+    pub(crate) fn report_log_initialized(
+        &mut self,
+        cx: &View<'_>,
+        shards: &ShardRegistry,
+        shard: ShardRef<'_>,
+    ) -> Option<ConfigCommand> {
+        let (log, me) = (shard.shard.log, cx.id());
+        let bootstrap = shard.shard.bootstrap.as_ref()?;
+        let local = shards.all.get(&log)?;
+        // An imported shard exists only here. Its server cannot be removed while it is a pending
+        // voter, nor once its copy is online. Wait for the latter, so that the protection has no
+        // gap.
+        let idle = |status: &CopyStatus| {
+            matches!(status, CopyStatus::NotAvailable | CopyStatus::Synchronizing)
+        };
+        if bootstrap.origin.is_some() && shard.shard.copies.get(&me).is_some_and(idle) {
+            return None;
+        }
+        let holds = |node: &NodeId| {
+            *node == me || local.log().matched(*node).is_some_and(|index| index > Index::ZERO)
+        };
+        let nodes: BTreeSet<NodeId> =
+            bootstrap.unborn.iter().filter(|n| holds(n)).copied().collect();
+        if nodes.is_empty() {
+            return None;
+        }
+        self.request_throttled(cx, (log, None), ConfigCommand::LogInitialized { log, nodes })
+    }
+
+    /// Requests status changes for the shard's copies. A copy comes online once it holds every
+    /// committed entry.
+    pub(crate) fn update_copy_statuses(
+        &mut self,
+        cx: &View<'_>,
+        shards: &mut ShardRegistry,
+        copies: &mut Copies,
+        shard: ShardRef<'_>,
+    ) -> Option<ConfigCommand> {
+        let (now, log) = (cx.now, shard.shard.log);
+        let mut wanted = Vec::new();
+        for (node, status) in &shard.shard.copies {
+            let online = shard.config.servers.get(node);
+            let online = online.is_some_and(|s| s.status == ServerStatus::Online);
+            let local = shards.all.get(&log)?;
+            let caught_up = local.log().is_caught_up(now, *node);
+            let all = local.log().has_all_committed(now, *node)
+                || faults::active(Fault::OnlineBeforeCaughtUp);
+            let (copy, committed) = ((log, *node), (local.log().term(), local.log().commit()));
+            let report = copies.report_of(cx, shards, log, *node);
+            let whole =
+                caught_up && copies.rounds.has_finished_catch_up(cx.now, copy, committed, report);
+            let whole = whole || faults::active(Fault::OnlineBeforeCaughtUp);
+            copies.rounds.start_catch_up_round(cx.now, copy, committed, *status);
+            if let Some(worse) = copies.downgraded_status(cx, shards, log, *node, *status) {
+                wanted.push((*node, worse));
+                continue;
+            }
+            let due = online
+                && whole
+                && status.may_become(CopyStatus::Online)
+                && *status != CopyStatus::Backup;
+            if due && all {
+                wanted.push((*node, CopyStatus::Online));
+                resume_writes(cx.now, shards, log);
+            } else if due {
+                pause_writes_for_copy(cx, shards, log);
+            }
+        }
+        self.request_one_copy_change(cx.now, shard, &wanted)
+    }
+
+    /// Requests one copy status change at a time, rotating among the copies.
+    ///
+    /// Each change invalidates requests based on the previous revision. Sending them all would fill
+    /// the log with rejected entries, faster than a slow log applies them.
+    fn request_one_copy_change(
+        &mut self,
+        now: Time,
+        shard: ShardRef<'_>,
+        wanted: &[(NodeId, CopyStatus)],
+    ) -> Option<ConfigCommand> {
+        let (now, log, revised) = (now, shard.shard.log, shard.shard.revised);
+        if self.last_copy_request.get(&log).is_some_and(|(_, by)| *by == revised) {
+            return None;
+        }
+        let asked = |node: NodeId| self.last_requested.get(&(log, Some(node)));
+        let (node, status) = wanted.iter().copied().min_by_key(|(node, _)| asked(*node))?;
+        let observed_version = shard.config.version;
+        self.last_copy_request.insert(log, (now, revised));
+        self.last_requested.insert((log, Some(node)), now);
+        Some(ConfigCommand::SetCopy { log, node, status, observed_version })
+    }
+
+    fn request_throttled(
+        &mut self,
+        cx: &View<'_>,
+        key: LeaderRequestKey,
+        command: ConfigCommand,
+    ) -> Option<ConfigCommand> {
+        let now = cx.now;
+        let retry = cx.config.timings.retry;
+        if self.last_requested.get(&key).is_some_and(|at| now.since(*at) < retry) {
+            return None;
+        }
+        self.last_requested.insert(key, now);
+        Some(command)
+    }
+}
+
+/// Pauses writes for at most one election timeout, as in a leadership transfer. Under continuous
+/// writes, a copy with a slower disk or link would otherwise never be fully caught up.
+fn pause_writes_for_copy(cx: &View<'_>, shards: &mut ShardRegistry, log: LogId) {
+    let (now, timings) = (cx.now, &cx.config.timings);
+    let (until, soon) = (now + timings.election_max, now + timings.heartbeat / 10);
+    let Some(local) = shards.touch(log) else { return };
+    local.pause_writes(now, until);
+    if local.are_writes_paused(now) {
+        shards.schedule_leader_tasks(soon);
+    }
+}
+
+fn resume_writes(now: Time, shards: &mut ShardRegistry, log: LogId) {
+    if shards.all.get(&log).is_some_and(|local| local.are_writes_paused(now))
+        && let Some(local) = shards.touch(log)
+    {
+        local.resume_writes(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::tests::fixture::Fixture;
+
+    #[test]
+    fn a_request_is_not_repeated_within_the_retry_interval() {
+        let (mut node, mut duties, log) = (Fixture::new(), ShardDuties::default(), LogId(1));
+        let mut ask = |node: &mut Fixture| {
+            let command = ConfigCommand::LogInitialized { log, nodes: BTreeSet::new() };
+            duties.request_throttled(&node.context(), (log, None), command).is_some()
+        };
+        assert!(ask(&mut node));
+        assert!(!ask(&mut node));
+        node.now = node.now + node.config.timings.retry;
+        assert!(ask(&mut node));
+    }
+}

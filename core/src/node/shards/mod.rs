@@ -1,0 +1,9 @@
+//! The shards that this node holds, and the routing of SQL requests to them.
+
+pub(crate) mod availability;
+pub(crate) mod cleanup;
+pub(crate) mod duties;
+pub(crate) mod read_watermark;
+pub(crate) mod registry;
+pub(crate) mod sql_router;
+pub(crate) mod stuck;

@@ -1,0 +1,621 @@
+//! The registry of local shard copies: opens and closes them as the configuration changes, drives
+//! their Raft logs, and runs the tasks of a shard's leader.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::cleanup::DroppedLogs;
+use super::sql_router::local_shards;
+use crate::configuration::{
+    Configuration, CopyStatus, ExecutionMode, MAIN, PeerHealth, ShardRef, plan_shard,
+};
+use crate::faults;
+use crate::faults::Fault;
+use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId, Term};
+use crate::node::context::{Context, context, view};
+use crate::node::lifecycle::import::{PendingImport, is_uninitialized};
+use crate::node::peers::links::push_packet;
+use crate::node::persist::{AfterPersist, LogBatch};
+use crate::node::sync::restore;
+use crate::node::{Event, Node, Output, StopReason};
+use crate::raft::{Body, Entry, MembershipChange, Message, Raft, ReadId, UnreadableEntry};
+use crate::shard::{EngineResponse, Shard, ShardId, ShardPolicy, StaticOwner};
+use crate::storage::{HardState, RecoveredLog, StorageOp};
+use crate::time::Time;
+use crate::transfer::CopyState;
+use crate::wire::{LOGS_MAX, Packet, Request};
+
+/// The shard copies on this node.
+#[derive(Default, Debug)]
+pub(crate) struct ShardRegistry {
+    pub all: BTreeMap<LogId, Box<Shard>>,
+    /// The database and shard names, kept for use after the configuration has dropped them.
+    pub(crate) names: BTreeMap<LogId, (String, String)>,
+    /// Logs recovered from storage that the applied configuration does not mention yet.
+    pub(crate) recovered: BTreeMap<LogId, RecoveredLog>,
+    /// Logs whose first entry is being written to disk.
+    pub(crate) initializing: BTreeMap<LogId, RecoveredLog>,
+    /// Shards that this node has yet to import.
+    pub(crate) importing: BTreeMap<LogId, PendingImport>,
+    /// The next timer of each shard.
+    due: BTreeMap<LogId, Time>,
+    timers: BTreeSet<(Time, LogId)>,
+    /// Shards affected by the current input.
+    touched: DirtyLogs,
+    /// Dropped shards whose files are not archived yet.
+    pub(crate) dropped: DroppedLogs,
+    next_leader_tasks: Option<Time>,
+    /// The last reported leader and term of each shard.
+    pub(crate) owners: BTreeMap<LogId, (NodeId, Term)>,
+}
+
+impl ShardRegistry {
+    pub(crate) fn from_recovered(recovered: BTreeMap<LogId, RecoveredLog>) -> Self {
+        Self { recovered, ..Self::default() }
+    }
+
+    pub(crate) fn next(&self) -> Option<Time> {
+        let first = self.timers.first().map(|(at, _)| *at);
+        first.into_iter().chain(self.next_leader_tasks).min()
+    }
+
+    /// Brings the shard leaders' tasks forward to `now`.
+    pub(crate) fn schedule_leader_tasks(&mut self, now: Time) {
+        self.next_leader_tasks = self.next_leader_tasks.map(|at| at.min(now));
+    }
+
+    /// The database and shard names of a log, or placeholders if this node never learned them.
+    pub(crate) fn name_of(&self, log: LogId) -> (String, String) {
+        let unnamed = || (format!("log-{}", log.0), MAIN.to_owned());
+        self.names.get(&log).cloned().unwrap_or_else(unnamed)
+    }
+
+    pub(crate) fn touch(&mut self, log: LogId) -> Option<&mut Shard> {
+        let shard = self.all.get_mut(&log)?;
+        self.touched.insert(log);
+        Some(shard)
+    }
+
+    /// Sets a shard's timer. Most inputs leave it unchanged.
+    fn set_due(&mut self, log: LogId, at: Time) {
+        match self.due.get_mut(&log) {
+            Some(before) if *before == at => return,
+            Some(before) => {
+                self.timers.remove(&(*before, log));
+                *before = at;
+            }
+            None => {
+                self.due.insert(log, at);
+            }
+        }
+        self.timers.insert((at, log));
+    }
+
+    pub(crate) fn votes_in(&self, log: LogId, node: NodeId) -> bool {
+        let local = self.all.get(&log);
+        local.is_some_and(|local| local.log().membership().is_voter(node))
+    }
+
+    pub(crate) fn shard(&self, log: LogId) -> Option<&Shard> {
+        self.all.get(&log).map(AsRef::as_ref)
+    }
+
+    /// Ticks the shards whose timer has expired.
+    fn tick_due(&mut self, now: Time) {
+        while let Some((at, log)) = self.timers.first().copied().filter(|(at, _)| *at <= now) {
+            self.timers.remove(&(at, log));
+            self.due.remove(&log);
+            if let Some(shard) = self.touch(log) {
+                shard.tick(now);
+            }
+        }
+    }
+
+    pub(crate) fn on_shard_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        log: LogId,
+        from: NodeId,
+        message: Message,
+    ) {
+        let now = cx.now;
+        match self.touch(log) {
+            Some(shard) => shard.receive(now, from, message),
+            None => cx.counters.messages_dropped += 1,
+        }
+    }
+
+    pub(crate) fn on_engine(&mut self, now: Time, log: LogId, epoch: u64, answer: EngineResponse) {
+        if let Some(shard) = self.touch(log) {
+            shard.on_engine_response(now, epoch, answer);
+        }
+    }
+
+    pub(crate) fn on_log_read(
+        &mut self,
+        now: Time,
+        log: LogId,
+        id: ReadId,
+        result: Result<Vec<Entry>, UnreadableEntry>,
+    ) {
+        if let Some(shard) = self.touch(log) {
+            shard.log_read(now, id, result);
+        }
+    }
+
+    pub(crate) fn each_shard(&mut self, now: Time, mut f: impl FnMut(&mut Shard, Time)) {
+        for (log, shard) in &mut self.all {
+            self.touched.insert(*log);
+            f(shard, now);
+        }
+    }
+
+    /// Collects the pending writes of the affected shards.
+    pub(crate) fn shard_batches(&mut self, now: Time, batches: &mut Vec<LogBatch>) {
+        for log in &self.touched.0 {
+            let Some(shard) = self.all.get_mut(log) else { continue };
+            shard.flush(now);
+            if let Some((ticket, ops)) = shard.take_batch(now) {
+                batches.push(LogBatch { log: *log, ticket, ops });
+            }
+        }
+    }
+}
+
+/// A sorted set of logs that keeps its allocation. It is filled and drained for every input,
+/// usually with a single log.
+#[derive(Default, Debug)]
+pub(crate) struct DirtyLogs(VecDeque<LogId>);
+
+impl DirtyLogs {
+    pub(crate) fn insert(&mut self, log: LogId) {
+        match self.0.back() {
+            Some(last) if *last >= log => {
+                if let Err(place) = self.0.binary_search(&log) {
+                    self.0.insert(place, log);
+                }
+            }
+            _ => self.0.push_back(log),
+        }
+    }
+
+    pub(crate) fn remove(&mut self, log: LogId) {
+        if let Ok(place) = self.0.binary_search(&log) {
+            self.0.remove(place);
+        }
+    }
+
+    pub(crate) fn pop_first(&mut self) -> Option<LogId> {
+        self.0.pop_front()
+    }
+}
+
+impl Node {
+    /// The local shard copies, by log.
+    pub fn shards(&self) -> impl Iterator<Item = (LogId, &Shard)> {
+        self.shards.all.iter().map(|(log, shard)| (*log, &**shard))
+    }
+
+    /// All local Raft logs: the configuration log first, then those of the shards.
+    pub(crate) fn logs(&self) -> impl Iterator<Item = (LogId, &Raft)> {
+        let configuration = self.raft.iter().map(|raft| (LogId::CONFIGURATION, raft));
+        configuration.chain(self.shards().map(|(log, shard)| (log, shard.log())))
+    }
+
+    /// Opens the copies placed on this node, initializes new logs, and closes the copies of dropped
+    /// shards.
+    pub(crate) fn reconcile_shards(
+        &mut self,
+        config: &Configuration,
+        listed: &BTreeMap<LogId, ShardRef<'_>>,
+    ) {
+        if self.config.shards.is_none() {
+            return;
+        }
+        self.open_placed_shards(config);
+        // Same as `Configuration::is_dropped`, but uses the index because there may be thousands of
+        // shards.
+        let is_gone = |log: &&LogId| **log <= config.last_log && !listed.contains_key(*log);
+        let gone: Vec<LogId> = self.shards.all.keys().filter(is_gone).copied().collect();
+        for log in gone {
+            self.forget_shard(log);
+        }
+        let gone: Vec<LogId> = self.shards.importing.keys().filter(is_gone).copied().collect();
+        for log in gone {
+            self.shards.importing.remove(&log);
+            self.drop_log(log);
+        }
+        // These shards were dropped while this node was down.
+        let gone: Vec<LogId> = self.shards.recovered.keys().filter(is_gone).copied().collect();
+        for log in gone {
+            self.shards.recovered.remove(&log);
+            self.drop_log(log);
+        }
+        self.copies.retain_servers(|node| config.servers.contains_key(node));
+        self.shards.next_leader_tasks = (!self.shards.all.is_empty()).then_some(self.now);
+    }
+
+    /// Opens the copies placed on this node and initializes new logs, but deletes nothing. The
+    /// configuration may be a relayed one: after a restart the node would know only an older
+    /// version, and would initialize a deleted log again.
+    pub(crate) fn open_placed_shards(&mut self, config: &Configuration) {
+        if self.config.shards.is_none() {
+            return;
+        }
+        // With a corrupt configuration log, the node cannot know which logs it has initialized or
+        // dropped.
+        let may_initialize = self.raft.as_ref().is_none_or(|raft| !raft.abstains());
+        config.shards().for_each(|shard| self.open_placed_shard(shard, may_initialize));
+        self.refresh_all_policies();
+    }
+
+    fn open_placed_shard(&mut self, shard: ShardRef<'_>, may_initialize: bool) {
+        let (me, log) = (self.id(), shard.shard.log);
+        // The log of a listed shard is never deleted, so storage shows whether it was initialized
+        // before.
+        let first = shard.shard.first_entry(me, ConfigVersion::ZERO);
+        // A server that lost its placement keeps voting until the shard's log has committed its
+        // exclusion.
+        let kept = self.shards.recovered.contains_key(&log);
+        if !shard.shard.copies.contains_key(&me) && first.is_none() && !kept {
+            return;
+        }
+        let name = (shard.database_name.to_owned(), shard.name.to_owned());
+        self.shards.names.insert(log, name);
+        if self.shards.all.contains_key(&log)
+            || self.shards.initializing.contains_key(&log)
+            || self.shards.importing.contains_key(&log)
+        {
+            return;
+        }
+        let origin = shard.shard.bootstrap.as_ref().and_then(|bootstrap| bootstrap.origin);
+        match (self.shards.recovered.remove(&log), first) {
+            (_, Some(first)) if faults::active(Fault::ShardBootstrappedTwice) => {
+                self.init_shard_log(log, first);
+            }
+            // The first writes of an interrupted import do not count as an initialized log.
+            (recovered, Some(first))
+                if origin.is_some()
+                    && may_initialize
+                    && recovered.as_ref().is_none_or(is_uninitialized) =>
+            {
+                if let Some(origin) = origin {
+                    self.begin_import(log, first, origin);
+                }
+            }
+            (Some(recovered), _) => self.open_shard(log, recovered),
+            (None, _) if !may_initialize => {}
+            (None, Some(first)) => self.init_shard_log(log, first),
+            (None, None) => {
+                self.open_shard(log, RecoveredLog::default());
+                self.copies.receiver.await_copy(self.now, &mut self.shards, log);
+            }
+        }
+    }
+
+    /// Closes the copy of a dropped shard. Its log id is never reused.
+    fn forget_shard(&mut self, log: LogId) {
+        self.shards.all.remove(&log);
+        self.shards.owners.remove(&log);
+        self.shards.touched.remove(log);
+        if let Some(at) = self.shards.due.remove(&log) {
+            self.shards.timers.remove(&(at, log));
+        }
+        self.out.push_back(Output::CloseEngine { log });
+        self.sql.sql_shard_dropped(context!(self), &mut self.shards, log);
+        self.drop_log(log);
+    }
+
+    /// Writes the first entry of a shard's log. The entry is identical on all initial voters and
+    /// counts as committed, because the configuration entry that defines it is.
+    fn init_shard_log(&mut self, log: LogId, first: Entry) {
+        let hard_state = HardState { term: first.term, vote: None, commit: first.index };
+        let entries = vec![first];
+        let append = StorageOp::Append { log, entries: entries.clone() };
+        self.persist.push(append, None);
+        let state = StorageOp::HardState { log, state: hard_state };
+        self.persist.push(state, Some(AfterPersist::ShardLogInitialized(log)));
+        let recovered = RecoveredLog { hard_state, entries, ..RecoveredLog::default() };
+        self.shards.initializing.insert(log, recovered);
+    }
+
+    pub(crate) fn on_shard_log_initialized(&mut self, log: LogId) {
+        let Some(recovered) = self.shards.initializing.remove(&log) else { return };
+        let Some(config) = self.latest_config().cloned() else { return };
+        if let Some(shard) = config.shard_of(log) {
+            self.open_shard(log, recovered);
+            self.refresh_policy(shard);
+        } else if self.cluster_config.as_ref().is_some_and(|own| own.is_dropped(log)) {
+            // The shard was dropped while its first entry was being written. A drop known only from
+            // a relayed configuration is ignored: see `open_placed_shards`.
+            self.drop_log(log);
+        }
+    }
+
+    /// Reacts to a server that is shutting down, which should no longer be a preferred owner.
+    pub(crate) fn on_peer_leaving(&mut self) {
+        self.refresh_all_policies();
+        // Move the tie-breaker too: the server waits until its shards have a quorum without it.
+        self.shards.schedule_leader_tasks(self.now);
+    }
+
+    pub(crate) fn refresh_all_policies(&mut self) {
+        let Some(config) = self.latest_config().cloned() else { return };
+        config.shards().for_each(|shard| self.refresh_policy(shard));
+    }
+
+    pub(crate) fn refresh_policy(&mut self, shard: ShardRef<'_>) {
+        let (now, log) = (self.now, shard.shard.log);
+        if !self.shards.all.contains_key(&log) {
+            return;
+        }
+        let policy = self.policy_of(shard);
+        if let Some(local) = self.shards.touch(log) {
+            local.set_policy(now, policy);
+        }
+    }
+
+    /// Derives the local copy's policy from the configuration.
+    fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
+        let mut stay = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
+        ShardPolicy {
+            shard: Some(ShardId::transaction_id(shard)),
+            write_quorum: shard.write_quorum(),
+            asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
+            preferred: stay.next(),
+            hash_scope: crate::node::sync::verify::hash_scope(shard),
+            online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
+            static_owner: self.static_owner_of(shard),
+            local_shard_count: self.shards.all.len(),
+            ddl_refusal: self.sqlite_versions.ddl_refusal(view!(self), shard),
+        }
+    }
+
+    /// Whether `node` is not shutting down and could take over the shard immediately.
+    fn may_lead(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
+        !self.peer_is_leaving(node) && !self.is_busy(shard, node)
+    }
+
+    /// Whether a copy is still opening or is applying a slow entry, which would delay it as the
+    /// owner.
+    fn is_busy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
+        let log = shard.shard.log;
+        if node == self.id() {
+            return self.shards.all.get(&log).is_some_and(|local| local.is_apply_slow(self.now));
+        }
+        self.copies
+            .reports
+            .report(log, node)
+            .is_some_and(|report| report.state == CopyState::Opening)
+    }
+
+    /// The static owner of a shard, if that is not this node.
+    fn static_owner_of(&self, shard: ShardRef<'_>) -> Option<StaticOwner> {
+        let name = shard.shard.owner.clone().filter(|_| !shard.may_own(self.id()))?;
+        let node = shard.preferred_owner().filter(|node| self.may_lead(shard, *node));
+        Some(StaticOwner { name, node })
+    }
+
+    fn open_shard(&mut self, log: LogId, recovered: RecoveredLog) {
+        let Some(limits) = self.config.shards else { return };
+        let copy = recovered.copy;
+        let raft = self.new_raft(log, recovered);
+        let mut shard = Shard::new(raft, (copy, view!(self).shard_name(log)), limits, self.now);
+        if self.has_pending_dissolution() {
+            shard.seal(self.now, true);
+        }
+        self.shards.all.insert(log, Box::new(shard));
+        self.shards.touched.insert(log);
+        self.shards.next_leader_tasks = Some(self.now);
+    }
+
+    /// Runs the shard timers and leader tasks that are due.
+    pub(crate) fn run_shards(&mut self) {
+        let now = self.now;
+        self.shards.tick_due(now);
+        if self.shards.next_leader_tasks.is_some_and(|at| self.schedule.is_due(at)) {
+            self.shards.next_leader_tasks =
+                (!self.shards.all.is_empty()).then_some(now + self.config.timings.heartbeat);
+            self.run_leader_tasks();
+            self.notify_removed_peers();
+        }
+    }
+
+    /// For each shard that this node leads: reconciles its membership with the configuration, and
+    /// reports the state of its log and copies to the coordinator.
+    fn run_leader_tasks(&mut self) {
+        self.duties.expire(self.now, self.config.timings.retry);
+        let Some(config) = self.latest_config().cloned() else { return };
+        for shard in config.shards() {
+            let log = shard.shard.log;
+            if self.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader()) {
+                self.reconcile_shard_membership(shard);
+                let (cx, shards) = (view!(self), &mut self.shards);
+                let begun = self.duties.report_log_initialized(cx, shards, shard);
+                let status = self.duties.update_copy_statuses(cx, shards, &mut self.copies, shard);
+                for command in begun.into_iter().chain(status) {
+                    self.submit_shard_request(Request::Change(command));
+                }
+            }
+        }
+    }
+
+    /// The next membership change for a shard that this node leads.
+    pub(crate) fn planned_shard_change(&self, shard: ShardRef<'_>) -> Option<MembershipChange> {
+        let (now, raft) = (self.now, self.shards.all.get(&shard.shard.log)?.log());
+        let is_available = |node: NodeId| self.is_available_member(raft, shard.config, node);
+        let caught_up = |node: NodeId| raft.is_caught_up(now, node);
+        let reach = PeerHealth { reachable: &is_available, caught_up: &caught_up };
+        plan_shard(shard, raft.membership(), &reach)
+    }
+
+    fn reconcile_shard_membership(&mut self, shard: ShardRef<'_>) {
+        let (now, log) = (self.now, shard.shard.log);
+        let Some(change) = self.planned_shard_change(shard) else { return };
+        if let Some(local) = self.shards.touch(log) {
+            // Fails while another change is in progress; the next run plans it again.
+            let _ = local.change(now, change);
+        }
+    }
+
+    /// Chooses the next leader for a log before this node stops, preferring a server that is not
+    /// shutting down. A removed node picks only servers in the configuration, even one that is
+    /// shutting down, because another removed node would hand the log back.
+    pub(crate) fn shard_successor(&self, raft: &Raft) -> Option<NodeId> {
+        let out = self.is_removed();
+        let may_lead = |node: NodeId| !out || view!(self).is_server(node);
+        let stays = |node: NodeId| may_lead(node) && !self.peer_is_leaving(node);
+        let shard_successor = raft.best_successor(self.now, stays);
+        shard_successor.or_else(|| raft.best_successor(self.now, may_lead).filter(|_| out))
+    }
+
+    /// Transfers leadership of this node's shards before it stops. Returns whether any transfer is
+    /// outstanding.
+    pub(crate) fn hand_over_shards(&mut self) -> bool {
+        let now = self.now;
+        let mut left = false;
+        let led: Vec<LogId> = self
+            .shards
+            .all
+            .iter()
+            .filter(|(_, s)| s.log().is_leader())
+            .map(|(log, _)| *log)
+            .collect();
+        for log in led {
+            let Some(local) = self.shards.all.get(&log) else { continue };
+            let Some(successor) = self.shard_successor(local.log()) else { continue };
+            left = true;
+            if !local.log().is_transferring()
+                && let Some(local) = self.shards.touch(log)
+            {
+                local.transfer_ownership(now, successor);
+            }
+        }
+        left
+    }
+
+    /// Emits the messages, engine calls and replies of the affected shards.
+    pub(crate) fn drain_shards(&mut self) {
+        let (mut coalesced, mut forgotten) = (CoalescedMessages::default(), None);
+        let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
+        while let Some(log) = self.shards.touched.pop_first() {
+            let Some(shard) = self.shards.all.get_mut(&log) else { continue };
+            while let Some((to, message)) = shard.next_message() {
+                let (Some(cluster), Some(link)) = (cluster, self.links.usable(to)) else {
+                    continue;
+                };
+                if is_bulky(&message) {
+                    // A large message gets its own packet. Flush earlier messages first to preserve
+                    // the order.
+                    send_coalesced(&mut self.out, cluster, link, coalesced.take(link));
+                    push_packet(&mut self.out, link, &Packet::Raft { cluster, log, message });
+                } else {
+                    coalesced.add(link, (log, message));
+                }
+            }
+            while let Some(call) = shard.next_call() {
+                self.out.push_back(Output::Engine { log, call });
+            }
+            while let Some(read) = shard.next_read() {
+                self.out.push_back(Output::ReadLog { log, read });
+            }
+            if let Some(index) = shard.log().committed_conflict() {
+                forgotten = Some(StopReason::CommittedEntryLost { log, index });
+            }
+            let led = shard.log().leader().map(|leader| (leader, shard.log().term()));
+            let mut owned_by = None;
+            if let Some((node, term)) = led
+                && self.shards.owners.insert(log, (node, term)) != led
+            {
+                self.out.push_back(Output::Event(Event::Owner { log, node, term }));
+                owned_by = Some(node);
+            }
+            if let Some(index) = shard.take_unreadable() {
+                self.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
+            }
+            let place = shard.next_restore_install();
+            let used = shard.take_used_stage();
+            // Collect all replies first, because handling one may make the shard produce more.
+            let mut replies = Vec::new();
+            while let Some(reply) = shard.next_reply() {
+                replies.push(reply);
+            }
+            let mut hashes = Vec::new();
+            while let Some(hash) = shard.next_hash() {
+                hashes.push(hash);
+            }
+            let at = shard.next_timeout();
+            self.shards.set_due(log, at);
+            for (id, reply) in replies {
+                self.sql.on_shard_reply(context!(self), local_shards!(self), id, reply);
+            }
+            if let Some(owner) = owned_by {
+                self.sql.sql_owner_changed(view!(self), log, owner);
+            }
+            if let Some(place) = place {
+                // A snapshot transfer in progress would write to the same generation.
+                self.copies.receiver.stop_transfer(context!(self), &mut self.shards, log);
+                restore::install_staged(context!(self), log, place);
+            }
+            if let Some(stage) = used {
+                self.restores.unstage_locally(context!(self), &mut self.shards, log, stage);
+            }
+            for (mark, hashed) in hashes {
+                let done = self.sql.verify.on_local_hash(context!(self), log, mark, hashed);
+                self.sql.complete(context!(self), local_shards!(self), done);
+            }
+        }
+        if let Some(cluster) = cluster {
+            for (link, messages) in coalesced.0 {
+                send_coalesced(&mut self.out, cluster, link, messages);
+            }
+        }
+        if let Some(reason) = forgotten {
+            self.stop(reason);
+        }
+    }
+}
+
+/// Small Raft messages of several logs, grouped into one packet per link and sorted by link.
+#[derive(Default)]
+struct CoalescedMessages(Vec<(LinkId, Vec<(LogId, Message)>)>);
+
+impl CoalescedMessages {
+    fn add(&mut self, link: LinkId, message: (LogId, Message)) {
+        match self.0.binary_search_by_key(&link, |(link, _)| *link) {
+            Ok(place) => self.0[place].1.push(message),
+            Err(place) => self.0.insert(place, (link, vec![message])),
+        }
+    }
+
+    fn take(&mut self, link: LinkId) -> Vec<(LogId, Message)> {
+        match self.0.binary_search_by_key(&link, |(link, _)| *link) {
+            Ok(place) => std::mem::take(&mut self.0[place].1),
+            Err(_) => Vec::new(),
+        }
+    }
+}
+
+fn send_coalesced(
+    out: &mut VecDeque<Output>,
+    cluster: ClusterId,
+    link: LinkId,
+    mut messages: Vec<(LogId, Message)>,
+) {
+    while !messages.is_empty() {
+        let rest = messages.split_off(messages.len().min(LOGS_MAX));
+        push_packet(out, link, &Packet::Logs { cluster, messages });
+        messages = rest;
+    }
+}
+
+fn is_bulky(message: &Message) -> bool {
+    match &message.body {
+        Body::Append { entries, .. } => !entries.is_empty(),
+        Body::Install { .. } => true,
+        _ => false,
+    }
+}
+
+/// The retry interval for a request that found no server to run it.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(20);

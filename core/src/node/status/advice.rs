@@ -1,0 +1,133 @@
+//! Advice for an operator whose cluster has lost its quorum.
+
+use std::cmp::Reverse;
+
+use serde::{Deserialize, Serialize};
+
+use crate::configuration::Absorption;
+use crate::ids::NodeId;
+use crate::node::State;
+use crate::node::context::View;
+use crate::node::lifecycle::join::JoinState;
+use core::fmt;
+
+/// How to restore service if the missing voters cannot return.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RecoveryAdvice {
+    /// The short id of the cluster, which `quorate recover` takes as confirmation.
+    pub cluster: String,
+    /// The reachable servers that hold the cluster's data, the best one to recover first.
+    pub survivors: Vec<String>,
+    /// Missing voters whose name or address now belongs to a node without data.
+    pub wiped: Vec<String>,
+    /// The id of the cluster that this one has already been recovered as.
+    pub recovered_as: Option<String>,
+}
+
+impl RecoveryAdvice {
+    /// The advice as text. `local` is the name and the shell-quoted data directory of a server whose
+    /// directory is known to the caller.
+    #[must_use]
+    pub fn render(&self, local: Option<(&str, &str)>) -> String {
+        let Self { cluster, survivors, wiped, recovered_as } = self;
+        if let Some(into) = recovered_as {
+            let data = local.map_or("DIR", |(_, data)| data);
+            return format!(
+                "This cluster has already been recovered as cluster {into:.8}; do not recover it again. \
+                 To move this node's data to backup/clusters and rejoin, run on this node: \
+                 `quorate merge --into {into:.8} --data {data}`"
+            );
+        }
+        let condition = if wiped.is_empty() {
+            "Restart the missing servers. If their data is permanently lost".to_owned()
+        } else {
+            format!(
+                "{} restarted with an empty data directory and cannot vote. Unless enough voters \
+                 return with their original data",
+                wiped.join(", ")
+            )
+        };
+        let node = survivors.first().map_or("the server with the newest data", String::as_str);
+        let data = local.filter(|(name, _)| *name == node).map_or("DIR", |(_, data)| data);
+        let comparison = match survivors.len() {
+            0 | 1 => String::new(),
+            _ => format!(
+                ". First stop {} and run it on each without --confirm: if another's logs end later, \
+                 recover that server instead",
+                survivors.join(", ")
+            ),
+        };
+        format!(
+            "{condition}, stop {node}, run `quorate recover --unsafe --data {data} --confirm \
+             {cluster}` on {node} only, and start it again; writes that only the missing servers \
+             held are lost{comparison}"
+        )
+    }
+}
+
+impl fmt::Display for RecoveryAdvice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.render(None))
+    }
+}
+
+/// Advice from a member that cannot reach the voters in `missing`.
+pub(crate) fn recovery_advice(
+    cx: &View<'_>,
+    joining: &JoinState,
+    missing: &[NodeId],
+) -> Option<RecoveryAdvice> {
+    let config = cx.latest_config().filter(|_| !missing.is_empty())?;
+    let (membership, peers) = (cx.raft?.membership(), cx.links.peers());
+    let mut members = peers.values().filter(|(_, info)| info.cluster == Some(config.cluster));
+    if members.any(|(_, info)| info.coordinator.is_some()) {
+        return None; // Only this node is cut off; recovering would create a second cluster.
+    }
+    let is_survivor = |node: &NodeId| match peers.get(node) {
+        Some((_, info)) => info.cluster == Some(config.cluster) && !missing.contains(node),
+        None => *node == cx.id() && !joining.is_known_removed(cx),
+    };
+    let mut survivors: Vec<NodeId> = config.servers.keys().copied().filter(is_survivor).collect();
+    // Only replicated facts are used, so that all survivors name the same server.
+    survivors.sort_by_cached_key(|node| {
+        let copies = config.shards().filter_map(|shard| shard.shard.copies.get(node));
+        Reverse((copies.filter(|copy| copy.is_complete()).count(), membership.is_voter(*node)))
+    });
+    let empty_peers = || {
+        let empty = peers
+            .iter()
+            .filter(|(_, (_, info))| info.cluster != Some(config.cluster) && info.databases == 0);
+        empty.filter_map(|(node, _)| cx.links.hello(*node))
+    };
+    let wiped = missing.iter().filter_map(|node| config.servers.get(node)).filter(|server| {
+        empty_peers()
+            .any(|peer| peer.name == server.name || peer.addresses.node == server.addresses.node)
+    });
+    let successor =
+        peers.values().find(|(_, info)| info.your_cluster == Some(Absorption::Abandoned));
+    Some(RecoveryAdvice {
+        cluster: config.cluster.short(),
+        survivors: survivors.into_iter().map(|node| config.name_of(node)).collect(),
+        wiped: wiped.map(|server| server.name.clone()).collect(),
+        recovered_as: successor.and_then(|(_, info)| info.cluster).map(|id| id.to_string()),
+    })
+}
+
+/// Advice from a new node that cannot join because the cluster it found has no coordinator.
+pub(crate) fn join_advice(cx: &View<'_>, joining: &JoinState) -> Option<RecoveryAdvice> {
+    let peers = cx.links.peers();
+    let leaderless = peers.values().all(|(_, info)| info.coordinator.is_none());
+    if cx.state != State::Joining || cx.raft.is_some() || !leaderless || !joining.is_stalled() {
+        return None;
+    }
+    let members = peers.iter().filter_map(|(node, (_, info))| {
+        let hello = cx.links.hello(*node)?;
+        Some((Reverse((info.version, hello.last_index)), *node, info.cluster?, &hello.name))
+    });
+    let mut members: Vec<_> = members.collect();
+    members.sort();
+    let (_, _, cluster, _) = *members.first()?;
+    members.retain(|(_, _, of, _)| *of == cluster);
+    let survivors = members.into_iter().map(|(.., name)| name.clone()).collect();
+    Some(RecoveryAdvice { cluster: cluster.short(), survivors, ..RecoveryAdvice::default() })
+}

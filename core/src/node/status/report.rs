@@ -1,0 +1,257 @@
+//! Builds the `PeerInfo` packets for peers and the status for operators, and tracks quorum loss.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::advice;
+use crate::configuration::Rejection;
+use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
+use crate::node::context::view;
+use crate::node::lifecycle::discovery;
+use crate::node::{Event, NoQuorum, Node, Output, State, Status};
+use crate::raft::Raft;
+use crate::time::Time;
+use crate::wire::{Packet, PeerInfo};
+
+/// The state that every [`PeerInfo`] derives from. Peers need an update only when it changes.
+#[derive(Clone, PartialEq, Debug)]
+struct InfoInputs {
+    cluster: Option<ClusterId>,
+    state: State,
+    version: ConfigVersion,
+    coordinator: Option<(NodeId, SocketAddr)>,
+    damaged: bool,
+    membership: Option<Index>,
+    conflicts: BTreeMap<ClusterId, Rejection>,
+}
+
+/// On a leader: the index of the current membership, if it is committed and not joint.
+fn committed_membership_index(raft: &Raft) -> Option<Index> {
+    let settled = !raft.membership().is_joint() && raft.membership_index() <= raft.commit();
+    (raft.is_established_leader() && settled).then(|| raft.membership_index())
+}
+
+/// What this node last reported, so that only changes are reported again.
+#[derive(Default, Debug)]
+pub(crate) struct Reported {
+    leaderless_since: Option<Time>,
+    told_no_quorum: Option<NoQuorum>,
+    told_infos: Option<InfoInputs>,
+}
+
+impl Reported {
+    /// How long this node has known no coordinator.
+    pub(crate) fn quorum_lost_for(&self, now: Time) -> Duration {
+        self.leaderless_since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+
+    /// Whether there is a coordinator and no loss of quorum remains to be retracted.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.leaderless_since.is_none() && self.told_no_quorum.is_none()
+    }
+
+    fn set_leaderless(&mut self, now: Time, leaderless: bool) {
+        self.leaderless_since = leaderless.then(|| self.leaderless_since.unwrap_or(now));
+    }
+
+    /// Returns the event to emit if the quorum state has changed.
+    fn update_quorum(&mut self, lost: Option<NoQuorum>) -> Option<Event> {
+        if lost == self.told_no_quorum {
+            return None;
+        }
+        self.told_no_quorum.clone_from(&lost);
+        Some(lost.map_or(Event::QuorumRestored, Event::NoQuorum))
+    }
+
+    /// Returns whether `inputs` differs from the previous one.
+    fn update_basis(&mut self, inputs: InfoInputs) -> bool {
+        let previous = self.told_infos.replace(inputs);
+        previous != self.told_infos
+    }
+}
+
+impl Node {
+    /// Whether the inputs of this node's `PeerInfo` changed since the last call.
+    pub(crate) fn info_changed(&mut self) -> bool {
+        let inputs = InfoInputs {
+            cluster: self.identity.known_cluster(),
+            state: self.state,
+            version: self.cluster_config.as_ref().map(|d| d.version).unwrap_or_default(),
+            coordinator: self.known_coordinator(),
+            damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
+            membership: self.raft.as_ref().and_then(committed_membership_index),
+            conflicts: self.import_source.conflicts(),
+        };
+        self.reported.update_basis(inputs)
+    }
+
+    /// The logs led by this node that have committed the exclusion of a removed `peer`. The peer
+    /// may be waiting for that before it stops.
+    fn logs_excluding(&self, peer: NodeId, peer_info: Option<&PeerInfo>) -> BTreeSet<LogId> {
+        let own = self.identity.known_cluster();
+        let same_cluster = own.is_some() && peer_info.is_some_and(|info| info.cluster == own);
+        if !same_cluster || self.cluster_config.is_none() || view!(self).is_server(peer) {
+            return BTreeSet::new();
+        }
+        let without = |raft: &Raft| {
+            committed_membership_index(raft).is_some() && !raft.membership().contains(peer)
+        };
+        self.logs().filter(|(_, raft)| without(raft)).map(|(log, _)| log).collect()
+    }
+
+    /// Tells removed servers which logs no longer need them.
+    pub(crate) fn notify_removed_peers(&mut self) {
+        let out = self.links.all.iter().filter(|(_, link)| !view!(self).is_server(link.peer));
+        let out: Vec<LinkId> = out.map(|(id, _)| *id).collect();
+        for link in out {
+            self.send_info(link);
+        }
+    }
+
+    fn info_for(&self, peer: NodeId, peer_info: Option<&PeerInfo>) -> PeerInfo {
+        let config = self.cluster_config.as_ref();
+        let other = peer_info.and_then(|info| info.cluster);
+        let absorption = other.and_then(|c| config.and_then(|d| d.absorbed.get(&c)));
+        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        PeerInfo {
+            cluster: self.identity.known_cluster(),
+            seeking: view!(self).is_seeking(),
+            version: config.map(|d| d.version).unwrap_or_default(),
+            servers: config.map_or(0, |d| count(d.servers.len())),
+            databases: config.map_or(0, |d| count(d.database_count_with_reserved())),
+            coordinator: self.known_coordinator(),
+            you_are_member: config.is_some_and(|d| d.servers.contains_key(&peer)),
+            you_were_removed: config.is_some_and(|d| d.expelled.contains_key(&peer)),
+            released: self.logs_excluding(peer, peer_info),
+            leaving: self.state == State::Leaving,
+            your_cluster: absorption.copied(),
+            damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
+            import_conflict: other
+                .and_then(|cluster| self.import_source.rejection_from(cluster).cloned()),
+        }
+    }
+
+    pub(crate) fn send_info(&mut self, id: LinkId) {
+        let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
+        let info = self.info_for(link.peer, link.info.as_ref());
+        self.relay_config(id);
+        let Some(link) = self.links.all.get(&id) else { return };
+        if link.info_sent.as_ref() != Some(&info) {
+            if let Some(link) = self.links.all.get_mut(&id) {
+                link.info_sent = Some(info.clone());
+            }
+            self.send_packet(id, &Packet::PeerInfo(info));
+        }
+        self.send_local_peers(id);
+    }
+
+    /// Sends an `PeerInfo` to every peer for which it has changed.
+    pub(crate) fn send_infos(&mut self) {
+        let links: Vec<LinkId> = self.links.all.keys().copied().collect();
+        for link in links {
+            self.send_info(link);
+        }
+    }
+
+    /// Describes the missing quorum. `NotNeeded` while there is a coordinator, or while an ordinary
+    /// election could explain its absence.
+    #[must_use]
+    pub(crate) fn no_quorum(&self) -> Option<NoQuorum> {
+        let raft = self.raft.as_ref()?;
+        let limit = self.config.timings.election_max * 2;
+        if self.reported.quorum_lost_for(self.now) < limit || raft.membership().voters().is_empty()
+        {
+            return None;
+        }
+        if self.was_expelled() && self.is_released_from(LogId::CONFIGURATION) {
+            return None; // The cluster continues without this node, which no longer hears from the leader.
+        }
+        let me = self.id();
+        let reachable = |node: NodeId| {
+            let heard = self.detector.last_heard(node).is_some_and(|at| self.now.since(at) < limit);
+            // A node with a corrupt log cannot vote, so it counts as missing.
+            node == me || heard && !self.links.info(node).is_some_and(|info| info.damaged)
+        };
+        let name = |node: NodeId| {
+            self.cluster_config.as_ref().map_or_else(|| node.short(), |d| d.name_of(node))
+        };
+        let voters = raft.membership().voters();
+        let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(**v)).copied().collect();
+        let tie = raft.membership().incoming.tie_breaker.filter(|tie| missing.contains(tie));
+        let enough = |tie: NodeId| {
+            crate::raft::Quorum::of(raft.membership()).is_met(|node| reachable(node) || node == tie)
+        };
+        let advice = advice::recovery_advice(view!(self), &self.joining, &missing).map(Box::new);
+        let mut names: Vec<String> = missing.into_iter().map(name).collect();
+        names.sort();
+        Some(NoQuorum {
+            missing: names,
+            advice,
+            tie_breaker: tie.filter(|tie| enough(*tie)).map(name),
+            voters: u32::try_from(voters.len()).unwrap_or(u32::MAX),
+        })
+    }
+
+    /// Emits an event when the quorum is lost or restored, or the missing voters change.
+    pub(crate) fn watch_quorum(&mut self) {
+        let now = self.now;
+        let leaderless = self.raft.as_ref().is_some_and(|raft| raft.leader().is_none());
+        self.reported.set_leaderless(now, leaderless);
+        let event = self.reported.update_quorum(self.no_quorum());
+        self.out.extend(event.map(Output::Event));
+    }
+
+    /// This node's status, for operators.
+    #[must_use]
+    pub fn status(&self, now: Time) -> Status {
+        let raft = self.raft.as_ref();
+        let config = self.cluster_config.as_ref();
+        let expect = config.filter(|d| !d.expect_met).map(|d| {
+            let present = u32::try_from(d.servers.len()).unwrap_or(u32::MAX);
+            (d.defaults.expect.saturating_sub(present), d.defaults.expect)
+        });
+        let heard = self.detector.all().iter();
+        Status {
+            node: self.id(),
+            name: view!(self).name(),
+            state: self.state,
+            group: self.config.group.clone(),
+            cluster: self.identity.known_cluster(),
+            term: raft.map(|r| r.term()).unwrap_or_default(),
+            coordinator: raft.and_then(|r| r.leader()),
+            configuration: config.cloned(),
+            voters: raft.map(|r| r.membership().voters().into_iter().collect()).unwrap_or_default(),
+            tie_breaker: raft.and_then(|r| r.membership().incoming.tie_breaker),
+            joint: raft.is_some_and(|r| r.membership().is_joint()),
+            no_quorum: self.no_quorum(),
+            needed_by: self.needed_by(),
+            heard_ms: heard
+                .map(|(n, at)| (*n, u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX)))
+                .collect(),
+            unreachable: self.detector.unreachable_servers(view!(self)),
+            refused: self.dialer.refused(now),
+            seed_sources: self.config.seed_sources.clone(),
+            bootstrap_blocker: discovery::bootstrap_blocker(view!(self), &self.dialer),
+            join_refused: self.joining.refused.clone(),
+            join_advice: advice::join_advice(view!(self), &self.joining),
+            split_with: self.merge.split_with.keys().copied().collect(),
+            clashes: (self.merge.split_with.iter())
+                .filter_map(|(other, clash)| Some((*other, clash.as_ref()?.to_string())))
+                .collect(),
+            expect,
+            damaged: raft.is_some_and(|r| r.abstains())
+                || self.shards().any(|(_, shard)| shard.log().abstains()),
+            start: self.identity.incarnation_durable().then_some(self.identity.incarnation()),
+            last_index: raft.map(|r| r.last_index().0).unwrap_or_default(),
+            commit: raft.map(|r| r.commit().0).unwrap_or_default(),
+            copies: self.copies.known_copies(view!(self), &self.shards, |_| true),
+            own_copies: self.copies.receiver.local_copy_statuses(&self.shards),
+            stuck: self.stuck_shards(),
+            counters: crate::node::Counters {
+                campaigns: raft.map(|r| r.campaigns()).unwrap_or_default(),
+                ..self.counters
+            },
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Collects statistics from all servers, with a timeout. The results are only reported; no decision
+//! depends on them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::ids::{CommandId, LinkId, NodeId};
+use crate::node::context::{Context, view};
+use crate::node::{CommandError, Node, Output, Reply};
+use crate::raft::Latency;
+use crate::stats::{NodeStats, OwnedShard, StatsUnavailable, Traffic};
+use crate::time::Time;
+use crate::wire::Packet;
+
+/// The maximum number of concurrent collections.
+const COLLECTIONS_MAX: usize = 16;
+/// The maximum number of requests waiting for this node's own statistics.
+const WAITERS_MAX: usize = 64;
+
+/// A collection that was started on this node.
+#[derive(Debug)]
+struct StatsCollection {
+    id: CommandId,
+    deadline: Time,
+    /// The servers that have not responded, with the link of each request; `NotNeeded` for this node.
+    waiting: BTreeMap<NodeId, Option<LinkId>>,
+    responses: BTreeMap<NodeId, Result<NodeStats, StatsUnavailable>>,
+}
+
+/// A requester waiting for this node's statistics.
+#[derive(Clone, Copy, Debug)]
+enum StatsRequester {
+    /// A local collection, by number.
+    Local(u64),
+    /// A peer's collection.
+    Peer { link: LinkId, id: u64 },
+}
+
+/// Outgoing and incoming statistics requests.
+#[derive(Default, Debug)]
+pub(crate) struct StatsCollector {
+    last: u64,
+    collections: BTreeMap<u64, StatsCollection>,
+    /// Requesters that all get a response when the adapter delivers the traffic counters.
+    waiters: Vec<StatsRequester>,
+}
+
+impl StatsCollector {
+    pub(crate) fn next(&self) -> Option<Time> {
+        self.collections.values().map(|collection| collection.deadline).min()
+    }
+
+    /// Requests statistics from every server, and replies when all have responded or the timeout
+    /// expires.
+    pub(crate) fn collect_stats(&mut self, cx: &mut Context<'_>, id: CommandId, timeout: Duration) {
+        if self.collections.len() >= COLLECTIONS_MAX {
+            cx.reply(id, Reply::Failed(CommandError::Busy));
+            return;
+        }
+        self.last += 1;
+        let (number, me) = (self.last, cx.id());
+        let waiting = BTreeMap::from([(me, None)]);
+        let deadline = cx.now + timeout;
+        let mut collection = StatsCollection { id, deadline, waiting, responses: BTreeMap::new() };
+        let servers = cx.cluster_config.into_iter().flat_map(|config| config.servers.keys());
+        for node in servers.copied().filter(|node| *node != me) {
+            match cx.links.usable(node) {
+                Some(link) => {
+                    cx.send_packet(link, &Packet::StatsRequest { id: number });
+                    collection.waiting.insert(node, Some(link));
+                }
+                None => {
+                    collection.responses.insert(node, Err(StatsUnavailable::OutOfReach));
+                }
+            }
+        }
+        self.collections.insert(number, collection);
+        self.queue_stats_requester(cx, StatsRequester::Local(number));
+    }
+
+    pub(crate) fn on_stats_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        link: LinkId,
+        peer: NodeId,
+        id: u64,
+    ) {
+        if cx.is_server(peer) {
+            self.queue_stats_requester(cx, StatsRequester::Peer { link, id });
+        } else {
+            cx.counters.messages_dropped += 1;
+        }
+    }
+
+    fn queue_stats_requester(&mut self, cx: &mut Context<'_>, requester: StatsRequester) {
+        // Requests above the limit are dropped and time out at the requester.
+        if self.waiters.len() < WAITERS_MAX {
+            self.waiters.push(requester);
+            if self.waiters.len() == 1 {
+                cx.out.push_back(Output::CountTraffic);
+            }
+        }
+    }
+
+    /// Responds to all waiting requesters now that the traffic counters are available.
+    pub(crate) fn on_traffic(&mut self, cx: &mut Context<'_>, stats: &NodeStats) {
+        for requester in std::mem::take(&mut self.waiters) {
+            match requester {
+                StatsRequester::Local(number) => {
+                    self.on_stats_response(cx, (None, cx.id()), number, stats.clone())
+                }
+                StatsRequester::Peer { link, id } if cx.links.all.contains_key(&link) => {
+                    let stats = Box::new(stats.clone());
+                    cx.send_packet(link, &Packet::StatsResponse { id, stats });
+                }
+                StatsRequester::Peer { .. } => {}
+            }
+        }
+    }
+
+    /// Records one server's statistics.
+    pub(crate) fn on_stats_response(
+        &mut self,
+        cx: &mut Context<'_>,
+        (over, peer): (Option<LinkId>, NodeId),
+        number: u64,
+        stats: NodeStats,
+    ) {
+        let Some(collection) = self.collections.get_mut(&number) else { return };
+        if collection.waiting.get(&peer) == Some(&over) {
+            collection.waiting.remove(&peer);
+            collection.responses.insert(peer, Ok(stats));
+        }
+        self.drive_stats(cx);
+    }
+
+    /// Marks the servers that were queried over a closed link as unreachable.
+    pub(crate) fn stats_link_down(&mut self, link: LinkId) {
+        for collection in self.collections.values_mut() {
+            let lost = collection.waiting.extract_if(.., |_, over| *over == Some(link));
+            let lost: Vec<NodeId> = lost.map(|(node, _)| node).collect();
+            collection
+                .responses
+                .extend(lost.into_iter().map(|node| (node, Err(StatsUnavailable::OutOfReach))));
+        }
+    }
+
+    /// Replies for each collection that is complete or has timed out.
+    pub(crate) fn drive_stats(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now;
+        if self.collections.is_empty() {
+            return;
+        }
+        let is_due =
+            |_: &u64, of: &mut StatsCollection| of.waiting.is_empty() || now >= of.deadline;
+        let due: Vec<(u64, StatsCollection)> = self.collections.extract_if(.., is_due).collect();
+        for (_, StatsCollection { id, waiting, mut responses, .. }) in due {
+            responses
+                .extend(waiting.into_keys().map(|node| (node, Err(StatsUnavailable::TooLate))));
+            cx.reply(id, Reply::Stats { servers: responses.into_iter().collect() });
+        }
+    }
+}
+
+impl Node {
+    /// This node's statistics, combined with the adapter's `traffic` counters.
+    #[must_use]
+    pub fn stats(&self, now: Time, traffic: Vec<(NodeId, Traffic)>) -> NodeStats {
+        let peers_max = NodeStats::PEERS_MAX;
+        let of_servers = traffic.into_iter().filter(|(node, _)| view!(self).is_server(*node));
+        let mut followers: BTreeMap<NodeId, Latency> = BTreeMap::new();
+        let mut owned = Vec::new();
+        for (log, shard) in self.shards().filter(|(_, shard)| shard.log().is_leader()) {
+            let (term, write_error) = (shard.log().term(), shard.write_rejection());
+            owned.push(OwnedShard { log, term, write_error });
+            for (node, latency) in shard.log().followers(now) {
+                let all = followers.entry(node).or_default();
+                *all = all.combine(latency);
+            }
+        }
+        let followers = followers.into_iter().filter(|(node, _)| view!(self).is_server(*node));
+        NodeStats {
+            owned,
+            followers: followers.take(peers_max).collect(),
+            traffic: of_servers.take(peers_max).collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::tests::fixture::Fixture;
+
+    #[test]
+    fn concurrent_requests_share_one_traffic_count() {
+        let (mut node, mut measuring) = (Fixture::new(), StatsCollector::default());
+        for id in [1, 2] {
+            measuring.collect_stats(&mut node.context(), CommandId(id), Duration::from_secs(1));
+        }
+        assert!(matches!(node.outputs()[..], [Output::CountTraffic]));
+        measuring.on_traffic(&mut node.context(), &NodeStats::default());
+        assert!(matches!(node.outputs()[..], [Output::Reply { .. }, Output::Reply { .. }]));
+        assert_eq!(measuring.next(), None);
+    }
+
+    #[test]
+    fn a_server_that_misses_the_deadline_is_reported_as_late() {
+        let (mut node, mut measuring) = (Fixture::new(), StatsCollector::default());
+        measuring.collect_stats(&mut node.context(), CommandId(1), Duration::from_secs(1));
+        node.now = measuring.next().unwrap();
+        measuring.drive_stats(&mut node.context());
+        let late = Reply::Stats { servers: vec![(NodeId(1), Err(StatsUnavailable::TooLate))] };
+        assert!(matches!(node.outputs().pop(), Some(Output::Reply { reply, .. }) if reply == late));
+    }
+}

@@ -1,0 +1,111 @@
+//! Decides when a copy has caught up enough to come online.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::configuration::CopyStatus;
+use crate::ids::{Index, LogId, NodeId, Term};
+use crate::time::Time;
+use crate::transfer::{CopyReport, CopyState};
+
+/// A copy has caught up if it completes a catch-up round within this time.
+const CATCH_UP_ROUND: Duration = Duration::from_secs(1);
+/// After this many rounds a copy counts as caught up, even if it applies no faster than the leader
+/// writes.
+const ROUNDS_MAX: u32 = 10;
+
+/// One round of catching up: the copy must apply the leader's commit index as of the round's start.
+#[derive(Clone, Copy, Debug)]
+struct CatchUpRound {
+    term: Term,
+    commit: Index,
+    since: Time,
+    previous_rounds: u32,
+}
+
+/// The current catch-up round of each copy in the shards that this node leads.
+#[derive(Default, Debug)]
+pub(in crate::node) struct CatchUpRounds {
+    /// On a shard's leader: the current catch-up round of each copy that is not online.
+    catch_up_rounds: BTreeMap<(LogId, NodeId), CatchUpRound>,
+}
+
+impl CatchUpRounds {
+    pub(super) fn retain_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
+        self.catch_up_rounds.retain(|(_, node), _| is_server(node));
+    }
+
+    pub(super) fn forget(&mut self, log: LogId) {
+        self.catch_up_rounds.retain(|(of, _), _| *of != log);
+    }
+
+    /// Whether a copy is healthy and completed its catch-up round quickly.
+    ///
+    /// After a slow round the copy has a new backlog, which it would have to apply first if it
+    /// became the owner, so it starts another round (Ongaro's thesis, section 4.2.1). After
+    /// `ROUNDS_MAX` rounds it comes online regardless.
+    pub(in crate::node) fn has_finished_catch_up(
+        &mut self,
+        now: Time,
+        (log, node): (LogId, NodeId),
+        (term, commit): (Term, Index),
+        report: Option<CopyReport>,
+    ) -> bool {
+        let report = report.filter(|report| report.state == CopyState::Healthy);
+        let (Some(round), Some(report)) = (self.catch_up_rounds.get_mut(&(log, node)), report)
+        else {
+            return false;
+        };
+        if round.term != term || report.applied < round.commit {
+            return false;
+        }
+        let soon = now.since(round.since) <= CATCH_UP_ROUND || round.previous_rounds >= ROUNDS_MAX;
+        if !soon {
+            *round = CatchUpRound {
+                term,
+                commit,
+                since: now,
+                previous_rounds: round.previous_rounds + 1,
+            };
+        }
+        soon
+    }
+
+    /// Starts the first catch-up round of a copy that is not online, or clears the round of one
+    /// that is.
+    pub(in crate::node) fn start_catch_up_round(
+        &mut self,
+        now: Time,
+        (log, node): (LogId, NodeId),
+        (term, commit): (Term, Index),
+        status: CopyStatus,
+    ) {
+        if status == CopyStatus::Online {
+            self.catch_up_rounds.remove(&(log, node));
+            return;
+        }
+        // A round from an earlier term is void: other leaders may have committed more since.
+        let first = CatchUpRound { term, commit, since: now, previous_rounds: 0 };
+        let round = self.catch_up_rounds.entry((log, node)).or_insert(first);
+        if round.term != term {
+            *round = first;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_round_is_followed_by_another_with_a_newer_commit_index() {
+        let (copy, mut rounds) = ((LogId(1), NodeId(2)), CatchUpRounds::default());
+        let commit = |index| (Term(1), Index(index));
+        let applied = |index| Some(CopyReport { applied: Index(index), state: CopyState::Healthy });
+        rounds.start_catch_up_round(Time::ZERO, copy, commit(10), CopyStatus::Synchronizing);
+        let late = Time::ZERO + CATCH_UP_ROUND * 2;
+        assert!(!rounds.has_finished_catch_up(late, copy, commit(20), applied(10)));
+        assert!(!rounds.has_finished_catch_up(late, copy, commit(30), applied(19)));
+        assert!(rounds.has_finished_catch_up(late, copy, commit(30), applied(20)));
+    }
+}

@@ -1,0 +1,727 @@
+//! The receiving side of snapshot transfers: decides which copies need one, and fetches it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand_core::Rng as _;
+
+use super::HOLD_INTERVAL;
+use super::donor::Exports;
+use super::reports::Reports;
+use crate::configuration::{CopyStatus, ShardRef};
+use crate::engine::Fault;
+use crate::ids::{Generation, Index, LogId, NodeId};
+use crate::marks::sometimes;
+use crate::node::context::{Context, View};
+use crate::node::shards::registry::ShardRegistry;
+use crate::node::sync::resync::ResyncRequests;
+use crate::node::{Event, LocalCopyStatus, Output, SyncMethod};
+use crate::raft::Snapshot;
+use crate::time::Time;
+use crate::transfer::{
+    CopyCall, CopyMessage, CopyReport, CopyResult, CopyState, DonorCandidate, ReceiverAction,
+    SnapshotReceiver, SyncNeed, SyncPlan, TransferGoal, plan_sync,
+};
+
+/// The interval for checking copies and reporting changes to peers.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// After a peer connects, how long to wait for more peers before choosing a donor.
+const PEER_ARRIVAL_DELAY: Duration = Duration::from_millis(50);
+/// How long an empty copy waits for peers' reports before it falls back to replaying the log.
+const REPORT_WAIT: Duration = Duration::from_secs(1);
+/// How long a partly received snapshot is kept while it is unknown whether a delta sync suffices.
+const PARTIAL_FILE_GRACE: Duration = Duration::from_secs(10);
+/// The maximum number of concurrent inbound transfers.
+const INCOMING_MAX: usize = 4;
+/// The delay between servers discarding copies that they found corrupt at the same time.
+const DISCARD_STAGGER: Duration = Duration::from_secs(2);
+/// The backoff for a donor that failed.
+const DONOR_BACKOFF: Duration = Duration::from_secs(5);
+/// The backoff for a donor that refused because it is not ready.
+const DONOR_BUSY_BACKOFF: Duration = Duration::from_millis(500);
+/// The backoff after a local file error.
+const LOCAL_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+struct InboundTransfer {
+    machine: SnapshotReceiver,
+    began: Time,
+    last_hold: Option<Time>,
+}
+
+/// A new, empty copy that is waiting for a snapshot.
+#[derive(Debug)]
+struct EmptyCopy {
+    since: Time,
+    /// Donors that could not provide a snapshot. They are not tried again: a long log may consist
+    /// only of entries without data, in which case no donor ever has one.
+    failed_donors: BTreeSet<NodeId>,
+}
+
+/// The snapshot transfers to this node, and the cleanup of their files.
+#[derive(Default, Debug)]
+pub(in crate::node) struct Receiver {
+    incoming: BTreeMap<LogId, InboundTransfer>,
+    /// Donors that failed since the snapshot became necessary, and when each backoff ends.
+    donor_backoffs: BTreeMap<(LogId, NodeId), Time>,
+    /// Shards with a local file error: when the backoff ends, and the error.
+    local_backoffs: BTreeMap<LogId, (Time, String)>,
+    empty_copies: BTreeMap<LogId, EmptyCopy>,
+    /// Operator requests to replace healthy copies.
+    resyncs: ResyncRequests,
+    /// Copies just installed from a snapshot, with the commit index to reach once they are open.
+    /// Opening and reaching that index are both reported without delay.
+    newly_installed: BTreeMap<LogId, Option<Index>>,
+    /// The live generation at each copy's last file cleanup, and when to repeat the cleanup if it
+    /// failed or kept a partly received snapshot.
+    cleanups: BTreeMap<LogId, (Generation, Option<Time>)>,
+    next: Time,
+}
+
+impl Receiver {
+    pub(super) fn next(&self) -> Option<Time> {
+        let transfers = self.incoming.values().map(|receiving| receiving.machine.next_timeout());
+        transfers.chain([self.next]).min()
+    }
+
+    /// When the periodic check of all copies is due.
+    pub(super) fn next_check(&self) -> Time {
+        self.next
+    }
+
+    pub(super) fn check_at(&mut self, at: Time) {
+        self.next = at;
+    }
+
+    pub(super) fn on_peer_connected(&mut self, now: Time) {
+        // More peers may connect in a moment, and the first is not necessarily the best donor.
+        self.next = self.next.min(now + PEER_ARRIVAL_DELAY);
+    }
+
+    /// Whether the local copy is empty and waits for a donor.
+    pub(super) fn is_blank(&self, log: LogId) -> bool {
+        self.empty_copies.contains_key(&log)
+    }
+
+    pub(super) fn is_receiving_from(&self, log: LogId, donor: NodeId) -> bool {
+        self.incoming.get(&log).is_some_and(|receiving| receiving.machine.donor() == donor)
+    }
+
+    pub(super) fn on_message(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        log: LogId,
+        message: &CopyMessage,
+    ) {
+        if let Some(receiving) = self.incoming.get_mut(&log)
+            && receiving.machine.donor() == from
+        {
+            receiving.machine.on_message(now, message.clone());
+        }
+    }
+
+    pub(super) fn on_answer(&mut self, now: Time, log: LogId, answer: &CopyResult) {
+        if let Some(receiving) = self.incoming.get_mut(&log) {
+            receiving.machine.on_answer(now, answer.clone());
+        }
+    }
+
+    /// Drops the state of a removed shard. Its transfer must have been stopped.
+    pub(super) fn forget(&mut self, log: LogId) {
+        self.resyncs.clear(log);
+        self.newly_installed.remove(&log);
+        self.cleanups.remove(&log);
+    }
+
+    /// Whether the inbound transfer has received any data; `NotNeeded` if there is no transfer.
+    fn has_received_data(&self, log: LogId) -> Option<bool> {
+        self.incoming.get(&log).map(|receiving| receiving.machine.progress().done > 0)
+    }
+
+    /// Whether a local limit or backoff prevents starting a transfer from any donor.
+    fn is_transfer_blocked(&self, log: LogId) -> bool {
+        self.incoming.len() >= INCOMING_MAX || self.local_backoffs.contains_key(&log)
+    }
+
+    /// Schedules another cleanup of the shard's obsolete files.
+    fn schedule_cleanup(&mut self, log: LogId) {
+        self.cleanups.remove(&log);
+    }
+
+    /// Builds the report about a local copy.
+    pub(super) fn own_report(
+        &self,
+        now: Time,
+        shards: &ShardRegistry,
+        log: LogId,
+    ) -> Option<CopyReport> {
+        let local = shards.all.get(&log)?;
+        let state = match (self.incoming.get(&log), local.blocked_reason()) {
+            (Some(receiving), _) => CopyState::Receiving(receiving.machine.progress()),
+            (None, Some(why)) => {
+                let files = self.local_backoffs.get(&log).map(|(_, reason)| format!("; {reason}"));
+                let why = why + files.as_deref().unwrap_or_default();
+                CopyState::NeedsSnapshot(why.chars().take(200).collect())
+            }
+            (None, None) if local.is_open() && !local.is_apply_slow(now) => CopyState::Healthy,
+            (None, None) => CopyState::Opening,
+        };
+        Some(CopyReport { applied: local.applied(), state })
+    }
+
+    /// The generation and resync status of each local copy.
+    pub(in crate::node) fn local_copy_statuses(
+        &self,
+        shards: &ShardRegistry,
+    ) -> BTreeMap<LogId, LocalCopyStatus> {
+        let own = shards.all.iter().map(|(log, local)| {
+            let order = self.resyncs.status(*log);
+            (*log, LocalCopyStatus { generation: local.generation(), order })
+        });
+        own.collect()
+    }
+
+    /// Marks a newly placed, empty copy as waiting for a snapshot.
+    pub(in crate::node) fn await_copy(
+        &mut self,
+        now: Time,
+        shards: &mut ShardRegistry,
+        log: LogId,
+    ) {
+        if let Some(local) = shards.touch(log) {
+            local.set_awaits_full_sync(true);
+            self.empty_copies.insert(log, EmptyCopy { since: now, failed_donors: BTreeSet::new() });
+            self.next = now;
+        }
+    }
+
+    pub(super) fn sync_copy(
+        &mut self,
+        cx: &View<'_>,
+        shards: &ShardRegistry,
+        reports: &Reports,
+        shard: ShardRef<'_>,
+        full: bool,
+        force: bool,
+    ) -> SyncMethod {
+        let (log, me) = (shard.shard.log, cx.id());
+        let (Some(status), Some(local)) =
+            (shard.shard.copies.get(&me).copied(), shards.all.get(&log))
+        else {
+            return SyncMethod::NotHere;
+        };
+        let (applied, commit) = (local.applied(), local.log().commit());
+        let whole = local.is_open() && applied >= commit && status == CopyStatus::Online;
+        let is_member = local.log().membership().contains(me);
+        if status == CopyStatus::Offline {
+            return SyncMethod::Offline;
+        }
+        if status == CopyStatus::NotAvailable && !shard.database.settings.auto_deploy && !is_member
+        {
+            return SyncMethod::Asked;
+        }
+        if local.needs_full_sync().is_some() {
+            return SyncMethod::Full { replaces: None };
+        }
+        if full && (force || !whole) {
+            if whole && !self.donors(cx, shards, reports, shard).iter().any(|donor| donor.usable) {
+                return SyncMethod::NobodyElse;
+            }
+            let replaces = local.generation();
+            self.resyncs.request(log, cx.now);
+            return SyncMethod::Full { replaces };
+        }
+        match applied >= commit {
+            true => SyncMethod::UpToDate,
+            false => SyncMethod::Delta { from: applied.0, to: commit.0 },
+        }
+    }
+
+    /// Triggers an immediate report when a newly installed copy opens or catches up.
+    pub(super) fn watch_installed_copies(&mut self, now: Time, shards: &ShardRegistry) {
+        if self.newly_installed.is_empty() {
+            return;
+        }
+        let Self { newly_installed, next, .. } = self;
+        newly_installed.retain(|log, goal| {
+            let Some(local) = shards.all.get(log).filter(|local| local.blocked_reason().is_none())
+            else {
+                return false;
+            };
+            if !local.is_open() {
+                return true;
+            }
+            let updates = goal.is_none();
+            let there = local.applied() >= *goal.get_or_insert(local.log().commit());
+            if updates || there {
+                *next = now;
+            }
+            !there
+        });
+    }
+
+    pub(super) fn begin_transfers(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut ShardRegistry,
+        reports: &Reports,
+    ) {
+        let now = cx.now;
+        self.next = now + CHECK_INTERVAL;
+        self.local_backoffs.retain(|_, (until, _)| *until > now);
+        let Some(config) = cx.cluster_config else { return };
+        let (member, me) = (cx.accepts_requests(), cx.id());
+        let mut needing = BTreeSet::new();
+        for shard in config.shards() {
+            let log = shard.shard.log;
+            // A removed server votes until its successor can, so it must keep a usable copy until
+            // then.
+            if !member && !shards.votes_in(log, me) {
+                continue;
+            }
+            self.check_corrupt_copy(cx, shards, reports, shard);
+            self.check_empty_copy(cx, shards, reports, shard);
+            self.check_resync_timeout(cx, shards, log);
+            let required_snapshot_index = self.required_snapshot_index(cx, shards, shard);
+            needing.extend(required_snapshot_index.map(|_| log));
+            match required_snapshot_index {
+                Some(full) if !self.incoming.contains_key(&log) => {
+                    self.begin_transfer(cx, shards, reports, shard, full);
+                }
+                None => self.stop_transfer(cx, shards, log),
+                Some(_) => {}
+            }
+        }
+        self.donor_backoffs.retain(|(log, _), _| needing.contains(log));
+    }
+
+    /// Discards a corrupt copy once another server has a healthy one; until then it stays in use.
+    ///
+    /// Several servers may detect corruption at once, for example after a power failure. They
+    /// discard in order of node id with a delay, so that each sees the earlier ones' reports and
+    /// the last copy survives.
+    fn check_corrupt_copy(
+        &mut self,
+        cx: &View<'_>,
+        shards: &mut ShardRegistry,
+        reports: &Reports,
+        shard: ShardRef<'_>,
+    ) {
+        let (log, me) = (shard.shard.log, cx.id());
+        let local = shards.all.get(&log);
+        let Some((since, fault)) = local.and_then(|local| local.corruption()).cloned() else {
+            return;
+        };
+        let donors = self.donors(cx, shards, reports, shard);
+        let whole: Vec<NodeId> = donors.iter().filter(|d| d.usable).map(|d| d.node).collect();
+        let before = whole.iter().filter(|node| **node < me).count();
+        let turn = DISCARD_STAGGER * u32::try_from(before).unwrap_or(u32::MAX);
+        if !whole.is_empty()
+            && cx.now.since(since) >= turn
+            && let Some(local) = shards.touch(log)
+        {
+            local.mark_untrusted(fault);
+        }
+    }
+
+    /// Decides whether an empty copy keeps waiting for a snapshot or replays the log.
+    fn check_empty_copy(
+        &mut self,
+        cx: &View<'_>,
+        shards: &mut ShardRegistry,
+        reports: &Reports,
+        shard: ShardRef<'_>,
+    ) {
+        let log = shard.shard.log;
+        let Some(EmptyCopy { since, failed_donors }) = self.empty_copies.get(&log) else { return };
+        let Some(local) = shards.all.get(&log) else { return };
+        let donors = self.donors(cx, shards, reports, shard);
+        let known =
+            donors.iter().filter(|d| d.usable && !d.in_backoff && !failed_donors.contains(&d.node));
+        let most = known.filter_map(|donor| donor.applied).max();
+        let fetched = self.incoming.contains_key(&log);
+        let worth = match most {
+            Some(index) => {
+                cx.config.shards.is_some_and(|limits| index.0 >= limits.full_sync_threshold)
+            }
+            None => cx.now.since(*since) < REPORT_WAIT,
+        };
+        if !(fetched || worth) || !local.awaits_full_sync() {
+            sometimes!(!fetched, EmptyCopyReplaysLog);
+            self.empty_copies.remove(&log);
+            if let Some(local) = shards.touch(log) {
+                local.set_awaits_full_sync(false);
+            }
+        }
+    }
+
+    /// Expires a resync request that finds no donor. Time spent receiving, or blocked locally, does
+    /// not count.
+    fn check_resync_timeout(&mut self, cx: &mut Context<'_>, shards: &ShardRegistry, log: LogId) {
+        let now = cx.now;
+        if !self.resyncs.is_pending(log) {
+            return;
+        }
+        match self.has_received_data(log) {
+            Some(true) => self.resyncs.renew(log, now),
+            Some(false) => {}
+            None if self.is_transfer_blocked(log) => self.resyncs.renew(log, now),
+            None => {
+                if let Some(reason) = self.resyncs.expiry_reason(log, now) {
+                    self.fail_resync(log, &reason);
+                    emit_transfer_failed(cx, shards, log, None, reason);
+                }
+            }
+        }
+    }
+
+    /// Fails a pending resync and schedules the deletion of its partly received data.
+    fn fail_resync(&mut self, log: LogId, reason: &str) {
+        if self.resyncs.fail(log, reason) {
+            self.schedule_cleanup(log);
+        }
+    }
+
+    /// If this node needs a snapshot of the shard, the minimum index that the snapshot must cover.
+    fn required_snapshot_index(
+        &self,
+        cx: &View<'_>,
+        shards: &ShardRegistry,
+        shard: ShardRef<'_>,
+    ) -> Option<Index> {
+        let local = shards.all.get(&shard.shard.log)?;
+        // A member of the log is repaired even if it is offline or no longer placed here: the
+        // quorum may depend on its vote, and the shard could not move without it.
+        let wanted = local.log().membership().contains(cx.id())
+            || match *shard.shard.copies.get(&cx.id())? {
+                CopyStatus::Offline => false,
+                CopyStatus::Synchronizing => true,
+                CopyStatus::NotAvailable | CopyStatus::Online | CopyStatus::Backup => {
+                    shard.database.settings.auto_deploy
+                }
+            };
+        // A resync does not wait for a copy that fails to open.
+        let there = local.is_open() || local.is_failing();
+        let forced = self.resyncs.is_pending(shard.shard.log) && there;
+        // A healthy copy is never replaced by one that is behind its durable state: this log may be
+        // the last to hold the entries in between, and they may have become unreadable unnoticed.
+        let forced = forced.then(|| local.min_replacement_index());
+        let blank = (local.awaits_full_sync() && local.is_open()).then_some(Index(1));
+        local.needs_full_sync().or(forced).or(blank).filter(|_| wanted && !local.log().abstains())
+    }
+
+    fn begin_transfer(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &ShardRegistry,
+        reports: &Reports,
+        shard: ShardRef<'_>,
+        full: Index,
+    ) {
+        let (now, log) = (cx.now, shard.shard.log);
+        if self.is_transfer_blocked(log) {
+            return;
+        }
+        let Some(local) = shards.all.get(&log) else { return };
+        let commit = local.log().commit();
+        let need = SyncNeed { applied: local.applied(), commit, full: Some(full) };
+        let generation = local.next_generation();
+        let reason = local.blocked_reason().unwrap_or_else(|| match local.awaits_full_sync() {
+            true => {
+                "the local copy is empty and a snapshot is faster than replaying the log".to_owned()
+            }
+            false => "an operator requested a full sync".to_owned(),
+        });
+        let SyncPlan::Full { donor, at_least } =
+            plan_sync(need, &self.donors(cx, shards, reports, shard))
+        else {
+            return;
+        };
+        let transfer = cx.rng.next_u64();
+        let rate_max = cx.config.shards.and_then(|limits| limits.copy_rate_max);
+        let goal = TransferGoal::Copy { generation, at_least };
+        let machine = SnapshotReceiver::new((transfer, donor), goal, rate_max, now);
+        self.incoming.insert(log, InboundTransfer { machine, began: now, last_hold: None });
+        let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
+        cx.out.push_back(Output::Event(Event::TransferStarted { database, shard, donor, reason }));
+    }
+
+    fn donors(
+        &self,
+        cx: &View<'_>,
+        shards: &ShardRegistry,
+        reports: &Reports,
+        shard: ShardRef<'_>,
+    ) -> Vec<DonorCandidate> {
+        let (log, me) = (shard.shard.log, cx.id());
+        let owner = shards.all.get(&log).and_then(|local| local.log().leader());
+        let listed = shard.shard.copies.iter().map(|(node, status)| (*node, Some(*status)));
+        // While a shard moves, its data is on servers that are no longer placed there and may even
+        // have left the cluster.
+        let leaving = reports.reports_for(log).map(|(node, _)| (node, None));
+        let leaving = leaving.filter(|(node, _)| !shard.shard.copies.contains_key(node));
+        let others = listed.chain(leaving).filter(|(node, _)| *node != me);
+        let donors = others.map(|(node, status)| {
+            let report = reports.report(log, node);
+            let whole = report.map(|report| report.state == CopyState::Healthy);
+            let from = |r: &&InboundTransfer| r.machine.donor() == node;
+            let rests = self.donor_backoffs.get(&(log, node)).copied();
+            // A copy contains only committed data, so it can be a donor whatever its recorded
+            // status. The shard may have no leader to update that status until this transfer
+            // completes.
+            let online = status == Some(CopyStatus::Online);
+            let serves = whole.unwrap_or(online);
+            DonorCandidate {
+                node,
+                applied: report.map(|report| report.applied),
+                usable: serves && cx.links.usable(node).is_some(),
+                online,
+                offline: status == Some(CopyStatus::Offline),
+                is_owner: owner == Some(node),
+                in_backoff: rests.is_some_and(|until| until > cx.now),
+                backoff_until: rests,
+                active_transfers: self.incoming.values().filter(from).count(),
+            }
+        });
+        donors.collect()
+    }
+
+    pub(super) fn run_transfers(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut ShardRegistry,
+        exports: &mut Exports,
+    ) {
+        let now = cx.now;
+        let logs: Vec<LogId> = self.incoming.keys().copied().collect();
+        for log in logs {
+            if let Some(receiving) = self.incoming.get_mut(&log)
+                && receiving.machine.next_timeout() <= now
+            {
+                receiving.machine.tick(now);
+            }
+            self.hold_log(cx, shards, exports, log);
+            self.drain_incoming(cx, shards, log);
+        }
+    }
+
+    pub(in crate::node) fn stop_transfer(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut ShardRegistry,
+        log: LogId,
+    ) {
+        if let Some(receiving) = self.incoming.get_mut(&log) {
+            receiving.machine.end();
+            self.drain_incoming(cx, shards, log);
+            self.incoming.remove(&log);
+            self.cleanups.remove(&log);
+        }
+    }
+
+    /// Asks the leader, the voters and the donor to retain the log after the snapshot being
+    /// received.
+    ///
+    /// Whichever of them leads later must send those entries. This node retains them too, because
+    /// its log must not start after its copy. The message also makes the donor keep its file while
+    /// this node rereads partial data and requests no chunks.
+    fn hold_log(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut ShardRegistry,
+        exports: &mut Exports,
+        log: LogId,
+    ) {
+        let now = cx.now;
+        let Some(receiving) = self.incoming.get_mut(&log) else { return };
+        let Some(after) = receiving.machine.base().map(|base| base.index) else { return };
+        if receiving.last_hold.is_some_and(|at| now.since(at) < HOLD_INTERVAL) {
+            return;
+        }
+        receiving.last_hold = Some(now);
+        let mut keepers = BTreeSet::from([receiving.machine.donor()]);
+        if let Some(local) = shards.all.get(&log) {
+            keepers.extend(local.log().leader());
+            keepers.extend(local.log().membership().voters());
+        }
+        keepers.remove(&cx.id());
+        for node in keepers {
+            cx.send_copy_message(log, node, CopyMessage::RetainLog { after });
+        }
+        exports.on_hold(cx.now, shards, cx.id(), log, after);
+    }
+
+    fn drain_incoming(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry, log: LogId) {
+        let now = cx.now;
+        while let Some(receiving) = self.incoming.get_mut(&log) {
+            let donor = receiving.machine.donor();
+            let Some(step) = receiving.machine.next_action() else { return };
+            match step {
+                ReceiverAction::Send(message) => cx.send_copy_message(log, donor, message),
+                ReceiverAction::Call(call) => cx.out.push_back(Output::Copy { log, call }),
+                ReceiverAction::DonorFailed { reason, refused } => {
+                    let rest = if refused { DONOR_BUSY_BACKOFF } else { DONOR_BACKOFF };
+                    self.donor_backoffs.insert((log, donor), now + rest);
+                    self.resyncs.record_donor_error(log, &reason);
+                    if receiving.machine.progress().done > 0 {
+                        self.resyncs.renew(log, now);
+                    }
+                    if let Some(blank) = self.empty_copies.get_mut(&log) {
+                        blank.failed_donors.insert(donor);
+                    }
+                    self.incoming.remove(&log);
+                    emit_transfer_failed(cx, shards, log, Some(donor), reason);
+                    // Try another donor immediately.
+                    self.next = now;
+                }
+                ReceiverAction::Failed(fault) => {
+                    let reason = fault.to_string();
+                    if matches!(fault, Fault::Corrupt(_)) {
+                        // Another donor may have an intact copy.
+                        self.donor_backoffs.insert((log, donor), now + DONOR_BACKOFF * 2);
+                    }
+                    self.local_backoffs.insert(log, (now + LOCAL_FAILURE_BACKOFF, reason.clone()));
+                    self.incoming.remove(&log);
+                    self.fail_resync(log, &reason);
+                    emit_transfer_failed(cx, shards, log, None, reason);
+                }
+                ReceiverAction::Ready { base, generation } => {
+                    self.install_snapshot(cx, shards, log, generation, *base)
+                }
+                ReceiverAction::Staged(_) => {}
+            }
+        }
+    }
+
+    fn install_snapshot(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut ShardRegistry,
+        log: LogId,
+        generation: Generation,
+        base: Snapshot,
+    ) {
+        let now = cx.now;
+        let Some(receiving) = self.incoming.remove(&log) else { return };
+        let Some(local) = shards.touch(log) else { return };
+        if !local.install(now, generation, base) {
+            // The log advanced past the snapshot. The next attempt reuses the received data.
+            self.next = now;
+            return;
+        }
+        self.resyncs.clear(log);
+        self.newly_installed.insert(log, None);
+        let progress = receiving.machine.progress();
+        let (database, shard) = shards.name_of(log);
+        cx.out.push_back(Output::Event(Event::TransferCompleted {
+            database,
+            shard,
+            donor: progress.donor,
+            bytes: progress.total,
+            resumed_bytes: progress.reused,
+            ms: u64::try_from(now.since(receiving.began).as_millis()).unwrap_or(u64::MAX),
+        }));
+    }
+
+    /// Aborts the transfers from `peer` after its last link closed. They resume from another donor.
+    pub(in crate::node) fn copies_lost_link(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &ShardRegistry,
+        peer: NodeId,
+    ) {
+        let now = cx.now;
+        let from = |(_, receiving): &(&LogId, &InboundTransfer)| {
+            receiving.machine.donor() == peer && receiving.machine.needs_donor()
+        };
+        let cut: Vec<LogId> = self.incoming.iter().filter(from).map(|(log, _)| *log).collect();
+        for log in cut {
+            self.incoming.remove(&log);
+            self.donor_backoffs.insert((log, peer), now + DONOR_BACKOFF);
+            emit_transfer_failed(
+                cx,
+                shards,
+                log,
+                Some(peer),
+                "the connection to the donor was lost".to_owned(),
+            );
+            self.next = now;
+        }
+    }
+
+    /// Schedules a retry after a file cleanup failed.
+    pub(in crate::node) fn retry_cleanup(&mut self, log: LogId, live: Generation, at: Time) {
+        if let Some((of, again)) = self.cleanups.get_mut(&log)
+            && *of == live
+        {
+            *again = Some(at);
+        }
+    }
+
+    /// Archives or deletes obsolete files next to each live copy, after a restart, a swap or a
+    /// transfer.
+    pub(super) fn clean_up_copy_files(&mut self, cx: &mut Context<'_>, shards: &ShardRegistry) {
+        let now = cx.now;
+        let open = shards.all.iter().filter(|(_, local)| local.is_open());
+        // Skip shards with a transfer: the received file may be live by the time the cleanup runs.
+        let open = open.filter(|(log, _)| !self.incoming.contains_key(*log));
+        let due = open.filter_map(|(log, local)| {
+            let live = local.generation()?;
+            let done = |(of, again): &(Generation, Option<Time>)| {
+                *of == live && again.is_none_or(|again| now < again)
+            };
+            (!self.cleanups.get(log).is_some_and(done)).then_some((*log, live))
+        });
+        let due: Vec<(LogId, Generation)> = due.collect();
+        for (log, live) in due {
+            let before = self.cleanups.get(&log).is_some_and(|(of, _)| *of == live);
+            // After a restart, it takes a while to learn whether the peers' logs allow a delta
+            // sync.
+            let receiving = !before || may_need_snapshot(cx, shards, log);
+            self.cleanups.insert(log, (live, receiving.then_some(now + PARTIAL_FILE_GRACE)));
+            let name = shards.name_of(log);
+            let call = CopyCall::Cleanup { live: Some(live), receiving, name };
+            cx.out.push_back(Output::Copy { log, call });
+        }
+    }
+}
+
+fn emit_transfer_failed(
+    cx: &mut Context<'_>,
+    shards: &ShardRegistry,
+    log: LogId,
+    donor: Option<NodeId>,
+    reason: String,
+) {
+    let (database, shard) = shards.name_of(log);
+    let failed = Event::TransferFailed { database, shard, donor, reason };
+    cx.out.push_back(Output::Event(failed));
+}
+
+/// Whether a healthy copy may still need a snapshot, so that partly received data is worth keeping.
+fn may_need_snapshot(cx: &View<'_>, shards: &ShardRegistry, log: LogId) -> bool {
+    let shard = cx.cluster_config.and_then(|config| config.shard_of(log));
+    let status = shard.and_then(|shard| shard.shard.copies.get(&cx.id()).copied());
+    let behind = matches!(status, Some(CopyStatus::NotAvailable | CopyStatus::Synchronizing));
+    let local = shards.all.get(&log);
+    behind || local.is_some_and(|h| h.needs_full_sync().is_some() || h.log().leader().is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::tests::fixture::Fixture;
+
+    #[test]
+    fn a_resync_request_without_a_donor_expires() {
+        let (mut node, mut receiver, log) = (Fixture::new(), Receiver::default(), LogId(1));
+        receiver.resyncs.request(log, node.now);
+        receiver.check_resync_timeout(&mut node.context(), &ShardRegistry::default(), log);
+        assert!(receiver.resyncs.is_pending(log));
+        node.now = node.now + Duration::from_secs(60);
+        receiver.check_resync_timeout(&mut node.context(), &ShardRegistry::default(), log);
+        assert!(!receiver.resyncs.is_pending(log));
+        assert!(matches!(node.outputs()[..], [Output::Event(Event::TransferFailed { .. })]));
+    }
+}

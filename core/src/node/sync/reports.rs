@@ -1,0 +1,177 @@
+//! Exchanges the state of each copy with peers, and publishes transfer progress to clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::ids::{ClusterId, LinkId, LogId, NodeId};
+use crate::node::context::Context;
+use crate::node::shards::registry::ShardRegistry;
+use crate::node::{Event, Output};
+use crate::time::Time;
+use crate::transfer::{CopyReport, CopyState};
+use crate::wire;
+use crate::wire::{COPIES_MAX, Packet};
+
+/// The interval for resending unchanged reports.
+const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between progress events.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The latest reports received from peers, and those last sent.
+#[derive(Default, Debug)]
+pub(in crate::node) struct Reports {
+    /// The latest reports from other servers.
+    reports: BTreeMap<(LogId, NodeId), CopyReport>,
+    /// The last report sent about each local copy.
+    sent_reports: BTreeMap<LogId, CopyReport>,
+    next_full_report: Time,
+    /// The time and content of the last [`Event::Copies`].
+    incomplete: (Time, Vec<(LogId, NodeId, CopyReport)>),
+}
+
+impl Reports {
+    /// The latest report from `node` about its copy.
+    pub(in crate::node) fn report(&self, log: LogId, node: NodeId) -> Option<&CopyReport> {
+        self.reports.get(&(log, node))
+    }
+
+    /// The latest reports of other servers about one shard.
+    pub(in crate::node) fn reports_for(
+        &self,
+        log: LogId,
+    ) -> impl Iterator<Item = (NodeId, &CopyReport)> {
+        self.reports
+            .range((log, NodeId(0))..=(log, NodeId(u128::MAX)))
+            .map(|((_, node), report)| (*node, report))
+    }
+
+    pub(super) fn reports(&self) -> impl Iterator<Item = (LogId, NodeId, &CopyReport)> {
+        self.reports.iter().map(|((log, node), report)| (*log, *node, report))
+    }
+
+    pub(super) fn retain_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
+        self.reports.retain(|(_, node), _| is_server(node));
+    }
+
+    pub(super) fn forget(&mut self, log: LogId) {
+        self.reports.retain(|(of, _), _| *of != log);
+        self.sent_reports.remove(&log);
+    }
+
+    /// Stores a peer's report. Returns whether the copy became busy or stopped being busy.
+    pub(super) fn insert(&mut self, log: LogId, node: NodeId, report: CopyReport) -> bool {
+        let busy_flips = busy_changed(self.report(log, node), &report);
+        self.reports.insert((log, node), report);
+        busy_flips
+    }
+
+    pub(super) fn remove(&mut self, log: LogId, node: NodeId) {
+        self.reports.remove(&(log, node));
+    }
+
+    /// Records the reports of the local copies. Returns those to send, and the logs whose copy
+    /// became busy or stopped being busy.
+    pub(super) fn update_own(
+        &mut self,
+        now: Time,
+        own: impl Iterator<Item = (LogId, CopyReport)>,
+    ) -> (Vec<(LogId, CopyReport)>, Vec<LogId>) {
+        let again = now >= self.next_full_report;
+        if again {
+            self.next_full_report = now + FULL_REPORT_INTERVAL;
+        }
+        let (mut updates, mut busy_flips) = (Vec::new(), Vec::new());
+        for (log, report) in own {
+            if again || self.sent_reports.get(&log) != Some(&report) {
+                let before = self.sent_reports.insert(log, report.clone());
+                busy_flips.extend(busy_changed(before.as_ref(), &report).then_some(log));
+                updates.push((log, report));
+            }
+        }
+        (updates, busy_flips)
+    }
+
+    /// Sends the last report of every local copy to `peer`.
+    pub(super) fn send_all(&self, cx: &mut Context<'_>, shards: &ShardRegistry, peer: NodeId) {
+        let Some(cluster) = cx.identity.known_cluster() else { return };
+        let all: Vec<(LogId, CopyReport)> =
+            self.sent_reports.iter().map(|(log, report)| (*log, report.clone())).collect();
+        send_reports(cx, shards, cluster, &all, Some(peer));
+    }
+
+    /// Emits [`Event::Copies`] for clients.
+    pub(super) fn emit_transfer_progress(
+        &mut self,
+        cx: &mut Context<'_>,
+        incomplete: Vec<(LogId, NodeId, CopyReport)>,
+    ) {
+        let now = cx.now;
+
+        let (at, told) = &self.incomplete;
+        let kind = |(log, node, report): &(LogId, NodeId, CopyReport)| {
+            (*log, *node, matches!(report.state, CopyState::Receiving(_)))
+        };
+        let same = incomplete.iter().map(kind).eq(told.iter().map(kind));
+        if incomplete == *told || (same && now.since(*at) < PROGRESS_INTERVAL) {
+            return;
+        }
+        self.incomplete = (now, incomplete.clone());
+        cx.out.push_back(Output::Event(Event::Copies(incomplete)));
+    }
+}
+
+/// Whether a copy entered or left the `Opening` state.
+fn busy_changed(before: Option<&CopyReport>, now: &CopyReport) -> bool {
+    let is_busy = |report: &CopyReport| report.state == CopyState::Opening;
+    before.is_some_and(is_busy) != is_busy(now)
+}
+
+pub(super) fn send_reports(
+    cx: &mut Context<'_>,
+    shards: &ShardRegistry,
+    cluster: ClusterId,
+    updates: &[(LogId, CopyReport)],
+    only: Option<NodeId>,
+) {
+    if updates.is_empty() {
+        return;
+    }
+    let Some(config) = cx.latest_config() else { return };
+    // A removed server that still leads a shard needs the reports to know when it can hand over.
+    let led = shards.all.values().filter_map(|local| local.log().leader());
+    let outside: BTreeSet<NodeId> =
+        led.filter(|leader| !config.servers.contains_key(leader)).collect();
+    let me = cx.id();
+    let peers = config.servers.keys().chain(&outside);
+    let peers = peers.filter(|n| **n != me && only.is_none_or(|o| o == **n));
+    let links: Vec<LinkId> = peers.filter_map(|peer| cx.links.usable(*peer)).collect();
+    if links.is_empty() {
+        return;
+    }
+    let packet = |some: &[_]| Packet::Copies { cluster, copies: some.to_vec() };
+    let packets = updates.chunks(COPIES_MAX).map(|some| wire::encode_packet(&packet(some)).into());
+    let packets: Vec<Bytes> = packets.collect();
+    for link in links {
+        for bytes in &packets {
+            cx.out.push_back(Output::Packet { link, bytes: bytes.clone() });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Index;
+
+    #[test]
+    fn an_unchanged_report_is_resent_only_periodically() {
+        let mut reports = Reports::default();
+        let report = CopyReport { applied: Index(1), state: CopyState::Healthy };
+        let mut sent = |now| reports.update_own(now, [(LogId(1), report.clone())].into_iter()).0;
+        assert_eq!(sent(Time::ZERO).len(), 1);
+        assert_eq!(sent(Time::ZERO + FULL_REPORT_INTERVAL / 2).len(), 0);
+        assert_eq!(sent(Time::ZERO + FULL_REPORT_INTERVAL).len(), 1);
+    }
+}

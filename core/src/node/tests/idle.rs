@@ -1,0 +1,48 @@
+//! Skipping cluster-level work while a node is idle. Debug builds also assert that the skipped work
+//! has no effect.
+
+use super::databases::{insert, is_done, keys, log, with_database, write};
+use super::lifecycle::SECOND;
+use super::world::World;
+use crate::LogId;
+use crate::configuration::{Defaults, Settings};
+use crate::node::shards::registry::DirtyLogs;
+
+fn all_idle(world: &World, count: usize) -> bool {
+    (0..count).all(|number| world.node(number).is_cluster_idle())
+}
+
+#[test]
+fn stable_cluster_is_idle_between_timers_even_under_writes() {
+    let mut world = with_database(3, &Defaults::default(), &Settings::default());
+    for key in 1..=20 {
+        assert!(world.until(SECOND, |w| all_idle(w, 3)), "never idle: {world:?}");
+        assert!(is_done(&write(&mut world, 1, insert(key))));
+    }
+    let log = log(&world, 0, "demo");
+    assert!(world.until(SECOND, |w| (0..3).all(|at| keys(w, at, log).len() == 20)), "{world:?}");
+}
+
+#[test]
+fn partitioned_node_is_not_idle_until_it_has_a_leader_again() {
+    let mut world = with_database(3, &Defaults::default(), &Settings::default());
+    assert!(world.until(SECOND, |w| all_idle(w, 3)));
+    let others = [1, 2];
+    others.iter().for_each(|other| world.cut(0, *other));
+    world.run(SECOND * 2);
+    assert!(!world.node(0).is_cluster_idle(), "idle without a leader: {world:?}");
+    world.heal();
+    assert!(world.until(SECOND * 10, |w| all_idle(w, 3)), "never idle again: {world:?}");
+}
+
+#[test]
+fn dirty_logs_are_deduplicated_and_sorted() {
+    let mut touched = DirtyLogs::default();
+    [5, 2, 9, 5, 2, 7].into_iter().for_each(|log| touched.insert(LogId(log)));
+    touched.remove(LogId(7));
+    touched.remove(LogId(8));
+    assert_eq!(touched.pop_first(), Some(LogId(2)));
+    [3, 9, 1].into_iter().for_each(|log| touched.insert(LogId(log)));
+    let rest: Vec<u64> = std::iter::from_fn(|| touched.pop_first()).map(|log| log.0).collect();
+    assert_eq!(rest, [1, 3, 5, 9]);
+}

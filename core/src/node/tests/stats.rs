@@ -1,0 +1,138 @@
+//! Collecting statistics from all servers. A server that does not respond is reported as such,
+//! never as zero.
+
+use std::time::Duration;
+
+use super::databases::{insert, is_done, log, online, with_database, write};
+use super::lifecycle::SECOND;
+use super::shard_moves::places;
+use super::world::World;
+use crate::configuration::{Defaults, QuorumRule, Settings};
+use crate::shard::ShardError;
+use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
+use crate::{Command, NodeId, Reply};
+
+type CollectedStats = Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>;
+
+fn collect(world: &mut World, at: usize) -> CollectedStats {
+    let id = world.command(at, Command::CollectStats { timeout: SECOND });
+    let answered = |w: &World| w.machines[at].replies.contains_key(&id);
+    assert!(world.until(SECOND * 2, answered), "{world:?}");
+    match world.machines[at].replies.remove(&id) {
+        Some(Reply::Stats { servers }) => servers,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn of<'a>(
+    collected: &'a CollectedStats,
+    world: &World,
+    number: usize,
+) -> &'a Result<NodeStats, StatsUnavailable> {
+    let of = |node: NodeId| collected.iter().find(|(of, _)| *of == node).map(|(_, stats)| stats);
+    of(world.id(number)).expect("every server is listed")
+}
+
+fn three_servers() -> World {
+    let mut world = with_database(3, &Defaults::default(), &places(&["n0", "n1", "n2"]));
+    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
+    world
+}
+
+#[test]
+fn every_server_reports_its_owned_shards_and_follower_latency() {
+    let mut world = three_servers();
+    for key in 0..20 {
+        assert!(is_done(&write(&mut world, 1, insert(key))));
+    }
+    let log = log(&world, 0, "demo");
+    for requester in 0..3 {
+        let collected = collect(&mut world, requester);
+        assert_eq!(collected.len(), 3);
+        let stats = |number: usize| {
+            of(&collected, &world, number).as_ref().expect("all servers are reachable")
+        };
+        let owner = stats(0);
+        let term = world.node(0).shard(log).unwrap().log().term();
+        assert_eq!(owner.owned, [OwnedShard { log, term, write_error: None }]);
+        for (follower, (node, latency)) in [1, 2].into_iter().zip(&owner.followers) {
+            assert_eq!(*node, world.id(follower));
+            // Each direction takes one millisecond, and the disk one more.
+            assert!(latency.acknowledged >= 20, "{latency:?}");
+            assert!((2_000..=4_000).contains(&latency.average_us().unwrap()), "{latency:?}");
+            assert!((2_000..=20_000).contains(&latency.worst_us), "{latency:?}");
+            assert_eq!((latency.waiting_us, latency.behind), (0, 0));
+        }
+        for number in [1, 2] {
+            assert!(stats(number).owned.is_empty() && stats(number).followers.is_empty());
+        }
+        for number in 0..3 {
+            assert_eq!(stats(number).traffic.len(), 2, "one for each other server");
+        }
+    }
+}
+
+#[test]
+fn unreachable_and_silent_servers_are_reported_with_the_rest() {
+    let mut world = three_servers();
+    world.kill(2);
+    world.run(Duration::from_millis(50));
+    // Its link stays open, but its packets are dropped.
+    world.block(1, 0);
+    let collected = collect(&mut world, 0);
+    assert!(of(&collected, &world, 0).is_ok());
+    assert_eq!(*of(&collected, &world, 1), Err(StatsUnavailable::TooLate));
+    assert_eq!(*of(&collected, &world, 2), Err(StatsUnavailable::OutOfReach));
+}
+
+#[test]
+fn server_that_disconnects_during_collection_is_unreachable() {
+    let mut world = three_servers();
+    let id = world.command(0, Command::CollectStats { timeout: SECOND * 60 });
+    world.kill(1);
+    world.kill(2);
+    let answered = |w: &World| w.machines[0].replies.contains_key(&id);
+    assert!(world.until(SECOND * 5, answered), "{world:?}");
+    let Some(Reply::Stats { servers }) = world.machines[0].replies.remove(&id) else {
+        panic!("{world:?}");
+    };
+    assert_eq!(*of(&servers, &world, 1), Err(StatsUnavailable::OutOfReach));
+    assert_eq!(*of(&servers, &world, 2), Err(StatsUnavailable::OutOfReach));
+    assert!(of(&servers, &world, 0).is_ok());
+}
+
+#[test]
+fn owner_below_its_write_quorum_reports_the_missing_servers() {
+    let settings = Settings { write_quorum: QuorumRule::All, ..places(&["n0", "n1", "n2"]) };
+    let mut world = with_database(3, &Defaults::default(), &settings);
+    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
+    world.kill(1);
+    let waits = |w: &World| w.node(0).stats(w.now, Vec::new()).owned[0].write_error.is_some();
+    assert!(world.until(SECOND * 5, waits), "the owner keeps leading with a majority");
+    let collected = collect(&mut world, 2);
+    let owned = &of(&collected, &world, 0).as_ref().expect("the owner is reachable").owned;
+    let missing = vec![world.id(1)];
+    assert_eq!(owned[0].write_error, Some(ShardError::NoQuorum { missing, needed: 3, voters: 3 }));
+}
+
+#[test]
+fn node_without_a_cluster_reports_only_itself() {
+    let mut world = World::new();
+    let alone = world.add("n0", Defaults::default());
+    world.start(alone);
+    let collected = collect(&mut world, alone);
+    assert_eq!(collected, [(world.id(alone), Ok(NodeStats::default()))]);
+}
+
+#[test]
+fn too_many_concurrent_collections_are_rejected_as_busy() {
+    let mut world = three_servers();
+    world.block(1, 0);
+    let ids: Vec<_> =
+        (0..17).map(|_| world.command(0, Command::CollectStats { timeout: SECOND })).collect();
+    world.run(Duration::from_millis(1));
+    let last = world.machines[0].replies.get(&ids[16]);
+    assert_eq!(last, Some(&Reply::Failed(crate::CommandError::Busy)));
+    world.run(SECOND * 2);
+    assert!(ids.iter().all(|id| world.machines[0].replies.contains_key(id)));
+}

@@ -1,0 +1,544 @@
+//! Applies committed entries to the copy, and handles opening the copy and engine failures.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::entry::EntryContent;
+use super::session::SessionTable;
+use super::{
+    CopyIdentity, CopyState, EngineCallKind, RequestId, Shard, TransactionId, Write, WriteKind,
+    entry,
+};
+use crate::engine::{Effect, Fault, MetadataRecord, Position};
+use crate::faults;
+use crate::ids::{Generation, Index, Term};
+use crate::marks::sometimes;
+use crate::raft::{Entry, Payload, UnreadableEntry};
+use crate::time::Time;
+
+/// How long a follower may delay committed entries in order to apply several in one SQLite
+/// transaction. Writers do not wait for this, and a waiting read ends the delay.
+const APPLY_DELAY_MAX: Duration = Duration::from_millis(5);
+/// A follower stops delaying once this many committed entries are waiting.
+const DELAYED_ENTRIES_MAX: u64 = 64;
+
+/// An engine call in flight.
+#[derive(Debug)]
+pub(super) enum PendingEngineCall {
+    Open,
+    /// Runs `writes` in `term` at log time `time`. `writes` is emptied if the requests have been
+    /// failed in the meantime.
+    Execute {
+        writes: Vec<Write>,
+        term: Term,
+        time: u64,
+    },
+    /// Begins an interactive transaction.
+    Begin(TransactionId),
+    /// Runs a step of an interactive transaction.
+    Step(TransactionId, RequestId),
+    /// Commits the open SQLite transaction, whose entry is already committed in the log.
+    Commit {
+        at: Position,
+    },
+    /// Applies committed entries.
+    Apply {
+        at: Position,
+        through: Index,
+    },
+    /// Rolls back the open SQLite transaction.
+    Rollback,
+    /// Makes the copy durable.
+    Sync,
+}
+
+/// The copy's progress through the log.
+#[derive(Debug, Default)]
+pub(super) struct ApplyState {
+    /// Incremented whenever the copy is opened or abandoned, to discard stale engine responses.
+    pub epoch: u64,
+    /// Engine calls in flight, oldest first.
+    pub pending_calls: VecDeque<PendingEngineCall>,
+    /// When the engine last completed a call or was idle.
+    pub last_response: Time,
+    /// The engine of this owner has not responded for too long.
+    pub stalled: bool,
+    /// Set when an apply call is slow. Another server is a better owner until this index is
+    /// applied.
+    pub slow_until: Option<Index>,
+    /// The next entry to submit to the engine.
+    pub next: Index,
+    /// The last entry with content that is committed in the copy.
+    pub position: Position,
+    /// The copy contains its identity record, or the record has been submitted.
+    pub has_identity: bool,
+    /// Every entry up to this index is applied.
+    pub applied: Index,
+    /// The last entry that this node acknowledged to a client. It may not be applied yet, so local
+    /// reads wait for it.
+    pub last_acknowledged: Index,
+    /// The last position that is durable in the copy.
+    pub synced: Position,
+    /// Bytes of effects submitted since the last sync was requested.
+    pub unsynced_bytes: u64,
+    /// When entries were last submitted to the engine.
+    last_submit: Time,
+    /// Committed entries are being delayed so that they can be applied together.
+    delaying: bool,
+    /// The copy's position when it was opened.
+    pub opened: Position,
+    /// Entries read back from disk because they are no longer in memory.
+    fetched: VecDeque<Entry>,
+}
+
+impl ApplyState {
+    /// When delayed entries must be submitted, if there are any.
+    pub(super) fn delay_deadline(&self) -> Option<Time> {
+        self.delaying.then(|| self.last_submit + APPLY_DELAY_MAX)
+    }
+
+    /// The copy's index once all calls in flight have completed.
+    fn submitted_index(&self) -> Index {
+        let submitted = self.pending_calls.iter().rev().find_map(|call| match call {
+            PendingEngineCall::Commit { at } | PendingEngineCall::Apply { at, .. } => {
+                Some(at.index)
+            }
+            _ => None,
+        });
+        submitted.unwrap_or(self.position.index)
+    }
+
+    pub(super) fn is_executing(&self) -> bool {
+        self.pending_calls.iter().any(|call| matches!(call, PendingEngineCall::Execute { .. }))
+    }
+
+    /// Whether a leadership transfer should wait for the executing batch: it commits an interactive
+    /// transaction, or contains a long statement that the next owner would have to restart.
+    pub(super) fn blocks_transfer(&self) -> bool {
+        let blocks = |write: &Write| {
+            matches!(write.kind, WriteKind::Finish(..)) || write.transaction.is_indivisible()
+        };
+        self.pending_calls.iter().any(|call| match call {
+            PendingEngineCall::Execute { writes, .. } => writes.iter().any(blocks),
+            _ => false,
+        })
+    }
+}
+
+impl Shard {
+    pub(super) fn open_if_due(&mut self) {
+        let CopyState::Closed { until } = self.copy else { return };
+        if self.now < until {
+            return;
+        }
+        let create = self.generation.is_none();
+        let base = self.raft.snapshot().index;
+        if create && base > Index::ZERO {
+            let reason =
+                format!("the log is compacted up to entry {base}, and there is no copy yet");
+            self.mark_broken(Fault::Missing(reason));
+            return;
+        }
+        self.copy = CopyState::Opening;
+        self.apply_state.epoch += 1;
+        self.apply_state.pending_calls.push_back(PendingEngineCall::Open);
+        // An empty copy is created only if the log is complete (checked above).
+        let generation = self.generation.unwrap_or(Generation(1));
+        self.call(EngineCallKind::Open { generation, create });
+    }
+
+    pub(super) fn on_opened(&mut self, position: Position, notes: &[MetadataRecord]) {
+        if !matches!(self.apply_state.pending_calls.pop_front(), Some(PendingEngineCall::Open)) {
+            unreachable!("engine responses arrive in call order");
+        }
+        if self.generation.is_none() {
+            self.generation = Some(Generation(1));
+            self.raft.record_copy(Generation(1));
+        }
+        let named = CopyIdentity::from_records(notes);
+        if let (Some(other), Some(name)) = (&named, &self.identity)
+            && other != name
+        {
+            sometimes!(CopyDiverged);
+            self.mark_broken(Fault::Foreign(format!("found {other}, expected {name}")));
+            return;
+        }
+        self.apply_state.has_identity = named.is_some();
+        let (index, base) = (position.index, self.raft.snapshot().index);
+        if index < base {
+            let reason = format!(
+                "the copy ends at entry {index}, but the log is compacted up to entry {base}"
+            );
+            self.mark_broken(Fault::Conflict { at: position, reason });
+            return;
+        }
+        let last = self.raft.last_index();
+        let alone = self.raft.membership().voters().into_iter().eq([self.raft.node()]);
+        if index > last && alone && !self.raft.abstains() {
+            // No peer can supply the missing entries, and new entries would reuse their indexes.
+            // Also prevent an older copy from replacing this one.
+            self.restore.min_replacement_index = index;
+            let reason = format!(
+                "the copy is ahead of the log, which ends at entry {last}; the data directory may \
+                 have been copied while in use. See `quorate recover --help` to continue from the \
+                 copies"
+            );
+            self.mark_broken(Fault::Conflict { at: position, reason });
+            return;
+        }
+        let lost = faults::active(faults::Fault::SessionsLostInSnapshot)
+            && self.generation > Some(Generation(1));
+        match SessionTable::load(if lost { &[] } else { notes }) {
+            Some(sessions) => self.sessions = sessions,
+            None => {
+                let reason = "its session records were written by a newer version".to_owned();
+                self.mark_broken(Fault::Unreadable { at: position, reason });
+                return;
+            }
+        }
+        self.copy = CopyState::Open;
+        self.open_since = self.now;
+        let state = &mut self.apply_state;
+        (state.position, state.opened) = (position, position);
+        // The opened content may exist only in the page cache. Count as durable only what was
+        // synced earlier, including compacted entries: compaction never passes the sync point.
+        let base = self.raft.snapshot();
+        if state.synced.index < base.index {
+            state.synced = Position { index: base.index, term: base.term };
+        }
+        if state.synced.index > index {
+            state.synced = position;
+        }
+        state.applied = index;
+        self.raft.learn_committed(index, position.term);
+        // The copy may be ahead of the log. Its last entry is then checked once the log has it.
+        let state = &mut self.apply_state;
+        state.next = index.min(self.raft.commit()).next();
+        if let Some(term) = self.committed_term(index).filter(|term| *term != position.term) {
+            self.mark_diverged(position, term);
+        }
+    }
+
+    /// The term of a *committed* entry, or of the log's snapshot index.
+    pub(super) fn committed_term(&self, index: Index) -> Option<Term> {
+        self.raft.term_at(index).filter(|_| index <= self.raft.commit())
+    }
+
+    /// Marks the copy as broken because the log has a different entry at the copy's `position`.
+    fn mark_diverged(&mut self, position: Position, term: Term) {
+        sometimes!(CopyDiverged);
+        let reason = format!("the log has an entry of term {term} at this index");
+        self.mark_broken(Fault::Conflict { at: position, reason });
+    }
+
+    /// Submits newly committed entries to the engine.
+    pub(super) fn apply_committed(&mut self) {
+        if self.copy == CopyState::Open {
+            let Position { index, term } = self.apply_state.position;
+            self.raft.learn_committed(index, term);
+        }
+        self.raft.skip_committed();
+        // Discard any snapshot that Raft restored. It affects only the log; the copy lags until a
+        // full sync replaces it.
+        self.raft.take_restored();
+        self.take_fetched();
+        self.apply_state.delaying = self.should_delay_apply();
+        while !self.apply_state.delaying
+            && self.copy == CopyState::Open
+            && self.apply_state.next <= self.raft.commit()
+            && self.apply_state.pending_calls.len() < self.limits.calls_max
+            && !self.apply_state.is_executing()
+        {
+            if !self.submit_next() {
+                break;
+            }
+        }
+        self.sync_if_due();
+        let only_executes =
+            self.apply_state.pending_calls.len() == 1 && self.apply_state.is_executing();
+        if only_executes {
+            self.skip_empty_entries();
+        }
+        if (only_executes || self.apply_state.pending_calls.is_empty())
+            && self.copy == CopyState::Open
+        {
+            self.apply_state.applied =
+                self.apply_state.applied.max(self.apply_state.next.previous());
+        }
+    }
+
+    /// Skips entries without content, which need no engine call. Otherwise reads, which wait for
+    /// the commit index, would be blocked by a long-running batch.
+    fn skip_empty_entries(&mut self) {
+        while self.apply_state.next <= self.raft.commit()
+            && let Some(entry) = self.raft.entry(self.apply_state.next)
+            && !matches!(entry.payload, Payload::Data(_))
+        {
+            self.apply_state.next = self.apply_state.next.next();
+        }
+    }
+
+    /// Whether to delay committed entries for batching. Never on the leader, or while a read waits.
+    fn should_delay_apply(&self) -> bool {
+        let some = self.apply_state.next <= self.raft.commit();
+        let many = self.apply_state.next.0 + DELAYED_ENTRIES_MAX <= self.raft.commit().0;
+        let early = self.now < self.apply_state.last_submit + APPLY_DELAY_MAX;
+        some && !many && early && !self.raft.is_leader() && !self.reads.has_pending()
+    }
+
+    /// Requests a sync if one is due, which allows the log to be compacted. The sync directly
+    /// follows the last submitted call and never runs inside a transaction, because SQLite can
+    /// restart its WAL only before the next transaction begins.
+    fn sync_if_due(&mut self) {
+        if self.writer.open.is_some()
+            || self.writer.interactive.is_some()
+            || self.apply_state.is_executing()
+        {
+            return;
+        }
+        let (state, every) = (&self.apply_state, self.limits.sync_after);
+        let behind = state.submitted_index().0 - state.synced.index.0;
+        let sync_pending =
+            state.pending_calls.iter().any(|call| matches!(call, PendingEngineCall::Sync));
+        let heavy = state.unsynced_bytes >= self.limits.sync_after_bytes;
+        let failed = self.backoff.sync_failed();
+        let due = behind >= every || ((heavy || self.sealed || failed) && behind > 0);
+        if self.copy == CopyState::Open && due && !sync_pending {
+            self.apply_state.unsynced_bytes = 0;
+            self.apply_state.pending_calls.push_back(PendingEngineCall::Sync);
+            self.call(EngineCallKind::Sync);
+        }
+    }
+
+    /// Collects entries that were read back from disk.
+    fn take_fetched(&mut self) {
+        match self.raft.take_fetched() {
+            Some(Ok(entries)) => self.apply_state.fetched = entries.into(),
+            Some(Err(UnreadableEntry { index })) if self.copy == CopyState::Open => {
+                let at = Position { index, term: self.raft.term_at(index).unwrap_or_default() };
+                let reason = "the entry cannot be read from disk".to_owned();
+                self.restore.min_replacement_index = index;
+                self.mark_broken(Fault::Unreadable { at, reason });
+            }
+            Some(Err(UnreadableEntry { index })) if self.broken().is_some() => {
+                self.recovery.skip_unreadable(index);
+            }
+            Some(Err(_)) | None => {}
+        }
+    }
+
+    /// The payload of a committed entry; `NotNeeded` if it is not in memory.
+    pub(super) fn payload(&mut self, index: Index) -> Option<Payload> {
+        if let Some(entry) = self.raft.entry(index) {
+            self.apply_state.fetched.clear();
+            return Some(entry.payload.clone());
+        }
+        while self.apply_state.fetched.front().is_some_and(|entry| entry.index < index) {
+            self.apply_state.fetched.pop_front();
+        }
+        let first = self.apply_state.fetched.front().filter(|entry| entry.index == index)?;
+        Some(first.payload.clone())
+    }
+
+    /// Submits the next entry or group of entries. Returns false if the caller must stop, because
+    /// an entry is being read from disk or a restore entry was reached.
+    fn submit_next(&mut self) -> bool {
+        let mut apply: Vec<Effect> = Vec::new();
+        let mut metadata = BTreeMap::new();
+        let (mut bytes, limits) = (0, self.limits);
+        let mut in_memory = true;
+        while self.apply_state.next <= self.raft.commit() && apply.len() < limits.apply_max {
+            let index = self.apply_state.next;
+            let base = self.raft.snapshot().index;
+            let Some(term) = self.raft.term_at(index).filter(|_| index > base) else {
+                let at = self.apply_state.position;
+                let reason = format!("entry {index} is no longer in the log");
+                self.mark_broken(Fault::Conflict { at, reason });
+                return true;
+            };
+            let at = Position { index, term };
+            if index == self.apply_state.opened.index && at != self.apply_state.opened {
+                self.mark_diverged(self.apply_state.opened, at.term);
+                return true;
+            }
+            if index <= self.apply_state.opened.index {
+                self.apply_state.next = index.next();
+                continue;
+            }
+            if self.writer.open.as_ref().is_some_and(|open| open.at == at) {
+                if apply.is_empty() {
+                    self.apply_state.next = index.next();
+                    self.commit_open();
+                }
+                break;
+            }
+            let Some(payload) = self.payload(index) else {
+                in_memory = false;
+                self.raft.fetch(index, limits.apply_bytes_max);
+                break;
+            };
+            let Payload::Data(data) = payload else {
+                self.apply_state.next = index.next();
+                continue;
+            };
+            let (records, effects) = match entry::decode(&data) {
+                Some(EntryContent::Effects(records, effects)) => (records, effects),
+                // Apply the entries collected so far first.
+                Some(EntryContent::Mark(_) | EntryContent::Restore(_)) if !apply.is_empty() => {
+                    break;
+                }
+                Some(EntryContent::Restore(stage)) => {
+                    self.on_restore_entry(at, stage);
+                    return false;
+                }
+                Some(EntryContent::Mark(mark)) => {
+                    self.on_mark_entry(mark);
+                    self.apply_state.next = index.next();
+                    continue;
+                }
+                None => {
+                    let reason = "the entry was written by a newer version".to_owned();
+                    self.mark_broken(Fault::Unreadable { at, reason });
+                    return true;
+                }
+            };
+            let full = bytes + effects.len() > limits.apply_bytes_max;
+            if !apply.is_empty() && (full || self.recovery.starts_batch(index)) {
+                break;
+            }
+            // A different entry was committed, so the open batch must be rolled back.
+            self.rollback_open();
+            bytes += effects.len();
+            self.apply_state.unsynced_bytes += effects.len() as u64;
+            if !faults::active(faults::Fault::SessionsLostInDelta) {
+                self.sessions.apply(at, &records, &mut metadata);
+            }
+            apply.push(Effect { at, effects });
+            self.apply_state.next = index.next();
+        }
+        if let Some(last) = apply.last() {
+            let (at, through) = (last.at, self.apply_state.next.previous());
+            self.apply_state.last_submit = self.now;
+            self.apply_state.pending_calls.push_back(PendingEngineCall::Apply { at, through });
+            let metadata = self.metadata_records(metadata);
+            self.call(EngineCallKind::Apply(apply, metadata));
+        }
+        in_memory
+    }
+
+    /// Commits the open batch in SQLite and acknowledges it. The Raft commit is what counts: if the
+    /// SQLite commit fails, the copy is reopened and applies the entry from the log.
+    fn commit_open(&mut self) {
+        let Some(batch) = self.writer.open.take() else { return };
+        self.apply_state.unsynced_bytes += batch.bytes;
+        let (at, mut metadata) = (batch.at, BTreeMap::new());
+        self.sessions.apply(at, &batch.records, &mut metadata);
+        if batch.is_open() {
+            self.apply_state.pending_calls.push_back(PendingEngineCall::Commit { at });
+            let metadata = self.metadata_records(metadata);
+            self.call(EngineCallKind::Commit(at, metadata));
+        } else {
+            let effects = Bytes::new();
+            self.apply_state
+                .pending_calls
+                .push_back(PendingEngineCall::Apply { at, through: at.index });
+            let metadata = self.metadata_records(metadata);
+            self.call(EngineCallKind::Apply(vec![Effect { at, effects }], metadata));
+        }
+        self.on_batch_committed(batch);
+    }
+
+    /// The metadata records to write with the next entry, plus the copy's identity if it is
+    /// missing.
+    fn metadata_records(&mut self, metadata: BTreeMap<u64, Bytes>) -> Vec<MetadataRecord> {
+        let unnamed = !std::mem::replace(&mut self.apply_state.has_identity, true);
+        let name = self.identity.as_ref().filter(|_| unnamed).map(CopyIdentity::to_record);
+        name.into_iter()
+            .chain(metadata.into_iter().map(|(key, value)| MetadataRecord { key, value }))
+            .collect()
+    }
+
+    /// Handles a completed commit, apply or rollback.
+    pub(super) fn on_call_completed(&mut self) {
+        match self.apply_state.pending_calls.pop_front() {
+            Some(PendingEngineCall::Commit { at }) => {
+                (self.apply_state.position, self.apply_state.applied) = (at, at.index);
+                self.write_fault = None;
+            }
+            Some(PendingEngineCall::Apply { at, through }) => {
+                (self.apply_state.position, self.apply_state.applied) = (at, through);
+                self.write_fault = None;
+            }
+            Some(PendingEngineCall::Rollback) => return,
+            _ => unreachable!("engine responses arrive in call order"),
+        }
+        self.backoff.record_progress(false);
+    }
+
+    pub(super) fn on_synced(&mut self, position: Position) {
+        if !matches!(self.apply_state.pending_calls.pop_front(), Some(PendingEngineCall::Sync)) {
+            unreachable!("engine responses arrive in call order");
+        }
+        self.apply_state.synced = position;
+        self.backoff.record_progress(true);
+    }
+
+    /// Handles an engine failure. No later call was run. A failed commit may still have taken
+    /// effect, which the position reveals when the copy is reopened.
+    pub(super) fn on_failed(&mut self, fault: Fault) {
+        let syncing =
+            matches!(self.apply_state.pending_calls.front(), Some(PendingEngineCall::Sync));
+        let wait =
+            self.backoff.record_failure(self.now, &fault, syncing, self.limits.reopen_backoff);
+        if self.copy == CopyState::Open {
+            let now = self.now;
+            self.write_fault.get_or_insert_with(|| (now, fault.clone())).1 = fault.clone();
+        }
+        let retry = self.record_apply_failure(&fault);
+        self.abandon_pending_calls();
+        match fault {
+            _ if retry => self.copy = CopyState::Closed { until: self.now },
+            Fault::Full(_) | Fault::Io(_) | Fault::Misuse { .. } => {
+                self.copy = CopyState::Closed { until: self.now + wait };
+            }
+            Fault::Missing(_)
+            | Fault::Corrupt(_)
+            | Fault::Conflict { .. }
+            | Fault::Foreign(_)
+            | Fault::Unreadable { .. } => {
+                self.copy = CopyState::Broken(fault);
+            }
+        }
+    }
+
+    pub(super) fn mark_broken(&mut self, fault: Fault) {
+        self.apply_state.epoch += 1;
+        self.abandon_pending_calls();
+        self.copy = CopyState::Broken(fault);
+    }
+
+    /// Drops all calls in flight. Appended batches wait for their entries to be resolved, and
+    /// writes that were not appended are requeued.
+    pub(super) fn abandon_pending_calls(&mut self) {
+        self.apply_state.fetched.clear();
+        self.forget_interactive("the owner had to reopen its copy");
+        for call in std::mem::take(&mut self.apply_state.pending_calls) {
+            match call {
+                PendingEngineCall::Execute { writes, .. } => self.requeue(writes),
+                // A pending commit is already in the log and will be applied from there.
+                PendingEngineCall::Open
+                | PendingEngineCall::Begin(_)
+                | PendingEngineCall::Step(..)
+                | PendingEngineCall::Commit { .. }
+                | PendingEngineCall::Apply { .. }
+                | PendingEngineCall::Rollback
+                | PendingEngineCall::Sync => {}
+            }
+        }
+        if let Some(batch) = self.writer.open.take() {
+            self.mark_unresolved(batch);
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Log retention and compaction.
+//!
+//! An entry can be compacted only after it is durable in this node's copy; otherwise the copy could
+//! not be recovered after a crash. Beyond that, entries are retained for peers: by size and age for
+//! servers that may return, for members that are catching up, and through *holds* for snapshot
+//! transfers in flight. A peer that needs compacted entries gets a full sync, so retention for
+//! peers affects only cost.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use super::types::SessionRecords;
+use super::{Shard, entry};
+use crate::faults;
+use crate::faults::Fault;
+use crate::ids::{Index, NodeId};
+use crate::marks::sometimes;
+use crate::raft::Raft;
+use crate::time::Time;
+
+/// The log is compacted in steps of this fraction of the retained size or age.
+const COMPACTION_STEPS: u32 = 16;
+/// Total bytes that all logs on a node retain for lagging peers. Without this limit, thousands of
+/// small databases would fill every server's disk at about the same time.
+const NODE_RETAIN_BYTES: u64 = 4 << 30;
+
+/// An index up to which the log could be compacted.
+#[derive(Clone, Copy, Debug)]
+struct CompactionPoint {
+    index: Index,
+    /// [`Raft::appended_bytes`] at that index.
+    bytes: u64,
+    /// When the log ended at that index, or the startup time for older entries.
+    at: Time,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RetentionHold {
+    index: Index,
+    until: Time,
+}
+
+/// Candidate compaction points, and the holds that prevent compaction.
+#[derive(Debug)]
+pub(super) struct LogRetention {
+    points: VecDeque<CompactionPoint>,
+    holds: BTreeMap<NodeId, RetentionHold>,
+}
+
+impl LogRetention {
+    pub(super) fn new(raft: &Raft, now: Time) -> Self {
+        // The sizes of existing entries are unknown, so assume that they are equal.
+        let (base, last) = (raft.snapshot().index.0, raft.last_index().0);
+        let bytes = raft.appended_bytes();
+        let steps = u64::from(COMPACTION_STEPS) * 4;
+        let point = |step: u64| CompactionPoint {
+            index: Index(base + fraction(last - base, step, steps)),
+            bytes: fraction(bytes, step, steps),
+            at: now,
+        };
+        Self { points: (1..=steps).map(point).collect(), holds: BTreeMap::new() }
+    }
+
+    /// The latest point that is at least `bytes` before `end` and satisfies `old`.
+    fn latest_point_before(&self, end: u64, bytes: u64, old: impl Fn(Time) -> bool) -> Index {
+        let far = |point: &&CompactionPoint| end - point.bytes >= bytes && old(point.at);
+        // The first point is the farthest and oldest, so if it does not qualify, none does.
+        if self.points.front().filter(far).is_none() {
+            return Index::ZERO;
+        }
+        self.points.iter().rev().find(far).map_or(Index::ZERO, |point| point.index)
+    }
+}
+
+fn fraction(whole: u64, step: u64, steps: u64) -> u64 {
+    u64::try_from(u128::from(whole) * u128::from(step) / u128::from(steps)).unwrap_or(whole)
+}
+
+impl Shard {
+    /// Retains the entries after `index` until `until` for a snapshot transfer to `peer`, replacing
+    /// its previous hold. Returns false if they are already compacted or there are too many holds.
+    pub fn hold_log(&mut self, now: Time, peer: NodeId, index: Index, until: Time) -> bool {
+        let holds = &mut self.retention.holds;
+        holds.retain(|_, hold| hold.until > now);
+        let has_capacity = holds.len() < self.limits.holds_max || holds.contains_key(&peer);
+        if !has_capacity || index < self.raft.snapshot().index {
+            sometimes!(RetentionRefused);
+            return false;
+        }
+        holds.insert(peer, RetentionHold { index, until });
+        true
+    }
+
+    /// Releases the hold for `peer`.
+    pub fn release_log_hold(&mut self, peer: NodeId) {
+        self.retention.holds.remove(&peer);
+    }
+
+    /// Advances the copy's position to at least `index` by proposing an empty batch, if necessary.
+    ///
+    /// A peer that cannot get the entries up to `index` from any log needs a copy at that position.
+    /// If the last of those entries have no content (membership changes, for example), no copy
+    /// reaches the position until something else is written.
+    pub fn advance_copy_position(&mut self, now: Time, index: Index) {
+        self.now = now;
+        let (applied, copy_index) = (self.apply_state.applied, self.apply_state.position.index);
+        let idle = self.writer.open.is_none() && self.writer.interactive.is_none();
+        let all = applied == self.raft.last_index() && self.is_open() && idle;
+        if all && copy_index < index && index <= applied && self.raft.is_established_leader() {
+            sometimes!(UnreadableEntrySkipped);
+            let empty_batch = entry::encode(&SessionRecords::default(), &Bytes::new());
+            // If the proposal fails, the peer will ask again.
+            let _proposed = self.raft.propose(empty_batch);
+        }
+        self.drive();
+    }
+
+    /// Compacts entries that are no longer needed, in large steps.
+    pub(super) fn compact_log(&mut self) {
+        self.record_compaction_point();
+        let base = self.raft.snapshot().index;
+        let first = self.retention.points.front().map(|point| point.index);
+        if first.is_none_or(|first| first > self.local_compaction_limit()) {
+            return;
+        }
+        // A new leader does not know its followers' progress yet.
+        if self.raft.is_leader() && self.now.since(self.role_since) < self.limits.grace_period {
+            return;
+        }
+        let cut = self.local_compaction_limit().min(self.peer_compaction_limit());
+        if first.is_none_or(|first| first > cut) {
+            return;
+        }
+        let Some(point) = self.retention.points.iter().rev().find(|point| point.index <= cut)
+        else {
+            return;
+        };
+        let index = point.index;
+        self.retention.points.retain(|point| point.index > index);
+        if index > base {
+            self.raft.compact_to(index);
+        }
+    }
+
+    fn record_compaction_point(&mut self) {
+        let (now, limits) = (self.now, self.limits);
+        let step = (self.retain_bytes() / u64::from(COMPACTION_STEPS)).max(1);
+        let (index, bytes) = (self.raft.last_index(), self.raft.appended_bytes());
+        let points = &mut self.retention.points;
+        // Drop the points whose entries were truncated.
+        while points.back().is_some_and(|point| point.index > index) {
+            points.pop_back();
+        }
+        let due = points.back().is_none_or(|last| {
+            let many = bytes - last.bytes >= step;
+            index > last.index
+                && (many || now.since(last.at) >= limits.retain_age / COMPACTION_STEPS)
+        });
+        if due && index > self.raft.snapshot().index {
+            points.push_back(CompactionPoint { index, bytes, at: now });
+        }
+    }
+
+    /// The minimum number of bytes to retain, reduced when many shards share the disk.
+    fn retain_bytes(&self) -> u64 {
+        let share = NODE_RETAIN_BYTES / self.policy.local_shard_count.max(1) as u64;
+        self.limits.retain_bytes.min(share)
+    }
+
+    /// The index up to which this node's own copy no longer needs the log.
+    fn local_compaction_limit(&self) -> Index {
+        let synced = match faults::active(Fault::CompactedPastSynced) {
+            true => self.apply_state.applied,
+            false => self.apply_state.synced.index,
+        };
+        synced.min(self.apply_state.applied).min(self.raft.commit())
+    }
+
+    /// The index up to which no entry is retained for a peer.
+    fn peer_compaction_limit(&mut self) -> Index {
+        let (now, limits, retain_bytes) = (self.now, self.limits, self.retain_bytes());
+        let end = self.raft.appended_bytes();
+        let base = self.raft.snapshot().index;
+        let retain = &mut self.retention;
+        retain.holds.retain(|_, hold| hold.until > now);
+        let excess = retain.latest_point_before(end, limits.retain_bytes_max, |_| true);
+        let old = |at: Time| now.since(at) >= limits.retain_age;
+        let retained = retain.latest_point_before(end, retain_bytes, old);
+        // A peer that is behind the compacted prefix or the size limit gets a full sync instead.
+        let catching_up =
+            self.raft.active_match_indexes(now).filter(|index| *index >= base.max(excess));
+        let cut = catching_up.fold(retained.max(excess), Index::min);
+        retain.holds.values().fold(cut.max(excess), |cut, hold| cut.min(hold.index))
+    }
+}

@@ -1,0 +1,95 @@
+//! Detects an engine that stops responding because its disk or thread hangs.
+//!
+//! The owner of such a copy cannot write, although its Raft log may still work. It is treated like
+//! an owner with a full disk: it reports a write fault, transfers leadership, and does not take it
+//! back until the engine responds. The transactions being executed are in no log, so clients can
+//! safely retry them elsewhere.
+
+use std::time::Duration;
+
+use super::apply::PendingEngineCall;
+use super::{CopyState, Shard, ShardError};
+use crate::engine::Fault;
+use crate::marks::sometimes;
+use crate::time::Time;
+
+/// A call that takes longer than this is considered stalled. Twice the transaction time limit.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// A copy whose apply call takes longer than this is a poor choice of owner. It is not broken:
+/// building an index takes as long on a follower as it did on the owner.
+const SLOW_APPLY_THRESHOLD: Duration = Duration::from_secs(2);
+
+impl Shard {
+    /// Checks whether the engine is slow or stalled.
+    pub(super) fn detect_engine_stall(&mut self) {
+        let now = self.now;
+        if self.apply_state.pending_calls.is_empty() {
+            self.reset_stall_timer();
+        }
+        self.apply_state.slow_until =
+            self.apply_state.slow_until.filter(|index| self.apply_state.applied < *index);
+        if self.apply_state.slow_until.is_none() && self.has_slow_apply_call(now) {
+            self.apply_state.slow_until = Some(self.raft.commit());
+        }
+        let waited = now.since(self.apply_state.last_response.max(self.may_run_until()));
+        let stalled =
+            self.copy == CopyState::Open && waited >= STALL_TIMEOUT && !self.is_applying();
+        if !stalled || self.apply_state.stalled || !self.raft.is_leader() {
+            return;
+        }
+        sometimes!(EngineStalled);
+        self.apply_state.stalled = true;
+        let waited = now.since(self.apply_state.last_response).as_secs();
+        let reason = format!("the SQL engine has not responded for {waited} s");
+        self.write_fault.get_or_insert((now, Fault::Io(reason)));
+    }
+
+    /// Whether the copy is busy with slow apply calls, so that another server should own the shard
+    /// if possible. Stays true between two such calls.
+    #[must_use]
+    pub fn is_apply_slow(&self, now: Time) -> bool {
+        self.apply_state.slow_until.is_some() || self.has_slow_apply_call(now)
+    }
+
+    fn is_applying(&self) -> bool {
+        matches!(self.apply_state.pending_calls.front(), Some(PendingEngineCall::Apply { .. }))
+    }
+
+    fn has_slow_apply_call(&self, now: Time) -> bool {
+        // A failing copy is reopened and reported through its write fault instead.
+        let at_work =
+            self.is_applying() && self.copy == CopyState::Open && self.write_fault.is_none();
+        at_work && now.since(self.apply_state.last_response) >= SLOW_APPLY_THRESHOLD
+    }
+
+    /// An indivisible statement may run until its request's deadline, which can be an hour away.
+    fn may_run_until(&self) -> Time {
+        match self.apply_state.pending_calls.front() {
+            Some(PendingEngineCall::Execute { writes, .. }) => match &writes[..] {
+                [write] if write.transaction.is_indivisible() => write.deadline,
+                _ => Time::ZERO,
+            },
+            _ => Time::ZERO,
+        }
+    }
+
+    /// Records that the engine has completed a call or is idle.
+    pub(super) fn reset_stall_timer(&mut self) {
+        (self.apply_state.last_response, self.apply_state.stalled) = (self.now, false);
+    }
+
+    /// Fails the requests that the engine is executing. They are not in the log, and are rolled
+    /// back when the engine responds.
+    pub(super) fn fail_executing(&mut self, error: &ShardError) {
+        let mut running = Vec::new();
+        for call in &mut self.apply_state.pending_calls {
+            if let PendingEngineCall::Execute { writes, .. } = call {
+                running.append(writes);
+            }
+        }
+        for write in running {
+            self.record_rolled_back(&write);
+            self.fail(write.id, error.clone());
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Engines that stop responding.
+
+use std::time::Duration;
+
+use super::world::*;
+use crate::marks::reaches;
+use crate::shard::*;
+
+#[test]
+fn stalled_owner_steps_down_until_its_engine_responds() {
+    reaches!(EngineStalled);
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    world.run(200);
+    let caught = world.write(owner, insert(1));
+    world.run_but(15_000, &[owner]);
+    assert_eq!(
+        (world.owner(), world.shard(owner).blocked_reason()),
+        (Some(owner), None),
+        "not considered stalled yet"
+    );
+    world.run_but(7000, &[owner]);
+    let next = world.owner().expect("a new owner");
+    assert_ne!(next, owner);
+    let error = world.error(caught);
+    assert!(matches!(error, ShardError::NotOwner { .. }), "{error:?}");
+    let id = world.write(next, insert(2));
+    world.run_but(1000, &[owner]);
+    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    let reason = world.shard(owner).blocked_reason().expect("the copy is blocked");
+    assert!(reason.contains("has not responded"), "{reason}");
+    world.run(1000);
+    assert_eq!(world.shard(owner).blocked_reason(), None);
+    assert_eq!(world.keys(owner), [2].into(), "the stalled write is rolled back");
+}
+
+#[test]
+fn long_ddl_is_not_a_stall_before_its_deadline() {
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    world.run(200);
+    let index = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
+    world.send_within(owner, index, WriteKind::Plain, Duration::from_secs(60));
+    world.run_but(75_000, &[owner]);
+    assert_eq!((world.owner(), world.shard(owner).blocked_reason()), (Some(owner), None));
+    world.run_but(7000, &[owner]);
+    assert_ne!(world.owner().expect("a new owner"), owner);
+}
+
+/// Building an index takes as long on the followers as it did on the owner.
+#[test]
+fn slow_apply_on_a_new_owner_is_not_a_fault() {
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    world.run(200);
+    let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
+    let index = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
+    world.run_but(1000, &others);
+    assert!(matches!(world.replies[&index], Reply::Done { .. }));
+    world.kill(owner, usize::MAX, false);
+    world.run_but(30_000, &others);
+    let now = world.now;
+    for other in others {
+        assert_eq!(world.shard(other).blocked_reason(), None);
+        assert!(
+            world.shard(other).is_apply_slow(now),
+            "another server should own the shard if possible"
+        );
+    }
+}
+
+#[test]
+fn stalled_owner_without_a_successor_fails_waiting_requests() {
+    reaches!(EngineStalled);
+    let (mut world, owner) = World::with_owner(&[A]);
+    world.run(200);
+    let running = world.write(owner, insert(1));
+    world.run_but(20_500, &[owner]);
+    let waiting = world.write(owner, insert(2));
+    world.run_but(1000, &[owner]);
+    for id in [running, waiting] {
+        let error = world.error(id);
+        assert!(matches!(error, ShardError::Unavailable(_)), "{error:?}");
+    }
+    world.run(1000);
+    assert_eq!(world.keys(owner), [].into(), "the failed writes are not applied");
+    let id = world.write(owner, insert(3));
+    world.run(100);
+    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies.get(&id));
+}

@@ -1,0 +1,529 @@
+//! Node-to-node packets and discovery datagrams, and their codec.
+//!
+//! Decoding is safe on untrusted input. A packet is limited to [`PACKET_BYTES_MAX`] and a datagram
+//! to [`DATAGRAM_BYTES_MAX`], and the decoder never reserves more elements than the input could
+//! contain. Input with trailing bytes is rejected.
+
+mod kind;
+mod merge;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::configuration::{
+    Absorption, Addresses, ConfigCommand, Configuration, ImportAttempt, ImportReservation,
+    Rejection,
+};
+use crate::engine::Transaction;
+use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
+use crate::node::LocalPeers;
+pub use crate::packet_kind::PacketKind;
+use crate::protocol::SqliteVersion;
+use crate::raft::{AckWatermark, Body, Message, size_of_entry};
+use crate::shard::{HashResult, Reply, SqlKind, VerifyMark};
+use crate::stats::NodeStats;
+use crate::transfer::{CopyMessage, CopyReport};
+pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
+
+/// Maximum packet size, in bytes.
+pub const PACKET_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Initial encoding buffer size. Enough for nearly all packets, not counting log entries.
+const PACKET_BYTES_TYPICAL: usize = 256;
+/// Maximum datagram size, in bytes. Fits in one Ethernet frame.
+pub const DATAGRAM_BYTES_MAX: usize = 1200;
+/// The prefix of every datagram. The last byte is the format version.
+pub const DATAGRAM_MAGIC: [u8; 4] = *b"QRT\x01";
+/// Maximum number of [`LastHeard`] records in one packet.
+pub const HEARD_MAX: usize = 256;
+
+/// Maximum number of messages in a [`Packet::Logs`], and of logs in a [`Packet::AckWatermarks`].
+pub const LOGS_MAX: usize = 256;
+
+/// Maximum number of reports in a [`Packet::Copies`].
+pub const COPIES_MAX: usize = 256;
+
+/// Maximum number of reports in a [`Packet::SqliteVersions`].
+pub const VERSIONS_MAX: usize = 256;
+
+/// A message on an authenticated link. The sender's [`NodeId`] is known from the handshake.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum Packet {
+    /// The first packet in each direction.
+    Hello(Hello),
+    /// The sender has durably recorded the receiver's incarnation, and now accepts its packets.
+    Welcome {
+        /// The recorded incarnation.
+        incarnation: Incarnation,
+    },
+    /// The sender has found, from the receiver's records, that its own data directory was restored
+    /// or cloned. It stops after this packet.
+    Stale(StaleReason),
+    /// The sender's status. Sent after the hello and on every change.
+    PeerInfo(PeerInfo),
+    /// A Raft message.
+    Raft {
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
+        cluster: ClusterId,
+        /// The log.
+        log: LogId,
+        /// The message.
+        message: Message,
+    },
+    /// A keepalive, which also reports the nodes that the sender has heard from.
+    Alive {
+        /// At most [`HEARD_MAX`] records.
+        heard: Vec<LastHeard>,
+    },
+    /// A request to the coordinator. Gets one response, unless the link is lost.
+    Request {
+        /// Echoed in the response.
+        id: u64,
+        /// The request.
+        request: Request,
+    },
+    /// The response to a [`Packet::Request`].
+    Response {
+        /// The request's ID.
+        id: u64,
+        /// The response.
+        response: Response,
+    },
+    /// Small Raft messages of several logs, coalesced in order.
+    Logs {
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
+        cluster: ClusterId,
+        /// At most [`LOGS_MAX`].
+        messages: Vec<(LogId, Message)>,
+    },
+    /// A transaction for the receiver's copy of a shard. Gets one response, unless the link is
+    /// lost.
+    Sql {
+        /// Echoed in the response.
+        id: u64,
+        /// The shard's log.
+        log: LogId,
+        /// The statements to run.
+        transaction: Transaction,
+        /// The operation, including a read's consistency level.
+        kind: SqlKind,
+        /// The request's remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// A message of a snapshot transfer.
+    Copy {
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
+        cluster: ClusterId,
+        /// The shard's log.
+        log: LogId,
+        /// The message.
+        message: CopyMessage,
+    },
+    /// Status updates for the sender's copies.
+    Copies {
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
+        cluster: ClusterId,
+        /// By log; at most [`COPIES_MAX`].
+        copies: Vec<(LogId, CopyReport)>,
+    },
+    /// The response to a [`Packet::Sql`].
+    SqlReply {
+        /// The request's ID.
+        id: u64,
+        /// The result.
+        reply: Reply,
+    },
+    /// Requests the content hash of the receiver's copy at a verification mark that will appear in
+    /// the shard's log. Gets at most one response.
+    Verify {
+        /// The shard's log.
+        log: LogId,
+        /// The verification mark.
+        mark: VerifyMark,
+        /// How long the sender waits for the response, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// The response to a [`Packet::Verify`].
+    Verified {
+        /// The shard's log.
+        log: LogId,
+        /// The verification mark.
+        mark: VerifyMark,
+        /// The hash of the sender's copy at the mark, or why there is none.
+        hashed: HashResult,
+    },
+    /// Requests the receiver's statistics. Gets at most one response.
+    StatsRequest {
+        /// Echoed in the response.
+        id: u64,
+    },
+    /// The response to a [`Packet::StatsRequest`].
+    StatsResponse {
+        /// The request's ID.
+        id: u64,
+        /// The sender's statistics.
+        stats: Box<NodeStats>,
+    },
+    /// The sender's cluster configuration, relayed to a removed server that shards may still need.
+    RelayedConfig(Box<Configuration>),
+    /// The committed positions that the receiver has acknowledged, in logs that the sender has led
+    /// since it started. Precedes [`Packet::Welcome`]. A receiver whose logs end earlier has lost
+    /// data.
+    AckWatermarks {
+        /// The sender's cluster.
+        cluster: ClusterId,
+        /// By log; at most [`LOGS_MAX`].
+        logs: Vec<(LogId, AckWatermark)>,
+    },
+    /// The members that run on the same host as both sender and receiver.
+    LocalPeers(LocalPeers),
+    /// The SQLite versions of the sender and the servers it knows. Precedes [`Packet::Welcome`].
+    SqliteVersions(Vec<VersionReport>),
+    /// Asks whether a change has taken effect on the receiver. Answered only if it has.
+    Barrier {
+        /// Repeated in the answer.
+        id: u64,
+        /// The configuration version that must be applied.
+        version: ConfigVersion,
+        /// The additional condition.
+        scope: BarrierScope,
+    },
+    /// The condition of a [`Packet::Barrier`] holds on the sender.
+    BarrierReached {
+        /// The id of the barrier.
+        id: u64,
+    },
+    /// A step in merging two clusters that both hold databases.
+    Merge(MergeMessage),
+}
+
+/// The condition that a barrier waits for in addition to a configuration version.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum BarrierScope {
+    /// No additional condition.
+    Configuration,
+    /// Every log has made the voter and leader changes that are currently possible.
+    Membership,
+    /// Every shard of the named database has its owner and serves requests.
+    Database(String),
+    /// A shard serves requests, and reads observe an entry.
+    Entry {
+        /// The shard's log.
+        log: LogId,
+        /// The index of the entry.
+        index: Index,
+    },
+}
+
+/// The SQLite version of one incarnation of a server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VersionReport {
+    /// The server.
+    pub node: NodeId,
+    /// The [`Incarnation::number`] of the process, which orders reports about one server.
+    pub incarnation: u64,
+    /// Its SQLite version.
+    pub version: SqliteVersion,
+}
+
+/// When the sender last heard from a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LastHeard {
+    /// The node.
+    pub node: NodeId,
+    /// Time since the last contact, in milliseconds.
+    pub age_ms: u32,
+}
+
+/// The first packet in each direction of a link.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Hello {
+    /// The sender's name.
+    pub name: String,
+    /// The sender's current incarnation, which is already durable.
+    pub incarnation: Incarnation,
+    /// The sender's latest incarnations, oldest first and including the current one; at most
+    /// [`Hello::RECENT_MAX`]. If the receiver remembers a conflicting one, the sender's data
+    /// directory was restored or cloned.
+    pub recent: Vec<Incarnation>,
+    /// The latest incarnation of the *receiver* that the sender knows, or one that the receiver's
+    /// hello contradicts. If the receiver does not recognize it, its data directory was restored or
+    /// cloned.
+    pub remembered: Option<Incarnation>,
+    /// The last index of the sender's configuration log.
+    pub last_index: Index,
+    /// The sender's term in the configuration log.
+    pub term: Term,
+    /// The position that the receiver has acknowledged in the configuration log. If its log ends
+    /// earlier, it has lost data.
+    pub acknowledged: Option<Acknowledged>,
+    /// The sender's addresses.
+    pub addresses: Addresses,
+}
+
+impl Hello {
+    /// Maximum number of incarnations in a hello. Only the sender itself can check older ones.
+    pub const RECENT_MAX: usize = 32;
+
+    /// Whether the sender's history rules out `incarnation`: it falls in or after the listed range, but
+    /// is not listed.
+    #[must_use]
+    pub fn contradicts(&self, incarnation: Incarnation) -> bool {
+        let oldest = self.recent.first().unwrap_or(&self.incarnation);
+        incarnation.number >= oldest.number && !self.recent.contains(&incarnation)
+    }
+}
+
+/// A member's acknowledged position, as known to its leader. Within the same term the member's log
+/// never shrinks below it; a later term may truncate it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Acknowledged {
+    /// The leader's cluster.
+    pub cluster: ClusterId,
+    /// The term of the acknowledgement.
+    pub term: Term,
+    /// The member's match index.
+    pub index: Index,
+}
+
+/// The evidence that a data directory was restored from a backup or cloned.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Error)]
+pub enum StaleReason {
+    /// A peer remembers an incarnation that the directory does not.
+    #[error("a peer remembers incarnation {} of this node, but the data directory has no record of it", .0.number)]
+    UnknownIncarnation(Incarnation),
+    /// The log ends before an index that the node has acknowledged.
+    #[error(
+        "this node acknowledged log entries up to {acknowledged}, but the log in its data \
+         directory ends at {last_index}"
+    )]
+    LogShrank {
+        /// The acknowledged index.
+        acknowledged: Index,
+        /// The log's last index.
+        last_index: Index,
+    },
+}
+
+/// A node's status, as sent to one peer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PeerInfo {
+    /// The sender's cluster, once that is durable.
+    pub cluster: Option<ClusterId>,
+    /// Whether the sender is looking for a cluster to join or bootstrap.
+    pub seeking: bool,
+    /// The sender's applied configuration version.
+    pub version: ConfigVersion,
+    /// The number of servers in that configuration.
+    pub servers: u32,
+    /// The number of databases in that configuration, including reserved names.
+    pub databases: u32,
+    /// The coordinator and its address, as known to the sender.
+    pub coordinator: Option<(NodeId, SocketAddr)>,
+    /// Whether the *receiver* is a server in that configuration.
+    pub you_are_member: bool,
+    /// Whether an operator removed the receiver from that configuration.
+    pub you_were_removed: bool,
+    /// If the receiver is no longer in the configuration: the logs that the sender leads whose
+    /// committed membership no longer includes it.
+    pub released: BTreeSet<LogId>,
+    /// Whether the sender is shutting down gracefully, and so must not be added back.
+    pub leaving: bool,
+    /// The merge status of the receiver's cluster in the sender's configuration, if the clusters
+    /// differ.
+    pub your_cluster: Option<Absorption>,
+    /// Whether the sender abstains because its log is corrupt.
+    pub damaged: bool,
+    /// Why the receiver's cluster refuses to import the sender's databases.
+    pub import_conflict: Option<Rejection>,
+}
+
+/// A request to the coordinator.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Asks to join the cluster.
+    Join {
+        /// The sender's name.
+        name: String,
+        /// The sender's addresses.
+        addresses: Addresses,
+        /// The cluster that the sender left through a committed `Dissolve`.
+        dissolved_from: Option<ClusterId>,
+        /// The sender's node ID in that cluster, if it has databases to import.
+        imports_from: Option<NodeId>,
+    },
+    /// Asks to reserve database names for an import from the sender's single-server cluster.
+    ReserveImport {
+        /// The sender's cluster.
+        cluster: ClusterId,
+        /// The databases to import; at most [`Configuration::DATABASES_MAX`].
+        reservation: Box<ImportReservation>,
+    },
+    /// Cancels an import reservation.
+    CancelImport {
+        /// The sender's cluster.
+        cluster: ClusterId,
+        /// The attempt number, which orders reservations and cancellations.
+        attempt: ImportAttempt,
+    },
+    /// The sender is shutting down.
+    Leave,
+    /// A configuration change that an operator submitted on the sender.
+    Change(ConfigCommand),
+    /// Asks the receiver's cluster to dissolve, because the sender's has committed `Absorb` for it.
+    Dissolve {
+        /// The sender's cluster.
+        into: ClusterId,
+        /// Addresses of that cluster's servers; at most 16.
+        addresses: Vec<SocketAddr>,
+    },
+    /// Like `ReserveImport`, but from a server that yields regardless of cluster sizes and IDs.
+    Yield {
+        /// The sender's cluster.
+        cluster: ClusterId,
+        /// The databases to import, possibly none. The sender archives the rest.
+        reservation: Box<ImportReservation>,
+    },
+}
+
+/// The response to a [`Request`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Response {
+    /// The request was committed.
+    Done {
+        /// The coordinator's cluster.
+        cluster: ClusterId,
+        /// The resulting configuration version.
+        version: ConfigVersion,
+    },
+    /// The receiver is not the coordinator. Retry there, or later if there is none.
+    NotCoordinator {
+        /// The coordinator and its address, if known.
+        coordinator: Option<(NodeId, SocketAddr)>,
+    },
+    /// The request was rejected.
+    Refused(Rejection),
+    /// The coordinator lost leadership before the outcome was known. Retry the request.
+    Unknown,
+}
+
+/// A multicast discovery datagram. It is unauthenticated, and only a hint.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Announce {
+    /// A hash of the group name (never of the password).
+    pub group: u64,
+    /// The sender.
+    pub node: NodeId,
+    /// The sender's cluster, once that is durable.
+    pub cluster: Option<ClusterId>,
+    /// The sender's node address. An unspecified IP stands for the datagram's source address.
+    pub address: SocketAddr,
+    /// Whether the sender asks cluster members to announce themselves now.
+    pub seeking: bool,
+}
+
+/// Why a packet or datagram was rejected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum WireError {
+    /// The input exceeds the size limit.
+    #[error("message exceeds the size limit")]
+    TooLong,
+    /// The input belongs to another protocol or version.
+    #[error("unknown protocol or version")]
+    Foreign,
+    /// The input cannot be decoded.
+    #[error("malformed")]
+    Malformed,
+    /// A list in the message exceeds its limit.
+    #[error("a list in the message exceeds its length limit")]
+    ListTooLong,
+}
+
+/// Encodes a packet.
+///
+/// # Panics
+/// Never in practice: encoding to memory cannot fail for these types.
+#[must_use]
+pub fn encode_packet(packet: &Packet) -> Vec<u8> {
+    // Preallocate for the entries, to avoid copying them as the buffer grows.
+    let entries = match packet {
+        Packet::Raft { message: Message { body: Body::Append { entries, .. }, .. }, .. } => {
+            entries.iter().map(size_of_entry).sum()
+        }
+        _ => 0,
+    };
+    postcard::to_extend(packet, Vec::with_capacity(PACKET_BYTES_TYPICAL + entries))
+        .unwrap_or_else(|e| unreachable!("a packet always encodes: {e}"))
+}
+
+/// Decodes a packet that occupies all of `bytes`.
+///
+/// # Errors
+/// A [`WireError`] if the input is invalid. The caller should count it and close the link.
+pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
+    if bytes.len() > PACKET_BYTES_MAX {
+        return Err(WireError::TooLong);
+    }
+    let (packet, rest): (Packet, &[u8]) =
+        postcard::take_from_bytes(bytes).map_err(|_| WireError::Malformed)?;
+    if !rest.is_empty() {
+        return Err(WireError::Malformed);
+    }
+    let within_bounds = match &packet {
+        Packet::Alive { heard } => heard.len() <= HEARD_MAX,
+        Packet::Logs { messages, .. } => messages.len() <= LOGS_MAX,
+        Packet::Copies { copies, .. } => copies.len() <= COPIES_MAX,
+        Packet::AckWatermarks { logs, .. } => logs.len() <= LOGS_MAX,
+        Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
+        Packet::Merge(message) => message.is_within_bounds(),
+        Packet::Hello(hello) => hello.name.len() <= 64,
+        Packet::StatsResponse { stats, .. } => stats.is_within_bounds(),
+        Packet::Request { request: Request::Dissolve { addresses, .. }, .. } => {
+            addresses.len() <= 16
+        }
+        Packet::Request {
+            request: Request::ReserveImport { reservation, .. } | Request::Yield { reservation, .. },
+            ..
+        } => reservation.databases.len() <= Configuration::DATABASES_MAX,
+        _ => true,
+    };
+    if within_bounds { Ok(packet) } else { Err(WireError::ListTooLong) }
+}
+
+/// Encodes an announcement, prefixed with [`DATAGRAM_MAGIC`].
+///
+/// # Panics
+/// Never in practice: see [`encode_packet`].
+#[must_use]
+pub fn encode_announce(announce: &Announce) -> Vec<u8> {
+    let mut bytes = DATAGRAM_MAGIC.to_vec();
+    let body = postcard::to_allocvec(announce)
+        .unwrap_or_else(|e| unreachable!("an announcement always encodes: {e}"));
+    bytes.extend(body);
+    debug_assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
+    bytes
+}
+
+/// Decodes an announcement.
+///
+/// # Errors
+/// A [`WireError`] if the input is invalid. The caller should count and drop the datagram.
+pub fn decode_announce(bytes: &[u8]) -> Result<Announce, WireError> {
+    if bytes.len() > DATAGRAM_BYTES_MAX {
+        return Err(WireError::TooLong);
+    }
+    let body = bytes.strip_prefix(&DATAGRAM_MAGIC).ok_or(WireError::Foreign)?;
+    let (announce, rest) = postcard::take_from_bytes(body).map_err(|_| WireError::Malformed)?;
+    if rest.is_empty() { Ok(announce) } else { Err(WireError::Malformed) }
+}
+
+/// The 64-bit FNV-1a hash of a group name, used in announcements. It only separates groups on one
+/// network; authentication is done by the handshake.
+#[must_use]
+pub fn group_hash(group: &str) -> u64 {
+    group.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}

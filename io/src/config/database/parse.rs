@@ -1,0 +1,329 @@
+//! Converts parsed JSON to a [`DatabaseConfig`], translating OrientDB's `clusters` to shards.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::configuration::{
+    AutoRemove, Configuration, Registration, Role, check_server_name,
+};
+
+use super::{DataCenter, DatabaseConfig, ExecutionMode, Placement, QuorumRule, ShardRules};
+use crate::config::error::{ConfigError, Location};
+use crate::config::hazelcast::{AUTO_REMOVE_SYNTAX, Located, auto_remove_from_ms};
+use crate::config::json::{Json, Kind, join};
+use crate::config::note::Notes;
+
+type Result<T> = std::result::Result<T, ConfigError>;
+
+const QUORUM: &str = "a number from 1 to 64, \"majority\", \"all\" or \"localDataCenter\"";
+const SERVER: &str = "a server name (1 to 64 letters, digits, - or _)";
+const OBJECT: &str = "an object: {\"name\": value, …}";
+const LIST: &str = "a list: [value, …]";
+const OBSOLETE_NOTE: &str = "ignored: this setting was removed in OrientDB 2.2";
+const KEYS: [&str; 12] = [
+    "autoDeploy",
+    "executionMode",
+    "readQuorum",
+    "writeQuorum",
+    "readYourWrites",
+    "newNodeStrategy",
+    "dataCenters",
+    "servers",
+    "clusters",
+    "version",
+    "autoRemoveOfflineServers",
+    "owner",
+];
+
+/// A JSON value with its path in the file.
+struct Field<'a> {
+    file: &'a str,
+    path: String,
+    json: &'a Json,
+}
+
+pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<DatabaseConfig> {
+    let root = Field { file, path: String::new(), json };
+    let mut config = DatabaseConfig { shards: BTreeMap::new(), ..DatabaseConfig::default() };
+    let mut local_dc_uses = Vec::new();
+    for (name, field) in root.fields()? {
+        match name {
+            "autoDeploy" => config.auto_deploy = field.bool()?,
+            "executionMode" => config.execution_mode = execution_mode(&field)?,
+            "readQuorum" => config.read_quorum = quorum(&field, &mut local_dc_uses, notes)?,
+            "writeQuorum" => config.write_quorum = quorum(&field, &mut local_dc_uses, notes)?,
+            "readYourWrites" => config.read_your_writes = field.bool()?,
+            "newNodeStrategy" => config.new_node_strategy = strategy(&field)?,
+            "servers" => config.servers = roles(&field)?,
+            "dataCenters" => config.data_centers = data_centers(&field, notes)?,
+            "clusters" => config.shards = shards(&field, &mut local_dc_uses, notes)?,
+            "version" => config.version = version(&field)?,
+            "autoRemoveOfflineServers" => {
+                config.auto_remove =
+                    Some(Located { value: auto_remove(&field)?, location: field.location() });
+            }
+            "hotAlignment" | "failureAvailableNodesLessQuorum" => {
+                notes.info(field.location(), OBSOLETE_NOTE)
+            }
+            _ => note_unknown_key(name, &field, notes),
+        }
+    }
+    match local_dc_uses.into_iter().next() {
+        Some(location) if config.data_centers.is_empty() => Err(ConfigError::value(
+            location,
+            "localDataCenter",
+            "a number from 1 to 64, \"majority\" or \"all\" (\"localDataCenter\" requires \
+             \"dataCenters\")",
+        )),
+        _ => Ok(config),
+    }
+}
+
+impl<'a> Field<'a> {
+    fn location(&self) -> Location {
+        let path = if self.path.is_empty() { "top level".to_owned() } else { self.path.clone() };
+        Location { file: self.file.to_owned(), line: self.json.line, path }
+    }
+
+    fn invalid_value(&self, expected: impl Into<String>) -> ConfigError {
+        let value = match &self.json.kind {
+            Kind::Null => "null".to_owned(),
+            Kind::Bool(value) => value.to_string(),
+            Kind::Number(value) => value.to_string(),
+            Kind::Text(value) => value.clone(),
+            Kind::List(_) => "a list".to_owned(),
+            Kind::Object(_) => "an object".to_owned(),
+        };
+        ConfigError::value(self.location(), &value, expected)
+    }
+
+    fn fields(&self) -> Result<impl Iterator<Item = (&'a str, Field<'a>)>> {
+        let Kind::Object(fields) = &self.json.kind else { return Err(self.invalid_value(OBJECT)) };
+        let (file, path) = (self.file, self.path.clone());
+        Ok(fields.iter().map(move |(name, json)| {
+            (name.as_str(), Field { file, path: join(&path, name), json })
+        }))
+    }
+
+    fn items(&self) -> Result<impl Iterator<Item = Field<'a>>> {
+        let Kind::List(items) = &self.json.kind else { return Err(self.invalid_value(LIST)) };
+        let (file, path) = (self.file, self.path.clone());
+        let with_path = move |(at, json)| Field { file, path: format!("{path}[{at}]"), json };
+        Ok(items.iter().enumerate().map(with_path))
+    }
+
+    fn bool(&self) -> Result<bool> {
+        let Kind::Bool(value) = self.json.kind else {
+            return Err(self.invalid_value("true or false"));
+        };
+        Ok(value)
+    }
+
+    /// Returns a string value in lower case, because keywords are case-insensitive.
+    fn keyword(&self) -> Option<String> {
+        let Kind::Text(text) = &self.json.kind else { return None };
+        Some(text.trim().to_ascii_lowercase())
+    }
+
+    fn integer(&self) -> Option<i64> {
+        let Kind::Number(number) = &self.json.kind else { return None };
+        number.as_i64()
+    }
+
+    fn server(&self) -> Result<String> {
+        match &self.json.kind {
+            Kind::Text(name) if check_server_name(name).is_ok() => Ok(name.clone()),
+            _ => Err(self.invalid_value(SERVER)),
+        }
+    }
+}
+
+fn note_unknown_key(name: &str, field: &Field<'_>, notes: &mut Notes) {
+    match KEYS.iter().find(|key| **key != name && key.eq_ignore_ascii_case(name)) {
+        Some(key) => notes.warn(
+            field.location(),
+            format!("ignored: keys are case-sensitive; did you mean {key:?}?"),
+        ),
+        None => notes.info(field.location(), "ignored: not used by Quorate"),
+    }
+}
+
+fn execution_mode(field: &Field<'_>) -> Result<ExecutionMode> {
+    match field.keyword().as_deref() {
+        Some("undefined") => Ok(ExecutionMode::Undefined),
+        Some("synchronous") => Ok(ExecutionMode::Synchronous),
+        Some("asynchronous") => Ok(ExecutionMode::Asynchronous),
+        _ => Err(field.invalid_value("\"undefined\", \"synchronous\" or \"asynchronous\"")),
+    }
+}
+
+/// Parses a quorum. Uses of `localDataCenter` are collected in `local_dc_uses`, because they can be
+/// validated only after `dataCenters` has been read.
+fn quorum(
+    field: &Field<'_>,
+    local_dc_uses: &mut Vec<Location>,
+    notes: &mut Notes,
+) -> Result<QuorumRule> {
+    if let Some(number) = field.integer() {
+        if number == 0 {
+            notes.warn(field.location(), "a quorum of 0 is treated as 1");
+            return Ok(QuorumRule::Count(1));
+        }
+        let max = Configuration::SERVERS_MAX;
+        let count = usize::try_from(number).ok().filter(|count| (1..=max).contains(count));
+        let count = count.and_then(|count| u32::try_from(count).ok());
+        return count.map(QuorumRule::Count).ok_or_else(|| field.invalid_value(QUORUM));
+    }
+    match field.keyword().as_deref() {
+        Some("majority") => Ok(QuorumRule::Majority),
+        Some("all") => Ok(QuorumRule::All),
+        Some("localdatacenter") => {
+            local_dc_uses.push(field.location());
+            Ok(QuorumRule::LocalDataCenter)
+        }
+        _ => Err(field.invalid_value(QUORUM)),
+    }
+}
+
+fn strategy(field: &Field<'_>) -> Result<Registration> {
+    match field.keyword().as_deref() {
+        Some("static") => Ok(Registration::Static),
+        Some("dynamic") => Ok(Registration::Dynamic),
+        _ => Err(field.invalid_value("\"static\" or \"dynamic\"")),
+    }
+}
+
+fn roles(field: &Field<'_>) -> Result<BTreeMap<String, Role>> {
+    let mut roles = BTreeMap::new();
+    for (name, role) in field.fields()? {
+        if name != "*" && check_server_name(name).is_err() {
+            let expected = format!("{SERVER}, or * for all others");
+            return Err(ConfigError::value(role.location(), name, expected));
+        }
+        let value = match role.keyword().as_deref() {
+            Some("master") => Role::Master,
+            Some("replica") => Role::Replica,
+            _ => return Err(role.invalid_value("\"master\" or \"replica\"")),
+        };
+        roles.insert(name.to_owned(), value);
+    }
+    Ok(roles)
+}
+
+fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String, DataCenter>> {
+    let mut all = BTreeMap::new();
+    let mut first_lines: BTreeMap<String, u32> = BTreeMap::new();
+    for (name, center) in field.fields()? {
+        let mut read = DataCenter { write_quorum: QuorumRule::Majority, servers: Vec::new() };
+        for (key, value) in center.fields()? {
+            match key {
+                "writeQuorum" => {
+                    read.write_quorum = quorum(&value, &mut Vec::new(), notes)?;
+                    if read.write_quorum == QuorumRule::LocalDataCenter {
+                        let expected = "a number from 1 to 64, \"majority\" or \"all\"";
+                        return Err(value.invalid_value(expected));
+                    }
+                }
+                "servers" => {
+                    for item in value.items()? {
+                        let server = item.server()?;
+                        if let Some(first) = first_lines.insert(server.clone(), item.json.line) {
+                            let location = item.location();
+                            return Err(ConfigError::Duplicate { location, first });
+                        }
+                        read.servers.push(server);
+                    }
+                }
+                _ => note_unknown_key(key, &value, notes),
+            }
+        }
+        if read.servers.is_empty() {
+            return Err(ConfigError::Missing {
+                location: center.location(),
+                missing: "\"servers\"",
+            });
+        }
+        all.insert(name.to_owned(), read);
+    }
+    if !all.is_empty() {
+        notes.warn(
+            field.location(),
+            "used only to route clients to nearby servers; quorums count the masters of all data \
+             centers",
+        );
+    }
+    Ok(all)
+}
+
+fn shards(
+    field: &Field<'_>,
+    local_dc_uses: &mut Vec<Location>,
+    notes: &mut Notes,
+) -> Result<BTreeMap<String, ShardRules>> {
+    let mut all = BTreeMap::new();
+    for (name, shard) in field.fields()? {
+        all.insert(name.to_owned(), rules(&shard, local_dc_uses, notes)?);
+    }
+    Ok(all)
+}
+
+fn rules(
+    shard: &Field<'_>,
+    local_dc_uses: &mut Vec<Location>,
+    notes: &mut Notes,
+) -> Result<ShardRules> {
+    let mut rules = ShardRules::default();
+    for (key, value) in shard.fields()? {
+        match key {
+            "servers" => rules.servers = placements(&value, notes)?,
+            "owner" => rules.owner = owner(&value)?,
+            "writeQuorum" => rules.write_quorum = Some(quorum(&value, local_dc_uses, notes)?),
+            "readQuorum" => rules.read_quorum = Some(quorum(&value, local_dc_uses, notes)?),
+            "readYourWrites" => rules.read_your_writes = Some(value.bool()?),
+            "hotAlignment" | "failureAvailableNodesLessQuorum" => {
+                notes.info(value.location(), OBSOLETE_NOTE)
+            }
+            _ => note_unknown_key(key, &value, notes),
+        }
+    }
+    Ok(rules)
+}
+
+fn placements(field: &Field<'_>, notes: &mut Notes) -> Result<Vec<Placement>> {
+    let mut all = Vec::new();
+    let mut seen = BTreeSet::new();
+    for item in field.items()? {
+        let placement = match item.keyword().as_deref() {
+            Some("<new_node>") => Placement::NewNode,
+            _ => Placement::Server(
+                item.server().map_err(|_| item.invalid_value(format!("<NEW_NODE> or {SERVER}")))?,
+            ),
+        };
+        if seen.insert(placement.clone()) {
+            all.push(placement);
+        } else {
+            notes.warn(item.location(), "ignored: duplicate entry in this list");
+        }
+    }
+    Ok(all)
+}
+
+/// Parses `owner`. An empty string means no owner, as in files written by OrientDB.
+fn owner(field: &Field<'_>) -> Result<Option<String>> {
+    match &field.json.kind {
+        Kind::Null => Ok(None),
+        Kind::Text(name) if name.is_empty() => Ok(None),
+        _ => field.server().map(Some),
+    }
+}
+
+fn version(field: &Field<'_>) -> Result<u64> {
+    let number = field.integer().and_then(|number| u64::try_from(number).ok());
+    number.ok_or_else(|| field.invalid_value("a non-negative integer"))
+}
+
+fn auto_remove(field: &Field<'_>) -> Result<AutoRemove> {
+    field
+        .integer()
+        .and_then(auto_remove_from_ms)
+        .ok_or_else(|| field.invalid_value(AUTO_REMOVE_SYNTAX))
+}

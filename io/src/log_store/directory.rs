@@ -1,0 +1,594 @@
+//! The data directory: its lock, its format file, the node that owns it, and archiving its
+//! contents.
+
+use std::fs;
+use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::io::{ErrorKind, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, RwLock};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use quorate_core::{ClusterId, Identity, NodeId, Recovered, StorageOp, Window};
+
+use super::error::StoreError;
+use super::fs::{FileSystem, RealFs, read_full, write_all};
+use super::item::Batch;
+use super::log::{SegmentedLog, random_u64, read_only as read_log};
+use super::scan::CorruptionFinding;
+use super::{Completion, Options, Reader, Store};
+
+const LOCK: &str = "lock";
+const FORMAT: &str = "FORMAT";
+/// The format version of the data directory, stored in FORMAT. Since version 2, each incarnation
+/// records the protocol versions that its release supports.
+pub(super) const FORMAT_VERSION: &str = "quorate 2";
+pub(crate) const LOG: &str = "log";
+const BACKUP: &str = "backup";
+/// The archive directory, normally inside [`BACKUP`]. Archiving only renames, so if that is on
+/// another file system, the archive is created in the data directory itself. A subdirectory that is
+/// a mount point gets its own.
+const CLUSTERS: &str = "clusters";
+/// Exists if the directory is the root of a file system. Only root can move it.
+const LOST_AND_FOUND: &str = "lost+found";
+/// Marker file that holds the archive's name while archiving is in progress.
+const MOVING_FILE: &str = "MOVING";
+/// Marker file with the [`Predecessor`] record for the next node. It exists from before archiving
+/// starts until the new node has stored the record in its identity.
+const PREDECESSOR_FILE: &str = "FOLLOWS";
+/// SQLite's temporary directory if the system has none. It belongs to the process, so it is not
+/// archived with the node.
+pub(crate) const TEMP: &str = "tmp";
+const TEMP_SUFFIX: &str = ".tmp";
+
+/// A data directory that this process has locked. Dropping it releases the lock.
+#[derive(Debug)]
+pub struct DataDir {
+    path: PathBuf,
+    _lock: File,
+}
+
+/// Information that a new node inherits from the previous node of its data directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Predecessor {
+    /// The previous node's id.
+    pub node_id: NodeId,
+    /// The previous node's name.
+    pub name: String,
+    /// The previous node's cluster, if it ended by a committed dissolution.
+    pub dissolved_cluster: Option<ClusterId>,
+    /// Whether the new node imports the previous node's databases into its new cluster.
+    pub imports_databases: bool,
+}
+
+/// The contents of a stopped node's data directory.
+#[derive(Debug, Clone)]
+pub struct OfflineView {
+    /// The state that the node would recover.
+    pub recovered: Recovered,
+    /// The corruption found. Empty if the store is intact.
+    pub findings: Vec<CorruptionFinding>,
+    /// The size of the log store on disk in bytes.
+    pub log_bytes: u64,
+    /// Reads the older entries that `recovered` omits.
+    pub reader: Reader,
+}
+
+impl DataDir {
+    /// Creates the directory with mode 0700 if it does not exist, and locks it against other
+    /// processes.
+    ///
+    /// # Errors
+    /// [`StoreError::Locked`] if another process holds the lock, or [`StoreError::Io`].
+    pub fn lock(path: &Path) -> Result<Self, StoreError> {
+        let absent = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+        let missing = path.ancestors().take_while(absent).count();
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
+        made.map_err(StoreError::io("create directory", path))?;
+        let path = path.canonicalize().map_err(StoreError::io("find", path))?;
+        for parent in path.ancestors().skip(1).take(missing) {
+            RealFs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
+        }
+        let name = path.join(LOCK);
+        let mut options = OpenOptions::new();
+        let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
+        let mut lock = options.open(&name).map_err(StoreError::io("open", &name))?;
+        try_lock(&path, &lock, File::try_lock)?;
+        // The pid is informational, for error messages. The lock itself is the OS file lock.
+        let written = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
+        written.map_err(StoreError::io("write", &name))?;
+        Ok(Self { path, _lock: lock })
+    }
+
+    /// Returns the directory's path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Opens the log store. A new directory first gets a durable identity. `complete` is called for
+    /// each batch, in order, on the writer thread, and must not block.
+    ///
+    /// # Errors
+    /// [`StoreError::Format`], [`StoreError::WrongLog`], [`StoreError::IdentityUnreadable`] or
+    /// [`StoreError::Io`]. Corruption that leaves the identity readable is not an error. It is
+    /// reported by [`quorate_core::RecoveredLog::damaged`] and [`Store::findings`].
+    pub fn open(
+        self,
+        options: Options,
+        complete: impl FnMut(Completion) + Send + 'static,
+    ) -> Result<(Store, Recovered), StoreError> {
+        let (log, findings) = open_log(Arc::new(RealFs), &self.path, options.clone())?;
+        let recovered = super::read_shared(&log.shared()).recovered()?;
+        let store = Store::start(self, log, findings, options, complete)?;
+        Ok((store, recovered))
+    }
+
+    /// Durably appends operations to the store of a stopped node.
+    ///
+    /// # Errors
+    /// As [`DataDir::open`], and [`StoreError::NoNode`] if the directory holds no node.
+    pub fn append_offline(&self, ops: &[StorageOp]) -> Result<(), StoreError> {
+        let id = quorate_core::PersistId::default();
+        let batch = Batch::encode(ops).map_err(|reason| StoreError::BadBatch { id, reason })?;
+        if !has_node(&RealFs, &self.path)? {
+            return Err(StoreError::NoNode { dir: self.path.clone() });
+        }
+        let (mut log, _) = open_log(Arc::new(RealFs), &self.path, Options::default())?;
+        log.append(&batch)?;
+        log.seal(true)
+    }
+
+    /// Moves everything except the lock and earlier backups to `backup/clusters/<time>-<id>/`, or
+    /// to `clusters/<time>-<id>/` if `backup` is on another file system. Returns that path, or
+    /// `NotNeeded` if there was nothing to move. Nothing is deleted.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`]. After an error or a crash, the next call or the next open completes the
+    /// move.
+    pub fn archive_contents(&self) -> Result<Option<PathBuf>, StoreError> {
+        archive_contents(&RealFs, &self.path, SystemTime::now())
+    }
+
+    /// Archives the contents and creates a new node with a new id. Returns that id and the
+    /// archive's path.
+    ///
+    /// # Errors
+    /// As [`DataDir::archive_contents`] and [`DataDir::open`].
+    pub fn new_identity(&self) -> Result<(NodeId, Option<PathBuf>), StoreError> {
+        let archive = self.archive_contents()?;
+        // Remove the record only after archiving succeeded, because it may describe databases that
+        // are still to be imported.
+        remove_predecessor(&RealFs, &self.path)?;
+        self.create_node(archive)
+    }
+
+    /// Like [`DataDir::new_identity`], for a node whose cluster has dissolved. The new node's
+    /// identity includes `predecessor` from the start, even if this call is interrupted by a crash.
+    ///
+    /// # Errors
+    /// As [`DataDir::new_identity`].
+    pub fn new_identity_after_merge(
+        &self,
+        predecessor: &Predecessor,
+    ) -> Result<(NodeId, Option<PathBuf>), StoreError> {
+        write_small(&RealFs, &self.path, PREDECESSOR_FILE, &predecessor.to_text())?;
+        let archive = self.archive_contents()?;
+        self.create_node(archive)
+    }
+
+    fn create_node(
+        &self,
+        archive: Option<PathBuf>,
+    ) -> Result<(NodeId, Option<PathBuf>), StoreError> {
+        let (mut log, _) = open_log(Arc::new(RealFs), &self.path, Options::default())?;
+        log.seal(true)?;
+        let recovered = super::read_shared(&log.shared()).recovered()?;
+        Ok((recovered.identity.node, archive))
+    }
+}
+
+/// Reads the data directory of a stopped node without modifying it. `window` limits how many of the
+/// newest entries of each shard's log are loaded.
+///
+/// # Errors
+/// [`StoreError::Locked`] if a node is running, [`StoreError::NoNode`] if the directory holds no
+/// node, and the errors of [`DataDir::open`].
+pub fn read_only(dir: &Path, window: Window) -> Result<OfflineView, StoreError> {
+    let name = dir.join(LOCK);
+    let lock = match File::open(&name) {
+        Ok(lock) => Some(lock),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
+        Err(e) => return Err(StoreError::io("open", &name)(e)),
+    };
+    if let Some(lock) = &lock {
+        try_lock(dir, lock, File::try_lock_shared)?;
+    }
+    if !has_node(&RealFs, dir)? {
+        return Err(StoreError::NoNode { dir: dir.to_owned() });
+    }
+    let format = read_format(&RealFs, dir)?;
+    let found = read_log(&RealFs, &dir.join(LOG), window)?;
+    let node = found.as_ref().map(|(recovered, ..)| recovered.identity.node);
+    check_format(dir, format, node)?;
+    let Some((recovered, findings, shared)) = found else {
+        return Err(StoreError::NoNode { dir: dir.to_owned() });
+    };
+    let log_bytes = shared.segments.values().map(|segment| segment.size).sum();
+    let reader = Reader { shared: Arc::new(RwLock::new(shared)) };
+    Ok(OfflineView { recovered, findings, log_bytes, reader })
+}
+
+/// Returns the id of the process that holds the directory's lock (0 if unknown), or `NotNeeded` if it is
+/// not locked.
+///
+/// # Errors
+/// The lock file cannot be opened or tested, for example because it does not exist.
+pub fn lock_holder(dir: &Path) -> std::io::Result<Option<u32>> {
+    let mut lock = File::open(dir.join(LOCK))?;
+    match lock.try_lock_shared() {
+        Ok(()) => Ok(None),
+        Err(TryLockError::WouldBlock) => Ok(Some(read_holder_pid(&mut lock).unwrap_or(0))),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// Reads the process id from the lock file.
+fn read_holder_pid(lock: &mut impl Read) -> Option<u32> {
+    let mut text = String::new();
+    lock.take(32).read_to_string(&mut text).ok()?;
+    text.trim().parse().ok()
+}
+
+/// How long to retry a contended lock. A released lock can linger briefly, because a forked child
+/// process holds all open files until it calls exec.
+const LOCK_RETRY_TIMEOUT: Duration = Duration::from_millis(200);
+
+fn try_lock(
+    dir: &Path,
+    lock: &File,
+    lock_fn: impl Fn(&File) -> Result<(), TryLockError>,
+) -> Result<(), StoreError> {
+    let begin = Instant::now();
+    let mut tried = lock_fn(lock);
+    while matches!(tried, Err(TryLockError::WouldBlock)) && begin.elapsed() < LOCK_RETRY_TIMEOUT {
+        std::thread::sleep(LOCK_RETRY_TIMEOUT / 20);
+        tried = lock_fn(lock);
+    }
+    match tried {
+        Ok(()) => Ok(()),
+        Err(TryLockError::WouldBlock) => {
+            let lock_holder = read_holder_pid(&mut { lock });
+            Err(StoreError::Locked { dir: dir.to_owned(), holder: lock_holder })
+        }
+        Err(TryLockError::Error(e)) => Err(StoreError::io("lock", dir)(e)),
+    }
+}
+
+/// Opens the log of a data directory, creating a new node if there is none.
+pub(super) fn open_log(
+    fs: Arc<dyn FileSystem>,
+    dir: &Path,
+    options: Options,
+) -> Result<(SegmentedLog, Vec<CorruptionFinding>), StoreError> {
+    finish_move(&*fs, dir)?;
+    let log_dir = dir.join(LOG);
+    let format = read_format(&*fs, dir)?;
+    let names = fs.list(dir).map_err(StoreError::io("list", dir))?;
+    if !names.iter().any(|name| name == LOG) {
+        check_format(dir, format, None)?;
+        fs.make_dir(&log_dir).map_err(StoreError::io("create directory", &log_dir))?;
+        fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
+    }
+    let (log, findings) =
+        match SegmentedLog::open(Arc::clone(&fs), &log_dir, format, options.clone())? {
+            Some(found) => found,
+            None => {
+                check_format(dir, format, None)?;
+                let node = (u128::from(random_u64()?) << 64) | u128::from(random_u64()?);
+                let mut identity = Identity::new(NodeId(node));
+                if let Some(predecessor) = read_predecessor(&*fs, dir)? {
+                    identity.dissolved_from = predecessor.dissolved_cluster;
+                    identity.imports_from =
+                        predecessor.imports_databases.then_some(predecessor.node_id);
+                    identity.name = Some(predecessor.name);
+                }
+                (SegmentedLog::create(Arc::clone(&fs), &log_dir, identity, options)?, Vec::new())
+            }
+        };
+    if format.is_none() {
+        // FORMAT is written last, so its presence guarantees that the log exists.
+        write_format(&*fs, dir, log.node())?;
+    }
+    // The record is still needed while the previous node occupies the directory.
+    if read_predecessor(&*fs, dir)?.is_some_and(|predecessor| predecessor.node_id != log.node()) {
+        remove_predecessor(&*fs, dir)?;
+    }
+    Ok((log, findings))
+}
+
+fn has_node(fs: &dyn FileSystem, dir: &Path) -> Result<bool, StoreError> {
+    let names = match fs.list(dir) {
+        Ok(names) => names,
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+        Err(e) => return Err(StoreError::io("list", dir)(e)),
+    };
+    Ok(names.iter().any(|name| name == LOG) && !names.iter().any(|name| name == MOVING_FILE))
+}
+
+/// Returns the node id in FORMAT, or `NotNeeded` if the file does not exist.
+fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreError> {
+    let path = dir.join(FORMAT);
+    let Some(text) = read_small(fs, &path)? else { return Ok(None) };
+    let mut lines = text.lines();
+    let version = lines.next().unwrap_or_default();
+    if version != FORMAT_VERSION {
+        let found = version.chars().take(40).collect();
+        return Err(StoreError::Format { dir: dir.to_owned(), found });
+    }
+    let node = lines.next().and_then(|line| NodeId::parse(line.strip_prefix("node ")?));
+    node.map(Some).ok_or_else(|| StoreError::Format { dir: dir.to_owned(), found: text.clone() })
+}
+
+fn write_format(fs: &dyn FileSystem, dir: &Path, node: NodeId) -> Result<(), StoreError> {
+    write_small(fs, dir, FORMAT, &format!("{FORMAT_VERSION}\nnode {node}\n"))
+}
+
+impl Predecessor {
+    fn to_text(&self) -> String {
+        let from = self.dissolved_cluster.map_or_else(|| "-".to_owned(), |from| from.to_string());
+        let imports_databases = if self.imports_databases { "brings" } else { "-" };
+        format!(
+            "quorate 1\nwas {}\nfrom {from}\n{imports_databases}\nname {}\n",
+            self.node_id, self.name
+        )
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let mut lines = text.lines();
+        let mut line = || lines.next();
+        if line()? != "quorate 1" {
+            return None;
+        }
+        let node_id = NodeId::parse(line()?.strip_prefix("was ")?)?;
+        let from = line()?.strip_prefix("from ")?;
+        let dissolved_cluster = if from == "-" { None } else { Some(ClusterId::parse(from)?) };
+        let imports_databases = line()? == "brings";
+        let name = line()?.strip_prefix("name ")?.to_owned();
+        Some(Self { node_id, name, dissolved_cluster, imports_databases })
+    }
+}
+
+/// Reads the predecessor record, if there is one.
+fn read_predecessor(fs: &dyn FileSystem, dir: &Path) -> Result<Option<Predecessor>, StoreError> {
+    let Some(text) = read_small(fs, &dir.join(PREDECESSOR_FILE))? else { return Ok(None) };
+    // An unparsable record is an error: ignoring it could lose databases that are still to be
+    // imported.
+    let found = text.chars().take(40).collect();
+    Predecessor::parse(&text)
+        .map(Some)
+        .ok_or(StoreError::Format { dir: dir.join(PREDECESSOR_FILE), found })
+}
+
+fn remove_predecessor(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
+    let marker = dir.join(PREDECESSOR_FILE);
+    if read_small(fs, &marker)?.is_none() {
+        return Ok(());
+    }
+    fs.remove(&marker).map_err(StoreError::io("remove", &marker))?;
+    fs.sync_dir(dir).map_err(StoreError::io("sync", dir))
+}
+
+/// Returns the archive of `node`'s former contents. There can be several if an older copy of the
+/// directory was restored, in which case this returns the newest.
+///
+/// # Errors
+/// The archives cannot be listed.
+pub fn find_archive(dir: &Path, node: NodeId) -> Result<Option<PathBuf>, StoreError> {
+    let mut found: Vec<(String, PathBuf)> = Vec::new();
+    for clusters in [dir.join(CLUSTERS), dir.join(BACKUP).join(CLUSTERS)] {
+        match RealFs.list(&clusters) {
+            Ok(names) => {
+                let paths = names.into_iter().map(|name| (name.clone(), clusters.join(name)));
+                found.extend(paths);
+            }
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
+            Err(e) => return Err(StoreError::io("list", &clusters)(e)),
+        }
+    }
+    let of = |path: &PathBuf| matches!(read_format(&RealFs, path), Ok(Some(id)) if id == node);
+    found.sort();
+    Ok(found.into_iter().map(|(_, path)| path).rfind(of))
+}
+
+/// Checks that the log belongs to the node named in FORMAT.
+pub(super) fn check_format(
+    dir: &Path,
+    format: Option<NodeId>,
+    found: Option<NodeId>,
+) -> Result<(), StoreError> {
+    match format {
+        Some(expected) if found != Some(expected) => {
+            Err(StoreError::WrongLog { dir: dir.to_owned(), expected, found })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Reads up to 4 KiB of a file. Returns `NotNeeded` if it does not exist.
+fn read_small(fs: &dyn FileSystem, path: &Path) -> Result<Option<String>, StoreError> {
+    let file = match fs.open(path, false) {
+        Ok(file) => file,
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(e) => return Err(StoreError::io("open", path)(e)),
+    };
+    let mut bytes = vec![0; 4096];
+    let read = read_full(&*file, &mut bytes, 0).map_err(StoreError::io("read", path))?;
+    Ok(Some(String::from_utf8_lossy(&bytes[..read]).into_owned()))
+}
+
+/// Writes a small file atomically and durably.
+fn write_small(fs: &dyn FileSystem, dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
+    let unfinished = dir.join(format!("{name}{TEMP_SUFFIX}"));
+    let path = dir.join(name);
+    if fs.open(&unfinished, false).is_ok() {
+        fs.remove(&unfinished).map_err(StoreError::io("remove", &unfinished))?;
+    }
+    let file = fs.create(&unfinished).map_err(StoreError::io("create", &unfinished))?;
+    write_all(&*file, text.as_bytes(), 0).map_err(StoreError::io("write", &unfinished))?;
+    file.sync().map_err(StoreError::io("sync", &unfinished))?;
+    fs.rename(&unfinished, &path).map_err(StoreError::io("rename", &path))?;
+    fs.sync_dir(dir).map_err(StoreError::io("sync", dir))
+}
+
+/// Whether a directory entry is excluded from archiving.
+fn is_excluded(name: &str) -> bool {
+    [LOCK, BACKUP, CLUSTERS, LOST_AND_FOUND, MOVING_FILE, PREDECESSOR_FILE, TEMP].contains(&name)
+}
+
+/// Archives the directory's contents: writes a durable marker with the destination, moves the
+/// files, and removes the marker. After a crash at any step the move is resumed, so a partly moved
+/// directory is never opened as a node.
+pub(super) fn archive_contents(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    now: SystemTime,
+) -> Result<Option<PathBuf>, StoreError> {
+    if let Some(resumed) = finish_move(fs, dir)? {
+        return Ok(Some(resumed));
+    }
+    let names = fs.list(dir).map_err(StoreError::io("list", dir))?;
+    if names.iter().all(|name| is_excluded(name) || has_nothing_to_archive(fs, &dir.join(name))) {
+        return Ok(None);
+    }
+    // Archive the directory even if its FORMAT is unreadable.
+    let node = read_format(fs, dir).ok().flatten();
+    let id = node.map_or_else(|| "unknown".to_owned(), |node| node.short());
+    let stem = format!("{}-{id}", utc_timestamp(now));
+    let backup = dir.join(BACKUP);
+    let clusters = backup.join(CLUSTERS);
+    for (made, parent) in [(&backup, dir), (&clusters, backup.as_path())] {
+        fs.make_dir(made).map_err(StoreError::io("create directory", made))?;
+        fs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
+    }
+    let taken = fs.list(&clusters).map_err(StoreError::io("list", &clusters))?;
+    let mut name = stem.clone();
+    let mut copy = 1;
+    while taken.contains(&name) {
+        copy += 1;
+        name = format!("{stem}-{copy}");
+    }
+    write_small(fs, dir, MOVING_FILE, &name)?;
+    finish_move(fs, dir)
+}
+
+/// Completes the move that the marker describes. Returns `NotNeeded` if there is no marker.
+fn finish_move(fs: &dyn FileSystem, dir: &Path) -> Result<Option<PathBuf>, StoreError> {
+    let marker = dir.join(MOVING_FILE);
+    let Some(name) = read_small(fs, &marker)? else { return Ok(None) };
+    let backup = dir.join(BACKUP).join(CLUSTERS);
+    // Use only the last path component, so that a tampered marker cannot point outside the
+    // directory.
+    let name = name.rsplit('/').next().unwrap_or_default().to_owned();
+    let name = if name.is_empty() { "unnamed".to_owned() } else { name };
+    let target = match move_contents(fs, dir, &backup, &name) {
+        Err(StoreError::Io { source, .. }) if source.kind() == ErrorKind::CrossesDevices => {
+            let here = dir.join(CLUSTERS);
+            fs.make_dir(&here).map_err(StoreError::io("create directory", &here))?;
+            move_contents(fs, dir, &here, &name)?
+        }
+        moved => moved?,
+    };
+    fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
+    fs.remove(&marker).map_err(StoreError::io("remove", &marker))?;
+    fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
+    Ok(Some(target))
+}
+
+fn move_contents(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    clusters: &Path,
+    name: &str,
+) -> Result<PathBuf, StoreError> {
+    let target = clusters.join(name);
+    fs.make_dir(&target).map_err(StoreError::io("create directory", &target))?;
+    fs.sync_dir(clusters).map_err(StoreError::io("sync", clusters))?;
+    for moved in fs.list(dir).map_err(StoreError::io("list", dir))? {
+        if is_excluded(&moved) {
+            continue;
+        }
+        let (from, to) = (dir.join(&moved), target.join(&moved));
+        match fs.rename(&from, &to) {
+            // `from` is a mount point. The error is `NotADirectory` if an earlier attempt already
+            // created the link.
+            Err(e) if matches!(e.kind(), ErrorKind::ResourceBusy | ErrorKind::NotADirectory) => {
+                archive_mount_point(fs, &from, name, &to)?;
+            }
+            done => done.map_err(StoreError::io("move", &from))?,
+        }
+    }
+    fs.sync_dir(&target).map_err(StoreError::io("sync", &target))?;
+    Ok(target)
+}
+
+/// Archives a mount point, which cannot be renamed and whose files cannot be renamed out of it.
+/// Moves its contents to `clusters/<name>/` inside it, and creates the symlink `link` to them in
+/// the main archive.
+fn archive_mount_point(
+    fs: &dyn FileSystem,
+    mount: &Path,
+    name: &str,
+    link: &Path,
+) -> Result<(), StoreError> {
+    let clusters = mount.join(CLUSTERS);
+    let target = clusters.join(name);
+    for (made, parent) in [(&clusters, mount), (&target, clusters.as_path())] {
+        fs.make_dir(made).map_err(StoreError::io("create directory", made))?;
+        fs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
+    }
+    for moved in fs.list(mount).map_err(StoreError::io("list", mount))? {
+        if !is_excluded(&moved) {
+            let from = mount.join(&moved);
+            fs.rename(&from, &target.join(&moved)).map_err(StoreError::io("move", &from))?;
+        }
+    }
+    for changed in [target.as_path(), mount] {
+        fs.sync_dir(changed).map_err(StoreError::io("sync", changed))?;
+    }
+    fs.link(&target, link).map_err(StoreError::io("create symlink", link))
+}
+
+/// Whether `path` is a directory with nothing left to archive, such as a mount point after
+/// archiving.
+fn has_nothing_to_archive(fs: &dyn FileSystem, path: &Path) -> bool {
+    fs.list(path).is_ok_and(|names| names.iter().all(|name| is_excluded(name)))
+}
+
+/// Formats a time as `20260131T235959Z`, which sorts chronologically. The date algorithm is from
+/// <https://howardhinnant.github.io/date_algorithms.html>.
+pub(crate) fn utc_timestamp(now: SystemTime) -> String {
+    let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let (days, rest) = (seconds / 86_400, seconds % 86_400);
+    let shifted = days + 719_468;
+    let era = shifted / 146_097;
+    let day_of_era = shifted % 146_097;
+    let year_of_era =
+        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let shifted_month = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
+    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
+    let year = year_of_era + era * 400 + u64::from(month <= 2);
+    let (hour, minute, second) = (rest / 3_600, rest / 60 % 60, rest % 60);
+    format!("{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}Z")
+}
+
+/// Whether `dir` is a node's data directory, locked or not. During archiving FORMAT may already be
+/// gone, so the two marker files count too.
+#[must_use]
+pub fn is_data_dir(dir: &Path) -> bool {
+    [FORMAT, MOVING_FILE, PREDECESSOR_FILE]
+        .iter()
+        .any(|name| fs::exists(dir.join(name)).unwrap_or(false))
+}

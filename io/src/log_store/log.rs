@@ -1,0 +1,512 @@
+//! The segmented log on disk: appending frames, rolling to a new segment, and writing checkpoints.
+//!
+//! All calls are synchronous and made by one thread (see [`super::writer`]). Other threads read
+//! through [`DurableState`].
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use quorate_core::{Identity, NodeId, Recovered, Window};
+
+use super::checkpoint::CheckpointPlan;
+use super::directory::check_format;
+use super::error::StoreError;
+use super::frame::{BLOCK, FrameKind, FramePosition, SegmentHeader, encode_frame, frame_bytes_max};
+use super::fs::FileSystem;
+use super::item::{Batch, WriteSet};
+use super::scan::{CorruptionFinding, ScanResult, UnprovenFrame, scan};
+use super::segment::Segment;
+use super::shared::DurableState;
+use super::state::{FrameChanges, PayloadLocation, StoreState};
+use super::{Options, checkpoint, segment};
+
+/// Maximum number of quarantined segments kept while corruption is unrepaired. The newest are kept.
+const QUARANTINED_MAX: usize = 32;
+
+/// The segment that is being written.
+struct ActiveSegment {
+    header: SegmentHeader,
+    segment: Segment,
+    /// The offset of the next frame.
+    offset: u64,
+}
+
+/// The log, open for writing.
+pub(super) struct SegmentedLog {
+    fs: Arc<dyn FileSystem>,
+    dir: PathBuf,
+    options: Options,
+    shared: Arc<RwLock<DurableState>>,
+    active: ActiveSegment,
+    next_frame: u64,
+    sealed: bool,
+    poisoned_by: Option<Arc<StoreError>>,
+    buffer: Vec<u8>,
+}
+
+/// A segment under construction. It is written, synced and renamed before anything depends on it.
+struct NewSegment {
+    segment: Segment,
+    header: SegmentHeader,
+    offset: u64,
+    next_frame: u64,
+    /// The changes and locations of its frames.
+    changes: Vec<FrameChanges>,
+    buffer: Vec<u8>,
+}
+
+impl SegmentedLog {
+    /// Creates the log of a new data directory, containing only the identity.
+    pub(super) fn create(
+        fs: Arc<dyn FileSystem>,
+        dir: &Path,
+        identity: Identity,
+        options: Options,
+    ) -> Result<Self, StoreError> {
+        let node = identity.node;
+        remove_unfinished(&*fs, dir)?;
+        let header = SegmentHeader {
+            number: 1,
+            salt: random_u64()?,
+            first_frame: 0,
+            initial_frames: 0,
+            previous_salt: 0,
+            size: 0,
+            checkpoint: true,
+            node,
+        };
+        let state = StoreState { identity: Some(identity), ..StoreState::default() };
+        let mut shared = DurableState { state, ..DurableState::default() };
+        let mut new_segment = NewSegment::new(&*fs, dir, header)?;
+        new_segment.write_checkpoint(&shared, &CheckpointPlan::default())?;
+        let next_frame = new_segment.next_frame;
+        let (active, changes) = new_segment.finish(&*fs, dir, &options)?;
+        shared.add_segment(&active.segment, header.number, &changes);
+        let shared = Arc::new(RwLock::new(shared));
+        let dir = dir.to_owned();
+        let buffer = Vec::new();
+        Ok(Self {
+            fs,
+            dir,
+            options,
+            shared,
+            active,
+            next_frame,
+            sealed: true,
+            poisoned_by: None,
+            buffer,
+        })
+    }
+
+    /// Recovers the log in `dir` and starts a new segment. Returns `NotNeeded` if there is no log. Fails
+    /// if the log belongs to a node other than `expected`.
+    pub(super) fn open(
+        fs: Arc<dyn FileSystem>,
+        dir: &Path,
+        expected: Option<NodeId>,
+        options: Options,
+    ) -> Result<Option<(Self, Vec<CorruptionFinding>)>, StoreError> {
+        let Some(found) = scan(&*fs, dir)? else { return Ok(None) };
+        check_format(dir, expected, Some(found.node))?;
+        if let Some((path, offset)) = found.newer_release_at {
+            return Err(StoreError::NewerRelease { path, offset });
+        }
+        check_identity(dir, &found)?;
+        // What was just read may exist only in the page cache. Sync the directory entries here; the
+        // last frame is made durable by rewriting it below.
+        remove_unfinished(&*fs, dir)?;
+        fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
+        let ScanResult { node, state, findings, segments, mut leftovers, .. } = found;
+        let ScanResult { next_frame, unproven, tail, unmarked, has_new_damage, .. } = found;
+        let number = segments.keys().next_back().map_or(1, |last| last + 1);
+        let window = options.window;
+        let mut shared = DurableState { state, segments, window };
+        // If new corruption was found, keep the leftovers: the checkpoint that replaced them may be
+        // the corrupt part.
+        if !has_new_damage {
+            // One of them may have been due for quarantine when the process crashed.
+            let is_damaged = shared.state.damage.any();
+            leftovers.iter_mut().for_each(|segment| segment.had_read_errors |= is_damaged);
+            remove_segments(&*fs, dir, leftovers);
+        }
+        let end = next_frame;
+        let mut header = SegmentHeader {
+            number,
+            salt: random_u64()?,
+            first_frame: next_frame - u64::from(unproven.is_some()),
+            initial_frames: 0,
+            previous_salt: tail.map_or(0, |tail| tail.header.salt),
+            size: 0,
+            checkpoint: false,
+            node,
+        };
+        if let Some(mut last) = shared.segments.last_entry() {
+            last.get_mut().end = header.first_frame;
+        }
+        let plan = checkpoint::plan(&shared, &options);
+        header.checkpoint = plan.is_some();
+        let mut new_segment = NewSegment::new(&*fs, dir, header)?;
+        if let Some(plan) = &plan {
+            new_segment.write_checkpoint(&shared, plan)?;
+        }
+        new_segment.write_damage_record(&shared.state)?;
+        if let Some(UnprovenFrame { payload: bytes, changes, write_set, .. }) = unproven {
+            new_segment.write_frame(&Batch { bytes, changes, write_set })?;
+        }
+        let next_frame = new_segment.next_frame;
+        let (active, changes) = new_segment.finish(&*fs, dir, &options)?;
+        let obsolete = plan.map(|plan| plan.obsolete).unwrap_or_default();
+        let ends = unmarked.into_iter().chain(tail.map(|tail| (tail, end)));
+        for (tail, end) in ends.filter(|(tail, _)| !obsolete.contains(&tail.header.number)) {
+            mark_continued(&*fs, dir, &tail.header, tail.offset, end)?;
+        }
+        shared.add_segment(&active.segment, number, &changes);
+        // Prune earlier quarantined segments before this start adds new ones.
+        prune_quarantined(&*fs, dir, shared.state.damage.any());
+        remove_segments(&*fs, dir, shared.take_segments(&obsolete));
+        let shared = Arc::new(RwLock::new(shared));
+        let dir = dir.to_owned();
+        let buffer = Vec::new();
+        let log = Self {
+            fs,
+            dir,
+            options,
+            shared,
+            active,
+            next_frame,
+            sealed: true,
+            poisoned_by: None,
+            buffer,
+        };
+        Ok(Some((log, findings)))
+    }
+
+    /// Returns the node that owns this log.
+    pub(super) fn node(&self) -> NodeId {
+        self.active.header.node
+    }
+
+    /// Returns the state that other threads read.
+    pub(super) fn shared(&self) -> Arc<RwLock<DurableState>> {
+        Arc::clone(&self.shared)
+    }
+
+    /// Writes `group` as one frame, with one write and one sync. The first error poisons the log,
+    /// because the contents on disk are unknown after a failed sync.
+    pub(super) fn append(&mut self, group: &Batch) -> Result<(), StoreError> {
+        if let Some(earlier) = &self.poisoned_by {
+            return Err(StoreError::Poisoned(Arc::clone(earlier)));
+        }
+        let result = self.try_append(group);
+        self.poison_on_error(result)
+    }
+
+    /// Makes every later append fail with this reason.
+    pub(super) fn poison(&mut self, reason: &StoreError) {
+        self.poisoned_by.get_or_insert_with(|| Arc::new(reason.clone()));
+    }
+
+    /// Writes a seal, which proves that the last frame was synced so that its later corruption is
+    /// detected. Without `sync` this is one write to the page cache. A crash before writeback
+    /// merely leaves the last frame unproven.
+    pub(super) fn seal(&mut self, sync: bool) -> Result<(), StoreError> {
+        if self.poisoned_by.is_some() || (self.sealed && !sync) {
+            return Ok(());
+        }
+        let result = self.try_seal(sync);
+        self.poison_on_error(result)
+    }
+
+    fn poison_on_error(&mut self, result: Result<(), StoreError>) -> Result<(), StoreError> {
+        if let Err(error) = &result {
+            self.poison(error);
+        }
+        result
+    }
+
+    fn try_append(&mut self, group: &Batch) -> Result<(), StoreError> {
+        let need = frame_bytes_max(group.bytes.len());
+        if self.active.offset + need > self.options.segment_bytes && self.active.offset > BLOCK {
+            self.roll()?;
+        }
+        let at = self.position();
+        let header =
+            encode_frame(&mut self.buffer, at, FrameKind::Data, &group.write_set, &group.bytes);
+        let end = at.offset + self.buffer.len() as u64;
+        if end > self.active.segment.size {
+            let wanted = self.options.allocation(end);
+            self.active.segment.extend(wanted)?;
+        }
+        self.active.segment.write(&self.buffer, at.offset)?;
+        self.active.segment.sync()?;
+        self.active.offset = end;
+        self.next_frame += 1;
+        self.sealed = false;
+        let base = PayloadLocation { segment: at.segment, offset: at.offset + header };
+        let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
+        group.changes.iter().for_each(|change| shared.state.apply(change, base));
+        drop(shared);
+        self.buffer.shrink_to(self.options.group_bytes_max);
+        Ok(())
+    }
+
+    fn try_seal(&mut self, sync: bool) -> Result<(), StoreError> {
+        let at = self.position();
+        let kind = FrameKind::Seal { continues: false };
+        encode_frame(&mut self.buffer, at, kind, &WriteSet::default(), &[]);
+        self.active.segment.write(&self.buffer, at.offset)?;
+        if sync {
+            self.active.segment.sync()?;
+        }
+        self.sealed = true;
+        Ok(())
+    }
+
+    fn position(&self) -> FramePosition {
+        FramePosition {
+            segment: self.active.header.number,
+            salt: self.active.header.salt,
+            offset: self.active.offset,
+            number: self.next_frame,
+            synced: self.next_frame,
+        }
+    }
+
+    /// Starts the next segment, beginning with a checkpoint if one is worthwhile.
+    fn roll(&mut self) -> Result<(), StoreError> {
+        let mut header = SegmentHeader {
+            number: self.active.header.number + 1,
+            salt: random_u64()?,
+            first_frame: self.next_frame,
+            initial_frames: 0,
+            previous_salt: self.active.header.salt,
+            size: 0,
+            checkpoint: false,
+            node: self.active.header.node,
+        };
+        let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(mut last) = shared.segments.last_entry() {
+            // Record the segment's final size, which counts towards the space that a checkpoint
+            // frees.
+            last.get_mut().size = self.active.segment.size;
+            last.get_mut().end = self.next_frame;
+        }
+        drop(shared);
+        let shared = self.shared.read().unwrap_or_else(PoisonError::into_inner);
+        let plan = checkpoint::plan(&shared, &self.options);
+        header.checkpoint = plan.is_some();
+        let mut new_segment = NewSegment::new(&*self.fs, &self.dir, header)?;
+        if let Some(plan) = &plan {
+            new_segment.write_checkpoint(&shared, plan)?;
+            new_segment.write_damage_record(&shared.state)?;
+        }
+        drop(shared);
+        self.next_frame = new_segment.next_frame;
+        let (next, changes) = new_segment.finish(&*self.fs, &self.dir, &self.options)?;
+        let obsolete = plan.map(|plan| plan.obsolete).unwrap_or_default();
+        let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
+        shared.add_segment(&next.segment, next.header.number, &changes);
+        let removed = shared.take_segments(&obsolete);
+        drop(shared);
+        let before = std::mem::replace(&mut self.active, next);
+        self.sealed = true;
+        if !obsolete.contains(&before.header.number) {
+            let end = self.active.header.first_frame;
+            mark_continued(&*self.fs, &self.dir, &before.header, before.offset, end)?;
+        }
+        remove_segments(&*self.fs, &self.dir, removed);
+        Ok(())
+    }
+}
+
+impl NewSegment {
+    fn new(fs: &dyn FileSystem, dir: &Path, header: SegmentHeader) -> Result<Self, StoreError> {
+        let path = segment::unfinished_path(dir, header.number);
+        let file = fs.create(&path).map_err(StoreError::io("create", &path))?;
+        let (salt, end) = (header.salt, 0);
+        let segment =
+            Segment { path, file, size: 0, salt, end, is_corrupt: false, had_read_errors: false };
+        let next_frame = header.first_frame;
+        let (changes, buffer) = (Vec::new(), Vec::new());
+        Ok(Self { segment, header, offset: BLOCK, next_frame, changes, buffer })
+    }
+
+    /// Writes one of the segment's initial frames.
+    fn write_frame(&mut self, batch: &Batch) -> Result<(), StoreError> {
+        let at = FramePosition {
+            segment: self.header.number,
+            salt: self.header.salt,
+            offset: self.offset,
+            number: self.next_frame,
+            synced: self.next_frame,
+        };
+        let header =
+            encode_frame(&mut self.buffer, at, FrameKind::Data, &batch.write_set, &batch.bytes);
+        self.segment.write(&self.buffer, at.offset)?;
+        let base = PayloadLocation { segment: at.segment, offset: at.offset + header };
+        self.changes.push((base, batch.changes.clone()));
+        self.offset += self.buffer.len() as u64;
+        self.next_frame += 1;
+        self.header.initial_frames += 1;
+        Ok(())
+    }
+
+    /// Writes the planned checkpoint.
+    fn write_checkpoint(
+        &mut self,
+        shared: &DurableState,
+        plan: &CheckpointPlan,
+    ) -> Result<(), StoreError> {
+        checkpoint::write(shared, plan, |batch| self.write_frame(batch))
+    }
+
+    /// Records known corruption, so that it stays known after the corrupt segments are removed.
+    fn write_damage_record(&mut self, state: &StoreState) -> Result<(), StoreError> {
+        if !state.damage.any() {
+            return Ok(());
+        }
+        // Cannot exceed the batch limit: it takes a few bytes per log.
+        let record = Batch::damaged(&state.damage, state.damaged_logs()).unwrap_or_default();
+        self.write_frame(&record)
+    }
+
+    /// Syncs the segment and renames it to its final name. A crash before that leaves a temporary
+    /// file, which the next start removes.
+    fn finish(
+        mut self,
+        fs: &dyn FileSystem,
+        dir: &Path,
+        options: &Options,
+    ) -> Result<(ActiveSegment, Vec<FrameChanges>), StoreError> {
+        self.header.size = options.allocation(self.offset);
+        self.segment.write(&self.header.encode(), 0)?;
+        self.segment.size = self.offset;
+        self.segment.extend(self.header.size)?;
+        self.segment.sync()?;
+        let path = segment::segment_path(dir, self.header.number);
+        fs.rename(&self.segment.path, &path).map_err(StoreError::io("rename", &path))?;
+        fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
+        self.segment.path = path;
+        let active =
+            ActiveSegment { header: self.header, segment: self.segment, offset: self.offset };
+        Ok((active, self.changes))
+    }
+}
+
+/// Reads the log in `dir` without modifying it.
+pub(super) fn read_only(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    window: Window,
+) -> Result<Option<(Recovered, Vec<CorruptionFinding>, DurableState)>, StoreError> {
+    let Some(mut found) = scan(fs, dir)? else { return Ok(None) };
+    check_identity(dir, &found)?;
+    apply_unproven(&mut found.state, found.unproven.as_ref());
+    let shared = DurableState { state: found.state, segments: found.segments, window };
+    Ok(Some((shared.recovered()?, found.findings, shared)))
+}
+
+fn apply_unproven(state: &mut StoreState, unproven: Option<&UnprovenFrame>) {
+    if let Some(frame) = unproven {
+        frame.changes.iter().for_each(|change| state.apply(change, frame.base));
+    }
+}
+
+/// Fails if the latest identity record may have been lost.
+fn check_identity(dir: &Path, found: &ScanResult) -> Result<(), StoreError> {
+    let has_newer_identity = found.unproven.as_ref().is_some_and(|frame| frame.write_set.identity);
+    if has_newer_identity || (found.state.identity.is_some() && !found.state.identity_may_be_stale)
+    {
+        return Ok(());
+    }
+    let reasons: Vec<String> = found.findings.iter().map(ToString::to_string).collect();
+    Err(StoreError::IdentityUnreadable { dir: dir.to_owned(), reason: reasons.join("; ") })
+}
+
+/// Writes a seal at the end of a segment, in the position of frame `end`, to record that a later
+/// segment exists. The loss of that segment is then detected.
+fn mark_continued(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    header: &SegmentHeader,
+    offset: u64,
+    end: u64,
+) -> Result<(), StoreError> {
+    let segment = segment::open(fs, dir, header.number, true)?;
+    let at = FramePosition {
+        segment: header.number,
+        salt: header.salt,
+        offset,
+        number: end,
+        synced: end,
+    };
+    let mut seal = Vec::new();
+    encode_frame(&mut seal, at, FrameKind::Seal { continues: true }, &WriteSet::default(), &[]);
+    segment.write(&seal, offset)?;
+    segment.sync()
+}
+
+/// Removes segments that a checkpoint has made obsolete. Failures are retried at the next start. A
+/// segment with read errors is quarantined instead, because it may hold the only copy of some data
+/// and may be readable once the disk is repaired.
+fn remove_segments(fs: &dyn FileSystem, dir: &Path, removed: Vec<Segment>) {
+    let mut quarantined_any = false;
+    for Segment { path, had_read_errors, .. } in removed {
+        let quarantine_path = segment::quarantine_path_of(&path);
+        let done =
+            if had_read_errors { fs.rename(&path, &quarantine_path) } else { fs.remove(&path) };
+        match done {
+            Ok(()) if had_read_errors => {
+                quarantined_any = true;
+                tracing::error!(
+                    path = %quarantine_path.display(),
+                    "quarantined a log segment with read errors; it is removed at the next start \
+                     that finds no corruption"
+                );
+            }
+            Ok(()) => {}
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "cannot remove an old log segment");
+            }
+        }
+    }
+    // Make the rename durable. Under its old name, the next start would remove the segment.
+    if quarantined_any && let Err(error) = fs.sync_dir(dir) {
+        tracing::warn!(path = %dir.display(), %error, "cannot sync the log directory");
+    }
+}
+
+/// Removes segments quarantined by earlier starts: all of them if no corruption remains, and
+/// otherwise the oldest beyond [`QUARANTINED_MAX`].
+fn prune_quarantined(fs: &dyn FileSystem, dir: &Path, is_damaged: bool) {
+    // If listing fails, a later start cleans up.
+    let mut quarantined = fs.list(dir).unwrap_or_default();
+    quarantined.retain(|name| name.ends_with(segment::QUARANTINE_SUFFIX));
+    let keep = if is_damaged { QUARANTINED_MAX } else { 0 };
+    for name in quarantined.iter().take(quarantined.len().saturating_sub(keep)) {
+        let path = dir.join(name);
+        match fs.remove(&path) {
+            Ok(()) => tracing::info!(path = %path.display(), "removed a quarantined log segment"),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "cannot remove an old log segment");
+            }
+        }
+    }
+}
+
+fn remove_unfinished(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
+    for name in fs.list(dir).map_err(StoreError::io("list", dir))? {
+        if name.ends_with(segment::UNFINISHED_SUFFIX) {
+            let path = dir.join(name);
+            fs.remove(&path).map_err(StoreError::io("remove", &path))?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn random_u64() -> Result<u64, StoreError> {
+    getrandom::u64().map_err(|error| {
+        let path = Path::new("the operating system's random number generator");
+        StoreError::io("read", path)(std::io::Error::other(error.to_string()))
+    })
+}

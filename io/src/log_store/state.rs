@@ -1,0 +1,233 @@
+//! The store's in-memory state: all metadata, and the locations of entries and snapshots.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::raft::Index;
+use quorate_core::{Generation, HardState, Identity, Incarnation, LogId, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::entry_index::EntryIndex;
+use super::item::{Change, Checkpoint, Span, WriteSet};
+
+/// The location of an item on disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct ItemLocation {
+    pub(super) segment: u64,
+    pub(super) offset: u64,
+    pub(super) len: u32,
+}
+
+impl ItemLocation {
+    /// Whether `next` starts exactly where this item ends.
+    pub(super) fn is_followed_by(self, next: Self) -> bool {
+        self.segment == next.segment && self.offset + u64::from(self.len) == next.offset
+    }
+}
+
+/// The location of a frame's payload, to which item spans are relative.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PayloadLocation {
+    pub(super) segment: u64,
+    pub(super) offset: u64,
+}
+
+impl PayloadLocation {
+    fn location(self, span: Span) -> ItemLocation {
+        ItemLocation { segment: self.segment, offset: self.offset + span.at, len: span.len }
+    }
+}
+
+/// A frame's payload location and changes.
+pub(super) type FrameChanges = (PayloadLocation, Vec<Change>);
+
+/// The state of one Raft log.
+#[derive(Clone, Default, Debug)]
+pub(super) struct LogState {
+    pub(super) hard_state: HardState,
+    pub(super) snapshot: Option<(Index, ItemLocation)>,
+    pub(super) entries: EntryIndex,
+    pub(super) copy: Option<Generation>,
+}
+
+/// The logs that have lost durable data. A log is repaired only by dropping it.
+///
+/// Lost peer incarnations are never repaired and count as damage to the configuration log, because
+/// without them a peer with a restored data directory could go undetected.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Damage {
+    pub(super) all: bool,
+    pub(super) peers: bool,
+    logs: BTreeSet<LogId>,
+    dropped_since: BTreeSet<LogId>,
+}
+
+impl Damage {
+    pub(super) fn affects(&self, log: LogId) -> bool {
+        (self.peers && log == LogId::CONFIGURATION)
+            || self.logs.contains(&log)
+            || (self.all && !self.dropped_since.contains(&log))
+    }
+
+    pub(super) fn any(&self) -> bool {
+        self.all || self.peers || !self.logs.is_empty()
+    }
+
+    /// The logs that are individually known to be damaged.
+    pub(super) fn known_logs(&self) -> impl Iterator<Item = LogId> + '_ {
+        self.logs.iter().copied()
+    }
+
+    /// Adds damage from an earlier record. Newly found damage takes precedence: it may affect logs
+    /// that the record lists as repaired.
+    pub(super) fn merge(&mut self, recorded: &Self) {
+        if recorded.all && !self.all {
+            self.all = true;
+            self.dropped_since.clone_from(&recorded.dropped_since);
+        }
+        self.peers |= recorded.peers;
+        self.logs.extend(recorded.logs.iter().copied());
+    }
+
+    fn record_drop(&mut self, log: LogId) {
+        self.logs.remove(&log);
+        if self.all {
+            self.dropped_since.insert(log);
+        }
+    }
+}
+
+/// The state that results from applying all changes.
+#[derive(Clone, Default, Debug)]
+pub(super) struct StoreState {
+    pub(super) identity: Option<Identity>,
+    /// Whether an identity newer than `identity` may have been lost.
+    pub(super) identity_may_be_stale: bool,
+    pub(super) peer_starts: BTreeMap<NodeId, Incarnation>,
+    pub(super) logs: BTreeMap<LogId, LogState>,
+    pub(super) damage: Damage,
+}
+
+impl StoreState {
+    /// Applies one change. Equivalent to `Recovered::apply`, but stores locations instead of
+    /// contents.
+    pub(super) fn apply(&mut self, change: &Change, base: PayloadLocation) {
+        match change {
+            Change::Identity(identity) => {
+                self.identity = Some((**identity).clone());
+                self.identity_may_be_stale = false;
+            }
+            Change::PeerStart(peer, start) => {
+                self.peer_starts.insert(*peer, *start);
+            }
+            Change::HardState(log, state) => self.log(*log).hard_state = *state,
+            Change::Entry(log, meta, span) => {
+                let stored = self.log(*log);
+                // The log was recreated and the record of that is lost, so discard its earlier
+                // contents.
+                if stored.snapshot.is_some_and(|(index, _)| index >= meta.index) {
+                    stored.snapshot = None;
+                    stored.entries = EntryIndex::default();
+                }
+                stored.entries.append(*meta, base.location(*span));
+            }
+            Change::Carried(log, meta, span) => {
+                self.log(*log).entries.set(*meta, base.location(*span));
+            }
+            Change::Checkpoint(checkpoint) => self.apply_checkpoint(checkpoint),
+            Change::Damaged(recorded) => self.damage.merge(recorded),
+            Change::Touch(log) => {
+                self.log(*log);
+            }
+            Change::Truncate(log, from) => {
+                self.log(*log).entries.truncate(*from);
+            }
+            Change::Snapshot { log, index, reset, span } => {
+                let stored = self.log(*log);
+                if *reset {
+                    stored.entries = EntryIndex::default();
+                } else {
+                    stored.entries.compact_to(*index);
+                }
+                stored.snapshot = Some((*index, base.location(*span)));
+            }
+            Change::Copy(log, generation) => self.log(*log).copy = Some(*generation),
+            Change::DropLog(log) => {
+                self.logs.remove(log);
+                self.damage.record_drop(*log);
+            }
+        }
+    }
+
+    /// Applies a change from a segment that a later checkpoint retains. Only entry locations
+    /// matter: operations that superseded its other changes may have been reclaimed, and the
+    /// checkpoint restates everything else, including which entries exist. The latest location of
+    /// each such entry is in a retained segment or in the checkpoint.
+    pub(super) fn apply_retained(&mut self, change: &Change, base: PayloadLocation) {
+        match change {
+            Change::Entry(log, meta, span) | Change::Carried(log, meta, span) => {
+                self.log(*log).entries.set(*meta, base.location(*span));
+            }
+            Change::DropLog(log) => self.damage.record_drop(*log),
+            _ => {}
+        }
+    }
+
+    /// Discards the logs and entries that the checkpoint does not list, because the operations that
+    /// removed them may have been reclaimed. The rest of the checkpoint restates everything except
+    /// entries.
+    fn apply_checkpoint(&mut self, checkpoint: &Checkpoint) {
+        let mut before = std::mem::take(&mut self.logs);
+        for (log, last) in &checkpoint.logs {
+            let mut entries =
+                before.remove(log).map_or_else(EntryIndex::default, |stored| stored.entries);
+            entries.truncate(last.next());
+            self.logs.insert(*log, LogState { entries, ..LogState::default() });
+        }
+    }
+
+    /// Records the loss of durable data that modified `write_set`.
+    pub(super) fn record_loss(&mut self, write_set: &WriteSet) {
+        self.identity_may_be_stale |= write_set.identity;
+        if write_set.everything {
+            self.damage.all = true;
+            self.damage.dropped_since.clear();
+        }
+        self.damage.peers |= write_set.peers;
+        self.damage.logs.extend(write_set.logs.iter().copied());
+    }
+
+    /// Returns the damaged logs that exist or are individually known to be damaged.
+    pub(super) fn damaged_logs(&self) -> BTreeSet<LogId> {
+        let stored = self.logs.keys().copied().filter(|log| self.damage.affects(*log));
+        stored.chain(self.damage.known_logs()).collect()
+    }
+
+    /// Estimates the fixed cost of a checkpoint in bytes: all snapshots plus a small constant for
+    /// each other record.
+    pub(super) fn metadata_bytes(&self) -> u64 {
+        const RECORD_BYTES: u64 = 64;
+        let starts =
+            self.identity.as_ref().map_or(0, |identity| identity.incarnations.len() as u64);
+        let mut sum = RECORD_BYTES * (1 + self.peer_starts.len() as u64) + 24 * starts;
+        for log in self.logs.values() {
+            let snapshot = log.snapshot.map_or(0, |(_, location)| u64::from(location.len));
+            sum += RECORD_BYTES + snapshot;
+        }
+        sum
+    }
+
+    /// Returns the bytes of live entries in each segment that has any.
+    pub(super) fn live_bytes(&self) -> BTreeMap<u64, u64> {
+        let mut live = BTreeMap::new();
+        for log in self.logs.values() {
+            for (segment, bytes) in log.entries.bytes_by_segment() {
+                *live.entry(segment).or_default() += bytes;
+            }
+        }
+        live
+    }
+
+    fn log(&mut self, log: LogId) -> &mut LogState {
+        self.logs.entry(log).or_default()
+    }
+}

@@ -1,0 +1,264 @@
+//! Crash tests. After a crash at any point, recovery must yield a prefix of the batches that
+//! includes all acknowledged ones, report no corruption, and give the same result every time.
+
+use proptest::prelude::*;
+use quorate_core::Recovered;
+
+use super::model::{HistoryStep, batches, history, materialize};
+use super::sim_fs::{Faults, SimFs, TestRng};
+use super::{append, open, small};
+use crate::log_store::Options;
+
+/// The possible states, and how many batches were acknowledged before the crash.
+struct Expectation {
+    states: Vec<Recovered>,
+    acknowledged: usize,
+}
+
+/// Writes the history, reopening the store halfway, until it ends or the simulated machine crashes.
+fn run(fs: &SimFs, history: &[Vec<HistoryStep>]) -> Option<Expectation> {
+    let mut opened = open(fs, &small()).ok()?;
+    let (ops, states) = materialize(&opened.recovered, history);
+    let mut acknowledged = 0;
+    for (at, batch) in ops.iter().enumerate() {
+        if at == history.len() / 2 {
+            let Ok(again) = open(fs, &small()) else {
+                return Some(Expectation { states, acknowledged });
+            };
+            assert_eq!(again.recovered, states[acknowledged]);
+            opened = again;
+        }
+        if at % 3 == 1 && opened.log.seal(false).is_err() {
+            break;
+        }
+        if append(&mut opened.log, batch).is_err() {
+            break;
+        }
+        acknowledged += 1;
+    }
+    Some(Expectation { states, acknowledged })
+}
+
+/// Opens the store after a crash, checks the recovered state, and returns it.
+fn check(fs: &SimFs, expectation: Option<&Expectation>, when: &str) -> Recovered {
+    let opened = open(fs, &small()).unwrap_or_else(|error| panic!("{when}: {error}"));
+    assert_eq!(opened.findings, [], "{when}: a torn write was reported as corruption");
+    let recovered = opened.recovered;
+    assert!(recovered.logs.values().all(|log| !log.damaged), "{when}");
+    super::check_windowed_recovery(&opened.log.shared(), &recovered);
+    if let Some(Expectation { states, acknowledged }) = expectation {
+        // The first unacknowledged batch may have survived. No later batch was started.
+        let allowed = &states[*acknowledged..(*acknowledged + 2).min(states.len())];
+        assert!(
+            allowed.contains(&recovered),
+            "{when}: recovered state does not match the {acknowledged} acknowledged batches"
+        );
+    }
+    recovered
+}
+
+/// Crashes at every file system change of a run, with several power-loss outcomes for each.
+fn crash_everywhere(history: &[Vec<HistoryStep>], seeds: u64) {
+    let counting = SimFs::new();
+    run(&counting, history).expect("no fault was set");
+    let (changes, ..) = counting.counts();
+    for die_at in 0..=changes {
+        let fs = SimFs::new();
+        fs.set_faults(Faults { crash_at: Some(die_at), ..Faults::default() });
+        let expectation = run(&fs, history);
+        for seed in 0..seeds {
+            let when = format!("stopped at change {die_at} of {changes}, seed {seed}");
+            let power = fs.copy();
+            power.lose_power(seed.wrapping_mul(0x1234_5678_9ABC_DEF1) ^ die_at);
+            let first = check(&power, expectation.as_ref(), &when);
+            // The node may have acted on the recovered state, so another crash must not change it.
+            power.lose_power(seed);
+            assert_eq!(check(&power, expectation.as_ref(), &when), first, "{when}, and again");
+        }
+        let when = format!("process killed at change {die_at} of {changes}");
+        fs.restart_process();
+        let first = check(&fs, expectation.as_ref(), &when);
+        fs.lose_power(die_at);
+        assert_eq!(check(&fs, expectation.as_ref(), &when), first, "{when}, then the power failed");
+    }
+}
+
+#[test]
+fn crash_at_any_point_keeps_all_acknowledged_batches() {
+    for seed in 0..4 {
+        crash_everywhere(&history(seed, 24), 4);
+    }
+}
+
+#[test]
+fn crash_during_recovery_loses_nothing() {
+    let history = history(11, 20);
+    let fs = SimFs::new();
+    let mut expectation = run(&fs, &history).expect("no fault was set");
+    // The last batch is written but not synced.
+    let more = materialize(&expectation.states[expectation.acknowledged], &history);
+    let mut opened = open(&fs, &small()).unwrap();
+    let (.., syncs_before) = (0, fs.counts().1);
+    fs.set_faults(Faults { fail_sync_at: Some(syncs_before), ..Faults::default() });
+    append(&mut opened.log, &more.0[0]).expect_err("the sync fails");
+    expectation.states.push(more.1[1].clone());
+    let before = fs.counts().0;
+    let counting = fs.copy();
+    counting.restart_process();
+    check(&counting, Some(&expectation), "counting");
+    let steps = counting.counts().0 - before;
+    assert!(steps > 5, "recovery must write something for this test to be meaningful");
+    for die_at in 0..steps {
+        let again = fs.copy();
+        again.restart_process();
+        again.set_faults(Faults { crash_at: Some(before + die_at), ..Faults::default() });
+        let _ = open(&again, &small());
+        again.lose_power(die_at);
+        check(&again, Some(&expectation), &format!("recovery stopped at change {die_at}"));
+    }
+}
+
+#[test]
+fn kill_then_power_loss_during_recovery_loses_nothing() {
+    let history = history(3, 30);
+    let counting = SimFs::new();
+    run(&counting, &history).expect("no fault was set");
+    let (changes, ..) = counting.counts();
+    for die_at in 0..changes {
+        let killed = SimFs::new();
+        killed.set_faults(Faults { crash_at: Some(die_at), ..Faults::default() });
+        let expectation = run(&killed, &history);
+        killed.restart_process();
+        let begun = killed.counts().0;
+        for step in 0.. {
+            let fs = killed.copy();
+            fs.set_faults(Faults { crash_at: Some(begun + step), ..Faults::default() });
+            let finished = open(&fs, &small()).is_ok();
+            for seed in 0..3 {
+                let power = fs.copy();
+                power.lose_power(seed ^ (die_at << 16) ^ step);
+                let when = format!("killed at change {die_at}, then at change {step} of opening");
+                check(&power, expectation.as_ref(), &when);
+            }
+            if finished {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn checkpoints_remove_old_segments() {
+    let fs = SimFs::new();
+    let history = history(3, 200);
+    let expectation = run(&fs, &history).expect("no fault was set");
+    let names = super::segments(&fs);
+    assert!(!names[0].ends_with("0000000000000001.seg"), "the first segment was never removed");
+    assert!(names.len() < 20, "{} segments are left", names.len());
+    check(&fs, Some(&expectation), "after checkpoints");
+}
+
+/// Every start writes a checkpoint that may remove any segment. Superseded entries and snapshots in
+/// the remaining segments must not reappear.
+#[test]
+fn recovery_is_exact_whichever_segments_are_reclaimed() {
+    let options = Options { checkpoint_bytes_min: 0, allocation_bytes: 4 << 10, ..small() };
+    for seed in 0..200 {
+        let fs = SimFs::new();
+        let mut rng = TestRng(seed);
+        let mut opened = open(&fs, &options).unwrap();
+        let (ops, states) = materialize(&opened.recovered, &history(seed, 60));
+        for (batch, state) in ops.iter().zip(&states[1..]) {
+            append(&mut opened.log, batch).unwrap();
+            if rng.below(3) == 0 {
+                opened = open(&fs, &options).unwrap();
+                assert!(opened.recovered == *state, "seed {seed}: recovered state differs");
+                assert_eq!(opened.findings, []);
+            }
+        }
+    }
+}
+
+#[test]
+fn restarts_do_not_accumulate_segments() {
+    let fs = SimFs::new();
+    for _ in 0..100 {
+        open(&fs, &small()).unwrap().log.seal(true).unwrap();
+    }
+    assert!(super::segments(&fs).len() < 10);
+}
+
+#[test]
+fn failed_sync_loses_no_acknowledged_batch() {
+    let history = history(5, 16);
+    let counting = SimFs::new();
+    run(&counting, &history).expect("no fault was set");
+    for fail_at in 0..counting.counts().1 {
+        let fs = SimFs::new();
+        fs.set_faults(Faults { fail_sync_at: Some(fail_at), ..Faults::default() });
+        let expectation = run(&fs, &history);
+        let when = format!("sync {fail_at} failed");
+        // The next process sees cached pages that never reached the disk. It must make what it
+        // reads durable.
+        fs.restart_process();
+        let first = check(&fs, expectation.as_ref(), &when);
+        fs.lose_power(fail_at);
+        assert_eq!(check(&fs, expectation.as_ref(), &when), first, "{when}, then the power failed");
+    }
+}
+
+#[test]
+fn failed_write_or_sync_poisons_the_store() {
+    for (sync, write) in [(true, false), (false, true)] {
+        let fs = SimFs::new();
+        let mut opened = open(&fs, &small()).unwrap();
+        let (ops, states) = materialize(&opened.recovered, &history(1, 6));
+        append(&mut opened.log, &ops[0]).unwrap();
+        let (_, syncs, writes) = fs.counts();
+        fs.set_faults(Faults {
+            fail_sync_at: sync.then_some(syncs),
+            fail_write_at: write.then_some(writes),
+            ..Faults::default()
+        });
+        append(&mut opened.log, &ops[1]).expect_err("the fault was set");
+        let (changes, ..) = fs.counts();
+        for batch in &ops[2..] {
+            append(&mut opened.log, batch).expect_err("poisoned");
+        }
+        opened.log.seal(true).expect("sealing a poisoned log is a no-op");
+        assert_eq!(fs.counts().0, changes, "something was written after the failure");
+        fs.lose_power(9);
+        check(&fs, Some(&Expectation { states, acknowledged: 1 }), "after the failure");
+    }
+}
+
+#[test]
+fn full_disk_stops_the_store_without_loss() {
+    let history = history(2, 40);
+    for space in (16..160).map(|kib| kib << 10) {
+        let fs = SimFs::new();
+        fs.set_faults(Faults { space: Some(space), ..Faults::default() });
+        let expectation = run(&fs, &history);
+        fs.lose_power(space as u64);
+        check(&fs, expectation.as_ref(), &format!("{space} bytes of space"));
+    }
+}
+
+#[test]
+fn short_reads_and_writes_are_handled() {
+    let history = history(4, 30);
+    let fs = SimFs::new();
+    fs.set_faults(Faults { short: true, ..Faults::default() });
+    let expectation = run(&fs, &history).expect("short I/O is not an error");
+    assert_eq!(expectation.acknowledged, history.len());
+    check(&fs, Some(&expectation), "short");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+
+    #[test]
+    fn any_history_survives_a_crash_at_every_point(history in batches()) {
+        crash_everywhere(&history, 1);
+    }
+}

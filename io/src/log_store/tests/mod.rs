@@ -1,0 +1,94 @@
+//! Tests of the log store and their shared helpers. Most run on a simulated file system with fault
+//! injection.
+
+mod corruption;
+mod crash;
+mod directory;
+mod format;
+mod model;
+mod sim_fs;
+mod space;
+mod writing;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use quorate_core::{LogId, Recovered, StorageOp, Window};
+
+use super::directory::open_log;
+use super::item::Batch;
+use super::log::SegmentedLog;
+use super::scan::CorruptionFinding;
+use super::shared::DurableState;
+use super::{Options, StoreError, read_shared};
+use sim_fs::SimFs;
+
+/// Small limits, so that a short history spans several segments and checkpoints.
+fn small() -> Options {
+    Options {
+        segment_bytes: 32 << 10,
+        allocation_bytes: 8 << 10,
+        checkpoint_bytes_min: 48 << 10,
+        carry_bytes_max: 16 << 10,
+        window: Window::UNLIMITED,
+        ..Options::default()
+    }
+}
+
+fn data_dir() -> PathBuf {
+    PathBuf::from("/data")
+}
+
+/// Checks recovery with small windows against the fully loaded state `whole`.
+fn check_windowed_recovery(shared: &RwLock<DurableState>, whole: &Recovered) {
+    for entries_max in [0, 1, 3] {
+        let window = Window { entries_max, bytes_max: 5000 };
+        let mut shared = shared.write().unwrap_or_else(PoisonError::into_inner);
+        let before = std::mem::replace(&mut shared.window, window);
+        let mut found = shared.recovered().expect("readable");
+        shared.window = before;
+        for (log, expected) in &whole.logs {
+            let mut expected = expected.clone();
+            if *log != LogId::CONFIGURATION {
+                expected = expected.within(window);
+            }
+            let found = found.logs.get_mut(log).expect("the log was recovered");
+            let near = |bytes: u64| bytes / 2..=bytes * 2 + 200 * expected.on_disk.bytes.min(1);
+            let entries = expected.on_disk.bytes;
+            assert!(near(entries).contains(&found.on_disk.bytes) || entries < 2000);
+            found.on_disk.bytes = entries;
+            assert_eq!(*found, expected);
+        }
+    }
+}
+
+struct Opened {
+    log: SegmentedLog,
+    recovered: Recovered,
+    findings: Vec<CorruptionFinding>,
+}
+
+/// Opens the data directory on a simulated file system.
+fn open(world: &SimFs, options: &Options) -> Result<Opened, StoreError> {
+    let (log, findings) = open_log(Arc::new(world.clone()), &data_dir(), options.clone())?;
+    let recovered = read_shared(&log.shared()).recovered()?;
+    Ok(Opened { log, recovered, findings })
+}
+
+fn append(log: &mut SegmentedLog, ops: &[StorageOp]) -> Result<(), StoreError> {
+    log.append(&Batch::encode(ops).expect("a valid batch"))
+}
+
+fn log_dir() -> PathBuf {
+    data_dir().join("log")
+}
+
+/// Lists the segments, oldest first.
+fn segments(world: &SimFs) -> Vec<PathBuf> {
+    let names = world.names(&log_dir());
+    names.iter().filter(|n| n.ends_with(".seg")).map(|n| log_dir().join(n)).collect()
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().expect("the path is not the root")
+}

@@ -1,0 +1,186 @@
+//! Tests of space reclamation and its write amplification.
+
+use bytes::Bytes;
+use quorate_core::raft::{Entry, Index, Payload, Snapshot};
+use quorate_core::{LogId, StorageOp, Term};
+
+use super::sim_fs::SimFs;
+use super::{Opened, append, open, read_shared, segments, small};
+use crate::log_store::{Options, StoreError};
+
+const BUSY: LogId = LogId(4);
+const IDLE: LogId = LogId(5);
+
+fn entry(log: LogId, index: u64, bytes: usize) -> StorageOp {
+    let payload = Payload::Data(Bytes::from(vec![u8::try_from(index % 251).unwrap(); bytes]));
+    let entry = Entry { index: Index(index), term: Term(1), payload };
+    StorageOp::Append { log, entries: vec![entry] }
+}
+
+fn compacted(log: LogId, index: u64) -> StorageOp {
+    let snapshot = Snapshot { index: Index(index), term: Term(1), ..Snapshot::default() };
+    StorageOp::Snapshot { log, snapshot, reset: false }
+}
+
+/// Appends entries of one block each, and periodically compacts all but the last `retain`.
+fn write(opened: &mut Opened, range: std::ops::Range<u64>, retain: u64) {
+    for index in range {
+        append(&mut opened.log, &[entry(BUSY, index, 3900)]).unwrap();
+        if index % 10 == 0 && index > retain {
+            append(&mut opened.log, &[compacted(BUSY, index - retain)]).unwrap();
+        }
+    }
+}
+
+fn all_entries(opened: &Opened, log: LogId) -> Vec<Entry> {
+    let shared = opened.log.shared();
+    let mut recovered = read_shared(&shared).recovered().expect("readable");
+    recovered.logs.remove(&log).map(|log| log.entries).unwrap_or_default()
+}
+
+#[test]
+fn retained_entries_are_not_rewritten_and_space_is_reclaimed() {
+    for retain in [20, 100, 400] {
+        let fs = SimFs::new();
+        let mut opened = open(&fs, &small()).unwrap();
+        write(&mut opened, 1..retain * 2, retain);
+        let (before, begun) = (fs.bytes_written(), retain * 2);
+        write(&mut opened, begun..begun + 1000, retain);
+        // Each block is written twice because of zero-filling. The compactions add 100 frames.
+        let minimum = 2 * 1100 * 4096;
+        let amplification = (fs.bytes_written() - before) as f64 / f64::from(minimum);
+        assert!(
+            amplification < 1.5,
+            "{retain} retained: {amplification:.2} times the minimum bytes written"
+        );
+        let on_disk: usize = segments(&fs).iter().map(|path| fs.content(path).len()).sum();
+        let live = usize::try_from(retain).unwrap() * 4096;
+        // Of a segment's eight blocks, one is the header, one is the checkpoint and one stays
+        // unused.
+        assert!(on_disk < live * 2 + (160 << 10), "{on_disk} bytes on disk for {live} live bytes");
+        let kept = all_entries(&opened, BUSY).len();
+        let again = open(&fs, &small()).unwrap();
+        assert_eq!(all_entries(&again, BUSY).len(), kept);
+        assert_eq!(again.findings, []);
+    }
+}
+
+#[test]
+fn idle_log_does_not_prevent_reclamation() {
+    let fs = SimFs::new();
+    let mut opened = open(&fs, &small()).unwrap();
+    for index in 1..4 {
+        append(&mut opened.log, &[entry(IDLE, index, 500)]).unwrap();
+    }
+    let idle = all_entries(&opened, IDLE);
+    write(&mut opened, 1..1000, 30);
+    assert!(segments(&fs).len() < 12, "{:?}", segments(&fs));
+    assert_eq!(all_entries(&opened, IDLE), idle);
+    let again = open(&fs, &small()).unwrap();
+    assert_eq!(all_entries(&again, IDLE), idle);
+}
+
+#[test]
+fn recreated_log_inherits_nothing_from_its_predecessor() {
+    // The dropped log's data is in a segment that is retained for another log, while the segment
+    // with the drop is reclaimed.
+    let fs = SimFs::new();
+    let mut opened = open(&fs, &small()).unwrap();
+    for index in 1..7 {
+        append(&mut opened.log, &[entry(BUSY, index, 3900)]).unwrap();
+    }
+    append(&mut opened.log, &[compacted(IDLE, 50), entry(IDLE, 51, 500)]).unwrap();
+    let state = quorate_core::HardState { term: Term(9), ..Default::default() };
+    append(&mut opened.log, &[StorageOp::HardState { log: IDLE, state }]).unwrap();
+    append(&mut opened.log, &[StorageOp::DropLog { log: IDLE }]).unwrap();
+    for index in 1..40 {
+        append(&mut opened.log, &[entry(LogId(6), index, 3900)]).unwrap();
+        append(&mut opened.log, &[compacted(LogId(6), index)]).unwrap();
+    }
+    append(&mut opened.log, &[entry(IDLE, 1, 500)]).unwrap();
+    let kept = segments(&fs);
+    assert!(kept[0].ends_with("0000000000000001.seg"), "{kept:?}");
+    assert!(!kept.iter().any(|path| path.ends_with("0000000000000002.seg")), "{kept:?}");
+    let expected = read_shared(&opened.log.shared()).recovered().expect("readable");
+    let again = open(&fs, &small()).unwrap();
+    assert_eq!(again.recovered, expected);
+    assert_eq!(again.recovered.logs[&IDLE].snapshot.index, Index::ZERO);
+    assert_eq!(again.recovered.logs[&IDLE].hard_state.term, Term::ZERO);
+}
+
+#[test]
+fn entries_after_a_reset_survive_reclaiming_the_reset() {
+    // A log is reset to a lower index, as when a server joins a younger cluster. The segment with
+    // the reset is reclaimed, and those before and after it are retained.
+    let fs = SimFs::new();
+    let reset = |index| {
+        let snapshot = Snapshot { index: Index(index), term: Term(1), ..Snapshot::default() };
+        StorageOp::Snapshot { log: IDLE, snapshot, reset: true }
+    };
+    let busy: Vec<StorageOp> = (1..4).map(|index| entry(BUSY, index, 3900)).collect();
+    let idle: Vec<StorageOp> = (2..5).map(|index| entry(IDLE, index, 3900)).collect();
+    for ops in [&[&[reset(5)], &busy[..]].concat()[..], &[reset(1)], &idle] {
+        let mut log = open(&fs, &small()).unwrap().log;
+        append(&mut log, ops).unwrap();
+        log.seal(true).unwrap();
+    }
+    let options = Options { checkpoint_bytes_min: 0, ..small() };
+    let before = segments(&fs).len();
+    let expected = open(&fs, &options).unwrap().recovered;
+    assert!(segments(&fs).len() <= before, "no checkpoint was written");
+    assert_eq!(expected.logs[&IDLE].entries.len(), 3);
+    let found = open(&fs, &options).unwrap();
+    assert_eq!(found.recovered, expected);
+}
+
+#[test]
+fn corrupt_entry_keeps_its_segment_and_the_store_continues() {
+    let fs = SimFs::new();
+    let mut opened = open(&fs, &small()).unwrap();
+    append(&mut opened.log, &[entry(IDLE, 1, 500)]).unwrap();
+    let first = segments(&fs)[0].clone();
+    fs.tamper(&first, |bytes| {
+        let at = bytes.windows(60).position(|w| w.iter().all(|b| *b == 1)).expect("the entry");
+        bytes[at] = 0;
+    });
+    write(&mut opened, 1..300, 10);
+    assert!(segments(&fs).contains(&first));
+    assert!(segments(&fs).len() < 12);
+    let reader = crate::log_store::Reader { shared: opened.log.shared() };
+    let error = reader.read(IDLE, Index(1)..Index(2), 1000).expect_err("the entry is corrupt");
+    assert!(matches!(error, StoreError::EntryUnreadable { index: 1, .. }));
+    let again = open(&fs, &small()).unwrap();
+    assert!(again.recovered.logs[&IDLE].damaged && !again.recovered.logs[&BUSY].damaged);
+}
+
+#[test]
+fn checkpoint_respects_the_carry_limit() {
+    let fs = SimFs::new();
+    let options = Options { carry_bytes_max: 9000, ..small() };
+    let mut opened = open(&fs, &options).unwrap();
+    // One live entry of about 4 KB remains in each segment.
+    for index in 1..200 {
+        append(&mut opened.log, &[entry(BUSY, index, 3900)]).unwrap();
+        append(&mut opened.log, &[compacted(BUSY, index)]).unwrap();
+        if index % 6 == 0 {
+            append(&mut opened.log, &[entry(IDLE, index / 6, 3900)]).unwrap();
+        }
+    }
+    assert!(segments(&fs).len() < 20, "{:?}", segments(&fs));
+    assert_eq!(all_entries(&opened, IDLE).len(), 33);
+    assert_eq!(all_entries(&open(&fs, &options).unwrap(), IDLE).len(), 33);
+}
+
+#[test]
+fn bounded_read_returns_what_fits_and_at_least_one_entry() {
+    let fs = SimFs::new();
+    let mut opened = open(&fs, &small()).unwrap();
+    write(&mut opened, 1..30, 100);
+    let reader = crate::log_store::Reader { shared: opened.log.shared() };
+    let count = |bytes_max| {
+        let read = reader.read(BUSY, Index(3)..Index(20), bytes_max).expect("readable");
+        assert_eq!(read.first().map(|e| e.index), Some(Index(3)));
+        read.len()
+    };
+    assert_eq!([count(1), count(3000), count(8000), count(usize::MAX)], [1, 1, 2, 17]);
+}

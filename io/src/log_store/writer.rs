@@ -1,0 +1,222 @@
+//! The writer thread, which group-commits all queued batches with one write and one sync.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::thread::JoinHandle;
+use std::time::Instant;
+
+use quorate_core::{PersistId, StorageOp};
+
+use super::Options;
+use super::error::StoreError;
+use super::item::Batch;
+use super::log::SegmentedLog;
+use crate::spin_wait::SpinWait;
+
+/// The outcome of a submitted batch: it is durable, or it has failed.
+#[derive(Debug, Clone)]
+pub struct Completion {
+    /// The batch's id.
+    pub id: PersistId,
+    /// The result. After the first error, all later batches fail too.
+    pub result: Result<(), StoreError>,
+}
+
+/// A queued batch. One that failed to encode is queued too, so that no later batch becomes durable.
+struct QueuedBatch {
+    id: PersistId,
+    batch: Result<Batch, StoreError>,
+}
+
+impl QueuedBatch {
+    fn bytes(&self) -> usize {
+        self.batch.as_ref().map_or(0, |batch| batch.bytes.len())
+    }
+}
+
+#[derive(Default)]
+struct Queue {
+    batches: VecDeque<QueuedBatch>,
+    /// No further batches are accepted, and the thread exits once the queue is empty.
+    closing: bool,
+    /// The thread has exited.
+    ended: bool,
+}
+
+/// The handle to the writer thread and its queue.
+pub(super) struct Writer {
+    shared: Arc<WriterQueue>,
+    thread: Option<JoinHandle<()>>,
+}
+
+struct WriterQueue {
+    queue: Mutex<Queue>,
+    work_available: Condvar,
+    options: Options,
+}
+
+impl Writer {
+    /// Starts the thread. It calls `complete` for every batch, in order, so `complete` must not
+    /// block.
+    pub(super) fn start(
+        log: SegmentedLog,
+        options: Options,
+        complete: impl FnMut(Completion) + Send + 'static,
+    ) -> std::io::Result<Self> {
+        let (queue, work_available) = Default::default();
+        let shared = Arc::new(WriterQueue { queue, work_available, options });
+        let for_thread = Arc::clone(&shared);
+        let thread = thread::Builder::new()
+            .name("quorate-store".to_owned())
+            .spawn(move || run(&for_thread, log, complete))?;
+        Ok(Self { shared, thread: Some(thread) })
+    }
+
+    /// Encodes and queues a batch.
+    pub(super) fn submit(&self, id: PersistId, ops: &[StorageOp]) -> Result<(), StoreError> {
+        let batch = Batch::encode(ops).map_err(|reason| StoreError::BadBatch { id, reason });
+        let waiting = QueuedBatch { id, batch };
+        let mut queue = self.shared.lock();
+        if queue.ended || queue.closing {
+            return Err(StoreError::Closed);
+        }
+        queue.batches.push_back(waiting);
+        drop(queue);
+        self.shared.work_available.notify_one();
+        Ok(())
+    }
+
+    /// Returns the number of batches that the thread has not taken yet.
+    pub(super) fn queued_batches(&self) -> usize {
+        self.shared.lock().batches.len()
+    }
+
+    /// Writes the queued batches, seals the log, and joins the thread.
+    pub(super) fn close(&mut self) {
+        self.shared.lock().closing = true;
+        self.shared.work_available.notify_one();
+        if let Some(thread) = self.thread.take() {
+            // If the callback panicked, the thread has already printed the panic.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl Queue {
+    /// Dequeues as many batches as fit in one frame, and at least one if there is any.
+    fn take_group(&mut self, options: &Options) -> Vec<QueuedBatch> {
+        let mut group: Vec<QueuedBatch> = Vec::new();
+        let mut bytes = 0;
+        while let Some(next) = self.batches.front() {
+            if !group.is_empty() && bytes + next.bytes() > options.group_bytes_max {
+                break;
+            }
+            bytes += next.bytes();
+            group.extend(self.batches.pop_front());
+        }
+        group
+    }
+}
+
+impl WriterQueue {
+    fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for batches. Returns `NotNeeded` if the log has been idle long enough to be sealed, and an
+    /// empty group when closing.
+    fn next_group(&self, sealed: bool, spin_wait: &mut SpinWait) -> Option<Vec<QueuedBatch>> {
+        let began = Instant::now();
+        spin_wait.spin(began, || (!self.lock().batches.is_empty()).then_some(()));
+        let mut queue = self.lock();
+        while queue.batches.is_empty() && !queue.closing {
+            if sealed {
+                queue = self.work_available.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                continue;
+            }
+            let waited = self.work_available.wait_timeout(queue, self.options.seal_after);
+            let (guard, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
+            queue = guard;
+            if timeout.timed_out() && queue.batches.is_empty() && !queue.closing {
+                return None;
+            }
+        }
+        let group = queue.take_group(&self.options);
+        drop(queue);
+        spin_wait.finish_wait(began);
+        Some(group)
+    }
+}
+
+/// Marks the queue as ended when the thread exits, even by a panic, so that later submissions fail.
+struct ExitGuard<'a>(&'a WriterQueue);
+
+impl Drop for ExitGuard<'_> {
+    fn drop(&mut self) {
+        self.0.lock().ended = true;
+    }
+}
+
+fn run(shared: &WriterQueue, mut log: SegmentedLog, mut complete: impl FnMut(Completion)) {
+    let _exit_guard = ExitGuard(shared);
+    let mut sealed = true;
+    let mut spin_wait = SpinWait::default();
+    let mut merged = Batch::default();
+    loop {
+        let Some(group) = shared.next_group(sealed, &mut spin_wait) else {
+            // A failure poisons the log and is reported to the next batch.
+            let _ = log.seal(false);
+            sealed = true;
+            continue;
+        };
+        if group.is_empty() {
+            break;
+        }
+        write_group(&mut log, group, &mut merged, &mut complete);
+        sealed = false;
+    }
+    if let Err(error) = log.seal(true) {
+        tracing::error!(%error, "cannot close the log store cleanly");
+    }
+}
+
+/// Writes a group's batches up to the first invalid one, and completes all of them.
+fn write_group(
+    log: &mut SegmentedLog,
+    group: Vec<QueuedBatch>,
+    merged: &mut Batch,
+    complete: &mut impl FnMut(Completion),
+) {
+    merged.clear();
+    let mut good = Vec::with_capacity(group.len());
+    let mut rest = group.into_iter().peekable();
+    while let Some(Ok(batch)) = rest.peek().map(|waiting| &waiting.batch) {
+        merged.extend(batch);
+        good.extend(rest.next().map(|waiting| waiting.id));
+    }
+    if !good.is_empty() {
+        let result = log.append(merged);
+        for id in good {
+            complete(Completion { id, result: result.clone() });
+        }
+    }
+    for QueuedBatch { id, batch } in rest {
+        let error = match batch {
+            Err(error) => error,
+            Ok(batch) => match log.append(&batch) {
+                Err(error) => error,
+                // Unreachable: the invalid batch before this one has poisoned the log.
+                Ok(()) => StoreError::Closed,
+            },
+        };
+        log.poison(&error);
+        complete(Completion { id, result: Err(error) });
+    }
+}

@@ -1,0 +1,259 @@
+//! Writes log lines for the events that the core reports.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_core::configuration::{Absorption, Configuration, Rejection, Server, ServerStatus};
+use quorate_core::{ConfigVersion, Event, LogId, NoQuorum, NodeId, State};
+use tokio::time::Instant;
+use tracing::{debug, error, info, warn};
+
+use super::log_throttle::LogThrottle;
+
+/// Logs core events. Keeps the previous cluster configuration to log what changed and to map node
+/// ids to names.
+#[derive(Debug)]
+pub(super) struct EventLogger {
+    me: NodeId,
+    last_config: Option<Arc<Configuration>>,
+    state: Option<State>,
+    auth_failure: LogThrottle,
+}
+
+impl EventLogger {
+    pub(super) fn new(me: NodeId) -> Self {
+        Self { me, last_config: None, state: None, auth_failure: LogThrottle::default() }
+    }
+
+    /// Logs one event.
+    pub(super) fn log(&mut self, event: &Event) {
+        match event {
+            Event::Configuration(configuration) => self.log_configuration(configuration),
+            Event::State(state) => self.log_state(*state),
+            Event::Coordinator { node, term } => self.log_coordinator(*node, term.0),
+            Event::Refused { peer } => self.auth_failure(*peer),
+            Event::PeerNotAdmitted { peer } => {
+                if self.auth_failure.should_log(peer.ip(), Instant::now()).is_some() {
+                    warn!(%peer, reason = %Rejection::DefaultPassword, "node not admitted");
+                }
+            }
+            Event::JoinRefused(rejection) => {
+                warn!(reason = %rejection, "join request rejected; retrying");
+            }
+            Event::NoQuorum(no_quorum) => log_no_quorum(no_quorum),
+            Event::QuorumRestored => info!("quorum restored"),
+            Event::Split { other, conflict } => error!(
+                %other, reason = conflict.as_ref().map(ToString::to_string),
+                "SPLIT: another cluster of this group also holds databases, and both keep \
+                 serving; to merge this cluster into the other and archive its conflicting \
+                 databases, run `quorate merge --into {}` on one of this cluster's masters",
+                other.short()
+            ),
+            Event::ImportStarted { into } => warn!(
+                %into,
+                "merging this single-server cluster into another; writes are paused until its \
+                 databases are imported"
+            ),
+            Event::ShardImported { database, shard } => info!(
+                %database, %shard, "shard imported"
+            ),
+            Event::ImportFailed { database, shard, reason } => error!(
+                %database, %shard, %reason,
+                "shard import failed; retrying. Do not remove backup/clusters, which holds the \
+                 only copy"
+            ),
+            Event::StalePeer { peer, reason } => warn!(
+                peer = self.name(*peer),
+                id = %peer,
+                %reason,
+                "rejected a peer with a restored or cloned data directory; restart it with \
+                 `quorate start --new-identity`"
+            ),
+            Event::Copies(_) | Event::LocalPeers(_) => {}
+            Event::Owner { log, node, term } => {
+                debug!(log = log.0, owner = self.name(*node), term = term.0, "shard owner changed")
+            }
+            Event::TransferStarted { database, shard, donor, reason: why } => info!(
+                %database, %shard, donor = self.name(*donor), reason = %why,
+                "snapshot transfer started"
+            ),
+            Event::TransferCompleted { database, shard, donor, bytes, resumed_bytes, ms } => info!(
+                %database, %shard, donor = self.name(*donor), bytes, reused_bytes = resumed_bytes, ms,
+                "snapshot transfer completed"
+            ),
+            Event::TransferFailed { database, shard, donor: Some(donor), reason } => warn!(
+                %database, %shard, donor = self.name(*donor), %reason,
+                "snapshot transfer failed; resuming from another donor"
+            ),
+            Event::TransferFailed { database, shard, donor: None, reason } => warn!(
+                %database, %shard, %reason,
+                "cannot write the received snapshot; retrying. Check the data directory's disk"
+            ),
+            Event::Damaged { log: LogId::CONFIGURATION } => error!(
+                "DAMAGED: the configuration log is corrupt and this node no longer votes; stop it \
+                 and run `quorate start --new-identity`"
+            ),
+            Event::Damaged { log } => error!(
+                log = log.0,
+                "DAMAGED: a shard's log is corrupt and this node no longer votes for that shard; \
+                 stop it and run `quorate start --new-identity`, or `quorate recover` if no other \
+                 server has the database"
+            ),
+            Event::LogUnreadable { log, index } => error!(
+                log = log.0,
+                entry = index.0,
+                "log entry is unreadable; followers that need it will get a snapshot instead. \
+                 Check the disk"
+            ),
+            Event::Paused { ms } => warn!(
+                ms,
+                "process was paused (suspended, stopped or starved of CPU); discounting the pause \
+                 in failure detection"
+            ),
+        }
+    }
+
+    fn auth_failure(&mut self, peer: SocketAddr) {
+        if let Some(not_logged) = self.auth_failure.should_log(peer.ip(), Instant::now()) {
+            warn!(
+                %peer,
+                not_logged,
+                "peer authentication failed: group name, password or encryption settings differ; \
+                 make them equal on both nodes"
+            );
+        }
+    }
+
+    fn log_state(&mut self, state: State) {
+        if self.state.replace(state) == Some(state) {
+            return;
+        }
+        match state {
+            State::Discovering => info!("looking for other nodes"),
+            State::Founding => info!("no cluster found; creating a new one"),
+            State::Joining => info!("cluster found; joining"),
+            State::Returning => info!("rejoining the cluster"),
+            State::Member => info!("this node is a cluster member"),
+            State::Leaving => info!("handing over leadership before shutdown"),
+            State::Left => info!("disconnected from the cluster"),
+        }
+    }
+
+    fn log_coordinator(&self, node: Option<NodeId>, term: u64) {
+        match node {
+            Some(node) if node == self.me => info!(term, "this node is the coordinator"),
+            Some(node) => info!(term, coordinator = self.name(node), "coordinator elected"),
+            None => info!(term, "waiting for a coordinator to be elected"),
+        }
+    }
+
+    fn log_configuration(&mut self, new: &Arc<Configuration>) {
+        let old = self.last_config.replace(Arc::clone(new));
+        // The first configuration after a start or join is logged as one line. Later changes get
+        // one line each.
+        let Some(old) = old.filter(|old| old.cluster == new.cluster) else {
+            let servers: Vec<&str> = new.servers.values().map(|s| s.name.as_str()).collect();
+            let (cluster, version) = (new.cluster, new.version.0);
+            info!(%cluster, version, servers = servers.join(", "), "cluster configuration loaded");
+            return;
+        };
+        let version = new.version;
+        for (id, server) in &new.servers {
+            match old.servers.get(id) {
+                None => log_server_joined(version, *id, server, &old),
+                Some(before) => log_server_changes(version, before, server),
+            }
+        }
+        for (id, server) in old.servers.iter().filter(|(id, _)| !new.servers.contains_key(*id)) {
+            let replaced = new.servers.values().any(|s| s.replaces == Some(*id));
+            if *id == self.me && self.state == Some(State::Leaving) {
+                info!(
+                    version = version.0,
+                    "this node was removed from the cluster for graceful shutdown"
+                );
+            } else if *id == self.me {
+                warn!(version = version.0, "this node was removed from the cluster");
+            } else if !replaced {
+                warn!(version = version.0, server = server.name, %id, "server removed");
+            }
+        }
+        log_databases_and_merges(&old, new);
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        self.last_config.as_ref().map_or_else(|| node.short(), |c| c.name_of(node))
+    }
+}
+
+fn log_no_quorum(no_quorum: &NoQuorum) {
+    if no_quorum.missing.is_empty() {
+        debug!(voters = no_quorum.voters, "election in progress");
+        return;
+    }
+    error!(
+        missing = no_quorum.missing.join(", "),
+        voters = no_quorum.voters,
+        tie_breaker = no_quorum.tie_breaker,
+        advice = no_quorum.advice.as_ref().map(ToString::to_string),
+        "NoQuorum: too few voters are reachable; the cluster configuration cannot be changed"
+    );
+}
+
+fn log_server_joined(version: ConfigVersion, id: NodeId, server: &Server, old: &Configuration) {
+    let (name, at) = (&server.name, server.addresses.node);
+    let (role, registration) = (server.role, server.registration);
+    if let Some(before) = server.replaces.filter(|before| old.servers.contains_key(before)) {
+        info!(version = version.0, server = name, %id, previous_id = %before, addr = %at, "server rejoined with a new id");
+        return;
+    }
+    info!(version = version.0, server = name, %id, addr = %at, ?role, ?registration, "server joined");
+}
+
+fn log_server_changes(version: ConfigVersion, before: &Server, now: &Server) {
+    let (version, server) = (version.0, &now.name);
+    match (before.status, now.status) {
+        (ServerStatus::Online, ServerStatus::Away) => {
+            warn!(version, server, "server is AWAY; it remains a member");
+        }
+        (ServerStatus::Away, ServerStatus::Online) => {
+            info!(version, server, "server is back online")
+        }
+        _ => {}
+    }
+    if before.name != now.name {
+        info!(version, server, previous_name = before.name, "server renamed");
+    }
+    if before.role != now.role {
+        info!(version, server, role = ?now.role, "server role changed");
+    }
+    if before.registration != now.registration {
+        info!(version, server, registration = ?now.registration, "server registration changed");
+    }
+    if before.addresses != now.addresses {
+        info!(version, server, addr = %now.addresses.node, "server addresses changed");
+    }
+}
+
+fn log_databases_and_merges(old: &Configuration, new: &Configuration) {
+    let version = new.version.0;
+    for name in new.databases.keys().filter(|name| !old.databases.contains_key(*name)) {
+        info!(version, database = name, "database created");
+    }
+    for name in old.databases.keys().filter(|name| !new.databases.contains_key(*name)) {
+        info!(version, database = name, "database dropped");
+    }
+    for (other, state) in &new.absorbed {
+        match (old.absorbed.get(other), state) {
+            (None, Absorption::Offered) => {
+                info!(version, %other, "found another cluster of this group; offered to merge it into this one");
+            }
+            (Some(Absorption::Offered) | None, Absorption::Done) => {
+                info!(version, %other, "another cluster merged into this one");
+            }
+            _ => {}
+        }
+    }
+    if let (None, Some(dissolved)) = (&old.dissolved_into, &new.dissolved_into) {
+        warn!(version, into = %dissolved.into, "this cluster dissolved into another cluster of its group");
+    }
+}

@@ -1,0 +1,275 @@
+//! Runs the file operations of snapshot transfers: one thread per outgoing snapshot, and a pool for
+//! incoming ones.
+
+mod receive_pool;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, mpsc};
+use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+use quorate_core::engine::Fault;
+use quorate_core::transfer::{CopyCall, CopyResult};
+use quorate_core::{Generation, LogId};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::oneshot;
+use tracing::warn;
+
+use self::receive_pool::ReceivePool;
+pub(super) use self::receive_pool::reserve_log_space;
+use super::engines::EngineThreads;
+use super::handle::{SnapshotError, SnapshotResult, UploadResult};
+use super::snapshot::{Snapshot, stream_chunks};
+use crate::snapshot::{CopyFiles, EvictionPolicy, OutgoingFile, SnapshotSource, UploadFile};
+
+/// The result of a [`CopyCall`], tagged with its shard's log.
+pub(super) type CopyResponse = (LogId, CopyResult);
+
+type Call = (LogId, CopyCall);
+
+/// Interval for maintaining an idle outgoing snapshot, and for reporting that a snapshot is still
+/// being created.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Export {
+    calls: mpsc::Sender<Call>,
+    stop: Arc<AtomicBool>,
+    thread: JoinHandle<()>,
+}
+
+/// The data that an export sends.
+#[derive(Clone, Copy)]
+enum ExportSource {
+    /// The shard's live copy.
+    Live(Generation),
+    /// A file that was uploaded to this node.
+    Upload(u64),
+}
+
+/// All snapshot transfers of a node.
+pub(super) struct Transfers {
+    files: CopyFiles,
+    responses: UnboundedSender<CopyResponse>,
+    receivers: ReceivePool,
+    exports: BTreeMap<u64, Export>,
+    /// The id of the next local snapshot (backup). It counts down from `u64::MAX` to stay clear of
+    /// the core's export ids.
+    next_local_id: u64,
+}
+
+impl Transfers {
+    /// Starts the receive pool for the data directory `dir`, and removes snapshot files left by an
+    /// earlier process.
+    ///
+    /// # Errors
+    /// A thread could not be spawned.
+    pub(super) fn new(
+        dir: &Path,
+        responses: UnboundedSender<CopyResponse>,
+    ) -> std::io::Result<Self> {
+        let files = CopyFiles::new(dir);
+        if let Err(fault) = files.remove_temporary_files() {
+            warn!(%fault, "cannot remove leftover snapshot files");
+        }
+        let receivers = ReceivePool::new(files.clone(), responses.clone())?;
+        Ok(Self { files, responses, receivers, exports: BTreeMap::new(), next_local_id: u64::MAX })
+    }
+
+    /// Dispatches a call from the core. The result arrives on the response channel.
+    pub(super) fn call(&mut self, log: LogId, call: CopyCall) {
+        match call {
+            CopyCall::Export { export, live } => self.export(log, export, ExportSource::Live(live)),
+            CopyCall::ExportUpload { export, upload } => {
+                self.export(log, export, ExportSource::Upload(upload));
+            }
+            CopyCall::Read { export, .. } => {
+                if let Some(active) = self.exports.get(&export) {
+                    // If the thread has exited, it has already reported its failure.
+                    let _ = active.calls.send((log, call));
+                }
+            }
+            CopyCall::EndExport { export } => {
+                if let Some(active) = self.exports.remove(&export) {
+                    // The thread exits on its own and is not joined.
+                    active.stop.store(true, Ordering::Relaxed);
+                }
+            }
+            CopyCall::Receive { .. }
+            | CopyCall::Write { .. }
+            | CopyCall::Finish { .. }
+            | CopyCall::FinishStage { .. }
+            | CopyCall::StageUpload { .. }
+            | CopyCall::InstallStaged { .. }
+            | CopyCall::CheckSpace { .. }
+            | CopyCall::CheckRows { .. }
+            | CopyCall::Import { .. }
+            | CopyCall::Unstage(_)
+            | CopyCall::Cleanup { .. } => self.receivers.call(log, call),
+        }
+    }
+
+    /// Streams a snapshot of a live copy to a local caller, such as a backup request.
+    pub(super) fn snapshot(
+        &mut self,
+        log: LogId,
+        live: Generation,
+        answer: oneshot::Sender<SnapshotResult>,
+    ) {
+        let (files, number) = (self.files.clone(), self.next_local_id);
+        self.next_local_id -= 1;
+        let run = move || {
+            let is_wanted = || !answer.is_closed();
+            let snapshot_source = match SnapshotSource::pin(
+                &files,
+                log,
+                live,
+                number,
+                EvictionPolicy::Keep,
+                is_wanted,
+            ) {
+                Ok(snapshot_source) => snapshot_source,
+                Err(fault) => {
+                    let _ = answer.send(Err(SnapshotError::Failed(fault)));
+                    return;
+                }
+            };
+            let (snapshot, parts) = Snapshot::from_source(&snapshot_source);
+            if answer.send(Ok(snapshot)).is_ok() {
+                stream_chunks(snapshot_source, &parts);
+            }
+        };
+        if let Err(error) = Builder::new().name(format!("backup-{}", log.0)).spawn(run) {
+            // The reply channel was dropped, so the caller sees `Stopped`.
+            warn!(%error, "cannot spawn a snapshot thread");
+        }
+    }
+
+    /// Creates an empty file into which a local caller uploads a database for a shard.
+    pub(super) fn upload(&self, log: LogId, answer: oneshot::Sender<UploadResult>) {
+        let mut number = [0; 8];
+        let begun = match getrandom::fill(&mut number) {
+            Ok(()) => UploadFile::begin(&self.files, log, u64::from_le_bytes(number)),
+            Err(error) => Err(Fault::Io(format!(
+                "cannot read random bytes from the operating system: {error}"
+            ))),
+        };
+        // If the caller is gone, dropping the file removes it.
+        let _ = answer.send(begun.map_err(SnapshotError::Failed));
+    }
+
+    fn export(&mut self, log: LogId, export: u64, source: ExportSource) {
+        let (calls, queue) = mpsc::channel();
+        let stop = Arc::new(AtomicBool::new(false));
+        let (files, responses, stopped) =
+            (self.files.clone(), self.responses.clone(), stop.clone());
+        let work = move || run_export(&files, (log, export, source), &queue, &responses, &stopped);
+        match Builder::new().name(format!("export-{}", log.0)).spawn(work) {
+            Ok(thread) => {
+                self.exports.insert(export, Export { calls, stop, thread });
+            }
+            Err(error) => {
+                let fault = Fault::Io(format!("cannot spawn a snapshot thread: {error}"));
+                let _ = self.responses.send((log, CopyResult::ExportFailed { export, fault }));
+            }
+        }
+    }
+
+    /// Delays later file operations on the shard, such as archiving or replacing its copy, until
+    /// these engine threads have exited.
+    pub(super) fn wait_for_threads(&mut self, log: LogId, threads: EngineThreads) {
+        self.receivers.wait_for_threads(log, threads);
+    }
+
+    /// Stops all transfer threads and waits for them.
+    pub(super) fn shutdown(&mut self) {
+        let mut threads = self.receivers.shutdown();
+        for export in std::mem::take(&mut self.exports).into_values() {
+            export.stop.store(true, Ordering::Relaxed);
+            drop(export.calls);
+            threads.push(export.thread);
+        }
+        for thread in threads {
+            if thread.join().is_err() {
+                warn!("snapshot transfer thread panicked");
+            }
+        }
+    }
+}
+
+impl Drop for Transfers {
+    fn drop(&mut self) {
+        self.shutdown();
+    }
+}
+
+/// The body of an export thread: opens the source and serves chunk reads until the export ends.
+fn run_export(
+    files: &CopyFiles,
+    (log, export, source): (LogId, u64, ExportSource),
+    queue: &mpsc::Receiver<Call>,
+    responses: &UnboundedSender<CopyResponse>,
+    stopped: &AtomicBool,
+) {
+    let mut last_report = Instant::now();
+    let should_continue = || {
+        if last_report.elapsed() >= MAINTENANCE_INTERVAL {
+            last_report = Instant::now();
+            let _ = responses.send((log, CopyResult::Exporting { export }));
+        }
+        !stopped.load(Ordering::Relaxed)
+    };
+    let opened = match source {
+        ExportSource::Live(live) => {
+            SnapshotSource::pin(files, log, live, export, EvictionPolicy::Evict, should_continue)
+        }
+        ExportSource::Upload(upload) => {
+            OutgoingFile::from_upload(files, log, upload).map(SnapshotSource::file)
+        }
+    };
+    let mut snapshot_source = match opened {
+        Ok(snapshot_source) => snapshot_source,
+        Err(fault) => {
+            let _ = responses.send((log, CopyResult::ExportFailed { export, fault }));
+            return;
+        }
+    };
+    let (at, bytes) = (snapshot_source.position(), snapshot_source.bytes());
+    let _ = responses.send((log, CopyResult::Exported { export, at, bytes }));
+    loop {
+        let answer = match next_call(&mut snapshot_source, queue) {
+            Ok(Some((_, CopyCall::Read { at, len, known, compress, .. }))) => {
+                match snapshot_source.read(at, len, known, compress) {
+                    Ok((hash, data)) => CopyResult::Read { export, hash, data },
+                    Err(fault) => CopyResult::ExportFailed { export, fault },
+                }
+            }
+            Ok(Some(_)) => continue,
+            Ok(None) => return,
+            Err(fault) => CopyResult::ExportFailed { export, fault },
+        };
+        let is_final = matches!(answer, CopyResult::ExportFailed { .. });
+        if responses.send((log, answer)).is_err() || is_final {
+            return;
+        }
+    }
+}
+
+/// Waits for the next call, doing the snapshot's maintenance in the meantime. Returns `NotNeeded` when
+/// the channel is closed.
+fn next_call(
+    snapshot_source: &mut SnapshotSource,
+    queue: &mpsc::Receiver<Call>,
+) -> Result<Option<Call>, Fault> {
+    loop {
+        let wait =
+            if snapshot_source.limit_wal_growth()? { Duration::ZERO } else { MAINTENANCE_INTERVAL };
+        match queue.recv_timeout(wait) {
+            Ok(call) => return Ok(Some(call)),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return Ok(None),
+        }
+    }
+}

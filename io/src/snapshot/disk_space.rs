@@ -1,0 +1,123 @@
+//! Disk space checks for copies and transfers.
+//!
+//! A node's logs are usually on the same disk, and the node stops if it cannot write them.
+//! Received, uploaded and duplicated files must therefore leave a reserve free. If a shard needs
+//! space for a copy, archived copies are evicted; see [`super::archive_eviction`].
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use quorate_core::engine::Fault;
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::retry_on_intr;
+
+use crate::sqlite::io_fault;
+
+/// The reserve is this fraction (1/n) of the disk, up to [`RESERVE_BYTES_MAX`].
+const RESERVE_DIVISOR: u64 = 16;
+const RESERVE_BYTES_MAX: u64 = 256 * 1024 * 1024;
+
+/// How long to wait for the space of deleted files to become free.
+pub(super) const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The free bytes on the file system of `dir`, and the size of its reserve.
+fn free_and_reserve(dir: &Path) -> Result<(u64, u64), Fault> {
+    let disk = rustix::fs::statvfs(dir).map_err(|error| io_fault(dir, &error.into()))?;
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    #[cfg(test)]
+    let free = FREE.get().unwrap_or(free);
+    let reserve =
+        (disk.f_blocks.saturating_mul(disk.f_frsize) / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
+    Ok((free, reserve))
+}
+
+/// How many more free bytes the file system of `dir` needs to hold `bytes` plus the reserve.
+///
+/// # Errors
+/// [`Fault::Io`] if the free space cannot be determined.
+pub(super) fn missing(dir: &Path, bytes: u64) -> Result<u64, Fault> {
+    let (free, reserve) = free_and_reserve(dir)?;
+    Ok(bytes.saturating_add(reserve).saturating_sub(free))
+}
+
+/// Returns a message if the free space for the logs in `dir` is below the reserve. `NotNeeded` if it is
+/// sufficient or unknown.
+pub(super) fn reserve_shortage(dir: &Path) -> Option<String> {
+    let (free, reserve) = free_and_reserve(dir).ok().filter(|(free, reserve)| free < reserve)?;
+    Some(format!(
+        "the disk of this server is nearly full: {} MB are free, and {} MB are reserved for its \
+         logs, without which it would stop. Free up space in {}",
+        free / 1_000_000,
+        reserve.div_ceil(1_000_000),
+        dir.display()
+    ))
+}
+
+/// Checks that the file system of `dir` can hold `bytes` more and keep its reserve.
+///
+/// # Errors
+/// [`Fault::Full`] with the shortfall, or [`Fault::Io`] if the free space cannot be determined.
+pub(super) fn check(dir: &Path, bytes: u64) -> Result<(), Fault> {
+    let (free, reserve) = free_and_reserve(dir)?;
+    let needed = bytes.saturating_add(reserve);
+    if free >= needed {
+        return Ok(());
+    }
+    let missing = (needed - free).div_ceil(1_000_000);
+    Err(Fault::Full(format!(
+        "{}: No space left for the copy: it needs {} MB, and {} MB are free, of which {} MB are \
+         reserved for the logs; free {missing} MB",
+        dir.display(),
+        bytes.div_ceil(1_000_000),
+        free / 1_000_000,
+        reserve.div_ceil(1_000_000),
+    )))
+}
+
+/// Preallocates `bytes` for an empty file, and returns false if the file system does not support
+/// that. Check the free space first: an allocation that fails halfway briefly fills the disk.
+///
+/// # Errors
+/// The file cannot be inspected or truncated.
+pub(super) fn preallocate(file: &File, bytes: u64) -> std::io::Result<bool> {
+    if bytes > 0 {
+        // Check the allocated blocks instead of the result: some file systems only set the length
+        // and report success.
+        let _ = retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, bytes));
+    }
+    let allocated = file.metadata()?.blocks().saturating_mul(512) >= bytes;
+    if !allocated {
+        file.set_len(0)?;
+    }
+    Ok(allocated)
+}
+
+/// Waits until the shortfall for `bytes` is at most `missing`, because some file systems free
+/// deleted files in the background. Returns false on timeout.
+pub(super) fn wait_for_free_space(dir: &Path, bytes: u64, missing: u64) -> Result<bool, Fault> {
+    let until = Instant::now() + FREE_SPACE_TIMEOUT;
+    loop {
+        match self::missing(dir, bytes)? <= missing {
+            true => return Ok(true),
+            false if Instant::now() >= until => return Ok(false),
+            false => thread::sleep(Duration::from_millis(10)),
+        }
+    }
+}
+
+/// Like [`check`], for a duplicate of the file `source`. A missing file counts as empty.
+///
+/// # Errors
+/// As for [`check`].
+pub(super) fn check_for_file(dir: &Path, source: &Path) -> Result<(), Fault> {
+    check(dir, source.metadata().map_or(0, |metadata| metadata.len()))
+}
+
+#[cfg(test)]
+thread_local! {
+    /// Overrides the free space in tests.
+    pub(super) static FREE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
+}

@@ -1,0 +1,177 @@
+//! Imports databases from the data directory's previous identity as the content of shards.
+//!
+//! The previous node's files were moved aside intact, and are only read. Its log store identifies
+//! the live copy and the last entry with content. A copy that lacks that entry is rejected, because
+//! it should have been complete before it was moved.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use quorate_core::configuration::ImportOrigin;
+use quorate_core::engine::{Fault, MetadataRecord, Position};
+use quorate_core::raft::{Entry, Payload};
+use quorate_core::shard::is_mark;
+use quorate_core::{Generation, Index, LogId, NodeId, RecoveredLog, Window};
+
+use super::{
+    CopyFiles, FILE, archive_eviction, disk_space, make_dir, remove_dir, rename, staged, sync,
+};
+use crate::log_store;
+use crate::log_store::{OfflineView, Reader, StoreError};
+use crate::sqlite::{snapshot_to, write_position};
+
+/// The live copy of one of the previous node's logs.
+#[derive(Clone, Copy, Debug)]
+struct LiveCopy {
+    generation: Generation,
+    /// The last entry with content.
+    last: Index,
+}
+
+/// A cache of the previous node's state, which is read once and used for many shards.
+#[derive(Debug, Default)]
+pub struct PreviousNodeCache(Mutex<Option<PreviousNode>>);
+
+/// A previous node's id, directory and live copies.
+type PreviousNode = (NodeId, PathBuf, BTreeMap<LogId, LiveCopy>);
+
+impl PreviousNodeCache {
+    /// The directory of the origin's node, and the live copy of its log.
+    fn lookup(
+        &self,
+        data: &Path,
+        origin: ImportOrigin,
+    ) -> Result<(PathBuf, Option<LiveCopy>), Fault> {
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = match cached.take() {
+            Some(known) if known.0 == origin.node => known,
+            _ => read(data, origin.node)?,
+        };
+        let (_, path, live) = cached.insert(previous);
+        Ok((path.clone(), live.get(&origin.log).copied()))
+    }
+}
+
+fn read(data: &Path, node: NodeId) -> Result<PreviousNode, Fault> {
+    let failed = |error: StoreError| Fault::Io(error.to_string());
+    let path = log_store::find_archive(data, node).map_err(failed)?.ok_or_else(|| {
+        let clusters = data.join("backup/clusters");
+        Fault::Missing(format!("the files of previous node {node} under {}", clusters.display()))
+    })?;
+    // Only one index per log is needed, and it is usually the last entry.
+    let window = Window { entries_max: 1, bytes_max: 0 };
+    let OfflineView { recovered, reader, .. } =
+        log_store::read_only(&path, window).map_err(failed)?;
+    let mut live = BTreeMap::new();
+    for (log, recovered_log) in &recovered.logs {
+        if let Some(generation) = recovered_log.copy {
+            let last = last_content(&reader, *log, recovered_log).map_err(failed)?;
+            live.insert(*log, LiveCopy { generation, last });
+        }
+    }
+    Ok((node, path, live))
+}
+
+/// The index of a log's last entry with content. Verification marks do not count.
+fn last_content(
+    reader: &Reader,
+    log: LogId,
+    recovered: &RecoveredLog,
+) -> Result<Index, StoreError> {
+    let mut index = recovered.entries.last().map_or(Index::ZERO, |entry| entry.index);
+    while index > recovered.snapshot.index {
+        let entries = reader.read(log, index..index.next(), usize::MAX)?;
+        let content = |entry: &Entry| match &entry.payload {
+            Payload::Data(data) => !is_mark(data),
+            _ => false,
+        };
+        if entries.iter().any(content) {
+            return Ok(index);
+        }
+        index = index.previous();
+    }
+    Ok(Index::ZERO)
+}
+
+impl CopyFiles {
+    /// Checks that duplicates of these live copies fit on the disk, if necessary by evicting
+    /// archives.
+    ///
+    /// # Errors
+    /// [`Fault::Full`] with the shortfall, or [`Fault::Io`] if the free space cannot be determined.
+    pub fn check_import_space(&self, copies: &[(LogId, Generation)]) -> Result<(), Fault> {
+        let files = copies.iter().map(|(log, live)| self.copy(*log, *live));
+        // Count the WAL too.
+        let length = |path: PathBuf| {
+            let wal = path.with_file_name(format!("{FILE}-wal"));
+            [path, wal]
+                .map(|path| path.metadata().map_or(0, |metadata| metadata.len()))
+                .iter()
+                .sum::<u64>()
+        };
+        self.check_space_after_eviction(files.map(length).sum())
+    }
+
+    /// Durably installs the previous node's copy of `origin` as generation `to` of `log`, at
+    /// position `at`. Idempotent.
+    ///
+    /// # Errors
+    /// [`Fault::Missing`] if the source does not exist, [`Fault::Corrupt`] if it is corrupt or
+    /// incomplete, or another fault if a read or write fails.
+    pub fn import(
+        &self,
+        previous_node: &PreviousNodeCache,
+        (log, to): (LogId, Generation),
+        origin: ImportOrigin,
+        (at, notes): (Position, &[MetadataRecord]),
+    ) -> Result<(), Fault> {
+        let (path, live) = previous_node.lookup(&self.data, origin)?;
+        let old_files = CopyFiles::new(&path);
+        let Some(live) = live else {
+            return Err(Fault::Missing(format!(
+                "a copy in {}",
+                old_files.shard(origin.log).display()
+            )));
+        };
+        let from = old_files.copy(origin.log, live.generation);
+        if !from.exists() {
+            return Err(Fault::Missing(from.display().to_string()));
+        }
+        let shard = self.shard(log);
+        let (temp_dir, target) =
+            (shard.join(format!("{}{to}", staged::PLACING)), shard.join(to.to_string()));
+        remove_dir(&temp_dir)?;
+        make_dir(&temp_dir)?;
+        let fits = self.ensure_space_for_file(log, &temp_dir, &from);
+        // Keep checking, since other writers share the disk.
+        let has_space = || archive_eviction::ensure_space(&self.data, None, &temp_dir, 0).is_ok();
+        let copied = fits
+            .and_then(|()| snapshot_to(&from, &temp_dir.join(FILE), |_| has_space()))
+            .map_err(|fault| disk_space::check(&temp_dir, 0).err().unwrap_or(fault));
+        if copied.is_err() {
+            // Report the original fault. The next attempt removes any leftovers.
+            let _ = remove_dir(&temp_dir);
+        }
+        let position = copied?;
+        if position.index < live.last {
+            let (path, last) = (from.display(), live.last);
+            return Err(Fault::Corrupt(format!(
+                "{path} is incomplete: it ends at entry {}, but its log ends at entry {last}",
+                position.index
+            )));
+        }
+        write_position(&temp_dir.join(FILE), at, notes)?;
+        sync(&temp_dir)?;
+        // A directory left by an interrupted attempt was never opened, so it can be replaced.
+        remove_dir(&target)?;
+        rename(&temp_dir, &target)?;
+        for dir in [shard, self.shards(), self.data.clone()] {
+            sync(&dir)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

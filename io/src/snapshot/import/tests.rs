@@ -1,0 +1,170 @@
+//! An import reproduces the source at a new position and leaves the source unchanged.
+
+use quorate_core::configuration::ImportOrigin;
+use quorate_core::engine::{Engine as _, Reader as _, SqlLimits, Statement, Transaction, Value};
+use quorate_core::raft::Entry;
+use quorate_core::{ClusterId, HardState, StorageOp, Term};
+use tempfile::TempDir;
+
+use super::*;
+use crate::log_store::{DataDir, Options, Predecessor};
+use crate::snapshot::disk_space;
+use crate::sqlite::SqliteEngine;
+
+const OLD: LogId = LogId(3);
+const NEW: LogId = LogId(9);
+const AT: Position = Position { index: Index(1), term: Term(1) };
+
+fn sql(text: &str) -> Transaction {
+    Transaction { statements: vec![Statement::with(text, Vec::new())] }
+}
+
+/// A verification mark entry, as `core` encodes it.
+fn mark() -> bytes::Bytes {
+    let mark = [vec![2], vec![0; 16]].concat().into();
+    assert!(is_mark(&mark), "the encoding of marks has changed");
+    mark
+}
+
+/// A data directory with a previous identity whose copy has `rows` rows, and whose log has
+/// `entries` entries followed by `marks` verification marks.
+fn moved_aside(rows: i64, entries: u64, marks: u64) -> (TempDir, NodeId, NodeId) {
+    let dir = TempDir::new().unwrap();
+    let data = DataDir::lock(dir.path()).unwrap();
+    let (store, recovered) = data.open(Options::default(), |_| {}).unwrap();
+    let node_id = recovered.identity.node;
+    let data = store.close();
+    let entry = |index| {
+        let content = bytes::Bytes::from_static(b"content");
+        let payload = Payload::Data(if index > entries { mark() } else { content });
+        Entry { index: Index(index), term: Term(2), payload }
+    };
+    let state = HardState { term: Term(2), vote: None, commit: Index(entries + marks) };
+    data.append_offline(&[
+        StorageOp::Append { log: OLD, entries: (1..=entries + marks).map(entry).collect() },
+        StorageOp::HardState { log: OLD, state },
+        StorageOp::Copy { log: OLD, generation: Generation(4) },
+    ])
+    .unwrap();
+    let files = CopyFiles::new(dir.path());
+    let mut engine = files.create(OLD, Generation(4)).unwrap();
+    let mut batch = vec![sql("CREATE TABLE t (k INTEGER PRIMARY KEY)")];
+    batch.extend((0..rows).map(|k| sql(&format!("INSERT INTO t VALUES ({k})"))));
+    engine.execute(&batch, &SqlLimits::default()).unwrap();
+    engine.commit(Position { index: Index(5), term: Term(2) }, &[]).unwrap();
+    drop(engine);
+    let follows = Predecessor {
+        node_id,
+        name: "solo".to_owned(),
+        dissolved_cluster: Some(ClusterId(7)),
+        imports_databases: true,
+    };
+    let (node, aside) = data.new_identity_after_merge(&follows).unwrap();
+    assert!(aside.is_some());
+    (dir, node_id, node)
+}
+
+fn origin(node: NodeId) -> ImportOrigin {
+    ImportOrigin { cluster: ClusterId(7), node, log: OLD }
+}
+
+fn rows(engine: &SqliteEngine) -> Value {
+    let mut reader = engine.reader().unwrap();
+    let (_, outcome) = reader.query(&sql("SELECT count(*) FROM t"), &SqlLimits::default()).unwrap();
+    outcome.unwrap()[0].rows[0][0].clone()
+}
+
+#[test]
+fn import_creates_a_copy_at_the_new_position_and_is_idempotent() {
+    let (dir, was, node) = moved_aside(100, 5, 0);
+    let files = CopyFiles::new(dir.path());
+    for _ in 0..2 {
+        let previous = PreviousNodeCache::default();
+        files.import(&previous, (NEW, Generation(1)), origin(was), (AT, &[])).unwrap();
+        let mut engine = files.open(NEW, Generation(1)).unwrap();
+        assert_eq!(engine.position(), AT);
+        assert_eq!(rows(&engine), Value::Integer(100));
+        engine.execute(&[sql("DELETE FROM t")], &SqlLimits::default()).unwrap();
+        engine.commit(Position { index: Index(2), term: Term(2) }, &[]).unwrap();
+    }
+    let aside = log_store::find_archive(dir.path(), was).unwrap().unwrap();
+    let old = CopyFiles::new(&aside).open(OLD, Generation(4)).unwrap();
+    assert_eq!(rows(&old), Value::Integer(100), "the source is unchanged");
+    assert_ne!(was, node);
+}
+
+#[test]
+fn copy_whose_log_ends_with_marks_is_imported() {
+    for marks in [1, 3] {
+        let (dir, was, _) = moved_aside(7, 5, marks);
+        let files = CopyFiles::new(dir.path());
+        let to = (NEW, Generation(1));
+        files.import(&PreviousNodeCache::default(), to, origin(was), (AT, &[])).unwrap();
+        assert_eq!(rows(&files.open(NEW, Generation(1)).unwrap()), Value::Integer(7));
+    }
+}
+
+#[test]
+fn copy_that_is_behind_its_log_is_rejected() {
+    let (dir, was, _) = moved_aside(3, 6, 0);
+    let files = CopyFiles::new(dir.path());
+    let refused = files
+        .import(&PreviousNodeCache::default(), (NEW, Generation(1)), origin(was), (AT, &[]))
+        .unwrap_err();
+    assert!(matches!(&refused, Fault::Corrupt(why) if why.contains("entry 5")), "{refused}");
+    assert!(!files.copy(NEW, Generation(1)).exists());
+}
+
+#[test]
+fn missing_source_is_reported() {
+    let (dir, was, _) = moved_aside(3, 5, 0);
+    let files = CopyFiles::new(dir.path());
+    let previous = PreviousNodeCache::default();
+    let unknown_node = files.import(&previous, (NEW, Generation(1)), origin(NodeId(1)), (AT, &[]));
+    assert!(matches!(unknown_node, Err(Fault::Missing(_))), "{unknown_node:?}");
+    let unknown = ImportOrigin { log: LogId(77), ..origin(was) };
+    let unknown_log = files.import(&previous, (NEW, Generation(1)), unknown, (AT, &[]));
+    assert!(matches!(unknown_log, Err(Fault::Missing(_))), "{unknown_log:?}");
+}
+
+#[test]
+fn import_without_disk_space_fails_and_leaves_nothing() {
+    let (dir, was, _) = moved_aside(3, 5, 0);
+    let files = CopyFiles::new(dir.path());
+    let import = || {
+        files.import(&PreviousNodeCache::default(), (NEW, Generation(1)), origin(was), (AT, &[]))
+    };
+    disk_space::FREE.set(Some(0));
+    let refused = import();
+    assert!(matches!(refused, Err(Fault::Full(_))), "{refused:?}");
+    assert_eq!(std::fs::read_dir(files.shard(NEW)).unwrap().count(), 0);
+    disk_space::FREE.set(None);
+    import().unwrap();
+}
+
+#[test]
+fn space_check_covers_all_copies_together() {
+    let dir = TempDir::new().unwrap();
+    let files = CopyFiles::new(dir.path());
+    let copies = [(OLD, Generation(1)), (NEW, Generation(2))];
+    let mut bytes = 0;
+    for (log, generation) in copies {
+        let mut engine = files.create(log, generation).unwrap();
+        let table = sql("CREATE TABLE t AS SELECT randomblob(100000) AS b");
+        engine.execute(&[table], &SqlLimits::default()).unwrap();
+        engine.commit(AT, &[]).unwrap();
+        drop(engine);
+        bytes += files.copy(log, generation).metadata().unwrap().len();
+        bytes += std::fs::metadata(files.shard(log).join(format!("{generation}/{FILE}-wal")))
+            .map_or(0, |metadata| metadata.len());
+    }
+    assert!(bytes > 200_000, "{bytes}");
+    let left = 256 * 1024 * 1024;
+    disk_space::FREE.set(Some(left + bytes - 1));
+    let refused = files.check_import_space(&copies);
+    disk_space::FREE.set(Some(left + bytes));
+    let accepted = files.check_import_space(&copies);
+    disk_space::FREE.set(None);
+    assert!(matches!(refused, Err(Fault::Full(_))), "{refused:?}");
+    assert_eq!(accepted, Ok(()));
+}

@@ -1,0 +1,267 @@
+//! Receives a copy from a donor, chunk by chunk.
+//!
+//! An interrupted transfer resumes by hashing the partial file. That file must therefore be deleted
+//! as soon as a sync of it fails: the lost data stays readable in the page cache, and later syncs
+//! do not report the error again.
+
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread::{Builder, JoinHandle};
+
+use quorate_core::engine::{Engine as _, Fault, Position};
+use quorate_core::shard::StageId;
+use quorate_core::transfer::{ChunkData, ChunkHash, ChunkLayout};
+use quorate_core::{Generation, LogId};
+
+use super::{CopyFiles, FILE, INCOMING, disk_space, make_dir, remove_dir, rename, sync};
+use crate::sqlite::{SqliteEngine, io_fault};
+
+/// Bytes written between background syncs. This shortens the final sync and avoids stalling other
+/// writers on the disk.
+const FLUSH_BYTES: u64 = 8 * 1024 * 1024;
+
+/// A file that is being received.
+#[derive(Debug)]
+pub struct IncomingFile {
+    files: CopyFiles,
+    log: LogId,
+    dir: PathBuf,
+    path: PathBuf,
+    file: File,
+    unflushed: u64,
+    flusher: Flusher,
+}
+
+/// A background thread that syncs a file while it is being written.
+#[derive(Debug)]
+struct Flusher {
+    due: Option<mpsc::SyncSender<()>>,
+    thread: Option<JoinHandle<Result<(), Fault>>>,
+}
+
+impl Flusher {
+    /// Starts a flusher for `file` in directory `dir`.
+    fn start(file: &File, dir: &Path) -> std::io::Result<Self> {
+        let (file, dir) = (file.try_clone()?, dir.to_owned());
+        let (due, requests) = mpsc::sync_channel(1);
+        let work = move || {
+            while requests.recv().is_ok() {
+                discard_on_error(&dir, file.sync_data().map_err(|error| io_fault(&dir, &error)))?;
+            }
+            Ok(())
+        };
+        let thread = Builder::new().name("snapshot-flush".to_owned()).spawn(work)?;
+        Ok(Self { due: Some(due), thread: Some(thread) })
+    }
+
+    fn flush(&self) {
+        if let Some(due) = &self.due {
+            // If a request is already queued, that sync covers this data too.
+            let _ = due.try_send(());
+        }
+    }
+
+    /// Waits for pending syncs. The caller must propagate an error, because the kernel reports it
+    /// only once and the final sync may succeed.
+    fn end(&mut self) -> Result<(), Fault> {
+        self.due = None;
+        let panicked = |_| Err(Fault::Io("the snapshot flush thread panicked".to_owned()));
+        self.thread.take().map_or(Ok(()), |thread| thread.join().unwrap_or_else(panicked))
+    }
+}
+
+impl Drop for Flusher {
+    /// Waits for pending syncs, so that a resumed transfer cannot reuse a file whose sync is about
+    /// to fail.
+    fn drop(&mut self) {
+        // On failure the file has already been deleted.
+        let _ = self.end();
+    }
+}
+
+/// Returns the result of a sync, after deleting `dir` if it failed.
+fn discard_on_error(dir: &Path, result: Result<(), Fault>) -> Result<(), Fault> {
+    if result.is_err() {
+        remove_dir(dir)?;
+    }
+    result
+}
+
+impl IncomingFile {
+    /// Starts or resumes receiving a copy. Also returns the hashes of the chunks that are already
+    /// present.
+    ///
+    /// # Errors
+    /// The file cannot be read or written.
+    pub fn begin(
+        files: &CopyFiles,
+        log: LogId,
+        shape: ChunkLayout,
+    ) -> Result<(Self, Vec<ChunkHash>), Fault> {
+        Self::begin_in(files, log, files.shard(log).join(INCOMING), shape)
+    }
+
+    /// Like [`IncomingFile::begin`], for a restore file that is to be staged.
+    ///
+    /// # Errors
+    /// As for [`IncomingFile::begin`].
+    pub fn begin_stage(
+        files: &CopyFiles,
+        log: LogId,
+        stage: StageId,
+        shape: ChunkLayout,
+    ) -> Result<(Self, Vec<ChunkHash>), Fault> {
+        Self::begin_in(files, log, files.staging(log, stage), shape)
+    }
+
+    fn begin_in(
+        files: &CopyFiles,
+        log: LogId,
+        dir: PathBuf,
+        shape: ChunkLayout,
+    ) -> Result<(Self, Vec<ChunkHash>), Fault> {
+        make_dir(&dir)?;
+        let path = dir.join(FILE);
+        let mut open = OpenOptions::new();
+        open.read(true).write(true).create(true).truncate(false);
+        let file = open.open(&path).map_err(|error| io_fault(&path, &error))?;
+        let file_len = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
+        files.ensure_space(log, &dir, shape.bytes.saturating_sub(file_len))?;
+        let flusher = Flusher::start(&file, &dir).map_err(|error| io_fault(&path, &error))?;
+        let begun = Self { files: files.clone(), log, dir, path, file, unflushed: 0, flusher };
+        let known = begun.hash_existing_chunks(shape)?;
+        Ok((begun, known))
+    }
+
+    fn hash_existing_chunks(&self, shape: ChunkLayout) -> Result<Vec<ChunkHash>, Fault> {
+        let fault = |error: std::io::Error| io_fault(&self.path, &error);
+        let file_len = self.file.metadata().map_err(fault)?.len();
+        if file_len > shape.bytes {
+            self.file.set_len(shape.bytes).map_err(fault)?;
+        }
+        let mut buffer = vec![0; shape.chunk as usize];
+        let mut known = Vec::new();
+        for chunk in 0..shape.chunks() {
+            let (at, len) = shape.chunk_range(chunk);
+            if at + u64::from(len) > file_len {
+                break;
+            }
+            let part = &mut buffer[..len as usize];
+            self.file.read_exact_at(part, at).map_err(fault)?;
+            known.push(*blake3::hash(part).as_bytes());
+        }
+        Ok(known)
+    }
+
+    /// Verifies a chunk against its hash and writes it.
+    ///
+    /// # Errors
+    /// [`Fault::Corrupt`] if the chunk is invalid, or another fault if it cannot be written.
+    pub fn write(
+        &mut self,
+        at: u64,
+        len: u32,
+        hash: ChunkHash,
+        data: &ChunkData,
+    ) -> Result<(), Fault> {
+        let unpacked;
+        let bytes: &[u8] = match data {
+            ChunkData::Plain(bytes) => bytes,
+            ChunkData::Compressed(bytes) => {
+                let done = zstd::bulk::decompress(bytes, len as usize);
+                unpacked = done.map_err(|error| {
+                    invalid_chunk(&format!("it cannot be decompressed: {error}"))
+                })?;
+                &unpacked
+            }
+            ChunkData::Unchanged => return Err(invalid_chunk("it has no content")),
+        };
+        if bytes.len() != len as usize || *blake3::hash(bytes).as_bytes() != hash {
+            return Err(invalid_chunk("its length or hash does not match"));
+        }
+        // Other writers may have used up the space since the transfer began. Archives are evicted
+        // only when the transfer is restarted.
+        disk_space::check(&self.dir, u64::from(len))?;
+        self.file.write_all_at(bytes, at).map_err(|error| io_fault(&self.path, &error))?;
+        self.unflushed += u64::from(len);
+        if self.unflushed >= FLUSH_BYTES {
+            self.unflushed = 0;
+            self.flusher.flush();
+        }
+        Ok(())
+    }
+
+    /// Syncs the file, checks that it is a copy at position `at`, and renames it to generation
+    /// `to`.
+    ///
+    /// # Errors
+    /// [`Fault::Corrupt`] if the check fails; the file is then deleted. After other faults, its
+    /// durable part is kept for resuming.
+    pub fn finish(self, bytes: u64, at: Position, to: Generation) -> Result<(), Fault> {
+        let Self { files, log, dir, path, file, mut flusher, .. } = self;
+        flusher.end()?;
+        discard_on_error(&dir, file.sync_all().map_err(|error| io_fault(&path, &error)))?;
+        drop(file);
+        let checked = check(&path, bytes, at);
+        if let Err(fault @ Fault::Corrupt(_)) = checked {
+            remove_dir(&dir)?;
+            return Err(fault);
+        }
+        checked?;
+        discard_on_error(&dir, sync(&path).and_then(|()| sync(&dir)))?;
+        let target = files.shard(log).join(to.to_string());
+        // Any existing directory was never recorded as live, since `to` follows the live
+        // generation.
+        remove_dir(&target)?;
+        rename(&dir, &target)?;
+        sync(&files.shard(log))
+    }
+
+    /// Syncs the file, checks that it is a valid copy, and keeps it as `stage`.
+    ///
+    /// # Errors
+    /// The file is invalid, or it cannot be read or written.
+    pub fn finish_stage(self, bytes: u64, stage: StageId) -> Result<(), Fault> {
+        let Self { files, log, dir, path, file, mut flusher, .. } = self;
+        flusher.end()?;
+        discard_on_error(&dir, file.sync_all().map_err(|error| io_fault(&path, &error)))?;
+        drop(file);
+        check_length(&path, bytes)?;
+        files.finish_staging(log, stage)
+    }
+}
+
+/// Checks the file's length, and that it opens as a copy at position `at`.
+fn check(path: &std::path::Path, bytes: u64, at: Position) -> Result<(), Fault> {
+    check_length(path, bytes)?;
+    let mut engine = SqliteEngine::open(path)?;
+    // The shard reads the metadata first. If it is corrupt, fail now so that another donor is used.
+    engine.metadata()?;
+    let position = engine.position();
+    if position != at {
+        let (actual, expected) = (position.index, at.index);
+        return Err(Fault::Corrupt(format!(
+            "the received copy is at entry {actual}, expected {expected}"
+        )));
+    }
+    Ok(())
+}
+
+fn check_length(path: &std::path::Path, bytes: u64) -> Result<(), Fault> {
+    let file_len = path.metadata().map_err(|error| io_fault(path, &error))?.len();
+    match file_len == bytes {
+        true => Ok(()),
+        false => {
+            Err(Fault::Corrupt(format!("the received file has {file_len} bytes, expected {bytes}")))
+        }
+    }
+}
+
+fn invalid_chunk(reason: &str) -> Fault {
+    Fault::Corrupt(format!("received an invalid chunk: {reason}"))
+}
+
+#[cfg(test)]
+mod tests;

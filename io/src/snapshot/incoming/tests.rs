@@ -1,0 +1,78 @@
+//! A partly received file is discarded after a failed sync, even though it is still readable.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use quorate_core::{Index, Term};
+use rusqlite::Connection;
+use tempfile::TempDir;
+
+use super::*;
+use crate::snapshot::UploadFile;
+
+const LOG: LogId = LogId(7);
+const STAGE: StageId = StageId { term: Term(3), number: 2 };
+
+/// The bytes of a valid copy.
+fn content() -> Vec<u8> {
+    let dir = TempDir::new().unwrap();
+    let (files, made) = (CopyFiles::new(dir.path()), dir.path().join("made.sqlite"));
+    // An engine must be the first to use SQLite in a process.
+    assert!(SqliteEngine::open(Path::new("/nowhere")).is_err());
+    let conn = Connection::open(&made).unwrap();
+    conn.execute_batch("CREATE TABLE t (k); INSERT INTO t VALUES (randomblob(20000))").unwrap();
+    conn.close().unwrap();
+    let mut upload = UploadFile::begin(&files, LOG, 9).unwrap();
+    upload.write(&std::fs::read(&made).unwrap()).unwrap();
+    upload.check().unwrap();
+    std::fs::read(files.upload(LOG, 9)).unwrap()
+}
+
+/// A fully received file whose background sync has failed.
+fn unsynced(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> IncomingFile {
+    let (mut incoming, known) = begin(files, stage, content);
+    assert!(known.is_empty(), "no partial file is left to resume");
+    for (number, part) in (0_u64..).zip(content.chunks(4096)) {
+        let (hash, data) = (*blake3::hash(part).as_bytes(), Bytes::copy_from_slice(part));
+        let len = u32::try_from(part.len()).unwrap();
+        incoming.write(number * 4096, len, hash, &ChunkData::Plain(data)).unwrap();
+    }
+    // Syncing `/dev/null` always fails.
+    let nowhere = File::open("/dev/null").unwrap();
+    incoming.flusher = Flusher::start(&nowhere, &incoming.dir).unwrap();
+    incoming.flusher.flush();
+    incoming
+}
+
+fn begin(
+    files: &CopyFiles,
+    stage: Option<StageId>,
+    content: &[u8],
+) -> (IncomingFile, Vec<ChunkHash>) {
+    let shape = ChunkLayout { bytes: content.len() as u64, chunk: 4096 };
+    match stage {
+        Some(stage) => IncomingFile::begin_stage(files, LOG, stage, shape).unwrap(),
+        None => IncomingFile::begin(files, LOG, shape).unwrap(),
+    }
+}
+
+#[test]
+fn file_is_discarded_after_a_failed_sync() {
+    let content = content();
+    let bytes = content.len() as u64;
+    for stage in [Some(STAGE), None] {
+        let dir = TempDir::new().unwrap();
+        let files = CopyFiles::new(dir.path());
+        let incoming = unsynced(&files, stage, &content);
+        let at = Position { index: Index(2), term: Term(1) };
+        let kept = match stage {
+            Some(stage) => incoming.finish_stage(bytes, stage),
+            None => incoming.finish(bytes, at, Generation(2)),
+        };
+        assert!(matches!(kept, Err(Fault::Io(_))), "{stage:?}: {kept:?}");
+        // The same holds for an abandoned transfer.
+        drop(unsynced(&files, stage, &content));
+        let (_, known) = begin(&files, stage, &content);
+        assert!(known.is_empty(), "{stage:?}");
+    }
+}

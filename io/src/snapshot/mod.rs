@@ -1,0 +1,236 @@
+//! The files of shard copies: their layout on disk, snapshot transfer, replacement and archiving.
+//!
+//! ```text
+//! <data>/shards/<log>/<generation>/copy.sqlite   a copy; the log store records the live one
+//!                     <generation>/name          the shard's name in the backup directory
+//!                     incoming/copy.sqlite       a partly received copy; survives restarts
+//!                     outgoing-<n>/copy.sqlite   a snapshot being served; removed on startup
+//!                     upload-<n>/copy.sqlite     an uploaded restore file; removed on startup
+//!                     staging-<stage>/           a partly staged file; removed on startup
+//!                     staged-<stage>/copy.sqlite a staged file awaiting its restore entry
+//! <data>/backup/databases/<database>/<time>-<shard>-<generation>/
+//!                                                an archived copy; evicted if space runs out
+//! <data>/backup/clusters/<time>-<node>/          the files of a previous node identity
+//! ```
+//!
+//! A copy's path is durable before anything refers to it. The file is synced, then its directory,
+//! then the directory is renamed to its generation and the parent is synced. Only then does the
+//! caller write the log record, and the old copy is archived only once that record is durable.
+
+mod archive_eviction;
+mod backup;
+mod disk_space;
+mod import;
+mod incoming;
+mod outgoing;
+mod permanent_archive;
+mod source;
+mod staged;
+#[cfg(test)]
+mod tests;
+
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use quorate_core::engine::Fault;
+use quorate_core::{Generation, LogId};
+
+pub use backup::{BACKUPS_MAX, archive_copy};
+pub use import::PreviousNodeCache;
+pub use incoming::IncomingFile;
+pub use outgoing::OutgoingFile;
+pub use permanent_archive::Archive;
+pub use source::{EvictionPolicy, SnapshotSource};
+pub use staged::{UPLOAD_BYTES_MAX, UploadFile};
+
+use crate::sqlite::{SqliteEngine, io_fault};
+
+/// The name of the database file in a copy's directory.
+const FILE: &str = "copy.sqlite";
+const INCOMING: &str = "incoming";
+const OUTGOING: &str = "outgoing-";
+
+/// Access to the files of all copies in a data directory.
+#[derive(Clone, Debug)]
+pub struct CopyFiles {
+    data: PathBuf,
+}
+
+impl CopyFiles {
+    /// Uses the data directory `data`.
+    #[must_use]
+    pub fn new(data: &Path) -> Self {
+        Self { data: data.to_owned() }
+    }
+
+    fn shards(&self) -> PathBuf {
+        self.data.join("shards")
+    }
+
+    /// Returns a message if client writes must be refused to preserve disk space for the node's
+    /// logs.
+    pub(crate) fn log_space_shortage(&self) -> Option<String> {
+        disk_space::reserve_shortage(&self.data.join(crate::log_store::LOG))
+    }
+
+    /// Whether `dir` is on the same file system as the node's logs.
+    pub(crate) fn shares_disk_with_logs(&self, dir: &Path) -> bool {
+        let disk = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+        disk(dir) == disk(&self.data.join(crate::log_store::LOG))
+    }
+
+    /// The directory of a shard.
+    #[must_use]
+    pub fn shard(&self, log: LogId) -> PathBuf {
+        self.shards().join(log.0.to_string())
+    }
+
+    /// The database file of one copy of a shard.
+    #[must_use]
+    pub fn copy(&self, log: LogId, generation: Generation) -> PathBuf {
+        self.shard(log).join(generation.to_string()).join(FILE)
+    }
+
+    /// Creates an empty copy and syncs its whole path. Any existing files are replaced: they are
+    /// incomplete, or the generation would have been recorded.
+    ///
+    /// # Errors
+    /// The copy cannot be written.
+    pub fn create(&self, log: LogId, generation: Generation) -> Result<SqliteEngine, Fault> {
+        let path = self.copy(log, generation);
+        let dir = self.shard(log).join(generation.to_string());
+        remove_dir(&dir)?;
+        make_dir(&dir)?;
+        let engine = SqliteEngine::create(&path)?;
+        for dir in [self.shard(log), self.shards(), self.data.clone()] {
+            sync(&dir)?;
+        }
+        Ok(engine)
+    }
+
+    /// Opens the live copy.
+    ///
+    /// # Errors
+    /// [`Fault::Missing`] if it does not exist, or another fault if it is unreadable or corrupt.
+    pub fn open(&self, log: LogId, generation: Generation) -> Result<SqliteEngine, Fault> {
+        SqliteEngine::open(&self.existing_copy(log, generation)?)
+    }
+
+    /// Opens the live copy with [`SqliteEngine::open_after_fault`].
+    ///
+    /// # Errors
+    /// As for that function, or [`Fault::Missing`].
+    pub(crate) fn open_after_fault(
+        &self,
+        log: LogId,
+        generation: Generation,
+    ) -> Result<SqliteEngine, Fault> {
+        SqliteEngine::open_after_fault(&self.existing_copy(log, generation)?)
+    }
+
+    fn existing_copy(&self, log: LogId, generation: Generation) -> Result<PathBuf, Fault> {
+        let path = self.copy(log, generation);
+        if exists(&path)? { Ok(path) } else { Err(Fault::Missing(path.display().to_string())) }
+    }
+
+    /// Removes the temporary files of a previous run, such as outgoing snapshots and uploads.
+    ///
+    /// # Errors
+    /// A directory cannot be listed or removed.
+    pub fn remove_temporary_files(&self) -> Result<(), Fault> {
+        // A dedicated disk may contain other directories, such as `lost+found`.
+        let is_shard = |path: &PathBuf| name_of(path).parse::<u64>().is_ok();
+        for shard in list(&self.shards())?.into_iter().filter(is_shard) {
+            for path in list(&shard)? {
+                let temporary = [OUTGOING, staged::UPLOAD, staged::STAGING, staged::PLACING];
+                if temporary.iter().any(|prefix| name_of(&path).starts_with(prefix)) {
+                    remove_dir(&path)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Archives all of a shard's generations except `live` under `name` (database and shard), and
+    /// deletes any partly received copy unless `receiving`. If `live` is `NotNeeded`, the shard's
+    /// directory is removed.
+    ///
+    /// # Errors
+    /// A directory cannot be moved. It stays in place.
+    pub fn archive_old_generations(
+        &self,
+        log: LogId,
+        live: Option<Generation>,
+        receiving: bool,
+        name: &(String, String),
+    ) -> Result<(), Fault> {
+        let shard = self.shard(log);
+        for path in list(&shard)? {
+            match name_of(&path).parse::<u64>() {
+                Ok(generation) if Some(Generation(generation)) == live => {}
+                Ok(generation) => {
+                    if live.is_none() {
+                        archive_eviction::mark_removed(&path);
+                    }
+                    archive_copy(&self.data, &path, name, Generation(generation))?;
+                }
+                Err(_) if name_of(&path) == INCOMING && !receiving => remove_dir(&path)?,
+                Err(_) => {}
+            }
+        }
+        if let Some(live) = live {
+            archive_eviction::write_shard_name(&shard.join(live.to_string()), name);
+        } else if exists(&shard)? {
+            remove_dir(&shard)?;
+            // The log is deleted next, so a directory that reappeared after a power loss would be
+            // orphaned.
+            sync(&self.shards())?;
+        }
+        Ok(())
+    }
+}
+
+fn name_of(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+/// The sorted entries of a directory. Empty if it does not exist.
+fn list(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
+    let entries = match std::fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(io_fault(dir, &error)),
+    };
+    let paths: Result<Vec<PathBuf>, _> = entries.map(|entry| entry.map(|e| e.path())).collect();
+    let mut paths = paths.map_err(|error| io_fault(dir, &error))?;
+    paths.sort();
+    Ok(paths)
+}
+
+fn exists(path: &Path) -> Result<bool, Fault> {
+    path.try_exists().map_err(|error| io_fault(path, &error))
+}
+
+/// Creates a directory that only the node's user can access, since the parent may be
+/// world-readable.
+fn make_dir(dir: &Path) -> Result<(), Fault> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|error| io_fault(dir, &error))
+}
+
+fn remove_dir(dir: &Path) -> Result<(), Fault> {
+    match std::fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io_fault(dir, &error)),
+        _ => Ok(()),
+    }
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), Fault> {
+    std::fs::rename(from, to).map_err(|error| io_fault(from, &error))
+}
+
+/// Syncs a file or directory.
+fn sync(path: &Path) -> Result<(), Fault> {
+    File::open(path).and_then(|file| file.sync_all()).map_err(|error| io_fault(path, &error))
+}

@@ -1,0 +1,248 @@
+//! The files of a restore: uploaded to this node, staged, and finally installed as a generation.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::thread::Builder;
+
+use quorate_core::engine::{Fault, MetadataRecord, Position};
+use quorate_core::shard::StageId;
+use quorate_core::transfer::StageSelector;
+use quorate_core::{Generation, LogId, Term};
+
+use super::{
+    CopyFiles, FILE, disk_space, exists, list, make_dir, name_of, remove_dir, rename, sync,
+};
+use crate::sqlite::{AdoptError, adopt, check_adopted, io_fault, write_position};
+
+/// The prefix of an uploaded file's directory. Removed on startup.
+pub(super) const UPLOAD: &str = "upload-";
+/// The prefix of a partly staged file's directory. Removed on startup.
+pub(super) const STAGING: &str = "staging-";
+const STAGED: &str = "staged-";
+/// The prefix of a directory that is being installed as a generation. Removed on startup.
+pub(super) const PLACING: &str = "placing-";
+
+/// The maximum size of an upload.
+pub const UPLOAD_BYTES_MAX: u64 = 1 << 40;
+
+/// A file that is being uploaded to this node for a restore. Deleted on drop.
+#[derive(Debug)]
+pub struct UploadFile {
+    number: u64,
+    dir: PathBuf,
+    path: PathBuf,
+    /// `NotNeeded` only during drop.
+    file: Option<File>,
+    bytes: u64,
+    foreign_keys: bool,
+}
+
+impl UploadFile {
+    /// Creates an empty upload. `number` must not have been used before.
+    ///
+    /// # Errors
+    /// The file cannot be created.
+    pub fn begin(files: &CopyFiles, log: LogId, number: u64) -> Result<Self, Fault> {
+        let dir = files.shard(log).join(format!("{UPLOAD}{number}"));
+        remove_dir(&dir)?;
+        make_dir(&dir)?;
+        let path = dir.join(FILE);
+        let file = File::create_new(&path).map_err(|error| io_fault(&path, &error))?;
+        Ok(Self { number, dir, path, file: Some(file), bytes: 0, foreign_keys: true })
+    }
+
+    /// Sets whether foreign keys will be enforced if this is a plain SQLite file. A Quorate backup
+    /// carries its own setting.
+    #[must_use]
+    pub fn with_foreign_keys(mut self, on: bool) -> Self {
+        self.foreign_keys = on;
+        self
+    }
+
+    /// The upload's number on this node.
+    #[must_use]
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// The bytes received so far.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Appends the next part. On failure the file is deleted immediately to free its space, since
+    /// the client may keep sending for a long time.
+    ///
+    /// # Errors
+    /// The write failed, the disk is full, or the file exceeds [`UPLOAD_BYTES_MAX`].
+    pub fn write(&mut self, part: &[u8]) -> Result<(), Fault> {
+        let written = self.try_write(part);
+        if written.is_err() {
+            // Best effort. Truncate first, because an unlinked file keeps its space while it is
+            // open.
+            let _ = self.file().map(|file| file.set_len(0));
+            let _ = remove_dir(&self.dir);
+        }
+        written
+    }
+
+    fn try_write(&mut self, part: &[u8]) -> Result<(), Fault> {
+        self.bytes += part.len() as u64;
+        if self.bytes > UPLOAD_BYTES_MAX {
+            return Err(Fault::Full(format!(
+                "the uploaded file exceeds the limit of {UPLOAD_BYTES_MAX} bytes"
+            )));
+        }
+        // Do not evict archives here: one of them may be the source of this upload.
+        disk_space::check(&self.dir, part.len() as u64)?;
+        self.file()?.write_all(part).map_err(|error| io_fault(&self.path, &error))
+    }
+
+    fn file(&self) -> Result<&File, Fault> {
+        self.file.as_ref().ok_or_else(|| Fault::Io("the file is closed".into()))
+    }
+
+    /// Validates the completed upload and converts it into a copy.
+    ///
+    /// # Errors
+    /// [`AdoptError`].
+    pub fn check(&mut self) -> Result<(), AdoptError> {
+        let file = self.file().map_err(AdoptError::Failed)?;
+        let synced = file.sync_all();
+        synced.map_err(|error| AdoptError::Failed(io_fault(&self.path, &error)))?;
+        adopt(&self.path, self.foreign_keys)
+    }
+}
+
+impl Drop for UploadFile {
+    fn drop(&mut self) {
+        // Leftovers are removed on the next startup.
+        let _ = remove_dir(&self.dir);
+        // Closing frees the space, which can take seconds and must not block the node's thread.
+        let file = self.file.take();
+        let _ = Builder::new().name("upload-close".to_owned()).spawn(move || drop(file));
+    }
+}
+
+impl CopyFiles {
+    /// The file of an upload.
+    pub(super) fn upload(&self, log: LogId, number: u64) -> PathBuf {
+        self.shard(log).join(format!("{UPLOAD}{number}")).join(FILE)
+    }
+
+    pub(super) fn staging(&self, log: LogId, stage: StageId) -> PathBuf {
+        self.shard(log).join(format!("{STAGING}{stage}"))
+    }
+
+    fn staged(&self, log: LogId, stage: StageId) -> PathBuf {
+        self.shard(log).join(format!("{STAGED}{stage}"))
+    }
+
+    /// Durably stages a file that was uploaded to this node.
+    ///
+    /// # Errors
+    /// The upload is missing, is not a valid copy, or cannot be copied.
+    pub fn stage_upload(&self, log: LogId, stage: StageId, upload: u64) -> Result<(), Fault> {
+        let (from, dir) = (self.upload(log, upload), self.staging(log, stage));
+        remove_dir(&dir)?;
+        make_dir(&dir)?;
+        let to = dir.join(FILE);
+        let copied = self.copy_file(log, &from, &to).and_then(|()| sync(&to));
+        if copied.is_err() {
+            // Report the original fault. Leftovers are removed on the next startup.
+            let _ = remove_dir(&dir);
+        }
+        copied?;
+        self.finish_staging(log, stage)
+    }
+
+    /// Validates the complete file in the staging directory and marks it as staged.
+    pub(super) fn finish_staging(&self, log: LogId, stage: StageId) -> Result<(), Fault> {
+        let (dir, to) = (self.staging(log, stage), self.staged(log, stage));
+        if let Err(fault) = check_adopted(&dir.join(FILE)).and_then(|()| sync(&dir)) {
+            remove_dir(&dir)?;
+            return Err(fault);
+        }
+        // An existing stage has already been reported as durable, so keep that one.
+        if exists(&to)? {
+            remove_dir(&dir)?
+        } else {
+            rename(&dir, &to)?
+        }
+        sync(&self.shard(log))
+    }
+
+    /// Writes the position and metadata records into a staged file, and durably installs it as
+    /// generation `to`. The stage is kept. Idempotent.
+    ///
+    /// # Errors
+    /// [`Fault::Missing`] if the stage does not exist, [`Fault::Corrupt`] if it is not a copy, or
+    /// another fault if a write fails, in which case the stage is still in place.
+    pub fn install_staged(
+        &self,
+        log: LogId,
+        stage: StageId,
+        (at, notes): (Position, &[MetadataRecord]),
+        to: Generation,
+    ) -> Result<(), Fault> {
+        let path = self.staged(log, stage).join(FILE);
+        if !exists(&path)? {
+            return Err(Fault::Missing(format!("{} was never staged", path.display())));
+        }
+        write_position(&path, at, notes)?;
+        let shard = self.shard(log);
+        let (temp_dir, target) = (shard.join(format!("{PLACING}{to}")), shard.join(to.to_string()));
+        remove_dir(&temp_dir)?;
+        make_dir(&temp_dir)?;
+        // Any existing directory was never recorded as live, since `to` follows the live
+        // generation.
+        remove_dir(&target)?;
+        let linked = self.link_or_copy(log, &path, &temp_dir.join(FILE));
+        if linked.is_err() {
+            // Report the original fault. The next attempt removes any leftovers.
+            let _ = remove_dir(&temp_dir);
+        }
+        linked?;
+        sync(&temp_dir.join(FILE))?;
+        sync(&temp_dir)?;
+        rename(&temp_dir, &target)?;
+        sync(&shard)
+    }
+
+    /// Removes the staged files that `which` selects.
+    ///
+    /// # Errors
+    /// A directory cannot be removed.
+    pub fn unstage(&self, log: LogId, which: StageSelector) -> Result<(), Fault> {
+        for path in list(&self.shard(log))? {
+            let name = name_of(&path);
+            let named = name.strip_prefix(STAGED).or_else(|| name.strip_prefix(STAGING));
+            let is_unneeded = named.and_then(parse).is_some_and(|stage| which.covers(stage));
+            if is_unneeded {
+                remove_dir(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Hard-links `from` to `to`, or copies it if it already has another link. That link may be an
+    /// earlier attempt that was archived, and must not change when the new copy is written.
+    fn link_or_copy(&self, log: LogId, from: &Path, to: &Path) -> Result<(), Fault> {
+        let links = from.metadata().map_err(|error| io_fault(from, &error))?.nlink();
+        if links == 1 && std::fs::hard_link(from, to).is_ok() {
+            return Ok(());
+        }
+        self.copy_file(log, from, to)
+    }
+}
+
+fn parse(name: &str) -> Option<StageId> {
+    let (term, number) = name.split_once('-')?;
+    Some(StageId { term: Term(term.parse().ok()?), number: number.parse().ok()? })
+}
+
+#[cfg(test)]
+mod tests;

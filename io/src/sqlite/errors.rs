@@ -1,0 +1,134 @@
+//! Maps SQLite errors to the engine's `SqlError` and `Fault`.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use quorate_core::engine::{Fault, Position, SqlError, SqlErrorKind};
+use rusqlite::{Error, ffi};
+
+use super::ffi::temp;
+use super::files::open;
+
+/// Why a transaction stopped: an error for the client, or an engine fault.
+#[derive(Debug)]
+pub(super) enum ExecError {
+    /// The transaction has failed.
+    Sql(SqlError),
+    /// The engine has failed.
+    Fault(Fault),
+}
+
+impl From<Fault> for ExecError {
+    fn from(fault: Fault) -> Self {
+        Self::Fault(fault)
+    }
+}
+
+/// Runs `work` and turns a panic into its message. After a panic the caller must drop any state
+/// that `work` used.
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
+        let message = panic.downcast_ref::<&str>().map(ToString::to_string);
+        let message = message.or_else(|| panic.downcast_ref::<String>().cloned());
+        format!("the SQL engine panicked: {}", message.as_deref().unwrap_or("no message"))
+    })
+}
+
+/// Runs `work` and turns a panic into a fault.
+pub(crate) fn panic_to_fault<T>(work: impl FnOnce() -> Result<T, Fault>) -> Result<T, Fault> {
+    catch_panic(work).unwrap_or_else(|message| Err(Fault::Io(message)))
+}
+
+/// A transaction error raised by Quorate rather than by SQLite.
+pub(super) fn refusal(kind: SqlErrorKind, message: impl Into<String>) -> ExecError {
+    ExecError::Sql(SqlError { kind, code: 0, message: message.into(), statement: 0 })
+}
+
+/// SQLite's extended result code and message. The code is 0 for an error from rusqlite itself.
+pub(super) fn code_and_message(error: &Error) -> (i32, String) {
+    match error {
+        Error::SqliteFailure(failure, message) => {
+            let text = message.clone().unwrap_or_else(|| failure.to_string());
+            (failure.extended_code, text)
+        }
+        Error::SqlInputError { error, msg, offset, sql } => {
+            let near = usize::try_from(*offset).ok().and_then(|offset| sql.get(offset..));
+            let text = match near.map(excerpt) {
+                Some(near) if !near.is_empty() => format!("{msg}, at {near:?}"),
+                _ => msg.clone(),
+            };
+            (error.extended_code, text)
+        }
+        other => (0, other.to_string()),
+    }
+}
+
+/// The first 40 characters of the SQL at an error's position.
+fn excerpt(sql: &str) -> &str {
+    let end = sql.char_indices().nth(40).map_or(sql.len(), |(at, _)| at);
+    sql[..end].trim_end()
+}
+
+/// Classifies an error from running a client statement.
+pub(super) fn exec_error(error: &Error) -> ExecError {
+    use SqlErrorKind as K;
+    let (code, message) = code_and_message(error);
+    let kind = match code & 0xff {
+        ffi::SQLITE_CONSTRAINT if code == ffi::SQLITE_CONSTRAINT_DATATYPE => K::Type,
+        ffi::SQLITE_CONSTRAINT => K::Constraint,
+        ffi::SQLITE_MISMATCH => K::Type,
+        ffi::SQLITE_TOOBIG => K::TooLarge,
+        ffi::SQLITE_INTERRUPT => K::Timeout,
+        ffi::SQLITE_NOMEM => K::Memory,
+        ffi::SQLITE_READONLY => K::ReadOnly,
+        ffi::SQLITE_AUTH => K::Unsupported,
+        ffi::SQLITE_FULL | ffi::SQLITE_BUSY | ffi::SQLITE_PROTOCOL => K::Engine,
+        // A virtual table's integrity check reports a corrupt index with this code.
+        ffi::SQLITE_CORRUPT if code == ffi::SQLITE_CORRUPT_VTAB => K::Engine,
+        ffi::SQLITE_IOERR | ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB | ffi::SQLITE_CANTOPEN => {
+            return ExecError::Fault(fault_of(code, message));
+        }
+        _ => K::Statement,
+    };
+    let message = match kind {
+        K::Memory => "the statement exceeded its memory limit".to_owned(),
+        K::Engine if code == ffi::SQLITE_FULL => temp::take_refusal().unwrap_or(message),
+        _ => message,
+    };
+    ExecError::Sql(SqlError { kind, code, message, statement: 0 })
+}
+
+/// Converts an error into an engine fault.
+pub(super) fn fault(error: &Error) -> Fault {
+    let (code, message) = code_and_message(error);
+    fault_of(code, message)
+}
+
+/// Whether the text of a [`Fault::Corrupt`] reports only that a row has no index entry.
+pub(super) fn is_missing_index_entry(text: &str) -> bool {
+    text.contains(&format!("(SQLite's code {})", ffi::SQLITE_CORRUPT_INDEX))
+}
+
+fn fault_of(code: i32, message: String) -> Fault {
+    let text = format!("{message} (SQLite's code {code})");
+    match code & 0xff {
+        ffi::SQLITE_FULL => Fault::Full(text),
+        ffi::SQLITE_CANTOPEN if open::is_out_of_fds() => {
+            Fault::Full(format!("{text}; {}", open::FD_LIMIT_ADVICE))
+        }
+        ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB => Fault::Corrupt(text),
+        _ => Fault::Io(text),
+    }
+}
+
+/// Classifies an error from applying effects. Data and schema errors mean that the copy diverged.
+pub(super) fn apply_fault(error: &Error, at: Position) -> Fault {
+    let (code, message) = code_and_message(error);
+    match code & 0xff {
+        ffi::SQLITE_ERROR
+        | ffi::SQLITE_CONSTRAINT
+        | ffi::SQLITE_MISMATCH
+        | ffi::SQLITE_SCHEMA
+        | ffi::SQLITE_RANGE => Fault::Conflict { at, reason: message },
+        _ => fault_of(code, message),
+    }
+}

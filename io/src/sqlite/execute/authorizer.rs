@@ -1,0 +1,392 @@
+//! The SQLite authorizer: classifies each statement while it is compiled, and rejects unsupported
+//! ones.
+//!
+//! A statement may read or change only replicated content in the copy's file. Rejected with a
+//! specific message: transaction control, access to other files, changes to the file format,
+//! per-connection state, and Quorate's internal tables.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rusqlite::Connection;
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+
+use crate::sqlite::replicate::schema::STATISTICS;
+
+/// The name prefix reserved for Quorate's internal schema objects.
+pub(crate) const RESERVED_PREFIX: &str = "_quorate";
+
+/// Virtual table modules that store their content in ordinary tables, or have no content.
+pub(crate) const MODULES: [&str; 4] = ["fts5", "fts5vocab", "rtree", "rtree_i32"];
+
+/// Pragmas that are allowed with or without an argument. All but `optimize` are read-only.
+const QUERY_PRAGMAS: [&str; 21] = [
+    "collation_list",
+    "compile_options",
+    "data_version",
+    "database_list",
+    "foreign_key_check",
+    "foreign_key_list",
+    "freelist_count",
+    "function_list",
+    "index_info",
+    "index_list",
+    "index_xinfo",
+    "integrity_check",
+    "module_list",
+    "page_count",
+    "pragma_list",
+    "quick_check",
+    "stats",
+    "table_info",
+    "table_list",
+    "table_xinfo",
+    "optimize",
+];
+
+/// Pragmas that are read-only without an argument, but change a setting with one.
+const SETTING_PRAGMAS: [&str; 32] = [
+    "analysis_limit",
+    "application_id",
+    "auto_vacuum",
+    "automatic_index",
+    "busy_timeout",
+    "cache_size",
+    "cache_spill",
+    "case_sensitive_like",
+    "cell_size_check",
+    "checkpoint_fullfsync",
+    "defer_foreign_keys",
+    "encoding",
+    "foreign_keys",
+    "fullfsync",
+    "ignore_check_constraints",
+    "journal_mode",
+    "journal_size_limit",
+    "legacy_alter_table",
+    "locking_mode",
+    "max_page_count",
+    "mmap_size",
+    "page_size",
+    "query_only",
+    "read_uncommitted",
+    "recursive_triggers",
+    "schema_version",
+    "secure_delete",
+    "synchronous",
+    "temp_store",
+    "trusted_schema",
+    "user_version",
+    "wal_autocheckpoint",
+];
+
+/// The properties of a statement that matter for replication.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct StatementInfo {
+    /// It inserts, updates or deletes rows.
+    pub(crate) writes: bool,
+    /// It inserts rows, directly or through a trigger.
+    pub(crate) inserts: bool,
+    /// The statement itself, or a virtual table on its behalf, inserts rows outside a trigger.
+    pub(crate) inserts_directly: bool,
+    /// It adds rows directly: any form of INSERT, or CREATE TABLE AS SELECT.
+    pub(crate) adds_rows: bool,
+    /// A trigger or view that it uses calls `changes()`.
+    pub(crate) nested_changes_call: bool,
+    /// It contains a SELECT.
+    pub(crate) selects: bool,
+    /// It writes to `sqlite_sequence` directly.
+    pub(crate) writes_sequences: bool,
+    /// It changes the schema.
+    pub(crate) changes_schema: bool,
+    /// It creates this table.
+    pub(crate) created: Option<String>,
+    /// It drops this table, which may be a virtual one.
+    pub(crate) dropped: Option<String>,
+    /// The table that an `ALTER TABLE` names.
+    pub(crate) altered: Option<String>,
+    /// It rebuilds indexes.
+    pub(crate) reindexes: bool,
+    /// It updates the statistics tables.
+    pub(crate) analyzes: bool,
+    /// The pragma's name and argument, if the statement is a pragma.
+    pub(crate) pragma: Option<(String, Option<String>)>,
+}
+
+struct AuthorizerState {
+    enforcing: bool,
+    info: StatementInfo,
+    denial: Option<String>,
+}
+
+/// The authorizer of one connection, and what it has recorded about the current statement.
+#[derive(Clone)]
+pub(crate) struct Authorizer(Arc<Mutex<AuthorizerState>>);
+
+impl Authorizer {
+    /// Installs an authorizer on `conn`.
+    pub(crate) fn install(conn: &mut Connection) -> rusqlite::Result<Self> {
+        let state =
+            AuthorizerState { enforcing: false, info: StatementInfo::default(), denial: None };
+        let authorizer = Self(Arc::new(Mutex::new(state)));
+        let callback = authorizer.clone();
+        conn.authorizer(Some(move |context: AuthContext<'_>| callback.decide(&context)))?;
+        Ok(authorizer)
+    }
+
+    /// Enables the checks for client statements, or disables them for internal ones.
+    pub(crate) fn set_enforcing(&self, enforcing: bool) {
+        self.state().enforcing = enforcing;
+    }
+
+    /// Clears the recorded statement properties and denial.
+    pub(crate) fn reset(&self) {
+        let mut state = self.state();
+        state.info = StatementInfo::default();
+        state.denial = None;
+    }
+
+    /// The statement properties recorded since the last reset.
+    pub(crate) fn info(&self) -> StatementInfo {
+        self.state().info.clone()
+    }
+
+    /// Takes the reason for the first denial since the last reset.
+    pub(crate) fn take_denial(&self) -> Option<String> {
+        self.state().denial.take()
+    }
+
+    fn state(&self) -> MutexGuard<'_, AuthorizerState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn decide(&self, context: &AuthContext<'_>) -> Authorization {
+        let mut state = self.state();
+        if !state.enforcing {
+            return Authorization::Allow;
+        }
+        if let AuthAction::Analyze { table_name } = context.action
+            && is_reserved(table_name)
+        {
+            // A database-wide ANALYZE skips internal tables.
+            return Authorization::Ignore;
+        }
+        let by_trigger = context.accessor.is_some();
+        if let AuthAction::Insert { table_name } = context.action {
+            state.info.inserts_directly |= !by_trigger && !is_schema(table_name);
+        }
+        if let AuthAction::Function { function_name } = context.action {
+            state.info.nested_changes_call |= by_trigger && function_name == "changes";
+        }
+        match authorize(&context.action, context.database_name, &mut state.info) {
+            Ok(()) => Authorization::Allow,
+            Err(reason) => {
+                state.denial.get_or_insert(reason);
+                Authorization::Deny
+            }
+        }
+    }
+}
+
+/// Whether `name` is reserved for Quorate.
+pub(crate) fn is_reserved(name: &str) -> bool {
+    name.get(..RESERVED_PREFIX.len())
+        .is_some_and(|start| start.eq_ignore_ascii_case(RESERVED_PREFIX))
+}
+
+fn reject_reserved(name: &str) -> Result<(), String> {
+    if is_reserved(name) {
+        return Err(format!("{name} is reserved for Quorate and cannot be used in statements"));
+    }
+    Ok(())
+}
+
+fn is_schema(table: &str) -> bool {
+    ["sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema"]
+        .iter()
+        .any(|name| table.eq_ignore_ascii_case(name))
+}
+
+/// Records `action` in `info`, or returns the reason why it is denied.
+fn authorize(
+    action: &AuthAction<'_>,
+    database: Option<&str>,
+    info: &mut StatementInfo,
+) -> Result<(), String> {
+    match action {
+        AuthAction::Read { table_name, .. } => {
+            if table_name.eq_ignore_ascii_case("dbstat") {
+                return Err("dbstat is not supported because it can read the whole file in one \
+                     uninterruptible step; use PRAGMA page_count and page_size to get the \
+                     database size"
+                    .into());
+            }
+            if table_name.eq_ignore_ascii_case("pragma_optimize") {
+                // SQLite considers this query read-only.
+                return Err(
+                    "pragma_optimize is not supported because the statistics that it writes would \
+                     not be replicated; use the statement PRAGMA optimize"
+                        .into(),
+                );
+            }
+            reject_reserved(table_name)
+        }
+        AuthAction::Select => {
+            info.selects = true;
+            Ok(())
+        }
+        AuthAction::Recursive => Ok(()),
+        AuthAction::Function { function_name } => function(function_name),
+        AuthAction::Insert { table_name } => {
+            info.inserts |= !is_schema(table_name);
+            row_change(table_name, info)
+        }
+        AuthAction::Update { table_name, .. } | AuthAction::Delete { table_name } => {
+            row_change(table_name, info)
+        }
+        AuthAction::Pragma { pragma_name, pragma_value } => {
+            pragma(pragma_name, *pragma_value, info)
+        }
+        AuthAction::Analyze { .. } => {
+            info.analyzes = true;
+            Ok(())
+        }
+        AuthAction::Reindex { .. } => {
+            info.reindexes = true;
+            Ok(())
+        }
+        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Err(
+            "BEGIN, COMMIT, ROLLBACK, SAVEPOINT and RELEASE are not allowed here: the statements \
+             of one request already form one transaction. Savepoints can be used in an \
+             interactive transaction"
+                .into(),
+        ),
+        AuthAction::Attach { filename } => Err(format!(
+            "ATTACH of {filename:?} is not supported: only the shard's own file is replicated"
+        )),
+        AuthAction::Detach { database_name } => {
+            Err(format!("DETACH of {database_name} is not supported: a copy is a single file"))
+        }
+        _ => schema_change(action, database, info),
+    }
+}
+
+fn row_change(table: &str, info: &mut StatementInfo) -> Result<(), String> {
+    info.writes |= !is_schema(table);
+    info.writes_sequences |= table.eq_ignore_ascii_case("sqlite_sequence");
+    reject_reserved(table)
+}
+
+fn schema_change(
+    action: &AuthAction<'_>,
+    database: Option<&str>,
+    info: &mut StatementInfo,
+) -> Result<(), String> {
+    use AuthAction as A;
+    info.changes_schema = true;
+    if database.is_some_and(|name| name.eq_ignore_ascii_case("temp")) {
+        return Err(TEMPORARY.into());
+    }
+    match *action {
+        // Only ANALYZE can create these, and it reports doing so even if there is nothing to
+        // analyze.
+        A::CreateTable { table_name }
+            if STATISTICS.iter().any(|name| table_name.eq_ignore_ascii_case(name)) =>
+        {
+            info.analyzes = true;
+            Ok(())
+        }
+        A::CreateTable { table_name } => {
+            info.created.get_or_insert_with(|| table_name.to_owned());
+            reject_reserved(table_name)
+        }
+        A::DropTable { table_name } | A::DropVtable { table_name, .. } => {
+            info.dropped.get_or_insert_with(|| table_name.to_owned());
+            reject_reserved(table_name)
+        }
+        A::CreateVtable { table_name, module_name } => {
+            if !MODULES.iter().any(|module| module_name.eq_ignore_ascii_case(module)) {
+                return Err(format!(
+                    "virtual table {table_name}: the module {module_name} cannot be replicated; \
+                     supported modules are fts5, fts5vocab, rtree and rtree_i32"
+                ));
+            }
+            reject_reserved(table_name)
+        }
+        A::AlterTable { table_name, .. } => {
+            info.altered.get_or_insert_with(|| table_name.to_owned());
+            reject_reserved(table_name)
+        }
+        A::CreateIndex { index_name: name, table_name }
+        | A::DropIndex { index_name: name, table_name }
+        | A::CreateTrigger { trigger_name: name, table_name }
+        | A::DropTrigger { trigger_name: name, table_name } => {
+            reject_reserved(name)?;
+            reject_reserved(table_name)
+        }
+        A::CreateView { view_name } | A::DropView { view_name } => reject_reserved(view_name),
+        A::CreateTempIndex { .. }
+        | A::CreateTempTable { .. }
+        | A::CreateTempTrigger { .. }
+        | A::CreateTempView { .. }
+        | A::DropTempIndex { .. }
+        | A::DropTempTable { .. }
+        | A::DropTempTrigger { .. }
+        | A::DropTempView { .. } => Err(TEMPORARY.into()),
+        A::Unknown { code, .. } => {
+            Err(format!("unsupported statement: unknown SQLite authorizer action {code}"))
+        }
+        _ => Err("this kind of statement cannot be replicated".into()),
+    }
+}
+
+const TEMPORARY: &str = "temporary tables, views, indexes and triggers are not supported because they exist on only \
+     one connection of one node; use an ordinary table, or WITH within a single statement";
+
+fn function(name: &str) -> Result<(), String> {
+    if ["load_extension", "fts3_tokenizer"].iter().any(|denied| name.eq_ignore_ascii_case(denied)) {
+        return Err(format!(
+            "{name}() is not allowed because it accesses resources outside the database"
+        ));
+    }
+    Ok(())
+}
+
+/// Whether a pragma is read-only regardless of its argument.
+pub(crate) fn is_read_only_pragma(pragma: &str) -> bool {
+    pragma != "optimize" && QUERY_PRAGMAS.contains(&pragma)
+}
+
+fn pragma(name: &str, value: Option<&str>, info: &mut StatementInfo) -> Result<(), String> {
+    let name = name.to_ascii_lowercase();
+    let known = |list: &[&str]| list.contains(&name.as_str());
+    let allowed = known(&QUERY_PRAGMAS)
+        || match value {
+            None => known(&SETTING_PRAGMAS),
+            Some(value) => is_allowed_setting(&name, value),
+        };
+    if !allowed {
+        let argument = value.map_or_else(String::new, |value| format!(" = {value}"));
+        return Err(format!(
+            "PRAGMA {name}{argument} cannot be replicated because it changes the file or a single \
+             connection on one node"
+        ));
+    }
+    if name == "optimize" {
+        info.analyzes = true;
+    }
+    info.pragma.get_or_insert((name, value.map(str::to_owned)));
+    Ok(())
+}
+
+/// Whether a pragma with this argument is replicated to every copy, or has no effect.
+fn is_allowed_setting(name: &str, value: &str) -> bool {
+    match name {
+        "application_id" | "user_version" | "foreign_keys" | "defer_foreign_keys" => true,
+        // A no-op, since the mode is already WAL. Many programs start with this statement.
+        "journal_mode" => value.eq_ignore_ascii_case("wal"),
+        "read_uncommitted" => {
+            ["0", "off", "no", "false"].iter().any(|off| value.eq_ignore_ascii_case(off))
+        }
+        _ => false,
+    }
+}

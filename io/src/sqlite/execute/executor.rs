@@ -1,0 +1,129 @@
+//! The connection that executes write transactions, and its cached state.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quorate_core::engine::Fault;
+use rusqlite::Connection;
+use rusqlite::config::DbConfig;
+
+use super::authorizer::Authorizer;
+use super::counters::Counters;
+use super::statement::StatementCache;
+use super::watch::StatementWatch;
+use crate::sqlite::errors::fault;
+use crate::sqlite::ffi::preupdate::ObservedConnection;
+use crate::sqlite::files::open::{self, ConnectionRole};
+use crate::sqlite::replicate::capture::{Capture, CaptureMode};
+use crate::sqlite::replicate::sequences::Sequences;
+
+/// The connection that executes write transactions.
+pub(crate) struct Executor {
+    pub(crate) conn: ObservedConnection,
+    pub(crate) statements: StatementCache,
+    pub(crate) counters: Counters,
+    pub(crate) capture: Arc<Mutex<Capture>>,
+    pub(crate) watch: Arc<StatementWatch>,
+    pub(crate) sequences: Arc<Sequences>,
+    /// Whether foreign keys are currently enforced, including changes in the open batch.
+    pub(crate) foreign_keys: bool,
+    /// Whether the schema has virtual tables, which buffer their writes.
+    pub(crate) has_virtual_tables: bool,
+    /// Whether another connection may have changed the schema or sequences.
+    pub(crate) stale: bool,
+    /// Whether the open batch has changed the schema.
+    pub(crate) schema_changed: bool,
+    /// Full-text indexes whose merging made an interactive transaction too large.
+    pub(crate) to_merge: Vec<String>,
+    /// The memory limit from which the connection's length limits were last derived.
+    pub(crate) lengths_for: u64,
+}
+
+impl Executor {
+    pub(crate) fn open(path: &Path, foreign_keys: bool) -> Result<Self, Fault> {
+        let mut conn = open::connect(path, ConnectionRole::Executor)?;
+        let watch = StatementWatch::install(&mut conn)?;
+        let capture = Arc::new(Mutex::new(Capture::new(Arc::clone(&watch))));
+        let authorizer = install(&mut conn, &capture).map_err(|error| fault(&error))?;
+        let counters = Counters::install(&conn).map_err(|error| fault(&error))?;
+        let observed = Arc::clone(&capture);
+        let conn = ObservedConnection::new(conn, move |row| lock(&observed).on_row_change(row));
+        let mut executor = Self {
+            conn,
+            statements: StatementCache::new(authorizer, Arc::clone(&watch)),
+            counters,
+            capture,
+            watch,
+            sequences: Arc::default(),
+            foreign_keys,
+            has_virtual_tables: false,
+            stale: true,
+            schema_changed: false,
+            to_merge: Vec::new(),
+            lengths_for: 0,
+        };
+        executor.set_foreign_keys(foreign_keys).map_err(|error| fault(&error))?;
+        Ok(executor)
+    }
+
+    /// Locks the capture. Do not hold the lock across SQLite calls that write; the hook takes it
+    /// too.
+    pub(crate) fn capture(&self) -> MutexGuard<'_, Capture> {
+        lock(&self.capture)
+    }
+
+    pub(crate) fn set_capture_mode(&self, mode: CaptureMode) {
+        self.capture().mode = mode;
+    }
+
+    /// Turns foreign key enforcement on or off. Unlike the pragma, this works inside a transaction.
+    pub(crate) fn set_foreign_keys(&mut self, on: bool) -> rusqlite::Result<()> {
+        self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, on)?;
+        if self.foreign_keys != on {
+            // Cached statement properties depend on which cascades and triggers run.
+            self.statements.clear(&self.conn);
+        }
+        self.foreign_keys = on;
+        Ok(())
+    }
+
+    /// Runs an internal statement.
+    pub(crate) fn run_internal(&self, sql: &str) -> rusqlite::Result<()> {
+        open::run(&self.conn, sql)
+    }
+
+    /// Drops everything that was cached from the schema.
+    pub(crate) fn forget_schema(&mut self) {
+        self.statements.clear(&self.conn);
+        self.capture().forget_tables();
+        self.stale = true;
+    }
+
+    pub(crate) fn detect_virtual_tables(&mut self) -> rusqlite::Result<()> {
+        self.has_virtual_tables = self.conn.query_row(
+            "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE rootpage = 0 AND type = 'table')",
+            [],
+            |row| row.get(0),
+        )?;
+        Ok(())
+    }
+
+    /// Reloads the cached schema flags and sequences.
+    pub(crate) fn refresh(&mut self) -> rusqlite::Result<()> {
+        self.detect_virtual_tables()?;
+        self.sequences = Arc::new(Sequences::read(&self.conn)?);
+        self.stale = false;
+        Ok(())
+    }
+}
+
+fn install(conn: &mut Connection, capture: &Arc<Mutex<Capture>>) -> rusqlite::Result<Authorizer> {
+    let captured = Arc::clone(capture);
+    // The last chance to reject stray changes: a virtual table may flush buffered writes at commit.
+    conn.commit_hook(Some(move || lock(&captured).stray().is_some()))?;
+    Authorizer::install(conn)
+}
+
+fn lock(capture: &Mutex<Capture>) -> MutexGuard<'_, Capture> {
+    capture.lock().unwrap_or_else(PoisonError::into_inner)
+}

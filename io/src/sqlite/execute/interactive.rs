@@ -1,0 +1,263 @@
+//! Executes interactive transactions, whose statements arrive in several calls.
+//!
+//! Each statement runs in its own savepoint, so a failed one is rolled back completely, whatever
+//! its conflict clause, and its captured effects are discarded. Full-text indexes are flushed after
+//! each statement while capture is on. Otherwise the next savepoint would flush them while it is
+//! off.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use quorate_core::engine::{
+    ConnectionState, Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, StepResult,
+    Transaction,
+};
+
+use super::executor::Executor;
+use super::savepoints::{Savepoint, SavepointCommand};
+use super::statement::ResultBudget;
+use super::transaction::{BatchOutput, TransactionFlags, too_large};
+use crate::sqlite::errors::{ExecError, fault, refusal};
+use crate::sqlite::ffi::has_deferred_violations;
+use crate::sqlite::ffi::memory::MemoryBudget;
+use crate::sqlite::files::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
+use crate::sqlite::replicate::capture::{CaptureMark, CaptureMode};
+use crate::sqlite::replicate::fts_merge::{SavedMergeSettings, with_fts_advice};
+use crate::sqlite::replicate::sequences::Sequences;
+
+/// The state and remaining budgets of an interactive transaction.
+pub(crate) struct InteractiveState {
+    pub(crate) limits: SqlLimits,
+    pub(crate) begun: Instant,
+    /// The result size budget of the current call.
+    results: ResultBudget,
+    pub(crate) memory: MemoryBudget,
+    flags: TransactionFlags,
+    /// The number of statements that have succeeded.
+    pub(crate) count: usize,
+    merge_settings: Vec<SavedMergeSettings>,
+    pub(crate) savepoints: Vec<Savepoint>,
+}
+
+/// The executor's state before a statement or savepoint.
+#[derive(Clone)]
+pub(crate) struct RollbackPoint {
+    mark: CaptureMark,
+    sequences: Arc<Sequences>,
+    foreign_keys: bool,
+    virtual_tables: bool,
+}
+
+impl Executor {
+    /// Opens the SQLite transaction.
+    pub(crate) fn begin_interactive(
+        &mut self,
+        limits: &SqlLimits,
+    ) -> Result<InteractiveState, Fault> {
+        self.set_lengths_for(limits)?;
+        self.capture().start(limits.effect_bytes);
+        self.begin()?;
+        let begun = Instant::now();
+        let merge_settings = self.merge_pending(begun, limits)?;
+        self.counters.load(Some(ConnectionState::default()));
+        Ok(InteractiveState {
+            limits: *limits,
+            begun,
+            results: ResultBudget::new(limits),
+            memory: MemoryBudget::new(limits.memory_bytes),
+            flags: TransactionFlags::default(),
+            count: 0,
+            merge_settings,
+            savepoints: Vec::new(),
+        })
+    }
+
+    /// Runs statements until one fails. If [`Stepped::lost`] is set, SQLite rolled back the
+    /// transaction.
+    pub(crate) fn step(
+        &mut self,
+        open: &mut InteractiveState,
+        statements: &Transaction,
+    ) -> Result<StepResult, Fault> {
+        let mut stepped = StepResult::default();
+        open.results = ResultBudget::new(&open.limits);
+        let (statements, state) = ConnectionState::split(&statements.statements);
+        if state.is_some() {
+            self.counters.load(state);
+        }
+        for (number, statement) in statements.iter().enumerate() {
+            match self.run_in_savepoint(open, statement)? {
+                Ok(rows) => stepped.rows.push(rows),
+                Err(error) => {
+                    stepped.error = Some(SqlError { statement: number, ..error });
+                    stepped.lost = self.conn.is_autocommit();
+                    break;
+                }
+            }
+        }
+        if state.is_some() {
+            let deferred_violation = has_deferred_violations(&self.conn);
+            let state = ConnectionState { deferred_violation, ..self.counters.current() };
+            match &mut stepped.error {
+                Some(error) => state.report_in_error(error),
+                None => state.report_in_results(&mut stepped.rows),
+            }
+        }
+        Ok(stepped)
+    }
+
+    fn run_in_savepoint(
+        &mut self,
+        open: &mut InteractiveState,
+        statement: &Statement,
+    ) -> Result<Result<Rows, SqlError>, Fault> {
+        if let Some(command) = SavepointCommand::parse(&statement.sql) {
+            return self.savepoint(open, command);
+        }
+        let before = self.rollback_point();
+        open.memory.unlimited(|| self.run_internal(SAVEPOINT)).map_err(|error| fault(&error))?;
+        self.watch.begin_at(open.begun, open.limits.time_ms);
+        self.statements.authorizer.set_enforcing(true);
+        let mut flags = TransactionFlags::default();
+        let InteractiveState { limits, results, memory, .. } = open;
+        let result = memory.limited(|| self.run_step(statement, limits, results, &mut flags));
+        self.statements.authorizer.set_enforcing(false);
+        self.set_capture_mode(CaptureMode::Off);
+        self.watch.end();
+        match result {
+            Ok(rows) => {
+                // Releasing frees the statement journal, which was charged to the transaction.
+                open.memory
+                    .unlimited(|| self.run_internal(RELEASE))
+                    .map_err(|error| fault(&error))?;
+                open.flags = open.flags.union(flags);
+                open.count += 1;
+                Ok(Ok(rows))
+            }
+            Err(ExecError::Fault(fault)) => Err(fault),
+            Err(ExecError::Sql(error)) => {
+                let overfull = self.oversized_fts_candidates(&error);
+                self.rollback_statement(&mut open.memory, before)?;
+                let indexes = self.filter_fts_indexes(overfull)?;
+                let error = with_fts_advice(error, &indexes);
+                if !indexes.is_empty() {
+                    // Merge in the next transaction; a merge here would be rolled back with this
+                    // one.
+                    self.to_merge = indexes;
+                }
+                Ok(Err(error))
+            }
+        }
+    }
+
+    fn run_step(
+        &mut self,
+        statement: &Statement,
+        limits: &SqlLimits,
+        results: &mut ResultBudget,
+        flags: &mut TransactionFlags,
+    ) -> Result<Rows, ExecError> {
+        self.check_time(limits)?;
+        let rows = self.run_statement(statement, limits, results, flags)?;
+        if flags.writes && self.has_virtual_tables {
+            self.statements.authorizer.set_enforcing(false);
+            self.flush_virtual_tables()?;
+        }
+        if self.capture().transaction_bytes() > limits.effect_bytes {
+            return Err(too_large());
+        }
+        Ok(rows)
+    }
+
+    /// Fails if the time limit has passed. Needed because very short statements are never
+    /// interrupted.
+    pub(crate) fn check_time(&self, limits: &SqlLimits) -> Result<(), ExecError> {
+        match self.watch.is_timed_out() {
+            false => Ok(()),
+            true => Err(refusal(
+                SqlErrorKind::Timeout,
+                format!(
+                    "the transaction timed out: it was open for longer than {} ms",
+                    limits.time_ms
+                ),
+            )),
+        }
+    }
+
+    /// Captures the current state, for a later rollback.
+    pub(crate) fn rollback_point(&self) -> RollbackPoint {
+        RollbackPoint {
+            mark: self.capture().current_mark(),
+            sequences: Arc::clone(&self.sequences),
+            foreign_keys: self.foreign_keys,
+            virtual_tables: self.has_virtual_tables,
+        }
+    }
+
+    /// Rolls back one statement, unless SQLite has already rolled back the whole transaction.
+    fn rollback_statement(
+        &mut self,
+        memory: &mut MemoryBudget,
+        before: RollbackPoint,
+    ) -> Result<(), Fault> {
+        self.rollback_to(memory, before, |executor| match executor.conn.is_autocommit() {
+            true => Ok(()),
+            false => {
+                let undone = executor
+                    .run_internal(ROLLBACK_TO)
+                    .and_then(|()| executor.run_internal(RELEASE));
+                undone.map_err(|error| fault(&error))
+            }
+        })
+    }
+
+    /// Restores the executor's state to `before`, and calls `undo` to roll back in SQLite.
+    pub(crate) fn rollback_to(
+        &mut self,
+        memory: &mut MemoryBudget,
+        before: RollbackPoint,
+        undo: impl FnOnce(&Self) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        self.capture().rollback_to(before.mark);
+        if self.schema_changed {
+            memory.unlimited(|| self.forget_schema());
+        }
+        memory.unlimited(|| undo(self))?;
+        if self.foreign_keys != before.foreign_keys {
+            self.set_foreign_keys(before.foreign_keys).map_err(|error| fault(&error))?;
+        }
+        self.sequences = before.sequences;
+        self.has_virtual_tables = before.virtual_tables;
+        Ok(())
+    }
+
+    /// Runs the final checks and takes the captured effects. `foreign_keys` is the setting from
+    /// before the transaction.
+    pub(crate) fn finish(
+        &mut self,
+        mut open: InteractiveState,
+        foreign_keys: bool,
+    ) -> Result<BatchOutput, Fault> {
+        self.watch.begin_at(open.begun, open.limits.time_ms);
+        let InteractiveState { limits, memory, flags, merge_settings, .. } = &mut open;
+        let result = memory.limited(|| {
+            self.finish_transaction(flags, limits)?;
+            self.restore_auto_merge(merge_settings, limits)
+        });
+        self.set_capture_mode(CaptureMode::Off);
+        self.watch.end();
+        match result {
+            Ok(()) => {
+                let effects = self.take_effects()?;
+                Ok(BatchOutput { outcomes: vec![Ok(Vec::new())], effects })
+            }
+            Err(ExecError::Fault(fault)) => Err(fault),
+            Err(ExecError::Sql(error)) => {
+                self.rollback()?;
+                self.forget_batch(foreign_keys)?;
+                let error = SqlError { statement: open.count, ..error };
+                Ok(BatchOutput { outcomes: vec![Err(error)], effects: Vec::new() })
+            }
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! Runs client SQL under the authorizer and the resource limits.
+
+pub(crate) mod authorizer;
+pub(crate) mod counters;
+pub(crate) mod describe;
+pub(crate) mod executor;
+pub(crate) mod functions;
+pub(crate) mod interactive;
+pub(crate) mod reader;
+pub(crate) mod savepoints;
+pub(crate) mod statement;
+pub(crate) mod transaction;
+pub(crate) mod watch;
+pub(crate) mod watchdog;

@@ -1,0 +1,195 @@
+//! Read-only connections, which run concurrently with a copy's writer.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use quorate_core::engine::{
+    ConnectionState, Fault, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind, SqlLimits,
+    Transaction,
+};
+use rusqlite::Connection;
+use rusqlite::config::DbConfig;
+
+use super::authorizer::Authorizer;
+use super::counters::Counters;
+use super::describe::{strip_describe, writes};
+use super::statement::{ResultBudget, StatementCache, bind, set_lengths};
+use super::watch::StatementWatch;
+use crate::sqlite::errors::{ExecError, fault, refusal};
+use crate::sqlite::ffi::memory;
+use crate::sqlite::files::open::{self, BEGIN, ConnectionRole, Meta, ROLLBACK, read_meta, run};
+
+/// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
+/// Needed because SQLite also reports a healthy file as corrupt when a full-text index fails to
+/// compile an internal statement.
+///
+/// # Errors
+/// [`Fault::Corrupt`] if the check fails, or another fault on a read error or timeout.
+pub(crate) fn check_copy_integrity(
+    path: &Path,
+    closing: &Arc<AtomicBool>,
+    time_ms: u64,
+) -> Result<Position, Fault> {
+    let reader = SqliteReader::open(path)?;
+    reader.interrupt_on(Arc::clone(closing));
+    reader.watch.begin(time_ms);
+    open::check_integrity(&reader.conn)?;
+    read_meta(&reader.conn).map(|meta| meta.at).map_err(|error| fault(&error))
+}
+
+/// A read-only connection. Any number can run concurrently, each on its own thread.
+pub struct SqliteReader {
+    conn: Connection,
+    statements: StatementCache,
+    counters: Counters,
+    watch: Arc<StatementWatch>,
+    lengths_for: u64,
+    /// The foreign key setting that was last applied to this connection.
+    foreign_keys: Option<bool>,
+    /// Whether the read transaction stays open between queries.
+    holds_snapshot: bool,
+    failed: bool,
+}
+
+impl SqliteReader {
+    /// Opens the copy at `path` for reading. Its engine must have been opened first.
+    ///
+    /// # Errors
+    /// The file is missing or is not a copy.
+    pub fn open(path: &Path) -> Result<Self, Fault> {
+        let mut conn = open::connect(path, ConnectionRole::Reader)?;
+        open::check(&conn)?;
+        let watch = StatementWatch::install(&mut conn)?;
+        let authorizer = Authorizer::install(&mut conn).map_err(|error| fault(&error))?;
+        let statements = StatementCache::new(authorizer, Arc::clone(&watch));
+        let counters = Counters::install(&conn).map_err(|error| fault(&error))?;
+        Ok(Self {
+            conn,
+            statements,
+            counters,
+            watch,
+            lengths_for: 0,
+            foreign_keys: None,
+            holds_snapshot: false,
+            failed: false,
+        })
+    }
+
+    /// Interrupts running statements once `closing` is set.
+    pub fn interrupt_on(&self, closing: Arc<AtomicBool>) {
+        self.watch.interrupt_on(closing);
+    }
+
+    /// Keeps the read transaction open between queries, so that they all see one state. SQLite ends
+    /// a transaction after some errors, so callers must compare the positions that queries report.
+    pub fn hold_snapshot(&mut self) {
+        self.holds_snapshot = true;
+    }
+
+    fn transaction(
+        &mut self,
+        transaction: &Transaction,
+        limits: &SqlLimits,
+    ) -> Result<Outcome, Fault> {
+        let mut bytes = ResultBudget::new(limits);
+        let mut results = Vec::with_capacity(transaction.statements.len());
+        let (statements, state) = ConnectionState::split(&transaction.statements);
+        self.counters.load(state);
+        for (at, statement) in statements.iter().enumerate() {
+            match self.statement(statement, limits, &mut bytes) {
+                Ok(rows) => results.push(rows),
+                Err(ExecError::Sql(error)) => return Ok(Err(SqlError { statement: at, ..error })),
+                Err(ExecError::Fault(fault)) => return Err(fault),
+            }
+        }
+        if let Some(state) = state {
+            state.report_in_results(&mut results);
+        }
+        Ok(Ok(results))
+    }
+
+    fn statement(
+        &mut self,
+        statement: &quorate_core::engine::Statement,
+        limits: &SqlLimits,
+        bytes: &mut ResultBudget,
+    ) -> Result<Rows, ExecError> {
+        if let Some(sql) = strip_describe(&statement.sql) {
+            return self.statements.describe(&self.conn, sql, limits);
+        }
+        let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
+        if writes(&prepared, &info) {
+            return Err(refusal(
+                SqlErrorKind::ReadOnly,
+                "the statement writes, but this request is read-only",
+            ));
+        }
+        bind(&mut prepared, statement, limits)?;
+        let rows =
+            self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, bytes))?;
+        if self.watch.is_timed_out() {
+            return Err(refusal(
+                SqlErrorKind::Timeout,
+                format!("the transaction timed out: it ran longer than {} ms", limits.time_ms),
+            ));
+        }
+        Ok(rows)
+    }
+
+    fn begin(&mut self, limits: &SqlLimits) -> rusqlite::Result<Position> {
+        if self.lengths_for != limits.memory_bytes {
+            set_lengths(&self.conn, limits)?;
+            self.lengths_for = limits.memory_bytes;
+        }
+        if self.conn.is_autocommit() {
+            run(&self.conn, BEGIN)?;
+        }
+        let Meta { at, foreign_keys } = read_meta(&self.conn)?;
+        if self.foreign_keys != Some(foreign_keys) {
+            // This has no effect on reads, but `PRAGMA foreign_keys` reports it.
+            self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys)?;
+            self.foreign_keys = Some(foreign_keys);
+        }
+        Ok(at)
+    }
+
+    fn read(
+        &mut self,
+        transaction: &Transaction,
+        limits: &SqlLimits,
+    ) -> Result<(Position, Outcome), Fault> {
+        let at = self.begin(limits).map_err(|error| fault(&error))?;
+        self.watch.begin(limits.time_ms);
+        self.statements.authorizer.set_enforcing(true);
+        let outcome =
+            memory::limited(limits.memory_bytes, || self.transaction(transaction, limits));
+        self.statements.authorizer.set_enforcing(false);
+        self.watch.end();
+        if self.holds_snapshot {
+            // Hundreds of idle snapshots must not each keep a page cache.
+            self.conn.release_memory().map_err(|error| fault(&error))?;
+        } else if !self.conn.is_autocommit() {
+            run(&self.conn, ROLLBACK).map_err(|error| fault(&error))?;
+        }
+        Ok((at, outcome?))
+    }
+}
+
+impl Reader for SqliteReader {
+    fn query(
+        &mut self,
+        transaction: &Transaction,
+        limits: &SqlLimits,
+    ) -> Result<(Position, Outcome), Fault> {
+        if self.failed {
+            return Err(Fault::Misuse {
+                call: "query",
+                state: "the reader has failed and must be reopened",
+            });
+        }
+        let result = self.read(transaction, limits);
+        self.failed = result.is_err();
+        result
+    }
+}

@@ -1,0 +1,250 @@
+//! `SAVEPOINT`, `RELEASE` and `ROLLBACK TO` in an interactive transaction, which client libraries
+//! use for nested transactions. Captured effects are rolled back together with the rows.
+
+use quorate_core::engine::{Fault, Rows, SqlError, SqlErrorKind, SqlLimits};
+
+use super::executor::Executor;
+use super::interactive::{InteractiveState, RollbackPoint};
+use crate::sqlite::errors::{ExecError, fault, refusal};
+
+/// Maximum nesting depth. SQLite visits every savepoint whenever it first writes a page.
+const NESTED_MAX: usize = 100;
+const NAME_BYTES_MAX: usize = 1000;
+
+/// An open savepoint and the state to roll back to.
+pub(crate) struct Savepoint {
+    name: String,
+    before: RollbackPoint,
+}
+
+/// A savepoint statement, with the savepoint's name.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum SavepointCommand {
+    Set(String),
+    Release(String),
+    RollbackTo(String),
+}
+
+impl SavepointCommand {
+    /// Returns `NotNeeded` for any other statement, or for a malformed one, which SQLite then reports.
+    pub(crate) fn parse(sql: &str) -> Option<Self> {
+        let is =
+            |word: &Word, keyword: &str| !word.quoted && word.text.eq_ignore_ascii_case(keyword);
+        let mut words = Words(sql);
+        let first = words.next()?;
+        if !["savepoint", "release", "rollback"].iter().any(|keyword| is(&first, keyword)) {
+            return None;
+        }
+        let mut all: Vec<Word> = words.by_ref().take(6).collect();
+        if !words.0.is_empty() {
+            return None;
+        }
+        // The last word is the name, even if it looks like a keyword.
+        let name = all.pop()?.text;
+        let before: Vec<&Word> = all.iter().collect();
+        match before.as_slice() {
+            [] if is(&first, "savepoint") => Some(Self::Set(name)),
+            [] if is(&first, "release") => Some(Self::Release(name)),
+            [word] if is(&first, "release") && is(word, "savepoint") => Some(Self::Release(name)),
+            _ if is(&first, "rollback") => {
+                let rest = match before.as_slice() {
+                    [word, rest @ ..] if is(word, "transaction") => rest,
+                    rest => rest,
+                };
+                let to = match rest {
+                    [to] => is(to, "to"),
+                    [to, word] => is(to, "to") && is(word, "savepoint"),
+                    _ => false,
+                };
+                to.then_some(Self::RollbackTo(name))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// A keyword or a name.
+struct Word {
+    text: String,
+    quoted: bool,
+}
+
+/// Iterates over the words of a statement, skipping comments and semicolons. Stops at any other
+/// character and leaves the rest unconsumed.
+struct Words<'s>(&'s str);
+
+impl Iterator for Words<'_> {
+    type Item = Word;
+
+    fn next(&mut self) -> Option<Word> {
+        loop {
+            let rest = self.0.trim_start_matches([' ', '\t', '\n', '\r', '\u{c}', '\u{feff}']);
+            self.0 = if let Some(comment) = rest.strip_prefix("--") {
+                comment.split_once('\n').map_or("", |(_, tail)| tail)
+            } else if let Some(comment) = rest.strip_prefix("/*") {
+                comment.split_once("*/").map_or("", |(_, tail)| tail)
+            } else if let Some(tail) = rest.strip_prefix(';') {
+                tail
+            } else {
+                self.0 = rest;
+                break;
+            };
+        }
+        let first = self.0.chars().next()?;
+        if let Some(end) = match first {
+            '"' | '\'' | '`' => Some(first),
+            '[' => Some(']'),
+            _ => None,
+        } {
+            let mut text = String::new();
+            let mut rest = &self.0[1..];
+            loop {
+                let (part, tail) = rest.split_once(end)?;
+                text.push_str(part);
+                rest = tail;
+                // A doubled quote is an escaped quote.
+                match rest.strip_prefix(end).filter(|_| end != ']') {
+                    Some(tail) => (text.push(end), rest = tail),
+                    None => break,
+                };
+            }
+            self.0 = rest;
+            return Some(Word { text, quoted: true });
+        }
+        let is_name_char =
+            |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii();
+        let end = self.0.find(|c| !is_name_char(c)).unwrap_or(self.0.len());
+        let (text, rest) = self.0.split_at_checked(end).filter(|(text, _)| !text.is_empty())?;
+        self.0 = rest;
+        Some(Word { text: text.to_owned(), quoted: false })
+    }
+}
+
+impl Executor {
+    /// Executes a savepoint statement.
+    pub(crate) fn savepoint(
+        &mut self,
+        open: &mut InteractiveState,
+        command: SavepointCommand,
+    ) -> Result<Result<Rows, SqlError>, Fault> {
+        let done = self.run_within_time_limit(open, |executor, open| match command {
+            SavepointCommand::Set(name) => executor.set_savepoint(open, name),
+            SavepointCommand::Release(name) => {
+                let at = open.find(&name)?;
+                open.savepoints.truncate(at);
+                open.memory
+                    .unlimited(|| executor.run_savepoint_sql("RELEASE", at))
+                    .map_err(ExecError::Fault)
+            }
+            SavepointCommand::RollbackTo(name) => {
+                let at = open.find(&name)?;
+                open.savepoints.truncate(at + 1);
+                let before = open.savepoints[at].before.clone();
+                let (memory, sql) = (&mut open.memory, "ROLLBACK TO");
+                executor
+                    .rollback_to(memory, before, |executor| executor.run_savepoint_sql(sql, at))
+                    .map_err(ExecError::Fault)
+            }
+        });
+        match done {
+            Ok(()) => {
+                open.count += 1;
+                Ok(Ok(Rows::default()))
+            }
+            Err(ExecError::Sql(error)) => Ok(Err(error)),
+            Err(ExecError::Fault(fault)) => Err(fault),
+        }
+    }
+
+    fn run_within_time_limit(
+        &mut self,
+        open: &mut InteractiveState,
+        work: impl FnOnce(&mut Self, &mut InteractiveState) -> Result<(), ExecError>,
+    ) -> Result<(), ExecError> {
+        let limits: SqlLimits = open.limits;
+        self.watch.begin_at(open.begun, limits.time_ms);
+        let late = self.check_time(&limits);
+        self.watch.end();
+        late?;
+        work(self, open)
+    }
+
+    fn set_savepoint(
+        &mut self,
+        open: &mut InteractiveState,
+        name: String,
+    ) -> Result<(), ExecError> {
+        let at = open.savepoints.len();
+        if name.len() > NAME_BYTES_MAX {
+            let message =
+                format!("savepoint name is too long: the limit is {NAME_BYTES_MAX} bytes");
+            return Err(refusal(SqlErrorKind::TooLarge, message));
+        }
+        if at >= NESTED_MAX {
+            let message = format!("too many open savepoints: the limit is {NESTED_MAX}");
+            return Err(refusal(SqlErrorKind::TooLarge, message));
+        }
+        let before = self.rollback_point();
+        open.memory.unlimited(|| self.run_savepoint_sql("SAVEPOINT", at))?;
+        open.savepoints.push(Savepoint { name, before });
+        Ok(())
+    }
+
+    /// Runs a savepoint command in SQLite. Savepoints are named by depth, since client names are
+    /// arbitrary.
+    fn run_savepoint_sql(&self, verb: &str, at: usize) -> Result<(), Fault> {
+        self.conn.execute_batch(&format!("{verb} _quorate_{at}")).map_err(|error| fault(&error))
+    }
+}
+
+impl InteractiveState {
+    /// The index of the innermost savepoint with this name.
+    fn find(&self, name: &str) -> Result<usize, ExecError> {
+        let found = self.savepoints.iter().rposition(|one| one.name.eq_ignore_ascii_case(name));
+        found.ok_or_else(|| refusal(SqlErrorKind::Statement, format!("no such savepoint: {name}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SavepointCommand;
+    use super::SavepointCommand::{Release, RollbackTo, Set};
+
+    #[test]
+    fn savepoint_statements_are_parsed_like_sqlite() {
+        crate::sqlite::ffi::memory::install().unwrap();
+        let conn = rusqlite::Connection::open_in_memory().unwrap();
+        type Constructor = fn(String) -> SavepointCommand;
+        let cases: [(&str, Option<Constructor>); 20] = [
+            ("SAVEPOINT a", Some(Set)),
+            (" savepoint -- one\n a;", Some(Set)),
+            ("SAVEPOINT \"a\"", Some(Set)),
+            ("SAVEPOINT 'a' /* two */ ;", Some(Set)),
+            ("RELEASE a", Some(Release)),
+            ("release savepoint [a]", Some(Release)),
+            ("RELEASE SAVEPOINT `a`;", Some(Release)),
+            ("ROLLBACK TO a", Some(RollbackTo)),
+            ("ROLLBACK TO SAVEPOINT a", Some(RollbackTo)),
+            ("rollback transaction to a;", Some(RollbackTo)),
+            ("ROLLBACK TRANSACTION TO SAVEPOINT a", Some(RollbackTo)),
+            ("ROLLBACK", None),
+            ("ROLLBACK TRANSACTION", None),
+            ("ROLLBACK a", None),
+            ("SAVEPOINT", None),
+            ("SAVEPOINT a b", None),
+            ("SAVEPOINT 'a", None),
+            ("RELEASE a, b", None),
+            ("SELECT 1", None),
+            ("", None),
+        ];
+        for (sql, expected) in cases {
+            assert_eq!(
+                SavepointCommand::parse(sql),
+                expected.map(|of| of("a".to_owned())),
+                "{sql}"
+            );
+            assert!(expected.is_none() || conn.prepare(sql).is_ok(), "{sql}");
+        }
+        assert_eq!(SavepointCommand::parse("SAVEPOINT \"a\"\"b\""), Some(Set("a\"b".to_owned())));
+    }
+}

@@ -1,0 +1,408 @@
+//! Compiles, caches, binds and runs single client statements.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use quorate_core::engine::{Column, Rows, SqlErrorKind, SqlLimits, Statement, Value};
+use rusqlite::limits::Limit;
+use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::{CachedStatement, Connection, Error, ffi};
+
+use super::authorizer::{Authorizer, StatementInfo};
+use super::describe::describe;
+use super::watch::StatementWatch;
+use crate::sqlite::errors::{ExecError, exec_error, refusal};
+use crate::sqlite::ffi::memory;
+use crate::sqlite::files::open::INTERNAL_STATEMENTS;
+use crate::sqlite::lexer;
+
+/// The capacity of a connection's statement cache.
+pub(crate) const CACHED_MAX: usize = 256;
+/// SQLite's own limit on the length of a value.
+const LENGTH_MAX: u64 = 1_000_000_000;
+/// Larger statements are evicted from the cache, since 256 of them would use too much memory.
+const CACHED_SQL_BYTES_MAX: usize = 64 * 1024;
+/// The overhead charged for each result value and column name.
+const VALUE_BYTES: usize = 16;
+
+/// A connection's statement cache, with the properties of each statement.
+pub(crate) struct StatementCache {
+    pub(crate) authorizer: Authorizer,
+    pub(crate) watch: Arc<StatementWatch>,
+    /// Covers at least every client statement in the connection's cache.
+    infos: HashMap<Box<str>, Arc<StatementInfo>>,
+    /// The cache holds an oversized statement and must be flushed.
+    oversized: bool,
+}
+
+/// A transaction's remaining budget for result bytes.
+pub(crate) struct ResultBudget {
+    pub(crate) left: usize,
+    pub(crate) limit: usize,
+}
+
+impl StatementCache {
+    pub(crate) fn new(authorizer: Authorizer, watch: Arc<StatementWatch>) -> Self {
+        Self { authorizer, watch, infos: HashMap::new(), oversized: false }
+    }
+
+    /// Flushes the cache, for example after a schema change.
+    pub(crate) fn clear(&mut self, conn: &Connection) {
+        self.infos.clear();
+        self.oversized = false;
+        conn.flush_prepared_statement_cache();
+    }
+
+    /// The total size of the cached SQL text.
+    #[cfg(test)]
+    pub(crate) fn cached_sql_bytes(&self) -> usize {
+        self.infos.keys().map(|sql| sql.len()).sum()
+    }
+
+    /// Compiles a client statement under the authorizer, or takes it from the cache.
+    pub(crate) fn prepare<'c>(
+        &mut self,
+        conn: &'c Connection,
+        sql: &str,
+        limits: &SqlLimits,
+    ) -> Result<(CachedStatement<'c>, Arc<StatementInfo>), ExecError> {
+        // rusqlite trims its cache keys, and `infos` must use the same key.
+        let sql = sql.trim();
+        if let Some(info) = self.infos.get(sql) {
+            self.authorizer.reset();
+            let statement = conn.prepare_cached(sql).map_err(|error| self.map_error(&error))?;
+            return Ok((statement, Arc::clone(info)));
+        }
+        check(sql, limits)?;
+        if self.infos.len() >= CACHED_MAX || self.oversized || INTERNAL_STATEMENTS.contains(&sql) {
+            self.clear(conn);
+        }
+        let (mut statement, mut info) = self.compile(conn, sql)?;
+        if info == StatementInfo::default() && !statement.readonly() && statement.is_explain() == 0
+        {
+            // The authorizer saw nothing, so the statement may have come from the cache. Recompile
+            // it.
+            drop(statement);
+            self.clear(conn);
+            (statement, info) = self.compile(conn, sql)?;
+            if info == StatementInfo::default() {
+                // For example, DROP … IF EXISTS of a missing object. Treat it as DDL, so that any
+                // schema change is still detected.
+                info.changes_schema = true;
+            }
+        }
+        let info = Arc::new(info);
+        self.oversized = sql.len() > CACHED_SQL_BYTES_MAX;
+        self.infos.insert(sql.into(), Arc::clone(&info));
+        Ok((statement, info))
+    }
+
+    fn compile<'c>(
+        &self,
+        conn: &'c Connection,
+        sql: &str,
+    ) -> Result<(CachedStatement<'c>, StatementInfo), ExecError> {
+        self.authorizer.reset();
+        let statement = conn.prepare_cached(sql).map_err(|error| self.map_error(&error))?;
+        reject_empty(&statement)?;
+        let info = refine_info(&statement, self.authorizer.info(), sql);
+        Ok((statement, info))
+    }
+
+    /// Describes a statement without running it. Bypasses the cache, since a cached statement
+    /// reflects the schema as of its last run.
+    pub(crate) fn describe(
+        &self,
+        conn: &Connection,
+        sql: &str,
+        limits: &SqlLimits,
+    ) -> Result<Rows, ExecError> {
+        check(sql, limits)?;
+        self.authorizer.reset();
+        let statement = conn.prepare(sql).map_err(|error| self.map_error(&error))?;
+        reject_empty(&statement)?;
+        let info = refine_info(&statement, self.authorizer.info(), sql);
+        Ok(describe(&statement, &info))
+    }
+
+    /// Converts a SQLite error, substituting the reason if the authorizer or a limit caused it.
+    pub(crate) fn map_error(&self, error: &Error) -> ExecError {
+        let mut stop = exec_error(error);
+        let ExecError::Sql(failure) = &mut stop else { return stop };
+        if let Some(reason) = self.authorizer.take_denial() {
+            failure.kind = SqlErrorKind::Unsupported;
+            failure.message = reason;
+        } else if failure.kind == SqlErrorKind::Timeout {
+            if self.watch.is_too_large() {
+                failure.kind = SqlErrorKind::TooLarge;
+                failure.message =
+                    "transaction is too large: its changes exceed the maximum log entry size; \
+                     split it into smaller transactions"
+                        .into();
+            } else {
+                failure.message =
+                    "the transaction timed out: it ran longer than its time limit".into();
+            }
+        } else if matches!(error, Error::MultipleStatement) {
+            failure.message = MULTIPLE_STATEMENTS.into();
+        }
+        stop
+    }
+
+    /// Runs a statement to completion and collects its rows.
+    pub(crate) fn run(
+        &self,
+        statement: &mut CachedStatement<'_>,
+        bytes: &mut ResultBudget,
+    ) -> Result<Rows, ExecError> {
+        // Read the columns after the first step, which recompiles the statement if the schema
+        // changed.
+        let mut known = None;
+        let mut rows = Vec::new();
+        let mut cursor = statement.raw_query();
+        loop {
+            match cursor.next() {
+                Ok(None) => break,
+                Ok(Some(row)) => {
+                    let width = known.get_or_insert_with(|| columns(row.as_ref())).len();
+                    let mut values = Vec::with_capacity(width);
+                    for at in 0..width {
+                        // SQLite may copy a text to NUL-terminate it. If that allocation failed,
+                        // rusqlite would panic.
+                        let value = memory::unlimited(|| row.get_ref(at));
+                        let value = value.map_err(|error| self.map_error(&error))?;
+                        let length = match value {
+                            ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len(),
+                            _ => 0,
+                        };
+                        bytes.take(VALUE_BYTES + length)?;
+                        let value = owned(value);
+                        if let Value::Text(text) = &value {
+                            // Replacing invalid UTF-8 can make the text longer.
+                            bytes.take(text.len().saturating_sub(length))?;
+                        }
+                        values.push(value);
+                    }
+                    rows.push(values);
+                }
+                Err(error) => return Err(self.map_error(&error)),
+            }
+        }
+        drop(cursor);
+        let columns = known.unwrap_or_else(|| columns(statement));
+        for Column { name, decltype } in &columns {
+            bytes.take(VALUE_BYTES + name.len() + decltype.as_ref().map_or(0, String::len))?;
+        }
+        Ok(Rows { columns, rows, affected: 0, last_insert_rowid: None })
+    }
+}
+
+impl ResultBudget {
+    pub(crate) fn new(limits: &SqlLimits) -> Self {
+        Self { left: limits.result_bytes, limit: limits.result_bytes }
+    }
+
+    fn take(&mut self, size: usize) -> Result<(), ExecError> {
+        match self.left.checked_sub(size) {
+            Some(left) => {
+                self.left = left;
+                Ok(())
+            }
+            None => Err(refusal(
+                SqlErrorKind::TooLarge,
+                format!(
+                    "the results are larger than {} bytes; select fewer rows or columns",
+                    self.limit
+                ),
+            )),
+        }
+    }
+}
+
+fn reject_empty(statement: &rusqlite::Statement<'_>) -> Result<(), ExecError> {
+    if statement.column_count() == 0 && statement.expanded_sql().is_none() {
+        return Err(refusal(SqlErrorKind::Statement, "the text contains no SQL statement"));
+    }
+    Ok(())
+}
+
+/// Removes from `info` what the authorizer saw only because a virtual table accessed its shadow
+/// tables, or because the statement is an EXPLAIN.
+fn refine_info(
+    statement: &rusqlite::Statement<'_>,
+    mut info: StatementInfo,
+    sql: &str,
+) -> StatementInfo {
+    let begins = |word: &str| Statement::first_word(sql).eq_ignore_ascii_case(word);
+    if !begins("pragma") {
+        info.pragma = None;
+    }
+    // Connecting to a virtual table may compile inserts into its shadow tables.
+    let inserts = begins("insert") || begins("replace") || begins("with");
+    info.adds_rows = inserts && info.inserts_directly || info.created.is_some() && info.selects;
+    if statement.is_explain() != 0 || (statement.readonly() && info.pragma.is_none()) {
+        return StatementInfo::default();
+    }
+    info
+}
+
+/// Sets the connection's length limit for values and rows from the memory limit.
+pub(crate) fn set_lengths(conn: &Connection, limits: &SqlLimits) -> rusqlite::Result<()> {
+    let longest = limits.memory_bytes.clamp(1 << 20, LENGTH_MAX);
+    conn.set_limit(Limit::SQLITE_LIMIT_LENGTH, i32::try_from(longest).unwrap_or(i32::MAX))?;
+    Ok(())
+}
+
+/// Binds a statement's parameters.
+pub(crate) fn bind(
+    prepared: &mut CachedStatement<'_>,
+    statement: &Statement,
+    limits: &SqlLimits,
+) -> Result<(), ExecError> {
+    let count = prepared.parameter_count();
+    if statement.args.len() > count {
+        return Err(refusal(
+            SqlErrorKind::Statement,
+            format!("{} values were given for {count} parameters", statement.args.len()),
+        ));
+    }
+    let mut used = 0;
+    for number in 1..=count {
+        let name = prepared.parameter_name(number).map(str::to_owned);
+        let named = name.as_deref().and_then(|name| by_name(&statement.named, name));
+        if let Some((_, value)) = named {
+            used += 1;
+            bind_one(prepared, number, value, name.as_deref(), limits)?;
+        } else if let Some(value) = statement.args.get(number - 1) {
+            bind_one(prepared, number, value, name.as_deref(), limits)?;
+        } else {
+            let name = name.unwrap_or_else(|| format!("?{number}"));
+            return Err(refusal(
+                SqlErrorKind::Statement,
+                format!("no value was given for parameter {name}"),
+            ));
+        }
+    }
+    if used < statement.named.len() {
+        check_names(prepared, &statement.named)?;
+    }
+    Ok(())
+}
+
+fn by_name<'n>(named: &'n [(String, Value)], name: &str) -> Option<&'n (String, Value)> {
+    named.iter().find(|(given, _)| given == name || name.get(1..) == Some(given.as_str()))
+}
+
+fn check_names(prepared: &CachedStatement<'_>, named: &[(String, Value)]) -> Result<(), ExecError> {
+    let count = prepared.parameter_count();
+    for (given, _) in named {
+        let known = (1..=count)
+            .filter_map(|number| prepared.parameter_name(number))
+            .any(|name| name == given || name.get(1..) == Some(given.as_str()));
+        if !known {
+            return Err(refusal(
+                SqlErrorKind::Statement,
+                format!("the statement has no parameter {given}"),
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn bind_one(
+    prepared: &mut CachedStatement<'_>,
+    number: usize,
+    value: &Value,
+    name: Option<&str>,
+    limits: &SqlLimits,
+) -> Result<(), ExecError> {
+    let value = match value {
+        Value::Null => ValueRef::Null,
+        Value::Integer(integer) => ValueRef::Integer(*integer),
+        Value::Real(real) => ValueRef::Real(*real),
+        Value::Text(text) => ValueRef::Text(text.as_bytes()),
+        Value::Blob(blob) => ValueRef::Blob(blob),
+    };
+    if let ValueRef::Text(bytes) | ValueRef::Blob(bytes) = value
+        && bytes.len() > limits.effect_bytes.max(limits.result_bytes)
+    {
+        let name = name.map_or_else(|| format!("?{number}"), str::to_owned);
+        return Err(refusal(
+            SqlErrorKind::TooLarge,
+            format!(
+                "the value of parameter {name} has {} bytes; the limit is {}",
+                bytes.len(),
+                limits.effect_bytes.max(limits.result_bytes)
+            ),
+        ));
+    }
+    prepared
+        .raw_bind_parameter(number, ToSqlOutput::Borrowed(value))
+        .map_err(|error| exec_error(&error))
+}
+
+fn columns(statement: &rusqlite::Statement<'_>) -> Vec<Column> {
+    statement
+        .columns()
+        .map(|column| Column {
+            name: column.name().to_owned(),
+            decltype: column.decl_type().map(str::to_owned),
+        })
+        .collect()
+}
+
+/// Converts a result value. Invalid UTF-8 in TEXT is replaced with U+FFFD.
+pub(crate) fn owned(value: ValueRef<'_>) -> Value {
+    match value {
+        ValueRef::Null => Value::Null,
+        ValueRef::Integer(integer) => Value::Integer(integer),
+        ValueRef::Real(real) => Value::Real(real),
+        ValueRef::Text(bytes) => Value::Text(String::from_utf8_lossy(bytes).into_owned()),
+        ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
+    }
+}
+
+/// A statement that makes the engine panic in tests. No real statement is known to do so.
+#[cfg(test)]
+pub(crate) const PANIC_SQL: &str = "SELECT 'a panic'";
+
+/// Checks a statement's text before it is compiled.
+fn check(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
+    #[cfg(test)]
+    assert!(sql != PANIC_SQL, "panic requested by a test");
+    if sql.len() > limits.effect_bytes {
+        return Err(refusal(
+            SqlErrorKind::TooLarge,
+            format!(
+                "the statement has {} bytes; the limit is {}. Pass large values as parameters",
+                sql.len(),
+                limits.effect_bytes
+            ),
+        ));
+    }
+    if sql.contains('\0') {
+        return Err(refusal(SqlErrorKind::Statement, "the SQL contains a NUL character"));
+    }
+    if lexer::statements(sql).len() > 1 {
+        // Compiling would recurse once per statement, and one text can hold many thousands.
+        return Err(refusal(SqlErrorKind::Statement, MULTIPLE_STATEMENTS));
+    }
+    reject_by_keyword(sql)
+}
+
+const MULTIPLE_STATEMENTS: &str = "the text contains more than one statement; send one at a time";
+
+/// Rejects statements for which SQLite does not call the authorizer.
+fn reject_by_keyword(sql: &str) -> Result<(), ExecError> {
+    let word = Statement::first_word(sql);
+    if word.eq_ignore_ascii_case("vacuum") {
+        return Err(refusal(
+            SqlErrorKind::Unsupported,
+            "VACUUM cannot be replicated because it may change rowids",
+        ));
+    }
+    Ok(())
+}
+
+/// SQLite's extended result code for a foreign key violation.
+pub(crate) const FOREIGN_KEY_CODE: i32 = ffi::SQLITE_CONSTRAINT_FOREIGNKEY;

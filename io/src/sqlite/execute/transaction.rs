@@ -1,0 +1,548 @@
+//! Executes a batch of transactions inside one SQLite transaction. A transaction that fails is
+//! rolled back on its own.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_core::engine::{
+    ConnectionState, Fault, Outcome, Rows, SqlError, SqlErrorKind, SqlLimits, Statement,
+    Transaction, WriteRights,
+};
+use rusqlite::config::DbConfig;
+
+use super::describe::strip_describe;
+use super::executor::Executor;
+use super::statement::{FOREIGN_KEY_CODE, ResultBudget, bind, set_lengths};
+use crate::sqlite::errors::{ExecError, fault, refusal};
+use crate::sqlite::ffi::{has_deferred_violations, memory};
+use crate::sqlite::files::open::{
+    BEGIN_WRITING, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
+};
+use crate::sqlite::lexer::{Token, Tokens};
+use crate::sqlite::replicate::capture::{CaptureError, CaptureMark, CaptureMode};
+use crate::sqlite::replicate::effects;
+use crate::sqlite::replicate::fts_merge::with_fts_advice;
+
+/// The result of a batch.
+pub(crate) struct BatchOutput {
+    pub(crate) outcomes: Vec<Outcome>,
+    /// Empty if nothing was written, in which case no SQLite transaction is open.
+    pub(crate) effects: Vec<u8>,
+}
+
+/// How one transaction of a batch ended.
+enum TransactionEnd {
+    /// It has an outcome, and the batch continues.
+    Completed(Outcome),
+    /// Deferred to a later batch: its effects do not fit after the earlier ones, a full-text index
+    /// had to be merged first, or its rows must be normalized.
+    Deferred,
+    /// It failed, and SQLite rolled back the whole batch. Without an error it is deferred.
+    BatchRolledBack(Option<SqlError>),
+}
+
+impl TransactionEnd {
+    /// Adds the client's connection state to the reply, if there is a reply.
+    fn report(&mut self, state: ConnectionState) {
+        match self {
+            Self::Completed(outcome) => state.report(outcome),
+            Self::BatchRolledBack(Some(error)) => state.report_in_error(error),
+            Self::Deferred | Self::BatchRolledBack(None) => {}
+        }
+    }
+}
+
+/// The first transaction of a batch was rolled back because its effects, including the writes of
+/// these full-text indexes, exceed the size of an entry.
+struct OversizedFts {
+    error: SqlError,
+    indexes: Vec<String>,
+}
+
+/// How one pass over the transactions ended.
+enum PassResult {
+    /// The outcomes so far. Any remaining transactions are deferred because of the size or time
+    /// limit.
+    Done(Vec<Outcome>),
+    /// The transaction at this index rolled back the earlier ones.
+    RolledBack(usize, Option<SqlError>),
+}
+
+impl Executor {
+    /// Runs as many of the transactions as fit. If anything was written, the SQLite transaction
+    /// stays open.
+    pub(crate) fn execute_batch(
+        &mut self,
+        transactions: &[Transaction],
+        limits: &SqlLimits,
+    ) -> Result<BatchOutput, Fault> {
+        self.set_lengths_for(limits)?;
+        let foreign_keys = self.foreign_keys;
+        let mut upto = transactions.len();
+        let mut offender = None;
+        // After a full rollback, rerun only the transactions before the offender. The offender gets
+        // its error, and later transactions are deferred to the next call.
+        let outcomes = loop {
+            match self.run_pass(&transactions[..upto], limits)? {
+                PassResult::Done(mut outcomes) => {
+                    if let Some(error) = offender
+                        && outcomes.len() == upto
+                    {
+                        outcomes.push(Err(error));
+                    }
+                    break outcomes;
+                }
+                PassResult::RolledBack(at, error) => {
+                    self.forget_batch(foreign_keys)?;
+                    upto = at;
+                    offender = error;
+                }
+            }
+        };
+        let effects = self.take_effects()?;
+        Ok(BatchOutput { outcomes, effects })
+    }
+
+    pub(crate) fn set_lengths_for(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
+        if self.lengths_for != limits.memory_bytes {
+            set_lengths(&self.conn, limits).map_err(|error| fault(&error))?;
+            self.lengths_for = limits.memory_bytes;
+        }
+        Ok(())
+    }
+
+    /// Takes the captured effects. If there are none, also rolls back the SQLite transaction.
+    pub(crate) fn take_effects(&mut self) -> Result<Vec<u8>, Fault> {
+        let effects = {
+            let mut capture = self.capture();
+            capture.mode = CaptureMode::Off;
+            if capture.is_empty() { Vec::new() } else { capture.take() }
+        };
+        if effects.is_empty() && !self.conn.is_autocommit() {
+            self.rollback()?;
+        }
+        Ok(effects)
+    }
+
+    fn run_pass(
+        &mut self,
+        transactions: &[Transaction],
+        limits: &SqlLimits,
+    ) -> Result<PassResult, Fault> {
+        self.capture().start(limits.effect_bytes);
+        self.begin()?;
+        let mut outcomes = Vec::with_capacity(transactions.len());
+        let begun = Instant::now();
+        for (at, transaction) in transactions.iter().enumerate() {
+            if at > 0 && begun.elapsed() >= Duration::from_millis(limits.batch_ms) {
+                break;
+            }
+            let mut end = self.run_transaction(transaction, limits)?;
+            if let (_, Some(_)) = ConnectionState::split(&transaction.statements) {
+                end.report(self.counters.current());
+            }
+            match end {
+                TransactionEnd::Completed(outcome) => outcomes.push(outcome),
+                TransactionEnd::Deferred => break,
+                TransactionEnd::BatchRolledBack(error) => {
+                    return Ok(PassResult::RolledBack(at, error));
+                }
+            }
+            if self.capture().needs_normalizing() {
+                break;
+            }
+        }
+        Ok(PassResult::Done(outcomes))
+    }
+
+    pub(crate) fn begin(&mut self) -> Result<(), Fault> {
+        self.run_internal(BEGIN_WRITING).map_err(|error| fault(&error))?;
+        if self.stale {
+            self.refresh().map_err(|error| fault(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Resets cached state after a batch was rolled back.
+    pub(crate) fn forget_batch(&mut self, foreign_keys: bool) -> Result<(), Fault> {
+        if self.foreign_keys != foreign_keys {
+            self.set_foreign_keys(foreign_keys).map_err(|error| fault(&error))?;
+        }
+        if self.schema_changed {
+            self.forget_schema();
+            self.schema_changed = false;
+        }
+        self.stale = true;
+        Ok(())
+    }
+
+    /// Rolls back the open SQLite transaction, if any.
+    pub(crate) fn rollback(&mut self) -> Result<(), Fault> {
+        self.set_capture_mode(CaptureMode::Off);
+        if !self.conn.is_autocommit() {
+            memory::unlimited(|| self.run_internal(ROLLBACK)).map_err(|error| fault(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Runs one transaction, and rolls it back if it fails.
+    fn run_transaction(
+        &mut self,
+        transaction: &Transaction,
+        limits: &SqlLimits,
+    ) -> Result<TransactionEnd, Fault> {
+        let indexes = match self.attempt(transaction, &[], limits)? {
+            Ok(end) => return Ok(end),
+            Err(OversizedFts { indexes, .. }) => indexes,
+        };
+        if self.merge(&indexes, limits)? {
+            return Ok(TransactionEnd::Deferred);
+        }
+        let again = self.attempt(transaction, &indexes, limits)?;
+        Ok(again.unwrap_or_else(|OversizedFts { error, indexes }| {
+            TransactionEnd::Completed(Err(with_fts_advice(error, &indexes)))
+        }))
+    }
+
+    /// Runs a transaction once, with automatic merging disabled for the full-text indexes
+    /// `merge_disabled`.
+    fn attempt(
+        &mut self,
+        transaction: &Transaction,
+        merge_disabled: &[String],
+        limits: &SqlLimits,
+    ) -> Result<Result<TransactionEnd, OversizedFts>, Fault> {
+        let (statements, state) = ConnectionState::split(&transaction.statements);
+        self.counters.load(Some(state.unwrap_or_default()));
+        let mark = self.capture().begin_transaction();
+        // If nothing was written before, a full rollback is enough and no savepoint is needed.
+        let is_first = self.capture().is_empty();
+        if !is_first {
+            self.run_internal(SAVEPOINT).map_err(|error| fault(&error))?;
+        }
+        let sequences = Arc::clone(&self.sequences);
+        let (foreign_keys, virtual_tables) = (self.foreign_keys, self.has_virtual_tables);
+        self.watch.begin(limits.time_ms);
+        let result = memory::limited(limits.memory_bytes, || {
+            let merge_disabled = self.disable_auto_merge(merge_disabled)?;
+            self.statements.authorizer.set_enforcing(true);
+            let rows = self.run_statements(statements, limits)?;
+            self.restore_auto_merge(&merge_disabled, limits)?;
+            Ok(rows)
+        });
+        // Disarm the time limit, so that it cannot interrupt the cleanup below.
+        self.watch.end();
+        self.statements.authorizer.set_enforcing(false);
+        self.set_capture_mode(CaptureMode::Off);
+        let stop = match result {
+            Ok(_) if !is_first && self.capture().exceeds_limit() => None,
+            Ok(_) if !is_first && self.capture().needs_normalizing() => None,
+            Ok(rows) => {
+                if !is_first {
+                    self.run_internal(RELEASE).map_err(|error| fault(&error))?;
+                }
+                return Ok(Ok(TransactionEnd::Completed(Ok(rows))));
+            }
+            Err(ExecError::Fault(fault)) => return Err(fault),
+            Err(ExecError::Sql(error)) => Some(error),
+        };
+        let rolled_back = self.conn.is_autocommit();
+        let overfull =
+            stop.as_ref().map_or_else(Vec::new, |error| self.oversized_fts_candidates(error));
+        self.rollback_transaction(mark, is_first)?;
+        if self.foreign_keys != foreign_keys {
+            self.set_foreign_keys(foreign_keys).map_err(|error| fault(&error))?;
+        }
+        self.sequences = sequences;
+        self.has_virtual_tables = virtual_tables;
+        let Some(error) = stop else { return Ok(Ok(TransactionEnd::Deferred)) };
+        let indexes = self.filter_fts_indexes(overfull)?;
+        Ok(match (is_first, rolled_back) {
+            (true, _) if !indexes.is_empty() => Err(OversizedFts { error, indexes }),
+            // Merging is tried when the transaction is retried as the first of a batch.
+            (false, true) if !indexes.is_empty() => Ok(TransactionEnd::BatchRolledBack(None)),
+            (false, false) if !indexes.is_empty() => Ok(TransactionEnd::Deferred),
+            (false, true) => Ok(TransactionEnd::BatchRolledBack(Some(error))),
+            _ => Ok(TransactionEnd::Completed(Err(error))),
+        })
+    }
+
+    fn rollback_transaction(&mut self, mark: CaptureMark, is_first: bool) -> Result<(), Fault> {
+        self.capture().rollback_to(mark);
+        if self.schema_changed {
+            self.forget_schema();
+        }
+        let rolled_back = self.conn.is_autocommit();
+        let undone = memory::unlimited(|| {
+            if is_first {
+                if !rolled_back {
+                    self.run_internal(ROLLBACK)?;
+                }
+                self.run_internal(BEGIN_WRITING)
+            } else if rolled_back {
+                Ok(())
+            } else {
+                self.run_internal(ROLLBACK_TO)?;
+                // Otherwise the pragma would stay on for the other transactions of the batch.
+                self.conn.execute_batch("PRAGMA defer_foreign_keys = OFF")?;
+                self.run_internal(RELEASE)
+            }
+        });
+        undone.map_err(|error| fault(&error))
+    }
+
+    /// Runs a transaction's statements and its final checks.
+    fn run_statements(
+        &mut self,
+        statements: &[Statement],
+        limits: &SqlLimits,
+    ) -> Result<Vec<Rows>, ExecError> {
+        let mut bytes = ResultBudget::new(limits);
+        let mut results = Vec::with_capacity(statements.len());
+        let mut flags = TransactionFlags::default();
+        for (at, statement) in statements.iter().enumerate() {
+            let result = self.run_statement(statement, limits, &mut bytes, &mut flags);
+            results.push(result.map_err(|stop| with_statement_index(stop, at))?);
+        }
+        self.finish_transaction(&flags, limits)
+            .map_err(|stop| with_statement_index(stop, statements.len()))?;
+        Ok(results)
+    }
+
+    pub(crate) fn run_statement(
+        &mut self,
+        statement: &Statement,
+        limits: &SqlLimits,
+        bytes: &mut ResultBudget,
+        flags: &mut TransactionFlags,
+    ) -> Result<Rows, ExecError> {
+        if !is_create_index(&statement.sql) {
+            let result = self.dispatch_statement(statement, limits, bytes, flags);
+            return result.map_err(|stop| self.abort_on_index_mismatch(stop));
+        }
+        // SQLite treats an unknown double-quoted name as a string literal. If such a column were
+        // added later, the index would no longer match its table. Other DDL keeps this legacy
+        // behaviour because many schemas rely on it.
+        let quotes = DbConfig::SQLITE_DBCONFIG_DQS_DDL;
+        self.conn.set_db_config(quotes, false).map_err(|error| ExecError::Fault(fault(&error)))?;
+        let created = self.dispatch_statement(statement, limits, bytes, flags);
+        self.conn.set_db_config(quotes, true).map_err(|error| ExecError::Fault(fault(&error)))?;
+        created
+    }
+
+    fn dispatch_statement(
+        &mut self,
+        statement: &Statement,
+        limits: &SqlLimits,
+        bytes: &mut ResultBudget,
+        flags: &mut TransactionFlags,
+    ) -> Result<Rows, ExecError> {
+        // Clear a flag left by an earlier statement.
+        self.capture().take_inserted();
+        // Compiling can make a virtual table read its shadow tables, but never changes a row.
+        self.set_capture_mode(CaptureMode::All);
+        if let Some(sql) = strip_describe(&statement.sql) {
+            return self.statements.describe(&self.conn, sql, limits);
+        }
+        let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
+        if info.adds_rows && limits.rights == WriteRights::Caretaker {
+            return Err(refusal(
+                SqlErrorKind::OwnerOnly,
+                "only the shard's static owner may insert rows",
+            ));
+        }
+        bind(&mut prepared, statement, limits)?;
+        flags.inserts |= info.inserts;
+        flags.sequences |= info.writes_sequences;
+        flags.writes |= info.writes;
+        if let Some((name, value)) = &info.pragma {
+            drop(prepared);
+            let (name, value) = (name.clone(), value.clone());
+            return self.pragma(&name, value.as_deref(), statement, limits, bytes, flags);
+        }
+        if info.changes_schema || info.analyzes || info.reindexes {
+            drop(prepared);
+            flags.schema |= info.changes_schema;
+            return self.schema_statement(statement, &info, limits, bytes);
+        }
+        if info.nested_changes_call {
+            self.align_changes()?;
+        }
+        let run = || self.statements.run(&mut prepared, bytes);
+        let result = self.counters.track(&self.conn, info.writes, run);
+        drop(prepared);
+        let mut rows = result?;
+        self.check_capture()?;
+        if self.conn.is_autocommit() {
+            // Only a failing statement may end the SQLite transaction, and then the batch is rerun.
+            return Err(ExecError::Fault(Fault::Io(
+                "a statement unexpectedly ended the batch's SQLite transaction".into(),
+            )));
+        }
+        if info.writes {
+            rows.affected = self.conn.changes();
+            if self.capture().take_inserted() {
+                rows.last_insert_rowid = Some(self.conn.last_insert_rowid());
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Prepares the connection for a trigger that calls `changes()`.
+    fn align_changes(&self) -> Result<(), ExecError> {
+        self.statements.authorizer.set_enforcing(false);
+        self.set_capture_mode(CaptureMode::Ignore);
+        let aligned = self.counters.align_changes(&self.conn);
+        self.set_capture_mode(CaptureMode::All);
+        self.statements.authorizer.set_enforcing(true);
+        aligned.map_err(|error| self.statements.map_error(&error))
+    }
+
+    /// Checks that a statement's changes were fully captured and are within the size limit.
+    pub(crate) fn check_capture(&self) -> Result<(), ExecError> {
+        let mut capture = self.capture();
+        capture.flush_blob_write(&self.conn);
+        match capture.capture_error() {
+            None => {}
+            Some(CaptureError::Memory) => {
+                return Err(refusal(
+                    SqlErrorKind::Memory,
+                    "out of memory while capturing the statement's changes",
+                ));
+            }
+            Some(CaptureError::Table(message)) => {
+                return Err(refusal(SqlErrorKind::Unsupported, message.clone()));
+            }
+        }
+        drop(capture);
+        if self.watch.is_too_large() {
+            return Err(too_large());
+        }
+        Ok(())
+    }
+
+    /// Runs the checks and flushes that end a transaction.
+    pub(crate) fn finish_transaction(
+        &mut self,
+        flags: &TransactionFlags,
+        limits: &SqlLimits,
+    ) -> Result<(), ExecError> {
+        if has_deferred_violations(&self.conn) {
+            return Err(ExecError::Sql(SqlError {
+                kind: SqlErrorKind::Constraint,
+                code: FOREIGN_KEY_CODE,
+                message: "FOREIGN KEY constraint failed at the end of the transaction".into(),
+                statement: 0,
+            }));
+        }
+        self.statements.authorizer.set_enforcing(false);
+        if flags.defers {
+            // The pragma would otherwise stay on until the whole batch commits.
+            self.conn
+                .execute_batch("PRAGMA defer_foreign_keys = OFF")
+                .map_err(|error| self.statements.map_error(&error))?;
+        }
+        if flags.writes && self.has_virtual_tables {
+            self.flush_virtual_tables()?;
+        }
+        if self.sequences.exist() && (flags.inserts || flags.sequences || flags.schema) {
+            self.capture_sequences(flags)?;
+        }
+        let own = self.capture().transaction_bytes();
+        if own > limits.effect_bytes {
+            return Err(too_large());
+        }
+        if self.watch.is_timed_out() {
+            return Err(refusal(
+                SqlErrorKind::Timeout,
+                format!("the transaction timed out: it ran longer than {} ms", limits.time_ms),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Opens a savepoint to make full-text indexes write the changes that they buffer until commit.
+    pub(crate) fn flush_virtual_tables(&mut self) -> Result<(), ExecError> {
+        self.set_capture_mode(CaptureMode::All);
+        let flushed =
+            self.run_internal(FLUSH_SAVEPOINT).and_then(|()| self.run_internal(FLUSH_RELEASE));
+        self.set_capture_mode(CaptureMode::Off);
+        flushed.map_err(|error| self.statements.map_error(&error))?;
+        self.check_capture()
+    }
+
+    fn capture_sequences(&mut self, flags: &TransactionFlags) -> Result<(), ExecError> {
+        let after =
+            self.sequences.reread(&self.conn).map_err(|error| self.statements.map_error(&error))?;
+        // DDL may also create, rename or drop sequences on followers, so send the whole table
+        // unless it is empty before and after. A direct write always sends it: the statement may
+        // have deleted a sequence that earlier inserts created on followers.
+        let changed = after != *self.sequences || !after.is_empty();
+        let all = flags.sequences || (flags.schema && changed);
+        let mut capture = self.capture();
+        if capture.is_empty() && after == *self.sequences {
+            return Ok(());
+        }
+        capture.add(|out| {
+            self.sequences.put_difference(&after, all, out);
+        });
+        drop(capture);
+        self.sequences = Arc::new(after);
+        Ok(())
+    }
+
+    /// Turns foreign key enforcement on or off and records that in the effects.
+    pub(crate) fn capture_foreign_keys(&mut self, on: bool) -> Result<(), ExecError> {
+        if self.foreign_keys != on {
+            self.set_foreign_keys(on).map_err(|error| self.statements.map_error(&error))?;
+            self.capture().add(|out| effects::put_foreign_keys(out, on));
+        }
+        Ok(())
+    }
+}
+
+/// The kinds of statements that a transaction has run.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct TransactionFlags {
+    pub(crate) writes: bool,
+    inserts: bool,
+    sequences: bool,
+    pub(crate) schema: bool,
+    /// `PRAGMA defer_foreign_keys` was used.
+    pub(crate) defers: bool,
+}
+
+impl TransactionFlags {
+    /// The union of both sets of flags.
+    pub(crate) fn union(self, other: Self) -> Self {
+        Self {
+            writes: self.writes || other.writes,
+            inserts: self.inserts || other.inserts,
+            sequences: self.sequences || other.sequences,
+            schema: self.schema || other.schema,
+            defers: self.defers || other.defers,
+        }
+    }
+}
+
+pub(crate) fn too_large() -> ExecError {
+    refusal(
+        SqlErrorKind::TooLarge,
+        "transaction is too large: its changes exceed the maximum log entry size; split it into \
+         smaller transactions",
+    )
+}
+
+fn with_statement_index(stop: ExecError, at: usize) -> ExecError {
+    match stop {
+        ExecError::Sql(error) => ExecError::Sql(SqlError { statement: at, ..error }),
+        fault @ ExecError::Fault(_) => fault,
+    }
+}
+
+/// `CREATE INDEX`, or `CREATE UNIQUE INDEX`.
+fn is_create_index(sql: &str) -> bool {
+    let mut words = Tokens(sql).filter(|token| !matches!(token, Token::Space | Token::Semicolon));
+    words.next().is_some_and(|word| word.is("create"))
+        && words.find(|word| !word.is("unique")).is_some_and(|word| word.is("index"))
+}

@@ -1,0 +1,129 @@
+//! Interrupts a statement that runs too long, produces too many effects, or whose copy is closing.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use quorate_core::engine::Fault;
+use rusqlite::{Connection, InterruptHandle};
+
+use super::watchdog;
+use crate::sqlite::errors::fault;
+
+/// The number of SQLite VM instructions between deadline checks, about 20 µs.
+pub(crate) const STEPS: i32 = 2_000;
+
+/// The limits of one connection's running statement, checked by the progress handler and the
+/// [`watchdog`].
+pub(crate) struct StatementWatch {
+    interrupt: InterruptHandle,
+    /// Held while interrupting, so that a late interrupt cannot hit the next statement.
+    interrupt_lock: Mutex<()>,
+    start: Instant,
+    /// Nanoseconds after `start`, or `u64::MAX` while no limit is active.
+    deadline: AtomicU64,
+    too_large: AtomicBool,
+    late: AtomicBool,
+    /// Set when the copy is about to be closed.
+    closing: OnceLock<Arc<AtomicBool>>,
+}
+
+impl StatementWatch {
+    /// Installs the progress handler on `conn` and registers it with the watchdog.
+    ///
+    /// # Errors
+    /// The watchdog thread cannot be started.
+    pub(crate) fn install(conn: &mut Connection) -> Result<Arc<Self>, Fault> {
+        let watch = Arc::new(Self {
+            interrupt: conn.get_interrupt_handle(),
+            interrupt_lock: Mutex::new(()),
+            start: Instant::now(),
+            deadline: AtomicU64::new(u64::MAX),
+            too_large: AtomicBool::new(false),
+            late: AtomicBool::new(false),
+            closing: OnceLock::new(),
+        });
+        let handler_watch = Arc::clone(&watch);
+        conn.progress_handler(STEPS, Some(move || handler_watch.should_interrupt()))
+            .map_err(|error| fault(&error))?;
+        let registered = watchdog::register(&watch);
+        registered.map_err(|error| {
+            Fault::Io(format!("cannot start the statement watchdog thread: {error}"))
+        })?;
+        Ok(watch)
+    }
+
+    /// Treats every active deadline as expired once `closing` is set.
+    pub(crate) fn interrupt_on(&self, closing: Arc<AtomicBool>) {
+        // Called only once, after the copy is opened.
+        let _ = self.closing.set(closing);
+    }
+
+    /// Sets a deadline of `time_ms` milliseconds from now.
+    pub(crate) fn begin(&self, time_ms: u64) {
+        self.begin_at(Instant::now(), time_ms);
+    }
+
+    /// Sets a deadline of `time_ms` milliseconds after `begun`.
+    pub(crate) fn begin_at(&self, begun: Instant, time_ms: u64) {
+        let deadline =
+            begun.duration_since(self.start).saturating_add(Duration::from_millis(time_ms));
+        self.set_deadline(u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX));
+        watchdog::wake();
+    }
+
+    /// Clears the deadline.
+    pub(crate) fn end(&self) {
+        self.set_deadline(u64::MAX);
+    }
+
+    fn set_deadline(&self, deadline: u64) {
+        let _guard = self.interrupt_lock.lock();
+        self.deadline.store(deadline, Ordering::Relaxed);
+        self.too_large.store(false, Ordering::Relaxed);
+        self.late.store(false, Ordering::Relaxed);
+    }
+
+    /// Interrupts the connection if its deadline has passed. Returns whether a deadline is active.
+    pub(crate) fn interrupt_if_late(&self) -> bool {
+        let _guard = self.interrupt_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.deadline.load(Ordering::Relaxed) == u64::MAX {
+            return false;
+        }
+        if self.is_timed_out() {
+            self.interrupt.interrupt();
+        }
+        true
+    }
+
+    /// Aborts the statement because its effects exceed the size limit.
+    pub(crate) fn abort_too_large(&self) {
+        self.too_large.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the statement was aborted for exceeding the size limit.
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.too_large.load(Ordering::Relaxed)
+    }
+
+    /// Whether the deadline has passed. Reads the clock.
+    pub(crate) fn is_timed_out(&self) -> bool {
+        let deadline = self.deadline.load(Ordering::Relaxed);
+        if deadline == u64::MAX {
+            return false;
+        }
+        let closing = self.closing.get().is_some_and(|closing| closing.load(Ordering::Relaxed));
+        let late = closing
+            || self.late.load(Ordering::Relaxed)
+            || self.start.elapsed().as_nanos() >= u128::from(deadline);
+        if late {
+            self.late.store(true, Ordering::Relaxed);
+        }
+        late
+    }
+
+    /// The progress handler's result: whether to interrupt the statement.
+    pub(crate) fn should_interrupt(&self) -> bool {
+        self.is_too_large() || self.is_timed_out()
+    }
+}

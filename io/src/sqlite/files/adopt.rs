@@ -1,0 +1,261 @@
+//! Validates an external SQLite file and converts it into a shard copy, for restores.
+//!
+//! The file is untrusted. It gets a full integrity check, because corruption that surfaced later
+//! would be on every copy. Schema objects that the engine would refuse to create are rejected with
+//! the same messages.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
+
+use quorate_core::engine::{Fault, MetadataRecord, Position};
+use rusqlite::config::DbConfig;
+use rusqlite::limits::Limit;
+use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
+use thiserror::Error;
+
+use super::open::{
+    self, CREATE_NOTES, FORMAT, META, Meta, NOTES, io_fault, is_internal_table, read_meta,
+    write_meta, write_notes,
+};
+use crate::sqlite::errors::fault;
+use crate::sqlite::execute::authorizer::MODULES;
+use crate::sqlite::ffi::memory;
+use crate::sqlite::replicate::schema::find_forbidden_name;
+use crate::sqlite::replicate::tables::{TableError, TableInfo};
+
+const MAGIC: &[u8; 16] = b"SQLite format 3\0";
+
+/// Why a file cannot be used as the content of a shard.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum AdoptError {
+    /// The file has no SQLite header.
+    #[error("the file is not a SQLite database")]
+    NotADatabase,
+    /// SQLite found corruption.
+    #[error("the database file is corrupt: {0}")]
+    Corrupt(String),
+    /// The file has a newer format.
+    #[error("the file was written by a newer version: {0}")]
+    NewerVersion(String),
+    /// The file contains something that cannot be replicated.
+    #[error("the database cannot be replicated: {0}")]
+    Unsupported(String),
+    /// The file could not be read or written.
+    #[error(transparent)]
+    Failed(Fault),
+}
+
+impl From<rusqlite::Error> for AdoptError {
+    fn from(error: rusqlite::Error) -> Self {
+        match fault(&error) {
+            Fault::Corrupt(text) => Self::Corrupt(text),
+            other => Self::Failed(other),
+        }
+    }
+}
+
+/// Validates a database file and converts it into a copy without a log position. The file must not
+/// be open elsewhere. Afterwards it is durable and has no journal or WAL. `foreign_keys` is the
+/// setting for a plain SQLite file, which does not store one.
+///
+/// # Errors
+/// [`AdoptError`]. The file may have been modified.
+pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
+    check_header(path)?;
+    let conn = open_standalone(path)?;
+    let encoding: String = conn.query_row("PRAGMA encoding", [], |row| row.get(0))?;
+    if encoding != "UTF-8" {
+        return Err(AdoptError::Unsupported(format!(
+            "its text encoding is {encoding}, not UTF-8; export it with `.dump` and import that \
+             into a new file"
+        )));
+    }
+    check_integrity(&conn)?;
+    check_schema(&conn)?;
+    let meta = ensure_meta(&conn, foreign_keys)?;
+    conn.execute_batch("BEGIN")?;
+    // Left by SQLite before 3.8.1. ANALYZE would empty it on the owner only.
+    conn.execute_batch("DROP TABLE IF EXISTS sqlite_stat3")?;
+    // Metadata records from another log are meaningless here.
+    conn.execute_batch(&format!("DROP TABLE {NOTES}; {CREATE_NOTES}"))
+        .map_err(|error| invalid_internal_table(NOTES, &error))?;
+    write_meta(&conn, &Meta { at: Position::default(), ..meta })?;
+    conn.execute_batch("COMMIT")?;
+    close(conn, path).map_err(AdoptError::Failed)
+}
+
+/// Checks that a staged file is a valid copy.
+///
+/// # Errors
+/// The file is not a copy, or cannot be read.
+pub(crate) fn check_adopted(path: &Path) -> Result<(), Fault> {
+    let conn = open_standalone(path).map_err(|error| fault(&error))?;
+    open::check(&conn)?;
+    close(conn, path)
+}
+
+/// Writes the log position and all metadata records into a staged file. Idempotent.
+///
+/// # Errors
+/// The file is not a copy, or cannot be written.
+pub(crate) fn write_position(
+    path: &Path,
+    at: Position,
+    notes: &[MetadataRecord],
+) -> Result<(), Fault> {
+    let conn = open_standalone(path).map_err(|error| fault(&error))?;
+    let meta = open::check(&conn)?;
+    let written = conn
+        .execute_batch("BEGIN")
+        .and_then(|()| conn.execute_batch(&format!("DELETE FROM {NOTES}")))
+        .and_then(|()| write_notes(&conn, notes))
+        .and_then(|()| write_meta(&conn, &Meta { at, ..meta }))
+        .and_then(|()| conn.execute_batch("COMMIT"));
+    written.map_err(|error| fault(&error))?;
+    close(conn, path)
+}
+
+/// Opens the file with a rollback journal, so that no other files remain after closing.
+fn open_standalone(path: &Path) -> rusqlite::Result<Connection> {
+    // If this fails, opening the engine fails too and reports the reason.
+    let _ = memory::install();
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let conn = Connection::open_with_flags(path, flags)?;
+    conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, open::COLUMNS_MAX)?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
+    conn.execute_batch("PRAGMA cell_size_check = ON")?;
+    conn.query_row("PRAGMA journal_mode = DELETE", [], |_| Ok(()))?;
+    conn.execute_batch("PRAGMA synchronous = FULL; PRAGMA ignore_check_constraints = ON")?;
+    Ok(conn)
+}
+
+fn close(conn: Connection, path: &Path) -> Result<(), Fault> {
+    conn.close().map_err(|(_, error)| fault(&error))?;
+    File::open(path).and_then(|file| file.sync_all()).map_err(|error| io_fault(path, &error))
+}
+
+fn check_header(path: &Path) -> Result<(), AdoptError> {
+    let mut head = [0; 100];
+    let read = File::open(path).and_then(|mut file| file.read_exact(&mut head));
+    match read {
+        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+            return Err(AdoptError::NotADatabase);
+        }
+        other => other.map_err(|error| AdoptError::Failed(io_fault(path, &error)))?,
+    }
+    if !head.starts_with(MAGIC) {
+        return Err(AdoptError::NotADatabase);
+    }
+    // Bytes 18 and 19 are the write and read format versions; 2 means WAL.
+    match head[18].max(head[19]) {
+        0..=2 => Ok(()),
+        form => Err(AdoptError::NewerVersion(format!("SQLite file format {form}"))),
+    }
+}
+
+fn check_integrity(conn: &Connection) -> Result<(), AdoptError> {
+    let check = || conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0));
+    let found = check()?;
+    if found == "ok" {
+        return Ok(());
+    }
+    // Another SQLite version may have computed expression indexes differently. Before 3.52, for
+    // example, a REAL converted to text had fewer digits.
+    conn.execute_batch("REINDEX EXPRESSIONS")?;
+    if check()? == "ok" {
+        return Ok(());
+    }
+    // An index on a double-quoted name indexed a string literal until a column of that name was
+    // added.
+    conn.execute_batch("REINDEX").map_err(|_| AdoptError::Corrupt(found.clone()))?;
+    if check()? == "ok" { Ok(()) } else { Err(AdoptError::Corrupt(found)) }
+}
+
+fn check_schema(conn: &Connection) -> Result<(), AdoptError> {
+    let mut statement =
+        conn.prepare("SELECT type, name, coalesce(sql, ''), rootpage FROM sqlite_schema")?;
+    let mut rows = statement.query([])?;
+    while let Some(row) = rows.next()? {
+        let (kind, name): (String, String) = (row.get(0)?, row.get(1)?);
+        if !["table", "view"].contains(&kind.as_str()) || is_internal_table(&name) {
+            continue;
+        }
+        // Column names come from this text, so it must be valid UTF-8.
+        let Ok(sql) = row.get::<_, String>(2) else {
+            return Err(AdoptError::Unsupported(format!(
+                "{kind} {name}: its CREATE statement is not valid UTF-8; recreate it in UTF-8"
+            )));
+        };
+        if kind == "view" {
+            continue;
+        }
+        let root = row.get::<_, Option<i64>>(3)?.unwrap_or(0);
+        if root == 0 {
+            check_module(&name, &sql)?;
+            continue;
+        }
+        TableInfo::load_for_capture(conn, &name).map_err(|error| match error {
+            TableError::Unsupported(reason) => AdoptError::Unsupported(reason),
+            TableError::Sql(error) => error.into(),
+        })?;
+    }
+    find_forbidden_name(conn)?.map_or(Ok(()), |reason| Err(AdoptError::Unsupported(reason)))
+}
+
+/// Checks that a virtual table uses a supported module. The schema stores it as `CREATE VIRTUAL
+/// TABLE <name as written> USING <module>`.
+fn check_module(name: &str, sql: &str) -> Result<(), AdoptError> {
+    let forms = [
+        name.to_owned(),
+        format!("\"{}\"", name.replace('"', "\"\"")),
+        format!("`{}`", name.replace('`', "``")),
+        format!("'{}'", name.replace('\'', "''")),
+        format!("[{name}]"),
+    ];
+    let rest = sql.strip_prefix("CREATE VIRTUAL TABLE ").map(str::trim_start);
+    let rest = rest.and_then(|sql| forms.iter().find_map(|form| sql.strip_prefix(form)));
+    let mut words = rest.unwrap_or_default().split_whitespace();
+    let using = words.next().is_some_and(|word| word.eq_ignore_ascii_case("using"));
+    let module = words.next().filter(|_| using).unwrap_or_default();
+    let module = module.split('(').next().unwrap_or_default();
+    if MODULES.iter().any(|known| module.eq_ignore_ascii_case(known)) {
+        return Ok(());
+    }
+    Err(AdoptError::Unsupported(format!(
+        "virtual table {name}: {}; supported modules are fts5, fts5vocab, rtree and rtree_i32",
+        match module {
+            "" => "its module name cannot be parsed".to_owned(),
+            module => format!("the module {module} cannot be replicated"),
+        }
+    )))
+}
+
+/// Reads the copy's metadata, first creating the internal tables if this is a plain database.
+fn ensure_meta(conn: &Connection, foreign_keys: bool) -> Result<Meta, AdoptError> {
+    let kind: Option<String> = conn
+        .query_row("SELECT type FROM sqlite_schema WHERE name = ?1", [META], |row| row.get(0))
+        .optional()?;
+    if kind.is_none() {
+        conn.execute_batch(&open::create_tables_sql())
+            .map_err(|error| invalid_internal_table(NOTES, &error))?;
+        return Ok(Meta { foreign_keys, ..read_meta(conn)? });
+    }
+    let format = conn.query_row(&format!("SELECT format FROM {META} WHERE id = 1"), [], |row| {
+        row.get::<_, i64>(0)
+    });
+    match format {
+        Ok(FORMAT) => read_meta(conn).map_err(|error| invalid_internal_table(META, &error)),
+        Ok(format) => Err(AdoptError::NewerVersion(format!(
+            "the copy has format {format}, but this version supports format {FORMAT}"
+        ))),
+        Err(error) => Err(invalid_internal_table(META, &error)),
+    }
+}
+
+fn invalid_internal_table(table: &str, error: &rusqlite::Error) -> AdoptError {
+    AdoptError::Unsupported(format!("{table} is not a valid Quorate internal table: {error}"))
+}

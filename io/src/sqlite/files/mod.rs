@@ -1,0 +1,11 @@
+//! Opens, syncs, inspects and copies database files.
+
+pub(crate) mod adopt;
+pub(crate) mod open;
+pub(crate) mod pinned;
+pub(crate) mod snapshot;
+pub(crate) mod sync;
+pub(crate) mod temp;
+pub(crate) mod user_rows;
+pub(crate) mod view;
+pub(crate) mod wal;

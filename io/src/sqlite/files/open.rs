@@ -1,0 +1,421 @@
+//! Opens and configures the connections of a copy, and accesses Quorate's internal tables in it.
+//!
+//! A copy uses WAL mode. Commits do not wait for the disk (`synchronous = NORMAL`, no automatic
+//! checkpoints), because their content is already durable in the shard's log. [`crate::sqlite::Syncer`]
+//! reports how far the file itself is durable.
+
+use std::ffi::OsString;
+use std::fs::OpenOptions;
+use std::io::ErrorKind;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use quorate_core::engine::{Fault, MetadataRecord, Position};
+use quorate_core::{Index, Term};
+use rusqlite::config::DbConfig;
+use rusqlite::limits::Limit;
+use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
+
+use crate::sqlite::errors::fault;
+use crate::sqlite::ffi::{functions, memory};
+
+/// The internal table whose single row holds the copy's format, log position and settings.
+pub(crate) const META: &str = "_quorate_meta";
+/// The internal table of the shard's metadata records, such as sessions.
+pub(crate) const NOTES: &str = "_quorate_notes";
+pub(crate) const CREATE_NOTES: &str =
+    "CREATE TABLE _quorate_notes(key INTEGER PRIMARY KEY, value BLOB NOT NULL)";
+/// The format version of both internal tables.
+pub(crate) const FORMAT: i64 = 2;
+/// Maximum number of columns in a table. Internal queries that add the rowid allow one more.
+pub(crate) const COLUMNS_MAX: i32 = 2_000;
+/// Maximum length of a `LIKE` or `GLOB` pattern. Matching can take this many uninterruptible steps
+/// per character of text. A pattern that spells out the digits of a SHA-512 needs 1,408 bytes.
+const LIKE_BYTES_MAX: i32 = 2048;
+/// How long a connection waits for a lock held by another connection in this process.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) const READ_META: &str =
+    "SELECT position_index, position_term, foreign_keys FROM _quorate_meta";
+pub(crate) const WRITE_META: &str =
+    "UPDATE _quorate_meta SET position_index = ?1, position_term = ?2, foreign_keys = ?3";
+const READ_NOTES: &str = "SELECT key, value FROM _quorate_notes ORDER BY key";
+const PUT_NOTE: &str = "INSERT INTO _quorate_notes VALUES(?1, ?2) \
+                        ON CONFLICT(key) DO UPDATE SET value = excluded.value";
+const DROP_NOTE: &str = "DELETE FROM _quorate_notes WHERE key = ?1";
+pub(crate) const BEGIN: &str = "BEGIN";
+/// Writers take the lock up front. That waits for a concurrent checkpoint, whereas upgrading a read
+/// transaction would fail.
+pub(crate) const BEGIN_WRITING: &str = "BEGIN IMMEDIATE";
+pub(crate) const COMMIT: &str = "COMMIT";
+pub(crate) const ROLLBACK: &str = "ROLLBACK";
+pub(crate) const SAVEPOINT: &str = "SAVEPOINT _quorate";
+pub(crate) const RELEASE: &str = "RELEASE _quorate";
+pub(crate) const ROLLBACK_TO: &str = "ROLLBACK TO _quorate";
+pub(crate) const FLUSH_SAVEPOINT: &str = "SAVEPOINT _quorate_flush";
+pub(crate) const FLUSH_RELEASE: &str = "RELEASE _quorate_flush";
+/// Internal statements in the statement cache. They were compiled without the authorizer's checks,
+/// so a client statement with the same text must be recompiled.
+pub(crate) const INTERNAL_STATEMENTS: [&str; 14] = [
+    BEGIN_WRITING,
+    READ_META,
+    WRITE_META,
+    READ_NOTES,
+    PUT_NOTE,
+    DROP_NOTE,
+    BEGIN,
+    COMMIT,
+    ROLLBACK,
+    SAVEPOINT,
+    RELEASE,
+    ROLLBACK_TO,
+    FLUSH_SAVEPOINT,
+    FLUSH_RELEASE,
+];
+
+/// Whether `table` is one of Quorate's internal tables.
+pub(crate) fn is_internal_table(table: &str) -> bool {
+    table == META || table == NOTES
+}
+
+/// The copy's log position and settings.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Meta {
+    pub(crate) at: Position,
+    pub(crate) foreign_keys: bool,
+}
+
+/// What a connection is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ConnectionRole {
+    /// Runs transactions and captures what they change.
+    Executor,
+    /// Applies effects.
+    Applier,
+    /// Only reads.
+    Reader,
+}
+
+/// Creates an empty copy at `path`.
+///
+/// # Errors
+/// The file or its WAL already exists, or it cannot be written.
+pub(crate) fn create(path: &Path) -> Result<(), Fault> {
+    memory::install().map_err(|reason| Fault::Io(reason.into()))?;
+    // SQLite would attach a leftover WAL to the new file.
+    for path in [with_suffix(path, "-wal"), with_suffix(path, "-shm"), path.to_owned()] {
+        match path.symlink_metadata() {
+            Ok(_) => return Err(Fault::Io(format!("{} already exists", path.display()))),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(io_fault(&path, &error)),
+        }
+    }
+    OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .open(path)
+        .map_err(|error| io_fault(path, &error))?;
+    let conn = connect(path, ConnectionRole::Applier)?;
+    let created = conn.execute_batch(&create_tables_sql());
+    created.map_err(|error| fault(&error))?;
+    sync_directory(path)
+}
+
+/// The script that creates [`META`], with no log position, and an empty [`NOTES`].
+pub(crate) fn create_tables_sql() -> String {
+    format!(
+        "BEGIN;
+         CREATE TABLE {META}(id INTEGER PRIMARY KEY CHECK (id = 1), format INTEGER NOT NULL,
+           position_index INTEGER NOT NULL, position_term INTEGER NOT NULL,
+           foreign_keys INTEGER NOT NULL);
+         INSERT INTO {META} VALUES(1, {FORMAT}, 0, 0, 1);
+         {CREATE_NOTES};
+         COMMIT;"
+    )
+}
+
+/// Opens and configures a connection to an existing file.
+///
+/// # Errors
+/// The file is missing or is not a database, or its directory is not writable.
+pub(crate) fn connect(path: &Path, role: ConnectionRole) -> Result<Connection, Fault> {
+    let conn = connect_unconfigured(path, role)?;
+    configure(&conn, role).map_err(|error| fault(&error))?;
+    Ok(conn)
+}
+
+/// Checkpoints the whole WAL into the database file. Returns false if a reader prevented that.
+///
+/// # Errors
+/// The file cannot be opened or written.
+pub(crate) fn checkpoint_all(path: &Path) -> Result<bool, Fault> {
+    let conn = connect_unconfigured(path, ConnectionRole::Applier)?;
+    let busy = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
+    busy.map(|busy| busy == 0).map_err(|error| fault(&error))
+}
+
+/// Opens a connection without configuring it or reading the file.
+pub(crate) fn connect_unconfigured(path: &Path, role: ConnectionRole) -> Result<Connection, Fault> {
+    memory::install().map_err(|reason| Fault::Io(reason.into()))?;
+    let access = match role {
+        ConnectionRole::Reader => OpenFlags::SQLITE_OPEN_READ_ONLY,
+        ConnectionRole::Executor | ConnectionRole::Applier => OpenFlags::SQLITE_OPEN_READ_WRITE,
+    };
+    let conn = Connection::open_with_flags(path, access | OpenFlags::SQLITE_OPEN_NO_MUTEX)
+        .map_err(|error| fault(&error))?;
+    if role != ConnectionRole::Reader {
+        conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
+            .map_err(|error| fault(&error))?;
+    }
+    Ok(conn)
+}
+
+fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Result<()> {
+    conn.busy_timeout(BUSY_TIMEOUT)?;
+    functions::install(conn)?;
+    if role != ConnectionRole::Applier {
+        // The applier has no limit: it must evaluate whatever another version's executor accepted.
+        conn.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, LIKE_BYTES_MAX)?;
+    }
+    if role != ConnectionRole::Reader {
+        // WAL mode is persistent, so this changes only a new file.
+        conn.query_row("PRAGMA journal_mode = WAL", [], |_| Ok(()))?;
+        conn.execute_batch("PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0")?;
+    }
+    conn.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
+    conn.set_limit(Limit::SQLITE_LIMIT_WORKER_THREADS, 0)?;
+    conn.set_prepared_statement_cache_capacity(crate::sqlite::execute::statement::CACHED_MAX);
+    match role {
+        ConnectionRole::Executor => {
+            conn.execute_batch(&cache_size_sql(share()))?;
+            conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX)?;
+            // Forbid direct writes to shadow tables and the schema.
+            conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+        }
+        ConnectionRole::Applier => {
+            // The results of triggers and foreign key actions are already part of the effects.
+            conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
+            conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
+            // The owner has already evaluated CHECK constraints.
+            conn.execute_batch(&cache_size_sql(share()))?;
+            conn.execute_batch("PRAGMA ignore_check_constraints = ON")?;
+        }
+        ConnectionRole::Reader => {
+            conn.execute_batch(&cache_size_sql(READER_KIB.min(share())))?;
+            conn.execute_batch("PRAGMA query_only = ON")?;
+            conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+        }
+    }
+    Ok(())
+}
+
+/// Upper limit on the total page cache of all writing connections. Each copy has two.
+const CACHES_KIB_MAX: u64 = 1024 * 1024;
+/// Those caches use at most this fraction (1/n) of the memory available to the process.
+const CACHE_MEMORY_DIVISOR: u64 = 4;
+/// The range of cache sizes for one writing connection.
+const CACHE_KIB: RangeInclusive<u64> = 1024..=32 * 1024;
+/// The maximum cache size of a read-only connection.
+const READER_KIB: u64 = 8 * 1024;
+
+/// The number of open copies.
+static OPEN_COPIES: AtomicU64 = AtomicU64::new(0);
+
+/// A copy's share of the page cache budget. The more copies are open, the smaller each share.
+pub(crate) struct CacheShare {
+    /// The cache size currently configured for each of its writing connections.
+    kib: u64,
+}
+
+impl CacheShare {
+    pub(crate) fn new() -> Self {
+        OPEN_COPIES.fetch_add(1, Ordering::Relaxed);
+        Self { kib: share() }
+    }
+
+    /// Resizes the connections' caches if the share has changed by a factor of two or more.
+    pub(crate) fn adjust(&mut self, conns: [&Connection; 2]) -> rusqlite::Result<()> {
+        let share = share();
+        if share * 2 <= self.kib || self.kib * 2 <= share {
+            self.kib = share;
+            conns.iter().try_for_each(|conn| conn.execute_batch(&cache_size_sql(share)))?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for CacheShare {
+    fn drop(&mut self) {
+        OPEN_COPIES.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The current cache size in KiB for one writing connection.
+fn share() -> u64 {
+    static ALL: OnceLock<u64> = OnceLock::new();
+    let all = *ALL.get_or_init(|| {
+        let ours = memory_bytes().map_or(u64::MAX, |bytes| bytes / 1024 / CACHE_MEMORY_DIVISOR);
+        ours.min(CACHES_KIB_MAX)
+    });
+    let share = all / 2 / OPEN_COPIES.load(Ordering::Relaxed).max(1);
+    share.clamp(*CACHE_KIB.start(), *CACHE_KIB.end())
+}
+
+/// The pragma that sets a connection's cache size.
+fn cache_size_sql(kib: u64) -> String {
+    format!("PRAGMA cache_size = -{kib}")
+}
+
+/// The memory available to this process: the minimum of physical memory and the limits of its
+/// cgroup and that cgroup's ancestors. `NotNeeded` if unknown.
+fn memory_bytes() -> Option<u64> {
+    let read = |path: &Path| std::fs::read_to_string(path).ok();
+    let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
+        let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+        line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib * 1024)
+    });
+    let limit = |dir: &Path| read(&dir.join("memory.max"))?.trim().parse::<u64>().ok();
+    let group = read(Path::new("/proc/self/cgroup")).and_then(|text| {
+        let group = text.lines().find_map(|line| line.strip_prefix("0::/"))?.to_owned();
+        Path::new("/sys/fs/cgroup").join(group).ancestors().filter_map(limit).min()
+    });
+    machine.into_iter().chain(group).min()
+}
+
+/// Checks that the file is a copy in the supported format, and reads its [`Meta`].
+///
+/// # Errors
+/// The file is not a copy, or has a different format.
+pub(crate) fn check(conn: &Connection) -> Result<Meta, Fault> {
+    let has_meta: bool = conn
+        .query_row("SELECT count(*) FROM sqlite_schema WHERE name = ?1", [META], |row| row.get(0))
+        .map_err(|error| fault(&error))?;
+    if !has_meta {
+        return Err(Fault::Corrupt(format!(
+            "the file is a SQLite database but not a Quorate copy: it has no table {META}"
+        )));
+    }
+    let format: i64 = conn
+        .query_row("SELECT format FROM _quorate_meta", [], |row| row.get(0))
+        .map_err(|error| fault(&error))?;
+    if format != FORMAT {
+        return Err(Fault::Corrupt(format!(
+            "the copy has format {format}, but this version supports format {FORMAT}"
+        )));
+    }
+    read_meta(conn).map_err(|error| fault(&error))
+}
+
+/// Runs SQLite's integrity check on all tables and their indexes. Virtual tables are checked
+/// through their shadow tables.
+///
+/// # Errors
+/// [`Fault::Corrupt`] if the check fails, or another fault if the file cannot be read.
+pub(crate) fn check_integrity(conn: &Connection) -> Result<(), Fault> {
+    // Existing rows may violate CHECK constraints, which is not corruption.
+    let checked = conn.execute_batch("PRAGMA ignore_check_constraints = ON").and_then(|()| {
+        conn.query_row(
+            "SELECT c.integrity_check FROM pragma_table_list AS t, pragma_integrity_check(t.name) AS c
+             WHERE t.schema = 'main' AND t.type IN ('table', 'shadow') AND c.integrity_check <> 'ok' LIMIT 1",
+            [],
+            |row| row.get(0),
+        )
+        .optional()
+    });
+    checked.map_err(|error| fault(&error))?.map_or(Ok(()), |damage| Err(Fault::Corrupt(damage)))
+}
+
+pub(crate) fn read_meta(conn: &Connection) -> rusqlite::Result<Meta> {
+    conn.prepare_cached(READ_META)?.query_row([], |row| {
+        Ok(Meta {
+            at: Position {
+                index: Index(row.get::<_, i64>(0)?.cast_unsigned()),
+                term: Term(row.get::<_, i64>(1)?.cast_unsigned()),
+            },
+            foreign_keys: row.get(2)?,
+        })
+    })
+}
+
+/// Writes `meta` in the open transaction.
+pub(crate) fn write_meta(conn: &Connection, meta: &Meta) -> rusqlite::Result<()> {
+    conn.prepare_cached(WRITE_META)?.execute((
+        meta.at.index.0.cast_signed(),
+        meta.at.term.0.cast_signed(),
+        meta.foreign_keys,
+    ))?;
+    Ok(())
+}
+
+/// Reads all metadata records, ordered by key.
+pub(crate) fn read_notes(conn: &Connection) -> rusqlite::Result<Vec<MetadataRecord>> {
+    let mut statement = conn.prepare_cached(READ_NOTES)?;
+    let note = |row: &rusqlite::Row<'_>| {
+        let (key, value): (i64, Vec<u8>) = (row.get(0)?, row.get(1)?);
+        Ok(MetadataRecord { key: key.cast_unsigned(), value: value.into() })
+    };
+    statement.query_map([], note)?.collect()
+}
+
+/// Writes metadata records in the open transaction. An empty value deletes the record.
+pub(crate) fn write_notes(conn: &Connection, notes: &[MetadataRecord]) -> rusqlite::Result<()> {
+    for MetadataRecord { key, value } in notes {
+        let key = key.cast_signed();
+        if value.is_empty() {
+            conn.prepare_cached(DROP_NOTE)?.execute([key])?;
+        } else {
+            conn.prepare_cached(PUT_NOTE)?.execute((key, &value[..]))?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs one of the [`INTERNAL_STATEMENTS`] statements.
+pub(crate) fn run(conn: &Connection, sql: &str) -> rusqlite::Result<()> {
+    conn.prepare_cached(sql)?.execute([])?;
+    Ok(())
+}
+
+/// Appends `suffix` to `path`, as in the names of SQLite's `-wal` and `-shm` files.
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = OsString::from(path.as_os_str());
+    name.push(suffix);
+    PathBuf::from(name)
+}
+
+/// Syncs the directory that contains `path`.
+pub(crate) fn sync_directory(path: &Path) -> Result<(), Fault> {
+    let parent = match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    };
+    std::fs::File::open(parent)
+        .and_then(|directory| directory.sync_all())
+        .map_err(|error| io_fault(parent, &error))
+}
+
+/// Converts a file system error into a fault that names the file.
+pub(crate) fn io_fault(path: &Path, error: &std::io::Error) -> Fault {
+    let text = format!("{}: {error}", path.display());
+    match error.kind() {
+        ErrorKind::StorageFull => Fault::Full(text),
+        _ if is_fd_exhaustion(error) => Fault::Full(format!("{text}; {FD_LIMIT_ADVICE}")),
+        _ => Fault::Io(text),
+    }
+}
+
+/// Advice for running out of file descriptors, which is transient and does not harm the file.
+pub(crate) const FD_LIMIT_ADVICE: &str = "raise the open file limit (LimitNOFILE, ulimit -n)";
+
+fn is_fd_exhaustion(error: &std::io::Error) -> bool {
+    use rustix::io::Errno;
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+/// Whether the process is currently out of file descriptors.
+pub(crate) fn is_out_of_fds() -> bool {
+    std::fs::File::open("/dev/null").is_err_and(|error| is_fd_exhaustion(&error))
+}

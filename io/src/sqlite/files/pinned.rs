@@ -1,0 +1,122 @@
+//! Reads a copy's raw database file at one log position while its writer continues.
+//!
+//! In WAL mode only checkpoints change the database file. A checkpoint never copies frames past the
+//! end mark of an open read transaction, copies none while a transaction reads only the database
+//! file, and the WAL is not restarted while a transaction needs its frames (see `walCheckpoint`,
+//! `walTryBeginRead` and `walRestartLog` in SQLite's `wal.c`). So once the file contains exactly
+//! the frames up to a read transaction's end mark, it stays unchanged until that transaction ends.
+//!
+//! This state is confirmed when a checkpoint that started after the transaction reports that every
+//! WAL frame is in the file. The transaction did not hold that checkpoint back, so nothing was
+//! committed after the transaction began.
+
+use std::ffi::c_int;
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_core::engine::{Fault, Position};
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, Error, ErrorCode};
+
+use super::open::{self, BEGIN, ConnectionRole, ROLLBACK, read_meta, run};
+use crate::sqlite::errors::fault;
+use crate::sqlite::ffi::file;
+
+/// How many attempts are made to catch the writer between two commits.
+const ATTEMPTS: u32 = 200;
+/// The pause between attempts.
+const PAUSE: Duration = Duration::from_micros(500);
+
+/// A copy's database file, frozen at one position. The WAL grows with all writes in the meantime.
+pub struct PinnedFile {
+    /// Holds the read transaction that freezes the file.
+    conn: Connection,
+    /// Runs checkpoints and inspects the WAL.
+    checkpointer: Connection,
+    at: Position,
+    pages: u32,
+    page_bytes: u32,
+}
+
+impl PinnedFile {
+    /// Freezes the file of the copy at `path`. Returns `NotNeeded` if other readers or continuous writes
+    /// prevent a complete checkpoint.
+    ///
+    /// # Errors
+    /// The file is missing, is not a copy, or cannot be read.
+    pub fn open(path: &Path) -> Result<Option<Self>, Fault> {
+        let conn = open::connect(path, ConnectionRole::Reader)?;
+        // Leave checkpointing to the engine when this connection closes.
+        conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
+            .map_err(|error| fault(&error))?;
+        let checkpointer = open::connect(path, ConnectionRole::Applier)?;
+        // Checkpoint most of the WAL first, to shorten the window in which no commit may occur.
+        checkpoint_fully(&checkpointer)?;
+        for _ in 0..ATTEMPTS {
+            let at = run(&conn, BEGIN).and_then(|()| read_meta(&conn));
+            let at = at.map_err(|error| fault(&error))?.at;
+            if checkpoint_fully(&checkpointer)? {
+                let size = pages(&conn).map_err(|error| fault(&error))?;
+                let (pages, page_bytes) = size;
+                return Ok(Some(Self { conn, checkpointer, at, pages, page_bytes }));
+            }
+            run(&conn, ROLLBACK).map_err(|error| fault(&error))?;
+            std::thread::sleep(PAUSE);
+        }
+        Ok(None)
+    }
+
+    /// The log position of the frozen content.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.at
+    }
+
+    /// The size of the file.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        u64::from(self.pages) * u64::from(self.page_bytes)
+    }
+
+    /// Fills `into` from the file at offset `at`.
+    ///
+    /// # Errors
+    /// The read fails or goes past the end of the file.
+    pub fn read(&self, at: u64, into: &mut [u8]) -> Result<(), Fault> {
+        file::read(&self.conn, at, into).map_err(|code| {
+            let error = rusqlite::ffi::Error::new(code);
+            fault(&Error::SqliteFailure(error, Some(format!("{error}, at byte {at}"))))
+        })
+    }
+
+    /// The size of the WAL's content, which can rarely be restarted while the file is frozen.
+    ///
+    /// # Errors
+    /// SQLite cannot report the size.
+    pub fn wal_bytes(&self) -> Result<u64, Fault> {
+        let (frames, _) = file::wal_frames(&self.checkpointer)
+            .map_err(|code| fault(&Error::SqliteFailure(rusqlite::ffi::Error::new(code), None)))?;
+        Ok(u64::from(frames) * u64::from(self.page_bytes))
+    }
+}
+
+/// Runs a passive checkpoint and returns whether it covered the whole WAL.
+fn checkpoint_fully(checkpointer: &Connection) -> Result<bool, Fault> {
+    let row = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
+    let result = checkpointer.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], row);
+    match result {
+        Ok((busy, in_wal, checkpointed)) => {
+            let (busy, in_wal, checkpointed): (c_int, c_int, c_int) = (busy, in_wal, checkpointed);
+            Ok(busy == 0 && in_wal >= 0 && in_wal == checkpointed)
+        }
+        // The engine is running a checkpoint itself.
+        Err(Error::SqliteFailure(error, _)) if error.code == ErrorCode::DatabaseBusy => Ok(false),
+        Err(error) => Err(fault(&error)),
+    }
+}
+
+/// The page count and page size.
+fn pages(conn: &Connection) -> rusqlite::Result<(u32, u32)> {
+    let number = |pragma| conn.query_row(pragma, [], |row| row.get(0));
+    Ok((number("PRAGMA page_count")?, number("PRAGMA page_size")?))
+}

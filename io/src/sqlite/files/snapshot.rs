@@ -1,0 +1,109 @@
+//! Duplicates a live copy page by page, using SQLite's backup API.
+
+use std::fs::{File, OpenOptions};
+use std::path::Path;
+
+use quorate_core::engine::{Fault, Position};
+use rusqlite::backup::{Backup, StepResult};
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, OpenFlags};
+
+use super::open::{self, BEGIN, ConnectionRole, io_fault, read_meta, run, sync_directory};
+use crate::sqlite::errors::fault;
+
+/// Pages copied per step.
+const STEP_PAGES: i32 = 256;
+
+/// The progress of a snapshot, in pages.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SnapshotProgress {
+    /// Pages copied so far.
+    pub done: u64,
+    /// Total pages.
+    pub total: u64,
+}
+
+/// Writes a consistent snapshot of the copy at `from` to the new file `to`, and returns its
+/// position.
+///
+/// Readers and writers continue, but the WAL cannot be restarted meanwhile. Pages are copied
+/// verbatim, so rowids are preserved. `progress` is called after each step (1 MiB) and returns
+/// whether to continue. On return the file is durable and self-contained.
+///
+/// # Errors
+/// `to` already exists; or a read or write failed, or `progress` cancelled, and `to` was removed.
+pub fn snapshot_to(
+    from: &Path,
+    to: &Path,
+    progress: impl FnMut(SnapshotProgress) -> bool,
+) -> Result<Position, Fault> {
+    let at = snapshot_unsynced(from, to, progress)?;
+    let synced = File::open(to).and_then(|file| file.sync_all());
+    let synced = synced.map_err(|error| io_fault(to, &error)).and_then(|()| sync_directory(to));
+    if synced.is_err() {
+        let _ = std::fs::remove_file(to);
+    }
+    synced.map(|()| at)
+}
+
+/// Like [`snapshot_to`], but does not sync the file. For temporary snapshots.
+///
+/// # Errors
+/// As for [`snapshot_to`].
+pub fn snapshot_unsynced(
+    from: &Path,
+    to: &Path,
+    progress: impl FnMut(SnapshotProgress) -> bool,
+) -> Result<Position, Fault> {
+    // Create the file exclusively, so that an existing one is never overwritten.
+    OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .open(to)
+        .map_err(|error| io_fault(to, &error))?;
+    let copied = copy(from, to, progress);
+    if copied.is_err() {
+        // Best effort: the original error is the one to report.
+        let _ = std::fs::remove_file(to);
+    }
+    copied
+}
+
+fn copy(
+    from: &Path,
+    to: &Path,
+    mut progress: impl FnMut(SnapshotProgress) -> bool,
+) -> Result<Position, Fault> {
+    let source = open::connect(from, ConnectionRole::Reader)?;
+    // Hold one read transaction across all steps, so that concurrent writes do not restart the
+    // backup.
+    run(&source, BEGIN).map_err(|error| fault(&error))?;
+    let at = read_meta(&source).map_err(|error| fault(&error))?.at;
+    {
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let mut target = Connection::open_with_flags(to, flags).map_err(|error| fault(&error))?;
+        // No journal is needed: the file is not valid until it is complete and synced.
+        target
+            .execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+            .and_then(|()| target.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false))
+            .map_err(|error| fault(&error))?;
+        let backup = Backup::new(&source, &mut target).map_err(|error| fault(&error))?;
+        loop {
+            let step = backup.step(STEP_PAGES).map_err(|error| fault(&error))?;
+            let seen = backup.progress();
+            let (total, left) = (pages(seen.pagecount), pages(seen.remaining));
+            let proceed = progress(SnapshotProgress { done: total.saturating_sub(left), total });
+            match step {
+                StepResult::Done => break,
+                StepResult::More if proceed => {}
+                StepResult::More => return Err(Fault::Io("the snapshot was cancelled".into())),
+                _ => return Err(Fault::Io("the snapshot is locked by another process".into())),
+            }
+        }
+    }
+    Ok(at)
+}
+
+fn pages(count: i32) -> u64 {
+    u64::try_from(count).unwrap_or(0)
+}

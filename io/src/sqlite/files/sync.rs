@@ -1,0 +1,153 @@
+//! Makes committed transactions durable, and checkpoints the WAL.
+//!
+//! Commits write to the WAL without waiting for the disk. [`Syncer::sync`] syncs only the WAL: one
+//! `fdatasync` regardless of database size, which blocks neither the writer nor readers. If the WAL
+//! has grown, it then runs a passive checkpoint, which waits for no other connection and syncs both
+//! files.
+//!
+//! **After a power loss** the copy is at some commit no older than the last position that `sync`
+//! returned. SQLite recovers the WAL up to the last commit with an unbroken checksum chain. The
+//! database file receives only frames that are durable in the WAL, and is synced before the WAL
+//! restarts.
+//!
+//! **After a failed sync** the affected data may be lost, and later syncs do not report that. The
+//! copy must be reopened, which rewrites the whole WAL (see `wal`). Database pages are rewritten by
+//! the next checkpoint, because a complete checkpoint counts only once it is synced. The exception
+//! is a checkpoint that readers cut short; then reopening waits until no connection has the copy
+//! open ([`crate::sqlite::SqliteEngine::open_after_fault`]).
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_core::engine::{Fault, Position};
+use rusqlite::Connection;
+
+use super::open::{self, ConnectionRole, io_fault, read_meta, sync_directory, with_suffix};
+use crate::sqlite::errors::fault;
+use crate::sqlite::ffi::file;
+
+/// Checkpoint once this many WAL pages are pending. SQLite's default, 4 MiB.
+const CHECKPOINT_PAGES: i64 = 1_000;
+/// A larger WAL is truncated when no write transaction is open. The WAL grows under continuous
+/// reads, because it can restart only when no reader uses its frames.
+pub(crate) const WAL_BYTES_MAX: u64 = 64 << 20;
+/// Above this size new reads wait until the WAL is truncated, because overlapping long queries
+/// would otherwise never allow it.
+const WAL_BYTES_CRITICAL: u64 = 4 * WAL_BYTES_MAX;
+
+/// How long a truncation waits for readers while it blocks writes. Longer readers, such as snapshot
+/// transfers, limit the WAL's growth themselves or end.
+const READER_WAIT: Duration = Duration::from_millis(100);
+
+/// Truncates the WAL of the copy at `path` while no query is running, blocking its writer only
+/// briefly. Returns false if another reader prevented that.
+///
+/// # Errors
+/// The checkpoint failed. The WAL is unchanged.
+pub(crate) fn truncate_wal(path: &Path) -> Result<bool, Fault> {
+    let mut syncer = Syncer::open(path)?;
+    // Do most of the work without blocking the writer.
+    syncer.checkpoint("PASSIVE")?;
+    file::sync(&syncer.conn).map_err(|code| {
+        fault(&rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(code), None))
+    })?;
+    syncer.checkpoint("TRUNCATE")?;
+    Ok(syncer.wal_bytes() == 0)
+}
+
+/// Makes a copy durable. May run on a different thread than the engine.
+pub struct Syncer {
+    conn: Connection,
+    path: PathBuf,
+    wal: PathBuf,
+    /// Kept open because the kernel reports a writeback error once to each descriptor that was open
+    /// at the time, and other connections sync the WAL too.
+    wal_file: File,
+    directory_synced: bool,
+}
+
+impl Syncer {
+    /// Opens a syncer for the copy at `path`.
+    ///
+    /// # Errors
+    /// The file is missing or is not a copy.
+    pub fn open(path: &Path) -> Result<Self, Fault> {
+        let conn = open::connect(path, ConnectionRole::Applier)?;
+        open::check(&conn)?;
+        conn.busy_timeout(READER_WAIT).map_err(|error| fault(&error))?;
+        let wal = with_suffix(path, "-wal");
+        let wal_file = File::open(&wal).map_err(|error| io_fault(&wal, &error))?;
+        Ok(Self { conn, path: path.to_owned(), wal, wal_file, directory_synced: false })
+    }
+
+    /// Makes all commits durable and returns the durable position.
+    ///
+    /// # Errors
+    /// A [`Fault`]. Durability is then unknown until the copy is reopened.
+    pub fn sync(&mut self) -> Result<Position, Fault> {
+        let at = read_meta(&self.conn).map_err(|error| fault(&error))?.at;
+        self.wal_file.sync_data().map_err(|error| io_fault(&self.wal, &error))?;
+        if !self.directory_synced {
+            sync_directory(&self.path)?;
+            self.directory_synced = true;
+        }
+        if self.pending_pages()? >= CHECKPOINT_PAGES {
+            // Frames that readers still need, or that are added meanwhile, remain for the next
+            // checkpoint.
+            self.checkpoint("PASSIVE")?;
+        }
+        Ok(at)
+    }
+
+    /// Truncates the WAL if it exceeds [`WAL_BYTES_MAX`], waiting briefly for readers. Call while
+    /// the writer has no open transaction.
+    ///
+    /// # Errors
+    /// A [`Fault`], as for [`Syncer::sync`].
+    pub(crate) fn bound_wal(&mut self) -> Result<(), Fault> {
+        if self.wal_bytes() > WAL_BYTES_MAX {
+            self.checkpoint("TRUNCATE")?;
+        }
+        Ok(())
+    }
+
+    /// Whether the WAL is so large that readers must have been blocking its truncation.
+    pub(crate) fn is_wal_oversized(&self) -> bool {
+        self.wal_bytes() > WAL_BYTES_CRITICAL
+    }
+
+    /// Truncates the WAL of an idle copy. It would otherwise occupy disk space and be rewritten on
+    /// the next opening.
+    ///
+    /// # Errors
+    /// A [`Fault`], as for [`Syncer::sync`].
+    pub(crate) fn truncate_idle_wal(&mut self) -> Result<(), Fault> {
+        if self.wal_bytes() > 0 {
+            self.sync()?;
+            // An active reader prevents this; it is retried when the copy is next idle.
+            self.checkpoint("TRUNCATE")?;
+        }
+        Ok(())
+    }
+
+    fn wal_bytes(&self) -> u64 {
+        self.wal_file.metadata().map_or(0, |wal| wal.len())
+    }
+
+    /// The number of WAL pages that are not checkpointed yet. The file size cannot tell, because a
+    /// restarted WAL keeps its length.
+    fn pending_pages(&mut self) -> Result<i64, Fault> {
+        let (in_wal, checkpointed) = self.checkpoint("NOOP")?;
+        Ok(in_wal - checkpointed)
+    }
+
+    /// Runs a checkpoint, and returns the number of pages in the WAL and how many are checkpointed.
+    fn checkpoint(&mut self, mode: &str) -> Result<(i64, i64), Fault> {
+        self.conn
+            .query_row(&format!("PRAGMA wal_checkpoint({mode})"), [], |row| {
+                Ok((row.get(1)?, row.get(2)?))
+            })
+            .map_err(|error| fault(&error))
+    }
+}

@@ -1,0 +1,59 @@
+//! Chooses and limits the directory for SQLite's temporary files, such as statement journals and
+//! sorts.
+
+use std::env;
+use std::ffi::CString;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use rustix::fs::{Access, access};
+use tracing::warn;
+
+use crate::log_store::TEMP;
+use crate::snapshot::CopyFiles;
+use crate::sqlite::ffi::temp;
+
+/// The temporary directory, and the data directory of the first node in this process. Other nodes
+/// in the process are assumed to share its disk.
+static DIRECTORIES: OnceLock<(PathBuf, CopyFiles)> = OnceLock::new();
+
+/// Ensures that a temporary directory exists. Call before SQLite is used.
+///
+/// A container with a read-only root may have none, and large updates would then fail. Otherwise
+/// the system's directory is preferred, because filling it does not block this node's logs. If both
+/// are on one disk, statements must leave space for the logs.
+pub(crate) fn ensure(data: &Path) {
+    DIRECTORIES.get_or_init(|| {
+        // Search in the same order as SQLite.
+        let named = ["SQLITE_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os);
+        let usual = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(PathBuf::from);
+        let found = named.map(PathBuf::from).chain(usual).find(|dir| is_usable(dir));
+        let dir = found.unwrap_or_else(|| create_fallback_dir(data.join(TEMP)));
+        if let Err(error) = temp::limit_writes(space_shortage) {
+            warn!(error, "cannot limit SQLite temporary files; large statements may fill the disk");
+        }
+        (dir, CopyFiles::new(data))
+    });
+}
+
+fn create_fallback_dir(dir: PathBuf) -> PathBuf {
+    if let Err(error) = std::fs::create_dir_all(&dir) {
+        warn!(path = %dir.display(), %error, "cannot create a directory for temporary files; large statements will fail");
+    } else if let Ok(path) = CString::new(dir.as_os_str().as_bytes()) {
+        temp::set_directory(path);
+    }
+    dir
+}
+
+/// Returns a reason if further temporary file writes would use the space reserved for the node's
+/// logs.
+fn space_shortage() -> Option<String> {
+    let (dir, files) = DIRECTORIES.get()?;
+    let shortage = files.log_space_shortage().filter(|_| files.shares_disk_with_logs(dir))?;
+    Some(format!("not enough disk space for the statement's temporary files: {shortage}"))
+}
+
+fn is_usable(dir: &Path) -> bool {
+    dir.is_dir() && access(dir, Access::WRITE_OK | Access::EXEC_OK).is_ok()
+}

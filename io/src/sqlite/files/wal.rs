@@ -1,0 +1,149 @@
+//! Verifies and rewrites a copy's WAL when the copy is opened.
+//!
+//! The WAL's content may exist only in the page cache, because the process was killed before
+//! syncing it or because a sync failed. After a failed sync the kernel marks the pages clean, later
+//! syncs succeed, and the data is lost on eviction. The WAL is therefore rewritten and synced
+//! before anything depends on it: log compaction relies on the copy being durable, and a checkpoint
+//! overwrites database pages with WAL frames.
+//!
+//! Some frames may already be lost while a reader has the copy open. SQLite then trusts its WAL
+//! index and does not verify checksums, so they are verified here. Once no connection is open,
+//! SQLite's own recovery finds the intact prefix, and the shard's log supplies the rest.
+//!
+//! The format: <https://www.sqlite.org/fileformat2.html#walformat>.
+
+use std::fs::{File, OpenOptions};
+use std::io::{Error, ErrorKind};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use quorate_core::engine::Fault;
+use rusqlite::Connection;
+
+use super::open::{self, ConnectionRole, io_fault, with_suffix};
+use crate::sqlite::errors::fault;
+use crate::sqlite::ffi::file;
+
+const HEADER_BYTES: usize = 32;
+/// The size of the header that precedes each page.
+const FRAME_HEADER_BYTES: usize = 24;
+/// Bytes rewritten at a time.
+const PIECE_BYTES: usize = 1 << 20;
+/// The header magic for checksums over little-endian words.
+const LITTLE_ENDIAN: u32 = 0x377f_0682;
+/// The header magic for checksums over big-endian words.
+const BIG_ENDIAN: u32 = 0x377f_0683;
+
+/// Rewrites and syncs the valid frames of the WAL of the copy at `path`, which must have no writer.
+/// `conn` must be a fresh, unconfigured connection, since the database pages may be unreadable.
+///
+/// # Errors
+/// The WAL cannot be written or fails verification. In the latter case the copy can be opened once
+/// all other connections are closed.
+pub(crate) fn rewrite(conn: &Connection, path: &Path) -> Result<(), Fault> {
+    // The first read makes SQLite open the WAL. Errors are reported later, when the content is
+    // read.
+    let _ignored = conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
+    // An error here will also be reported by later reads.
+    let (frames, _) = file::wal_frames(conn).unwrap_or_default();
+    if frames == 0 {
+        return Ok(());
+    }
+    let wal = with_suffix(path, "-wal");
+    let failed = |error| io_fault(&wal, &error);
+    let file = OpenOptions::new().read(true).write(true).open(&wal).map_err(failed)?;
+    let bytes = verify_frames(&file, frames).map_err(failed)?;
+    conn.execute_batch("BEGIN IMMEDIATE").map_err(|error| fault(&error))?;
+    let written = rewrite_in_place(&file, bytes).and_then(|()| file.sync_data());
+    conn.execute_batch("ROLLBACK").map_err(|error| fault(&error))?;
+    written.map_err(failed)
+}
+
+/// Whether SQLite considers pages checkpointed that were never synced in the database file, because
+/// readers cut the checkpoint short. Such pages may be lost after a failed sync. Once all
+/// connections are closed, the next opening checkpoints them again.
+///
+/// # Errors
+/// The file cannot be opened.
+pub(crate) fn has_partial_checkpoint(path: &Path) -> Result<bool, Fault> {
+    let conn = open::connect_unconfigured(path, ConnectionRole::Applier)?;
+    let _ignored = conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
+    let (frames, checkpointed) = file::wal_frames(&conn).unwrap_or_default();
+    Ok((1..frames).contains(&checkpointed))
+}
+
+/// Rewrites the first `bytes` of a file in place.
+fn rewrite_in_place(file: &File, bytes: u64) -> std::io::Result<()> {
+    let mut piece = vec![0; PIECE_BYTES];
+    let mut at = 0;
+    while at < bytes {
+        let rest = usize::try_from(bytes - at).unwrap_or(PIECE_BYTES);
+        let piece = &mut piece[..rest.min(PIECE_BYTES)];
+        file.read_exact_at(piece, at)?;
+        file.write_all_at(piece, at)?;
+        at += piece.len() as u64;
+    }
+    Ok(())
+}
+
+/// Verifies the checksums of the first `frames` frames, and returns their end offset.
+fn verify_frames(file: &File, frames: u32) -> std::io::Result<u64> {
+    let mut header = [0; HEADER_BYTES];
+    file.read_exact_at(&mut header, 0)?;
+    let mut sums = WalChecksum { little_endian: word(&header, 0) == LITTLE_ENDIAN, sums: (0, 0) };
+    sums.add(&header[..24]);
+    let known = [LITTLE_ENDIAN, BIG_ENDIAN].contains(&word(&header, 0));
+    if !known || !sums.matches_at(&header, 24) {
+        return Err(lost_data_error("the header"));
+    }
+    let mut frame = vec![0; FRAME_HEADER_BYTES + word(&header, 8) as usize];
+    let mut at = HEADER_BYTES as u64;
+    for number in 1..=frames {
+        file.read_exact_at(&mut frame, at)?;
+        sums.add(&frame[..8]);
+        sums.add(&frame[FRAME_HEADER_BYTES..]);
+        if frame[8..16] != header[16..24] || !sums.matches_at(&frame, 16) {
+            return Err(lost_data_error(&format!("frame {number} of {frames}")));
+        }
+        at += frame.len() as u64;
+    }
+    Ok(at)
+}
+
+fn lost_data_error(part: &str) -> Error {
+    let text = format!(
+        "WAL data was lost on disk ({part}); the copy will be reopened once all readers have \
+         closed it, and will recover from its log"
+    );
+    Error::new(ErrorKind::InvalidData, text)
+}
+
+/// Reads the big-endian word at offset `at`.
+fn word(header: &[u8], at: usize) -> u32 {
+    header[at..at + 4].iter().fold(0, |word, byte| word << 8 | u32::from(*byte))
+}
+
+/// The running WAL checksum, starting at the header.
+struct WalChecksum {
+    little_endian: bool,
+    sums: (u32, u32),
+}
+
+impl WalChecksum {
+    fn add(&mut self, bytes: &[u8]) {
+        let (mut first, mut second) = self.sums;
+        for pair in bytes.chunks_exact(8) {
+            let (mut one, mut other) = (word(pair, 0), word(pair, 4));
+            if self.little_endian {
+                (one, other) = (one.swap_bytes(), other.swap_bytes());
+            }
+            first = first.wrapping_add(one).wrapping_add(second);
+            second = second.wrapping_add(other).wrapping_add(first);
+        }
+        self.sums = (first, second);
+    }
+
+    fn matches_at(&self, header: &[u8], at: usize) -> bool {
+        self.sums == (word(header, at), word(header, at + 4))
+    }
+}

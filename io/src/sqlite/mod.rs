@@ -1,0 +1,469 @@
+//! The SQL engine: one copy of one shard, stored in SQLite.
+//!
+//! [`SqliteEngine`] is a copy's writer, and [`SqliteReader`] reads concurrently with it. [`Syncer`]
+//! makes the copy durable, [`snapshot_to`] duplicates it, and [`PinnedFile`] reads its raw file. The
+//! contract that they implement is in [`quorate_core::engine`].
+//!
+//! # What is replicated
+//!
+//! SQLite reports every row change, in order, through its *preupdate hook*. These changes are the
+//! *effects* of a batch: the table, the rowid and the new values. Other copies make the same
+//! changes to the same rows, so whatever determines the values (`random()`, the clock, triggers,
+//! cascades, conflict clauses) runs only once. Each copy computes generated columns and index
+//! entries itself; `docs/internals/replication.md` explains how they are kept equal.
+//!
+//! SQLite's session extension is not suitable. It identifies a row by its primary key and does not
+//! carry the rowid when the two differ, so rowids would diverge, along with everything that uses
+//! them (full-text indexes, `last_insert_rowid()`, `SELECT rowid`). It also ignores rows with a
+//! NULL key, reorders changes, which causes UNIQUE conflicts, and cannot handle DROP.
+//!
+//! - **Schema changes** are replicated as SQL, in order with the row changes. A new table is
+//!   replicated as its stored definition, plus its rows if it was created `AS SELECT`. An `ALTER
+//!   TABLE` that changes only schema text is replicated as the resulting text.
+//! - **`sqlite_sequence`** is read before and after a transaction, and the difference is
+//!   replicated.
+//! - **ANALYZE** depends on the physical layout, so the resulting statistics tables are replicated.
+//! - **Virtual tables** (`fts5`, `rtree`) are replicated through the rows of their shadow tables.
+//!   If merging a full-text index would make a write too large, the merge runs first and is
+//!   replicated as SQL.
+//! - **`PRAGMA foreign_keys`** is a property of the database, not of a connection. It takes effect
+//!   immediately, even inside a transaction, and stays in effect on every copy. A new database
+//!   enforces foreign keys. `PRAGMA defer_foreign_keys` lasts until its transaction ends.
+//! - `PRAGMA user_version` and `application_id` are replicated as SQL.
+//!
+//! `INSERT INTO b SELECT * FROM a` always runs row by row, so that each row is captured. If the
+//! tables have generated columns it must therefore list the other columns, like any other `INSERT`.
+//!
+//! Interactive transactions support nested savepoints.
+//!
+//! These are rejected with a specific error: statements that begin or end a transaction; `VACUUM`,
+//! `ATTACH` and `DETACH`; temporary tables; other virtual tables, including `dbstat`; pragmas that
+//! change the file or a connection; tables whose columns hide the rowid; and objects named
+//! `_quorate…` or foreign keys that refer to them.
+//!
+//! # `DESCRIBE`
+//!
+//! `DESCRIBE statement` reports whether a statement writes, its columns and its parameters, without
+//! running it. It is allowed wherever a statement is, and takes no parameter values.
+//!
+//! # Limits
+//!
+//! The time limit is checked every few thousand VM instructions. A watchdog thread interrupts
+//! single instructions that scan a whole table, such as `count(*)`. A function call cannot be
+//! interrupted, so `instr`, `replace`, `unhex` and the `trim` family are replaced by faster
+//! versions, and `LIKE` and `GLOB` patterns are limited in length.
+//!
+//! The memory limit covers everything that SQLite allocates on the thread during a transaction,
+//! including its page cache, so a limit below a few MiB rejects ordinary work. Result rows have a
+//! separate limit. Values, SQL text and rows are limited in length, and the error says which limit
+//! was exceeded.
+
+mod errors;
+mod execute;
+mod ffi;
+mod files;
+pub mod lexer;
+mod replicate;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use bytes::Bytes;
+use quorate_core::engine::{
+    ContentHash, Effect, Engine, ExecuteResult, Fault, HashScope, MetadataRecord, Position,
+    SqlLimits, StepResult, Transaction,
+};
+use rusqlite::Connection;
+
+use errors::fault;
+use execute::executor::Executor;
+use execute::interactive::InteractiveState;
+use files::open::{COMMIT, CacheShare, ConnectionRole, Meta, read_notes, write_meta, write_notes};
+use replicate::apply::{Applier, ApplySummary};
+use replicate::normalize::Normalized;
+
+pub(crate) use errors::{catch_panic, panic_to_fault};
+pub use execute::reader::SqliteReader;
+pub(crate) use execute::reader::check_copy_integrity;
+#[cfg(test)]
+pub(crate) use execute::statement::PANIC_SQL;
+pub(crate) use execute::watchdog::start as prepare_watchdog;
+pub use files::adopt::{AdoptError, adopt};
+pub(crate) use files::adopt::{check_adopted, write_position};
+pub(crate) use files::open::{checkpoint_all, io_fault};
+pub use files::pinned::PinnedFile;
+pub use files::snapshot::{SnapshotProgress, snapshot_to, snapshot_unsynced};
+pub use files::sync::Syncer;
+pub(crate) use files::sync::truncate_wal;
+pub(crate) use files::temp::ensure as ensure_temp_dir;
+pub(crate) use files::user_rows::user_content;
+pub use files::view::{HashTask, ReadView};
+
+/// The engine's transaction state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum EngineState {
+    Idle,
+    /// An interactive transaction is open.
+    Interactive,
+    /// A batch has been executed and awaits commit or rollback.
+    Open,
+    /// A call failed, so in-memory state may not match the file. The engine must be reopened.
+    Failed,
+}
+
+/// The writer of one copy, which is one SQLite file.
+///
+/// It has four connections: the executor runs transactions and captures their effects, the applier
+/// applies effects, one reads metadata and hashes the content, and one syncs. The applier has
+/// triggers and foreign keys off, and is separate from the executor because full-text indexes cache
+/// state per connection.
+pub struct SqliteEngine {
+    path: PathBuf,
+    executor: Executor,
+    applier: Applier,
+    viewer: Connection,
+    syncer: Syncer,
+    meta: Meta,
+    state: EngineState,
+    /// Set in [`EngineState::Interactive`].
+    interactive: Option<InteractiveState>,
+    /// Set in [`EngineState::Open`] if the applier holds the batch instead of the executor.
+    normalized: Option<Normalized>,
+    /// The executor has changed the schema since the applier last loaded it.
+    applier_stale: bool,
+    cache_share: CacheShare,
+}
+
+impl SqliteEngine {
+    /// Creates an empty copy at `path`.
+    ///
+    /// # Errors
+    /// The file, or a WAL for it, already exists; or it cannot be written.
+    pub fn create(path: &Path) -> Result<Self, Fault> {
+        files::open::create(path)?;
+        Self::open(path)
+    }
+
+    /// Opens a copy. Uncommitted changes are gone, and durable commits are present. Everything that
+    /// the copy contains is durable when this returns.
+    ///
+    /// # Errors
+    /// The file is missing, is not a copy, is corrupt, or cannot be written.
+    pub fn open(path: &Path) -> Result<Self, Fault> {
+        let cache_share = CacheShare::new();
+        let first = files::open::connect_unconfigured(path, ConnectionRole::Applier)?;
+        files::wal::rewrite(&first, path)?;
+        let conn = files::open::connect(path, ConnectionRole::Applier)?;
+        let meta = files::open::check(&conn)?;
+        Ok(Self {
+            path: path.to_owned(),
+            executor: Executor::open(path, meta.foreign_keys)?,
+            applier: Applier::new(conn),
+            viewer: files::open::connect(path, ConnectionRole::Reader)?,
+            syncer: Syncer::open(path)?,
+            meta,
+            state: EngineState::Idle,
+            interactive: None,
+            normalized: None,
+            applier_stale: false,
+            cache_share,
+        })
+    }
+
+    /// Reopens a copy after a disk error, while readers may still have it open.
+    ///
+    /// # Errors
+    /// As for [`SqliteEngine::open`]. Also fails while readers have the copy open, if checkpointed
+    /// pages may not have reached the disk.
+    pub fn open_after_fault(path: &Path) -> Result<Self, Fault> {
+        if files::wal::has_partial_checkpoint(path)? {
+            return Err(Fault::Io(format!(
+                "{}: checkpointed pages may not have reached the disk; the copy will be reopened \
+                 once all readers have closed it",
+                path.display()
+            )));
+        }
+        Self::open(path)
+    }
+
+    /// The path of the database file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Interrupts running statements once `closing` is set. Also interrupts applying, which can be
+    /// slow when an entry builds an index.
+    ///
+    /// # Errors
+    /// A [`Fault`].
+    pub fn interrupt_on(&mut self, closing: Arc<AtomicBool>) -> Result<(), Fault> {
+        self.executor.watch.interrupt_on(Arc::clone(&closing));
+        self.applier.interrupt_on(closing).map_err(|error| fault(&error))
+    }
+
+    /// Opens a new reader for this copy.
+    ///
+    /// # Errors
+    /// The file cannot be opened.
+    pub fn reader(&self) -> Result<SqliteReader, Fault> {
+        SqliteReader::open(&self.path)
+    }
+
+    /// Releases the page caches (at most about 70 MB) and truncates the WAL. For idle copies.
+    ///
+    /// # Errors
+    /// A [`Fault`], as for [`Engine::sync`].
+    pub fn release_idle_resources(&mut self) -> Result<(), Fault> {
+        let conns: [&Connection; 3] = [&self.executor.conn, &self.applier.conn, &self.viewer];
+        for conn in conns {
+            // This call cannot fail.
+            let _ = conn.release_memory();
+        }
+        execute::watchdog::request_memory_trim();
+        if self.state != EngineState::Idle {
+            return Ok(());
+        }
+        let truncated = self.syncer.truncate_idle_wal();
+        self.fail_on_fault(truncated)
+    }
+
+    /// Whether the WAL is so large that new reads should wait until it is truncated.
+    #[must_use]
+    pub fn is_wal_oversized(&self) -> bool {
+        self.syncer.is_wal_oversized()
+    }
+
+    /// Opens a view of the committed state, which can be hashed concurrently with writes.
+    ///
+    /// # Errors
+    /// The file cannot be opened.
+    pub fn view(&self, scope: HashScope) -> Result<ReadView, Fault> {
+        ReadView::open(&self.path, scope)
+    }
+
+    /// Returns a misuse fault unless the engine is in the state `wanted`.
+    fn require_state(&self, call: &'static str, wanted: EngineState) -> Result<(), Fault> {
+        if self.state == wanted {
+            return Ok(());
+        }
+        let state = match self.state {
+            EngineState::Idle => "no transaction is open",
+            EngineState::Interactive => "an interactive transaction is open",
+            EngineState::Open => "a batch is open",
+            EngineState::Failed => "the engine has failed and must be reopened",
+        };
+        Err(Fault::Misuse { call, state })
+    }
+
+    /// Returns `result`. On a fault, also rolls back and marks the engine as failed.
+    fn fail_on_fault<T>(&mut self, result: Result<T, Fault>) -> Result<T, Fault> {
+        if result.is_err() {
+            // Report the original fault. Reopening rolls back anything that fails here.
+            let _ = self.executor.rollback();
+            let _ = self.applier.rollback();
+            self.state = EngineState::Failed;
+            self.interactive = None;
+        }
+        result
+    }
+
+    fn commit_at(&mut self, at: Position, notes: &[MetadataRecord]) -> Result<(), Fault> {
+        if let Some(Normalized { meta, applied }) = self.normalized.take() {
+            let meta = Meta { at, ..meta };
+            self.applier.commit(&meta, notes)?;
+            return self.after_apply(meta, &applied);
+        }
+        let meta = Meta { at, foreign_keys: self.executor.foreign_keys };
+        write_meta(&self.executor.conn, &meta)
+            .and_then(|()| write_notes(&self.executor.conn, notes))
+            .and_then(|()| self.executor.run_internal(COMMIT))
+            .map_err(|error| self.commit_fault(&error))?;
+        self.meta = meta;
+        self.applier_stale |= std::mem::take(&mut self.executor.schema_changed);
+        Ok(())
+    }
+
+    fn commit_fault(&self, error: &rusqlite::Error) -> Fault {
+        match self.executor.capture().stray() {
+            Some(table) => Fault::Io(format!(
+                "commit refused: table {table} was changed after the effects were captured"
+            )),
+            None => fault(error),
+        }
+    }
+
+    fn apply_new_entries(
+        &mut self,
+        entries: &[Effect],
+        notes: &[MetadataRecord],
+    ) -> Result<(), Fault> {
+        let mut last = self.meta.at;
+        let mut new_entries = Vec::with_capacity(entries.len());
+        for entry in entries {
+            if entry.at.index <= last.index {
+                continue;
+            }
+            last = entry.at;
+            new_entries.push(entry);
+        }
+        if new_entries.is_empty() {
+            return Ok(());
+        }
+        let mut meta = self.meta;
+        let applied = self.applier.apply(&new_entries, notes, &mut meta)?;
+        self.after_apply(meta, &applied)
+    }
+
+    /// Reloads the applier's schema if the executor has changed it.
+    fn refresh_applier(&mut self) -> Result<(), Fault> {
+        if std::mem::take(&mut self.applier_stale) {
+            self.applier.read_schema().map_err(|error| fault(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Brings the executor up to date after the applier has committed.
+    fn after_apply(&mut self, meta: Meta, applied: &ApplySummary) -> Result<(), Fault> {
+        self.executor.stale = true;
+        if applied.schema_changed {
+            self.executor.forget_schema();
+        }
+        if meta.foreign_keys != self.meta.foreign_keys {
+            self.executor.set_foreign_keys(meta.foreign_keys).map_err(|error| fault(&error))?;
+        }
+        self.meta = meta;
+        Ok(())
+    }
+}
+
+impl Engine for SqliteEngine {
+    fn position(&self) -> Position {
+        self.meta.at
+    }
+
+    fn metadata(&mut self) -> Result<Vec<MetadataRecord>, Fault> {
+        if self.state == EngineState::Failed {
+            self.require_state("notes", EngineState::Idle)?;
+        }
+        read_notes(&self.viewer).map_err(|error| fault(&error))
+    }
+
+    fn execute(
+        &mut self,
+        batch: &[Transaction],
+        limits: &SqlLimits,
+    ) -> Result<ExecuteResult, Fault> {
+        self.require_state("execute", EngineState::Idle)?;
+        let result =
+            self.executor.execute_batch(batch, limits).and_then(|done| self.normalize(done, batch));
+        let batch = self.fail_on_fault(result)?;
+        if !batch.effects.is_empty() {
+            self.state = EngineState::Open;
+        }
+        Ok(ExecuteResult { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })
+    }
+
+    fn begin(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
+        self.require_state("begin", EngineState::Idle)?;
+        let result = self.executor.begin_interactive(limits);
+        self.interactive = Some(self.fail_on_fault(result)?);
+        self.state = EngineState::Interactive;
+        Ok(())
+    }
+
+    fn step(&mut self, statements: &Transaction) -> Result<StepResult, Fault> {
+        self.require_state("step", EngineState::Interactive)?;
+        let Some(mut interactive) = self.interactive.take() else {
+            unreachable!("the interactive state is set while a transaction is open");
+        };
+        let result = self.executor.step(&mut interactive, statements);
+        let stepped = self.fail_on_fault(result)?;
+        if stepped.lost {
+            let forgotten = self.executor.forget_batch(self.meta.foreign_keys);
+            self.fail_on_fault(forgotten)?;
+            self.state = EngineState::Idle;
+        } else {
+            self.interactive = Some(interactive);
+        }
+        Ok(stepped)
+    }
+
+    fn finish(&mut self) -> Result<ExecuteResult, Fault> {
+        self.require_state("finish", EngineState::Interactive)?;
+        let Some(interactive) = self.interactive.take() else {
+            unreachable!("the interactive state is set while a transaction is open");
+        };
+        let result = self.executor.finish(interactive, self.meta.foreign_keys);
+        let result = result.and_then(|done| self.normalize(done, &[]));
+        let batch = self.fail_on_fault(result)?;
+        self.state = if batch.effects.is_empty() { EngineState::Idle } else { EngineState::Open };
+        Ok(ExecuteResult { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })
+    }
+
+    fn commit(&mut self, at: Position, notes: &[MetadataRecord]) -> Result<(), Fault> {
+        self.require_state("commit", EngineState::Open)?;
+        if at.index <= self.meta.at.index {
+            return Err(Fault::Misuse {
+                call: "commit",
+                state: "the copy is already at or past that position",
+            });
+        }
+        let result = self.commit_at(at, notes);
+        self.fail_on_fault(result)?;
+        self.state = EngineState::Idle;
+        Ok(())
+    }
+
+    fn rollback(&mut self) -> Result<(), Fault> {
+        if !matches!(self.state, EngineState::Open | EngineState::Interactive) {
+            return self.require_state("rollback", EngineState::Idle);
+        }
+        self.interactive = None;
+        let result = match self.normalized.take() {
+            Some(_) => self.applier.rollback(),
+            None => self
+                .executor
+                .rollback()
+                .and_then(|()| self.executor.forget_batch(self.meta.foreign_keys)),
+        };
+        self.fail_on_fault(result)?;
+        self.state = EngineState::Idle;
+        Ok(())
+    }
+
+    fn apply(&mut self, entries: &[Effect], notes: &[MetadataRecord]) -> Result<(), Fault> {
+        self.require_state("apply", EngineState::Idle)?;
+        let result = self.refresh_applier().and_then(|()| self.apply_new_entries(entries, notes));
+        self.fail_on_fault(result)
+    }
+
+    fn sync(&mut self) -> Result<Position, Fault> {
+        if self.state == EngineState::Failed {
+            return self.require_state("sync", EngineState::Idle).map(|()| self.meta.at);
+        }
+        let mut result = self.syncer.sync();
+        if result.is_ok() && self.state == EngineState::Idle {
+            let conns = [&self.executor.conn, &self.applier.conn];
+            let adjusted = self.cache_share.adjust(conns).map_err(|error| fault(&error));
+            result = self.syncer.bound_wal().and(adjusted).and(result);
+        }
+        self.fail_on_fault(result)
+    }
+
+    fn content_hash(&mut self) -> Result<ContentHash, Fault> {
+        if self.state == EngineState::Failed {
+            self.require_state("content_hash", EngineState::Idle)?;
+        }
+        replicate::hash::content(&self.viewer)
+    }
+}
+
+/// The version of the linked SQLite library.
+#[must_use]
+pub fn sqlite_version() -> quorate_core::SqliteVersion {
+    quorate_core::SqliteVersion(rusqlite::version_number().unsigned_abs())
+}

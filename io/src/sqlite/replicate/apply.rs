@@ -1,0 +1,533 @@
+//! Applies effects: repeats the owner's row changes, in the same order.
+//!
+//! Triggers, foreign keys and CHECK constraints are disabled, because the owner has already
+//! evaluated them. A row that is missing, already exists or has unexpected values means that the
+//! copies have diverged, and stops the copy.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quorate_core::engine::{Effect, Fault, MetadataRecord, SqlErrorKind};
+use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::{Connection, Error};
+
+use super::catalog::RELOAD;
+use super::effects::{DecodeError, Decoder, RowKey, Segment, Statistics};
+use super::schema::STATISTICS;
+use super::tables::{TableError, TableInfo, quoted};
+use super::{effects, sequences};
+use crate::sqlite::errors::{ExecError, apply_fault, exec_error, fault, refusal};
+use crate::sqlite::execute::watch::STEPS;
+use crate::sqlite::files::open::{
+    BEGIN_WRITING, COMMIT, Meta, ROLLBACK, run, write_meta, write_notes,
+};
+
+/// Lists the tables with a foreign key whose child or parent column is generated.
+const CHILDREN_OF_GENERATED_KEYS: &str = r#"
+    SELECT DISTINCT t.name FROM sqlite_schema t, pragma_foreign_key_list(t.name) k
+    WHERE t.type = 'table' AND (
+        k."from" IN (SELECT name FROM pragma_table_xinfo(t.name) WHERE hidden > 1)
+        OR k."to" COLLATE NOCASE IN (SELECT name FROM pragma_table_xinfo(k."table") WHERE hidden > 1))"#;
+
+/// The connection that applies effects, and its cached table information.
+pub(crate) struct Applier {
+    pub(crate) conn: Connection,
+    tables: HashMap<Box<str>, Arc<TargetTable>>,
+    /// Cached result of [`CHILDREN_OF_GENERATED_KEYS`].
+    children_of_generated_keys: Option<Vec<String>>,
+}
+
+/// How the checksums of STORED generated values are handled while one entry is applied.
+enum StoredChecksums {
+    /// The entry has none: it needs none, or an earlier release wrote it.
+    Absent,
+    /// The owner's checksums that have not been compared yet.
+    Expected(std::vec::IntoIter<u32>),
+    /// This copy is the owner and collects them.
+    Recorded(Vec<u32>),
+}
+
+impl StoredChecksums {
+    /// Takes the next row's checksum. Returns false if it differs from the owner's.
+    fn accept(&mut self, checksum: u32) -> bool {
+        match self {
+            Self::Absent => true,
+            Self::Expected(expected) => expected.next() == Some(checksum),
+            Self::Recorded(recorded) => {
+                recorded.push(checksum);
+                true
+            }
+        }
+    }
+}
+
+/// A table with the SQL text of the statements that modify it.
+struct TargetTable {
+    table: TableInfo,
+    insert: String,
+    delete: String,
+    select: String,
+}
+
+/// Why an entry cannot be applied.
+enum ApplyError {
+    /// The entry conflicts with the copy's content.
+    Conflict(String),
+    /// The entry cannot be decoded.
+    Unreadable(DecodeError),
+    /// SQLite returned an error.
+    Sql(Error),
+}
+
+impl From<Error> for ApplyError {
+    fn from(error: Error) -> Self {
+        Self::Sql(error)
+    }
+}
+
+impl From<DecodeError> for ApplyError {
+    fn from(unreadable: DecodeError) -> Self {
+        Self::Unreadable(unreadable)
+    }
+}
+
+/// What applied entries changed besides rows.
+#[derive(Default)]
+pub(crate) struct ApplySummary {
+    /// The schema may have changed.
+    pub(crate) schema_changed: bool,
+}
+
+impl Applier {
+    pub(crate) fn new(conn: Connection) -> Self {
+        Self { conn, tables: HashMap::new(), children_of_generated_keys: None }
+    }
+
+    /// Interrupts and rolls back any apply once `closing` is set. The entries remain in the log.
+    pub(crate) fn interrupt_on(&mut self, closing: Arc<AtomicBool>) -> rusqlite::Result<()> {
+        self.conn.progress_handler(STEPS, Some(move || closing.load(Ordering::Relaxed)))
+    }
+
+    /// Simulates a full disk.
+    #[cfg(test)]
+    pub(crate) fn limit_pages(&self, pages: u32) {
+        let sql = format!("PRAGMA max_page_count = {pages}");
+        self.conn.query_row(&sql, [], |_| Ok(())).expect("the pragma returns a row");
+    }
+
+    /// Drops everything that was cached from the schema.
+    fn forget_schema(&mut self) {
+        self.tables.clear();
+        self.children_of_generated_keys = None;
+        self.conn.flush_prepared_statement_cache();
+    }
+
+    /// Reloads the schema after another connection changed it. SQLite reloads only when a statement
+    /// runs, and a DDL statement could fail before that, while being compiled against the old
+    /// schema.
+    pub(crate) fn read_schema(&mut self) -> rusqlite::Result<()> {
+        self.forget_schema();
+        self.conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))
+    }
+
+    /// Applies the entries, `notes` and `meta` in one transaction.
+    ///
+    /// # Errors
+    /// No entry was applied, unless the commit itself failed, in which case all may have been.
+    pub(crate) fn apply(
+        &mut self,
+        entries: &[&Effect],
+        notes: &[MetadataRecord],
+        meta: &mut Meta,
+    ) -> Result<ApplySummary, Fault> {
+        run(&self.conn, BEGIN_WRITING).map_err(|error| fault(&error))?;
+        let mut applied = ApplySummary::default();
+        let result = entries
+            .iter()
+            .try_for_each(|entry| self.apply_entry(entry, meta, &mut applied))
+            .and_then(|()| self.commit(meta, notes));
+        if result.is_err() && !self.conn.is_autocommit() {
+            // Report only the first error. Closing the connection also rolls back.
+            let _ = run(&self.conn, ROLLBACK);
+        }
+        result.map(|()| applied)
+    }
+
+    /// Applies the owner's own effects and adds the checksums of stored values to them. The
+    /// transaction stays open, even after an error, until [`Self::commit`] or [`Self::rollback`].
+    pub(crate) fn stage(
+        &mut self,
+        effects: &mut Vec<u8>,
+        meta: &mut Meta,
+    ) -> Result<ApplySummary, ExecError> {
+        run(&self.conn, BEGIN_WRITING).map_err(|error| fault(&error))?;
+        let (mut applied, mut stored) =
+            (ApplySummary::default(), StoredChecksums::Recorded(Vec::new()));
+        // Generated values may differ from the ones that the executor checked.
+        let violations = self.generated_key_violations(meta).map_err(|error| exec_error(&error))?;
+        self.ignore_checks(false)?;
+        let result = self.apply_segments(effects, meta, &mut applied, &mut stored);
+        self.ignore_checks(true)?;
+        result.map_err(|failure| match failure {
+            ApplyError::Sql(error) => exec_error(&error),
+            ApplyError::Conflict(reason) => refusal(SqlErrorKind::Engine, reason),
+            ApplyError::Unreadable(DecodeError(reason)) => refusal(SqlErrorKind::Engine, reason),
+        })?;
+        if self.generated_key_violations(meta).map_err(|error| exec_error(&error))? > violations {
+            let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
+            let message = Some("FOREIGN KEY constraint failed".to_owned());
+            return Err(exec_error(&Error::SqliteFailure(code, message)));
+        }
+        if let StoredChecksums::Recorded(checksums) = stored {
+            effects::prepend_stored_checksums(effects, &checksums);
+        }
+        Ok(applied)
+    }
+
+    /// Counts the violations in tables whose foreign keys involve generated columns. Enforcing the
+    /// keys while applying instead would run their actions a second time.
+    fn generated_key_violations(&mut self, meta: &Meta) -> rusqlite::Result<i64> {
+        if !meta.foreign_keys {
+            return Ok(0);
+        }
+        if self.children_of_generated_keys.is_none() {
+            let mut query = self.conn.prepare(CHILDREN_OF_GENERATED_KEYS)?;
+            let names = query.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+            self.children_of_generated_keys = Some(names);
+        }
+        let count = "SELECT count(*) FROM pragma_foreign_key_check(?)";
+        let tables = self.children_of_generated_keys.iter().flatten();
+        tables.map(|name| self.conn.query_row(count, [name], |row| row.get::<_, i64>(0))).sum()
+    }
+
+    fn ignore_checks(&self, ignore: bool) -> Result<(), Fault> {
+        self.conn
+            .pragma_update(None, "ignore_check_constraints", ignore)
+            .map_err(|error| fault(&error))
+    }
+
+    /// Commits the open transaction together with `meta` and `notes`.
+    pub(crate) fn commit(&self, meta: &Meta, notes: &[MetadataRecord]) -> Result<(), Fault> {
+        write_meta(&self.conn, meta)
+            .and_then(|()| write_notes(&self.conn, notes))
+            .and_then(|()| run(&self.conn, COMMIT))
+            .map_err(|error| fault(&error))
+    }
+
+    /// Rolls back the open transaction, if any, and forgets its schema changes.
+    pub(crate) fn rollback(&mut self) -> Result<(), Fault> {
+        if !self.conn.is_autocommit() {
+            run(&self.conn, ROLLBACK).map_err(|error| fault(&error))?;
+        }
+        self.forget_schema();
+        self.conn.execute_batch(RELOAD).map_err(|error| fault(&error))
+    }
+
+    fn apply_entry(
+        &mut self,
+        entry: &Effect,
+        meta: &mut Meta,
+        applied: &mut ApplySummary,
+    ) -> Result<(), Fault> {
+        let at = entry.at;
+        if !entry.effects.is_empty() {
+            let result =
+                self.apply_segments(&entry.effects, meta, applied, &mut StoredChecksums::Absent);
+            result.map_err(|failure| match failure {
+                ApplyError::Conflict(reason) => Fault::Conflict { at, reason },
+                ApplyError::Unreadable(DecodeError(reason)) => {
+                    Fault::Unreadable { at, reason: reason.into() }
+                }
+                ApplyError::Sql(error) => apply_fault(&error, at),
+            })?;
+        }
+        meta.at = at;
+        Ok(())
+    }
+
+    fn apply_segments(
+        &mut self,
+        bytes: &[u8],
+        meta: &mut Meta,
+        applied: &mut ApplySummary,
+        stored: &mut StoredChecksums,
+    ) -> Result<(), ApplyError> {
+        let mut decoder = Decoder::new(bytes)?;
+        let mut targets: Vec<Arc<TargetTable>> = Vec::new();
+        while let Some(segment) = decoder.next()? {
+            match segment {
+                Segment::Table { name, columns, key_columns } => {
+                    targets.push(self.target(name, columns, key_columns)?);
+                }
+                Segment::Insert { table, rowid, values } => {
+                    self.insert(target(&targets, table)?, rowid, &values)?;
+                }
+                Segment::Delete { table, key, check } => {
+                    let target = target(&targets, table)?;
+                    self.verify_row(target, &key, check, stored)?;
+                    self.delete(target, &key)?;
+                }
+                Segment::Update { table, key, check, rowid, values } => {
+                    let target = target(&targets, table)?;
+                    self.verify_row(target, &key, check, stored)?;
+                    self.update(target, &key, rowid, &values)?;
+                }
+                Segment::Script(sql) => {
+                    targets.clear();
+                    self.forget_schema();
+                    self.conn.execute_batch(sql)?;
+                    applied.schema_changed = true;
+                }
+                Segment::Sequences { all, names } => {
+                    sequences::apply(&self.conn, all, &names)?;
+                }
+                Segment::StoredChecksums(checksums) => {
+                    *stored = StoredChecksums::Expected(checksums.into_iter());
+                }
+                Segment::ForeignKeys(on) => meta.foreign_keys = on,
+                Segment::Statistics(tables) => {
+                    self.apply_statistics(&tables)?;
+                    applied.schema_changed = true;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn target(
+        &mut self,
+        name: &str,
+        columns: usize,
+        key_columns: usize,
+    ) -> Result<Arc<TargetTable>, ApplyError> {
+        let target = match self.tables.get(name) {
+            Some(target) => Arc::clone(target),
+            None => {
+                let target = Arc::new(TargetTable::load(&self.conn, name)?);
+                self.tables.insert(name.into(), Arc::clone(&target));
+                target
+            }
+        };
+        let table = &target.table;
+        if table.columns.len() != columns || table.key.len() != key_columns {
+            return Err(ApplyError::Conflict(format!(
+                "table {name} has {} columns and {} key columns, but the owner's had {columns} \
+                 and {key_columns}",
+                table.columns.len(),
+                table.key.len()
+            )));
+        }
+        Ok(target)
+    }
+
+    fn insert(
+        &self,
+        target: &TargetTable,
+        rowid: Option<i64>,
+        values: &[ValueRef<'_>],
+    ) -> Result<(), ApplyError> {
+        let mut statement = self.conn.prepare_cached(&target.insert)?;
+        let mut number = 1;
+        if let Some(rowid) = rowid {
+            statement.raw_bind_parameter(number, rowid)?;
+            number += 1;
+        }
+        for value in values {
+            statement.raw_bind_parameter(number, ToSqlOutput::Borrowed(*value))?;
+            number += 1;
+        }
+        statement.raw_execute()?;
+        Ok(())
+    }
+
+    fn delete(&self, target: &TargetTable, key: &RowKey<'_>) -> Result<(), ApplyError> {
+        let mut statement = self.conn.prepare_cached(&target.delete)?;
+        bind_key(&mut statement, 1, key)?;
+        one_row(statement.raw_execute()?, target, key)
+    }
+
+    fn update(
+        &self,
+        target: &TargetTable,
+        key: &RowKey<'_>,
+        rowid: Option<i64>,
+        values: &[(usize, ValueRef<'_>)],
+    ) -> Result<(), ApplyError> {
+        let mut statement = self.conn.prepare_cached(&target.update(rowid.is_some(), values))?;
+        let mut number = 1;
+        if let Some(rowid) = rowid {
+            statement.raw_bind_parameter(number, rowid)?;
+            number += 1;
+        }
+        for (_, value) in values {
+            statement.raw_bind_parameter(number, ToSqlOutput::Borrowed(*value))?;
+            number += 1;
+        }
+        bind_key(&mut statement, number, key)?;
+        one_row(statement.raw_execute()?, target, key)
+    }
+
+    /// Checks that the row has the values that it had on the owner.
+    fn verify_row(
+        &self,
+        target: &TargetTable,
+        key: &RowKey<'_>,
+        check: u32,
+        stored: &mut StoredChecksums,
+    ) -> Result<(), ApplyError> {
+        let mut statement = self.conn.prepare_cached(&target.select)?;
+        bind_key(&mut statement, 1, key)?;
+        let mut rows = statement.raw_query();
+        let Some(row) = rows.next()? else { return Err(missing_row(target, key)) };
+        let first = usize::from(target.table.rowid.is_some());
+        let mut bytes = Vec::with_capacity(64);
+        let mut checksum = |first: usize, count: usize| -> rusqlite::Result<u32> {
+            bytes.clear();
+            for column in first..first + count {
+                effects::put_check_value(&mut bytes, row.get_ref(column)?);
+            }
+            Ok(crc32c::crc32c(&bytes))
+        };
+        let (carried, generated) = (target.table.columns.len(), target.table.stored.len());
+        if checksum(first, carried)? == check
+            && (generated == 0 || stored.accept(checksum(first + carried, generated)?))
+        {
+            Ok(())
+        } else {
+            Err(ApplyError::Conflict(format!(
+                "the row of table {} with {} has different values than on the owner",
+                target.table.name,
+                describe_key(key)
+            )))
+        }
+    }
+
+    fn apply_statistics(&mut self, tables: &[Statistics<'_>]) -> Result<(), ApplyError> {
+        self.forget_schema();
+        // Creates the statistics tables if they are missing. The rows it inserts are deleted below.
+        self.conn.execute_batch("ANALYZE _quorate_meta")?;
+        for Statistics { table, rows } in tables {
+            if !STATISTICS.contains(table) {
+                return Err(ApplyError::Conflict(format!("{table} is not a statistics table")));
+            }
+            self.conn.execute(&format!("DELETE FROM main.{}", quoted(table)), [])?;
+            let loaded = TargetTable::load(&self.conn, table)?;
+            for (rowid, values) in rows {
+                if values.len() != loaded.table.columns.len() {
+                    return Err(ApplyError::Conflict(format!(
+                        "{table} has different columns than on the owner"
+                    )));
+                }
+                self.insert(&loaded, Some(*rowid), values)?;
+            }
+        }
+        self.conn.execute_batch("ANALYZE sqlite_schema")?;
+        // ANALYZE creates every statistics table that this SQLite build supports. The owner's file
+        // may lack some, for example if another build analyzed it.
+        for table in STATISTICS.iter().filter(|table| tables.iter().all(|of| of.table != **table)) {
+            self.conn.execute_batch(&format!("DROP TABLE IF EXISTS main.{table}"))?;
+        }
+        Ok(())
+    }
+}
+
+impl TargetTable {
+    fn load(conn: &Connection, name: &str) -> Result<Self, ApplyError> {
+        let table = TableInfo::load(conn, name).map_err(|error| match error {
+            TableError::Sql(Error::QueryReturnedNoRows) => {
+                ApplyError::Conflict(format!("table {name} does not exist"))
+            }
+            TableError::Sql(error) => ApplyError::Sql(error),
+            TableError::Unsupported(reason) => ApplyError::Conflict(reason),
+        })?;
+        let target = quoted(&table.name);
+        let mut names: Vec<&str> = Vec::with_capacity(table.columns.len() + 1);
+        names.extend(table.rowid.as_deref());
+        names.extend(table.columns.iter().map(|column| column.name.as_str()));
+        let places = vec!["?"; names.len()].join(", ");
+        let row = table.row_condition(1);
+        Ok(Self {
+            insert: format!(
+                "INSERT OR ABORT INTO main.{target}({}) VALUES({places})",
+                names.join(", ")
+            ),
+            delete: format!("DELETE FROM main.{target} WHERE {row}"),
+            select: format!("{} WHERE {row}", table.select()),
+            table,
+        })
+    }
+
+    fn update(&self, rowid: bool, values: &[(usize, ValueRef<'_>)]) -> String {
+        let mut sets = Vec::with_capacity(values.len() + 1);
+        if rowid && let Some(name) = &self.table.rowid {
+            sets.push(format!("{name} = ?"));
+        }
+        for (column, _) in values {
+            sets.push(format!("{} = ?", self.table.columns[*column].name));
+        }
+        let row = self.table.row_condition(sets.len() + 1);
+        format!(
+            "UPDATE OR ABORT main.{} SET {} WHERE {row}",
+            quoted(&self.table.name),
+            sets.join(", ")
+        )
+    }
+}
+
+fn target(targets: &[Arc<TargetTable>], number: usize) -> Result<&TargetTable, ApplyError> {
+    targets
+        .get(number)
+        .map(Arc::as_ref)
+        .ok_or(ApplyError::Unreadable(DecodeError("a row refers to an undeclared table")))
+}
+
+fn bind_key(
+    statement: &mut rusqlite::Statement<'_>,
+    first: usize,
+    key: &RowKey<'_>,
+) -> rusqlite::Result<()> {
+    match key {
+        RowKey::Rowid(rowid) => statement.raw_bind_parameter(first, rowid),
+        RowKey::Columns(values) => values.iter().enumerate().try_for_each(|(nth, value)| {
+            statement.raw_bind_parameter(first + nth, ToSqlOutput::Borrowed(*value))
+        }),
+    }
+}
+
+fn one_row(changed: usize, target: &TargetTable, key: &RowKey<'_>) -> Result<(), ApplyError> {
+    if changed == 1 { Ok(()) } else { Err(missing_row(target, key)) }
+}
+
+fn missing_row(target: &TargetTable, key: &RowKey<'_>) -> ApplyError {
+    ApplyError::Conflict(format!(
+        "table {} has no row with {}",
+        target.table.name,
+        describe_key(key)
+    ))
+}
+
+/// Formats a key for an error message, truncated to 100 characters.
+fn describe_key(key: &RowKey<'_>) -> String {
+    let text = match key {
+        RowKey::Rowid(rowid) => return format!("rowid {rowid}"),
+        RowKey::Columns(values) => {
+            let values: Vec<String> = values.iter().map(describe_value).collect();
+            format!("key ({})", values.join(", "))
+        }
+    };
+    match text.char_indices().nth(100) {
+        Some((at, _)) => format!("{}…", &text[..at]),
+        None => text,
+    }
+}
+
+fn describe_value(value: &ValueRef<'_>) -> String {
+    match value {
+        ValueRef::Null => "NULL".into(),
+        ValueRef::Integer(integer) => integer.to_string(),
+        ValueRef::Real(real) => real.to_string(),
+        ValueRef::Text(text) => format!("{:?}", String::from_utf8_lossy(text)),
+        ValueRef::Blob(blob) => format!("a BLOB of {} bytes", blob.len()),
+    }
+}

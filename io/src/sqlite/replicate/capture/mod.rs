@@ -1,0 +1,482 @@
+//! Change capture: records the row changes of a batch as effects while it runs.
+//!
+//! Every row change passes through [`Capture::on_row_change`] in order, whether it comes from the statement,
+//! a trigger, a cascade, REPLACE or a virtual table's shadow tables. [`Capture::begin_transaction`] and
+//! [`Capture::rollback_to`] mirror SQLite's savepoints and discard changes that were rolled back. A
+//! change that arrives while capture is off makes the commit fail, because it would not be
+//! replicated.
+
+mod row;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, OptionalExtension as _};
+
+use super::effects;
+use super::effects::RowKey;
+use super::tables::{TableError, TableInfo, quoted};
+use crate::sqlite::execute::watch::StatementWatch;
+use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
+use row::{
+    encoded, old_value, put_delete, put_insert, put_update, replaces_stale_value, stored_checksum,
+};
+
+/// Which row changes are recorded.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum CaptureMode {
+    /// No change is expected. Any change is a stray and fails the commit.
+    Off,
+    /// Every change is recorded.
+    All,
+    /// Changes are ignored, for example because followers reproduce them by running the statement.
+    Ignore,
+    /// These tables are being dropped: the one that the statement names, then its shadow tables.
+    /// Changes to them are ignored, and a change to any other user table fails the statement.
+    Dropping(Vec<String>),
+}
+
+/// A savepoint in the captured effects.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct CaptureMark {
+    length: usize,
+    declared: usize,
+    generation: usize,
+    stored_checksums: usize,
+    needs_normalizing: bool,
+}
+
+/// Why the captured effects are invalid.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum CaptureError {
+    /// SQLite ran out of memory while reading a value.
+    Memory,
+    /// The table cannot be replicated, or its schema cannot be read.
+    Table(String),
+}
+
+/// A row whose BLOB is being written in place, as full-text indexes do. Only its old content is
+/// known.
+struct BlobWrite {
+    table: Arc<TableInfo>,
+    rowid: i64,
+    /// The old values, encoded as in effects.
+    old: Vec<Vec<u8>>,
+    check: u32,
+}
+
+/// The effects of the batch that is being executed.
+pub(crate) struct Capture {
+    pub(crate) mode: CaptureMode,
+    bytes: Vec<u8>,
+    /// Bytes that were counted but discarded because the size limit was exceeded.
+    skipped: usize,
+    watch: Arc<StatementWatch>,
+    limit: usize,
+    /// The offset in `bytes` at which the current transaction starts.
+    transaction_start: usize,
+    tables: HashMap<Box<str>, Arc<TableInfo>>,
+    /// The tables declared since the last script, in order of their numbers.
+    declared: Vec<Box<str>>,
+    /// The number of scripts so far. Each script invalidates earlier table numbers.
+    generation: usize,
+    capture_error: Option<CaptureError>,
+    stray: Option<String>,
+    blob_write: Option<BlobWrite>,
+    inserted: bool,
+    /// The tables whose `…_data` shadow table the current transaction wrote. Full-text indexes
+    /// store their segments there.
+    indexes: Vec<String>,
+    scratch: Vec<u8>,
+    /// See [`effects::Segment::StoredChecksums`].
+    stored_checksums: Vec<u32>,
+    /// Length of `stored_checksums` when the current transaction began.
+    checksums_begin: usize,
+    needs_normalizing: bool,
+}
+
+impl Capture {
+    pub(crate) fn new(watch: Arc<StatementWatch>) -> Self {
+        Self {
+            watch,
+            mode: CaptureMode::Off,
+            bytes: Vec::new(),
+            skipped: 0,
+            limit: 0,
+            transaction_start: 0,
+            tables: HashMap::new(),
+            declared: Vec::new(),
+            generation: 0,
+            capture_error: None,
+            stray: None,
+            blob_write: None,
+            inserted: false,
+            indexes: Vec::new(),
+            scratch: Vec::new(),
+            stored_checksums: Vec::new(),
+            checksums_begin: 0,
+            needs_normalizing: false,
+        }
+    }
+
+    /// Starts a batch whose effects may take at most `limit` bytes.
+    pub(crate) fn start(&mut self, limit: usize) {
+        self.bytes.clear();
+        self.bytes.push(effects::VERSION);
+        self.skipped = 0;
+        self.limit = limit;
+        self.transaction_start = self.bytes.len();
+        self.declared.clear();
+        self.generation = 0;
+        self.stored_checksums.clear();
+        self.checksums_begin = 0;
+        self.needs_normalizing = false;
+        self.capture_error = None;
+        self.blob_write = None;
+        self.indexes.clear();
+        self.mode = CaptureMode::Off;
+    }
+
+    /// Whether nothing was captured in this batch.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.bytes.len() <= 1 && self.skipped == 0
+    }
+
+    /// Takes the captured effects. The next batch starts with a new buffer.
+    pub(crate) fn take(&mut self) -> Vec<u8> {
+        self.declared.clear();
+        let capacity = self.bytes.len().min(64 * 1024);
+        let mut bytes = std::mem::replace(&mut self.bytes, Vec::with_capacity(capacity));
+        if !self.needs_normalizing {
+            effects::prepend_stored_checksums(&mut bytes, &self.stored_checksums);
+        }
+        bytes
+    }
+
+    /// Whether applying the batch's effects may give other generated values or index entries than
+    /// executing it did. If so, [`super::normalize`] computes the checksums of stored values.
+    pub(crate) fn needs_normalizing(&self) -> bool {
+        self.needs_normalizing
+    }
+
+    /// Starts a transaction and returns the savepoint that precedes it.
+    pub(crate) fn begin_transaction(&mut self) -> CaptureMark {
+        self.transaction_start = self.bytes.len();
+        self.checksums_begin = self.stored_checksums.len();
+        self.indexes.clear();
+        self.current_mark()
+    }
+
+    /// A savepoint at the current end of the effects.
+    pub(crate) fn current_mark(&self) -> CaptureMark {
+        CaptureMark {
+            length: self.bytes.len(),
+            declared: self.declared.len(),
+            generation: self.generation,
+            stored_checksums: self.stored_checksums.len(),
+            needs_normalizing: self.needs_normalizing,
+        }
+    }
+
+    /// Discards everything captured after `mark`.
+    pub(crate) fn rollback_to(&mut self, mark: CaptureMark) {
+        self.bytes.truncate(mark.length);
+        self.stored_checksums.truncate(mark.stored_checksums);
+        self.needs_normalizing = mark.needs_normalizing;
+        self.skipped = 0;
+        self.capture_error = None;
+        self.blob_write = None;
+        if self.generation == mark.generation {
+            self.declared.truncate(mark.declared);
+        } else {
+            // A discarded script had reset the table numbers. Later declarations continue the
+            // numbering in the remaining bytes, so recover it from them.
+            self.declared.clear();
+            self.generation = mark.generation;
+            self.rebuild_declared();
+        }
+    }
+
+    /// Rebuilds the list of declared tables from the captured bytes.
+    fn rebuild_declared(&mut self) {
+        let Ok(mut decoder) = effects::Decoder::new(&self.bytes) else { return };
+        let mut declared = Vec::new();
+        while let Ok(Some(segment)) = decoder.next() {
+            match segment {
+                effects::Segment::Script(_) => declared.clear(),
+                effects::Segment::Table { name, .. } => declared.push(name.into()),
+                _ => {}
+            }
+        }
+        self.declared = declared;
+    }
+
+    /// The size of the current transaction's effects, including discarded bytes.
+    pub(crate) fn transaction_bytes(&self) -> usize {
+        let checksums = self.stored_checksums.len() - self.checksums_begin;
+        self.bytes.len() - self.transaction_start
+            + self.skipped
+            + effects::stored_checksums_size(checksums)
+    }
+
+    /// Whether the batch exceeds its size limit.
+    pub(crate) fn exceeds_limit(&self) -> bool {
+        let checksums = effects::stored_checksums_size(self.stored_checksums.len());
+        self.skipped > 0 || self.bytes.len() + checksums > self.limit
+    }
+
+    /// If the current transaction alone exceeds the limit, the tables whose `…_data` it wrote.
+    pub(crate) fn oversized_fts_tables(&self) -> Vec<String> {
+        if self.transaction_bytes() > self.limit { self.indexes.clone() } else { Vec::new() }
+    }
+
+    pub(crate) fn capture_error(&self) -> Option<&CaptureError> {
+        self.capture_error.as_ref()
+    }
+
+    /// The table of a change that arrived while capture was off, if any.
+    pub(crate) fn stray(&self) -> Option<&str> {
+        self.stray.as_deref()
+    }
+
+    /// Whether a statement directly inserted a row since the last call.
+    pub(crate) fn take_inserted(&mut self) -> bool {
+        std::mem::take(&mut self.inserted)
+    }
+
+    /// Drops cached table information because the schema may have changed.
+    pub(crate) fn forget_tables(&mut self) {
+        self.tables.clear();
+    }
+
+    /// Records SQL for followers to run.
+    pub(crate) fn script(&mut self, sql: &str) {
+        self.add(|out| effects::put_script(out, sql));
+        self.declared.clear();
+        self.generation += 1;
+        self.forget_tables();
+    }
+
+    /// Records a segment other than a row change from the hook.
+    pub(crate) fn add(&mut self, put: impl FnOnce(&mut Vec<u8>)) {
+        if self.exceeds_limit() {
+            let before = self.scratch.len();
+            put(&mut self.scratch);
+            self.skipped += self.scratch.len() - before;
+            self.scratch.clear();
+        } else {
+            put(&mut self.bytes);
+        }
+    }
+
+    /// Records an insert for an existing row that the preupdate hook did not report.
+    pub(crate) fn existing_row(
+        &mut self,
+        table: &Arc<TableInfo>,
+        rowid: Option<i64>,
+        values: &[ValueRef<'_>],
+    ) {
+        let number = self.table_number(table);
+        self.add(|out| {
+            effects::put_insert(out, number, rowid);
+            values.iter().for_each(|value| effects::put_value(out, *value));
+        });
+    }
+
+    /// The preupdate hook: records a row that is about to change.
+    pub(crate) fn on_row_change(&mut self, row: &RowChange<'_>) {
+        if row.change == ChangeKind::Insert && row.is_direct() {
+            self.inserted = true;
+        }
+        match &self.mode {
+            CaptureMode::Ignore => return,
+            CaptureMode::Dropping(tables)
+                if tables.iter().any(|t| t.eq_ignore_ascii_case(row.table)) =>
+            {
+                return;
+            }
+            _ if is_excluded(row.table) => return,
+            CaptureMode::Off => {
+                self.stray = Some(row.table.to_owned());
+                return;
+            }
+            CaptureMode::Dropping(tables) if !row.table.starts_with("sqlite_") => {
+                self.capture_error.get_or_insert_with(|| cascading_drop(&tables[0], row.table));
+            }
+            CaptureMode::All | CaptureMode::Dropping(_) => {}
+        }
+        if self.capture_error.is_some() {
+            return;
+        }
+        if let Err(capture_error) = self.record_change(row) {
+            self.capture_error = Some(capture_error);
+        }
+    }
+
+    fn record_change(&mut self, row: &RowChange<'_>) -> Result<(), CaptureError> {
+        if self.blob_write.is_some() {
+            let conn = row.connection().map_err(|error| unreadable(row.table, &error))?;
+            self.record_blob_write(&conn)?;
+        }
+        let table = self.table(row)?;
+        if let Some(index) = row.table.strip_suffix("_data")
+            && !self.indexes.iter().any(|known| known == index)
+        {
+            self.indexes.push(index.to_owned());
+        }
+        if row.is_blob_write() {
+            let mut check = Vec::new();
+            let mut old = Vec::with_capacity(table.columns.len());
+            for column in &table.columns {
+                let value =
+                    old_value(row, column).map_err(|ValueUnavailable| CaptureError::Memory)?;
+                effects::put_check_value(&mut check, value);
+                old.push(encoded(value));
+            }
+            let check = crc32c::crc32c(&check);
+            self.blob_write = Some(BlobWrite { table, rowid: row.old_rowid, old, check });
+            return Ok(());
+        }
+        self.write(row, &table).map_err(|ValueUnavailable| CaptureError::Memory)
+    }
+
+    /// Records the new content of a BLOB that was written in place. Call after every statement.
+    pub(crate) fn flush_blob_write(&mut self, conn: &Connection) {
+        if let Err(capture_error) = self.record_blob_write(conn) {
+            self.capture_error.get_or_insert(capture_error);
+        }
+    }
+
+    fn record_blob_write(&mut self, conn: &Connection) -> Result<(), CaptureError> {
+        let Some(BlobWrite { table, rowid, old, check }) = self.blob_write.take() else {
+            return Ok(());
+        };
+        let new: Option<Vec<Vec<u8>>> = conn
+            .query_row(
+                &format!("{} WHERE {}", table.select(), table.row_condition(1)),
+                [rowid],
+                |row| {
+                    (0..table.columns.len())
+                        .map(|place| row.get_ref(place + 1).map(encoded))
+                        .collect()
+                },
+            )
+            .optional()
+            .map_err(|error| unreadable(&table.name, &error))?;
+        let new = new.ok_or_else(|| {
+            CaptureError::Table(format!(
+                "row {rowid} of table {} was deleted without being captured",
+                table.name
+            ))
+        })?;
+        let changed: Vec<usize> =
+            (0..old.len()).filter(|place| old[*place] != new[*place]).collect();
+        if changed.is_empty() {
+            return Ok(());
+        }
+        let number = self.table_number(&table);
+        self.add(|out| {
+            effects::put_update(out, number, &RowKey::Rowid(rowid), check, None, changed.len());
+            for place in changed {
+                effects::put_number(out, place as u64);
+                out.extend_from_slice(&new[place]);
+            }
+        });
+        Ok(())
+    }
+
+    fn table(&mut self, row: &RowChange<'_>) -> Result<Arc<TableInfo>, CaptureError> {
+        if let Some(table) = self.tables.get(row.table) {
+            return Ok(Arc::clone(table));
+        }
+        let loaded = row
+            .connection()
+            .map_err(TableError::Sql)
+            .and_then(|conn| TableInfo::load_for_capture(&conn, row.table));
+        let table = Arc::new(loaded.map_err(|error| match error {
+            TableError::Unsupported(reason) => CaptureError::Table(reason),
+            TableError::Sql(error) => unreadable(row.table, &error),
+        })?);
+        self.tables.insert(row.table.into(), Arc::clone(&table));
+        Ok(table)
+    }
+
+    fn write(
+        &mut self,
+        row: &RowChange<'_>,
+        table: &Arc<TableInfo>,
+    ) -> Result<(), ValueUnavailable> {
+        let stale = row.change == ChangeKind::Update && replaces_stale_value(row, table)?;
+        self.needs_normalizing |=
+            stale || (row.change != ChangeKind::Delete && table.expressions.reads_subtypes());
+        let checksum = stored_checksum(row, table)?;
+        let (before, declared) = (self.bytes.len(), self.declared.len());
+        let over = self.exceeds_limit();
+        let number = if over { 0 } else { self.table_number(table) };
+        let mut out = std::mem::take(if over { &mut self.scratch } else { &mut self.bytes });
+        let start = out.len();
+        let result = match row.change {
+            ChangeKind::Insert => put_insert(&mut out, number, row, table),
+            ChangeKind::Delete if over => put_delete(&mut out, &mut Vec::new(), number, row, table),
+            ChangeKind::Delete => put_delete(&mut out, &mut self.scratch, number, row, table),
+            // SQLite updates an index on a generated column only if one of its inputs is assigned.
+            ChangeKind::Update => put_update(&mut out, number, row, table, stale),
+        };
+        if out.len() > start {
+            self.stored_checksums.extend(checksum);
+        }
+        if over {
+            self.skipped += out.len() - start;
+            out.clear();
+            self.scratch = out;
+            if self.transaction_bytes() > self.limit {
+                self.watch.abort_too_large();
+            }
+        } else {
+            if result.is_err() || out.len() == start {
+                // No change was recorded, so drop the table declaration too.
+                out.truncate(before);
+                self.declared.truncate(declared);
+            }
+            self.bytes = out;
+        }
+        result
+    }
+
+    /// The number of `table` in the effects. Declares the table first if necessary.
+    fn table_number(&mut self, table: &Arc<TableInfo>) -> usize {
+        if let Some(number) = self.declared.iter().rposition(|declared| **declared == *table.name) {
+            return number;
+        }
+        effects::put_table(&mut self.bytes, &table.name, table.columns.len(), table.key.len());
+        self.declared.push(table.name.as_str().into());
+        self.declared.len() - 1
+    }
+}
+
+/// Whether a table is replicated by other means, or not at all.
+fn is_excluded(table: &str) -> bool {
+    table == "sqlite_sequence" || crate::sqlite::files::open::is_internal_table(table)
+}
+
+/// Migration tools rebuild a table by dropping it, and assume that foreign keys are off.
+fn cascading_drop(parent: &str, child: &str) -> CaptureError {
+    CaptureError::Table(format!(
+        "DROP TABLE {parent} would delete or update rows of table {child} through a foreign key \
+         action; the statement made no changes. To keep those rows, as when a migration rebuilds \
+         the table, first run: quorate sql DATABASE \"PRAGMA foreign_keys = OFF\" (or create the \
+         database with --foreign-keys off). To apply the action, first run: DELETE FROM {}",
+        quoted(parent)
+    ))
+}
+
+fn unreadable(table: &str, error: &rusqlite::Error) -> CaptureError {
+    let (code, message) = crate::sqlite::errors::code_and_message(error);
+    if code & 0xff == rusqlite::ffi::SQLITE_NOMEM {
+        return CaptureError::Memory;
+    }
+    CaptureError::Table(format!(
+        "cannot capture a change to table {table} because it cannot be read: {message}"
+    ))
+}

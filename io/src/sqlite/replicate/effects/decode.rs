@@ -1,0 +1,239 @@
+//! Decodes effects. Every length and index is validated before use.
+
+use rusqlite::types::ValueRef;
+
+use super::{
+    CHECKSUM_DIGITS, COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, RowKey, SCRIPT, SEQUENCES,
+    STATISTICS, STORED_CHECKSUMS, Segment, Statistics, TABLE, UPDATE, VERSION,
+};
+
+/// Why effects cannot be decoded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct DecodeError(pub(in super::super) &'static str);
+
+/// The column counts of a declared table.
+#[derive(Clone, Copy)]
+struct TableShape {
+    columns: usize,
+    key_columns: usize,
+}
+
+/// A streaming decoder for segments.
+pub(crate) struct Decoder<'a> {
+    rest: &'a [u8],
+    tables: Vec<TableShape>,
+}
+
+impl<'a> Decoder<'a> {
+    /// # Errors
+    /// The input is empty or has an unsupported version.
+    pub(crate) fn new(effects: &'a [u8]) -> Result<Self, DecodeError> {
+        match effects.split_first() {
+            Some((&VERSION, rest)) => Ok(Self { rest, tables: Vec::new() }),
+            Some((version, _)) if *version > VERSION => Err(DecodeError(
+                "the effects were written by a newer version of Quorate; upgrade this node to \
+                 that version",
+            )),
+            _ => Err(DecodeError("the effects have no valid version byte")),
+        }
+    }
+
+    /// The next segment, or `NotNeeded` at the end.
+    ///
+    /// # Errors
+    /// The input is malformed.
+    pub(crate) fn next(&mut self) -> Result<Option<Segment<'a>>, DecodeError> {
+        let Some((&tag, rest)) = self.rest.split_first() else { return Ok(None) };
+        self.rest = rest;
+        let segment = match tag {
+            TABLE => self.table()?,
+            INSERT => {
+                let (table, shape) = self.shape()?;
+                let rowid = if shape.key_columns == 0 { Some(self.signed()?) } else { None };
+                Segment::Insert { table, rowid, values: self.values(shape.columns)? }
+            }
+            DELETE => {
+                let (table, shape) = self.shape()?;
+                Segment::Delete { table, key: self.key(shape)?, check: self.check()? }
+            }
+            UPDATE => self.update()?,
+            SCRIPT => {
+                self.tables.clear();
+                let sql = self.text()?;
+                stored_checksums(sql).map_or(Segment::Script(sql), Segment::StoredChecksums)
+            }
+            SEQUENCES => self.sequences()?,
+            FOREIGN_KEYS => Segment::ForeignKeys(self.flag()?),
+            STATISTICS => self.statistics()?,
+            _ => return Err(DecodeError("a segment has an unknown kind")),
+        };
+        Ok(Some(segment))
+    }
+
+    fn table(&mut self) -> Result<Segment<'a>, DecodeError> {
+        let name = self.text()?;
+        let columns = self.size()?;
+        let key_columns = self.size()?;
+        // A key may list a column twice with different collations, so it can be wider than the
+        // table.
+        if columns > COLUMNS_MAX || key_columns > COLUMNS_MAX {
+            return Err(DecodeError("a table exceeds the maximum number of columns"));
+        }
+        self.tables.push(TableShape { columns, key_columns });
+        Ok(Segment::Table { name, columns, key_columns })
+    }
+
+    fn update(&mut self) -> Result<Segment<'a>, DecodeError> {
+        let (table, shape) = self.shape()?;
+        let key = self.key(shape)?;
+        let check = self.check()?;
+        let rowid = if self.flag()? { Some(self.signed()?) } else { None };
+        let changed = self.size()?;
+        if changed > shape.columns {
+            return Err(DecodeError("an update changes more columns than the table has"));
+        }
+        let mut values = Vec::with_capacity(changed);
+        for _ in 0..changed {
+            let column = self.size()?;
+            if column >= shape.columns {
+                return Err(DecodeError("an update changes a column that does not exist"));
+            }
+            values.push((column, self.value()?));
+        }
+        Ok(Segment::Update { table, key, check, rowid, values })
+    }
+
+    fn sequences(&mut self) -> Result<Segment<'a>, DecodeError> {
+        let all = self.flag()?;
+        let mut names = Vec::new();
+        for _ in 0..self.size()? {
+            let name = self.value()?;
+            let mut rows = Vec::new();
+            for _ in 0..self.size()? {
+                rows.push((self.signed()?, self.value()?));
+            }
+            names.push((name, rows));
+        }
+        Ok(Segment::Sequences { all, names })
+    }
+
+    fn statistics(&mut self) -> Result<Segment<'a>, DecodeError> {
+        let mut tables = Vec::new();
+        for _ in 0..self.size()? {
+            let table = self.text()?;
+            let (rows, columns) = (self.size()?, self.size()?);
+            if columns > COLUMNS_MAX {
+                return Err(DecodeError("a table exceeds the maximum number of columns"));
+            }
+            let mut read = Vec::new();
+            for _ in 0..rows {
+                read.push((self.signed()?, self.values(columns)?));
+            }
+            tables.push(Statistics { table, rows: read });
+        }
+        Ok(Segment::Statistics(tables))
+    }
+
+    fn shape(&mut self) -> Result<(usize, TableShape), DecodeError> {
+        let table = self.size()?;
+        match self.tables.get(table) {
+            Some(shape) => Ok((table, *shape)),
+            None => Err(DecodeError("a row refers to an undeclared table")),
+        }
+    }
+
+    fn key(&mut self, shape: TableShape) -> Result<RowKey<'a>, DecodeError> {
+        if shape.key_columns == 0 {
+            Ok(RowKey::Rowid(self.signed()?))
+        } else {
+            Ok(RowKey::Columns(self.values(shape.key_columns)?))
+        }
+    }
+
+    fn values(&mut self, count: usize) -> Result<Vec<ValueRef<'a>>, DecodeError> {
+        if count > self.rest.len() {
+            return Err(TRUNCATED);
+        }
+        (0..count).map(|_| self.value()).collect()
+    }
+
+    fn value(&mut self) -> Result<ValueRef<'a>, DecodeError> {
+        Ok(match self.byte()? {
+            0 => ValueRef::Null,
+            1 => ValueRef::Integer(self.signed()?),
+            2 => {
+                let (bits, rest) = self.rest.split_first_chunk().ok_or(TRUNCATED)?;
+                self.rest = rest;
+                ValueRef::Real(f64::from_bits(u64::from_le_bytes(*bits)))
+            }
+            3 => ValueRef::Text(self.bytes()?),
+            4 => ValueRef::Blob(self.bytes()?),
+            _ => return Err(DecodeError("a value has an unknown type")),
+        })
+    }
+
+    fn text(&mut self) -> Result<&'a str, DecodeError> {
+        std::str::from_utf8(self.bytes()?).map_err(|_| DecodeError("a name or script is not UTF-8"))
+    }
+
+    fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
+        let length = self.size()?;
+        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(TRUNCATED)?;
+        self.rest = rest;
+        Ok(bytes)
+    }
+
+    fn check(&mut self) -> Result<u32, DecodeError> {
+        let (bytes, rest) = self.rest.split_first_chunk().ok_or(TRUNCATED)?;
+        self.rest = rest;
+        Ok(u32::from_le_bytes(*bytes))
+    }
+
+    fn flag(&mut self) -> Result<bool, DecodeError> {
+        match self.byte()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(DecodeError("a flag is neither 0 nor 1")),
+        }
+    }
+
+    fn byte(&mut self) -> Result<u8, DecodeError> {
+        let (&byte, rest) = self.rest.split_first().ok_or(TRUNCATED)?;
+        self.rest = rest;
+        Ok(byte)
+    }
+
+    fn size(&mut self) -> Result<usize, DecodeError> {
+        usize::try_from(self.number()?).map_err(|_| TRUNCATED)
+    }
+
+    fn signed(&mut self) -> Result<i64, DecodeError> {
+        let number = self.number()?;
+        Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
+    }
+
+    fn number(&mut self) -> Result<u64, DecodeError> {
+        let mut number = 0;
+        for shift in (0..64).step_by(7) {
+            let byte = self.byte()?;
+            let part = u64::from(byte & 0x7f);
+            if shift == 63 && part > 1 {
+                break;
+            }
+            number |= part << shift;
+            if byte & 0x80 == 0 {
+                return Ok(number);
+            }
+        }
+        Err(DecodeError("a number has more than 64 bits"))
+    }
+}
+
+/// The checksums in `script`, if it consists of nothing else. A client's statement may start with
+/// the same comment, but then a line break follows.
+fn stored_checksums(script: &str) -> Option<Vec<u32>> {
+    let chunks = script.strip_prefix(STORED_CHECKSUMS)?.as_bytes().chunks(CHECKSUM_DIGITS);
+    chunks.map(|digits| u32::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()).collect()
+}
+
+const TRUNCATED: DecodeError = DecodeError("the effects end in the middle of a segment");

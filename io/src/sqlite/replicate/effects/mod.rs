@@ -1,0 +1,254 @@
+//! The binary format of effects: the changes of one batch, which other copies apply.
+//!
+//! Effects are a version byte followed by segments in execution order. A row is identified by its
+//! rowid, or by its primary key in a WITHOUT ROWID table, and carries its new values. Followers
+//! thus make the same changes in the same order, regardless of what caused them. Old values are
+//! represented only by a checksum, which detects a diverged copy.
+//!
+//! Table numbers restart after every [`Segment::Script`], because a script may change the schema.
+//! Integers are LEB128 (zigzag if signed) and lengths are in bytes. The decoder never allocates for
+//! a length that exceeds the remaining input.
+
+mod decode;
+
+use rusqlite::types::ValueRef;
+
+pub(crate) use decode::{DecodeError, Decoder};
+
+/// The only format version that is written or read.
+pub(crate) const VERSION: u8 = 1;
+/// SQLite's hard upper bound on the columns of a table. The default limit is 2,000.
+const COLUMNS_MAX: usize = 32_767;
+
+const TABLE: u8 = 1;
+const INSERT: u8 = 2;
+const DELETE: u8 = 3;
+const UPDATE: u8 = 4;
+const SCRIPT: u8 = 5;
+const SEQUENCES: u8 = 6;
+const FOREIGN_KEYS: u8 = 7;
+const STATISTICS: u8 = 8;
+
+/// Starts the script that encodes [`Segment::StoredChecksums`].
+const STORED_CHECKSUMS: &str = "--stored:";
+/// Hexadecimal digits per checksum in that script.
+const CHECKSUM_DIGITS: usize = 8;
+
+/// Identifies a row within its table.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) enum RowKey<'a> {
+    /// Its rowid.
+    Rowid(i64),
+    /// Its primary key values, in a WITHOUT ROWID table.
+    Columns(Vec<ValueRef<'a>>),
+}
+
+/// One recorded operation.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) enum Segment<'a> {
+    /// Declares a table and assigns it the next table number.
+    Table { name: &'a str, columns: usize, key_columns: usize },
+    /// Inserts a row. If it has no rowid, its key is among the values.
+    Insert { table: usize, rowid: Option<i64>, values: Vec<ValueRef<'a>> },
+    /// Deletes a row. `check` is the checksum of its old values.
+    Delete { table: usize, key: RowKey<'a>, check: u32 },
+    /// Changes some columns of a row, or its rowid.
+    Update {
+        table: usize,
+        key: RowKey<'a>,
+        check: u32,
+        rowid: Option<i64>,
+        values: Vec<(usize, ValueRef<'a>)>,
+    },
+    /// SQL that changes the schema or a field in the file header.
+    Script(&'a str),
+    /// The new content of `sqlite_sequence`, either in full or for the given names.
+    Sequences { all: bool, names: Vec<(ValueRef<'a>, Vec<SequenceRow<'a>>)> },
+    /// Turns foreign key enforcement on or off.
+    ForeignKeys(bool),
+    /// The full content of the statistics tables after ANALYZE.
+    Statistics(Vec<Statistics<'a>>),
+    /// One checksum of the old STORED generated values for each update and delete in a table that
+    /// has such columns, in order. Optional, and always the first segment. It is encoded as a
+    /// script that holds only a comment, so releases that predate it ignore it.
+    StoredChecksums(Vec<u32>),
+}
+
+/// The rowid and value of a `sqlite_sequence` row.
+pub(crate) type SequenceRow<'a> = (i64, ValueRef<'a>);
+
+/// A statistics table and its rows.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct Statistics<'a> {
+    pub(crate) table: &'a str,
+    /// Rowid and values.
+    pub(crate) rows: Vec<(i64, Vec<ValueRef<'a>>)>,
+}
+
+pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push((number & 0x7f) as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push((number & 0x7f) as u8);
+}
+
+fn put_signed(out: &mut Vec<u8>, number: i64) {
+    put_number(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
+}
+
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_number(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+/// Encodes a value as its type tag followed by its content.
+pub(crate) fn put_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
+    match value {
+        ValueRef::Null => out.push(0),
+        ValueRef::Integer(number) => {
+            out.push(1);
+            put_signed(out, number);
+        }
+        ValueRef::Real(number) => {
+            out.push(2);
+            out.extend_from_slice(&number.to_bits().to_le_bytes());
+        }
+        ValueRef::Text(bytes) => {
+            out.push(3);
+            put_bytes(out, bytes);
+        }
+        ValueRef::Blob(bytes) => {
+            out.push(4);
+            put_bytes(out, bytes);
+        }
+    }
+}
+
+/// Encodes a value for a checksum. SQLite may store an integral REAL as an integer and reports
+/// either type depending on the API, so this always uses the integer.
+pub(crate) fn put_check_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
+    const EXACT: f64 = 9_007_199_254_740_992.0;
+    match value {
+        #[expect(clippy::cast_possible_truncation, reason = "integral and within 2^53")]
+        ValueRef::Real(real) if real.trunc() == real && real.abs() <= EXACT => {
+            put_value(out, ValueRef::Integer(real as i64));
+        }
+        _ => put_value(out, value),
+    }
+}
+
+pub(crate) fn put_table(out: &mut Vec<u8>, name: &str, columns: usize, key_columns: usize) {
+    out.push(TABLE);
+    put_bytes(out, name.as_bytes());
+    put_number(out, columns as u64);
+    put_number(out, key_columns as u64);
+}
+
+/// Starts an insert. The caller appends the values.
+pub(crate) fn put_insert(out: &mut Vec<u8>, table: usize, rowid: Option<i64>) {
+    out.push(INSERT);
+    put_number(out, table as u64);
+    if let Some(rowid) = rowid {
+        put_signed(out, rowid);
+    }
+}
+
+pub(crate) fn put_delete(out: &mut Vec<u8>, table: usize, key: &RowKey<'_>, check: u32) {
+    out.push(DELETE);
+    put_number(out, table as u64);
+    put_key(out, key);
+    out.extend_from_slice(&check.to_le_bytes());
+}
+
+/// Starts an update. The caller appends `changed` pairs of column number and value.
+pub(crate) fn put_update(
+    out: &mut Vec<u8>,
+    table: usize,
+    key: &RowKey<'_>,
+    check: u32,
+    rowid: Option<i64>,
+    changed: usize,
+) {
+    out.push(UPDATE);
+    put_number(out, table as u64);
+    put_key(out, key);
+    out.extend_from_slice(&check.to_le_bytes());
+    match rowid {
+        None => out.push(0),
+        Some(rowid) => {
+            out.push(1);
+            put_signed(out, rowid);
+        }
+    }
+    put_number(out, changed as u64);
+}
+
+fn put_key(out: &mut Vec<u8>, key: &RowKey<'_>) {
+    match key {
+        RowKey::Rowid(rowid) => put_signed(out, *rowid),
+        RowKey::Columns(values) => values.iter().for_each(|value| put_value(out, *value)),
+    }
+}
+
+pub(crate) fn put_script(out: &mut Vec<u8>, sql: &str) {
+    out.push(SCRIPT);
+    put_bytes(out, sql.as_bytes());
+}
+
+/// Inserts a [`Segment::StoredChecksums`] after the version byte, unless there are no checksums.
+pub(crate) fn prepend_stored_checksums(effects: &mut Vec<u8>, checksums: &[u32]) {
+    if checksums.is_empty() {
+        return;
+    }
+    let mut comment = STORED_CHECKSUMS.to_owned();
+    comment.extend(checksums.iter().map(|checksum| format!("{checksum:0CHECKSUM_DIGITS$x}")));
+    let mut segment = Vec::new();
+    put_script(&mut segment, &comment);
+    effects.splice(1..1, segment);
+}
+
+/// An upper bound on the bytes that [`prepend_stored_checksums`] adds.
+pub(crate) fn stored_checksums_size(count: usize) -> usize {
+    const TAG_AND_LENGTH: usize = 6;
+    if count == 0 { 0 } else { TAG_AND_LENGTH + STORED_CHECKSUMS.len() + count * CHECKSUM_DIGITS }
+}
+
+pub(crate) fn put_foreign_keys(out: &mut Vec<u8>, on: bool) {
+    out.push(FOREIGN_KEYS);
+    out.push(u8::from(on));
+}
+
+pub(crate) fn put_sequences(
+    out: &mut Vec<u8>,
+    all: bool,
+    names: &[(ValueRef<'_>, Vec<SequenceRow<'_>>)],
+) {
+    out.push(SEQUENCES);
+    out.push(u8::from(all));
+    put_number(out, names.len() as u64);
+    for (name, rows) in names {
+        put_value(out, *name);
+        put_number(out, rows.len() as u64);
+        for (rowid, value) in rows {
+            put_signed(out, *rowid);
+            put_value(out, *value);
+        }
+    }
+}
+
+/// Starts a statistics segment. Add each table with [`put_statistics_table`].
+pub(crate) fn put_statistics(out: &mut Vec<u8>, tables: usize) {
+    out.push(STATISTICS);
+    put_number(out, tables as u64);
+}
+
+pub(crate) fn put_statistics_table(out: &mut Vec<u8>, name: &str, rows: usize, columns: usize) {
+    put_bytes(out, name.as_bytes());
+    put_number(out, rows as u64);
+    put_number(out, columns as u64);
+}
+
+pub(crate) fn put_rowid(out: &mut Vec<u8>, rowid: i64) {
+    put_signed(out, rowid);
+}

@@ -1,0 +1,107 @@
+//! Row normalization: the owner stores exactly the rows that its followers will store.
+//!
+//! Followers compute generated columns and index entries from a row's ordinary values. Executing
+//! a statement can give another result: `json_array(a)` is `[[1]]` while `json('[1]')` is being
+//! inserted into `a`, but `["[1]"]` once `a` is plain text. When capture detects that this is
+//! possible, the owner rolls the transaction back and applies its effects as a follower would,
+//! before proposing them. If that fails, the client gets the error and nothing reaches the log.
+//!
+//! Such a transaction is the only one in its batch that writes, and the last one in it.
+
+use quorate_core::engine::{ConnectionState, Fault, SqlError, SqlErrorKind, Transaction};
+
+use super::apply::ApplySummary;
+use super::expressions::schema_reads_subtypes;
+use crate::sqlite::SqliteEngine;
+use crate::sqlite::errors::{ExecError, is_missing_index_entry, refusal};
+use crate::sqlite::execute::executor::Executor;
+use crate::sqlite::execute::transaction::BatchOutput;
+use crate::sqlite::files::open::Meta;
+
+/// A normalized batch that is open on the applier's connection.
+pub(crate) struct Normalized {
+    pub(crate) meta: Meta,
+    pub(crate) applied: ApplySummary,
+}
+
+impl SqliteEngine {
+    /// Normalizes the batch that the executor has just finished, if necessary. `requests` are its
+    /// transactions; there are none for an interactive transaction.
+    pub(crate) fn normalize(
+        &mut self,
+        mut batch: BatchOutput,
+        requests: &[Transaction],
+    ) -> Result<BatchOutput, Fault> {
+        if batch.effects.is_empty() || !self.executor.capture().needs_normalizing() {
+            return Ok(batch);
+        }
+        self.executor.rollback()?;
+        self.executor.forget_batch(self.meta.foreign_keys)?;
+        self.refresh_applier()?;
+        let mut meta = self.meta;
+        let staged = self.applier.stage(&mut batch.effects, &mut meta).map_err(|stop| match stop {
+            ExecError::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
+                index_mismatch()
+            }
+            other => other,
+        });
+        match staged {
+            Ok(applied) => self.normalized = Some(Normalized { meta, applied }),
+            Err(ExecError::Fault(fault)) => return Err(fault),
+            Err(ExecError::Sql(error)) => {
+                self.applier.rollback()?;
+                batch.effects.clear();
+                if let Some(index) = batch.outcomes.iter().rposition(Result::is_ok) {
+                    let outcome = &mut batch.outcomes[index];
+                    let mut state = requests
+                        .get(index)
+                        .and_then(|request| ConnectionState::split(&request.statements).1);
+                    if let (Some(state), Ok(results)) = (&mut state, &mut *outcome) {
+                        state.update_from_results(results);
+                    }
+                    let message = format!(
+                        "{} (after recomputing generated columns and indexes from the stored \
+                         values); the transaction was rolled back",
+                        error.message
+                    );
+                    let statement = outcome.as_ref().map_or(0, Vec::len);
+                    *outcome = Err(SqlError { message, statement, ..error });
+                    if let Some(state) = state {
+                        state.report(outcome);
+                    }
+                }
+            }
+        }
+        Ok(batch)
+    }
+}
+
+impl Executor {
+    /// An index that depends on subtypes may lack a row's entry: before the row is normalized, or
+    /// permanently if the subtype comes from a STORED column. SQLite reports corruption when such a
+    /// row is changed. The file is intact and every copy is the same, so this fails the transaction
+    /// instead of the copy. Other errors are returned unchanged.
+    pub(crate) fn abort_on_index_mismatch(&mut self, stop: ExecError) -> ExecError {
+        let ExecError::Fault(Fault::Corrupt(cause)) = &stop else { return stop };
+        let before_normalization = self.capture().needs_normalizing();
+        if !before_normalization && !is_missing_index_entry(cause) {
+            return stop;
+        }
+        self.statements.authorizer.set_enforcing(false);
+        if let Err(fault) = self.rollback() {
+            return ExecError::Fault(fault);
+        }
+        if before_normalization || schema_reads_subtypes(&self.conn) == Ok(true) {
+            return index_mismatch();
+        }
+        stop
+    }
+}
+
+fn index_mismatch() -> ExecError {
+    refusal(
+        SqlErrorKind::Unsupported,
+        "an index has no entry for the row; no changes were made. Commit before changing a row \
+         again, run REINDEX, or write json(column) in JSON expressions of the schema",
+    )
+}

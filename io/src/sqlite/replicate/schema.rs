@@ -1,0 +1,438 @@
+//! Executes and captures DDL, ANALYZE and pragmas, which are replicated as SQL or as their results.
+
+use std::sync::Arc;
+
+use quorate_core::engine::{Rows, SqlErrorKind, SqlLimits, Statement};
+use rusqlite::limits::Limit;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, OptionalExtension as _, Row};
+
+use super::capture::CaptureMode;
+use super::catalog::Catalog;
+use super::effects;
+use super::tables::{TableError, TableInfo, quoted};
+use crate::sqlite::errors::{ExecError, refusal};
+use crate::sqlite::execute::authorizer::{RESERVED_PREFIX, StatementInfo, is_reserved};
+use crate::sqlite::execute::executor::Executor;
+use crate::sqlite::execute::statement::{ResultBudget, bind};
+use crate::sqlite::execute::transaction::TransactionFlags;
+use crate::sqlite::files::open::{COLUMNS_MAX, META, NOTES};
+
+/// The name prefix of SQLite's table-valued pragma functions.
+const PRAGMA_PREFIX: &str = "pragma_";
+
+/// The tables that ANALYZE fills.
+pub(crate) const STATISTICS: [&str; 2] = ["sqlite_stat1", "sqlite_stat4"];
+
+impl Executor {
+    /// Runs a statement that changes the schema, rebuilds indexes or gathers statistics.
+    pub(crate) fn schema_statement(
+        &mut self,
+        statement: &Statement,
+        info: &StatementInfo,
+        limits: &SqlLimits,
+        bytes: &mut ResultBudget,
+    ) -> Result<Rows, ExecError> {
+        let (before, mode) = self.unguarded(|executor| {
+            // Flush first. Otherwise the DDL would flush virtual tables while changes are ignored.
+            if executor.has_virtual_tables {
+                executor.flush_virtual_tables()?;
+            }
+            // Followers reproduce the statement's row changes by running it. The exception is a
+            // DROP that changes other tables through foreign keys, which is rejected.
+            let mode = match &info.dropped {
+                Some(table) => {
+                    CaptureMode::Dropping(executor.sql(|e| with_shadow_tables(&e.conn, table))?)
+                }
+                None => CaptureMode::Ignore,
+            };
+            Ok((executor.schema_version()?, mode))
+        })?;
+        let catalog = self.unguarded(|executor| executor.catalog(info))?;
+        self.set_capture_mode(mode);
+        let rows = {
+            let (mut prepared, _) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
+            if prepared.parameter_count() > 0 && info.created.is_none() {
+                return Err(refusal(
+                    SqlErrorKind::Unsupported,
+                    "parameters are not supported in schema changes, which are replicated as SQL \
+                     text; write the values into the statement",
+                ));
+            }
+            bind(&mut prepared, statement, limits)?;
+            self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, bytes))?
+        };
+        self.set_capture_mode(CaptureMode::Off);
+        self.check_capture()?;
+        let changed = self.unguarded(Self::schema_version)? != before;
+        if changed {
+            self.schema_changed = true;
+            self.statements.clear(&self.conn);
+            self.capture().forget_tables();
+        }
+        self.unguarded(|executor| {
+            executor.capture_schema_change(statement, info, catalog, changed)
+        })?;
+        Ok(rows)
+    }
+
+    /// The current schema, if the statement is an `ALTER TABLE`.
+    fn catalog(&mut self, info: &StatementInfo) -> Result<Option<Catalog>, ExecError> {
+        let table = info.altered.as_deref();
+        self.sql(|executor| table.map(|table| Catalog::read(&executor.conn, table)).transpose())
+    }
+
+    fn capture_schema_change(
+        &mut self,
+        statement: &Statement,
+        info: &StatementInfo,
+        before: Option<Catalog>,
+        changed: bool,
+    ) -> Result<(), ExecError> {
+        if info.analyzes {
+            return self.capture_statistics();
+        }
+        // Use the text as it was run. SQLite would store surrounding whitespace in the schema, or
+        // treat it as part of a name.
+        let sql = statement.sql.trim();
+        if info.reindexes {
+            self.capture().script(sql);
+        } else if changed {
+            match &info.created {
+                Some(table) => self.capture_created_table(table)?,
+                None => {
+                    let catalogs = before.zip(self.catalog(info)?);
+                    let edit = catalogs.and_then(|(before, after)| before.script_to(&after));
+                    self.capture().script(edit.as_deref().unwrap_or(sql));
+                }
+            }
+            self.check_names()?;
+            self.sql(Self::detect_virtual_tables)?;
+            if !self.sequences.exist() {
+                let exist = self.sql(|executor| {
+                    super::sequences::Sequences::read(&executor.conn).map(|read| read.exist())
+                })?;
+                if exist {
+                    self.sequences = Arc::new(self.sequences.existing());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Captures a new table as its stored definition, plus any rows from `AS SELECT`.
+    fn capture_created_table(&mut self, name: &str) -> Result<(), ExecError> {
+        let (name, sql): (String, String) = self.sql(|executor| {
+            executor.conn.query_row(
+                "SELECT name, sql FROM sqlite_schema
+                 WHERE type = 'table' AND name = ?1 COLLATE NOCASE",
+                [name],
+                |row| Ok((row.get(0)?, row.get(1)?)),
+            )
+        })?;
+        self.apply_numeric_affinity(&name)?;
+        let table = Arc::new(self.load(&name)?);
+        self.capture().script(&sql);
+        let failed = {
+            let mut statement =
+                self.select_all(&table).map_err(|error| self.statements.map_error(&error))?;
+            let mut rows = statement.raw_query();
+            loop {
+                match rows.next() {
+                    Ok(None) => break None,
+                    Ok(Some(row)) => {
+                        if let Err(error) = self.capture_row(&table, row) {
+                            break Some(error);
+                        }
+                        if self.watch.is_too_large() {
+                            break None;
+                        }
+                    }
+                    Err(error) => break Some(error),
+                }
+            }
+        };
+        match failed {
+            Some(error) => Err(self.statements.map_error(&error)),
+            None => self.check_capture(),
+        }
+    }
+
+    /// Reapplies column affinity. SQLite declares a column from a `CAST` in a compound query as
+    /// `NUM` but fills it with a different affinity, so the owner would store 5.0 where followers
+    /// store 5.
+    fn apply_numeric_affinity(&mut self, name: &str) -> Result<(), ExecError> {
+        let columns: Vec<String> = self.sql(|executor| {
+            let mut columns = executor
+                .conn
+                .prepare_cached("SELECT name FROM pragma_table_info(?1) WHERE type = 'NUM'")?;
+            let names = columns.query_map([name], |row| row.get(0))?;
+            names.collect()
+        })?;
+        self.set_capture_mode(CaptureMode::Ignore);
+        for column in &columns {
+            let (table, column) = (quoted(name), quoted(column));
+            self.sql(|executor| {
+                executor.conn.execute(
+                    &format!(
+                        "UPDATE main.{table} SET {column} = {column} WHERE typeof({column}) = 'real'"
+                    ),
+                    [],
+                )
+            })?;
+        }
+        self.set_capture_mode(CaptureMode::Off);
+        Ok(())
+    }
+
+    /// Prepares a query for all rows of a table. The rowid may exceed the column limit by one.
+    fn select_all(&self, table: &TableInfo) -> rusqlite::Result<rusqlite::Statement<'_>> {
+        self.conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX + 1)?;
+        let statement = self.conn.prepare(&table.select());
+        self.conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX)?;
+        statement
+    }
+
+    fn capture_row(&self, table: &Arc<TableInfo>, row: &Row<'_>) -> rusqlite::Result<()> {
+        let (rowid, first) = match &table.rowid {
+            Some(_) => (Some(row.get(0)?), 1),
+            None => (None, 0),
+        };
+        let values = (0..table.columns.len())
+            .map(|place| row.get_ref(first + place))
+            .collect::<rusqlite::Result<Vec<ValueRef<'_>>>>()?;
+        self.capture().existing_row(table, rowid, &values);
+        Ok(())
+    }
+
+    /// Captures the statistics tables, since the result of ANALYZE depends on the physical layout.
+    fn capture_statistics(&mut self) -> Result<(), ExecError> {
+        self.capture().forget_tables();
+        let encoded = self.sql(|executor| {
+            let mut tables: Vec<(&str, usize, usize, Vec<u8>)> = Vec::new();
+            for name in STATISTICS {
+                let exists = executor
+                    .conn
+                    .query_row("SELECT 1 FROM sqlite_schema WHERE name = ?1", [name], |_| Ok(()))
+                    .optional()?
+                    .is_some();
+                if exists {
+                    let (rows, columns, bytes) = encode_statistics(executor, name)?;
+                    tables.push((name, rows, columns, bytes));
+                }
+            }
+            Ok(tables)
+        })?;
+        if !encoded.is_empty() {
+            self.capture().add(|out| {
+                effects::put_statistics(out, encoded.len());
+                for (name, rows, columns, bytes) in &encoded {
+                    effects::put_statistics_table(out, name, *rows, *columns);
+                    out.extend_from_slice(bytes);
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Runs a pragma that the authorizer has allowed.
+    pub(crate) fn pragma(
+        &mut self,
+        name: &str,
+        value: Option<&str>,
+        statement: &Statement,
+        limits: &SqlLimits,
+        bytes: &mut ResultBudget,
+        flags: &mut TransactionFlags,
+    ) -> Result<Rows, ExecError> {
+        match (name, value) {
+            ("foreign_keys", Some(value)) => {
+                self.capture_foreign_keys(parse_bool(value))?;
+                return Ok(Rows::default());
+            }
+            ("optimize", _) => {
+                let info = StatementInfo { analyzes: true, ..StatementInfo::default() };
+                return self.schema_statement(statement, &info, limits, bytes);
+            }
+            _ => {}
+        }
+        let rows = {
+            let (mut prepared, _) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
+            self.statements.run(&mut prepared, bytes)?
+        };
+        match (name, value) {
+            ("defer_foreign_keys", Some(_)) => flags.defers = true,
+            ("user_version" | "application_id", Some(_)) => {
+                let number: i64 = self.unguarded(|executor| {
+                    executor.sql(|executor| {
+                        executor.conn.query_row(&format!("PRAGMA {name}"), [], |row| row.get(0))
+                    })
+                })?;
+                self.capture().script(&format!("PRAGMA {name} = {number}"));
+            }
+            _ => {}
+        }
+        Ok(rows)
+    }
+
+    /// Checks all schema names, because ALTER can introduce names that the authorizer does not see.
+    fn check_names(&self) -> Result<(), ExecError> {
+        let not_allowed =
+            find_forbidden_name(&self.conn).map_err(|error| self.statements.map_error(&error))?;
+        not_allowed.map_or(Ok(()), |reason| Err(refusal(SqlErrorKind::Unsupported, reason)))
+    }
+
+    fn load(&self, name: &str) -> Result<TableInfo, ExecError> {
+        TableInfo::load_for_capture(&self.conn, name).map_err(|error| match error {
+            TableError::Unsupported(reason) => refusal(SqlErrorKind::Unsupported, reason),
+            TableError::Sql(error) => self.statements.map_error(&error),
+        })
+    }
+
+    fn schema_version(&mut self) -> Result<i64, ExecError> {
+        self.sql(|executor| {
+            executor.conn.prepare_cached("PRAGMA schema_version")?.query_row([], |row| row.get(0))
+        })
+    }
+
+    /// Runs internal statements within a client transaction, with the authorizer's checks disabled.
+    fn unguarded<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, ExecError>,
+    ) -> Result<T, ExecError> {
+        self.statements.authorizer.set_enforcing(false);
+        let result = work(self);
+        self.statements.authorizer.set_enforcing(true);
+        result
+    }
+
+    fn sql<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> rusqlite::Result<T>,
+    ) -> Result<T, ExecError> {
+        work(self).map_err(|error| self.statements.map_error(&error))
+    }
+}
+
+/// The error message for the first schema object with a forbidden name, if any.
+pub(crate) fn find_forbidden_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
+    for find in [find_reserved_name, find_internal_foreign_key, find_shadow_table_clash] {
+        if let Some(reason) = find(conn)? {
+            return Ok(Some(reason));
+        }
+    }
+    Ok(None)
+}
+
+/// The error message for an object that has a reserved name, is attached to an internal table, or
+/// shadows a table-valued pragma function.
+fn find_reserved_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
+    conn.prepare_cached(
+        "SELECT type, name, tbl_name FROM sqlite_schema
+         WHERE (substr(name, 1, length(?1)) = ?1 COLLATE NOCASE AND name NOT IN (?2, ?3))
+            OR (type IN ('index', 'trigger') AND tbl_name IN (?2, ?3))
+            OR (type IN ('table', 'view') AND substr(name, 1, length(?4)) = ?4 COLLATE NOCASE)
+         LIMIT 1",
+    )?
+    .query_row((RESERVED_PREFIX, META, NOTES, PRAGMA_PREFIX), |row| {
+        let (kind, name, table): (String, String, String) = (row.get(0)?, row.get(1)?, row.get(2)?);
+        Ok(if is_reserved(&name) {
+            format!(
+                "{kind} {name}: names that begin with {RESERVED_PREFIX} are reserved for Quorate"
+            )
+        } else if is_reserved(&table) {
+            format!("{kind} {name} is defined on {table}, which is reserved for Quorate")
+        } else {
+            format!(
+                "{kind} {name}: names that begin with {PRAGMA_PREFIX} are reserved because they \
+                 hide SQLite's built-in tables"
+            )
+        })
+    })
+    .optional()
+}
+
+/// The error message for a foreign key that refers to an internal table. The authorizer does not
+/// see such references, and SQLite would check them on every commit.
+fn find_internal_foreign_key(conn: &Connection) -> rusqlite::Result<Option<String>> {
+    conn.prepare_cached(
+        "SELECT s.name, f.\"table\" FROM sqlite_schema AS s, pragma_foreign_key_list(s.name) AS f
+         WHERE s.type = 'table' AND s.name NOT IN (?2, ?3) AND s.sql LIKE '%' || ?1 || '%'
+           AND substr(f.\"table\", 1, length(?1)) = ?1 COLLATE NOCASE LIMIT 1",
+    )?
+    .query_row((RESERVED_PREFIX, META, NOTES), |row| {
+        let (table, parent): (String, String) = (row.get(0)?, row.get(1)?);
+        Ok(format!(
+            "a foreign key of table {table} refers to {parent}, which is reserved for Quorate"
+        ))
+    })
+    .optional()
+}
+
+/// The error message for a user table that SQLite mistakes for the content table of a full-text
+/// index, which would make it read-only. A real content table has different columns.
+fn find_shadow_table_clash(conn: &Connection) -> rusqlite::Result<Option<String>> {
+    conn.prepare_cached(
+        "SELECT t.name FROM pragma_table_list AS t, pragma_table_info(t.name) AS c
+         WHERE t.schema = 'main' AND t.type = 'shadow' AND t.name GLOB '*_content'
+           AND c.name <> 'id' AND c.name NOT GLOB '[cl][0-9]*' LIMIT 1",
+    )?
+    .query_row([], |row| {
+        let table: String = row.get(0)?;
+        let index = table.rsplit_once('_').map_or("", |(index, _)| index);
+        Ok(format!(
+            "table {table} would be read-only because SQLite treats it as a shadow table of the \
+             full-text index {index}; rename one of the two"
+        ))
+    })
+    .optional()
+}
+
+/// A table and its shadow tables, which SQLite drops with it in separate internal statements.
+fn with_shadow_tables(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
+    let mut tables = vec![table.to_owned()];
+    let mut shadows = conn.prepare_cached(
+        "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'shadow'",
+    )?;
+    let mut rows = shadows.query([])?;
+    while let Some(row) = rows.next()? {
+        let name: String = row.get(0)?;
+        // SQLite also splits the name at the last underscore.
+        if name.rsplit_once('_').is_some_and(|(of, _)| of.eq_ignore_ascii_case(table)) {
+            tables.push(name);
+        }
+    }
+    Ok(tables)
+}
+
+/// Larger than any entry. Statistics beyond this size are rejected anyway, so reading stops here.
+const STATISTICS_BYTES_MAX: usize = 16 << 20;
+
+fn encode_statistics(
+    executor: &Executor,
+    table: &str,
+) -> rusqlite::Result<(usize, usize, Vec<u8>)> {
+    let sql = format!("SELECT rowid, * FROM main.{} ORDER BY rowid", quoted(table));
+    let mut statement = executor.conn.prepare(&sql)?;
+    let columns = statement.column_count() - 1;
+    let mut bytes = Vec::new();
+    let mut count = 0;
+    let mut rows = statement.raw_query();
+    while let Some(row) = rows.next()? {
+        effects::put_rowid(&mut bytes, row.get(0)?);
+        for column in 0..columns {
+            effects::put_value(&mut bytes, row.get_ref(column + 1)?);
+        }
+        count += 1;
+        if bytes.len() > STATISTICS_BYTES_MAX {
+            break;
+        }
+    }
+    Ok((count, columns, bytes))
+}
+
+/// Parses a boolean pragma argument.
+fn parse_bool(value: &str) -> bool {
+    ["on", "yes", "true"].iter().any(|word| value.eq_ignore_ascii_case(word))
+        || value.parse::<i64>().is_ok_and(|number| number != 0)
+}

@@ -1,0 +1,264 @@
+//! Values that each copy computes for itself. `Copies::finish` compares the rows of three copies
+//! directly and runs `integrity_check` on each.
+
+use quorate_core::engine::Fault;
+
+use super::*;
+use crate::sqlite::replicate::effects;
+
+const INSERT_JSON: &str = "INSERT INTO t(a) VALUES(json('[1]'))";
+
+/// Runs `sql` on the copy's file while the schema text has `from` replaced by `to`. This leaves
+/// stored values and index entries as another version of SQLite might have computed them.
+fn write_with_expression(copy: &SqliteEngine, from: &str, to: &str, sql: &str) {
+    let edit = |from: &str, to: &str| {
+        format!(
+            "PRAGMA writable_schema = ON;
+             UPDATE sqlite_schema SET sql = replace(sql, '{from}', '{to}');
+             PRAGMA writable_schema = RESET;"
+        )
+    };
+    let conn = rusqlite::Connection::open(copy.path()).unwrap();
+    conn.execute_batch(&format!("{} {sql}; {}", edit(from, to), edit(to, from))).unwrap();
+}
+
+#[test]
+fn stored_columns_do_not_depend_on_the_json_subtype() {
+    for options in ["", "WITHOUT ROWID", "STRICT"] {
+        let mut copies = Copies::new();
+        copies.run(&[
+            &format!(
+                "CREATE TABLE t(k INT PRIMARY KEY DEFAULT (random()), a TEXT DEFAULT (json('[1]')),
+                   v TEXT AS (\"JSON_object\"('k', a)), s TEXT AS (v) STORED) {options}"
+            ),
+            "CREATE TABLE source(a)",
+            &format!("CREATE TRIGGER copy AFTER INSERT ON source BEGIN {INSERT_JSON}; END"),
+        ]);
+        for write in [
+            &[INSERT_JSON][..],
+            &["INSERT INTO t DEFAULT VALUES"],
+            &["INSERT INTO source VALUES(1)"],
+            &["UPDATE t SET a = json(a)"],
+            &[INSERT_JSON, "DELETE FROM t", INSERT_JSON, "ALTER TABLE t ADD z INT"],
+        ] {
+            copies.run(write);
+            assert_eq!(
+                query(&copies.owner, "SELECT DISTINCT s FROM t"),
+                [[text(r#"{"k":"[1]"}"#)]]
+            );
+        }
+        copies.finish();
+    }
+}
+
+/// Also fails if a new SQLite adds a JSON function that reads subtypes and is not yet listed.
+#[test]
+fn every_json_function_gives_the_same_stored_value_on_all_copies() {
+    let mut copies = Copies::new();
+    let names = "SELECT DISTINCT name FROM pragma_function_list
+                 WHERE type = 's' AND (name GLOB 'json*' OR name = 'subtype')";
+    let mut tested = 0;
+    for row in query(&copies.owner, names) {
+        let Value::Text(name) = &row[0] else { panic!("{row:?}") };
+        for arguments in ["a", "'[0]', a", "'[0]', '$[0]', a, '$[#]', a"] {
+            let create = format!("CREATE TABLE t(a, s AS ({name}({arguments})) STORED)");
+            if copies.outcome(&["DROP TABLE IF EXISTS t", &create, INSERT_JSON]).is_ok() {
+                assert_eq!(dump(&copies.owner), dump(&copies.follower), "{create}");
+                tested += 1;
+            }
+        }
+    }
+    assert!(tested > 30, "{tested}");
+}
+
+#[test]
+fn a_constraint_that_normalized_rows_violate_fails_only_that_transaction() {
+    for constraint in ["UNIQUE", "CHECK (id = 1 OR s NOT LIKE '%[1]\"%')"] {
+        let mut copies = Copies::new();
+        copies.run(&[
+            &format!("CREATE TABLE t(id INTEGER PRIMARY KEY, a, s AS (json_array(a)) STORED {constraint})"),
+            "CREATE TABLE other(a)",
+            "INSERT INTO t(a) VALUES('[1]')",
+        ]);
+        let other = transaction(&["INSERT INTO other VALUES(1)"]);
+        let failing = transaction(&["ALTER TABLE other ADD b", INSERT_JSON]);
+        let batch = [other.clone(), failing.clone(), other];
+        let mut outcomes = Vec::new();
+        while outcomes.len() < batch.len() {
+            outcomes.extend(copies.batch(&batch[outcomes.len()..]));
+        }
+        let [Ok(_), Err(error), Ok(_)] = &outcomes[..] else { panic!("{outcomes:?}") };
+        assert_kind(error, SqlErrorKind::Constraint, "rolled back");
+
+        copies.owner.begin(&copies.limits).unwrap();
+        assert_eq!(copies.owner.step(&failing).unwrap().error, None);
+        let finished = copies.owner.finish().unwrap();
+        assert!(finished.outcomes[0].is_err() && finished.effects.is_empty());
+
+        copies.run(&["INSERT INTO t(a) VALUES(2)", "INSERT INTO other VALUES(1)"]);
+        assert_eq!(query(&copies.follower, "SELECT count(*) FROM other"), [[int(3)]]);
+        copies.finish();
+    }
+}
+
+#[test]
+fn expression_and_partial_indexes_match_their_rows() {
+    for index in [
+        "(json_array(a))",
+        "(a) WHERE json_array(a) = '[[1]]'",
+        "(a) WHERE json_array(a) <> '[[1]]'",
+        "(upper(a) COLLATE NOCASE) WHERE a LIKE '[%'",
+    ] {
+        let mut copies = Copies::new();
+        copies.run(&["CREATE TABLE t(a TEXT)", &format!("CREATE INDEX i ON t{index}")]);
+        copies.run(&[INSERT_JSON, INSERT_JSON]);
+        copies.run(&["UPDATE t SET a = json(a)"]);
+        copies.run(&["DELETE FROM t WHERE rowid = 1"]);
+        copies.finish();
+    }
+}
+
+#[test]
+fn an_index_mismatch_inside_a_transaction_does_not_fail_the_copy() {
+    let mut copies = Copies::new();
+    copies.run(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a) WHERE json_array(a) <> '[[1]]'"]);
+    let error = copies.refused(&[INSERT_JSON, "DELETE FROM t WHERE rowid = 1"]);
+    assert_kind(&error, SqlErrorKind::Unsupported, "Commit before");
+    copies.run(&[INSERT_JSON]);
+    copies.finish();
+}
+
+#[test]
+fn stale_stored_values_are_replaced_on_all_copies() {
+    for assignment in ["z = rowid", "z = z", "z = 7", "r = r, z = 7"] {
+        let mut copies = Copies::new();
+        copies
+            .run(&["CREATE TABLE t(r REAL, z, s TEXT AS (r * 1) STORED UNIQUE, y AS (z) STORED)"]);
+        for copy in [&copies.owner, &copies.follower] {
+            let insert = "INSERT INTO t VALUES(1.0 / 3, 1), (2.0 / 3, 1)";
+            write_with_expression(copy, "r * 1", "round(r, 5)", insert);
+        }
+        copies.run(&[&format!("UPDATE t SET {assignment}")]);
+        for copy in [&copies.owner, &copies.follower] {
+            assert_eq!(query(copy, "SELECT count(*) FROM t WHERE s = r || ''"), [[int(2)]]);
+            assert_eq!(query(copy, "PRAGMA integrity_check"), [[text("ok")]]);
+        }
+    }
+}
+
+#[test]
+fn ordinary_generated_columns_keep_transactions_batched() {
+    let mut copies = Copies::new();
+    copies.run(&[
+        "CREATE TABLE t(s AS (v + 1) STORED, [A b] DEFAULT (json_array(1)), v AS (\"a B\" ->> 0))",
+    ]);
+    let write = transaction(&["INSERT INTO t DEFAULT VALUES", "UPDATE t SET [a b] = '[2]'"]);
+    assert_eq!(copies.batch(&[write.clone(), write]).len(), 2);
+    copies.finish();
+}
+
+#[test]
+fn checksums_and_the_content_hash_cover_stored_values() {
+    for expression in ["a + 1", "json_array(a + 1)"] {
+        for write in ["UPDATE t SET a = 5", "DELETE FROM t"] {
+            let mut copies = Copies::new();
+            let create = format!("CREATE TABLE t(a, s AS ({expression}) STORED)");
+            copies.run(&[&create, "INSERT INTO t VALUES(1), (2)"]);
+            let damage = "UPDATE t SET a = a WHERE a = 2";
+            write_with_expression(&copies.follower, "a + 1", "a + 2", damage);
+            assert_ne!(copies.owner.content_hash(), copies.follower.content_hash());
+            let legacy = |copy: &SqliteEngine| {
+                copy.view(HashScope::WithoutGenerated).unwrap().content_hash().unwrap()
+            };
+            assert_eq!(legacy(&copies.owner), legacy(&copies.follower));
+
+            let executed = copies.owner.execute(&[transaction(&[write])], &copies.limits).unwrap();
+            let entry = Effect { at: at(2), effects: executed.effects };
+            let fault = copies.follower.apply(&[entry], &[]).unwrap_err();
+            assert!(
+                matches!(&fault, Fault::Conflict { reason, .. } if reason.contains("rowid 2")),
+                "{fault}"
+            );
+        }
+    }
+}
+
+#[test]
+fn entries_of_earlier_releases_still_apply() {
+    let mut bytes = vec![1];
+    effects::put_script(&mut bytes, "--stored:00000000\nCREATE TABLE t(a, s AS (a + 1) STORED)");
+    effects::put_script(&mut bytes, "ALTER TABLE t ADD CHECK (a > 0)");
+    effects::put_table(&mut bytes, "t", 1, 0);
+    let (one, two) = ([1, 2], [1, 4]);
+    effects::put_insert(&mut bytes, 0, Some(1));
+    bytes.extend(one);
+    effects::put_update(&mut bytes, 0, &effects::RowKey::Rowid(1), crc32c::crc32c(&one), None, 1);
+    bytes.push(0);
+    bytes.extend(two);
+    let mut copies = Copies::new();
+    copies.follower.apply(&[Effect { at: at(1), effects: bytes.into() }], &[]).unwrap();
+    assert_eq!(query(&copies.follower, "SELECT * FROM t"), [[int(2), int(3)]]);
+}
+
+#[test]
+fn defaults_and_affinities_give_the_same_values() {
+    let mut copies = Copies::new();
+    copies.run(&[
+        "CREATE TABLE t(a DEFAULT (random()), b DEFAULT CURRENT_TIMESTAMP, c TEXT DEFAULT (1.0 / 3))",
+        "INSERT INTO t DEFAULT VALUES",
+        "INSERT INTO t DEFAULT VALUES",
+    ]);
+    for column in ["d REAL DEFAULT 1", "e TEXT DEFAULT 0.10", "f INT DEFAULT '7'", "g DEFAULT -0.0"]
+    {
+        copies.run(&[
+            &format!("ALTER TABLE t ADD {column}"),
+            "UPDATE t SET a = random() WHERE rowid = 1",
+        ]);
+    }
+    copies.run(&["CREATE INDEX i ON t(d, e, f, g)", "ALTER TABLE t DROP COLUMN a", "REINDEX"]);
+    copies.finish();
+}
+
+#[test]
+fn math_functions_give_the_same_values() {
+    let mut copies = Copies::new();
+    for name in ["sin", "tan", "acos", "sinh", "exp", "ln", "log2", "sqrt", "ceil", "round"] {
+        copies.run(&[
+            &format!("CREATE TABLE {name}(a REAL, s AS ({name}(a)) STORED, v AS (pow(s, 0.3)))"),
+            &format!("CREATE INDEX {name}_i ON {name}(v, {name}(a) || '') WHERE s > 0"),
+            &format!("INSERT INTO {name} VALUES(1.0 / 3), (-0.0), (2), ('7'), (1e308), (random())"),
+            &format!("UPDATE {name} SET a = a / 7 WHERE rowid % 2"),
+        ]);
+    }
+    copies.finish();
+}
+
+#[test]
+fn normalization_does_not_commit_a_foreign_key_violation() {
+    let mut copies = Copies::new();
+    copies.run(&[
+        "CREATE TABLE t(a TEXT, s AS (json_array(a)) STORED UNIQUE)",
+        "CREATE TABLE child(x REFERENCES t(S))",
+    ]);
+    let insert_child = "INSERT INTO child SELECT s FROM t";
+    let error = copies.refused(&[INSERT_JSON, insert_child]);
+    assert_kind(&error, SqlErrorKind::Constraint, "FOREIGN KEY");
+    copies.run(&["INSERT INTO t VALUES('plain')", insert_child]);
+    copies.finish();
+}
+
+#[test]
+fn a_committed_index_mismatch_fails_the_statement_and_reindex_repairs_it() {
+    let mut copies = Copies::new();
+    copies.run(&[
+        "CREATE TABLE t(a, s AS (json(a)) STORED)",
+        "CREATE INDEX i ON t(a) WHERE json_array(s) <> '[[1]]'",
+        INSERT_JSON,
+    ]);
+    for write in ["DELETE FROM t", "UPDATE t SET a = '[2]'"] {
+        assert_kind(&copies.refused(&[write]), SqlErrorKind::Unsupported, "REINDEX");
+    }
+    copies.run(&["REINDEX i"]);
+    copies.run(&["DELETE FROM t"]);
+    copies.finish();
+}

@@ -1,0 +1,468 @@
+//! Cluster-wide statistics: shard owners, copies, replication latency and traffic. One node
+//! collects them from all servers and serves them as JSON for `quorate status`.
+//!
+//! Values from a server that did not respond are reported as unknown, never as zero.
+
+use std::collections::BTreeMap;
+
+use quorate_core::configuration::{Configuration, CopyStatus, QuorumRule, ServerStatus, ShardRef};
+use quorate_core::raft::Latency;
+use quorate_core::shard::ShardError;
+use quorate_core::stats::{NodeStats, PacketCount, StatsUnavailable, Traffic};
+use quorate_core::wire::PacketKind;
+use quorate_core::{LogId, NodeId, Status, Term};
+use serde::{Deserialize, Serialize};
+
+use crate::api::copy_status::{CopyStatusView, Progress, copy_status, copy_views};
+
+/// The requested sections of the cluster statistics.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ClusterStats {
+    /// The shards, sorted by database and name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shards: Option<Vec<ShardRow>>,
+    /// Replication latency for each pair of owner and follower.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) latency: Option<Vec<PairLatency>>,
+    /// Traffic for each ordered pair of servers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) messages: Option<Vec<PairMessages>>,
+    /// Servers that did not respond.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unanswered: Vec<UnresponsiveServer>,
+}
+
+/// A server that did not respond.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct UnresponsiveServer {
+    /// Server name.
+    pub(crate) server: String,
+    /// The reason.
+    pub(crate) why: String,
+}
+
+/// Status of one shard.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct ShardRow {
+    /// Database name.
+    pub(crate) database: String,
+    /// Shard name.
+    pub(crate) shard: String,
+    /// The server that reports owning the shard. `NotNeeded` if no responding server does.
+    pub(crate) owner: Option<String>,
+    /// The owner's Raft term.
+    pub(crate) term: Option<u64>,
+    /// Whether the shard currently accepts writes.
+    pub(crate) writes: WriteAvailability,
+    /// The reason, if writes are restricted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) why: Option<String>,
+    /// Copies that must store a write.
+    pub(crate) write_quorum: QuorumView,
+    /// Copies that must agree on a read.
+    pub(crate) read_quorum: QuorumView,
+    /// The copies, sorted by server name.
+    pub(crate) copies: Vec<CopyCell>,
+    /// Servers that the shard is placed on but that are not cluster members.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) awaited: Vec<String>,
+}
+
+/// Whether a shard accepts writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum WriteAvailability {
+    /// All writes are accepted.
+    Yes,
+    /// Inserts are rejected because the static owner is down.
+    NoInserts,
+    /// No writes are accepted.
+    No,
+    /// A server that may be the owner did not respond.
+    Unknown,
+}
+
+/// A shard's read or write quorum.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct QuorumView {
+    /// The configured rule: `majority`, `all` or a number.
+    pub(crate) rule: String,
+    /// Number of copies that the rule requires.
+    pub(crate) copies: usize,
+    /// Number of masters of the shard.
+    pub(crate) of: usize,
+}
+
+/// Explanation for a shard that has no usable copy according to the cluster configuration.
+pub(crate) const NO_USABLE_COPY: &str = "no owner, because no copy is currently usable. If this persists, start a server that has a \
+     complete copy. If none is left, drop and re-add the shard with `quorate db config`, then \
+     `quorate restore` a backup";
+
+/// One copy of a shard.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct CopyCell {
+    /// Name of the server that holds the copy.
+    pub(crate) server: String,
+    /// A symbol from [`COPY_LEGEND`], or the percentage received of a full sync.
+    pub(crate) mark: String,
+    /// The copy's status in the cluster configuration.
+    pub(crate) status: String,
+    /// Progress of a running full sync.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) progress: Option<Progress>,
+}
+
+/// Legend of the copy symbols.
+pub(crate) const COPY_LEGEND: [(&str, &str); 7] = [
+    ("X", "owner"),
+    ("o", "copy"),
+    ("s", "catching up"),
+    ("b", "backing up"),
+    ("-", "not available"),
+    ("off", "set offline"),
+    ("?", "server not responding"),
+];
+
+/// Replication latency from an owner to one follower.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct PairLatency {
+    /// The owner.
+    pub(crate) from: String,
+    /// The follower.
+    pub(crate) to: String,
+    /// The owner's measurements. `NotNeeded` if it did not respond.
+    pub(crate) measured: Option<LatencyView>,
+}
+
+/// A follower's acknowledgement latency over the last minute.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct LatencyView {
+    /// Number of acknowledged messages that carried entries.
+    pub(crate) acknowledged: u64,
+    /// Average time from sending a message until it is known to be durable, in microseconds.
+    pub(crate) average_us: Option<u64>,
+    /// Maximum of that time, in microseconds.
+    pub(crate) worst_us: Option<u64>,
+    /// Age of the oldest unacknowledged message, in microseconds.
+    pub(crate) waiting_us: u64,
+    /// Number of unacknowledged entries.
+    pub(crate) behind: u64,
+}
+
+/// Traffic from one server to another. Each side counts from its own start.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct PairMessages {
+    /// The sender.
+    pub(crate) from: String,
+    /// The receiver.
+    pub(crate) to: String,
+    /// The sender's counters. `NotNeeded` if it did not respond.
+    pub(crate) sent: Option<SentTraffic>,
+    /// The receiver's counters. `NotNeeded` if it did not respond.
+    pub(crate) received: Option<MessageCounts>,
+}
+
+/// A server's outbound counters for one peer.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct SentTraffic {
+    /// Written to the socket.
+    #[serde(flatten)]
+    pub(crate) written: MessageCounts,
+    /// Waiting to be written.
+    pub(crate) queued: PacketCount,
+    /// Discarded because the link closed.
+    pub(crate) dropped: PacketCount,
+    /// Number of links established between the two servers.
+    pub(crate) links: u64,
+}
+
+/// Message and byte counts.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct MessageCounts {
+    /// Sum over all kinds.
+    pub(crate) total: PacketCount,
+    /// Counts by message kind, omitting kinds with no messages.
+    pub(crate) kinds: BTreeMap<String, PacketCount>,
+}
+
+impl MessageCounts {
+    pub(crate) fn of(counted: &[PacketCount; PacketKind::COUNT]) -> Self {
+        let kinds = PacketKind::ALL.into_iter().zip(counted);
+        let kinds = kinds.filter(|(_, tally)| tally.messages > 0);
+        Self {
+            total: counted.iter().copied().sum(),
+            kinds: kinds.map(|(kind, tally)| (kind.name().to_owned(), *tally)).collect(),
+        }
+    }
+}
+
+impl From<Latency> for LatencyView {
+    fn from(latency: Latency) -> Self {
+        let average_us = latency.average_us();
+        Self {
+            acknowledged: latency.acknowledged,
+            average_us,
+            worst_us: average_us.map(|_| latency.worst_us),
+            waiting_us: latency.waiting_us,
+            behind: latency.behind,
+        }
+    }
+}
+
+/// The sections to include.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct StatsSections {
+    /// The shard section: `Some(None)` for all databases, `Some(Some(name))` for one.
+    pub(crate) shards: Option<Option<String>>,
+    /// The latency section.
+    pub(crate) latency: bool,
+    /// The traffic section.
+    pub(crate) messages: bool,
+}
+
+/// Builds [`ClusterStats`] from the servers' responses and the local node's state.
+pub(crate) struct ClusterStatsBuilder<'a> {
+    configuration: &'a Configuration,
+    status: &'a Status,
+    servers: BTreeMap<NodeId, Result<NodeStats, StatsUnavailable>>,
+    /// For each shard: the term, the server that reports owning it, and the error that it would
+    /// return for a write. The highest term wins.
+    owners: BTreeMap<LogId, (Term, NodeId, Option<ShardError>)>,
+}
+
+impl<'a> ClusterStatsBuilder<'a> {
+    pub(crate) fn new(
+        configuration: &'a Configuration,
+        status: &'a Status,
+        servers: Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>,
+    ) -> Self {
+        let servers: BTreeMap<_, _> = servers.into_iter().collect();
+        let mut owners: BTreeMap<LogId, (Term, NodeId, Option<ShardError>)> = BTreeMap::new();
+        for (node, measures) in &servers {
+            for owned in measures.iter().flat_map(|measures| &measures.owned) {
+                let later = owners.get(&owned.log).is_none_or(|(term, ..)| *term < owned.term);
+                if later {
+                    owners.insert(owned.log, (owned.term, *node, owned.write_error.clone()));
+                }
+            }
+        }
+        Self { configuration, status, servers, owners }
+    }
+
+    /// Builds the sections selected by `parts`.
+    pub(crate) fn build(&self, parts: &StatsSections) -> ClusterStats {
+        ClusterStats {
+            shards: parts.shards.as_ref().map(|of| self.shards(of.as_deref())),
+            latency: parts.latency.then(|| self.latency()),
+            messages: parts.messages.then(|| self.messages()),
+            unanswered: self.unanswered(),
+        }
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        self.configuration.name_of(node)
+    }
+
+    fn stats_of(&self, node: NodeId) -> Option<&NodeStats> {
+        self.servers.get(&node)?.as_ref().ok()
+    }
+
+    /// All servers, sorted by name.
+    fn nodes(&self) -> Vec<NodeId> {
+        let servers = &self.configuration.servers;
+        let mut nodes: Vec<(&str, NodeId)> =
+            servers.iter().map(|(node, server)| (server.name.as_str(), *node)).collect();
+        nodes.sort_unstable();
+        nodes.into_iter().map(|(_, node)| node).collect()
+    }
+
+    fn unanswered(&self) -> Vec<UnresponsiveServer> {
+        let unresponsive =
+            self.nodes().into_iter().filter_map(|node| match self.servers.get(&node) {
+                Some(Ok(_)) => None,
+                Some(Err(why)) => Some((node, why.to_string())),
+                None => Some((node, "not queried: it has just joined".to_owned())),
+            });
+        unresponsive
+            .map(|(node, why)| UnresponsiveServer { server: self.name(node), why })
+            .collect()
+    }
+
+    fn shards(&self, of: Option<&str>) -> Vec<ShardRow> {
+        let copies = copy_views(self.configuration, &self.status.copies, &self.status.unreachable);
+        let mut by_shard: BTreeMap<(&str, &str), Vec<&CopyStatusView>> = BTreeMap::new();
+        for copy in &copies {
+            by_shard.entry((&copy.database, &copy.shard)).or_default().push(copy);
+        }
+        let all = self.configuration.shards();
+        let selected = all.filter(|shard| of.is_none_or(|of| of == shard.database_name));
+        selected
+            .map(|shard| {
+                let news = by_shard.get(&(shard.database_name, shard.name));
+                self.shard(shard, news.map_or(&[][..], Vec::as_slice))
+            })
+            .collect()
+    }
+
+    fn shard(&self, shard: ShardRef<'_>, news: &[&CopyStatusView]) -> ShardRow {
+        let owner = self.owners.get(&shard.shard.log);
+        let (writes, why) = self.writes(shard);
+        let masters = shard.masters().count();
+        let quorum = |rule: QuorumRule| QuorumView {
+            rule: match rule {
+                QuorumRule::Majority => "majority".to_owned(),
+                QuorumRule::All => "all".to_owned(),
+                QuorumRule::Count(count) => count.to_string(),
+            },
+            copies: rule.copies(masters),
+            of: masters,
+        };
+        let mut copies: Vec<CopyCell> = (shard.shard.copies.iter())
+            .map(|(node, status)| self.copy(shard, *node, *status, news))
+            .collect();
+        copies.sort_by(|a, b| a.server.cmp(&b.server));
+        ShardRow {
+            database: shard.database_name.to_owned(),
+            shard: shard.name.to_owned(),
+            owner: owner.map(|(_, node, _)| self.name(*node)),
+            term: owner.map(|(term, ..)| term.0),
+            writes,
+            why,
+            write_quorum: quorum(shard.write_quorum()),
+            read_quorum: quorum(shard.read_quorum()),
+            copies,
+            awaited: shard.missing_servers().map(str::to_owned).collect(),
+        }
+    }
+
+    fn copy(
+        &self,
+        shard: ShardRef<'_>,
+        node: NodeId,
+        status: CopyStatus,
+        news: &[&CopyStatusView],
+    ) -> CopyCell {
+        let server = self.name(node);
+        let owns = self.owners.get(&shard.shard.log).is_some_and(|(_, owner, _)| *owner == node);
+        let progress = news.iter().find(|copy| copy.server == server);
+        let progress = progress.and_then(|copy| copy.progress.clone());
+        let mark = match (status, &progress) {
+            _ if owns => "X".to_owned(),
+            (CopyStatus::Offline, _) => "off".to_owned(),
+            _ if self.stats_of(node).is_none() && !self.is_away(node) => "?".to_owned(),
+            (CopyStatus::Online, _) => "o".to_owned(),
+            (CopyStatus::Backup, _) => "b".to_owned(),
+            (_, Some(progress)) => percent(progress),
+            (CopyStatus::Synchronizing, None) => "s".to_owned(),
+            (CopyStatus::NotAvailable, None) => "-".to_owned(),
+        };
+        let status = copy_status(status, node, &self.status.unreachable);
+        CopyCell { server, mark, status, progress }
+    }
+
+    fn is_away(&self, node: NodeId) -> bool {
+        let server = self.configuration.servers.get(&node);
+        server.is_some_and(|server| server.status == ServerStatus::Away)
+    }
+
+    /// Returns whether a shard accepts writes and, if not, why. Uses the owner's report if there is
+    /// one.
+    fn writes(&self, shard: ShardRef<'_>) -> (WriteAvailability, Option<String>) {
+        match self.owners.get(&shard.shard.log) {
+            Some((_, _, None)) => (WriteAvailability::Yes, None),
+            Some((_, _, Some(error @ ShardError::OwnerAway { .. }))) => {
+                (WriteAvailability::NoInserts, Some(error.to_string()))
+            }
+            Some((_, _, Some(ShardError::NoQuorum { missing, needed, voters }))) => {
+                let missing: Vec<String> = missing.iter().map(|node| self.name(*node)).collect();
+                let missing = missing.join(", ");
+                let why = format!(
+                    "{needed} of its {voters} voting copies are required; missing: {missing}"
+                );
+                (WriteAvailability::No, Some(why))
+            }
+            Some((_, _, Some(error))) => (WriteAvailability::No, Some(error.to_string())),
+            None => self.ownerless(shard),
+        }
+    }
+
+    /// Write availability of a shard that no responding server owns.
+    fn ownerless(&self, shard: ShardRef<'_>) -> (WriteAvailability, Option<String>) {
+        let masters: Vec<NodeId> = shard.masters().map(|(node, _)| node).collect();
+        let unresponsive = |node: &NodeId| self.stats_of(*node).is_none();
+        let missing: Vec<String> =
+            masters.iter().filter(|node| unresponsive(node)).map(|node| self.name(*node)).collect();
+        let names = missing.join(", ");
+        // A connected master that timed out may still be the owner.
+        let may_own =
+            |node: &NodeId| self.servers.get(node) == Some(&Err(StatsUnavailable::TooLate));
+        if masters.iter().any(may_own) {
+            let why = format!("owner unknown; no response from: {names}");
+            return (WriteAvailability::Unknown, Some(why));
+        }
+        if missing.len() * 2 >= masters.len() && !missing.is_empty() {
+            let (count, all) = (missing.len(), masters.len());
+            let why =
+                format!("no owner, because {count} of its {all} masters are missing: {names}");
+            return (WriteAvailability::No, Some(why));
+        }
+        if shard.holders().next().is_none() {
+            return (WriteAvailability::No, Some(NO_USABLE_COPY.to_owned()));
+        }
+        (
+            WriteAvailability::No,
+            Some("no owner at the moment; an election is in progress".to_owned()),
+        )
+    }
+
+    fn latency(&self) -> Vec<PairLatency> {
+        let nodes = self.nodes();
+        let mut all = Vec::new();
+        for from in &nodes {
+            let measures = self.stats_of(*from);
+            for to in nodes.iter().filter(|to| *to != from) {
+                let of = |(node, latency): &(NodeId, Latency)| (node == to).then_some(*latency);
+                let measured = measures.map(|all| all.followers.iter().find_map(of));
+                let (from, to) = (self.name(*from), self.name(*to));
+                match measured {
+                    None => all.push(PairLatency { from, to, measured: None }),
+                    Some(Some(latency)) => {
+                        all.push(PairLatency { from, to, measured: Some(latency.into()) });
+                    }
+                    Some(None) => {}
+                }
+            }
+        }
+        all
+    }
+
+    fn messages(&self) -> Vec<PairMessages> {
+        let nodes = self.nodes();
+        let counted = |of: NodeId, other: NodeId| {
+            let traffic = &self.stats_of(of)?.traffic;
+            let found = traffic.iter().find(|(node, _)| *node == other);
+            // No counters means that there has never been a link to that server.
+            Some(found.map_or_else(Traffic::default, |(_, traffic)| traffic.clone()))
+        };
+        let pairs = nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to)));
+        pairs
+            .filter(|(from, to)| from != to)
+            .map(|(from, to)| PairMessages {
+                from: self.name(from),
+                to: self.name(to),
+                sent: counted(from, to).map(|traffic| SentTraffic {
+                    written: MessageCounts::of(&traffic.sent),
+                    queued: traffic.queued,
+                    dropped: traffic.dropped,
+                    links: traffic.links,
+                }),
+                received: counted(to, from).map(|traffic| MessageCounts::of(&traffic.received)),
+            })
+            .collect()
+    }
+}
+
+fn percent(progress: &Progress) -> String {
+    let percent = progress.done.saturating_mul(100).checked_div(progress.total).unwrap_or_default();
+    format!("{}%", percent.min(99))
+}

@@ -1,0 +1,461 @@
+//! JSON types of the HTTP API: the node's status and the cluster layout.
+//!
+//! The node serializes these types and the CLI deserializes them. They must never contain secrets.
+
+use std::net::SocketAddr;
+
+use quorate_core::configuration::{
+    Configuration, CopyStatus, Registration, Role, Server, ServerStatus, ShardRef,
+};
+use quorate_core::node::{BootstrapBlocker, RecoveryAdvice, SeedSource, StuckShard};
+use quorate_core::transfer::CopyReport;
+use quorate_core::{Counters, LogId, NoQuorum, NodeId, Protocol, State, Status};
+use quorate_io::runtime::Layout;
+use serde::{Deserialize, Serialize};
+
+use crate::api::cluster_stats::{ClusterStats, NO_USABLE_COPY};
+use crate::api::copy_status::{CopyStatusView, copy_views};
+
+/// The response of `/status`: a node's view of itself and the cluster.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct StatusView {
+    /// ID of the responding node, as 32 hexadecimal digits.
+    pub(crate) node: String,
+    /// The node's server name.
+    pub(crate) name: String,
+    /// The node's software version.
+    pub(crate) software: String,
+    /// The node's lifecycle state.
+    pub(crate) state: State,
+    /// The node's group name.
+    pub(crate) group: String,
+    /// Cluster ID, as 32 hexadecimal digits.
+    pub(crate) cluster: Option<String>,
+    /// Applied version of the cluster configuration; 0 if there is none.
+    pub(crate) version: u64,
+    /// ID of the coordinator, if known.
+    pub(crate) coordinator: Option<String>,
+    /// The cluster's servers, sorted by name.
+    pub(crate) servers: Vec<ServerView>,
+    /// The names of the databases.
+    pub(crate) databases: Vec<String>,
+    /// The quorum of the configuration log.
+    pub(crate) quorum: QuorumView,
+    /// Details if the quorum is lost.
+    pub(crate) no_quorum: Option<NoQuorum>,
+    /// Shards that still need this node's vote after an operator removed it.
+    #[serde(default)]
+    pub(crate) needed_by: Vec<String>,
+    /// Peers whose handshake with this node was recently refused, by either side.
+    pub(crate) refused: Vec<SocketAddr>,
+    /// The discovery sources and the outcome of their latest lookups.
+    #[serde(default)]
+    pub(crate) discovery: Vec<SeedSource>,
+    /// Why discovery keeps this node from bootstrapping a cluster, if it does.
+    pub(crate) bootstrap_blocker: Option<BootstrapBlocker>,
+    /// The reason the cluster refused this node's join request.
+    pub(crate) join_refused: Option<String>,
+    /// Set while the node cannot join because the cluster it found has no quorum.
+    #[serde(default)]
+    pub(crate) join_advice: Option<RecoveryAdvice>,
+    /// The node's shell-quoted data directory, set by `quorate status` for the commands it suggests.
+    #[serde(skip)]
+    pub(crate) data_dir: Option<String>,
+    /// IDs of other clusters in this group that could not be merged automatically.
+    pub(crate) split_with: Vec<String>,
+    /// Cluster ID and reason, for each cluster in `split_with` where a database import is blocked.
+    #[serde(default)]
+    pub(crate) clashes: Vec<(String, String)>,
+    /// Progress towards the `--expect` server count.
+    pub(crate) expect: Option<ExpectView>,
+    /// Part of the log is unreadable, so the node does not vote.
+    pub(crate) damaged: bool,
+    /// The incarnation number: how often this data directory has been started.
+    pub(crate) start: Option<u64>,
+    /// Position of the configuration log.
+    pub(crate) log: LogView,
+    /// The incomplete copies, with reason and progress.
+    #[serde(default)]
+    pub(crate) copies: Vec<CopyStatusView>,
+    /// Shards that are unavailable because no online server has a copy.
+    #[serde(default)]
+    pub(crate) unserved: Vec<UnservedShard>,
+    /// Shards where no reachable copy can apply the log.
+    #[serde(default)]
+    pub(crate) stuck: Vec<StuckShard>,
+    /// Protocol counters since the node started.
+    pub(crate) counters: CountersView,
+    /// Warnings for the operator.
+    pub(crate) warnings: Vec<String>,
+    /// The requested cluster statistics.
+    #[serde(flatten, default)]
+    pub(crate) gathered: ClusterStats,
+}
+
+/// A shard with no available copy.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct UnservedShard {
+    /// Database name.
+    pub(crate) database: String,
+    /// Shard name.
+    pub(crate) shard: String,
+    /// The reason, with advice.
+    pub(crate) why: String,
+}
+
+/// A server's recorded status, corrected by the responding node's own observation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub(crate) enum ServerHealth {
+    /// Up, as far as the responding node knows.
+    Online,
+    /// Recorded as down.
+    Away,
+    /// Not responding, and there is no quorum to record that.
+    Unreachable,
+}
+
+/// A server in the status.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct ServerView {
+    /// Node ID, as 32 hexadecimal digits.
+    pub(crate) id: String,
+    /// Server name, unique in the cluster.
+    pub(crate) name: String,
+    /// Master or replica.
+    pub(crate) role: Role,
+    /// Static or dynamic.
+    pub(crate) registration: Registration,
+    /// Whether it is up.
+    pub(crate) status: ServerHealth,
+    /// Node-to-node address.
+    pub(crate) address: SocketAddr,
+    /// Native-protocol address.
+    pub(crate) client: Option<SocketAddr>,
+    /// HTTP address.
+    pub(crate) http: Option<SocketAddr>,
+    /// Whether it votes in the configuration log.
+    pub(crate) voter: bool,
+    /// Whether it is the coordinator.
+    pub(crate) coordinator: bool,
+    /// Whether it is the tie-breaker, with which exactly half of the voters form a quorum.
+    pub(crate) tie_breaker: bool,
+    /// Whether it is the responding node.
+    pub(crate) answering: bool,
+    /// Milliseconds since the responding node last heard from it. `NotNeeded` if it has not since
+    /// starting.
+    pub(crate) heard_ms: Option<u64>,
+    /// Whether it was last started with an older release than the responding node's.
+    #[serde(default)]
+    pub(crate) older_release: bool,
+}
+
+/// The quorum of the configuration log.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct QuorumView {
+    /// Number of voters.
+    pub(crate) voters: u32,
+    /// Size of a majority.
+    pub(crate) needed: u32,
+    /// Whether one vote fewer is enough if it includes the tie-breaker.
+    pub(crate) tie_breaker_counts: bool,
+    /// Whether a joint-consensus membership change is in progress.
+    pub(crate) joint: bool,
+}
+
+/// Progress towards the `--expect` server count.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ExpectView {
+    /// Number of servers still missing.
+    pub(crate) missing: u32,
+    /// Number of servers expected.
+    pub(crate) expected: u32,
+}
+
+/// Position of the configuration log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct LogView {
+    /// The current term.
+    pub(crate) term: u64,
+    /// The last index.
+    pub(crate) last: u64,
+    /// The commit index.
+    pub(crate) commit: u64,
+}
+
+/// Protocol counters since the node started.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct CountersView {
+    /// Datagrams that were malformed or foreign.
+    pub(crate) datagrams_bad: u64,
+    /// Datagrams of other groups.
+    pub(crate) datagrams_other_group: u64,
+    /// Malformed packets; their links were closed.
+    pub(crate) packets_bad: u64,
+    /// Raft messages dropped because they were from another cluster or arrived before the node was
+    /// admitted.
+    pub(crate) messages_dropped: u64,
+    /// Handshakes refused.
+    pub(crate) refused: u64,
+    /// Elections started.
+    pub(crate) campaigns: u64,
+}
+
+impl From<Counters> for CountersView {
+    fn from(c: Counters) -> Self {
+        Self {
+            datagrams_bad: c.datagrams_bad,
+            datagrams_other_group: c.datagrams_other_group,
+            packets_bad: c.packets_bad,
+            messages_dropped: c.messages_dropped,
+            refused: c.refused,
+            campaigns: c.campaigns,
+        }
+    }
+}
+
+impl StatusView {
+    /// Builds the view from core's status and the process-level `warnings`.
+    pub(crate) fn new(status: &Status, warnings: Vec<String>) -> Self {
+        let configuration = status.configuration.as_deref();
+        let mut unserved = configuration.map(unserved).unwrap_or_default();
+        unserved.retain(|of| StuckShard::find(&status.stuck, &of.database, &of.shard).is_none());
+        Self {
+            node: status.node.to_string(),
+            name: status.name.clone(),
+            software: env!("CARGO_PKG_VERSION").to_owned(),
+            state: status.state,
+            group: status.group.clone(),
+            cluster: status.cluster.map(|c| c.to_string()),
+            version: configuration.map_or(0, |c| c.version.0),
+            coordinator: status.coordinator.map(|c| c.to_string()),
+            servers: configuration.map(|c| servers(c, status)).unwrap_or_default(),
+            databases: configuration
+                .map(|c| c.databases.keys().cloned().collect())
+                .unwrap_or_default(),
+            quorum: quorum(status),
+            no_quorum: status.no_quorum.clone(),
+            needed_by: needed_by(status),
+            refused: status.refused.clone(),
+            discovery: status.seed_sources.clone(),
+            bootstrap_blocker: status.bootstrap_blocker,
+            join_refused: status.join_refused.as_ref().map(ToString::to_string),
+            join_advice: status.join_advice.clone(),
+            data_dir: None,
+            split_with: status.split_with.iter().map(ToString::to_string).collect(),
+            clashes: status.clashes.iter().map(|(c, why)| (c.to_string(), why.clone())).collect(),
+            expect: status.expect.map(|(missing, expected)| ExpectView { missing, expected }),
+            damaged: status.damaged,
+            start: status.start.map(|s| s.number),
+            log: LogView { term: status.term.0, last: status.last_index, commit: status.commit },
+            copies: configuration
+                .map(|c| incomplete_copies(c, &status.copies, &status.unreachable))
+                .unwrap_or_default(),
+            unserved,
+            stuck: status.stuck.clone(),
+            counters: status.counters.into(),
+            warnings,
+            gathered: ClusterStats::default(),
+        }
+    }
+}
+
+fn needed_by(status: &Status) -> Vec<String> {
+    let name = |log: &LogId| {
+        let shard = status.configuration.as_deref().and_then(|config| config.shard_of(*log));
+        match shard {
+            Some(shard) => format!("{}/{}", shard.database_name, shard.name),
+            None => "the configuration".to_owned(),
+        }
+    };
+    status.needed_by.iter().map(name).collect()
+}
+
+fn incomplete_copies(
+    configuration: &Configuration,
+    copies: &[(LogId, NodeId, CopyReport)],
+    unreachable: &[NodeId],
+) -> Vec<CopyStatusView> {
+    let mut all = copy_views(configuration, copies, unreachable);
+    all.retain(|copy| copy.state != "whole");
+    all
+}
+
+fn unserved(configuration: &Configuration) -> Vec<UnservedShard> {
+    let is_online = |node: &NodeId| {
+        let server = configuration.servers.get(node);
+        server.is_some_and(|server| server.status == ServerStatus::Online)
+    };
+    let why = |shard: ShardRef<'_>| {
+        let holders: Vec<NodeId> = shard.holders().collect();
+        if holders.is_empty() {
+            return Some(NO_USABLE_COPY.to_owned());
+        }
+        let names: Vec<String> = holders.iter().map(|node| configuration.name_of(*node)).collect();
+        let names = names.join(", ");
+        let none = !holders.iter().any(is_online);
+        none.then(|| format!("all servers with a copy are down: {names}. Start one of them"))
+    };
+    let all = configuration.shards().filter_map(|shard| {
+        let (database, shard_name) = (shard.database_name.to_owned(), shard.name.to_owned());
+        why(shard).map(|why| UnservedShard { database, shard: shard_name, why })
+    });
+    all.collect()
+}
+
+fn servers(configuration: &Configuration, status: &Status) -> Vec<ServerView> {
+    let one = |(id, server): (&NodeId, &Server)| ServerView {
+        id: id.to_string(),
+        name: server.name.clone(),
+        role: server.role,
+        registration: server.registration,
+        status: match server.status {
+            ServerStatus::Online if status.unreachable.contains(id) => ServerHealth::Unreachable,
+            ServerStatus::Online => ServerHealth::Online,
+            ServerStatus::Away => ServerHealth::Away,
+        },
+        address: server.addresses.node,
+        client: server.addresses.client,
+        http: server.addresses.http,
+        voter: status.voters.contains(id),
+        coordinator: status.coordinator == Some(*id),
+        tie_breaker: status.tie_breaker == Some(*id),
+        answering: status.node == *id,
+        heard_ms: status.heard_ms.get(id).copied(),
+        older_release: server.incarnation.is_some_and(|start| start.protocol < Protocol::NEWEST),
+    };
+    let mut all: Vec<ServerView> = configuration.servers.iter().map(one).collect();
+    all.sort_by(|a, b| a.name.cmp(&b.name));
+    all
+}
+
+fn quorum(status: &Status) -> QuorumView {
+    let voters = u32::try_from(status.voters.len()).unwrap_or(u32::MAX);
+    QuorumView {
+        voters,
+        needed: if voters == 0 { 0 } else { voters / 2 + 1 },
+        tie_breaker_counts: voters >= 2 && voters % 2 == 0 && status.tie_breaker.is_some(),
+        joint: status.joint,
+    }
+}
+
+fn shards(configuration: &Configuration, layout: &Layout) -> Vec<LayoutShard> {
+    let shard = |shard: ShardRef<'_>| {
+        let owner = layout.owners.get(&shard.shard.log);
+        let copy = |(node, status): (&NodeId, &CopyStatus)| LayoutCopy {
+            server: configuration.name_of(*node),
+            status: status.to_string(),
+        };
+        LayoutShard {
+            database: shard.database_name.to_owned(),
+            shard: shard.name.to_owned(),
+            owner: owner.map(|(node, _)| configuration.name_of(*node)),
+            term: owner.map(|(_, term)| term.0).unwrap_or_default(),
+            copies: shard.shard.copies.iter().map(copy).collect(),
+        }
+    };
+    configuration.shards().map(shard).collect()
+}
+
+/// The response of `/layout`: the cluster topology for clients.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct LayoutView {
+    /// Cluster ID, as 32 hexadecimal digits.
+    pub(crate) cluster: String,
+    /// Group name.
+    pub(crate) group: String,
+    /// Version of the cluster configuration. Clients keep the highest.
+    pub(crate) version: u64,
+    /// ID of the coordinator.
+    pub(crate) coordinator: Option<String>,
+    /// The coordinator's term. Clients keep the coordinator with the highest term.
+    pub(crate) term: u64,
+    /// The servers, sorted by name.
+    pub(crate) servers: Vec<LayoutServer>,
+    /// The names of the databases.
+    pub(crate) databases: Vec<String>,
+    /// Owner and copies of each shard.
+    #[serde(default)]
+    pub(crate) shards: Vec<LayoutShard>,
+    /// The incomplete copies.
+    #[serde(default)]
+    pub(crate) copies: Vec<CopyStatusView>,
+}
+
+/// One shard of the layout.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct LayoutShard {
+    /// Database name.
+    pub(crate) database: String,
+    /// Shard name.
+    pub(crate) shard: String,
+    /// Name of the owner, as far as the responding node knows.
+    pub(crate) owner: Option<String>,
+    /// The owner's term. Clients keep the owner with the highest term.
+    pub(crate) term: u64,
+    /// The copies.
+    pub(crate) copies: Vec<LayoutCopy>,
+}
+
+/// One copy of a shard.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct LayoutCopy {
+    /// Name of the server that holds the copy.
+    pub(crate) server: String,
+    /// The copy's status in the cluster configuration, such as `ONLINE`.
+    pub(crate) status: String,
+}
+
+/// One server of the layout.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct LayoutServer {
+    /// Node ID, as 32 hexadecimal digits.
+    pub(crate) id: String,
+    /// Server name, unique in the cluster.
+    pub(crate) name: String,
+    /// Master or replica.
+    pub(crate) role: Role,
+    /// Static or dynamic.
+    pub(crate) registration: Registration,
+    /// Online or away.
+    pub(crate) status: ServerStatus,
+    /// Node-to-node address.
+    pub(crate) address: SocketAddr,
+    /// Native-protocol address.
+    pub(crate) client: Option<SocketAddr>,
+    /// HTTP address.
+    pub(crate) http: Option<SocketAddr>,
+    /// The data centres that database configurations assign it to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) data_centers: Vec<String>,
+}
+
+impl LayoutView {
+    /// Builds the view from the cluster configuration and the node's current layout.
+    pub(crate) fn of(configuration: &Configuration, layout: &Layout) -> Self {
+        let one = |(id, server): (&NodeId, &Server)| LayoutServer {
+            id: id.to_string(),
+            name: server.name.clone(),
+            role: server.role,
+            registration: server.registration,
+            status: server.status,
+            address: server.addresses.node,
+            client: server.addresses.client,
+            http: server.addresses.http,
+            data_centers: configuration.data_centers_of(&server.name),
+        };
+        let mut servers: Vec<LayoutServer> = configuration.servers.iter().map(one).collect();
+        servers.sort_by(|a, b| a.name.cmp(&b.name));
+        Self {
+            cluster: configuration.cluster.to_string(),
+            group: configuration.group.clone(),
+            version: configuration.version.0,
+            coordinator: layout.coordinator.map(|c| c.to_string()),
+            term: layout.term.0,
+            servers,
+            databases: configuration.databases.keys().cloned().collect(),
+            shards: shards(configuration, layout),
+            copies: incomplete_copies(configuration, &layout.copies, &[]),
+        }
+    }
+}

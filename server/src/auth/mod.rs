@@ -1,0 +1,486 @@
+//! Authentication and authorization for the HTTP and client ports.
+//!
+//! While the cluster has no users, only local connections are accepted. They can view the status
+//! without credentials if they address the node by IP address or as `localhost`, and can do
+//! everything with the node's admin token. Once users exist, every request must authenticate. The
+//! admin token keeps the admin role.
+//!
+//! Decisions use the cluster configuration that this node has applied, so a partitioned node may
+//! still accept credentials that have been revoked.
+
+mod credentials;
+mod passwords;
+mod tokens;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use quorate_core::client::AccessLevel;
+use quorate_core::configuration::{Configuration, PasswordHash, TokenHash, UserRole};
+use quorate_io::net::Source;
+
+pub(crate) use passwords::Password;
+pub(crate) use tokens::{generate, is_expired};
+
+use self::admin_token::AdminToken;
+pub(crate) use self::credentials::Credentials;
+pub(crate) use self::errors::AuthRejection;
+use self::errors::{AuthError, auth_error_response, insufficient_role};
+pub(crate) use self::origin::host_is_ip_or_localhost;
+use self::passwords::{PasswordError, PasswordService};
+use self::rate_limit::{FailureLimiter, PasswordLimiter};
+use self::reauthorize::ReauthorizingBody;
+use self::tokens::Tokens;
+use crate::http::{App, error_response};
+
+/// The level of access that a route requires.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum RequiredRole {
+    /// View status and layout. Requires a reader, or a local connection while there are no users.
+    View,
+    /// Read databases. Requires a reader.
+    Query,
+    /// Write to databases. Requires a writer.
+    Write,
+    /// Requires an admin.
+    Admin,
+}
+
+impl RequiredRole {
+    fn role(self) -> UserRole {
+        match self {
+            Self::View | Self::Query => UserRole::Reader,
+            Self::Write => UserRole::Writer,
+            Self::Admin => UserRole::Admin,
+        }
+    }
+}
+
+/// The remote end of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Peer {
+    ip: IpAddr,
+    /// The peer is on this host, so its traffic never crosses a network.
+    local: bool,
+}
+
+impl Peer {
+    /// `own` is the local address of the connection. A peer with the same IP address counts as
+    /// local: that traffic never leaves the host, and the kernel drops outside packets with a local
+    /// source address. This lets operators reach a node that listens only on an external address.
+    pub(crate) fn new(peer: SocketAddr, own: Option<SocketAddr>) -> Self {
+        let ip = peer.ip().to_canonical();
+        let own = own.map(|own| own.ip().to_canonical());
+        Self { ip, local: ip.is_loopback() || own == Some(ip) }
+    }
+}
+
+/// How a principal authenticated. It is checked again on every use, because roles and tokens can
+/// change.
+#[derive(Clone, Debug)]
+enum AuthMethod {
+    /// An anonymous local connection, while the cluster has no users.
+    Local,
+    /// The node's admin token.
+    AdminToken,
+    /// The admin token of another member on this host. Valid for SQL on the client port only.
+    PeerAdminToken(TokenHash),
+    /// A user's token.
+    Token { user: String, token: String, hash: TokenHash },
+    /// A user's password.
+    Password { user: String, hash: PasswordHash },
+}
+
+/// An authenticated client.
+#[derive(Clone, Debug)]
+pub(crate) struct Principal(AuthMethod);
+
+#[cfg(test)]
+impl Principal {
+    /// The holder of the admin token.
+    pub(crate) fn admin() -> Self {
+        Self(AuthMethod::AdminToken)
+    }
+
+    /// A user who authenticated with a password.
+    pub(crate) fn user(name: &str) -> Self {
+        Self(AuthMethod::Password { user: name.to_owned(), hash: PasswordHash(String::new()) })
+    }
+}
+
+impl Principal {
+    /// Name for messages and logs.
+    pub(crate) fn name(&self) -> &str {
+        match &self.0 {
+            AuthMethod::Local => "anonymous local client",
+            AuthMethod::AdminToken => "admin token",
+            AuthMethod::PeerAdminToken(_) => "admin token of another node",
+            AuthMethod::Token { user, .. } | AuthMethod::Password { user, .. } => user,
+        }
+    }
+
+    /// The principal's role in `config`. `NotNeeded` if it has no role or its credentials are no
+    /// longer valid.
+    fn role(&self, config: Option<&Configuration>) -> Option<UserRole> {
+        let user = |name: &str| config.and_then(|config| config.users.get(name));
+        match &self.0 {
+            AuthMethod::Local | AuthMethod::PeerAdminToken(_) => None,
+            AuthMethod::AdminToken => Some(UserRole::Admin),
+            AuthMethod::Token { user: name, token, hash } => {
+                let user = user(name)?;
+                let entry = user.tokens.get(token).filter(|entry| entry.hash == *hash)?;
+                (!tokens::is_expired(entry, SystemTime::now())).then_some(user.role)
+            }
+            AuthMethod::Password { user: name, hash } => {
+                let user = user(name)?;
+                (user.password.as_ref() == Some(hash)).then_some(user.role)
+            }
+        }
+    }
+
+    /// Whether `other` is the same identity, even if it authenticated differently.
+    pub(crate) fn is_same_identity(&self, other: &Self) -> bool {
+        use AuthMethod::{AdminToken, Local, Password, Token};
+        match (&self.0, &other.0) {
+            (Local, Local) | (AdminToken, AdminToken) => true,
+            (
+                Token { user, .. } | Password { user, .. },
+                Token { user: other, .. } | Password { user: other, .. },
+            ) => user == other,
+            _ => false,
+        }
+    }
+
+    /// Whether the principal has the access `need` according to `config`.
+    pub(crate) fn is_allowed(&self, need: RequiredRole, config: Option<&Configuration>) -> bool {
+        match &self.0 {
+            AuthMethod::Local => need == RequiredRole::View && !has_users(config),
+            _ => self.role(config).is_some_and(|role| role >= need.role()),
+        }
+    }
+}
+
+fn has_users(config: Option<&Configuration>) -> bool {
+    config.is_some_and(|config| !config.users.is_empty())
+}
+
+/// The result of the non-blocking part of authentication.
+enum AuthResult {
+    Authenticated(Principal),
+    Rejected(AuthError),
+    /// The password needs a full, slow verification.
+    VerifyPassword {
+        user: String,
+        password: Password,
+    },
+}
+
+/// A node's authentication state: admin token, credential caches and rate limiters.
+pub(crate) struct Authenticator {
+    admin_token: AdminToken,
+    tokens: Tokens,
+    passwords: PasswordService,
+    password_limiter: PasswordLimiter,
+    token_limiter: FailureLimiter<Source>,
+}
+
+impl Authenticator {
+    pub(crate) fn new(admin_token: AdminToken) -> std::io::Result<Self> {
+        Ok(Self {
+            admin_token,
+            tokens: Tokens::default(),
+            passwords: PasswordService::new()?,
+            password_limiter: PasswordLimiter::default(),
+            token_limiter: FailureLimiter::default(),
+        })
+    }
+
+    /// Hashes a password for storage in the cluster configuration. May wait for other hash
+    /// computations.
+    ///
+    /// # Errors
+    /// An error response if the password is invalid or too many are queued.
+    pub(crate) async fn hash(&self, password: Password) -> Result<PasswordHash, Response> {
+        self.passwords.hash(password).await.map_err(|problem| match problem {
+            PasswordError::Busy => auth_error_response(&AuthError::Busy),
+            PasswordError::Invalid(problem) => error_response(StatusCode::BAD_REQUEST, problem),
+        })
+    }
+
+    /// Like [`Authenticator::authenticate`], for an HTTP request. Also applies the browser checks.
+    fn authenticate_request(
+        &self,
+        peer: Peer,
+        headers: &HeaderMap,
+        config: Option<&Arc<Configuration>>,
+    ) -> AuthResult {
+        let credentials = Credentials::from_headers(headers);
+        if matches!(credentials, Credentials::Basic { .. }) && origin::has_origin_header(headers) {
+            return AuthResult::Rejected(AuthError::BrowserPassword);
+        }
+        match self.authenticate(peer, credentials, config) {
+            // A web page in a local browser also connects locally (DNS rebinding).
+            AuthResult::Authenticated(Principal(AuthMethod::Local))
+                if !origin::host_is_ip_or_localhost(headers) =>
+            {
+                AuthResult::Rejected(AuthError::UntrustedHost)
+            }
+            known => known,
+        }
+    }
+
+    fn authenticate(
+        &self,
+        peer: Peer,
+        credentials: Credentials<'_>,
+        config: Option<&Arc<Configuration>>,
+    ) -> AuthResult {
+        let users = has_users(config.map(Arc::as_ref));
+        if !users && !peer.local {
+            return AuthResult::Rejected(match config {
+                Some(_) => AuthError::NotLocal,
+                None => AuthError::NotInCluster,
+            });
+        }
+        if let Credentials::Bearer(token) = &credentials
+            && self.admin_token.matches(token)
+        {
+            return AuthResult::Authenticated(Principal(AuthMethod::AdminToken));
+        }
+        let Some(config) = config.filter(|_| users) else {
+            return AuthResult::Authenticated(Principal(AuthMethod::Local));
+        };
+        match credentials {
+            Credentials::Missing => AuthResult::Rejected(AuthError::MissingCredentials),
+            Credentials::Malformed => AuthResult::Rejected(AuthError::MalformedHeader),
+            Credentials::Bearer(token) => self.authenticate_token(token, config),
+            Credentials::Basic { user, password } => {
+                let stored = config.users.get(&user).and_then(|entry| entry.password.as_ref());
+                match stored.filter(|stored| self.passwords.is_cached(&user, &password, stored)) {
+                    Some(hash) => {
+                        let hash = hash.clone();
+                        AuthResult::Authenticated(Principal(AuthMethod::Password { user, hash }))
+                    }
+                    None => AuthResult::VerifyPassword { user, password },
+                }
+            }
+        }
+    }
+
+    fn authenticate_token(&self, token: &str, config: &Arc<Configuration>) -> AuthResult {
+        let Some((user, name, hash)) = self.tokens.find(token, config) else {
+            return AuthResult::Rejected(AuthError::InvalidCredentials);
+        };
+        let principal =
+            Principal(AuthMethod::Token { user: user.clone(), token: name.clone(), hash });
+        match principal.role(Some(config)) {
+            Some(_) => AuthResult::Authenticated(principal),
+            None => AuthResult::Rejected(AuthError::Expired { user, token: name }),
+        }
+    }
+
+    /// Counts an invalid token against its source address. Tokens cannot be guessed, but attempts
+    /// are still throttled. The limiter is separate from the one for passwords, so password users
+    /// behind the same address are unaffected.
+    fn throttle(&self, peer: Peer, why: AuthError) -> AuthError {
+        match why {
+            AuthError::InvalidCredentials => {
+                match self.token_limiter.attempt(peer.ip, Instant::now()) {
+                    Ok(()) => AuthError::InvalidCredentials,
+                    Err(seconds) => AuthError::RateLimited { seconds },
+                }
+            }
+            other => other,
+        }
+    }
+
+    async fn verify(
+        &self,
+        peer: Peer,
+        user: String,
+        password: Password,
+        config: &Configuration,
+    ) -> Result<Principal, AuthError> {
+        // Concurrent requests with the same credentials, as from a connection pool, share one
+        // verification.
+        let turn = self.passwords.verification_lock(&user, &password);
+        let _turn = turn.lock().await;
+        let stored = config.users.get(&user).and_then(|entry| entry.password.clone());
+        let remembered = |entry: &&PasswordHash| self.passwords.is_cached(&user, &password, entry);
+        if let Some(hash) = stored.as_ref().filter(remembered).cloned() {
+            return Ok(Principal(AuthMethod::Password { user, hash }));
+        }
+        // Count the attempt before verifying it, so that concurrent guesses cannot exceed the
+        // limit.
+        let now = Instant::now();
+        let counted = self.password_limiter.attempt(peer.ip, &user, now);
+        counted.map_err(|seconds| AuthError::RateLimited { seconds })?;
+        match self.passwords.verify(&user, password, stored, config).await {
+            Ok(Some(hash)) => {
+                self.password_limiter.refund(peer.ip, &user);
+                Ok(Principal(AuthMethod::Password { user, hash }))
+            }
+            Ok(None) => Err(AuthError::InvalidCredentials),
+            Err(_) => {
+                self.password_limiter.refund(peer.ip, &user);
+                Err(AuthError::Busy)
+            }
+        }
+    }
+}
+
+/// Whether the request is authorized without a slow password verification.
+pub(crate) fn is_authorized_now(
+    app: &App,
+    peer: Peer,
+    headers: &HeaderMap,
+    need: RequiredRole,
+) -> bool {
+    let config = app.handle.configuration();
+    match app.access.authenticate_request(peer, headers, config.as_ref()) {
+        AuthResult::Authenticated(principal) => principal.is_allowed(need, config.as_deref()),
+        AuthResult::Rejected(_) | AuthResult::VerifyPassword { .. } => false,
+    }
+}
+
+/// Authenticates a native-protocol client by its token.
+///
+/// # Errors
+/// The reason for the rejection, and whether it is final, meaning that every other node would
+/// reject the client too.
+pub(crate) fn authenticate_client(
+    app: &App,
+    peer: Peer,
+    token: Option<&str>,
+) -> Result<Principal, (String, bool)> {
+    let config = app.handle.configuration();
+    let foreign = token.filter(|token| {
+        admin_token::has_admin_format(token) && !app.access.admin_token.matches(token)
+    });
+    if let Some(hash) = foreign.map(admin_token::hash)
+        && peer.local
+        && app.handle.is_local_admin_token(hash)
+    {
+        return Ok(Principal(AuthMethod::PeerAdminToken(hash)));
+    }
+    let credentials = token.map_or(Credentials::Missing, Credentials::Bearer);
+    let why = match app.access.authenticate(peer, credentials, config.as_ref()) {
+        // Refusing makes the client try another node, instead of staying here without rights.
+        AuthResult::Authenticated(Principal(AuthMethod::Local)) if foreign.is_some() => {
+            let reason = "the admin token does not belong to a cluster member on this host";
+            return Err((reason.to_owned(), app.handle.layout().coordinator.is_some()));
+        }
+        AuthResult::Authenticated(principal) => return Ok(principal),
+        AuthResult::Rejected(AuthError::MissingCredentials) => {
+            let message = "authentication required: provide a token; an admin can create one with `quorate \
+                 user token add NAME`";
+            return Err((message.to_owned(), true));
+        }
+        AuthResult::Rejected(why) => app.access.throttle(peer, why),
+        // Unreachable in practice: only passwords need verification.
+        AuthResult::VerifyPassword { .. } => AuthError::InvalidCredentials,
+    };
+    tracing::debug!(peer = %peer.ip, ?why, "client authentication failed");
+    // A node that has just started may have an outdated user list.
+    let behind = app.handle.layout().coordinator.is_none();
+    let is_node_specific = behind
+        || matches!(why, AuthError::NotInCluster | AuthError::RateLimited { .. } | AuthError::Busy);
+    Err((errors::status_and_message(&why).1, !is_node_specific))
+}
+
+/// The current rights of an authenticated native-protocol client. `NotNeeded` if it has lost all access.
+pub(crate) fn client_rights(app: &App, principal: &Principal) -> Option<AccessLevel> {
+    if let AuthMethod::PeerAdminToken(hash) = principal.0 {
+        return app.handle.is_local_admin_token(hash).then_some(AccessLevel::Write);
+    }
+    let config = app.handle.configuration();
+    let may = |need| principal.is_allowed(need, config.as_deref());
+    let all = [
+        (RequiredRole::Write, AccessLevel::Write),
+        (RequiredRole::Query, AccessLevel::Read),
+        (RequiredRole::View, AccessLevel::Observe),
+    ];
+    all.into_iter().find(|(need, _)| may(*need)).map(|(_, client_rights)| client_rights)
+}
+
+/// Whether `principal` may still view the cluster according to `config`.
+pub(crate) fn may_view(principal: &Principal, config: &Configuration) -> bool {
+    principal.is_allowed(RequiredRole::View, Some(config))
+}
+
+/// Middleware that requires [`RequiredRole::View`].
+pub(crate) async fn require_view(state: State<App>, request: Request, next: Next) -> Response {
+    guard(state.0, RequiredRole::View, request, next).await
+}
+
+/// Middleware that requires [`RequiredRole::Query`].
+pub(crate) async fn require_query(state: State<App>, request: Request, next: Next) -> Response {
+    guard(state.0, RequiredRole::Query, request, next).await
+}
+
+/// Middleware that requires [`RequiredRole::Write`].
+pub(crate) async fn require_write(state: State<App>, request: Request, next: Next) -> Response {
+    guard(state.0, RequiredRole::Write, request, next).await
+}
+
+/// Middleware that requires [`RequiredRole::Admin`].
+pub(crate) async fn require_admin(state: State<App>, request: Request, next: Next) -> Response {
+    guard(state.0, RequiredRole::Admin, request, next).await
+}
+
+async fn guard(app: App, need: RequiredRole, mut request: Request, next: Next) -> Response {
+    // The listener sets this on every request. Fail closed if it is missing.
+    let Some(peer) = request.extensions().get::<Peer>().copied() else {
+        return auth_error_response(&AuthError::NotLocal);
+    };
+    match authorize(&app, peer, request.headers(), need).await {
+        Ok(principal) => {
+            request.extensions_mut().insert(principal.clone());
+            let may = move || principal.is_allowed(need, app.handle.configuration().as_deref());
+            next.run(request.map(|body| ReauthorizingBody::wrap(body, may))).await
+        }
+        Err(rejection) => rejection.into_response(),
+    }
+}
+
+/// Authenticates and authorizes an HTTP request.
+///
+/// # Errors
+/// The rejection to send to the client.
+pub(crate) async fn authorize(
+    app: &App,
+    peer: Peer,
+    headers: &HeaderMap,
+    need: RequiredRole,
+) -> Result<Principal, AuthRejection> {
+    let config = app.handle.configuration();
+    let principal = match app.access.authenticate_request(peer, headers, config.as_ref()) {
+        AuthResult::Authenticated(principal) => Ok(principal),
+        AuthResult::Rejected(why) => Err(app.access.throttle(peer, why)),
+        AuthResult::VerifyPassword { user, password } => match config.as_deref() {
+            Some(config) => app.access.verify(peer, user, password, config).await,
+            None => Err(AuthError::NotInCluster),
+        },
+    };
+    match principal {
+        Err(why) => {
+            tracing::debug!(peer = %peer.ip, ?why, "authentication failed");
+            Err(AuthRejection::from(&why))
+        }
+        Ok(principal) if principal.is_allowed(need, config.as_deref()) => Ok(principal),
+        Ok(principal) => Err(insufficient_role(&principal, need, config.as_deref())),
+    }
+}
+
+pub(crate) mod admin_token;
+mod errors;
+mod origin;
+mod rate_limit;
+mod reauthorize;
+#[cfg(test)]
+mod tests;

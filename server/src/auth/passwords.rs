@@ -1,0 +1,299 @@
+//! Password hashing with Argon2id. Hashes are computed on blocking threads, and successful
+//! verifications are cached.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::{fmt, io};
+
+use argon2::password_hash::{
+    PasswordHash as Phc, PasswordHasher as _, PasswordVerifier as _, SaltString,
+};
+use argon2::{Algorithm, Argon2, Params, Version};
+use quorate_core::configuration::{Configuration, PasswordHash};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use zeroize::Zeroize;
+
+/// Argon2id memory (KiB), passes and lanes, following OWASP's first recommendation.
+const MEMORY_KIB: u32 = 19 * 1024;
+const PASSES: u32 = 2;
+const LANES: u32 = 1;
+/// Cost limits for stored hashes. A hash with higher parameters is never computed.
+const MEMORY_KIB_MAX: u32 = 64 * 1024;
+const PASSES_MAX: u32 = 10;
+const LANES_MAX: u32 = 4;
+/// Maximum number of concurrent hash computations.
+const CONCURRENT_MAX: usize = 2;
+/// Maximum number of queued and running computations.
+const QUEUED_MAX: usize = 32;
+/// Allowed password length in bytes.
+const BYTES_MIN: usize = 8;
+const BYTES_MAX: usize = 1024;
+
+/// A plaintext password. It is redacted in `Debug` output and zeroized on drop.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Password(String);
+
+impl From<String> for Password {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl Password {
+    /// The plaintext.
+    #[cfg(test)]
+    pub(crate) fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("***")
+    }
+}
+
+impl Drop for Password {
+    fn drop(&mut self) {
+        self.0.zeroize();
+    }
+}
+
+/// The reason a password could not be hashed or verified.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum PasswordError {
+    /// The queue is full.
+    Busy,
+    /// The password is invalid or hashing failed; holds the message.
+    Invalid(&'static str),
+}
+
+/// Held during a verification, so that concurrent requests with the same credentials wait for its
+/// result.
+pub(super) type VerificationLock = tokio::sync::Mutex<()>;
+
+/// Hashes and verifies passwords with bounded concurrency.
+pub(super) struct PasswordService {
+    /// Random per-process key, which makes cache entries useless outside this process.
+    key: [u8; 32],
+    cache: Mutex<BTreeMap<String, CachedPassword>>,
+    /// Locks of the verifications in flight, by keyed hash of user and password.
+    locks: Mutex<BTreeMap<[u8; 32], Weak<VerificationLock>>>,
+    queued: Arc<Semaphore>,
+    running: Arc<Semaphore>,
+}
+
+/// A cached successful verification.
+struct CachedPassword {
+    /// The stored hash that the password matched. The entry is invalid once that changes.
+    stored: PasswordHash,
+    keyed: blake3::Hash,
+}
+
+impl PasswordService {
+    /// # Errors
+    /// The OS random number generator failed.
+    pub(super) fn new() -> io::Result<Self> {
+        let mut key = [0; 32];
+        getrandom::fill(&mut key).map_err(io::Error::other)?;
+        Ok(Self {
+            key,
+            cache: Mutex::default(),
+            locks: Mutex::default(),
+            queued: Arc::new(Semaphore::new(QUEUED_MAX)),
+            running: Arc::new(Semaphore::new(CONCURRENT_MAX)),
+        })
+    }
+
+    /// Whether this password has already been verified against `stored`. Fast.
+    pub(super) fn is_cached(&self, user: &str, given: &Password, stored: &PasswordHash) -> bool {
+        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        // A `blake3::Hash` is compared in constant time.
+        cache.get(user).is_some_and(|cached| {
+            cached.stored == *stored
+                && cached.keyed == blake3::keyed_hash(&self.key, given.0.as_bytes())
+        })
+    }
+
+    /// Returns the lock shared by all verifications of this user and password.
+    pub(super) fn verification_lock(&self, user: &str, given: &Password) -> Arc<VerificationLock> {
+        let mut hasher = blake3::Hasher::new_keyed(&self.key);
+        hasher.update(&(user.len() as u64).to_le_bytes());
+        let same = hasher.update(user.as_bytes()).update(given.0.as_bytes()).finalize();
+        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|_, turn| turn.strong_count() > 0);
+        if let Some(turn) = locks.get(same.as_bytes()).and_then(Weak::upgrade) {
+            return turn;
+        }
+        let turn = Arc::default();
+        locks.insert(*same.as_bytes(), Arc::downgrade(&turn));
+        turn
+    }
+
+    /// Verifies a password and caches a success. Returns the matching hash, or `NotNeeded` if the
+    /// password is wrong. An unknown user or a user without a password takes equally long, so
+    /// timing does not reveal user names.
+    ///
+    /// # Errors
+    /// [`PasswordError::Busy`] if the queue is full.
+    pub(super) async fn verify(
+        &self,
+        user: &str,
+        given: Password,
+        stored: Option<PasswordHash>,
+        config: &Configuration,
+    ) -> Result<Option<PasswordHash>, PasswordError> {
+        let keyed = blake3::keyed_hash(&self.key, given.0.as_bytes());
+        let work = move || {
+            let right = matches_hash(&given, stored.as_ref());
+            stored.filter(|_| right)
+        };
+        let Some(stored) = self.run_blocking(work).await? else { return Ok(None) };
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        // Bound the cache by evicting dropped users.
+        cache.retain(|name, _| config.users.contains_key(name));
+        cache.insert(user.to_owned(), CachedPassword { stored: stored.clone(), keyed });
+        Ok(Some(stored))
+    }
+
+    /// Hashes a password for storage in the cluster configuration.
+    ///
+    /// # Errors
+    /// See [`PasswordError`].
+    pub(super) async fn hash(&self, password: Password) -> Result<PasswordHash, PasswordError> {
+        if !(BYTES_MIN..=BYTES_MAX).contains(&password.0.len()) {
+            return Err(PasswordError::Invalid("a password must be 8 to 1024 bytes long"));
+        }
+        let mut salt = [0; 16];
+        getrandom::fill(&mut salt)
+            .map_err(|_| PasswordError::Invalid("the OS random number generator failed"))?;
+        let result = self.run_blocking(move || hash_with_salt(&password, &salt)).await?;
+        result.ok_or(PasswordError::Invalid("the password could not be hashed"))
+    }
+
+    /// Runs an expensive hash computation on a blocking thread once a slot is free.
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, PasswordError> {
+        let queued = self.queued.clone().try_acquire_owned().map_err(|_| PasswordError::Busy)?;
+        let permit = self.running.clone().acquire_owned().await.map_err(|_| PasswordError::Busy)?;
+        // Move the permits into the task, so that they stay held even if the caller is cancelled.
+        let work = move || {
+            let _held = (queued, permit);
+            work()
+        };
+        tokio::task::spawn_blocking(work).await.map_err(|_| PasswordError::Busy)
+    }
+}
+
+fn argon2() -> Argon2<'static> {
+    let params = Params::new(MEMORY_KIB, PASSES, LANES, None)
+        .unwrap_or_else(|error| unreachable!("constant Argon2 parameters are valid: {error}"));
+    Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
+}
+
+fn hash_with_salt(password: &Password, salt: &[u8]) -> Option<PasswordHash> {
+    let salt = SaltString::encode_b64(salt).ok()?;
+    let hash = argon2().hash_password(password.0.as_bytes(), &salt).ok()?;
+    Some(PasswordHash(hash.to_string()))
+}
+
+fn matches_hash(given: &Password, stored: Option<&PasswordHash>) -> bool {
+    let parsed = stored.and_then(|stored| Phc::new(&stored.0).ok());
+    match parsed.filter(is_affordable) {
+        Some(phc) => argon2().verify_password(given.0.as_bytes(), &phc).is_ok(),
+        None => {
+            // Do the same amount of work as for a real hash.
+            hash_with_salt(given, &[0; 16]);
+            false
+        }
+    }
+}
+
+/// Whether the hash parameters are within the cost limits.
+fn is_affordable(phc: &Phc<'_>) -> bool {
+    Params::try_from(phc).is_ok_and(|params| {
+        params.m_cost() <= MEMORY_KIB_MAX
+            && params.t_cost() <= PASSES_MAX
+            && params.p_cost() <= LANES_MAX
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::configuration::{ConfigCommand, UserChange, UserRole, apply};
+
+    use super::*;
+    use crate::auth::tests::bootstrapped;
+
+    fn password(text: &str) -> Password {
+        text.to_owned().into()
+    }
+
+    fn with_ada(stored: &PasswordHash) -> Configuration {
+        let mut config = Some(bootstrapped());
+        let add = UserChange::Add { role: UserRole::Admin, password: Some(stored.clone()) };
+        let command = ConfigCommand::User { name: "ada".to_owned(), change: add };
+        apply(&mut config, &command).unwrap();
+        config.unwrap()
+    }
+
+    #[tokio::test]
+    async fn verified_password_is_cached_until_changed() {
+        let passwords = PasswordService::new().unwrap();
+        let stored = passwords.hash(password("correct horse")).await.unwrap();
+        let config = with_ada(&stored);
+        let right = password("correct horse");
+        assert!(!passwords.is_cached("ada", &right, &stored));
+        let verify =
+            |text: &str| passwords.verify("ada", password(text), Some(stored.clone()), &config);
+        assert_eq!(verify("wrong horse").await, Ok(None));
+        assert!(!passwords.is_cached("ada", &password("wrong horse"), &stored));
+        assert_eq!(verify("correct horse").await, Ok(Some(stored.clone())));
+        assert!(passwords.is_cached("ada", &right, &stored));
+        assert!(!passwords.is_cached("ada", &password("wrong horse"), &stored));
+        assert!(!passwords.is_cached("bob", &right, &stored));
+        let other = passwords.hash(password("correct horse")).await.unwrap();
+        assert_ne!(other, stored, "each hash has its own salt");
+        assert!(
+            !passwords.is_cached("ada", &right, &other),
+            "a new hash invalidates the cache entry"
+        );
+    }
+
+    #[tokio::test]
+    async fn missing_password_never_matches_and_length_is_checked() {
+        let passwords = PasswordService::new().unwrap();
+        let nothing = passwords.verify("ada", password(""), None, &bootstrapped()).await;
+        assert_eq!(nothing, Ok(None));
+        for text in ["short", &"x".repeat(1025)] {
+            assert!(matches!(passwords.hash(password(text)).await, Err(PasswordError::Invalid(_))));
+        }
+    }
+
+    #[test]
+    fn overly_expensive_hash_is_not_computed() {
+        let right = hash_with_salt(&password("correct horse"), &[1; 16]).unwrap();
+        assert!(matches_hash(&password("correct horse"), Some(&right)));
+        for (from, to) in [("m=19456", "m=4194304"), ("t=2", "t=1000000"), ("p=1", "p=200")] {
+            assert!(right.0.contains(from));
+            let expensive = PasswordHash(right.0.replace(from, to));
+            assert!(!matches_hash(&password("correct horse"), Some(&expensive)), "{to}");
+        }
+    }
+
+    #[tokio::test]
+    async fn queue_is_bounded_and_password_is_redacted() {
+        let passwords = Arc::new(PasswordService::new().unwrap());
+        assert_eq!(format!("{:?}", password("secret")), "***");
+        let all = passwords.queued.clone().acquire_many_owned(32).await.unwrap();
+        let verified = passwords.verify("ada", password("x"), None, &bootstrapped()).await;
+        assert_eq!(verified, Err(PasswordError::Busy));
+        drop(all);
+        let verified = passwords.verify("ada", password("x"), None, &bootstrapped()).await;
+        assert_eq!(verified, Ok(None));
+    }
+}

@@ -1,0 +1,336 @@
+//! Tests of authentication and authorization, without a running node.
+
+use std::time::UNIX_EPOCH;
+
+use axum::http::header;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use quorate_core::configuration::{AccessToken, Addresses, ConfigCommand, UserChange, apply};
+use quorate_core::{ClusterId, Incarnation, NodeId};
+
+use super::errors::status_and_message;
+use super::*;
+
+/// A cluster of one server, without users.
+pub(super) fn bootstrapped() -> Configuration {
+    let mut config = None;
+    let node = SocketAddr::from(([127, 0, 0, 1], 2434));
+    let found = ConfigCommand::Bootstrap {
+        cluster: ClusterId(1),
+        group: "demo".to_owned(),
+        node: NodeId(1),
+        name: "n1".to_owned(),
+        addresses: Addresses { node, client: None, http: None },
+        incarnation: Incarnation::new(1, 1),
+        defaults: Box::default(),
+    };
+    apply(&mut config, &found).unwrap();
+    config.unwrap()
+}
+
+fn with(config: &Configuration, user: &str, change: UserChange) -> Configuration {
+    let mut config = Some(config.clone());
+    apply(&mut config, &ConfigCommand::User { name: user.to_owned(), change }).unwrap();
+    config.unwrap()
+}
+
+fn token_of(hash: TokenHash, expires: Option<u64>) -> UserChange {
+    let token = AccessToken { hash, created: 0, expires };
+    UserChange::AddToken { name: "t".to_owned(), token }
+}
+
+fn add(role: UserRole) -> UserChange {
+    UserChange::Add { role, password: None }
+}
+
+/// A configuration with users named `admin`, `writer` and `reader`, and their tokens in that order.
+fn three_users() -> (Configuration, [String; 3]) {
+    let mut config = bootstrapped();
+    let roles = [UserRole::Admin, UserRole::Writer, UserRole::Reader];
+    let tokens = roles.map(|role| {
+        let (token, hash) = generate().unwrap();
+        let name = role.to_string();
+        config = with(&with(&config, &name, add(role)), &name, token_of(hash, None));
+        token.to_string()
+    });
+    (config, tokens)
+}
+
+struct Fixture {
+    access: Authenticator,
+    admin: String,
+    config: Option<Arc<Configuration>>,
+}
+
+impl Fixture {
+    fn new(config: Option<Configuration>) -> Self {
+        let data = tempfile::tempdir().unwrap();
+        let token = AdminToken::load_or_generate(data.path()).unwrap();
+        token.write(data.path()).unwrap();
+        let admin = std::fs::read_to_string(crate::auth::admin_token::path(data.path())).unwrap();
+        let access = Authenticator::new(token).unwrap();
+        Self { access, admin: admin.trim().to_owned(), config: config.map(Arc::new) }
+    }
+
+    fn authenticate(&self, from: &str, authorization: &str) -> AuthResult {
+        self.authenticate_with(from, authorization, &[])
+    }
+
+    /// Like `authenticate`, with extra headers.
+    fn authenticate_with(
+        &self,
+        from: &str,
+        authorization: &str,
+        more: &[(header::HeaderName, &str)],
+    ) -> AuthResult {
+        let mut headers = HeaderMap::new();
+        if !authorization.is_empty() {
+            headers.insert(header::AUTHORIZATION, authorization.parse().unwrap());
+        }
+        headers.extend(more.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())));
+        self.access.authenticate_request(peer(from), &headers, self.config.as_ref())
+    }
+
+    /// The highest access granted, or the name of the error.
+    fn access_level(&self, from: &str, authorization: &str) -> String {
+        self.access_level_with(from, authorization, &[])
+    }
+
+    /// Like `may`, with extra headers.
+    fn access_level_with(
+        &self,
+        from: &str,
+        authorization: &str,
+        more: &[(header::HeaderName, &str)],
+    ) -> String {
+        let needs =
+            [RequiredRole::Admin, RequiredRole::Write, RequiredRole::Query, RequiredRole::View];
+        match self.authenticate_with(from, authorization, more) {
+            AuthResult::Rejected(why) => format!("{:?}", self.access.throttle(peer(from), why)),
+            AuthResult::VerifyPassword { user, .. } => format!("verify {user}"),
+            AuthResult::Authenticated(principal) => {
+                let may = |need: &RequiredRole| principal.is_allowed(*need, self.config.as_deref());
+                needs.into_iter().find(may).map_or("nothing".to_owned(), |need| format!("{need:?}"))
+            }
+        }
+    }
+}
+
+fn peer(ip: &str) -> Peer {
+    Peer::new(SocketAddr::new(ip.parse().unwrap(), 1), Some(([10, 0, 0, 1], 2480).into()))
+}
+
+fn bearer(token: &str) -> String {
+    format!("Bearer {token}")
+}
+
+fn basic(user: &str, password: &str) -> String {
+    format!("Basic {}", BASE64.encode(format!("{user}:{password}")))
+}
+
+const LOCAL: [&str; 5] = ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1", "10.0.0.1"];
+const REMOTE: [&str; 4] = ["10.0.0.2", "0.0.0.0", "::ffff:10.0.0.2", "fe80::1"];
+
+#[test]
+fn without_users_only_local_clients_are_admitted() {
+    let world = Fixture::new(Some(bootstrapped()));
+    for from in LOCAL {
+        assert_eq!(world.access_level(from, ""), "View", "{from}");
+        assert_eq!(world.access_level(from, &bearer("wrong")), "View", "{from}");
+        assert_eq!(world.access_level(from, &bearer(&world.admin)), "Admin", "{from}");
+    }
+    for from in REMOTE {
+        for authorization in ["", &bearer("wrong"), &bearer(&world.admin), &basic("ada", "x")] {
+            assert_eq!(world.access_level(from, authorization), "NotLocal", "{from}");
+        }
+    }
+}
+
+#[test]
+fn without_users_host_name_requires_admin_token() {
+    let world = Fixture::new(Some(bootstrapped()));
+    let name = [(header::HOST, "evil.example:2480")];
+    for authorization in ["", &bearer("wrong")] {
+        assert_eq!(world.access_level_with("127.0.0.1", authorization, &name), "UntrustedHost");
+        let address = [(header::HOST, "127.0.0.1:2480")];
+        assert_eq!(world.access_level_with("127.0.0.1", authorization, &address), "View");
+    }
+    assert_eq!(world.access_level_with("127.0.0.1", &bearer(&world.admin), &name), "Admin");
+}
+
+#[test]
+fn remote_clients_are_rejected_before_joining_a_cluster() {
+    let world = Fixture::new(None);
+    assert_eq!(world.access_level("127.0.0.1", ""), "View");
+    assert_eq!(world.access_level("127.0.0.1", &bearer(&world.admin)), "Admin");
+    assert_eq!(world.access_level("10.0.0.2", &bearer(&world.admin)), "NotInCluster");
+}
+
+#[test]
+fn with_users_credentials_are_required_and_roles_apply() {
+    let (config, [admin, writer, reader]) = three_users();
+    let world = Fixture::new(Some(config));
+    for from in LOCAL.into_iter().chain(REMOTE) {
+        assert_eq!(world.access_level(from, ""), "MissingCredentials", "{from}");
+        assert_eq!(world.access_level(from, "Negotiate x"), "MalformedHeader", "{from}");
+        assert_eq!(world.access_level(from, &bearer(&admin)), "Admin", "{from}");
+        assert_eq!(world.access_level(from, &bearer(&writer)), "Write", "{from}");
+        assert_eq!(world.access_level(from, &bearer(&reader)), "Query", "{from}");
+        assert_eq!(world.access_level(from, &bearer(&world.admin)), "Admin", "{from}");
+        let wrong = bearer(&admin[..admin.len() - 1]);
+        assert_eq!(world.access_level(from, &wrong), "InvalidCredentials", "{from}");
+        assert_eq!(world.access_level(from, &basic("admin", "guess")), "verify admin");
+    }
+}
+
+#[test]
+fn browser_page_may_use_token_but_not_password() {
+    let (config, [admin, ..]) = three_users();
+    let world = Fixture::new(Some(config));
+    for origin in ["http://elsewhere.example", "null", "http://127.0.0.1:2480"] {
+        let page = [(header::ORIGIN, origin)];
+        assert_eq!(
+            world.access_level_with("127.0.0.1", &basic("admin", "x"), &page),
+            "BrowserPassword",
+            "{origin}"
+        );
+        assert_eq!(
+            world.access_level_with("127.0.0.1", &bearer(&admin), &page),
+            "Admin",
+            "{origin}"
+        );
+    }
+}
+
+#[test]
+fn token_rights_follow_current_configuration() {
+    let (config, [_, writer, _]) = three_users();
+    let mut world = Fixture::new(Some(config.clone()));
+    let AuthResult::Authenticated(principal) = world.authenticate("10.0.0.2", &bearer(&writer))
+    else {
+        panic!()
+    };
+    assert!(may_view(&principal, &config));
+    let demoted = with(&config, "writer", UserChange::Role(UserRole::Reader));
+    world.config = Some(Arc::new(demoted.clone()));
+    assert_eq!(world.access_level("10.0.0.2", &bearer(&writer)), "Query");
+    assert!(
+        may_view(&principal, &demoted)
+            && !principal.is_allowed(RequiredRole::Write, Some(&demoted))
+    );
+    let gone = with(&config, "writer", UserChange::DropToken { name: "t".to_owned() });
+    world.config = Some(Arc::new(gone.clone()));
+    assert_eq!(world.access_level("10.0.0.2", &bearer(&writer)), "InvalidCredentials");
+    assert!(!may_view(&principal, &gone), "an existing subscriber loses access");
+    let (_, other) = generate().unwrap();
+    let again = with(&gone, "writer", token_of(other, None));
+    assert!(
+        !may_view(&principal, &again),
+        "a new token with the same name does not restore access"
+    );
+}
+
+#[test]
+fn first_user_revokes_anonymous_access() {
+    let world = Fixture::new(Some(bootstrapped()));
+    let AuthResult::Authenticated(principal) = world.authenticate("127.0.0.1", "") else {
+        panic!()
+    };
+    assert!(may_view(&principal, &bootstrapped()));
+    assert!(!may_view(&principal, &with(&bootstrapped(), "ada", add(UserRole::Admin))));
+}
+
+#[test]
+fn expired_token_is_distinguished_from_invalid_one() {
+    let (config, _) = three_users();
+    let (token, hash) = generate().unwrap();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let config = with(&config, "bob", add(UserRole::Reader));
+    let mut world = Fixture::new(Some(with(&config, "bob", token_of(hash, Some(now - 1)))));
+    let outcome = world.access_level("10.0.0.2", &bearer(&token));
+    assert_eq!(outcome, "Expired { user: \"bob\", token: \"t\" }");
+    world.config = Some(Arc::new(with(&config, "bob", token_of(hash, Some(now + 600)))));
+    assert_eq!(world.access_level("10.0.0.2", &bearer(&token)), "Query");
+}
+
+#[test]
+fn invalid_tokens_are_throttled_but_valid_ones_are_not() {
+    let (config, [_, writer, _]) = three_users();
+    let world = Fixture::new(Some(config));
+    for number in 0..10 {
+        assert_eq!(
+            world.access_level("10.0.0.2", &bearer(&format!("guess{number}"))),
+            "InvalidCredentials"
+        );
+    }
+    let outcome = world.access_level("10.0.0.2", &bearer("guess"));
+    assert!(outcome.starts_with("RateLimited"), "{outcome}");
+    assert_eq!(world.access_level("10.0.0.2", &bearer(&writer)), "Write", "from the same address");
+    assert_eq!(world.access_level("10.0.0.3", &bearer("guess")), "InvalidCredentials");
+}
+
+#[tokio::test]
+async fn passwords_are_verified_counted_and_remembered() {
+    let world = Fixture::new(None);
+    let Ok(stored) = world.access.hash("correct horse".to_owned().into()).await else { panic!() };
+    let change = UserChange::Add { role: UserRole::Admin, password: Some(stored) };
+    let config = with(&with(&bootstrapped(), "ada", change.clone()), "bob", change);
+    let world = Fixture { config: Some(Arc::new(config.clone())), ..world };
+    let verify = |from: &str, user: &str, password: &str| {
+        let (user, password) = (user.to_owned(), password.to_owned().into());
+        world.access.verify(peer(from), user, password, &config)
+    };
+    let principal = verify("10.0.0.2", "ada", "correct horse").await.unwrap();
+    assert!(principal.is_allowed(RequiredRole::Admin, Some(&config)) && principal.name() == "ada");
+    assert_eq!(
+        world.access_level("10.0.0.9", &basic("ada", "correct horse")),
+        "Admin",
+        "remembered"
+    );
+    for user in ["ada", "nobody"] {
+        assert_eq!(
+            verify("10.0.0.3", user, "wrong").await.unwrap_err(),
+            AuthError::InvalidCredentials
+        );
+    }
+    for _ in 0..9 {
+        let _ = verify("10.0.0.3", "ada", "wrong").await;
+    }
+    let often = verify("10.0.0.3", "ada", "correct horse, too late").await.unwrap_err();
+    assert!(matches!(often, AuthError::RateLimited { .. }), "{often:?}");
+    assert_eq!(
+        world.access_level("10.0.0.3", &basic("ada", "correct horse")),
+        "Admin",
+        "a cached password still works"
+    );
+    assert!(verify("10.0.0.3", "bob", "correct horse").await.is_ok(), "behind the same address");
+    // As a connection pool does after a node restart.
+    let pool = (0..40).map(|_| verify("10.0.0.4", "bob", "correct horse"));
+    assert!(futures_util::future::join_all(pool).await.iter().all(Result::is_ok));
+}
+
+#[test]
+fn each_error_has_status_and_advice() {
+    let user = || ("ada".to_owned(), "ci".to_owned());
+    let (name, token) = user();
+    let cases = [
+        (AuthError::NotLocal, 403, "quorate user add"),
+        (AuthError::NotInCluster, 503, "use another node"),
+        (AuthError::MissingCredentials, 401, "Authorization: Bearer"),
+        (AuthError::MalformedHeader, 401, "base64"),
+        (AuthError::UntrustedHost, 401, "localhost"),
+        (AuthError::BrowserPassword, 403, "Bearer TOKEN"),
+        (AuthError::InvalidCredentials, 401, "authentication failed"),
+        (AuthError::Expired { user: name, token }, 401, "quorate user token add ada"),
+        (AuthError::RateLimited { seconds: 4 }, 429, "in 4 s"),
+        (AuthError::Busy, 503, "use a token"),
+    ];
+    for (why, code, part) in cases {
+        let (status, outcome) = status_and_message(&why);
+        assert!(status.as_u16() == code && outcome.contains(part), "{status} {outcome}");
+        let response = auth_error_response(&why);
+        let challenged = response.headers().contains_key(header::WWW_AUTHENTICATE);
+        assert_eq!(challenged, code == 401, "{why:?}");
+        assert_eq!(response.headers().contains_key(header::RETRY_AFTER), code == 429);
+    }
+}

@@ -1,0 +1,114 @@
+//! User tokens. A token is 256 random bits; the cluster configuration stores only its BLAKE3 hash.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use quorate_core::configuration::{AccessToken, Configuration, TokenHash};
+use zeroize::Zeroizing;
+
+use crate::auth::admin_token::hash;
+
+/// Makes leaked tokens recognizable.
+const PREFIX: &str = "quorate_";
+/// Longer tokens are rejected without hashing.
+const BYTES_MAX: usize = 128;
+
+/// User name and token name.
+type TokenOwner = (String, String);
+
+/// Index of tokens by hash, rebuilt when the cluster configuration changes.
+#[derive(Default)]
+pub(super) struct Tokens {
+    index: Mutex<Option<Index>>,
+}
+
+struct Index {
+    /// The indexed configuration. Holding it keeps its address from being reused, so `Arc::ptr_eq`
+    /// is a valid staleness check.
+    of: Arc<Configuration>,
+    by_hash: BTreeMap<TokenHash, TokenOwner>,
+}
+
+impl Tokens {
+    /// Returns the user name, token name and hash of `token`. Does not check expiry.
+    ///
+    /// The lookup is not constant-time. That is safe because an attacker cannot choose a token's
+    /// hash or derive a token from a known hash.
+    pub(super) fn find(
+        &self,
+        token: &str,
+        config: &Arc<Configuration>,
+    ) -> Option<(String, String, TokenHash)> {
+        if token.len() > BYTES_MAX {
+            return None;
+        }
+        let hash = hash(token);
+        let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
+        if index.as_ref().is_none_or(|index| !Arc::ptr_eq(&index.of, config)) {
+            *index = Some(Index::of(config));
+        }
+        let (user, name) = index.as_ref()?.by_hash.get(&hash)?.clone();
+        Some((user, name, hash))
+    }
+}
+
+impl Index {
+    fn of(config: &Arc<Configuration>) -> Self {
+        let mut by_hash = BTreeMap::new();
+        for (user, entry) in &config.users {
+            let own = entry.tokens.iter();
+            by_hash.extend(own.map(|(name, token)| (token.hash, (user.clone(), name.clone()))));
+        }
+        Self { of: Arc::clone(config), by_hash }
+    }
+}
+
+/// Generates a token and the hash to store.
+///
+/// # Errors
+/// The OS random number generator failed.
+pub(crate) fn generate() -> io::Result<(Zeroizing<String>, TokenHash)> {
+    let mut random = Zeroizing::new([0_u8; 32]);
+    getrandom::fill(random.as_mut_slice()).map_err(io::Error::other)?;
+    let token = Zeroizing::new(format!("{PREFIX}{}", BASE64.encode(random.as_slice())));
+    let hash = hash(&token);
+    Ok((token, hash))
+}
+
+/// Whether the token has expired.
+pub(crate) fn is_expired(token: &AccessToken, now: SystemTime) -> bool {
+    let now = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    token.expires.is_some_and(|expires| now >= expires)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn tokens_are_unique_and_have_256_bits() {
+        let (one, hash_of_one) = generate().unwrap();
+        let (two, hash_of_two) = generate().unwrap();
+        assert_ne!(*one, *two);
+        assert_ne!(hash_of_one, hash_of_two);
+        assert_eq!(hash(&one), hash_of_one);
+        let random = one.strip_prefix(PREFIX).unwrap();
+        assert_eq!(BASE64.decode(random).unwrap().len(), 32);
+        assert!(one.len() <= BYTES_MAX);
+    }
+
+    #[test]
+    fn token_expires_at_its_expiry_second() {
+        let token = |expires| AccessToken { hash: TokenHash([0; 32]), created: 0, expires };
+        let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
+        assert!(!is_expired(&token(None), at(u32::MAX.into())));
+        assert!(!is_expired(&token(Some(100)), at(99)));
+        assert!(is_expired(&token(Some(100)), at(100)));
+    }
+}

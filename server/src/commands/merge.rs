@@ -1,0 +1,157 @@
+//! `quorate merge`: resolves a SPLIT by dissolving one cluster into the other.
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use quorate_core::State;
+use quorate_core::configuration::MAIN;
+use quorate_io::snapshot::Archive;
+use serde::{Deserialize, Serialize};
+
+use crate::api::view::{ServerHealth, StatusView};
+use crate::api_client::Client;
+use crate::cli::Target;
+use crate::commands::committed_version;
+use crate::commands::db::print;
+use crate::exit::Failure;
+use crate::http::{ChangeResponse, MergeRequest};
+use crate::output::terminal::shell_quote;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Number of digits of a cluster ID that `quorate status` shows.
+const SHORT_ID: usize = 8;
+
+/// Arguments of `quorate merge`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example:
+  quorate merge --into 1a2b3c4d --data /srv/quorate
+
+Run it once, on a master of the cluster to dissolve. All servers of that cluster join the other.
+A database whose name exists in both clusters is replaced by the other cluster's and archived under
+backup/databases on this server; the command to restore it is printed. All other databases are
+imported. Users and tokens are not imported.")]
+pub(crate) struct Merge {
+    /// The id of the cluster that remains, as shown in the SPLIT message of `quorate status`
+    #[arg(long, value_name = "CLUSTER")]
+    into: String,
+    /// How long to wait for the merge
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    timeout: u64,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// An element of the response to `GET /admin/archives`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ArchiveView {
+    /// `DB`, or `DB/SHARD` for a shard other than the main one.
+    pub(crate) database: String,
+    /// The path of the SQLite file on the server.
+    pub(crate) file: String,
+    /// The command that replaces the cluster's content with the archive.
+    pub(crate) restore: String,
+}
+
+impl ArchiveView {
+    pub(crate) fn new(archive: Archive, data: &Path) -> Self {
+        let Archive { database, shard, file } = archive;
+        let database = if shard == MAIN { database } else { format!("{database}/{shard}") };
+        let restore = format!(
+            "quorate restore {database} {} --data {}",
+            shell_quote(&file),
+            shell_quote(data)
+        );
+        Self { database, file: file.display().to_string(), restore }
+    }
+}
+
+/// Repeats the request until the node and its former peers have joined the other cluster.
+pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
+    let client = Client::find(&args.target)?;
+    let before: StatusView = client.get("/status")?;
+    let request = MergeRequest { into: full_id(&args.into, &before)? };
+    let old_archives: Vec<ArchiveView> = client.get("/admin/archives")?;
+    committed_version(client.post("/admin/merge", &request)?)?;
+    let unknown = |why: String| {
+        Failure::OutcomeUnknown(format!(
+            "the merge is not confirmed: {why}. No data was deleted. Check `quorate status`, and \
+             repeat this command if it still reports a SPLIT"
+        ))
+    };
+    let status = || client.get::<StatusView>("/status").map_err(|error| unknown(error.to_string()));
+    let started = Instant::now();
+    let mut view = status()?;
+    while let Some(pending) = pending_step(&before, &view, &request.into) {
+        if started.elapsed().as_secs() >= args.timeout {
+            return Err(unknown(format!("after {} s, {pending}", args.timeout)));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        let renewal = (view.node == before.node)
+            .then(|| client.post::<ChangeResponse>("/admin/merge", &request));
+        view = status()?;
+        // A node that has dissolved meanwhile has a new id, and its refusal is irrelevant.
+        if let Some(Ok(ChangeResponse::Refused { error })) = renewal
+            && view.node == before.node
+        {
+            return Err(Failure::Refused(error));
+        }
+    }
+    let mut report = format!(
+        "merged into cluster {}, which now has {} servers\n",
+        args.into,
+        view.servers.len()
+    );
+    let archives: Vec<ArchiveView> = client.get("/admin/archives")?;
+    for ArchiveView { database, restore, .. } in
+        archives.iter().filter(|a| !old_archives.contains(a))
+    {
+        let _ = writeln!(
+            report,
+            "archived {database} on {}; to replace the cluster's content with the archive, run \
+             there:\n  {restore}",
+            view.name
+        );
+    }
+    print(&(report + "each server keeps the rest of its previous data under backup/clusters\n"))
+}
+
+/// Expands the short id of a cluster that the node conflicts with.
+fn full_id(given: &str, view: &StatusView) -> Result<String, Failure> {
+    let matches =
+        |id: &&String| given.len() >= SHORT_ID && id.starts_with(&given.to_ascii_lowercase());
+    let successor =
+        view.no_quorum.as_ref().and_then(|lost| lost.advice.as_ref()?.recovered_as.as_ref());
+    view.split_with.iter().chain(successor).find(matches).cloned().ok_or_else(|| {
+        let problem = match view.cluster.as_ref().filter(matches) {
+            Some(_) => "is already a member of",
+            None => "reports no SPLIT with",
+        };
+        Failure::Refused(format!(
+            "{} {problem} cluster {given}; nothing was changed. Run `quorate status` on the \
+             cluster to dissolve to see the exact command",
+            view.name
+        ))
+    })
+}
+
+/// Describes the step that the merge is waiting for, or returns `NotNeeded` if it is complete.
+fn pending_step(before: &StatusView, now: &StatusView, into: &str) -> Option<String> {
+    let has_joined = |name: &str| now.servers.iter().any(|server| server.name == name);
+    if now.cluster.as_deref() != Some(into) || now.state != State::Member || !has_joined(&now.name)
+    {
+        return Some(format!("{} has not joined the other cluster", now.name));
+    }
+    // Without a quorum, only the node that received the request moves.
+    let mut peers = before
+        .servers
+        .iter()
+        .filter(|s| s.status == ServerHealth::Online && before.no_quorum.is_none());
+    if let Some(peer) = peers.find(|peer| !has_joined(&peer.name)) {
+        return Some(format!("{} has not joined the other cluster", peer.name));
+    }
+    let unserved = now.unserved.iter().find(|shard| before.databases.contains(&shard.database));
+    unserved.map(|shard| format!("{}/{} is not available yet", shard.database, shard.shard))
+}

@@ -1,0 +1,292 @@
+//! State shared between the playground's nodes, writer and observer, and shown by the display.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use quorate_core::NodeId;
+use quorate_core::configuration::CopyStatus;
+use quorate_io::client::ClusterView;
+
+use super::DATABASE;
+use super::nodes::ProcessState;
+use crate::commands::shell::ServerTracker;
+
+/// Number of events kept.
+const EVENTS_MAX: usize = 200;
+/// A write that takes at least this long counts as a stall.
+pub(super) const STALL: Duration = Duration::from_millis(50);
+
+/// The displayed state of one node.
+#[derive(Clone, PartialEq, Debug)]
+pub(super) struct NodeRow {
+    pub(super) name: String,
+    pub(super) process: ProcessState,
+    /// Whether the server is online according to the layout. `NotNeeded` if it is not a member.
+    pub(super) online: Option<bool>,
+    /// Status of its copy of the database, if it has one.
+    pub(super) copy: Option<CopyStatus>,
+    pub(super) owns: bool,
+    /// The writer is connected to this node.
+    pub(super) has_writer: bool,
+    /// Index of the last entry applied to its copy.
+    pub(super) lsn: Option<u64>,
+}
+
+/// The writer's statistics.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub(super) struct WriterStats {
+    /// Acknowledged writes.
+    pub(super) written: u64,
+    /// Failed writes. The next field holds the last error.
+    pub(super) errors: u64,
+    pub(super) last_error: Option<String>,
+    /// Attempts that were rejected for lack of a quorum and then retried.
+    pub(super) refused: u64,
+    /// Duration of the last stall. The next field holds the slowest write.
+    pub(super) last_stall: Duration,
+    pub(super) longest: Duration,
+    /// Rows found by the last read-back, out of `expected` acknowledged ones.
+    pub(super) found: u64,
+    pub(super) expected: u64,
+    /// Acknowledged writes that are missing.
+    pub(super) lost: u64,
+    /// Writes that were applied more than once.
+    pub(super) duplicated: u64,
+}
+
+/// An injected fault, recorded to measure the failover time.
+#[derive(Clone, PartialEq, Debug)]
+struct FaultEvent {
+    node: String,
+    at: Instant,
+}
+
+/// Everything that the playground displays.
+pub(super) struct BoardState {
+    pub(super) rows: Vec<NodeRow>,
+    pub(super) stats: WriterStats,
+    /// Events with their time since the start, oldest first.
+    pub(super) events: VecDeque<(Duration, String)>,
+    /// Start time of each lane's in-flight write.
+    pub(super) waiting: Vec<Option<Instant>>,
+    server_tracker: Option<ServerTracker>,
+    owner: Option<NodeId>,
+    faults: Vec<FaultEvent>,
+}
+
+/// The shared state and the playground's start time.
+pub(super) struct Board {
+    pub(super) began: Instant,
+    /// Print events as they happen (script mode).
+    echo: bool,
+    state: Mutex<BoardState>,
+}
+
+impl Board {
+    pub(super) fn new(names: Vec<String>, lanes: usize, echo: bool) -> Self {
+        let row = |name| NodeRow {
+            name,
+            process: ProcessState::Running,
+            online: None,
+            copy: None,
+            owns: false,
+            has_writer: false,
+            lsn: None,
+        };
+        let state = BoardState {
+            rows: names.into_iter().map(row).collect(),
+            stats: WriterStats::default(),
+            events: VecDeque::new(),
+            waiting: vec![None; lanes],
+            server_tracker: None,
+            owner: None,
+            faults: Vec::new(),
+        };
+        Self { began: Instant::now(), echo, state: Mutex::new(state) }
+    }
+
+    /// Ignores poisoning: a panic cannot leave these counters in an unusable state.
+    pub(super) fn lock(&self) -> MutexGuard<'_, BoardState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records an event.
+    pub(super) fn event(&self, text: impl Into<String>) {
+        self.note(&mut self.lock(), text.into());
+    }
+
+    /// Records an error.
+    pub(super) fn record_error(&self, problem: &str) {
+        let mut state = self.lock();
+        state.stats.errors += 1;
+        state.stats.last_error = Some(problem.to_owned());
+        self.note(&mut state, format!("ERROR: {problem}"));
+    }
+
+    fn note(&self, state: &mut BoardState, text: String) {
+        let at = self.began.elapsed();
+        if self.echo {
+            super::print_line(&format!("{:8.3} s  {text}", at.as_secs_f64()));
+        }
+        if state.events.len() == EVENTS_MAX {
+            state.events.pop_front();
+        }
+        state.events.push_back((at, text));
+    }
+
+    /// Records a fault on `node`, from which the next failover is timed.
+    pub(super) fn record_fault(&self, node: &str) {
+        let mut state = self.lock();
+        state.faults.retain(|fault| fault.node != node);
+        state.faults.push(FaultEvent { node: node.to_owned(), at: Instant::now() });
+    }
+
+    /// Updates the state from the writer's view of the cluster and records what changed.
+    pub(super) fn update(&self, view: &ClusterView) {
+        let mut state = self.lock();
+        let shard = view.layout.shard(DATABASE, None);
+        let mut events = Vec::new();
+        for row in &mut state.rows {
+            let server = view.layout.servers.iter().find(|server| server.name == row.name);
+            let node = server.map(|server| server.node);
+            let copies = shard.map(|shard| shard.copies.as_slice()).unwrap_or_default();
+            let copy = copies.iter().find(|(of, _)| Some(*of) == node).map(|(_, status)| *status);
+            let online = server.map(|server| server.is_online);
+            events.extend(changes(row, online, copy));
+            (row.online, row.copy) = (online, copy);
+            row.owns = node.is_some() && shard.and_then(|shard| shard.owner) == node;
+            row.has_writer = node.is_some() && view.current_server == node;
+        }
+        let owner = shard.and_then(|shard| shard.owner);
+        if owner.is_some() && owner != state.owner {
+            let name = |node| view.layout.server(node).map(|server| server.name.clone());
+            let before = state.owner.and_then(name);
+            if let Some(now) = owner.and_then(name) {
+                let fault =
+                    state.faults.iter().position(|fault| Some(&fault.node) == before.as_ref());
+                let after = fault.map(|at| state.faults.remove(at).at.elapsed().as_millis());
+                let after = after.map(|ms| format!(" after {ms} ms")).unwrap_or_default();
+                events.push(format!("{now} became the owner of {DATABASE}{after}"));
+            }
+            state.owner = owner;
+        }
+        match &mut state.server_tracker {
+            // Usually brief. A longer outage shows up as write latency.
+            _ if view.current_server.is_none() => {}
+            Some(used) => {
+                events.extend(used.update(view).map(|messages| format!("writer: {messages}")));
+            }
+            none => *none = Some(ServerTracker::new(view)),
+        }
+        for text in events {
+            self.note(&mut state, text);
+        }
+    }
+}
+
+/// Describes the changes in a node's status.
+fn changes(row: &NodeRow, online: Option<bool>, copy: Option<CopyStatus>) -> Vec<String> {
+    let mut events = Vec::new();
+    let name = &row.name;
+    match (row.online, online) {
+        (Some(true), Some(false)) => {
+            events.push(format!("{name} is AWAY and still counts towards the quorum"))
+        }
+        (Some(false), Some(true)) => events.push(format!("{name} is ONLINE again")),
+        (Some(_), None) => events.push(format!("{name} is no longer a cluster member")),
+        (None, Some(_)) if row.copy.is_some() || row.lsn.is_some() => {
+            events.push(format!("{name} rejoined the cluster"));
+        }
+        _ => {}
+    }
+    if let (Some(before), Some(now)) = (row.copy, copy)
+        && before != now
+    {
+        events.push(format!("the copy on {name} is {now}"));
+    }
+    events
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_core::client::{Layout, LayoutServer, LayoutShard};
+    use quorate_core::{ClusterId, ConfigVersion, DatabaseId, LogId, Term};
+
+    use super::*;
+
+    fn view(owner: u128, using: u128, away: u128, copy: CopyStatus) -> ClusterView {
+        let server = |number: u128| LayoutServer {
+            node: NodeId(number),
+            name: format!("n{number}"),
+            address: None,
+            data_centers: Vec::new(),
+            is_online: number != away,
+        };
+        let shard = LayoutShard {
+            database: DATABASE.to_owned(),
+            id: DatabaseId(1),
+            name: "main".to_owned(),
+            log: LogId(1),
+            owner: Some(NodeId(owner)),
+            term: Term(1),
+            is_linearizable: false,
+            copies: vec![(NodeId(1), copy), (NodeId(2), CopyStatus::Online)],
+        };
+        let layout = Layout {
+            cluster: Some(ClusterId(1)),
+            version: ConfigVersion(1),
+            servers: vec![server(1), server(2)],
+            shards: vec![shard],
+        };
+        ClusterView {
+            layout: Arc::new(layout),
+            current_server: Some(NodeId(using)),
+            ..ClusterView::default()
+        }
+    }
+
+    #[test]
+    fn changes_are_reported_once_with_failover_time() {
+        let board = Board::new(vec!["n1".to_owned(), "n2".to_owned()], 1, false);
+        let online = CopyStatus::Online;
+        board.update(&view(1, 1, 0, online));
+        let take_events = |board: &Board| -> Vec<String> {
+            board.lock().events.drain(..).map(|(_, text)| text).collect()
+        };
+        assert_eq!(take_events(&board), ["n1 became the owner of demo"]);
+        assert!(board.lock().rows[0].owns && !board.lock().rows[1].owns);
+        board.update(&view(1, 1, 0, online));
+        assert!(take_events(&board).is_empty());
+        board.record_fault("n1");
+        board.update(&view(2, 2, 0, online));
+        let messages = take_events(&board);
+        assert!(
+            messages[0].starts_with("n2 became the owner of demo after ")
+                && messages[0].ends_with(" ms"),
+            "{messages:?}"
+        );
+        assert_eq!(messages[1], "writer: n1 is unavailable; now using n2");
+        board.update(&view(2, 2, 1, CopyStatus::Synchronizing));
+        let messages = take_events(&board);
+        assert_eq!(
+            messages,
+            ["n1 is AWAY and still counts towards the quorum", "the copy on n1 is SYNCHRONIZING"]
+        );
+        // No fault was injected into n2, so there is no failover time.
+        board.update(&view(1, 2, 0, online));
+        assert!(take_events(&board).contains(&"n1 became the owner of demo".to_owned()));
+    }
+
+    #[test]
+    fn event_history_is_bounded() {
+        let board = Board::new(Vec::new(), 0, false);
+        for number in 0..=EVENTS_MAX {
+            board.event(number.to_string());
+        }
+        let state = board.lock();
+        assert_eq!((state.events.len(), state.events[0].1.as_str()), (EVENTS_MAX, "1"));
+    }
+}

@@ -1,0 +1,174 @@
+//! Sets up the playground's cluster: nodes, a database, and a user for the writer.
+
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use quorate_core::State;
+use quorate_core::configuration::UserRole;
+use quorate_io::client::Options;
+
+use super::nodes::{NodeProcess, ProcessState};
+use super::{DATABASE, ports};
+use crate::api::view::{ServerHealth, StatusView};
+use crate::api_client::Client;
+use crate::cli::Target;
+use crate::commands::committed_version;
+use crate::exit::Failure;
+use crate::http::{ChangeResponse, DatabaseRequest, UserRequest, UserResponse};
+
+/// Timeout for the nodes to form a cluster.
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for one status request.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The writer's user name.
+const USER: &str = "playground";
+
+/// Starts `count` nodes in `dir` and waits until they form a cluster.
+///
+/// # Errors
+/// A node failed or the cluster did not form in time; [`Failure::Killed`] if `interrupted` is set first.
+pub(super) fn start(
+    dir: &Path,
+    count: usize,
+    interrupted: &AtomicBool,
+) -> Result<Vec<NodeProcess>, Failure> {
+    let mut nodes = prepare_nodes(dir, count)?;
+    for node in &mut nodes {
+        node.start().map_err(|error| Failure::Refused(format!("{}: {error}", node.name)))?;
+    }
+    let deadline = Instant::now() + FORMATION_TIMEOUT;
+    loop {
+        if interrupted.load(Ordering::Relaxed) {
+            return Err(Failure::Killed("interrupted".to_owned()));
+        }
+        if let Some(ended) = nodes.iter_mut().find_map(|node| {
+            node.poll();
+            (node.process == ProcessState::Exited).then_some(node)
+        }) {
+            return Err(ended.exit_failure());
+        }
+        let seen = Client::find(&Target::for_data_dir(&nodes[0].data))
+            .and_then(|client| client.get_with_timeout::<StatusView>("/status", STATUS_TIMEOUT));
+        match seen {
+            Ok(view) if is_formed(&view, count) => return Ok(nodes),
+            _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(50)),
+            Ok(_) => {
+                return Err(Failure::Refused(format!(
+                    "the nodes did not form a cluster within {} s; their logs are in {} (use \
+                     --dir to keep them)",
+                    FORMATION_TIMEOUT.as_secs(),
+                    dir.display()
+                )));
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+}
+
+fn is_formed(view: &StatusView, count: usize) -> bool {
+    view.state == State::Member
+        && view.servers.len() == count
+        && view.servers.iter().all(|server| server.voter && server.status == ServerHealth::Online)
+        && view.no_quorum.is_none()
+        && view.coordinator.is_some()
+}
+
+/// Writes the configuration and returns the nodes, not yet started. They find each other through a
+/// static member list on loopback.
+fn prepare_nodes(dir: &Path, count: usize) -> Result<Vec<NodeProcess>, Failure> {
+    let write_error = |error: std::io::Error| {
+        Failure::Storage(format!("cannot write to {}: {error}", dir.display()))
+    };
+    let ports = ports::free(3 * count)?;
+    let (password, config) = (dir.join("password"), dir.join("hazelcast.xml"));
+    let mut file = fs::OpenOptions::new();
+    let mut file =
+        file.write(true).create_new(true).mode(0o600).open(&password).map_err(write_error)?;
+    writeln!(file, "{}", random()?).map_err(write_error)?;
+    fs::write(&config, members(&ports[..count])).map_err(write_error)?;
+    let text = |path: &Path| {
+        let text = path.to_str().map(str::to_owned);
+        text.ok_or_else(|| {
+            Failure::Usage(format!("--dir {}: the path is not valid UTF-8", dir.display()))
+        })
+    };
+    let (password, config) = (text(&password)?, text(&config)?);
+    let node = |at: usize| {
+        let (port, http, client) = (ports[at], ports[count + at], ports[2 * count + at]);
+        let args = [
+            ("--bind", "127.0.0.1".to_owned()),
+            ("--config", config.clone()),
+            ("--group", "playground".to_owned()),
+            ("--password-file", password.clone()),
+            ("--port", port.to_string()),
+            ("--http", http.to_string()),
+            ("--client", client.to_string()),
+            // Keeps a node from settling on a cluster of its own while another is slow to start.
+            ("--expect", count.to_string()),
+        ];
+        let args = args.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
+        NodeProcess::new(format!("n{}", at + 1), dir, client, args)
+    };
+    Ok((0..count).map(node).collect())
+}
+
+fn random() -> Result<String, Failure> {
+    crate::auth::admin_token::random_hex().map_err(|error| {
+        Failure::Refused(format!("the OS random number generator failed: {error}"))
+    })
+}
+
+fn members(ports: &[u16]) -> String {
+    let members: Vec<String> =
+        ports.iter().map(|port| format!("<member>127.0.0.1:{port}</member>")).collect();
+    format!(
+        "<hazelcast><network><join><multicast enabled=\"false\"/><tcp-ip enabled=\"true\">{}</tcp-ip>\
+         </join></network></hazelcast>\n",
+        members.concat()
+    )
+}
+
+/// Creates the database and the writer's user, and returns client options for that user.
+///
+/// # Errors
+/// One of the admin requests failed.
+pub(super) fn provision(nodes: &[NodeProcess]) -> Result<Options, Failure> {
+    let client = Client::find(&Target::for_data_dir(&nodes[0].data))?;
+    let request = DatabaseRequest::Create { name: DATABASE.to_owned(), config: None };
+    committed_version(client.post::<ChangeResponse>("/admin/db", &request)?)?;
+    // The first user must be an admin. This one has no password or token, so it cannot be used.
+    for (user, role) in [("admin", UserRole::Admin), (USER, UserRole::Writer)] {
+        let request = UserRequest::Add { user: user.to_owned(), role, password: None };
+        committed_version(client.post::<UserResponse>("/users", &request)?.change)?;
+    }
+    let user = USER.to_owned();
+    let request = UserRequest::AddToken { user, name: None, expires_seconds: None };
+    let answer: UserResponse = client.post("/users", &request)?;
+    committed_version(answer.change)?;
+    let at = |node: &NodeProcess| ("127.0.0.1".to_owned(), node.client);
+    let mut options = Options::new(nodes.iter().map(at).collect());
+    options.token = answer.token;
+    options.timeout = Duration::from_secs(30);
+    Ok(options)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generated_member_list_is_valid_configuration() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("hazelcast.xml");
+        fs::write(&file, members(&[1, 2])).unwrap();
+        let variables = quorate_io::config::Variables::environment();
+        let (read, _) = quorate_io::config::Hazelcast::load(&file, &variables).unwrap();
+        let (settings, _) = quorate_io::config::Settings::new(Some(read), None).unwrap();
+        assert!(settings.multicast.is_none());
+        assert_eq!(settings.members.unwrap().list.len(), 2);
+    }
+}

@@ -1,0 +1,344 @@
+//! `quorate playground`: runs a local cluster with a continuous writer, and lets the user kill,
+//! freeze and restart its nodes, interactively or from a script.
+
+mod board;
+mod cluster;
+mod nodes;
+mod observer;
+mod ports;
+mod screen;
+mod script;
+mod terminal;
+mod writer;
+
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use quorate_io::client::Client;
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::cli::Playground as Args;
+use crate::commands::shell::connect_failure;
+use crate::exit::Failure;
+use board::{Board, WriterStats};
+use nodes::NodeProcess;
+use observer::StatusPoller;
+pub(crate) use script::Script;
+use script::ScriptStep;
+use writer::Writer;
+
+/// Name of the playground's database.
+const DATABASE: &str = "demo";
+/// Polling interval for nodes and signals while a script waits.
+const TICK: Duration = Duration::from_millis(20);
+/// Interval between status lines in script mode.
+const STATUS_EVERY: Duration = Duration::from_secs(1);
+/// Time allowed for in-flight writes at exit. It is longer after a script, whose nodes may have
+/// just restarted, than in interactive mode.
+const SCRIPT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+const INTERACTIVE_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Runs `quorate playground`.
+pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+    let count = usize::from(args.nodes);
+    if let Some(plan) = args.script.as_ref().filter(|plan| plan.highest() > count) {
+        let highest = plan.highest();
+        return Err(Failure::Usage(format!(
+            "--script refers to node {highest}, but --nodes is {count}"
+        )));
+    }
+    if args.script.is_none() {
+        terminal::require_terminal()?;
+    }
+    let work_dir = WorkDir::of(args.dir.as_deref())?;
+    let runtime = crate::output::terminal::runtime()?;
+    let interrupted = Arc::new(AtomicBool::new(false));
+    watch_signals(&runtime, &interrupted)?;
+    let mut playground =
+        Playground::start(work_dir.path(), count, runtime, interrupted, args.script.is_some())?;
+    let ended = match &args.script {
+        Some(plan) => playground.run_script(plan),
+        None => terminal::run(&mut playground),
+    };
+    // An interactive user may have killed all nodes, and an interrupted run should exit quickly.
+    let strict = args.script.is_some() && ended.is_ok();
+    let stats = playground
+        .shut_down(if strict { SCRIPT_DRAIN_TIMEOUT } else { INTERACTIVE_DRAIN_TIMEOUT }, strict);
+    // The nodes have exited, so the directory can be removed.
+    drop(work_dir);
+    let summary = summarize(&stats);
+    ended?;
+    summary
+}
+
+/// Sets `interrupted` on SIGINT, SIGTERM or SIGHUP, which triggers a graceful exit.
+fn watch_signals(runtime: &Runtime, interrupted: &Arc<AtomicBool>) -> Result<(), Failure> {
+    let _inside = runtime.enter();
+    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+        let mut signals = signal(kind).map_err(|error| {
+            Failure::Refused(format!("cannot install signal handlers: {error}"))
+        })?;
+        let interrupted = Arc::clone(interrupted);
+        runtime.spawn(async move {
+            while signals.recv().await.is_some() {
+                interrupted.store(true, Ordering::Relaxed);
+            }
+        });
+    }
+    Ok(())
+}
+
+/// Prints a one-line summary and converts it to the command's result.
+fn summarize(stats: &WriterStats) -> Result<(), Failure> {
+    let WriterStats { written, errors, refused, lost, duplicated, .. } = stats;
+    print_line(&format!(
+        "{written} writes, {errors} errors, {lost} lost, {duplicated} duplicated; {refused} refused without \
+         quorum; longest wait {}",
+        screen::format_duration(stats.longest)
+    ));
+    if *errors > 0 || *lost > 0 || *duplicated > 0 {
+        let last = stats.last_error.as_deref().unwrap_or("see above");
+        return Err(Failure::Refused(format!(
+            "some writes failed, were lost or were duplicated; last error: {last}"
+        )));
+    }
+    if *refused > 0 {
+        return Err(Failure::NoQuorum(
+            "a majority of the nodes was down for a while, so some writes were refused; none were \
+             lost"
+                .to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// Prints a line, ignoring errors so that the nodes are still cleaned up if the pipe is closed.
+fn print_line(text: &str) {
+    let mut out = std::io::stdout().lock();
+    let _ = writeln!(out, "{text}").and_then(|()| out.flush());
+}
+
+/// The directory that holds the nodes' data.
+enum WorkDir {
+    /// A temporary directory, removed on drop.
+    Temporary(TempDir),
+    /// The `--dir` directory, which is kept.
+    Persistent(PathBuf),
+}
+
+impl WorkDir {
+    fn of(given: Option<&Path>) -> Result<Self, Failure> {
+        let Some(dir) = given else {
+            let made = tempfile::Builder::new().prefix("quorate-playground-").tempdir();
+            let made = made.map_err(|error| {
+                Failure::Storage(format!(
+                    "cannot create a temporary directory (specify one with --dir): {error}"
+                ))
+            })?;
+            return Ok(Self::Temporary(made));
+        };
+        let unusable =
+            |error: std::io::Error| Failure::Storage(format!("--dir {}: {error}", dir.display()));
+        fs::create_dir_all(dir).map_err(unusable)?;
+        if fs::read_dir(dir).map_err(unusable)?.next().is_some() {
+            return Err(Failure::Usage(format!(
+                "--dir {} is not empty; use a new or empty directory",
+                dir.display()
+            )));
+        }
+        Ok(Self::Persistent(fs::canonicalize(dir).map_err(unusable)?))
+    }
+
+    fn path(&self) -> &Path {
+        match self {
+            Self::Temporary(dir) => dir.path(),
+            Self::Persistent(dir) => dir,
+        }
+    }
+}
+
+/// A running playground. Dropping it kills the nodes.
+pub(crate) struct Playground {
+    nodes: Vec<NodeProcess>,
+    board: Arc<Board>,
+    // Stopped before the nodes are.
+    poller: Option<StatusPoller>,
+    writer: Option<Writer>,
+    runtime: Runtime,
+    interrupted: Arc<AtomicBool>,
+}
+
+impl Playground {
+    /// Starts the nodes and the writer.
+    fn start(
+        dir: &Path,
+        count: usize,
+        runtime: Runtime,
+        interrupted: Arc<AtomicBool>,
+        echo: bool,
+    ) -> Result<Self, Failure> {
+        print_line(&format!("starting {count} nodes in {}", dir.display()));
+        let nodes = cluster::start(dir, count, &interrupted)?;
+        let options = cluster::provision(&nodes)?;
+        let names = nodes.iter().map(|node| node.name.clone()).collect();
+        let board = Arc::new(Board::new(names, writer::LANES, echo));
+        let writer = runtime.block_on(async {
+            let client = Client::connect_with(options, DATABASE, None).await;
+            let client = client.map_err(|error| connect_failure(&error))?;
+            tokio::spawn(observer::follow(client.clone(), Arc::clone(&board)));
+            Writer::start(client, Arc::clone(&board)).await
+        })?;
+        let data = nodes.iter().map(|node| node.data.clone()).collect();
+        let poller = StatusPoller::spawn(data, Arc::clone(&board))
+            .map_err(|error| Failure::Refused(format!("cannot start a thread: {error}")))?;
+        board.event("writer started");
+        Ok(Self { nodes, board, poller: Some(poller), writer: Some(writer), runtime, interrupted })
+    }
+
+    /// Whether a signal has requested an exit.
+    fn is_interrupted(&self) -> bool {
+        self.interrupted.load(Ordering::Relaxed)
+    }
+
+    /// Runs a script.
+    fn run_script(&mut self, plan: &Script) -> Result<(), Failure> {
+        let mut next_status = Instant::now();
+        for step in &plan.0 {
+            match *step {
+                ScriptStep::Quit => break,
+                ScriptStep::Wait(span) => {
+                    let until = Instant::now() + span;
+                    while Instant::now() < until && !self.is_interrupted() {
+                        self.poll_nodes();
+                        if Instant::now() >= next_status {
+                            next_status = Instant::now() + STATUS_EVERY;
+                            self.print_status();
+                        }
+                        std::thread::sleep(
+                            TICK.min(until.saturating_duration_since(Instant::now())),
+                        );
+                    }
+                }
+                step => self.step(step).map_err(Failure::Refused)?,
+            }
+            if self.is_interrupted() {
+                return Err(Failure::Killed("interrupted".to_owned()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies one step to a node.
+    ///
+    /// # Errors
+    /// A message if the node is in the wrong state or the operation fails.
+    fn step(&mut self, step: ScriptStep) -> Result<(), String> {
+        let Some(node) = step.node().and_then(|at| self.nodes.get_mut(at)) else { return Ok(()) };
+        let is_alive = node.process.is_alive();
+        if is_alive == matches!(step, ScriptStep::Start(_)) {
+            let problem =
+                if is_alive { "is already running" } else { "is not running; press s to start it" };
+            return Err(format!("{} {problem}", node.name));
+        }
+        let text = match step {
+            ScriptStep::Kill(_) => "was killed".to_owned(),
+            ScriptStep::Stop(_) => "is shutting down gracefully".to_owned(),
+            ScriptStep::Start(_) => "was restarted".to_owned(),
+            ScriptStep::Freeze(_, Some(span)) => {
+                format!("is frozen for {}", screen::format_duration(span))
+            }
+            ScriptStep::Freeze(_, None) => "is frozen".to_owned(),
+            ScriptStep::Thaw(_) | ScriptStep::Wait(_) | ScriptStep::Quit => "resumed".to_owned(),
+        };
+        // Record the event first, so that it precedes its effects and they are timed from here.
+        self.board.event(format!("{} {text}", node.name));
+        if matches!(step, ScriptStep::Kill(_) | ScriptStep::Freeze(..) | ScriptStep::Stop(_)) {
+            self.board.record_fault(&node.name);
+        }
+        let done = match step {
+            ScriptStep::Kill(_) => node.kill(),
+            ScriptStep::Stop(_) => node.stop(),
+            ScriptStep::Start(_) => node.start(),
+            ScriptStep::Freeze(_, span) => node.freeze(span),
+            ScriptStep::Thaw(_) => node.thaw(),
+            ScriptStep::Wait(_) | ScriptStep::Quit => Ok(()),
+        };
+        done.map_err(|error| format!("{}: {error}", node.name))?;
+        self.show_processes();
+        Ok(())
+    }
+
+    /// Polls the node processes and records their state changes.
+    fn poll_nodes(&mut self) {
+        let events: Vec<String> = self.nodes.iter_mut().filter_map(NodeProcess::poll).collect();
+        for text in events {
+            self.board.event(text);
+        }
+        self.show_processes();
+    }
+
+    fn show_processes(&self) {
+        let mut state = self.board.lock();
+        for (row, node) in state.rows.iter_mut().zip(&self.nodes) {
+            row.process = node.process;
+        }
+    }
+
+    /// Prints a one-line status.
+    fn print_status(&self) {
+        let state = self.board.lock();
+        let node = |row: &board::NodeRow| {
+            let owns = if row.owns { " X" } else { "" };
+            let copy = row.copy.map_or_else(|| "-".to_owned(), |copy| copy.to_string());
+            let lsn = row.lsn.map_or_else(|| "-".to_owned(), |lsn| lsn.to_string());
+            format!("{} {}{owns} {copy} {lsn}", row.name, row.process.label())
+        };
+        let nodes: Vec<String> = state.rows.iter().map(node).collect();
+        let WriterStats { written, errors, lost, .. } = state.stats;
+        print_line(&format!(
+            "{:8.3} s  {} | {written} written, {errors} errors, {lost} lost, longest {}",
+            self.board.began.elapsed().as_secs_f64(),
+            nodes.join(" | "),
+            screen::format_duration(state.stats.longest)
+        ));
+    }
+
+    /// Stops the writer after a final read-back, then kills the nodes. If `strict` is set, writes
+    /// still pending after `within` and a failed read-back count as errors.
+    fn shut_down(mut self, within: Duration, strict: bool) -> WriterStats {
+        for node in &mut self.nodes {
+            if node.process == nodes::ProcessState::Frozen {
+                // Resume the node so that it can respond. If that fails, it is killed below anyway.
+                let _ = node.thaw();
+            }
+        }
+        if let Some(writer) = self.writer.take() {
+            self.runtime.block_on(writer.finish(within, strict));
+        }
+        drop(self.poller.take());
+        self.nodes.clear();
+        self.board.lock().stats.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exit_code_reflects_writer_stats() {
+        let stats = WriterStats { written: 9, ..WriterStats::default() };
+        let code = |stats: WriterStats| summarize(&stats).map_err(|failure| failure.code());
+        assert_eq!(code(stats.clone()), Ok(()));
+        assert_eq!(code(WriterStats { errors: 1, ..stats.clone() }), Err(1));
+        assert_eq!(code(WriterStats { lost: 1, refused: 1, ..stats.clone() }), Err(1));
+        assert_eq!(code(WriterStats { duplicated: 1, ..stats.clone() }), Err(1));
+        assert_eq!(code(WriterStats { refused: 1, ..stats }), Err(4));
+    }
+}

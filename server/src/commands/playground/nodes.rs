@@ -1,0 +1,202 @@
+//! The playground's nodes: child processes that exit with the playground, even if it is killed.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::exit::Failure;
+
+/// Number of log bytes shown when a node fails to start.
+const TAIL_BYTES: i64 = 2_000;
+
+/// The state of a node's process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ProcessState {
+    Running,
+    /// Suspended with `SIGSTOP`.
+    Frozen,
+    /// Shutting down gracefully.
+    Leaving,
+    Killed,
+    Stopped,
+    /// Exited unexpectedly.
+    Exited,
+}
+
+impl ProcessState {
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Frozen => "frozen",
+            Self::Leaving => "leaving",
+            Self::Killed => "killed",
+            Self::Stopped => "stopped",
+            Self::Exited => "ended",
+        }
+    }
+
+    /// Whether the process exists.
+    pub(super) fn is_alive(self) -> bool {
+        matches!(self, Self::Running | Self::Frozen | Self::Leaving)
+    }
+}
+
+/// One node. Dropping it kills the process.
+pub(super) struct NodeProcess {
+    pub(super) name: String,
+    pub(super) data: PathBuf,
+    /// Its client port.
+    pub(super) client: u16,
+    pub(super) process: ProcessState,
+    args: Vec<String>,
+    log: PathBuf,
+    child: Option<Child>,
+    /// When a timed freeze ends.
+    thaw_at: Option<Instant>,
+}
+
+impl NodeProcess {
+    pub(super) fn new(name: String, dir: &std::path::Path, client: u16, args: Vec<String>) -> Self {
+        let (data, log) = (dir.join(&name), dir.join(format!("{name}.log")));
+        Self {
+            name,
+            data,
+            client,
+            process: ProcessState::Stopped,
+            args,
+            log,
+            child: None,
+            thaw_at: None,
+        }
+    }
+
+    /// Starts the process.
+    ///
+    /// # Errors
+    /// It is already running or cannot be spawned.
+    pub(super) fn start(&mut self) -> io::Result<()> {
+        if self.child.is_some() {
+            return Err(io::Error::other("process is already running"));
+        }
+        let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["start", "--name", &self.name, "--data"]).arg(&self.data).args(&self.args);
+        command.args(["--ends-with", &std::process::id().to_string()]);
+        // The caller's `QUORATE_*` variables are meant for a different cluster.
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"QUORATE_") {
+                command.env_remove(name);
+            }
+        }
+        // Use a separate process group, so that Ctrl-C reaches only the playground.
+        command.process_group(0);
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        self.child = Some(command.spawn()?);
+        self.process = ProcessState::Running;
+        Ok(())
+    }
+
+    fn signal(&self, signal: Signal) -> io::Result<()> {
+        let child =
+            self.child.as_ref().ok_or_else(|| io::Error::other("process is not running"))?;
+        let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
+        let pid = pid.ok_or_else(|| io::Error::other("invalid process ID"))?;
+        Ok(kill_process(pid, signal)?)
+    }
+
+    /// Sends `SIGKILL` and waits for the process to exit.
+    ///
+    /// # Errors
+    /// The process is not running.
+    pub(super) fn kill(&mut self) -> io::Result<()> {
+        let mut child =
+            self.child.take().ok_or_else(|| io::Error::other("process is not running"))?;
+        (self.process, self.thaw_at) = (ProcessState::Killed, None);
+        child.kill()?;
+        child.wait()?;
+        Ok(())
+    }
+
+    /// Starts a graceful shutdown. [`NodeProcess::poll`] detects the exit.
+    ///
+    /// # Errors
+    /// The process is not running.
+    pub(super) fn stop(&mut self) -> io::Result<()> {
+        if self.process == ProcessState::Frozen {
+            self.thaw()?;
+        }
+        self.signal(Signal::TERM)?;
+        self.process = ProcessState::Leaving;
+        Ok(())
+    }
+
+    /// Suspends the process, leaving its connections open, for `span` or until [`NodeProcess::thaw`].
+    ///
+    /// # Errors
+    /// The process is not running.
+    pub(super) fn freeze(&mut self, span: Option<Duration>) -> io::Result<()> {
+        self.signal(Signal::STOP)?;
+        (self.process, self.thaw_at) =
+            (ProcessState::Frozen, span.map(|span| Instant::now() + span));
+        Ok(())
+    }
+
+    /// Resumes the process.
+    ///
+    /// # Errors
+    /// The process is not running.
+    pub(super) fn thaw(&mut self) -> io::Result<()> {
+        self.signal(Signal::CONT)?;
+        (self.process, self.thaw_at) = (ProcessState::Running, None);
+        Ok(())
+    }
+
+    /// Detects an exit and ends an expired freeze. Returns an event message if the state changed.
+    pub(super) fn poll(&mut self) -> Option<String> {
+        let ended = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
+        if let Some(status) = ended {
+            self.child = None;
+            self.thaw_at = None;
+            if self.process == ProcessState::Leaving {
+                self.process = ProcessState::Stopped;
+                return Some(format!("{} has left and stopped ({status})", self.name));
+            }
+            self.process = ProcessState::Exited;
+            return Some(format!("{} exited unexpectedly ({status})", self.name));
+        }
+        if self.thaw_at.is_some_and(|at| Instant::now() >= at) {
+            return Some(match self.thaw() {
+                Ok(()) => format!("{} resumed", self.name),
+                Err(error) => format!("cannot resume {}: {error}", self.name),
+            });
+        }
+        None
+    }
+
+    /// The error for an unexpected exit, including the end of the node's log.
+    pub(super) fn exit_failure(&self) -> Failure {
+        let read = || -> io::Result<String> {
+            let mut file = File::open(&self.log)?;
+            let from = i64::try_from(file.metadata()?.len()).unwrap_or(i64::MAX).min(TAIL_BYTES);
+            file.seek(SeekFrom::End(-from))?;
+            let mut bytes = Vec::new();
+            file.read_to_end(&mut bytes)?;
+            Ok(String::from_utf8_lossy(&bytes).into_owned())
+        };
+        let log = read().unwrap_or_else(|error| error.to_string());
+        Failure::Refused(format!("{} exited unexpectedly; the end of its log:\n{log}", self.name))
+    }
+}
+
+impl Drop for NodeProcess {
+    fn drop(&mut self) {
+        // Fails harmlessly if the process is not running.
+        let _ = self.kill();
+    }
+}

@@ -1,0 +1,194 @@
+//! The `proxy` command: flag handling and lifecycle. The handlers are in [`crate::http`].
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use quorate_io::client::{ConnectError, Options};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::api_client::{local_node_options, resolve_token};
+use crate::cli::{DATA_DEFAULT, Proxy as Args, Target};
+use crate::commands::start::{logging, raise_open_files};
+use crate::exit::Failure;
+use crate::http::{Proxy, Tls};
+use crate::listening::{BoundListener, bind_exact};
+use crate::{http, signals};
+
+/// A warning is logged if no server is reachable this long after startup.
+const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs the proxy until it receives a signal.
+///
+/// # Errors
+/// [`Failure::Usage`] for invalid flags or a port that is in use.
+pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+    let (options, database) = client_options(args)?;
+    let _logging = logging::start(&args.log, args.log_format)?;
+    raise_open_files();
+    // Single-threaded, because a request costs less than waking another thread.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::Refused(format!("cannot start the runtime: {error}")))?;
+    runtime.block_on(serve(args, options, database))
+}
+
+async fn serve(args: &Args, options: Options, database: Option<String>) -> Result<(), Failure> {
+    let tls = match (&args.tls_cert, &args.tls_key) {
+        (Some(certificate), Some(key)) => Some(Tls::load(certificate, key)?),
+        _ => None,
+    };
+    let listening = listen(args).await?;
+    let (end, ended) = watch::channel(false);
+    let drain = move || {
+        info!("shutting down after in-flight requests finish; a second signal stops immediately");
+        let _ = end.send(true);
+    };
+    signals::listen(drain, || {}, "a second signal interrupted in-flight requests")?;
+    let to: Vec<String> =
+        options.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
+    let lends = options.token.is_some();
+    let proxy = Proxy::new(options, database, ended).map_err(|error| {
+        Failure::Refused(format!("the OS random number generator failed: {error}"))
+    })?;
+    match proxy.start_connecting().await {
+        Err(error @ ConnectError::Tls { .. }) => return Err(Failure::Usage(error.to_string())),
+        Err(error) => warn!(%error, "cannot connect to the cluster yet; requests will wait"),
+        Ok(()) => {}
+    }
+    if let Some(tls) = &tls {
+        tls.watch()?;
+    }
+    let acceptor = tls.as_ref().map(Tls::acceptor).transpose()?;
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let at = listening.address;
+    if tls.is_none() && !at.ip().is_loopback() {
+        warn!(%at, "listening without TLS on a non-loopback address; tokens and data are unencrypted \
+             unless --tls-cert and --tls-key are set");
+    }
+    info!(listening = %at, to = %to.join(","), lends_token = lends, "proxy started");
+    // Print the URL for callers that used port 0. A closed stdout is fine.
+    let _ = writeln!(std::io::stdout(), "{scheme}://{at}");
+    let probe = proxy.clone();
+    tokio::spawn(async move {
+        if let Some(reason) = probe.unreachable_reason(STARTUP_CHECK_TIMEOUT).await {
+            warn!(%reason, "cluster is unavailable");
+        }
+    });
+    http::serve_proxy(listening, proxy, acceptor).await;
+    info!("proxy stopped");
+    Ok(())
+}
+
+/// Returns the client options and the default database for libSQL drivers.
+fn client_options(args: &Args) -> Result<(Options, Option<String>), Failure> {
+    let usage = |problem: String| Err(Failure::Usage(problem));
+    let data = args.data.as_deref().unwrap_or(DATA_DEFAULT.as_ref());
+    let (mut options, database, shard) = match &args.to {
+        Some(url) => Options::parse_cluster(url)
+            .map_err(|error| Failure::Usage(format!("--to {}: {error}", without_query(url))))?,
+        None => (local_node_options(data)?, None, None),
+    };
+    if let Some(shard) = shard {
+        return usage(format!(
+            "--to must not name a shard: remove '/{shard}'; requests select a shard with ?shard="
+        ));
+    }
+    if options.timeout != Options::new(Vec::new()).timeout {
+        return usage(
+            "--to must not set timeout-ms: each request sets its own timeout with \"timeout_ms\""
+                .to_owned(),
+        );
+    }
+    if options.token.is_none() {
+        let mut target = Target::for_data_dir(data);
+        (target.token, target.token_file) = (args.token.clone(), args.token_file.clone());
+        options.token = resolve_token(&target, args.data.is_some())?;
+        options.token_is_local &= args.token.is_none() && args.token_file.is_none();
+    }
+    if let Some(file) = &args.tls_ca {
+        (options.tls, options.tls_ca) = (true, Some(file.clone()));
+    }
+    if options.token.is_some() && !args.listen.ip().is_loopback() && !args.lend_token {
+        return usage(format!(
+            "--listen {} would let any remote client use the proxy's token. Omit the token so \
+             that each request needs its own, or pass --lend-token",
+            args.listen
+        ));
+    }
+    Ok((options, database))
+}
+
+/// Strips the query string, which may contain a token.
+fn without_query(url: &str) -> &str {
+    url.split('?').next().unwrap_or_default()
+}
+
+async fn listen(args: &Args) -> Result<BoundListener, Failure> {
+    bind_exact(args.listen).await.map_err(|error| {
+        Failure::Usage(format!(
+            "the proxy cannot listen on {}: {error}. Choose another address with --listen; port 0 \
+             picks a free port and prints it",
+            args.listen
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::{Cli, Command};
+
+    fn args(flags: &[&str]) -> Args {
+        let line = [&["quorate", "proxy"], flags].concat();
+        match Cli::parse_from(line).command {
+            Command::Proxy(args) => args,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn problem(flags: &[&str]) -> String {
+        match client_options(&args(flags)) {
+            Err(Failure::Usage(problem)) => problem,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn url_gives_servers_and_optional_database() {
+        let (options, database) = client_options(&args(&["--to", "quorate://a,b:7"])).unwrap();
+        assert_eq!((options.servers.len(), database), (2, None));
+        let (_, database) = client_options(&args(&["--to", "quorate://a/demo"])).unwrap();
+        assert_eq!(database.as_deref(), Some("demo"));
+        assert!(problem(&["--to", "http://a"]).contains("quorate://"));
+        assert!(problem(&["--to", "quorate://a/demo/usa"]).contains("?shard="));
+        assert!(problem(&["--to", "quorate://a?timeout-ms=5"]).contains("timeout_ms"));
+    }
+
+    #[test]
+    fn remote_use_of_token_requires_lend_token() {
+        let to = ["--to", "quorate://a", "--listen", "0.0.0.0:8081"];
+        let (options, _) = client_options(&args(&to)).unwrap();
+        assert_eq!(options.token, None);
+        let lent = [&to[..], &["--token", "secret"]].concat();
+        assert!(problem(&lent).contains("--lend-token"));
+        assert!(
+            problem(&["--to", "quorate://a?token=secret", "--listen", "10.0.0.1:1"])
+                .contains("--lend-token")
+        );
+        let (options, _) = client_options(&args(&[&lent[..], &["--lend-token"]].concat())).unwrap();
+        assert_eq!(options.token.as_deref(), Some("secret"));
+        let here = ["--to", "quorate://a", "--token", "secret", "--listen", "[::1]:1"];
+        assert_eq!(client_options(&args(&here)).unwrap().0.token.as_deref(), Some("secret"));
+    }
+
+    #[test]
+    fn errors_do_not_reveal_token_in_url() {
+        let message = problem(&["--to", "quorate://a/x/y?token=secret"]);
+        assert!(!message.contains("secret"), "{message}");
+        assert_eq!(without_query("quorate://a?token=secret"), "quorate://a");
+    }
+}

@@ -1,0 +1,169 @@
+//! `quorate recover --unsafe`: turns one stopped node into a new single-server cluster after
+//! permanent quorum loss.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use quorate_core::configuration::ServerStatus;
+use quorate_core::engine::{Engine as _, Position};
+use quorate_core::raft::Index;
+use quorate_core::{ClusterId, LogId, Recovered, Recovery, Window, recover_unsafe};
+use quorate_io::log_store;
+use quorate_io::log_store::{OfflineView, StoreError};
+use quorate_io::snapshot::CopyFiles;
+
+use crate::cli::Recover;
+use crate::commands::start::directory::switch_to_owner;
+use crate::exit::Failure;
+
+/// Prints what would be kept and lost, and performs the recovery if `--confirm` matches the cluster
+/// ID.
+pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
+    let data = args.data.as_path();
+    if !args.accept_unsafe {
+        return Err(Failure::Usage(
+            "recovery can lose acknowledged writes: anything held only by the missing servers is \
+             discarded. If those servers are lost permanently, add --unsafe; see `quorate recover \
+             --help`"
+                .to_owned(),
+        ));
+    }
+    switch_to_owner(data)?;
+    let OfflineView { mut recovered, findings, reader, .. } =
+        log_store::read_only(data, Window::default()).map_err(store_failure)?;
+    for finding in &findings {
+        eprintln!("unreadable: {finding}");
+    }
+    let into = new_cluster()?;
+    let copies = copy_positions(&recovered, data);
+    read_past_gaps(&mut recovered, &copies, &reader);
+    let recovery = recover_unsafe(&recovered, &copies, into);
+    let recovery = recovery.map_err(|e| Failure::Refused(e.to_string()))?;
+    print!("{}", format_plan(&recovery, data));
+    let expected = recovery.from.short();
+    match args.confirm.as_deref() {
+        None => Err(Failure::Usage(format!(
+            "nothing was changed. To recover, run: quorate recover --unsafe --data {} --confirm \
+             {expected}",
+            data.display()
+        ))),
+        Some(given) if !given.eq_ignore_ascii_case(&expected) => Err(Failure::Usage(format!(
+            "nothing was changed: --confirm {given} does not match this directory's cluster ID, \
+             {expected}"
+        ))),
+        Some(_) => {
+            log_store::append_offline(data, &recovery.ops).map_err(store_failure)?;
+            let (into, data) = (recovery.into.short(), data.display());
+            println!("\nRecovered as cluster {into}. Start the node: quorate start --data {data}");
+            println!(
+                "Restart every other server with an empty data directory, or with --new-identity."
+            );
+            Ok(())
+        }
+    }
+}
+
+fn store_failure(error: StoreError) -> Failure {
+    match error {
+        StoreError::NoNode { .. } => {
+            Failure::Usage(format!("{error}; specify the directory with --data"))
+        }
+        StoreError::Locked { .. } => Failure::Storage(format!(
+            "{error}. Only a stopped node can be recovered; `quorate status` shows whether the \
+             running one has lost its quorum"
+        )),
+        _ => Failure::Storage(error.to_string()),
+    }
+}
+
+/// Returns the position of each shard's live copy. An unreadable copy is reported and skipped,
+/// since the node could not use it either.
+fn copy_positions(recovered: &Recovered, data: &Path) -> BTreeMap<LogId, Position> {
+    let files = CopyFiles::new(data);
+    let mut copies = BTreeMap::new();
+    for (log, state) in &recovered.logs {
+        let Some(generation) = state.copy else { continue };
+        match files.open(*log, generation) {
+            Ok(copy) => _ = copies.insert(*log, copy.position()),
+            Err(fault) => eprintln!("unreadable: the copy of shard log {}: {fault}", log.0),
+        }
+    }
+    copies
+}
+
+/// Extends each corrupt log past the gaps that its copy covers.
+///
+/// Normal startup reads a log only up to the first missing entry. Entries up to the copy's position
+/// are not needed, and after a power failure the newest writes may exist only in the log beyond
+/// such a gap. This keeps every readable entry up to the first gap after the copy's position.
+fn read_past_gaps(
+    recovered: &mut Recovered,
+    copies: &BTreeMap<LogId, Position>,
+    reader: &log_store::Reader,
+) {
+    for (log, state) in recovered.logs.iter_mut().filter(|(_, state)| state.damaged) {
+        let Some(copy) = copies.get(log) else { continue };
+        let mut next = copy.index.next();
+        let from = state.entries.first().map_or(next, |first| first.index.min(next));
+        match reader.read(*log, from..Index(u64::MAX), usize::MAX) {
+            Ok(mut entries) => {
+                entries.retain(|entry| {
+                    let follows = entry.index == next;
+                    next = if follows { next.next() } else { next };
+                    follows || entry.index <= copy.index
+                });
+                state.entries = entries;
+            }
+            Err(error) => eprintln!("unreadable: {error}"),
+        }
+    }
+}
+
+fn new_cluster() -> Result<ClusterId, Failure> {
+    let mut random = [0; 16];
+    getrandom::fill(&mut random).map_err(|error| {
+        Failure::Refused(format!("the OS random number generator failed: {error}"))
+    })?;
+    Ok(ClusterId(u128::from_le_bytes(random)))
+}
+
+/// Formats the recovery plan for the operator.
+fn format_plan(recovery: &Recovery, data: &Path) -> String {
+    use std::fmt::Write;
+    let mut text = String::new();
+    let Recovery { from, last, commit, before, configuration, survivor, .. } = recovery;
+    let kept = configuration.name_of(*survivor);
+    // Writing to a String does not fail.
+    let _ = writeln!(text, "data directory  {}", data.display());
+    let _ = writeln!(text, "cluster         {} (group {})", from.short(), before.group);
+    let _ = writeln!(text, "survivor        {kept}, under a new cluster id");
+    for (id, server) in before.servers.iter().filter(|(id, _)| *id != survivor) {
+        let status = match server.status {
+            ServerStatus::Online => "ONLINE",
+            ServerStatus::Away => "AWAY",
+        };
+        let (name, at) = (&server.name, server.addresses.node);
+        let _ =
+            writeln!(text, "abandoned       {name} ({}), at {at}, last known {status}", id.short());
+    }
+    let databases: Vec<&str> = configuration.databases.keys().map(String::as_str).collect();
+    let databases = if databases.is_empty() { "none".to_owned() } else { databases.join(", ") };
+    let _ = writeln!(text, "databases kept  {databases}");
+    for (log, index, term) in last {
+        let (name, known) = if *log == LogId::CONFIGURATION {
+            ("configuration".to_owned(), format!(", known to be committed up to {commit}"))
+        } else {
+            let named = before.shard_of(*log);
+            let name = named.map(|shard| format!("{}/{}", shard.database_name, shard.name));
+            (name.unwrap_or_else(|| format!("shard log {}", log.0)), String::new())
+        };
+        let _ = writeln!(text, "log kept        {name}: last index {index} in term {term}{known}");
+    }
+    let _ = writeln!(
+        text,
+        "\nEntries held only by the other servers will be lost. Compare the last indexes with those of\n\
+         any other surviving directory, and recover the most recent one. Never restart an abandoned\n\
+         server on its old directory: it would form a second cluster."
+    );
+    text
+}

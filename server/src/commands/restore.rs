@@ -1,0 +1,156 @@
+//! The `restore` command, which replaces a shard's contents with an SQLite file.
+
+use std::fs::File;
+use std::io;
+use std::io::{IsTerminal as _, Read as _, Seek as _};
+use std::path::Path;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use quorate_core::configuration::MAIN;
+use quorate_core::node::StuckShard;
+
+use crate::api_client::Client;
+use crate::cli::Restore;
+use crate::commands::db::{parse_database_name, pretty_json, print};
+use crate::commands::sync_backup::stuck_shard;
+use crate::commands::warn_if_pending;
+use crate::exit::Failure;
+use crate::http::{DatabaseView, RestoreResponse};
+use crate::output::terminal::{confirm, progress_style};
+
+const MAGIC: &[u8; 16] = b"SQLite format 3\0";
+
+/// Runs `quorate restore`.
+pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
+    let (database, in_name) = parse_database_name(&args.database)?;
+    let shard = in_name.unwrap_or(MAIN);
+    let (file, bytes) = open(&args.file)?;
+    let client = Client::find(&args.target)?;
+    // Catch a misspelled name before uploading the file.
+    let view: DatabaseView = client.get(&format!("/db/{database}"))?;
+    if !view.shards.contains_key(shard) {
+        let problem = format!("database '{database}' has no shard '{shard}'");
+        return Err(Failure::Refused(problem));
+    }
+    if !args.yes {
+        if let Some(stuck) = stuck_shard(&client, database, shard) {
+            eprintln!("warning: {stuck}");
+        }
+        let question = format!(
+            "replace all contents of {database}/{shard} on every server with {}? All writes made \
+             before the restore will be overwritten.",
+            args.file.display()
+        );
+        confirm(&question, "pass --yes to replace all contents")?;
+    }
+    let bar = bar(bytes);
+    let path = format!("/db/{database}/restore?shard={shard}&timeout_ms={}", args.timeout * 1000);
+    let mut body = bar.wrap_read(file);
+    let done: Result<RestoreResponse, Failure> = client.upload(&path, &mut body);
+    bar.finish_and_clear();
+    let done = done.map_err(|failure| match failure {
+        Failure::OutcomeUnknown(message) => Failure::OutcomeUnknown(format!(
+            "{message}. Query the data to see whether it was restored; `quorate verify {database}` \
+             checks that all copies are identical"
+        )),
+        other => other,
+    })?;
+    warn_if_pending(&done.pending);
+    if args.json {
+        return print(&pretty_json(&done)?);
+    }
+    let RestoreResponse { shard, lsn, bytes, recovered_from, .. } = done;
+    let lost = recovered_from.map(|stuck| loss_report(&stuck, lsn)).unwrap_or_default();
+    print(&format!(
+        "restored {database}/{shard} ({bytes} bytes) from {} as of entry {lsn}. The previous \
+         contents are in backup/databases in each server's data directory\n{lost}",
+        args.file.display()
+    ))
+}
+
+/// Describes the committed entries that the restore at entry `lsn` discarded.
+fn loss_report(stuck: &StuckShard, lsn: u64) -> String {
+    let (first, last) = (stuck.applied.next(), lsn.saturating_sub(1));
+    let count = stuck.unapplied_write_entries.map(|count| format!(" ({count} with writes)"));
+    format!(
+        "LOST: committed entries {first} to {last}{} were discarded without being applied. Their \
+         writes may have been acknowledged to clients. Cause: {}\n",
+        count.unwrap_or_default(),
+        stuck.reason
+    )
+}
+
+/// Opens the file, checking that it has the SQLite header and no non-empty WAL or journal.
+fn open(path: &Path) -> Result<(File, u64), Failure> {
+    let shown = path.display();
+    let read_error = |error: io::Error| Failure::Usage(format!("cannot read {shown}: {error}"));
+    // SQLite keeps the WAL and journal next to the real file, not next to a symlink.
+    let path = path.canonicalize().map_err(read_error)?;
+    let mut file = File::open(&path).map_err(read_error)?;
+    let mut head = Vec::new();
+    (&file).take(MAGIC.len() as u64).read_to_end(&mut head).map_err(read_error)?;
+    if head != MAGIC {
+        return Err(Failure::Usage(format!(
+            "{shown} is not a SQLite database; nothing was changed"
+        )));
+    }
+    for suffix in ["-wal", "-journal"] {
+        let mut sidecar = path.clone();
+        sidecar.as_mut_os_string().push(suffix);
+        if sidecar.metadata().is_ok_and(|found| found.len() > 0) {
+            return Err(Failure::Usage(format!(
+                "{} holds uncheckpointed changes to {shown}: close the program that uses the \
+                 database, or copy it with sqlite3's `.backup`. Nothing was changed",
+                sidecar.display()
+            )));
+        }
+    }
+    file.rewind().map_err(read_error)?;
+    let bytes = file.metadata().map_err(read_error)?.len();
+    Ok((file, bytes))
+}
+
+fn bar(bytes: u64) -> ProgressBar {
+    if !io::stderr().is_terminal() {
+        return ProgressBar::hidden();
+    }
+    let bar = ProgressBar::new(bytes)
+        .with_style(progress_style("[{bar:30}] {bytes}/{total_bytes} {bytes_per_sec} {msg}"))
+        .with_message("uploading; the node then validates and distributes the file");
+    bar.enable_steady_tick(Duration::from_millis(200));
+    bar
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt as _;
+
+    use super::*;
+
+    #[test]
+    fn invalid_or_incomplete_database_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.sqlite");
+        assert!(matches!(open(&path), Err(Failure::Usage(why)) if why.contains("cannot read")));
+        std::fs::write(&path, "no").unwrap();
+        assert!(matches!(open(&path), Err(Failure::Usage(why)) if why.contains("not a SQLite")));
+        std::fs::write(&path, [&MAGIC[..], &[0; 500]].concat()).unwrap();
+        assert_eq!(open(&path).unwrap().1, 516);
+        let link = dir.path().join("link.sqlite");
+        std::os::unix::fs::symlink(&path, &link).unwrap();
+        let odd = dir.path().join(OsStr::from_bytes(b"w\xf6rter.sqlite"));
+        std::fs::copy(&path, &odd).unwrap();
+        assert!(open(&link).is_ok() && open(&odd).is_ok());
+        std::fs::write(dir.path().join("x.sqlite-wal"), "rest").unwrap();
+        std::fs::write(dir.path().join(OsStr::from_bytes(b"w\xf6rter.sqlite-wal")), "rest")
+            .unwrap();
+        for path in [&path, &link] {
+            assert!(matches!(open(path), Err(Failure::Usage(why)) if why.contains("x.sqlite-wal")));
+        }
+        assert!(
+            matches!(open(&odd), Err(Failure::Usage(why)) if why.contains("uncheckpointed changes"))
+        );
+    }
+}

@@ -1,0 +1,180 @@
+//! The shell's dot commands.
+
+use super::cluster_tables;
+use super::errors::ShellError;
+use super::output::OutputMode;
+use super::session::Session;
+use crate::commands::db::{parse_database_name, table};
+use crate::output::terminal::printable;
+
+/// Name, arguments and help text of each command.
+pub(super) const COMMANDS: [(&str, &str, &str); 12] = [
+    (".databases", "", "list databases with their shards, owners and copies"),
+    (".help", "", "show this help"),
+    (".layout", "", "show the owner (X) and copies (o) of each shard"),
+    (".mode", "table|json|csv", "set the output format"),
+    (".quit", "", "exit the shell (or press Ctrl-D)"),
+    (".schema", "[TABLE]", "show the CREATE statements of all tables, or of one"),
+    (".servers", "", "list the cluster's servers and mark the one in use"),
+    (".sync", "", "show the sync status of each copy of the database"),
+    (".tables", "", "list tables and views"),
+    (".timer", "on|off", "show how long each statement takes"),
+    (".use", "DB[/SHARD]", "switch to another database or shard"),
+    (".version", "", "show the version of this shell"),
+];
+
+/// SQL condition that excludes SQLite's and Quorate's internal tables.
+const USER_OBJECTS: &str =
+    "name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name NOT LIKE '\\_quorate%' ESCAPE '\\'";
+
+/// The result of a dot command.
+pub(super) enum DotOutcome {
+    /// Print this text and continue.
+    Show(String),
+    /// Exit the shell.
+    Quit,
+}
+
+/// Runs one dot command.
+///
+/// # Errors
+/// The command is unknown, has invalid arguments, or failed.
+pub(super) fn run(session: &mut Session, line: &str) -> Result<DotOutcome, ShellError> {
+    let mut words = line.split_whitespace();
+    let command = words.next().unwrap_or_default();
+    let rest: Vec<&str> = words.map(|word| word.trim_end_matches(';')).collect();
+    let shown = match (resolve_command(command)?, rest.as_slice()) {
+        (".databases", []) => cluster_tables::databases(&session.layout()),
+        (".servers", []) => cluster_tables::servers(&session.layout(), session.node().as_deref()),
+        (".layout", []) => cluster_tables::layout(&session.layout()),
+        (".sync", []) => sync(session)?,
+        (".tables", []) => tables(session)?,
+        (".schema", []) => schema(session, None)?,
+        (".schema", [name]) => schema(session, Some(name))?,
+        (".use", [place]) => {
+            let (database, shard) =
+                parse_database_name(place).map_err(|failure| failure.to_string())?;
+            session.use_shard(database, shard)?;
+            String::new()
+        }
+        (".mode", []) => format!("{}\n", session.mode.name()),
+        (".mode", [name]) => {
+            let all = OutputMode::NAMES.join(", ");
+            session.mode = OutputMode::from_name(name)
+                .ok_or_else(|| format!("unknown mode '{name}'; expected one of {all}"))?;
+            String::new()
+        }
+        (".timer", [which @ ("on" | "off")]) => {
+            session.timer = *which == "on";
+            String::new()
+        }
+        (".help", []) => help(),
+        (".version", []) => format!("quorate {}\n", env!("CARGO_PKG_VERSION")),
+        (".quit", []) => return Ok(DotOutcome::Quit),
+        (command, _) => return Err(usage(command).into()),
+    };
+    Ok(DotOutcome::Show(shown))
+}
+
+/// Resolves a command name or an unambiguous prefix of one.
+fn resolve_command(given: &str) -> Result<&'static str, String> {
+    let all = || COMMANDS.iter().map(|(name, ..)| *name);
+    if let Some(exactly) = all().find(|name| *name == given) {
+        return Ok(exactly);
+    }
+    let begin: Vec<&str> =
+        all().filter(|name| given.len() > 1 && name.starts_with(given)).collect();
+    match begin.as_slice() {
+        _ if given == ".exit" => Ok(".quit"),
+        [one] => Ok(one),
+        [] => Err(format!("unknown command '{given}'; see .help")),
+        several => Err(format!("ambiguous command '{given}': could be {}", several.join(" or "))),
+    }
+}
+
+fn usage(command: &str) -> String {
+    let found = COMMANDS.iter().find(|(name, ..)| *name == command);
+    match found {
+        Some((name, "", _)) => format!("{name} takes no arguments"),
+        Some((name, arguments, _)) => format!("usage: {name} {arguments}"),
+        None => "unknown command; see .help".to_owned(),
+    }
+}
+
+fn help() -> String {
+    let mut text = String::new();
+    for (name, arguments, description) in COMMANDS {
+        text += &format!("{:<22} {description}\n", format!("{name} {arguments}"));
+    }
+    text + "Any other input is SQL and ends with a semicolon. Each statement is its own transaction \
+         and is applied exactly once, even if a node fails.\n"
+}
+
+fn tables(session: &Session) -> Result<String, ShellError> {
+    let sql = format!(
+        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {USER_OBJECTS} ORDER BY name"
+    );
+    let rows = session.run(&sql)?.0;
+    let name = |row: &quorate_io::client::Row| row.get::<String>(0).unwrap_or_default();
+    Ok(rows.iter().map(|row| printable(&name(row)) + "\n").collect())
+}
+
+fn schema(session: &Session, of: Option<&str>) -> Result<String, ShellError> {
+    let one =
+        of.map(|name| format!(" AND lower(tbl_name) = lower('{}')", name.replace('\'', "''")));
+    let sql = format!(
+        "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND {USER_OBJECTS}{} ORDER BY rowid",
+        one.unwrap_or_default()
+    );
+    let rows = session.run(&sql)?.0;
+    match of {
+        Some(name) if rows.is_empty() => Err(format!("no such table '{name}'; see .tables").into()),
+        _ => {
+            let text = |row: &quorate_io::client::Row| row.get::<String>(0).unwrap_or_default();
+            Ok(rows.iter().map(|row| printable(&text(row)) + ";\n").collect())
+        }
+    }
+}
+
+/// Runs `.sync`. Uses the local node's HTTP API, which includes transfer progress, and falls back
+/// to the layout.
+fn sync(session: &Session) -> Result<String, String> {
+    let Some((database, _)) = session.current_shard() else {
+        return Err("no database selected; choose one with .use DATABASE".to_owned());
+    };
+    let reported =
+        session.data.as_deref().and_then(|data| cluster_tables::fetch_copies(data, database));
+    if let Some(copies) = reported {
+        return Ok(cluster_tables::copies(&copies));
+    }
+    let layout = session.layout();
+    let mut shown = table(&["SHARD", "SERVER", "STATUS"]);
+    for shard in layout.shards.iter().filter(|shard| shard.database == database) {
+        for (node, status) in &shard.copies {
+            shown.add_row([shard.name.clone(), layout.name_of(*node), status.to_string()]);
+        }
+    }
+    Ok(format!("{}\n", shown.trim_fmt()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_accept_unambiguous_prefixes() {
+        assert_eq!(resolve_command(".q"), Ok(".quit"));
+        assert_eq!(resolve_command(".exit"), Ok(".quit"));
+        assert_eq!(resolve_command(".sc"), Ok(".schema"));
+        assert!(resolve_command(".s").unwrap_err().contains(".schema or .servers or .sync"));
+        assert!(resolve_command(".").unwrap_err().contains(".help"));
+        assert!(resolve_command(".nope").unwrap_err().contains("'.nope'"));
+    }
+
+    #[test]
+    fn every_command_has_usage_and_help() {
+        for (name, arguments, _) in COMMANDS {
+            assert!(usage(name).contains(arguments) && help().contains(name), "{name}");
+        }
+    }
+}

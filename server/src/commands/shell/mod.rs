@@ -1,0 +1,158 @@
+//! `quorate shell`: runs SQL interactively or from standard input, failing over between nodes.
+
+mod cluster_tables;
+mod completion;
+mod connect;
+mod dot;
+mod editor;
+mod errors;
+mod output;
+mod script;
+mod server_tracker;
+mod session;
+mod statement;
+
+use std::io;
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+
+use crate::cli::Shell;
+use crate::commands::db::print;
+use crate::exit::Failure;
+use crate::output::terminal::printable;
+use completion::{CompletionNames, NAMES_MAX};
+use dot::DotOutcome;
+use editor::{Input, LineEditor};
+use errors::ShellError;
+pub(crate) use errors::{connect_failure, describe_client_error};
+pub(crate) use output::OutputMode;
+use script::{ScriptCommand, ScriptItem};
+pub(crate) use server_tracker::ServerTracker;
+use session::Session;
+
+/// Maximum time that loading completion names may delay the prompt.
+const COMPLETION_TIMEOUT: Duration = Duration::from_millis(300);
+/// Completion names are reloaded after this long, since other clients also change the schema.
+const COMPLETION_TTL: Duration = Duration::from_secs(20);
+
+/// Runs `quorate shell`.
+pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
+    // The client keeps running in the background while the user types.
+    let runtime = crate::output::terminal::runtime()?;
+    let connected = runtime.block_on(connect::connect(args))?;
+    let mut session = Session::new(runtime, connected, args.mode)?;
+    if crate::output::terminal::is_interactive() {
+        interactive(&mut session)
+    } else {
+        run_script(&mut session)
+    }
+}
+
+fn run_script(session: &mut Session) -> Result<(), Failure> {
+    let done = script::read(io::stdin().lock(), |ScriptItem { command: todo, .. }| {
+        let done = match todo {
+            ScriptCommand::Sql(sql) => statement(session, &sql).map(|()| true),
+            ScriptCommand::Dot(line) => command(session, &line),
+        };
+        if let Some(switched) = session.failover_notice() {
+            eprintln!("quorate: {switched}");
+        }
+        done
+    });
+    done.map_err(ShellError::into_failure)
+}
+
+fn interactive(session: &mut Session) -> Result<(), Failure> {
+    session.interruptible = true;
+    let (mut line, warning) = LineEditor::new()?;
+    println!("quorate {}; .help for help, .quit or Ctrl-D to exit", env!("CARGO_PKG_VERSION"));
+    if let Some(warning) = warning {
+        println!("{warning}");
+    }
+    let mut names_loaded_at: Option<Instant> = None;
+    loop {
+        if let Some(switched) = session.failover_notice() {
+            println!("{switched}");
+        }
+        if names_loaded_at.is_none_or(|at| at.elapsed() > COMPLETION_TTL) {
+            line.set_completions(names(session));
+            names_loaded_at = Some(Instant::now());
+        }
+        let text = match line.read(&session.prompt())? {
+            Input::Text(text) => text,
+            Input::Interrupted => continue,
+            Input::Eof => return Ok(()),
+        };
+        let trimmed = text.trim();
+        if trimmed.starts_with('.') {
+            names_loaded_at = names_loaded_at.filter(|_| !trimmed.starts_with(".u"));
+            match command(session, trimmed) {
+                Ok(true) => {}
+                Ok(false) => return Ok(()),
+                Err(problem) => eprintln!("{}", problem.message),
+            }
+            continue;
+        }
+        for one in statement::split(&text) {
+            let first = statement::first_word(one.text);
+            if matches!(first.as_str(), "CREATE" | "DROP" | "ALTER") {
+                names_loaded_at = None;
+            }
+            if let Err(problem) = statement(session, one.text) {
+                eprintln!("error: {}", printable(&problem.message));
+                // Later statements may depend on this one.
+                break;
+            }
+        }
+    }
+}
+
+/// Runs a statement and prints its result.
+fn statement(session: &Session, sql: &str) -> Result<(), ShellError> {
+    let (rows, took) = session.run(sql)?;
+    show(&session.mode.format(&rows))?;
+    if session.timer {
+        let ms = took.as_secs_f64() * 1_000.0;
+        show(&format!("took {ms:.1} ms\n"))?;
+    }
+    Ok(())
+}
+
+/// Runs a dot command and returns whether to continue.
+fn command(session: &mut Session, line: &str) -> Result<bool, ShellError> {
+    match dot::run(session, line)? {
+        DotOutcome::Show(text) => Ok(show(&text).map(|()| true)?),
+        DotOutcome::Quit => Ok(false),
+    }
+}
+
+fn show(text: &str) -> Result<(), String> {
+    print(text).map_err(|failure| failure.to_string())?;
+    io::stdout().flush().map_err(|error| error.to_string())
+}
+
+/// Loads the names for completion, on a best-effort basis.
+fn names(session: &Session) -> CompletionNames {
+    let layout = session.layout();
+    let mut databases: Vec<String> =
+        layout.shards.iter().map(|shard| shard.database.clone()).collect();
+    databases
+        .extend(layout.shards.iter().map(|shard| format!("{}/{}", shard.database, shard.name)));
+    databases.sort_unstable();
+    databases.dedup();
+    let sql = format!(
+        "SELECT m.name, c.name FROM sqlite_schema m, pragma_table_xinfo(m.name) c \
+         WHERE m.type IN ('table', 'view') AND m.name NOT LIKE '\\_quorate%' ESCAPE '\\' LIMIT {NAMES_MAX}"
+    );
+    let mut tables: Vec<(String, Vec<String>)> = Vec::new();
+    for row in session.try_query(&sql, COMPLETION_TIMEOUT).into_iter().flatten() {
+        let (Ok(table), Ok(column)) = (row.get::<String>(0), row.get::<String>(1)) else {
+            continue;
+        };
+        match tables.last_mut().filter(|(last, _)| *last == table) {
+            Some((_, columns)) => columns.push(column),
+            None => tables.push((table, vec![column])),
+        }
+    }
+    CompletionNames { tables, databases }
+}

@@ -1,0 +1,187 @@
+//! Formats query results as a table, JSON or CSV.
+
+use std::fmt::Write as _;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use quorate_io::client::{Rows, Value};
+
+use crate::commands::db::table;
+use crate::output::terminal::printable;
+
+/// The output format for results.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
+pub(crate) enum OutputMode {
+    /// Human-readable table.
+    #[default]
+    Table,
+    /// One JSON array of objects per statement.
+    Json,
+    /// Comma-separated values with a header row.
+    Csv,
+}
+
+impl OutputMode {
+    /// The names of all modes.
+    pub(super) const NAMES: [&str; 3] = ["table", "json", "csv"];
+
+    pub(super) fn from_name(name: &str) -> Option<Self> {
+        match name {
+            "table" => Some(Self::Table),
+            "json" => Some(Self::Json),
+            "csv" => Some(Self::Csv),
+            _ => None,
+        }
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Table => "table",
+            Self::Json => "json",
+            Self::Csv => "csv",
+        }
+    }
+
+    /// Formats a statement's result. A statement without columns produces output only in table
+    /// mode.
+    pub(super) fn format(self, rows: &Rows) -> String {
+        let columns: Vec<&str> = rows.columns().collect();
+        match self {
+            Self::Table if columns.is_empty() => {
+                format!("{} affected\n", row_count(rows.rows_affected()))
+            }
+            Self::Table => as_table(&columns, rows),
+            Self::Json | Self::Csv if columns.is_empty() => String::new(),
+            Self::Json => as_json(&columns, rows),
+            Self::Csv => as_csv(&columns, rows),
+        }
+    }
+}
+
+fn row_count(rows: u64) -> String {
+    if rows == 1 { "1 row".to_owned() } else { format!("{rows} rows") }
+}
+
+fn as_table(columns: &[&str], rows: &Rows) -> String {
+    let mut shown = table(columns);
+    for row in rows {
+        shown.add_row(row.values().iter().map(cell));
+    }
+    let count = u64::try_from(rows.len()).unwrap_or(u64::MAX);
+    format!("{}\n{}\n", shown.trim_fmt(), row_count(count))
+}
+
+/// Formats a value for a table. Control characters are escaped so that they cannot affect the
+/// terminal.
+fn cell(value: &Value) -> String {
+    match value {
+        Value::Null => "NULL".to_owned(),
+        Value::Integer(integer) => integer.to_string(),
+        Value::Real(real) => self::real(*real),
+        Value::Text(text) => printable(text),
+        Value::Blob(bytes) => hex(bytes),
+    }
+}
+
+/// Formats a real so that it is distinguishable from an integer.
+fn real(real: f64) -> String {
+    match real {
+        f64::INFINITY => "Inf".to_owned(),
+        f64::NEG_INFINITY => "-Inf".to_owned(),
+        _ => format!("{real:?}"),
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let mut text = "x'".to_owned();
+    for byte in bytes {
+        let _ = write!(text, "{byte:02x}");
+    }
+    text + "'"
+}
+
+/// Formats rows as objects with keys in column order, keeping duplicate names, as the `sqlite3`
+/// shell does. A BLOB is `{"base64": "..."}`, as in the HTTP API.
+fn as_json(columns: &[&str], rows: &Rows) -> String {
+    let names: Vec<String> = columns.iter().map(|name| json_text(name)).collect();
+    let object = |values: &[Value]| {
+        let members = names.iter().zip(values);
+        let members: Vec<String> =
+            members.map(|(name, value)| format!("{name}:{}", json_value(value))).collect();
+        format!("{{{}}}", members.join(","))
+    };
+    let objects: Vec<String> = rows.iter().map(|row| object(row.values())).collect();
+    format!("[{}]\n", objects.join(",\n"))
+}
+
+fn json_text(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+fn json_value(value: &Value) -> String {
+    match value {
+        Value::Null => "null".to_owned(),
+        Value::Integer(integer) => integer.to_string(),
+        // JSON has no infinity, so use a number that overflows to infinity when parsed.
+        Value::Real(real) if real.is_infinite() => {
+            if *real > 0.0 { "9.0e+999" } else { "-9.0e+999" }.to_owned()
+        }
+        Value::Real(real) => serde_json::Value::from(*real).to_string(),
+        Value::Text(text) => json_text(text),
+        Value::Blob(bytes) => format!("{{\"base64\":\"{}\"}}", BASE64.encode(bytes)),
+    }
+}
+
+/// Formats rows as RFC 4180 CSV, but with `\n` line endings. NULL is an empty field.
+fn as_csv(columns: &[&str], rows: &Rows) -> String {
+    let line = |fields: Vec<String>| fields.join(",") + "\n";
+    let mut text = line(columns.iter().map(|name| csv_field(name)).collect());
+    for row in rows {
+        text += &line(row.values().iter().map(csv_value).collect());
+    }
+    text
+}
+
+fn csv_value(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::Text(text) => csv_field(text),
+        other => cell(other),
+    }
+}
+
+/// Quotes a field if necessary. An empty string is quoted to distinguish it from NULL.
+fn csv_field(text: &str) -> String {
+    let plain = !text.is_empty()
+        && !text.contains([',', '"', '\n', '\r'])
+        && !text.starts_with(' ')
+        && !text.ends_with(' ');
+    if plain { text.to_owned() } else { format!("\"{}\"", text.replace('"', "\"\"")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_formatted_unambiguously() {
+        assert_eq!(cell(&Value::Real(3.0)), "3.0");
+        assert_eq!(cell(&Value::Blob(vec![0, 255])), "x'00ff'");
+        assert_eq!(cell(&Value::Text("a\u{1b}[2Jb\nc".to_owned())), "a\\u{1b}[2Jb\nc");
+        assert_eq!(json_value(&Value::Real(3.0)), "3.0");
+        assert_eq!(json_value(&Value::Text("a\"b\n".to_owned())), "\"a\\\"b\\n\"");
+        assert_eq!(json_value(&Value::Blob(vec![0, 255])), "{\"base64\":\"AP8=\"}");
+        assert_eq!(json_value(&Value::Integer(i64::MIN)), "-9223372036854775808");
+        assert_eq!(csv_value(&Value::Null), "");
+        assert_eq!(csv_value(&Value::Text(String::new())), "\"\"");
+        assert_eq!(csv_value(&Value::Text("a,\"b\"\nc".to_owned())), "\"a,\"\"b\"\"\nc\"");
+    }
+
+    #[test]
+    fn every_mode_has_a_name() {
+        for name in OutputMode::NAMES {
+            assert_eq!(OutputMode::from_name(name).map(OutputMode::name), Some(name));
+        }
+        assert_eq!(OutputMode::from_name("xml"), None);
+    }
+}

@@ -1,0 +1,120 @@
+//! Checks, takes ownership of and locks the data directory.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use quorate_io::log_store;
+use quorate_io::log_store::DataDir;
+use rustix::process::geteuid;
+use tracing::warn;
+
+use crate::cli::Start;
+use crate::exit::Failure;
+
+/// Entries allowed in an uninitialized data directory. They are left by an interrupted first start,
+/// a backup or a fresh file system.
+const ALLOWED_ENTRIES: [&str; 17] = [
+    "lock",
+    "log",
+    "shards",
+    "backup",
+    "clusters",
+    "MOVING",
+    "FORMAT.tmp",
+    "FOLLOWS",
+    "FOLLOWS.tmp",
+    "node.json",
+    "node.json.new",
+    "ports.json",
+    "ports.json.new",
+    "admin.token",
+    "admin.token.new",
+    "lost+found",
+    "tmp",
+];
+
+/// If running as root on another user's directory, as with `sudo quorate start`, re-executes as
+/// that user. Otherwise root would create files that the owner cannot write, and would follow
+/// symlinks that the owner controls.
+///
+/// # Errors
+/// [`Failure::Refused`] if the owner cannot execute this program.
+pub(crate) fn switch_to_owner(data: &Path) -> Result<(), Failure> {
+    let owner = match data.metadata() {
+        Ok(found) if geteuid().is_root() && found.uid() != 0 => found,
+        _ => {
+            // After a re-exec through `/proc/self/exe`, the process would be named `exe`.
+            let _ = fs::write("/proc/self/comm", "quorate");
+            return Ok(());
+        }
+    };
+    let (shown, user) = (data.display(), owner.uid());
+    eprintln!("quorate: {shown} is owned by user {user}; switching to that user");
+    let mut args = std::env::args_os();
+    // The link in /proc also works if the owner cannot enter the executable's directory.
+    let program = if cfg!(target_os = "linux") {
+        "/proc/self/exe".into()
+    } else {
+        std::env::current_exe().unwrap_or_else(|_| "quorate".into())
+    };
+    let mut command = Command::new(program);
+    command.arg0(args.next().unwrap_or_else(|| "quorate".into())).args(args);
+    let error = command.uid(user).gid(owner.gid()).exec();
+    Err(Failure::Refused(format!(
+        "{shown} is owned by user {user}, but switching to that user failed ({error}); run the \
+         command as that user"
+    )))
+}
+
+/// Locks the directory. With `--new-identity`, moves its contents aside.
+///
+/// # Errors
+/// [`Failure::Storage`] if it is locked or unusable; [`Failure::Usage`] if it contains unrelated
+/// files.
+pub(super) fn lock(args: &Start) -> Result<DataDir, Failure> {
+    let data = args.data.as_path();
+    refuse_foreign(data)?;
+    let unusable = |error: log_store::StoreError| Failure::Storage(error.to_string());
+    let dir = DataDir::lock(data).map_err(unusable)?;
+    if args.new_identity {
+        let was_node = log_store::is_data_dir(data);
+        let (id, aside) = dir.new_identity().map_err(unusable)?;
+        match aside.filter(|_| was_node) {
+            Some(aside) => warn!(
+                %id, aside = %aside.display(),
+                "created a new identity; the previous data was moved aside, nothing was deleted. \
+                 To replace the old server, start with its --name once it is AWAY"
+            ),
+            None => {
+                warn!(%id, "--new-identity: the directory was not initialized, so nothing was moved")
+            }
+        }
+    }
+    Ok(dir)
+}
+
+/// Rejects an uninitialized directory that contains unrelated files, since it was probably
+/// specified by mistake.
+fn refuse_foreign(data: &Path) -> Result<(), Failure> {
+    if log_store::is_data_dir(data) {
+        return Ok(());
+    }
+    let Ok(entries) = fs::read_dir(data) else {
+        // The directory is missing or unreadable; locking it will create it or report the error.
+        return Ok(());
+    };
+    let foreign = entries
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+        .find(|name| !ALLOWED_ENTRIES.contains(&name.as_str()));
+    match foreign {
+        None => Ok(()),
+        Some(name) => Err(Failure::Usage(format!(
+            "{} is not a Quorate data directory and is not empty (found '{name}'); use a new or \
+             empty directory for --data",
+            data.display()
+        ))),
+    }
+}

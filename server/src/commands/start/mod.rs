@@ -1,0 +1,341 @@
+//! `quorate start`: sets up a node from flags and files and runs it until it stops.
+
+mod advertise;
+pub(crate) mod directory;
+mod discovery;
+pub(crate) mod logging;
+mod loopback;
+mod ports;
+mod setup;
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::node::{ArchivedShard, LocalAccess};
+use quorate_core::{ClusterId, Command, StopReason};
+use quorate_io::log_store::{DataDir, Predecessor};
+use quorate_io::runtime;
+use quorate_io::runtime::{Handle, Inbox, RunOutcome, Runtime, RuntimeError};
+use quorate_io::snapshot::CopyFiles;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+use tracing::{error, info, warn};
+
+use crate::auth::admin_token::AdminToken;
+use crate::cli::Start;
+use crate::commands::merge::ArchiveView;
+use crate::exit::Failure;
+use crate::http::{App, Tls};
+use crate::listening::BoundListener;
+use crate::node_info::{NodeInfo, NodeInfoFile};
+use crate::{http, listening, native, signals};
+use ports::SavedPorts;
+use setup::StartupConfig;
+
+/// The first signal starts a graceful shutdown, and the second exits immediately.
+fn shut_down_on_signals(handle: Handle, presence: Arc<NodeInfoFile>) -> Result<(), Failure> {
+    let leave = move || {
+        info!("shutting down gracefully; a second signal stops immediately");
+        tokio::spawn(async move { handle.command(Command::Stop).await });
+    };
+    let stop = move || {
+        warn!("second signal received; stopping without a graceful shutdown");
+        presence.remove();
+    };
+    signals::listen(leave, stop, "a second signal interrupted the graceful shutdown")
+}
+
+/// Starts a node and returns when it has stopped.
+pub(crate) fn run(args: &Start) -> Result<(), Failure> {
+    directory::switch_to_owner(&args.data)?;
+    if let Some(parent) = args.ends_with {
+        exit_with_parent(parent)?;
+    }
+    let _logging = logging::start(&args.log, args.log_format)?;
+    raise_open_files();
+    // The node, its links and HTTP share one thread, because handling a write costs less than
+    // waking another thread. Disk I/O and slow work (log store, SQLite, transfers) have their own
+    // threads.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        // `spawn_blocking` panics if the pool is empty and no thread can be created, so one
+        // blocking thread is started up front and kept alive.
+        .thread_keep_alive(Duration::from_secs(365 * 24 * 3600))
+        .build()
+        .map_err(|error| Failure::Storage(format!("cannot start the runtime: {error}")))?;
+    let ended = runtime.block_on(async {
+        let _ = tokio::task::spawn_blocking(|| ()).await;
+        node(args).await
+    });
+    // Do not wait for background file work, which can take hours and is redone at the next start.
+    runtime.shutdown_background();
+    ended
+}
+
+/// Raises the soft limit on open files, usually 1024, to the hard limit, because a node may serve
+/// thousands of connections.
+pub(crate) fn raise_open_files() {
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current != limit.maximum {
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    }
+}
+
+/// The connection limit of a port: `max`, or a quarter of the open-file limit if that is lower.
+/// Logs and databases need descriptors too, and failing to open a log segment stops the node.
+pub(crate) fn connection_limit(max: u32) -> u32 {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    u32::try_from(files / 4).map_or(max, |share| share.clamp(8, max))
+}
+
+/// Arranges for this process to exit when `parent` does, even if the parent is killed.
+fn exit_with_parent(parent: u32) -> Result<(), Failure> {
+    use std::os::unix::process::parent_id;
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
+        .map_err(|error| Failure::Refused(format!("--ends-with {parent}: {error}")))?;
+    // The parent may have exited before the signal was requested.
+    if parent_id() != parent {
+        return Err(Failure::Refused(format!("--ends-with {parent}: not the parent process")));
+    }
+    if cfg!(not(target_os = "linux")) {
+        std::thread::spawn(move || {
+            while parent_id() == parent {
+                std::thread::sleep(std::time::Duration::from_millis(200));
+            }
+            std::process::exit(1);
+        });
+    }
+    Ok(())
+}
+
+async fn node(args: &Start) -> Result<(), Failure> {
+    let mut prepared = setup::prepare(args)?;
+    let tls = match (&args.tls_cert, &args.tls_key) {
+        (Some(certificate), Some(key)) => Some(Tls::load(certificate, key)?),
+        _ => None,
+    };
+    prepared.advertise.resolve(prepared.loopback_default).await?;
+    let dir = directory::lock(args)?;
+    let data = dir.path().to_owned();
+    let last = SavedPorts::read(&data);
+    prepared.prefer_port(last.node);
+    let listening = listening::bind(&listening::HTTP, args.http, last.http).await?;
+    let client_listener = listening::bind(&listening::CLIENTS, args.client, last.client).await?;
+    let (handle, inbox) = runtime::channel();
+    let presence = Arc::new(NodeInfoFile::new(&data));
+    shut_down_on_signals(handle.clone(), presence.clone())?;
+    let (end, ended) = watch::channel(false);
+    match &tls {
+        Some(tls) => tls.watch()?,
+        None => signals::ignore_hangup()?,
+    }
+    let tls = tls.map(|tls| tls.acceptor()).transpose()?;
+    let listeners = Listeners { handle, listening, client_listener, tls, end, ended };
+    let exit_result = run_identities(prepared, dir, (&data, &presence), listeners, inbox).await;
+    // After an error, the file may not have been removed yet.
+    presence.remove();
+    exit_result
+}
+
+/// The HTTP and client listeners. They start serving once the node's first identity is up, and stay
+/// open across identity changes.
+struct Listeners {
+    handle: Handle,
+    listening: Option<BoundListener>,
+    client_listener: Option<BoundListener>,
+    tls: Option<TlsAcceptor>,
+    end: watch::Sender<bool>,
+    ended: watch::Receiver<bool>,
+}
+
+/// Runs the node. If its cluster dissolves into another, moves its data aside and continues as a
+/// new node of that cluster.
+async fn run_identities(
+    mut prepared: StartupConfig,
+    mut dir: DataDir,
+    (data, file): (&Path, &NodeInfoFile),
+    listeners: Listeners,
+    mut inbox: Inbox,
+) -> Result<(), Failure> {
+    let Listeners { handle, mut listening, mut client_listener, tls, end, ended } = listeners;
+    let http = listening.as_ref().map(|l| l.address);
+    let client = client_listener.as_ref().map(|l| l.address);
+    tokio::spawn(prepared.advertise.clone().refresh(handle.clone(), http, client));
+    let token =
+        AdminToken::load_or_generate(data).map_err(|error| storage_failure(data, &error))?;
+    let warnings = prepared.warnings.clone();
+    let (rules, database) = (prepared.rules.clone(), prepared.default_database.clone());
+    let app = App::new(handle, token.clone(), warnings, rules, database);
+    let app = app.map_err(|error| {
+        Failure::Refused(format!("the OS random number generator failed: {error}"))
+    })?;
+    let mut servers = JoinSet::new();
+    let mut import_into = None;
+    let reason = loop {
+        let mut setup = prepared.setup(http, client);
+        setup.node.import_target = import_into;
+        let on_loopback = client.filter(|at| at.ip().is_loopback());
+        setup.node.local_access =
+            Some(LocalAccess { client: on_loopback, admin_token: token.hash() });
+        report_archives(data, &app);
+        let runtime = Runtime::open(setup, dir).map_err(open_failure)?;
+        if let Some(cluster) = runtime.configuration().filter(|_| prepared.loopback_default) {
+            loopback::check_members(cluster, runtime.id())?;
+        }
+        let (address, local) = (runtime.address(), runtime.local_address());
+        token.write(data).map_err(|error| storage_failure(data, &error))?;
+        let presence =
+            NodeInfo { pid: std::process::id(), address, http, client, tls: tls.is_some() };
+        file.write(&presence).map_err(|error| storage_failure(data, &error))?;
+        let port = |at: Option<SocketAddr>| at.map(|at| at.port());
+        let ports = SavedPorts { node: Some(local.port()), http: port(http), client: port(client) };
+        ports.write(data).map_err(|error| storage_failure(data, &error))?;
+        let shown = |at: Option<SocketAddr>| at.map_or("off".to_owned(), |at| at.to_string());
+        let (http, client) = (shown(http), shown(client));
+        let (id, name) = (runtime.id(), runtime.name());
+        info!(name, %id, %address, listening = %local, http, client, data = %data.display(), "node started");
+        if let Some(listening) = listening.take() {
+            servers.spawn(http::serve(listening, app.clone(), tls.clone(), ended.clone()));
+        }
+        if let Some(listening) = client_listener.take() {
+            servers.spawn(native::serve(listening, app.clone(), tls.clone(), ended.clone()));
+        }
+        let RunOutcome { reason, name, dir: left } = runtime.run(&mut inbox).await;
+        dir = left;
+        let StopReason::Dissolved { from, into, addresses, committed, importer_id, archived } =
+            reason
+        else {
+            break reason;
+        };
+        // Before the directory is moved: after a crash the node finds the dissolution in its log
+        // and arrives here again.
+        archive(data, &archived);
+        let dissolved_cluster = committed.then_some(from);
+        let follows = Predecessor {
+            node_id: id,
+            name: name.clone(),
+            dissolved_cluster,
+            imports_databases: importer_id.is_some(),
+        };
+        dir = switch_identity(dir, &follows, into)?;
+        import_into = importer_id.map(|_| into);
+        prepared.prepare_rejoin(name, addresses);
+    };
+    info!(%reason, "node stopped");
+    file.remove();
+    drop(dir);
+    inbox.close(reason.clone());
+    // Let the pending stop request get its response before the process exits.
+    let _ = end.send(true);
+    servers.join_all().await;
+    exit_result(reason, data)
+}
+
+/// Moves the copies that another cluster's databases replace to `backup/databases`.
+fn archive(data: &Path, copies: &[ArchivedShard]) {
+    for copy @ ArchivedShard { database, shard, log, generation } in copies {
+        if let Err(error) = CopyFiles::new(data).archive(copy) {
+            error!(
+                database, shard, %error,
+                "cannot move the database to backup/databases; it is kept in the newest directory \
+                 under backup/clusters instead, as shards/{}/{generation}/copy.sqlite",
+                log.0
+            );
+        }
+    }
+}
+
+/// Logs the restore command of every permanent archive and publishes the list over HTTP.
+fn report_archives(data: &Path, app: &App) {
+    let archives =
+        CopyFiles::new(data).archives().inspect_err(|error| warn!(%error, "cannot list archives"));
+    let archives: Vec<_> =
+        archives.into_iter().flatten().map(|archive| ArchiveView::new(archive, data)).collect();
+    for ArchiveView { database, restore, .. } in &archives {
+        warn!(
+            database,
+            "database archived on joining a cluster; the archive is kept until you delete it. To \
+             replace the cluster's content with it, run `{restore}`"
+        );
+    }
+    app.archives.send_replace(archives);
+}
+
+/// Moves a dissolved node's data aside and creates a new identity in the directory.
+fn switch_identity(
+    dir: DataDir,
+    follows: &Predecessor,
+    into: ClusterId,
+) -> Result<DataDir, Failure> {
+    let (id, aside) = dir
+        .new_identity_after_merge(follows)
+        .map_err(|error| Failure::Storage(error.to_string()))?;
+    let aside = aside.map(|a| a.display().to_string()).unwrap_or_default();
+    if follows.imports_databases {
+        warn!(
+            %into, %id, aside,
+            "single-server cluster dissolved into another cluster of its group; joining it as a \
+             new node and importing the databases that were moved aside"
+        );
+    } else {
+        warn!(
+            %into, %id, aside,
+            "cluster dissolved into another cluster of its group; data was moved aside, joining \
+             it as a new node"
+        );
+    }
+    Ok(dir)
+}
+
+fn storage_failure(data: &Path, error: &std::io::Error) -> Failure {
+    let data = data.display();
+    Failure::Storage(format!("cannot write to the data directory {data}: {error}"))
+}
+
+fn open_failure(error: RuntimeError) -> Failure {
+    match error {
+        RuntimeError::Store(error) => Failure::Storage(error.to_string()),
+        RuntimeError::Random(_) | RuntimeError::Thread(_) => Failure::Refused(error.to_string()),
+        RuntimeError::Network(_) => Failure::Usage(error.to_string()),
+    }
+}
+
+fn exit_result(reason: StopReason, data: &Path) -> Result<(), Failure> {
+    let data = data.display();
+    match reason {
+        StopReason::Left => Ok(()),
+        StopReason::LeftUnacknowledged => Err(Failure::LeaveUnconfirmed(reason.to_string())),
+        StopReason::StaleDisk(_) => Err(Failure::StaleDisk(format!(
+            "{reason}. The directory {data} is outdated (restored from a backup?), or another \
+             node is running on a copy of it. It cannot rejoin as it is, because it may lack \
+             votes and writes that it has acknowledged. If you still have the original directory, \
+             start on that one. Otherwise rejoin as a new node, which deletes nothing: quorate \
+             start --new-identity --data {data} (as the directory's owner). If all servers were \
+             restored from backups, do not do this; see docs/operations/recovery.md"
+        ))),
+        StopReason::CommittedEntryLost { .. } => Err(Failure::StaleDisk(format!(
+            "{reason}. The directory {data} may be the only one that holds the newest data: do NOT start it \
+             with --new-identity. Stop all servers, and see docs/operations/recovery.md"
+        ))),
+        StopReason::Removed => Err(Failure::Removed(format!(
+            "{reason}. Its data directory {data} is unchanged. To rejoin the cluster, run: \
+             quorate start --data {data}"
+        ))),
+        StopReason::StorageFailed(_) => Err(Failure::Storage(format!(
+            "{reason}. No acknowledged write is lost: the other servers continue, and this one \
+             can restart on the same directory once the disk is writable again. Check for a full \
+             or failing disk under {data}"
+        ))),
+        StopReason::NewerRelease => Err(Failure::Storage(format!(
+            "{reason}. No data is lost: start {data} with the release that the cluster's other \
+             servers run"
+        ))),
+        // Unreachable in practice: the run loop handles dissolution.
+        StopReason::Dissolved { .. } => Err(Failure::Refused(reason.to_string())),
+    }
+}

@@ -1,0 +1,326 @@
+//! Builds a node's startup configuration from flags, environment variables and files.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use quorate_core::configuration::{Configuration, DatabaseRules, check_server_name};
+use quorate_core::shard::ShardLimits;
+use quorate_core::{NodeConfig, Protocol};
+use quorate_io::config::{
+    ConfigError, DatabaseConfig, Hazelcast, Level, Note, Secret, Settings, Variables,
+};
+use quorate_io::discovery::Sources;
+use quorate_io::net;
+use quorate_io::net::{Credentials, MulticastConfig, NetConfig};
+use quorate_io::runtime::RuntimeConfig;
+use tracing::{info, warn};
+
+use super::advertise::Advertise;
+use super::{discovery, loopback};
+use crate::cli::{Listen, Start};
+use crate::exit::Failure;
+
+/// Everything that a node needs except its directory. Reused when the node changes identity.
+#[derive(Debug)]
+pub(super) struct StartupConfig {
+    node: NodeConfig,
+    net: NetConfig,
+    discovery: Sources,
+    pub(super) advertise: Advertise,
+    /// Whether the node stays on loopback because no password was given.
+    pub(super) loopback_default: bool,
+    /// Warnings for the operator, shown in the log and in the status.
+    pub(super) warnings: Vec<String>,
+    /// Default rules for databases created through this node.
+    pub(super) rules: DatabaseRules,
+    /// The default database for libSQL drivers.
+    pub(super) default_database: Option<String>,
+}
+
+/// Reads and validates the configuration without starting or writing anything.
+///
+/// # Errors
+/// [`Failure::Usage`] naming the invalid setting.
+pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
+    let settings = settings(args)?;
+    if let Some(name) = &args.name {
+        check_server_name(name)
+            .map_err(|rejection| Failure::Usage(format!("--name: {rejection}")))?;
+    }
+    let warnings = warnings(args, &settings);
+    for warning in &warnings {
+        warn!("{warning}");
+    }
+    let mut net = net(args, &settings);
+    let loopback_default = loopback::applies(args, &settings);
+    if loopback_default {
+        loopback::check_discovery(&settings)?;
+        loopback::confine(&mut net);
+    }
+    let advertise = Advertise::new(args, settings.public_address.as_ref(), net.bind)?;
+    let copy_rate_max = args.copy_rate.map(|megabytes| megabytes * 1_000_000);
+    let node = NodeConfig {
+        limits: quorate_core::Limits::default(),
+        shards: Some(ShardLimits { copy_rate_max, ..ShardLimits::default() }),
+        name: args.name.clone(),
+        group: settings.group.clone(),
+        default_password: settings.password_is_public(),
+        local_access: None,
+        // A placeholder until the port is bound.
+        addresses: NodeConfig::loopback("", 0).addresses,
+        use_announce_source_ip: false,
+        seeds: Vec::new(),
+        seed_sources: Vec::new(),
+        multicast: settings.multicast.is_some(),
+        defaults: settings.defaults.clone(),
+        timings: settings.timings.clone(),
+        protocol: Protocol::NEWEST,
+        sqlite_version: quorate_io::sqlite::sqlite_version(),
+        import_target: None,
+        join: args.membership.join_options(),
+    };
+    let discovery = discovery::sources(args, &settings)?;
+    if settings.multicast.is_none() && discovery.is_empty() {
+        warn!("no discovery method is enabled: this node does not look for other nodes");
+    }
+    let default_database = args.default_database.clone();
+    let given = args.db_config.is_some();
+    let rules = if given { settings.database.rules() } else { DatabaseRules::default() };
+    Ok(StartupConfig {
+        node,
+        net,
+        discovery,
+        advertise,
+        loopback_default,
+        warnings,
+        rules,
+        default_database,
+    })
+}
+
+impl StartupConfig {
+    /// Sets the port to try first, unless one is configured explicitly.
+    pub(super) fn prefer_port(&mut self, port: Option<u16>) {
+        self.net.port_preferred = port;
+    }
+
+    /// Builds the runtime setup for the next identity. `http` and `client` are the listen
+    /// addresses. Loopback addresses are advertised only if the node itself is on loopback.
+    pub(super) fn setup(
+        &self,
+        http: Option<SocketAddr>,
+        client: Option<SocketAddr>,
+    ) -> RuntimeConfig {
+        RuntimeConfig {
+            node: self.node.clone(),
+            net: NetConfig { public_address: self.advertise.node(), ..self.net.clone() },
+            discovery: self.discovery.clone(),
+            http: self.advertise.http(http),
+            client: self.advertise.client(client),
+        }
+    }
+
+    /// Prepares the next identity after a dissolution: it keeps the name and uses `addresses` as
+    /// seeds.
+    pub(super) fn prepare_rejoin(&mut self, name: String, addresses: Vec<SocketAddr>) {
+        self.node.name.get_or_insert(name);
+        self.node.seeds = addresses;
+    }
+}
+
+fn settings(args: &Start) -> Result<Settings, Failure> {
+    let variables = Variables::environment();
+    let mut notes: Vec<Note> = Vec::new();
+    let hazelcast = match &args.config {
+        Some(path) => {
+            let (file, more) =
+                Hazelcast::load(path, &variables).map_err(|e| wrong("--config", &e))?;
+            notes.extend(more);
+            Some(file)
+        }
+        None => None,
+    };
+    let database = match &args.db_config {
+        Some(path) => {
+            let (file, more) = DatabaseConfig::load(path).map_err(|e| wrong("--db-config", &e))?;
+            notes.extend(more);
+            Some(file)
+        }
+        None => None,
+    };
+    let (mut settings, more) =
+        Settings::new(hazelcast, database).map_err(|e| wrong("--config", &e))?;
+    notes.extend(more);
+    for note in &notes {
+        match note.level {
+            Level::Info => info!("{note}"),
+            Level::Warning => warn!("{note}"),
+        }
+    }
+    if let Some(group) = &args.group {
+        if group.is_empty() || group.len() > 255 {
+            return Err(Failure::Usage("--group must be 1 to 255 bytes long".to_owned()));
+        }
+        settings.group.clone_from(group);
+    }
+    if let Some(path) = &args.password_file {
+        settings.password = password(path)?;
+    }
+    discovery::configure(args, &mut settings)?;
+    // Nodes are usually started with the same flags, so assume `--port` for members listed without
+    // one. Port 0 says nothing about the other nodes.
+    if let (Some(port @ 1..), Some(members)) = (args.port, &mut settings.members) {
+        members.port.first = port;
+    }
+    if let Some(expect) = args.expect {
+        let max = u32::try_from(Configuration::SERVERS_MAX).unwrap_or(u32::MAX);
+        if expect > max {
+            return Err(Failure::Usage(format!(
+                "--expect {expect}: a cluster has at most {max} servers"
+            )));
+        }
+        settings.defaults.expect = expect;
+    }
+    if let Some(strategy) = args.membership.join_options().registration {
+        settings.defaults.new_node_strategy = strategy;
+    }
+    Ok(settings)
+}
+
+fn wrong(flag: &str, error: &ConfigError) -> Failure {
+    Failure::Usage(format!("{flag}: {error}"))
+}
+
+/// Reads the cluster password from the first line of the file.
+fn password(path: &Path) -> Result<Secret, Failure> {
+    let shown = path.display();
+    let wrong = |what: &str| Failure::Usage(format!("--password-file {shown}: {what}"));
+    let text = fs::read_to_string(path).map_err(|error| wrong(&error.to_string()))?;
+    let line = text.lines().next().unwrap_or_default();
+    if line.is_empty() {
+        return Err(wrong("the first line is empty; it must contain the cluster password"));
+    }
+    if let Ok(meta) = fs::metadata(path)
+        && meta.permissions().mode() & 0o077 != 0
+    {
+        warn!(file = %shown, "password file is accessible to other users; restrict it with chmod 600");
+    }
+    Ok(Secret::new(line.to_owned()))
+}
+
+fn warnings(args: &Start, settings: &Settings) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if settings.password_is_public() && !loopback::applies(args, settings) {
+        warnings.push(
+            "PASSWORD: the cluster password is the default one, which everyone knows: anyone who \
+             can reach the node port can read and change all data. Once users exist, new nodes on \
+             other hosts are refused. Start every node with the same --password-file."
+                .to_owned(),
+        );
+    }
+    for (what, listen) in [("HTTP", args.http), ("CLIENTS", args.client)] {
+        if let Some(Listen::Addr(address)) = listen
+            && !address.ip().is_loopback()
+            && args.tls_cert.is_none()
+        {
+            warnings.push(format!(
+                "{what}: {address} is reachable from other hosts without TLS, so data, tokens and \
+                 passwords are sent unencrypted. Set --tls-cert and --tls-key."
+            ));
+        }
+    }
+    warnings
+}
+
+fn net(args: &Start, settings: &Settings) -> NetConfig {
+    let encryption = settings.encryption.as_ref().map(|e| net::EncryptionSettings {
+        passphrase: e.password.expose().to_owned(),
+        salt: e.salt.clone(),
+        iteration_count: e.iteration_count,
+    });
+    if let Some(encryption) = &settings.encryption {
+        info!(
+            algorithm = encryption.algorithm,
+            "symmetric encryption enabled: passphrase, salt and iteration count are used for key \
+             derivation; the configured algorithm is replaced by an authenticated cipher"
+        );
+    }
+    let credentials =
+        Credentials::derive(&settings.group, settings.password.expose(), encryption.as_ref());
+    let mut net = NetConfig::new(credentials);
+    net.bind = args.bind.unwrap_or(net.bind);
+    if settings.interfaces.enabled {
+        net.interfaces = settings.interfaces.patterns.clone();
+        if net.bind.is_unspecified()
+            && let Some(address) = net::loopback_only(&net.interfaces)
+        {
+            info!(%address, "<interfaces> matches only loopback; other hosts cannot connect");
+            net.bind = address;
+        }
+    }
+    net.port = args.port.unwrap_or(settings.port.first);
+    net.port_auto_increment = args.port.is_none() && settings.port.auto_increment;
+    net.port_count = settings.port.count;
+    net.reuse_address = settings.reuse_address;
+    net.outbound_ports = settings.outbound_ports.iter().map(|(low, high)| *low..=*high).collect();
+    net.multicast = settings.multicast.as_ref().map(|multicast| MulticastConfig {
+        group: multicast.group,
+        port: multicast.port,
+        ttl: multicast.time_to_live,
+        trusted: multicast.trusted.clone(),
+        ..MulticastConfig::default()
+    });
+    net.limits.connect_timeout = settings.connect_timeout;
+    net
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::{Cli, Command};
+
+    const LIST: &str = r#"<hazelcast xmlns="http://www.hazelcast.com/schema/config"><network>
+        <join><multicast enabled="false"/><tcp-ip enabled="true">
+          <member>10.0.0.1</member><member>10.0.0.2:99</member>
+        </tcp-ip></join></network></hazelcast>"#;
+
+    /// Parses `quorate start` with these flags.
+    fn parse_start(flags: &[&str]) -> Start {
+        let all = ["quorate", "start"].iter().chain(flags);
+        match Cli::try_parse_from(all).unwrap().command {
+            Command::Start(start) => *start,
+            _ => unreachable!("the subcommand is start"),
+        }
+    }
+
+    #[test]
+    fn port_flag_applies_to_members_without_port() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("hazelcast.xml");
+        fs::write(&file, LIST).unwrap();
+        let file = file.to_str().unwrap();
+        let addresses = |flags: &[&str]| {
+            let args = parse_start(&[&["--config", file], flags].concat());
+            let members = settings(&args).unwrap().members.unwrap();
+            let found = members.expand().unwrap().addresses;
+            found.iter().map(ToString::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(addresses(&["--port", "7000"])[0], "10.0.0.1:7000");
+        assert_eq!(addresses(&["--port", "7000"]).last().unwrap(), "10.0.0.2:99");
+        assert_eq!(addresses(&[])[0], "10.0.0.1:2434");
+        assert_eq!(addresses(&["--port", "0"])[0], "10.0.0.1:2434");
+    }
+
+    #[test]
+    fn copy_rate_flag_sets_transfer_limit() {
+        let rate = |flags: &[&str]| {
+            prepare(&parse_start(flags)).unwrap().node.shards.unwrap().copy_rate_max
+        };
+        assert_eq!(rate(&["--copy-rate", "5"]), Some(5_000_000));
+        assert_eq!(rate(&[]), None);
+    }
+}

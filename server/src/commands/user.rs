@@ -1,0 +1,214 @@
+//! The `user` commands.
+
+use std::io;
+use std::io::BufRead as _;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use quorate_core::configuration::UserRole as Role;
+
+use crate::api_client::{Client, prompt_for_password};
+use crate::cli::{Target, User, UserRole, UserToken};
+use crate::commands::committed_version;
+use crate::commands::db::{pretty_json, print, table};
+use crate::exit::Failure;
+use crate::http::{Password, TokenView, UserRequest, UserResponse, UserView};
+
+/// Runs `quorate user`.
+pub(crate) fn user(args: &User) -> Result<(), Failure> {
+    match args {
+        User::Add { name, role, password_stdin, target } => {
+            let password = password_stdin.then(from_stdin).transpose()?;
+            let with_password = password.is_some();
+            let role = role_of(*role);
+            let request = UserRequest::Add { user: name.clone(), role, password };
+            let (_, version) = send_change(target, &request)?;
+            println!("added user {name} with role {role} (configuration version {version})");
+            // The first user turns authentication on.
+            let users: Vec<UserView> = Client::find(target)?.get("/users").unwrap_or_default();
+            if users.len() == 1 {
+                println!(
+                    "authentication is now required: every client needs a token or password. On a \
+                     node's host, --data is sufficient"
+                );
+            }
+            if !with_password {
+                println!(
+                    "{name} has no password: create a token with `quorate user token add {name}`, \
+                     or set a password with `quorate user password {name}`"
+                );
+            }
+            Ok(())
+        }
+        User::List { json, target } => {
+            let users: Vec<UserView> = Client::find(target)?.get("/users")?;
+            print(&if *json { pretty_json(&users)? } else { list(&users, now()) })
+        }
+        User::Drop { name, target } => {
+            let (_, version) = send_change(target, &UserRequest::Drop { user: name.clone() })?;
+            println!(
+                "dropped user {name} and all of the user's tokens (configuration version \
+                 {version})"
+            );
+            // This request fails if the caller has just dropped their own user.
+            let left: Result<Vec<UserView>, _> = Client::find(target)?.get("/users");
+            if left.is_ok_and(|left| left.is_empty()) {
+                println!("no users remain: each node now accepts only local connections");
+            }
+            Ok(())
+        }
+        User::Role { name, role, target } => {
+            let role = role_of(*role);
+            let (_, version) =
+                send_change(target, &UserRequest::SetRole { user: name.clone(), role })?;
+            println!("{name} has the role {role} (configuration version {version})");
+            Ok(())
+        }
+        User::Password { name, password_stdin, none, target } => {
+            let password = match (none, password_stdin) {
+                (true, _) => None,
+                (false, true) => Some(from_stdin()?),
+                (false, false) => Some(prompt_new_password(name)?),
+            };
+            let request = UserRequest::SetPassword { user: name.clone(), password };
+            let (_, version) = send_change(target, &request)?;
+            let action = if *none { "password removed" } else { "password changed" };
+            println!("{action} for {name} (configuration version {version})");
+            Ok(())
+        }
+        User::Token(token) => token_command(token),
+    }
+}
+
+fn token_command(args: &UserToken) -> Result<(), Failure> {
+    match args {
+        UserToken::Add { user, name, expires, target } => {
+            let expires_seconds = expires.map(|lifetime| lifetime.0);
+            let request =
+                UserRequest::AddToken { user: user.clone(), name: name.clone(), expires_seconds };
+            let (answer, _) = send_change(target, &request)?;
+            let (Some(token), Some(name)) = (answer.token, answer.name) else {
+                return Err(Failure::Refused("the node did not return a token".to_owned()));
+            };
+            eprintln!(
+                "created token '{name}' for {user}; it is shown only once (revoke it with \
+                 `quorate user token drop {user} {name}`):"
+            );
+            print(&format!("{token}\n"))
+        }
+        UserToken::Drop { user, name, target } => {
+            let request = UserRequest::DropToken { user: user.clone(), name: name.clone() };
+            let (_, version) = send_change(target, &request)?;
+            println!("revoked token '{name}' of {user} (configuration version {version})");
+            Ok(())
+        }
+    }
+}
+
+fn send_change(target: &Target, request: &UserRequest) -> Result<(UserResponse, u64), Failure> {
+    let answer: UserResponse = Client::find(target)?.post("/users", request)?;
+    let version = committed_version(answer.change.clone())?;
+    Ok((answer, version))
+}
+
+fn role_of(role: UserRole) -> Role {
+    match role {
+        UserRole::Reader => Role::Reader,
+        UserRole::Writer => Role::Writer,
+        UserRole::Admin => Role::Admin,
+    }
+}
+
+/// Reads a password from the first line of standard input.
+fn from_stdin() -> Result<Password, Failure> {
+    let mut line = String::new();
+    io::stdin()
+        .lock()
+        .read_line(&mut line)
+        .map_err(|error| Failure::Usage(format!("cannot read standard input: {error}")))?;
+    let line = line.trim_end_matches(['\n', '\r']);
+    if line.is_empty() {
+        let problem = "--password-stdin: the first line of standard input is empty";
+        return Err(Failure::Usage(problem.to_owned()));
+    }
+    Ok(line.to_owned().into())
+}
+
+fn prompt_new_password(name: &str) -> Result<Password, Failure> {
+    let otherwise = "cannot prompt for the new password without a terminal; use --password-stdin";
+    let first = prompt_for_password(&format!("New password for {name}: "), otherwise)?;
+    let second = prompt_for_password("Repeat the password: ", otherwise)?;
+    if first != second {
+        return Err(Failure::Usage("the passwords do not match; nothing was changed".to_owned()));
+    }
+    Ok(first.into())
+}
+
+fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+fn list(users: &[UserView], now: u64) -> String {
+    if users.is_empty() {
+        return "no users: each node accepts only local connections; add one with `quorate user add \
+             NAME --role admin`\n"
+            .to_owned();
+    }
+    let mut table = table(&["USER", "ROLE", "PASSWORD", "TOKENS"]);
+    for user in users {
+        let tokens: Vec<String> =
+            user.tokens.iter().map(|token| format_token(token, now)).collect();
+        let tokens = if tokens.is_empty() { "-".to_owned() } else { tokens.join("\n") };
+        let password = if user.password { "yes" } else { "-" };
+        table.add_row([user.user.as_str(), &user.role.to_string(), password, &tokens]);
+    }
+    format!("{table}\n")
+}
+
+/// Formats a token's name, age and expiry.
+fn format_token(token: &TokenView, now: u64) -> String {
+    let age = format_duration(now.saturating_sub(token.made));
+    let ends = match token.expires {
+        None => String::new(),
+        Some(_) if token.expired => ", expired".to_owned(),
+        Some(at) => format!(", expires in {}", format_duration(at.saturating_sub(now))),
+    };
+    format!("{} (created {age} ago{ends})", token.name)
+}
+
+/// Formats a duration, rounded to the largest unit that fits.
+fn format_duration(seconds: u64) -> String {
+    let units = [(86_400, "d"), (3600, "h"), (60, "min")];
+    let fits = units.iter().find(|(length, _)| seconds >= *length);
+    fits.map_or(format!("{seconds} s"), |(length, unit)| {
+        format!("{} {unit}", (seconds + length / 2) / length)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_list_shows_token_age_and_expiry() {
+        let token = |name: &str, expires, expired| TokenView {
+            name: name.to_owned(),
+            made: 1000,
+            expires,
+            expired,
+        };
+        let user =
+            |tokens| UserView { user: "ada".to_owned(), role: Role::Admin, password: true, tokens };
+        let tokens = vec![
+            token("a", None, false),
+            token("b", Some(1000 + 90 * 86_400), false),
+            token("c", Some(1001), true),
+        ];
+        let text = list(&[user(tokens)], 1000 + 2 * 3600);
+        for part in
+            ["ada", "admin", "yes", "a (created 2 h ago)", "expires in 90 d", "ago, expired"]
+        {
+            assert!(text.contains(part), "{part} is missing in\n{text}");
+        }
+        assert!(list(&[], 0).contains("quorate user add"));
+    }
+}

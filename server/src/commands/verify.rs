@@ -1,0 +1,56 @@
+//! The `verify` command, which checks that all copies of a database are identical.
+
+use crate::api_client::Client;
+use crate::cli::Verify;
+use crate::commands::db::{parse_database_name, pretty_json, print, table};
+use crate::exit::Failure;
+use crate::http::{Comparison, DatabaseView, VerifyBody};
+
+/// Runs `quorate verify`.
+pub(crate) fn verify(args: &Verify) -> Result<(), Failure> {
+    let (database, in_name) = parse_database_name(&args.database)?;
+    let client = Client::find(&args.target)?;
+    let shards: Vec<String> = match in_name.or(args.shard.as_deref()) {
+        Some(shard) => vec![parse_database_name(shard)?.0.to_owned()],
+        None => {
+            let view: DatabaseView = client.get(&format!("/db/{database}"))?;
+            view.shards.into_keys().collect()
+        }
+    };
+    let body = VerifyBody { timeout_ms: Some(args.timeout.saturating_mul(1000)) };
+    let mut comparisons: Vec<Comparison> = Vec::new();
+    for shard in shards {
+        let path = format!("/db/{database}/verify?shard={shard}");
+        comparisons.push(client.post_with_timeout(&path, &body, args.timeout)?);
+    }
+    print(&if args.json {
+        pretty_json(&comparisons)?
+    } else {
+        format_comparisons(database, &comparisons)
+    })?;
+    let failed: Vec<String> = comparisons
+        .iter()
+        .filter(|shard| !shard.equal)
+        .map(|shard| format!("{database}/{}", shard.shard))
+        .collect();
+    match failed.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::VerifyFailed(format!(
+            "verification failed for {}: a copy differs or did not respond. Nothing was repaired",
+            failed.join(", ")
+        ))),
+    }
+}
+
+fn format_comparisons(database: &str, comparisons: &[Comparison]) -> String {
+    let mut table = table(&["SHARD", "SERVER", "ROLE", "STATUS", "LSN", "HASH", "VERDICT"]);
+    for shard in comparisons {
+        for (server, copy) in &shard.copies {
+            let lsn = copy.lsn.map(|lsn| lsn.to_string()).unwrap_or_default();
+            let hash: String = copy.hash.as_deref().unwrap_or_default().chars().take(16).collect();
+            let name = format!("{database}/{}", shard.shard);
+            table.add_row([&name, server, &copy.role, &copy.status, &lsn, &hash, &copy.verdict]);
+        }
+    }
+    format!("{table}\n")
+}

@@ -1,0 +1,515 @@
+//! Hrana batches: lists of conditional steps.
+//!
+//! Drivers send an atomic batch as `BEGIN`, statements that each require the previous step to
+//! succeed, `COMMIT`, and a `ROLLBACK` in case the commit did not succeed. That pattern is
+//! recognized and run as one transaction in a single round trip. Any other batch runs step by step.
+
+use std::ops::Range;
+
+use quorate_core::engine::{Rows, Statement};
+use quorate_core::shard::ShardError;
+
+use super::classify;
+use super::classify::{BeginMode, StatementKind};
+use super::proto::{Batch, BatchResult, Condition, Error, StmtResult};
+use super::stream::{StreamExecutor, is_read_only, read_only_error};
+use crate::http::backend::BackendError;
+use crate::http::routes::sql::SQL_BYTES_MAX;
+
+/// Maximum number of steps in a batch.
+const STEPS_MAX: usize = 16 * 1024;
+
+/// The outcome of one step.
+#[derive(Debug)]
+pub(super) enum StepOutcome {
+    /// Its condition was false.
+    Skipped,
+    Done(StmtResult),
+    Failed(Error),
+}
+
+/// A validated and classified step.
+struct PreparedStep {
+    condition: Option<Condition>,
+    statement: Statement,
+    kind: StatementKind,
+    without_rows: bool,
+}
+
+/// Runs a batch.
+///
+/// # Errors
+/// The batch is malformed and was not run, or it failed in a way that cannot be attributed to one
+/// step.
+pub(super) async fn run(
+    run: &mut StreamExecutor<'_>,
+    batch: Batch,
+) -> Result<Vec<StepOutcome>, Error> {
+    let steps = prepare_steps(run, batch)?;
+    match AtomicBatch::detect(&steps).filter(|_| run.stream.is_autocommit()) {
+        Some(shape) => run_atomic_batch(run, steps, &shape).await,
+        None => Ok(run_sequentially(run, steps).await),
+    }
+}
+
+/// Converts step outcomes to the form used in a pipeline response.
+pub(super) fn result(steps: Vec<StepOutcome>) -> BatchResult {
+    let mut result = BatchResult::default();
+    for step in steps {
+        let (done, failed) = match step {
+            StepOutcome::Skipped => (None, None),
+            StepOutcome::Done(done) => (Some(done), None),
+            StepOutcome::Failed(error) => (None, Some(error)),
+        };
+        result.step_results.push(done);
+        result.step_errors.push(failed);
+    }
+    result
+}
+
+fn prepare_steps(run: &mut StreamExecutor<'_>, batch: Batch) -> Result<Vec<PreparedStep>, Error> {
+    let malformed = |message: String| Err(Error::new("HRANA_PROTO_ERROR", message));
+    if batch.steps.len() > STEPS_MAX {
+        return malformed(format!(
+            "batch has {} steps, but the limit is {STEPS_MAX}; no steps were executed",
+            batch.steps.len()
+        ));
+    }
+    let mut steps = Vec::with_capacity(batch.steps.len());
+    for (number, step) in batch.steps.into_iter().enumerate() {
+        if let Some(wrong) =
+            step.condition.as_ref().and_then(|cond| cond.find_forward_reference(number))
+        {
+            return malformed(format!(
+                "the condition of step {number} refers to step {wrong}, which does not precede \
+                 it; no steps were executed"
+            ));
+        }
+        let without_rows = step.stmt.want_rows == Some(false);
+        let statement = run.prepare(step.stmt)?;
+        let kind = classify::kind(&statement.sql);
+        steps.push(PreparedStep { condition: step.condition, statement, kind, without_rows });
+    }
+    Ok(steps)
+}
+
+async fn run_sequentially(
+    run: &mut StreamExecutor<'_>,
+    steps: Vec<PreparedStep>,
+) -> Vec<StepOutcome> {
+    let mut done: Vec<StepOutcome> = Vec::with_capacity(steps.len());
+    for step in steps {
+        let autocommit = run.stream.is_autocommit();
+        let holds = step.condition.as_ref().is_none_or(|cond| cond.evaluate(&done, autocommit));
+        done.push(match holds {
+            false => StepOutcome::Skipped,
+            true => match run.statement(step.statement).await {
+                Ok(rows) => StepOutcome::Done(StmtResult { rows, without_rows: step.without_rows }),
+                Err(error) => StepOutcome::Failed(error),
+            },
+        });
+    }
+    done
+}
+
+impl Condition {
+    /// Returns a referenced step whose index is `limit` or higher, if any.
+    fn find_forward_reference(&self, limit: usize) -> Option<usize> {
+        match self {
+            Self::Ok { step } | Self::Error { step } => Some(*step).filter(|step| *step >= limit),
+            Self::Not { cond } => cond.find_forward_reference(limit),
+            Self::And { conds } | Self::Or { conds } => {
+                conds.iter().find_map(|cond| cond.find_forward_reference(limit))
+            }
+            Self::IsAutocommit => None,
+        }
+    }
+
+    fn evaluate(&self, done: &[StepOutcome], autocommit: bool) -> bool {
+        match self {
+            Self::Ok { step } => matches!(done.get(*step), Some(StepOutcome::Done(_))),
+            Self::Error { step } => matches!(done.get(*step), Some(StepOutcome::Failed(_))),
+            Self::Not { cond } => !cond.evaluate(done, autocommit),
+            Self::And { conds } => conds.iter().all(|cond| cond.evaluate(done, autocommit)),
+            Self::Or { conds } => conds.iter().any(|cond| cond.evaluate(done, autocommit)),
+            Self::IsAutocommit => autocommit,
+        }
+    }
+
+    /// Whether the condition requires `step` to succeed and, at most, also an open transaction.
+    /// Visits each node once, because the client controls the nesting depth.
+    fn requires_success_of(&self, step: usize) -> bool {
+        match self {
+            Self::Ok { step: named } => *named == step,
+            Self::And { conds } => {
+                let mut one = false;
+                conds.iter().all(|cond| {
+                    let follows = cond.requires_success_of(step);
+                    one |= follows;
+                    follows || cond.requires_open_transaction()
+                }) && one
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether the condition is exactly "a transaction is open".
+    fn requires_open_transaction(&self) -> bool {
+        matches!(self, Self::Not { cond } if matches!(**cond, Self::IsAutocommit))
+    }
+
+    /// Whether the condition is "`step` did not succeed".
+    fn requires_failure_of(&self, step: usize) -> bool {
+        matches!(self, Self::Not { cond } if cond.requires_success_of(step))
+    }
+}
+
+/// Step positions of a batch that forms one transaction. The JavaScript driver's `migrate` also
+/// turns foreign keys off before it and on after it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct AtomicBatch {
+    begin: usize,
+    mode: BeginMode,
+    body: Range<usize>,
+    /// Index of `COMMIT`. It is followed by `ROLLBACK` and an optional `PRAGMA foreign_keys`.
+    commit: usize,
+}
+
+impl AtomicBatch {
+    fn detect(steps: &[PreparedStep]) -> Option<Self> {
+        let always = |at: usize| steps.get(at).filter(|step| step.condition.is_none());
+        let sets = |at: usize| {
+            matches!(always(at)?.kind, StatementKind::ForeignKeys(Some(_))).then_some(())
+        };
+        let follows = |at: usize| {
+            steps.get(at).filter(|step| {
+                step.condition
+                    .as_ref()
+                    .is_some_and(|cond| cond.requires_success_of(at.wrapping_sub(1)))
+            })
+        };
+        let begin = usize::from(sets(0).is_some());
+        let StatementKind::Begin(mode) = always(begin)?.kind else { return None };
+        let first = begin + 1;
+        let plain =
+            |kind: StatementKind| matches!(kind, StatementKind::Read { .. } | StatementKind::Write);
+        let count = steps[first..].iter().take_while(|step| plain(step.kind)).count();
+        let body = first..first + count;
+        let nests = |at: usize| classify::is_savepoint_statement(&steps[at].statement.sql);
+        if !body.clone().all(|at| follows(at).is_some() && !nests(at)) {
+            return None;
+        }
+        let commit = body.end;
+        let commits = follows(commit)?.kind == StatementKind::Commit;
+        let rollback = steps.get(commit + 1)?;
+        let rolls_back = rollback.kind == StatementKind::Rollback
+            && rollback.condition.as_ref().is_some_and(|cond| cond.requires_failure_of(commit));
+        let ends = match steps.len() - (commit + 2) {
+            0 => true,
+            1 => sets(commit + 2).is_some(),
+            _ => false,
+        };
+        (commits && rolls_back && ends).then_some(Self { begin, mode, body, commit })
+    }
+}
+
+async fn run_atomic_batch(
+    run: &mut StreamExecutor<'_>,
+    steps: Vec<PreparedStep>,
+    shape: &AtomicBatch,
+) -> Result<Vec<StepOutcome>, Error> {
+    let count = steps.len();
+    if let StatementKind::ForeignKeys(Some(on)) = steps[0].kind {
+        run.stream.foreign_keys = Some(on);
+    }
+    let after = match steps.last().map(|step| step.kind) {
+        Some(StatementKind::ForeignKeys(Some(on))) if count > shape.commit + 2 => Some(on),
+        _ => None,
+    };
+    let body: Vec<PreparedStep> =
+        steps.into_iter().skip(shape.body.start).take(shape.body.len()).collect();
+    let wants: Vec<bool> = body.iter().map(|step| step.without_rows).collect();
+    let done = transaction(run, body, shape.mode).await;
+    if let Some(on) = after {
+        run.stream.foreign_keys = Some(on);
+    }
+    let mut outcomes: Vec<StepOutcome> = Vec::with_capacity(count);
+    outcomes.extend((0..=shape.begin).map(|_| empty_result()));
+    match done? {
+        TransactionOutcome::Done(rows) => {
+            rows.iter().for_each(|rows| run.count_response_bytes(rows));
+            let result =
+                |(rows, without_rows)| StepOutcome::Done(StmtResult { rows, without_rows });
+            outcomes.extend(rows.into_iter().zip(wants).map(result));
+            outcomes.extend([empty_result(), StepOutcome::Skipped]);
+        }
+        TransactionOutcome::Failed(at, error) => {
+            // Steps before the failure were rolled back, so they report no changes.
+            outcomes.extend((0..at).map(|_| empty_result()));
+            outcomes.push(StepOutcome::Failed(error));
+            outcomes.extend((at..shape.body.len()).map(|_| StepOutcome::Skipped));
+            outcomes.push(empty_result());
+        }
+    }
+    outcomes.extend((outcomes.len()..count).map(|_| empty_result()));
+    Ok(outcomes)
+}
+
+/// The outcome of an atomic batch.
+enum TransactionOutcome {
+    Done(Vec<Rows>),
+    /// Rolled back because of the statement at this index. An index equal to the statement count
+    /// means that the commit failed.
+    Failed(usize, Error),
+}
+
+fn empty_result() -> StepOutcome {
+    StepOutcome::Done(StmtResult::default())
+}
+
+async fn transaction(
+    run: &mut StreamExecutor<'_>,
+    body: Vec<PreparedStep>,
+    mode: BeginMode,
+) -> Result<TransactionOutcome, Error> {
+    run.check_response_size()?;
+    let reads = mode == BeginMode::ReadOnly || !run.may_write();
+    let write = body.iter().position(|step| step.kind == StatementKind::Write);
+    if let Some(at) = write.filter(|_| reads) {
+        return Ok(TransactionOutcome::Failed(at, write_denied(run, mode)));
+    }
+    let may_write =
+        body.iter().any(|step| !matches!(step.kind, StatementKind::Read { may_write: false }));
+    let statements: Vec<Statement> = body.into_iter().map(|step| step.statement).collect();
+    if statements.is_empty() {
+        return Ok(TransactionOutcome::Done(Vec::new()));
+    }
+    let bytes: usize = statements.iter().map(super::stream::size).sum();
+    if bytes > SQL_BYTES_MAX {
+        return Err(super::stream::too_big(bytes));
+    }
+    if let Some(at) = write {
+        let done = run.run_atomically(statements, true).await;
+        return classify_result(run, done, at);
+    }
+    let retry = may_write.then(|| statements.clone());
+    match (run.run_atomically(statements, false).await, retry) {
+        (Err(BackendError::Shard(ShardError::Sql(error))), Some(retry))
+            if is_read_only(&ShardError::Sql(error.clone()).into()) =>
+        {
+            if reads {
+                return Ok(TransactionOutcome::Failed(error.statement, write_denied(run, mode)));
+            }
+            let done = run.run_atomically(retry, true).await;
+            classify_result(run, done, error.statement)
+        }
+        (done, _) => classify_result(run, done, 0),
+    }
+}
+
+fn write_denied(run: &StreamExecutor<'_>, mode: BeginMode) -> Error {
+    match mode {
+        BeginMode::ReadOnly => read_only_error(),
+        _ => Error::writer_role_required(run.holder.name()),
+    }
+}
+
+/// Attributes an SQL error to its step, and a permission error to the first writing step, `write`.
+/// Other errors, such as an unknown outcome or no quorum, fail the whole batch.
+fn classify_result(
+    run: &StreamExecutor<'_>,
+    done: Result<Vec<Rows>, BackendError>,
+    write: usize,
+) -> Result<TransactionOutcome, Error> {
+    match done {
+        Ok(rows) => Ok(TransactionOutcome::Done(rows)),
+        Err(BackendError::Shard(ShardError::Sql(error))) => {
+            Ok(TransactionOutcome::Failed(error.statement, Error::from_sql(&error)))
+        }
+        Err(error @ BackendError::PermissionDenied(_)) => {
+            Ok(TransactionOutcome::Failed(write, run.to_hrana_error(&error)))
+        }
+        Err(error) => Err(run.to_hrana_error(&error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn steps(steps: &[(Value, &str)]) -> Vec<PreparedStep> {
+        let prepare_steps = |(condition, sql): &(Value, &str)| PreparedStep {
+            condition: serde_json::from_value(condition.clone()).unwrap(),
+            statement: Statement::new(*sql),
+            kind: classify::kind(sql),
+            without_rows: false,
+        };
+        steps.iter().map(prepare_steps).collect()
+    }
+
+    fn ok(step: usize) -> Value {
+        json!({ "type": "ok", "step": step })
+    }
+
+    fn not(cond: Value) -> Value {
+        json!({ "type": "not", "cond": cond })
+    }
+
+    fn inside(step: usize) -> Value {
+        json!({ "type": "and", "conds": [ok(step), not(json!({ "type": "is_autocommit" }))] })
+    }
+
+    #[test]
+    fn driver_transaction_batches_are_recognized() {
+        let none = Value::Null;
+        let python = steps(&[
+            (none.clone(), "BEGIN"),
+            (ok(0), "INSERT INTO t VALUES (1)"),
+            (ok(1), "SELECT 1"),
+            (ok(2), "COMMIT"),
+            (not(ok(3)), "ROLLBACK"),
+        ]);
+        let expected = AtomicBatch { begin: 0, mode: BeginMode::Deferred, body: 1..3, commit: 3 };
+        assert_eq!(AtomicBatch::detect(&python), Some(expected));
+        let migrate = steps(&[
+            (none.clone(), "PRAGMA foreign_keys=off"),
+            (none.clone(), "BEGIN IMMEDIATE"),
+            (inside(1), "DROP TABLE t"),
+            (inside(2), "COMMIT"),
+            (not(ok(3)), "ROLLBACK"),
+            (none.clone(), "PRAGMA foreign_keys=on"),
+        ]);
+        let expected = AtomicBatch { begin: 1, mode: BeginMode::Immediate, body: 2..3, commit: 3 };
+        assert_eq!(AtomicBatch::detect(&migrate), Some(expected));
+        let empty = steps(&[
+            (none, "BEGIN TRANSACTION READONLY"),
+            (ok(0), "COMMIT"),
+            (not(ok(1)), "ROLLBACK"),
+        ]);
+        let expected = AtomicBatch { begin: 0, mode: BeginMode::ReadOnly, body: 1..1, commit: 1 };
+        assert_eq!(AtomicBatch::detect(&empty), Some(expected));
+    }
+
+    /// Uses the deepest nesting that the JSON parser accepts, ordered so that a naive check would
+    /// visit each level twice.
+    #[test]
+    fn deeply_nested_condition_is_checked_in_linear_time() {
+        let open = not(json!({ "type": "is_autocommit" }));
+        for (innermost, is_atomic) in [(ok(0), true), (ok(1), false)] {
+            let mut condition = innermost;
+            for _ in 0..58 {
+                condition = json!({ "type": "and", "conds": [open, condition] });
+            }
+            // Parse from text, as for a real request, so that the depth limit applies.
+            let condition = condition.to_string();
+            let condition: Value = serde_json::from_str(&condition).unwrap();
+            let batch = steps(&[
+                (Value::Null, "BEGIN"),
+                (condition.clone(), "SELECT 1"),
+                (ok(1), "COMMIT"),
+                (not(ok(2)), "ROLLBACK"),
+            ]);
+            assert_eq!(AtomicBatch::detect(&batch).is_some(), is_atomic);
+        }
+    }
+
+    #[test]
+    fn other_batches_are_not_treated_as_atomic() {
+        let none = Value::Null;
+        let error = json!({ "type": "error", "step": 0 });
+        let either = json!({ "type": "or", "conds": [ok(1)] });
+        let (insert, commit) = ("INSERT INTO t VALUES (1)", "COMMIT");
+        let cases: Vec<Vec<(Value, &str)>> = vec![
+            vec![],
+            vec![(none.clone(), "SELECT 1")],
+            vec![(none.clone(), "BEGIN")],
+            // Without ROLLBACK the transaction stays open when a step fails.
+            vec![(none.clone(), "BEGIN"), (ok(0), insert), (ok(1), commit)],
+            // A step that runs even if the previous one failed.
+            vec![
+                (none.clone(), "BEGIN"),
+                (ok(0), insert),
+                (ok(0), insert),
+                (ok(2), commit),
+                (not(ok(3)), "ROLLBACK"),
+            ],
+            vec![
+                (none.clone(), "BEGIN"),
+                (none.clone(), insert),
+                (ok(1), commit),
+                (not(ok(2)), "ROLLBACK"),
+            ],
+            vec![
+                (none.clone(), "BEGIN"),
+                (ok(0), insert),
+                (either, commit),
+                (not(ok(2)), "ROLLBACK"),
+            ],
+            vec![
+                (none.clone(), "BEGIN"),
+                (ok(0), insert),
+                (ok(1), commit),
+                (not(ok(1)), "ROLLBACK"),
+            ],
+            vec![(none.clone(), "BEGIN"), (ok(0), insert), (ok(1), commit), (error, "ROLLBACK")],
+            vec![
+                (none.clone(), "BEGIN"),
+                (ok(0), commit),
+                (not(ok(1)), "ROLLBACK"),
+                (none.clone(), insert),
+            ],
+            vec![
+                (none.clone(), "BEGIN"),
+                (ok(0), "SAVEPOINT a"),
+                (ok(1), "BEGIN"),
+                (ok(2), commit),
+                (not(ok(3)), "ROLLBACK"),
+            ],
+            vec![(ok(0), "BEGIN"), (ok(0), commit), (not(ok(1)), "ROLLBACK")],
+            vec![
+                (none.clone(), "BEGIN"),
+                (ok(0), "SAVEPOINT a"),
+                (ok(1), "ROLLBACK TRANSACTION TO a"),
+                (ok(2), commit),
+                (not(ok(3)), "ROLLBACK"),
+            ],
+        ];
+        for case in cases {
+            assert_eq!(AtomicBatch::detect(&steps(&case)), None, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn skipped_steps_match_neither_ok_nor_error() {
+        let done =
+            [empty_result(), StepOutcome::Failed(Error::new("X", "x")), StepOutcome::Skipped];
+        let holds = |condition: Value, autocommit: bool| {
+            let condition: Condition = serde_json::from_value(condition).unwrap();
+            condition.evaluate(&done, autocommit)
+        };
+        let error = |step: usize| json!({ "type": "error", "step": step });
+        assert!(holds(ok(0), true) && !holds(ok(1), true) && !holds(ok(2), true));
+        assert!(!holds(error(0), true) && holds(error(1), true) && !holds(error(2), true));
+        assert!(holds(not(ok(2)), true));
+        assert!(holds(inside(0), false) && !holds(inside(0), true) && !holds(inside(1), false));
+        let or = json!({ "type": "or", "conds": [ok(1), error(1)] });
+        assert!(holds(or, true));
+        assert!(holds(json!({ "type": "and", "conds": [] }), true));
+        assert!(!holds(json!({ "type": "or", "conds": [] }), true));
+    }
+
+    #[test]
+    fn condition_may_refer_only_to_earlier_steps() {
+        let beyond = |condition: Value, limit: usize| {
+            serde_json::from_value::<Condition>(condition).unwrap().find_forward_reference(limit)
+        };
+        assert_eq!(beyond(ok(2), 3), None);
+        assert_eq!(beyond(ok(3), 3), Some(3));
+        assert_eq!(beyond(not(inside(7)), 3), Some(7));
+        let or = json!({ "type": "or", "conds": [ok(1), { "type": "error", "step": 9 }] });
+        assert_eq!(beyond(or, 3), Some(9));
+        assert_eq!(beyond(json!({ "type": "is_autocommit" }), 0), None);
+    }
+}

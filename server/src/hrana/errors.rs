@@ -1,0 +1,258 @@
+//! Maps errors to Hrana's format: a human-readable message and a machine-readable code.
+
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use quorate_core::engine::{SqlError, SqlErrorKind};
+use quorate_core::shard::ShardError;
+use serde_json::json;
+
+use super::proto::Error;
+use crate::auth::AuthRejection;
+use crate::http::backend::{Backend, BackendError};
+use crate::http::routes::sql;
+
+/// An HTTP-level rejection of a whole request. It leaves the request's stream untouched unless the
+/// message says otherwise.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct HranaRejection {
+    status: StatusCode,
+    error: Error,
+    /// Value of the `Retry-After` header for a rate-limited client, in seconds.
+    retry_after: Option<u64>,
+}
+
+impl HranaRejection {
+    pub(super) fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
+        Self { status, error: Error::new(code, message), retry_after: None }
+    }
+
+    /// A 400 response for a protocol violation.
+    pub(super) fn malformed(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "HRANA_PROTO_ERROR", message)
+    }
+
+    /// Maps an error to an HTTP status, because Hrana 1 has no in-band error results.
+    pub(super) fn from_error(error: Error) -> Self {
+        let status = match error.code.as_str() {
+            "UNKNOWN_DATABASE" => StatusCode::NOT_FOUND,
+            "AUTH_REQUIRED" => StatusCode::UNAUTHORIZED,
+            "SQLITE_AUTH" => StatusCode::FORBIDDEN,
+            "BUSY" => StatusCode::TOO_MANY_REQUESTS,
+            "OUTCOME_UNKNOWN" | "COMMITTED_BELOW_QUORUM" | "TRANSACTION_TIMEOUT" => {
+                StatusCode::GATEWAY_TIMEOUT
+            }
+            "NO_QUORUM" | "NO_OWNER" | "OWNER_AWAY" | "TIMED_OUT" | "UNAVAILABLE" => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            "RESPONSE_TOO_LARGE" | "SQLITE_TOOBIG" => StatusCode::PAYLOAD_TOO_LARGE,
+            _ => StatusCode::BAD_REQUEST,
+        };
+        Self { status, error, retry_after: None }
+    }
+
+    /// Converts the rejection to an error that can be returned on a stream.
+    pub(super) fn into_error(self) -> Error {
+        self.error
+    }
+}
+
+#[cfg(test)]
+impl HranaRejection {
+    pub(super) fn code(&self) -> &str {
+        &self.error.code
+    }
+
+    pub(super) fn message(&self) -> &str {
+        &self.error.message
+    }
+}
+
+impl From<AuthRejection> for HranaRejection {
+    fn from(rejection: AuthRejection) -> Self {
+        let code = match rejection.status {
+            StatusCode::UNAUTHORIZED => "AUTH_REQUIRED",
+            StatusCode::FORBIDDEN => "AUTH_FORBIDDEN",
+            StatusCode::TOO_MANY_REQUESTS => "AUTH_TOO_OFTEN",
+            _ => "UNAVAILABLE",
+        };
+        Self {
+            retry_after: rejection.retry_after,
+            ..Self::new(rejection.status, code, rejection.message)
+        }
+    }
+}
+
+impl IntoResponse for HranaRejection {
+    fn into_response(self) -> Response {
+        let Error { message, code } = self.error;
+        // The Go driver reads the message from `error`.
+        let body = json!({ "message": message, "code": code, "error": message });
+        let mut response = (self.status, Json(body)).into_response();
+        if self.status == StatusCode::UNAUTHORIZED {
+            let scheme = HeaderValue::from_static("Bearer realm=\"quorate\"");
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
+        }
+        if let Some(seconds) = self.retry_after {
+            response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
+        }
+        response
+    }
+}
+
+impl Error {
+    pub(super) fn new(code: &str, message: impl Into<String>) -> Self {
+        Self { message: message.into(), code: code.to_owned() }
+    }
+
+    /// Converts a backend error.
+    pub(super) fn from_backend(backend: &Backend, error: &BackendError) -> Self {
+        match error {
+            BackendError::Shard(ShardError::Sql(error)) => Self::from_sql(error),
+            // Make clear that this is not an ordinary failure, so that the write is not blindly
+            // retried.
+            BackendError::Shard(ShardError::OutcomeUnknown) => Self::new(
+                "OUTCOME_UNKNOWN",
+                "outcome unknown: the node running the request failed before it responded. Check \
+                 whether the request was applied before retrying",
+            ),
+            BackendError::Unauthenticated(_) => Self::new("AUTH_REQUIRED", error.to_string()),
+            BackendError::PermissionDenied(_) => Self::new("SQLITE_AUTH", error.to_string()),
+            other => {
+                let code = sql::kind(other).to_ascii_uppercase().replace('-', "_");
+                Self::new(&code, backend.describe_error(other))
+            }
+        }
+    }
+
+    /// Converts an error from SQLite or from the checks for replicable SQL.
+    pub(super) fn from_sql(error: &SqlError) -> Self {
+        let code = match (error.kind, error.code) {
+            (SqlErrorKind::Statement, 0) => "ARGS_INVALID",
+            (SqlErrorKind::Unsupported, _) => "NOT_SUPPORTED",
+            (SqlErrorKind::TooLarge, _) => "SQLITE_TOOBIG",
+            (SqlErrorKind::Timeout, _) => "TRANSACTION_TIMEOUT",
+            (SqlErrorKind::Memory, _) => "SQLITE_NOMEM",
+            (SqlErrorKind::ReadOnly, _) => "SQLITE_READONLY",
+            (SqlErrorKind::OwnerOnly, _) => "OWNER_AWAY",
+            (_, code) => name(code),
+        };
+        match error.code {
+            0 => Self::new(code, error.message.clone()),
+            _ => Self::new(code, format!("SQLite error: {}", error.message)),
+        }
+    }
+
+    /// The error for a write by a user with the reader role.
+    pub(super) fn writer_role_required(name: &str) -> Self {
+        let message = format!(
+            "permission denied: this statement requires the writer role, but '{name}' is a \
+             reader; no changes were made. An admin can change the role with `quorate user role \
+             {name} writer`"
+        );
+        Self::new("SQLITE_AUTH", message)
+    }
+}
+
+/// SQLite's name for a result code. An unknown extended code falls back to its primary code.
+fn name(code: i32) -> &'static str {
+    match code {
+        275 => "SQLITE_CONSTRAINT_CHECK",
+        531 => "SQLITE_CONSTRAINT_COMMITHOOK",
+        787 => "SQLITE_CONSTRAINT_FOREIGNKEY",
+        1043 => "SQLITE_CONSTRAINT_FUNCTION",
+        1299 => "SQLITE_CONSTRAINT_NOTNULL",
+        1555 => "SQLITE_CONSTRAINT_PRIMARYKEY",
+        1811 => "SQLITE_CONSTRAINT_TRIGGER",
+        2067 => "SQLITE_CONSTRAINT_UNIQUE",
+        2323 => "SQLITE_CONSTRAINT_VTAB",
+        2579 => "SQLITE_CONSTRAINT_ROWID",
+        2835 => "SQLITE_CONSTRAINT_PINNED",
+        3091 => "SQLITE_CONSTRAINT_DATATYPE",
+        267 => "SQLITE_CORRUPT_VTAB",
+        257 => "SQLITE_ERROR_MISSING_COLLSEQ",
+        _ => primary_code_name(code & 0xff),
+    }
+}
+
+fn primary_code_name(code: i32) -> &'static str {
+    match code {
+        1 => "SQLITE_ERROR",
+        2 => "SQLITE_INTERNAL",
+        3 => "SQLITE_PERM",
+        4 => "SQLITE_ABORT",
+        5 => "SQLITE_BUSY",
+        6 => "SQLITE_LOCKED",
+        7 => "SQLITE_NOMEM",
+        8 => "SQLITE_READONLY",
+        9 => "SQLITE_INTERRUPT",
+        10 => "SQLITE_IOERR",
+        11 => "SQLITE_CORRUPT",
+        12 => "SQLITE_NOTFOUND",
+        13 => "SQLITE_FULL",
+        14 => "SQLITE_CANTOPEN",
+        15 => "SQLITE_PROTOCOL",
+        17 => "SQLITE_SCHEMA",
+        18 => "SQLITE_TOOBIG",
+        19 => "SQLITE_CONSTRAINT",
+        20 => "SQLITE_MISMATCH",
+        21 => "SQLITE_MISUSE",
+        22 => "SQLITE_NOLFS",
+        23 => "SQLITE_AUTH",
+        25 => "SQLITE_RANGE",
+        26 => "SQLITE_NOTADB",
+        _ => "SQLITE_UNKNOWN",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::{Connection, ffi};
+
+    use super::*;
+
+    fn code_for(kind: SqlErrorKind, code: i32) -> String {
+        let error = SqlError { kind, code, message: "m".to_owned(), statement: 0 };
+        Error::from_sql(&error).code
+    }
+
+    #[test]
+    fn error_codes_use_sqlite_names() {
+        use SqlErrorKind::{Constraint, Engine, ReadOnly, Statement, TooLarge, Type};
+        for (kind, code, expected) in [
+            (Constraint, ffi::SQLITE_CONSTRAINT_UNIQUE, "SQLITE_CONSTRAINT_UNIQUE"),
+            (Constraint, ffi::SQLITE_CONSTRAINT_PRIMARYKEY, "SQLITE_CONSTRAINT_PRIMARYKEY"),
+            (Constraint, ffi::SQLITE_CONSTRAINT_FOREIGNKEY, "SQLITE_CONSTRAINT_FOREIGNKEY"),
+            (Constraint, ffi::SQLITE_CONSTRAINT_NOTNULL, "SQLITE_CONSTRAINT_NOTNULL"),
+            (Constraint, ffi::SQLITE_CONSTRAINT_CHECK, "SQLITE_CONSTRAINT_CHECK"),
+            (Constraint, ffi::SQLITE_CONSTRAINT_TRIGGER, "SQLITE_CONSTRAINT_TRIGGER"),
+            (Constraint, ffi::SQLITE_CONSTRAINT_ROWID, "SQLITE_CONSTRAINT_ROWID"),
+            (Constraint, ffi::SQLITE_CONSTRAINT | 99 << 8, "SQLITE_CONSTRAINT"),
+            (Type, ffi::SQLITE_CONSTRAINT_DATATYPE, "SQLITE_CONSTRAINT_DATATYPE"),
+            (Type, ffi::SQLITE_MISMATCH, "SQLITE_MISMATCH"),
+            (Statement, ffi::SQLITE_ERROR, "SQLITE_ERROR"),
+            (Statement, 0, "ARGS_INVALID"),
+            (Engine, ffi::SQLITE_FULL, "SQLITE_FULL"),
+            (Engine, ffi::SQLITE_CORRUPT_VTAB, "SQLITE_CORRUPT_VTAB"),
+            (ReadOnly, 0, "SQLITE_READONLY"),
+            (TooLarge, 0, "SQLITE_TOOBIG"),
+            (Engine, 200, "SQLITE_UNKNOWN"),
+        ] {
+            assert_eq!(code_for(kind, code), expected);
+        }
+    }
+
+    #[test]
+    fn sqlite_messages_are_prefixed() {
+        let conn = Connection::open_in_memory().unwrap();
+        let error = conn.prepare("SELEC 1").unwrap_err().to_string();
+        let sql = |code| SqlError {
+            kind: SqlErrorKind::Statement,
+            code,
+            message: error.clone(),
+            statement: 0,
+        };
+        assert_eq!(Error::from_sql(&sql(1)).message, format!("SQLite error: {error}"));
+        assert_eq!(Error::from_sql(&sql(0)).message, error);
+    }
+}

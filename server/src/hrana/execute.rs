@@ -1,0 +1,225 @@
+//! Sends a stream's statements to the backend and tracks the newest position that the stream has
+//! seen.
+
+use quorate_core::engine::{
+    Column, ConnectionState, Rows, SqlError, Statement, Transaction, Value,
+};
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Consistency, ConsistencyToken, Reply, ShardError, ShardId, SqlKind};
+
+use super::proto::Error;
+use super::snapshot;
+use super::stream::{StreamExecutor, TIMEOUT, is_prepare_error};
+use super::transaction::TransactionState;
+use crate::auth::RequiredRole;
+use crate::http::backend::{BackendError, BackendResponse};
+
+impl StreamExecutor<'_> {
+    /// Runs `statements` as one transaction and returns the result of each.
+    pub(super) async fn run_atomically(
+        &mut self,
+        statements: Vec<Statement>,
+        writes: bool,
+    ) -> Result<Vec<Rows>, BackendError> {
+        if !writes {
+            return self.read(statements).await;
+        }
+        let Some((wanted, original)) = self.foreign_keys_override().await? else {
+            return self.request_rows(statements, SqlKind::Write).await;
+        };
+        let count = statements.len();
+        let wrapped = [set_foreign_keys(wanted)].into_iter().chain(statements);
+        let wrapped = wrapped.chain([set_foreign_keys(original)]).collect();
+        let mut rows =
+            self.request_rows(wrapped, SqlKind::Write).await.map_err(|error| match error {
+                BackendError::Shard(ShardError::Sql(error)) => {
+                    let statement = error.statement.saturating_sub(1).min(count);
+                    ShardError::Sql(SqlError { statement, ..error }).into()
+                }
+                other => other,
+            })?;
+        rows.truncate(count + 1);
+        rows.remove(0);
+        Ok(rows)
+    }
+
+    /// Reads with the database's configured consistency, which normally includes everything this
+    /// node has returned to any client. If a lagging copy returns data older than this stream has
+    /// seen, the read is repeated at the stream's position.
+    pub(super) async fn read(
+        &mut self,
+        statements: Vec<Statement>,
+    ) -> Result<Vec<Rows>, BackendError> {
+        if let TransactionState::ReadOnly(Some(_)) = self.stream.transaction_state {
+            return self.request_rows(statements, SqlKind::Read(Consistency::Local)).await;
+        }
+        let retry = self.stream.seen.map(|_| statements.clone());
+        let reply = self.send_request(statements, SqlKind::Read(Consistency::AsConfigured)).await;
+        match (&reply, retry, self.stream.seen) {
+            (Ok(Reply::Done { at, .. }), Some(retry), Some(seen)) if at.index < seen.at.index => {
+                if let TransactionState::ReadOnly(too_old) = &mut self.stream.transaction_state {
+                    *too_old = None;
+                }
+                self.request_rows(retry, SqlKind::Read(Consistency::Since(seen))).await
+            }
+            // The local copy may lag and lack a table that this stream has seen.
+            (Err(error), Some(retry), Some(seen)) if is_prepare_error(error) => {
+                self.request_rows(retry, SqlKind::Read(Consistency::Since(seen))).await
+            }
+            _ => rows_of(reply),
+        }
+    }
+
+    /// Returns the stream's and the database's `foreign_keys` settings if they differ.
+    pub(super) async fn foreign_keys_override(
+        &mut self,
+    ) -> Result<Option<(bool, bool)>, BackendError> {
+        let Some(wanted) = self.stream.foreign_keys else { return Ok(None) };
+        let rows =
+            self.request_rows(vec![Statement::new("PRAGMA foreign_keys")], SqlKind::Write).await?;
+        let current = rows.first().and_then(|rows| rows.rows.first()).and_then(|row| row.first());
+        let current = current == Some(&Value::Integer(1));
+        Ok((wanted != current).then_some((wanted, current)))
+    }
+
+    pub(super) async fn query_foreign_keys(&mut self) -> Result<Rows, Error> {
+        if let Some(on) = self.stream.foreign_keys {
+            let columns = vec![Column { name: "foreign_keys".to_owned(), decltype: None }];
+            let rows = vec![vec![Value::Integer(i64::from(on))]];
+            return Ok(Rows { columns, rows, ..Rows::default() });
+        }
+        if let TransactionState::Open(_) = self.stream.transaction_state {
+            // A separate transaction would block until this one ends.
+            return self.run_in_transaction(Statement::new("PRAGMA foreign_keys")).await;
+        }
+        let pragma = vec![Statement::new("PRAGMA foreign_keys")];
+        if let TransactionState::ReadOnly(_) = self.stream.transaction_state {
+            return self
+                .read(pragma)
+                .await
+                .map_err(|error| self.to_hrana_error(&error))
+                .map(first_result);
+        }
+        // Only the write connection enforces foreign keys, so only it reports the real setting.
+        let written = match self.may_write() {
+            true => self.request_rows(pragma.clone(), SqlKind::Write).await,
+            false => Err(BackendError::PermissionDenied(String::new())),
+        };
+        let result = match written {
+            Err(BackendError::PermissionDenied(_)) => {
+                self.request_rows(pragma, SqlKind::Read(Consistency::AsConfigured)).await
+            }
+            other => other,
+        };
+        result.map_err(|error| self.to_hrana_error(&error)).map(first_result)
+    }
+
+    /// Runs `statements` and returns their rows.
+    pub(super) async fn request_rows(
+        &mut self,
+        statements: Vec<Statement>,
+        kind: SqlKind,
+    ) -> Result<Vec<Rows>, BackendError> {
+        rows_of(self.send_request(statements, kind).await)
+    }
+
+    /// Runs `statements` and records the log position of the reply.
+    pub(super) async fn send_request(
+        &mut self,
+        mut statements: Vec<Statement>,
+        kind: SqlKind,
+    ) -> Result<Reply, BackendError> {
+        // Authorize again: access may have been revoked during a long request or a multi-request
+        // transaction.
+        let need =
+            if let SqlKind::Read(_) = kind { RequiredRole::Query } else { RequiredRole::Write };
+        if !self.holder.is_allowed(need, self.backend) {
+            let name = self.holder.name();
+            return Err(BackendError::PermissionDenied(format!(
+                "permission denied: '{name}' no longer has the required role"
+            )));
+        }
+        self.stream.has_written |= !matches!(kind, SqlKind::Read(_));
+        let count = statements.len();
+        if count > 0 {
+            statements.push(self.stream.connection.marker());
+        }
+        let request = SqlRequest {
+            database: self.stream.database.clone(),
+            shard: None,
+            transaction: Transaction { statements },
+            kind,
+            timeout: TIMEOUT,
+        };
+        let BackendResponse { mut result, shard: of } =
+            match (&mut self.stream.transaction_state, kind) {
+                (TransactionState::ReadOnly(held), SqlKind::Read(_)) => {
+                    snapshot::read(self.backend, held, request).await
+                }
+                _ => self.backend.sql(request).await,
+            };
+        if count > 0 {
+            update_connection(&mut self.stream.connection, &mut result, count);
+        }
+        let at = match &result {
+            Ok(Reply::Done { at, .. })
+            | Err(BackendError::Shard(ShardError::CommittedBelowQuorum { at })) => Some(*at),
+            Err(BackendError::Shard(
+                ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. },
+            )) => {
+                // Report this only once: the history that the token refers to is gone permanently.
+                self.stream.seen = None;
+                None
+            }
+            _ => None,
+        };
+        if let (Some(ShardId { database, log, .. }), Some(at)) = (of, at) {
+            let newer = |seen: &ConsistencyToken| {
+                (seen.database, seen.log) != (database, log) || seen.at < at
+            };
+            if self.stream.seen.as_ref().is_none_or(newer) {
+                self.stream.seen = Some(ConsistencyToken { database, log, at });
+            }
+        }
+        result
+    }
+}
+
+/// Moves the connection state out of the reply to `count` statements and their marker.
+fn update_connection(
+    state: &mut ConnectionState,
+    result: &mut Result<Reply, BackendError>,
+    count: usize,
+) {
+    match result {
+        Ok(Reply::Done { rows, .. } | Reply::Stepped { rows, error: None }) => {
+            state.update_from_results(rows);
+        }
+        Ok(Reply::Stepped { error: Some(error), .. })
+        | Err(BackendError::Shard(ShardError::Sql(error))) => {
+            // An earlier release counts the marker as a statement.
+            error.statement = error.statement.min(count);
+            state.update_from_error(&mut error.message);
+        }
+        Err(BackendError::Shard(ShardError::TransactionLost { reason })) => {
+            state.update_from_error(reason);
+        }
+        Ok(_) | Err(_) => {}
+    }
+}
+
+fn rows_of(reply: Result<Reply, BackendError>) -> Result<Vec<Rows>, BackendError> {
+    match reply? {
+        Reply::Done { rows, .. } => Ok(rows),
+        _ => Err(ShardError::OutcomeUnknown.into()),
+    }
+}
+
+pub(super) fn set_foreign_keys(on: bool) -> Statement {
+    Statement::new(if on { "PRAGMA foreign_keys = on" } else { "PRAGMA foreign_keys = off" })
+}
+
+/// The result of a request with a single statement.
+pub(super) fn first_result(rows: Vec<Rows>) -> Rows {
+    rows.into_iter().next().unwrap_or_default()
+}

@@ -1,0 +1,427 @@
+//! Hrana 1, 2 and 3 over HTTP with JSON, so that libSQL drivers work unchanged against any node.
+//!
+//! | Path, optionally under `/db/{db}` | Method | Purpose |
+//! |---|---|---|
+//! | `/v1`, `/v2`, `/v3` | GET | version probe; returns 200 |
+//! | `/v1/execute`, `/v1/batch` | POST | one statement or batch on a temporary stream |
+//! | `/v2/pipeline`, `/v3/pipeline` | POST | requests on a stream |
+//! | `/v3/cursor` | POST | a batch on a stream, with line-delimited results |
+//!
+//! Without `/db/{db}`, requests use `--default-database` or else the only database. They always use
+//! the shard `main`.
+//!
+//! Each statement is authorized separately. Reads are served by the local copy, subject to the
+//! database's `readQuorum`, and are monotonic within a stream. Writes are forwarded to the owner;
+//! clients are never redirected. A malformed request is rejected with 400 before anything runs. A
+//! failed request in a pipeline returns an error in its position, and the other requests still run.
+//!
+//! Limits:
+//! - Request body, and the SQL that it references: [`BODY_BYTES_MAX`].
+//! - Requests per pipeline: [`REQUESTS_MAX`].
+//! - Response size: [`lease_stream::RESPONSE_BYTES_MAX`] plus one result.
+//! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_TIMEOUT`], or
+//!   [`streams::TRANSACTION_IDLE_TIMEOUT`] in a transaction.
+
+mod batch;
+mod classify;
+mod cursor;
+mod describe;
+mod errors;
+mod execute;
+mod holder;
+mod proto;
+mod route;
+mod snapshot;
+mod stream;
+mod streams;
+mod transaction;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::http::{HeaderMap, Method, Request, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use http_body_util::BodyExt as _;
+use quorate_core::NodeId;
+use serde::de::DeserializeOwned;
+use tokio::sync::OnceCell;
+
+pub(crate) use route::{HranaRoute, parse_route};
+use streams::StreamRegistry;
+
+pub(crate) use self::classify::sets_foreign_keys;
+use self::errors::HranaRejection;
+use self::holder::StreamHolder;
+use self::proto::{
+    BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, StreamResult, V1Response,
+};
+use self::route::{DatabaseSelector, Endpoint};
+use self::stream::{Stream, StreamExecutor, TIMEOUT};
+use self::streams::StreamLease;
+
+use crate::auth::{Peer, RequiredRole};
+use crate::http::App;
+use crate::http::backend::Backend;
+use crate::http::body_timeout::BodyReadTimeout;
+use crate::{auth, proxy};
+
+/// Maximum request body size in bytes. Allows for base64-encoded BLOBs.
+const BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// An oversized body is read and discarded up to this size, so that the client receives the error
+/// response.
+const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Maximum number of requests in a pipeline.
+const REQUESTS_MAX: usize = 4096;
+/// Interval between checks for expired streams.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The Hrana state of a node or proxy.
+pub(crate) struct HranaState {
+    /// The database for requests that name none.
+    default: Option<String>,
+    streams: StreamRegistry,
+    /// Whether the sweeper task is running.
+    sweeping: AtomicBool,
+    /// Cached ID of this node, which is embedded in batons.
+    node: OnceCell<NodeId>,
+}
+
+impl HranaState {
+    /// `default` is the database for requests that name none. If it is `NotNeeded`, the only database is
+    /// used.
+    ///
+    /// # Errors
+    /// The OS random number generator failed.
+    pub(crate) fn new(default: Option<String>) -> std::io::Result<Self> {
+        let (streams, sweeping) = (StreamRegistry::new()?, AtomicBool::new(false));
+        Ok(Self { default, streams, sweeping, node: OnceCell::new() })
+    }
+}
+
+/// Handles a Hrana request on a node.
+pub(crate) async fn serve(
+    app: App,
+    peer: Peer,
+    route: HranaRoute,
+    request: Request<BodyReadTimeout>,
+) -> Response {
+    let admit = async |headers: &HeaderMap, which| {
+        RequestContext::for_node(&app, peer, headers, which).await
+    };
+    respond(admit, route, request).await.unwrap_or_else(HranaRejection::into_response)
+}
+
+/// Handles a Hrana request on a proxy.
+pub(crate) async fn serve_proxied(
+    proxy: &proxy::Proxy,
+    route: HranaRoute,
+    request: Request<BodyReadTimeout>,
+) -> Response {
+    let admit =
+        async |headers: &HeaderMap, which| RequestContext::for_proxy(proxy, headers, which).await;
+    respond(admit, route, request).await.unwrap_or_else(HranaRejection::into_response)
+}
+
+async fn respond<'a>(
+    admit: impl AsyncFnOnce(&HeaderMap, DatabaseSelector) -> Result<RequestContext<'a>, HranaRejection>,
+    HranaRoute { which, endpoint }: HranaRoute,
+    request: Request<BodyReadTimeout>,
+) -> Result<Response, HranaRejection> {
+    let (parts, body) = request.into_parts();
+    let is_probe = endpoint == Endpoint::Probe;
+    let method_allowed = match is_probe {
+        true => matches!(parts.method, Method::GET | Method::HEAD),
+        false => parts.method == Method::POST,
+    };
+    if !method_allowed {
+        let method = if is_probe { "GET" } else { "POST" };
+        let code = StatusCode::METHOD_NOT_ALLOWED;
+        return Err(HranaRejection::new(
+            code,
+            "HRANA_PROTO_ERROR",
+            format!("method not allowed: use {method}"),
+        ));
+    }
+    if is_probe {
+        // Drivers probe without a token, and the response reveals nothing.
+        let plain = [(header::CONTENT_TYPE, "text/plain")];
+        return Ok((StatusCode::OK, plain, "Hrana over HTTP, JSON\n").into_response());
+    }
+    let caller = admit(&parts.headers, which).await?;
+    let body = read_body(body).await?;
+    caller.reauthorize()?;
+    match endpoint {
+        Endpoint::Execute => caller.execute(body).await,
+        Endpoint::Batch => caller.batch(body).await,
+        Endpoint::Cursor => caller.cursor(body).await,
+        Endpoint::Pipeline | Endpoint::Probe => caller.pipeline(body).await,
+    }
+}
+
+/// An authenticated request's client, backend and database.
+struct RequestContext<'a> {
+    hrana: &'a Arc<HranaState>,
+    backend: Backend,
+    who: StreamHolder,
+    database: String,
+}
+
+impl<'a> RequestContext<'a> {
+    async fn for_node(
+        app: &'a App,
+        peer: Peer,
+        headers: &HeaderMap,
+        which: DatabaseSelector,
+    ) -> Result<Self, HranaRejection> {
+        let who = auth::authorize(app, peer, headers, RequiredRole::Query).await?;
+        let config = app.handle.configuration();
+        let Some(config) = config else {
+            let code = StatusCode::SERVICE_UNAVAILABLE;
+            let message = "this node has not joined a cluster yet; retry later or use another node";
+            return Err(HranaRejection::new(code, "UNAVAILABLE", message));
+        };
+        let known = config.databases.keys().map(String::as_str).collect();
+        let database = database(which, app.hrana.default.as_deref(), &known)?;
+        let backend = Backend::Node(app.clone());
+        Ok(Self { hrana: &app.hrana, backend, who: who.into(), database })
+    }
+
+    /// Authenticates a proxy client against the cluster, which then authorizes each request.
+    async fn for_proxy(
+        proxy: &'a proxy::Proxy,
+        headers: &HeaderMap,
+        which: DatabaseSelector,
+    ) -> Result<Self, HranaRejection> {
+        let caller = proxy.caller(headers)?;
+        let layout = caller.authenticate(TIMEOUT).await?;
+        let mut known: BTreeSet<&str> =
+            layout.shards.iter().map(|shard| shard.database.as_str()).collect();
+        // A new database may not be in the layout yet, so ask the cluster.
+        if let DatabaseSelector::Named(name) = &which
+            && !known.contains(name.as_str())
+            && caller.database_exists(name).await?
+        {
+            known.insert(name);
+        }
+        let database = database(which.clone(), proxy.hrana.default.as_deref(), &known)?;
+        let who = StreamHolder::Proxied(caller.token_key());
+        let backend = Backend::Cluster(caller);
+        Ok(Self { hrana: &proxy.hrana, backend, who, database })
+    }
+
+    /// Authorizes again after the body has been read, since access may have been revoked meanwhile.
+    fn reauthorize(&self) -> Result<(), HranaRejection> {
+        if self.who.is_allowed(RequiredRole::Query, &self.backend) {
+            return Ok(());
+        }
+        let message = "permission denied: access was revoked; no changes were made";
+        Err(HranaRejection::new(StatusCode::FORBIDDEN, "AUTH_FORBIDDEN", message))
+    }
+
+    /// Leases the stream that `baton` refers to, or a new one. `body` is used to detect duplicate
+    /// requests.
+    fn lease_stream(
+        &self,
+        baton: Option<&str>,
+        body: &[u8],
+    ) -> Result<StreamLease<'a>, HranaRejection> {
+        let streams = &self.hrana.streams;
+        let Some(baton) = baton else {
+            return streams.open(Stream::new(self.who.clone(), self.database.clone()));
+        };
+        let given = (baton, blake3::hash(body));
+        streams.take(given, &self.who, &self.database, |node| self.backend.name_of(node))
+    }
+
+    /// Returns the lease and, unless the stream is closed, its next baton.
+    async fn release_stream(&self, mut lease: StreamLease<'a>) -> Option<String> {
+        if lease.stream().is_closed {
+            return None;
+        }
+        let node = match &self.backend {
+            Backend::Cluster(caller) => caller.proxy(),
+            Backend::Node(app) => {
+                let node_id = async || app.handle.status().await.map(|status| status.node);
+                let node = self.hrana.node.get_or_try_init(node_id).await;
+                node.copied().unwrap_or(NodeId(0))
+            }
+        };
+        let baton = lease.keep(node);
+        if !self.hrana.sweeping.swap(true, Ordering::AcqRel) {
+            tokio::spawn(sweep(Arc::clone(self.hrana)));
+        }
+        Some(baton)
+    }
+
+    async fn pipeline(self, body: Bytes) -> Result<Response, HranaRejection> {
+        let PipelineRequest { baton, requests } = json(&body)?;
+        if requests.len() > REQUESTS_MAX {
+            return Err(HranaRejection::malformed(format!(
+                "pipeline has {} requests, but the limit is {REQUESTS_MAX}; no changes were made",
+                requests.len()
+            )));
+        }
+        let mut lease = self.lease_stream(baton.as_deref(), &body)?;
+        let mut results = Vec::with_capacity(requests.len());
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
+        for request in requests {
+            results.push(match run.request(request).await {
+                Ok(response) => StreamResult::Ok { response },
+                Err(error) => StreamResult::Error { error },
+            });
+        }
+        let baton = self.release_stream(lease).await;
+        Ok(Json(PipelineResponse { baton, base_url: None, results }).into_response())
+    }
+
+    async fn cursor(self, body: Bytes) -> Result<Response, HranaRejection> {
+        let proto::CursorRequest { baton, batch } = json(&body)?;
+        let mut lease = self.lease_stream(baton.as_deref(), &body)?;
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
+        let steps = batch::run(&mut run, batch).await;
+        let baton = self.release_stream(lease).await;
+        Ok(cursor::response(baton, steps))
+    }
+
+    async fn execute(self, body: Bytes) -> Result<Response, HranaRejection> {
+        let ExecuteRequest { stmt } = json(&body)?;
+        let mut lease = self.lease_stream(None, &body)?;
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
+        let result = run.execute(stmt).await;
+        run.abort_transaction().await;
+        Ok(Json(V1Response { result: result.map_err(HranaRejection::from_error)? }).into_response())
+    }
+
+    async fn batch(self, body: Bytes) -> Result<Response, HranaRejection> {
+        let BatchRequest { batch } = json(&body)?;
+        let mut lease = self.lease_stream(None, &body)?;
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
+        let steps = batch::run(&mut run, batch).await;
+        run.abort_transaction().await;
+        let result = batch::result(steps.map_err(HranaRejection::from_error)?);
+        Ok(Json(V1Response { result }).into_response())
+    }
+}
+
+/// Resolves the requested database among the `known` ones.
+fn database(
+    which: DatabaseSelector,
+    default: Option<&str>,
+    known: &BTreeSet<&str>,
+) -> Result<String, HranaRejection> {
+    let hint = match &which {
+        DatabaseSelector::NameDropped => {
+            "; this driver drops the database name unless its URL has a trailing slash: \
+             http://HOST:PORT/db/NAME/"
+        }
+        DatabaseSelector::Named(_) | DatabaseSelector::Default => "",
+    };
+    let only = known.first().filter(|_| known.len() == 1);
+    let name = match which {
+        DatabaseSelector::Named(name) => Some(name),
+        DatabaseSelector::Default | DatabaseSelector::NameDropped => {
+            default.map(str::to_owned).or_else(|| only.map(|only| (*only).to_owned()))
+        }
+    };
+    let problem = match name {
+        Some(name) if known.contains(name.as_str()) => return Ok(name),
+        Some(name) => {
+            let shown: String = name.chars().take(80).collect();
+            format!("database '{shown}' does not exist; run `quorate db list` to see all databases")
+        }
+        None if known.is_empty() => "no database exists yet".to_owned(),
+        None => format!(
+            "no database specified, and there are {} databases: use http://HOST:PORT/db/NAME, or \
+             set a default with `quorate start --default-database` or `quorate proxy --to \
+             quorate://HOST/NAME`",
+            known.len()
+        ),
+    };
+    let code = StatusCode::NOT_FOUND;
+    Err(HranaRejection::new(code, "UNKNOWN_DATABASE", format!("{problem}{hint}")))
+}
+
+/// Reads the whole request body, up to the size limit.
+async fn read_body(mut body: BodyReadTimeout) -> Result<Bytes, HranaRejection> {
+    let mut buffer = Vec::new();
+    let mut length = 0_usize;
+    while let Some(frame) = body.frame().await {
+        let Ok(frame) = frame else {
+            return Err(HranaRejection::malformed("incomplete request body; no changes were made"));
+        };
+        let Ok(data) = frame.into_data() else { continue };
+        length += data.len();
+        if length <= BODY_BYTES_MAX {
+            buffer.extend_from_slice(&data);
+        } else if length > DRAIN_BYTES_MAX {
+            break;
+        } else {
+            buffer = Vec::new();
+        }
+    }
+    if length > BODY_BYTES_MAX {
+        let message = format!(
+            "request is longer than {BODY_BYTES_MAX} bytes; split it. No changes were made"
+        );
+        return Err(HranaRejection::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "REQUEST_TOO_LARGE",
+            message,
+        ));
+    }
+    Ok(buffer.into())
+}
+
+/// Parses a body as JSON, ignoring its content type.
+fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, HranaRejection> {
+    serde_json::from_slice(body).map_err(|error| {
+        HranaRejection::malformed(format!("malformed request: {error}; no changes were made"))
+    })
+}
+
+/// Closes expired streams periodically. Exits when no streams remain.
+async fn sweep(hrana: Arc<HranaState>) {
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        if !hrana.streams.sweep(Instant::now()) {
+            hrana.sweeping.store(false, Ordering::Release);
+            // A stream stored just before the flag was cleared did not start a sweeper, so check
+            // again.
+            if hrana.streams.is_empty() || hrana.sweeping.swap(true, Ordering::AcqRel) {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn database_resolves_to_named_then_default_then_only() {
+        let named = |name: &str| DatabaseSelector::Named(name.to_owned());
+        let of = |which, default, names: &[&str]| {
+            let known = names.iter().copied().collect();
+            database(which, default, &known).map_err(|refusal| refusal.message().to_owned())
+        };
+        let both = ["demo", "other"];
+        assert_eq!(of(named("demo"), Some("other"), &both), Ok("demo".to_owned()));
+        assert_eq!(of(DatabaseSelector::Default, Some("other"), &both), Ok("other".to_owned()));
+        assert_eq!(of(DatabaseSelector::NameDropped, None, &["demo"]), Ok("demo".to_owned()));
+        for (which, default, names, part) in [
+            (named("x"), None, both.as_slice(), "database 'x' does not exist"),
+            (DatabaseSelector::Default, None, &both, "2 databases"),
+            (DatabaseSelector::NameDropped, None, &both, "trailing slash"),
+            (DatabaseSelector::Default, None, &[], "no database exists"),
+            (DatabaseSelector::Default, Some("x"), &both, "database 'x' does not exist"),
+        ] {
+            let problem = of(which, default, names).unwrap_err();
+            assert!(problem.contains(part), "{problem}");
+        }
+    }
+}

@@ -1,0 +1,459 @@
+//! JSON request and response types of Hrana 1, 2 and 3 over HTTP.
+//!
+//! The `libsql-hrana` crate is not used because it rejects escaped strings where it expects
+//! integers or base64, does not report which kind of value was invalid, and depends on protocol
+//! buffers. Unknown fields are ignored, and `null` is equivalent to an absent field.
+
+use base64::engine::DecodePaddingMode;
+use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD_NO_PAD};
+use base64::{Engine as _, alphabet};
+use quorate_core::engine::{Column, Rows, Value};
+use serde::de::{Error as _, Unexpected, Visitor};
+use serde::ser::SerializeMap as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::value::RawValue;
+
+/// Accepts base64 with or without padding. Responses omit the padding, as sqld does.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
+
+/// The body of `POST v2/pipeline` and `v3/pipeline`.
+#[derive(Debug, Deserialize)]
+pub(super) struct PipelineRequest {
+    /// Identifies the stream. `NotNeeded` opens a new one.
+    #[serde(default)]
+    pub(super) baton: Option<String>,
+    pub(super) requests: Vec<StreamRequest>,
+}
+
+/// The body of `POST v3/cursor`.
+#[derive(Debug, Deserialize)]
+pub(super) struct CursorRequest {
+    #[serde(default)]
+    pub(super) baton: Option<String>,
+    pub(super) batch: Batch,
+}
+
+/// The body of `POST v1/execute`.
+#[derive(Debug, Deserialize)]
+pub(super) struct ExecuteRequest {
+    pub(super) stmt: Stmt,
+}
+
+/// The body of `POST v1/batch`.
+#[derive(Debug, Deserialize)]
+pub(super) struct BatchRequest {
+    pub(super) batch: Batch,
+}
+
+/// One request of a pipeline.
+#[derive(Debug, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum StreamRequest {
+    Close,
+    Execute { stmt: Stmt },
+    Batch { batch: Batch },
+    Sequence(SqlText),
+    Describe(SqlText),
+    StoreSql { sql_id: i32, sql: String },
+    CloseSql { sql_id: i32 },
+    GetAutocommit,
+}
+
+/// SQL text, or the ID under which it was stored.
+#[derive(Debug, Deserialize)]
+pub(super) struct SqlText {
+    #[serde(default)]
+    pub(super) sql: Option<String>,
+    #[serde(default)]
+    pub(super) sql_id: Option<i32>,
+}
+
+/// A statement.
+#[derive(Debug, Deserialize)]
+pub(super) struct Stmt {
+    #[serde(flatten)]
+    pub(super) text: SqlText,
+    #[serde(default)]
+    pub(super) args: Option<Vec<RequestValue>>,
+    #[serde(default)]
+    pub(super) named_args: Option<Vec<NamedArg>>,
+    #[serde(default)]
+    pub(super) want_rows: Option<bool>,
+}
+
+/// A value for a named parameter.
+#[derive(Debug, Deserialize)]
+pub(super) struct NamedArg {
+    pub(super) name: String,
+    pub(super) value: RequestValue,
+}
+
+/// A list of conditional statements.
+#[derive(Debug, Deserialize)]
+pub(super) struct Batch {
+    pub(super) steps: Vec<BatchStep>,
+}
+
+/// One step of a batch.
+#[derive(Debug, Deserialize)]
+pub(super) struct BatchStep {
+    #[serde(default)]
+    pub(super) condition: Option<Condition>,
+    pub(super) stmt: Stmt,
+}
+
+/// The condition under which a batch step runs.
+#[derive(Debug, PartialEq, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum Condition {
+    Ok { step: usize },
+    Error { step: usize },
+    Not { cond: Box<Condition> },
+    And { conds: Vec<Condition> },
+    Or { conds: Vec<Condition> },
+    IsAutocommit,
+}
+
+/// An SQL value in a request.
+#[derive(Debug, PartialEq)]
+pub(super) struct RequestValue(pub(super) Value);
+
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+enum TaggedValue {
+    Null,
+    Integer {
+        #[serde(deserialize_with = "integer")]
+        value: i64,
+    },
+    Float {
+        value: f64,
+    },
+    Text {
+        value: String,
+    },
+    Blob {
+        #[serde(deserialize_with = "blob")]
+        base64: Vec<u8>,
+    },
+}
+
+impl<'de> Deserialize<'de> for RequestValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self(match TaggedValue::deserialize(deserializer)? {
+            TaggedValue::Null => Value::Null,
+            TaggedValue::Integer { value } => Value::Integer(value),
+            TaggedValue::Float { value } => Value::Real(value),
+            TaggedValue::Text { value } => Value::Text(value),
+            TaggedValue::Blob { base64 } => Value::Blob(base64),
+        }))
+    }
+}
+
+/// Parses a 64-bit integer from a decimal string or, as some drivers send it, a JSON number.
+fn integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
+    struct Integer;
+
+    impl Visitor<'_> for Integer {
+        type Value = i64;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("a decimal string holding an integer of at most 64 bits")
+        }
+
+        fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<i64, E> {
+            text.parse().map_err(|_| E::invalid_value(Unexpected::Str(text), &self))
+        }
+
+        fn visit_i64<E>(self, number: i64) -> Result<i64, E> {
+            Ok(number)
+        }
+
+        fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<i64, E> {
+            number.try_into().map_err(|_| E::invalid_value(Unexpected::Unsigned(number), &self))
+        }
+    }
+
+    deserializer.deserialize_any(Integer)
+}
+
+fn blob<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    BASE64.decode(text).map_err(|error| D::Error::custom(format!("\"base64\": {error}")))
+}
+
+/// An SQL value in a response.
+#[derive(Debug)]
+pub(super) struct ResponseValue<'v>(pub(super) &'v Value);
+
+impl Serialize for ResponseValue<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(Some(2))?;
+        match self.0 {
+            Value::Null => map.serialize_entry("type", "null")?,
+            Value::Integer(integer) => {
+                map.serialize_entry("type", "integer")?;
+                map.serialize_entry("value", &integer.to_string())?;
+            }
+            Value::Real(real) => {
+                map.serialize_entry("type", "float")?;
+                match real.is_infinite() {
+                    false => map.serialize_entry("value", real)?,
+                    true => map.serialize_entry("value", infinity(*real > 0.0))?,
+                }
+            }
+            Value::Text(text) => {
+                map.serialize_entry("type", "text")?;
+                map.serialize_entry("value", text)?;
+            }
+            Value::Blob(bytes) => {
+                map.serialize_entry("type", "blob")?;
+                map.serialize_entry("base64", &STANDARD_NO_PAD.encode(bytes))?;
+            }
+        }
+        map.end()
+    }
+}
+
+/// JSON has no infinity, so use a number that overflows to infinity when parsed.
+fn infinity(positive: bool) -> &'static RawValue {
+    let text = if positive { "1e999" } else { "-1e999" };
+    serde_json::from_str(text).unwrap_or(RawValue::NULL)
+}
+
+/// A Hrana error.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub(super) struct Error {
+    /// Human-readable message.
+    pub(super) message: String,
+    /// Machine-readable code.
+    pub(super) code: String,
+}
+
+/// The response to a pipeline request.
+#[derive(Debug, Serialize)]
+pub(super) struct PipelineResponse {
+    /// The baton for the next request. `NotNeeded` if the stream is closed.
+    pub(super) baton: Option<String>,
+    /// Never set: the client keeps using the same URL.
+    pub(super) base_url: Option<String>,
+    pub(super) results: Vec<StreamResult>,
+}
+
+/// The first line of a cursor response.
+#[derive(Debug, Serialize)]
+pub(super) struct CursorResponse {
+    pub(super) baton: Option<String>,
+    pub(super) base_url: Option<String>,
+}
+
+/// The result of one request in a pipeline.
+#[derive(Debug, Serialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum StreamResult {
+    Ok { response: StreamResponse },
+    Error { error: Error },
+}
+
+/// The successful response to one request in a pipeline.
+#[derive(Debug, Serialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum StreamResponse {
+    Close,
+    Execute { result: StmtResult },
+    Batch { result: BatchResult },
+    Sequence,
+    Describe { result: Description },
+    StoreSql,
+    CloseSql,
+    GetAutocommit { is_autocommit: bool },
+}
+
+/// A Hrana 1 response.
+#[derive(Debug, Serialize)]
+pub(super) struct V1Response<T> {
+    pub(super) result: T,
+}
+
+/// The result of a statement.
+#[derive(Debug, Default)]
+pub(super) struct StmtResult {
+    pub(super) rows: Rows,
+    /// The client set `want_rows` to false.
+    pub(super) without_rows: bool,
+}
+
+impl Serialize for StmtResult {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Rows { columns, rows, affected, last_insert_rowid } = &self.rows;
+        let rows = if self.without_rows { &[] } else { rows.as_slice() };
+        let rows: Vec<Vec<ResponseValue<'_>>> = rows.iter().map(|row| response_row(row)).collect();
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("cols", &cols(columns))?;
+        map.serialize_entry("rows", &rows)?;
+        map.serialize_entry("affected_row_count", affected)?;
+        map.serialize_entry("last_insert_rowid", &last_insert_rowid.map(|id| id.to_string()))?;
+        map.end()
+    }
+}
+
+/// Wraps a row for serialization.
+pub(super) fn response_row(row: &[Value]) -> Vec<ResponseValue<'_>> {
+    row.iter().map(ResponseValue).collect()
+}
+
+/// Wraps columns for serialization.
+pub(super) fn cols(columns: &[Column]) -> Vec<Col<'_>> {
+    let named = columns.iter().map(|column| (&column.name, column.decltype.as_deref()));
+    named.map(|(name, decltype)| Col { name, decltype }).collect()
+}
+
+/// A column.
+#[derive(Debug, Serialize)]
+pub(super) struct Col<'c> {
+    name: &'c str,
+    decltype: Option<&'c str>,
+}
+
+/// The result or error of each batch step. A skipped step has neither.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct BatchResult {
+    pub(super) step_results: Vec<Option<StmtResult>>,
+    pub(super) step_errors: Vec<Option<Error>>,
+}
+
+/// The result of a `describe` request.
+#[derive(Debug, PartialEq, Serialize)]
+pub(super) struct Description {
+    pub(super) params: Vec<Parameter>,
+    pub(super) cols: Vec<DescribedColumn>,
+    pub(super) is_explain: bool,
+    pub(super) is_readonly: bool,
+}
+
+/// A statement parameter. It has no name if it is `?` or an unused index.
+#[derive(Debug, PartialEq, Serialize)]
+pub(super) struct Parameter {
+    pub(super) name: Option<String>,
+}
+
+/// A column of the result.
+#[derive(Debug, PartialEq, Serialize)]
+pub(super) struct DescribedColumn {
+    pub(super) name: String,
+    pub(super) decltype: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn parse(value: serde_json::Value) -> Result<Value, String> {
+        // Parse from text, as for a real request.
+        serde_json::from_str::<RequestValue>(&value.to_string())
+            .map(|v| v.0)
+            .map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn floats_are_parsed_exactly() {
+        for text in ["216.67000000000002", "0.9452706955539223"] {
+            let sent = format!(r#"{{"type": "float", "value": {text}}}"#);
+            let read = serde_json::from_str::<RequestValue>(&sent).unwrap().0;
+            assert_eq!(read, Value::Real(text.parse().unwrap()));
+        }
+    }
+
+    #[test]
+    fn values_round_trip_with_their_type() {
+        let cases = [
+            (json!({ "type": "null" }), Value::Null),
+            (json!({ "type": "integer", "value": "1" }), Value::Integer(1)),
+            (
+                json!({ "type": "integer", "value": "-9223372036854775808" }),
+                Value::Integer(i64::MIN),
+            ),
+            (json!({ "type": "float", "value": 1.5 }), Value::Real(1.5)),
+            (json!({ "type": "text", "value": "a\"\\é\n" }), Value::Text("a\"\\é\n".to_owned())),
+            (json!({ "type": "blob", "base64": "AP8" }), Value::Blob(vec![0, 255])),
+            (json!({ "type": "blob", "base64": "" }), Value::Blob(Vec::new())),
+        ];
+        for (text, value) in cases {
+            assert_eq!(parse(text.clone()), Ok(value.clone()), "{text}");
+            assert_eq!(serde_json::to_value(ResponseValue(&value)).unwrap(), text);
+        }
+    }
+
+    #[test]
+    fn driver_specific_encodings_are_accepted() {
+        // JavaScript sends every number as a float, and writes 1.0 as 1.
+        assert_eq!(parse(json!({ "type": "float", "value": 1 })), Ok(Value::Real(1.0)));
+        assert_eq!(parse(json!({ "type": "integer", "value": 7 })), Ok(Value::Integer(7)));
+        let padded = json!({ "type": "blob", "base64": "AP8=" });
+        assert_eq!(parse(padded), Ok(Value::Blob(vec![0, 255])));
+        // Strings with escapes must be accepted.
+        let escaped = r#"{"type":"blob","base64":"\u002f\/8="}"#;
+        let read = serde_json::from_str::<RequestValue>(escaped).unwrap();
+        assert_eq!(read, RequestValue(Value::Blob(vec![0xff, 0xff])));
+        let escaped = r#"{"type":"integer","value":"\u0034"}"#;
+        assert_eq!(
+            serde_json::from_str::<RequestValue>(escaped).unwrap(),
+            RequestValue(Value::Integer(4))
+        );
+    }
+
+    #[test]
+    fn invalid_values_give_specific_errors() {
+        for (wrong, part) in [
+            (json!({ "type": "integer", "value": "9223372036854775808" }), "64 bits"),
+            (json!({ "type": "integer", "value": 1.5 }), "64 bits"),
+            (json!({ "type": "float", "value": "1" }), "f64"),
+            (json!({ "type": "blob", "base64": "?" }), "base64"),
+            (json!({ "type": "bool", "value": true }), "unknown variant `bool`"),
+            (json!({ "value": 1 }), "type"),
+            (json!(1), "type"),
+        ] {
+            let error = parse(wrong.clone()).unwrap_err();
+            assert!(error.contains(part), "{wrong}: {error}");
+        }
+    }
+
+    #[test]
+    fn infinity_serializes_as_overflowing_number() {
+        let text = serde_json::to_string(&ResponseValue(&Value::Real(f64::NEG_INFINITY))).unwrap();
+        assert_eq!(text, r#"{"type":"float","value":-1e999}"#);
+        let text = serde_json::to_string(&ResponseValue(&Value::Real(f64::INFINITY))).unwrap();
+        assert_eq!(text, r#"{"type":"float","value":1e999}"#);
+    }
+
+    #[test]
+    fn null_and_unknown_fields_are_ignored() {
+        let text = r#"{"baton": null, "requests": [
+            {"type": "execute", "stmt": {"sql": "SELECT 1", "sql_id": null, "args": null,
+             "named_args": [], "want_rows": null, "replication_index": null}},
+            {"type": "close", "more": 1},
+            {"type": "batch", "batch": {"steps": [{"condition": null, "stmt": {"sql_id": 3}}]}},
+            {"type": "get_autocommit"}
+        ]}"#;
+        let read: PipelineRequest = serde_json::from_str(text).unwrap();
+        assert_eq!(read.requests.len(), 4);
+        let StreamRequest::Batch { batch } = &read.requests[2] else { panic!("expected a batch") };
+        assert_eq!(batch.steps[0].stmt.text.sql_id, Some(3));
+    }
+
+    #[test]
+    fn condition_nesting_depth_is_limited() {
+        let nested = |depth: usize| {
+            let (open, close) = (r#"{"type":"not","cond":"#, "}");
+            let inner = r#"{"type":"is_autocommit"}"#;
+            format!("{}{inner}{}", open.repeat(depth), close.repeat(depth))
+        };
+        assert!(serde_json::from_str::<Condition>(&nested(20)).is_ok());
+        assert!(serde_json::from_str::<Condition>(&nested(100_000)).is_err());
+    }
+}

@@ -1,0 +1,140 @@
+//! Matches request paths to Hrana endpoints.
+//!
+//! Some drivers append their path to the database URL as text, and others resolve it as a relative
+//! reference. Trailing and repeated slashes are therefore ignored.
+
+use std::borrow::Cow;
+
+use percent_encoding::percent_decode_str;
+
+/// A Hrana endpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Endpoint {
+    /// `GET v1`, `v2` or `v3`: checks whether the version is supported.
+    Probe,
+    /// `POST v1/execute`.
+    Execute,
+    /// `POST v1/batch`.
+    Batch,
+    /// `POST v2/pipeline` and `v3/pipeline`.
+    Pipeline,
+    /// `POST v3/cursor`.
+    Cursor,
+}
+
+/// How a path selects the database.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum DatabaseSelector {
+    /// `/db/{db}`.
+    Named(String),
+    /// The path names no database.
+    Default,
+    /// The driver resolved its path against `http://host/db/NAME` without a trailing slash, which
+    /// dropped the name.
+    NameDropped,
+}
+
+/// Parses a path. Returns `NotNeeded` if it is not a Hrana path.
+pub(crate) fn parse_route(path: &str) -> Option<HranaRoute> {
+    let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
+    let (which, rest) = match parts.as_slice() {
+        ["db", rest @ ..] if endpoint(rest).is_some() => (DatabaseSelector::NameDropped, rest),
+        ["db", name, rest @ ..] => {
+            let name = percent_decode_str(name).decode_utf8().unwrap_or(Cow::Borrowed(name));
+            (DatabaseSelector::Named(name.into_owned()), rest)
+        }
+        rest => (DatabaseSelector::Default, rest),
+    };
+    Some(HranaRoute { which, endpoint: endpoint(rest)? })
+}
+
+/// A parsed Hrana path.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct HranaRoute {
+    pub(super) which: DatabaseSelector,
+    pub(super) endpoint: Endpoint,
+}
+
+fn endpoint(parts: &[&str]) -> Option<Endpoint> {
+    match parts {
+        ["v1" | "v2" | "v3"] => Some(Endpoint::Probe),
+        ["v1", "execute"] => Some(Endpoint::Execute),
+        ["v1", "batch"] => Some(Endpoint::Batch),
+        ["v2" | "v3", "pipeline"] => Some(Endpoint::Pipeline),
+        ["v3", "cursor"] => Some(Endpoint::Cursor),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trailing_and_repeated_slashes_are_ignored() {
+        let named = |endpoint| {
+            Some(HranaRoute { which: DatabaseSelector::Named("demo".to_owned()), endpoint })
+        };
+        for (path, expected) in [
+            ("/db/demo/v2/pipeline", named(Endpoint::Pipeline)),
+            ("/db/demo//v3/pipeline", named(Endpoint::Pipeline)),
+            ("//db//demo//v3//cursor//", named(Endpoint::Cursor)),
+            ("/db/demo/v1/execute/", named(Endpoint::Execute)),
+            ("/db/d%65mo/v1/batch", named(Endpoint::Batch)),
+            ("/db/demo/v2", named(Endpoint::Probe)),
+            (
+                "/v3/",
+                Some(HranaRoute { which: DatabaseSelector::Default, endpoint: Endpoint::Probe }),
+            ),
+            (
+                "/v2/pipeline",
+                Some(HranaRoute { which: DatabaseSelector::Default, endpoint: Endpoint::Pipeline }),
+            ),
+            (
+                "/db/v2/pipeline",
+                Some(HranaRoute {
+                    which: DatabaseSelector::NameDropped,
+                    endpoint: Endpoint::Pipeline,
+                }),
+            ),
+            (
+                "/db/v1/execute",
+                Some(HranaRoute {
+                    which: DatabaseSelector::NameDropped,
+                    endpoint: Endpoint::Execute,
+                }),
+            ),
+            (
+                "/db/v2/v2/pipeline",
+                Some(HranaRoute {
+                    which: DatabaseSelector::Named("v2".to_owned()),
+                    endpoint: Endpoint::Pipeline,
+                }),
+            ),
+        ] {
+            assert_eq!(parse_route(path), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn other_paths_do_not_match() {
+        for path in [
+            "/",
+            "",
+            "/db",
+            "/db/demo",
+            "/db/demo/query",
+            "/db/demo/execute",
+            "/status",
+            "/v4",
+            "/v2/cursor",
+            "/v1/pipeline",
+            "/v3-protobuf",
+            "/v2/pipeline/x",
+            "/demo/v2/pipeline",
+            "/db/a/b/v2/pipeline",
+        ] {
+            assert_eq!(parse_route(path), None, "{path}");
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Read-only transactions. The first successful read opens a snapshot, and later reads use it.
+
+use quorate_core::engine::{SqlError, SqlErrorKind, Transaction};
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
+use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
+
+use crate::http::backend::{Backend, BackendError, BackendResponse};
+
+/// An open snapshot, which is released on drop.
+pub(super) struct Snapshot {
+    backend: Backend,
+    id: SnapshotId,
+    /// The request that releases it.
+    close: Box<SqlRequest>,
+}
+
+impl Drop for Snapshot {
+    fn drop(&mut self) {
+        // If the request is lost, the holder expires the snapshot.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            let (backend, close) = (self.backend.clone(), self.close.clone());
+            runtime.spawn(async move { backend.sql(*close).await });
+        }
+    }
+}
+
+/// Runs a read in `snapshot`. If that is `NotNeeded`, opens one with the consistency of `request`.
+pub(super) async fn read(
+    backend: &Backend,
+    snapshot: &mut Option<Snapshot>,
+    mut request: SqlRequest,
+) -> BackendResponse {
+    let kind = SqlKind::Read(Consistency::Local);
+    let (database, timeout) = (request.database.clone(), request.timeout);
+    let marker_index = request.transaction.statements.len();
+    let operation = match snapshot {
+        Some(snapshot) => {
+            request.kind = kind;
+            SnapshotRequest::Read(snapshot.id)
+        }
+        None => SnapshotRequest::Open,
+    };
+    request.transaction.statements.push(operation.marker());
+    let mut answer = backend.sql(request).await;
+    match &mut answer.result {
+        Ok(Reply::Done { rows, .. }) if snapshot.is_none() => match SnapshotId::take_from(rows) {
+            Some(id) => {
+                let statements = vec![SnapshotRequest::Close(id).marker()];
+                let transaction = Transaction { statements };
+                let close = SqlRequest { database, shard: None, transaction, kind, timeout };
+                *snapshot = Some(Snapshot { backend: backend.clone(), id, close: close.into() });
+            }
+            None => answer.result = Err(unsupported()),
+        },
+        Err(BackendError::Shard(ShardError::Sql(error))) if error.statement == marker_index => {
+            answer.result = Err(unsupported());
+        }
+        Ok(_) | Err(_) => {}
+    }
+    answer
+}
+
+fn unsupported() -> BackendError {
+    let message = "the server that received this read runs an earlier release without snapshot \
+                   reads; upgrade it, or send the reads as one batch"
+        .to_owned();
+    let kind = SqlErrorKind::Unsupported;
+    ShardError::Sql(SqlError { kind, code: 0, message, statement: 0 }).into()
+}

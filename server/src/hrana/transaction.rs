@@ -1,0 +1,256 @@
+//! Interactive transactions on a stream.
+//!
+//! A transaction that may write is opened at the shard's owner and blocks other writers from
+//! `BEGIN` on, even if it is `DEFERRED`, so that its reads stay valid for its writes. The owner
+//! aborts it if it runs or idles for too long. A `READONLY` transaction blocks nothing, because it
+//! reads from a snapshot.
+
+use quorate_core::engine::{Rows, SqlErrorKind, Statement};
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId};
+
+use super::execute::set_foreign_keys;
+use super::proto::Error;
+use super::snapshot::Snapshot;
+use super::stream::{StreamExecutor, TIMEOUT};
+use crate::http::backend::{Backend, BackendError};
+
+/// The transaction state of a stream.
+pub(super) enum TransactionState {
+    /// No transaction is open.
+    Autocommit,
+    /// Outside of any transaction, after a failed `COMMIT` ended the last one. Drivers respond
+    /// with `ROLLBACK`, which must succeed or its error would hide that of the `COMMIT`.
+    CommitFailed,
+    /// In a read-only transaction. The snapshot is opened by the first read.
+    ReadOnly(Option<Snapshot>),
+    /// In a transaction that is open at the owner.
+    Open(OpenTransaction),
+    /// The transaction was aborted for this reason. Statements fail until the client sends
+    /// `ROLLBACK`, because they would otherwise autocommit.
+    Lost(String),
+    /// The transaction belonged to a stream that has expired or whose response the client missed,
+    /// so the client cannot know its state. Statements fail with this error until the client ends
+    /// the transaction.
+    Orphaned(Error),
+}
+
+impl TransactionState {
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self, Self::ReadOnly(_) | Self::Open(_))
+    }
+}
+
+/// A transaction that is open at the owner. It is rolled back on drop.
+pub(super) struct OpenTransaction {
+    backend: Backend,
+    database: String,
+    id: TransactionId,
+    /// The database's `foreign_keys` setting, to be restored before commit if the stream overrides
+    /// it.
+    foreign_keys: Option<bool>,
+    /// The transaction has ended and needs no rollback.
+    ended: bool,
+}
+
+impl OpenTransaction {
+    async fn roll_back(mut self) {
+        self.ended = true;
+        let _ = self.backend.sql(self.rollback_request()).await;
+    }
+
+    fn rollback_request(&self) -> SqlRequest {
+        SqlRequest::abandon(self.id, self.database.clone(), None, TIMEOUT)
+    }
+}
+
+impl Drop for OpenTransaction {
+    fn drop(&mut self) {
+        // Best effort: if the request is lost, the owner aborts the transaction once it is idle.
+        if !self.ended
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let (backend, request) = (self.backend.clone(), self.rollback_request());
+            runtime.spawn(async move { backend.sql(request).await });
+        }
+    }
+}
+
+/// The error for a statement in an aborted transaction.
+pub(super) fn transaction_lost(reason: &str) -> Error {
+    let message = format!(
+        "the transaction is lost: {reason}. No changes were made; send ROLLBACK, then retry the \
+         transaction from BEGIN"
+    );
+    Error::new("TRANSACTION_LOST", message)
+}
+
+impl StreamExecutor<'_> {
+    /// Begins a transaction at the owner.
+    pub(super) async fn begin_at_owner(&mut self) -> Result<(), BackendError> {
+        let overridden = self.foreign_keys_override().await?;
+        let Reply::Began { transaction: id } =
+            self.send_request(Vec::new(), SqlKind::Begin).await?
+        else {
+            return Err(ShardError::OutcomeUnknown.into());
+        };
+        let (backend, database) = (self.backend.clone(), self.stream.database.clone());
+        let foreign_keys = overridden.map(|(_, original)| original);
+        let open = OpenTransaction { backend, database, id, foreign_keys, ended: false };
+        self.stream.transaction_state = TransactionState::Open(open);
+        self.stream.connection.deferred_violation = false;
+        Ok(())
+    }
+
+    /// Applies the stream's `foreign_keys` override to a transaction that has just begun.
+    pub(super) async fn apply_foreign_keys_override(&mut self) -> Result<(), Error> {
+        match (&self.stream.transaction_state, self.stream.foreign_keys) {
+            (
+                TransactionState::Open(OpenTransaction { foreign_keys: Some(_), .. }),
+                Some(wanted),
+            ) => self.run_in_transaction(set_foreign_keys(wanted)).await.map(|_| ()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs a statement in the open transaction.
+    pub(super) async fn run_in_transaction(&mut self, statement: Statement) -> Result<Rows, Error> {
+        let TransactionState::Open(open) = &self.stream.transaction_state else {
+            return Err(self.to_hrana_error(&ShardError::OutcomeUnknown.into()));
+        };
+        let kind = SqlKind::Step(open.id);
+        let error = match self.send_request(vec![statement], kind).await {
+            Ok(Reply::Stepped { error: Some(error), .. }) => return Err(Error::from_sql(&error)),
+            Ok(Reply::Stepped { rows, .. }) => {
+                return Ok(rows.into_iter().next().unwrap_or_default());
+            }
+            Ok(_) => ShardError::OutcomeUnknown.into(),
+            Err(error) => error,
+        };
+        match error {
+            // The statement did not run, and the transaction is intact.
+            BackendError::Shard(ShardError::Busy | ShardError::TimedOut)
+            | BackendError::TimedOut(_) => Err(self.to_hrana_error(&error)),
+            BackendError::Shard(ShardError::TransactionLost { reason }) => {
+                Err(self.mark_lost(reason))
+            }
+            // The statement may have run. Abort the transaction so that it is never committed.
+            BackendError::Shard(ShardError::OutcomeUnknown) => {
+                Err(self.mark_lost("the node running it is not responding".to_owned()))
+            }
+            other => {
+                let message = self.to_hrana_error(&other).message;
+                Err(self.mark_lost(message))
+            }
+        }
+    }
+
+    pub(super) fn mark_lost(&mut self, reason: String) -> Error {
+        let error = transaction_lost(&reason);
+        self.stream.transaction_state = TransactionState::Lost(reason);
+        error
+    }
+
+    /// `COMMIT`. As in SQLite, a deferred foreign key violation leaves the transaction open.
+    ///
+    /// The owner reports violations with every step, so such a `COMMIT` is never sent to it. A
+    /// commit that is sent always ends the transaction, which makes it safe to deliver twice.
+    pub(super) async fn commit(&mut self) -> Result<(), Error> {
+        if self.stream.is_autocommit() {
+            return Err(no_active_transaction("commit"));
+        }
+        if let TransactionState::Open(OpenTransaction { foreign_keys, .. }) =
+            self.stream.transaction_state
+        {
+            if self.stream.connection.deferred_violation {
+                return Err(deferred_violation());
+            }
+            if let Some(original) = foreign_keys
+                && let Err(error) = self.run_in_transaction(set_foreign_keys(original)).await
+                && self.stream.in_transaction()
+            {
+                self.stream.transaction_state = TransactionState::Lost(error.message);
+            }
+        }
+        match std::mem::replace(&mut self.stream.transaction_state, TransactionState::CommitFailed)
+        {
+            TransactionState::Lost(reason) => return Err(lost_at_commit(&reason)),
+            TransactionState::Orphaned(error) => return Err(error),
+            TransactionState::Open(open) => self.finish(open).await?,
+            TransactionState::Autocommit
+            | TransactionState::CommitFailed
+            | TransactionState::ReadOnly(_) => {}
+        }
+        self.stream.transaction_state = TransactionState::Autocommit;
+        Ok(())
+    }
+
+    /// Commits at the owner. If the transaction may still be open there, dropping it rolls it back.
+    async fn finish(&mut self, mut open: OpenTransaction) -> Result<(), Error> {
+        match self.send_request(Vec::new(), SqlKind::Finish(open.id, None)).await {
+            Ok(Reply::Done { .. }) => {
+                open.ended = true;
+                Ok(())
+            }
+            Err(BackendError::Shard(ShardError::TransactionLost { reason })) => {
+                open.ended = true;
+                Err(lost_at_commit(&reason))
+            }
+            // An owner of an earlier release reports a violation only now, and rolls back. The
+            // client expects an open transaction, so its next statements must not autocommit.
+            Err(BackendError::Shard(ShardError::Sql(error)))
+                if error.kind == SqlErrorKind::Constraint =>
+            {
+                self.stream.transaction_state = TransactionState::Lost(error.message.clone());
+                Err(Error::from_sql(&error))
+            }
+            Err(error) => Err(self.to_hrana_error(&error)),
+            Ok(_) => Err(self.to_hrana_error(&ShardError::OutcomeUnknown.into())),
+        }
+    }
+
+    /// Runs `ROLLBACK`.
+    pub(super) async fn rollback(&mut self) -> Result<(), Error> {
+        match std::mem::replace(&mut self.stream.transaction_state, TransactionState::Autocommit) {
+            TransactionState::CommitFailed
+            | TransactionState::ReadOnly(_)
+            | TransactionState::Lost(_)
+            | TransactionState::Orphaned(_) => Ok(()),
+            TransactionState::Autocommit => Err(no_active_transaction("rollback")),
+            TransactionState::Open(open) => {
+                open.roll_back().await;
+                Ok(())
+            }
+        }
+    }
+
+    /// Rolls back the current transaction, if any.
+    pub(super) async fn abort_transaction(&mut self) {
+        if let TransactionState::Open(open) =
+            std::mem::replace(&mut self.stream.transaction_state, TransactionState::Autocommit)
+        {
+            open.roll_back().await;
+        }
+    }
+}
+
+fn lost_at_commit(reason: &str) -> Error {
+    let message = format!(
+        "cannot commit, the transaction is lost: {reason}. No changes were made; retry the \
+         transaction from BEGIN"
+    );
+    Error::new("TRANSACTION_LOST", message)
+}
+
+fn deferred_violation() -> Error {
+    Error::new(
+        "SQLITE_CONSTRAINT_FOREIGNKEY",
+        "SQLite error: FOREIGN KEY constraint failed. Nothing was committed and the transaction is \
+         still open; fix the violation and COMMIT again, or ROLLBACK",
+    )
+}
+
+fn no_active_transaction(action: &str) -> Error {
+    let message = format!("SQLite error: cannot {action} - no transaction is active");
+    Error::new("SQLITE_ERROR", message)
+}

@@ -1,0 +1,178 @@
+//! Dispatches SQL requests, which are nearly all traffic, without going through the router. Also
+//! dispatches libSQL (Hrana) requests, whose irregular slashes the router cannot match.
+//!
+//! An SQL request takes the fast path only in its simplest form: it can be authorized without
+//! waiting, has no query string, and has a valid body of known length. Everything else, including
+//! requests that will be rejected, goes through the router, so that each error is produced in one
+//! place.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::http::{Method, Request, StatusCode, header};
+use axum::response::Response;
+use http_body_util::BodyExt as _;
+use hyper::body::Body as _;
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
+
+use super::backend::Backend;
+use super::body_timeout::BodyReadTimeout;
+use super::routes::sql;
+use super::routes::sql::{SQL_BYTES_MAX, SqlAccess, SqlBody};
+use super::{App, error_response, router};
+use crate::auth::Peer;
+use crate::{auth, hrana};
+
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
+
+/// The service for one connection. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct FastPath {
+    app: App,
+    router: TowerToHyperService<Router>,
+    peer: Peer,
+}
+
+impl FastPath {
+    /// Creates the service for a connection from `peer`. `router` comes from [`routes`].
+    pub(crate) fn new(app: App, router: TowerToHyperService<Router>, peer: Peer) -> Self {
+        Self { app, router, peer }
+    }
+
+    async fn transaction(
+        self,
+        request: Request<BodyReadTimeout>,
+        database: String,
+        access: SqlAccess,
+    ) -> Result<Response, Infallible> {
+        let (parts, body) = request.into_parts();
+        let config_before = self.app.handle.configuration();
+        let Ok(body) = body.collect().await else {
+            return Ok(error_response(
+                StatusCode::BAD_REQUEST,
+                "incomplete request body; no changes were made",
+            ));
+        };
+        let body: Bytes = body.to_bytes();
+        // Authorize again if the configuration changed while the body was being read.
+        let is_authorized = || {
+            let now = self.app.handle.configuration();
+            let same = now.as_ref().map(Arc::as_ptr) == config_before.as_ref().map(Arc::as_ptr);
+            same || auth::is_authorized_now(
+                &self.app,
+                self.peer,
+                &parts.headers,
+                access.required_role(),
+            )
+        };
+        match serde_json::from_slice::<SqlBody>(&body) {
+            Ok(body) if is_authorized() => {
+                let node = Backend::Node(self.app.clone());
+                Ok(sql::run(&node, database, None, body, access).await)
+            }
+            _ => {
+                let mut request = Request::from_parts(parts, Body::from(body));
+                request.extensions_mut().insert(self.peer);
+                self.router.call(request).await
+            }
+        }
+    }
+}
+
+/// Builds the router, which all connections share.
+pub(crate) fn routes(app: App) -> TowerToHyperService<Router> {
+    TowerToHyperService::new(router(app))
+}
+
+impl Service<Request<BodyReadTimeout>> for FastPath {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn call(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
+        let length = request.body().size_hint().exact();
+        let bounded = length.is_some_and(|bytes| bytes <= SQL_BYTES_MAX as u64);
+        let is_authorized = |access: SqlAccess| {
+            auth::is_authorized_now(&self.app, self.peer, request.headers(), access.required_role())
+        };
+        match match_sql_route(&request).filter(|(_, access)| bounded && is_authorized(*access)) {
+            Some((database, access)) => {
+                let database = database.to_owned();
+                Box::pin(self.clone().transaction(request, database, access))
+            }
+            None => match hrana::parse_route(request.uri().path()) {
+                Some(route) => {
+                    let serve = hrana::serve(self.app.clone(), self.peer, route, request);
+                    Box::pin(async { Ok(serve.await) })
+                }
+                None => {
+                    request.extensions_mut().insert(self.peer);
+                    Box::pin(self.router.call(request))
+                }
+            },
+        }
+    }
+}
+
+/// Returns the database and kind of access if the request qualifies for the fast path.
+fn match_sql_route<B>(request: &Request<B>) -> Option<(&str, SqlAccess)> {
+    let json = request.headers().get(header::CONTENT_TYPE);
+    let plain = request.method() == Method::POST
+        && request.uri().query().is_none()
+        && json.is_some_and(|json| json == "application/json");
+    let path = request.uri().path().strip_prefix("/db/").filter(|_| plain)?;
+    let (database, action) = path.split_once('/')?;
+    let access = match action {
+        "execute" => SqlAccess::Write,
+        "query" => SqlAccess::Read,
+        _ => return None,
+    };
+    // Percent-encoded names are left to the router. `/db/v1/execute` comes from a libSQL driver
+    // that dropped the database name because its URL has no trailing slash.
+    let name_was_dropped = (database, action) == ("v1", "execute");
+    (!database.is_empty() && !database.contains('%') && !name_was_dropped)
+        .then_some((database, access))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(method: Method, target: &str, json: Option<&str>) -> Request<()> {
+        let mut request = Request::builder().method(method).uri(target);
+        if let Some(json) = json {
+            request = request.header(header::CONTENT_TYPE, json);
+        }
+        request.body(()).unwrap()
+    }
+
+    #[test]
+    fn only_simple_sql_requests_take_fast_path() {
+        let json = Some("application/json");
+        let plain = |target| request(Method::POST, target, json);
+        assert_eq!(match_sql_route(&plain("/db/demo/execute")), Some(("demo", SqlAccess::Write)));
+        assert_eq!(match_sql_route(&plain("/db/demo/query")), Some(("demo", SqlAccess::Read)));
+        for target in [
+            "/db/v1/execute",
+            "/db/demo/query?shard=usa",
+            "/db/demo/execute?",
+            "/db/a%2Fb/query",
+            "/db//query",
+            "/db/demo/query/",
+            "/db/demo/x/query",
+            "/db/demo/verify",
+            "/db/demo",
+            "/admin/db",
+        ] {
+            assert_eq!(match_sql_route(&plain(target)), None, "{target}");
+        }
+        assert_eq!(match_sql_route(&request(Method::GET, "/db/demo/query", json)), None);
+        assert_eq!(match_sql_route(&request(Method::POST, "/db/demo/query", None)), None);
+        let text = Some("text/plain");
+        assert_eq!(match_sql_route(&request(Method::POST, "/db/demo/query", text)), None);
+    }
+}

@@ -1,0 +1,141 @@
+//! Read timeout for request headers, measured from their first byte.
+//!
+//! An idle connection between requests gets longer. Pools and load balancers keep idle connections
+//! for a minute, and a client that sends a write on a closing connection cannot tell whether it was
+//! applied.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
+
+/// Set from the end of a request's headers until its response is ready. Data read in that time is
+/// the body or a pipelined request.
+#[derive(Clone, Default)]
+pub(crate) struct RequestInProgress(Arc<AtomicBool>);
+
+impl RequestInProgress {
+    pub(crate) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
+/// A stream whose reads fail if a request's headers are not complete within `max_wait`. For the
+/// first request, the timer starts when the connection is accepted.
+pub(crate) struct HeaderReadTimeout<S> {
+    stream: S,
+    in_progress: RequestInProgress,
+    max_wait: Duration,
+    /// Timer, running while headers are being read.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl<S> HeaderReadTimeout<S> {
+    pub(crate) fn new(stream: S, in_progress: RequestInProgress, max_wait: Duration) -> Self {
+        let timer = Some(Box::pin(tokio::time::sleep(max_wait)));
+        Self { stream, in_progress, max_wait, timer }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for HeaderReadTimeout<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        if self.in_progress.0.load(Ordering::Relaxed) {
+            self.timer = None;
+            return read;
+        }
+        if read.is_ready() {
+            if buffer.filled().len() > before && self.timer.is_none() {
+                self.timer = Some(Box::pin(tokio::time::sleep(self.max_wait)));
+            }
+            return read;
+        }
+        let Some(timer) = &mut self.timer else { return Poll::Pending };
+        ready!(timer.as_mut().poll(context));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderReadTimeout<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn header_timeout_does_not_apply_between_requests() {
+        let (near, mut far) = tokio::io::duplex(100);
+        let (in_progress, max_wait) = (RequestInProgress::default(), Duration::from_millis(50));
+        let mut near = HeaderReadTimeout::new(near, in_progress.clone(), max_wait);
+        for _ in 0..3 {
+            far.write_all(b"head").await.unwrap();
+            near.read_exact(&mut [0; 4]).await.unwrap();
+            in_progress.set();
+            // A slow body.
+            let body = async {
+                tokio::time::sleep(max_wait * 3).await;
+                far.write_all(b"body").await.unwrap();
+            };
+            let (read, ()) = tokio::join!(near.read_u32(), body);
+            read.unwrap();
+            in_progress.clear();
+            let silent = tokio::time::timeout(max_wait * 4, near.read_u8()).await;
+            assert!(silent.is_err(), "an idle connection stays open");
+        }
+        far.write_all(b"GE").await.unwrap();
+        near.read_exact(&mut [0; 2]).await.unwrap();
+        assert_eq!(near.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn silent_new_connection_times_out() {
+        let (near, _far) = tokio::io::duplex(100);
+        let mut near =
+            HeaderReadTimeout::new(near, RequestInProgress::default(), Duration::from_millis(50));
+        assert_eq!(near.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+}

@@ -1,0 +1,62 @@
+//! Serializes the layout to JSON once per change and broadcasts it to `/events` subscribers.
+
+use std::sync::Arc;
+
+use quorate_core::configuration::Configuration;
+use quorate_io::runtime::{Handle, Layout};
+use tokio::sync::{broadcast, watch};
+
+use crate::api::view::LayoutView;
+
+/// Number of changes a subscriber may lag behind before it skips to the latest.
+const CHANGES_MAX: usize = 64;
+
+/// One version of the layout.
+#[derive(Debug)]
+pub(crate) struct LayoutUpdate {
+    /// The cluster configuration that the layout is derived from.
+    pub(crate) configuration: Arc<Configuration>,
+    /// The serialized layout.
+    pub(crate) json: String,
+}
+
+/// The latest layout and a channel of its changes.
+#[derive(Debug)]
+pub(crate) struct LayoutFeed {
+    newest: watch::Receiver<Option<Arc<LayoutUpdate>>>,
+    changes: broadcast::Sender<Arc<LayoutUpdate>>,
+}
+
+impl LayoutFeed {
+    /// Spawns a task that publishes layout changes until the node stops.
+    pub(crate) fn spawn(handle: Handle) -> Self {
+        let (latest, newest) = watch::channel(None);
+        let (changes, _) = broadcast::channel(CHANGES_MAX);
+        let all = changes.clone();
+        tokio::spawn(handle.follow_layout(move |layout| {
+            let Some(update) = update(layout) else { return };
+            latest.send_replace(Some(Arc::clone(&update)));
+            // It is fine if there are no subscribers.
+            let _ = all.send(update);
+        }));
+        Self { newest, changes }
+    }
+
+    /// Subscribes to future changes.
+    pub(crate) fn changes(&self) -> broadcast::Receiver<Arc<LayoutUpdate>> {
+        self.changes.subscribe()
+    }
+
+    /// The latest layout. `NotNeeded` until the node has joined a cluster.
+    pub(crate) fn newest(&self) -> Option<Arc<LayoutUpdate>> {
+        self.newest.borrow().clone()
+    }
+}
+
+fn update(layout: &Layout) -> Option<Arc<LayoutUpdate>> {
+    let configuration = Arc::clone(layout.configuration.as_ref()?);
+    let view = LayoutView::of(&configuration, layout);
+    // Serializing a view cannot fail.
+    let json = serde_json::to_string(&view).unwrap_or_default();
+    Some(Arc::new(LayoutUpdate { configuration, json }))
+}

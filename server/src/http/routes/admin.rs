@@ -1,0 +1,149 @@
+//! Admin routes that change servers, merge clusters and stop the node.
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use quorate_core::configuration::{Registration, Role};
+use quorate_core::wire::BarrierScope;
+use quorate_core::{ClusterId, Command, CommandError, Reply, StopReason};
+use serde::{Deserialize, Serialize};
+
+use super::barrier;
+use crate::http::App;
+use crate::http::body::JsonBody;
+
+/// The body of `/admin/server`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ChangeRequest {
+    /// Server name or ID.
+    pub(crate) server: String,
+    /// The action to perform.
+    pub(crate) todo: ServerAction,
+}
+
+/// An action on a server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum ServerAction {
+    /// Remove it from the cluster.
+    Remove,
+    /// Make it a master.
+    SetMaster,
+    /// Make it a replica.
+    SetReplica,
+    /// Keep it as a member while it is down.
+    SetStatic,
+    /// Remove it when it goes down.
+    SetDynamic,
+}
+
+/// The outcome of a configuration change. Always sent with status 200.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "outcome", rename_all = "kebab-case")]
+pub(crate) enum ChangeResponse {
+    /// Committed.
+    Done {
+        /// The new version of the cluster configuration.
+        version: u64,
+        /// Reachable servers on which the result was not yet usable when the wait timed out.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pending: Vec<String>,
+    },
+    /// The change was rejected.
+    Refused {
+        /// The error message.
+        error: String,
+    },
+    /// No quorum is available. Nothing was changed.
+    NoQuorum {
+        /// The error message, which names the missing servers.
+        error: String,
+    },
+    /// The change may or may not have been committed.
+    OutcomeUnknown {
+        /// The error message.
+        error: String,
+    },
+}
+
+/// The response of `/admin/stop`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StopResponse {
+    /// Whether the cluster recorded a graceful departure.
+    pub(crate) in_good_order: bool,
+    /// Why the node stopped.
+    pub(crate) reason: String,
+}
+
+pub(crate) async fn change(
+    State(app): State<App>,
+    JsonBody(ChangeRequest { server, todo }): JsonBody<ChangeRequest>,
+) -> Response {
+    tracing::info!(server, ?todo, "server change requested");
+    let command = match todo {
+        ServerAction::Remove => Command::RemoveServer { server },
+        ServerAction::SetMaster => Command::SetRole { server, role: Role::Master },
+        ServerAction::SetReplica => Command::SetRole { server, role: Role::Replica },
+        ServerAction::SetStatic => {
+            Command::SetRegistration { server, registration: Registration::Static }
+        }
+        ServerAction::SetDynamic => {
+            Command::SetRegistration { server, registration: Registration::Dynamic }
+        }
+    };
+    Json(barrier::commit(&app, command, BarrierScope::Membership).await).into_response()
+}
+
+/// The body of `/admin/merge`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MergeRequest {
+    /// The id of the cluster that remains, as 32 hexadecimal digits.
+    pub(crate) into: String,
+}
+
+pub(crate) async fn merge(
+    State(app): State<App>,
+    JsonBody(request): JsonBody<MergeRequest>,
+) -> Json<ChangeResponse> {
+    let Some(into) = ClusterId::parse(&request.into) else {
+        let error = "invalid cluster id: expected 32 hexadecimal digits".to_owned();
+        return Json(ChangeResponse::Refused { error });
+    };
+    let reply = app.handle.command(Command::Merge { into }).await;
+    Json(change_response(reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown))))
+}
+
+pub(crate) async fn archives(State(app): State<App>) -> Response {
+    Json(app.archives.borrow().clone()).into_response()
+}
+
+/// Converts the node's reply to a command into a response body.
+pub(crate) fn change_response(reply: Reply) -> ChangeResponse {
+    match reply {
+        Reply::Done { version } => ChangeResponse::Done { version: version.0, pending: Vec::new() },
+        Reply::Failed(error @ CommandError::NoQuorum(_)) => {
+            ChangeResponse::NoQuorum { error: error.to_string() }
+        }
+        Reply::Failed(error @ CommandError::OutcomeUnknown) => {
+            ChangeResponse::OutcomeUnknown { error: error.to_string() }
+        }
+        Reply::Failed(error) => ChangeResponse::Refused { error: error.to_string() },
+        Reply::Syncing { .. } | Reply::Stats { .. } | Reply::Barrier { .. } => {
+            ChangeResponse::OutcomeUnknown {
+                error: "internal error: unexpected reply type".to_owned(),
+            }
+        }
+    }
+}
+
+pub(crate) async fn stop(State(app): State<App>) -> Response {
+    tracing::info!("shutdown requested over HTTP");
+    // The node may stop before it replies, so use the stop reason instead of the reply.
+    let _ = app.handle.command(Command::Stop).await;
+    let reason = app.handle.stopped().await;
+    let in_good_order = matches!(reason, Some(StopReason::Left));
+    let reason = reason.map_or_else(|| "the process has exited".to_owned(), |r| r.to_string());
+    Json(StopResponse { in_good_order, reason }).into_response()
+}

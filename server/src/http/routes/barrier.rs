@@ -1,0 +1,35 @@
+//! Delays the response to a command until its result is usable on every reachable server.
+
+use std::time::Duration;
+
+use quorate_core::wire::BarrierScope;
+use quorate_core::{Command, CommandError, ConfigVersion, Reply};
+
+use super::admin::{ChangeResponse, change_response};
+use crate::http::App;
+
+/// After this time the response lists the servers that are not ready.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Commits a configuration change and waits for it to take effect.
+pub(crate) async fn commit(app: &App, command: Command, scope: BarrierScope) -> ChangeResponse {
+    match app.handle.command(command).await {
+        Ok(Reply::Done { version }) => {
+            ChangeResponse::Done { version: version.0, pending: wait(app, version, scope).await }
+        }
+        Ok(reply) => change_response(reply),
+        Err(_) => change_response(Reply::Failed(CommandError::OutcomeUnknown)),
+    }
+}
+
+/// Returns the names of the reachable servers that did not become ready in time.
+pub(crate) async fn wait(app: &App, version: ConfigVersion, scope: BarrierScope) -> Vec<String> {
+    let reply = app.handle.command(Command::Barrier { version, scope, timeout: TIMEOUT }).await;
+    match (reply, app.handle.configuration()) {
+        (Ok(Reply::Barrier { pending }), Some(configuration)) => {
+            pending.into_iter().map(|node| configuration.name_of(node)).collect()
+        }
+        // This node has stopped, for example because the command removed it.
+        _ => Vec::new(),
+    }
+}

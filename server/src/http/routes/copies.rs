@@ -1,0 +1,195 @@
+//! Routes for copy status, sync and backup: `GET /db/{db}/copies`, `POST /db/{db}/sync` and `GET
+//! /db/{db}/backup`.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderName, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::stream;
+use quorate_core::configuration::{Configuration, MAIN};
+use quorate_core::engine::{Position, Statement, Transaction};
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Consistency, Reply as SqlReply, SqlKind};
+use quorate_core::{Command, CommandError, Reply, Status, SyncMethod};
+use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
+use serde::{Deserialize, Serialize};
+
+use super::admin::change_response;
+use super::databases::not_in_cluster;
+use super::sql::ShardParam;
+use crate::api::copy_status::{CopyStatusView, copy_views};
+use crate::http::body::JsonBodyOrDefault;
+use crate::http::{App, error_response};
+
+/// Timeout for each of the two steps before a backup: finding the latest acknowledged position, and
+/// catching up to it.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The body of `/sync`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SyncBody {
+    /// Sync only this shard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shard: Option<String>,
+    /// Do a full sync even if replaying the log would be enough.
+    #[serde(default)]
+    pub(crate) full: bool,
+    /// With `full`: replace the copy even if it is online and up to date.
+    #[serde(default)]
+    pub(crate) force: bool,
+}
+
+/// How the sync of one shard was started.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct SyncStarted {
+    /// Shard name.
+    pub(crate) shard: String,
+    /// The kind of sync, or the reason there is none.
+    #[serde(flatten)]
+    pub(crate) start: SyncMethod,
+}
+
+pub(crate) async fn list(
+    State(app): State<App>,
+    Path(database): Path<String>,
+) -> Result<Response, Response> {
+    let status = app.status().await?;
+    let configuration = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
+    if !configuration.databases.contains_key(&database) {
+        let message = format!(
+            "database '{database}' does not exist; run `quorate db list` to see all databases"
+        );
+        return Err(error_response(StatusCode::NOT_FOUND, &message));
+    }
+    let mut all = copy_views(configuration, &status.copies, &status.unreachable);
+    all.retain(|copy| copy.database == database);
+    add_local_fields(&mut all, configuration, &status);
+    Ok(Json(all).into_response())
+}
+
+/// Adds the fields that are known only for this node's copies.
+fn add_local_fields(all: &mut [CopyStatusView], configuration: &Configuration, status: &Status) {
+    let me = configuration.name_of(status.node);
+    for copy in all.iter_mut().filter(|copy| copy.server == me) {
+        let database = configuration.databases.get(&copy.database);
+        let shard = database.and_then(|database| database.shards.get(&copy.shard));
+        if let Some(own) = shard.and_then(|shard| status.own_copies.get(&shard.log)) {
+            copy.generation = own.generation;
+            copy.order.clone_from(&own.order);
+        }
+    }
+}
+
+pub(crate) async fn sync(
+    State(app): State<App>,
+    Path(database): Path<String>,
+    Query(of): Query<ShardParam>,
+    JsonBodyOrDefault(SyncBody { shard, full, force }): JsonBodyOrDefault<SyncBody>,
+) -> Response {
+    let shard = of.shard.or(shard);
+    let command = Command::Sync { database, shard, full, force };
+    let reply = app.handle.command(command).await;
+    match reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown)) {
+        Reply::Syncing { shards } => {
+            let started = shards.into_iter().map(|(shard, start)| SyncStarted { shard, start });
+            Json(started.collect::<Vec<_>>()).into_response()
+        }
+        Reply::Failed(error @ CommandError::Refused(_)) => {
+            error_response(StatusCode::NOT_FOUND, &error.to_string())
+        }
+        Reply::Failed(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
+        reply @ (Reply::Done { .. } | Reply::Stats { .. } | Reply::Barrier { .. }) => {
+            Json(change_response(reply)).into_response()
+        }
+    }
+}
+
+/// Maps the result of a snapshot request to an HTTP status and message.
+pub(crate) fn snapshot_result<T>(
+    result: Result<Result<T, SnapshotError>, Stopped>,
+) -> Result<T, (StatusCode, String)> {
+    match result {
+        Ok(Ok(result)) => Ok(result),
+        Ok(Err(error @ SnapshotError::UnknownShard { .. })) => {
+            Err((StatusCode::NOT_FOUND, error.to_string()))
+        }
+        Ok(Err(error)) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
+        Err(stopped) => Err((StatusCode::SERVICE_UNAVAILABLE, stopped.to_string())),
+    }
+}
+
+/// Streams a snapshot of the node's copy of a shard. The `x-quorate-lsn` header gives its position.
+pub(crate) async fn backup(
+    State(app): State<App>,
+    Path(database): Path<String>,
+    Query(of): Query<ShardParam>,
+) -> Response {
+    let shard = of.shard.unwrap_or_else(|| MAIN.to_owned());
+    let reject = |code, problem: &str| {
+        error_response(code, &format!("{problem}{}", holders_hint(&app, &database, &shard)))
+    };
+    let newest = catch_up(&app, &database, &shard).await;
+    let snapshot = match snapshot_result(app.handle.snapshot(&database, &shard).await) {
+        Ok(snapshot) => snapshot,
+        Err((code, problem)) => return reject(code, &problem),
+    };
+    let (lsn, bytes) = (snapshot.position().index.0, snapshot.bytes());
+    let may_lack_writes = newest.is_none_or(|newest| lsn < newest.index.0);
+    if lsn == 0 && may_lack_writes {
+        // This is the state of a server that has lost its disk. An empty file must not replace a
+        // good backup.
+        let problem = "cannot back up: this node's copy is empty, and the node could not confirm that it is \
+             up to date";
+        return reject(StatusCode::SERVICE_UNAVAILABLE, problem);
+    }
+    let headers = [
+        (header::CONTENT_TYPE, "application/vnd.sqlite3".to_owned()),
+        (header::CONTENT_LENGTH, bytes.to_string()),
+        (HeaderName::from_static("x-quorate-lsn"), lsn.to_string()),
+        (HeaderName::from_static("x-quorate-may-lack-writes"), may_lack_writes.to_string()),
+    ];
+    (headers, snapshot_body(snapshot)).into_response()
+}
+
+/// Returns a message suffix that lists the servers with a non-empty copy of the shard.
+fn holders_hint(app: &App, database: &str, shard: &str) -> String {
+    let document = app.handle.configuration();
+    let Some(shard) = document.as_ref().and_then(|document| document.shard(database, shard)) else {
+        return String::new();
+    };
+    let names: Vec<_> = shard.holders().map(|node| shard.config.name_of(node)).collect();
+    if names.is_empty() { String::new() } else { format!(" (copies are on: {})", names.join(", ")) }
+}
+
+/// Waits until the local copy includes every write acknowledged by any node, and returns the latest
+/// acknowledged position if it is known. If it is unknown or the wait times out, the backup
+/// proceeds anyway, because this copy may be the only one left.
+async fn catch_up(app: &App, database: &str, shard: &str) -> Option<Position> {
+    let read = |consistency| SqlRequest {
+        database: database.to_owned(),
+        shard: Some(shard.to_owned()),
+        transaction: Transaction { statements: vec![Statement::new("SELECT 1")] },
+        kind: SqlKind::Read(consistency),
+        timeout: CATCH_UP_TIMEOUT,
+    };
+    let at = async |consistency| match app.handle.sql(read(consistency)).await.ok()?.reply {
+        SqlReply::Done { at, .. } => Some(at),
+        _ => None,
+    };
+    let newest = at(Consistency::Linearizable).await?;
+    // Another server may answer this read, so the caller checks the position of the snapshot.
+    at(Consistency::AtLeast(newest)).await;
+    Some(newest)
+}
+
+/// Streams the snapshot in chunks.
+fn snapshot_body(snapshot: Snapshot) -> Body {
+    Body::from_stream(stream::unfold(snapshot, |mut snapshot| async move {
+        let part = snapshot.next().await?;
+        Some((part.map_err(std::io::Error::other), snapshot))
+    }))
+}

@@ -1,0 +1,341 @@
+//! Routes that list, create, configure and drop databases: `GET /db`, `GET /db/{db}`, `POST
+//! /admin/db` and `POST /admin/db/preview`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use quorate_core::configuration::{
+    ConfigCommand, Configuration, DatabaseRules, MAIN, Rejection, ShardRef,
+};
+use quorate_core::wire::BarrierScope;
+use quorate_core::{Command, DatabaseId, LogId, NodeId};
+use quorate_io::config::DatabaseConfig;
+use serde::{Deserialize, Serialize};
+
+use super::admin::ChangeResponse;
+use super::preview::Preview;
+use super::{barrier, preview};
+use crate::api::copy_status::copy_status;
+use crate::api::db_config_json::DbConfigJson;
+use crate::http::body::JsonBody;
+use crate::http::{App, error_response};
+
+/// The body of `/admin/db` and of `/admin/db/preview`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
+pub(crate) enum DatabaseRequest {
+    /// Create a database.
+    Create {
+        /// Database name.
+        name: String,
+        /// Configuration in OrientDB's JSON format. Defaults to the node's `--db-config`, or else
+        /// to a copy on every server and a majority write quorum.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        config: Option<String>,
+    },
+    /// Reconfigure a running database.
+    Configure {
+        /// Database name.
+        name: String,
+        /// The new configuration; omit it to keep the current one. Shards that it does not name use
+        /// the `*` entry.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        config: Option<String>,
+        /// Shards to drop, with their data.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        drop: BTreeSet<String>,
+        /// The changes that `/admin/db/preview` returned. The request is rejected if its effect
+        /// would now differ.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        shown: Option<preview::PlannedChanges>,
+    },
+    /// Set or clear a shard's static owner.
+    SetOwner {
+        /// Database name.
+        name: String,
+        /// Shard name. Defaults to `main`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        shard: Option<String>,
+        /// The static owner; omit it for automatic ownership.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        owner: Option<String>,
+    },
+    /// Take a copy offline or bring it back online.
+    SetOffline {
+        /// Database name.
+        name: String,
+        /// Shard name. Defaults to `main`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        shard: Option<String>,
+        /// Name or ID of the server that holds the copy.
+        server: String,
+        /// `true` for offline, `false` for online.
+        offline: bool,
+    },
+    /// Drop a database on all servers, which archive its files.
+    Drop {
+        /// Database name.
+        name: String,
+    },
+}
+
+/// A database in the responses of `GET /db` and `GET /db/{db}`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct DatabaseView {
+    /// Database name.
+    pub(crate) name: String,
+    /// Database ID.
+    pub(crate) id: String,
+    /// The shards, by name.
+    pub(crate) shards: BTreeMap<String, ShardView>,
+    /// The server that will import this database from its previous cluster. Until then the database
+    /// has no shards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) awaited_from: Option<String>,
+    /// The configuration in OrientDB's JSON format (`GET /db/{db}` only).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) config: Option<DbConfigJson>,
+}
+
+/// One shard of a database.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ShardView {
+    /// The preferred owner, which executes the shard's writes.
+    pub(crate) owner: Option<String>,
+    /// The static owner, whether or not it is up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) static_owner: Option<String>,
+    /// The acting leader while the static owner is down. It accepts updates but not inserts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) caretaker: Option<String>,
+    /// Status of each copy, by server name.
+    pub(crate) copies: BTreeMap<String, String>,
+    /// Servers that the shard is placed on but that are not cluster members.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) awaited: Vec<String>,
+}
+
+pub(crate) async fn list(State(app): State<App>) -> Result<Response, Response> {
+    let status = app.status().await?;
+    let configuration = status.configuration.ok_or_else(not_in_cluster)?;
+    Ok(Json(views(&configuration, &status.unreachable)).into_response())
+}
+
+pub(crate) async fn show(
+    State(app): State<App>,
+    Path(name): Path<String>,
+) -> Result<Response, Response> {
+    let status = app.status().await?;
+    let configuration = status.configuration.ok_or_else(not_in_cluster)?;
+    let view =
+        views(&configuration, &status.unreachable).into_iter().find(|view| view.name == name);
+    let (Some(mut view), Some(existing)) = (view, configuration.databases.get(&name)) else {
+        return Err(error_response(StatusCode::NOT_FOUND, &unknown_database(&name).to_string()));
+    };
+    view.config = Some(DbConfigJson::of(&DatabaseRules::of(existing), configuration.version.0));
+    Ok(Json(view).into_response())
+}
+
+pub(crate) fn not_in_cluster() -> Response {
+    error_response(StatusCode::SERVICE_UNAVAILABLE, "this node has not joined a cluster yet")
+}
+
+fn unknown_database(name: &str) -> Rejection {
+    Rejection::UnknownDatabase { name: name.chars().take(80).collect() }
+}
+
+fn views(configuration: &Configuration, unreachable: &[NodeId]) -> Vec<DatabaseView> {
+    let mut views: BTreeMap<&str, DatabaseView> = BTreeMap::new();
+    for shard in configuration.shards() {
+        let view = views.entry(shard.database_name).or_insert_with(|| DatabaseView {
+            name: shard.database_name.to_owned(),
+            id: shard.database.id.to_string(),
+            shards: BTreeMap::new(),
+            awaited_from: None,
+            config: None,
+        });
+        view.shards.insert(shard.name.to_owned(), shard_view(shard, unreachable));
+    }
+    // Pending imports reserve their names, so they cannot collide with existing databases.
+    views.extend(configuration.reservations.values().flat_map(|bringing| {
+        bringing.databases.iter().map(|database| {
+            let view = DatabaseView {
+                name: database.name.clone(),
+                id: database.id.to_string(),
+                shards: BTreeMap::new(),
+                awaited_from: Some(bringing.name.clone()),
+                config: None,
+            };
+            (database.name.as_str(), view)
+        })
+    }));
+    views.into_values().collect()
+}
+
+fn shard_view(shard: ShardRef<'_>, unreachable: &[NodeId]) -> ShardView {
+    let name = |node| shard.config.name_of(node);
+    let copies = shard
+        .shard
+        .copies
+        .iter()
+        .map(|(node, status)| (name(*node), copy_status(*status, *node, unreachable)));
+    let owner = shard.preferred_owner();
+    let caretaker = shard.preferred_leader().filter(|_| owner.is_none());
+    ShardView {
+        owner: owner.map(name),
+        static_owner: shard.shard.owner.clone(),
+        caretaker: caretaker.map(name),
+        copies: copies.collect(),
+        awaited: shard.missing_servers().map(str::to_owned).collect(),
+    }
+}
+
+pub(crate) async fn change(
+    State(app): State<App>,
+    JsonBody(request): JsonBody<DatabaseRequest>,
+) -> Response {
+    tracing::info!(?request, "database change requested");
+    let Some(configuration) = app.handle.layout().configuration else { return not_in_cluster() };
+    let command = match command(&app, &configuration, &request) {
+        Ok(command) => command,
+        Err(RequestError::Refused(problem)) => return refused(&[problem]),
+        Err(RequestError::Invalid(code, problem)) => return error_response(code, &problem),
+    };
+    if let DatabaseRequest::Configure { shown, .. } = &request {
+        // Report all problems at once; applying the command would stop at the first.
+        let problems = preview::problems(&configuration, &command);
+        if !problems.is_empty() {
+            return refused(&problems);
+        }
+        let now = preview::moves(&configuration, &command);
+        if shown.as_ref().is_some_and(|shown| *shown != now) {
+            return refused(&[
+                "the cluster has changed since the preview, so the request would now have a \
+                 different effect; no changes were made. Preview it again"
+                    .to_owned(),
+            ]);
+        }
+    }
+    let scope = match request {
+        DatabaseRequest::Create { name, .. }
+        | DatabaseRequest::Configure { name, .. }
+        | DatabaseRequest::SetOwner { name, .. }
+        | DatabaseRequest::SetOffline { name, .. } => BarrierScope::Database(name),
+        DatabaseRequest::Drop { .. } => BarrierScope::Configuration,
+    };
+    Json(barrier::commit(&app, Command::Change(command), scope).await).into_response()
+}
+
+pub(crate) async fn preview(
+    State(app): State<App>,
+    JsonBody(request): JsonBody<DatabaseRequest>,
+) -> Response {
+    let Some(configuration) = app.handle.layout().configuration else { return not_in_cluster() };
+    match command(&app, &configuration, &request) {
+        Ok(command) => {
+            Json(preview::of(&app, &configuration, &request, &command).await).into_response()
+        }
+        Err(RequestError::Refused(problem)) => {
+            Json(Preview::Refused { errors: vec![problem] }).into_response()
+        }
+        Err(RequestError::Invalid(code, problem)) => error_response(code, &problem),
+    }
+}
+
+fn refused(problems: &[String]) -> Response {
+    Json(ChangeResponse::Refused { error: problems.join("\n") }).into_response()
+}
+
+/// The reason a request was rejected before it was proposed.
+enum RequestError {
+    /// The cluster would reject it.
+    Refused(String),
+    /// The request is invalid, or this node cannot process it.
+    Invalid(StatusCode, String),
+}
+
+/// Builds the configuration command for `request`.
+fn command(
+    app: &App,
+    configuration: &Configuration,
+    request: &DatabaseRequest,
+) -> Result<ConfigCommand, RequestError> {
+    let id = |name: &str| match configuration.databases.get(name) {
+        Some(existing) => Ok(existing.id),
+        None => Err(RequestError::Refused(unknown_database(name).to_string())),
+    };
+    let read = |text: &Option<String>| match text.as_deref().map(rules).transpose() {
+        Ok(rules) => Ok(rules),
+        Err(problem) => Err(RequestError::Invalid(StatusCode::BAD_REQUEST, problem)),
+    };
+    Ok(match request.clone() {
+        DatabaseRequest::Create { name, config } => {
+            let rules = Box::new(read(&config)?.unwrap_or_else(|| app.rules.clone()));
+            ConfigCommand::CreateDatabase { name, id: new_id()?, rules }
+        }
+        DatabaseRequest::Configure { name, config, drop, .. } => {
+            let id = id(&name)?;
+            let current_rules = || {
+                let mut rules = configuration.databases.get(&name).map(|d| DatabaseRules::of(d));
+                if let Some(rules) = &mut rules {
+                    rules.shards.retain(|shard, _| !drop.contains(shard));
+                }
+                rules.unwrap_or_default()
+            };
+            let rules = Box::new(read(&config)?.unwrap_or_else(current_rules));
+            ConfigCommand::Configure { name, id, rules, drop }
+        }
+        DatabaseRequest::SetOwner { name, shard, owner } => {
+            let (id, shard) = (id(&name)?, shard.unwrap_or_else(|| MAIN.to_owned()));
+            ConfigCommand::SetOwner { name, id, shard, owner }
+        }
+        DatabaseRequest::SetOffline { name, shard, server, offline } => {
+            let (_, shard) = (id(&name)?, shard.unwrap_or_else(|| MAIN.to_owned()));
+            let found = find_copy(configuration, (&name, &shard), &server);
+            let (log, node) =
+                found.map_err(|rejection| RequestError::Refused(rejection.to_string()))?;
+            ConfigCommand::SetOffline { log, node, offline }
+        }
+        DatabaseRequest::Drop { name } => ConfigCommand::DropDatabase { name },
+    })
+}
+
+/// Resolves the copy named by a `SetOffline` request.
+fn find_copy(
+    configuration: &Configuration,
+    (database, name): (&str, &str),
+    server: &str,
+) -> Result<(LogId, NodeId), Rejection> {
+    let named = configuration.by_name(server).map(|(node, _)| node);
+    let node = named.or_else(|| NodeId::parse(server));
+    let node = node.filter(|node| configuration.servers.contains_key(node));
+    let node = node.ok_or_else(|| Rejection::UnknownServer { server: server.to_owned() })?;
+    let found = configuration.shard(database, name);
+    let (database, shard) = (database.to_owned(), name.to_owned());
+    let Some(existing) = found else {
+        return Err(Rejection::UnknownShard { database, shard });
+    };
+    let server = configuration.name_of(node);
+    if !existing.shard.copies.contains_key(&node) {
+        return Err(Rejection::NoCopy { server, database, shard });
+    }
+    Ok((existing.shard.log, node))
+}
+
+fn new_id() -> Result<DatabaseId, RequestError> {
+    let mut id = [0; 16];
+    getrandom::fill(&mut id).map_err(|error| {
+        let problem = format!("the OS random number generator failed: {error}");
+        RequestError::Invalid(StatusCode::INTERNAL_SERVER_ERROR, problem)
+    })?;
+    Ok(DatabaseId(u128::from_le_bytes(id)))
+}
+
+fn rules(text: &str) -> Result<DatabaseRules, String> {
+    let read = DatabaseConfig::parse("the configuration", text.as_bytes());
+    let (config, _notes) = read.map_err(|error| error.to_string())?;
+    Ok(config.rules())
+}

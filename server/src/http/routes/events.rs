@@ -1,0 +1,164 @@
+//! `GET /events`: streams each version of the layout as server-sent events.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use futures_util::stream;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{OwnedSemaphorePermit, broadcast};
+
+use crate::auth;
+use crate::auth::Principal;
+use crate::http::layout_feed::LayoutUpdate;
+use crate::http::{App, EVENTS_MAX, error_response};
+
+/// Keep-alive interval, so that both ends detect a dead connection.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+
+struct EventSubscriber {
+    app: App,
+    changes: broadcast::Receiver<Arc<LayoutUpdate>>,
+    /// The current layout, to be sent first. Set on subscription and after lagging.
+    next: Option<Arc<LayoutUpdate>>,
+    /// Releases the subscriber slot on drop.
+    _permit: OwnedSemaphorePermit,
+}
+
+/// Streams the current layout and then every change. The queue is bounded: a slow subscriber skips
+/// to the latest version.
+pub(crate) async fn serve(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+) -> Response {
+    let Ok(permit) = app.subscriber_slots.clone().try_acquire_owned() else {
+        let message =
+            format!("too many event subscribers (limit {EVENTS_MAX}); use another server");
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, &message);
+    };
+    let listener = EventSubscriber::new(app, permit);
+    let events = stream::unfold((listener, principal), |(mut listener, principal)| async move {
+        let update = listener.next_for(&principal).await?;
+        Some((Ok::<_, Infallible>(event(&update)), (listener, principal)))
+    });
+    let keep_alive = KeepAlive::new().interval(KEEP_ALIVE).text("alive");
+    Sse::new(events).keep_alive(keep_alive).into_response()
+}
+
+impl EventSubscriber {
+    fn new(app: App, permit: OwnedSemaphorePermit) -> Self {
+        // Subscribe before reading the current state, so that no change is missed.
+        let changes = app.layout_feed.changes();
+        let next = app.layout_feed.newest();
+        Self { app, changes, next, _permit: permit }
+    }
+
+    /// Returns the next layout, or `NotNeeded` once `principal` has lost access: its token was revoked or has
+    /// expired, or it is anonymous and users now exist.
+    async fn next_for(&mut self, principal: &Principal) -> Option<Arc<LayoutUpdate>> {
+        loop {
+            // Wake up periodically, because token expiry causes no event.
+            let next = tokio::time::timeout(KEEP_ALIVE, self.next()).await;
+            let config = match &next {
+                Ok(update) => Some(Arc::clone(&update.as_ref()?.configuration)),
+                Err(_) => self.app.handle.configuration(),
+            };
+            config.filter(|config| auth::may_view(principal, config))?;
+            if let Ok(update) = next {
+                return update;
+            }
+        }
+    }
+
+    async fn next(&mut self) -> Option<Arc<LayoutUpdate>> {
+        loop {
+            if let Some(update) = self.next.take() {
+                return Some(update);
+            }
+            let change = tokio::select! {
+                change = self.changes.recv() => change,
+                // End the stream when the node stops, so that it does not delay process exit.
+                _ = self.app.handle.stopped() => return None,
+            };
+            match change {
+                Ok(update) => return Some(update),
+                Err(RecvError::Lagged(_)) => {
+                    self.changes = self.app.layout_feed.changes();
+                    self.next = self.app.layout_feed.newest();
+                }
+                Err(RecvError::Closed) => return None,
+            }
+        }
+    }
+}
+
+fn event(update: &LayoutUpdate) -> Event {
+    let version = update.configuration.version.0;
+    Event::default().event("layout").id(version.to_string()).data(&update.json)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::configuration::{Configuration, Defaults};
+    use quorate_core::{ClusterId, ConfigVersion};
+    use quorate_io::runtime::{Layout, channel};
+    use tokio::sync::Semaphore;
+
+    use super::*;
+
+    fn version(version: u64) -> impl FnOnce(&mut Layout) {
+        let configuration = Configuration {
+            cluster: ClusterId(1),
+            origin: quorate_core::ClusterId(1),
+            group: "demo".to_owned(),
+            version: ConfigVersion(version),
+            servers: Default::default(),
+            defaults: Defaults::default(),
+            expect_met: true,
+            owner_slots: Vec::new(),
+            databases: Default::default(),
+            last_log: quorate_core::LogId::CONFIGURATION,
+            reservations: std::collections::BTreeMap::new(),
+            absorbed: Default::default(),
+            expelled: Default::default(),
+            departed: Default::default(),
+            dissolved_into: None,
+            users: Default::default(),
+        };
+        |layout| layout.configuration = Some(Arc::new(configuration))
+    }
+
+    async fn next(listener: &mut EventSubscriber) -> u64 {
+        listener.next().await.unwrap().configuration.version.0
+    }
+
+    #[tokio::test]
+    async fn subscriber_gets_every_version_and_slow_one_skips_to_latest() {
+        let (handle, inbox) = channel();
+        let dir = tempfile::tempdir().unwrap();
+        let admin = crate::auth::admin_token::AdminToken::load_or_generate(dir.path()).unwrap();
+        let app = App::new(handle, admin, Vec::new(), Default::default(), None).unwrap();
+        let permits = Arc::new(Semaphore::new(2));
+        let permit = || permits.clone().try_acquire_owned().unwrap();
+        let mut early = EventSubscriber::new(app.clone(), permit());
+        inbox.publish(version(1));
+        let mut quick = EventSubscriber::new(app.clone(), permit());
+        assert_eq!((next(&mut early).await, next(&mut quick).await), (1, 1));
+        for n in 2..=200 {
+            inbox.publish(version(n));
+            assert_eq!(next(&mut quick).await, n, "a subscriber that keeps up misses nothing");
+        }
+        assert_eq!(next(&mut early).await, 200, "a lagging subscriber skips to the latest version");
+        inbox.publish(version(201));
+        assert_eq!(next(&mut early).await, 201);
+        inbox.close(quorate_core::StopReason::Left);
+        assert!(early.next().await.is_none(), "the stream ends when the node stops");
+        drop((early, quick));
+        assert_eq!(permits.available_permits(), 2, "the subscriber slots are released");
+    }
+}

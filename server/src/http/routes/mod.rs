@@ -1,0 +1,16 @@
+//! The request handlers, one module per resource.
+
+pub(crate) mod admin;
+pub(crate) mod barrier;
+pub(crate) mod copies;
+pub(crate) mod databases;
+pub(crate) mod events;
+pub(crate) mod metrics;
+pub(crate) mod preview;
+pub(crate) mod readiness;
+pub(crate) mod restore;
+pub(crate) mod session;
+pub(crate) mod sql;
+pub(crate) mod status;
+pub(crate) mod users;
+pub(crate) mod verify;

@@ -1,0 +1,227 @@
+//! Previews the effect of a database change, so that an operator can review it first.
+
+use std::time::Duration;
+
+use quorate_core::configuration;
+use quorate_core::configuration::{ConfigCommand, Configuration, DatabaseRules, ShardPresence};
+use quorate_core::engine::{Statement, Transaction, Value};
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Consistency, Reply, SqlKind};
+use quorate_io::config::DatabaseConfig;
+use serde::{Deserialize, Serialize};
+
+use super::databases::DatabaseRequest;
+use crate::api::db_config_json::DbConfigJson;
+use crate::http::App;
+
+/// Timeout for each query that summarizes a shard to be dropped.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of dropped shards whose contents are summarized.
+const INSPECTED_SHARDS_MAX: usize = 16;
+
+/// The result of a preview.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "outcome", rename_all = "kebab-case")]
+pub(crate) enum Preview {
+    /// The change would be accepted.
+    WouldDo(ChangePlan),
+    /// The change would be rejected.
+    Refused {
+        /// Every reason for the rejection.
+        errors: Vec<String>,
+    },
+}
+
+/// The effect of an acceptable change.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ChangePlan {
+    /// The changes. Send them with the real request, which is rejected if its effect would differ.
+    pub(crate) moves: PlannedChanges,
+    /// A description of the data lost with each dropped shard.
+    pub(crate) lost: Vec<String>,
+    /// Other warnings for the operator.
+    pub(crate) notes: Vec<String>,
+}
+
+/// Human-readable lists of changes.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct PlannedChanges {
+    /// Changed configuration keys, with old and new values.
+    pub(crate) settings: Vec<String>,
+    /// Shards that are created, dropped, moved or get a new owner.
+    pub(crate) shards: Vec<String>,
+}
+
+impl PlannedChanges {
+    /// Whether there are no changes.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.settings.is_empty() && self.shards.is_empty()
+    }
+}
+
+/// Every reason why `command` would be rejected.
+pub(crate) fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<String> {
+    configuration::problems(config, command).iter().map(ToString::to_string).collect()
+}
+
+/// The changes that a valid command makes.
+pub(crate) fn moves(config: &Configuration, command: &ConfigCommand) -> PlannedChanges {
+    let moves = configuration::preview(config, command).unwrap_or_default();
+    let mut after = Some(config.clone());
+    // The caller has validated the command, and a rejected one changes nothing.
+    let _ = configuration::apply(&mut after, command);
+    let name = match command {
+        ConfigCommand::Configure { name, .. } | ConfigCommand::SetOwner { name, .. } => Some(name),
+        _ => None,
+    };
+    let written = |config: &Configuration| {
+        let database_config = config.databases.get(name?)?;
+        Some(DbConfigJson::of(&DatabaseRules::of(database_config), 0))
+    };
+    let settings = written(config).zip(after.as_ref().and_then(written));
+    PlannedChanges {
+        settings: settings.map(|(before, after)| before.changes(&after)).unwrap_or_default(),
+        shards: moves.iter().map(ToString::to_string).collect(),
+    }
+}
+
+pub(crate) async fn of(
+    app: &App,
+    config: &Configuration,
+    request: &DatabaseRequest,
+    command: &ConfigCommand,
+) -> Preview {
+    let errors = problems(config, command);
+    if !errors.is_empty() {
+        return Preview::Refused { errors };
+    }
+    let lost = lost(app, config, command).await;
+    let notes = notes(config, request);
+    Preview::WouldDo(ChangePlan { moves: moves(config, command), lost, notes })
+}
+
+/// Describes the data in the shards that `command` drops.
+async fn lost(app: &App, config: &Configuration, command: &ConfigCommand) -> Vec<String> {
+    let moves = configuration::preview(config, command).unwrap_or_default();
+    let dropped = moves.into_iter().filter(|moves| moves.presence == ShardPresence::Dropped);
+    let mut lost = Vec::new();
+    for (number, moves) in dropped.enumerate() {
+        let holds = match number < INSPECTED_SHARDS_MAX {
+            true => summarize_shard(app, &moves.database, &moves.shard).await,
+            false => "was not inspected".to_owned(),
+        };
+        let at = match moves.loses.is_empty() {
+            true => "no server".to_owned(),
+            false => moves.loses.join(", "),
+        };
+        let (database, shard) = (&moves.database, &moves.shard);
+        lost.push(format!("{database}/{shard} WILL BE DROPPED WITH ITS DATA on {at}; it {holds}"));
+    }
+    lost
+}
+
+/// Summarizes a shard's tables and row count, using the nearest copy.
+async fn summarize_shard(app: &App, database: &str, shard: &str) -> String {
+    let tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 \
+                  AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
+                  AND name NOT LIKE '\\_quorate%' ESCAPE '\\' ORDER BY name LIMIT 400";
+    let tables = match query(app, database, shard, tables).await {
+        Ok(rows) => rows,
+        Err(why) => return format!("could not be inspected ({why})"),
+    };
+    let names: Vec<String> = tables
+        .into_iter()
+        .filter_map(|row| match row.into_iter().next() {
+            Some(Value::Text(name)) => Some(name),
+            _ => None,
+        })
+        .collect();
+    if names.is_empty() {
+        return "holds no tables".to_owned();
+    }
+    let of = |name: &String| format!("(SELECT count(*) FROM \"{}\")", name.replace('"', "\"\""));
+    let sum = names.iter().map(of).collect::<Vec<_>>().join(" + ");
+    let count = match query(app, database, shard, &format!("SELECT {sum}")).await {
+        Ok(rows) => match rows.first().and_then(|row| row.first()) {
+            Some(Value::Integer(1)) => "1 row".to_owned(),
+            Some(Value::Integer(count)) => format!("{count} rows"),
+            _ => "an unknown number of rows".to_owned(),
+        },
+        Err(_) => "an unknown number of rows".to_owned(),
+    };
+    let tables = if names.len() == 1 { "table" } else { "tables" };
+    format!("holds {count} in {} {tables}: {}", names.len(), names.join(", "))
+}
+
+async fn query(
+    app: &App,
+    database: &str,
+    shard: &str,
+    sql: &str,
+) -> Result<Vec<Vec<Value>>, String> {
+    let request = SqlRequest {
+        database: database.to_owned(),
+        shard: Some(shard.to_owned()),
+        transaction: Transaction { statements: vec![Statement::new(sql)] },
+        kind: SqlKind::Read(Consistency::Local),
+        timeout: INSPECT_TIMEOUT,
+    };
+    match app.handle.sql(request).await.map(|answer| answer.reply) {
+        Ok(Reply::Done { rows, .. }) => {
+            Ok(rows.into_iter().next().map(|rows| rows.rows).unwrap_or_default())
+        }
+        Ok(Reply::Failed(error)) => Err(error.to_string()),
+        Ok(
+            Reply::Compared { .. }
+            | Reply::Session { .. }
+            | Reply::Began { .. }
+            | Reply::Stepped { .. },
+        ) => Err("unexpected reply type".to_owned()),
+        Err(stopped) => Err(stopped.to_string()),
+    }
+}
+
+/// Parser warnings for the submitted configuration, and settings in it that have no effect.
+fn notes(document: &Configuration, request: &DatabaseRequest) -> Vec<String> {
+    let (DatabaseRequest::Create { config: Some(text), .. }
+    | DatabaseRequest::Configure { config: Some(text), .. }) = request
+    else {
+        return Vec::new();
+    };
+    let Ok((read, notes)) = DatabaseConfig::parse("the configuration", text.as_bytes()) else {
+        return Vec::new();
+    };
+    let mut notes: Vec<String> = notes.iter().map(ToString::to_string).collect();
+    let given: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
+    let defaults = &document.defaults;
+    let of_cluster = [
+        ("newNodeStrategy", read.new_node_strategy != defaults.new_node_strategy),
+        (
+            "autoRemoveOfflineServers",
+            read.auto_remove.as_ref().is_some_and(|at| at.value != defaults.auto_remove),
+        ),
+    ];
+    for (key, differs) in of_cluster {
+        if differs && given.get(key).is_some() {
+            notes.push(format!(
+                "{key} is ignored: it is a cluster-wide setting, fixed when the cluster was \
+                 bootstrapped"
+            ));
+        }
+    }
+    if let DatabaseRequest::Configure { name, drop, .. } = request
+        && let Some(database_config) = document.databases.get(name)
+    {
+        let named = read.rules().shards;
+        let left_out = database_config.shards.keys().filter(|shard| {
+            *shard != configuration::MAIN && !named.contains_key(*shard) && !drop.contains(*shard)
+        });
+        notes.extend(left_out.map(|shard| {
+            format!(
+                "shard {shard} is not listed, so it is kept and uses the \"*\" entry; use --drop \
+                 {shard} to drop it"
+            )
+        }));
+    }
+    notes
+}

@@ -1,0 +1,199 @@
+//! `POST /db/{db}/restore`: replaces a shard's contents with the uploaded SQLite database.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::{Body, Bytes};
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt as _;
+use quorate_core::configuration::MAIN;
+use quorate_core::engine::{Fault, Statement, Transaction, Value};
+use quorate_core::node::{SqlRequest, StuckShard};
+use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
+use quorate_core::wire::BarrierScope;
+use quorate_core::{ConfigVersion, NodeId};
+use quorate_io::snapshot::UploadFile;
+use quorate_io::sqlite::AdoptError;
+use serde::{Deserialize, Serialize};
+use tracing::{info, warn};
+
+use super::barrier;
+use super::copies::snapshot_result;
+use super::sql::shard_error_response;
+use crate::http::{App, error_response};
+
+/// Default and maximum timeout, counted from the end of the upload.
+const TIMEOUT: Duration = Duration::from_secs(3600);
+const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+/// The upload is written to disk in chunks of this many bytes.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// The query parameters.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestoreParams {
+    shard: Option<String>,
+    timeout_ms: Option<u64>,
+}
+
+/// The response to a successful restore.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct RestoreResponse {
+    /// Shard name.
+    pub(crate) shard: String,
+    /// Index of the log entry at which the restore took effect.
+    pub(crate) lsn: u64,
+    /// Size of the uploaded file.
+    pub(crate) bytes: u64,
+    /// Set if the shard was stuck: the entries between its `applied` and `lsn` were discarded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) recovered_from: Option<StuckShard>,
+    /// Reachable servers on which the result was not yet usable when the wait timed out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) pending: Vec<String>,
+}
+
+pub(crate) async fn restore(
+    State(app): State<App>,
+    Path(database): Path<String>,
+    Query(params): Query<RestoreParams>,
+    body: Body,
+) -> Response {
+    let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
+    let file = match snapshot_result(app.handle.upload(&database, &shard).await) {
+        Ok(file) => file,
+        Err((code, problem)) => return error_response(code, &problem),
+    };
+    let file = file.with_foreign_keys(enforces_foreign_keys(&app, &database, &shard).await);
+    let file = match receive_upload(file, body).await {
+        Ok(file) => file,
+        Err(refusal) => return refusal,
+    };
+    let (bytes, number) = (file.bytes(), file.number());
+    info!(database, shard, bytes, "restore started");
+    let timeout = params.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
+    let request = SqlRequest {
+        database: database.clone(),
+        shard: Some(shard.clone()),
+        transaction: Transaction::default(),
+        // The node fills in its own ID.
+        kind: SqlKind::Restore(Upload { node: NodeId(0), number }),
+        timeout,
+    };
+    let stuck = app.handle.status().await.map(|status| status.stuck).unwrap_or_default();
+    let recovered_from = StuckShard::find(&stuck, &database, &shard);
+    let response = app.handle.sql(request).await;
+    drop(file);
+    let log = response.as_ref().ok().and_then(|answer| answer.shard).map(|shard| shard.log);
+    match response.map(|answer| answer.reply) {
+        Ok(Reply::Done { at, .. }) => {
+            let lsn = at.index.0;
+            info!(database, shard, lsn, "restore completed");
+            if let Some(StuckShard { applied, reason, .. }) = &recovered_from {
+                let (first, last) = (applied.next().0, at.index.previous().0);
+                warn!(database, shard, first, last, reason, "restore discarded unapplied entries");
+            }
+            let version = app.handle.configuration().map_or(ConfigVersion::ZERO, |own| own.version);
+            let entry = |log| BarrierScope::Entry { log, index: at.index };
+            let scope = log.map_or(BarrierScope::Configuration, entry);
+            let pending = barrier::wait(&app, version, scope).await;
+            Json(RestoreResponse { shard, lsn, bytes, recovered_from, pending }).into_response()
+        }
+        Ok(Reply::Failed(error)) => {
+            warn!(database, shard, %error, "restore failed or its outcome is unknown");
+            shard_error_response(&app, &error)
+        }
+        Ok(
+            Reply::Compared { .. }
+            | Reply::Session { .. }
+            | Reply::Began { .. }
+            | Reply::Stepped { .. },
+        )
+        | Err(_) => shard_error_response(&app, &ShardError::OutcomeUnknown),
+    }
+}
+
+/// The shard's current foreign key setting, or the default (on) if the shard does not answer: a
+/// restore must also work when no copy can be read.
+async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
+    let request = SqlRequest {
+        database: database.to_owned(),
+        shard: Some(shard.to_owned()),
+        transaction: Transaction { statements: vec![Statement::new("PRAGMA foreign_keys")] },
+        kind: SqlKind::Read(Consistency::Linearizable),
+        timeout: Duration::from_secs(3),
+    };
+    let Ok(Reply::Done { rows, .. }) = app.handle.sql(request).await.map(|answer| answer.reply)
+    else {
+        warn!(database, shard, "foreign key setting unavailable for restore; defaulting to on");
+        return true;
+    };
+    rows.first().is_none_or(|result| result.rows != [[Value::Integer(0)]])
+}
+
+/// Writes the body to `file` and validates it. If the disk is full, the rest of the body is still
+/// read, so that the client receives the error.
+async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, Response> {
+    let mut parts = body.into_data_stream();
+    let (mut buffered, mut full): (Vec<Bytes>, Option<Fault>) = (Vec::new(), None);
+    let mut length = 0;
+    loop {
+        let part = match parts.next().await {
+            Some(Ok(part)) => Some(part),
+            Some(Err(error)) => {
+                let message =
+                    format!("restore failed and nothing was changed: incomplete upload: {error}");
+                return Err(error_response(StatusCode::BAD_REQUEST, &message));
+            }
+            None => None,
+        };
+        let at_end = part.is_none();
+        if let Some(part) = part.filter(|_| full.is_none()) {
+            length += part.len();
+            buffered.push(part);
+        }
+        if length >= CHUNK_BYTES || at_end {
+            length = 0;
+            let some = std::mem::take(&mut buffered);
+            let (returned, written) = run_blocking(move || {
+                let written = some.iter().try_for_each(|part| file.write(part));
+                (file, written)
+            })
+            .await?;
+            file = returned;
+            full = full.or(written.err());
+        }
+        if at_end {
+            break;
+        }
+    }
+    if let Some(fault) = full {
+        let message =
+            format!("restore failed and nothing was changed: cannot store the upload: {fault}");
+        return Err(error_response(StatusCode::INSUFFICIENT_STORAGE, &message));
+    }
+    let (file, checked) = run_blocking(move || {
+        let checked = file.check();
+        (file, checked)
+    })
+    .await?;
+    checked.map(|()| file).map_err(|why| {
+        let code = match why {
+            AdoptError::Failed(_) => StatusCode::INSUFFICIENT_STORAGE,
+            _ => StatusCode::UNPROCESSABLE_ENTITY,
+        };
+        error_response(code, &format!("restore failed and nothing was changed: {why}"))
+    })
+}
+
+/// Runs disk I/O on a blocking thread.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Response> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| {
+        let message = format!("restore failed and nothing was changed: {error}");
+        error_response(StatusCode::INTERNAL_SERVER_ERROR, &message)
+    })
+}

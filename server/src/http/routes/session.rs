@@ -1,0 +1,134 @@
+//! Sessions for exactly-once writes: `POST /db/{db}/session`, and the `once` field of `/execute`.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::response::{IntoResponse, Response};
+use quorate_core::engine::{Position, Transaction};
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{IdempotencyKey, Reply, SessionId, ShardError, SqlKind};
+use quorate_core::{ClusterId, Index, LogId, Term};
+use quorate_io::runtime::SqlResponse;
+use serde::{Deserialize, Serialize};
+
+use super::sql::{ShardParam, shard_error_response};
+use crate::http::App;
+
+/// Timeout for opening a session.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The response of `/session`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SessionBody {
+    /// The session ID, to be sent in `once`.
+    pub(crate) session: String,
+}
+
+/// An idempotency key for `/execute`: the request is applied once, however often it is sent.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct OnceBody {
+    /// A session of the same shard.
+    pub(crate) session: String,
+    /// The request's sequence number: at least 1, and unique within the session.
+    pub(crate) sequence: u64,
+    /// The client has received responses up to this sequence number and will not resend those
+    /// requests. Less than `sequence`; initially 0.
+    #[serde(default)]
+    pub(crate) acknowledged: u64,
+}
+
+impl OnceBody {
+    /// Validates and parses the key.
+    ///
+    /// # Errors
+    /// A message for the client.
+    pub(crate) fn parse(&self) -> Result<IdempotencyKey, String> {
+        let Self { session, sequence, acknowledged } = self;
+        let (sequence, acknowledged) = (*sequence, *acknowledged);
+        if sequence <= acknowledged {
+            return Err(format!(
+                "\"sequence\" is {sequence} and must be above \"acknowledged\", {acknowledged}"
+            ));
+        }
+        let ((cluster, log), session) = parse_session(session)?;
+        Ok(IdempotencyKey { cluster, log, session, sequence, acknowledged })
+    }
+}
+
+/// Formats a session ID as `cluster.log.index.term.number`.
+fn text((cluster, log): (ClusterId, LogId), session: SessionId) -> String {
+    let SessionId { at, number } = session;
+    format!("{cluster}.{}.{}.{}.{number}", log.0, at.index.0, at.term.0)
+}
+
+fn parse_session(text: &str) -> Result<((ClusterId, LogId), SessionId), String> {
+    let parts: Vec<&str> = text.split('.').collect();
+    let parse_session = || {
+        let [cluster, log, index, term, number] = parts.as_slice() else { return None };
+        let at = Position { index: Index(index.parse().ok()?), term: Term(term.parse().ok()?) };
+        // No log grows this long, and larger indexes would collide with other sessions.
+        let in_range = at.index.0 < 1 << 55;
+        let session = SessionId { at, number: number.parse().ok()? };
+        let of = (ClusterId::parse(cluster)?, LogId(log.parse().ok()?));
+        in_range.then_some((of, session))
+    };
+    let shown: String = text.chars().take(80).collect();
+    parse_session()
+        .ok_or_else(|| format!("invalid session '{shown}': use the value returned by /session"))
+}
+
+pub(crate) async fn open(
+    State(app): State<App>,
+    Path(database): Path<String>,
+    Query(of): Query<ShardParam>,
+) -> Response {
+    let request = SqlRequest {
+        database,
+        shard: of.shard,
+        transaction: Transaction::default(),
+        kind: SqlKind::OpenSession,
+        timeout: TIMEOUT,
+    };
+    match app.handle.sql(request).await {
+        Ok(SqlResponse { reply: Reply::Session { session }, shard: Some(of) }) => {
+            let session = text((of.cluster, of.log), session);
+            Json(SessionBody { session }).into_response()
+        }
+        Ok(SqlResponse { reply: Reply::Failed(error), .. }) => shard_error_response(&app, &error),
+        _ => shard_error_response(&app, &ShardError::TimedOut),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn session_id_round_trips_and_rejects_malformed_text() {
+        let at = Position { index: Index((1 << 55) - 1), term: Term(u64::MAX) };
+        let session = SessionId { at, number: 255 };
+        let of = (ClusterId(u128::MAX - 5), LogId(7));
+        assert_eq!(parse_session(&text(of, session)), Ok((of, session)));
+        let cluster = of.0;
+        let parts = ["", "1.2.3", "1.2.3.256", "1.2.3.4.5", "1.36028797018963968.3.4", "1.-2.3.4"];
+        for wrong in parts.map(|parts| format!("{cluster}.{parts}")) {
+            assert!(parse_session(&wrong).is_err(), "{wrong}");
+        }
+        assert!(parse_session("1.2.3.4").is_err() && parse_session("7.1.2.3.4").is_err());
+    }
+
+    #[test]
+    fn sequence_must_exceed_acknowledged() {
+        let once = |sequence, acknowledged| {
+            let session = format!("{}.1.2.3.4", ClusterId(7));
+            OnceBody { session, sequence, acknowledged }.parse()
+        };
+        assert!(once(1, 0).is_ok() && once(9, 8).is_ok());
+        for (sequence, acknowledged) in [(0, 0), (3, 3), (3, 4)] {
+            let error = once(sequence, acknowledged).unwrap_err();
+            assert!(error.contains("above"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,525 @@
+//! `POST /db/{db}/execute` and `/query`: runs transactions sent as JSON.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::rejection::JsonRejection;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use quorate_core::engine::{Position, Rows, SqlErrorKind, Statement, Transaction, Value};
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Consistency, ConsistencyToken, Reply, ShardError, ShardId, SqlKind};
+use quorate_core::{DatabaseId, Index, LogId, Term};
+use serde::de::{MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
+
+use super::session::OnceBody;
+use crate::auth::RequiredRole;
+use crate::http::backend::{Backend, BackendError};
+use crate::http::body::rejection_response;
+use crate::http::{App, error_response};
+
+/// Maximum body size of an SQL request in bytes.
+pub(crate) const SQL_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Default and maximum timeout of a transaction.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// Error kind of an insert while the shard's static owner is down.
+pub(crate) const OWNER_AWAY: &str = "owner-away";
+/// Maximum number of statements in a transaction.
+const STATEMENTS_MAX: usize = 1024;
+
+/// The body of `/execute` and `/query`: one statement, or several in one transaction.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SqlBody {
+    /// A single statement.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sql: Option<String>,
+    /// Parameters for `sql`: an array for `?`, an object for `:name`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) args: Option<Args>,
+    /// Statements to run atomically.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) statements: Vec<StatementBody>,
+    /// Timeout in milliseconds, capped at one hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) timeout_ms: Option<u64>,
+    /// For `/query`: `local` or `linearizable`. Defaults to the database's `readQuorum`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) consistency: Option<ConsistencyBody>,
+    /// For `/query`, instead of `consistency`: read data at least as new as the response that
+    /// returned this token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<String>,
+    /// For `/execute`: an idempotency key for exactly-once execution.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) once: Option<OnceBody>,
+}
+
+/// One statement.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StatementBody {
+    /// The SQL text.
+    pub(crate) sql: String,
+    /// Its parameters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) args: Option<Args>,
+}
+
+/// Parameters of a statement.
+#[derive(Clone, Debug, Serialize)]
+#[serde(untagged)]
+pub(crate) enum Args {
+    /// For `?` and `?NNN`.
+    List(Vec<serde_json::Value>),
+    /// For `:name`, `@name` and `$name`.
+    Named(BTreeMap<String, serde_json::Value>),
+}
+
+/// Hand-written because `#[serde(untagged)]` would buffer the input and parse it twice.
+impl<'de> Deserialize<'de> for Args {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct ListOrObject;
+
+        impl<'de> Visitor<'de> for ListOrObject {
+            type Value = Args;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a list of values for ?, or an object for :name")
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Args, A::Error> {
+                let mut values = Vec::new();
+                while let Some(value) = list.next_element()? {
+                    values.push(value);
+                }
+                Ok(Args::List(values))
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Args, A::Error> {
+                let mut values = BTreeMap::new();
+                while let Some((name, value)) = object.next_entry()? {
+                    values.insert(name, value);
+                }
+                Ok(Args::Named(values))
+            }
+        }
+
+        deserializer.deserialize_any(ListOrObject)
+    }
+}
+
+/// The consistency level of a query.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ConsistencyBody {
+    /// Read the receiving node's copy as it is.
+    Local,
+    /// See every write acknowledged before the query.
+    Linearizable,
+}
+
+/// The `?shard=` query parameter.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ShardParam {
+    pub(crate) shard: Option<String>,
+}
+
+/// The response to a successful transaction.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SqlResponse {
+    /// The log index that the results reflect.
+    pub(crate) lsn: u64,
+    /// A consistency token. A later query with it, on any node, sees at least this state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<String>,
+    /// The result of each statement.
+    pub(crate) results: Vec<ResultBody>,
+}
+
+/// The result of one statement.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ResultBody {
+    /// The names of the columns.
+    pub(crate) columns: Vec<String>,
+    /// The rows; a BLOB is `{"base64": "..."}`.
+    pub(crate) rows: Vec<Vec<serde_json::Value>>,
+    /// Rows changed by the statement itself.
+    pub(crate) affected: u64,
+    /// The rowid of the last row that it inserted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) last_insert_rowid: Option<i64>,
+}
+
+/// Whether a transaction may write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SqlAccess {
+    /// `/execute`.
+    Write,
+    /// `/query`.
+    Read,
+}
+
+impl SqlAccess {
+    /// The access level that the route requires.
+    pub(crate) fn required_role(self) -> RequiredRole {
+        match self {
+            Self::Write => RequiredRole::Write,
+            Self::Read => RequiredRole::Query,
+        }
+    }
+}
+
+pub(crate) async fn execute(
+    State(app): State<App>,
+    Path(database): Path<String>,
+    Query(of): Query<ShardParam>,
+    body: Result<Json<SqlBody>, JsonRejection>,
+) -> Response {
+    parse_and_run(&Backend::Node(app), database, of, body, SqlAccess::Write).await
+}
+
+pub(crate) async fn query(
+    State(app): State<App>,
+    Path(database): Path<String>,
+    Query(of): Query<ShardParam>,
+    body: Result<Json<SqlBody>, JsonRejection>,
+) -> Response {
+    parse_and_run(&Backend::Node(app), database, of, body, SqlAccess::Read).await
+}
+
+/// Runs the transaction in `body`, or returns the parse error.
+pub(crate) async fn parse_and_run(
+    backend: &Backend,
+    database: String,
+    of: ShardParam,
+    body: Result<Json<SqlBody>, JsonRejection>,
+    access: SqlAccess,
+) -> Response {
+    match body {
+        Ok(Json(body)) => run(backend, database, of.shard, body, access).await,
+        Err(rejection) if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE => {
+            let problem = format!(
+                "request is longer than {SQL_BYTES_MAX} bytes; split it. No changes were made"
+            );
+            error_response(StatusCode::PAYLOAD_TOO_LARGE, &problem)
+        }
+        Err(rejection) => rejection_response(&rejection),
+    }
+}
+
+/// Runs a transaction and builds the response.
+pub(crate) async fn run(
+    backend: &Backend,
+    database: String,
+    shard: Option<String>,
+    body: SqlBody,
+    access: SqlAccess,
+) -> Response {
+    if body.once.is_some() && matches!(backend, Backend::Cluster(_)) {
+        let message = "\"once\" is not allowed on a proxy, which already applies each write exactly once; \
+             no changes were made";
+        return error_response(StatusCode::BAD_REQUEST, message);
+    }
+    let kind = match kind_of(&body, access) {
+        Ok(kind) => kind,
+        Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
+    };
+    let timeout = body.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
+    let transaction = match transaction(body) {
+        Ok(transaction) => transaction,
+        Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
+    };
+    let request = SqlRequest { database, shard, transaction, kind, timeout };
+    let answer = backend.sql(request).await;
+    match answer.result {
+        Ok(Reply::Done { at, rows }) => {
+            let token = answer.shard.map(|of| token(of, at));
+            let results = rows.into_iter().map(result).collect();
+            Json(SqlResponse { lsn: at.index.0, token, results }).into_response()
+        }
+        Ok(_) => backend_error_response(backend, &ShardError::OutcomeUnknown.into()),
+        Err(error) => backend_error_response(backend, &error),
+    }
+}
+
+fn kind_of(body: &SqlBody, access: SqlAccess) -> Result<SqlKind, String> {
+    if access == SqlAccess::Write {
+        return match (body.consistency.is_some() || body.token.is_some(), &body.once) {
+            (true, _) => Err("\"consistency\" and \"token\" are valid only for /query".to_owned()),
+            (false, Some(once)) => Ok(SqlKind::IdempotentWrite(once.parse()?)),
+            (false, None) => Ok(SqlKind::Write),
+        };
+    }
+    if body.once.is_some() {
+        return Err(
+            "\"once\" is valid only for /execute; queries are always safe to retry".to_owned()
+        );
+    }
+    Ok(SqlKind::Read(match (&body.token, body.consistency) {
+        (Some(_), Some(_)) => {
+            return Err("specify \"token\" or \"consistency\", not both".to_owned());
+        }
+        (Some(token), None) => Consistency::Since(parse_token(token)?),
+        (None, Some(ConsistencyBody::Linearizable)) => Consistency::Linearizable,
+        (None, Some(ConsistencyBody::Local)) => Consistency::Local,
+        (None, None) => Consistency::AsConfigured,
+    }))
+}
+
+/// Formats a consistency token as `database.log.index.term`.
+fn token(ShardId { database, log, .. }: ShardId, at: Position) -> String {
+    format!("{:032x}.{}.{}.{}", database.0, log.0, at.index.0, at.term.0)
+}
+
+fn parse_token(text: &str) -> Result<ConsistencyToken, String> {
+    let parts: Vec<&str> = text.split('.').collect();
+    let read = || {
+        let [database, log, index, term] = parts.as_slice() else { return None };
+        let database = DatabaseId(u128::from_str_radix(database, 16).ok()?);
+        let at = Position { index: Index(index.parse().ok()?), term: Term(term.parse().ok()?) };
+        Some(ConsistencyToken { database, log: LogId(log.parse().ok()?), at })
+    };
+    let shown: String = text.chars().take(80).collect();
+    read().ok_or_else(|| {
+        format!("invalid consistency token '{shown}': use the \"token\" of an earlier response")
+    })
+}
+
+fn transaction(body: SqlBody) -> Result<Transaction, String> {
+    let single = body.sql.map(|sql| StatementBody { sql, args: body.args });
+    let statements: Vec<StatementBody> = single.into_iter().chain(body.statements).collect();
+    if statements.is_empty() {
+        return Err("missing SQL: specify \"sql\" or a non-empty \"statements\"".to_owned());
+    }
+    if statements.len() > STATEMENTS_MAX {
+        return Err(format!("a transaction can have at most {STATEMENTS_MAX} statements"));
+    }
+    let statements = statements.into_iter().map(statement).collect::<Result<_, _>>()?;
+    Ok(Transaction { statements })
+}
+
+fn statement(body: StatementBody) -> Result<Statement, String> {
+    let StatementBody { sql, args } = body;
+    let (args, named) = match args {
+        None => (Vec::new(), Vec::new()),
+        Some(Args::List(list)) => {
+            (list.into_iter().map(value).collect::<Result<_, _>>()?, Vec::new())
+        }
+        Some(Args::Named(named)) => {
+            let pair = |(name, given)| value(given).map(|value| (name, value));
+            (Vec::new(), named.into_iter().map(pair).collect::<Result<_, _>>()?)
+        }
+    };
+    Ok(Statement { sql, args, named })
+}
+
+/// Converts a JSON parameter to an SQL value.
+fn value(given: serde_json::Value) -> Result<Value, String> {
+    use serde_json::Value as Json;
+    Ok(match given {
+        Json::Null => Value::Null,
+        Json::Bool(truth) => Value::Integer(i64::from(truth)),
+        Json::Number(number) => match (number.as_i64(), number.as_f64()) {
+            (Some(integer), _) => Value::Integer(integer),
+            // Converting to a real would lose precision.
+            (None, _) if number.is_u64() => {
+                return Err(format!("{number} is larger than a 64-bit integer; pass it as text"));
+            }
+            (None, Some(real)) => Value::Real(real),
+            (None, None) => return Err(format!("{number} is neither a 64-bit integer nor a real")),
+        },
+        Json::String(text) => Value::Text(text),
+        Json::Object(object) => {
+            let text = object.get("base64").and_then(Json::as_str).filter(|_| object.len() == 1);
+            let text =
+                text.ok_or("an object parameter must be a BLOB of the form {\"base64\": \"...\"}")?;
+            Value::Blob(BASE64.decode(text).map_err(|error| format!("invalid base64: {error}"))?)
+        }
+        Json::Array(_) => return Err("an array is not a valid parameter value".to_owned()),
+    })
+}
+
+fn result(rows: Rows) -> ResultBody {
+    ResultBody {
+        columns: rows.columns.into_iter().map(|column| column.name).collect(),
+        rows: rows
+            .rows
+            .into_iter()
+            .map(|row| row.into_iter().map(value_to_json).collect())
+            .collect(),
+        affected: rows.affected,
+        last_insert_rowid: rows.last_insert_rowid,
+    }
+}
+
+fn value_to_json(value: Value) -> serde_json::Value {
+    match value {
+        Value::Null => serde_json::Value::Null,
+        Value::Integer(integer) => integer.into(),
+        // JSON has no infinity, so use SQLite's text for it.
+        Value::Real(real) if real.is_infinite() => json!(if real > 0.0 { "Inf" } else { "-Inf" }),
+        Value::Real(real) => real.into(),
+        Value::Text(text) => text.into(),
+        Value::Blob(bytes) => json!({ "base64": BASE64.encode(bytes) }),
+    }
+}
+
+/// Like [`backend_error_response`], for an error from the local node.
+pub(crate) fn shard_error_response(app: &App, error: &ShardError) -> Response {
+    backend_error_response(&Backend::Node(app.clone()), &error.clone().into())
+}
+
+/// Builds an error response. Its `outcome` field says whether the request was applied:
+/// `nothing-done`, `done` or `unknown`.
+fn backend_error_response(backend: &Backend, error: &BackendError) -> Response {
+    let (code, outcome) = match error {
+        BackendError::Shard(error) => outcome(error),
+        BackendError::Unauthenticated(_) => (StatusCode::UNAUTHORIZED, "nothing-done"),
+        BackendError::PermissionDenied(_) => (StatusCode::FORBIDDEN, "nothing-done"),
+        BackendError::TimedOut(_) => (StatusCode::SERVICE_UNAVAILABLE, "nothing-done"),
+        BackendError::OutcomeUnknown(_) => (StatusCode::GATEWAY_TIMEOUT, "unknown"),
+    };
+    let message = backend.describe_error(error);
+    let mut body = json!({ "error": message, "outcome": outcome, "kind": kind(error) });
+    if let BackendError::Shard(ShardError::Sql(sql)) = error {
+        body["statement"] = sql.statement.into();
+        body["code"] = sql.code.into();
+    }
+    (code, Json(body)).into_response()
+}
+
+fn outcome(error: &ShardError) -> (StatusCode, &'static str) {
+    match error {
+        ShardError::Sql(e) if e.kind == SqlErrorKind::Timeout => {
+            (StatusCode::GATEWAY_TIMEOUT, "nothing-done")
+        }
+        ShardError::Sql(e) if e.kind == SqlErrorKind::TooLarge => {
+            (StatusCode::PAYLOAD_TOO_LARGE, "nothing-done")
+        }
+        ShardError::Sql(_) => (StatusCode::BAD_REQUEST, "nothing-done"),
+        ShardError::UnknownDatabase { .. } | ShardError::UnknownShard { .. } => {
+            (StatusCode::NOT_FOUND, "nothing-done")
+        }
+        ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. } => {
+            (StatusCode::GONE, "nothing-done")
+        }
+        ShardError::Restoring | ShardError::TransactionLost { .. } => {
+            (StatusCode::CONFLICT, "nothing-done")
+        }
+        ShardError::NotStaged(_) => (StatusCode::BAD_GATEWAY, "nothing-done"),
+        ShardError::Busy => (StatusCode::TOO_MANY_REQUESTS, "nothing-done"),
+        ShardError::NotOwner { .. }
+        | ShardError::OwnerAway { .. }
+        | ShardError::NoQuorum { .. }
+        | ShardError::Unavailable(_)
+        | ShardError::TimedOut => (StatusCode::SERVICE_UNAVAILABLE, "nothing-done"),
+        ShardError::CommittedBelowQuorum { .. } => (StatusCode::GATEWAY_TIMEOUT, "done"),
+        ShardError::OutcomeUnknown => (StatusCode::GATEWAY_TIMEOUT, "unknown"),
+        ShardError::SessionExpired => (StatusCode::GONE, "unknown"),
+        ShardError::AlreadyDone { .. } => (StatusCode::CONFLICT, "done"),
+        ShardError::Superseded => (StatusCode::CONFLICT, "unknown"),
+    }
+}
+
+/// The machine-readable `kind` of an error.
+pub(crate) fn kind(error: &BackendError) -> &'static str {
+    let error = match error {
+        BackendError::Shard(error) => error,
+        BackendError::Unauthenticated(_) => return "not-let-in",
+        BackendError::PermissionDenied(_) => return "denied",
+        BackendError::TimedOut(_) => return "timed-out",
+        BackendError::OutcomeUnknown(_) => return "outcome-unknown",
+    };
+    match error {
+        ShardError::Sql(_) => "sql",
+        ShardError::NotOwner { .. } => "no-owner",
+        ShardError::OwnerAway { .. } => OWNER_AWAY,
+        ShardError::NoQuorum { .. } => "no-quorum",
+        ShardError::CommittedBelowQuorum { .. } => "committed-below-quorum",
+        ShardError::OutcomeUnknown => "outcome-unknown",
+        ShardError::Busy => "busy",
+        ShardError::TimedOut => "timed-out",
+        ShardError::UnknownDatabase { .. } => "unknown-database",
+        ShardError::UnknownShard { .. } => "unknown-shard",
+        ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. } => "stale-token",
+        ShardError::Unavailable(_) => "unavailable",
+        ShardError::Restoring => "restoring",
+        ShardError::NotStaged(_) => "not-staged",
+        ShardError::TransactionLost { .. } => "transaction-lost",
+        ShardError::SessionExpired => "session-expired",
+        ShardError::AlreadyDone { .. } => "already-done",
+        ShardError::Superseded => "superseded",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_keep_their_type_and_blobs_travel_as_base64() {
+        let cases = [
+            (json!(null), Value::Null),
+            (json!(true), Value::Integer(1)),
+            (json!(9_007_199_254_740_993_i64), Value::Integer(9_007_199_254_740_993)),
+            (json!(1.5), Value::Real(1.5)),
+            (json!("é"), Value::Text("é".to_owned())),
+            (json!({ "base64": "AP8=" }), Value::Blob(vec![0, 255])),
+        ];
+        for (text, expected) in cases {
+            let read = value(text.clone()).unwrap();
+            assert_eq!(read, expected);
+            if text != json!(true) {
+                assert_eq!(value_to_json(read), text);
+            }
+        }
+        for wrong in [json!([1]), json!({ "base64": 1 }), json!({ "base64": "?" }), json!({})] {
+            assert!(value(wrong.clone()).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn reals_are_parsed_exactly() {
+        for text in ["216.67000000000002", "0.9452706955539223"] {
+            let sent = format!(r#"{{"sql": "SELECT ?", "args": [{text}]}}"#);
+            let read = transaction(serde_json::from_str(&sent).unwrap()).unwrap();
+            assert_eq!(read.statements[0].args, [Value::Real(text.parse().unwrap())]);
+        }
+    }
+
+    #[test]
+    fn token_round_trips_and_rejects_malformed_text() {
+        let text = format!("{:032x}.7.12.3", u128::MAX - 5);
+        let at = Position { index: Index(12), term: Term(3) };
+        let database = DatabaseId(u128::MAX - 5);
+        assert_eq!(parse_token(&text), Ok(ConsistencyToken { database, log: LogId(7), at }));
+        for wrong in ["", "1.2.3", "1.2.3.4.5", "x.2.3.4", "1.2.-3.4", "1.2.3.99999999999999999999"]
+        {
+            assert!(parse_token(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn body_requires_at_least_one_statement() {
+        let read = |text: &str| transaction(serde_json::from_str(text).unwrap());
+        assert_eq!(read(r#"{"sql": "SELECT 1"}"#).unwrap().statements.len(), 1);
+        let several = r#"{"statements": [{"sql": "a"}, {"sql": "b", "args": {"x": 1}}]}"#;
+        assert_eq!(read(several).unwrap().statements[1].named.len(), 1);
+        assert!(read("{}").is_err());
+        for wrong in ["1", "\"x\"", "true"] {
+            let body = format!(r#"{{"sql": "a", "args": {wrong}}}"#);
+            let error = serde_json::from_str::<SqlBody>(&body).unwrap_err().to_string();
+            assert!(error.contains("expected a list of values"), "{error}");
+        }
+        assert!(serde_json::from_str::<SqlBody>(r#"{"sqll": "SELECT 1"}"#).is_err());
+    }
+}

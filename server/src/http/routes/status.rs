@@ -1,0 +1,94 @@
+//! `GET /status`: the node's view of the cluster, optionally with statistics from all servers.
+//!
+//! | Parameter | Added section |
+//! |---|---|
+//! | `db`, `db=NAME` | `shards`: owners, copies, quorums and write availability |
+//! | `latency=true` | `latency`: replication latency per follower |
+//! | `messages=true` | `messages`: traffic between servers |
+//!
+//! Each parameter makes the node query all servers. Those that do not respond are listed in
+//! `unanswered`.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use quorate_core::{Command, CommandError, Reply};
+use serde::Deserialize;
+
+use crate::api::cluster_stats::{ClusterStats, ClusterStatsBuilder, StatsSections};
+use crate::api::view::StatusView;
+use crate::http::{App, error_response};
+
+/// Timeout for the other servers' statistics.
+const STATS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The query parameters.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct StatusParams {
+    db: Option<String>,
+    latency: bool,
+    messages: bool,
+}
+
+pub(crate) async fn serve(
+    State(app): State<App>,
+    params: Result<Query<StatusParams>, QueryRejection>,
+) -> Response {
+    let params = match params {
+        Ok(Query(params)) => params,
+        Err(rejection) => {
+            let hint = "valid parameters are db=NAME, db=, latency=true and messages=true";
+            let problem = format!("{}; {hint}", rejection.body_text());
+            return error_response(StatusCode::BAD_REQUEST, &problem);
+        }
+    };
+    let database = params.db.map(|name| Some(name).filter(|name| !name.is_empty()));
+    let sections =
+        StatsSections { shards: database, latency: params.latency, messages: params.messages };
+    view(&app, &sections).await.map(Json).into_response()
+}
+
+async fn view(app: &App, sections: &StatsSections) -> Result<StatusView, Response> {
+    if *sections == StatsSections::default() {
+        return app.view().await;
+    }
+    let command = Command::CollectStats { timeout: STATS_TIMEOUT };
+    let servers = match app.handle.command(command).await {
+        Ok(Reply::Stats { servers }) => servers,
+        Ok(Reply::Failed(CommandError::Busy)) => {
+            let busy = "too many concurrent statistics requests; try again shortly";
+            return Err(error_response(StatusCode::SERVICE_UNAVAILABLE, busy));
+        }
+        Ok(_) | Err(_) => {
+            let stopped = "the node has stopped";
+            return Err(error_response(StatusCode::SERVICE_UNAVAILABLE, stopped));
+        }
+    };
+    // Read the local status after the responses, so that it is at least as new.
+    let status = app.status().await?;
+    let mut view = StatusView::new(&status, app.warnings.clone());
+    if let Some(Some(name)) = &sections.shards
+        && !view.databases.contains(name)
+    {
+        let problem =
+            format!("database '{name}' does not exist; run `quorate db list` to see all databases");
+        return Err(error_response(StatusCode::NOT_FOUND, &problem));
+    }
+    view.gathered = match &status.configuration {
+        Some(configuration) => {
+            ClusterStatsBuilder::new(configuration, &status, servers).build(sections)
+        }
+        None => ClusterStats {
+            shards: sections.shards.as_ref().map(|_| Vec::new()),
+            latency: sections.latency.then(Vec::new),
+            messages: sections.messages.then(Vec::new),
+            unanswered: Vec::new(),
+        },
+    };
+    Ok(view)
+}

@@ -1,0 +1,330 @@
+//! `/users`: user and token management for admins.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use quorate_core::Command;
+use quorate_core::configuration::{
+    AccessToken, ConfigCommand, Configuration, User, UserChange, UserRole,
+};
+use quorate_core::wire::BarrierScope;
+use serde::{Deserialize, Serialize};
+
+use super::admin::ChangeResponse;
+use super::barrier;
+use super::databases::not_in_cluster;
+use crate::auth;
+use crate::auth::{Password, Principal, is_expired};
+use crate::http::body::JsonBody;
+use crate::http::{App, error_response};
+
+/// Maximum token lifetime: 100 years.
+pub(crate) const EXPIRES_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+/// The body of `POST /users`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
+pub(crate) enum UserRequest {
+    /// Create a user.
+    Add {
+        /// User name.
+        user: String,
+        /// The user's role.
+        role: UserRole,
+        /// Optional password. Without one, the user needs a token.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        password: Option<Password>,
+    },
+    /// Drop a user and all of the user's tokens.
+    Drop {
+        /// User name.
+        user: String,
+    },
+    /// Change a user's role.
+    SetRole {
+        /// User name.
+        user: String,
+        /// The new role.
+        role: UserRole,
+    },
+    /// Set or remove a user's password.
+    SetPassword {
+        /// User name.
+        user: String,
+        /// The new password; omit it to remove the password.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        password: Option<Password>,
+    },
+    /// Create a token.
+    AddToken {
+        /// User name.
+        user: String,
+        /// Token name. Generated if omitted.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        name: Option<String>,
+        /// Lifetime in seconds. If omitted, the token never expires.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expires_seconds: Option<u64>,
+    },
+    /// Revoke a token on all servers.
+    DropToken {
+        /// User name.
+        user: String,
+        /// Token name.
+        name: String,
+    },
+}
+
+impl UserRequest {
+    fn user(&self) -> &str {
+        match self {
+            Self::Add { user, .. }
+            | Self::Drop { user }
+            | Self::SetRole { user, .. }
+            | Self::SetPassword { user, .. }
+            | Self::AddToken { user, .. }
+            | Self::DropToken { user, .. } => user,
+        }
+    }
+}
+
+/// The response of `POST /users`.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct UserResponse {
+    /// The outcome of the change.
+    #[serde(flatten)]
+    pub(crate) change: ChangeResponse,
+    /// The new token. It cannot be retrieved again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<String>,
+    /// The new token's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) name: Option<String>,
+}
+
+/// A user in the response of `GET /users`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct UserView {
+    /// User name.
+    pub(crate) user: String,
+    /// The user's role.
+    pub(crate) role: UserRole,
+    /// Whether the user has a password.
+    pub(crate) password: bool,
+    /// The user's tokens.
+    pub(crate) tokens: Vec<TokenView>,
+}
+
+/// A token's metadata, without the secret.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct TokenView {
+    /// Token name.
+    pub(crate) name: String,
+    /// Creation time in Unix seconds.
+    pub(crate) made: u64,
+    /// Expiry time in Unix seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) expires: Option<u64>,
+    /// Whether the token has expired.
+    pub(crate) expired: bool,
+}
+
+pub(crate) async fn list(State(app): State<App>) -> Response {
+    let Some(configuration) = app.handle.configuration() else { return not_in_cluster() };
+    let now = SystemTime::now();
+    let views: Vec<UserView> =
+        configuration.users.iter().map(|(name, user)| view(name, user, now)).collect();
+    Json(views).into_response()
+}
+
+fn view(name: &str, user: &User, now: SystemTime) -> UserView {
+    let token = |(name, token): (&String, &AccessToken)| TokenView {
+        name: name.clone(),
+        made: token.created,
+        expires: token.expires,
+        expired: is_expired(token, now),
+    };
+    UserView {
+        user: name.to_owned(),
+        role: user.role,
+        password: user.password.is_some(),
+        tokens: user.tokens.iter().map(token).collect(),
+    }
+}
+
+pub(crate) async fn change(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    JsonBody(request): JsonBody<UserRequest>,
+) -> Response {
+    // `Password` is redacted in `Debug` output.
+    tracing::info!(by = principal.name(), ?request, "user change requested");
+    let Some(configuration) = app.handle.configuration() else { return not_in_cluster() };
+    let user = request.user().to_owned();
+    if let UserRequest::AddToken { name, .. } = &request {
+        let blocking = expired(configuration.users.get(&user), name.as_deref());
+        for token in blocking {
+            let change = UserChange::DropToken { name: token };
+            let command = ConfigCommand::User { name: user.clone(), change };
+            // If this fails, adding the new token reports the conflict.
+            let _ = app.handle.command(Command::Change(command)).await;
+        }
+    }
+    let made = match prepare_change(&app, &configuration, request).await {
+        Ok(made) => made,
+        Err(response) => return response,
+    };
+    let command = ConfigCommand::User { name: user, change: made.change };
+    let change = barrier::commit(&app, Command::Change(command), BarrierScope::Configuration).await;
+    let done = matches!(change, ChangeResponse::Done { .. });
+    let (token, name) = made.token.filter(|_| done).unzip();
+    Json(UserResponse { change, token, name }).into_response()
+}
+
+/// A user change and, for `AddToken`, the new token and its name.
+struct PreparedChange {
+    change: UserChange,
+    token: Option<(String, String)>,
+}
+
+async fn prepare_change(
+    app: &App,
+    configuration: &Configuration,
+    request: UserRequest,
+) -> Result<PreparedChange, Response> {
+    let hash = async |password: Option<Password>| match password {
+        Some(password) => app.access.hash(password).await.map(Some),
+        None => Ok(None),
+    };
+    let change = match request {
+        UserRequest::Add { role, password, .. } => {
+            UserChange::Add { role, password: hash(password).await? }
+        }
+        UserRequest::Drop { .. } => UserChange::Drop,
+        UserRequest::SetRole { role, .. } => UserChange::Role(role),
+        UserRequest::SetPassword { password, .. } => UserChange::Password(hash(password).await?),
+        UserRequest::AddToken { user, name, expires_seconds } => {
+            let name = name.unwrap_or_else(|| free_name(configuration.users.get(&user)));
+            return new_token(name, expires_seconds)
+                .map_err(|(code, why)| error_response(code, &why));
+        }
+        UserRequest::DropToken { name, .. } => UserChange::DropToken { name },
+    };
+    Ok(PreparedChange { change, token: None })
+}
+
+/// Expired tokens that block a new one, because they have its name or the user is at the token
+/// limit.
+fn expired(user: Option<&std::sync::Arc<User>>, name: Option<&str>) -> Vec<String> {
+    let Some(user) = user else { return Vec::new() };
+    let now = now();
+    let is_full = user.tokens.len() >= User::TOKENS_MAX;
+    let blocking =
+        user.tokens.iter().filter(|(_, token)| token.expires.is_some_and(|at| at <= now));
+    let names = blocking
+        .map(|(name, _)| name)
+        .filter(|existing| is_full || Some(existing.as_str()) == name);
+    names.cloned().collect()
+}
+
+/// The current time in Unix seconds.
+fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+/// The first unused name among `token-1`, `token-2`, ….
+fn free_name(user: Option<&std::sync::Arc<User>>) -> String {
+    let taken = |name: &String| user.is_some_and(|user| user.tokens.contains_key(name));
+    let mut names = (1..).map(|number: u32| format!("token-{number}"));
+    names.find(|name| !taken(name)).unwrap_or_default()
+}
+
+fn new_token(
+    name: String,
+    expires_seconds: Option<u64>,
+) -> Result<PreparedChange, (StatusCode, String)> {
+    if expires_seconds.is_some_and(|seconds| seconds == 0 || seconds > EXPIRES_MAX.as_secs()) {
+        let problem = "\"expires_seconds\" must be between 1 and 3153600000 (100 years); omit it for a \
+             token that does not expire";
+        return Err((StatusCode::BAD_REQUEST, problem.to_owned()));
+    }
+    let (token, hash) = auth::generate().map_err(|error| {
+        let problem = format!("the OS random number generator failed: {error}");
+        (StatusCode::INTERNAL_SERVER_ERROR, problem)
+    })?;
+    let created = now();
+    let expires = expires_seconds.map(|seconds| created + seconds);
+    let value = AccessToken { hash, created, expires };
+    let change = UserChange::AddToken { name: name.clone(), token: value };
+    Ok(PreparedChange { change, token: Some((token.to_string(), name)) })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use quorate_core::configuration::TokenHash;
+
+    use super::*;
+
+    #[test]
+    fn request_debug_output_redacts_password() {
+        let text = r#"{"todo": "add", "user": "ada", "role": "admin", "password": "do-not-print"}"#;
+        let request: UserRequest = serde_json::from_str(text).unwrap();
+        assert!(!format!("{request:?}").contains("do-not-print"), "{request:?}");
+        assert!(serde_json::to_string(&request).unwrap().contains("do-not-print"));
+        let wrong = text.replace("admin", "root");
+        let error = serde_json::from_str::<UserRequest>(&wrong).unwrap_err().to_string();
+        assert!(error.contains("reader") && !error.contains("do-not-print"), "{error}");
+    }
+
+    #[test]
+    fn unnamed_token_gets_first_unused_name() {
+        let token = AccessToken { hash: TokenHash([0; 32]), created: 0, expires: None };
+        let tokens = ["token-1", "token-3", "ci"].map(|name| (name.to_owned(), token));
+        let user = User { role: UserRole::Reader, password: None, tokens: tokens.into() };
+        assert_eq!(free_name(Some(&Arc::new(user.clone()))), "token-2");
+        assert_eq!(free_name(None), "token-1");
+        let none = User { tokens: BTreeMap::new(), ..user };
+        assert_eq!(free_name(Some(&Arc::new(none))), "token-1");
+    }
+
+    #[test]
+    fn expired_tokens_are_dropped_when_blocking_a_new_one() {
+        let token = |expires| AccessToken { hash: TokenHash([0; 32]), created: 0, expires };
+        let tokens = [("ci", Some(5)), ("old", Some(6)), ("new", Some(u64::MAX)), ("always", None)];
+        let tokens = tokens.map(|(name, expires)| (name.to_owned(), token(expires)));
+        let mut user = User { role: UserRole::Reader, password: None, tokens: tokens.into() };
+        let blocking = |user: &User, name| expired(Some(&Arc::new(user.clone())), name);
+        assert_eq!(blocking(&user, Some("ci")), ["ci"]);
+        assert!(blocking(&user, Some("new")).is_empty() && blocking(&user, None).is_empty());
+        let more = (0..User::TOKENS_MAX).map(|n| (format!("t{n}"), token(None)));
+        user.tokens.extend(more);
+        assert_eq!(blocking(&user, None), ["ci", "old"]);
+    }
+
+    #[test]
+    fn token_lifetime_is_bounded() {
+        for wrong in [0, EXPIRES_MAX.as_secs() + 1, u64::MAX] {
+            assert!(new_token("t".to_owned(), Some(wrong)).is_err());
+        }
+        let made = new_token("t".to_owned(), Some(60)).unwrap_or_else(|_| panic!());
+        let UserChange::AddToken { token, .. } = made.change else { panic!() };
+        assert_eq!(token.expires, Some(token.created + 60));
+    }
+
+    #[test]
+    fn response_with_token_round_trips() {
+        let change = ChangeResponse::Done { version: 3, pending: Vec::new() };
+        let response =
+            UserResponse { change, token: Some("x".to_owned()), name: Some("t".to_owned()) };
+        let text = serde_json::to_string(&response).unwrap();
+        assert_eq!(text, r#"{"outcome":"done","version":3,"token":"x","name":"t"}"#);
+        let read: UserResponse = serde_json::from_str(&text).unwrap();
+        assert_eq!(read.token.as_deref(), Some("x"));
+    }
+}

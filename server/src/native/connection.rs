@@ -1,0 +1,323 @@
+//! Serves one native-protocol connection: handshake, requests, responses and layout updates.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use quorate_core::client;
+use quorate_core::client::{AccessLevel, DuplicateRequestId, Service, ToClient, ToServer};
+use quorate_core::node::SqlRequest;
+use quorate_io::client::wire;
+use quorate_io::client::wire::{
+    HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
+};
+use quorate_io::runtime::{Handle, SqlResponse, Stopped};
+use thiserror::Error;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::layouts::{LayoutFrames, LayoutReceiver};
+use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
+use crate::http::{App, Peer, Principal, WRITE_TIMEOUT, authenticate_client, client_rights};
+
+#[cfg(test)]
+mod tests;
+
+/// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
+const BACKPRESSURE_BYTES: usize = 1024 * 1024;
+/// Bounds the memory that a slow client can hold. With N times this many bytes unsent, the client
+/// is disconnected once it has read nothing for [`SLOW_CLIENT_TIMEOUT`] / N. At N = [`SLOW_CLIENT_FACTOR_MAX`] it
+/// is disconnected however fast it reads.
+const SLOW_CLIENT_BYTES: usize = 32 * 1024 * 1024;
+const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
+const SLOW_CLIENT_FACTOR_MAX: usize = 8;
+/// A client that sends nothing for this long is disconnected. Clients ping every 500 ms, and part
+/// of a long request counts as activity.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between timeout and authorization checks. Authorization is also checked on every layout
+/// change.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Response to a client that sends HTTP to this port.
+const WRONG_PORT_RESPONSE: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
+    this port serves Quorate's native client protocol; use the HTTP port (usually 2480)\n";
+
+/// The reason a client connection was closed.
+#[derive(Debug, Error)]
+pub(super) enum ConnectionError {
+    #[error("TLS handshake failed: {0}")]
+    Tls(String),
+    #[error("client handshake timed out")]
+    HandshakeTimeout,
+    #[error("client uses an incompatible protocol version")]
+    VersionMismatch,
+    #[error("client connection failed: {0}")]
+    Wire(#[from] WireError),
+    #[error("client protocol violation: {0}")]
+    Protocol(#[from] DuplicateRequestId),
+    #[error("client connection failed: {0}")]
+    Io(#[from] std::io::Error),
+    #[error("client is not reading its responses")]
+    SlowClient,
+    #[error("client idle timeout")]
+    IdleTimeout,
+}
+
+/// Serves a client until it disconnects or the node shuts down.
+pub(super) async fn serve(
+    app: App,
+    stream: impl AsyncRead + AsyncWrite,
+    peer: Peer,
+    layouts: LayoutReceiver,
+    ended: watch::Receiver<bool>,
+) -> Result<(), ConnectionError> {
+    let (reader, writer) = tokio::io::split(stream);
+    let (reader, mut writer) = (std::pin::pin!(reader), std::pin::pin!(writer));
+    let mut incoming = MessageReader::<_, Hello>::new(reader, HELLO_BYTES_MAX);
+    let hello = tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming.next()).await;
+    let hello = match hello.map_err(|_| ConnectionError::HandshakeTimeout)? {
+        None => return Ok(()),
+        Some(Ok(hello)) if hello.magic == MAGIC => hello,
+        Some(Ok(_)) | Some(Err(WireError::Malformed)) => {
+            refuse(&mut writer, "the client uses an incompatible protocol version", true).await?;
+            return Err(ConnectionError::VersionMismatch);
+        }
+        Some(Err(error @ WireError::TooLong)) => {
+            // The length prefix is probably the start of an HTTP request.
+            with_close_timeout(writer.write_all(WRONG_PORT_RESPONSE)).await?;
+            return Err(error.into());
+        }
+        Some(Err(error)) => return Err(error.into()),
+    };
+    let principal = match authenticate_client(&app, peer, hello.token.as_deref()) {
+        Ok(principal) => principal,
+        Err((reason, final_)) => return Ok(refuse(&mut writer, &reason, final_).await?),
+    };
+    let node = match app.handle().status().await {
+        Ok(status) => status.node,
+        Err(Stopped) => return Ok(()),
+    };
+    let incoming = incoming.switch_to::<ToServer>(REQUEST_BYTES_MAX);
+    let mut out = BytesMut::new();
+    wire::frame(&client::greeting(node), &mut out);
+    let counted = app.clone();
+    let _client_guard = counted.client_metrics().track_connection();
+    let now = Instant::now();
+    let (service, sent, last_read) = (Service::default(), LayoutFrames::default(), now);
+    let (needs_flush, last_write, partial_bytes) = (false, now, 0);
+    let conversation = ClientConnection {
+        app,
+        principal,
+        layouts,
+        service,
+        out,
+        needs_flush,
+        sent,
+        last_read,
+        partial_bytes,
+        last_write,
+    };
+    conversation.run(incoming, writer, ended).await
+}
+
+async fn refuse(
+    writer: &mut (impl AsyncWrite + Unpin),
+    reason: &str,
+    permanent: bool,
+) -> std::io::Result<()> {
+    let mut out = BytesMut::new();
+    wire::frame(&ToClient::Refused { reason: reason.to_owned(), permanent }, &mut out);
+    let write = async {
+        writer.write_all(&out).await?;
+        writer.shutdown().await
+    };
+    with_close_timeout(write).await
+}
+
+/// Runs the final write to a client, giving up after a timeout if the client does not read.
+async fn with_close_timeout(
+    write: impl Future<Output = std::io::Result<()>>,
+) -> std::io::Result<()> {
+    tokio::time::timeout(DRAIN_TIMEOUT, write).await.unwrap_or(Ok(()))
+}
+
+struct ClientConnection {
+    app: App,
+    principal: Principal,
+    layouts: LayoutReceiver,
+    service: Service,
+    /// Bytes waiting to be written to the client.
+    out: BytesMut,
+    /// Written bytes may still be buffered in the writer; see [`wire::write`].
+    needs_flush: bool,
+    /// The layout last sent to the client.
+    sent: LayoutFrames,
+    /// When data last arrived from the client.
+    last_read: Instant,
+    /// Bytes of the next message that had arrived at the last check.
+    partial_bytes: usize,
+    /// When a write last made progress, or there was nothing to write.
+    last_write: Instant,
+}
+
+impl ClientConnection {
+    async fn run<R: AsyncRead + Unpin>(
+        mut self,
+        mut incoming: MessageReader<R, ToServer>,
+        mut writer: impl AsyncWrite + Unpin,
+        mut ended: watch::Receiver<bool>,
+    ) -> Result<(), ConnectionError> {
+        let mut in_flight = FuturesUnordered::new();
+        let mut check = tokio::time::interval(CHECK_INTERVAL);
+        let mut close_deadline = None;
+        loop {
+            // Send the layout only when the buffer is empty, so a slow client skips to the latest.
+            if self.out.is_empty() {
+                if !self.needs_flush {
+                    self.last_write = Instant::now();
+                }
+                let newest = self.layouts.borrow_and_update().clone();
+                if newest != self.sent {
+                    if !self.reauthorize(&mut writer).await? {
+                        return Ok(());
+                    }
+                    if newest.layout != self.sent.layout {
+                        self.out.extend_from_slice(&newest.layout);
+                    }
+                    if newest.copies != self.sent.copies {
+                        self.out.extend_from_slice(&newest.copies);
+                    }
+                    self.sent = newest;
+                }
+            }
+            if close_deadline.is_some() && self.out.is_empty() && in_flight.is_empty() {
+                return Ok(with_close_timeout(writer.shutdown()).await?);
+            }
+            tokio::select! {
+                written = wire::write(&mut writer, &mut self.out, &mut self.needs_flush),
+                    if self.needs_flush || !self.out.is_empty() =>
+                {
+                    if written? > 0 {
+                        self.last_write = Instant::now();
+                    }
+                }
+                Some((id, answer)) = in_flight.next(), if !in_flight.is_empty() => {
+                    let Ok(SqlResponse { reply, shard }) = answer else { return Ok(()) };
+                    if let Some(message) = self.service.on_reply(id, reply, shard) {
+                        if self.out.is_empty() && !self.needs_flush {
+                            self.last_write = Instant::now();
+                        }
+                        wire::frame(&message, &mut self.out);
+                    }
+                    if self.is_far_behind() {
+                        return Err(ConnectionError::SlowClient);
+                    }
+                }
+                message = incoming.next(),
+                    if close_deadline.is_none() && self.accepts_requests() =>
+                {
+                    let Some(message) = message else { return Ok(()) };
+                    self.last_read = Instant::now();
+                    if let Some((id, request)) = self.handle_message(message?)? {
+                        let handle = self.app.handle().clone();
+                        in_flight.push(run_sql(handle, id, request));
+                    }
+                }
+                changed = self.layouts.changed(), if self.out.is_empty() && close_deadline.is_none() => {
+                    // The sender is dropped when the node stops.
+                    if changed.is_err() {
+                        close_deadline = Some(Instant::now() + DRAIN_TIMEOUT);
+                    }
+                }
+                _ = check.tick() => {
+                    self.check_timeouts(incoming.buffered_bytes())?;
+                    if !self.reauthorize(&mut writer).await? {
+                        return Ok(());
+                    }
+                }
+                () = wait_for_shutdown(&mut ended), if close_deadline.is_none() => {
+                    close_deadline = Some(Instant::now() + DRAIN_TIMEOUT);
+                }
+                () = tokio::time::sleep_until(close_deadline.unwrap_or(self.last_read)), if close_deadline.is_some() => {
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    fn handle_message(
+        &mut self,
+        message: ToServer,
+    ) -> Result<Option<(u64, SqlRequest)>, DuplicateRequestId> {
+        let rights = client_rights(&self.app, &self.principal).unwrap_or(AccessLevel::Observe);
+        match self.service.on_message(message, rights)? {
+            client::ServiceAction::Execute(id, request) => {
+                self.app.client_metrics().count_request();
+                Ok(Some((id, request)))
+            }
+            client::ServiceAction::Send(message) => {
+                wire::frame(&message, &mut self.out);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Whether to read more requests. False while too many bytes are unsent.
+    fn accepts_requests(&self) -> bool {
+        self.out.len() <= BACKPRESSURE_BYTES
+    }
+
+    /// Whether the client is so far behind that it must be disconnected; see [`SLOW_CLIENT_BYTES`].
+    fn is_far_behind(&self) -> bool {
+        let waits = self.out.len() / SLOW_CLIENT_BYTES;
+        let timeout = SLOW_CLIENT_TIMEOUT.checked_div(u32::try_from(waits).unwrap_or(u32::MAX));
+        waits >= SLOW_CLIENT_FACTOR_MAX
+            || timeout.is_some_and(|max| self.last_write.elapsed() >= max)
+    }
+
+    /// Enforces the write and idle timeouts. `partial_bytes` is the number of bytes received of the next
+    /// message.
+    fn check_timeouts(&mut self, partial_bytes: usize) -> Result<(), ConnectionError> {
+        let has_unsent = self.needs_flush || !self.out.is_empty();
+        if has_unsent && self.last_write.elapsed() >= WRITE_TIMEOUT {
+            return Err(ConnectionError::SlowClient);
+        }
+        let more = std::mem::replace(&mut self.partial_bytes, partial_bytes) != partial_bytes
+            && partial_bytes > 0;
+        if more || !self.accepts_requests() {
+            self.last_read = Instant::now();
+        }
+        if self.last_read.elapsed() >= IDLE_TIMEOUT {
+            return Err(ConnectionError::IdleTimeout);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the client is still authorized, and notifies it if not. Its token may have
+    /// been revoked or have expired.
+    async fn reauthorize(&self, writer: &mut (impl AsyncWrite + Unpin)) -> std::io::Result<bool> {
+        if client_rights(&self.app, &self.principal).is_some() {
+            return Ok(true);
+        }
+        let reason = "this connection's user or token is no longer valid";
+        if self.out.is_empty() {
+            refuse(writer, reason, true).await?;
+        }
+        Ok(false)
+    }
+}
+
+async fn wait_for_shutdown(ended: &mut watch::Receiver<bool>) {
+    let _ = ended.wait_for(|ended| *ended).await;
+}
+
+async fn run_sql(
+    handle: Handle,
+    id: u64,
+    request: SqlRequest,
+) -> (u64, Result<SqlResponse, Stopped>) {
+    (id, handle.sql(request).await)
+}

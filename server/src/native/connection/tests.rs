@@ -1,0 +1,126 @@
+//! Tests of a client connection's flushing, timeouts and slow-client limits.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use quorate_io::runtime::channel;
+use tokio::io::DuplexStream;
+
+use super::*;
+
+/// Buffers writes until they are flushed, as TLS does when the socket is full.
+struct BufferedWriter {
+    inner: DuplexStream,
+    buffer: BytesMut,
+}
+
+impl AsyncWrite for BufferedWriter {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
+        self.buffer.extend_from_slice(buf);
+        Poll::Ready(Ok(buf.len()))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        let Self { inner, buffer } = &mut *self;
+        while !buffer.is_empty() {
+            let written = ready!(Pin::new(&mut *inner).poll_write(cx, buffer))?;
+            let _ = buffer.split_to(written);
+        }
+        Pin::new(inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        ready!(self.as_mut().poll_flush(cx))?;
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
+/// A connection, and the values that must outlive it.
+fn connection() -> (ClientConnection, impl Sized) {
+    let (handle, inbox) = channel();
+    let dir = tempfile::tempdir().unwrap();
+    let admin = crate::auth::admin_token::AdminToken::load_or_generate(dir.path()).unwrap();
+    let app = App::new(handle, admin, Vec::new(), Default::default(), None).unwrap();
+    let peer = Peer::new(([127, 0, 0, 1], 1).into(), None);
+    let Ok(principal) = authenticate_client(&app, peer, None) else {
+        panic!("a local client is admitted")
+    };
+    let (sender, layouts) = watch::channel(LayoutFrames::default());
+    let now = Instant::now();
+    let connection = ClientConnection {
+        app,
+        principal,
+        layouts,
+        service: Service::default(),
+        out: BytesMut::new(),
+        needs_flush: false,
+        sent: LayoutFrames::default(),
+        last_read: now,
+        partial_bytes: 0,
+        last_write: now,
+    };
+    (connection, (inbox, dir, sender))
+}
+
+#[tokio::test]
+async fn response_is_flushed_completely() {
+    let (connection, _guards) = connection();
+    let (_end, ended) = watch::channel(false);
+    let (server_end, mut requests) = tokio::io::duplex(1024);
+    // The pipe is smaller than one response.
+    let (inner, client_end) = tokio::io::duplex(1);
+    let incoming = MessageReader::<_, ToServer>::new(server_end, REQUEST_BYTES_MAX);
+    let writer = BufferedWriter { inner, buffer: BytesMut::new() };
+    tokio::spawn(async move { connection.run(incoming, writer, ended).await });
+    let mut request = BytesMut::new();
+    wire::frame(&ToServer::Ping(5), &mut request);
+    requests.write_all(&request).await.unwrap();
+    let mut responses = MessageReader::<_, ToClient>::new(client_end, 1024);
+    let response = tokio::time::timeout(Duration::from_secs(10), responses.next()).await;
+    assert_eq!(response.expect("the whole response arrives").unwrap().unwrap(), ToClient::Pong(5));
+}
+
+#[tokio::test]
+async fn idle_timeout_allows_partial_requests_and_backpressure() {
+    let (mut connection, _guards) = connection();
+    let long_ago = Instant::now()
+        .checked_sub(IDLE_TIMEOUT)
+        .expect("the monotonic clock is far enough from zero");
+    let mut check = |part, out, taken| {
+        connection.out.resize(out, 0);
+        (connection.last_read, connection.last_write) = (long_ago, taken);
+        connection.check_timeouts(part)
+    };
+    let now = Instant::now();
+    assert!(matches!(check(0, 0, now), Err(ConnectionError::IdleTimeout)));
+    assert!(check(1000, 0, now).is_ok());
+    assert!(check(2000, 0, now).is_ok());
+    assert!(
+        matches!(check(2000, 0, now), Err(ConnectionError::IdleTimeout)),
+        "the partial request has stalled"
+    );
+    assert!(check(2000, BACKPRESSURE_BYTES + 1, now).is_ok());
+    let unread = check(2000, BACKPRESSURE_BYTES + 1, long_ago);
+    assert!(matches!(unread, Err(ConnectionError::SlowClient)), "the client is not reading");
+}
+
+#[tokio::test]
+async fn slow_client_is_disconnected_only_when_stalled_or_far_behind() {
+    let (mut connection, _guards) = connection();
+    let mut with = |out, taken| {
+        connection.out.resize(out, 0);
+        connection.last_write = taken;
+        connection.is_far_behind()
+    };
+    let now = Instant::now();
+    let earlier =
+        now.checked_sub(SLOW_CLIENT_TIMEOUT).expect("the monotonic clock is far enough from zero");
+    assert!(!with(SLOW_CLIENT_BYTES * 2, now));
+    assert!(with(SLOW_CLIENT_BYTES * 2, earlier));
+    assert!(!with(SLOW_CLIENT_BYTES / 2, earlier), "the backlog is below the limit");
+    assert!(with(SLOW_CLIENT_BYTES * SLOW_CLIENT_FACTOR_MAX, now));
+}

@@ -1,0 +1,119 @@
+//! `node.json`, through which local commands find the node running on a data directory.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io};
+
+use quorate_io::log_store;
+use serde::{Deserialize, Serialize};
+
+/// The process ID and addresses that a running node publishes in its data directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct NodeInfo {
+    /// Process ID.
+    pub(crate) pid: u32,
+    /// Node-to-node listen address.
+    pub(crate) address: SocketAddr,
+    /// HTTP listen address.
+    pub(crate) http: Option<SocketAddr>,
+    /// Native-protocol listen address.
+    #[serde(default)]
+    pub(crate) client: Option<SocketAddr>,
+    /// Whether the HTTP and client ports use TLS.
+    #[serde(default)]
+    pub(crate) tls: bool,
+}
+
+/// The path of `node.json` in `data`.
+pub(crate) fn path(data: &Path) -> PathBuf {
+    data.join("node.json")
+}
+
+/// Atomically replaces `file` by writing `file.new` and renaming it.
+///
+/// # Errors
+/// Any I/O error.
+pub(crate) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
+    let mut temporary = file.as_os_str().to_owned();
+    temporary.push(".new");
+    fs::write(&temporary, content)?;
+    fs::rename(temporary, file)
+}
+
+/// This process's `node.json`. It is removed at most once, because after the directory lock is
+/// released the file may belong to the next node, which in a container can even have the same PID.
+#[derive(Debug)]
+pub(crate) struct NodeInfoFile {
+    data: PathBuf,
+    written: AtomicBool,
+}
+
+impl NodeInfoFile {
+    /// Creates the handle without writing the file.
+    pub(crate) fn new(data: &Path) -> Self {
+        Self { data: data.to_owned(), written: AtomicBool::new(false) }
+    }
+
+    /// Writes the file atomically.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    pub(crate) fn write(&self, presence: &NodeInfo) -> io::Result<()> {
+        replace(&path(&self.data), &serde_json::to_vec_pretty(presence)?)?;
+        self.written.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Removes the file if this process wrote it. Must be called before the directory lock is
+    /// released.
+    pub(crate) fn remove(&self) {
+        if self.written.swap(false, Ordering::Relaxed) {
+            // Readers detect a stale file through the directory lock.
+            let _ = fs::remove_file(path(&self.data));
+        }
+    }
+}
+
+impl NodeInfo {
+    /// Reads the file, or returns `NotNeeded` if it does not exist.
+    ///
+    /// # Errors
+    /// An I/O error or invalid JSON.
+    pub(crate) fn read(data: &Path) -> io::Result<Option<Self>> {
+        match fs::read(path(data)) {
+            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether this process still holds the lock on `data`. Checking that the PID exists is not
+    /// enough: the PID and the port may have been reused by a process that would then receive the
+    /// admin token.
+    pub(crate) fn is_running(&self, data: &Path) -> bool {
+        log_store::lock_holder(data).is_ok_and(|holder| holder == Some(self.pid))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_io::log_store::DataDir;
+
+    use super::*;
+
+    #[test]
+    fn liveness_follows_directory_lock_not_pid() {
+        let data = tempfile::tempdir().unwrap();
+        let address = "127.0.0.1:1".parse().unwrap();
+        let pid = std::process::id();
+        let presence = NodeInfo { pid, address, http: None, client: None, tls: false };
+        assert!(!presence.is_running(data.path()), "the directory was never locked");
+        let lock = DataDir::lock(data.path()).unwrap();
+        assert!(presence.is_running(data.path()));
+        let earlier = NodeInfo { pid: pid + 1, ..presence.clone() };
+        assert!(!earlier.is_running(data.path()), "the file is from a previous process");
+        drop(lock);
+        assert!(!presence.is_running(data.path()), "the lock is released although the PID exists");
+    }
+}

@@ -1,0 +1,69 @@
+//! Terminal helpers: confirmation prompts, output escaping and progress bars.
+
+use std::io;
+use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::path::Path;
+
+use indicatif::ProgressStyle;
+use tokio::runtime::Runtime;
+
+use crate::exit::Failure;
+
+/// Asks for confirmation. `hint` is the advice given if standard input is not a terminal.
+///
+/// # Errors
+/// [`Failure::Usage`] without a terminal, [`Failure::Refused`] unless the answer is yes.
+pub(crate) fn confirm(question: &str, hint: &str) -> Result<(), Failure> {
+    if !io::stdin().is_terminal() {
+        return Err(Failure::Usage(format!("nothing was changed: {hint}")));
+    }
+    print!("{question} [y/N] ");
+    // I/O errors leave the answer empty, which counts as no.
+    let _ = io::stdout().flush();
+    let mut answer = String::new();
+    let _ = io::stdin().lock().read_line(&mut answer);
+    match answer.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::Refused("nothing was changed".to_owned())),
+    }
+}
+
+/// Escapes control characters other than newline and tab.
+pub(crate) fn printable(text: &str) -> String {
+    let shown = |c: char| -> String {
+        match c {
+            '\n' | '\t' => c.to_string(),
+            c if c.is_control() => c.escape_default().to_string(),
+            c => c.to_string(),
+        }
+    };
+    text.chars().map(shown).collect()
+}
+
+/// A path as one shell word, for commands that are printed to be copied.
+pub(crate) fn shell_quote(path: &Path) -> String {
+    let path = path.display().to_string();
+    let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+    if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
+}
+
+/// Whether both standard input and standard output are terminals.
+pub(crate) fn is_interactive() -> bool {
+    io::stdin().is_terminal() && io::stdout().is_terminal()
+}
+
+/// Builds a runtime with one worker thread, so that a client keeps running while the command waits
+/// for input.
+///
+/// # Errors
+/// [`Failure::Refused`] if the runtime cannot be started.
+pub(crate) fn runtime() -> Result<Runtime, Failure> {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    runtime.map_err(|error| Failure::Refused(format!("cannot start the runtime: {error}")))
+}
+
+/// A progress bar style from a template.
+pub(crate) fn progress_style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
+}

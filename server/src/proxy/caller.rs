@@ -1,0 +1,356 @@
+//! Runs the requests of one proxy client on the cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use quorate_core::NodeId;
+use quorate_core::client::Layout;
+use quorate_core::engine::{SqlError, SqlErrorKind, Statement, Transaction};
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
+use quorate_io::client::{
+    Client, ClientResponse, ClusterView, Error, ReadConsistency, RequestKind,
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::Proxy;
+use super::pool::TokenKey;
+use crate::auth::AuthRejection;
+use crate::http::backend::{BackendError, BackendResponse};
+
+/// Delay between attempts to resolve the servers' host names.
+const RESOLVE_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Timeout for checking whether a database that is missing from the layout exists.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A client of the proxy, identified by a token that the cluster validates.
+#[derive(Clone)]
+pub(crate) struct ProxyCaller {
+    proxy: Proxy,
+    token_key: TokenKey,
+    token: Option<Arc<str>>,
+}
+
+impl ProxyCaller {
+    pub(super) fn new(proxy: Proxy, token: Option<Arc<str>>) -> Self {
+        Self { proxy, token_key: TokenKey::of(token.as_deref()), token }
+    }
+
+    pub(crate) fn token_key(&self) -> TokenKey {
+        self.token_key
+    }
+
+    /// The proxy's ID, as used in batons.
+    pub(crate) fn proxy(&self) -> NodeId {
+        self.proxy.id
+    }
+
+    /// The server's name, or its short ID if the name is unknown.
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        if node == self.proxy.id {
+            return "this proxy".to_owned();
+        }
+        match self.proxy.pool.existing(self.token_key) {
+            Some(client) => client.layout().name_of(node),
+            None => node.short(),
+        }
+    }
+
+    /// Runs a request within its timeout. A write is applied exactly once, even if it has to be
+    /// resent.
+    pub(crate) async fn sql(&self, request: SqlRequest) -> BackendResponse {
+        let writes = !matches!(request.kind, SqlKind::Read(_));
+        let steps = matches!(request.kind, SqlKind::Step(_));
+        let (result, shard) = match self.run(request).await {
+            Ok(ClientResponse { transaction: Some(transaction), shard, .. }) => {
+                (Ok(Reply::Began { transaction }), shard)
+            }
+            Ok(ClientResponse { rows, shard, .. }) if steps => {
+                (Ok(Reply::Stepped { rows, error: None }), shard)
+            }
+            Ok(ClientResponse { position, shard, rows, .. }) => {
+                (Ok(Reply::Done { at: position, rows }), shard)
+            }
+            Err(error) => match self.to_backend_error(error, writes) {
+                BackendError::Shard(ShardError::Sql(error)) if steps => {
+                    (Ok(Reply::Stepped { rows: Vec::new(), error: Some(error) }), None)
+                }
+                backend_error => (Err(backend_error), None),
+            },
+        };
+        BackendResponse { result, shard }
+    }
+
+    async fn run(&self, request: SqlRequest) -> Result<ClientResponse, Error> {
+        let SqlRequest { database, shard, transaction, kind, timeout } = request;
+        let deadline = Instant::now() + timeout;
+        let kind =
+            client_kind(kind, self.proxy.pool.default_consistency()).map_err(Error::Shard)?;
+        let client = self.client(deadline).await?.database(&database);
+        let client = shard.map_or(client.clone(), |shard| client.shard(&shard));
+        let left = deadline.saturating_duration_since(Instant::now());
+        client.timeout(left).run(transaction.statements, kind).await
+    }
+
+    /// Returns the cluster client for this token. It may not be connected yet.
+    async fn client(&self, deadline: Instant) -> Result<Client, Error> {
+        let mut last_error = "still resolving the servers' host names".to_owned();
+        loop {
+            let client = self.proxy.pool.client(self.token_key, self.token.as_deref());
+            match timeout_at(deadline, client).await {
+                Ok(Ok(client)) => return Ok(client),
+                Ok(Err(error)) => last_error = error.to_string(),
+                Err(_) => return Err(Error::TimedOut { last_error }),
+            }
+            let again = Instant::now() + RESOLVE_RETRY_DELAY;
+            if again >= deadline {
+                tokio::time::sleep_until(deadline).await;
+                return Err(Error::TimedOut { last_error });
+            }
+            tokio::time::sleep_until(again).await;
+        }
+    }
+
+    fn to_backend_error(&self, error: Error, writes: bool) -> BackendError {
+        match error {
+            Error::Sql(error) => ShardError::Sql(error).into(),
+            Error::Shard(error) => error.into(),
+            Error::Busy => ShardError::Busy.into(),
+            Error::TooLarge { .. } => ShardError::Sql(SqlError {
+                kind: SqlErrorKind::TooLarge,
+                code: 0,
+                message: error.to_string(),
+                statement: 0,
+            })
+            .into(),
+            Error::TimedOut { last_error } => {
+                BackendError::TimedOut(self.with_seed_servers(last_error))
+            }
+            Error::OutcomeUnknown { last_error } => {
+                BackendError::OutcomeUnknown(self.with_seed_servers(last_error))
+            }
+            Error::Refused(reason) => BackendError::Unauthenticated(reason),
+            Error::PermissionDenied(reason) if self.token_key.is_anonymous() => {
+                BackendError::Unauthenticated(format!(
+                    "{reason}, sent as `Authorization: Bearer TOKEN`"
+                ))
+            }
+            Error::PermissionDenied(reason) => BackendError::PermissionDenied(reason),
+            Error::Closed | Error::Column(_) | Error::NotOneRow(_) if writes => {
+                BackendError::OutcomeUnknown(error.to_string())
+            }
+            Error::Closed | Error::Column(_) | Error::NotOneRow(_) => {
+                BackendError::TimedOut(error.to_string())
+            }
+        }
+    }
+
+    /// Appends the seed servers to the error `last` if no server is connected.
+    fn with_seed_servers(&self, last: String) -> String {
+        let client = self.proxy.pool.existing(self.token_key);
+        match client.is_some_and(|client| client.watch().borrow().current_server.is_some()) {
+            true => last,
+            false => format!("{last}; the servers of --to are {}", self.proxy.pool.servers()),
+        }
+    }
+
+    /// Waits until the cluster has accepted this token, and returns the layout.
+    ///
+    /// # Errors
+    /// The token was rejected, or no server was reachable within `timeout`.
+    pub(crate) async fn authenticate(
+        &self,
+        timeout: Duration,
+    ) -> Result<Arc<Layout>, AuthRejection> {
+        let deadline = Instant::now() + timeout;
+        let client = match self.client(deadline).await {
+            Ok(client) => client,
+            Err(error) => return Err(to_rejection(&self.to_backend_error(error, false))),
+        };
+        let mut view = client.watch();
+        let known =
+            |view: &ClusterView| view.rejection_reason.is_some() || view.layout.cluster.is_some();
+        if let Ok(Ok(view)) = timeout_at(deadline, view.wait_for(known)).await {
+            return match &view.rejection_reason {
+                Some(reason) => Err(to_rejection(&BackendError::Unauthenticated(reason.clone()))),
+                None => Ok(Arc::clone(&view.layout)),
+            };
+        }
+        let problems = client.view().connection_errors();
+        let last = format!("no server is reachable; {problems}");
+        Err(to_rejection(&BackendError::TimedOut(self.with_seed_servers(last))))
+    }
+
+    /// Waits until `deadline` for a connection to a server. Returns the reason if there is none.
+    pub(super) async fn disconnected_reason(&self, deadline: Instant) -> Option<String> {
+        let client = self.client(deadline).await.ok()?;
+        let mut view = client.watch();
+        let connected =
+            timeout_at(deadline, view.wait_for(|view| view.current_server.is_some())).await;
+        (!matches!(connected, Ok(Ok(_)))).then(|| {
+            self.with_seed_servers(format!(
+                "no server is reachable; {}",
+                client.view().connection_errors()
+            ))
+        })
+    }
+
+    /// Returns the cluster client once the cluster has accepted this token.
+    ///
+    /// # Errors
+    /// See [`ProxyCaller::authenticate`].
+    pub(super) async fn authenticated_client(
+        &self,
+        timeout: Duration,
+    ) -> Result<Client, AuthRejection> {
+        self.authenticate(timeout).await?;
+        let client = self.client(Instant::now() + timeout).await;
+        client.map_err(|error| to_rejection(&self.to_backend_error(error, false)))
+    }
+
+    /// Asks the cluster whether `database` exists.
+    ///
+    /// # Errors
+    /// The token was rejected, or no server responded.
+    pub(crate) async fn database_exists(&self, database: &str) -> Result<bool, AuthRejection> {
+        let request = SqlRequest {
+            database: database.to_owned(),
+            shard: None,
+            transaction: Transaction { statements: vec![Statement::new("SELECT 1")] },
+            kind: SqlKind::Read(Consistency::Local),
+            timeout: LOOKUP_TIMEOUT,
+        };
+        match self.sql(request).await.result {
+            Err(BackendError::Shard(ShardError::UnknownDatabase { .. })) => Ok(false),
+            Err(error @ (BackendError::Unauthenticated(_) | BackendError::TimedOut(_))) => {
+                Err(to_rejection(&error))
+            }
+            // Any other error means that it exists. The real request will report that error.
+            _ => Ok(true),
+        }
+    }
+}
+
+/// Converts a request kind to the client library's. `reading` is the default read consistency.
+fn client_kind(kind: SqlKind, reading: ReadConsistency) -> Result<RequestKind, ShardError> {
+    Ok(match kind {
+        SqlKind::Write => RequestKind::Write,
+        SqlKind::Read(Consistency::Local) => RequestKind::Read(ReadConsistency::Local),
+        SqlKind::Read(Consistency::Linearizable) => {
+            RequestKind::Read(ReadConsistency::Linearizable)
+        }
+        SqlKind::Read(Consistency::AsConfigured) => RequestKind::Read(reading),
+        SqlKind::Read(Consistency::Since(token)) => {
+            RequestKind::Read(ReadConsistency::Since(token))
+        }
+        SqlKind::Begin => RequestKind::Begin,
+        SqlKind::Step(id) => RequestKind::Step(id),
+        // The client library adds its own idempotency key.
+        SqlKind::Finish(id, None) => RequestKind::Finish(id),
+        SqlKind::Rollback(id) => RequestKind::Abandon(id),
+        SqlKind::Read(Consistency::AtLeast(_) | Consistency::LinearizableAtLeast(_))
+        | SqlKind::Finish(_, Some(_))
+        | SqlKind::IdempotentWrite(_)
+        | SqlKind::OpenSession
+        | SqlKind::Compare
+        | SqlKind::Restore(_) => {
+            return Err(ShardError::Unavailable("the proxy forwards only SQL requests".to_owned()));
+        }
+    })
+}
+
+fn to_rejection(error: &BackendError) -> AuthRejection {
+    let status = match error {
+        BackendError::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
+        BackendError::PermissionDenied(_) => StatusCode::FORBIDDEN,
+        BackendError::Shard(_) | BackendError::TimedOut(_) | BackendError::OutcomeUnknown(_) => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
+    };
+    AuthRejection::new(status, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::engine::Position;
+    use quorate_core::shard::ConsistencyToken;
+    use quorate_core::{DatabaseId, LogId};
+    use quorate_io::client::Options;
+    use tokio::sync::watch;
+
+    use super::*;
+
+    fn caller(token: Option<&str>) -> ProxyCaller {
+        let options = Options::new(vec![("a.invalid".to_owned(), 7), ("127.0.0.1".to_owned(), 1)]);
+        let proxy = Proxy::new(options, None, watch::channel(false).1).unwrap();
+        ProxyCaller::new(proxy, token.map(Into::into))
+    }
+
+    #[test]
+    fn read_consistency_is_passed_to_client() {
+        let token =
+            ConsistencyToken { database: DatabaseId(7), log: LogId(3), at: Position::default() };
+        for (given, expected) in [
+            (Consistency::AsConfigured, ReadConsistency::Session),
+            (Consistency::Local, ReadConsistency::Local),
+            (Consistency::Linearizable, ReadConsistency::Linearizable),
+            (Consistency::Since(token), ReadConsistency::Since(token)),
+        ] {
+            assert_eq!(
+                client_kind(SqlKind::Read(given), ReadConsistency::Session),
+                Ok(RequestKind::Read(expected))
+            );
+        }
+        let configured = SqlKind::Read(Consistency::AsConfigured);
+        assert_eq!(
+            client_kind(configured, ReadConsistency::Local),
+            Ok(RequestKind::Read(ReadConsistency::Local))
+        );
+        assert_eq!(client_kind(SqlKind::Write, ReadConsistency::Local), Ok(RequestKind::Write));
+        assert!(client_kind(SqlKind::Compare, ReadConsistency::Session).is_err());
+    }
+
+    #[test]
+    fn errors_preserve_outcome_and_list_seed_servers() {
+        let (named, anonymous) = (caller(Some("token")), caller(None));
+        let denied = || Error::PermissionDenied("it writes".to_owned());
+        assert!(matches!(
+            named.to_backend_error(denied(), true),
+            BackendError::PermissionDenied(_)
+        ));
+        assert!(matches!(
+            anonymous.to_backend_error(denied(), true),
+            BackendError::Unauthenticated(_)
+        ));
+        let late = || Error::TimedOut { last_error: "no server is reachable".to_owned() };
+        let message = named.to_backend_error(late(), true).to_string();
+        assert!(message.contains("a.invalid:7, 127.0.0.1:1"), "{message}");
+        let unknown = Error::OutcomeUnknown { last_error: "no server has answered".to_owned() };
+        assert!(matches!(named.to_backend_error(unknown, true), BackendError::OutcomeUnknown(_)));
+        // The write may have been sent before the client shut down.
+        assert!(matches!(
+            named.to_backend_error(Error::Closed, true),
+            BackendError::OutcomeUnknown(_)
+        ));
+        assert!(matches!(named.to_backend_error(Error::Closed, false), BackendError::TimedOut(_)));
+        let large = named.to_backend_error(Error::TooLarge { bytes: 9, max: 5 }, true);
+        assert!(matches!(large, BackendError::Shard(ShardError::Sql(_))), "{large:?}");
+    }
+
+    #[tokio::test]
+    async fn request_without_server_times_out_unapplied() {
+        let request = SqlRequest {
+            database: "demo".to_owned(),
+            shard: None,
+            transaction: Transaction { statements: vec![Statement::new("DELETE FROM t")] },
+            kind: SqlKind::Write,
+            timeout: Duration::from_millis(300),
+        };
+        let began = Instant::now();
+        let answer = caller(Some("token")).sql(request).await;
+        let took = began.elapsed();
+        assert!(matches!(answer.result, Err(BackendError::TimedOut(_))), "{:?}", answer.result);
+        assert!(took >= Duration::from_millis(300) && took < Duration::from_secs(3), "{took:?}");
+    }
+}

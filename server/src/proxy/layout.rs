@@ -1,0 +1,147 @@
+//! The proxy's `/layout` and `/events` routes.
+//!
+//! They use the same JSON keys as a node's, but omit the fields that native clients do not receive.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Json};
+use futures_util::stream;
+use quorate_core::client::Layout;
+use quorate_core::configuration::ServerStatus;
+use quorate_io::client::{Client, ClusterView};
+use serde::Serialize;
+use tokio::sync::{OwnedSemaphorePermit, watch};
+
+use super::{Proxy, ProxyCaller};
+use crate::api::view::{LayoutCopy, LayoutShard};
+use crate::http::{EVENTS_MAX, HANDLER_TIMEOUT, error_response};
+
+/// Keep-alive interval, so that both ends detect a dead connection.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+
+/// The layout as the proxy serves it.
+#[derive(Debug, Serialize)]
+struct ProxyLayoutView {
+    cluster: Option<String>,
+    version: u64,
+    servers: Vec<ProxyServerView>,
+    databases: Vec<String>,
+    shards: Vec<LayoutShard>,
+}
+
+#[derive(Debug, Serialize)]
+struct ProxyServerView {
+    id: String,
+    name: String,
+    status: ServerStatus,
+    client: Option<std::net::SocketAddr>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    data_centers: Vec<String>,
+}
+
+impl ProxyLayoutView {
+    fn of(layout: &Layout) -> Self {
+        let server = |server: &quorate_core::client::LayoutServer| ProxyServerView {
+            id: server.node.to_string(),
+            name: server.name.clone(),
+            status: if server.is_online { ServerStatus::Online } else { ServerStatus::Away },
+            client: server.address,
+            data_centers: server.data_centers.clone(),
+        };
+        let shard = |shard: &quorate_core::client::LayoutShard| LayoutShard {
+            database: shard.database.clone(),
+            shard: shard.name.clone(),
+            owner: shard.owner.map(|owner| layout.name_of(owner)),
+            term: shard.term.0,
+            copies: shard
+                .copies
+                .iter()
+                .map(|(node, status)| LayoutCopy {
+                    server: layout.name_of(*node),
+                    status: status.to_string(),
+                })
+                .collect(),
+        };
+        let mut databases: Vec<String> =
+            layout.shards.iter().map(|shard| shard.database.clone()).collect();
+        databases.dedup();
+        Self {
+            cluster: layout.cluster.map(|cluster| cluster.to_string()),
+            version: layout.version.0,
+            servers: layout.servers.iter().map(server).collect(),
+            databases,
+            shards: layout.shards.iter().map(shard).collect(),
+        }
+    }
+}
+
+pub(super) async fn show(Extension(caller): Extension<ProxyCaller>) -> Response {
+    match caller.authenticate(HANDLER_TIMEOUT).await {
+        Ok(layout) => Json(ProxyLayoutView::of(&layout)).into_response(),
+        Err(rejection) => rejection.into_response(),
+    }
+}
+
+struct EventSubscriber {
+    /// Keeps the cluster client alive.
+    _client: Client,
+    view: watch::Receiver<ClusterView>,
+    ended: watch::Receiver<bool>,
+    /// The layout last sent.
+    last_sent: Option<Arc<Layout>>,
+    /// Releases the subscriber slot on drop.
+    _permit: OwnedSemaphorePermit,
+}
+
+/// Streams the current layout and then every change, for as long as the cluster accepts the token.
+/// A slow subscriber skips to the latest version.
+pub(super) async fn events(
+    State(proxy): State<Proxy>,
+    Extension(caller): Extension<ProxyCaller>,
+) -> Response {
+    let Ok(permit) = Arc::clone(&proxy.subscriber_slots).try_acquire_owned() else {
+        let message = format!("too many event subscribers (limit {EVENTS_MAX})");
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, &message);
+    };
+    let client = match caller.authenticated_client(HANDLER_TIMEOUT).await {
+        Ok(client) => client,
+        Err(rejection) => return rejection.into_response(),
+    };
+    let (view, ended) = (client.watch(), proxy.ended.clone());
+    let listener =
+        EventSubscriber { _client: client, view, ended, last_sent: None, _permit: permit };
+    let events = stream::unfold(listener, |mut listener| async move {
+        let layout = listener.next().await?;
+        // Serializing a view cannot fail.
+        let json = serde_json::to_string(&ProxyLayoutView::of(&layout)).unwrap_or_default();
+        let event = Event::default().event("layout").id(layout.version.0.to_string()).data(json);
+        Some((Ok::<_, Infallible>(event), listener))
+    });
+    let keep_alive = KeepAlive::new().interval(KEEP_ALIVE).text("alive");
+    Sse::new(events).keep_alive(keep_alive).into_response()
+}
+
+impl EventSubscriber {
+    async fn next(&mut self) -> Option<Arc<Layout>> {
+        let last_sent = self.last_sent.clone();
+        let changed = |view: &ClusterView| {
+            view.rejection_reason.is_some()
+                || last_sent.as_ref().is_none_or(|last_sent| *last_sent != view.layout)
+        };
+        let layout = tokio::select! {
+            view = self.view.wait_for(changed) => {
+                let view = view.ok()?;
+                view.rejection_reason.is_none().then(|| Arc::clone(&view.layout))?
+            }
+            _ = self.ended.wait_for(|ended| *ended) => return None,
+        };
+        self.last_sent = Some(Arc::clone(&layout));
+        Some(layout)
+    }
+}

@@ -1,0 +1,242 @@
+//! The HTTP side of `quorate proxy`, which serves a node's SQL and Hrana API on behalf of a
+//! cluster.
+//!
+//! The handlers are the node's, with a different [`Backend`](crate::http::backend::Backend). A request is
+//! retried on any available server with the same session and sequence number until it times out, so
+//! a write is applied exactly once. The proxy has no user database: the cluster authorizes each
+//! request by its token.
+//!
+//! Requests with the same token share one cluster client and its read position, which gives
+//! read-your-writes and monotonic reads across servers.
+//!
+//! A node's limits on connections, headers, bodies, streams and subscribers apply. At most
+//! [`pool::CLIENTS_MAX`] tokens are in use at once.
+
+mod caller;
+mod layout;
+mod pool;
+mod routes;
+
+use std::io;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, StatusCode, header};
+use quorate_core::NodeId;
+use quorate_io::client::{ConnectError, Options};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
+use tokio_rustls::TlsAcceptor;
+
+pub(crate) use caller::ProxyCaller;
+pub(crate) use pool::TokenKey;
+
+use self::pool::ClientPool;
+use self::routes::{ProxyService, routes};
+use crate::auth::{AuthRejection, Credentials, host_is_ip_or_localhost};
+use crate::hrana::HranaState;
+use crate::http::EVENTS_MAX;
+use crate::http::server::serve_with;
+use crate::listening::BoundListener;
+
+/// Time allowed for in-flight requests at shutdown.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// State shared by all of the proxy's handlers.
+#[derive(Clone)]
+pub(crate) struct Proxy(Arc<ProxyState>);
+
+/// The contents of a [`Proxy`].
+pub(crate) struct ProxyState {
+    pool: ClientPool,
+    /// The operator's token, used for requests without one.
+    default_token: Option<Arc<str>>,
+    pub(crate) hrana: Arc<HranaState>,
+    /// Random ID that identifies this process in batons.
+    id: NodeId,
+    subscriber_slots: Arc<Semaphore>,
+    ended: watch::Receiver<bool>,
+}
+
+impl Deref for Proxy {
+    type Target = ProxyState;
+
+    fn deref(&self) -> &ProxyState {
+        &self.0
+    }
+}
+
+impl Proxy {
+    /// Creates a proxy for the cluster in `options`, whose token is used for requests without one.
+    /// `database` is the default for libSQL drivers. Event streams close once `ended` is set.
+    ///
+    /// # Errors
+    /// The OS random number generator failed.
+    pub(crate) fn new(
+        mut options: Options,
+        database: Option<String>,
+        ended: watch::Receiver<bool>,
+    ) -> io::Result<Self> {
+        let default_token = options.token.take().map(Into::into);
+        let mut id = [0; 16];
+        getrandom::fill(&mut id).map_err(io::Error::other)?;
+        Ok(Self(Arc::new(ProxyState {
+            pool: ClientPool::new(options),
+            default_token,
+            hrana: Arc::new(HranaState::new(database)?),
+            id: NodeId(u128::from_le_bytes(id)),
+            subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
+            ended,
+        })))
+    }
+
+    /// Starts connecting with the operator's token, if any.
+    ///
+    /// # Errors
+    /// A setup error that would make every request fail.
+    pub(crate) async fn start_connecting(&self) -> Result<(), ConnectError> {
+        let token_key = TokenKey::of(self.default_token.as_deref());
+        self.pool.client(token_key, self.default_token.as_deref()).await.map(|_| ())
+    }
+
+    /// Returns the reason if no server is reachable within `timeout`.
+    pub(crate) async fn unreachable_reason(&self, timeout: Duration) -> Option<String> {
+        let caller = ProxyCaller::new(self.clone(), self.default_token.clone());
+        let deadline = Instant::now() + timeout;
+        match caller.authenticate(timeout).await {
+            Ok(_) => caller.disconnected_reason(deadline).await,
+            Err(rejection) => (rejection.status != StatusCode::UNAUTHORIZED
+                || self.default_token.is_some())
+            .then_some(rejection.message),
+        }
+    }
+
+    /// Identifies the caller from the request headers. The cluster validates the token later.
+    ///
+    /// # Errors
+    /// The credentials cannot be forwarded, or an anonymous request may come from a web page.
+    pub(crate) fn caller(&self, headers: &HeaderMap) -> Result<ProxyCaller, AuthRejection> {
+        let reject = |status, message: &str| Err(AuthRejection::new(status, message));
+        let token = match Credentials::from_headers(headers) {
+            Credentials::Bearer(token) => Some(token.into()),
+            // Any web page in a local browser can reach this port (CSRF).
+            Credentials::Missing
+                if self.default_token.is_some() && headers.contains_key(header::ORIGIN) =>
+            {
+                return reject(
+                    StatusCode::UNAUTHORIZED,
+                    "the proxy's token is not used for requests from a browser page (Origin \
+                     header); send a user token as `Authorization: Bearer TOKEN`",
+                );
+            }
+            // Prevent DNS rebinding. This matters even without a default token, because a cluster
+            // without users trusts the proxy as a local client.
+            Credentials::Missing if !host_is_ip_or_localhost(headers) => {
+                return reject(
+                    StatusCode::UNAUTHORIZED,
+                    "requests without a token must address the proxy by IP address or as \
+                     localhost, to prevent DNS rebinding from a browser. To use a host name, send \
+                     a user token as `Authorization: Bearer TOKEN`",
+                );
+            }
+            Credentials::Missing => self.default_token.clone(),
+            Credentials::Basic { .. } => {
+                return reject(
+                    StatusCode::UNAUTHORIZED,
+                    "the proxy does not support password authentication: send a user token as \
+                     `Authorization: Bearer TOKEN`; an admin can create one with `quorate user \
+                     token add NAME`",
+                );
+            }
+            Credentials::Malformed => {
+                return reject(
+                    StatusCode::UNAUTHORIZED,
+                    "malformed Authorization header: expected `Bearer TOKEN`",
+                );
+            }
+        };
+        Ok(ProxyCaller::new(self.clone(), token))
+    }
+}
+
+/// Serves until shutdown, then drains in-flight requests for up to [`DRAIN_TIMEOUT`].
+pub(crate) async fn serve(listening: BoundListener, proxy: Proxy, tls: Option<TlsAcceptor>) {
+    let (routes, ended) = (routes(proxy.clone()), proxy.ended.clone());
+    let sweeping = tokio::spawn(pool::sweep(proxy.clone()));
+    let front = move |_| ProxyService::new(proxy.clone(), routes.clone());
+    serve_with(listening, front, tls, ended, DRAIN_TIMEOUT).await;
+    sweeping.abort();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn proxy(token: Option<&str>) -> Proxy {
+        let mut options = Options::new(vec![("127.0.0.1".to_owned(), 1)]);
+        options.token = token.map(str::to_owned);
+        Proxy::new(options, None, watch::channel(false).1).unwrap()
+    }
+
+    fn token_key(proxy: &Proxy, headers: &[(&'static str, &str)]) -> Result<TokenKey, StatusCode> {
+        let pairs = headers
+            .iter()
+            .map(|(name, value)| (header::HeaderName::from_static(name), value.parse().unwrap()));
+        let headers: HeaderMap = pairs.collect();
+        proxy
+            .caller(&headers)
+            .map(|caller| caller.token_key())
+            .map_err(|rejection| rejection.status)
+    }
+
+    #[test]
+    fn proxy_token_is_used_only_for_requests_without_one() {
+        let (own, lending) = (proxy(None), proxy(Some("lent")));
+        let of = |token| Ok(TokenKey::of(token));
+        for proxy in [&own, &lending] {
+            let mine = [("authorization", "Bearer mine")];
+            assert_eq!(token_key(proxy, &mine), of(Some("mine")));
+            let page = [mine[0], ("origin", "http://localhost")];
+            assert_eq!(token_key(proxy, &page), of(Some("mine")));
+            for wrong in ["Basic YTpi", "Bearer a b c", "Digest x"] {
+                let is = token_key(proxy, &[("authorization", wrong)]);
+                // The token's format is left for the cluster to validate.
+                let expected = match wrong {
+                    "Bearer a b c" => of(Some("a b c")),
+                    _ => Err(StatusCode::UNAUTHORIZED),
+                };
+                assert_eq!(is, expected, "{wrong}");
+            }
+        }
+        // Drivers without a token send a bare `Bearer`.
+        for nothing in [&[][..], &[("authorization", "Bearer")]] {
+            assert_eq!(token_key(&own, nothing), of(None));
+            assert_eq!(token_key(&lending, nothing), of(Some("lent")));
+        }
+    }
+
+    #[test]
+    fn browser_page_does_not_get_proxy_token() {
+        let page = [("origin", "http://elsewhere.example")];
+        assert_eq!(token_key(&proxy(Some("lent")), &page), Err(StatusCode::UNAUTHORIZED));
+        // Without a default token, the cluster decides.
+        assert_eq!(token_key(&proxy(None), &page), Ok(TokenKey::of(None)));
+    }
+
+    #[test]
+    fn request_by_host_name_requires_token() {
+        for proxy in [proxy(Some("lent")), proxy(None)] {
+            let name = ("host", "evil.example:8081");
+            assert_eq!(token_key(&proxy, &[name]), Err(StatusCode::UNAUTHORIZED));
+            let mine = [name, ("authorization", "Bearer mine")];
+            assert_eq!(token_key(&proxy, &mine), Ok(TokenKey::of(Some("mine"))));
+            assert!(token_key(&proxy, &[("host", "localhost:8081")]).is_ok());
+        }
+    }
+
+    #[test]
+    fn each_proxy_has_a_distinct_id() {
+        assert_ne!(proxy(None).id, proxy(None).id);
+    }
+}

@@ -1,0 +1,219 @@
+//! The proxy's pool of cluster clients, one per token.
+//!
+//! The cluster validates a token on connection and again on each use. A rejected client stays in
+//! the pool briefly, so that repeated requests with a bad token do not each reach the cluster.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use quorate_core::client::Layout;
+use quorate_io::client::{Client, ConnectError, Options, ReadConsistency};
+use tokio::sync::OnceCell;
+
+use super::Proxy;
+use crate::auth::admin_token::has_admin_format;
+
+/// Maximum number of pooled clients. At the limit, an unauthenticated client is evicted, or else
+/// the least recently used. The evicted token's reads may then go back in time.
+pub(super) const CLIENTS_MAX: usize = 256;
+/// Unused clients are dropped after this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a rejection by the cluster is cached.
+const REJECTION_TTL: Duration = Duration::from_secs(2);
+/// Interval between checks for idle clients.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The hash of a token, or `NotNeeded` for anonymous requests.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct TokenKey(Option<[u8; 32]>);
+
+impl TokenKey {
+    pub(super) fn of(token: Option<&str>) -> Self {
+        Self(token.map(|token| blake3::hash(token.as_bytes()).into()))
+    }
+
+    /// Whether there is no token.
+    pub(super) fn is_anonymous(self) -> bool {
+        self.0.is_none()
+    }
+}
+
+/// Cluster clients by token.
+pub(super) struct ClientPool {
+    /// Options for new clients, except for the token.
+    options: Options,
+    slots: Mutex<BTreeMap<TokenKey, Slot>>,
+    /// Lets a new client find the cluster when the servers in `options` are down.
+    last_layout: Mutex<Arc<Layout>>,
+}
+
+struct Slot {
+    /// Initialized on first use, which resolves the host names.
+    client: Arc<OnceCell<Client>>,
+    used: Instant,
+    /// When the cluster's rejection was first observed.
+    refused: Option<Instant>,
+}
+
+impl ClientPool {
+    pub(super) fn new(options: Options) -> Self {
+        Self { options, slots: Mutex::default(), last_layout: Mutex::default() }
+    }
+
+    /// The seed servers, for messages.
+    pub(super) fn servers(&self) -> String {
+        let servers = self.options.servers.iter().map(|(host, port)| format!("{host}:{port}"));
+        servers.collect::<Vec<_>>().join(", ")
+    }
+
+    /// The default read consistency.
+    pub(super) fn default_consistency(&self) -> ReadConsistency {
+        self.options.read_consistency
+    }
+
+    /// Returns the client for a token, creating it if needed. It may not be connected yet.
+    ///
+    /// # Errors
+    /// No server's host name resolves, or TLS cannot be set up.
+    pub(super) async fn client(
+        &self,
+        key: TokenKey,
+        token: Option<&str>,
+    ) -> Result<Client, ConnectError> {
+        let cell = self.cell(key, Instant::now());
+        if let Some(client) = cell.get() {
+            return Ok(client.clone());
+        }
+        let options = Options {
+            token: token.map(str::to_owned),
+            token_is_local: self.options.token_is_local && token.is_some_and(has_admin_format),
+            known_layout: self.remember_layout(),
+            ..self.options.clone()
+        };
+        let begin = || Client::connect_lazy(options, "", None);
+        // Spawn, so that a slow DNS lookup survives a cancelled request and the next one can use
+        // its result.
+        let begun = tokio::spawn(async move { cell.get_or_try_init(begin).await.cloned() });
+        begun.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    }
+
+    /// Returns the client for a token if it already exists.
+    pub(super) fn existing(&self, key: TokenKey) -> Option<Client> {
+        self.slots().get(&key).and_then(|slot| slot.client.get().cloned())
+    }
+
+    fn cell(&self, key: TokenKey, now: Instant) -> Arc<OnceCell<Client>> {
+        let mut slots = self.slots();
+        if let Some(slot) = slots.get_mut(&key)
+            && !slot.rejection_expired(now)
+        {
+            slot.used = now;
+            return Arc::clone(&slot.client);
+        }
+        let mut evicted = slots.remove(&key);
+        if slots.len() >= CLIENTS_MAX {
+            let first = slots.iter().min_by_key(|(_, slot)| (slot.is_authenticated(), slot.used));
+            let first = first.map(|(key, _)| *key);
+            evicted = first.and_then(|first| slots.remove(&first));
+        }
+        let slot = Slot { client: Arc::default(), used: now, refused: None };
+        let cell = Arc::clone(&slot.client);
+        slots.insert(key, slot);
+        drop(slots);
+        drop(evicted);
+        cell
+    }
+
+    /// Records and returns the newest layout that any client has received.
+    fn remember_layout(&self) -> Arc<Layout> {
+        let newest = (self.slots().values())
+            .filter_map(|slot| Some(slot.client.get()?.view().layout))
+            .filter(|layout| layout.cluster.is_some())
+            .max_by_key(|layout| layout.version);
+        let mut last = self.last_layout.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(newest) = newest {
+            *last = newest;
+        }
+        Arc::clone(&last)
+    }
+
+    /// Drops idle clients.
+    fn sweep(&self, now: Instant) {
+        self.remember_layout();
+        let idle = |slot: &Slot| now.saturating_duration_since(slot.used) >= IDLE_TIMEOUT;
+        let evicted: Vec<(TokenKey, Slot)> =
+            self.slots().extract_if(.., |_, slot| idle(slot)).collect();
+        drop(evicted);
+    }
+
+    fn slots(&self) -> MutexGuard<'_, BTreeMap<TokenKey, Slot>> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Slot {
+    fn rejection_expired(&mut self, now: Instant) -> bool {
+        let refused = |client: &Client| client.watch().borrow().rejection_reason.is_some();
+        if !self.client.get().is_some_and(refused) {
+            return false;
+        }
+        let since = *self.refused.get_or_insert(now);
+        now.saturating_duration_since(since) >= REJECTION_TTL
+    }
+
+    fn is_authenticated(&self) -> bool {
+        self.client.get().is_some_and(|client| {
+            let view = client.watch();
+            let view = view.borrow();
+            view.rejection_reason.is_none() && view.layout.cluster.is_some()
+        })
+    }
+}
+
+/// Drops idle clients periodically, for as long as the proxy runs.
+pub(super) async fn sweep(proxy: Proxy) {
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        proxy.pool.sweep(Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pool() -> ClientPool {
+        ClientPool::new(Options::new(vec![("127.0.0.1".to_owned(), 1)]))
+    }
+
+    #[test]
+    fn each_token_has_its_own_client() {
+        let (pool, now) = (pool(), Instant::now());
+        let [one, two] = ["one", "two"].map(|token| TokenKey::of(Some(token)));
+        let first = pool.cell(one, now);
+        assert!(Arc::ptr_eq(&first, &pool.cell(one, now)));
+        assert!(!Arc::ptr_eq(&first, &pool.cell(two, now)));
+        assert!(!Arc::ptr_eq(&first, &pool.cell(TokenKey::of(None), now)));
+        assert_ne!(
+            TokenKey::of(None),
+            TokenKey::of(Some("")),
+            "an empty token differs from no token"
+        );
+    }
+
+    #[test]
+    fn pool_is_bounded_and_evicts_least_recently_used() {
+        let (pool, now) = (pool(), Instant::now());
+        let key = |number: usize| TokenKey::of(Some(&number.to_string()));
+        let at = |number: usize| now + Duration::from_millis(number as u64);
+        let cells: Vec<_> = (0..CLIENTS_MAX).map(|n| pool.cell(key(n), at(n))).collect();
+        // Touch the first client, so that the second is the least recently used.
+        assert!(Arc::ptr_eq(&cells[0], &pool.cell(key(0), at(CLIENTS_MAX))));
+        pool.cell(key(CLIENTS_MAX), at(CLIENTS_MAX + 1));
+        assert_eq!(pool.slots().len(), CLIENTS_MAX);
+        assert!(pool.slots().contains_key(&key(0)) && !pool.slots().contains_key(&key(1)));
+        pool.sweep(at(CLIENTS_MAX) + IDLE_TIMEOUT);
+        assert_eq!(pool.slots().len(), 1, "all other clients have expired");
+    }
+}

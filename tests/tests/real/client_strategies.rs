@@ -1,0 +1,261 @@
+//! The native client protocol: server selection strategies, clients that stop reading, and TLS.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use quorate_core::client::ToServer;
+use quorate_core::engine::{Statement, Transaction};
+use quorate_core::shard::{Consistency, SqlKind};
+use quorate_io::client::wire::{Hello, MAGIC, frame};
+use quorate_io::client::{Client, Error};
+use quorate_tests::{Lab, Node, eventually, resident_kb};
+use serde_json::json;
+
+use crate::clients::{run_on_host1, url, with_user};
+use crate::databases::{SETTLE_TIMEOUT, data_dir};
+use crate::tls::{Authority, LOCAL_NAMES};
+
+fn metrics(node: &Node) -> String {
+    let (code, text) = node.get("/metrics").expect("a response");
+    assert_eq!(code, 200, "{text}");
+    text.as_str().expect("text").to_owned()
+}
+
+/// The number of requests that a node has served on its client port.
+fn requests_served(node: &Node) -> u64 {
+    let text = metrics(node);
+    let line = text.lines().find(|line| line.starts_with("quorate_client_requests_total "));
+    line.and_then(|line| line.split(' ').nth(1)?.parse().ok()).expect("a number")
+}
+
+fn request_counts(nodes: &[Node]) -> Vec<u64> {
+    nodes.iter().map(requests_served).collect()
+}
+
+/// The number of requests that each node has served since the counts in `before`.
+fn request_counts_since(before: &[u64], nodes: &[Node]) -> Vec<u64> {
+    request_counts(nodes).iter().zip(before).map(|(now, before)| now - before).collect()
+}
+
+/// Opens `connections` clients in turn and runs `reads` queries on each. Returns how many each node
+/// served.
+fn count_reads_per_node(
+    lab: &Lab,
+    nodes: &[Node],
+    url: &str,
+    connections: u32,
+    reads: u32,
+) -> Vec<u64> {
+    let before = request_counts(nodes);
+    run_on_host1(lab, async || {
+        for _ in 0..connections {
+            let client = Client::connect(url).await.expect(url);
+            for _ in 0..reads {
+                client.query("SELECT 1", ()).await.expect("the query succeeds");
+            }
+        }
+    });
+    request_counts_since(&before, nodes)
+}
+
+/// Waits until one client has used all nodes in `expected`, then runs 60 queries. Returns how many
+/// each node served.
+fn count_round_robin_reads(
+    lab: &Lab,
+    nodes: &[Node],
+    url: &str,
+    expected: Range<usize>,
+) -> Vec<u64> {
+    run_on_host1(lab, async || {
+        let (first, started) = (request_counts(nodes), Instant::now());
+        let client = Client::connect(url).await.expect(url);
+        // The client connects to the servers gradually.
+        while request_counts_since(&first, nodes)[expected.clone()].contains(&0) {
+            assert!(
+                started.elapsed() < SETTLE_TIMEOUT,
+                "{:?}",
+                request_counts_since(&first, nodes)
+            );
+            client.query("SELECT 1", ()).await.expect("the query succeeds");
+        }
+        let before = request_counts(nodes);
+        for _ in 0..60 {
+            client.query("SELECT 1", ()).await.expect("the query succeeds");
+        }
+        request_counts_since(&before, nodes)
+    })
+}
+
+#[test]
+fn strategies_distribute_requests_and_prefer_the_local_data_center() {
+    let lab = Lab::loopback();
+    let (mut nodes, token) = with_user(&lab, 3);
+    let url_with = |query: &str| url(&nodes, &format!("token={token}&{query}"));
+    let sticky = count_reads_per_node(&lab, &nodes, &url_with("strategy=sticky"), 1, 60);
+    let turns =
+        count_round_robin_reads(&lab, &nodes, &url_with("strategy=round-robin-request"), 0..3);
+    println!("60 requests of one client: sticky {sticky:?}, round-robin-request {turns:?}");
+    assert_eq!(sticky.iter().filter(|count| **count == 60).count(), 1, "{sticky:?}");
+    assert!(turns.iter().all(|count| (15..=25).contains(count)), "{turns:?}");
+    let connects =
+        count_reads_per_node(&lab, &nodes, &url_with("strategy=round-robin-connect"), 30, 2);
+    println!("60 requests of 30 clients: round-robin-connect {connects:?}");
+    assert!(connects.iter().all(|count| *count > 0), "{connects:?}");
+
+    // Put n2 and n3 in the client's data center.
+    let (code, output) =
+        lab.run(1, &["db", "config", "demo", "--json", "--data", &data_dir(&nodes[0])]);
+    assert_eq!(code, 0, "{output}");
+    let view: serde_json::Value = serde_json::from_str(&output).expect("JSON");
+    let mut config = view["config"].clone();
+    config["dataCenters"] = json!({
+        "rome": { "writeQuorum": "majority", "servers": ["n1"] },
+        "austin": { "writeQuorum": "majority", "servers": ["n2", "n3"] },
+    });
+    let file = lab.file("centers.json", &config.to_string());
+    let change = ["db", "config", "demo", "--file", &file, "--yes", "--data"];
+    let (code, output) = lab.run(1, &[&change[..], &[&data_dir(&nodes[0])]].concat());
+    assert_eq!(code, 0, "{output}");
+    let from_rome = |query: &str| url([&nodes[0]], &format!("token={token}&{query}"));
+    let austin_url = from_rome("data-center=austin&strategy=round-robin-request");
+    // The seed is in another data center. The client discovers its local servers and switches to
+    // them.
+    let counts = count_round_robin_reads(&lab, &nodes, &austin_url, 1..3);
+    println!("60 requests from the data center of n2 and n3: {counts:?}");
+    assert_eq!(counts[0], 0, "{counts:?}");
+    assert!(counts[1] >= 20 && counts[2] >= 20, "{counts:?}");
+    // When one local server fails, the client uses the other.
+    run_on_host1(&lab, async || {
+        let client =
+            Client::connect(&austin_url).await.expect("a reachable server").timeout(SETTLE_TIMEOUT);
+        client.query("SELECT 1", ()).await.expect("the query succeeds");
+        nodes[1].kill();
+        // The client may use n1 until it has connected to n3.
+        let (found, started) = (requests_served(&nodes[2]), Instant::now());
+        while requests_served(&nodes[2]) == found {
+            assert!(
+                started.elapsed() < SETTLE_TIMEOUT,
+                "the client still uses {:?}",
+                client.view().current_server
+            );
+            client.query("SELECT 1", ()).await.expect("the query succeeds");
+        }
+        let before = requests_served(&nodes[0]);
+        for _ in 0..30 {
+            client.query("SELECT 1", ()).await.expect("n3 responds");
+        }
+        assert_eq!(requests_served(&nodes[0]), before);
+    });
+    // Without a local server the client uses a remote one, and switches back when one returns.
+    nodes[2].kill();
+    run_on_host1(&lab, async || {
+        let client =
+            Client::connect(&austin_url).await.expect("a reachable server").timeout(SETTLE_TIMEOUT);
+        let local = client.read_consistency(quorate_io::client::ReadConsistency::Local);
+        local.query("SELECT 1", ()).await.expect("n1 responds");
+        nodes[1].start();
+        let other = nodes[1].data.display().to_string();
+        eventually("n2 is up", SETTLE_TIMEOUT, || {
+            match lab.run(1, &["status", "--data", &other]) {
+                (0, _) => Ok(()),
+                (code, output) => Err(format!("{code}: {output}")),
+            }
+        });
+        let started = Instant::now();
+        while requests_served(&nodes[1]) == 0 {
+            assert!(
+                started.elapsed() < SETTLE_TIMEOUT,
+                "the client still uses {:?}",
+                local.view().current_server
+            );
+            local.query("SELECT 1", ()).await.expect("the query succeeds");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        println!("the client returned to its data center {:?} after n2 came up", started.elapsed());
+    });
+}
+
+#[test]
+fn client_that_never_reads_is_disconnected_with_bounded_memory() {
+    let lab = Lab::loopback();
+    let (nodes, token) = with_user(&lab, 3);
+    let address = nodes[0].client().expect("a client address");
+    let before = resident_kb(nodes[0].id());
+    lab.inside(1, || {
+        let mut stream = TcpStream::connect(&address).expect("a connection");
+        stream.set_write_timeout(Some(Duration::from_secs(2))).expect("the timeout is set");
+        let mut out = BytesMut::new();
+        frame(&Hello { magic: MAGIC, token: Some(token.clone()) }, &mut out);
+        // Each response is about 1 MB.
+        let big = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000) \
+                   SELECT hex(randomblob(500)) FROM n";
+        let statements = vec![Statement::new(big)];
+        for id in 0..200 {
+            let message = ToServer::Sql {
+                id,
+                database: "demo".to_owned(),
+                shard: None,
+                transaction: Transaction { statements: statements.clone() },
+                kind: SqlKind::Read(Consistency::Local),
+                timeout_ms: 60_000,
+            };
+            frame(&message, &mut out);
+        }
+        let started = Instant::now();
+        // The node applies backpressure, so this write may time out.
+        let _ = stream.write_all(&out);
+        let grown = loop {
+            let grown = resident_kb(nodes[0].id()).saturating_sub(before);
+            assert!(grown < 160 * 1024, "memory grew by {grown} kB");
+            // Other clients are still served.
+            let (code, output) =
+                lab.run(1, &["sql", "demo", "SELECT 1", "--data", &data_dir(&nodes[0])]);
+            assert_eq!(code, 0, "{output}");
+            let disconnected = metrics(&nodes[0]).contains("quorate_clients 0");
+            if disconnected || started.elapsed() > Duration::from_secs(60) {
+                break grown;
+            }
+            std::thread::sleep(Duration::from_millis(500));
+        };
+        println!("disconnected after {:?}; memory grew by {grown} kB", started.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(45), "{:?}", started.elapsed());
+        stream.set_read_timeout(Some(Duration::from_secs(5))).expect("the timeout is set");
+        let mut rest = Vec::new();
+        // The responses already sent arrive, followed by the end of the stream.
+        let result = stream.read_to_end(&mut rest);
+        assert!(rest.len() > 1024, "{result:?}");
+        assert!(rest.len() < 64 * 1024 * 1024, "{} bytes", rest.len());
+    });
+}
+
+#[test]
+fn client_uses_tls_and_reports_tls_mismatches() {
+    let lab = Lab::loopback();
+    let authority = Authority::new(&lab, "authority");
+    let pair = authority.sign(&lab, "node", &LOCAL_NAMES, 2099);
+    let other_authority = Authority::new(&lab, "stranger");
+    let nodes = [crate::tls::start_tls_node(&lab, &pair)];
+    let (code, output) = lab.run(1, &["db", "create", "demo", "--data", &data_dir(&nodes[0])]);
+    assert_eq!(code, 0, "{output}");
+    let token =
+        std::fs::read_to_string(nodes[0].data.join("admin.token")).expect("the admin token");
+    let plain = format!("timeout-ms=4000&token={}", token.trim());
+    let tls_url = |ca: &str| url(&nodes, &format!("{plain}&tls=on&tls-ca={ca}"));
+    run_on_host1(&lab, async || {
+        let client =
+            Client::connect(&tls_url(&authority.file)).await.expect("the certificate is trusted");
+        client.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)", ()).await.expect("done");
+        let wrong = Client::connect(&tls_url(&other_authority.file))
+            .await
+            .expect_err("the certificate is untrusted");
+        assert!(wrong.to_string().contains("certificate"), "{wrong}");
+        let refused =
+            Client::connect(&url(&nodes, &plain)).await.expect_err("a plaintext client fails");
+        assert!(refused.to_string().contains("tls"), "the error must suggest TLS: {refused}");
+        let rows = client.query("SELECT count(*) FROM t", ()).await;
+        assert!(matches!(rows, Ok(_) | Err(Error::TimedOut { .. })), "the node must keep serving");
+    });
+}

@@ -1,0 +1,225 @@
+//! Online changes to a database's configuration: preview, confirmation and validation.
+
+use quorate_tests::{Lab, Node, eventually};
+use serde_json::{Value, json};
+
+use crate::databases::{SETTLE_TIMEOUT, data_dir, post, sql, with_database};
+
+/// Runs a command against `node`. Returns the exit code and the output.
+fn run(lab: &Lab, node: &Node, args: &[&str]) -> (i32, String) {
+    lab.run(1, &[args, &["--data", &data_dir(node)]].concat())
+}
+
+fn db_view(lab: &Lab, node: &Node) -> Value {
+    let (code, output) = run(lab, node, &["db", "config", "demo", "--json"]);
+    assert_eq!(code, 0, "{output}");
+    let mut db_view: Value = serde_json::from_str(&output).expect("JSON");
+    // Ignore the version: status reports from servers also increase it.
+    db_view["config"]["version"] = 0.into();
+    db_view
+}
+
+#[test]
+fn config_changes_are_previewed_and_dropping_data_needs_confirmation() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 3);
+    let node = &nodes[1];
+    let initial = db_view(&lab, node);
+    assert_eq!(initial["config"]["writeQuorum"], "majority", "{initial}");
+    assert_eq!(initial["config"]["clusters"]["*"]["servers"], json!(["<NEW_NODE>"]), "{initial}");
+    assert_eq!(initial["shards"]["main"]["copies"]["n3"], "ONLINE", "{initial}");
+
+    // Applying the displayed configuration is a no-op.
+    let same = lab.file("same.json", &initial["config"].to_string());
+    let (code, output) = run(&lab, node, &["db", "config", "demo", "--file", &same]);
+    assert!(code == 0 && output.contains("nothing would change"), "{code} {output}");
+
+    // A real change: previewed, rejected without `--yes`, then applied.
+    let changed = r#"{ "writeQuorum": "all", "clusters": {
+        "notes": { "servers": ["n1", "n2"] }, "*": { "servers": ["<NEW_NODE>"] } } }"#;
+    let file = lab.file("changed.json", changed);
+    let change = ["db", "config", "demo", "--file", &file];
+    let (code, output) = run(&lab, node, &[&change[..], &["--dry-run"]].concat());
+    assert_eq!(code, 0, "{output}");
+    for part in ["writeQuorum: \"all\" (was \"majority\")", "demo/notes: is new; on n1, n2"] {
+        assert!(output.contains(part), "{part}: {output}");
+    }
+    let (code, output) = run(&lab, node, &change);
+    assert!(code == 2 && output.contains("nothing was changed: pass --yes"), "{code} {output}");
+    assert_eq!(db_view(&lab, node)["config"], initial["config"]);
+    let (code, output) = run(&lab, node, &[&change[..], &["--yes"]].concat());
+    assert!(code == 0 && output.contains("changes applied"), "{code} {output}");
+    let now = db_view(&lab, node);
+    assert_eq!(now["config"]["writeQuorum"], "all", "{now}");
+    assert_eq!(now["config"]["clusters"]["notes"]["servers"], json!(["n1", "n2"]), "{now}");
+    for statement in ["CREATE TABLE n (id INTEGER PRIMARY KEY)", "INSERT INTO n VALUES (1), (2)"] {
+        let (code, output) = sql(&lab, &nodes[2], "demo/notes", statement);
+        assert_eq!(code, 0, "{output}");
+    }
+    let (code, output) = sql(&lab, &nodes[2], "demo", "INSERT INTO t VALUES (1, 1, 1)");
+    assert_eq!(code, 0, "the existing shard must keep working: {output}");
+
+    // Move a shard.
+    let file = lab.file("moved.json", &changed.replace(r#"["n1", "n2"]"#, r#"["n3", "n2"]"#));
+    let (code, output) = run(&lab, node, &["db", "config", "demo", "--file", &file, "--yes"]);
+    assert_eq!(code, 0, "{output}");
+    assert!(output.contains("demo/notes: on n3; no longer on n1"), "{output}");
+    eventually("the copy is on n3", SETTLE_TIMEOUT, || {
+        let now = db_view(&lab, &nodes[0]);
+        if now["shards"]["notes"]["copies"] == json!({ "n2": "ONLINE", "n3": "ONLINE" }) {
+            return Ok(());
+        }
+        Err(now.to_string())
+    });
+
+    // Omitting a shard keeps it. Dropping it reports the data that would be lost.
+    let (code, output) = run(&lab, node, &["db", "config", "demo", "--file", &same, "--yes"]);
+    assert!(code == 0 && output.contains("shard notes is not listed, so it is kept"), "{output}");
+    let drop = ["db", "config", "demo", "--drop", "notes"];
+    let (code, output) = run(&lab, node, &[&drop[..], &["--dry-run"]].concat());
+    assert_eq!(code, 0, "{output}");
+    assert!(output.contains("!!! demo/notes WILL BE DROPPED WITH ITS DATA on"), "{output}");
+    assert!(output.contains("holds 2 rows in 1 table: n"), "{output}");
+    // If owners or placements are still changing, the preview is stale and the drop is rejected.
+    eventually("notes is dropped", SETTLE_TIMEOUT, || {
+        match run(&lab, node, &[&drop[..], &["--yes"]].concat()) {
+            (0, _) => Ok(()),
+            (_, output) if output.contains("has changed since the preview") => Err(output),
+            other => panic!("{other:?}"),
+        }
+    });
+    let (code, output) = sql(&lab, node, "demo/notes", "SELECT 1");
+    assert!(code == 1 && output.contains("has no shard 'notes'"), "{code} {output}");
+    let (code, output) = sql(&lab, node, "demo", "SELECT id FROM t");
+    assert!(code == 0 && output.contains('1'), "{code} {output}");
+
+    check_invalid_configs(&lab, node);
+    check_http_preview(node);
+}
+
+/// An invalid configuration reports every problem and changes nothing.
+fn check_invalid_configs(lab: &Lab, node: &Node) {
+    let before = db_view(lab, node);
+    let wrong = r#"{ "clusters": { "far": { "servers": ["nowhere"] },
+        "own": { "servers": ["n1"], "owner": "n2" },
+        "much": { "servers": ["n1", "n2"], "writeQuorum": 3 } } }"#;
+    let file = lab.file("wrong.json", wrong);
+    let (code, output) = run(lab, node, &["db", "config", "demo", "--file", &file, "--yes"]);
+    assert_eq!(code, 1, "{output}");
+    let parts = [
+        "the shard 'far' of 'demo' lists only servers that are not in the cluster (nowhere)",
+        "the owner 'n2' of the shard 'own' of 'demo' is not in its server list",
+        "writeQuorum 3 of the shard 'much' of 'demo' can never be met",
+    ];
+    for part in parts {
+        assert!(output.contains(part), "{part}: {output}");
+    }
+    let broken = lab.file("broken.json", "{ \"writeQuorum\":\n \"most\" }");
+    let (code, output) = run(lab, node, &["db", "config", "demo", "--file", &broken, "--yes"]);
+    assert!(
+        code == 1 && output.contains(":2: writeQuorum: invalid value \"most\""),
+        "{code} {output}"
+    );
+    let (code, output) = run(lab, node, &["db", "config", "demo", "--file", "/nowhere.json"]);
+    assert!(code == 2 && output.contains("/nowhere.json"), "{code} {output}");
+    let (code, output) = run(lab, node, &["db", "config", "demo", "--drop", "main", "--yes"]);
+    assert!(code == 1 && output.contains("the shard 'main' cannot be dropped"), "{code} {output}");
+    let (code, output) = run(lab, node, &["db", "config", "nothing", "--drop", "x", "--yes"]);
+    assert!(code == 1 && output.contains("there is no database 'nothing'"), "{code} {output}");
+    let (code, output) = run(lab, node, &["db", "config", "nothing"]);
+    assert!(code == 1 && output.contains("there is no database 'nothing'"), "{code} {output}");
+    assert_eq!(db_view(lab, node), before);
+}
+
+/// Over HTTP, a change that no longer matches its preview is rejected.
+fn check_http_preview(node: &Node) {
+    let (code, initial) = node.get("/db/demo").expect("a response");
+    assert_eq!((code, &initial["config"]["autoDeploy"]), (200, &json!(true)), "{initial}");
+    let config = json!({ "autoDeploy": false }).to_string();
+    let mut request = json!({ "todo": "configure", "name": "demo", "config": config });
+    let (code, preview) = post(node, "/admin/db/preview", &request).expect("a response");
+    assert_eq!((code, preview["outcome"].as_str()), (200, Some("would-do")), "{preview}");
+    let lines = &preview["moves"]["settings"];
+    assert_eq!(*lines, json!(["autoDeploy: false (was true)"]), "{preview}");
+    request["shown"] = json!({ "settings": ["something else"], "shards": [] });
+    let (_, output) = post(node, "/admin/db", &request).expect("a response");
+    assert_eq!(output["outcome"], "refused", "{output}");
+    request["shown"] = preview["moves"].clone();
+    let (_, output) = post(node, "/admin/db", &request).expect("a response");
+    assert_eq!(output["outcome"], "done", "{output}");
+    let (code, output) = node.get("/db/nothing").expect("a response");
+    assert_eq!(code, 404, "{output}");
+}
+
+#[test]
+fn set_owner_moves_the_shard_to_a_static_owner() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 3);
+    for owner in ["n3", "n1"] {
+        let (code, output) = run(&lab, &nodes[1], &["server", "set-owner", "demo", owner]);
+        assert!(
+            code == 0 && output.contains(&format!("{owner} is the static owner of demo")),
+            "{code} {output}"
+        );
+        let (code, output) = run(&lab, &nodes[1], &["db", "list"]);
+        assert!(code == 0 && output.contains(&format!("{owner} (static)")), "{code} {output}");
+    }
+    let (code, output) = run(&lab, &nodes[1], &["server", "set-owner", "demo", "--none"]);
+    assert_eq!(code, 0, "{output}");
+    let (_, output) = run(&lab, &nodes[1], &["db", "list"]);
+    assert!(!output.contains("static"), "{output}");
+    let wrong: [(&[&str], i32, &str); 5] = [
+        (
+            &["server", "set-owner", "demo", "n9"],
+            1,
+            "the owner 'n9' of the shard 'main' of 'demo' is not in its server list",
+        ),
+        (&["server", "set-owner", "demo/far", "n1"], 1, "there is no shard 'far'"),
+        (&["server", "set-owner", "nothing", "n1"], 1, "there is no database 'nothing'"),
+        (&["server", "set-owner", "de.mo", "n1"], 2, "invalid database name"),
+        (&["server", "set-owner", "demo"], 2, "<SERVER>"),
+    ];
+    for (args, expected, part) in wrong {
+        let (code, output) = run(&lab, &nodes[0], args);
+        assert!(code == expected && output.contains(part), "{args:?}: {code} {output}");
+    }
+}
+
+#[test]
+fn offline_copy_serves_nothing_until_set_online() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 3);
+    let await_copy_status = |wanted: &str| {
+        eventually(&format!("the copy is {wanted}"), SETTLE_TIMEOUT, || {
+            let status = db_view(&lab, &nodes[0])["shards"]["main"]["copies"]["n3"].clone();
+            if status == wanted { Ok(()) } else { Err(status.to_string()) }
+        });
+    };
+    let (code, output) = run(&lab, &nodes[0], &["server", "set-offline", "demo", "n3"]);
+    assert!(code == 0 && output.contains("the copy of demo on n3 is offline"), "{code} {output}");
+    await_copy_status("OFFLINE");
+    let (code, output) = sql(&lab, &nodes[2], "demo", "CREATE TABLE more (a)");
+    assert_eq!(code, 0, "other copies must serve the request: {output}");
+    let (code, output) = run(&lab, &nodes[2], &["sync", "demo"]);
+    assert!(output.contains("is OFFLINE") && output.contains("set-online"), "{code} {output}");
+    let wrong: [(&[&str], &str); 5] = [
+        (&["server", "set-offline", "demo", "n9"], "'n9'"),
+        (&["server", "set-offline", "demo/far", "n1"], "there is no shard 'far'"),
+        (&["server", "set-offline", "nothing", "n1"], "there is no database 'nothing'"),
+        (&["server", "set-offline", "demo", "n2"], ""),
+        (
+            &["server", "set-offline", "demo", "n1"],
+            "'n1' may be the last master with a complete copy",
+        ),
+    ];
+    for (args, part) in wrong {
+        let (code, output) = run(&lab, &nodes[0], args);
+        assert_eq!(code, i32::from(!part.is_empty()), "{args:?}: {output}");
+        assert!(output.contains(part), "{args:?}: {output}");
+    }
+    for server in ["n2", "n3"] {
+        let (code, output) = run(&lab, &nodes[1], &["server", "set-online", "demo", server]);
+        assert!(code == 0 && output.contains("is enabled"), "{code} {output}");
+    }
+    await_copy_status("ONLINE");
+}

@@ -1,0 +1,107 @@
+//! Databases during a network partition: at most one side accepts writes, the other rejects them
+//! but serves reads, and all copies converge afterwards.
+
+use std::collections::BTreeSet;
+
+use quorate_tests::{Lab, Node, eventually};
+use serde_json::json;
+
+use crate::databases::{SETTLE_TIMEOUT, await_exact_ids, ids, is_duplicate_row, post};
+
+/// Starts a cluster with the database configuration `config`, the database `demo` and an empty
+/// table.
+fn with_table(lab: &Lab, count: usize, config: &str) -> Vec<Node> {
+    let file = lab.file("cluster.json", config);
+    let mut nodes: Vec<Node> =
+        (1..=count).map(|n| lab.node(n).with(["--db-config", &file])).collect();
+    nodes.iter_mut().for_each(Node::start);
+    lab.await_cluster(&nodes);
+    let create = json!({ "todo": "create", "name": "demo" });
+    let (_, response) = post(&nodes[0], "/admin/db", &create).expect("a response");
+    assert_eq!(response["outcome"], "done", "{response}");
+    let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, side TEXT)";
+    let (code, response) =
+        post(&nodes[0], "/db/demo/execute", &json!({ "sql": table })).expect("a response");
+    assert_eq!(code, 200, "{response}");
+    await_exact_ids(&nodes, &BTreeSet::new());
+    nodes
+}
+
+/// Retries an insert until it is acknowledged.
+fn await_write(node: &Node, id: i64) {
+    let sql = "INSERT INTO t VALUES (?, 'x') ON CONFLICT DO NOTHING";
+    eventually(&format!("{} accepts writes", node.name), SETTLE_TIMEOUT, || {
+        match post(node, "/db/demo/execute", &json!({ "sql": sql, "args": [id] }))? {
+            (200, _) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+/// Waits until `node` rejects writes with a no-quorum error that names `missing`.
+fn await_no_quorum(node: &Node, missing: &str) {
+    let body = json!({ "sql": "INSERT INTO t VALUES (999, 'lost')", "timeout_ms": 3000 });
+    eventually(&format!("{} rejects writes", node.name), SETTLE_TIMEOUT, || {
+        match post(node, "/db/demo/execute", &body)? {
+            (503, response) if response["kind"] == "no-quorum" => {
+                assert!(
+                    response["error"].as_str().is_some_and(|e| e.contains(missing)),
+                    "{response}"
+                );
+                Ok(())
+            }
+            (200, response) => panic!("split brain: the minority accepted a write: {response}"),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+#[test]
+fn two_dynamic_nodes_split_and_converge() {
+    let lab = Lab::bridged(2);
+    let nodes = with_table(&lab, 2, r#"{ "newNodeStrategy": "dynamic" }"#);
+    await_write(&nodes[0], 1);
+    await_exact_ids(&nodes, &[1].into());
+    let tie = nodes[0].view().expect("a response").tie_breaker().map(str::to_owned);
+    let (winner, loser) =
+        if tie.as_deref() == Some("n1") { (&nodes[0], &nodes[1]) } else { (&nodes[1], &nodes[0]) };
+    lab.unplug(2);
+    lab.wait_until(winner, "continues alone", |v| v.servers.len() == 1 && v.no_quorum.is_none());
+    await_no_quorum(loser, &winner.name);
+    assert_eq!(ids(loser), Ok([1].into()), "local reads must still work");
+    // The shard's tie-breaker may be the other node. In that case neither side can write, and the
+    // error says so.
+    let body = json!({ "sql": "INSERT INTO t VALUES (2, 'x')" });
+    let wrote_alone =
+        eventually("the write is applied or rejected", SETTLE_TIMEOUT, || {
+            match post(winner, "/db/demo/execute", &body)? {
+                (200, _) => Ok(true),
+                (400, response) if is_duplicate_row(&response) => Ok(true),
+                (503, response) if response["kind"] == "no-quorum" => Ok(false),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    lab.heal();
+    lab.await_cluster(&nodes);
+    await_write(&nodes[1], 3);
+    let expected: BTreeSet<i64> = if wrote_alone { [1, 2, 3].into() } else { [1, 3].into() };
+    await_exact_ids(&nodes, &expected);
+}
+
+#[test]
+fn three_static_nodes_split_and_converge() {
+    let lab = Lab::bridged(3);
+    let nodes = with_table(&lab, 3, r#"{ "newNodeStrategy": "static" }"#);
+    await_write(&nodes[2], 1);
+    await_exact_ids(&nodes, &[1].into());
+    lab.unplug(3);
+    for id in 2..20 {
+        await_write(&nodes[usize::try_from(id % 2).unwrap_or(0)], id);
+    }
+    await_no_quorum(&nodes[2], "n1");
+    let present = ids(&nodes[2]).expect("local reads still work");
+    assert!(!present.contains(&999) && present.contains(&1), "{present:?}");
+    lab.heal();
+    lab.await_cluster(&nodes);
+    await_exact_ids(&nodes, &(1..20).collect());
+}
