@@ -4,14 +4,15 @@
 //! Lock files next to the scripts pin all versions and hashes. `npm` and `pip` download from
 //! whichever registry they are configured to use.
 
-use std::fs;
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::{FlockOperation, flock};
+
+use crate::process::decode;
 
 /// The directory of the driver test scripts and their lock files.
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/hrana");
@@ -167,9 +168,8 @@ fn run(command: &mut Command) {
              (apt-get install nodejs npm python3-venv)"
         )
     });
-    let [out, stderr] =
-        [&output.stdout, &output.stderr].map(|stderr| String::from_utf8_lossy(stderr));
-    assert!(output.status.success(), "`{name}` failed ({}): {out}{stderr}", output.status);
+    let (code, stdout, stderr) = decode(output);
+    assert_eq!(code, 0, "`{name}` failed: {stdout}{stderr}");
 }
 
 #[cfg(test)]

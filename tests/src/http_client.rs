@@ -9,8 +9,9 @@ use std::time::Duration;
 use serde_json::Value;
 use ureq::Agent;
 
-use crate::Node;
+use crate::http::{agent, decode_json};
 use crate::net::Namespace;
+use crate::node::Node;
 
 /// An HTTP client for one node. It rereads the node's address and admin token for every request.
 #[derive(Clone)]
@@ -24,14 +25,8 @@ impl HttpClient {
     /// Creates a client for whichever process uses the data directory of `node`, now or later.
     #[must_use]
     pub fn for_node(node: &Node) -> Self {
-        let config = Agent::config_builder();
-        let config = config.timeout_global(Some(Duration::from_secs(15)));
-        let config = config.http_status_as_error(false).proxy(None).max_idle_connections(4);
-        Self {
-            data: node.data.clone(),
-            namespace: Arc::clone(&node.namespace),
-            agent: config.build().new_agent(),
-        }
+        let agent = agent(Duration::from_secs(15));
+        Self { data: node.data.clone(), namespace: Arc::clone(&node.namespace), agent }
     }
 
     /// Posts JSON with the node's admin token. Returns the status code and the response body.
@@ -57,9 +52,6 @@ impl HttpClient {
         let request = self.agent.post(format!("http://{address}{path}"));
         let request =
             request.header("authorization", format!("Bearer {}", text("admin.token")?.trim()));
-        let mut response = request.send_json(body).map_err(|error| error.to_string())?;
-        let code = response.status().as_u16();
-        let body = response.body_mut().read_to_string().map_err(|error| error.to_string())?;
-        Ok((code, serde_json::from_str(&body).unwrap_or(Value::String(body))))
+        request.send_json(body).and_then(decode_json).map_err(|error| error.to_string())
     }
 }

@@ -5,13 +5,14 @@ use std::fs;
 use std::io::Write;
 use std::net::{TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tempfile::TempDir;
 
 use crate::binary::quorate;
+use crate::cli;
 use crate::net::{Namespace, free_port};
 use crate::node::Node;
 use crate::view::View;
@@ -28,7 +29,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(40);
 pub struct Lab {
     dir: TempDir,
     hosts: Vec<Arc<Namespace>>,
-    /// The namespace that holds the bridges. `NotNeeded` for a single-host lab.
+    /// The namespace that holds the bridges. `None` for a single-host lab.
     switch: Option<Namespace>,
     _watchdog: Watchdog,
 }
@@ -43,28 +44,19 @@ impl Lab {
 
     /// Creates one isolated host with only a loopback interface. Its nodes differ by port and
     /// directory.
-    ///
-    /// # Panics
-    /// If namespaces cannot be created.
     #[must_use]
     pub fn loopback() -> Self {
         Self::from_hosts(vec![Arc::new(Namespace::new())], None)
     }
 
     /// Creates `count` hosts on one bridged network, with addresses from 10.77.0.1 upwards.
-    ///
-    /// # Panics
-    /// If namespaces cannot be created.
     #[must_use]
     pub fn bridged(count: usize) -> Self {
         Self::bridged_with(count, |_| {})
     }
 
-    /// Like [`Lab::bridged`], but the first interface of every host has the same unroutable address,
-    /// 10.0.2.15. This imitates virtual machines whose first network uses NAT.
-    ///
-    /// # Panics
-    /// If namespaces cannot be created.
+    /// Like [`Lab::bridged`], but the first interface of every host has the same unroutable
+    /// address, 10.0.2.15. This imitates virtual machines whose first network uses NAT.
     #[must_use]
     pub fn bridged_with_nat(count: usize) -> Self {
         Self::bridged_with(count, |host| {
@@ -109,6 +101,11 @@ impl Lab {
         (1..=count).map(|number| self.node(number)).collect()
     }
 
+    /// Like [`Lab::nodes`], with extra `flags` for every node.
+    pub fn nodes_with<const N: usize>(&self, count: usize, flags: [&str; N]) -> Vec<Node> {
+        (1..=count).map(|number| self.node(number).with(flags)).collect()
+    }
+
     /// Defines the node `n<number>`. In a bridged lab it runs on host `number`.
     #[must_use]
     pub fn node(&self, number: usize) -> Node {
@@ -118,10 +115,9 @@ impl Lab {
     /// Defines a node called `name`. In a bridged lab it runs on host `number`.
     #[must_use]
     pub fn named(&self, name: &str, number: usize) -> Node {
-        let (namespace, mut flags) = match self.switch {
-            Some(_) => (&self.hosts[number - 1], vec!["--bind".to_owned(), "::".to_owned()]),
-            None => (&self.hosts[0], vec!["--bind".to_owned(), "127.0.0.1".to_owned()]),
-        };
+        let namespace = self.host_namespace(number);
+        let bind = if self.switch.is_some() { "::" } else { "127.0.0.1" };
+        let mut flags = vec!["--bind".to_owned(), bind.to_owned()];
         if !namespace.isolated {
             let group = blake3::hash(self.dir.path().as_os_str().as_encoded_bytes()).to_hex();
             flags.push(format!("--group={group:.16}"));
@@ -132,20 +128,21 @@ impl Lab {
     }
 
     /// Writes a file in the scratch directory and returns its path as a string, for use in a flag.
-    ///
-    /// # Panics
-    /// If the file cannot be written.
     #[must_use]
     pub fn file(&self, name: &str, content: &str) -> String {
-        let path = self.path(name);
-        fs::write(&path, content).expect("a file");
-        path.to_str().expect("a UTF-8 path").to_owned()
+        fs::write(self.path(name), content).expect("a file");
+        self.path_string(name)
     }
 
     /// A path in the scratch directory.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
+    }
+
+    /// Like [`Lab::path`], as a string for use in a flag.
+    pub fn path_string(&self, name: &str) -> String {
+        self.path(name).display().to_string()
     }
 
     /// Writes a database configuration that makes every joining server dynamic, and returns its
@@ -156,50 +153,38 @@ impl Lab {
     }
 
     /// Partitions the network: the hosts in `side` reach only each other.
-    ///
-    /// # Panics
-    /// If the lab is not bridged.
     pub fn partition(&self, side: &[usize]) {
-        let switch = self.switch.as_ref().expect("a bridged lab");
         for number in side {
-            switch.ip(&["link", "set", &format!("v{}", number - 1), "master", "br1"]);
+            self.set_port(*number, &["master", "br1"]);
         }
     }
 
     /// Runs `ip` with the whitespace-separated `args` on host `number`.
-    ///
-    /// # Panics
-    /// If the command fails.
     pub fn ip(&self, number: usize, args: &str) {
         let args: Vec<&str> = args.split_whitespace().collect();
         self.host_namespace(number).ip(&args);
     }
 
     /// Disconnects host `number` from all other hosts.
-    ///
-    /// # Panics
-    /// If the lab is not bridged.
     pub fn unplug(&self, number: usize) {
-        let switch = self.switch.as_ref().expect("a bridged lab");
-        switch.ip(&["link", "set", &format!("v{}", number - 1), "nomaster"]);
+        self.set_port(number, &["nomaster"]);
     }
 
     /// Reconnects all hosts.
-    ///
-    /// # Panics
-    /// If the lab is not bridged.
     pub fn heal(&self) {
-        let switch = self.switch.as_ref().expect("a bridged lab");
-        for number in 0..self.hosts.len() {
-            switch.ip(&["link", "set", &format!("v{number}"), "master", "br0"]);
+        for number in 1..=self.hosts.len() {
+            self.set_port(number, &["master", "br0"]);
         }
+    }
+
+    /// Configures the switch port of host `number`. The lab must be bridged.
+    fn set_port(&self, number: usize, settings: &[&str]) {
+        let switch = self.switch.as_ref().expect("a bridged lab");
+        switch.ip(&[&["link", "set", &format!("v{}", number - 1)], settings].concat());
     }
 
     /// Sends invalid traffic from host `number`: datagrams to the multicast group, and TCP data to
     /// each of `addresses`.
-    ///
-    /// # Panics
-    /// If a datagram cannot be sent or a connection cannot be opened.
     pub fn send_garbage(&self, number: usize, addresses: &[String]) {
         self.hosts[number - 1].inside(|| {
             let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
@@ -220,22 +205,16 @@ impl Lab {
         });
     }
 
-    fn host_namespace(&self, number: usize) -> &Namespace {
+    fn host_namespace(&self, number: usize) -> &Arc<Namespace> {
         if self.switch.is_some() { &self.hosts[number - 1] } else { &self.hosts[0] }
     }
 
     /// Runs `work` on a thread in the network namespace of host `number`.
-    ///
-    /// # Panics
-    /// If `work` panics.
     pub fn inside<T: Send>(&self, number: usize, work: impl FnOnce() -> T + Send) -> T {
         self.host_namespace(number).inside(work)
     }
 
     /// Runs `work` on a new Tokio runtime on host `number`.
-    ///
-    /// # Panics
-    /// If `work` panics.
     pub fn run_async<T: Send>(&self, number: usize, work: impl AsyncFnOnce() -> T + Send) -> T {
         self.inside(number, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -245,9 +224,6 @@ impl Lab {
 
     /// Runs `quorate` with `args` on host `number`. Returns the exit code and the output: standard
     /// output followed by standard error.
-    ///
-    /// # Panics
-    /// If the process cannot be started.
     #[must_use]
     pub fn run(&self, number: usize, args: &[&str]) -> (i32, String) {
         let (code, output, errors) = self.run_with(number, args, &[], "");
@@ -256,9 +232,6 @@ impl Lab {
 
     /// Like [`Lab::run`], with extra environment `variables` and `input` on standard input. Returns
     /// the exit code, standard output and standard error.
-    ///
-    /// # Panics
-    /// If the process cannot be started.
     #[must_use]
     pub fn run_with(
         &self,
@@ -267,29 +240,14 @@ impl Lab {
         variables: &[(&str, &str)],
         input: &str,
     ) -> (i32, String, String) {
-        let mut command = self.host_namespace(number).command(quorate());
-        command.args(args).envs(variables.iter().copied());
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("quorate runs");
-        // The process may exit without reading its input.
-        let _ = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
-        let Output { status, stdout, stderr } =
-            child.wait_with_output().expect("the process exits");
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        (status.code().unwrap_or(-1), text(&stdout), text(&stderr))
+        cli::run(self.command(number, args).envs(variables.iter().copied()), input)
     }
 
     /// Like [`Lab::run`], for any program.
-    ///
-    /// # Panics
-    /// If the process cannot be started.
     #[must_use]
     pub fn run_program(&self, number: usize, program: &Path, args: &[&str]) -> (i32, String) {
-        let output =
-            self.host_namespace(number).command(program).args(args).stdin(Stdio::null()).output();
-        let Output { status, stdout, stderr } = output.expect("the program starts");
-        let said = [stdout, stderr].concat();
-        (status.code().unwrap_or(-1), String::from_utf8_lossy(&said).into_owned())
+        let (code, stdout, stderr) = cli::run(self.program_command(number, program).args(args), "");
+        (code, stdout + &stderr)
     }
 
     /// Builds a command that runs `program` on host `number`. The spawned child's process id is
@@ -307,11 +265,23 @@ impl Lab {
         command
     }
 
-    /// Waits until exactly these nodes form one converged cluster (see [`check_converged`]). Returns the
-    /// status of the first node.
-    ///
-    /// # Panics
-    /// On timeout.
+    /// Starts `nodes` and waits until they form a cluster; see [`Lab::await_cluster`].
+    #[track_caller]
+    pub fn start(&self, nodes: &mut [Node]) -> View {
+        nodes.iter_mut().for_each(Node::start);
+        self.await_cluster(&*nodes)
+    }
+
+    /// Starts a cluster of `count` nodes without extra flags.
+    #[track_caller]
+    pub fn cluster(&self, count: usize) -> Vec<Node> {
+        let mut nodes = self.nodes(count);
+        self.start(&mut nodes);
+        nodes
+    }
+
+    /// Waits until exactly these nodes form one converged cluster (see [`check_converged`]).
+    /// Returns the status of the first node.
     #[track_caller]
     pub fn await_cluster<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> View {
         let nodes: Vec<&Node> = nodes.into_iter().collect();
@@ -322,9 +292,6 @@ impl Lab {
     }
 
     /// Waits until the status of `node` satisfies `test`, and returns that status.
-    ///
-    /// # Panics
-    /// On timeout.
     #[track_caller]
     pub fn wait_until(&self, node: &Node, description: &str, test: impl Fn(&View) -> bool) -> View {
         eventually(&format!("{}: {description}", node.name), CONVERGENCE_TIMEOUT, || {

@@ -4,9 +4,8 @@
 //! use quorate_tests::Lab;
 //!
 //! let lab = Lab::loopback();
-//! let mut nodes = lab.nodes(3);
-//! nodes.iter_mut().for_each(|n| n.start());
-//! lab.await_cluster(&nodes);
+//! let mut nodes = lab.cluster(3);
+//! nodes[0].run_ok(&["db", "create", "demo"]);
 //! nodes[2].kill();
 //! ```
 //!
@@ -14,13 +13,23 @@
 //! and iproute2; without them a test fails instead of being skipped. Dropping a lab stops its
 //! processes and removes its namespaces, and the next run cleans up after a killed test. A test
 //! that hangs aborts its process after 15 minutes and reports its child processes and logs.
+//!
+//! Helpers panic, and so fail the test, if a wait times out or the environment fails: a program
+//! cannot be built or started, or a file cannot be written. Those that return `Result<_, String>`
+//! report a state that may pass, and can be polled with [`eventually`].
 
 pub mod binary;
 pub mod drivers;
+
+mod cli;
+mod demo;
+mod files;
+mod http;
 mod http_client;
 mod lab;
 mod net;
 mod node;
+mod process;
 mod proxy;
 mod pty;
 mod resource_usage;
@@ -29,12 +38,17 @@ mod wait;
 mod watchdog;
 
 pub use binary::quorate;
+pub use cli::CheckOutput;
+pub use demo::*;
+pub use files::{SmallDisk, copy_dir, files_under, list_dir};
+pub use http::RESPONSE_TIMEOUT;
 pub use http_client::HttpClient;
 pub use lab::{Lab, check_converged, hazelcast_xml};
-pub use node::Node;
+pub use node::{Node, log_field};
+pub use process::{Piped, Process};
 pub use proxy::{Proxy, exchange};
 pub use pty::Pty;
 pub use resource_usage::{ResourceUsage, resident_kb, system_busy_us};
 pub use view::{Server, View};
-pub use wait::{StopOnDrop, eventually, holds_for, measure};
+pub use wait::{Running, StopOnDrop, eventually, holds_for, measure, under_load};
 pub use watchdog::Watchdog;

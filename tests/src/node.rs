@@ -1,26 +1,25 @@
 //! A `quorate start` process that tests can start, kill, freeze and query.
 
-use std::fs;
-use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::binary::quorate;
 use crate::net::Namespace;
-use crate::view::View;
+use crate::process::Process;
 use crate::wait::eventually;
 
 /// The timeout for process exit and event streams, sized for a busy machine.
-const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node with its own data directory. Dropping it kills the process.
+///
+/// Starting a running node panics, as does signalling or waiting for one that is not running.
 #[derive(Debug)]
 pub struct Node {
     /// The value of `--name`.
@@ -35,7 +34,7 @@ pub struct Node {
     pub launcher: Vec<String>,
     pub(crate) namespace: Arc<Namespace>,
     log: PathBuf,
-    child: Option<Child>,
+    process: Option<Process>,
 }
 
 impl Node {
@@ -53,7 +52,7 @@ impl Node {
             launcher: Vec::new(),
             namespace,
             log: dir.join(format!("{name}.log")),
-            child: None,
+            process: None,
         }
     }
 
@@ -65,32 +64,23 @@ impl Node {
     }
 
     /// Starts the process without waiting for it to be ready.
-    ///
-    /// # Panics
-    /// If the node is already running or cannot be started.
     pub fn start(&mut self) {
         self.start_with(&[]);
     }
 
     /// Like [`Node::start`], with extra flags for this run only.
-    ///
-    /// # Panics
-    /// If the node is already running or cannot be started.
     pub fn start_with(&mut self, extra_flags: &[&str]) {
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log file");
         self.spawn(log, extra_flags);
     }
 
     /// Like [`Node::start`], but redirects all output to `log`.
-    ///
-    /// # Panics
-    /// If the node is already running or cannot be started.
     pub fn start_logging_to(&mut self, log: File) {
         self.spawn(log, &[]);
     }
 
     fn spawn(&mut self, log: File, extra_flags: &[&str]) {
-        assert!(self.child.is_none(), "{} is already running", self.name);
+        assert!(self.process.is_none(), "{} is already running", self.name);
         let mut words = self.launcher.iter().map(Path::new).chain([quorate()]);
         let mut command = self.namespace.command(words.next().expect("a program"));
         command.args(words);
@@ -99,69 +89,58 @@ impl Node {
         command.envs(self.temp.iter().map(|temp| ("SQLITE_TMPDIR", temp)));
         let errors = log.try_clone().expect("a second handle");
         command.stdin(Stdio::null()).stdout(log).stderr(errors);
-        self.child = Some(command.spawn().expect("the node starts"));
+        self.process = Some(Process::spawn(&mut command));
     }
 
-    fn pid(&self) -> Pid {
-        let child = self.child.as_ref().expect("the node is running");
-        Pid::from_raw(i32::try_from(child.id()).expect("a process id")).expect("a process id")
+    fn signal(&self, signal: Signal) {
+        self.process.as_ref().expect("the node is running").signal(signal);
     }
 
     /// The process id.
-    ///
-    /// # Panics
-    /// If the node is not running.
     #[must_use]
     pub fn id(&self) -> u32 {
-        self.child.as_ref().expect("the node is running").id()
+        self.process.as_ref().expect("the node is running").child.id()
     }
 
     /// Sends `SIGKILL` and waits for the process to exit.
-    ///
-    /// # Panics
-    /// If the node is not running.
     pub fn kill(&mut self) {
-        let mut child = self.child.take().expect("the node is running");
-        child.kill().expect("kill");
-        child.wait().expect("wait");
+        self.process.take().expect("the node is running").kill();
+    }
+
+    /// Kills the process and starts a new one.
+    pub fn restart(&mut self) {
+        self.kill();
+        self.start();
     }
 
     /// Sends `SIGSTOP`. The node stops responding, but its connections stay open.
-    ///
-    /// # Panics
-    /// If the node is not running.
     pub fn freeze(&self) {
-        kill_process(self.pid(), Signal::STOP).expect("freeze");
+        self.signal(Signal::STOP);
+    }
+
+    /// Freezes the process for `duration`.
+    pub fn freeze_for(&self, duration: Duration) {
+        self.freeze();
+        std::thread::sleep(duration);
+        self.thaw();
     }
 
     /// Resumes a frozen process with `SIGCONT`.
-    ///
-    /// # Panics
-    /// If the node is not running.
     pub fn thaw(&self) {
-        kill_process(self.pid(), Signal::CONT).expect("thaw");
+        self.signal(Signal::CONT);
     }
 
     /// Sends `SIGHUP`, as closing a terminal or `systemctl reload` does.
-    ///
-    /// # Panics
-    /// If the node is not running.
     pub fn send_sighup(&self) {
-        kill_process(self.pid(), Signal::HUP).expect("SIGHUP is sent");
+        self.signal(Signal::HUP);
     }
 
     /// Sends `SIGTERM` without waiting.
-    ///
-    /// # Panics
-    /// If the node is not running.
     pub fn terminate(&self) {
-        kill_process(self.pid(), Signal::TERM).expect("terminate");
+        self.signal(Signal::TERM);
     }
 
     /// Sends `SIGTERM`, waits for the process to exit, and returns its exit code.
-    ///
-    /// # Panics
-    /// On timeout.
     pub fn stop(&mut self) -> i32 {
         self.terminate();
         self.exit_code()
@@ -173,11 +152,7 @@ impl Node {
     /// On timeout, or if a signal killed the process.
     #[track_caller]
     pub fn exit_code(&mut self) -> i32 {
-        let status: ExitStatus = eventually("the process exits", PROCESS_TIMEOUT, || {
-            let child = self.child.as_mut().expect("the node is running");
-            child.try_wait().expect("wait").ok_or_else(|| "still running".to_owned())
-        });
-        self.child = None;
+        let status = self.process.take().expect("the node is running").await_exit(PROCESS_TIMEOUT);
         status
             .code()
             .unwrap_or_else(|| panic!("{} was killed ({status}):\n{}", self.name, self.log()))
@@ -185,7 +160,7 @@ impl Node {
 
     /// Whether the process is running.
     pub fn is_running(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|c| matches!(c.try_wait(), Ok(None)))
+        self.process.as_mut().is_some_and(|process| matches!(process.child.try_wait(), Ok(None)))
     }
 
     /// The node's output, across all of its restarts.
@@ -194,68 +169,23 @@ impl Node {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Fetches and parses `/status`.
-    ///
-    /// # Errors
-    /// If the request fails or the response cannot be parsed.
-    pub fn view(&self) -> Result<View, String> {
-        serde_json::from_value(self.get("/status")?.1).map_err(|e| format!("{}: {e}", self.name))
+    /// Waits until the node's log contains `text`.
+    #[track_caller]
+    pub fn await_log(&self, text: &str, timeout: Duration) {
+        eventually(&format!("{} logs '{text}'", self.name), timeout, || {
+            let log = self.log();
+            if log.contains(text) { Ok(()) } else { Err(log) }
+        });
     }
 
-    /// Sends `GET path` with the admin token. Returns the status code and the JSON body.
-    ///
-    /// # Errors
-    /// If the request fails.
-    pub fn get(&self, path: &str) -> Result<(u16, Value), String> {
-        let url = format!("http://{}{path}", self.http()?);
-        let token = fs::read_to_string(self.data.join("admin.token")).unwrap_or_default();
-        let fetched = self.namespace.inside(|| fetch(&url, token.trim()));
-        let (code, body) = fetched.map_err(|e| self.error_with_name(&e))?;
-        let json = serde_json::from_str(&body).unwrap_or(Value::String(body));
-        Ok((code, json))
+    /// The data directory as a string, for use in a flag.
+    pub fn data_dir(&self) -> String {
+        self.data.display().to_string()
     }
 
-    /// Reads the first `count` server-sent events from `/events` as (id, data) pairs. Calls `after_first`
-    /// after the first event.
-    ///
-    /// # Errors
-    /// If the stream fails or ends early.
-    pub fn events(
-        &self,
-        count: usize,
-        after_first: impl FnOnce() + Send,
-    ) -> Result<Vec<(String, Value)>, String> {
-        let url = format!("http://{}/events", self.http()?);
-        self.namespace
-            .inside(|| read_events(&url, count, after_first))
-            .map_err(|e| self.error_with_name(&e))
-    }
-
-    /// Sends raw bytes to the HTTP port and reads until the connection closes or is idle for
-    /// `timeout`.
-    ///
-    /// # Errors
-    /// If the connection cannot be opened.
-    pub fn exchange(&self, request: &[u8], timeout: Duration) -> Result<String, String> {
-        let address = self.http()?;
-        self.namespace
-            .inside(|| send_raw(&address, request, timeout))
-            .map_err(|e| self.error_with_name(&e))
-    }
-
-    /// Opens `count` connections to the HTTP port, sends `request` on each, and returns them open.
-    ///
-    /// # Errors
-    /// If a connection cannot be opened or written to.
-    pub fn connections(&self, count: usize, request: &[u8]) -> Result<Vec<TcpStream>, String> {
-        let address = self.http()?;
-        let open = || {
-            let mut stream = TcpStream::connect(&address)?;
-            stream.write_all(request)?;
-            Ok::<_, std::io::Error>(stream)
-        };
-        let open = || (0..count).map(|_| open()).collect::<Result<_, _>>();
-        self.namespace.inside(open).map_err(|e| self.error_with_name(&e.to_string()))
+    /// The token in `admin.token`, or an empty string before the node has written that file.
+    pub fn admin_token(&self) -> String {
+        fs::read_to_string(self.data.join("admin.token")).unwrap_or_default().trim().to_owned()
     }
 
     /// The `IP:PORT` of the native client protocol.
@@ -266,10 +196,7 @@ impl Node {
         self.listen_address("client")
     }
 
-    /// The `IP:PORT` of the HTTP API.
-    ///
-    /// # Errors
-    /// If the running process has not published the address in `node.json`.
+    /// Like [`Node::client`], for the HTTP API.
     pub fn http(&self) -> Result<String, String> {
         self.listen_address("http")
     }
@@ -279,7 +206,7 @@ impl Node {
         let text = fs::read_to_string(file).map_err(|e| self.error_with_name(&e.to_string()))?;
         let json: Value =
             serde_json::from_str(&text).map_err(|e| self.error_with_name(&e.to_string()))?;
-        let pid = self.child.as_ref().map(Child::id).map(u64::from);
+        let pid = self.process.as_ref().map(|process| u64::from(process.child.id()));
         if json["pid"].as_u64() != pid {
             return Err(self.error_with_name("node.json was written by an earlier process"));
         }
@@ -289,74 +216,22 @@ impl Node {
             .ok_or_else(|| self.error_with_name(&format!("node.json has no {key} address")))
     }
 
-    fn error_with_name(&self, message: &str) -> String {
+    pub(crate) fn error_with_name(&self, message: &str) -> String {
         format!("{}: {message}", self.name)
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.process = None;
         if std::thread::panicking() {
             eprintln!("---- {} ----\n{}", self.name, self.log());
         }
     }
 }
 
-fn agent(timeout: Duration) -> ureq::Agent {
-    ureq::Agent::config_builder()
-        .timeout_global(Some(timeout))
-        .http_status_as_error(false)
-        .proxy(None)
-        .build()
-        .new_agent()
-}
-
-fn fetch(url: &str, token: &str) -> Result<(u16, String), String> {
-    let request = agent(Duration::from_secs(20)).get(url);
-    let request = request.header("authorization", format!("Bearer {token}"));
-    let mut response = request.call().map_err(|e| format!("{url}: {e}"))?;
-    let body = response.body_mut().read_to_string().map_err(|e| format!("{url}: {e}"))?;
-    Ok((response.status().as_u16(), body))
-}
-
-fn send_raw(address: &str, request: &[u8], timeout: Duration) -> Result<String, String> {
-    let mut stream = TcpStream::connect(address).map_err(|e| e.to_string())?;
-    stream.set_read_timeout(Some(timeout)).map_err(|e| e.to_string())?;
-    // The server may reject the request and close the connection before reading all of it.
-    let _ = stream.write_all(request);
-    let mut response = Vec::new();
-    let mut part = [0; 4096];
-    while let Ok(read @ 1..) = stream.read(&mut part) {
-        response.extend_from_slice(&part[..read]);
-    }
-    Ok(String::from_utf8_lossy(&response).into_owned())
-}
-
-fn read_events(
-    url: &str,
-    count: usize,
-    after_first: impl FnOnce(),
-) -> Result<Vec<(String, Value)>, String> {
-    use std::io::{BufRead, BufReader};
-    let response = agent(PROCESS_TIMEOUT).get(url).call().map_err(|e| format!("{url}: {e}"))?;
-    let (mut events, mut after_first) = (Vec::new(), Some(after_first));
-    let mut id = String::new();
-    for line in BufReader::new(response.into_body().into_reader()).lines() {
-        let line = line.map_err(|e| e.to_string())?;
-        if let Some(text) = line.strip_prefix("id: ") {
-            id = text.to_owned();
-        } else if let Some(text) = line.strip_prefix("data: ") {
-            let data = serde_json::from_str(text).map_err(|e| e.to_string())?;
-            events.push((id.clone(), data));
-            after_first.take().into_iter().for_each(|after_first| after_first());
-            if events.len() == count {
-                return Ok(events);
-            }
-        }
-    }
-    Err(format!("{url} ended after {} events", events.len()))
+/// The value of the field `name` in a log line, up to the first space.
+pub fn log_field(line: &str, name: &str) -> Option<String> {
+    let (_, rest) = line.split_once(&format!(" {name}="))?;
+    Some(rest.split_whitespace().next()?.trim_matches('"').to_owned())
 }

@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::num::NonZero;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Command, ExitStatus};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use rustix::fs::OFlags;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
+use crate::process::Process;
 use crate::wait::eventually;
 
 /// The timeout for every wait.
@@ -25,14 +26,11 @@ pub struct Pty {
     keys: File,
     output: Arc<Mutex<Vec<u8>>>,
     reader: JoinHandle<()>,
-    child: Child,
+    process: Process,
 }
 
 impl Pty {
     /// Starts `command` in a terminal of the given size.
-    ///
-    /// # Panics
-    /// If no pseudo-terminal is available or the program cannot be started.
     #[must_use]
     pub fn start(mut command: Command, (columns, lines): (u16, u16)) -> Self {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
@@ -47,7 +45,7 @@ impl Pty {
         end.read(true).write(true).custom_flags(flags);
         let end = || end.open(&path).expect("a terminal");
         command.stdin(end()).stdout(end()).stderr(end()).env("TERM", "xterm-256color");
-        let child = command.spawn().expect("the program starts");
+        let process = Process::spawn(&mut command);
         // Close our copies of the child's side, so that the reader stops when the program exits.
         drop(command);
         let keys = File::from(master);
@@ -59,21 +57,15 @@ impl Pty {
                 sink.lock().expect("the lock is not poisoned").extend_from_slice(&part[..read]);
             }
         });
-        Self { size: (columns, lines), keys, output, reader, child }
+        Self { size: (columns, lines), keys, output, reader, process }
     }
 
     /// Types `keys`.
-    ///
-    /// # Panics
-    /// If the terminal is closed.
     pub fn send(&mut self, keys: &str) {
         self.keys.write_all(keys.as_bytes()).expect("the terminal accepts input");
     }
 
     /// All output so far, including escape sequences.
-    ///
-    /// # Panics
-    /// If the reader thread has panicked.
     #[must_use]
     pub fn output(&self) -> String {
         String::from_utf8_lossy(&self.output.lock().expect("the lock is not poisoned")).into_owned()
@@ -81,9 +73,6 @@ impl Pty {
 
     /// Waits until `text` appears in the output at or after byte offset `from`. Returns the offset
     /// just past the match.
-    ///
-    /// # Panics
-    /// On timeout.
     #[track_caller]
     pub fn wait_for_output(&self, from: usize, text: &str) -> usize {
         eventually(&format!("the terminal shows {text:?}"), WAIT_TIMEOUT, || {
@@ -94,9 +83,6 @@ impl Pty {
     }
 
     /// The text that is currently on the screen.
-    ///
-    /// # Panics
-    /// If the reader thread has panicked.
     #[must_use]
     pub fn screen(&self) -> String {
         let (columns, lines) = self.size;
@@ -107,9 +93,6 @@ impl Pty {
     }
 
     /// Waits until `text` is on the screen.
-    ///
-    /// # Panics
-    /// On timeout.
     #[track_caller]
     pub fn wait_for_screen(&self, text: &str) {
         eventually(&format!("the screen shows {text:?}"), WAIT_TIMEOUT, || {
@@ -119,31 +102,11 @@ impl Pty {
     }
 
     /// Waits until the program has exited and all of its output has been read.
-    ///
-    /// # Panics
-    /// On timeout.
     #[track_caller]
     pub fn wait_for_exit(&mut self) -> ExitStatus {
         eventually("the program exits", WAIT_TIMEOUT, || {
-            let ended = self.child.try_wait().expect("wait").ok_or("still running")?;
-            if self.reader.is_finished() {
-                Ok(ended)
-            } else {
-                Err("output is still being read".to_owned())
-            }
+            let status = self.process.child.try_wait().expect("wait").ok_or("still running")?;
+            self.reader.is_finished().then_some(status).ok_or("output is still being read".into())
         })
-    }
-
-    /// The process id.
-    #[must_use]
-    pub fn id(&self) -> u32 {
-        self.child.id()
-    }
-}
-
-impl Drop for Pty {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

@@ -1,4 +1,4 @@
-//! Polling helpers: wait until a condition holds, or check that it keeps holding.
+//! Polling for conditions, and background load.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -30,7 +30,7 @@ pub fn eventually<T>(
     }
 }
 
-/// Measures the time until `attempt` succeeds, polling every 2 ms. Returns `NotNeeded` after `timeout`.
+/// Measures the time until `attempt` succeeds, polling every 2 ms. Returns `None` after `timeout`.
 pub fn measure<T>(
     timeout: Duration,
     mut attempt: impl FnMut() -> Result<T, String>,
@@ -45,7 +45,7 @@ pub fn measure<T>(
     None
 }
 
-/// Checks repeatedly, for the duration `duration`, that `attempt` succeeds.
+/// Checks repeatedly, for `duration`, that `attempt` succeeds.
 ///
 /// # Panics
 /// On the first failure.
@@ -62,6 +62,27 @@ pub fn holds_for(
         }
         thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Tells a worker of [`under_load`] whether to continue.
+pub type Running<'a> = &'a (dyn Fn() -> bool + Sync);
+
+/// Runs `worker` on `count` threads while `foreground` runs, and returns the workers' results. Each
+/// worker gets its number, and a function that returns false once `foreground` has ended.
+pub fn under_load<T: Send>(
+    count: usize,
+    worker: impl Fn(usize, Running<'_>) -> T + Sync,
+    foreground: impl FnOnce(),
+) -> Vec<T> {
+    let stop = AtomicBool::new(false);
+    let work = &|number| worker(number, &|| !stop.load(Ordering::Relaxed));
+    thread::scope(|scope| {
+        let guard = StopOnDrop(&stop);
+        let workers: Vec<_> = (0..count).map(|number| scope.spawn(move || work(number))).collect();
+        foreground();
+        drop(guard);
+        workers.into_iter().map(|worker| worker.join().expect("the worker finishes")).collect()
+    })
 }
 
 /// Sets a stop flag when dropped, including during a panic. `thread::scope` joins all of its

@@ -9,11 +9,11 @@ use std::{fs, thread};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::process::log_tail;
+
 /// The default time limit, far above any test's run time on a slow, busy machine. `TEST_MINUTES`
 /// overrides it for longer runs.
 const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(15 * 60);
-/// The number of trailing lines of each log in the report.
-const LOG_TAIL_LINES: usize = 40;
 
 /// Enforces a time limit on a test until dropped. On expiry it prints the test's name, the child
 /// processes and the log tails, kills all children, and exits the test process, because a single
@@ -97,13 +97,7 @@ fn children() -> Vec<(i32, String)> {
 fn log_tails(dir: &Path) -> Vec<String> {
     let files = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let logs = files.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
-    let tail = |path: PathBuf| {
-        let text = fs::read_to_string(&path).unwrap_or_default();
-        let lines: Vec<&str> = text.lines().collect();
-        let last = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
-        format!("---- tail of {} ----\n{last}\n", path.display())
-    };
-    logs.map(tail).collect()
+    logs.map(|path| log_tail(&path)).collect()
 }
 
 #[cfg(test)]

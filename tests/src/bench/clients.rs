@@ -33,8 +33,8 @@ enum Victim {
 
 pub(crate) fn run(lab: &Lab, options: &Options) {
     let mut cluster = Quorate::start(lab);
-    cluster.cli(0, &["user", "add", "app", "--role", "admin"]);
-    let token = cluster.cli(0, &["user", "token", "add", "app"]);
+    cluster.nodes[0].run_ok(&["user", "add", "app", "--role", "admin"]);
+    let token = cluster.nodes[0].run_ok(&["user", "token", "add", "app"]).trim().to_owned();
     let url = |hosts: &str| format!("quorate://{hosts}/bench?token={token}&timeout-ms=60000");
     let hosts = Vec::from_iter(cluster.nodes.iter().map(|node| node.client().expect("address")));
 

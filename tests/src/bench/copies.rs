@@ -96,12 +96,12 @@ fn megabytes(file: &Path) -> f64 {
     file.metadata().expect("file size").len() as f64 / 1e6
 }
 
-fn join(lab: &Lab, cluster: &mut Quorate<'_>) {
+fn join(lab: &Lab, cluster: &mut Quorate) {
     let (mut join_ms, mut during_ms, mut baseline_ms) = (Vec::new(), Vec::new(), Vec::new());
     for number in 4..7 {
         if let Some(mut previous) = cluster.nodes.split_off(3).pop() {
             previous.kill();
-            cluster.cli(0, &["server", "remove", &previous.name]);
+            cluster.nodes[0].run_ok(&["server", "remove", &previous.name]);
             lab.await_cluster(&cluster.nodes);
         }
         let owner = cluster.leader();
@@ -125,7 +125,7 @@ fn join(lab: &Lab, cluster: &mut Quorate<'_>) {
     report::row("  longest write without a join", baseline_ms, "ms", "");
 }
 
-fn full_sync(cluster: &Quorate<'_>) {
+fn full_sync(cluster: &Quorate) {
     let follower = (cluster.leader() + 1) % 3;
     let node = &cluster.nodes[follower];
     let (file, target) = (database_file(node), node.data.join("baseline"));
@@ -142,7 +142,7 @@ fn full_sync(cluster: &Quorate<'_>) {
     }));
     let remote = Vec::from_iter((0..3).map(|_| {
         let logged = node.log().len();
-        cluster.cli(follower, &["sync", "bench", "--full", "--force"]);
+        cluster.nodes[follower].run_ok(&["sync", "bench", "--full", "--force"]);
         size * 1e3 / transfer_ms(&node.log()[logged..]).expect("the node logs the transfer time")
     }));
     let median = |rates: &[f64]| Samples::from_iter(rates.iter().copied()).median();
@@ -167,7 +167,7 @@ fn loopback_bytes() -> u64 {
 
 /// Kills a follower, inserts `rows` rows in transactions of `batch`, and times the follower from
 /// its restart until it is online and has every row.
-fn catch_up(cluster: &mut Quorate<'_>, rows: u32, batch: u32, target: &str) {
+fn catch_up(cluster: &mut Quorate, rows: u32, batch: u32, target: &str) {
     let owner = cluster.leader();
     let follower = (owner + 1) % 3;
     cluster.kill(follower);
@@ -213,7 +213,7 @@ fn reads(nodes: &[Node]) {
     }
 }
 
-fn failover_ms(cluster: &mut Quorate<'_>) -> f64 {
+fn failover_ms(cluster: &mut Quorate) -> f64 {
     cluster.wait_online(0);
     let owner = cluster.leader();
     let mut writer = cluster.writer((owner + 1) % 3).expect("connect");

@@ -43,9 +43,7 @@ fn nodes_started_without_an_address_can_elect_a_coordinator_later() {
 #[test]
 fn hosts_with_the_same_nat_address_form_one_cluster() {
     let lab = Lab::bridged_with_nat(3);
-    let mut nodes = lab.nodes(3);
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
+    let mut nodes = lab.cluster(3);
     lab.wait_until(&nodes[0], "knows every server's address", has_bridge_addresses);
     nodes[0].kill();
     await_failover_from_n1(&lab, &nodes[1..]);
@@ -62,9 +60,8 @@ fn ipv6_only_nodes_form_a_cluster_from_a_member_list() {
                 <member>fd77::1</member><member>fd77::2</member><member>fd77::3</member>\
                 </tcp-ip></join></network></hazelcast>";
     let file = lab.file("hazelcast.xml", list);
-    let mut nodes: Vec<Node> = (1..=3).map(|n| lab.node(n).with(["--config", &file])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
+    let mut nodes = lab.nodes_with(3, ["--config", &file]);
+    lab.start(&mut nodes);
     lab.wait_until(&nodes[0], "knows every server's address", |view| {
         view.servers.iter().all(|server| server.address.starts_with("[fd77::"))
     });

@@ -5,19 +5,19 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
-use quorate_tests::{Lab, eventually};
+use quorate_tests::{CheckOutput as _, Lab, Process, eventually, list_dir};
 
-/// Starts `quorate backup` on `host`, downloading from the listener `listener`.
-fn start_backup(lab: &Lab, host: usize, listener: &TcpListener, file: &Path) -> Child {
+/// Starts `quorate backup` on `host`, downloading from `listener`.
+fn start_backup(lab: &Lab, host: usize, listener: &TcpListener, file: &Path) -> Process {
     let port = listener.local_addr().expect("an address").port();
     let address = if host == 1 { "127.0.0.1" } else { "10.77.0.1" };
     let mut command = lab.command(host, &["backup", "demo/main", "--token", "secret", "--http"]);
     command.arg(format!("http://{address}:{port}")).arg(file);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-    command.spawn().expect("quorate runs")
+    Process::spawn(&mut command)
 }
 
 /// Accepts the next request and sends the first half of an eight-byte body.
@@ -32,21 +32,11 @@ fn serve_first_half(listener: &TcpListener) -> TcpStream {
 }
 
 /// Waits for the command to exit. Returns its exit code and standard error.
-fn await_exit(mut child: Child, limit: Duration) -> (i32, String) {
-    let ended = eventually("the backup exits", limit, || {
-        child.try_wait().expect("wait").ok_or_else(|| "still running".to_owned())
-    });
+fn await_exit(mut backup: Process, limit: Duration) -> (i32, String) {
+    let status = backup.await_exit(limit);
     let mut output = String::new();
-    let _ = child.stderr.take().expect("a pipe").read_to_string(&mut output);
-    (ended.code().unwrap_or(-1), output)
-}
-
-fn files(dir: &Path) -> Vec<String> {
-    let all = fs::read_dir(dir).expect("a directory");
-    let mut all: Vec<String> =
-        all.map(|file| file.expect("listed").file_name().to_string_lossy().into_owned()).collect();
-    all.sort();
-    all
+    let _ = backup.child.stderr.take().expect("a pipe").read_to_string(&mut output);
+    (status.code().unwrap_or(-1), output)
 }
 
 #[test]
@@ -58,15 +48,13 @@ fn backup_fails_when_the_server_becomes_unreachable() {
     let child = start_backup(&lab, 2, &listener, &dir.join("demo.sqlite"));
     let _open = serve_first_half(&listener);
     eventually("the first half is on disk", Duration::from_secs(20), || {
-        let all = files(&dir);
-        let content =
-            all.first().map(|file| fs::read(dir.join(file)).expect("the file is readable"));
+        let all = list_dir(&dir);
+        let content = all.first().map(|file| fs::read(file).expect("the file is readable"));
         if content.as_deref() == Some(b"half") { Ok(()) } else { Err(format!("{all:?}")) }
     });
     lab.unplug(1);
-    let (code, output) = await_exit(child, Duration::from_secs(120));
-    assert!(code == 1 && output.contains("after 4 of 8 bytes"), "{code} {output}");
-    assert_eq!(files(&dir), [""; 0]);
+    await_exit(child, Duration::from_secs(120)).assert(1, &["after 4 of 8 bytes"]);
+    assert_eq!(fs::read_dir(&dir).expect("a directory").count(), 0);
 }
 
 #[test]
@@ -90,8 +78,10 @@ fn concurrent_backups_do_not_interfere() {
     rest_of_first.write_all(b"last").expect("sent");
     assert_eq!(await_exit(first, timeout).0, 0);
     rest_of_same.write_all(b"late").expect("sent");
-    let (code, output) = await_exit(same, timeout);
-    assert!(code == 2 && output.contains("already exists"), "{code} {output}");
-    assert_eq!(files(&dir), ["demo.db", "demo.sqlite", "demo.unfinished"]);
+    await_exit(same, timeout).assert(2, &["already exists"]);
+    assert_eq!(
+        list_dir(&dir),
+        ["demo.db", "demo.sqlite", "demo.unfinished"].map(|name| dir.join(name))
+    );
     assert_eq!(fs::read(dir.join("demo.sqlite")).expect("the backup exists"), b"halflast");
 }

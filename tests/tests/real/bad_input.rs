@@ -1,22 +1,18 @@
 //! Invalid input is rejected with a specific error, has no effect and loses no data. All cases
 //! share one cluster.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, eventually};
-use serde_json::{Value, json};
-
-use super::databases::{
-    SETTLE_TIMEOUT, await_exact_ids, await_verified, data_dir, ids, post, with_database,
+use quorate_tests::{
+    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, await_exact_ids, await_rows, await_verified,
+    eventually, ids, list_dir, with_database,
 };
-
-fn run(lab: &Lab, node: &Node, args: &[&str]) -> (i32, String) {
-    lab.run(1, &[args, &["--data", &data_dir(node)]].concat())
-}
+use serde_json::{Value, json};
 
 #[track_caller]
 fn assert_rejected(node: &Node, path: &str, body: &Value, expected: u16, fragment: &str) {
-    let (code, output) = post(node, path, body).expect("a response");
+    let (code, output) = node.post(path, body).expect("a response");
     let error = output["error"].as_str().unwrap_or_default();
     assert!(code == expected && error.contains(fragment), "{path}: {code} {output}");
 }
@@ -31,22 +27,21 @@ fn invalid_input_is_rejected_with_a_specific_error_and_no_data_loss() {
          parent REFERENCES strict DEFERRABLE INITIALLY DEFERRED)",
         "INSERT INTO t VALUES (1, 1, 1)",
     ] {
-        let (code, output) = run(&lab, &nodes[0], &["sql", "demo", statement]);
-        assert_eq!(code, 0, "{output}");
+        nodes[0].run_ok(&["sql", "demo", statement]);
     }
-    check_sql_errors(&lab, &nodes[1]);
+    check_sql_errors(&nodes[1]);
     check_invalid_names(&lab, &nodes[1]);
-    check_size_limits(&lab, &nodes[2]);
+    check_size_limits(&nodes[2]);
     check_invalid_configs(&lab, &nodes[1]);
     assert_eq!(ids(&nodes[0]), Ok([1].into()));
     check_corrupt_sole_copy(&lab, &mut nodes);
     await_exact_ids(&nodes, &[1].into());
-    await_verified(&lab, &nodes[0], "demo");
+    await_verified(&nodes[0], "demo");
 }
 
 /// SQL, constraint and type errors, from the CLI and over HTTP, through a node that may not be the
 /// owner.
-fn check_sql_errors(lab: &Lab, node: &Node) {
+fn check_sql_errors(node: &Node) {
     let cases = [
         ("INSERT INTO t VALUES (1, 1, 1)", "UNIQUE constraint failed: t.id"),
         ("INSERT INTO strict VALUES (1, NULL)", "NOT NULL constraint failed: strict.n"),
@@ -68,12 +63,11 @@ fn check_sql_errors(lab: &Lab, node: &Node) {
         ("DELETE FROM _quorate_meta", "is reserved for Quorate"),
     ];
     for (sql, fragment) in cases {
-        let (code, output) = run(lab, node, &["sql", "demo", sql]);
-        assert!(code == 1 && output.contains(fragment), "{sql}: {code} {output}");
+        node.run(&["sql", "demo", sql]).assert(1, &[fragment]);
         let body = json!({ "statements": [
             { "sql": "INSERT INTO t VALUES (7, 7, 7)" }, { "sql": sql },
         ] });
-        let (code, output) = post(node, "/db/demo/execute", &body).expect("a response");
+        let (code, output) = node.post("/db/demo/execute", &body).expect("a response");
         // The deferred foreign key fails at commit, which is reported as the index after the last
         // statement.
         let failed_index = if sql.contains("child") { 2 } else { 1 };
@@ -84,43 +78,21 @@ fn check_sql_errors(lab: &Lab, node: &Node) {
         );
         assert_eq!(output["outcome"], "nothing-done");
     }
-    let path = "/db/demo/execute";
-    assert_rejected(
-        node,
-        path,
-        &json!({ "sql": "SELECT ?", "args": [] }),
-        400,
-        "no value was given",
-    );
-    assert_rejected(
-        node,
-        path,
-        &json!({ "sql": "SELECT ?", "args": [[1]] }),
-        400,
-        "an array is not a valid parameter value",
-    );
-    assert_rejected(
-        node,
-        path,
-        &json!({ "sql": "SELECT 1", "token": "1.1.1.1" }),
-        400,
-        "for /query",
-    );
-    assert_rejected(
-        node,
-        "/db/demo/query",
-        &json!({ "sql": "SELECT 1", "token": "1" }),
-        400,
-        "invalid consistency token",
-    );
-    assert_rejected(
-        node,
-        "/db/demo/query",
-        &json!({ "sql": "DELETE FROM t" }),
-        400,
-        "this request is read-only",
-    );
-    assert_rejected(node, path, &json!({ "nonsense": 1 }), 422, "nonsense");
+    let (execute, query) = ("/db/demo/execute", "/db/demo/query");
+    for (path, body, fragment) in [
+        (execute, json!({ "sql": "SELECT ?", "args": [] }), "no value was given"),
+        (
+            execute,
+            json!({ "sql": "SELECT ?", "args": [[1]] }),
+            "an array is not a valid parameter value",
+        ),
+        (execute, json!({ "sql": "SELECT 1", "token": "1.1.1.1" }), "for /query"),
+        (query, json!({ "sql": "SELECT 1", "token": "1" }), "invalid consistency token"),
+        (query, json!({ "sql": "DELETE FROM t" }), "this request is read-only"),
+    ] {
+        assert_rejected(node, path, &body, 400, fragment);
+    }
+    assert_rejected(node, execute, &json!({ "nonsense": 1 }), 422, "nonsense");
 }
 
 /// Unknown and invalid database and shard names.
@@ -136,24 +108,22 @@ fn check_invalid_names(lab: &Lab, node: &Node) {
     assert_rejected(node, "/db/de.mo/query", &select, 404, "database 'de.mo' does not exist");
     assert_rejected(node, "/db/../query", &select, 404, "");
     for name in ["a/b", "a.b", "..", "", " ", "ü", &"x".repeat(65)] {
-        let (code, output) = lab.run(1, &["db", "create", "--data", &data_dir(node), "--", name]);
-        assert!(code == 1 && output.contains("is not a database name"), "{name}: {code} {output}");
+        lab.run(1, &["db", "create", "--data", &node.data_dir(), "--", name])
+            .assert(1, &["is not a database name"]);
     }
-    let (code, output) = run(lab, node, &["db", "create", "DEMO"]);
-    assert!(code == 1 && output.contains("'demo' already exists"), "{code} {output}");
+    node.run(&["db", "create", "DEMO"]).assert(1, &["'demo' already exists"]);
     for name in ["a/b/c", "demo/", "/demo", "de.mo/x", "demo/x.y"] {
-        let (code, output) = run(lab, node, &["sql", name, "SELECT 1"]);
-        assert!(code == 2 && output.contains("invalid database name"), "{name}: {code} {output}");
+        node.run(&["sql", name, "SELECT 1"]).assert(2, &["invalid database name"]);
     }
 }
 
 /// The size limits of requests, values, results and log entries.
-fn check_size_limits(lab: &Lab, node: &Node) {
+fn check_size_limits(node: &Node) {
     let path = "/db/demo/execute";
     let huge =
         json!({ "sql": "INSERT INTO t (number) VALUES (?)", "args": ["x".repeat(100_000_000)] });
     // The server rejects the request early and closes the connection, so the response may be lost.
-    match post(node, path, &huge) {
+    match node.post(path, &huge) {
         Ok((413, output)) => {
             let error = output["error"].as_str().unwrap_or_default();
             assert!(error.contains("longer than 4194304 bytes"), "{output}");
@@ -171,16 +141,10 @@ fn check_size_limits(lab: &Lab, node: &Node) {
         { "sql": "INSERT INTO t VALUES (9, 9, zeroblob(2000000))" },
     ] });
     assert_rejected(node, path, &several, 413, "exceed the maximum log entry size; split it");
-    let (code, output) =
-        run(lab, node, &["sql", "demo", "INSERT INTO t (number) VALUES (zeroblob(4000000))"]);
-    assert!(code == 1 && output.contains("exceed the maximum log entry size"), "{code} {output}");
-    assert_rejected(
-        node,
-        "/db/demo/query",
-        &json!({ "sql": "SELECT zeroblob(5000000)" }),
-        413,
-        "results",
-    );
+    node.run(&["sql", "demo", "INSERT INTO t (number) VALUES (zeroblob(4000000))"])
+        .assert(1, &["exceed the maximum log entry size"]);
+    let body = json!({ "sql": "SELECT zeroblob(5000000)" });
+    assert_rejected(node, "/db/demo/query", &body, 413, "results");
     let many: Vec<Value> = (0..1025).map(|_| json!({ "sql": "SELECT 1" })).collect();
     assert_rejected(node, path, &json!({ "statements": many }), 400, "at most 1024 statements");
 }
@@ -202,10 +166,9 @@ fn check_invalid_configs(lab: &Lab, node: &Node) {
     ];
     for (text, fragment) in cases {
         let file = lab.file("wrong.json", text);
-        let (code, output) = run(lab, node, &["db", "create", "other", "--db-config", &file]);
-        assert!(code == 1 && output.contains(fragment), "{text}: {code} {output}");
+        node.run(&["db", "create", "other", "--db-config", &file]).assert(1, &[fragment]);
     }
-    let (code, output) = run(lab, node, &["db", "list"]);
+    let (code, output) = node.run(&["db", "list"]);
     assert!(code == 0 && !output.contains("other"), "{output}");
 }
 
@@ -213,11 +176,9 @@ fn check_invalid_configs(lab: &Lab, node: &Node) {
 /// recreated.
 fn check_corrupt_sole_copy(lab: &Lab, nodes: &mut [Node]) {
     let file = lab.file("alone.json", r#"{"clusters": {"*": {"servers": ["n3"]}}}"#);
-    let (code, output) = run(lab, &nodes[0], &["db", "create", "alone", "--db-config", &file]);
-    assert_eq!(code, 0, "{output}");
+    nodes[0].run_ok(&["db", "create", "alone", "--db-config", &file]);
     for statement in ["CREATE TABLE a (id INTEGER PRIMARY KEY)", "INSERT INTO a VALUES (1)"] {
-        let (code, output) = run(lab, &nodes[0], &["sql", "alone", statement]);
-        assert_eq!(code, 0, "{output}");
+        nodes[0].run_ok(&["sql", "alone", statement]);
     }
     let copy = newest_copy(&nodes[2]);
     nodes[2].kill();
@@ -230,7 +191,7 @@ fn check_corrupt_sole_copy(lab: &Lab, nodes: &mut [Node]) {
     nodes[2].start();
     let body = json!({ "sql": "INSERT INTO a VALUES (2)", "timeout_ms": 5000 });
     let output = eventually("the error reports the corruption", SETTLE_TIMEOUT, || {
-        match post(&nodes[0], "/db/alone/execute", &body)? {
+        match nodes[0].post("/db/alone/execute", &body)? {
             (503, output) if output["kind"] == "unavailable" => Ok(output),
             (503 | 504, output) => Err(output.to_string()),
             other => panic!("{other:?}"),
@@ -238,7 +199,7 @@ fn check_corrupt_sole_copy(lab: &Lab, nodes: &mut [Node]) {
     });
     assert!(output["error"].as_str().is_some_and(|e| e.contains("not a database")), "{output}");
     eventually("`db list` does not show the copy as ONLINE", Duration::from_secs(10), || {
-        let (_, output) = run(lab, &nodes[0], &["db", "list"]);
+        let (_, output) = nodes[0].run(&["db", "list"]);
         let alone = output.lines().find(|line| line.contains("alone")).unwrap_or_default();
         if alone.contains("ONLINE") { Err(output) } else { Ok(()) }
     });
@@ -247,23 +208,12 @@ fn check_corrupt_sole_copy(lab: &Lab, nodes: &mut [Node]) {
     std::fs::write(&copy, original).expect("written");
     std::fs::write(&log, original_wal).expect("written");
     nodes[2].start();
-    eventually("the row is readable again", SETTLE_TIMEOUT, || {
-        let body = json!({ "sql": "SELECT count(*) FROM a" });
-        match post(&nodes[0], "/db/alone/query", &body)? {
-            (200, output) if output["results"][0]["rows"] == json!([[1]]) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    await_rows(&nodes[..1], "alone", "SELECT count(*) FROM a", &json!([[1]]), SETTLE_TIMEOUT);
 }
 
 /// The path of the most recently created copy.
-fn newest_copy(node: &Node) -> std::path::PathBuf {
-    let number = |path: &std::path::Path| {
-        path.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse::<u64>().ok())
-    };
-    let newest_in = |dir: &std::path::Path| {
-        let all = std::fs::read_dir(dir).expect("a directory").flatten();
-        all.map(|entry| entry.path()).max_by_key(|path| number(path)).expect("not empty")
-    };
-    newest_in(&newest_in(&node.data.join("shards"))).join("copy.sqlite")
+fn newest_copy(node: &Node) -> PathBuf {
+    let number = |path: &PathBuf| path.file_name()?.to_str()?.parse::<u64>().ok();
+    let newest_in = |dir| list_dir(dir).into_iter().max_by_key(number).expect("not empty");
+    newest_in(newest_in(node.data.join("shards"))).join("copy.sqlite")
 }

@@ -48,7 +48,7 @@ fn late_node_joins_the_existing_cluster() {
 #[test]
 fn two_groups_on_one_network_ignore_each_other() {
     let lab = Lab::bridged(4);
-    let mut red: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--group", "red"])).collect();
+    let mut red = lab.nodes_with(2, ["--group", "red"]);
     let mut blue: Vec<Node> = (3..=4).map(|n| lab.node(n).with(["--group", "blue"])).collect();
     red.iter_mut().chain(&mut blue).for_each(Node::start);
     let (one, other) = (lab.await_cluster(&red), lab.await_cluster(&blue));
@@ -72,7 +72,6 @@ fn member_list_without_multicast_forms_one_cluster() {
          <property name=\"hazelcast.wait.seconds.before.join\">1</property></properties></hazelcast>"
     );
     let file = lab.file("hazelcast.xml", &xml);
-    let mut nodes: Vec<Node> = (1..=3).map(|n| lab.node(n).with(["--config", &file])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
+    let mut nodes = lab.nodes_with(3, ["--config", &file]);
+    lab.start(&mut nodes);
 }

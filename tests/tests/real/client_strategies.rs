@@ -10,13 +10,13 @@ use quorate_core::client::ToServer;
 use quorate_core::engine::{Statement, Transaction};
 use quorate_core::shard::{Consistency, SqlKind};
 use quorate_io::client::wire::{Hello, MAGIC, frame};
-use quorate_io::client::{Client, Error};
-use quorate_tests::{Lab, Node, eventually, resident_kb};
+use quorate_io::client::{Client, Error, ReadConsistency};
+use quorate_tests::{
+    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, connect, eventually, resident_kb, url, with_user,
+};
 use serde_json::json;
 
-use crate::clients::{run_on_host1, url, with_user};
-use crate::databases::{SETTLE_TIMEOUT, data_dir};
-use crate::tls::{Authority, LOCAL_NAMES};
+use super::tls::{Authority, LOCAL_NAMES, start_tls_node};
 
 fn metrics(node: &Node) -> String {
     let (code, text) = node.get("/metrics").expect("a response");
@@ -40,19 +40,19 @@ fn request_counts_since(before: &[u64], nodes: &[Node]) -> Vec<u64> {
     request_counts(nodes).iter().zip(before).map(|(now, before)| now - before).collect()
 }
 
-/// Opens `connections` clients in turn and runs `reads` queries on each. Returns how many each node
+/// Opens several `clients` in turn and runs `reads` queries on each. Returns how many each node
 /// served.
 fn count_reads_per_node(
     lab: &Lab,
     nodes: &[Node],
     url: &str,
-    connections: u32,
+    clients: u32,
     reads: u32,
 ) -> Vec<u64> {
     let before = request_counts(nodes);
-    run_on_host1(lab, async || {
-        for _ in 0..connections {
-            let client = Client::connect(url).await.expect(url);
+    lab.run_async(1, async || {
+        for _ in 0..clients {
+            let client = connect(url).await;
             for _ in 0..reads {
                 client.query("SELECT 1", ()).await.expect("the query succeeds");
             }
@@ -61,24 +61,16 @@ fn count_reads_per_node(
     request_counts_since(&before, nodes)
 }
 
-/// Waits until one client has used all nodes in `expected`, then runs 60 queries. Returns how many
+/// Waits until one client has used all nodes in `used`, then runs 60 queries. Returns how many
 /// each node served.
-fn count_round_robin_reads(
-    lab: &Lab,
-    nodes: &[Node],
-    url: &str,
-    expected: Range<usize>,
-) -> Vec<u64> {
-    run_on_host1(lab, async || {
+fn count_round_robin_reads(lab: &Lab, nodes: &[Node], url: &str, used: Range<usize>) -> Vec<u64> {
+    lab.run_async(1, async || {
         let (first, started) = (request_counts(nodes), Instant::now());
-        let client = Client::connect(url).await.expect(url);
+        let client = connect(url).await;
         // The client connects to the servers gradually.
-        while request_counts_since(&first, nodes)[expected.clone()].contains(&0) {
-            assert!(
-                started.elapsed() < SETTLE_TIMEOUT,
-                "{:?}",
-                request_counts_since(&first, nodes)
-            );
+        while request_counts_since(&first, nodes)[used.clone()].contains(&0) {
+            let counts = request_counts_since(&first, nodes);
+            assert!(started.elapsed() < SETTLE_TIMEOUT, "{counts:?}");
             client.query("SELECT 1", ()).await.expect("the query succeeds");
         }
         let before = request_counts(nodes);
@@ -106,9 +98,7 @@ fn strategies_distribute_requests_and_prefer_the_local_data_center() {
     assert!(connects.iter().all(|count| *count > 0), "{connects:?}");
 
     // Put n2 and n3 in the client's data center.
-    let (code, output) =
-        lab.run(1, &["db", "config", "demo", "--json", "--data", &data_dir(&nodes[0])]);
-    assert_eq!(code, 0, "{output}");
+    let output = nodes[0].run(&["db", "config", "demo", "--json"]).assert(0, &[]);
     let view: serde_json::Value = serde_json::from_str(&output).expect("JSON");
     let mut config = view["config"].clone();
     config["dataCenters"] = json!({
@@ -116,9 +106,7 @@ fn strategies_distribute_requests_and_prefer_the_local_data_center() {
         "austin": { "writeQuorum": "majority", "servers": ["n2", "n3"] },
     });
     let file = lab.file("centers.json", &config.to_string());
-    let change = ["db", "config", "demo", "--file", &file, "--yes", "--data"];
-    let (code, output) = lab.run(1, &[&change[..], &[&data_dir(&nodes[0])]].concat());
-    assert_eq!(code, 0, "{output}");
+    nodes[0].run_ok(&["db", "config", "demo", "--file", &file, "--yes"]);
     let from_rome = |query: &str| url([&nodes[0]], &format!("token={token}&{query}"));
     let austin_url = from_rome("data-center=austin&strategy=round-robin-request");
     // The seed is in another data center. The client discovers its local servers and switches to
@@ -128,19 +116,15 @@ fn strategies_distribute_requests_and_prefer_the_local_data_center() {
     assert_eq!(counts[0], 0, "{counts:?}");
     assert!(counts[1] >= 20 && counts[2] >= 20, "{counts:?}");
     // When one local server fails, the client uses the other.
-    run_on_host1(&lab, async || {
-        let client =
-            Client::connect(&austin_url).await.expect("a reachable server").timeout(SETTLE_TIMEOUT);
+    lab.run_async(1, async || {
+        let client = connect(&austin_url).await.timeout(SETTLE_TIMEOUT);
         client.query("SELECT 1", ()).await.expect("the query succeeds");
         nodes[1].kill();
         // The client may use n1 until it has connected to n3.
         let (found, started) = (requests_served(&nodes[2]), Instant::now());
         while requests_served(&nodes[2]) == found {
-            assert!(
-                started.elapsed() < SETTLE_TIMEOUT,
-                "the client still uses {:?}",
-                client.view().current_server
-            );
+            let server = client.view().current_server;
+            assert!(started.elapsed() < SETTLE_TIMEOUT, "the client still uses {server:?}");
             client.query("SELECT 1", ()).await.expect("the query succeeds");
         }
         let before = requests_served(&nodes[0]);
@@ -151,26 +135,16 @@ fn strategies_distribute_requests_and_prefer_the_local_data_center() {
     });
     // Without a local server the client uses a remote one, and switches back when one returns.
     nodes[2].kill();
-    run_on_host1(&lab, async || {
-        let client =
-            Client::connect(&austin_url).await.expect("a reachable server").timeout(SETTLE_TIMEOUT);
-        let local = client.read_consistency(quorate_io::client::ReadConsistency::Local);
+    lab.run_async(1, async || {
+        let client = connect(&austin_url).await.timeout(SETTLE_TIMEOUT);
+        let local = client.read_consistency(ReadConsistency::Local);
         local.query("SELECT 1", ()).await.expect("n1 responds");
         nodes[1].start();
-        let other = nodes[1].data.display().to_string();
-        eventually("n2 is up", SETTLE_TIMEOUT, || {
-            match lab.run(1, &["status", "--data", &other]) {
-                (0, _) => Ok(()),
-                (code, output) => Err(format!("{code}: {output}")),
-            }
-        });
+        eventually("n2 is up", SETTLE_TIMEOUT, || nodes[1].run(&["status"]).check(0, &[]));
         let started = Instant::now();
         while requests_served(&nodes[1]) == 0 {
-            assert!(
-                started.elapsed() < SETTLE_TIMEOUT,
-                "the client still uses {:?}",
-                local.view().current_server
-            );
+            let server = local.view().current_server;
+            assert!(started.elapsed() < SETTLE_TIMEOUT, "the client still uses {server:?}");
             local.query("SELECT 1", ()).await.expect("the query succeeds");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -211,9 +185,7 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
             let grown = resident_kb(nodes[0].id()).saturating_sub(before);
             assert!(grown < 160 * 1024, "memory grew by {grown} kB");
             // Other clients are still served.
-            let (code, output) =
-                lab.run(1, &["sql", "demo", "SELECT 1", "--data", &data_dir(&nodes[0])]);
-            assert_eq!(code, 0, "{output}");
+            nodes[0].run_ok(&["sql", "demo", "SELECT 1"]);
             let disconnected = metrics(&nodes[0]).contains("quorate_clients 0");
             if disconnected || started.elapsed() > Duration::from_secs(60) {
                 break grown;
@@ -237,14 +209,12 @@ fn client_uses_tls_and_reports_tls_mismatches() {
     let authority = Authority::new(&lab, "authority");
     let pair = authority.sign(&lab, "node", &LOCAL_NAMES, 2099);
     let other_authority = Authority::new(&lab, "stranger");
-    let nodes = [crate::tls::start_tls_node(&lab, &pair)];
-    let (code, output) = lab.run(1, &["db", "create", "demo", "--data", &data_dir(&nodes[0])]);
-    assert_eq!(code, 0, "{output}");
-    let token =
-        std::fs::read_to_string(nodes[0].data.join("admin.token")).expect("the admin token");
-    let plain = format!("timeout-ms=4000&token={}", token.trim());
+    let nodes = [start_tls_node(&lab, &pair)];
+    nodes[0].run_ok(&["db", "create", "demo"]);
+    let token = nodes[0].admin_token();
+    let plain = format!("timeout-ms=4000&token={token}");
     let tls_url = |ca: &str| url(&nodes, &format!("{plain}&tls=on&tls-ca={ca}"));
-    run_on_host1(&lab, async || {
+    lab.run_async(1, async || {
         let client =
             Client::connect(&tls_url(&authority.file)).await.expect("the certificate is trusted");
         client.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)", ()).await.expect("done");

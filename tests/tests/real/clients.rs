@@ -1,6 +1,7 @@
 //! The native Rust client: server discovery, authentication and failover.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -8,62 +9,18 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use quorate_io::client::{Client, ConnectError, Error, Options, ReadConsistency, Strategy};
-use quorate_tests::{Lab, Node, StopOnDrop, eventually, resident_kb};
-
-use super::databases::{SETTLE_TIMEOUT, await_exact_ids, with_database, with_database_on};
-use super::users::{run, token};
-
-/// Runs `work` on a new runtime on host 1.
-pub(super) fn run_on_host1<T: Send>(lab: &Lab, work: impl AsyncFnOnce() -> T + Send) -> T {
-    lab.run_async(1, work)
-}
-
-/// A connection URL with `nodes` as seeds and `query` as the query string.
-pub(super) fn url<'a>(nodes: impl IntoIterator<Item = &'a Node>, query: &str) -> String {
-    let known = nodes.into_iter().map(|node| node.client().expect("a client address"));
-    let hosts: Vec<String> = known.collect();
-    format!("quorate://{}/demo?{query}", hosts.join(","))
-}
-
-/// Starts a cluster with the database `demo`. Also returns a writer's token that every node
-/// accepts.
-pub(super) fn with_user(lab: &Lab, count: usize) -> (Vec<Node>, String) {
-    let nodes = with_database(lab, count);
-    let token = add_writer(lab, &nodes);
-    (nodes, token)
-}
-
-/// Adds a writer, waits until every node knows it, and returns its token.
-fn add_writer(lab: &Lab, nodes: &[Node]) -> String {
-    run(lab, &nodes[0], &["user", "add", "root", "--role", "admin"]);
-    let token = add_user_with_token(lab, &nodes[0], "app", "writer");
-    for (node, host) in nodes.iter().zip(1..) {
-        eventually("every node knows the user", SETTLE_TIMEOUT, || {
-            let (code, output) =
-                lab.run(host, &["user", "list", "--data", &super::databases::data_dir(node)]);
-            if code == 0 && output.contains("app") { Ok(()) } else { Err(output) }
-        });
-    }
-    token
-}
-
-/// Adds a user and returns a new token for it.
-pub(super) fn add_user_with_token(lab: &Lab, node: &Node, name: &str, role: &str) -> String {
-    run(lab, node, &["user", "add", name, "--role", role]);
-    token(lab, node, name, "test")
-}
-
-pub(super) async fn connect(url: &str) -> Client {
-    Client::connect(url).await.unwrap_or_else(|error| panic!("{url}: {error}"))
-}
+use quorate_tests::{
+    Lab, Node, Running, add_user_with_token, add_writer, await_copies_online, await_exact_ids,
+    connect, eventually, resident_kb, under_load, url, with_database_on, with_user,
+};
 
 #[test]
 fn client_fails_over_when_its_server_is_killed() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url([&nodes[0]], &format!("token={token}"));
-    let stalls = Mutex::new(Vec::new());
-    let written = run_on_host1(&lab, async || {
+    let mut longest = Duration::ZERO;
+    let written = lab.run_async(1, async || {
         let client = connect(&url).await;
         let done = client.execute("INSERT INTO t VALUES (?, ?, ?)", (1, 1, 1)).await.unwrap();
         assert_eq!(done.rows_affected(), 1);
@@ -72,13 +29,9 @@ fn client_fails_over_when_its_server_is_killed() {
         let refused = client.execute("INSERT INTO t VALUES (1, 1, 1)", ()).await.unwrap_err();
         let Error::Sql(sql) = refused else { panic!("{refused}") };
         assert!(sql.message.contains("UNIQUE"), "{sql}");
-        let results = client
-            .batch()
-            .add("INSERT INTO t VALUES (?, 0, 0)", [2_i64])
-            .add("UPDATE t SET number = number + 1 WHERE id = ?", (1,))
-            .run()
-            .await
-            .unwrap();
+        let batch = client.batch().add("INSERT INTO t VALUES (?, 0, 0)", [2_i64]);
+        let batch = batch.add("UPDATE t SET number = number + 1 WHERE id = ?", (1,));
+        let results = batch.run().await.unwrap();
         assert_eq!(results[1].rows_affected(), 1);
         for id in 3..400 {
             if id == 100 {
@@ -92,14 +45,13 @@ fn client_fails_over_when_its_server_is_killed() {
             let count: i64 =
                 client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await.unwrap().0;
             assert_eq!(count, i64::from(id), "reads must see earlier writes on any server");
-            stalls.lock().unwrap().push(started.elapsed());
+            longest = longest.max(started.elapsed());
         }
         let layout = client.layout();
         assert_eq!(layout.servers.len(), 3);
         assert!(layout.shard("demo", None).is_some_and(|shard| shard.owner.is_some()));
         (1..400).collect::<BTreeSet<i64>>()
     });
-    let longest = stalls.into_inner().unwrap().into_iter().max().unwrap_or_default();
     println!("longest stall: {longest:?}");
     let survivors: Vec<Node> =
         nodes.into_iter().filter_map(|mut n| n.is_running().then_some(n)).collect();
@@ -112,7 +64,7 @@ fn client_skips_bad_seeds_and_reports_the_error_for_each() {
     let (nodes, token) = with_user(&lab, 2);
     let live = nodes[0].client().unwrap();
     let http = nodes[1].view().unwrap().servers[1].http.clone().expect("an HTTP address");
-    run_on_host1(&lab, async || {
+    lab.run_async(1, async || {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = (silent.local_addr().unwrap(), silent);
         let all = format!("127.0.0.1:1,{},{http},{live}", silent.0);
@@ -133,9 +85,9 @@ fn client_skips_bad_seeds_and_reports_the_error_for_each() {
 fn authentication_and_permission_errors_are_not_retried() {
     let lab = Lab::loopback();
     let (nodes, _) = with_user(&lab, 2);
-    let reader = add_user_with_token(&lab, &nodes[0], "eyes", "reader");
+    let reader = add_user_with_token(&nodes[0], "eyes", "reader");
     let plain = url(&nodes, "");
-    run_on_host1(&lab, async || {
+    lab.run_async(1, async || {
         let started = Instant::now();
         for url in [plain.clone(), format!("{plain}&token=wrong"), format!("{plain}&token=qrt_x")] {
             let error = Client::connect(&url).await.unwrap_err();
@@ -169,79 +121,35 @@ async fn eventually_connect(url: &str) -> Client {
     connect(url).await
 }
 
-/// The results of a write workload.
-struct WriteReport {
-    acknowledged: BTreeSet<i64>,
-    errors: Vec<String>,
-    longest: Duration,
-    count: usize,
-}
-
-/// Runs `writers` clients on a host until `stop` is set. Each reads back every row it writes.
-fn write_until(
-    (lab, host): (&Lab, usize),
-    url: &str,
-    writers: usize,
-    stop: &AtomicBool,
-) -> WriteReport {
+/// Runs eight clients on `host` during `faults`. Each reads back every row that it writes.
+/// Asserts that none saw an error, and returns the acknowledged ids.
+fn write_during(lab: &Lab, host: usize, url: &str, faults: impl FnOnce()) -> BTreeSet<i64> {
     let next = AtomicI64::new(1);
-    let written = Mutex::new(WriteReport {
-        acknowledged: BTreeSet::new(),
-        errors: Vec::new(),
-        longest: Duration::ZERO,
-        count: 0,
-    });
-    lab.run_async(host, async || {
-        let one = async |writer: usize| {
-            let client = connect(url).await.timeout(Duration::from_secs(30));
-            while !stop.load(Ordering::Relaxed) {
-                let id = next.fetch_add(1, Ordering::Relaxed);
-                let started = Instant::now();
-                let sql = "INSERT INTO t VALUES (?, ?, 0)";
-                let done =
-                    client.execute(sql, (id, i64::try_from(writer).expect("a small number"))).await;
-                let took = started.elapsed();
-                let read = client.fetch::<(i64,)>("SELECT id FROM t WHERE id = ?", (id,)).await;
-                let mut written = written.lock().expect("no writer panics");
-                written.count += 1;
-                written.longest = written.longest.max(took);
-                match done {
-                    Ok(_) => _ = written.acknowledged.insert(id),
-                    Err(error) => written.errors.push(format!("{id} after {took:?}: {error}")),
-                }
-                match read {
-                    Ok(rows) if rows == [(id,)] => {}
-                    other => written.errors.push(format!("reading {id} returned {other:?}")),
-                }
+    let (latencies, errors) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
+    let write = async |writer: i64, running: Running<'_>| {
+        let client = connect(url).await.timeout(Duration::from_secs(30));
+        while running() {
+            let (id, started) = (next.fetch_add(1, Ordering::Relaxed), Instant::now());
+            let done = client.execute("INSERT INTO t VALUES (?, ?, 0)", (id, writer)).await;
+            let took = started.elapsed();
+            match done {
+                Ok(_) => _ = latencies.lock().unwrap().insert(id, took),
+                Err(error) => errors.lock().unwrap().push(format!("{id} after {took:?}: {error}")),
             }
-        };
-        let mut all = Vec::new();
-        for writer in 0..writers {
-            all.push(one(writer));
+            match client.fetch::<(i64,)>("SELECT id FROM t WHERE id = ?", (id,)).await {
+                Ok(rows) if rows == [(id,)] => {}
+                other => errors.lock().unwrap().push(format!("reading {id} returned {other:?}")),
+            }
         }
-        join_all(all).await;
-    });
-    written.into_inner().expect("no writer panics")
-}
-
-/// Runs eight writers during `inject_faults` and asserts that none saw an error.
-fn write_during(lab: &Lab, url: &str, inject_faults: impl FnOnce()) -> WriteReport {
-    write_on_host_during((lab, 1), url, inject_faults)
-}
-
-fn write_on_host_during(at: (&Lab, usize), url: &str, inject_faults: impl FnOnce()) -> WriteReport {
-    let stop = AtomicBool::new(false);
-    let written = thread::scope(|scope| {
-        let writers = scope.spawn(|| write_until(at, url, 8, &stop));
-        {
-            let _stop_guard = StopOnDrop(&stop);
-            inject_faults();
-        }
-        writers.join().expect("the writers finish")
-    });
-    println!("{} writes, longest stall {:?}", written.count, written.longest);
-    assert_eq!(written.errors, Vec::<String>::new());
-    written
+    };
+    let write_all = |_, running: Running<'_>| {
+        lab.run_async(host, async || join_all((0..8).map(|writer| write(writer, running))).await)
+    };
+    under_load(1, write_all, faults);
+    let latencies = latencies.into_inner().unwrap();
+    println!("{} writes, longest stall {:?}", latencies.len(), latencies.values().max());
+    assert_eq!(errors.into_inner().unwrap(), Vec::<String>::new());
+    latencies.into_keys().collect()
 }
 
 /// The duration of fault injection: `CLIENT_SECONDS`, or 20 seconds by default.
@@ -255,7 +163,7 @@ fn writers_see_no_errors_while_nodes_are_killed_and_frozen() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
-    let written = write_during(&lab, &url, || {
+    let written = write_during(&lab, 1, &url, || {
         let started = Instant::now();
         let mut round = 0_usize;
         while started.elapsed() < fault_duration() {
@@ -267,8 +175,8 @@ fn writers_see_no_errors_while_nodes_are_killed_and_frozen() {
                     nodes[at].start();
                 }
                 // One freeze is shorter than the client's response timeout, the other longer.
-                1 => freeze(&nodes[at], Duration::from_millis(600)),
-                _ => freeze(&nodes[at], Duration::from_secs(4)),
+                1 => nodes[at].freeze_for(Duration::from_millis(600)),
+                _ => nodes[at].freeze_for(Duration::from_secs(4)),
             }
             // Inject one fault at a time: wait for full recovery first.
             lab.await_cluster(&nodes);
@@ -276,19 +184,18 @@ fn writers_see_no_errors_while_nodes_are_killed_and_frozen() {
             round += 1;
         }
     });
-    assert!(written.acknowledged.len() > 100, "{}", written.acknowledged.len());
-    await_exact_ids(&nodes, &written.acknowledged);
+    assert!(written.len() > 100, "{}", written.len());
+    await_exact_ids(&nodes, &written);
 }
 
 #[test]
 fn writers_see_no_errors_while_nodes_are_partitioned() {
     let lab = Lab::bridged(4);
-    let open = |node: Node| node.with(["--client", "0.0.0.0:2424"]);
-    let nodes = with_database_on(&lab, lab.nodes(3).into_iter().map(open).collect());
-    let token = add_writer(&lab, &nodes);
+    let nodes = with_database_on(&lab, lab.nodes_with(3, ["--client", "0.0.0.0:2424"]));
+    let token = add_writer(&nodes);
     let url = format!("quorate://10.77.0.1:2424,10.77.0.2:2424,10.77.0.3:2424/demo?token={token}");
     // The clients run on host 4, which stays connected.
-    let written = write_on_host_during((&lab, 4), &url, || {
+    let written = write_during(&lab, 4, &url, || {
         let started = Instant::now();
         let mut round = 0_usize;
         while started.elapsed() < fault_duration() || round < 4 {
@@ -302,30 +209,8 @@ fn writers_see_no_errors_while_nodes_are_partitioned() {
             round += 1;
         }
     });
-    assert!(written.acknowledged.len() > 100, "{}", written.acknowledged.len());
-    await_exact_ids(&nodes, &written.acknowledged);
-}
-
-pub(super) fn freeze(node: &Node, duration: Duration) {
-    node.freeze();
-    thread::sleep(duration);
-    node.thaw();
-}
-
-/// Waits until all copies are `ONLINE`.
-pub(super) fn await_copies_online(nodes: &[Node]) {
-    eventually("all copies are online", SETTLE_TIMEOUT, || {
-        let (_, layout) = nodes[0].get("/layout")?;
-        let copies: Vec<_> = layout["shards"].as_array().into_iter().flatten().collect();
-        let online = |shard: &&serde_json::Value| {
-            let copies = shard["copies"].as_array().cloned().unwrap_or_default();
-            !copies.is_empty() && copies.iter().all(|copy| copy["status"] == "ONLINE")
-        };
-        match !copies.is_empty() && copies.iter().all(online) {
-            true => Ok(()),
-            false => Err(layout.to_string()),
-        }
-    });
+    assert!(written.len() > 100, "{}", written.len());
+    await_exact_ids(&nodes, &written);
 }
 
 #[test]
@@ -333,7 +218,7 @@ fn rolling_restart_under_load_causes_no_errors() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
-    let written = write_during(&lab, &url, || {
+    let written = write_during(&lab, 1, &url, || {
         for at in 0..3 {
             thread::sleep(Duration::from_millis(500));
             assert_eq!(nodes[at].stop(), 0);
@@ -342,7 +227,7 @@ fn rolling_restart_under_load_causes_no_errors() {
             await_copies_online(&nodes);
         }
     });
-    await_exact_ids(&nodes, &written.acknowledged);
+    await_exact_ids(&nodes, &written);
 }
 
 #[test]
@@ -355,7 +240,7 @@ fn full_outage_fails_short_calls_and_applies_long_calls_exactly_once() {
         let (lab, url, down) = (&lab, &url, &down);
         // Move the sender into the thread, so that a panic there unblocks the receiver.
         let calls = scope.spawn(move || {
-            run_on_host1(lab, async move || {
+            lab.run_async(1, async move || {
                 let client = connect(url).await;
                 client.execute("INSERT INTO t VALUES (0, 0, 0)", ()).await.unwrap();
                 started.send(()).unwrap();
@@ -396,19 +281,14 @@ fn full_outage_fails_short_calls_and_applies_long_calls_exactly_once() {
 fn sticky_clients_keep_their_server_and_spread_over_all_servers() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
-    let seeds: Vec<(String, u16)> = nodes
-        .iter()
-        .map(|node| node.client().unwrap())
-        .map(|at| at.rsplit_once(':').map(|(h, p)| (h.to_owned(), p.parse().unwrap())).unwrap())
-        .collect();
-    run_on_host1(&lab, async || {
+    let seed = |node: &Node| node.client().unwrap().parse::<SocketAddr>().unwrap();
+    let seeds: Vec<_> = nodes.iter().map(seed).map(|at| (at.ip().to_string(), at.port())).collect();
+    lab.run_async(1, async || {
         let with = async |strategy| {
             let token = Some(token.clone());
             let options = Options { strategy, token, ..Options::new(seeds.clone()) };
-            Client::connect_with(options, "demo", None)
-                .await
-                .unwrap()
-                .read_consistency(ReadConsistency::Local)
+            let client = Client::connect_with(options, "demo", None).await.unwrap();
+            client.read_consistency(ReadConsistency::Local)
         };
         // Each client uses one server; together they use all three.
         let mut used = BTreeSet::new();
@@ -490,15 +370,15 @@ fn thousand_listeners_see_a_server_join_and_leave_in_order() {
     let url = url(&nodes, &format!("token={token}&timeout-ms=60000"));
     let before: u64 = nodes.iter().map(|node| resident_kb(node.id())).max().unwrap_or_default();
     let counts = Arc::new(ListenerCounts::default());
-    let all = |what: &str, by: &AtomicI64| {
-        eventually(what, Duration::from_secs(120), || {
+    let all = |step: &str, by: &AtomicI64| {
+        eventually(step, Duration::from_secs(120), || {
             let count = by.load(Ordering::Relaxed);
             if count == LISTENERS as i64 { Ok(()) } else { Err(count.to_string()) }
         });
     };
     let (times, after) = thread::scope(|scope| {
         let listeners = scope.spawn(|| {
-            run_on_host1(&lab, async || {
+            lab.run_async(1, async || {
                 let mut all = tokio::task::JoinSet::new();
                 for _ in 0..LISTENERS {
                     let (url, counts) = (url.clone(), Arc::clone(&counts));
@@ -516,15 +396,13 @@ fn thousand_listeners_see_a_server_join_and_leave_in_order() {
         assert_eq!(fourth.stop(), 0);
         let after: u64 = nodes.iter().map(|node| resident_kb(node.id())).max().unwrap_or_default();
         all("all listeners saw n4 go away", &counts.away);
-        let data = super::databases::data_dir(&nodes[0]);
-        let (code, output) = lab.run(1, &["server", "remove", "n4", "--data", &data]);
-        assert_eq!(code, 0, "{output}");
+        nodes[0].run_ok(&["server", "remove", "n4"]);
         (listeners.join().expect("no panic").expect("all listeners saw n4 leave"), after)
     });
     assert_eq!(times.len(), LISTENERS);
-    let spread = |what: fn(&EventTimes) -> Option<Instant>| {
+    let spread = |event: fn(&EventTimes) -> Option<Instant>| {
         let all: Vec<Instant> =
-            times.iter().map(|times| what(times).expect("every listener saw the event")).collect();
+            times.iter().map(|times| event(times).expect("every listener saw the event")).collect();
         let first = all.iter().min().expect("one");
         all.iter().map(|at| at.duration_since(*first)).max().expect("one")
     };

@@ -1,17 +1,11 @@
 //! A command returns only when its result is usable at every node. These tests never retry.
 
-use quorate_tests::{Lab, Node};
+use quorate_tests::{Lab, Node, with_database};
 use serde_json::{Value, json};
 
-use super::databases::{data_dir, post, with_database};
-
-pub(super) fn run(lab: &Lab, node: &Node, args: &[&str]) -> (i32, String) {
-    lab.run(1, &[args, &["--data", &data_dir(node)]].concat())
-}
-
 #[track_caller]
-pub(super) fn succeed(lab: &Lab, node: &Node, args: &[&str]) -> String {
-    let (code, output) = run(lab, node, args);
+pub(super) fn succeed(node: &Node, args: &[&str]) -> String {
+    let (code, output) = node.run(args);
     assert!(code == 0 && !output.contains("not yet usable"), "{args:?}: {code}: {output}");
     output
 }
@@ -19,10 +13,7 @@ pub(super) fn succeed(lab: &Lab, node: &Node, args: &[&str]) -> String {
 /// The first value of a query's result.
 #[track_caller]
 pub(super) fn query(node: &Node, database: &str, sql: &str) -> Value {
-    let path = format!("/db/{database}/query");
-    let (code, body) = post(node, &path, &json!({ "sql": sql })).expect("a response");
-    assert_eq!(code, 200, "{}: {body}", node.name);
-    body["results"][0]["rows"][0][0].clone()
+    node.query(database, sql).expect("the query succeeds")[0][0].clone()
 }
 
 /// Creates a SQLite file that holds one blob of the given size.
@@ -36,21 +27,19 @@ fn database_file(lab: &Lab, bytes: usize) -> String {
 #[test]
 fn create_restore_and_drop_can_be_chained_across_nodes() {
     let lab = Lab::loopback();
-    let mut nodes = lab.nodes(3);
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
+    let nodes = lab.cluster(3);
     let file = database_file(&lab, 300_000);
     let partial = lab.file("partial.json", r#"{"clusters": {"*": {"servers": ["n1", "n2"]}}}"#);
     // The last round restores at a node that has no copy.
     for (create, restore, flags) in
         [(0, 0, &[][..]), (2, 1, &[]), (1, 2, &["--db-config", &partial])]
     {
-        succeed(&lab, &nodes[create], &[&["db", "create", "x"], flags].concat());
-        succeed(&lab, &nodes[restore], &["restore", "x", &file, "--yes"]);
+        succeed(&nodes[create], &[&["db", "create", "x"], flags].concat());
+        succeed(&nodes[restore], &["restore", "x", &file, "--yes"]);
         for node in &nodes {
             assert_eq!(query(node, "x", "SELECT length(v) FROM b"), 300_000);
         }
-        succeed(&lab, &nodes[create], &["db", "drop", "x", "--yes"]);
+        succeed(&nodes[create], &["db", "drop", "x", "--yes"]);
         for node in &nodes {
             assert_eq!(node.get("/db/x").expect("a response").0, 404);
         }
@@ -62,7 +51,7 @@ fn server_and_user_changes_are_in_effect_on_return() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     for (command, status) in [("set-offline", "OFFLINE"), ("set-online", "ONLINE")] {
-        succeed(&lab, &nodes[0], &["server", command, "demo", "n3"]);
+        succeed(&nodes[0], &["server", command, "demo", "n3"]);
         for node in &nodes {
             let (_, view) = node.get("/db/demo").expect("a response");
             assert_eq!(view["shards"]["main"]["copies"]["n3"], status, "{view}");
@@ -72,19 +61,19 @@ fn server_and_user_changes_are_in_effect_on_return() {
         "shards.json",
         r#"{"clusters": {"extra": {"servers": ["n2", "n3"]}, "*": {"servers": ["<NEW_NODE>"]}}}"#,
     );
-    succeed(&lab, &nodes[0], &["db", "config", "demo", "--file", &config, "--yes"]);
-    let backup = lab.path("extra.sqlite").display().to_string();
-    succeed(&lab, &nodes[2], &["backup", "demo/extra", &backup]);
-    succeed(&lab, &nodes[0], &["server", "set-owner", "demo", "n2"]);
-    succeed(&lab, &nodes[0], &["server", "set-role", "n3", "replica"]);
-    succeed(&lab, &nodes[2], &["sql", "demo", "INSERT INTO t (id) VALUES (1)"]);
+    succeed(&nodes[0], &["db", "config", "demo", "--file", &config, "--yes"]);
+    let backup = lab.path_string("extra.sqlite");
+    succeed(&nodes[2], &["backup", "demo/extra", &backup]);
+    succeed(&nodes[0], &["server", "set-owner", "demo", "n2"]);
+    succeed(&nodes[0], &["server", "set-role", "n3", "replica"]);
+    succeed(&nodes[2], &["sql", "demo", "INSERT INTO t (id) VALUES (1)"]);
 
-    succeed(&lab, &nodes[0], &["user", "add", "ada", "--role", "admin"]);
+    succeed(&nodes[0], &["user", "add", "ada", "--role", "admin"]);
     let request = json!({ "todo": "add-token", "user": "ada" });
-    let (_, added) = post(&nodes[1], "/users", &request).expect("a response");
+    let (_, added) = nodes[1].post("/users", &request).expect("a response");
     let token = added["token"].as_str().expect("a token");
     for node in &nodes {
-        succeed(&lab, node, &["db", "list", "--token", token]);
+        succeed(node, &["db", "list", "--token", token]);
     }
 }
 
@@ -92,13 +81,12 @@ fn server_and_user_changes_are_in_effect_on_return() {
 fn the_refusal_of_a_large_restore_reaches_the_command() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
-    succeed(&lab, &nodes[0], &["user", "add", "ada", "--role", "admin"]);
-    succeed(&lab, &nodes[0], &["user", "add", "bob", "--role", "reader"]);
+    succeed(&nodes[0], &["user", "add", "ada", "--role", "admin"]);
+    succeed(&nodes[0], &["user", "add", "bob", "--role", "reader"]);
     let request = json!({ "todo": "add-token", "user": "bob" });
-    let (_, added) = post(&nodes[0], "/users", &request).expect("a response");
+    let (_, added) = nodes[0].post("/users", &request).expect("a response");
     let token = added["token"].as_str().expect("a token");
     let file = database_file(&lab, 20_000_000);
-    let (code, output) =
-        run(&lab, &nodes[0], &["restore", "demo", &file, "--yes", "--token", token]);
+    let (code, output) = nodes[0].run(&["restore", "demo", &file, "--yes", "--token", token]);
     assert!(code != 0 && code != 5 && output.contains("admin"), "{code}: {output}");
 }

@@ -4,20 +4,14 @@ use std::io::Read as _;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, eventually};
-
-fn data(node: &Node) -> String {
-    node.data.display().to_string()
-}
+use quorate_tests::{CheckOutput as _, Lab, Node, View, eventually};
 
 #[test]
 fn status_table_shows_every_server_and_its_attributes() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
-    nodes.iter_mut().for_each(Node::start);
-    let view = lab.await_cluster(&nodes);
-    let (code, output) = lab.run(1, &["status", "--data", &data(&nodes[1])]);
-    assert_eq!(code, 0, "{output}");
+    let view = lab.start(&mut nodes);
+    let output = nodes[1].run(&["status"]).assert(0, &[]);
     for server in &view.servers {
         let begins = |l: &&str| l.trim_start().starts_with(&server.name);
         let line = output.lines().find(begins).unwrap_or_else(|| panic!("{output}"));
@@ -28,7 +22,7 @@ fn status_table_shows_every_server_and_its_attributes() {
         assert_eq!(line.contains("tie-breaker"), server.tie_breaker);
     }
     assert!(output.contains("quorum 2 of 3") && output.contains("PASSWORD"), "{output}");
-    let (code, json) = lab.run(1, &["status", "--json", "--data", &data(&nodes[1])]);
+    let (code, json) = nodes[1].run(&["status", "--json"]);
     assert_eq!(code, 0);
     assert!(json.contains("\"tie_breaker\": true"), "{json}");
 }
@@ -36,32 +30,22 @@ fn status_table_shows_every_server_and_its_attributes() {
 #[test]
 fn server_commands_change_role_and_registration_and_remove_servers() {
     let lab = Lab::loopback();
-    let mut nodes = lab.nodes(3);
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    let data_dir = data(&nodes[0]);
-    let run = |args: &[&str]| lab.run(1, &[&["server"], args, &["--data", &data_dir]].concat());
-    let (code, output) = run(&["set-role", "n3", "replica"]);
-    assert_eq!(code, 0, "{output}");
-    let is_replica = |v: &quorate_tests::View| {
+    let mut nodes = lab.cluster(3);
+    nodes[0].run_ok(&["server", "set-role", "n3", "replica"]);
+    let is_replica = |v: &View| {
         v.server("n3").is_some_and(|s| s.role == "replica" && !s.voter) && v.quorum.voters == 2
     };
     lab.wait_until(&nodes[1], "has a non-voting replica", is_replica);
-    let (code, output) = run(&["set-role", "n3", "master"]);
-    assert_eq!(code, 0, "{output}");
+    nodes[0].run_ok(&["server", "set-role", "n3", "master"]);
     lab.wait_until(&nodes[1], "has three voters", |v| v.quorum.voters == 3);
-    let (code, output) = run(&["set-dynamic", "n3"]);
-    assert_eq!(code, 0, "{output}");
+    nodes[0].run_ok(&["server", "set-dynamic", "n3"]);
     lab.wait_until(&nodes[1], "shows n3 as dynamic", |v| {
         v.server("n3").is_some_and(|s| s.registration == "dynamic")
     });
-    let (code, output) = run(&["remove", "nobody"]);
-    assert_eq!(code, 1, "{output}");
-    assert!(output.contains("there is no server 'nobody'"), "{output}");
+    nodes[0].run(&["server", "remove", "nobody"]).assert(1, &["there is no server 'nobody'"]);
     nodes[2].kill();
     lab.wait_until(&nodes[0], "has removed n3", |v| v.servers.len() == 2 && v.quorum.voters == 2);
-    let (code, output) = run(&["remove", "n2"]);
-    assert_eq!(code, 0, "{output}");
+    nodes[0].run_ok(&["server", "remove", "n2"]);
     lab.wait_until(&nodes[0], "is the only server", |v| {
         v.servers.len() == 1 && v.quorum.voters == 1
     });
@@ -71,24 +55,17 @@ fn server_commands_change_role_and_registration_and_remove_servers() {
 fn recover_requires_a_stopped_node_and_confirmation_and_restores_quorum() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
-    nodes.iter_mut().for_each(Node::start);
-    let before = lab.await_cluster(&nodes);
-    let data_dir = data(&nodes[0]);
-    let (code, output) = lab.run(1, &["recover", "--unsafe", "--data", &data_dir]);
+    let before = lab.start(&mut nodes);
+    let (code, output) = nodes[0].run(&["recover", "--unsafe"]);
     assert_eq!(code, 7, "recover must refuse a running node: {output}");
     nodes.iter_mut().for_each(Node::kill);
-    let (code, output) = lab.run(1, &["recover", "--data", &data_dir]);
-    assert_eq!(code, 2, "{output}");
-    assert!(output.contains("--unsafe"), "{output}");
-    let (code, output) = lab.run(1, &["recover", "--unsafe", "--data", &data_dir]);
-    assert_eq!(code, 2, "{output}");
+    nodes[0].run(&["recover"]).assert(2, &["--unsafe"]);
+    let output = nodes[0].run(&["recover", "--unsafe"]).assert(2, &[]);
     let cluster = before.cluster.as_deref().and_then(|c| c.get(..8)).expect("a cluster");
     for part in ["n1", "n2", "n3", "last index", "--confirm", cluster] {
         assert!(output.contains(part), "{part} is missing in\n{output}");
     }
-    let (code, output) =
-        lab.run(1, &["recover", "--unsafe", "--data", &data_dir, "--confirm", cluster]);
-    assert_eq!(code, 0, "{output}");
+    nodes[0].run_ok(&["recover", "--unsafe", "--confirm", cluster]);
     nodes[0].start();
     let after = lab.await_cluster(&nodes[..1]);
     assert_ne!(after.cluster, before.cluster);
@@ -98,40 +75,29 @@ fn recover_requires_a_stopped_node_and_confirmation_and_restores_quorum() {
 #[test]
 fn commands_suggest_a_next_step_when_no_node_is_found() {
     let lab = Lab::loopback();
-    let nowhere = lab.path("nowhere").display().to_string();
-    let (code, output) = lab.run(1, &["status", "--data", &nowhere]);
-    assert_eq!(code, 3, "{output}");
-    assert!(output.contains("--data") && output.contains("--http"), "{output}");
-    let mut node = lab.node(1);
-    node.start();
-    lab.await_cluster([&node]);
+    let nowhere = lab.path_string("nowhere");
+    lab.run(1, &["status", "--data", &nowhere]).assert(3, &["--data", "--http"]);
+    let mut node = lab.cluster(1).remove(0);
     node.kill();
-    let (code, output) = lab.run(1, &["status", "--data", &data(&node)]);
-    assert_eq!(code, 3, "{output}");
-    assert!(output.contains("quorate start"), "{output}");
+    node.run(&["status"]).assert(3, &["quorate start"]);
     let (code, output) = lab.run(1, &["stop", "--http", "http://127.0.0.1:9"]);
     assert_eq!(code, 12, "no token is available: {output}");
     assert!(output.contains("--token-file") && output.contains("--user"), "{output}");
-    let (code, output) = lab.run(1, &["status", "--http", "http://127.0.0.1:9"]);
-    assert_eq!(code, 3, "{output}");
+    lab.run(1, &["status", "--http", "http://127.0.0.1:9"]).assert(3, &[]);
 }
 
 #[test]
 fn slow_shutdown_does_not_remove_the_next_process_node_json() {
     let lab = Lab::loopback();
-    let mut node = lab.node(1);
-    node.start();
-    lab.await_cluster([&node]);
-    let token = std::fs::read_to_string(node.data.join("admin.token")).expect("the admin token");
+    let mut node = lab.cluster(1).remove(0);
+    let token = node.admin_token();
     // This request is never completed, which delays the node's exit.
     let partial_request = format!(
-        "POST /db/demo/execute HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\n\
-         content-type: application/json\r\ncontent-length: 100\r\n\r\n{{",
-        token.trim()
+        "POST /db/demo/execute HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\
+         content-type: application/json\r\ncontent-length: 100\r\n\r\n{{"
     );
     let stalled = node.connections(1, partial_request.as_bytes()).expect("a connection");
-    let (code, output) = lab.run(1, &["stop", "--data", &data(&node)]);
-    assert_eq!(code, 0, "{output}");
+    node.run_ok(&["stop"]);
     node.freeze();
     let mut next = lab.node(1);
     next.start();
@@ -139,8 +105,7 @@ fn slow_shutdown_does_not_remove_the_next_process_node_json() {
     node.thaw();
     assert_eq!(node.exit_code(), 0);
     drop(stalled);
-    let (code, output) = lab.run(1, &["status", "--data", &data(&next)]);
-    assert_eq!(code, 0, "{output}");
+    next.run_ok(&["status"]);
 }
 
 #[test]
@@ -148,8 +113,7 @@ fn unreachable_host_is_distinguished_from_an_unknown_outcome() {
     let lab = Lab::loopback();
     let stop = |address: &str| lab.run(1, &["stop", "--token", "secret", "--http", address]);
     // A loopback-only host has no route to this address.
-    let (code, output) = stop("http://10.77.0.1:2480");
-    assert!(code == 3 && output.contains("cannot connect to a node"), "{code} {output}");
+    stop("http://10.77.0.1:2480").assert(3, &["cannot connect to a node"]);
     // This server reads the request and closes the connection, so the outcome is unknown.
     let listener = lab.inside(1, || TcpListener::bind("127.0.0.1:0").expect("a port"));
     let address = format!("http://{}", listener.local_addr().expect("an address"));
@@ -157,7 +121,6 @@ fn unreachable_host_is_distinguished_from_an_unknown_outcome() {
         let (mut stream, _) = listener.accept().expect("a connection");
         let _ = stream.read(&mut [0; 4096]);
     });
-    let (code, output) = stop(&address);
-    assert_eq!(code, 5, "{output}");
+    stop(&address).assert(5, &[]);
     server_thread.join().expect("the server thread finishes");
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use quorate_tests::{Lab, Node};
+use quorate_tests::{CheckOutput as _, Lab, Node};
 
 fn testdata_path(name: &str) -> String {
     let path = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../io/src/config/testdata"));
@@ -20,8 +20,7 @@ fn orientdb_default_files_load_unchanged() {
         flags.iter().fold(node, |n, (flag, file)| n.with([*flag, &testdata_path(file)]))
     };
     let mut nodes: Vec<Node> = (1..=2).map(|number| with(lab.node(number))).collect();
-    nodes.iter_mut().for_each(Node::start);
-    let view = lab.await_cluster(&nodes);
+    let view = lab.start(&mut nodes);
     assert!(view.servers.iter().all(|s| s.role == "master" && s.registration == "static"));
     assert!(view.warnings.iter().any(|w| w.starts_with("PASSWORD")), "{:?}", view.warnings);
     assert!(nodes[0].log().contains("default one, which everyone knows"));
@@ -50,14 +49,10 @@ const INVALID_FILES: [(&str, [&str; 4]); 9] = [
 #[test]
 fn invalid_files_give_precise_errors_and_start_nothing() {
     let lab = Lab::loopback();
-    let data = lab.path("data").display().to_string();
+    let data = lab.path_string("data");
     for (file, parts) in INVALID_FILES {
         let file = testdata_path(&format!("broken/{file}"));
-        let (code, output) = lab.run(1, &["start", "--config", &file, "--data", &data]);
-        assert_eq!(code, 2, "{output}");
-        for part in parts {
-            assert!(output.contains(part), "{part} is missing in: {output}");
-        }
+        let output = lab.run(1, &["start", "--config", &file, "--data", &data]).assert(2, &parts);
         assert_eq!(output.lines().count(), 1, "the error must be a single line: {output}");
     }
     assert!(!lab.path("data").exists(), "no data directory may be created");
@@ -66,16 +61,12 @@ fn invalid_files_give_precise_errors_and_start_nothing() {
 #[test]
 fn missing_file_and_foreign_directory_are_rejected_with_advice() {
     let lab = Lab::loopback();
-    let nowhere = lab.path("nowhere.xml").display().to_string();
-    let (code, output) = lab.run(1, &["start", "--config", &nowhere]);
-    assert_eq!(code, 2, "{output}");
-    assert!(output.contains(&nowhere) && output.contains("check the path"), "{output}");
+    let nowhere = lab.path_string("nowhere.xml");
+    lab.run(1, &["start", "--config", &nowhere]).assert(2, &[&nowhere, "check the path"]);
     let other = lab.path("other");
     std::fs::create_dir(&other).expect("a directory");
     std::fs::write(other.join("precious"), "mine").expect("a file");
     let data = other.display().to_string();
-    let (code, output) = lab.run(1, &["start", "--data", &data, "--new-identity"]);
-    assert_eq!(code, 2, "{output}");
-    assert!(output.contains("'precious'"), "{output}");
+    lab.run(1, &["start", "--data", &data, "--new-identity"]).assert(2, &["'precious'"]);
     assert!(other.join("precious").exists(), "the existing file must not be moved");
 }

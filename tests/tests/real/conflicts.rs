@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, eventually, holds_for};
+use quorate_tests::{
+    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, await_rows, eventually, holds_for,
+};
 use serde_json::json;
-
-use super::databases::{SETTLE_TIMEOUT, data_dir, post};
 
 /// Starts the nodes with these numbers as a cluster in a group of their own.
 fn separate_cluster(lab: &Lab, numbers: &[usize]) -> Vec<Node> {
@@ -15,50 +15,25 @@ fn separate_cluster(lab: &Lab, numbers: &[usize]) -> Vec<Node> {
     nodes
 }
 
-fn cluster(lab: &Lab, count: usize) -> Vec<Node> {
-    let mut nodes = lab.nodes(count);
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    nodes
-}
-
-#[track_caller]
-fn run(lab: &Lab, node: &Node, args: &[&str]) -> String {
-    let (code, output) = lab.run(1, &[args, &["--data", &data_dir(node)]].concat());
-    assert_eq!(code, 0, "{args:?}: {output}");
-    output
-}
-
 #[track_caller]
 fn execute(node: &Node, database: &str, sql: &str) {
-    eventually(sql, SETTLE_TIMEOUT, || {
-        match post(node, &format!("/db/{database}/execute"), &json!({ "sql": sql }))? {
-            (200, _) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    eventually(sql, SETTLE_TIMEOUT, || node.execute(database, sql));
 }
 
-fn create(lab: &Lab, node: &Node, database: &str, row: i64) {
-    run(lab, node, &["db", "create", database]);
+fn create(node: &Node, database: &str, row: i64) {
+    node.run_ok(&["db", "create", database]);
     execute(node, database, &format!("CREATE TABLE IF NOT EXISTS t AS SELECT {row} AS id"));
 }
 
 #[track_caller]
-fn await_row<'a>(nodes: impl IntoIterator<Item = &'a Node>, database: &str, row: i64) {
-    for node in nodes {
-        eventually(&format!("{} has row {row} in {database}", node.name), SETTLE_TIMEOUT, || {
-            let query = json!({ "sql": "SELECT id FROM t" });
-            let (_, body) = post(node, &format!("/db/{database}/query"), &query)?;
-            (body["results"][0]["rows"] == json!([[row]])).then_some(()).ok_or(body.to_string())
-        });
-    }
+fn await_row(nodes: &[Node], database: &str, row: i64) {
+    await_rows(nodes, database, "SELECT id FROM t", &json!([[row]]), SETTLE_TIMEOUT);
 }
 
 #[track_caller]
-fn await_status(lab: &Lab, node: &Node, expected: &str) -> String {
+fn await_status(node: &Node, expected: &str) -> String {
     eventually(&format!("the status of {} says '{expected}'", node.name), SETTLE_TIMEOUT, || {
-        let (_, status) = lab.run(1, &["status", "--data", &data_dir(node)]);
+        let (_, status) = node.run(&["status"]);
         if status.contains(expected) { Ok(status) } else { Err(status) }
     })
 }
@@ -69,14 +44,12 @@ fn follow(lab: &Lab, message: &str, subcommand: &str, extra: &[&str]) -> String 
     let start = message.find(&format!("quorate {subcommand} ")).expect(message);
     let command = message[start..].split(['`', '\n']).next().expect("a command");
     let args: Vec<&str> = command.split(' ').skip(1).chain(extra.iter().copied()).collect();
-    let (code, output) = lab.run(1, &args);
-    assert_eq!(code, 0, "{command}: {output}");
-    output
+    lab.run(1, &args).assert(0, &[])
 }
 
 #[track_caller]
-fn assert_stays_split(lab: &Lab, node: &Node) -> String {
-    let status = await_status(lab, node, "SPLIT");
+fn assert_stays_split(node: &Node) -> String {
+    let status = await_status(node, "SPLIT");
     holds_for("the node stays in its own cluster", Duration::from_secs(2), || {
         if node.data.join("backup/clusters").exists() { Err(node.log()) } else { Ok(()) }
     });
@@ -86,13 +59,12 @@ fn assert_stays_split(lab: &Lab, node: &Node) -> String {
 #[test]
 fn a_joining_node_archives_its_database_and_prints_a_restore_command_that_works() {
     let lab = Lab::loopback();
-    let mut nodes = cluster(&lab, 2);
-    create(&lab, &nodes[0], "demo", 1);
+    let mut nodes = lab.cluster(2);
+    create(&nodes[0], "demo", 1);
     nodes.extend(separate_cluster(&lab, &[3]));
-    create(&lab, &nodes[2], "demo", 2);
-    create(&lab, &nodes[2], "solo", 3);
-    nodes[2].kill();
-    nodes[2].start();
+    create(&nodes[2], "demo", 2);
+    create(&nodes[2], "solo", 3);
+    nodes[2].restart();
     lab.await_cluster(&nodes);
     await_row(&nodes, "demo", 1);
     await_row(&nodes, "solo", 3);
@@ -106,13 +78,12 @@ fn a_joining_node_archives_its_database_and_prints_a_restore_command_that_works(
 #[test]
 fn only_the_single_server_started_with_join_archives_its_data() {
     let lab = Lab::loopback();
-    let mut nodes = cluster(&lab, 1);
-    create(&lab, &nodes[0], "demo", 1);
+    let mut nodes = lab.cluster(1);
+    create(&nodes[0], "demo", 1);
     nodes.extend(separate_cluster(&lab, &[2]));
-    create(&lab, &nodes[1], "demo", 2);
-    nodes[1].kill();
-    nodes[1].start();
-    assert_stays_split(&lab, &nodes[1]);
+    create(&nodes[1], "demo", 2);
+    nodes[1].restart();
+    assert_stays_split(&nodes[1]);
     nodes[1].kill();
     nodes[1].start_with(&["--join", "localhost:2434"]);
     lab.await_cluster(&nodes);
@@ -122,34 +93,33 @@ fn only_the_single_server_started_with_join_archives_its_data() {
 #[test]
 fn a_database_without_tables_never_replaces_data() {
     let lab = Lab::loopback();
-    let mut nodes = cluster(&lab, 1);
-    run(&lab, &nodes[0], &["db", "create", "demo", "--foreign-keys", "off"]);
+    let mut nodes = lab.cluster(1);
+    nodes[0].run_ok(&["db", "create", "demo", "--foreign-keys", "off"]);
     nodes.extend(separate_cluster(&lab, &[2]));
-    create(&lab, &nodes[1], "demo", 2);
+    create(&nodes[1], "demo", 2);
     nodes[1].kill();
     nodes[1].start_with(&["--join", "localhost:2434"]);
-    assert_stays_split(&lab, &nodes[1]);
-    follow(&lab, &await_status(&lab, &nodes[0], "SPLIT"), "merge", &[]);
+    assert_stays_split(&nodes[1]);
+    follow(&lab, &await_status(&nodes[0], "SPLIT"), "merge", &[]);
     await_row(&nodes, "demo", 2);
 }
 
 #[test]
 fn empty_tables_or_the_opt_out_leave_a_split_that_the_suggested_command_resolves() {
     let lab = Lab::loopback();
-    let mut nodes = cluster(&lab, 2);
-    create(&lab, &nodes[0], "demo", 1);
+    let mut nodes = lab.cluster(2);
+    create(&nodes[0], "demo", 1);
     execute(&nodes[0], "demo", "DELETE FROM t");
     execute(&nodes[0], "demo", "CREATE VIRTUAL TABLE IF NOT EXISTS words USING fts5(word)");
     nodes.extend(separate_cluster(&lab, &[3]));
-    create(&lab, &nodes[2], "demo", 2);
-    nodes[2].kill();
-    nodes[2].start();
-    assert_stays_split(&lab, &nodes[2]);
+    create(&nodes[2], "demo", 2);
+    nodes[2].restart();
+    assert_stays_split(&nodes[2]);
 
     nodes[2].kill();
     execute(&nodes[0], "demo", "REPLACE INTO t (rowid, id) VALUES (1, 1)");
     nodes[2].start_with(&["--no-auto-archive"]);
-    let status = assert_stays_split(&lab, &nodes[2]);
+    let status = assert_stays_split(&nodes[2]);
     await_row(&nodes[2..], "demo", 2);
     follow(&lab, &status, "merge", &[]);
     lab.await_cluster(&nodes);
@@ -159,12 +129,11 @@ fn empty_tables_or_the_opt_out_leave_a_split_that_the_suggested_command_resolves
 #[test]
 fn unwritten_database_is_replaced_by_a_single_server_with_data() {
     let lab = Lab::loopback();
-    let mut nodes = cluster(&lab, 2);
-    run(&lab, &nodes[0], &["db", "create", "demo"]);
+    let mut nodes = lab.cluster(2);
+    nodes[0].run_ok(&["db", "create", "demo"]);
     nodes.extend(separate_cluster(&lab, &[3]));
-    create(&lab, &nodes[2], "demo", 2);
-    nodes[2].kill();
-    nodes[2].start();
+    create(&nodes[2], "demo", 2);
+    nodes[2].restart();
     await_row(&nodes, "demo", 2);
     lab.await_cluster(&nodes);
 }
@@ -173,20 +142,20 @@ fn unwritten_database_is_replaced_by_a_single_server_with_data() {
 fn a_cluster_that_shrank_to_one_keeps_its_data_and_the_larger_one_can_merge_into_it() {
     let lab = Lab::loopback();
     let mut shrunk = separate_cluster(&lab, &[4, 5]);
-    run(&lab, &shrunk[0], &["server", "set-dynamic", "n5"]);
+    shrunk[0].run_ok(&["server", "set-dynamic", "n5"]);
     shrunk[1].stop();
     lab.await_cluster(&shrunk[..1]);
-    create(&lab, &shrunk[0], "demo", 2);
-    let mut nodes = cluster(&lab, 3);
-    create(&lab, &nodes[0], "demo", 1);
-    create(&lab, &nodes[0], "other", 3);
+    create(&shrunk[0], "demo", 2);
+    let mut nodes = lab.cluster(3);
+    create(&nodes[0], "demo", 1);
+    create(&nodes[0], "other", 3);
     shrunk[0].kill();
     shrunk[0].start();
-    assert_stays_split(&lab, &shrunk[0]);
+    assert_stays_split(&shrunk[0]);
 
     let view = lab.await_cluster(&nodes);
     let follower = nodes.iter().find(|node| Some(&*node.name) != view.coordinator_name());
-    let status = await_status(&lab, follower.expect("a follower"), "SPLIT");
+    let status = await_status(follower.expect("a follower"), "SPLIT");
     let report = follow(&lab, &status, "merge", &["--timeout", "90"]);
     nodes.push(shrunk.remove(0));
     lab.await_cluster(&nodes);
@@ -200,11 +169,9 @@ fn a_cluster_that_shrank_to_one_keeps_its_data_and_the_larger_one_can_merge_into
 fn the_advice_after_the_tie_breaker_loses_its_disk_restores_the_cluster() {
     let lab = Lab::loopback();
     let dynamic = lab.dynamic_db_config();
-    let mut nodes: Vec<Node> =
-        (1..=3).map(|n| lab.node(n).with(["--db-config", &dynamic])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    create(&lab, &nodes[0], "demo", 1);
+    let mut nodes = lab.nodes_with(3, ["--db-config", &dynamic]);
+    lab.start(&mut nodes);
+    create(&nodes[0], "demo", 1);
     await_row(&nodes, "demo", 1);
     nodes[2].stop();
     let view = lab.await_cluster(&nodes[..2]);
@@ -218,17 +185,17 @@ fn the_advice_after_the_tie_breaker_loses_its_disk_restores_the_cluster() {
 
     // Every node names the survivor, including the empty one and the one with outdated data.
     for node in &nodes {
-        await_status(&lab, node, &format!("` on {} only", nodes[survivor].name));
+        await_status(node, &format!("` on {} only", nodes[survivor].name));
     }
     let wiped = format!("{} restarted with an empty data directory", nodes[lost].name);
-    let advice = await_status(&lab, &nodes[survivor], &wiped);
+    let advice = await_status(&nodes[survivor], &wiped);
     assert!(nodes[survivor].log().contains("quorate recover --unsafe"));
     nodes[survivor].stop();
     follow(&lab, &advice, "recover", &[]);
     nodes[survivor].start();
     lab.await_cluster(&nodes[..2]);
 
-    let advice = await_status(&lab, &nodes[2], "already been recovered");
+    let advice = await_status(&nodes[2], "already been recovered");
     follow(&lab, &advice, "merge", &["--timeout", "90"]);
     lab.await_cluster(&nodes);
     execute(&nodes[lost], "demo", "UPDATE t SET id = 3 WHERE id = 2");

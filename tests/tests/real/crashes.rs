@@ -8,14 +8,15 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use quorate_tests::{HttpClient, Lab, Node, StopOnDrop, eventually};
+use quorate_tests::{
+    HttpClient, Lab, Node, Running, await_listed_online, create_big_table, eventually, ids,
+    under_load, with_database,
+};
 use serde_json::json;
-
-use super::databases::{create_big_table, data_dir, ids, with_database};
 
 /// The timeout for recovery after each round.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,47 +46,36 @@ struct WriteOutcomes {
     acknowledged: Mutex<BTreeSet<i64>>,
     /// Ids whose write was reported as not applied. They must not appear in any copy.
     rejected: Mutex<BTreeSet<i64>>,
-    stop: AtomicBool,
 }
 
 /// Inserts rows until stopped, moving to the next node after an error. Each id is tried only once.
-fn write(clients: &[HttpClient], first: usize, outcomes: &WriteOutcomes) {
+fn write(clients: &[HttpClient], first: usize, outcomes: &WriteOutcomes, running: Running<'_>) {
     let mut index = first;
-    while !outcomes.stop.load(Ordering::Relaxed) {
+    while running() {
         let id = outcomes.next.fetch_add(1, Ordering::Relaxed);
         let body = json!({ "sql": "INSERT INTO t VALUES (?, 0, 0)", "args": [id] });
         match clients[index % clients.len()].post("/db/demo/execute", &body) {
             Ok((200, _)) => {
                 outcomes.acknowledged.lock().expect("not poisoned").insert(id);
+                continue;
             }
             Ok((code, response)) => {
                 assert!(code == 503 || code == 504, "{code}: {response}");
                 if response["outcome"] == "nothing-done" {
                     outcomes.rejected.lock().expect("not poisoned").insert(id);
                 }
-                index += 1;
-                thread::sleep(Duration::from_millis(20));
             }
-            Err(_) => {
-                index += 1;
-                thread::sleep(Duration::from_millis(20));
-            }
+            Err(_) => {}
         }
+        index += 1;
+        thread::sleep(Duration::from_millis(20));
     }
 }
 
 /// The directories of installed copies, which have purely numeric names.
 fn generations(node: &Node) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let Ok(shards) = std::fs::read_dir(node.data.join("shards")) else { return found };
-    for shard in shards.flatten() {
-        for copy in std::fs::read_dir(shard.path()).into_iter().flatten().flatten() {
-            if copy.file_name().to_str().is_some_and(|name| name.parse::<u64>().is_ok()) {
-                found.push(copy.path());
-            }
-        }
-    }
-    found
+    let number = |dir: &PathBuf| dir.file_name()?.to_str()?.parse::<u64>().ok();
+    node.copy_dirs().into_iter().filter(|dir| number(dir).is_some()).collect()
 }
 
 /// Asserts that a node that was just killed has an intact copy on disk.
@@ -119,57 +109,32 @@ fn donor(nodes: &[Node], receiver: usize) -> Option<usize> {
     nodes.iter().position(|node| node.name == donor)
 }
 
-fn await_copies_online(lab: &Lab, nodes: &[Node], round: u64) {
-    let dir = data_dir(&nodes[0]);
-    eventually(&format!("round {round}: all copies are online"), RECOVERY_TIMEOUT, || {
-        let (_, list) = lab.run(1, &["db", "list", "--data", &dir]);
-        if list.matches("ONLINE").count() == 3 { Ok(()) } else { Err(list) }
-    });
-}
-
-fn check(lab: &Lab, nodes: &[Node], outcomes: &WriteOutcomes, round: u64) {
+fn check(nodes: &[Node], outcomes: &WriteOutcomes, round: u64) {
     let acknowledged = outcomes.acknowledged.lock().expect("not poisoned").clone();
     let rejected = outcomes.rejected.lock().expect("not poisoned").clone();
     for node in nodes {
-        eventually(
-            &format!("round {round}: {} has all acknowledged rows", node.name),
-            RECOVERY_TIMEOUT,
-            || {
-                let present = ids(node)?;
-                let wrongly_applied: Vec<_> = present.intersection(&rejected).collect();
-                assert!(
-                    wrongly_applied.is_empty(),
-                    "round {round}: rejected writes were applied: {wrongly_applied:?}"
-                );
-                let missing: Vec<_> = acknowledged.difference(&present).take(5).collect();
-                if missing.is_empty() {
-                    Ok(())
-                } else {
-                    Err(format!("{} rows, missing {missing:?}", present.len()))
-                }
-            },
-        );
+        let description = format!("round {round}: {} has all acknowledged rows", node.name);
+        eventually(&description, RECOVERY_TIMEOUT, || {
+            let present = ids(node)?;
+            let applied: Vec<_> = present.intersection(&rejected).collect();
+            assert!(applied.is_empty(), "round {round}: rejected writes were applied: {applied:?}");
+            let missing: Vec<_> = acknowledged.difference(&present).take(5).collect();
+            if missing.is_empty() { Ok(()) } else { Err(format!("missing {missing:?}")) }
+        });
     }
-    let dir = data_dir(&nodes[0]);
     // The cluster configuration may briefly show a deleted copy as ONLINE, so retry.
     eventually(&format!("round {round}: all copies are equal"), RECOVERY_TIMEOUT, || {
-        let (code, output) = lab.run(1, &["verify", "demo", "--data", &dir]);
+        let (code, output) = nodes[0].run(&["verify", "demo"]);
         assert!(!output.contains("DIFFERENT"), "round {round}: {output}");
         if code == 0 { Ok(()) } else { Err(output) }
     });
 }
 
-/// Kills `victim` and restarts it after `down_ms`. Unless it is `may_lack_copy`, it must have an intact
-/// copy.
-fn crash(
-    nodes: &mut [Node],
-    victim: usize,
-    down_ms: u64,
-    round: u64,
-    may_lack_copy: Option<usize>,
-) {
+/// Kills `victim` and restarts it after `down_ms`. It must have an intact copy, unless it is the
+/// node that is `syncing` after its copy was deleted.
+fn crash(nodes: &mut [Node], victim: usize, down_ms: u64, round: u64, syncing: Option<usize>) {
     nodes[victim].kill();
-    if may_lack_copy != Some(victim) {
+    if syncing != Some(victim) {
         assert_intact_copy(&nodes[victim], round);
     }
     thread::sleep(Duration::from_millis(down_ms));
@@ -187,24 +152,17 @@ fn random_kills_lose_no_acknowledged_write_and_leave_an_intact_copy() {
     create_big_table(&nodes[0], KILO_ROWS);
     let outcomes = WriteOutcomes::default();
     for round in 0..rounds {
-        outcomes.stop.store(false, Ordering::Relaxed);
-        thread::scope(|scope| {
-            for first in 0..3 {
-                let (clients, outcomes) = (&clients, &outcomes);
-                scope.spawn(move || write(clients, first, outcomes));
-            }
-            let _stop_guard = StopOnDrop(&outcomes.stop);
+        let faults = || {
             rng.pause(200);
             inject_faults(&mut nodes, &mut rng, round);
             rng.pause(300);
-        });
-        await_copies_online(&lab, &nodes, round);
-        check(&lab, &nodes, &outcomes, round);
+        };
+        under_load(3, |first, running| write(&clients, first, &outcomes, running), faults);
+        await_listed_online(&nodes[0], 3, RECOVERY_TIMEOUT);
+        check(&nodes, &outcomes, round);
     }
-    let (acknowledged, rejected) = (
-        outcomes.acknowledged.lock().expect("not poisoned").len(),
-        outcomes.rejected.lock().expect("not poisoned").len(),
-    );
+    let acknowledged = outcomes.acknowledged.lock().expect("not poisoned").len();
+    let rejected = outcomes.rejected.lock().expect("not poisoned").len();
     println!("{rounds} rounds: {acknowledged} writes acknowledged, {rejected} rejected");
     assert!(acknowledged as u64 > 50 * rounds, "{acknowledged}");
 }

@@ -1,18 +1,10 @@
 //! Online changes to a database's configuration: preview, confirmation and validation.
 
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, eventually, with_database};
 use serde_json::{Value, json};
 
-use crate::databases::{SETTLE_TIMEOUT, data_dir, post, sql, with_database};
-
-/// Runs a command against `node`. Returns the exit code and the output.
-fn run(lab: &Lab, node: &Node, args: &[&str]) -> (i32, String) {
-    lab.run(1, &[args, &["--data", &data_dir(node)]].concat())
-}
-
-fn db_view(lab: &Lab, node: &Node) -> Value {
-    let (code, output) = run(lab, node, &["db", "config", "demo", "--json"]);
-    assert_eq!(code, 0, "{output}");
+fn db_view(node: &Node) -> Value {
+    let output = node.run(&["db", "config", "demo", "--json"]).assert(0, &[]);
     let mut db_view: Value = serde_json::from_str(&output).expect("JSON");
     // Ignore the version: status reports from servers also increase it.
     db_view["config"]["version"] = 0.into();
@@ -24,48 +16,40 @@ fn config_changes_are_previewed_and_dropping_data_needs_confirmation() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     let node = &nodes[1];
-    let initial = db_view(&lab, node);
+    let initial = db_view(node);
     assert_eq!(initial["config"]["writeQuorum"], "majority", "{initial}");
     assert_eq!(initial["config"]["clusters"]["*"]["servers"], json!(["<NEW_NODE>"]), "{initial}");
     assert_eq!(initial["shards"]["main"]["copies"]["n3"], "ONLINE", "{initial}");
 
     // Applying the displayed configuration is a no-op.
     let same = lab.file("same.json", &initial["config"].to_string());
-    let (code, output) = run(&lab, node, &["db", "config", "demo", "--file", &same]);
-    assert!(code == 0 && output.contains("nothing would change"), "{code} {output}");
+    node.run(&["db", "config", "demo", "--file", &same]).assert(0, &["nothing would change"]);
 
     // A real change: previewed, rejected without `--yes`, then applied.
     let changed = r#"{ "writeQuorum": "all", "clusters": {
         "notes": { "servers": ["n1", "n2"] }, "*": { "servers": ["<NEW_NODE>"] } } }"#;
     let file = lab.file("changed.json", changed);
     let change = ["db", "config", "demo", "--file", &file];
-    let (code, output) = run(&lab, node, &[&change[..], &["--dry-run"]].concat());
-    assert_eq!(code, 0, "{output}");
-    for part in ["writeQuorum: \"all\" (was \"majority\")", "demo/notes: is new; on n1, n2"] {
-        assert!(output.contains(part), "{part}: {output}");
-    }
-    let (code, output) = run(&lab, node, &change);
-    assert!(code == 2 && output.contains("nothing was changed: pass --yes"), "{code} {output}");
-    assert_eq!(db_view(&lab, node)["config"], initial["config"]);
-    let (code, output) = run(&lab, node, &[&change[..], &["--yes"]].concat());
-    assert!(code == 0 && output.contains("changes applied"), "{code} {output}");
-    let now = db_view(&lab, node);
+    node.run(&[&change[..], &["--dry-run"]].concat())
+        .assert(0, &["writeQuorum: \"all\" (was \"majority\")", "demo/notes: is new; on n1, n2"]);
+    node.run(&change).assert(2, &["nothing was changed: pass --yes"]);
+    assert_eq!(db_view(node)["config"], initial["config"]);
+    node.run(&[&change[..], &["--yes"]].concat()).assert(0, &["changes applied"]);
+    let now = db_view(node);
     assert_eq!(now["config"]["writeQuorum"], "all", "{now}");
     assert_eq!(now["config"]["clusters"]["notes"]["servers"], json!(["n1", "n2"]), "{now}");
     for statement in ["CREATE TABLE n (id INTEGER PRIMARY KEY)", "INSERT INTO n VALUES (1), (2)"] {
-        let (code, output) = sql(&lab, &nodes[2], "demo/notes", statement);
-        assert_eq!(code, 0, "{output}");
+        nodes[2].run_ok(&["sql", "demo/notes", statement]);
     }
-    let (code, output) = sql(&lab, &nodes[2], "demo", "INSERT INTO t VALUES (1, 1, 1)");
+    let (code, output) = nodes[2].sql("demo", "INSERT INTO t VALUES (1, 1, 1)");
     assert_eq!(code, 0, "the existing shard must keep working: {output}");
 
     // Move a shard.
     let file = lab.file("moved.json", &changed.replace(r#"["n1", "n2"]"#, r#"["n3", "n2"]"#));
-    let (code, output) = run(&lab, node, &["db", "config", "demo", "--file", &file, "--yes"]);
-    assert_eq!(code, 0, "{output}");
-    assert!(output.contains("demo/notes: on n3; no longer on n1"), "{output}");
+    node.run(&["db", "config", "demo", "--file", &file, "--yes"])
+        .assert(0, &["demo/notes: on n3; no longer on n1"]);
     eventually("the copy is on n3", SETTLE_TIMEOUT, || {
-        let now = db_view(&lab, &nodes[0]);
+        let now = db_view(&nodes[0]);
         if now["shards"]["notes"]["copies"] == json!({ "n2": "ONLINE", "n3": "ONLINE" }) {
             return Ok(());
         }
@@ -73,24 +57,23 @@ fn config_changes_are_previewed_and_dropping_data_needs_confirmation() {
     });
 
     // Omitting a shard keeps it. Dropping it reports the data that would be lost.
-    let (code, output) = run(&lab, node, &["db", "config", "demo", "--file", &same, "--yes"]);
-    assert!(code == 0 && output.contains("shard notes is not listed, so it is kept"), "{output}");
+    node.run(&["db", "config", "demo", "--file", &same, "--yes"])
+        .assert(0, &["shard notes is not listed, so it is kept"]);
     let drop = ["db", "config", "demo", "--drop", "notes"];
-    let (code, output) = run(&lab, node, &[&drop[..], &["--dry-run"]].concat());
-    assert_eq!(code, 0, "{output}");
-    assert!(output.contains("!!! demo/notes WILL BE DROPPED WITH ITS DATA on"), "{output}");
-    assert!(output.contains("holds 2 rows in 1 table: n"), "{output}");
+    node.run(&[&drop[..], &["--dry-run"]].concat()).assert(
+        0,
+        &["!!! demo/notes WILL BE DROPPED WITH ITS DATA on", "holds 2 rows in 1 table: n"],
+    );
     // If owners or placements are still changing, the preview is stale and the drop is rejected.
     eventually("notes is dropped", SETTLE_TIMEOUT, || {
-        match run(&lab, node, &[&drop[..], &["--yes"]].concat()) {
+        match node.run(&[&drop[..], &["--yes"]].concat()) {
             (0, _) => Ok(()),
             (_, output) if output.contains("has changed since the preview") => Err(output),
             other => panic!("{other:?}"),
         }
     });
-    let (code, output) = sql(&lab, node, "demo/notes", "SELECT 1");
-    assert!(code == 1 && output.contains("has no shard 'notes'"), "{code} {output}");
-    let (code, output) = sql(&lab, node, "demo", "SELECT id FROM t");
+    node.sql("demo/notes", "SELECT 1").assert(1, &["has no shard 'notes'"]);
+    let (code, output) = node.sql("demo", "SELECT id FROM t");
     assert!(code == 0 && output.contains('1'), "{code} {output}");
 
     check_invalid_configs(&lab, node);
@@ -99,13 +82,12 @@ fn config_changes_are_previewed_and_dropping_data_needs_confirmation() {
 
 /// An invalid configuration reports every problem and changes nothing.
 fn check_invalid_configs(lab: &Lab, node: &Node) {
-    let before = db_view(lab, node);
+    let before = db_view(node);
     let wrong = r#"{ "clusters": { "far": { "servers": ["nowhere"] },
         "own": { "servers": ["n1"], "owner": "n2" },
         "much": { "servers": ["n1", "n2"], "writeQuorum": 3 } } }"#;
     let file = lab.file("wrong.json", wrong);
-    let (code, output) = run(lab, node, &["db", "config", "demo", "--file", &file, "--yes"]);
-    assert_eq!(code, 1, "{output}");
+    let output = node.run(&["db", "config", "demo", "--file", &file, "--yes"]).assert(1, &[]);
     let parts = [
         "the shard 'far' of 'demo' lists only servers that are not in the cluster (nowhere)",
         "the owner 'n2' of the shard 'own' of 'demo' is not in its server list",
@@ -115,20 +97,15 @@ fn check_invalid_configs(lab: &Lab, node: &Node) {
         assert!(output.contains(part), "{part}: {output}");
     }
     let broken = lab.file("broken.json", "{ \"writeQuorum\":\n \"most\" }");
-    let (code, output) = run(lab, node, &["db", "config", "demo", "--file", &broken, "--yes"]);
-    assert!(
-        code == 1 && output.contains(":2: writeQuorum: invalid value \"most\""),
-        "{code} {output}"
-    );
-    let (code, output) = run(lab, node, &["db", "config", "demo", "--file", "/nowhere.json"]);
-    assert!(code == 2 && output.contains("/nowhere.json"), "{code} {output}");
-    let (code, output) = run(lab, node, &["db", "config", "demo", "--drop", "main", "--yes"]);
-    assert!(code == 1 && output.contains("the shard 'main' cannot be dropped"), "{code} {output}");
-    let (code, output) = run(lab, node, &["db", "config", "nothing", "--drop", "x", "--yes"]);
-    assert!(code == 1 && output.contains("there is no database 'nothing'"), "{code} {output}");
-    let (code, output) = run(lab, node, &["db", "config", "nothing"]);
-    assert!(code == 1 && output.contains("there is no database 'nothing'"), "{code} {output}");
-    assert_eq!(db_view(lab, node), before);
+    node.run(&["db", "config", "demo", "--file", &broken, "--yes"])
+        .assert(1, &[":2: writeQuorum: invalid value \"most\""]);
+    node.run(&["db", "config", "demo", "--file", "/nowhere.json"]).assert(2, &["/nowhere.json"]);
+    node.run(&["db", "config", "demo", "--drop", "main", "--yes"])
+        .assert(1, &["the shard 'main' cannot be dropped"]);
+    node.run(&["db", "config", "nothing", "--drop", "x", "--yes"])
+        .assert(1, &["there is no database 'nothing'"]);
+    node.run(&["db", "config", "nothing"]).assert(1, &["there is no database 'nothing'"]);
+    assert_eq!(db_view(node), before);
 }
 
 /// Over HTTP, a change that no longer matches its preview is rejected.
@@ -137,15 +114,15 @@ fn check_http_preview(node: &Node) {
     assert_eq!((code, &initial["config"]["autoDeploy"]), (200, &json!(true)), "{initial}");
     let config = json!({ "autoDeploy": false }).to_string();
     let mut request = json!({ "todo": "configure", "name": "demo", "config": config });
-    let (code, preview) = post(node, "/admin/db/preview", &request).expect("a response");
+    let (code, preview) = node.post("/admin/db/preview", &request).expect("a response");
     assert_eq!((code, preview["outcome"].as_str()), (200, Some("would-do")), "{preview}");
     let lines = &preview["moves"]["settings"];
     assert_eq!(*lines, json!(["autoDeploy: false (was true)"]), "{preview}");
     request["shown"] = json!({ "settings": ["something else"], "shards": [] });
-    let (_, output) = post(node, "/admin/db", &request).expect("a response");
+    let (_, output) = node.post("/admin/db", &request).expect("a response");
     assert_eq!(output["outcome"], "refused", "{output}");
     request["shown"] = preview["moves"].clone();
-    let (_, output) = post(node, "/admin/db", &request).expect("a response");
+    let (_, output) = node.post("/admin/db", &request).expect("a response");
     assert_eq!(output["outcome"], "done", "{output}");
     let (code, output) = node.get("/db/nothing").expect("a response");
     assert_eq!(code, 404, "{output}");
@@ -156,17 +133,13 @@ fn set_owner_moves_the_shard_to_a_static_owner() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     for owner in ["n3", "n1"] {
-        let (code, output) = run(&lab, &nodes[1], &["server", "set-owner", "demo", owner]);
-        assert!(
-            code == 0 && output.contains(&format!("{owner} is the static owner of demo")),
-            "{code} {output}"
-        );
-        let (code, output) = run(&lab, &nodes[1], &["db", "list"]);
-        assert!(code == 0 && output.contains(&format!("{owner} (static)")), "{code} {output}");
+        nodes[1]
+            .run(&["server", "set-owner", "demo", owner])
+            .assert(0, &[&format!("{owner} is the static owner of demo")]);
+        nodes[1].run(&["db", "list"]).assert(0, &[&format!("{owner} (static)")]);
     }
-    let (code, output) = run(&lab, &nodes[1], &["server", "set-owner", "demo", "--none"]);
-    assert_eq!(code, 0, "{output}");
-    let (_, output) = run(&lab, &nodes[1], &["db", "list"]);
+    nodes[1].run_ok(&["server", "set-owner", "demo", "--none"]);
+    let (_, output) = nodes[1].run(&["db", "list"]);
     assert!(!output.contains("static"), "{output}");
     let wrong: [(&[&str], i32, &str); 5] = [
         (
@@ -180,8 +153,7 @@ fn set_owner_moves_the_shard_to_a_static_owner() {
         (&["server", "set-owner", "demo"], 2, "<SERVER>"),
     ];
     for (args, expected, part) in wrong {
-        let (code, output) = run(&lab, &nodes[0], args);
-        assert!(code == expected && output.contains(part), "{args:?}: {code} {output}");
+        nodes[0].run(args).assert(expected, &[part]);
     }
 }
 
@@ -191,16 +163,17 @@ fn offline_copy_serves_nothing_until_set_online() {
     let nodes = with_database(&lab, 3);
     let await_copy_status = |wanted: &str| {
         eventually(&format!("the copy is {wanted}"), SETTLE_TIMEOUT, || {
-            let status = db_view(&lab, &nodes[0])["shards"]["main"]["copies"]["n3"].clone();
+            let status = db_view(&nodes[0])["shards"]["main"]["copies"]["n3"].clone();
             if status == wanted { Ok(()) } else { Err(status.to_string()) }
         });
     };
-    let (code, output) = run(&lab, &nodes[0], &["server", "set-offline", "demo", "n3"]);
-    assert!(code == 0 && output.contains("the copy of demo on n3 is offline"), "{code} {output}");
+    nodes[0]
+        .run(&["server", "set-offline", "demo", "n3"])
+        .assert(0, &["the copy of demo on n3 is offline"]);
     await_copy_status("OFFLINE");
-    let (code, output) = sql(&lab, &nodes[2], "demo", "CREATE TABLE more (a)");
+    let (code, output) = nodes[2].sql("demo", "CREATE TABLE more (a)");
     assert_eq!(code, 0, "other copies must serve the request: {output}");
-    let (code, output) = run(&lab, &nodes[2], &["sync", "demo"]);
+    let (code, output) = nodes[2].run(&["sync", "demo"]);
     assert!(output.contains("is OFFLINE") && output.contains("set-online"), "{code} {output}");
     let wrong: [(&[&str], &str); 5] = [
         (&["server", "set-offline", "demo", "n9"], "'n9'"),
@@ -213,13 +186,10 @@ fn offline_copy_serves_nothing_until_set_online() {
         ),
     ];
     for (args, part) in wrong {
-        let (code, output) = run(&lab, &nodes[0], args);
-        assert_eq!(code, i32::from(!part.is_empty()), "{args:?}: {output}");
-        assert!(output.contains(part), "{args:?}: {output}");
+        nodes[0].run(args).assert(i32::from(!part.is_empty()), &[part]);
     }
     for server in ["n2", "n3"] {
-        let (code, output) = run(&lab, &nodes[1], &["server", "set-online", "demo", server]);
-        assert!(code == 0 && output.contains("is enabled"), "{code} {output}");
+        nodes[1].run(&["server", "set-online", "demo", server]).assert(0, &["is enabled"]);
     }
     await_copy_status("ONLINE");
 }

@@ -3,9 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, eventually};
-
-use super::databases::{await_exact_ids, data_dir, with_database_on};
+use quorate_tests::{CheckOutput as _, Lab, Node, await_exact_ids, with_database_on};
 
 /// Node `n<number>` on `host`, with no flags but its name and directory.
 pub(super) fn default_node(lab: &Lab, number: usize, host: usize) -> Node {
@@ -14,35 +12,20 @@ pub(super) fn default_node(lab: &Lab, number: usize, host: usize) -> Node {
     node
 }
 
-/// Runs a command against `node`, which must be on the first host.
-#[track_caller]
-pub(super) fn run(lab: &Lab, node: &Node, args: &[&str]) -> String {
-    let (code, output) = lab.run(1, &[args, &["--data", &data_dir(node)]].concat());
-    assert_eq!(code, 0, "{output}");
-    output
-}
-
 #[test]
 fn default_nodes_form_a_cluster_without_sending_a_packet_off_the_host() {
     let lab = Lab::bridged(1);
-    let shell = |script: &str| {
-        let (code, output) = lab.run_program(1, Path::new("sh"), &["-c", script]);
-        assert_eq!(code, 0, "{output}");
-        output
-    };
+    let shell = |script: &str| lab.run_program(1, Path::new("sh"), &["-c", script]).assert(0, &[]);
     // An MTU below 1280 turns IPv6 off, and with it the kernel's own neighbour discovery.
     lab.ip(1, "link set eth0 mtu 1200");
     lab.ip(1, "link set lo multicast off");
     let packets_sent = || {
-        shell("set -- $(grep eth0: /proc/net/dev); echo ${11}")
-            .trim()
-            .parse::<u64>()
-            .expect("a count")
+        let count = shell("set -- $(grep eth0: /proc/net/dev); echo ${11}");
+        count.trim().parse::<u64>().expect("a count")
     };
     let before = packets_sent();
     let mut nodes = [1, 2, 3].map(|number| default_node(&lab, number, 1));
-    nodes.iter_mut().for_each(Node::start);
-    let view = lab.await_cluster(&nodes);
+    let view = lab.start(&mut nodes);
     assert_eq!(packets_sent(), before);
     assert!(lab.inside(1, || std::net::TcpStream::connect("10.77.0.1:2434").is_err()));
     assert!(view.warnings.is_empty(), "{:?}", view.warnings);
@@ -57,14 +40,7 @@ fn loopback_node_logs_why_it_cannot_reach_another_host() {
         </join></network></hazelcast>"#;
     let mut node = default_node(&lab, 1, 1);
     node.start_with(&["--bind", "127.0.0.1", "--config", &lab.file("members.xml", config)]);
-    eventually("the node logs the reason", Duration::from_secs(30), || {
-        let log = node.log();
-        if log.contains("10.77.0.2:2434: this node is bound to loopback") {
-            Ok(())
-        } else {
-            Err(log)
-        }
-    });
+    node.await_log("10.77.0.2:2434: this node is bound to loopback", Duration::from_secs(30));
 }
 
 #[test]
@@ -73,7 +49,7 @@ fn a_password_spans_hosts_and_can_be_changed_node_by_node() {
     let password = lab.file("password", "old secret\n");
     let nodes = (1..=3).map(|n| default_node(&lab, n, n).with(["--password-file", &password]));
     let mut nodes = with_database_on(&lab, nodes.collect());
-    run(&lab, &nodes[0], &["sql", "demo", "INSERT INTO t (id) VALUES (1)"]);
+    nodes[0].run_ok(&["sql", "demo", "INSERT INTO t (id) VALUES (1)"]);
     let before = lab.await_cluster(&nodes);
 
     std::fs::write(&password, "new secret\n").expect("the password file is written");
@@ -83,7 +59,7 @@ fn a_password_spans_hosts_and_can_be_changed_node_by_node() {
         node.start();
     }
     assert_eq!(lab.await_cluster(&nodes).cluster, before.cluster);
-    run(&lab, &nodes[0], &["sql", "demo", "INSERT INTO t (id) VALUES (2)"]);
+    nodes[0].run_ok(&["sql", "demo", "INSERT INTO t (id) VALUES (2)"]);
     await_exact_ids(&nodes, &[1, 2].into());
 
     let mut outdated = default_node(&lab, 4, 3);
@@ -102,17 +78,14 @@ fn users_and_the_default_password_keep_other_hosts_out_until_a_password_is_set()
         .map(|(number, host)| default_node(&lab, number, host).with(["--config", config]));
     nodes[0].start();
     lab.await_cluster(&nodes[..1]);
-    run(&lab, &nodes[0], &["user", "add", "ada", "--role", "admin"]);
+    nodes[0].run_ok(&["user", "add", "ada", "--role", "admin"]);
     nodes[1].start();
     lab.await_cluster(&nodes[..2]);
     nodes[2].start();
     lab.wait_until(&nodes[2], "reports why it cannot join", |view| {
         view.join_refused.as_ref().is_some_and(|reason| reason.contains("default password"))
     });
-    eventually("the cluster logs the rejection", Duration::from_secs(30), || {
-        let log = nodes[0].log();
-        if log.contains("node not admitted") { Ok(()) } else { Err(log) }
-    });
+    nodes[0].await_log("node not admitted", Duration::from_secs(30));
     lab.await_cluster(&nodes[..2]);
 
     let password = lab.file("password", "secret\n");
@@ -129,8 +102,7 @@ fn a_member_of_a_multi_host_cluster_is_not_silently_confined_to_loopback() {
     lab.await_cluster(&nodes);
     for index in 0..2 {
         let node = &mut nodes[index];
-        node.kill();
-        node.start();
+        node.restart();
         assert_eq!(node.exit_code(), 2);
         assert!(node.log().contains("members on other hosts") && node.log().contains("--bind ::"));
         node.start_with(&["--bind", "::"]);
@@ -145,8 +117,7 @@ fn a_single_host_cluster_moves_to_loopback_node_by_node() {
     nodes.iter_mut().for_each(|node| node.start_with(&["--bind", "::"]));
     lab.await_cluster(&nodes);
     for index in 0..3 {
-        nodes[index].kill();
-        nodes[index].start();
+        nodes[index].restart();
         lab.await_cluster(&nodes);
     }
     lab.wait_until(&nodes[0], "lists only loopback addresses", |view| {

@@ -2,28 +2,18 @@
 //! archiving of replaced copies.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_tests::{HttpClient, Lab, Node, eventually};
+use quorate_tests::{
+    CREATE_T, CheckOutput as _, HttpClient, Lab, Node, SETTLE_TIMEOUT, await_exact_ids,
+    await_insert, check_complete_copies, eventually, holds_for, insert_all, list_dir, log_field,
+    with_database,
+};
 use serde_json::{Value, json};
 
-use crate::databases::{SETTLE_TIMEOUT, await_exact_ids, data_dir, post, sql, with_database};
-
-/// The status of the copies on `server`, as reported by the node `node`.
-fn copies_of(node: &Node, server: &str) -> Result<Vec<Value>, String> {
-    let (_, copies) = node.get("/db/demo/copies")?;
-    let all = copies.as_array().ok_or_else(|| copies.to_string())?;
-    Ok(all.iter().filter(|copy| copy["server"] == server).cloned().collect())
-}
-
-fn await_copies_online(node: &Node, count: usize) {
-    eventually("all copies are online", SETTLE_TIMEOUT, || {
-        let (_, copies) = node.get("/db/demo/copies")?;
-        let online = |copy: &&Value| copy["status"] == "ONLINE" && copy["state"] == "whole";
-        let found = copies.as_array().map_or(0, |all| all.iter().filter(online).count());
-        if found == count { Ok(()) } else { Err(copies.to_string()) }
-    });
+fn await_online(node: &Node, count: usize) {
+    let check = || check_complete_copies(node, "demo", count);
+    eventually("all copies are online", SETTLE_TIMEOUT, check);
 }
 
 #[test]
@@ -31,60 +21,30 @@ fn without_auto_deploy_a_new_server_gets_no_copy_until_sync() {
     let lab = Lab::loopback();
     let config = lab.file("manual.json", r#"{ "autoDeploy": false }"#);
     let mut nodes = lab.nodes(3);
-    nodes[..2].iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes[..2]);
-    let create = ["db", "create", "demo", "--db-config", &config, "--data", &data_dir(&nodes[0])];
-    let (code, output) = lab.run(1, &create);
-    assert_eq!(code, 0, "{output}");
-    let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, writer INTEGER, number INTEGER)";
-    let (code, output) = sql(&lab, &nodes[0], "demo", table);
-    assert_eq!(code, 0, "{output}");
-    for id in 0..20 {
-        let body = json!({ "sql": "INSERT INTO t VALUES (?, 0, 0)", "args": [id] });
-        assert_eq!(post(&nodes[1], "/db/demo/execute", &body).map(|a| a.0), Ok(200));
-    }
+    lab.start(&mut nodes[..2]);
+    nodes[0].run_ok(&["db", "create", "demo", "--db-config", &config]);
+    nodes[0].run_ok(&["sql", "demo", CREATE_T]);
+    insert_all(&nodes[1], 0..20);
     nodes[2].start();
     lab.await_cluster(&nodes);
     // Wait long enough for an automatic transfer of this size to have finished.
-    for _ in 0..15 {
-        std::thread::sleep(Duration::from_millis(200));
-        let own = copies_of(&nodes[0], "n3").expect("a response");
+    holds_for("n3 gets no copy", Duration::from_secs(3), || {
+        let (_, copies) = nodes[0].get("/db/demo/copies")?;
+        let mut own = copies.as_array().ok_or("no copies")?.iter().filter(|c| c["server"] == "n3");
         let has_data = |copy: &Value| copy["applied"].as_u64().unwrap_or(0) > 0;
-        assert!(
-            own.iter().all(|copy| copy["status"] == "NOT_AVAILABLE" && !has_data(copy)),
-            "{own:?}"
-        );
-    }
+        let is_empty = own.all(|copy| copy["status"] == "NOT_AVAILABLE" && !has_data(copy));
+        if is_empty { Ok(()) } else { Err(copies.to_string()) }
+    });
     // The server still forwards requests to those that have a copy.
-    let forwarded =
-        post(&nodes[2], "/db/demo/execute", &json!({ "sql": "INSERT INTO t VALUES (20, 0, 0)" }));
-    assert_eq!(forwarded.as_ref().map(|a| a.0), Ok(200), "{forwarded:?}");
-    let (code, output) = lab.run(1, &["sync", "demo", "--data", &data_dir(&nodes[2])]);
-    assert_eq!(code, 0, "{output}");
-    assert!(output.contains("autoDeploy is off"), "{output}");
-    await_copies_online(&nodes[0], 3);
+    insert_all(&nodes[2], 20..21);
+    nodes[2].run(&["sync", "demo"]).assert(0, &["autoDeploy is off"]);
+    await_online(&nodes[0], 3);
     await_exact_ids(&nodes, &(0..21).collect());
     // Once deployed, the copy replicates like any other, including across restarts.
     nodes[2].kill();
-    let body = json!({ "sql": "INSERT INTO t VALUES (21, 0, 0)" });
-    eventually("the remaining nodes accept writes", SETTLE_TIMEOUT, || {
-        match post(&nodes[0], "/db/demo/execute", &body)? {
-            (200, _) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    await_insert(&nodes[0], 21, SETTLE_TIMEOUT);
     nodes[2].start();
     await_exact_ids(&nodes, &(0..22).collect());
-}
-
-/// The archived copies of `demo`, oldest first.
-fn archived_copies(node: &Node) -> Vec<PathBuf> {
-    let Ok(listed) = std::fs::read_dir(node.data.join("backup/databases/demo")) else {
-        return Vec::new();
-    };
-    let mut found: Vec<PathBuf> = listed.flatten().map(|entry| entry.path()).collect();
-    found.sort();
-    found
 }
 
 /// Opens an archived copy with plain SQLite, checks its integrity and returns its row count.
@@ -103,18 +63,13 @@ fn replaced_and_dropped_copies_are_archived_intact_and_three_are_kept() {
     let nodes = with_database(&lab, 3);
     let mut next = 0;
     for round in 1..=5 {
-        for _ in 0..10 {
-            let body = json!({ "sql": "INSERT INTO t VALUES (?, 0, 0)", "args": [next] });
-            assert_eq!(post(&nodes[0], "/db/demo/execute", &body).map(|a| a.0), Ok(200));
-            next += 1;
-        }
+        insert_all(&nodes[0], next..next + 10);
+        next += 10;
         await_exact_ids(&nodes, &(0..next).collect());
-        await_copies_online(&nodes[0], 3);
-        let args = ["sync", "demo", "--full", "--force", "--data", &data_dir(&nodes[1])];
-        let (code, output) = lab.run(1, &args);
-        assert_eq!(code, 0, "{output}");
+        await_online(&nodes[0], 3);
+        nodes[1].run_ok(&["sync", "demo", "--full", "--force"]);
         eventually("the old copy is archived", SETTLE_TIMEOUT, || {
-            let archived = archived_copies(&nodes[1]);
+            let archived = nodes[1].archived_copies();
             let last = archived.last().map(|path| path.display().to_string()).unwrap_or_default();
             let wanted = format!("-main-{round}");
             if archived.len() == round.min(3) && last.ends_with(&wanted) {
@@ -125,29 +80,20 @@ fn replaced_and_dropped_copies_are_archived_intact_and_three_are_kept() {
     }
     // Each archived copy has exactly the rows that it had when it was replaced.
     let counts: Vec<i64> =
-        archived_copies(&nodes[1]).iter().map(|backup| count_archived_rows(backup)).collect();
+        nodes[1].archived_copies().iter().map(|backup| count_archived_rows(backup)).collect();
     assert_eq!(counts, [30, 40, 50]);
-    assert!(archived_copies(&nodes[0]).is_empty(), "no copy was replaced on n1");
+    assert!(nodes[0].archived_copies().is_empty(), "no copy was replaced on n1");
     await_exact_ids(&nodes, &(0..next).collect());
-    let (code, output) = lab.run(1, &["db", "drop", "demo", "--data", &data_dir(&nodes[2])]);
-    assert_eq!(code, 0, "{output}");
+    nodes[2].run_ok(&["db", "drop", "demo"]);
     for (at, node) in nodes.iter().enumerate() {
         let archived = eventually("the dropped database is archived", SETTLE_TIMEOUT, || {
-            let archived = archived_copies(node);
-            let shards = std::fs::read_dir(node.data.join("shards")).map_or(0, Iterator::count);
-            let count = if at == 1 { 3 } else { 1 };
-            if archived.len() == count && shards == 0 {
-                Ok(archived)
-            } else {
-                Err(format!("{archived:?}"))
-            }
+            let archived = node.archived_copies();
+            let is_gone = list_dir(node.data.join("shards")).is_empty();
+            let done = is_gone && archived.len() == if at == 1 { 3 } else { 1 };
+            if done { Ok(archived) } else { Err(format!("{archived:?}")) }
         });
-        assert_eq!(
-            count_archived_rows(archived.last().expect("an archived copy")),
-            next,
-            "{}",
-            node.name
-        );
+        let newest = archived.last().expect("an archived copy");
+        assert_eq!(count_archived_rows(newest), next, "{}", node.name);
     }
 }
 
@@ -160,11 +106,8 @@ fn new_server_fetches_shards_from_several_donors_in_parallel() {
         "one": { "servers": ["<NEW_NODE>"] }, "two": { "servers": ["<NEW_NODE>"] } } }"#,
     );
     let mut nodes = lab.nodes(4);
-    nodes[..3].iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes[..3]);
-    let create = ["db", "create", "demo", "--db-config", &config, "--data", &data_dir(&nodes[0])];
-    let (code, output) = lab.run(1, &create);
-    assert_eq!(code, 0, "{output}");
+    lab.start(&mut nodes[..3]);
+    nodes[0].run_ok(&["db", "create", "demo", "--db-config", &config]);
     let shards = ["main", "one", "two"];
     let write = |shard: &str| {
         let client = HttpClient::for_node(&nodes[0]);
@@ -185,18 +128,16 @@ fn new_server_fetches_shards_from_several_donors_in_parallel() {
             scope.spawn(move || write(shard));
         }
     });
-    await_copies_online(&nodes[0], 9);
+    await_online(&nodes[0], 9);
     nodes[3].start();
-    await_copies_online(&nodes[0], 12);
+    await_online(&nodes[0], 12);
     let log = nodes[3].log();
     let lines = |message: &str| -> Vec<(usize, String, String)> {
-        let field = |line: &str, name: &str| {
-            let rest = line.split_once(&format!(" {name}="))?.1;
-            Some(rest.split_whitespace().next()?.trim_matches('"').to_owned())
-        };
         let found = log.lines().enumerate().filter(|(_, line)| line.contains(message));
         found
-            .filter_map(|(at, line)| Some((at, field(line, "shard")?, field(line, "donor")?)))
+            .filter_map(|(at, line)| {
+                Some((at, log_field(line, "shard")?, log_field(line, "donor")?))
+            })
             .collect()
     };
     let (started, done) =
@@ -211,7 +152,7 @@ fn new_server_fetches_shards_from_several_donors_in_parallel() {
     for shard in shards {
         let path = format!("/db/demo/query?shard={shard}");
         let count = json!({ "sql": "SELECT count(*) FROM t", "consistency": "local" });
-        let (code, body) = post(&nodes[3], &path, &count).expect("a response");
+        let (code, body) = nodes[3].post(&path, &count).expect("a response");
         assert_eq!((code, &body["results"][0]["rows"][0][0]), (200, &json!(1050)), "{body}");
     }
 }

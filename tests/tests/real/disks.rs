@@ -1,74 +1,27 @@
 //! Full disks and corrupt logs.
 
-use std::fs;
-use std::fs::File;
+use std::fs::{self, File};
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, eventually};
-
-use super::databases::{SETTLE_TIMEOUT, data_dir, ids, sql, with_database};
-use crate::rejoin::copy_dir;
-
-/// A small tmpfs, unmounted when dropped.
-struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    fn mount(path: &Path, megabytes: u64) -> Self {
-        fs::create_dir_all(path).expect("a directory");
-        let options = format!("size={megabytes}m,mode=700");
-        let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &options, "quorate-test"])
-            .arg(path)
-            .status();
-        assert!(mounted.is_ok_and(|s| s.success()), "this test mounts a tmpfs: run it as root");
-        Self(path.to_owned())
-    }
-
-    /// Uses up all free space.
-    fn fill(&self) {
-        let file = self.0.join("lost+found");
-        let _ = fs::write(&file, vec![1; 8 << 20]);
-        let full = fs::write(self.0.join("more"), vec![1; 64 << 10]);
-        let _ = fs::remove_file(self.0.join("more"));
-        assert!(full.is_err(), "the disk must be full");
-    }
-
-    /// Uses up all free space except `left` bytes.
-    fn fill_except(&self, left: u64) {
-        let disk = rustix::fs::statvfs(&self.0).expect("a file system");
-        let taken = (disk.f_bavail * disk.f_frsize).checked_sub(left).expect("enough free space");
-        let taken = usize::try_from(taken).expect("a small disk");
-        fs::write(self.0.join("lost+found"), vec![1; taken]).expect("the filler file is written");
-    }
-
-    fn free(&self) {
-        fs::remove_file(self.0.join("lost+found")).expect("removed");
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
-    }
-}
+use quorate_tests::{
+    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, SmallDisk, await_listed_online, copy_dir,
+    eventually, ids, list_dir, with_database,
+};
 
 #[test]
 fn node_exits_on_a_full_disk_and_rejoins_with_its_state() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     let disk = SmallDisk::mount(&nodes[2].data, 4);
-    nodes.iter_mut().for_each(Node::start);
-    let before = lab.await_cluster(&nodes);
+    let before = lab.start(&mut nodes);
     disk.fill();
     // Keep changing the cluster configuration until n3 cannot append to its log.
-    let data = nodes[0].data.display().to_string();
     let mut changes = ["set-dynamic", "set-static"].into_iter().cycle();
     eventually("n3 exits", Duration::from_secs(90), || {
         let change = changes.next().unwrap_or_default();
-        let (code, output) = lab.run(1, &["server", change, "n2", "--data", &data]);
+        let (code, output) = nodes[0].run(&["server", change, "n2"]);
         assert_eq!(code, 0, "the other nodes must keep a quorum: {output}");
         if nodes[2].is_running() { Err("still running".to_owned()) } else { Ok(()) }
     });
@@ -94,25 +47,21 @@ fn nearly_full_disk_rejects_growth_but_allows_reads_and_drops() {
     let node = &nodes[0];
     let grow = "INSERT INTO big SELECT randomblob(1000000) FROM (VALUES (1), (2), (3))";
     for (database, statement) in [("demo", "CREATE TABLE big (b)"), ("demo", grow)] {
-        assert_eq!(sql(&lab, node, database, statement).0, 0);
+        assert_eq!(node.sql(database, statement).0, 0);
     }
-    let (code, output) = lab.run(1, &["db", "create", "other", "--data", &data_dir(node)]);
-    assert_eq!(code, 0, "{output}");
-    assert_eq!(sql(&lab, node, "other", "CREATE TABLE t (a)").0, 0);
+    node.run_ok(&["db", "create", "other"]);
+    assert_eq!(node.sql("other", "CREATE TABLE t (a)").0, 0);
     disk.fill_except(12 << 20);
     eventually("further growth is rejected", Duration::from_secs(60), || {
-        let (code, output) = sql(&lab, node, "demo", grow);
+        let (code, output) = node.sql("demo", grow);
         if code != 0 && output.contains("nearly full") { Ok(()) } else { Err(output) }
     });
     eventually("reads still work", SETTLE_TIMEOUT, || {
-        let (code, output) = sql(&lab, node, "demo", "SELECT count(*) > 3 FROM big");
-        if code == 0 { Ok(()) } else { Err(output) }
+        node.sql("demo", "SELECT count(*) > 3 FROM big").check(0, &[])
     });
-    let (code, output) = lab.run(1, &["db", "drop", "demo", "--data", &data_dir(node)]);
-    assert_eq!(code, 0, "{output}");
+    node.run_ok(&["db", "drop", "demo"]);
     eventually("writes succeed after the drop", SETTLE_TIMEOUT, || {
-        let (code, output) = sql(&lab, node, "other", "INSERT INTO t VALUES (1)");
-        if code == 0 { Ok(()) } else { Err(output) }
+        node.sql("other", "INSERT INTO t VALUES (1)").check(0, &[])
     });
 }
 
@@ -138,15 +87,14 @@ fn oversized_sort_is_rejected_before_the_disk_fills() {
     };
     let create_query = |rows: u32| format!("CREATE TABLE sorted AS {}", sort_query(rows));
     for statement in [sort_query(60_000), create_query(60_000)] {
-        let (code, output) = sql(&lab, &nodes[0], "demo", &statement);
+        let (code, output) = nodes[0].sql("demo", &statement);
         assert!(
             code != 0 && output.contains("for the statement's temporary files"),
             "{code} {output}"
         );
     }
     for statement in [sort_query(10_000), create_query(10_000)] {
-        let (code, output) = sql(&lab, &nodes[0], "demo", &statement);
-        assert_eq!(code, 0, "{output}");
+        nodes[0].run_ok(&["sql", "demo", &statement]);
     }
 }
 
@@ -156,10 +104,7 @@ fn forced_full_sync_without_disk_space_reports_failure() {
     // On a 64 MB disk, an incoming snapshot must leave 4 MB free.
     let disk = SmallDisk::mount(&lab.node(2).data, 64);
     let nodes = with_database(&lab, 2);
-    eventually("both copies are online", SETTLE_TIMEOUT, || {
-        let (_, list) = lab.run(1, &["db", "list", "--data", &data_dir(&nodes[0])]);
-        if list.matches("ONLINE").count() == 2 { Ok(()) } else { Err(list) }
-    });
+    await_listed_online(&nodes[0], 2, SETTLE_TIMEOUT);
     let generation = || {
         let (_, copies) = nodes[1].get("/db/demo/copies")?;
         let own = copies.as_array().and_then(|all| all.iter().find(|copy| copy["server"] == "n2"));
@@ -167,13 +112,11 @@ fn forced_full_sync_without_disk_space_reports_failure() {
     };
     let before = generation().expect("the generation of the copy");
     disk.fill_except(3 << 20);
-    let sync_args = ["sync", "demo", "--full", "--force", "--data", &data_dir(&nodes[1])];
-    let (code, output) = lab.run(1, &sync_args);
-    assert!(code == 1 && output.contains("No space left for the copy"), "{code} {output}");
+    let sync_args = ["sync", "demo", "--full", "--force"];
+    nodes[1].run(&sync_args).assert(1, &["No space left for the copy"]);
     assert_eq!(generation(), Ok(before));
     disk.free();
-    let (code, output) = lab.run(1, &sync_args);
-    assert_eq!(code, 0, "{output}");
+    nodes[1].run_ok(&sync_args);
     assert_eq!(generation(), Ok(before + 1));
 }
 
@@ -183,31 +126,26 @@ fn node_keeps_running_when_its_log_output_cannot_be_written() {
     let mut node = lab.node(1);
     node.start_logging_to(File::options().write(true).open("/dev/full").expect("a device"));
     lab.await_cluster([&node]);
-    let (code, output) = lab.run(1, &["db", "create", "demo", "--data", &data_dir(&node)]);
-    assert_eq!(code, 0, "{output}");
+    node.run_ok(&["db", "create", "demo"]);
     assert_eq!(node.stop(), 0, "the node must shut down gracefully");
 }
 
 /// Inserts rows that contain `mark-N`, so that their log entries can be found.
-fn insert(lab: &Lab, node: &Node, numbers: Range<u64>) {
+fn insert_marked(node: &Node, numbers: Range<u64>) {
     for number in numbers {
         let statement = format!("INSERT INTO t(id, writer) VALUES({number}, 'mark-{number}')");
-        let (code, output) = sql(lab, node, "demo", &statement);
-        assert_eq!(code, 0, "{output}");
+        node.run_ok(&["sql", "demo", &statement]);
     }
 }
 
 /// Flips one bit in the log entry that contains `mark`. The node must be stopped.
 fn corrupt_log_entry(node: &Node, mark: &str) {
-    let listed = fs::read_dir(node.data.join("log")).expect("a log");
-    let find_mark = |path: &Path| -> Option<(Vec<u8>, usize)> {
-        let bytes = fs::read(path).ok()?;
+    let find_mark = |path: PathBuf| {
+        let bytes = fs::read(&path).ok()?;
         let offset = bytes.windows(mark.len()).position(|part| part == mark.as_bytes())?;
-        Some((bytes, offset))
+        Some((path, bytes, offset))
     };
-    let mut segments = listed.map(|segment| segment.expect("a directory entry").path());
-    let found =
-        segments.find_map(|path| find_mark(&path).map(|(bytes, offset)| (path, bytes, offset)));
+    let found = list_dir(node.data.join("log")).into_iter().find_map(find_mark);
     let (path, mut bytes, offset) = found.expect("the mark is in the log");
     bytes[offset] ^= 1;
     fs::write(path, bytes).expect("the segment is written");
@@ -215,16 +153,11 @@ fn corrupt_log_entry(node: &Node, mark: &str) {
 
 /// Runs `quorate recover` on a stopped node, starts it, and waits until it accepts writes.
 fn recover(lab: &Lab, node: &mut Node, cluster: &str) {
-    let dir = data_dir(node);
-    let (code, output) = lab.run(1, &["recover", "--unsafe", "--data", &dir, "--confirm", cluster]);
-    assert_eq!(code, 0, "{output}");
+    node.run_ok(&["recover", "--unsafe", "--confirm", cluster]);
     node.start();
     lab.await_cluster([&*node]);
     eventually("the node accepts writes", SETTLE_TIMEOUT, || {
-        match sql(lab, node, "demo", "INSERT OR IGNORE INTO t(id) VALUES(8)") {
-            (0, _) => Ok(()),
-            (_, output) => Err(output),
-        }
+        node.sql("demo", "INSERT OR IGNORE INTO t(id) VALUES(8)").check(0, &[])
     });
 }
 
@@ -233,13 +166,12 @@ fn recover(lab: &Lab, node: &mut Node, cluster: &str) {
 fn single_server_with_a_corrupt_log_recovers_all_data() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 1);
-    insert(&lab, &nodes[0], 0..8);
+    insert_marked(&nodes[0], 0..8);
     nodes[0].kill();
     corrupt_log_entry(&nodes[0], "mark-3");
     nodes[0].start();
     let view = lab.await_cluster(&nodes);
-    let at = data_dir(&nodes[0]);
-    let (_, output) = lab.run(1, &["status", "--data", &at]);
+    let (_, output) = nodes[0].run(&["status"]);
     assert!(output.contains("DAMAGED") && output.contains("quorate recover"), "{output}");
     nodes[0].kill();
     let cluster = view.cluster.as_deref().and_then(|c| c.get(..8)).expect("a cluster");
@@ -254,13 +186,13 @@ fn recovery_keeps_log_entries_after_a_corrupt_entry() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 1);
     let view = lab.await_cluster(&nodes);
-    insert(&lab, &nodes[0], 0..4);
+    insert_marked(&nodes[0], 0..4);
     nodes[0].kill();
     let (shards, synced) = (nodes[0].data.join("shards"), nodes[0].data.join("synced"));
     copy_dir(&shards, &synced);
     nodes[0].start();
     lab.await_cluster(&nodes);
-    insert(&lab, &nodes[0], 4..8);
+    insert_marked(&nodes[0], 4..8);
     nodes[0].kill();
     fs::remove_dir_all(&shards).expect("removed");
     fs::rename(&synced, &shards).expect("renamed");

@@ -1,11 +1,11 @@
 //! `--expect N`: a cluster is not ready until it has reached N servers.
 
-use quorate_tests::{Lab, Node};
+use quorate_tests::Lab;
 
 #[test]
 fn cluster_is_not_ready_until_the_expected_size_is_reached() {
     let lab = Lab::loopback();
-    let mut nodes: Vec<Node> = (1..=3).map(|n| lab.node(n).with(["--expect", "3"])).collect();
+    let mut nodes = lab.nodes_with(3, ["--expect", "3"]);
     nodes[0].start();
     nodes[1].start();
     let view = lab.await_cluster(&nodes[..2]);

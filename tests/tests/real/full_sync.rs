@@ -1,202 +1,116 @@
 //! Full sync: a missing or corrupt copy is fetched from another server while writes continue, and
 //! the old copy is archived only after its replacement is complete.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{
+    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, await_big_rows, await_exact_ids,
+    await_listed_online, copy_dir, eventually, insert_big_rows, with_big_rows,
+};
 use serde_json::json;
 
-use crate::databases::{SETTLE_TIMEOUT, await_exact_ids, data_dir, post, with_database};
-
-/// Inserts `count` rows of 2 kB, with ids starting at `from`.
-fn fill(node: &Node, from: i64, count: i64) {
-    let rows: Vec<serde_json::Value> = (from..from + count)
-        .map(|id| {
-            let sql = "INSERT INTO big VALUES (?, hex(randomblob(1000)))";
-            json!({ "sql": sql, "args": [id] })
-        })
-        .collect();
-    for chunk in rows.chunks(200) {
-        let body = json!({ "statements": chunk });
-        let response = post(node, "/db/demo/execute", &body);
-        assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{response:?}");
-    }
-}
-
-fn with_rows(lab: &Lab, count: i64) -> Vec<Node> {
-    let nodes = with_database(lab, 3);
-    let table = json!({ "sql": "CREATE TABLE big (id INTEGER PRIMARY KEY, v TEXT)" });
-    assert_eq!(post(&nodes[0], "/db/demo/execute", &table).map(|a| a.0), Ok(200));
-    fill(&nodes[0], 0, count);
-    nodes
-}
-
-/// The directories of the copies in a node's data directory.
-fn generations(node: &Node) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for shard in std::fs::read_dir(node.data.join("shards")).expect("the shards directory exists") {
-        for copy in std::fs::read_dir(shard.expect("listed").path()).expect("a directory") {
-            found.push(copy.expect("listed").path());
-        }
-    }
-    found.sort();
-    found
-}
-
-fn archived_copies(node: &Node) -> Vec<PathBuf> {
-    let dir = node.data.join("backup/databases/demo");
-    let Ok(listed) = std::fs::read_dir(dir) else { return Vec::new() };
-    listed.map(|entry| entry.expect("listed").path()).collect()
-}
-
 /// Waits until all three copies are online and have `rows` rows.
-fn await_all_rows(lab: &Lab, nodes: &[Node], rows: i64) {
-    eventually("all copies are online", SETTLE_TIMEOUT, || {
-        let (_, list) = lab.run(1, &["db", "list", "--data", &data_dir(&nodes[0])]);
-        if list.matches("ONLINE").count() == 3 { Ok(()) } else { Err(list) }
+fn await_all_rows(nodes: &[Node], rows: i64) {
+    await_listed_online(&nodes[0], 3, SETTLE_TIMEOUT);
+    await_big_rows(nodes, rows, SETTLE_TIMEOUT);
+}
+
+/// Waits until `node` has one archived copy and `live` copies in use.
+#[track_caller]
+fn await_archived(node: &Node, live: usize, timeout: Duration) {
+    eventually("the old copy is archived and replaced", timeout, || {
+        let dirs = (node.archived_copies(), node.copy_dirs());
+        if (dirs.0.len(), dirs.1.len()) == (1, live) { Ok(()) } else { Err(format!("{dirs:?}")) }
     });
-    for node in nodes {
-        eventually(&format!("{} has all rows", node.name), SETTLE_TIMEOUT, || {
-            let sql = "SELECT count(*), sum(length(v)) FROM big";
-            let (code, body) = post(node, "/db/demo/query", &json!({ "sql": sql }))?;
-            let row = &body["results"][0]["rows"][0];
-            if code == 200 && *row == json!([rows, rows * 2000]) {
-                Ok(())
-            } else {
-                Err(body.to_string())
-            }
-        });
-    }
 }
 
 #[test]
 fn missing_or_corrupt_copy_is_replaced_while_writes_continue() {
     let lab = Lab::loopback();
-    let mut nodes = with_rows(&lab, 2000);
-    await_all_rows(&lab, &nodes, 2000);
+    let mut nodes = with_big_rows(&lab, 2000);
+    await_all_rows(&nodes, 2000);
     // A missing copy.
     assert_eq!(nodes[2].stop(), 0);
-    for copy in generations(&nodes[2]) {
+    for copy in nodes[2].copy_dirs() {
         std::fs::remove_dir_all(copy).expect("removed");
     }
     nodes[2].start();
-    fill(&nodes[0], 2000, 500);
-    await_all_rows(&lab, &nodes, 2500);
+    insert_big_rows(&nodes[0], 2000, 500);
+    await_all_rows(&nodes, 2500);
     let log = nodes[2].log();
     assert!(log.contains("the database file is missing"), "{log}");
-    assert!(archived_copies(&nodes[2]).is_empty(), "a missing copy leaves nothing to archive");
+    assert!(nodes[2].archived_copies().is_empty(), "a missing copy leaves nothing to archive");
     // A corrupt copy is archived, not deleted.
     assert_eq!(nodes[2].stop(), 0);
-    let live = generations(&nodes[2]);
+    let live = nodes[2].copy_dirs();
     assert_eq!(live.len(), 1, "{live:?}");
     std::fs::write(live[0].join("copy.sqlite"), b"this is no database").expect("written");
     nodes[2].start();
-    fill(&nodes[1], 2500, 500);
-    await_all_rows(&lab, &nodes, 3000);
-    eventually("the old copy is archived", Duration::from_secs(10), || {
-        let (archived, live) = (archived_copies(&nodes[2]), generations(&nodes[2]));
-        if archived.len() == 1 && live.len() == 1 {
-            Ok(())
-        } else {
-            Err(format!("{archived:?} {live:?}"))
-        }
-    });
-    let archived = archived_copies(&nodes[2]).remove(0).join("copy.sqlite");
+    insert_big_rows(&nodes[1], 2500, 500);
+    await_all_rows(&nodes, 3000);
+    await_archived(&nodes[2], 1, Duration::from_secs(10));
+    let archived = nodes[2].archived_copies().remove(0).join("copy.sqlite");
     assert_eq!(std::fs::read(archived).expect("kept"), b"this is no database");
-    await_exact_ids(&nodes, &std::collections::BTreeSet::new());
+    await_exact_ids(&nodes, &[].into());
 }
 
 #[test]
 fn file_of_another_database_is_not_accepted_as_a_copy() {
     let lab = Lab::loopback();
-    let mut nodes = with_rows(&lab, 500);
-    await_all_rows(&lab, &nodes, 500);
-    let (code, output) = lab.run(1, &["db", "create", "other", "--data", &data_dir(&nodes[0])]);
-    assert_eq!(code, 0, "{output}");
+    let mut nodes = with_big_rows(&lab, 500);
+    await_all_rows(&nodes, 500);
+    nodes[0].run_ok(&["db", "create", "other"]);
     // Same schema, more rows: only the file's metadata distinguishes it from the correct one.
     for sql in [
         "CREATE TABLE big (id INTEGER PRIMARY KEY, v TEXT)",
         "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 900) \
          INSERT INTO big SELECT i, hex(randomblob(1000)) FROM n",
     ] {
-        let response = post(&nodes[0], "/db/other/execute", &json!({ "sql": sql }));
-        assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{response:?}");
+        nodes[0].execute("other", sql).unwrap();
     }
-    eventually("all copies are online", SETTLE_TIMEOUT, || {
-        let (_, list) = lab.run(1, &["db", "list", "--data", &data_dir(&nodes[0])]);
-        if list.matches("ONLINE").count() == 6 { Ok(()) } else { Err(list) }
-    });
+    await_listed_online(&nodes[0], 6, SETTLE_TIMEOUT);
     assert_eq!(nodes[2].stop(), 0);
-    let live = generations(&nodes[2]);
+    let live = nodes[2].copy_dirs();
     let [demo, other] = live.as_slice() else { panic!("{live:?}") };
     assert!(demo.ends_with("shards/1/1") && other.ends_with("shards/2/1"), "{live:?}");
     std::fs::remove_dir_all(demo).expect("removed");
-    std::fs::create_dir(demo).expect("made");
-    for file in std::fs::read_dir(other).expect("the directory exists") {
-        let file = file.expect("listed");
-        std::fs::copy(file.path(), demo.join(file.file_name())).expect("copied");
-    }
+    copy_dir(other, demo);
     nodes[2].start();
-    eventually("the wrong file is archived and replaced", SETTLE_TIMEOUT, || {
-        let (archived, live) = (archived_copies(&nodes[2]), generations(&nodes[2]));
-        if archived.len() == 1 && live.len() == 2 {
-            Ok(())
-        } else {
-            Err(format!("{archived:?} {live:?}"))
-        }
-    });
+    await_archived(&nodes[2], 2, SETTLE_TIMEOUT);
     let log = nodes[2].log();
     assert!(log.contains("the database file belongs to a different shard: found log 2"), "{log}");
-    await_exact_ids(&nodes, &std::collections::BTreeSet::new());
-    let sql = json!({ "sql": "SELECT count(*) FROM big" });
-    let (_, body) = post(&nodes[2], "/db/demo/query", &sql).expect("a response");
-    assert_eq!(body["results"][0]["rows"][0], json!([500]));
+    await_exact_ids(&nodes, &[].into());
+    assert_eq!(nodes[2].query("demo", "SELECT count(*) FROM big"), Ok(vec![json!([500])]));
 }
 
 #[test]
 fn sync_command_forces_a_full_sync_and_backup_writes_a_sqlite_file() {
     let lab = Lab::loopback();
-    let nodes = with_rows(&lab, 500);
-    await_all_rows(&lab, &nodes, 500);
-    let dir = data_dir(&nodes[1]);
-    let (code, output) = lab.run(1, &["sync", "demo", "--data", &dir]);
-    assert_eq!(code, 0, "{output}");
-    assert!(output.contains("demo/main is up to date"), "{output}");
-    let (code, output) = lab.run(1, &["sync", "demo", "--full", "--data", &dir]);
-    assert!(code == 0 && output.contains("is up to date"), "{output}");
-    assert_eq!(generations(&nodes[1]).len(), 1);
-    let (code, output) = lab.run(1, &["sync", "demo", "--full", "--force", "--data", &dir]);
-    assert_eq!(code, 0, "{output}");
-    assert!(output.contains("starting a full sync"), "{output}");
-    eventually("the old copy is archived", Duration::from_secs(10), || {
-        let (archived, live) = (archived_copies(&nodes[1]), generations(&nodes[1]));
-        if archived.len() == 1 && live.len() == 1 {
-            Ok(())
-        } else {
-            Err(format!("{archived:?} {live:?}"))
-        }
-    });
-    await_all_rows(&lab, &nodes, 500);
-    let (code, output) = lab.run(1, &["verify", "demo", "--data", &dir]);
-    assert_eq!(code, 0, "{output}");
-    let (code, output) = lab.run(1, &["sync", "other", "--data", &dir]);
+    let nodes = with_big_rows(&lab, 500);
+    await_all_rows(&nodes, 500);
+    nodes[1].run(&["sync", "demo"]).assert(0, &["demo/main is up to date"]);
+    nodes[1].run(&["sync", "demo", "--full"]).assert(0, &["is up to date"]);
+    assert_eq!(nodes[1].copy_dirs().len(), 1);
+    nodes[1].run(&["sync", "demo", "--full", "--force"]).assert(0, &["starting a full sync"]);
+    await_archived(&nodes[1], 1, Duration::from_secs(10));
+    await_all_rows(&nodes, 500);
+    nodes[1].run_ok(&["verify", "demo"]);
+    let (code, output) = nodes[1].run(&["sync", "other"]);
     assert!(code != 0 && output.contains("there is no database 'other'"), "{code} {output}");
-    let (code, output) = lab.run(1, &["sync", "demo", "--shard", "no", "--data", &dir]);
+    let (code, output) = nodes[1].run(&["sync", "demo", "--shard", "no"]);
     assert!(code != 0 && output.contains("no shard 'no'"), "{code} {output}");
-    let (code, output) = post(&nodes[1], "/db/demo/sync?shard=no", &json!({})).expect("a response");
+    let (code, output) = nodes[1].post("/db/demo/sync?shard=no", &json!({})).expect("a response");
     assert!(code == 404 && output.to_string().contains("no shard 'no'"), "{code} {output}");
     // Backups, and their error cases.
-    let file = lab.path("demo.sqlite").display().to_string();
-    let (code, output) = lab.run(1, &["backup", "demo", &file, "--data", &dir]);
+    let file = lab.path_string("demo.sqlite");
+    let (code, output) = nodes[1].run(&["backup", "demo", &file]);
     assert!(code == 0 && !output.contains("warning"), "{code} {output}");
     let head = std::fs::read(&file).expect("the backup exists");
     assert!(head.starts_with(b"SQLite format 3\0"), "{} bytes", head.len());
     assert!(head.len() > 500 * 2000, "{} bytes", head.len());
-    let (code, output) = lab.run(1, &["backup", "demo", &file, "--data", &dir]);
-    assert!(code == 2 && output.contains("already exists"), "{code} {output}");
-    let (code, output) = lab.run(1, &["backup", "other", "x.sqlite", "--data", &dir]);
+    nodes[1].run(&["backup", "demo", &file]).assert(2, &["already exists"]);
+    let (code, output) = nodes[1].run(&["backup", "other", "x.sqlite"]);
     assert!(code != 0 && output.contains("there is no database 'other'"), "{code} {output}");
-    let (code, output) = lab.run(1, &["backup", "demo/no", "x.sqlite", "--data", &dir]);
+    let (code, output) = nodes[1].run(&["backup", "demo/no", "x.sqlite"]);
     assert!(code != 0 && output.contains("no shard 'no'"), "{code} {output}");
 }

@@ -9,14 +9,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use quorate_tests::drivers::{Language, script};
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{CheckOutput as _, Lab, Node, RESPONSE_TIMEOUT, SETTLE_TIMEOUT, eventually};
 use serde_json::{Value, json};
-
-use super::databases::data_dir;
-
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The read timeout for a response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A cluster with the database `demo`, a writer's token and a reader's token.
 struct Cluster {
@@ -29,16 +23,8 @@ struct Cluster {
 impl Cluster {
     fn new(count: usize) -> Self {
         let lab = Lab::loopback();
-        let mut nodes = lab.nodes(count);
-        nodes.iter_mut().for_each(Node::start);
-        lab.await_cluster(&nodes);
-        let run = |args: &[&str]| {
-            let dir = data_dir(&nodes[0]);
-            let args = [args, &["--data", &dir]].concat();
-            let (code, output, errors) = lab.run_with(1, &args, &[], "");
-            assert_eq!(code, 0, "{args:?}: {output}{errors}");
-            output.trim().to_owned()
-        };
+        let nodes = lab.cluster(count);
+        let run = |args: &[&str]| nodes[0].run_ok(args).trim().to_owned();
         run(&["db", "create", "demo"]);
         for (name, role) in [("ada", "admin"), ("bob", "writer"), ("eve", "reader")] {
             run(&["user", "add", name, "--role", role]);
@@ -49,11 +35,8 @@ impl Cluster {
         for node in &cluster.nodes {
             eventually("the node knows the database and the users", SETTLE_TIMEOUT, || {
                 let response = cluster.execute(node, "SELECT 1");
-                if response["results"][0]["type"] == "ok" {
-                    Ok(())
-                } else {
-                    Err(response.to_string())
-                }
+                let is_ok = response["results"][0]["type"] == "ok";
+                if is_ok { Ok(()) } else { Err(response.to_string()) }
             });
         }
         cluster
@@ -62,7 +45,7 @@ impl Cluster {
     /// Returns the owner of `demo` and some other node.
     fn owner_and_non_owner(&self) -> (&Node, &Node) {
         let owner = eventually("the database has an owner", SETTLE_TIMEOUT, || {
-            let (code, body) = self.send(&self.nodes[0], "GET", "/db/demo", &self.reader, "");
+            let (code, body) = send(&self.nodes[0], "GET", "/db/demo", &self.reader, "");
             let body: Value = serde_json::from_str(&body).map_err(|e| format!("{code} {e}"))?;
             let owner = body["shards"]["main"]["owner"].as_str().map(str::to_owned);
             owner.ok_or_else(|| body.to_string())
@@ -83,36 +66,12 @@ impl Cluster {
         let (owner, other) = (url(owner) + slash, url(other) + slash);
         let script = script.to_str().expect("a UTF-8 path");
         let args = [script, &owner, &other, &self.writer];
-        let (code, output) = self.lab.run_program(1, &program, &args);
-        assert!(code == 0 && output.contains("all done"), "{name}: {code}\n{output}");
-    }
-
-    fn send(
-        &self,
-        node: &Node,
-        method: &str,
-        path: &str,
-        token: &str,
-        body: &str,
-    ) -> (u16, String) {
-        // No content type: the Rust driver sends none.
-        let head = format!(
-            "{method} {path} HTTP/1.1\r\nhost: n\r\nauthorization: Bearer {token}\r\n\
-             content-length: {}\r\nconnection: close\r\n\r\n",
-            body.len()
-        );
-        let request = [head.as_bytes(), body.as_bytes()].concat();
-        let response = node.exchange(&request, RESPONSE_TIMEOUT).expect("a response");
-        let code = response.split(' ').nth(1).and_then(|code| code.parse().ok());
-        let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
-        assert!(!head.to_ascii_lowercase().contains("\nlocation:"), "redirected: {head}");
-        let code = code.unwrap_or_else(|| panic!("no response: {response}"));
-        (code, body.to_owned())
+        self.lab.run_program(1, &program, &args).assert(0, &["all done"]);
     }
 
     /// Posts JSON as the writer. Returns the status code and the response body.
     fn post(&self, node: &Node, path: &str, body: &Value) -> (u16, Value) {
-        let (code, output) = self.send(node, "POST", path, &self.writer, &body.to_string());
+        let (code, output) = send(node, "POST", path, &self.writer, &body.to_string());
         (code, serde_json::from_str(&output).unwrap_or_else(|e| panic!("{path}: {e}: {output}")))
     }
 
@@ -125,6 +84,17 @@ impl Cluster {
         let requests = json!([execute(sql), { "type": "close" }]);
         self.pipeline(node, &Value::Null, requests).1
     }
+}
+
+/// Sends a request with a bearer token. Returns the status code and the body.
+fn send(node: &Node, method: &str, path: &str, token: &str, body: &str) -> (u16, String) {
+    // No content type: the Rust driver sends none.
+    let headers = format!("host: n\r\nauthorization: Bearer {token}\r\n");
+    let response = node.request(method, path, &headers, body, RESPONSE_TIMEOUT);
+    let (code, response) = response.expect("a response");
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
+    assert!(!head.to_ascii_lowercase().contains("\nlocation:"), "redirected: {head}");
+    (code, body.to_owned())
 }
 
 fn execute(sql: &str) -> Value {
@@ -213,15 +183,14 @@ fn urls_with_extra_slashes_or_no_database_are_routed_correctly() {
     assert!(code == 200 && response["result"]["rows"][0][0]["value"] == "8", "{response}");
     // Version probes need no token.
     for path in ["/v1", "/v2", "/v3", "/db/demo/v2", "/db/demo//v3/"] {
-        assert_eq!(cluster.send(node, "GET", path, "", "").0, 200, "{path}");
+        assert_eq!(send(node, "GET", path, "", "").0, 200, "{path}");
     }
     for path in ["/v3-protobuf", "/v4", "/db/demo/v3-protobuf"] {
-        assert_eq!(cluster.send(node, "GET", path, &cluster.reader, "").0, 404, "{path}");
+        assert_eq!(send(node, "GET", path, &cluster.reader, "").0, 404, "{path}");
     }
-    assert_eq!(cluster.send(node, "GET", "/v2/pipeline", &cluster.reader, "").0, 405);
+    assert_eq!(send(node, "GET", "/v2/pipeline", &cluster.reader, "").0, 405);
     // With two databases there is no implicit default, and the error explains that.
-    let create = ["db", "create", "other", "--data", &data_dir(node)];
-    assert_eq!(cluster.lab.run(1, &create).0, 0);
+    node.run_ok(&["db", "create", "other"]);
     for (path, part) in [
         ("/v2/pipeline", "--default-database"),
         ("/db/v2/pipeline", "has a trailing slash"),
@@ -241,11 +210,9 @@ fn default_database_flag_selects_the_database() {
     node.start();
     lab.await_cluster([&node]);
     for name in ["first", "second"] {
-        assert_eq!(lab.run(1, &["db", "create", name, "--data", &data_dir(&node)]).0, 0);
+        assert_eq!(node.run(&["db", "create", name]).0, 0);
     }
-    let token = std::fs::read_to_string(node.data.join("admin.token")).expect("a token");
-    let nodes = vec![node];
-    let writer = token.trim().to_owned();
+    let (writer, nodes) = (node.admin_token(), vec![node]);
     let cluster = Cluster { lab, nodes, reader: String::new(), writer };
     let node = &cluster.nodes[0];
     let stmt = |sql: &str| json!({ "stmt": { "sql": sql } });
@@ -266,9 +233,8 @@ fn reader_can_read_and_each_writing_statement_is_denied() {
     cluster.execute(node, "CREATE TABLE t (a)");
     let request = |requests: Value| {
         let body = json!({ "requests": requests }).to_string();
-        let (code, output) =
-            cluster.send(node, "POST", "/db/demo/v2/pipeline", &cluster.reader, &body);
-        assert_eq!(code, 200, "{output}");
+        let output =
+            send(node, "POST", "/db/demo/v2/pipeline", &cluster.reader, &body).assert(200, &[]);
         serde_json::from_str::<Value>(&output).expect("JSON")
     };
     let response = request(json!([
@@ -302,7 +268,7 @@ fn reader_can_read_and_each_writing_statement_is_denied() {
     let errors = &response["results"][0]["response"]["result"]["step_errors"];
     assert_eq!(errors[1]["code"], "SQLITE_AUTH", "{response}");
     // An invalid token fails the whole request.
-    let (code, output) = cluster.send(node, "POST", "/db/demo/v2/pipeline", "quorate_wrong", "{}");
+    let (code, output) = send(node, "POST", "/db/demo/v2/pipeline", "quorate_wrong", "{}");
     let output: Value = serde_json::from_str(&output).expect("JSON");
     assert!(code == 401 && output["code"] == "AUTH_REQUIRED", "{code} {output}");
     assert!(output["message"].is_string());
@@ -337,8 +303,7 @@ fn malformed_pipeline_is_rejected_before_any_request_runs() {
         (nested(100_000), "recursion"),
         (format!(r#"{{"requests": [{}{insert}]}}"#, format!("{insert},").repeat(4096)), "4097"),
     ] {
-        let (code, output) =
-            cluster.send(node, "POST", "/db/demo/v3/pipeline", &cluster.writer, &body);
+        let (code, output) = send(node, "POST", "/db/demo/v3/pipeline", &cluster.writer, &body);
         let output: Value = serde_json::from_str(&output).expect("JSON");
         let message = output["message"].as_str().unwrap_or_default();
         assert!(code == 400 && message.contains(part), "{part}: {code} {output}");
@@ -357,51 +322,34 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
         { "stmt": { "sql": "SELECT 1" }, "condition": { "type": "ok", "step": 1 } },
     ]);
     let large = format!("SELECT '{}'", "x".repeat(5_000_000));
-    let (code, response) = cluster.pipeline(
-        node,
-        &Value::Null,
-        json!([
-            execute("INSERT INTO t VALUES (1)"),
-            { "type": "batch", "batch": { "steps": forward_reference } },
-            { "type": "execute", "stmt": { "sql_id": 7 } },
-            { "type": "execute", "stmt": { "sql": "SELECT 1", "sql_id": 7 } },
-            { "type": "store_sql", "sql_id": 7, "sql": "SELECT count(*) FROM t" },
-            { "type": "store_sql", "sql_id": 7, "sql": "SELECT 2" },
-            { "type": "execute", "stmt": { "sql_id": 7 } },
-            { "type": "close_sql", "sql_id": 7 },
-            { "type": "close_sql", "sql_id": 7 },
-            execute(&large),
-            { "type": "describe", "sql": "SELECT a, ?1 AS b, :c FROM t" },
-            { "type": "describe", "sql": "SELECT * FROM nosuch" },
-            { "type": "get_autocommit" },
-            { "type": "sequence", "sql": "INSERT INTO t VALUES (2); INSERT INTO t VALUES (3)" },
-            execute("SELECT count(*) FROM t"),
-            { "type": "close" },
-            execute("SELECT 1"),
-        ]),
-    );
+    let requests = json!([
+        execute("INSERT INTO t VALUES (1)"),
+        { "type": "batch", "batch": { "steps": forward_reference } },
+        { "type": "execute", "stmt": { "sql_id": 7 } },
+        { "type": "execute", "stmt": { "sql": "SELECT 1", "sql_id": 7 } },
+        { "type": "store_sql", "sql_id": 7, "sql": "SELECT count(*) FROM t" },
+        { "type": "store_sql", "sql_id": 7, "sql": "SELECT 2" },
+        { "type": "execute", "stmt": { "sql_id": 7 } },
+        { "type": "close_sql", "sql_id": 7 },
+        { "type": "close_sql", "sql_id": 7 },
+        execute(&large),
+        { "type": "describe", "sql": "SELECT a, ?1 AS b, :c FROM t" },
+        { "type": "describe", "sql": "SELECT * FROM nosuch" },
+        { "type": "get_autocommit" },
+        { "type": "sequence", "sql": "INSERT INTO t VALUES (2); INSERT INTO t VALUES (3)" },
+        execute("SELECT count(*) FROM t"),
+        { "type": "close" },
+        execute("SELECT 1"),
+    ]);
+    let (code, response) = cluster.pipeline(node, &Value::Null, requests);
     assert!(code == 200 && response["baton"].is_null(), "{response}");
     let codes: Vec<&str> = (0..17).map(|at| error_code(&response, at)).collect();
     let (ok, wrong) = ("no error", "HRANA_PROTO_ERROR");
-    let expected = [
-        ok,
-        wrong,
-        wrong,
-        wrong,
-        ok,
-        wrong,
-        ok,
-        ok,
-        ok,
-        "SQLITE_TOOBIG",
-        ok,
-        "SQLITE_ERROR",
-        ok,
-        ok,
-        ok,
-        ok,
-        "STREAM_CLOSED",
-    ];
+    let mut expected = [ok; 17];
+    for index in [1, 2, 3, 5] {
+        expected[index] = wrong;
+    }
+    [expected[9], expected[11], expected[16]] = ["SQLITE_TOOBIG", "SQLITE_ERROR", "STREAM_CLOSED"];
     assert_eq!(codes, expected, "{response}");
     assert_eq!((first_value(&response, 6), first_value(&response, 14)), (&json!("1"), &json!("3")));
     let described = &response["results"][10]["response"]["result"];
@@ -422,8 +370,8 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
     // The server drains an oversized request before rejecting it, so that the client receives the
     // error.
     let body = format!(r#"{{"requests": [{}]}}"#, execute(&large.repeat(2)));
-    let (code, output) = cluster.send(node, "POST", "/db/demo/v2/pipeline", &cluster.writer, &body);
-    assert!(code == 413 && output.contains("REQUEST_TOO_LARGE"), "{code} {output}");
+    send(node, "POST", "/db/demo/v2/pipeline", &cluster.writer, &body)
+        .assert(413, &["REQUEST_TOO_LARGE"]);
 }
 
 #[test]
@@ -449,8 +397,8 @@ fn baton_is_single_use_bound_to_node_and_user_and_expires() {
     assert!(code == 400 && output["code"] == "BATON_INVALID", "{code} {output}");
     assert!(message.contains("belongs to node 'n1'"), "{message}");
     let body = json!({ "baton": second, "requests": [execute("SELECT 1")] }).to_string();
-    let (code, output) = cluster.send(node, "POST", "/db/demo/v3/pipeline", &cluster.reader, &body);
-    assert!(code == 400 && output.contains("another user"), "{code} {output}");
+    send(node, "POST", "/db/demo/v3/pipeline", &cluster.reader, &body)
+        .assert(400, &["another user"]);
     for wrong in [json!(""), json!("x"), json!("A".repeat(96))] {
         let (code, output) = request(node, &wrong);
         assert!(code == 400 && output["code"] == "BATON_INVALID", "{wrong}: {code} {output}");
@@ -480,11 +428,8 @@ fn stream_reads_its_own_writes_at_a_non_owner() {
         let count = execute("SELECT count(*) FROM t");
         let (_, response) = cluster.pipeline(other, &Value::Null, json!([insert, count]));
         assert_eq!(first_value(&response, 1), &json!(number.to_string()), "{response}");
-        let (_, response) = cluster.pipeline(
-            other,
-            &response["baton"],
-            json!([execute("SELECT max(a) FROM t"), { "type": "close" }]),
-        );
+        let requests = json!([execute("SELECT max(a) FROM t"), { "type": "close" }]);
+        let (_, response) = cluster.pipeline(other, &response["baton"], requests);
         assert_eq!(first_value(&response, 0), &json!(number.to_string()), "{response}");
     }
 }
@@ -499,7 +444,7 @@ fn cursor_returns_one_json_value_per_line() {
         { "stmt": { "sql": "SELECT * FROM nosuch" } },
     ]);
     let body = json!({ "baton": null, "batch": { "steps": steps } }).to_string();
-    let (code, output) = cluster.send(node, "POST", "/db/demo/v3/cursor", &cluster.writer, &body);
+    let (code, output) = send(node, "POST", "/db/demo/v3/cursor", &cluster.writer, &body);
     let lines: Vec<Value> =
         output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     let types: Vec<&str> = lines.iter().map(|l| l["type"].as_str().unwrap_or("first")).collect();

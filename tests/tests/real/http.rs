@@ -3,21 +3,19 @@
 use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{Lab, RESPONSE_TIMEOUT, eventually};
 
 #[test]
 fn layout_is_complete_and_endpoints_leak_no_secrets() {
     let lab = Lab::loopback();
     let password = lab.file("password", "a-very-secret-word\n");
-    let mut nodes: Vec<Node> =
-        (1..=2).map(|n| lab.node(n).with(["--password-file", &password])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    let view = lab.await_cluster(&nodes);
-    let token = std::fs::read_to_string(nodes[0].data.join("admin.token")).expect("a token");
+    let mut nodes = lab.nodes_with(2, ["--password-file", &password]);
+    let view = lab.start(&mut nodes);
+    let token = nodes[0].admin_token();
     for path in ["/layout", "/status", "/metrics", "/readyz", "/nowhere"] {
         let (_, body) = nodes[0].get(path).expect("a response");
         assert!(!body.to_string().contains("a-very-secret-word"), "{path}");
-        assert!(!body.to_string().contains(token.trim()), "{path}");
+        assert!(!body.to_string().contains(&token), "{path}");
     }
     let (code, layout) = nodes[0].get("/layout").expect("a layout");
     assert_eq!(code, 200);
@@ -37,8 +35,7 @@ fn layout_is_complete_and_endpoints_leak_no_secrets() {
 fn events_start_with_the_current_layout_and_versions_increase() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(2);
-    nodes.iter_mut().for_each(Node::start);
-    let before = lab.await_cluster(&nodes);
+    let before = lab.start(&mut nodes);
     let mut third = lab.node(3);
     // Two events: the current layout, and the one after the third server joins.
     let events = nodes[0].events(2, || third.start()).expect("events");
@@ -53,9 +50,7 @@ fn events_start_with_the_current_layout_and_versions_increase() {
 #[test]
 fn readyz_requires_a_quorum_and_healthz_does_not() {
     let lab = Lab::loopback();
-    let mut nodes = lab.nodes(3);
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
+    let mut nodes = lab.cluster(3);
     for node in &nodes {
         assert_eq!(node.get("/readyz").expect("readyz").0, 200);
         assert_eq!(node.get("/healthz").expect("healthz").0, 200);
@@ -69,14 +64,10 @@ fn readyz_requires_a_quorum_and_healthz_does_not() {
     assert_eq!(nodes[0].get("/healthz").expect("healthz").0, 200, "the node must still be live");
 }
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-
 #[test]
 fn admin_endpoints_require_the_token() {
     let lab = Lab::loopback();
-    let mut node = lab.node(1);
-    node.start();
-    lab.await_cluster([&node]);
+    let node = lab.cluster(1).remove(0);
     let wrong = "a".repeat(64);
     for authorization in
         ["", "authorization: Bearer\r\n", &format!("authorization: Bearer {wrong}\r\n")]
@@ -101,15 +92,13 @@ fn admin_endpoints_require_the_token() {
 #[test]
 fn unauthenticated_requests_require_an_ip_or_localhost_host_header() {
     let lab = Lab::loopback();
-    let mut node = lab.node(1);
-    node.start();
-    lab.await_cluster([&node]);
+    let node = lab.cluster(1).remove(0);
     let get = |path: &str, headers: &str| {
         let request = format!("GET {path} HTTP/1.1\r\n{headers}connection: close\r\n\r\n");
         node.exchange(request.as_bytes(), RESPONSE_TIMEOUT).expect("a response")
     };
-    let token = std::fs::read_to_string(node.data.join("admin.token")).expect("a token");
-    let auth_header = format!("authorization: Bearer {}\r\n", token.trim());
+    let token = node.admin_token();
+    let auth_header = format!("authorization: Bearer {token}\r\n");
     for path in ["/status", "/layout", "/db", "/metrics"] {
         // DNS rebinding: a web page whose host name resolves to this node could otherwise read the
         // response.
@@ -140,14 +129,11 @@ fn unauthenticated_requests_require_an_ip_or_localhost_host_header() {
 #[test]
 fn requests_over_the_limits_are_rejected() {
     let lab = Lab::loopback();
-    let mut node = lab.node(1);
-    node.start();
-    lab.await_cluster([&node]);
-    let token = std::fs::read_to_string(node.data.join("admin.token")).expect("a token");
+    let node = lab.cluster(1).remove(0);
+    let token = node.admin_token();
     let long = format!(
-        "POST /admin/server HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\ncontent-type: \
+        "POST /admin/server HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\ncontent-type: \
          application/json\r\ncontent-length: 100000\r\nconnection: close\r\n\r\n{}",
-        token.trim(),
         " ".repeat(100_000)
     );
     let response = node.exchange(long.as_bytes(), RESPONSE_TIMEOUT).expect("a response");
@@ -176,9 +162,7 @@ fn requests_over_the_limits_are_rejected() {
 #[test]
 fn stalled_request_headers_time_out_and_free_their_slots() {
     let lab = Lab::loopback();
-    let mut node = lab.node(1);
-    node.start();
-    lab.await_cluster([&node]);
+    let node = lab.cluster(1).remove(0);
     let stalled = node.connections(4200, b"GET /st").expect("4200 connections");
     eventually("the node responds again", Duration::from_secs(40), || node.view());
     drop(stalled);
@@ -187,18 +171,15 @@ fn stalled_request_headers_time_out_and_free_their_slots() {
 #[test]
 fn stalled_request_bodies_time_out_and_free_their_slots() {
     let lab = Lab::loopback();
-    let mut node = lab.node(1);
-    node.start();
-    lab.await_cluster([&node]);
-    let token = std::fs::read_to_string(node.data.join("admin.token")).expect("a token");
+    let node = lab.cluster(1).remove(0);
+    let token = node.admin_token();
     // One path for each handler: the router, the SQL fast path and Hrana.
     for (path, part) in
         [("/admin/server", "{"), ("/db/demo/query", "{"), ("/db/demo/v3/pipeline", "{\"baton\":")]
     {
         let request = format!(
-            "POST {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\n\
-             content-type: application/json\r\ncontent-length: 1000\r\n\r\n{part}",
-            token.trim()
+            "POST {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\
+             content-type: application/json\r\ncontent-length: 1000\r\n\r\n{part}"
         );
         let stalled = node.connections(4200, request.as_bytes()).expect("4200 connections");
         eventually("the node responds again", Duration::from_secs(40), || node.view());
@@ -209,9 +190,7 @@ fn stalled_request_bodies_time_out_and_free_their_slots() {
 #[test]
 fn client_that_never_reads_responses_is_disconnected() {
     let lab = Lab::loopback();
-    let mut node = lab.node(1);
-    node.start();
-    lab.await_cluster([&node]);
+    let node = lab.cluster(1).remove(0);
     let requests = b"GET /layout HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(1000);
     let mut connection = node.connections(1, b"").expect("a connection").remove(0);
     connection.set_write_timeout(Some(Duration::from_secs(1))).expect("the timeout is set");

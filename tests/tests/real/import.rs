@@ -1,14 +1,12 @@
 //! Database import: a single-server cluster that joins another cluster keeps its databases.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_tests::{Lab, Node, StopOnDrop, eventually};
-use serde_json::{Value, json};
-
-use crate::databases::{SETTLE_TIMEOUT, await_verified, data_dir, post};
+use quorate_tests::{Lab, Node, Running, SETTLE_TIMEOUT, await_verified, eventually, under_load};
+use serde_json::Value;
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v TEXT)";
 
@@ -33,36 +31,18 @@ fn start_isolated_clusters(lab: &Lab, groups: &[usize]) -> Vec<Node> {
     nodes
 }
 
-fn run(node: &Node, database: &str, sql: &str) {
-    let response = post(node, &format!("/db/{database}/execute"), &json!({ "sql": sql }));
-    assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{}: {response:?}", node.name);
-}
-
-/// Creates the database `name` on `nodes[at]` and inserts `rows`.
-fn create_database(
-    lab: &Lab,
-    nodes: &[Node],
-    index: usize,
-    name: &str,
-    rows: std::ops::Range<i64>,
-) {
-    let node = &nodes[index];
-    let (code, output) = lab.run(index + 1, &["db", "create", name, "--data", &data_dir(node)]);
-    assert_eq!(code, 0, "{output}");
-    run(node, name, TABLE);
+/// Creates the database `name` on `node` and inserts `rows`.
+fn create_database(node: &Node, name: &str, rows: Range<i64>) {
+    node.run_ok(&["db", "create", name]);
+    node.execute(name, TABLE).unwrap();
     for id in rows {
-        run(node, name, &format!("INSERT INTO t VALUES ({id}, '{name}')"));
+        node.execute(name, &format!("INSERT INTO t VALUES ({id}, '{name}')")).unwrap();
     }
 }
 
 /// The row ids in the node's local copy.
 fn local_ids(node: &Node, database: &str) -> Result<BTreeSet<i64>, String> {
-    let body = json!({ "sql": "SELECT id FROM t" });
-    let (code, output) = post(node, &format!("/db/{database}/query"), &body)?;
-    if code != 200 {
-        return Err(format!("{code}: {output}"));
-    }
-    let rows = output["results"][0]["rows"].as_array().cloned().unwrap_or_default();
+    let rows = node.query(database, "SELECT id FROM t")?;
     Ok(rows.iter().filter_map(|row| row[0].as_i64()).collect())
 }
 
@@ -81,38 +61,18 @@ fn merging_three_single_servers_imports_all_databases() {
     let nodes = start_isolated_clusters(&lab, &[1, 1, 1]);
     let names = ["africa", "berlin", "china"];
     for (index, name) in names.iter().enumerate() {
-        create_database(&lab, &nodes, index, name, 0..20);
+        create_database(&nodes[index], name, 0..20);
     }
-    let stop = AtomicBool::new(false);
-    let mut acked: Vec<BTreeSet<i64>> = Vec::new();
-    std::thread::scope(|scope| {
-        let writers: Vec<_> = nodes
-            .iter()
-            .zip(names)
-            .map(|(node, name)| {
-                let stop = &stop;
-                scope.spawn(move || {
-                    let mut acked = BTreeSet::new();
-                    for id in 1000.. {
-                        if stop.load(Ordering::Relaxed) {
-                            break;
-                        }
-                        let sql = format!("INSERT INTO t VALUES ({id}, 'w')");
-                        let path = format!("/db/{name}/execute");
-                        if let Ok((200, _)) = post(node, &path, &json!({ "sql": sql })) {
-                            acked.insert(id);
-                        }
-                    }
-                    acked
-                })
-            })
-            .collect();
+    let write = |index: usize, running: Running<'_>| -> BTreeSet<i64> {
+        let insert = |id: &i64| {
+            nodes[index].execute(names[index], &format!("INSERT INTO t VALUES ({id}, 'w')"))
+        };
+        (1000..).take_while(|_| running()).filter(|id| insert(id).is_ok()).collect()
+    };
+    let acked = under_load(3, write, || {
         lab.heal();
-        let stop_guard = StopOnDrop(&stop);
         lab.await_cluster(&nodes);
         std::thread::sleep(Duration::from_secs(1));
-        drop(stop_guard);
-        acked = writers.into_iter().map(|w| w.join().expect("a writer")).collect();
     });
     for (name, acked) in names.iter().zip(&acked) {
         let first: BTreeSet<i64> = (0..20).collect();
@@ -120,18 +80,19 @@ fn merging_three_single_servers_imports_all_databases() {
             local_ids.is_superset(&first) && local_ids.is_superset(acked)
         });
         assert!(acked.len() > 20, "{name}: only {} writes were acknowledged", acked.len());
-        await_verified(&lab, &nodes[0], name);
+        await_verified(&nodes[0], name);
     }
     // Every database is writable through every node.
     for (number, node) in nodes.iter().enumerate() {
         for name in names {
-            run(node, name, &format!("INSERT INTO t VALUES ({}, 'after')", -1 - number as i64));
+            node.execute(name, &format!("INSERT INTO t VALUES ({}, 'after')", -1 - number as i64))
+                .unwrap();
         }
     }
     for name in names {
         await_ids(&nodes, name, |local_ids| (-3..0).all(|id| local_ids.contains(&id)));
     }
-    let (code, output) = lab.run(1, &["db", "list", "--data", &data_dir(&nodes[0])]);
+    let (code, output) = nodes[0].run(&["db", "list"]);
     assert!(code == 0 && names.iter().all(|name| output.contains(name)), "{output}");
 }
 
@@ -144,14 +105,13 @@ fn name_conflicts(node: &Node) -> Result<Vec<Value>, String> {
 fn name_conflict_is_reported_as_a_split_until_one_database_is_dropped() {
     let lab = Lab::bridged(3);
     let nodes = start_isolated_clusters(&lab, &[2, 1]);
-    create_database(&lab, &nodes, 0, "demo", 0..5);
-    create_database(&lab, &nodes, 2, "demo", 100..105);
-    create_database(&lab, &nodes, 2, "solo", 0..5);
+    create_database(&nodes[0], "demo", 0..5);
+    create_database(&nodes[2], "demo", 100..105);
+    create_database(&nodes[2], "solo", 0..5);
     // Make the last log entry one that does not modify the copy.
-    let (code, output) = lab.run(3, &["verify", "solo", "--data", &data_dir(&nodes[2])]);
-    assert_eq!(code, 0, "{output}");
+    nodes[2].run_ok(&["verify", "solo"]);
     lab.heal();
-    for (number, node) in nodes.iter().enumerate() {
+    for node in &nodes {
         eventually(&format!("{} reports the name conflict", node.name), SETTLE_TIMEOUT, || {
             let output = name_conflicts(node)?;
             let reason = output.first().and_then(|clash| clash[1].as_str()).unwrap_or_default();
@@ -159,13 +119,12 @@ fn name_conflict_is_reported_as_a_split_until_one_database_is_dropped() {
                 reason.contains("demo") && !reason.contains("solo") && reason.contains("drop");
             if names { Ok(()) } else { Err(format!("{output:?}")) }
         });
-        let (_, table) = lab.run(number + 1, &["status", "--data", &data_dir(node)]);
+        let (_, table) = node.run(&["status"]);
         assert!(table.contains("SPLIT") && table.contains("demo"), "{table}");
     }
-    run(&nodes[0], "demo", "INSERT INTO t VALUES (6, 'here')");
-    run(&nodes[2], "demo", "INSERT INTO t VALUES (106, 'there')");
-    let (code, output) = lab.run(3, &["db", "drop", "demo", "--data", &data_dir(&nodes[2])]);
-    assert_eq!(code, 0, "{output}");
+    nodes[0].execute("demo", "INSERT INTO t VALUES (6, 'here')").unwrap();
+    nodes[2].execute("demo", "INSERT INTO t VALUES (106, 'there')").unwrap();
+    nodes[2].run_ok(&["db", "drop", "demo"]);
     lab.await_cluster(&nodes);
     await_ids(&nodes, "solo", |local_ids| *local_ids == (0..5).collect());
     await_ids(&nodes, "demo", |local_ids| local_ids.contains(&6) && !local_ids.contains(&106));
@@ -207,12 +166,12 @@ fn import_resumes_after_a_kill_at_every_step() {
 fn kill_during_import_step(under: &str, depth: usize, prefix: &str) -> bool {
     let lab = Lab::bridged(3);
     let mut nodes = start_isolated_clusters(&lab, &[2, 1]);
-    create_database(&lab, &nodes, 0, "demo", 0..5);
-    create_database(&lab, &nodes, 2, "solo", 0..0);
+    create_database(&nodes[0], "demo", 0..5);
+    create_database(&nodes[2], "solo", 0..0);
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 400)
              INSERT INTO t (v) SELECT hex(randomblob(2000)) FROM n";
     for _ in 0..20 {
-        run(&nodes[2], "solo", fill);
+        nodes[2].execute("solo", fill).unwrap();
     }
     lab.heal();
     let dir = nodes[2].data.join(under);
@@ -237,8 +196,8 @@ fn kill_during_import_step(under: &str, depth: usize, prefix: &str) -> bool {
     lab.await_cluster(&nodes);
     await_ids(&nodes, "solo", |local_ids| local_ids.len() == 8_000);
     await_ids(&nodes, "demo", |local_ids| local_ids.len() == 5);
-    await_verified(&lab, &nodes[0], "solo");
-    run(&nodes[1], "solo", "INSERT INTO t VALUES (1000000, 'after')");
+    await_verified(&nodes[0], "solo");
+    nodes[1].execute("solo", "INSERT INTO t VALUES (1000000, 'after')").unwrap();
     await_ids(&nodes, "solo", |local_ids| local_ids.len() == 8_001);
     assert!(!nodes[2].data.join("FOLLOWS").exists());
     true

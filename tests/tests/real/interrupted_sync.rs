@@ -6,14 +6,14 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use quorate_tests::{HttpClient, Lab, Node, eventually};
+use quorate_tests::{
+    HttpClient, Lab, Node, SmallDisk, await_insert, await_rows, check_complete_copies, eventually,
+    list_dir, log_field, with_database,
+};
 use serde_json::{Value, json};
-
-use crate::databases::{data_dir, is_duplicate_row, post, with_database};
 
 /// The timeout for every wait, sized for transferring 1 GB on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,21 +33,16 @@ fn fill(node: &Node, megabytes: u64) {
 }
 
 /// A fingerprint of the table, computed from a sample of its rows.
-fn content(node: &Node) -> Result<Value, String> {
+fn content(node: &Node) -> Result<Vec<Value>, String> {
     let sql = "SELECT count(*), sum(id), hex(group_concat(substr(v, 1, 1), '')) FROM big \
                WHERE id % 97 = 0";
-    let (code, body) = post(node, "/db/demo/query", &json!({ "sql": sql }))?;
-    if code == 200 { Ok(body["results"][0]["rows"][0].clone()) } else { Err(body.to_string()) }
+    node.query("demo", sql)
 }
 
 /// Waits until all copies are online and have the same content.
 fn await_copies_equal(nodes: &[Node]) {
-    eventually("all copies are online", WAIT_TIMEOUT, || {
-        let (_, copies) = nodes[0].get("/db/demo/copies")?;
-        let online = |copy: &&Value| copy["status"] == "ONLINE" && copy["state"] == "whole";
-        let count = copies.as_array().map_or(0, |all| all.iter().filter(online).count());
-        if count == nodes.len() { Ok(()) } else { Err(copies.to_string()) }
-    });
+    let check = || check_complete_copies(&nodes[0], "demo", nodes.len());
+    eventually("all copies are online", WAIT_TIMEOUT, check);
     for node in nodes {
         eventually(&format!("{} has the same content as n1", node.name), WAIT_TIMEOUT, || {
             // Either local read may lag, so repeat both.
@@ -58,15 +53,12 @@ fn await_copies_equal(nodes: &[Node]) {
 }
 
 fn shard_dir(node: &Node) -> PathBuf {
-    let shards = fs::read_dir(node.data.join("shards")).expect("the shards directory exists");
-    shards.flatten().next().expect("a shard directory").path()
+    list_dir(node.data.join("shards")).remove(0)
 }
 
 /// Deletes the copy of a stopped node.
 fn delete_copy(node: &Node) {
-    for copy in fs::read_dir(shard_dir(node)).expect("a directory").flatten() {
-        fs::remove_dir_all(copy.path()).expect("removed");
-    }
+    node.copy_dirs().iter().try_for_each(fs::remove_dir_all).expect("removed");
 }
 
 /// The number of snapshot bytes that the node has received so far.
@@ -78,12 +70,8 @@ fn received_bytes(node: &Node) -> u64 {
 fn await_received(node: &Node, bytes: u64) {
     let started = Instant::now();
     while received_bytes(node) < bytes {
-        assert!(
-            started.elapsed() < WAIT_TIMEOUT,
-            "{} of {bytes}: {}",
-            received_bytes(node),
-            node.log()
-        );
+        let late = started.elapsed() >= WAIT_TIMEOUT;
+        assert!(!late, "{} of {bytes}: {}", received_bytes(node), node.log());
         std::thread::sleep(Duration::from_micros(300));
     }
 }
@@ -92,11 +80,12 @@ fn await_received(node: &Node, bytes: u64) {
 fn log_fields(node: &Node, message: &str, name: &str) -> Vec<String> {
     let log = node.log();
     let lines = log.lines().filter(|line| line.contains(message));
-    let value = |line: &str| {
-        let rest = line.split_once(&format!(" {name}="))?.1;
-        Some(rest.split_whitespace().next()?.trim_matches('"').to_owned())
-    };
-    lines.filter_map(value).collect()
+    lines.filter_map(|line| log_field(line, name)).collect()
+}
+
+/// The numeric field `name` of the last completed transfer in the node's log.
+fn completed_number(node: &Node, name: &str) -> u64 {
+    log_fields(node, TRANSFER_COMPLETED, name).pop().and_then(|n| n.parse().ok()).expect("a number")
 }
 
 const TRANSFER_STARTED: &str = "snapshot transfer started";
@@ -139,21 +128,13 @@ fn check_resume_after_kills(megabytes: u64) {
     nodes[at].kill();
     let second = received_bytes(&nodes[2]);
     assert!(second < size, "the donor must be killed during the transfer");
-    eventually("the transfer completes", WAIT_TIMEOUT, || {
-        let done = log_fields(&nodes[2], TRANSFER_COMPLETED, "donor");
-        if done.is_empty() { Err(nodes[2].log()) } else { Ok(()) }
-    });
+    nodes[2].await_log(TRANSFER_COMPLETED, WAIT_TIMEOUT);
     let (took, traffic) = (started.elapsed(), loopback_bytes(&client) - before);
     let last =
         log_fields(&nodes[2], TRANSFER_COMPLETED, "donor").pop().expect("the completion is logged");
     assert_ne!(last, donor, "another donor must finish the transfer: {}", nodes[2].log());
-    let number = |name: &str| -> u64 {
-        log_fields(&nodes[2], TRANSFER_COMPLETED, name)
-            .pop()
-            .and_then(|n| n.parse().ok())
-            .expect("a number")
-    };
-    let (bytes, kept) = (number("bytes"), number("reused_bytes"));
+    let (bytes, kept) =
+        (completed_number(&nodes[2], "bytes"), completed_number(&nodes[2], "reused_bytes"));
     // Some chunks, at least the first, differ between the two donors' files and are fetched again.
     assert!(
         kept >= second / 10 * 9,
@@ -182,25 +163,13 @@ fn check_resume_after_kills(megabytes: u64) {
 fn check_delta_catch_up(nodes: &mut [Node], megabytes: u64) {
     let copies = log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").len();
     nodes[2].kill();
-    for id in 0..1000 {
-        let body = json!({ "sql": "INSERT INTO t VALUES (?, 1, 1)", "args": [id] });
-        eventually("the row is inserted", WAIT_TIMEOUT, || {
-            match post(&nodes[id % 2], "/db/demo/execute", &body)? {
-                (200, _) => Ok(()),
-                (400, output) if is_duplicate_row(&output) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        });
+    for (id, node) in (0..1000).zip(nodes[..2].iter().cycle()) {
+        await_insert(node, id, WAIT_TIMEOUT);
     }
     let client = HttpClient::for_node(&nodes[0]);
     let (before, started) = (loopback_bytes(&client), Instant::now());
     nodes[2].start();
-    eventually("n3 has all rows", WAIT_TIMEOUT, || {
-        let (code, body) =
-            post(&nodes[2], "/db/demo/query", &json!({ "sql": "SELECT count(*) FROM t" }))?;
-        let actual = &body["results"][0]["rows"][0][0];
-        if code == 200 && *actual == 1000 { Ok(()) } else { Err(body.to_string()) }
-    });
+    await_rows(&nodes[2..], "demo", "SELECT count(*) FROM t", &json!([[1000]]), WAIT_TIMEOUT);
     let (took, traffic) = (started.elapsed(), loopback_bytes(&client) - before);
     println!(
         "catching up on 1,000 rows of a {megabytes} MB database: {:.0} kB of traffic, including \
@@ -229,62 +198,23 @@ fn bench_interrupted_transfer_of_a_gigabyte() {
     check_resume_after_kills(1024);
 }
 
-/// A tmpfs, unmounted when dropped.
-struct Disk(PathBuf);
-
-impl Disk {
-    /// Prints a notice and returns `NotNeeded` if mounting is not permitted.
-    fn mount(path: &Path, megabytes: u32) -> Option<Self> {
-        fs::create_dir_all(path).expect("a directory");
-        let options = format!("size={megabytes}m,mode=700");
-        let mut command = Command::new("mount");
-        command.args(["-t", "tmpfs", "-o", &options, "quorate-test"]).arg(path);
-        if command.status().is_ok_and(|status| status.success()) {
-            return Some(Self(path.to_owned()));
-        }
-        eprintln!("SKIPPED: a tmpfs cannot be mounted here; run this test as root");
-        None
-    }
-
-    fn resize(&self, megabytes: u32) {
-        let options = format!("remount,size={megabytes}m");
-        let resized = Command::new("mount").args(["-o", &options]).arg(&self.0).status();
-        assert!(resized.is_ok_and(|status| status.success()), "failed to resize the tmpfs");
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
-    }
-}
-
-/// The free and total bytes of the file system that contains `path`.
-fn disk_space(path: &Path) -> (u64, u64) {
-    let disk = rustix::fs::statvfs(path).expect("a file system");
-    (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)
-}
-
 const NO_SPACE: &str = "cannot write the received snapshot";
 
 #[test]
 fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
-    let Some(disk) = Disk::mount(&nodes[2].data, 400) else { return };
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    let (code, output) = lab.run(1, &["db", "create", "demo", "--data", &data_dir(&nodes[0])]);
-    assert_eq!(code, 0, "{output}");
+    let disk = SmallDisk::mount(&nodes[2].data, 400);
+    lab.start(&mut nodes);
+    nodes[0].run_ok(&["db", "create", "demo"]);
     fill(&nodes[0], 48);
     await_copies_equal(&nodes);
     assert_eq!(nodes[2].stop(), 0);
     delete_copy(&nodes[2]);
     // The snapshot does not fit to begin with.
-    let (free, all) = disk_space(&nodes[2].data);
+    let (free, all) = disk.space();
     let used = (all - free) >> 20;
-    let megabytes = |bytes: u64| u32::try_from(bytes).expect("the size fits in u32");
-    disk.resize(megabytes(used + 24));
+    disk.resize(used + 24);
     nodes[2].start_with(&["--copy-rate", "8"]);
     eventually("the status reports the lack of disk space", WAIT_TIMEOUT, || {
         let (_, copies) = nodes[0].get("/db/demo/copies")?;
@@ -297,15 +227,15 @@ fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
     assert!(nodes[2].is_running(), "the node must keep running");
     assert_eq!(received_bytes(&nodes[2]), 0, "a transfer that cannot fit must not start");
     let more = json!({ "sql": "INSERT INTO big (v) VALUES (x'00')" });
-    assert_eq!(post(&nodes[1], "/db/demo/execute", &more).map(|a| a.0), Ok(200));
+    nodes[1].post_ok("/db/demo/execute", &more).unwrap();
     // The snapshot fits, but another file takes the space during the transfer.
     let before = log_fields(&nodes[2], NO_SPACE, "shard").len();
-    disk.resize(megabytes(used + 90));
+    disk.resize(used + 90);
     await_received(&nodes[2], 4_000_000);
     let filler_path = nodes[2].data.join("somebody-elses");
     let mut filler = fs::File::create(&filler_path).expect("a file");
     while log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").is_empty() {
-        let (free, all) = disk_space(&nodes[2].data);
+        let (free, all) = disk.space();
         if free <= all / 20 {
             break;
         }
@@ -327,35 +257,28 @@ fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
     drop(filler);
     fs::remove_file(&filler_path).expect("removed");
     await_copies_equal(&nodes);
-    let kept = log_fields(&nodes[2], TRANSFER_COMPLETED, "reused_bytes")
-        .pop()
-        .and_then(|kept| kept.parse::<u64>().ok());
-    println!("disk full after {received} bytes, of which {kept:?} were reused");
-    let kept = kept.expect("a number");
+    let kept = completed_number(&nodes[2], "reused_bytes");
+    println!("disk full after {received} bytes, of which {kept} were reused");
     assert!(!was_interrupted || kept >= received / 10 * 9, "{kept} of {received}");
-    let (code, output) = lab.run(1, &["verify", "demo", "--data", &data_dir(&nodes[2])]);
-    assert_eq!(code, 0, "{output}");
+    nodes[2].run_ok(&["verify", "demo"]);
 }
 
 #[test]
 fn restore_that_does_not_fit_is_rejected_and_writes_continue() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(1);
-    let Some(_disk) = Disk::mount(&nodes[0].data, 64) else { return };
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    let dir = data_dir(&nodes[0]);
+    let disk = SmallDisk::mount(&nodes[0].data, 64);
+    lab.start(&mut nodes);
     let node = &mut nodes[0];
-    let (code, output) = lab.run(1, &["db", "create", "demo", "--data", &dir]);
-    assert_eq!(code, 0, "{output}");
+    node.run_ok(&["db", "create", "demo"]);
     let write = || {
         let insert = json!({ "sql": "INSERT INTO kept (v) VALUES (randomblob(1000000))" });
-        assert_eq!(post(node, "/db/demo/execute", &insert).map(|a| a.0), Ok(200), "{}", node.log());
+        assert_eq!(node.post("/db/demo/execute", &insert).map(|a| a.0), Ok(200), "{}", node.log());
     };
     let table = json!({ "sql": "CREATE TABLE kept (id INTEGER PRIMARY KEY, v BLOB)" });
-    assert_eq!(post(node, "/db/demo/execute", &table).map(|a| a.0), Ok(200));
+    node.post_ok("/db/demo/execute", &table).unwrap();
     write();
-    let (free, _) = disk_space(&node.data);
+    let (free, _) = disk.space();
     // The first file exceeds the free space. The second fits once, but a restore also stages a
     // second copy.
     for megabytes in [200, (free >> 20) * 2 / 3] {
@@ -369,11 +292,11 @@ fn restore_that_does_not_fit_is_rejected_and_writes_continue() {
         conn.execute_batch(&rows).expect("rows");
         drop(conn);
         let file = file.display().to_string();
-        let (code, output) = lab.run(1, &["restore", "demo", &file, "--yes", "--data", &dir]);
+        let (code, output) = node.run(&["restore", "demo", &file, "--yes"]);
         assert!(code != 0 && output.contains("No space left"), "{code}: {output}");
         write();
         // The space of a large file may be freed after the response is sent.
-        eventually("the disk space is freed", WAIT_TIMEOUT, || match disk_space(&node.data).0 {
+        eventually("the disk space is freed", WAIT_TIMEOUT, || match disk.space().0 {
             now if now + (8 << 20) > free => Ok(()),
             now => Err(format!("{megabytes} MB: {now} bytes are free, {free} before")),
         });
@@ -394,19 +317,16 @@ fn other_nodes_accept_writes_while_the_owners_disk_is_full() {
 fn check_disk_fills_during_writes(others_write: bool) {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
-    let Some(disk) = Disk::mount(&nodes[0].data, 16) else { return };
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    let (code, output) = lab.run(1, &["db", "create", "demo", "--data", &data_dir(&nodes[0])]);
-    assert_eq!(code, 0, "{output}");
-    let run = |node: &Node, sql: &str| post(node, "/db/demo/execute", &json!({ "sql": sql }));
-    let created = run(&nodes[0], "CREATE TABLE big (id INTEGER PRIMARY KEY, v BLOB)");
-    assert_eq!(created.map(|response| response.0), Ok(200));
+    let disk = SmallDisk::mount(&nodes[0].data, 16);
+    lab.start(&mut nodes);
+    nodes[0].run_ok(&["db", "create", "demo"]);
+    let run = |node: &Node, sql: &str| node.execute("demo", sql);
+    run(&nodes[0], "CREATE TABLE big (id INTEGER PRIMARY KEY, v BLOB)").unwrap();
     // Write through the node with the small disk until it rejects writes.
     let insert = "INSERT INTO big (v) VALUES (randomblob(300000))";
     let mut acknowledged = 0;
     eventually("the node logs that its disk is full", WAIT_TIMEOUT, || {
-        while matches!(run(&nodes[0], insert), Ok((200, _))) && acknowledged < 200 {
+        while run(&nodes[0], insert).is_ok() && acknowledged < 200 {
             acknowledged += 1;
         }
         let log = nodes[0].log();
@@ -416,17 +336,10 @@ fn check_disk_fills_during_writes(others_write: bool) {
     assert!(acknowledged > 3, "{acknowledged}: {}", nodes[0].log());
     let last = "INSERT INTO big (v) VALUES (x'00')";
     if others_write {
-        eventually("the other nodes accept writes", WAIT_TIMEOUT, || match run(&nodes[1], last)? {
-            (200, _) => Ok(()),
-            other => Err(format!("{other:?}")),
-        });
+        eventually("the other nodes accept writes", WAIT_TIMEOUT, || run(&nodes[1], last));
     }
-    let count = |node: &Node| -> Result<u64, String> {
-        let sql = json!({ "sql": "SELECT count(*) FROM big WHERE length(v) = 300000" });
-        let (code, body) = post(node, "/db/demo/query", &sql)?;
-        let actual = body["results"][0]["rows"][0][0].as_u64();
-        actual.filter(|_| code == 200).ok_or_else(|| body.to_string())
-    };
+    let sql = "SELECT count(*) FROM big WHERE length(v) = 300000";
+    let count = |node: &Node| node.query("demo", sql).unwrap()[0][0].as_u64().unwrap();
     disk.resize(400);
     // The node exits with code 7 if its log ran out of space, and keeps running if only its copy
     // did.
@@ -435,19 +348,15 @@ fn check_disk_fills_during_writes(others_write: bool) {
             assert_eq!(nodes[0].exit_code(), 7, "{}", nodes[0].log());
             nodes[0].start();
         }
-        match run(&nodes[0], last)? {
-            (200, _) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+        run(&nodes[0], last)
     });
     lab.await_cluster(&nodes);
     await_copies_equal(&nodes);
-    let actual = count(&nodes[0]).expect("a response");
+    let actual = count(&nodes[0]);
     assert!(
         actual >= acknowledged,
         "{acknowledged} rows were acknowledged, but only {actual} exist"
     );
     assert_eq!(count(&nodes[0]), count(&nodes[1]));
-    let (code, output) = lab.run(1, &["verify", "demo", "--data", &data_dir(&nodes[0])]);
-    assert_eq!(code, 0, "{output}");
+    nodes[0].run_ok(&["verify", "demo"]);
 }

@@ -46,16 +46,14 @@ fn assert_undisturbed(nodes: &[Node], before: &View) {
     });
 }
 
-/// Starts a two-node cluster configured with `cluster_config`, and a third node configured with `outsider_config`.
+/// Starts a two-node cluster with `cluster_config`, and a third node with `outsider_config`.
 /// Returns the rejection message in the third node's log.
 fn rejection_message(cluster_config: &str, outsider_config: &str) -> String {
     let lab = Lab::bridged(3);
     let (cluster_config, outsider_config) =
         (lab.file("ours.xml", cluster_config), lab.file("theirs.xml", outsider_config));
-    let mut nodes: Vec<Node> =
-        (1..=2).map(|n| lab.node(n).with(["--config", &cluster_config])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    let before = lab.await_cluster(&nodes);
+    let mut nodes = lab.nodes_with(2, ["--config", &cluster_config]);
+    let before = lab.start(&mut nodes);
     let mut outsider = lab.node(3).with(["--config", &outsider_config]);
     outsider.start();
     lab.wait_until(&outsider, "reports that it was rejected", |v| !v.refused.is_empty());
@@ -87,9 +85,8 @@ fn wrong_group_password_or_encryption_give_the_same_rejection() {
 fn node_joins_after_its_password_is_corrected() {
     let lab = Lab::loopback();
     let right = lab.file("right.xml", &hazelcast_xml("red", "secret", ""));
-    let mut nodes: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--config", &right])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
+    let mut nodes = lab.nodes_with(2, ["--config", &right]);
+    lab.start(&mut nodes);
     let wrong = lab.file("wrong.txt", "guess\n");
     let mut third = lab.node(3).with(["--config", &right]);
     third.start_with(&["--password-file", &wrong]);
@@ -104,8 +101,7 @@ fn node_joins_after_its_password_is_corrected() {
 fn duplicate_name_is_rejected_without_changing_the_cluster() {
     let lab = Lab::bridged(3);
     let mut nodes = lab.nodes(2);
-    nodes.iter_mut().for_each(Node::start);
-    let before = lab.await_cluster(&nodes);
+    let before = lab.start(&mut nodes);
     // A second node called n2, with its own directory, on the third host.
     let mut duplicate = lab.node(3);
     duplicate.name = "n2".to_owned();
@@ -128,8 +124,7 @@ fn duplicate_name_is_rejected_without_changing_the_cluster() {
 fn garbage_traffic_does_not_disrupt_the_cluster() {
     let lab = Lab::bridged(2);
     let mut nodes = lab.nodes(2);
-    nodes.iter_mut().for_each(Node::start);
-    let before = lab.await_cluster(&nodes);
+    let before = lab.start(&mut nodes);
     lab.send_garbage(1, &before.servers.iter().map(|s| s.address.clone()).collect::<Vec<_>>());
     eventually("the garbage is counted", Duration::from_secs(10), || {
         let (_, status) = nodes[0].get("/status")?;

@@ -5,10 +5,10 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::time::Instant;
 
-use quorate_tests::{Lab, hazelcast_xml, quorate};
+use quorate_tests::{
+    CheckOutput as _, Lab, SETTLE_TIMEOUT, hazelcast_xml, quorate, with_database_on,
+};
 use serde_json::Value;
-
-use super::databases::{SETTLE_TIMEOUT, data_dir, with_database_on};
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real");
 
@@ -34,22 +34,13 @@ fn peer_traffic_is_encrypted_with_and_without_symmetric_encryption_config() {
     for network in ["", fragment] {
         let lab = Lab::loopback();
         let file = lab.file("hazelcast.xml", &hazelcast_xml("orientdb", "orientdb", network));
-        let nodes = (1..=3).map(|n| lab.node(n).with(["--config", &file])).collect();
+        let nodes = lab.nodes_with(3, ["--config", &file]);
         let nodes = with_database_on(&lab, nodes);
         let (script, binary) = (format!("{DIRECTORY}/capture.py"), quorate().to_str().unwrap());
         let insert = "INSERT INTO t (number) VALUES ('confidential')";
-        let args = [
-            &script,
-            "confidential",
-            binary,
-            "sql",
-            "demo",
-            insert,
-            "--data",
-            &data_dir(&nodes[0]),
-        ];
-        let (code, ports) = lab.run_program(1, Path::new("python3"), &args);
-        assert_eq!(code, 0, "{ports}");
+        let data = nodes[0].data_dir();
+        let args = [&script, "confidential", binary, "sql", "demo", insert, "--data", &data];
+        let ports = lab.run_program(1, Path::new("python3"), &args).assert(0, &[]);
         // The write was replicated, but is readable only in the client's plain HTTP request.
         let readable: BTreeSet<_> = ports.lines().map(|port| format!("127.0.0.1:{port}")).collect();
         assert_eq!(readable, [nodes[0].http().unwrap()].into());
@@ -61,7 +52,7 @@ fn a_crash_is_pushed_to_clients_and_only_unregistered_servers_are_removed() {
     let lab = Lab::loopback();
     let config = r#"{"newNodeStrategy": "dynamic", "servers": {"*": "master", "n4": "master"}}"#;
     let config = lab.file("db.json", config);
-    let nodes = (1..=5).map(|n| lab.node(n).with(["--db-config", &config])).collect();
+    let nodes = lab.nodes_with(5, ["--db-config", &config]);
     let mut nodes = with_database_on(&lab, nodes);
     let request = b"GET /events HTTP/1.0\r\nhost: 127.0.0.1\r\n\r\n";
     let stream = nodes[0].connections(1, request).unwrap().remove(0);
@@ -78,9 +69,8 @@ fn a_crash_is_pushed_to_clients_and_only_unregistered_servers_are_removed() {
     };
     let copy = |layout: &Value, server: &str| {
         let mut copies = layout["shards"][0]["copies"].as_array().into_iter().flatten();
-        copies
-            .find(|copy| copy["server"] == server)
-            .map_or(Value::Null, |copy| copy["status"].clone())
+        let copy = copies.find(|copy| copy["server"] == server);
+        copy.map_or(Value::Null, |copy| copy["status"].clone())
     };
     wait_for(&|layout| copy(layout, "n5") == "ONLINE");
     nodes[3].kill();

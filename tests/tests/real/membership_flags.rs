@@ -2,14 +2,13 @@
 
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::Child;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, StopOnDrop, eventually, holds_for};
-
-use super::clients::{add_user_with_token, connect};
-use super::databases::{SETTLE_TIMEOUT, data_dir, with_database_on};
+use quorate_tests::{
+    CheckOutput as _, Lab, Node, Process, SETTLE_TIMEOUT, StopOnDrop, add_user_with_token, connect,
+    eventually, holds_for, quorate, with_database_on,
+};
 
 /// Forwards `port + 10000` on all interfaces to `port` on loopback, as a NAT port mapping does.
 fn forward(port: u16, done: &AtomicBool) {
@@ -48,13 +47,12 @@ fn a_client_outside_nat_fails_over_to_the_advertised_addresses() {
             node
         });
         let mut nodes = with_database_on(lab, nodes.collect());
-        let token = add_user_with_token(lab, &nodes[0], "root", "admin");
+        let token = add_user_with_token(&nodes[0], "root", "admin");
         let view = lab.await_cluster(&nodes);
         let second = view.server("n2").expect("a member");
         assert_eq!(second.address, "10.77.0.2:12434");
         let http = format!("http://{}", second.http.as_ref().expect("an HTTP address"));
-        let (code, status) = lab.run(4, &["status", "--http", &http, "--token", &token]);
-        assert!(code == 0 && status.contains("node n2 ("), "{status}");
+        lab.run(4, &["status", "--http", &http, "--token", &token]).assert(0, &["node n2 ("]);
 
         let url = format!("quorate://10.77.0.1:12424/demo?token={token}&timeout-ms=30000");
         lab.run_async(4, async || {
@@ -66,30 +64,20 @@ fn a_client_outside_nat_fails_over_to_the_advertised_addresses() {
     });
 }
 
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[test]
 fn an_advertised_name_is_retried_until_it_resolves_and_followed_when_it_changes() {
     let lab = Lab::loopback();
     let hosts = lab.file("hosts", "");
     let xml =
         "<hazelcast><network><public-address>late.test:7000</public-address></network></hazelcast>";
-    let (config, dir) = (lab.file("hazelcast.xml", xml), data_dir(&lab.node(1)));
+    let (config, dir) = (lab.file("hazelcast.xml", xml), lab.node(1).data_dir());
     let log = lab.path("late.log");
-    let script = r#"mount --bind "$0" /etc/hosts && exec "$@" 1>&2"#;
+    let script = r#"mount --bind "$0" /etc/hosts && exec "$@""#;
     let mut command = lab.program_command(1, Path::new("unshare"));
-    command.args(["-m", "sh", "-c", script, &hosts]).arg(quorate_tests::binary::quorate());
+    command.args(["-m", "sh", "-c", script, &hosts]).arg(quorate());
     command.args(["start", "--config", &config, "--data", &dir]);
     command.env("QUORATE_ADVERTISE_HTTP", "late.test");
-    command.stderr(std::fs::File::create(&log).expect("a log file"));
-    let _node = KillOnDrop(command.spawn().expect("the node starts"));
+    let _node = Process::spawn_logged(&mut command, &log);
     eventually("the node waits for the name", SETTLE_TIMEOUT, || {
         let log = std::fs::read_to_string(&log).unwrap_or_default();
         if log.contains("does not resolve yet") { Ok(()) } else { Err(log) }

@@ -3,26 +3,21 @@
 
 use std::collections::BTreeSet;
 
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{
+    Lab, Node, SETTLE_TIMEOUT, await_exact_ids, eventually, ids, is_duplicate_row,
+};
 use serde_json::json;
-
-use crate::databases::{SETTLE_TIMEOUT, await_exact_ids, ids, is_duplicate_row, post};
 
 /// Starts a cluster with the database configuration `config`, the database `demo` and an empty
 /// table.
 fn with_table(lab: &Lab, count: usize, config: &str) -> Vec<Node> {
     let file = lab.file("cluster.json", config);
-    let mut nodes: Vec<Node> =
-        (1..=count).map(|n| lab.node(n).with(["--db-config", &file])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
+    let mut nodes = lab.nodes_with(count, ["--db-config", &file]);
+    lab.start(&mut nodes);
     let create = json!({ "todo": "create", "name": "demo" });
-    let (_, response) = post(&nodes[0], "/admin/db", &create).expect("a response");
+    let (_, response) = nodes[0].post("/admin/db", &create).expect("a response");
     assert_eq!(response["outcome"], "done", "{response}");
-    let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, side TEXT)";
-    let (code, response) =
-        post(&nodes[0], "/db/demo/execute", &json!({ "sql": table })).expect("a response");
-    assert_eq!(code, 200, "{response}");
+    nodes[0].execute("demo", "CREATE TABLE t (id INTEGER PRIMARY KEY, side TEXT)").unwrap();
     await_exact_ids(&nodes, &BTreeSet::new());
     nodes
 }
@@ -31,10 +26,7 @@ fn with_table(lab: &Lab, count: usize, config: &str) -> Vec<Node> {
 fn await_write(node: &Node, id: i64) {
     let sql = "INSERT INTO t VALUES (?, 'x') ON CONFLICT DO NOTHING";
     eventually(&format!("{} accepts writes", node.name), SETTLE_TIMEOUT, || {
-        match post(node, "/db/demo/execute", &json!({ "sql": sql, "args": [id] }))? {
-            (200, _) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+        node.post_ok("/db/demo/execute", &json!({ "sql": sql, "args": [id] }))
     });
 }
 
@@ -42,7 +34,7 @@ fn await_write(node: &Node, id: i64) {
 fn await_no_quorum(node: &Node, missing: &str) {
     let body = json!({ "sql": "INSERT INTO t VALUES (999, 'lost')", "timeout_ms": 3000 });
     eventually(&format!("{} rejects writes", node.name), SETTLE_TIMEOUT, || {
-        match post(node, "/db/demo/execute", &body)? {
+        match node.post("/db/demo/execute", &body)? {
             (503, response) if response["kind"] == "no-quorum" => {
                 assert!(
                     response["error"].as_str().is_some_and(|e| e.contains(missing)),
@@ -74,7 +66,7 @@ fn two_dynamic_nodes_split_and_converge() {
     let body = json!({ "sql": "INSERT INTO t VALUES (2, 'x')" });
     let wrote_alone =
         eventually("the write is applied or rejected", SETTLE_TIMEOUT, || {
-            match post(winner, "/db/demo/execute", &body)? {
+            match winner.post("/db/demo/execute", &body)? {
                 (200, _) => Ok(true),
                 (400, response) if is_duplicate_row(&response) => Ok(true),
                 (503, response) if response["kind"] == "no-quorum" => Ok(false),

@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, holds_for};
+use quorate_tests::{CheckOutput as _, Lab, Node, holds_for};
 
 #[test]
 fn only_the_tie_breakers_side_of_two_dynamic_nodes_keeps_a_quorum() {
     let lab = Lab::bridged(2);
     let file = lab.dynamic_db_config();
-    let mut nodes: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--db-config", &file])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    let before = lab.await_cluster(&nodes);
+    let mut nodes = lab.nodes_with(2, ["--db-config", &file]);
+    let before = lab.start(&mut nodes);
     let winner = usize::from(before.tie_breaker() == Some("n2"));
     let (winner, loser) = (&nodes[winner], &nodes[1 - winner]);
     lab.unplug(2);
@@ -33,9 +32,8 @@ fn only_the_tie_breakers_side_of_two_dynamic_nodes_keeps_a_quorum() {
 fn minority_changes_nothing_and_converges_after_healing() {
     let lab = Lab::bridged(3);
     let file = lab.dynamic_db_config();
-    let mut nodes: Vec<Node> = (1..=3).map(|n| lab.node(n).with(["--db-config", &file])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    let before = lab.await_cluster(&nodes);
+    let mut nodes = lab.nodes_with(3, ["--db-config", &file]);
+    let before = lab.start(&mut nodes);
     // Isolate the coordinator, the node most likely to attempt a change.
     let isolated = before.coordinator_name().expect("a coordinator").to_owned();
     let number = 1 + nodes.iter().position(|n| n.name == isolated).expect("the coordinator's node");
@@ -44,11 +42,8 @@ fn minority_changes_nothing_and_converges_after_healing() {
     lab.wait_until(minority, "reports both other servers as missing", |v| {
         v.no_quorum.as_ref().is_some_and(|q| q.missing.len() == 2 && !q.missing.contains(&isolated))
     });
-    let data = minority.data.display().to_string();
     let victim = if isolated == "n1" { "n2" } else { "n1" };
-    let (code, output) = lab.run(number, &["server", "remove", victim, "--data", &data]);
-    assert_eq!(code, 4, "{output}");
-    assert!(output.contains("no quorum") && output.contains(victim), "{output}");
+    minority.run(&["server", "remove", victim]).assert(4, &["no quorum", victim]);
     let majority: Vec<&Node> = nodes.iter().filter(|n| n.name != isolated).collect();
     for node in &majority {
         lab.wait_until(node, "removes the isolated server", |v| v.servers.len() == 2);
@@ -67,8 +62,7 @@ fn minority_changes_nothing_and_converges_after_healing() {
 fn frozen_coordinator_is_replaced_and_does_not_disrupt_on_resume() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
-    nodes.iter_mut().for_each(Node::start);
-    let before = lab.await_cluster(&nodes);
+    let before = lab.start(&mut nodes);
     let name = before.coordinator_name().expect("a coordinator").to_owned();
     let frozen = nodes.iter().position(|n| n.name == name).expect("the coordinator's node");
     nodes[frozen].freeze();

@@ -4,11 +4,11 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
-use quorate_tests::{Lab, Pty, eventually};
-use rustix::process::{Pid, Signal, kill_process};
+use quorate_tests::{CheckOutput as _, Lab, Process, Pty, eventually};
+use rustix::process::Signal;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -56,15 +56,8 @@ fn scripted_faults_cause_no_failed_or_lost_write() {
     assert_eq!(code, 0, "{output}{errors}");
     let last = output.lines().last().expect("a summary");
     assert!(number_before(last, "writes") > 500, "{last}");
-    assert_eq!(
-        (
-            number_before(last, "errors"),
-            number_before(last, "lost"),
-            number_before(last, "duplicated")
-        ),
-        (0, 0, 0),
-        "{last}"
-    );
+    let problems = ["errors", "lost", "duplicated"].map(|word| number_before(last, word));
+    assert_eq!(problems, [0, 0, 0], "{last}");
     for event in [
         "n2 was killed",
         "n2 was restarted",
@@ -98,21 +91,16 @@ fn writes_rejected_without_quorum_set_the_exit_code_and_nothing_is_lost() {
 }
 
 /// Starts a long-running playground and waits until its writer has started.
-fn start_playground(lab: &Lab, tmp: &str) -> Child {
+fn start_playground(lab: &Lab, tmp: &str) -> Process {
     let mut command = lab.command(1, &["playground", "--script", "wait 600"]);
     command.env("TMPDIR", tmp).stdin(Stdio::null()).stdout(Stdio::piped());
-    let mut playground = command.spawn().expect("the playground starts");
-    let mut output = BufReader::new(playground.stdout.take().expect("a pipe")).lines();
+    let mut playground = Process::spawn(&mut command);
+    let mut output = BufReader::new(playground.child.stdout.take().expect("a pipe")).lines();
     let started =
         output.find(|line| line.as_ref().is_ok_and(|line| line.contains("writer started")));
     assert!(started.is_some(), "the writer must start");
     // The output pipe closes here. That must not prevent the playground from stopping its nodes.
     playground
-}
-
-fn send_signal(playground: &Child, signal: Signal) {
-    let pid = i32::try_from(playground.id()).ok().and_then(Pid::from_raw).expect("a process id");
-    kill_process(pid, signal).expect("a signal");
 }
 
 #[test]
@@ -122,12 +110,8 @@ fn signal_stops_the_nodes_and_removes_the_directory() {
         let tmp = scratch(&lab);
         let mut playground = start_playground(&lab, &tmp);
         assert_eq!(processes(&tmp).len(), 3);
-        send_signal(&playground, signal);
-        assert_eq!(
-            playground.wait().expect("the playground exits").code(),
-            Some(130),
-            "{signal:?}"
-        );
+        playground.signal(signal);
+        assert_eq!(playground.await_exit(WAIT_TIMEOUT).code(), Some(130), "{signal:?}");
         assert!(is_empty(&tmp), "{signal:?}");
         assert_eq!(processes(&tmp), Vec::<String>::new(), "{signal:?}");
     }
@@ -139,8 +123,8 @@ fn nodes_exit_when_the_playground_is_killed() {
     let tmp = scratch(&lab);
     let mut playground = start_playground(&lab, &tmp);
     assert_eq!(processes(&tmp).len(), 3);
-    send_signal(&playground, Signal::KILL);
-    playground.wait().expect("the playground exits");
+    playground.signal(Signal::KILL);
+    playground.await_exit(WAIT_TIMEOUT);
     eventually("the nodes have exited", WAIT_TIMEOUT, || {
         let left = processes(&tmp);
         if left.is_empty() { Ok(()) } else { Err(left.join("\n")) }
@@ -175,14 +159,11 @@ fn interactive_keys_kill_and_restart_nodes() {
 #[test]
 fn explicit_directory_is_kept_and_must_be_empty() {
     let lab = Lab::loopback();
-    let dir = lab.path("kept").display().to_string();
+    let dir = lab.path_string("kept");
     let args = ["playground", "--nodes", "1", "--dir", &dir, "--script", "wait 0.5"];
-    let (code, output) = lab.run(1, &args);
-    assert_eq!(code, 0, "{output}");
+    lab.run(1, &args).assert(0, &[]);
     assert!(Path::new(&dir).join("n1/shards").is_dir() || Path::new(&dir).join("n1/log").is_dir());
-    let (code, output) = lab.run(1, &args);
-    assert_eq!(code, 2, "{output}");
-    assert!(output.contains(&dir) && output.contains("not empty"), "{output}");
+    lab.run(1, &args).assert(2, &[&dir, "not empty"]);
 }
 
 #[test]
@@ -191,11 +172,8 @@ fn invalid_script_starts_nothing() {
     for (script, fragment) in
         [("dance 1", "'dance 1'"), ("kill 4", "node 4"), ("", "the script is empty")]
     {
-        let (code, output) = lab.run(1, &["playground", "--script", script]);
-        assert_eq!(code, 2, "{output}");
+        let output = lab.run(1, &["playground", "--script", script]).assert(2, &[]);
         assert!(output.contains(fragment) && !output.contains("starting"), "{output}");
     }
-    let (code, output) = lab.run(1, &["playground"]);
-    assert_eq!(code, 2, "{output}");
-    assert!(output.contains("needs a terminal") && output.contains("--script"), "{output}");
+    lab.run(1, &["playground"]).assert(2, &["needs a terminal", "--script"]);
 }

@@ -4,18 +4,17 @@ use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::process::Stdio;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_tests::drivers::{Language, script};
-use quorate_tests::{Lab, Node, Proxy, StopOnDrop, eventually, exchange};
+use quorate_tests::{
+    CheckOutput as _, Lab, Node, Proxy, Running, SETTLE_TIMEOUT, add_user_with_token,
+    await_copies_online, await_exact_ids, eventually, exchange, under_load, with_user,
+};
 use serde_json::{Value, json};
 
-use super::clients::{add_user_with_token, await_copies_online, freeze, with_user};
-use super::databases::{SETTLE_TIMEOUT, await_exact_ids};
-use super::users::run;
+use super::databases::restart_killed;
 
 /// The number of concurrent writers.
 const WRITERS: usize = 8;
@@ -46,12 +45,12 @@ fn inject_faults(lab: &Lab, nodes: &mut [Node]) {
                 nodes[index].start();
             }
             // One freeze is shorter than the client's response timeout, the other longer.
-            1 => freeze(&nodes[index], Duration::from_millis(600)),
+            1 => nodes[index].freeze_for(Duration::from_millis(600)),
             2 => {
                 assert_eq!(nodes[index].stop(), 0);
                 nodes[index].start();
             }
-            _ => freeze(&nodes[index], Duration::from_secs(4)),
+            _ => nodes[index].freeze_for(Duration::from_secs(4)),
         }
         // Inject one fault at a time: wait for full recovery first.
         lab.await_cluster(&*nodes);
@@ -60,13 +59,13 @@ fn inject_faults(lab: &Lab, nodes: &mut [Node]) {
     }
 }
 
-/// Writes and reads back rows over plain HTTP until `stop` is set. Returns the acknowledged ids and
+/// Writes and reads back rows over plain HTTP while `running`. Returns the acknowledged ids and
 /// the longest latency.
 fn write(
     address: &str,
     token: &str,
     writer: usize,
-    stop: &AtomicBool,
+    running: Running<'_>,
 ) -> Result<(Vec<i64>, Duration), String> {
     let (mut acknowledged, mut longest) = (Vec::new(), Duration::ZERO);
     let mut send = |path: &str, body: Value| {
@@ -78,7 +77,7 @@ fn write(
             other => Err(format!("{other:?}")),
         }
     };
-    while !stop.load(Ordering::Relaxed) {
+    while running() {
         let id = i64::try_from(writer * 1_000_000 + acknowledged.len()).expect("a row");
         let insert = json!({ "sql": "INSERT INTO t VALUES (?, ?, 0)", "args": [id, writer] });
         send("/db/demo/execute", insert).map_err(|error| format!("row {id}: {error}"))?;
@@ -97,20 +96,11 @@ fn http_writes_apply_exactly_once_without_errors_during_faults() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
-    let stop = AtomicBool::new(false);
-    let all = Mutex::new(Vec::new());
-    thread::scope(|scope| {
-        for writer in 0..WRITERS {
-            let (lab, proxy, token, stop, all) = (&lab, &proxy, &token, &stop, &all);
-            scope.spawn(move || {
-                let written = lab.inside(1, || write(&proxy.address, token, writer, stop));
-                all.lock().expect("the lock is not poisoned").push(written);
-            });
-        }
-        let _stop_guard = StopOnDrop(&stop);
-        inject_faults(&lab, &mut nodes);
-    });
-    let all = all.into_inner().expect("the lock is not poisoned");
+    let all = under_load(
+        WRITERS,
+        |writer, running| lab.inside(1, || write(&proxy.address, &token, writer, running)),
+        || inject_faults(&lab, &mut nodes),
+    );
     let errors: Vec<&String> = all.iter().filter_map(|written| written.as_ref().err()).collect();
     assert!(errors.is_empty(), "{errors:?}\n{}", proxy.log());
     let written: BTreeSet<i64> = all.iter().flatten().flat_map(|(ids, _)| ids.clone()).collect();
@@ -134,15 +124,15 @@ fn javascript_driver_sees_no_errors_during_faults() {
     inject_faults(&lab, &mut nodes);
     drop(driver.stdin.take());
     let output = driver.wait_with_output().expect("the driver exits");
-    let said = String::from_utf8_lossy(&output.stdout);
-    let said: Value = serde_json::from_str(&said).unwrap_or_else(|e| panic!("{e}: {said}"));
-    assert_eq!(said["errors"], json!([]), "{}", proxy.log());
-    let acknowledged = said["acknowledged"].as_array().into_iter().flatten();
+    let report = String::from_utf8_lossy(&output.stdout);
+    let report: Value = serde_json::from_str(&report).unwrap_or_else(|e| panic!("{e}: {report}"));
+    assert_eq!(report["errors"], json!([]), "{}", proxy.log());
+    let acknowledged = report["acknowledged"].as_array().into_iter().flatten();
     let written: BTreeSet<i64> = acknowledged.filter_map(Value::as_i64).collect();
     println!(
         "@libsql/client: {} writes, 0 errors, longest stall {} ms",
         written.len(),
-        said["longest_ms"]
+        report["longest_ms"]
     );
     assert!(written.len() > 100, "{}", written.len());
     await_exact_ids(&nodes, &written);
@@ -158,10 +148,10 @@ fn owner_failure_aborts_a_transaction_and_commit_applies_at_most_once() {
         let execute = |sql: &&str| json!({ "type": "execute", "stmt": { "sql": sql } });
         let requests: Vec<Value> = statements.iter().map(execute).collect();
         let body = json!({ "baton": baton, "requests": requests }).to_string();
-        let (code, output) = proxy
+        let output = proxy
             .send(&lab, "POST", "/db/demo/v3/pipeline", &authorization, &body)
-            .expect("a response");
-        assert_eq!(code, 200, "{output}");
+            .expect("a response")
+            .assert(200, &[]);
         serde_json::from_str::<Value>(&output).expect("JSON")
     };
     let codes = |response: &Value| -> Vec<String> {
@@ -190,10 +180,7 @@ fn owner_failure_aborts_a_transaction_and_commit_applies_at_most_once() {
         let response = request(&response["baton"], &["COMMIT"]);
         assert_eq!(codes(&response), ["ok"], "{response}");
         acknowledged.insert(id + 10);
-        nodes
-            .iter_mut()
-            .filter_map(|node| (!node.is_running()).then_some(node))
-            .for_each(Node::start);
+        restart_killed(&mut nodes);
         lab.await_cluster(&nodes);
         await_copies_online(&nodes);
     }
@@ -232,8 +219,7 @@ fn run_driver_script(language: Language, name: &str, slash: &str) {
         ["one", "two"].map(|name| Proxy::start(&lab, name, &["--to", &seed_url(&nodes, "")]));
     let urls = proxies.each_ref().map(|proxy| format!("http://{}/db/demo{slash}", proxy.address));
     let args = [script.to_str().expect("a UTF-8 path"), &urls[0], &urls[1], &token];
-    let (code, output) = lab.run_program(1, &program, &args);
-    assert!(code == 0 && output.contains("all done"), "{name}: {code}\n{output}");
+    lab.run_program(1, &program, &args).assert(0, &["all done"]);
 }
 
 #[test]
@@ -261,7 +247,7 @@ fn pipeline(sql: &str) -> String {
 fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
     let lab = Lab::loopback();
     let (nodes, writer) = with_user(&lab, 2);
-    let reader = add_user_with_token(&lab, &nodes[0], "eyes", "reader");
+    let reader = add_user_with_token(&nodes[0], "eyes", "reader");
     let url = seed_url(&nodes, "");
     let proxy = Proxy::start(&lab, "proxy", &["--to", &url]);
     let insert = json!({ "sql": "INSERT INTO t VALUES (1, 1, 1)" }).to_string();
@@ -285,10 +271,8 @@ fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
     }
     assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
     let reader_auth = bearer(&reader);
-    let (code, output) = send("/db/demo/query", &reader_auth, &count);
-    assert!(code == 200 && output.contains("[0]"), "{code} {output}");
-    let (code, output) = send(sql, &reader_auth, &insert);
-    assert!(code == 403 && output.contains("writer role"), "{code} {output}");
+    send("/db/demo/query", &reader_auth, &count).assert(200, &["[0]"]);
+    send(sql, &reader_auth, &insert).assert(403, &["writer role"]);
     let (code, output) = send(drivers, &reader_auth, &pipeline("INSERT INTO t VALUES (1, 1, 1)"));
     assert!(code == 200 && output.contains("SQLITE_AUTH"), "{code} {output}");
     let steps = ["BEGIN", "SELECT count(*) FROM t", "ROLLBACK"]
@@ -303,14 +287,12 @@ fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
 
     // The proxy's own token applies only to requests without one, and never to browser requests.
     let with_token = Proxy::start(&lab, "lending", &["--to", &url, "--token", &writer]);
-    let (code, output) = with_token.send(&lab, "POST", "/db/demo/query", "", &count).unwrap();
-    assert!(code == 200 && output.contains("[1]"), "{code} {output}");
+    with_token.send(&lab, "POST", "/db/demo/query", "", &count).unwrap().assert(200, &["[1]"]);
     let (code, output) =
         with_token.send(&lab, "POST", "/db/demo/query", "Bearer wrong", &count).unwrap();
     assert_eq!(code, 401, "an invalid token must not fall back to the proxy's: {output}");
     let page = "/db/demo/query HTTP/1.1\r\norigin: http://elsewhere.example\r\nx-rest:";
-    let (code, output) = with_token.send(&lab, "POST", page, "", &count).unwrap();
-    assert!(code == 401 && output.contains("browser"), "{code} {output}");
+    with_token.send(&lab, "POST", page, "", &count).unwrap().assert(401, &["browser"]);
 }
 
 #[test]
@@ -321,35 +303,24 @@ fn invalid_requests_get_precise_errors_and_the_proxy_keeps_serving() {
     let authorization = bearer(&token);
     let long = "x".repeat(10_000_000);
     let long_sql = json!({ "sql": format!("SELECT '{long}'") }).to_string();
+    let (long_pipeline, select) = (pipeline(&format!("SELECT '{long}'")), pipeline("SELECT 7"));
     let ok = json!({ "sql": "SELECT 7" }).to_string();
     let once = json!({ "sql": "SELECT 7", "once": { "session": "s", "sequence": 1 } }).to_string();
     for (method, path, body, code, part) in [
         ("POST", "/db/nosuch/query", ok.as_str(), 404, "nosuch"),
-        (
-            "POST",
-            "/db/nosuch/v2/pipeline",
-            &pipeline("SELECT 7"),
-            404,
-            "database 'nosuch' does not exist",
-        ),
+        ("POST", "/db/nosuch/v2/pipeline", &select, 404, "database 'nosuch' does not exist"),
         ("POST", "/db/demo/v3/pipeline", "{\"requests\": 7}", 400, "HRANA_PROTO_ERROR"),
         ("POST", "/db/demo/v3/pipeline", "no JSON", 400, "malformed request"),
         ("POST", "/db/demo/query", "{\"sqll\": 1}", 422, "sqll"),
         ("POST", "/db/demo/query", &long_sql, 413, "longer than"),
-        (
-            "POST",
-            "/db/demo/v2/pipeline",
-            &pipeline(&format!("SELECT '{long}'")),
-            413,
-            "longer than",
-        ),
+        ("POST", "/db/demo/v2/pipeline", &long_pipeline, 413, "longer than"),
         ("POST", "/db/demo/execute", &once, 400, "\\\"once\\\" is not allowed on a proxy"),
         ("POST", "/db/demo/session", "{}", 404, "a proxy serves POST /db/NAME/query"),
         ("GET", "/status", "", 404, "a proxy serves POST /db/NAME/query"),
         ("GET", "/db/demo/query", "", 405, "method not allowed"),
         ("POST", "/db/demo/query?shard=usa", &ok, 404, "usa"),
         ("POST", "/db/demo/v2/pipeline", &pipeline("SELEC 7"), 200, "syntax error"),
-        ("POST", "/v2/pipeline", &pipeline("SELECT 7"), 200, "\"7\""),
+        ("POST", "/v2/pipeline", &select, 200, "\"7\""),
         ("GET", "/db/demo/v3", "", 200, "Hrana"),
         ("GET", "/healthz", "", 200, "ok"),
         ("GET", "/readyz", "", 200, "true"),
@@ -362,11 +333,7 @@ fn invalid_requests_get_precise_errors_and_the_proxy_keeps_serving() {
         assert!(status == code && output.contains(part), "{method} {path}: {status} {output}");
     }
     let flags = ["proxy", "--to", "quorate://127.0.0.1:1", "--listen", &proxy.address];
-    let (code, output) = lab.run(1, &flags);
-    assert!(
-        code == 2 && output.contains("in use") && output.contains("--listen"),
-        "{code} {output}"
-    );
+    lab.run(1, &flags).assert(2, &["in use", "--listen"]);
 }
 
 #[test]
@@ -386,7 +353,7 @@ fn proxy_event_stream_reports_every_layout_change() {
         assert!(found.is_some(), "no event contains {part}");
     };
     await_event("\"databases\":[\"demo\"]");
-    run(&lab, &nodes[1], &["db", "create", "second"]);
+    nodes[1].run_ok(&["db", "create", "second"]);
     await_event("\"second\"");
     let mut third = lab.node(3);
     third.start();
@@ -406,8 +373,7 @@ fn requests_wait_for_a_server_until_their_timeout_and_list_those_tried() {
     assert!(code == 503 && output.contains("127.0.0.1:2"), "{code} {output}");
     assert!(output.contains("nothing-done"), "{output}");
     assert!(took >= Duration::from_millis(700) && took < Duration::from_secs(8), "{took:?}");
-    let (code, output) = nowhere.send(&lab, "GET", "/readyz", "", "").unwrap();
-    assert!(code == 503 && output.contains("no server is reachable"), "{code} {output}");
+    nowhere.send(&lab, "GET", "/readyz", "", "").unwrap().assert(503, &["no server is reachable"]);
     assert_eq!(nowhere.send(&lab, "GET", "/healthz", "", "").unwrap().0, 200);
 
     // A proxy can start before its cluster does.
@@ -424,8 +390,7 @@ fn requests_wait_for_a_server_until_their_timeout_and_list_those_tried() {
         nodes.iter_mut().for_each(Node::start);
         pending.join().expect("the request thread finishes")
     });
-    let (code, output) = response.expect("a response");
-    assert_eq!(code, 200, "{output}");
+    response.expect("a response").assert(200, &[]);
     await_exact_ids(&nodes, &BTreeSet::from([5]));
 }
 
@@ -447,19 +412,20 @@ fn terminated_proxy_finishes_in_flight_requests() {
         listener.write_all(get.as_bytes()).expect("sent");
         (listener, TcpStream::connect(&proxy.address).expect("connected"))
     });
-    let (response, refused) = thread::scope(|scope| {
+    let response = thread::scope(|scope| {
         let pending =
             scope.spawn(|| proxy.send(&lab, "POST", "/db/demo/execute", &authorization, &insert));
         thread::sleep(Duration::from_millis(500));
         proxy.terminate();
-        thread::sleep(Duration::from_millis(500));
-        let refused = proxy.send(&lab, "GET", "/healthz", "", "");
+        eventually("new connections are refused", Duration::from_secs(10), || {
+            proxy
+                .send(&lab, "GET", "/healthz", "", "")
+                .map_or(Ok(()), |response| Err(format!("{response:?}")))
+        });
         nodes.iter().for_each(Node::thaw);
-        (pending.join().expect("the request thread finishes"), refused)
+        pending.join().expect("the request thread finishes")
     });
-    let (code, output) = response.expect("a response");
-    assert_eq!(code, 200, "{output}");
-    assert!(refused.is_err(), "new connections must be refused: {refused:?}");
+    response.expect("a response").assert(200, &[]);
     assert_eq!(proxy.exit_code(), Some(0), "{}", proxy.log());
     drop(idle);
     await_exact_ids(&nodes, &BTreeSet::from([9]));

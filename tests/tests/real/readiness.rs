@@ -2,12 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{CheckOutput as _, Lab, Node, await_copies_online, eventually, with_database};
 use serde_json::{Value, json};
-
-use super::clients::await_copies_online;
-use super::databases::{rows, with_database};
-use super::defaults::run;
 
 #[track_caller]
 fn await_readyz(node: &Node, query: &str, expected: u16) {
@@ -30,17 +26,17 @@ fn without_quorum_dead_nodes_are_unreachable_and_reads_are_still_served() {
     });
     assert_eq!(view.with_status("UNREACHABLE"), ["n2", "n3"]);
     for command in [&["status"][..], &["status", "--db"], &["db", "list"]] {
-        let output = run(&lab, node, command);
+        let output = node.run(command).assert(0, &[]);
         assert_eq!(output.matches("UNREACHABLE").count(), 2, "{output}");
     }
     let status: Value =
-        serde_json::from_str(&run(&lab, node, &["status", "--db", "--json"])).expect("JSON");
+        serde_json::from_str(&node.run_ok(&["status", "--db", "--json"])).expect("JSON");
     let copies = [0, 1, 2].map(|index| &status["shards"][0]["copies"][index]["status"]);
     assert_eq!(copies, ["ONLINE", "UNREACHABLE", "UNREACHABLE"]);
 
     await_readyz(node, "", 503);
     await_readyz(node, "?mode=read", 200);
-    assert_eq!(rows(node, "SELECT count(*) FROM t"), Ok(vec![json!([0])]));
+    assert_eq!(node.query("demo", "SELECT count(*) FROM t"), Ok(vec![json!([0])]));
 }
 
 #[test]
@@ -48,7 +44,7 @@ fn one_unwritable_database_takes_no_node_out_of_service() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let config = lab.file("strict.json", r#"{ "writeQuorum": "all" }"#);
-    run(&lab, &nodes[0], &["db", "create", "strict", "--db-config", &config]);
+    nodes[0].run_ok(&["db", "create", "strict", "--db-config", &config]);
     nodes.iter().for_each(|node| await_readyz(node, "?db=strict", 200));
     nodes[2].kill();
     for node in &nodes[..2] {
@@ -66,11 +62,7 @@ fn a_new_node_is_ready_only_when_its_copy_is_online() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
     for _ in 0..3 {
-        run(
-            &lab,
-            &nodes[0],
-            &["sql", "demo", "INSERT INTO t (number) VALUES (randomblob(1000000))"],
-        );
+        nodes[0].run_ok(&["sql", "demo", "INSERT INTO t (number) VALUES (randomblob(1000000))"]);
     }
     let mut new = lab.node(2).with(["--copy-rate", "1"]);
     new.start();

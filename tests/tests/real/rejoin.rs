@@ -1,36 +1,14 @@
 //! Nodes that restart with their data, with an empty directory, or with a stale directory.
 
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, eventually};
-
-fn start_cluster(lab: &Lab, count: usize) -> Vec<Node> {
-    let mut nodes = lab.nodes(count);
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    nodes
-}
-
-/// Copies a directory recursively.
-pub(super) fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a directory");
-    for entry in fs::read_dir(from).expect("a directory") {
-        let entry = entry.expect("an entry");
-        let target = to.join(entry.file_name());
-        if entry.file_type().expect("a type").is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).expect("a copy");
-        }
-    }
-}
+use quorate_tests::{CheckOutput as _, Lab, copy_dir, eventually};
 
 #[test]
 fn killed_server_rejoins_with_the_same_id() {
     let lab = Lab::loopback();
-    let mut nodes = start_cluster(&lab, 3);
+    let mut nodes = lab.cluster(3);
     let before = lab.await_cluster(&nodes);
     nodes[2].kill();
     lab.wait_until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
@@ -43,7 +21,7 @@ fn killed_server_rejoins_with_the_same_id() {
 #[test]
 fn wiped_server_rejoins_under_its_old_name_with_a_new_id() {
     let lab = Lab::loopback();
-    let mut nodes = start_cluster(&lab, 3);
+    let mut nodes = lab.cluster(3);
     let before = lab.await_cluster(&nodes);
     nodes[2].kill();
     lab.wait_until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
@@ -59,7 +37,7 @@ fn wiped_server_rejoins_under_its_old_name_with_a_new_id() {
 #[test]
 fn stale_directory_is_rejected_until_started_with_new_identity() {
     let lab = Lab::loopback();
-    let mut nodes = start_cluster(&lab, 3);
+    let mut nodes = lab.cluster(3);
     let before = lab.await_cluster(&nodes);
     nodes[2].kill();
     let backup = lab.path("backup");
@@ -87,7 +65,7 @@ fn stale_directory_is_rejected_until_started_with_new_identity() {
 #[test]
 fn cluster_survives_a_full_stop_and_restart_in_reverse_order() {
     let lab = Lab::loopback();
-    let mut nodes = start_cluster(&lab, 3);
+    let mut nodes = lab.cluster(3);
     let before = lab.await_cluster(&nodes);
     assert_eq!(nodes[0].stop(), 0);
     assert_eq!(nodes[1].stop(), 0);
@@ -108,13 +86,10 @@ fn cluster_survives_a_full_stop_and_restart_in_reverse_order() {
 #[test]
 fn data_directory_cannot_be_used_by_two_nodes() {
     let lab = Lab::loopback();
-    let mut node = lab.node(1);
-    node.start();
-    lab.await_cluster([&node]);
-    let data = node.data.display().to_string();
-    let (code, output) = lab.run(1, &["start", "--data", &data, "--bind", "127.0.0.1"]);
-    assert_eq!(code, 7, "{output}");
-    assert!(output.contains("in use") && output.contains(&node.id().to_string()), "{output}");
+    let node = lab.cluster(1).remove(0);
+    let output = lab
+        .run(1, &["start", "--data", &node.data_dir(), "--bind", "127.0.0.1"])
+        .assert(7, &["in use", &node.id().to_string()]);
     assert!(output.contains("--data"), "the error must suggest a fix: {output}");
     lab.await_cluster([&node]);
 }

@@ -1,22 +1,19 @@
 //! SQL features that need care to give the same result on every copy.
 
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{
+    Lab, Node, SETTLE_TIMEOUT, await_rows, await_verified, eventually, with_database,
+};
 use serde_json::{Value, json};
-
-use super::databases::{SETTLE_TIMEOUT, await_verified, data_dir, post, rows, sql, with_database};
 
 fn execute(node: &Node, statements: &[&str]) -> (u16, Value) {
     let statements: Vec<_> = statements.iter().map(|sql| json!({ "sql": sql })).collect();
-    post(node, "/db/demo/execute", &json!({ "statements": statements })).expect("a response")
+    node.post("/db/demo/execute", &json!({ "statements": statements })).expect("a response")
 }
 
 /// Waits until `query` returns exactly `row` at every node, and checks that no entry was rejected.
 fn expect_everywhere(nodes: &[Node], query: &str, row: &Value) {
+    await_rows(nodes, "demo", query, &json!([row]), SETTLE_TIMEOUT);
     for node in nodes {
-        eventually(query, SETTLE_TIMEOUT, || match rows(node, query)?.as_slice() {
-            [found] if found == row => Ok(()),
-            other => Err(format!("{}: {other:?}", node.name)),
-        });
         assert!(!node.log().contains("conflict with this copy"), "{}", node.log());
     }
 }
@@ -25,7 +22,7 @@ fn expect_everywhere(nodes: &[Node], query: &str, row: &Value) {
 fn a_check_that_has_expired_since_it_was_added_is_still_applied() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    await_verified(&lab, &nodes[0], "demo");
+    await_verified(&nodes[0], "demo");
     nodes[2].stop();
     eventually("the constraint is added", SETTLE_TIMEOUT, || {
         let statements = [
@@ -40,7 +37,7 @@ fn a_check_that_has_expired_since_it_was_added_is_still_applied() {
     let expired = "SELECT e < CURRENT_TIMESTAMP FROM c";
     expect_everywhere(&nodes[..2], expired, &json!([1]));
     nodes[2].start();
-    await_verified(&lab, &nodes[0], "demo");
+    await_verified(&nodes[0], "demo");
     expect_everywhere(&nodes, expired, &json!([1]));
 }
 
@@ -59,7 +56,7 @@ fn generated_columns_and_expression_indexes_are_equal_on_all_nodes() {
     assert_eq!(code, 200, "{body}");
     let (_, body) = execute(&nodes[1], &["INSERT INTO g VALUES(json('[2]')), ('[2]')"]);
     assert!(body.to_string().contains("UNIQUE constraint failed: g.s"), "{body}");
-    await_verified(&lab, &nodes[0], "demo");
+    await_verified(&nodes[0], "demo");
     expect_everywhere(&nodes, "SELECT s FROM g", &json!([r#"{"k":"[1]"}"#]));
     expect_everywhere(&nodes, "PRAGMA integrity_check", &json!(["ok"]));
 }
@@ -71,15 +68,11 @@ fn the_foreign_key_setting_of_db_create_survives_restoring_a_plain_file() {
     let file = lab.path("plain.sqlite");
     let schema = "CREATE TABLE a(id INTEGER PRIMARY KEY); CREATE TABLE b(a REFERENCES a)";
     rusqlite::Connection::open(&file).and_then(|conn| conn.execute_batch(schema)).expect("a file");
-    let run = |args: &[&str]| {
-        let (code, output) = lab.run(1, &[args, &["--data", &data_dir(&nodes[1])]].concat());
-        assert_eq!(code, 0, "{args:?}: {output}");
-    };
     for setting in ["on", "off"] {
-        run(&["db", "create", setting, "--foreign-keys", setting]);
-        await_verified(&lab, &nodes[1], setting);
-        run(&["restore", setting, file.to_str().expect("a UTF-8 path"), "--yes"]);
-        let (code, output) = sql(&lab, &nodes[2], setting, "INSERT INTO b VALUES(1)");
+        nodes[1].run_ok(&["db", "create", setting, "--foreign-keys", setting]);
+        await_verified(&nodes[1], setting);
+        nodes[1].run_ok(&["restore", setting, file.to_str().expect("a UTF-8 path"), "--yes"]);
+        let (code, output) = nodes[2].sql(setting, "INSERT INTO b VALUES(1)");
         assert_eq!(code == 0, setting == "off", "{output}");
         assert_eq!(output.contains("FOREIGN KEY"), setting == "on", "{output}");
     }

@@ -1,47 +1,18 @@
 //! Failure scenarios known from comparable databases: servers crash, stop or freeze under load.
 
 use std::collections::BTreeSet;
-use std::io::{BufReader, Write as _};
-use std::process::Stdio;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_tests::{Lab, Node, StopOnDrop, eventually};
-use serde_json::{Value, json};
-
-use super::clients::{await_copies_online, connect, run_on_host1, url, with_user};
-use super::databases::{
-    SETTLE_TIMEOUT, await_exact_ids, await_verified, create_big_table, data_dir, ids,
-    is_duplicate_row, post, sql, with_database,
+use quorate_tests::{
+    CREATE_T, CheckOutput as _, Lab, Node, Piped, Running, SETTLE_TIMEOUT, await_copies_online,
+    await_exact_ids, await_insert, await_verified, connect, create_big_table, eventually, ids,
+    insert, insert_all, list_dir, under_load, url, with_database, with_user,
 };
-use super::shell::send_and_await;
-
-/// Inserts a row through `node`. Returns the status code and the response body.
-fn insert(node: &Node, id: i64) -> Result<(u16, Value), String> {
-    post(
-        node,
-        "/db/demo/execute",
-        &json!({ "sql": "INSERT INTO t VALUES (?, 0, 0)", "args": [id] }),
-    )
-}
-
-/// Inserts rows and asserts that each is acknowledged.
-fn fill(node: &Node, numbers: std::ops::Range<i64>) {
-    for id in numbers {
-        let response = insert(node, id);
-        assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{id}: {response:?}");
-    }
-}
+use serde_json::json;
 
 fn configure(lab: &Lab, node: &Node, config: &str) {
     let file = lab.file("config.json", config);
-    let args = ["db", "config", "demo", "--file", &file, "--yes", "--data", &data_dir(node)];
-    let (code, output) = lab.run(1, &args);
-    assert_eq!(code, 0, "{output}");
-}
-
-fn command(lab: &Lab, node: &Node, args: &[&str]) -> (i32, String) {
-    lab.run(1, &[args, &["--data", &data_dir(node)]].concat())
+    node.run_ok(&["db", "config", "demo", "--file", &file, "--yes"]);
 }
 
 /// Waits until `node` has every acknowledged row, because a local read may lag. Returns all of its
@@ -59,7 +30,7 @@ fn write_quorum_3_rejects_writes_while_one_node_is_down() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     configure(&lab, &nodes[0], r#"{ "writeQuorum": 3 }"#);
-    fill(&nodes[0], 0..5);
+    insert_all(&nodes[0], 0..5);
     nodes[2].kill();
     let output =
         eventually("the write is rejected", SETTLE_TIMEOUT, || match insert(&nodes[0], 100)? {
@@ -70,23 +41,11 @@ fn write_quorum_3_rejects_writes_while_one_node_is_down() {
             other => panic!("{other:?}"),
         });
     assert!(output["error"].as_str().is_some_and(|error| error.contains("n3")), "{output}");
-    let (code, output) = sql(&lab, &nodes[1], "demo", "INSERT INTO t VALUES (101, 0, 0)");
-    assert!(code == 4 && output.contains("n3"), "{code} {output}");
+    nodes[1].sql("demo", "INSERT INTO t VALUES (101, 0, 0)").assert(4, &["n3"]);
     nodes[2].start();
-    eventually("writes succeed again", SETTLE_TIMEOUT, || match insert(&nodes[1], 5)? {
-        (200, _) => Ok(()),
-        (400, output) if is_duplicate_row(&output) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    await_insert(&nodes[1], 5, SETTLE_TIMEOUT);
     // The last row was acknowledged by another node, so a local read here may lag.
-    let present = eventually("n1 has all rows", SETTLE_TIMEOUT, || {
-        let present = ids(&nodes[0])?;
-        if present.is_superset(&(0..6).collect()) {
-            Ok(present)
-        } else {
-            Err(format!("{present:?}"))
-        }
-    });
+    let present = await_no_lost_writes(&nodes[0], &(0..6).collect());
     assert!(!present.contains(&101), "{present:?}");
     await_exact_ids(&nodes, &present);
 }
@@ -97,51 +56,31 @@ fn commit_below_write_quorum_exits_with_code_5() {
     let (nodes, token) = with_user(&lab, 3);
     configure(&lab, &nodes[0], r#"{ "writeQuorum": "all" }"#);
     let mut id = 0;
-    let said = eventually(
-        "both writes start before the follower's failure is detected",
-        4 * SETTLE_TIMEOUT,
-        || {
-            await_copies_online(&nodes);
-            id += 2;
-            let (_, view) = nodes[0].get("/db/demo")?;
-            let owns = |node: &&Node| view["shards"]["main"]["owner"] == node.name.as_str();
-            let owner = nodes.iter().find(owns).ok_or("no owner")?;
-            let follower = nodes.iter().find(|node| !owns(node)).ok_or("no follower")?;
-            let url = url([owner], &format!("token={token}"));
-            let mut shell = lab.command(1, &["shell", "--url", &url, "--mode", "csv"]);
-            shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-            let mut shell = shell.spawn().expect("the shell starts");
-            let mut input = shell.stdin.take().expect("a pipe");
-            let mut output = BufReader::new(shell.stdout.take().expect("a pipe"));
-            // The first write opens the client's session, which is itself a write. Do that before the
-            // fault.
-            writeln!(input, "INSERT INTO t VALUES (-{id}, 0, 0);")
-                .expect("the shell reads its input");
-            send_and_await((&mut input, &mut output), "SELECT 7 AS a;", |line| line.trim() == "7");
-            follower.freeze();
-            writeln!(input, "INSERT INTO t VALUES ({id}, 0, 0);")
-                .expect("the shell reads its input");
-            drop(input);
-            let insert = format!("INSERT INTO t VALUES ({}, 0, 0)", id + 1);
-            let (code, said) = sql(&lab, owner, "demo", &insert);
-            let ended = shell.wait_with_output().expect("the shell exits");
-            follower.thaw();
-            let errors = String::from_utf8_lossy(&ended.stderr).into_owned();
-            let both = [(Some(code), said), (ended.status.code(), errors)];
-            // A write that starts after the failure is detected is rejected (no quorum), so try again.
-            if both.iter().any(|(code, _)| *code == Some(4)) {
-                Err(format!("{both:?}"))
-            } else {
-                Ok(both)
-            }
-        },
-    );
+    let description = "both writes start before the follower's failure is detected";
+    let [command, shell] = eventually(description, 4 * SETTLE_TIMEOUT, || {
+        await_copies_online(&nodes);
+        id += 2;
+        let (_, view) = nodes[0].get("/db/demo")?;
+        let owns = |node: &&Node| view["shards"]["main"]["owner"] == node.name.as_str();
+        let owner = nodes.iter().find(owns).ok_or("no owner")?;
+        let follower = nodes.iter().find(|node| !owns(node)).ok_or("no follower")?;
+        let url = url([owner], &format!("token={token}"));
+        let mut shell = Piped::start(lab.command(1, &["shell", "--url", &url, "--mode", "csv"]));
+        // The first write opens the client's session, which is itself a write. Do that before
+        // the fault.
+        shell.send(&format!("INSERT INTO t VALUES (-{id}, 0, 0);"));
+        shell.send_and_await("SELECT 7 AS a;", |line| line.trim() == "7");
+        follower.freeze();
+        shell.send(&format!("INSERT INTO t VALUES ({id}, 0, 0);"));
+        let insert = format!("INSERT INTO t VALUES ({}, 0, 0)", id + 1);
+        let both = [owner.sql("demo", &insert), shell.finish()];
+        follower.thaw();
+        // A write that starts after the failure is detected is rejected (no quorum), so retry.
+        if both.iter().any(|(code, _)| *code == 4) { Err(format!("{both:?}")) } else { Ok(both) }
+    });
     // Exit code 5 tells a script that a blind retry could apply the write twice.
-    assert!(said.iter().all(|(code, _)| *code == Some(5)), "{said:?}");
-    assert!(
-        said[0].1.contains("The write was applied") && said[1].1.contains("line 3: "),
-        "{said:?}"
-    );
+    command.assert(5, &["The write was applied"]);
+    shell.assert(5, &["line 3: "]);
     await_no_lost_writes(&nodes[0], &[id, id + 1].into());
 }
 
@@ -152,39 +91,27 @@ fn node_rejoins_by_delta_sync_at_write_quorums_2_and_1() {
     let mut next = 0;
     for quorum in [2, 1] {
         configure(&lab, &nodes[0], &format!(r#"{{ "writeQuorum": {quorum} }}"#));
-        fill(&nodes[0], next..next + 20);
+        insert_all(&nodes[0], next..next + 20);
         nodes[2].kill();
-        eventually("the remaining nodes accept writes", SETTLE_TIMEOUT, || {
-            match insert(&nodes[0], next + 20)? {
-                (200, _) => Ok(()),
-                (400, output) if is_duplicate_row(&output) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        });
-        fill(&nodes[0], next + 21..next + 60);
+        await_insert(&nodes[0], next + 20, SETTLE_TIMEOUT);
+        insert_all(&nodes[0], next + 21..next + 60);
         nodes[2].start();
         next += 60;
         await_exact_ids(&nodes, &(0..next).collect());
     }
     // The node caught up from the log, so no copy was archived.
     assert!(!nodes[2].data.join("backup/databases").exists());
-    await_verified(&lab, &nodes[1], "demo");
+    await_verified(&nodes[1], "demo");
 }
 
 #[test]
 fn replica_never_becomes_owner_and_cannot_write_without_masters() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    let (code, output) = command(&lab, &nodes[0], &["server", "set-role", "n3", "replica"]);
-    assert_eq!(code, 0, "{output}");
-    let (code, output) = command(&lab, &nodes[0], &["server", "set-owner", "demo", "n3"]);
-    assert!(code == 1 && output.contains("it is a replica"), "{code} {output}");
+    nodes[0].run_ok(&["server", "set-role", "n3", "replica"]);
+    nodes[0].run(&["server", "set-owner", "demo", "n3"]).assert(1, &["it is a replica"]);
     // The replica forwards writes to the owner.
-    eventually("the write is forwarded", SETTLE_TIMEOUT, || match insert(&nodes[2], 1)? {
-        (200, _) => Ok(()),
-        (400, output) if is_duplicate_row(&output) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    await_insert(&nodes[2], 1, SETTLE_TIMEOUT);
     await_exact_ids(&nodes, &[1].into());
     eventually("a master is the owner", SETTLE_TIMEOUT, || {
         let (_, view) = nodes[2].get("/db/demo")?;
@@ -204,33 +131,27 @@ fn replica_never_becomes_owner_and_cannot_write_without_masters() {
     assert_eq!(ids(&nodes[2]), Ok([1].into()), "reads must still work");
     nodes[0].start();
     nodes[1].start();
-    eventually("writes succeed again", SETTLE_TIMEOUT, || match insert(&nodes[2], 3)? {
-        (200, _) => Ok(()),
-        (400, output) if is_duplicate_row(&output) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
-    await_verified(&lab, &nodes[2], "demo");
+    await_insert(&nodes[2], 3, SETTLE_TIMEOUT);
+    await_verified(&nodes[2], "demo");
 }
 
 #[test]
 fn staged_shutdown_and_restart_leave_all_copies_equal() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    fill(&nodes[0], 0..10);
+    insert_all(&nodes[0], 0..10);
     // Stop and restart one node, with writes in between.
-    let (code, output) = command(&lab, &nodes[1], &["stop"]);
-    assert_eq!(code, 0, "{output}");
+    nodes[1].run_ok(&["stop"]);
     assert_eq!(nodes[1].exit_code(), 0);
-    fill(&nodes[0], 10..20);
+    insert_all(&nodes[0], 10..20);
     nodes[1].start();
     await_exact_ids(&nodes, &(0..20).collect());
     // Stop all nodes one by one, so that the last has more data than the first.
-    let (code, output) = command(&lab, &nodes[2], &["stop"]);
-    assert_eq!(code, 0, "{output}");
+    nodes[2].run_ok(&["stop"]);
     nodes[2].exit_code();
-    fill(&nodes[1], 20..30);
+    insert_all(&nodes[1], 20..30);
     for index in [1, 0] {
-        let (code, output) = command(&lab, &nodes[index], &["stop"]);
+        let (code, output) = nodes[index].run(&["stop"]);
         assert!([0, 8].contains(&code), "{code} {output}");
         nodes[index].exit_code();
     }
@@ -238,37 +159,27 @@ fn staged_shutdown_and_restart_leave_all_copies_equal() {
         node.start();
     }
     await_exact_ids(&nodes, &(0..30).collect());
-    eventually("writes succeed again", SETTLE_TIMEOUT, || match insert(&nodes[2], 30)? {
-        (200, _) => Ok(()),
-        (400, output) if is_duplicate_row(&output) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    await_insert(&nodes[2], 30, SETTLE_TIMEOUT);
     await_exact_ids(&nodes, &(0..31).collect());
-    await_verified(&lab, &nodes[0], "demo");
+    await_verified(&nodes[0], "demo");
 }
 
 #[test]
 fn database_recreated_while_a_node_is_down_has_no_old_data() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    fill(&nodes[0], 0..10);
+    insert_all(&nodes[0], 0..10);
     await_exact_ids(&nodes, &(0..10).collect());
     nodes[2].kill();
-    let (code, output) = command(&lab, &nodes[0], &["db", "drop", "demo"]);
-    assert_eq!(code, 0, "{output}");
-    let (code, output) = sql(&lab, &nodes[1], "demo", "SELECT 1");
-    assert!(code == 1 && output.contains("does not exist"), "{code} {output}");
-    let (code, output) = command(&lab, &nodes[1], &["db", "create", "demo"]);
-    assert_eq!(code, 0, "{output}");
-    let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, writer INTEGER, number INTEGER)";
-    let (code, output) = sql(&lab, &nodes[0], "demo", table);
-    assert_eq!(code, 0, "{output}");
-    fill(&nodes[0], 100..110);
+    nodes[0].run_ok(&["db", "drop", "demo"]);
+    nodes[1].sql("demo", "SELECT 1").assert(1, &["does not exist"]);
+    nodes[1].run_ok(&["db", "create", "demo"]);
+    nodes[0].run_ok(&["sql", "demo", CREATE_T]);
+    insert_all(&nodes[0], 100..110);
     nodes[2].start();
     await_exact_ids(&nodes, &(100..110).collect());
-    await_verified(&lab, &nodes[2], "demo");
-    let (code, output) = command(&lab, &nodes[2], &["db", "drop", "demo"]);
-    assert_eq!(code, 0, "{output}");
+    await_verified(&nodes[2], "demo");
+    nodes[2].run_ok(&["db", "drop", "demo"]);
     for node in &nodes {
         eventually("the database is dropped", SETTLE_TIMEOUT, || match node.get("/db")? {
             (200, list) if list == json!([]) => Ok(()),
@@ -281,13 +192,13 @@ fn database_recreated_while_a_node_is_down_has_no_old_data() {
 fn delete_without_quorum_is_not_visible_and_succeeds_later() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    fill(&nodes[0], 0..10);
+    insert_all(&nodes[0], 0..10);
     await_exact_ids(&nodes, &(0..10).collect());
     nodes[1].kill();
     nodes[2].kill();
     let body = json!({ "sql": "DELETE FROM t WHERE id < 5", "timeout_ms": 3000 });
     eventually("the delete is rejected", SETTLE_TIMEOUT, || {
-        match post(&nodes[0], "/db/demo/execute", &body)? {
+        match nodes[0].post("/db/demo/execute", &body)? {
             (503, output) if output["kind"] == "no-quorum" => Ok(()),
             // If the delete started before the failures were noticed, its outcome is unknown.
             (503 | 504, output) => Err(output.to_string()),
@@ -299,50 +210,29 @@ fn delete_without_quorum_is_not_visible_and_succeeds_later() {
         Ok(10),
         "the uncommitted delete must not be visible"
     );
-    let file = lab.path("demo.sqlite").display().to_string();
-    let (code, output) = command(&lab, &nodes[0], &["backup", "demo", &file]);
-    assert!(code == 0 && output.contains("may lack the newest writes"), "{code} {output}");
+    let file = lab.path_string("demo.sqlite");
+    nodes[0].run(&["backup", "demo", &file]).assert(0, &["may lack the newest writes"]);
     nodes[1].start();
     nodes[2].start();
     eventually("the delete succeeds", SETTLE_TIMEOUT, || {
-        match post(&nodes[0], "/db/demo/execute", &body)? {
-            (200, _) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+        nodes[0].post_ok("/db/demo/execute", &body)
     });
     await_exact_ids(&nodes, &(5..10).collect());
-    await_verified(&lab, &nodes[1], "demo");
+    await_verified(&nodes[1], "demo");
 }
 
 #[test]
 fn crash_under_load_loses_no_acknowledged_write() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    let stop = AtomicBool::new(false);
-    let (mut acknowledged, mut unknown) = (BTreeSet::new(), BTreeSet::new());
     let (left, right) = nodes.split_at_mut(2);
     let (survivors, victim) = (&left[..], &mut right[0]);
-    std::thread::scope(|scope| {
-        let stop = &stop;
-        let writers: Vec<_> = (0..4_i64)
-            .map(|writer| {
-                scope.spawn(move || {
-                    let (mut done, mut uncertain) = (BTreeSet::new(), BTreeSet::new());
-                    let mut id = writer * 100_000;
-                    while !stop.load(Ordering::Relaxed) {
-                        id += 1;
-                        // Alternate between the two surviving nodes.
-                        match insert(&survivors[usize::from(id % 2 == 0)], id) {
-                            Ok((200, _)) => done.insert(id),
-                            Ok((503, _)) => false,
-                            _ => uncertain.insert(id),
-                        };
-                    }
-                    (done, uncertain)
-                })
-            })
-            .collect();
-        let guard = StopOnDrop(stop);
+    let write = |writer: usize, running: Running<'_>| -> Vec<_> {
+        let ids = (writer as i64 * 100_000 + 1..).take_while(|_| running());
+        // Alternate between the two surviving nodes.
+        ids.map(|id| (id, insert(&survivors[usize::from(id % 2 == 0)], id).map(|r| r.0))).collect()
+    };
+    let results = under_load(4, write, || {
         for _ in 0..2 {
             std::thread::sleep(Duration::from_millis(700));
             victim.kill();
@@ -350,17 +240,19 @@ fn crash_under_load_loses_no_acknowledged_write() {
             victim.start();
         }
         std::thread::sleep(Duration::from_millis(500));
-        drop(guard);
-        for writer in writers {
-            let (done, uncertain) = writer.join().expect("a writer");
-            acknowledged.extend(done);
-            unknown.extend(uncertain);
-        }
     });
+    let (mut acknowledged, mut unknown) = (BTreeSet::new(), BTreeSet::new());
+    for (id, status) in results.concat() {
+        match status {
+            Ok(200) => _ = acknowledged.insert(id),
+            Ok(503) => {}
+            _ => _ = unknown.insert(id),
+        }
+    }
     assert!(acknowledged.len() > 100, "{}", acknowledged.len());
     let present = await_no_lost_writes(&nodes[0], &acknowledged);
     assert!(present.difference(&acknowledged).all(|id| unknown.contains(id)));
-    await_verified(&lab, &nodes[0], "demo");
+    await_verified(&nodes[0], "demo");
     let present = ids(&nodes[0]).expect("a response");
     await_exact_ids(&nodes, &present);
 }
@@ -369,49 +261,36 @@ fn crash_under_load_loses_no_acknowledged_write() {
 fn queries_survive_a_graceful_shutdown_of_their_server() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    fill(&nodes[0], 0..50);
+    insert_all(&nodes[0], 0..50);
     await_exact_ids(&nodes, &(0..50).collect());
     let url = url([&nodes[0]], &format!("token={token}&timeout-ms=60000"));
-    let path = data_dir(&nodes[0]);
-    let stop = AtomicBool::new(false);
-    let completed = std::thread::scope(|scope| {
-        let (stop, lab, url) = (&stop, &lab, &url);
-        // One client runs short queries in a loop, the other a single slow query.
-        let quick = scope.spawn(move || {
-            run_on_host1(lab, async || {
-                let client = connect(url).await;
-                let mut completed = 0;
-                while !stop.load(Ordering::Relaxed) {
-                    let count = client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await;
-                    assert_eq!(
-                        count.expect("the query succeeds"),
-                        (50,),
-                        "the result must not depend on the server"
-                    );
-                    completed += 1;
-                }
-                completed
-            })
+    // One client runs short queries in a loop, the other a single slow query.
+    let quick = async |running: Running<'_>| {
+        let (client, mut completed) = (connect(&url).await, 0);
+        while running() {
+            let count = client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await;
+            assert_eq!(count.unwrap(), (50,), "the result must not depend on the server");
+            completed += 1;
+        }
+        completed
+    };
+    let count = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n \
+                 WHERE i < 3000000) SELECT count(*) FROM n";
+    let slow = async || connect(&url).await.fetch_one::<(i64,)>(count, ()).await;
+    let shut_down = || {
+        std::thread::scope(|scope| {
+            let slow = scope.spawn(|| lab.run_async(1, slow));
+            std::thread::sleep(Duration::from_millis(200));
+            nodes[0].run_ok(&["stop"]);
+            assert_eq!(slow.join().expect("no panic").expect("the query succeeds"), (3_000_000,));
         });
-        let slow = scope.spawn(move || {
-            run_on_host1(lab, async || {
-                let count = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n \
-                             WHERE i < 3000000) SELECT count(*) FROM n";
-                connect(url).await.fetch_one::<(i64,)>(count, ()).await
-            })
-        });
-        let guard = StopOnDrop(stop);
-        std::thread::sleep(Duration::from_millis(200));
-        let (code, output) = lab.run(1, &["stop", "--data", &path]);
-        assert_eq!(code, 0, "{output}");
-        assert_eq!(slow.join().expect("no panic").expect("the query succeeds"), (3_000_000,));
         std::thread::sleep(Duration::from_millis(300));
-        drop(guard);
-        quick.join().expect("the client")
-    });
+    };
+    let completed =
+        under_load(1, |_, running| lab.run_async(1, async || quick(running).await), shut_down)[0];
     assert!(completed > 10, "{completed}");
     nodes[0].exit_code();
-    fill(&nodes[1], 50..60);
+    insert_all(&nodes[1], 50..60);
     nodes[0].start();
     await_exact_ids(&nodes, &(0..60).collect());
 }
@@ -421,7 +300,7 @@ fn queries_survive_a_graceful_shutdown_of_their_server() {
 fn schema_changes_while_a_node_is_down_need_no_full_sync() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
-    fill(&nodes[0], 0..20);
+    insert_all(&nodes[0], 0..20);
     await_exact_ids(&nodes, &(0..20).collect());
     nodes[2].kill();
     for change in [
@@ -433,23 +312,19 @@ fn schema_changes_while_a_node_is_down_need_no_full_sync() {
         "CREATE VIEW v AS SELECT remark FROM u",
         "ALTER TABLE t DROP COLUMN note",
     ] {
-        eventually(change, SETTLE_TIMEOUT, || match sql(&lab, &nodes[0], "demo", change) {
+        eventually(change, SETTLE_TIMEOUT, || match nodes[0].sql("demo", change) {
             (0, _) => Ok(()),
             // An earlier attempt was applied, but its response was lost with the killed node.
-            (_, output)
-                if output.contains("duplicate column") || output.contains("already exists") =>
-            {
-                Ok(())
-            }
+            (_, output) if output.contains("duplicate column") => Ok(()),
+            (_, output) if output.contains("already exists") => Ok(()),
             (code, output) => Err(format!("{code} {output}")),
         });
     }
-    fill(&nodes[1], 20..30);
+    insert_all(&nodes[1], 20..30);
     nodes[2].start();
     await_exact_ids(&nodes, &(0..30).collect());
-    await_verified(&lab, &nodes[2], "demo");
-    let (code, output) = sql(&lab, &nodes[2], "demo", "SELECT count(*) || ' none' FROM v");
-    assert!(code == 0 && output.contains("20 none"), "{code} {output}");
+    await_verified(&nodes[2], "demo");
+    nodes[2].sql("demo", "SELECT count(*) || ' none' FROM v").assert(0, &["20 none"]);
     assert!(!nodes[2].data.join("backup/databases").exists(), "a full sync replaced the copy");
 }
 
@@ -458,28 +333,18 @@ fn node_serves_and_replicates_during_a_backup() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     create_big_table(&nodes[0], 31);
-    let file = lab.path("backup.sqlite").display().to_string();
-    let stop = AtomicBool::new(false);
-    let written = std::thread::scope(|scope| {
-        let (stop, nodes, lab, file) = (&stop, &nodes, &lab, &file);
-        let writer = scope.spawn(move || {
-            let mut id = 0;
-            while !stop.load(Ordering::Relaxed) {
-                // Write through the node that is making the backup.
-                assert_eq!(insert(&nodes[2], id).map(|response| response.0), Ok(200));
-                id += 1;
-            }
-            id
-        });
-        let guard = StopOnDrop(stop);
+    let file = lab.path_string("backup.sqlite");
+    // Write through the node that is making the backup.
+    let write = |_, running: Running<'_>| {
+        let ids = (0..).take_while(|_| running());
+        ids.inspect(|&id| insert_all(&nodes[2], id..id + 1)).count() as i64
+    };
+    let written = under_load(1, write, || {
         for _ in 0..3 {
-            let _ = std::fs::remove_file(file);
-            let (code, output) = command(lab, &nodes[2], &["backup", "demo", file]);
-            assert_eq!(code, 0, "{output}");
+            let _ = std::fs::remove_file(&file);
+            nodes[2].run_ok(&["backup", "demo", &file]);
         }
-        drop(guard);
-        writer.join().expect("the writer")
-    });
+    })[0];
     let copy = rusqlite::Connection::open(&file).expect("the backup opens");
     let check: String =
         copy.query_row("PRAGMA integrity_check", [], |row| row.get(0)).expect("the check runs");
@@ -492,7 +357,7 @@ fn node_serves_and_replicates_during_a_backup() {
         "{check} {count} {last} {written}"
     );
     await_exact_ids(&nodes, &(0..written).collect());
-    await_verified(&lab, &nodes[2], "demo");
+    await_verified(&nodes[2], "demo");
 }
 
 #[test]
@@ -500,37 +365,29 @@ fn removed_server_rejoins_and_one_shard_is_resynced_by_command() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     configure(&lab, &nodes[0], r#"{ "clusters": { "orders": { "servers": ["<NEW_NODE>"] } } }"#);
-    assert_eq!(sql(&lab, &nodes[0], "demo/orders", "CREATE TABLE o (id INTEGER PRIMARY KEY)").0, 0);
-    assert_eq!(sql(&lab, &nodes[0], "demo/orders", "INSERT INTO o VALUES (1), (2)").0, 0);
-    fill(&nodes[0], 0..10);
+    assert_eq!(nodes[0].sql("demo/orders", "CREATE TABLE o (id INTEGER PRIMARY KEY)").0, 0);
+    assert_eq!(nodes[0].sql("demo/orders", "INSERT INTO o VALUES (1), (2)").0, 0);
+    insert_all(&nodes[0], 0..10);
     await_exact_ids(&nodes, &(0..10).collect());
-    let (code, output) = command(&lab, &nodes[0], &["server", "remove", "n3"]);
-    assert_eq!(code, 0, "{output}");
+    nodes[0].run_ok(&["server", "remove", "n3"]);
     nodes[2].exit_code();
-    fill(&nodes[0], 10..20);
+    insert_all(&nodes[0], 10..20);
     nodes[2].start();
     lab.await_cluster(&nodes);
     await_exact_ids(&nodes, &(0..20).collect());
     await_copies_online(&nodes);
-    let archived_count = |node: &Node| {
-        let copies = std::fs::read_dir(node.data.join("backup/databases"));
-        copies.map_or(0, Iterator::count)
-    };
+    let archived_count = |node: &Node| list_dir(node.data.join("backup/databases")).len();
     let before = archived_count(&nodes[2]);
     let sync = ["sync", "demo", "--shard", "orders", "--full", "--force"];
-    let (code, output) = command(&lab, &nodes[2], &sync);
-    assert_eq!(code, 0, "{output}");
+    nodes[2].run_ok(&sync);
     eventually("the old copy is archived", SETTLE_TIMEOUT, || match archived_count(&nodes[2]) {
         now if now == before + 1 => Ok(()),
         now => Err(format!("{now} archived, {before} before")),
     });
     eventually("the shard has all rows", SETTLE_TIMEOUT, || {
-        match sql(&lab, &nodes[2], "demo/orders", "SELECT 'rows ' || count(*) FROM o") {
-            (0, output) if output.contains("rows 2") => Ok(()),
-            (code, output) => Err(format!("{code} {output}")),
-        }
+        nodes[2].sql("demo/orders", "SELECT 'rows ' || count(*) FROM o").check(0, &["rows 2"])
     });
-    await_verified(&lab, &nodes[2], "demo");
+    await_verified(&nodes[2], "demo");
 }
 
 #[test]
@@ -538,15 +395,11 @@ fn auto_removed_dynamic_server_can_rejoin() {
     let lab = Lab::loopback();
     let file = lab
         .file("auto.json", r#"{ "newNodeStrategy": "dynamic", "autoRemoveOfflineServers": 100 }"#);
-    let mut nodes: Vec<Node> = (1..=3).map(|n| lab.node(n).with(["--db-config", &file])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    let (code, output) = command(&lab, &nodes[0], &["db", "create", "demo"]);
-    assert_eq!(code, 0, "{output}");
-    let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, writer INTEGER, number INTEGER)";
-    let (code, output) = sql(&lab, &nodes[0], "demo", table);
-    assert_eq!(code, 0, "{output}");
-    fill(&nodes[0], 0..10);
+    let mut nodes = lab.nodes_with(3, ["--db-config", &file]);
+    lab.start(&mut nodes);
+    nodes[0].run_ok(&["db", "create", "demo"]);
+    nodes[0].run_ok(&["sql", "demo", CREATE_T]);
+    insert_all(&nodes[0], 0..10);
     nodes[2].kill();
     lab.wait_until(&nodes[0], "n3 is removed", |view| view.server("n3").is_none());
     eventually("the copy on n3 is no longer listed", SETTLE_TIMEOUT, || {
@@ -555,18 +408,18 @@ fn auto_removed_dynamic_server_can_rejoin() {
             other => Err(format!("{other:?}")),
         }
     });
-    fill(&nodes[0], 10..20);
+    insert_all(&nodes[0], 10..20);
     nodes[2].start();
     lab.await_cluster(&nodes);
     await_exact_ids(&nodes, &(0..20).collect());
-    await_verified(&lab, &nodes[0], "demo");
+    await_verified(&nodes[0], "demo");
 }
 
 #[test]
 fn frozen_node_catches_up() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
-    fill(&nodes[0], 0..10);
+    insert_all(&nodes[0], 0..10);
     nodes[2].freeze();
     let begin = Instant::now();
     let mut next = 10_i64;
@@ -586,7 +439,7 @@ fn frozen_node_catches_up() {
     let present = await_no_lost_writes(&nodes[0], &acknowledged);
     assert!(present.difference(&acknowledged).all(|id| uncertain.contains(id)));
     await_exact_ids(&nodes, &present);
-    await_verified(&lab, &nodes[2], "demo");
+    await_verified(&nodes[2], "demo");
 }
 
 #[test]
@@ -595,37 +448,32 @@ fn consistency_token_gives_read_your_writes_and_read_quorum_is_enforced() {
     let mut nodes = with_database(&lab, 3);
     let count = json!({ "sql": "SELECT count(*) FROM t" });
     for id in 0..40 {
-        let body = json!({ "sql": "INSERT INTO t VALUES (?, 0, 0)", "args": [id] });
-        let (code, output) = post(&nodes[0], "/db/demo/execute", &body).expect("a response");
+        let (code, output) = insert(&nodes[0], id).expect("a response");
         assert_eq!(code, 200, "{output}");
         let mut query = count.clone();
         query["token"] = output["token"].clone();
         let other = &nodes[usize::from(id % 2 == 0) + 1];
-        let (code, output) = post(other, "/db/demo/query", &query).expect("a response");
+        let (code, output) = other.post("/db/demo/query", &query).expect("a response");
         assert_eq!((code, &output["results"][0]["rows"]), (200, &json!([[id + 1]])), "{output}");
     }
-    let (_, output) = post(&nodes[0], "/db/demo/query", &count).expect("a response");
+    let (_, output) = nodes[0].post("/db/demo/query", &count).expect("a response");
     let token = output["token"].as_str().expect("a token").to_owned();
     let query = ["sql", "demo", "SELECT count(*) FROM t", "--query", "--since", &token];
-    let (code, output) = command(&lab, &nodes[1], &query);
-    assert!(code == 0 && output.contains("40"), "{code} {output}");
+    nodes[1].run(&query).assert(0, &["40"]);
     for args in [["db", "drop", "demo"], ["db", "create", "demo"]] {
-        let (code, output) = command(&lab, &nodes[0], &args);
-        assert_eq!(code, 0, "{output}");
+        nodes[0].run_ok(&args);
     }
-    let (code, output) = command(&lab, &nodes[0], &query);
-    assert!(code == 1 && output.contains("StaleToken"), "{code} {output}");
+    nodes[0].run(&query).assert(1, &["StaleToken"]);
 
     // With a read quorum of 2, a lone node serves only reads with local consistency.
     configure(&lab, &nodes[0], r#"{ "readQuorum": 2 }"#);
     let select = json!({ "sql": "SELECT 1" });
-    let (code, output) = post(&nodes[0], "/db/demo/query", &select).expect("a response");
-    assert_eq!(code, 200, "{output}");
+    nodes[0].post_ok("/db/demo/query", &select).unwrap();
     nodes[1].kill();
     nodes[2].kill();
     let begin = Instant::now();
     eventually("the read is rejected", SETTLE_TIMEOUT, || {
-        match post(&nodes[0], "/db/demo/query", &select)? {
+        match nodes[0].post("/db/demo/query", &select)? {
             (503, output) if output["kind"] == "no-quorum" => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -636,6 +484,5 @@ fn consistency_token_gives_read_your_writes_and_read_quorum_is_enforced() {
         begin.elapsed()
     );
     let local = json!({ "sql": "SELECT 1", "consistency": "local" });
-    let (code, output) = post(&nodes[0], "/db/demo/query", &local).expect("a response");
-    assert_eq!(code, 200, "{output}");
+    nodes[0].post_ok("/db/demo/query", &local).unwrap();
 }

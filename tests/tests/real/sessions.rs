@@ -1,17 +1,10 @@
 //! Exactly-once sessions over HTTP: a request that is sent repeatedly is applied once.
 
-use std::time::Duration;
-
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{Lab, Node, SETTLE_TIMEOUT, await_rows, eventually, with_database};
 use serde_json::{Value, json};
 
-use super::databases::{post, rows, with_database};
-
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-
 fn open_session(node: &Node) -> String {
-    let (code, body) = post(node, "/db/demo/session", &json!({})).expect("a response");
-    assert_eq!(code, 200, "{body}");
+    let body = node.post_ok("/db/demo/session", &json!({})).unwrap();
     body["session"].as_str().expect("a session").to_owned()
 }
 
@@ -26,14 +19,9 @@ fn insert_request(session: &str, sequence: u64, writer: u64) -> Value {
 /// Sends the request to each node in turn until one reports success. Returns that response.
 fn retry_until_success(nodes: &[Node], body: &Value) -> Value {
     let mut round_robin = nodes.iter().cycle();
-    let mut response = Value::Null;
     eventually("the request succeeds", SETTLE_TIMEOUT, || {
-        let node = round_robin.next().expect("nodes");
-        let (code, output) = post(node, "/db/demo/execute", body)?;
-        response = output;
-        if code == 200 { Ok(()) } else { Err(format!("{}: {code} {response}", node.name)) }
-    });
-    response
+        round_robin.next().expect("nodes").post_ok("/db/demo/execute", body)
+    })
 }
 
 #[test]
@@ -45,7 +33,7 @@ fn retried_requests_apply_exactly_once_across_node_failures() {
     for sequence in 1..=6 {
         let body = insert_request(&session, sequence, 7);
         // Discard the response, as if the connection had failed.
-        let _ = post(&nodes[usize::try_from(sequence % 3).unwrap()], "/db/demo/execute", &body);
+        let _ = nodes[usize::try_from(sequence % 3).unwrap()].post("/db/demo/execute", &body);
         if sequence % 2 == 0 {
             let killed = usize::try_from(sequence / 2 - 1).unwrap();
             nodes[killed].kill();
@@ -58,16 +46,8 @@ fn retried_requests_apply_exactly_once_across_node_failures() {
             responses.push((retry_until_success(&nodes, &body), body));
         }
     }
-    eventually("every copy has six rows", SETTLE_TIMEOUT, || {
-        for node in &nodes {
-            let found = rows(node, "SELECT number FROM t WHERE writer = 7 ORDER BY number")?;
-            let numbers: Vec<u64> = found.iter().filter_map(|row| row[0].as_u64()).collect();
-            if numbers != [1, 2, 3, 4, 5, 6] {
-                return Err(format!("{} has {numbers:?}", node.name));
-            }
-        }
-        Ok(())
-    });
+    let sql = "SELECT number FROM t WHERE writer = 7 ORDER BY number";
+    await_rows(&nodes, "demo", sql, &json!([[1], [2], [3], [4], [5], [6]]), SETTLE_TIMEOUT);
     // Repeating the last request returns its original result.
     let (last, body) = responses.last().expect("six");
     assert_eq!(retry_until_success(&nodes, body)["lsn"], last["lsn"]);
@@ -79,39 +59,28 @@ fn invalid_session_requests_are_rejected_and_not_applied() {
     let nodes = with_database(&lab, 1);
     let session = open_session(&nodes[0]);
     let (cluster, _) = session.split_once('.').expect("the session starts with the cluster id");
-    let with = |once: Value| json!({ "sql": "INSERT INTO t (writer) VALUES (1)", "once": once });
+    let expired = "session has expired or is unknown";
     let cases = [
-        (with(json!({ "session": "x", "sequence": 1 })), 400, "invalid session"),
-        (with(json!({ "session": session, "sequence": 0 })), 400, "must be above"),
-        (
-            with(json!({ "session": session, "sequence": 4, "acknowledged": 4 })),
-            400,
-            "must be above",
-        ),
-        (with(json!({ "session": session })), 422, "sequence"),
-        (
-            with(json!({ "session": format!("{cluster}.9999.1.1.0"), "sequence": 1 })),
-            410,
-            "session has expired or is unknown",
-        ),
-        (
-            with(json!({ "session": format!("{session}9"), "sequence": 1 })),
-            410,
-            "session has expired or is unknown",
-        ),
+        (json!({ "session": "x", "sequence": 1 }), 400, "invalid session"),
+        (json!({ "session": session, "sequence": 0 }), 400, "must be above"),
+        (json!({ "session": session, "sequence": 4, "acknowledged": 4 }), 400, "must be above"),
+        (json!({ "session": session }), 422, "sequence"),
+        (json!({ "session": format!("{cluster}.9999.1.1.0"), "sequence": 1 }), 410, expired),
+        (json!({ "session": format!("{session}9"), "sequence": 1 }), 410, expired),
     ];
-    for (body, expected, part) in cases {
-        let (code, output) = post(&nodes[0], "/db/demo/execute", &body).expect("a response");
+    for (once, expected, part) in cases {
+        let body = json!({ "sql": "INSERT INTO t (writer) VALUES (1)", "once": once });
+        let (code, output) = nodes[0].post("/db/demo/execute", &body).expect("a response");
         let error = output["error"].as_str().unwrap_or_default();
         assert!(code == expected && error.contains(part), "{body}: {code} {output}");
     }
     let query = json!({ "sql": "SELECT 1", "once": { "session": session, "sequence": 1 } });
-    let (code, output) = post(&nodes[0], "/db/demo/query", &query).expect("a response");
+    let (code, output) = nodes[0].post("/db/demo/query", &query).expect("a response");
     assert!(
         code == 400 && output["error"].as_str().is_some_and(|e| e.contains("/execute")),
         "{output}"
     );
-    let (code, output) = post(&nodes[0], "/db/none/session", &json!({})).expect("a response");
+    let (code, output) = nodes[0].post("/db/none/session", &json!({})).expect("a response");
     assert!(code == 404, "{output}");
-    assert_eq!(rows(&nodes[0], "SELECT count(*) FROM t"), Ok(vec![json!([0])]));
+    assert_eq!(nodes[0].query("demo", "SELECT count(*) FROM t"), Ok(vec![json!([0])]));
 }

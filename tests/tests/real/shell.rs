@@ -1,13 +1,8 @@
 //! `quorate shell`, with piped input and in a terminal.
 
-use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{ChildStdin, ChildStdout, Stdio};
 
-use quorate_tests::{Lab, Node, Pty};
-
-use super::clients::{url, with_user};
-use super::databases::{data_dir, with_database};
+use quorate_tests::{CheckOutput as _, Lab, Node, Piped, Pty, url, with_database, with_user};
 
 /// Runs the shell on `input`. Returns the exit code, standard output and standard error.
 fn run_shell(lab: &Lab, args: &[&str], input: &str) -> (i32, String, String) {
@@ -18,7 +13,7 @@ fn run_shell(lab: &Lab, args: &[&str], input: &str) -> (i32, String, String) {
 fn script_runs_statement_by_statement_until_the_first_error() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 2);
-    let data = data_dir(&nodes[0]);
+    let data = nodes[0].data_dir();
     let script = "-- people\nCREATE TABLE person (id INTEGER PRIMARY KEY, name TEXT);\n\
         INSERT INTO person (name)\n  VALUES ('Ada;'), ('Eve');\n\
         CREATE TRIGGER shout AFTER INSERT ON person BEGIN\n  \
@@ -32,20 +27,14 @@ fn script_runs_statement_by_statement_until_the_first_error() {
 
     let script = "SELECT 1;\nINSERT INTO person (name) VALUES ('kept');\n\n-- and\nINSERT INTO person\n\
         (nome) VALUES ('x');\nDELETE FROM person;\n";
-    let (code, _, errors) = run_shell(&lab, &["demo", "--data", &data], script);
-    assert_eq!(code, 1, "{errors}");
-    assert!(errors.contains("line 5: ") && errors.contains("nome"), "{errors}");
+    run_shell(&lab, &["demo", "--data", &data], script).assert(1, &["line 5: ", "nome"]);
     let count = "SELECT count(*) AS n FROM person;";
     let (_, stdout, _) = run_shell(&lab, &["--data", &data, "--mode", "csv"], count);
     assert_eq!(stdout, "n\n4\n", "only the statements before the error may be applied");
 
     // A write that starts like a read.
-    let (code, stdout, errors) = run_shell(
-        &lab,
-        &["--data", &data],
-        "WITH x AS (SELECT 9) INSERT INTO person SELECT *, 'w' FROM x;",
-    );
-    assert_eq!(code, 0, "{errors}");
+    let script = "WITH x AS (SELECT 9) INSERT INTO person SELECT *, 'w' FROM x;";
+    let stdout = run_shell(&lab, &["--data", &data], script).assert(0, &[]);
     assert!(stdout.contains("1 row affected"), "{stdout}");
 }
 
@@ -53,11 +42,10 @@ fn script_runs_statement_by_statement_until_the_first_error() {
 fn per_connection_statements_of_a_dump_are_rejected() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
-    let data = data_dir(&nodes[0]);
+    let data = nodes[0].data_dir();
     for dump in ["PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n", "BEGIN TRANSACTION;\n"] {
-        let (code, stdout, errors) = run_shell(&lab, &["demo", "--data", &data], dump);
-        assert_eq!(code, 1, "{stdout}");
-        assert!(errors.contains("line 1: ") && errors.contains("quorate restore"), "{errors}");
+        run_shell(&lab, &["demo", "--data", &data], dump)
+            .assert(1, &["line 1: ", "quorate restore"]);
     }
     let (_, stdout, _) =
         run_shell(&lab, &["--data", &data, "--mode", "csv"], "PRAGMA foreign_keys;\n");
@@ -71,13 +59,12 @@ fn per_connection_statements_of_a_dump_are_rejected() {
 fn output_modes_and_dot_commands_work() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 2);
-    let data = data_dir(&nodes[0]);
+    let data = nodes[0].data_dir();
     let script = "INSERT INTO t VALUES (1, NULL, 2);\n.mode json\n\
         SELECT id, writer, 'a\"b' AS \"x y\", x'00ff' AS b, 1.0 AS r FROM t;\n.mode csv\n\
         SELECT 'a,b' AS x, NULL AS y, '' AS z;\n.mode table\n.tables\n.schema t\n.databases\n.servers\n.layout\n\
         .sync\n.quit\nSELECT broken;\n";
-    let (code, stdout, errors) = run_shell(&lab, &["demo/main", "--data", &data], script);
-    assert_eq!(code, 0, "{stdout}{errors}");
+    let stdout = run_shell(&lab, &["demo/main", "--data", &data], script).assert(0, &[]);
     let json =
         "[{\"id\":1,\"writer\":null,\"x y\":\"a\\\"b\",\"b\":{\"base64\":\"AP8=\"},\"r\":1.0}]\n";
     assert!(stdout.contains(json), "{stdout}");
@@ -102,47 +89,18 @@ fn output_modes_and_dot_commands_work() {
 fn errors_name_the_problem_and_set_the_exit_code() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
-    let data = data_dir(&nodes[0]);
-    let (code, _, errors) = run_shell(&lab, &["nope", "--data", &data], "SELECT 1;");
-    assert_eq!(code, 1, "{errors}");
-    assert!(errors.contains("'nope'") && errors.contains("demo"), "{errors}");
-    let (code, _, errors) = run_shell(&lab, &["demo/usa", "--data", &data], "SELECT 1;");
-    assert_eq!(code, 1, "{errors}");
-    assert!(errors.contains("'usa'") && errors.contains("main"), "{errors}");
-    let (code, _, errors) = run_shell(&lab, &["demo", "--data", "/none"], "SELECT 1;");
-    assert_eq!(code, 3, "{errors}");
-    assert!(errors.contains("--data"), "{errors}");
-    let (code, _, errors) = run_shell(&lab, &["--url", "http://127.0.0.1/demo"], "SELECT 1;");
-    assert_eq!(code, 2, "{errors}");
+    let data = nodes[0].data_dir();
+    run_shell(&lab, &["nope", "--data", &data], "SELECT 1;").assert(1, &["'nope'", "demo"]);
+    run_shell(&lab, &["demo/usa", "--data", &data], "SELECT 1;").assert(1, &["'usa'", "main"]);
+    run_shell(&lab, &["demo", "--data", "/none"], "SELECT 1;").assert(3, &["--data"]);
+    run_shell(&lab, &["--url", "http://127.0.0.1/demo"], "SELECT 1;").assert(2, &[]);
     let unreachable_url = "quorate://127.0.0.1:1/demo?timeout-ms=500";
-    let (code, _, errors) = run_shell(&lab, &["--url", unreachable_url], "SELECT 1;");
-    assert_eq!(code, 3, "{errors}");
-    assert!(errors.contains("127.0.0.1:1") && errors.contains("quorate status"), "{errors}");
-    for (command, stdout) in
+    run_shell(&lab, &["--url", unreachable_url], "SELECT 1;")
+        .assert(3, &["127.0.0.1:1", "quorate status"]);
+    for (command, fragment) in
         [(".use x", "'x'"), (".nope", ".help"), (".mode xml", "json"), (".timer", "on|off")]
     {
-        let (code, _, errors) = run_shell(&lab, &["--data", &data], command);
-        assert_eq!(code, 1, "{errors}");
-        assert!(errors.contains("line 1: ") && errors.contains(stdout), "{command}: {errors}");
-    }
-}
-
-/// Sends `line` to the shell and returns the first output line that satisfies `is_match`.
-pub(super) fn send_and_await(
-    (input, output): (&mut ChildStdin, &mut BufReader<ChildStdout>),
-    line: &str,
-    is_match: impl Fn(&str) -> bool,
-) -> String {
-    writeln!(input, "{line}").expect("the shell reads its input");
-    loop {
-        let mut stdout = String::new();
-        assert!(
-            output.read_line(&mut stdout).expect("the output is readable") > 0,
-            "the shell exited early"
-        );
-        if is_match(&stdout) {
-            return stdout;
-        }
+        run_shell(&lab, &["--data", &data], command).assert(1, &["line 1: ", fragment]);
     }
 }
 
@@ -151,36 +109,24 @@ fn shell_fails_over_and_reports_it() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
-    let mut command = lab.command(1, &["shell", "--url", &url, "--mode", "csv"]);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut shell = command.spawn().expect("the shell starts");
-    let mut input = shell.stdin.take().expect("a pipe");
-    let mut output = BufReader::new(shell.stdout.take().expect("a pipe"));
-    let current =
-        send_and_await((&mut input, &mut output), ".servers", |line| line.contains("in use"));
+    let mut shell = Piped::start(lab.command(1, &["shell", "--url", &url, "--mode", "csv"]));
+    let current = shell.send_and_await(".servers", |line| line.contains("in use"));
     let current = current.split_whitespace().next().expect("a name").to_owned();
     let count = |line: &str| line.trim().parse::<u32>().is_ok();
     for id in 1..=20 {
         if id == 10 {
-            nodes
-                .iter_mut()
-                .find(|node| node.name == current)
-                .expect("the current server is one of the nodes")
-                .kill();
+            let node = nodes.iter_mut().find(|node| node.name == current);
+            node.expect("the current server is one of the nodes").kill();
         }
-        writeln!(input, "INSERT INTO t VALUES ({id}, 0, 0);").expect("the shell reads its input");
-        let stdout = send_and_await((&mut input, &mut output), "SELECT count(*) FROM t;", count);
+        shell.send(&format!("INSERT INTO t VALUES ({id}, 0, 0);"));
+        let stdout = shell.send_and_await("SELECT count(*) FROM t;", count);
         assert_eq!(stdout.trim(), id.to_string());
     }
-    drop(input);
-    let finished = shell.wait_with_output().expect("the shell exits");
-    let errors = String::from_utf8_lossy(&finished.stderr);
-    assert!(finished.status.success(), "{errors}");
-    assert!(errors.contains(&format!("{current} is unavailable; now using n")), "{errors}");
+    shell.finish().assert(0, &[&format!("{current} is unavailable; now using n")]);
 }
 
-fn start_interactive(lab: &Lab, node: &Node, state: &str) -> Pty {
-    let mut command = lab.command(1, &["shell", "--data", &data_dir(node)]);
+fn start_interactive(node: &Node, state: &str) -> Pty {
+    let mut command = node.command(&["shell"]);
     command.env("XDG_STATE_HOME", state);
     Pty::start(command, (100, 30))
 }
@@ -189,8 +135,8 @@ fn start_interactive(lab: &Lab, node: &Node, state: &str) -> Pty {
 fn interactive_shell_supports_multiline_input_completion_and_history() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
-    let state = lab.path("state").display().to_string();
-    let mut shell = start_interactive(&lab, &nodes[0], &state);
+    let state = lab.path_string("state");
+    let mut shell = start_interactive(&nodes[0], &state);
     let offset = shell.wait_for_output(0, "demo@n1> ");
     // A statement runs only once its semicolon is entered, here on the second line.
     shell.send("SELECT 6 *\r");
@@ -217,7 +163,7 @@ fn interactive_shell_supports_multiline_input_completion_and_history() {
         "Tab must complete the column name: {saved}"
     );
 
-    let mut again = start_interactive(&lab, &nodes[0], &state);
+    let mut again = start_interactive(&nodes[0], &state);
     let offset = again.wait_for_output(0, "demo@n1> ");
     again.send("\u{1b}[A\r");
     again.wait_for_output(offset, "42");

@@ -1,22 +1,19 @@
 //! `quorate status`: owners and copies, and latencies and message counts between servers.
 
-use quorate_tests::{Lab, Node, Pty, eventually};
+use quorate_tests::{CheckOutput as _, Lab, Node, Pty, SETTLE_TIMEOUT, eventually, with_database};
 use serde_json::{Value, json};
 
-use super::databases::{SETTLE_TIMEOUT, data_dir, post, with_database};
-
-fn status(lab: &Lab, node: &Node, parts: &[&str]) -> (i32, String) {
-    lab.run(1, &[&["status", "--data", &data_dir(node)], parts].concat())
+fn status(node: &Node, parts: &[&str]) -> (i32, String) {
+    node.run(&[&["status"], parts].concat())
 }
 
-fn status_json(lab: &Lab, node: &Node, parts: &[&str]) -> Value {
-    let (code, output) = status(lab, node, &[parts, &["--json"]].concat());
-    assert_eq!(code, 0, "{output}");
+fn status_json(node: &Node, parts: &[&str]) -> Value {
+    let output = status(node, &[parts, &["--json"]].concat()).assert(0, &[]);
     serde_json::from_str(&output).unwrap_or_else(|error| panic!("{error}: {output}"))
 }
 
-fn insert(node: &Node) -> Result<(u16, Value), String> {
-    post(node, "/db/demo/execute", &json!({ "sql": "INSERT INTO t (number) VALUES (1)" }))
+fn insert_row(node: &Node) -> Result<(u16, Value), String> {
+    node.post("/db/demo/execute", &json!({ "sql": "INSERT INTO t (number) VALUES (1)" }))
 }
 
 /// The symbol shown for a server's copy of the main shard.
@@ -31,8 +28,8 @@ fn pair<'a>(report: &'a Value, part: &str, from: &str, to: &str) -> &'a Value {
     pairs.iter().find(|pair| pair["from"] == from && pair["to"] == to).unwrap_or(&Value::Null)
 }
 
-fn owner(lab: &Lab, nodes: &[Node]) -> usize {
-    let report = status_json(lab, &nodes[0], &["--db"]);
+fn owner(nodes: &[Node]) -> usize {
+    let report = status_json(&nodes[0], &["--db"]);
     let owner = report["shards"][0]["owner"].as_str().expect("an owner").to_owned();
     nodes.iter().position(|node| node.name == owner).expect("one of the nodes")
 }
@@ -42,7 +39,7 @@ fn every_node_reports_shards_and_stats_and_a_dead_node_is_not_shown_as_zero() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let all_online = |node: &Node| {
-        let report = status_json(&lab, node, &["--db", "demo"]);
+        let report = status_json(node, &["--db", "demo"]);
         let marks: Vec<String> = ["n1", "n2", "n3"].map(|name| mark(&report, name)).to_vec();
         let owners = marks.iter().filter(|mark| *mark == "X").count();
         let copies = marks.iter().filter(|mark| *mark == "o").count();
@@ -57,12 +54,12 @@ fn every_node_reports_shards_and_stats_and_a_dead_node_is_not_shown_as_zero() {
         assert_eq!(report.get("latency"), None, "only the requested sections may appear");
     }
     for _ in 0..50 {
-        assert_eq!(insert(&nodes[1]).map(|response| response.0), Ok(200));
+        assert_eq!(insert_row(&nodes[1]).map(|response| response.0), Ok(200));
     }
 
-    let owner_index = owner(&lab, &nodes);
+    let owner_index = owner(&nodes);
     let (dead, queried) = (nodes[owner_index].name.clone(), (owner_index + 1) % 3);
-    let before = status_json(&lab, &nodes[queried], &["--latency", "--messages"]);
+    let before = status_json(&nodes[queried], &["--latency", "--messages"]);
     for other in nodes.iter().filter(|node| node.name != dead) {
         let measured = &pair(&before, "latency", &dead, &other.name)["measured"];
         assert!(measured["acknowledged"].as_u64() >= Some(20), "{before}");
@@ -71,8 +68,8 @@ fn every_node_reports_shards_and_stats_and_a_dead_node_is_not_shown_as_zero() {
         let back = pair(&before, "latency", &other.name, &dead);
         assert_eq!(*back, Value::Null, "a non-owner measures no latency: {before}");
     }
-    assert_eq!(insert(&nodes[queried]).map(|response| response.0), Ok(200));
-    let after = status_json(&lab, &nodes[queried], &["--all"]);
+    assert_eq!(insert_row(&nodes[queried]).map(|response| response.0), Ok(200));
+    let after = status_json(&nodes[queried], &["--all"]);
     for from in &nodes {
         for to in nodes.iter().filter(|to| to.name != from.name) {
             let total = |report: &Value, direction: &str| {
@@ -94,7 +91,7 @@ fn every_node_reports_shards_and_stats_and_a_dead_node_is_not_shown_as_zero() {
 
     nodes[owner_index].kill();
     let moved = |shown: &str| {
-        let report = status_json(&lab, &nodes[queried], &["--all"]);
+        let report = status_json(&nodes[queried], &["--all"]);
         let shard = &report["shards"][0];
         let owner = shard["owner"].as_str().unwrap_or_default().to_owned();
         let moved = !owner.is_empty() && owner != dead && mark(&report, &owner) == "X";
@@ -112,8 +109,7 @@ fn every_node_reports_shards_and_stats_and_a_dead_node_is_not_shown_as_zero() {
     assert!(!pair(&report, "messages", &new_owner, &dead)["sent"].is_null(), "{report}");
     assert_eq!(pair(&report, "latency", &dead, &new_owner)["measured"], Value::Null, "{report}");
 
-    let (code, output) = status(&lab, &nodes[queried], &["--db", "--latency", "--messages"]);
-    assert_eq!(code, 0, "{output}");
+    let output = status(&nodes[queried], &["--db", "--latency", "--messages"]).assert(0, &[]);
     let heading = output.lines().find(|line| line.trim_start().starts_with("AWAY"));
     assert!(heading.is_some(), "the dead node's column must be marked AWAY:\n{output}");
     assert!(output.contains(&format!("NO ANSWER: {dead} (unreachable)")), "{output}");
@@ -131,7 +127,7 @@ fn frozen_server_times_out_quickly_and_lost_quorum_names_the_missing_servers() {
     let mut nodes = with_database(&lab, 3);
     nodes[2].freeze();
     let started = std::time::Instant::now();
-    let frozen = status_json(&lab, &nodes[0], &["--db"]);
+    let frozen = status_json(&nodes[0], &["--db"]);
     assert!(started.elapsed().as_secs() < 9, "{:?}", started.elapsed());
     let unanswered = &frozen["unanswered"][0];
     assert_eq!(unanswered["server"], "n3", "{frozen}");
@@ -140,14 +136,13 @@ fn frozen_server_times_out_quickly_and_lost_quorum_names_the_missing_servers() {
     nodes[1].kill();
     nodes[2].kill();
     let report = eventually("the shard is reported as not writable", SETTLE_TIMEOUT, || {
-        let report = status_json(&lab, &nodes[0], &["--db"]);
+        let report = status_json(&nodes[0], &["--db"]);
         let reason = report["shards"][0]["why"].as_str().unwrap_or_default().to_owned();
         let known = report["shards"][0]["writes"] == "no" && reason.contains("no owner");
         if known { Ok(reason) } else { Err(report.to_string()) }
     });
     assert!(report.contains("n2") && report.contains("n3") && !report.contains("n1"), "{report}");
-    let (code, output) = status(&lab, &nodes[0], &["--db"]);
-    assert!(code == 0 && output.contains("WRITES: demo/main is not writable"), "{output}");
+    let output = status(&nodes[0], &["--db"]).assert(0, &["WRITES: demo/main is not writable"]);
     let row = output.lines().find(|line| line.starts_with("main")).expect("the shard's row");
     assert!(row.contains(" NO "), "{row}");
 }
@@ -162,8 +157,7 @@ fn invalid_flags_and_parameters_list_the_valid_ones() {
         (&["--db", "demo", "more"], 2, "unexpected argument 'more'"),
         (&["--interval", "2", "--db"], 2, "--watch"),
     ] {
-        let (code, output) = status(&lab, &nodes[0], args);
-        assert!(code == expected && output.contains(part), "{args:?}: {code} {output}");
+        status(&nodes[0], args).assert(expected, &[part]);
     }
     let (code, output) = nodes[0].get("/status?latencies=true").expect("a response");
     let error = output["error"].as_str().unwrap_or_default();
@@ -172,7 +166,7 @@ fn invalid_flags_and_parameters_list_the_valid_ones() {
     assert!(code == 200 && output["shards"][0]["writes"] == "yes", "{code} {output}");
     assert_eq!(output["latency"], json!([]), "a single node has no peer latencies");
     let shown = |columns: u16| {
-        let command = lab.command(1, &["status", "--all", "--data", &data_dir(&nodes[0])]);
+        let command = nodes[0].command(&["status", "--all"]);
         let mut terminal = Pty::start(command, (columns, 60));
         terminal.wait_for_screen("KIND");
         assert!(terminal.wait_for_exit().success());

@@ -1,5 +1,6 @@
 //! The behaviour tested in `streams`, through `@libsql/client`. Requires npm.
 
+use quorate_tests::CheckOutput as _;
 use quorate_tests::drivers::{Language, script};
 
 use super::streams::Cluster;
@@ -11,6 +12,5 @@ fn libsql_client_gets_counters_snapshots_and_open_transactions() {
     let addresses = cluster.addresses();
     let mut args = vec![script.to_str().unwrap(), &cluster.writer];
     args.extend(addresses.iter().map(String::as_str));
-    let (code, output) = cluster.lab.run_program(1, &program, &args);
-    assert!(code == 0 && output.contains("all done"), "{code}\n{output}");
+    cluster.lab.run_program(1, &program, &args).assert(0, &["all done"]);
 }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, Proxy, eventually, exchange};
+use quorate_tests::{
+    Lab, Node, Proxy, add_user_with_token, await_copies_online, await_verified, eventually,
+    exchange, with_database,
+};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use serde_json::{Value, json};
-
-use super::clients::{add_user_with_token, await_copies_online};
-use super::databases::{await_verified, data_dir, with_database};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const COUNTERS: &str = "SELECT last_insert_rowid(), changes(), total_changes()";
@@ -25,11 +25,9 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn start() -> Self {
         let lab = Lab::loopback();
-        let mut nodes = lab.nodes(3);
-        nodes.iter_mut().for_each(Node::start);
-        lab.await_cluster(&nodes);
+        let nodes = lab.cluster(3);
         let [_, writer, reader] = ["admin", "writer", "reader"]
-            .map(|role| add_user_with_token(&lab, &nodes[0], &format!("{role}1"), role));
+            .map(|role| add_user_with_token(&nodes[0], &format!("{role}1"), role));
         // Consecutive statements of a transaction reach the cluster through different nodes.
         let to = format!(
             "quorate://{}?strategy=round-robin-request",
@@ -43,7 +41,7 @@ impl Cluster {
 
     fn create_database(&self) {
         let config = self.lab.file("db.json", r#"{"clusters": {"*": {"servers": ["n1", "n2"]}}}"#);
-        self.command(0, &["db", "create", "demo", "--db-config", &config]);
+        self.nodes[0].run_ok(&["db", "create", "demo", "--db-config", &config]);
         self.wait_until_readable();
     }
 
@@ -56,12 +54,6 @@ impl Cluster {
         }
     }
 
-    fn command(&self, node: usize, args: &[&str]) {
-        let (code, output) =
-            self.lab.run(1, &[args, &["--data", &data_dir(&self.nodes[node])]].concat());
-        assert_eq!(code, 0, "{args:?}: {output}");
-    }
-
     /// The two nodes with a copy, the node without one, and the proxy.
     pub(super) fn addresses(&self) -> Vec<String> {
         let nodes = self.nodes.iter().map(|node| node.http().expect("an HTTP port"));
@@ -69,12 +61,8 @@ impl Cluster {
     }
 
     fn stream(&self, address: &str) -> Stream<'_> {
-        Stream {
-            lab: &self.lab,
-            token: &self.writer,
-            address: address.to_owned(),
-            baton: Value::Null,
-        }
+        let (lab, token) = (&self.lab, &self.writer);
+        Stream { lab, token, address: address.to_owned(), baton: Value::Null }
     }
 }
 
@@ -109,10 +97,9 @@ impl Stream<'_> {
         let response = self.send(&json!({ "type": "execute", "stmt": { "sql": sql } }))?;
         let rows = response["result"]["rows"].as_array().expect("rows");
         let values = rows.iter().flat_map(|row| row.as_array().expect("a row"));
-        Ok(values
-            .map(|value| value["value"].as_str().expect("a value"))
-            .collect::<Vec<_>>()
-            .join(" "))
+        let values: Vec<_> =
+            values.map(|value| value["value"].as_str().expect("a value")).collect();
+        Ok(values.join(" "))
     }
 
     fn sequence(&mut self, sql: &str) -> Result<Value, String> {
@@ -253,7 +240,7 @@ fn change_counters_match_sqlite() {
         stream.address.clone_from(&addresses[0]);
         stream.compare(&sqlite, "SELECT * FROM log\nSELECT * FROM p\nSELECT * FROM c");
     }
-    await_verified(&cluster.lab, &cluster.nodes[0], "demo");
+    await_verified(&cluster.nodes[0], "demo");
 }
 
 #[test]
@@ -263,8 +250,8 @@ fn shell_keeps_change_counters_between_statements() {
     let script = "INSERT INTO t (id) VALUES (40), (41);
         INSERT INTO t VALUES (50, last_insert_rowid(), changes());
         SELECT writer, number, total_changes() FROM t WHERE id = last_insert_rowid();";
-    let args = ["shell", "demo", "--mode", "csv", "--data", &data_dir(&nodes[0])];
-    let (code, output, errors) = lab.run_with(1, &args, &[], script);
+    let (code, output, errors) =
+        nodes[0].run_with(&["shell", "demo", "--mode", "csv"], &[], script);
     assert!(code == 0 && output.ends_with("\n41,2,3\n"), "{output}{errors}");
 }
 
@@ -358,7 +345,7 @@ fn snapshot_is_lost_after_resync_restore_and_drop() {
     let cluster = Cluster::start();
     let addresses = cluster.addresses();
     let backup = cluster.lab.path("empty.sqlite").display().to_string();
-    cluster.command(0, &["backup", "demo", &backup]);
+    cluster.nodes[0].run_ok(&["backup", "demo", &backup]);
     let assert_lost_by = |addresses: &[String], disrupt: &dyn Fn()| {
         let mut streams: Vec<_> = addresses.iter().map(|address| cluster.stream(address)).collect();
         let setup = "CREATE TABLE IF NOT EXISTS a AS SELECT 7; BEGIN READONLY; SELECT * FROM a";
@@ -386,11 +373,12 @@ fn snapshot_is_lost_after_resync_restore_and_drop() {
     let (_, database) = cluster.nodes[0].get("/db/demo").unwrap();
     let follower = usize::from(database["shards"]["main"]["owner"] == "n1");
     assert_lost_by(&addresses[follower..=follower], &|| {
-        cluster.command(follower, &["sync", "demo", "--full", "--force"]);
+        cluster.nodes[follower].run_ok(&["sync", "demo", "--full", "--force"]);
     });
-    assert_lost_by(&addresses, &|| cluster.command(0, &["restore", "demo", &backup, "--yes"]));
+    let restore = ["restore", "demo", &backup, "--yes"];
+    assert_lost_by(&addresses, &|| _ = cluster.nodes[0].run_ok(&restore));
     assert_lost_by(&addresses, &|| {
-        cluster.command(0, &["db", "drop", "demo"]);
+        cluster.nodes[0].run_ok(&["db", "drop", "demo"]);
         cluster.create_database();
     });
 }

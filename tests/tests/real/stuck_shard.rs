@@ -1,24 +1,20 @@
 //! Recovery by backup and restore when a committed entry fails on every copy.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{
+    Lab, Node, SETTLE_TIMEOUT, await_verified, eventually, list_dir, with_database,
+};
 use rusqlite::Connection;
 
-use crate::command_completion::{query, run, succeed};
-use crate::databases::{SETTLE_TIMEOUT, await_verified, with_database};
+use super::command_completion::{query, succeed};
 
 const IDS: &str = "SELECT group_concat(id) FROM t";
 
 /// Replaces the only database file of a stopped node.
 fn replace_copy(node: &Node, source: &str) {
-    let entries = |dir: &Path| -> Vec<PathBuf> {
-        let listed = fs::read_dir(dir).expect("a directory");
-        listed.map(|entry| entry.expect("an entry").path()).collect()
-    };
-    let generation = entries(&node.data.join("shards"))[0].join("1");
-    for file in entries(&generation) {
+    let generation = list_dir(node.data.join("shards"))[0].join("1");
+    for file in list_dir(&generation) {
         fs::remove_file(file).expect("removed");
     }
     fs::copy(source, generation.join("copy.sqlite")).expect("copied");
@@ -27,13 +23,13 @@ fn replace_copy(node: &Node, source: &str) {
 fn recover(servers: usize) {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, servers);
-    let path = |name| lab.path(name).display().to_string();
+    let path = |name| lab.path_string(name);
     let (tampered, rescued) = (path("tampered.sqlite"), path("rescued.sqlite"));
-    succeed(&lab, &nodes[0], &["backup", "demo", &tampered]);
+    succeed(&nodes[0], &["backup", "demo", &tampered]);
     for id in [1, 2, 30, 4] {
-        succeed(&lab, &nodes[0], &["sql", "demo", &format!("INSERT INTO t (id) VALUES ({id})")]);
+        succeed(&nodes[0], &["sql", "demo", &format!("INSERT INTO t (id) VALUES ({id})")]);
     }
-    await_verified(&lab, &nodes[0], "demo");
+    await_verified(&nodes[0], "demo");
 
     // Every node replays the four inserts on a file where the third one conflicts.
     nodes.iter_mut().for_each(Node::kill);
@@ -45,11 +41,10 @@ fn recover(servers: usize) {
         text.contains("quorate backup demo/main") && text.contains("quorate restore demo/main")
     };
     for restart in [true, false] {
-        nodes.iter_mut().for_each(Node::start);
-        lab.await_cluster(&nodes);
+        lab.start(&mut nodes);
         for node in &nodes {
             eventually("status reports the stuck shard", SETTLE_TIMEOUT, || {
-                let (_, output) = run(&lab, node, &["status"]);
+                let (_, output) = node.run(&["status"]);
                 let reported = output.contains("STUCK") && !output.contains("bring back");
                 if reported && has_advice(&output) { Ok(()) } else { Err(output) }
             });
@@ -60,21 +55,20 @@ fn recover(servers: usize) {
     }
     let node = &nodes[servers - 1];
     for args in [&["sql", "demo", "DELETE FROM t"][..], &["sql", "demo", IDS, "--query"]] {
-        let (code, output) = run(&lab, node, args);
+        let (code, output) = node.run(args);
         assert!(code == 4 && has_advice(&output), "{code}: {output}");
     }
 
-    let output = succeed(&lab, node, &["backup", "demo", &rescued]);
+    let output = succeed(node, &["backup", "demo", &rescued]);
     assert!(output.contains("as of entry") && output.contains("lacks the writes"), "{output}");
-    let output = succeed(&lab, node, &["restore", "demo", &rescued, "--yes"]);
+    let output = succeed(node, &["restore", "demo", &rescued, "--yes"]);
     assert!(output.contains("LOST") && output.contains("(2 with writes)"), "{output}");
     nodes.iter().for_each(|node| assert_eq!(query(node, "demo", IDS), "1,2,30"));
 
     nodes.iter_mut().for_each(Node::kill);
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    await_verified(&lab, &nodes[0], "demo");
-    succeed(&lab, &nodes[0], &["sql", "demo", "INSERT INTO t (id) VALUES (5)"]);
+    lab.start(&mut nodes);
+    await_verified(&nodes[0], "demo");
+    succeed(&nodes[0], &["sql", "demo", "INSERT INTO t (id) VALUES (5)"]);
     assert_eq!(query(&nodes[0], "demo", IDS), "1,2,5,30");
 }
 

@@ -5,9 +5,8 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use quorate_tests::{HttpClient, Lab, Node, Proxy, eventually};
+use quorate_tests::{CheckOutput as _, HttpClient, Lab, Node, Proxy, eventually};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
-use rustix::process::{Pid, Signal, kill_process};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -62,29 +61,17 @@ pub(super) const LOCAL_NAMES: [&str; 2] = ["localhost", "127.0.0.1"];
 pub(super) fn start_tls_node(lab: &Lab, pair: &CertificateFiles) -> Node {
     let mut node = lab.node(1).with(["--tls-cert", &pair.certificate, "--tls-key", &pair.key]);
     node.start();
-    eventually("the node is up", WAIT_TIMEOUT, || {
-        match lab.run(1, &["status", "--data", &data(&node)]) {
-            (0, output) if output.contains("coordinator") => Ok(()),
-            (code, output) => Err(format!("{code}: {output}")),
-        }
-    });
+    eventually("the node is up", WAIT_TIMEOUT, || node.run(&["status"]).check(0, &["coordinator"]));
     node
 }
 
-fn data(node: &Node) -> String {
-    node.data.display().to_string()
-}
-
 fn address(node: &Node) -> String {
-    let text = fs::read_to_string(node.data.join("node.json")).expect("node.json");
-    let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-    json["http"].as_str().expect("an address").to_owned()
+    node.http().expect("an address")
 }
 
 /// Runs `quorate status` against `url` with the node's admin token and extra `flags`.
-fn status_at(lab: &Lab, node: &Node, url: &str, flags: &[&str]) -> (i32, String) {
-    let at = data(node);
-    lab.run(1, &[&["status", "--http", url, "--data", &at], flags].concat())
+fn status_at(node: &Node, url: &str, flags: &[&str]) -> (i32, String) {
+    node.run(&[&["status", "--http", url], flags].concat())
 }
 
 #[test]
@@ -93,36 +80,26 @@ fn all_commands_work_over_tls() {
     let authority = Authority::new(&lab, "ca");
     let pair = authority.sign(&lab, "n1", &LOCAL_NAMES, 2099);
     let node = start_tls_node(&lab, &pair);
-    let (at, url) = (data(&node), format!("https://{}", address(&node)));
-    let run = |args: &[&str]| {
-        let (code, output) = lab.run(1, args);
-        assert_eq!(code, 0, "{args:?}: {output}");
-        output
-    };
+    let url = format!("https://{}", address(&node));
     // With `--data` alone, the node's own certificate is trusted. With `--http`, `--tls-ca` is
     // needed.
-    run(&["db", "create", "demo", "--data", &at]);
-    let ca = ["--http", &url, "--tls-ca", &authority.file, "--data", &at];
-    run(&[&["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)"], &ca[..]].concat());
-    run(&[&["sql", "demo", "INSERT INTO t VALUES (4711)"], &ca[..]].concat());
-    let output = run(&[&["sql", "demo", "SELECT id FROM t", "--query"], &ca[..]].concat());
+    node.run_ok(&["db", "create", "demo"]);
+    let ca = ["--http", &url, "--tls-ca", &authority.file];
+    node.run_ok(&[&["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)"], &ca[..]].concat());
+    node.run_ok(&[&["sql", "demo", "INSERT INTO t VALUES (4711)"], &ca[..]].concat());
+    let output = node.run_ok(&[&["sql", "demo", "SELECT id FROM t", "--query"], &ca[..]].concat());
     assert!(output.contains("4711"), "{output}");
     // The shell also trusts the node's certificate through `--data`.
-    let (code, output, errors) =
-        lab.run_with(1, &["shell", "demo", "--data", &at], &[], "SELECT id FROM t;\n");
+    let (code, output, errors) = node.run_with(&["shell", "demo"], &[], "SELECT id FROM t;\n");
     assert!(code == 0 && output.contains("4711"), "{code} {output} {errors}");
-    run(&["user", "add", "ada", "--role", "admin", "--data", &at]);
-    let (code, token, errors) =
-        lab.run_with(1, &["user", "token", "add", "ada", "--data", &at], &[], "");
-    assert_eq!(code, 0, "{errors}");
+    node.run_ok(&["user", "add", "ada", "--role", "admin"]);
+    let token = node.run_ok(&["user", "token", "add", "ada"]);
     let flags = ["status", "--http", &url, "--tls-ca", &authority.file, "--data", "none"];
-    let (code, output, errors) = lab.run_with(1, &flags, &[("QUORATE_TOKEN", token.trim())], "");
-    assert_eq!(code, 0, "{output}{errors}");
-    let (code, _, errors) = lab.run_with(1, &flags, &[], "");
-    assert!(code == 12 && errors.contains("authentication required"), "{code} {errors}");
-    let backup = lab.path("demo.sqlite").display().to_string();
-    run(&[&["backup", "demo", &backup], &ca[..]].concat());
-    run(&[&["stop"], &ca[..]].concat());
+    lab.run_with(1, &flags, &[("QUORATE_TOKEN", token.trim())], "").assert(0, &[]);
+    lab.run_with(1, &flags, &[], "").assert(12, &["authentication required"]);
+    let backup = lab.path_string("demo.sqlite");
+    node.run_ok(&[&["backup", "demo", &backup], &ca[..]].concat());
+    node.run_ok(&[&["stop"], &ca[..]].concat());
 }
 
 #[test]
@@ -150,26 +127,18 @@ fn tls_mismatches_give_specific_errors_and_the_node_keeps_serving() {
         ("missing CA file", &by_name, &["--tls-ca", "nosuch.pem"], 2, "nosuch.pem"),
     ];
     for (case, url, flags, expected, part) in cases {
-        let (code, output) = status_at(&lab, &node, url, flags);
+        let (code, output) = status_at(&node, url, flags);
         assert!(code == expected && output.contains(part), "{case}: {code} {output}");
     }
-    let (code, output) = status_at(&lab, &node, &by_name, &ca);
-    assert_eq!(code, 0, "{output}");
-    let log = node.log();
-    assert!(
-        log.contains("rejected a plain HTTP request on the TLS port"),
-        "the node must log the mismatch: {log}"
-    );
+    status_at(&node, &by_name, &ca).assert(0, &[]);
+    node.await_log("rejected a plain HTTP request on the TLS port", WAIT_TIMEOUT);
     let mut plain = lab.named("plain", 1);
     plain.start();
     eventually("the node is up", WAIT_TIMEOUT, || plain.view());
-    let (code, output) = status_at(&lab, &plain, &format!("https://{}", address(&plain)), &ca);
-    assert!(code == 2 && output.contains("does not use TLS"), "{code} {output}");
+    status_at(&plain, &format!("https://{}", address(&plain)), &ca)
+        .assert(2, &["does not use TLS"]);
     plain.view().expect("the node keeps serving");
-    eventually("the node logs the mismatch", WAIT_TIMEOUT, || {
-        let log = plain.log();
-        if log.contains("to enable TLS, pass --tls-cert and --tls-key") { Ok(()) } else { Err(log) }
-    });
+    plain.await_log("to enable TLS, pass --tls-cert and --tls-key", WAIT_TIMEOUT);
 }
 
 #[test]
@@ -189,8 +158,7 @@ fn self_signed_certificate_is_trusted_unless_it_is_a_ca() {
         let mut node =
             start_tls_node(&lab, &CertificateFiles { certificate: certificate.clone(), key });
         let url = format!("https://{}", address(&node));
-        let (code, output) = status_at(&lab, &node, &url, &["--tls-ca", &certificate]);
-        assert!(code == expected && output.contains(part), "{name}: {code} {output}");
+        status_at(&node, &url, &["--tls-ca", &certificate]).assert(expected, &[part]);
         node.kill();
     }
 }
@@ -201,18 +169,14 @@ fn expired_certificate_is_rejected() {
     let authority = Authority::new(&lab, "ca");
     let node = start_tls_node(&lab, &authority.sign(&lab, "n1", &LOCAL_NAMES, 2021));
     let url = format!("https://{}", address(&node));
-    let (code, output) = status_at(&lab, &node, &url, &["--tls-ca", &authority.file]);
-    assert!(code == 12 && output.contains("has expired"), "{code} {output}");
-    assert!(output.contains("nothing was sent"), "{output}");
+    status_at(&node, &url, &["--tls-ca", &authority.file])
+        .assert(12, &["has expired", "nothing was sent"]);
 }
 
 /// Checks that the certificate the node currently presents was issued by `authority`.
-fn check_issuer(lab: &Lab, node: &Node, authority: &Authority) -> Result<(), String> {
+fn check_issuer(node: &Node, authority: &Authority) -> Result<String, String> {
     let url = format!("https://{}", address(node));
-    match status_at(lab, node, &url, &["--tls-ca", &authority.file]) {
-        (0, _) => Ok(()),
-        (code, output) => Err(format!("{code}: {output}")),
-    }
+    status_at(node, &url, &["--tls-ca", &authority.file]).check(0, &[])
 }
 
 #[test]
@@ -220,26 +184,22 @@ fn certificate_is_reloaded_without_restart_and_an_invalid_one_is_ignored() {
     let lab = Lab::loopback();
     let authorities = ["first", "second", "third"].map(|name| Authority::new(&lab, name));
     let node = start_tls_node(&lab, &authorities[0].sign(&lab, "n1", &LOCAL_NAMES, 2099));
-    check_issuer(&lab, &node, &authorities[0]).expect("the initial certificate");
+    check_issuer(&node, &authorities[0]).expect("the initial certificate");
     // Overwrite the certificate files. The node notices without a signal.
     let _ = authorities[1].sign(&lab, "n1", &LOCAL_NAMES, 2099);
     eventually("the node reloads the certificate", WAIT_TIMEOUT, || {
-        check_issuer(&lab, &node, &authorities[1])
+        check_issuer(&node, &authorities[1])
     });
-    let pid = Pid::from_raw(i32::try_from(node.id()).expect("an id")).expect("an id");
     let pair = authorities[2].sign(&lab, "n1", &LOCAL_NAMES, 2099);
-    kill_process(pid, Signal::HUP).expect("a signal");
+    node.send_sighup();
     eventually("SIGHUP reloads the certificate immediately", Duration::from_secs(3), || {
-        check_issuer(&lab, &node, &authorities[2])
+        check_issuer(&node, &authorities[2])
     });
     for (file, content) in [(&pair.key, "no key"), (&pair.certificate, "")] {
         fs::write(file, content).expect("written");
-        kill_process(pid, Signal::HUP).expect("a signal");
-        eventually("the log names the file", WAIT_TIMEOUT, || {
-            let (log, output) = (node.log(), format!("{file}: "));
-            if log.contains(&output) { Ok(()) } else { Err(log) }
-        });
-        check_issuer(&lab, &node, &authorities[2]).expect("the previous certificate stays in use");
+        node.send_sighup();
+        node.await_log(&format!("{file}: "), WAIT_TIMEOUT);
+        check_issuer(&node, &authorities[2]).expect("the previous certificate stays in use");
     }
 }
 
@@ -252,8 +212,8 @@ fn invalid_certificate_files_are_reported_before_startup() {
     let empty = lab.file("empty", "");
     let text =
         lab.file("text", "-----BEGIN CERTIFICATE-----\nnonsense!\n-----END CERTIFICATE-----\n");
-    let nowhere = lab.path("nowhere").display().to_string();
-    let fresh = lab.path("fresh").display().to_string();
+    let nowhere = lab.path_string("nowhere");
+    let fresh = lab.path_string("fresh");
     for (certificate, key, parts) in [
         (&nowhere, &one.key, ["--tls-cert", "No such file"]),
         (&one.certificate, &nowhere, ["--tls-key", "No such file"]),
@@ -267,8 +227,8 @@ fn invalid_certificate_files_are_reported_before_startup() {
         let named = parts.iter().all(|part| output.contains(part));
         assert!(code == 2 && named, "{certificate} {key}: {code} {output}");
     }
-    let (code, output) = lab.run(1, &["start", "--data", &fresh, "--tls-cert", &one.certificate]);
-    assert!(code == 2 && output.contains("--tls-key"), "{output}");
+    lab.run(1, &["start", "--data", &fresh, "--tls-cert", &one.certificate])
+        .assert(2, &["--tls-key"]);
     assert!(!lab.path("fresh").exists(), "no data directory may be created");
 }
 
@@ -289,10 +249,7 @@ fn stalled_handshake_times_out() {
     // Enough stalled connections to fill all handshake slots.
     let stalled_connections = node.connections(300, &partial_record).expect("connections");
     eventually("the node responds again", Duration::from_secs(60), || {
-        match lab.run(1, &["status", "--data", &data(&node)]) {
-            (0, _) => Ok(()),
-            (code, output) => Err(format!("{code}: {output}")),
-        }
+        node.run(&["status"]).check(0, &[])
     });
     drop(stalled_connections);
 }
@@ -318,8 +275,7 @@ fn garbage_on_the_tls_port_does_not_affect_the_node() {
         output
     });
     assert!(output[3].starts_with("HTTP/1.1 400"), "{output:?}");
-    let (code, output) = lab.run(1, &["status", "--data", &data(&node)]);
-    assert_eq!(code, 0, "{output}");
+    node.run_ok(&["status"]);
 }
 
 /// The client connects to one server by name and discovers the others through it.
@@ -336,24 +292,13 @@ fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
         })
         .collect();
     nodes.iter_mut().for_each(Node::start);
-    let at = data(&nodes[0]);
     eventually("the nodes form one cluster", WAIT_TIMEOUT, || {
-        match lab.run(1, &["status", "--data", &at]) {
-            (0, output) if output.contains("quorum 2 of 3") => Ok(()),
-            (code, output) => Err(format!("{code}: {output}")),
-        }
+        nodes[0].run(&["status"]).check(0, &["quorum 2 of 3"])
     });
-    for args in [
-        &["db", "create", "demo", "--data", &at][..],
-        &["user", "add", "app", "--role", "admin", "--data", &at],
-        &["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)", "--data", &at],
-    ] {
-        let (code, output) = lab.run(1, args);
-        assert_eq!(code, 0, "{args:?}: {output}");
-    }
-    let (code, token, errors) =
-        lab.run_with(1, &["user", "token", "add", "app", "--data", &at], &[], "");
-    assert_eq!(code, 0, "{errors}");
+    nodes[0].run_ok(&["db", "create", "demo"]);
+    nodes[0].run_ok(&["user", "add", "app", "--role", "admin"]);
+    nodes[0].run_ok(&["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)"]);
+    let token = nodes[0].run_ok(&["user", "token", "add", "app"]);
 
     let client = nodes[0].client().expect("an address");
     let port = client.rsplit(':').next().expect("a port");
@@ -361,14 +306,11 @@ fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
     let proxy = Proxy::start(&lab, "proxy", &["--to", &to, "--tls-ca", &authority.file]);
     let token = format!("Bearer {}", token.trim());
     let insert = r#"{"sql": "INSERT INTO t DEFAULT VALUES", "timeout_ms": 20000}"#;
-    let write = |case: &str| {
-        let response = proxy.send(&lab, "POST", "/db/demo/execute", &token, insert);
-        let (code, output) = response.expect("a response");
-        assert_eq!(code, 200, "{case}: {output}");
-    };
-    write("before the failure");
+    let write =
+        || proxy.send(&lab, "POST", "/db/demo/execute", &token, insert).expect("a response");
+    write().assert(200, &[]);
     nodes[0].kill();
-    write("after failover");
+    write().assert(200, &[]);
 }
 
 #[test]
@@ -378,22 +320,15 @@ fn proxy_uses_tls_upstream_and_on_its_own_port() {
     let pair = authority.sign(&lab, "n1", &LOCAL_NAMES, 2100);
     let mut node = start_tls_node(&lab, &pair);
     let trust = ["--tls-ca", &authority.file];
-    let run = |args: &[&str]| lab.run(1, args);
-    let (code, output) =
-        run(&[&["db", "create", "demo", "--data", &data(&node)], &trust[..]].concat());
-    assert_eq!(code, 0, "{output}");
-    let text = fs::read_to_string(node.data.join("node.json")).expect("node.json");
-    let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-    let to = format!("quorate://{}", json["client"].as_str().expect("an address"));
-    let token = fs::read_to_string(node.data.join("admin.token")).expect("a token");
-    let token = token.trim();
+    node.run_ok(&["db", "create", "demo", "--tls-ca", &authority.file]);
+    let to = format!("quorate://{}", node.client().expect("an address"));
+    let token = node.admin_token();
 
     let own = ["--tls-cert", &pair.certificate, "--tls-key", &pair.key];
     let proxy = Proxy::start(&lab, "proxy", &[&["--to", &to], &trust[..], &own[..]].concat());
     let url = format!("https://{}", proxy.address);
-    let sql = ["sql", "demo", "SELECT 41 + 1", "--http", &url, "--token", token];
-    let (code, output) = run(&[&sql[..], &trust[..]].concat());
-    assert!(code == 0 && output.contains("42"), "{code} {output}");
+    let sql = ["sql", "demo", "SELECT 41 + 1", "--http", &url, "--token", &token];
+    lab.run(1, &[&sql[..], &trust[..]].concat()).assert(0, &["42"]);
 
     let other = Authority::new(&lab, "other");
     let body = r#"{"sql": "SELECT 1", "timeout_ms": 5000}"#;
@@ -401,22 +336,17 @@ fn proxy_uses_tls_upstream_and_on_its_own_port() {
         let proxy = Proxy::start(&lab, name, &[&["--to", &to], &flags[..]].concat());
         let authorization = format!("Bearer {token}");
         let response = proxy.send(&lab, "POST", "/db/demo/query", &authorization, body);
-        let (code, output) = response.expect("a response");
-        assert!(code == 503 && output.contains("nothing-done"), "{name}: {code} {output}");
+        let output = response.expect("a response").assert(503, &["nothing-done"]);
         assert!(flags.is_empty() || output.contains("TLS"), "{name}: {output}");
     }
     let (code, output) =
-        run(&["proxy", "--to", &to, "--tls-ca", "/nowhere.pem", "--listen", "127.0.0.1:0"]);
+        lab.run(1, &["proxy", "--to", &to, "--tls-ca", "/nowhere.pem", "--listen", "127.0.0.1:0"]);
     assert!(code == 2 && output.contains("/nowhere.pem"), "{code} {output}");
 
     // Renew both the authority and the node's certificate under the same file names.
     Authority::new(&lab, "ca").sign(&lab, "n1", &LOCAL_NAMES, 2100);
-    node.kill();
-    node.start();
+    node.restart();
     eventually("the proxy trusts the new certificate", WAIT_TIMEOUT, || {
-        match lab.run(1, &[&sql[..], &trust[..]].concat()) {
-            (0, output) if output.contains("42") => Ok(()),
-            (code, output) => Err(format!("{code}: {output}")),
-        }
+        lab.run(1, &[&sql[..], &trust[..]].concat()).check(0, &["42"])
     });
 }

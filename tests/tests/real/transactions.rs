@@ -1,15 +1,13 @@
 //! Interactive transactions of the native client are atomic and applied at most once.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_core::shard::ShardError;
 use quorate_io::client::{Client, Error, ReadConsistency};
-use quorate_tests::{Lab, StopOnDrop, eventually};
-
-use super::clients::{connect, run_on_host1, url, with_user};
-use super::databases::SETTLE_TIMEOUT;
+use quorate_tests::{
+    Lab, Running, SETTLE_TIMEOUT, connect, eventually, under_load, url, with_user,
+};
 
 /// Increments the counter in a read-modify-write transaction. Returns false if the transaction is
 /// known not to have been applied.
@@ -36,7 +34,7 @@ fn transaction_reads_its_own_writes_and_commits_or_rolls_back_atomically() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
-    run_on_host1(&lab, async || {
+    lab.run_async(1, async || {
         let client = connect(&url).await;
         let mut transaction = client.begin().await.unwrap();
         let done = transaction.execute("INSERT INTO t VALUES (1, 0, 7)", ()).await.unwrap();
@@ -87,27 +85,24 @@ fn counter_transactions_apply_exactly_once_while_nodes_are_killed() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let seeds = url(&nodes, &format!("token={token}"));
-    let (stop, done, lost) = (AtomicBool::new(false), Mutex::new(0), Mutex::new(0));
-    run_on_host1(&lab, async || {
+    let (done, lost) = (Mutex::new(0), Mutex::new(0));
+    lab.run_async(1, async || {
         let client = connect(&seeds).await;
         client.execute("INSERT INTO t VALUES (1, 0, 0)", ()).await.unwrap();
     });
-    std::thread::scope(|scope| {
-        let counter = || {
-            run_on_host1(&lab, async || {
-                let client = connect(&seeds).await.timeout(Duration::from_secs(20));
-                while !stop.load(Ordering::Relaxed) {
-                    match increment(&client).await {
-                        Ok(true) => *done.lock().unwrap() += 1,
-                        Ok(false) => *lost.lock().unwrap() += 1,
-                        Err(error) => panic!("{error}"),
-                    }
+    let count = |_, running: Running<'_>| {
+        lab.run_async(1, async || {
+            let client = connect(&seeds).await.timeout(Duration::from_secs(20));
+            while running() {
+                match increment(&client).await {
+                    Ok(true) => *done.lock().unwrap() += 1,
+                    Ok(false) => *lost.lock().unwrap() += 1,
+                    Err(error) => panic!("{error}"),
                 }
-            });
-        };
-        let counters: Vec<_> = (0..4).map(|_| scope.spawn(counter)).collect();
-        // Stop the client threads even if this thread panics.
-        let stop_guard = StopOnDrop(&stop);
+            }
+        })
+    };
+    under_load(4, count, || {
         for round in 0..4 {
             std::thread::sleep(Duration::from_millis(1500));
             let index = round % nodes.len();
@@ -124,12 +119,10 @@ fn counter_transactions_apply_exactly_once_while_nodes_are_killed() {
             let done = *done.lock().unwrap();
             if done > 100 { Ok(()) } else { Err(done.to_string()) }
         });
-        drop(stop_guard);
-        counters.into_iter().for_each(|counter| counter.join().expect("no error"));
     });
     let (done, lost) = (done.into_inner().unwrap(), lost.into_inner().unwrap());
     println!("{done} transactions committed and {lost} reported as lost, with 4 kills");
-    let count = run_on_host1(&lab, async || {
+    let count = lab.run_async(1, async || {
         // A new client has no consistency token, so it needs a linearizable read to see every
         // commit.
         let client = connect(&seeds).await.read_consistency(ReadConsistency::Linearizable);

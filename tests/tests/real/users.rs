@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_tests::{HttpClient, Lab, Node, eventually};
+use quorate_tests::{CheckOutput as _, Lab, Node, add_token, eventually, exchange, files_under};
 use serde_json::json;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -12,37 +12,11 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 const PASSWORD: &str = "correct horse battery";
 
-fn data(node: &Node) -> String {
-    node.data.display().to_string()
-}
-
-/// Runs a command against `node` with its admin token, asserts success, and returns standard
-/// output.
-#[track_caller]
-pub(super) fn run(lab: &Lab, node: &Node, args: &[&str]) -> String {
-    let (code, output, errors) =
-        lab.run_with(1, &[args, &["--data", &data(node)]].concat(), &[], "");
-    assert_eq!(code, 0, "{args:?}: {output}{errors}");
-    output
-}
-
-/// Creates a token called `name` for `user` and returns it.
-#[track_caller]
-pub(super) fn token(lab: &Lab, node: &Node, user: &str, name: &str) -> String {
-    let output = run(lab, node, &["user", "token", "add", user, "--name", name]);
-    let token = output.trim().to_owned();
-    assert!(
-        token.starts_with("quorate_") && token.len() == 51,
-        "the output must be only the token: {output}"
-    );
-    token
-}
-
 fn bearer(token: &str) -> String {
     format!("authorization: Bearer {token}\r\n")
 }
 
-/// Sends a request with the header lines in `credentials`. Returns the status code and the raw response.
+/// Sends a request with the header lines in `credentials`; see [`Node::request`].
 fn send_request(
     node: &Node,
     method: &str,
@@ -50,15 +24,9 @@ fn send_request(
     credentials: &str,
     body: &str,
 ) -> Result<(u16, String), String> {
-    let request = format!(
-        "{method} {path} HTTP/1.1\r\nhost: localhost\r\n{credentials}content-type: application/json\r\n\
-         content-length: {}\r\nconnection: close\r\n\r\n{body}",
-        body.len()
-    );
+    let headers = format!("host: localhost\r\n{credentials}content-type: application/json\r\n");
     let timeout = if path == "/events" { Duration::from_millis(500) } else { WAIT_TIMEOUT };
-    let response = node.exchange(request.as_bytes(), timeout)?;
-    let code = response.split(' ').nth(1).and_then(|code| code.parse().ok());
-    code.map(|code| (code, response.clone())).ok_or(response)
+    node.request(method, path, &headers, body, timeout)
 }
 
 #[track_caller]
@@ -69,13 +37,11 @@ fn status(node: &Node, method: &str, path: &str, credentials: &str, body: &str) 
 /// Starts a cluster of `count` nodes with the database `demo`, the admin `ada`, the writer `bob`
 /// and the reader `eve`.
 fn with_users(lab: &Lab, count: usize) -> Vec<Node> {
-    let mut nodes = lab.nodes(count);
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    run(lab, &nodes[0], &["db", "create", "demo"]);
-    run(lab, &nodes[0], &["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)"]);
+    let nodes = lab.cluster(count);
+    nodes[0].run_ok(&["db", "create", "demo"]);
+    nodes[0].run_ok(&["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)"]);
     for (name, role) in [("ada", "admin"), ("bob", "writer"), ("eve", "reader")] {
-        run(lab, &nodes[0], &["user", "add", name, "--role", role]);
+        nodes[0].run_ok(&["user", "add", name, "--role", role]);
     }
     nodes
 }
@@ -120,8 +86,8 @@ fn every_endpoint_enforces_its_required_role() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     let node = &nodes[0];
-    let own = fs::read_to_string(node.data.join("admin.token")).expect("a token");
-    let token = |user: &str| bearer(&token(&lab, node, user, "t"));
+    let own = node.admin_token();
+    let token = |user: &str| bearer(&add_token(node, user, "t"));
     // Each credential header with the role level that it grants.
     let credentials = [
         (String::new(), 0),
@@ -130,13 +96,10 @@ fn every_endpoint_enforces_its_required_role() {
         (token("eve"), 1),
         (token("bob"), 2),
         (token("ada"), 3),
-        (bearer(own.trim()), 3),
+        (bearer(&own), 3),
     ];
     for (method, path, body, needed) in PATHS {
         for (number, (credentials, level)) in credentials.iter().enumerate() {
-            if path == "/admin/stop" && number == credentials.len() {
-                continue; // The node has already stopped.
-            }
             let Ok((code, output)) = send_request(node, method, path, credentials, body) else {
                 assert!(path == "/admin/stop" && *level == 3, "{method} {path}: no response");
                 continue;
@@ -170,24 +133,18 @@ fn token_creation_and_revocation_reach_all_nodes_promptly() {
     let mut slowest = Duration::ZERO;
     for (number, node) in nodes.iter().enumerate() {
         let name = format!("t{number}");
-        let credentials = bearer(&token(&lab, node, "bob", &name));
+        let credentials = bearer(&add_token(node, "bob", &name));
         let begin = Instant::now();
         for other in &nodes {
             eventually("the node accepts the token", PROPAGATION_TIMEOUT, || {
-                match send_request(other, "GET", "/status", &credentials, "")? {
-                    (200, _) => Ok(()),
-                    (_, output) => Err(output),
-                }
+                send_request(other, "GET", "/status", &credentials, "")?.check(200, &[])
             });
             slowest = slowest.max(begin.elapsed());
         }
-        run(&lab, node, &["user", "token", "drop", "bob", &name]);
+        node.run_ok(&["user", "token", "drop", "bob", &name]);
         for other in &nodes {
             eventually("the node rejects the token", PROPAGATION_TIMEOUT, || {
-                match send_request(other, "GET", "/status", &credentials, "")? {
-                    (401, _) => Ok(()),
-                    (_, output) => Err(output),
-                }
+                send_request(other, "GET", "/status", &credentials, "")?.check(401, &[])
             });
         }
         assert_eq!(
@@ -203,21 +160,20 @@ fn token_creation_and_revocation_reach_all_nodes_promptly() {
 fn revoking_write_access_stops_open_transactions_and_pipelines() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
-    let (node, credentials) = (&nodes[0], bearer(&token(&lab, &nodes[0], "bob", "t")));
+    let (node, credentials) = (&nodes[0], bearer(&add_token(&nodes[0], "bob", "t")));
     let pipeline = |baton: &serde_json::Value, statements: &[&str]| {
         let execute = |sql: &&str| json!({ "type": "execute", "stmt": { "sql": sql } });
         let requests: Vec<_> = statements.iter().map(execute).collect();
         let body = json!({ "baton": baton, "requests": requests }).to_string();
-        let (code, output) =
-            send_request(node, "POST", "/db/demo/v2/pipeline", &credentials, &body)?;
-        assert_eq!(code, 200, "{output}");
+        let output = send_request(node, "POST", "/db/demo/v2/pipeline", &credentials, &body)?
+            .assert(200, &[]);
         let (_, response) = output.split_once("\r\n\r\n").ok_or("no body")?;
         serde_json::from_str::<serde_json::Value>(response).map_err(|error| error.to_string())
     };
     let opened =
         pipeline(&json!(null), &["BEGIN", "INSERT INTO t VALUES (1)"]).expect("a response");
     assert_eq!(opened["results"][1]["type"], "ok", "{opened}");
-    run(&lab, node, &["user", "role", "bob", "reader"]);
+    node.run_ok(&["user", "role", "bob", "reader"]);
     let more = ["INSERT INTO t VALUES (2)", "COMMIT"];
     let response = pipeline(&opened["baton"], &more).expect("a response");
     let types = [&response["results"][0]["type"], &response["results"][1]["type"]];
@@ -225,17 +181,17 @@ fn revoking_write_access_stops_open_transactions_and_pipelines() {
     assert!(response["results"][0]["error"]["message"].to_string().contains("bob"), "{response}");
 
     // Each statement is slow, so the user is dropped between two of them.
-    run(&lab, node, &["user", "role", "bob", "writer"]);
+    node.run_ok(&["user", "role", "bob", "writer"]);
     let slow = "INSERT INTO t SELECT 10 + count(*) FROM t, (WITH RECURSIVE n(i) AS (VALUES(1) \
                 UNION ALL SELECT i + 1 FROM n WHERE i < 300000) SELECT max(i) FROM n)";
     let response = std::thread::scope(|scope| {
         let pending = scope.spawn(|| pipeline(&json!(null), &[slow; 100]));
         eventually("the first statement is applied", WAIT_TIMEOUT, || {
-            let output = run(&lab, node, &["sql", "demo", "SELECT count(*) FROM t", "--json"]);
+            let output = node.run_ok(&["sql", "demo", "SELECT count(*) FROM t", "--json"]);
             let rows: serde_json::Value = serde_json::from_str(&output).expect("JSON");
             if rows["results"][0]["rows"][0][0] == 0 { Err(output) } else { Ok(()) }
         });
-        run(&lab, node, &["user", "drop", "bob"]);
+        node.run_ok(&["user", "drop", "bob"]);
         pending.join().expect("the request thread finishes")
     });
     let response =
@@ -248,14 +204,18 @@ fn revoking_write_access_stops_open_transactions_and_pipelines() {
 fn event_stream_ends_when_its_token_is_revoked_or_expires() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
-    let credentials = bearer(&token(&lab, &nodes[0], "eve", "t"));
+    let credentials = bearer(&add_token(&nodes[0], "eve", "t"));
     let request =
         format!("GET /events HTTP/1.1\r\nhost: n\r\nconnection: close\r\n{credentials}\r\n");
-    let mut streams = nodes[0].connections(1, request.as_bytes()).expect("a stream");
-    std::thread::sleep(Duration::from_millis(200));
-    run(&lab, &nodes[0], &["user", "token", "drop", "eve", "t"]);
-    let stream = &mut streams[0];
+    let stream = &mut nodes[0].connections(1, request.as_bytes()).expect("a stream").remove(0);
     stream.set_read_timeout(Some(Duration::from_secs(5))).expect("the timeout is set");
+    eventually("the initial layout arrives", WAIT_TIMEOUT, || {
+        let mut start = [0; 4096];
+        let length = stream.peek(&mut start).map_err(|error| error.to_string())?;
+        let start = String::from_utf8_lossy(&start[..length]);
+        if start.contains("event: layout") { Ok(()) } else { Err(start.into_owned()) }
+    });
+    nodes[0].run_ok(&["user", "token", "drop", "eve", "t"]);
     let mut received = Vec::new();
     std::io::Read::read_to_end(stream, &mut received).expect("the stream ends");
     let received = String::from_utf8_lossy(&received);
@@ -265,7 +225,7 @@ fn event_stream_ends_when_its_token_is_revoked_or_expires() {
         "only the initial layout may be sent: {received}"
     );
     let expires = ["user", "token", "add", "eve", "--expires", "5s"];
-    let credentials = bearer(run(&lab, &nodes[0], &expires).trim());
+    let credentials = bearer(nodes[0].run_ok(&expires).trim());
     let request =
         format!("GET /events HTTP/1.1\r\nhost: n\r\nconnection: close\r\n{credentials}\r\n");
     let mut stream = nodes[0].connections(1, request.as_bytes()).expect("a stream").remove(0);
@@ -281,33 +241,22 @@ fn event_stream_ends_when_its_token_is_revoked_or_expires() {
 
 /// Whether any file under `dir` contains `needle`.
 fn any_file_contains(dir: &Path, needle: &[u8]) -> bool {
-    let entries =
-        fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
-    entries.into_iter().any(|path| {
-        if path.is_dir() {
-            return any_file_contains(&path, needle);
-        }
-        let bytes = fs::read(&path).expect("a file");
-        bytes.windows(needle.len()).any(|window| window == needle)
-    })
+    let contains = |bytes: Vec<u8>| bytes.windows(needle.len()).any(|window| window == needle);
+    files_under(dir).iter().any(|path| contains(fs::read(path).expect("a file")))
 }
 
 #[test]
 fn data_directories_and_logs_contain_no_plaintext_secrets() {
     let lab = Lab::loopback();
-    let mut nodes: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--log", "trace"])).collect();
-    nodes.iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes);
-    let dir = data(&nodes[0]);
-    let add = ["user", "add", "ada", "--role", "admin", "--password-stdin", "--data", &dir];
-    let (code, output, errors) = lab.run_with(1, &add, &[], &format!("{PASSWORD}\n"));
-    assert_eq!(code, 0, "{output}{errors}");
-    let token = token(&lab, &nodes[0], "ada", "t");
-    let basic = ["status", "--user", "ada", "--data", &dir];
-    let (code, output, errors) = lab.run_with(1, &basic, &[("QUORATE_PASSWORD", PASSWORD)], "");
-    assert_eq!(code, 0, "{output}{errors}");
+    let mut nodes = lab.nodes_with(2, ["--log", "trace"]);
+    lab.start(&mut nodes);
+    let add = ["user", "add", "ada", "--role", "admin", "--password-stdin"];
+    nodes[0].run_with(&add, &[], &format!("{PASSWORD}\n")).assert(0, &[]);
+    let token = add_token(&nodes[0], "ada", "t");
+    let basic = ["status", "--user", "ada"];
+    nodes[0].run_with(&basic, &[("QUORATE_PASSWORD", PASSWORD)], "").assert(0, &[]);
     assert_eq!(status(&nodes[1], "GET", "/status", &bearer(&token), ""), 200);
-    let own = bearer(fs::read_to_string(nodes[1].data.join("admin.token")).expect("one").trim());
+    let own = bearer(&nodes[1].admin_token());
     for path in ["/status", "/layout", "/metrics", "/users", "/db"] {
         let (_, output) = send_request(&nodes[1], "GET", path, &own, "").expect("a response");
         assert!(!output.contains(&token) && !output.contains("argon2"), "{path}: {output}");
@@ -332,7 +281,7 @@ fn data_directories_and_logs_contain_no_plaintext_secrets() {
 fn passwords_can_be_set_changed_and_removed_and_survive_a_restart() {
     let lab = Lab::loopback();
     let mut nodes = with_users(&lab, 2);
-    let dir = data(&nodes[1]);
+    let dir = nodes[1].data_dir();
     let password = |args: &[&str], input: &str| {
         let args = [&["user", "password", "bob", "--data", &dir], args].concat();
         let (code, output, errors) = lab.run_with(1, &args, &[], input);
@@ -341,38 +290,23 @@ fn passwords_can_be_set_changed_and_removed_and_survive_a_restart() {
     let insert = ["sql", "demo", "INSERT INTO t DEFAULT VALUES", "--user", "bob", "--data", &dir];
     let as_bob = |secret: &str| lab.run_with(1, &insert, &[("QUORATE_PASSWORD", secret)], "");
     assert_eq!(as_bob(PASSWORD).0, 12, "bob has no password yet");
-    let (code, output) = password(&["--password-stdin"], "short\n");
-    assert!(code == 1 && output.contains("8 to 1024 bytes"), "{code} {output}");
-    let (code, output) = password(&["--password-stdin"], "");
-    assert!(code == 2 && output.contains("standard input"), "{code} {output}");
-    let (code, output) = password(&[], "");
-    assert!(code == 2 && output.contains("--password-stdin"), "{code} {output}");
-    let (code, output) = password(&["--password-stdin"], &format!("{PASSWORD}\n"));
-    assert_eq!(code, 0, "{output}");
+    password(&["--password-stdin"], "short\n").assert(1, &["8 to 1024 bytes"]);
+    password(&["--password-stdin"], "").assert(2, &["standard input"]);
+    password(&[], "").assert(2, &["--password-stdin"]);
+    password(&["--password-stdin"], &format!("{PASSWORD}\n")).assert(0, &[]);
     for secret in [PASSWORD, PASSWORD] {
-        let (code, output, errors) = as_bob(secret);
-        assert_eq!(code, 0, "{output}{errors}");
+        as_bob(secret).assert(0, &[]);
     }
-    let (code, _, errors) = as_bob("wrong password");
-    assert!(code == 12 && errors.contains("not those of a user"), "{code} {errors}");
-    let (code, _, errors) = lab.run_with(1, &insert, &[], "");
-    assert!(code == 2 && errors.contains("QUORATE_PASSWORD"), "{code} {errors}");
-    for node in &mut nodes {
-        node.kill();
-        node.start();
-    }
+    as_bob("wrong password").assert(12, &["not those of a user"]);
+    lab.run_with(1, &insert, &[], "").assert(2, &["QUORATE_PASSWORD"]);
+    nodes.iter_mut().for_each(Node::restart);
     eventually("the password works after a restart", Duration::from_secs(30), || {
-        match as_bob(PASSWORD) {
-            (0, ..) => Ok(()),
-            (code, output, errors) => Err(format!("{code} {output}{errors}")),
-        }
+        as_bob(PASSWORD).check(0, &[])
     });
-    let (code, output) = password(&["--password-stdin"], "another password\n");
-    assert_eq!(code, 0, "{output}");
+    password(&["--password-stdin"], "another password\n").assert(0, &[]);
     assert_eq!(as_bob(PASSWORD).0, 12, "the cached old password must be invalidated");
     assert_eq!(as_bob("another password").0, 0);
-    let (code, output) = password(&["--none"], "");
-    assert_eq!(code, 0, "{output}");
+    password(&["--none"], "").assert(0, &[]);
     assert_eq!(as_bob("another password").0, 12);
 }
 
@@ -381,9 +315,8 @@ fn cross_origin_requests_cannot_use_a_browsers_cached_password() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     let node = &nodes[0];
-    let set = ["user", "password", "ada", "--password-stdin", "--data", &data(node)];
-    let (code, output, errors) = lab.run_with(1, &set, &[], &format!("{PASSWORD}\n"));
-    assert_eq!(code, 0, "{output}{errors}");
+    node.run_with(&["user", "password", "ada", "--password-stdin"], &[], &format!("{PASSWORD}\n"))
+        .assert(0, &[]);
     // Basic credentials for ada. A browser resends them automatically, whichever page makes the
     // request.
     let basic_auth = "authorization: Basic YWRhOmNvcnJlY3QgaG9yc2UgYmF0dGVyeQ==\r\n";
@@ -396,22 +329,16 @@ fn cross_origin_requests_cannot_use_a_browsers_cached_password() {
             ("/db/demo/v1/execute", r#"{"stmt": {"sql": "INSERT INTO t DEFAULT VALUES"}}"#),
             ("/admin/stop", ""),
         ] {
-            let (code, output) =
-                send_request(node, "POST", path, &credentials, body).expect("a response");
-            assert!(code == 403 && output.contains("browser"), "{path}: {code} {output}");
+            let response = send_request(node, "POST", path, &credentials, body);
+            response.expect("a response").assert(403, &["browser"]);
         }
     }
-    let (code, output) = send_request(
-        node,
-        "POST",
-        "/db/demo/query",
-        basic_auth,
-        r#"{"sql": "SELECT count(*) FROM t"}"#,
-    )
-    .expect("the node is still running");
+    let count = r#"{"sql": "SELECT count(*) FROM t"}"#;
+    let response = send_request(node, "POST", "/db/demo/query", basic_auth, count);
+    let (code, output) = response.expect("the node is still running");
     assert!(code == 200 && output.contains("[[0]]"), "nothing may have been written: {output}");
     // Browsers never attach a bearer token automatically, so a page that sends one is authorized.
-    let token = bearer(&token(&lab, node, "bob", "t")) + "origin: http://elsewhere.example\r\n";
+    let token = bearer(&add_token(node, "bob", "t")) + "origin: http://elsewhere.example\r\n";
     assert_eq!(status(node, "POST", "/db/demo/execute", &token, insert), 200);
 }
 
@@ -419,7 +346,7 @@ fn cross_origin_requests_cannot_use_a_browsers_cached_password() {
 fn password_guessing_is_rate_limited_without_blocking_tokens() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
-    let good = bearer(&token(&lab, &nodes[0], "bob", "t"));
+    let good = bearer(&add_token(&nodes[0], "bob", "t"));
     // Send `ada:wrong` in parallel, more often than the rate limit allows.
     let guess = "authorization: Basic YWRhOndyb25n\r\n";
     let codes: Vec<u16> = std::thread::scope(|scope| {
@@ -432,8 +359,8 @@ fn password_guessing_is_rate_limited_without_blocking_tokens() {
     assert!((1..=12).contains(&count(401)), "expected a burst of ten, plus any refill: {codes:?}");
     let again = || send_request(&nodes[0], "GET", "/status", guess, "").expect("a response");
     // The rate limiter may have refilled by one attempt.
-    let (code, output) = Some(again()).filter(|(code, _)| *code != 401).unwrap_or_else(again);
-    assert!(code == 429 && output.contains("retry-after: "), "{output}");
+    let response = Some(again()).filter(|(code, _)| *code != 401).unwrap_or_else(again);
+    response.assert(429, &["retry-after: "]);
     assert_eq!(
         status(&nodes[0], "GET", "/status", &good, ""),
         200,
@@ -446,12 +373,11 @@ fn users_are_managed_over_http_and_invalid_changes_get_specific_errors() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     let node = &nodes[0];
-    let admin = bearer(&token(&lab, node, "ada", "t"));
+    let admin = bearer(&add_token(node, "ada", "t"));
     let change = |body: serde_json::Value| {
-        let (code, output) =
-            send_request(node, "POST", "/users", &admin, &body.to_string()).expect("a response");
-        assert_eq!(code, 200, "{output}");
-        output
+        send_request(node, "POST", "/users", &admin, &body.to_string())
+            .expect("a response")
+            .assert(200, &[])
     };
     let output = change(json!({"todo": "add-token", "user": "eve", "expires_seconds": 1}));
     assert!(output.contains(r#""name":"token-1""#), "{output}");
@@ -459,8 +385,7 @@ fn users_are_managed_over_http_and_invalid_changes_get_specific_errors() {
         output.split("quorate_").nth(1).and_then(|rest| rest.split('"').next()).expect("one");
     let credentials = bearer(&format!("quorate_{secret}"));
     eventually("the token expires", Duration::from_secs(5), || {
-        let (code, output) = send_request(node, "GET", "/status", &credentials, "")?;
-        if code == 401 && output.contains("has expired") { Ok(()) } else { Err(output) }
+        send_request(node, "GET", "/status", &credentials, "")?.check(401, &["has expired"])
     });
     for (body, part) in [
         (json!({"todo": "add", "user": "ada", "role": "reader"}), "'ada' already"),
@@ -486,7 +411,7 @@ fn users_are_managed_over_http_and_invalid_changes_get_specific_errors() {
             send_request(node, "POST", "/users", &admin, body).expect("a response");
         assert!((400..=422).contains(&code) && output.contains("error"), "{body}: {output}");
     }
-    let listed = run(&lab, node, &["user", "list"]);
+    let listed = node.run_ok(&["user", "list"]);
     for part in ["ada", "admin", "bob", "writer", "eve", "reader", "token-1", "expired"] {
         assert!(listed.contains(part), "{part} is missing in\n{listed}");
     }
@@ -496,9 +421,9 @@ fn users_are_managed_over_http_and_invalid_changes_get_specific_errors() {
         "an expired token's name must be reusable: {output}"
     );
     for name in ["bob", "eve"] {
-        run(&lab, node, &["user", "drop", name]);
+        node.run_ok(&["user", "drop", name]);
     }
-    let output = run(&lab, node, &["user", "drop", "ada"]);
+    let output = node.run_ok(&["user", "drop", "ada"]);
     assert!(output.contains("no users remain"), "{output}");
     assert_eq!(
         status(node, "GET", "/status", "", ""),
@@ -515,13 +440,9 @@ fn without_users_only_the_local_machine_may_connect() {
     nodes[0].flags.extend(["--http".to_owned(), "0.0.0.0:2480".to_owned()]);
     nodes[1].flags.extend(["--http".to_owned(), "10.77.0.2:2480".to_owned()]);
     nodes.iter_mut().for_each(Node::start);
-    let all = nodes.iter().map(data).collect::<Vec<_>>();
-    for (number, data) in all.iter().enumerate() {
+    for node in &nodes {
         eventually("a local client is admitted", Duration::from_secs(40), || {
-            match lab.run(number + 1, &["status", "--data", data]) {
-                (0, output) if output.contains("n1") && output.contains("n2") => Ok(()),
-                (code, output) => Err(format!("{code}: {output}")),
-            }
+            node.run(&["status"]).check(0, &["n1", "n2"])
         });
     }
     let own = nodes[0].data.join("admin.token").display().to_string();
@@ -531,20 +452,11 @@ fn without_users_only_the_local_machine_may_connect() {
     for more in
         [&["status"][..], &["status", "--token-file", &own], &["stop", "--token-file", &own]]
     {
-        let (code, output) = run_remotely(more);
-        assert!(
-            code == 12 && output.contains("quorate user add NAME"),
-            "{more:?}: {code} {output}"
-        );
+        run_remotely(more).assert(12, &["quorate user add NAME"]);
     }
-    let fetch = |path: &'static str| {
-        let (client, path) = (HttpClient::for_node(&nodes[1]), path);
-        client.inside(move || {
-            let agent: ureq::Agent =
-                ureq::Agent::config_builder().http_status_as_error(false).build().into();
-            let url = format!("http://10.77.0.1:2480{path}");
-            agent.get(&url).call().map(|response| response.status().as_u16()).expect("a response")
-        })
+    let fetch = |path: &str| {
+        let response = lab.inside(2, || exchange("10.77.0.1:2480", "GET", path, "", ""));
+        response.expect("a response").0
     };
     assert_eq!(
         (fetch("/healthz"), fetch("/readyz")),
@@ -552,21 +464,13 @@ fn without_users_only_the_local_machine_may_connect() {
         "health checks need no credentials"
     );
     assert_eq!((fetch("/layout"), fetch("/events"), fetch("/db")), (403, 403, 403));
-    let (code, output) = lab.run(2, &["user", "add", "ada", "--role", "admin", "--data", &all[1]]);
-    assert_eq!(code, 0, "{output}");
-    let (code, token, errors) =
-        lab.run_with(2, &["user", "token", "add", "ada", "--data", &all[1]], &[], "");
-    assert_eq!(code, 0, "{errors}");
+    nodes[1].run_ok(&["user", "add", "ada", "--role", "admin"]);
+    let token = nodes[1].run_ok(&["user", "token", "add", "ada"]);
     eventually("a remote client with a token is admitted", PROPAGATION_TIMEOUT, || {
-        match run_remotely(&["status", "--token", token.trim()]) {
-            (0, _) => Ok(()),
-            (_, output) => Err(output),
-        }
+        run_remotely(&["status", "--token", token.trim()]).check(0, &[])
     });
-    let (code, output) = run_remotely(&["status"]);
-    assert!(code == 12 && output.contains("authentication required: send"), "{code} {output}");
-    let (code, output) = run_remotely(&["status", "--token", "quorate_wrong"]);
-    assert!(code == 12 && output.contains("not those of a user"), "{code} {output}");
+    run_remotely(&["status"]).assert(12, &["authentication required: send"]);
+    run_remotely(&["status", "--token", "quorate_wrong"]).assert(12, &["not those of a user"]);
     assert_eq!(fetch("/layout"), 401);
 }
 
@@ -575,20 +479,15 @@ fn no_users_notice_appears_only_when_the_last_user_is_dropped() {
     const NO_USERS: &str = "no users remain";
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
-    run(&lab, &nodes[0], &["user", "add", "zoe", "--role", "admin"]);
-    let own = token(&lab, &nodes[0], "zoe", "t");
-    let output = run(&lab, &nodes[0], &["user", "drop", "zoe", "--token", &own]);
+    nodes[0].run_ok(&["user", "add", "zoe", "--role", "admin"]);
+    let own = add_token(&nodes[0], "zoe", "t");
+    let output = nodes[0].run_ok(&["user", "drop", "zoe", "--token", &own]);
     assert!(output.contains("dropped user zoe") && !output.contains(NO_USERS), "{output}");
-    let list = run(&lab, &nodes[0], &["user", "list", "--json"]);
+    let list = nodes[0].run_ok(&["user", "list", "--json"]);
     let left: Vec<serde_json::Value> = serde_json::from_str(&list).expect("a list");
     // The admin is listed first and can only be dropped last.
     let names = left.iter().rev().map(|user| user["user"].as_str().expect("a name"));
-    let received =
-        names.map(|name| run(&lab, &nodes[0], &["user", "drop", name]).contains(NO_USERS));
-    let received: Vec<bool> = received.collect();
-    assert_eq!(
-        received.iter().position(|received| *received),
-        Some(received.len() - 1),
-        "{received:?}"
-    );
+    let notices = names.map(|name| nodes[0].run_ok(&["user", "drop", name]).contains(NO_USERS));
+    let notices: Vec<bool> = notices.collect();
+    assert_eq!(notices.iter().position(|shown| *shown), Some(notices.len() - 1), "{notices:?}");
 }

@@ -2,10 +2,10 @@
 //! real core, and that both tools detect deliberately injected bugs.
 
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Command;
 
-use quorate_tests::Watchdog;
 use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_with_faults};
+use quorate_tests::{CheckOutput as _, Watchdog};
 
 /// The names of the deliberate faults.
 const FAULTS: [&str; 38] = [
@@ -49,46 +49,42 @@ const FAULTS: [&str; 38] = [
     "sent-to-an-older-release",
 ];
 
-fn run(binary: &Path, arguments: &[&str]) -> Output {
+/// Returns the exit code, and standard output followed by standard error.
+fn run(binary: &Path, arguments: &[&str]) -> (i32, String) {
     let _watchdog = Watchdog::new();
-    Command::new(binary).args(arguments).output().expect("the binary runs")
-}
-
-fn output_text(output: &Output) -> String {
-    let (out, err) = (&output.stdout, &output.stderr);
-    format!("{}{}", String::from_utf8_lossy(out), String::from_utf8_lossy(err))
+    let output = Command::new(binary).args(arguments).output().expect("the binary runs");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (output.status.code().unwrap_or(-1), text)
 }
 
 #[test]
 fn campaign_of_seeds_0_to_2500_is_clean() {
-    let output = run(simulator(), &["campaign", "--seeds", "0..2500"]);
-    println!("{}", output_text(&output));
-    assert!(output.status.success(), "{}", output_text(&output));
+    println!("{}", run(simulator(), &["campaign", "--seeds", "0..2500"]).assert(0, &[]));
 }
 
 /// Runs 400 seeds twice each and compares them event by event.
 #[test]
 fn simulation_is_deterministic() {
-    let output = run(simulator(), &["campaign", "--seeds", "2500..2900", "--twice"]);
-    println!("{}", output_text(&output));
-    assert!(output.status.success(), "{}", output_text(&output));
+    println!(
+        "{}",
+        run(simulator(), &["campaign", "--seeds", "2500..2900", "--twice"]).assert(0, &[])
+    );
 }
 
 /// A profile restricts the kinds of fault; all invariants still apply.
 #[test]
 fn single_profile_campaigns_are_clean() {
     for profile in ["crash", "partition", "disk", "churn", "client"] {
-        let output = run(simulator(), &["campaign", "--seeds", "0..60", "--profile", profile]);
-        assert!(output.status.success(), "{profile}: {}", output_text(&output));
+        let (code, output) =
+            run(simulator(), &["campaign", "--seeds", "0..60", "--profile", profile]);
+        assert_eq!(code, 0, "{profile}: {output}");
     }
 }
 
 #[test]
 fn every_deliberate_fault_is_found() {
-    let output = run(simulator_with_faults(), &["mutants"]);
-    let table = output_text(&output);
+    let table = run(simulator_with_faults(), &["mutants"]).assert(0, &[]);
     println!("{table}");
-    assert!(output.status.success(), "{table}");
     for fault in FAULTS {
         let line = table.lines().find(|line| line.starts_with(fault));
         let line = line.unwrap_or_else(|| panic!("{fault} was not tried:\n{table}"));
@@ -104,29 +100,22 @@ fn failing_runs_shrink_to_fewer_than_twenty_steps() {
     let text = |path: &Path| path.to_str().expect("a UTF-8 path").to_owned();
     for fault in ["commit-old-term", "single-step-change", "static-owner-reassigned"] {
         // Seeds change meaning whenever the simulator changes, so search for a failing one.
-        let table = output_text(&run(simulator_with_faults(), &["mutants", "--fault", fault]));
+        let (_, table) = run(simulator_with_faults(), &["mutants", "--fault", fault]);
         let row = table.lines().find(|line| line.starts_with(fault));
         let seed = row.and_then(|row| row.split_whitespace().nth(1));
         let seed = seed.unwrap_or_else(|| panic!("{fault} was not found:\n{table}"));
         let file = text(&directory.path().join(fault));
-        let shrunk = run(
-            simulator_with_faults(),
-            &["shrink", "--seed", seed, "--fault", fault, "--out", &file],
-        );
-        let report = output_text(&shrunk);
-        assert!(shrunk.status.success(), "{report}");
+        let shrink = &["shrink", "--seed", seed, "--fault", fault, "--out", &file];
+        let report = run(simulator_with_faults(), shrink).assert(0, &["#[test]", "Case::parse"]);
         println!("{}", report.lines().find(|line| line.contains("are left")).unwrap_or_default());
         let case: serde_json::Value =
             serde_json::from_str(&std::fs::read_to_string(&file).expect("the case file exists"))
                 .expect("valid JSON");
         let left = case["schedule"].as_array().map_or(usize::MAX, Vec::len);
         assert!(left < 20, "{left} steps remain: {report}");
-        assert!(report.contains("#[test]") && report.contains("Case::parse"), "{report}");
-        let with_fault = run(simulator_with_faults(), &["run", "--case", &file, "--fault", fault]);
-        assert_eq!(with_fault.status.code(), Some(1), "{}", output_text(&with_fault));
-        assert!(output_text(&with_fault).contains("FAILED"), "{}", output_text(&with_fault));
-        let without_fault = run(simulator(), &["run", "--case", &file]);
-        assert!(without_fault.status.success(), "{}", output_text(&without_fault));
+        run(simulator_with_faults(), &["run", "--case", &file, "--fault", fault])
+            .assert(1, &["FAILED"]);
+        run(simulator(), &["run", "--case", &file]).assert(0, &[]);
     }
 }
 
@@ -140,28 +129,22 @@ fn invalid_case_file_is_rejected_with_a_reason() {
         ("{\"seed\": 1, \"schedule\": [], \"profile\": \"wind\"}", "wind"),
     ] {
         std::fs::write(&file, text).expect("the file is written");
-        let output = run(simulator(), &["run", "--case", file.to_str().expect("a path")]);
-        assert_eq!(output.status.code(), Some(2), "{}", output_text(&output));
-        assert!(output_text(&output).contains(word), "{}", output_text(&output));
+        run(simulator(), &["run", "--case", file.to_str().expect("a path")]).assert(2, &[word]);
     }
-    let neither = run(simulator(), &["shrink"]);
-    assert_eq!(neither.status.code(), Some(2), "{}", output_text(&neither));
+    run(simulator(), &["shrink"]).assert(2, &[]);
 }
 
 /// Covers the Raft faults that are observable in a single Raft group.
 #[test]
 fn model_checker_finds_every_raft_fault() {
-    let output = run(model_with_faults(), &["mutants"]);
-    let table = output_text(&output);
+    let table = run(model_with_faults(), &["mutants"]).assert(0, &[]);
     println!("{table}");
-    assert!(output.status.success(), "{table}");
     assert_eq!(table.lines().count(), 9, "expected a header and one line per fault: {table}");
 }
 
 #[test]
 fn normal_builds_contain_no_deliberate_fault() {
-    let output = run(simulator(), &["run", "--seed", "1", "--fault", "vote-forgotten"]);
-    assert_eq!(output.status.code(), Some(2), "{}", output_text(&output));
+    run(simulator(), &["run", "--seed", "1", "--fault", "vote-forgotten"]).assert(2, &[]);
     for binary in [quorate(), simulator()] {
         let bytes = std::fs::read(binary).expect("the binary can be read");
         for fault in FAULTS {

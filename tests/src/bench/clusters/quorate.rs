@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_tests::{HttpClient, Lab, Node, eventually, measure};
+use quorate_tests::{HttpClient, Lab, Node, check_complete_copies, eventually, measure};
 use serde_json::json;
 
 use super::{Cluster, STARTUP_TIMEOUT};
@@ -11,45 +11,31 @@ use crate::writers::{Error, Http, Writer};
 /// How long a copy may take to come online, including a full sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub(crate) struct Quorate<'a> {
+pub(crate) struct Quorate {
     pub(crate) nodes: Vec<Node>,
-    lab: &'a Lab,
 }
 
-impl<'a> Quorate<'a> {
-    pub(crate) fn start(lab: &'a Lab) -> Self {
-        let mut nodes = lab.nodes(3);
-        nodes.iter_mut().for_each(Node::start);
-        lab.await_cluster(&nodes);
-        let cluster = Self { nodes, lab };
-        cluster.cli(0, &["db", "create", "bench"]);
-        cluster.cli(0, &["sql", "bench", "CREATE TABLE t (id INTEGER PRIMARY KEY, text TEXT)"]);
+impl Quorate {
+    pub(crate) fn start(lab: &Lab) -> Self {
+        let cluster = Self { nodes: lab.cluster(3) };
+        cluster.nodes[0].run_ok(&["db", "create", "bench"]);
+        cluster.nodes[0].run_ok(&[
+            "sql",
+            "bench",
+            "CREATE TABLE t (id INTEGER PRIMARY KEY, text TEXT)",
+        ]);
         cluster.wait_online(0);
         cluster
     }
 
-    /// Runs a `quorate` command against `server` and returns its standard output.
-    pub(crate) fn cli(&self, server: usize, args: &[&str]) -> String {
-        let data = self.nodes[server].data.display().to_string();
-        let args = [args, &["--data", &data]].concat();
-        let (code, stdout, stderr) = self.lab.run_with(1, &args, &[], "");
-        assert_eq!(code, 0, "{args:?}: {stdout}{stderr}");
-        stdout.trim().to_owned()
-    }
-
     /// Waits until `server` reports a complete, online copy on every node.
     pub(crate) fn wait_online(&self, server: usize) {
-        let online = measure(SYNC_TIMEOUT, || {
-            let (_, copies) = self.nodes[server].get("/db/bench/copies")?;
-            let list = copies.as_array().into_iter().flatten();
-            let online = list.filter(|copy| copy["status"] == "ONLINE" && copy["state"] == "whole");
-            if online.count() >= self.nodes.len() { Ok(()) } else { Err(copies.to_string()) }
-        });
-        online.expect("all copies come online");
+        let check = || check_complete_copies(&self.nodes[server], "bench", self.nodes.len());
+        measure(SYNC_TIMEOUT, check).expect("all copies come online");
     }
 }
 
-impl Cluster for Quorate<'_> {
+impl Cluster for Quorate {
     fn pids(&self) -> Vec<u32> {
         self.nodes.iter().map(Node::id).collect()
     }

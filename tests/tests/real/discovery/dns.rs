@@ -1,17 +1,17 @@
 //! `--join`, `dns:` and `srv:` against dnsmasq.
 
-use quorate_tests::{Lab, Node};
+use quorate_tests::{CheckOutput as _, Lab, Node, Process};
 
 use super::support::*;
 
 /// Serves `nN.test` for each address, `all.test` for all of them, and SRV records with port 7000.
-fn dnsmasq(lab: &Lab, addresses: &[String], extra: &str) -> Server {
+fn dnsmasq(lab: &Lab, addresses: &[String], extra: &str) -> Process {
     let mut args = format!("-k -C /dev/null --pid-file= -R -h --local=/#/ {extra}");
     for (n, address) in (1..).zip(addresses) {
         args += &format!(" --host-record=n{n}.test,all.test,{address}");
         args += &format!(" --srv-host=_db._tcp.test,n{n}.test,7000");
     }
-    Server::start(lab, "dnsmasq", &args)
+    start_server(lab, "dnsmasq", &args)
 }
 
 fn lifecycle_and_outage(lab: &Lab, mut nodes: Vec<Node>) {
@@ -83,10 +83,10 @@ fn empty_and_malformed_responses_prevent_bootstrap() {
         (probe(&lab, "a", &[discover("dns:gone.test")]), "cannot resolve gone.test"),
         (probe(&lab, "srv", &[discover("srv:gone.test")]), "has no SRV records"),
     ];
-    assert_failures(&lab, &cases, &[]);
+    assert_failures(&cases, &[]);
     drop(server);
-    let _server = Server::malformed(&lab);
-    assert_failures(&lab, &[(probe(&lab, "bad", &[discover("srv:a.test")]), "malformed")], &[]);
+    let _server = start_malformed_server(&lab);
+    assert_failures(&[(probe(&lab, "bad", &[discover("srv:a.test")]), "malformed")], &[]);
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn a_node_waits_for_its_join_target() {
     second.start();
     wait_for_addresses(&second, 1);
     assert_no_bootstrap(&[&second]);
-    let (_, status) = lab.run(1, &["status", "--data", &second.data.to_string_lossy()]);
+    let (_, status) = second.run(&["status"]);
     assert!(status.contains("none of the listed nodes is reachable"), "{status}");
     first.start();
     lab.await_cluster([&first, &second]);
@@ -106,10 +106,9 @@ fn a_node_waits_for_its_join_target() {
 #[test]
 fn discovery_of_other_hosts_requires_a_password() {
     let lab = Lab::loopback();
-    let data = lab.path("data").display().to_string();
+    let data = lab.path_string("data");
     for flag in ["--join=db1", "--join=10.0.0.1", "--discover=dns:all.test"] {
-        let (code, text) = lab.run(1, &["start", "--data", &data, flag]);
-        assert!(code == 2 && text.contains("--password-file"), "{flag}: {text}");
+        lab.run(1, &["start", "--data", &data, flag]).assert(2, &["--password-file"]);
     }
 }
 

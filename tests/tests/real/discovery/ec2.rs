@@ -1,6 +1,6 @@
 //! EC2 discovery against moto, with signature and policy checks enabled.
 
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{Lab, Node, Process, eventually};
 
 use super::support::*;
 
@@ -9,14 +9,15 @@ const REGION: &str = "us-east-1";
 
 struct Moto<'a> {
     lab: &'a Lab,
-    _server: Server,
+    _server: Process,
 }
 
 impl<'a> Moto<'a> {
     fn start(lab: &'a Lab) -> Self {
         let mut command = tool(lab, "moto_server", &format!("-H {SERVER_IP} -p 5000"));
         command.env("MOTO_EC2_LOAD_DEFAULT_AMIS", "false");
-        let moto = Self { lab, _server: Server::spawn(&mut command, &lab.path("moto.out")) };
+        let moto =
+            Self { lab, _server: Process::spawn_logged(&mut command, &lab.path("moto.out")) };
         eventually("moto listens", DEADLINE, || {
             let connect = || std::net::TcpStream::connect((SERVER_IP, 5000));
             lab.inside(SERVER_HOST, connect).map_err(|error| error.to_string())
@@ -90,7 +91,7 @@ fn aws_probe(lab: &Lab, name: &str, options: &str, variables: &[String]) -> Node
 fn ec2_forms_grows_and_moves_a_cluster_and_reports_failures() {
     let lab = network();
     let moto = Moto::start(&lab);
-    let _malformed = Server::malformed(&lab);
+    let _malformed = start_malformed_server(&lab);
     let (access, secret) = moto.create_user("node", "ec2:DescribeInstances");
     let (other_access, other_secret) = moto.create_user("other", "s3:GetObject");
     moto.call("ec2", "CreateSecurityGroup&GroupName=db&GroupDescription=db");
@@ -139,7 +140,7 @@ fn ec2_forms_grows_and_moves_a_cluster_and_reports_failures() {
         (aws_probe(&lab, "page", &endpoint(8080), &valid), "malformed response"),
         (aws_probe(&lab, "outage", &endpoint(1), &valid), "cannot reach the EC2 API"),
     ];
-    assert_failures(&lab, &cases, &[&access, &secret, &other_secret]);
+    assert_failures(&cases, &[&access, &secret, &other_secret]);
     drop(cases);
 
     // One instance more than fits on a page.

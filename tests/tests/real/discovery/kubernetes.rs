@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, eventually, holds_for};
+use quorate_tests::{Lab, Node, Process, eventually, holds_for};
 use serde_json::{Value, json};
 
 use super::support::*;
@@ -16,7 +16,7 @@ const SERVICE_ACCOUNT: &str = "run/secrets/kubernetes.io/serviceaccount";
 
 struct ControlPlane<'a> {
     lab: &'a Lab,
-    servers: Vec<Server>,
+    servers: Vec<Process>,
 }
 
 impl<'a> ControlPlane<'a> {
@@ -44,10 +44,10 @@ impl<'a> ControlPlane<'a> {
         });
         fs::write(lab.path("kubeconfig"), kubeconfig.to_string()).expect("a file");
         let servers =
-            vec![Server::start(lab, "etcd", ""), Server::start(lab, "kube-apiserver", &api_server)];
+            vec![start_server(lab, "etcd", ""), start_server(lab, "kube-apiserver", &api_server)];
         let mut this = Self { lab, servers };
         this.kubectl("get --raw /readyz");
-        this.servers.push(Server::start(
+        this.servers.push(start_server(
             lab,
             "kube-controller-manager",
             "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false \
@@ -59,7 +59,7 @@ impl<'a> ControlPlane<'a> {
     fn start_dns(&mut self) {
         let config = ".:53 {\nkubernetes cluster.local {\nkubeconfig kubeconfig test\n}\n}\n";
         let args = format!("-conf {}", self.lab.file("Corefile", config));
-        self.servers.push(Server::start(self.lab, "coredns", &args));
+        self.servers.push(start_server(self.lab, "coredns", &args));
     }
 
     /// Retries until the command succeeds, because controllers create objects asynchronously.
@@ -175,15 +175,14 @@ fn assert_empty_node_serves_nothing(lab: &Lab, node: &mut Node) {
         (503, _) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    let (code, text) =
-        lab.run(1, &["db", "create", "demo", "--data", &node.data.to_string_lossy()]);
+    let (code, text) = node.run(&["db", "create", "demo"]);
     assert!(code != 0 && text.contains("expect"), "{text}");
     node.kill();
     fs::remove_dir_all(&node.data).expect("the volume is deleted");
 }
 
 fn assert_selectors_and_failures(lab: &Lab, kubernetes: &ControlPlane<'_>) {
-    let _malformed = Server::malformed(lab);
+    let _malformed = start_malformed_server(lab);
     let [pods, endpoints] = ["pods", "endpoints"].map(|resource| kubernetes.token_for(resource));
     let k8s = |name, options: &str| pod_probe(lab, name, discover(&format!("k8s:{options}")));
     let service = |name, option: &str| k8s(name, &format!("service-name=db-peers,{option}"));
@@ -207,7 +206,7 @@ fn assert_selectors_and_failures(lab: &Lab, kubernetes: &ControlPlane<'_>) {
         (service("page", &master(8080)), "malformed response"),
         (service("outage", &master(1)), "cannot reach the Kubernetes API"),
     ];
-    assert_failures(lab, &cases, &["hushhush", &pods]);
+    assert_failures(&cases, &["hushhush", &pods]);
     drop(cases);
 
     // Auto-detection lists pods, which only the replacement token may do.

@@ -1,17 +1,16 @@
 //! The network, the servers and the scenarios that the tests of all providers share.
 
 use std::fs;
-use std::fs::File;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate_tests::{HttpClient, Lab, Node, eventually, holds_for};
+use quorate_tests::{HttpClient, Lab, Node, Process, eventually, holds_for};
 use serde_json::{Value, json};
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(180);
 /// Hosts 1 to 4 run the cluster, this one runs nodes that only perform lookups.
-pub(super) const PROBE_HOST: usize = 5;
+const PROBE_HOST: usize = 5;
 pub(super) const SERVER_HOST: usize = 6;
 pub(super) const SERVER_IP: &str = "10.77.0.6";
 
@@ -49,42 +48,15 @@ pub(super) fn output(command: &mut Command) -> Result<String, String> {
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-/// A server process, killed when dropped.
-pub(super) struct Server {
-    child: Child,
-    log: PathBuf,
+/// Starts an installed server program, which is killed when the result is dropped.
+pub(super) fn start_server(lab: &Lab, program: &str, args: &str) -> Process {
+    Process::spawn_logged(&mut tool(lab, program, args), &lab.path(&format!("{program}.out")))
 }
 
-impl Server {
-    pub(super) fn start(lab: &Lab, program: &str, args: &str) -> Self {
-        Self::spawn(&mut tool(lab, program, args), &lab.path(&format!("{program}.out")))
-    }
-
-    pub(super) fn spawn(command: &mut Command, log: &Path) -> Self {
-        let file = File::create(log).expect("a log file");
-        command.stdout(file.try_clone().expect("a second handle")).stderr(file);
-        Self { child: command.spawn().expect("the server starts"), log: log.to_owned() }
-    }
-
-    /// Starts a server that answers every HTTP request on port 8080 with a page that is not an API
-    /// response, and echoes a fragment of every DNS query.
-    pub(super) fn malformed(lab: &Lab) -> Self {
-        let script = lab.file("malformed.py", include_str!("malformed.py"));
-        Self::start(lab, "python", &script)
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            let log = fs::read_to_string(&self.log).unwrap_or_default();
-            let lines: Vec<_> = log.lines().collect();
-            let tail = lines[lines.len().saturating_sub(15)..].join("\n");
-            eprintln!("---- {} ----\n{tail}", self.log.display());
-        }
-    }
+/// Starts a server that answers every HTTP request on port 8080 with a page that is not an API
+/// response, and echoes a fragment of every DNS query.
+pub(super) fn start_malformed_server(lab: &Lab) -> Process {
+    start_server(lab, "python", &lab.file("malformed.py", include_str!("malformed.py")))
 }
 
 /// A launcher that gives a node only these variables, the test's name server, and the scratch
@@ -134,8 +106,8 @@ pub(super) fn discover(provider: &str) -> String {
 }
 
 #[track_caller]
-fn wait_for_source(node: &Node, what: &str, test: impl Fn(&Value) -> bool) {
-    eventually(&format!("{} reports {what}", node.name), DEADLINE, || {
+fn wait_for_source(node: &Node, description: &str, test: impl Fn(&Value) -> bool) {
+    eventually(&format!("{} reports {description}", node.name), DEADLINE, || {
         let sources = node.get("/status")?.1["discovery"].take();
         let found = sources.as_array().expect("the status lists the sources").iter().any(&test);
         found.then_some(()).ok_or_else(|| sources.to_string())
@@ -155,13 +127,13 @@ pub(super) fn wait_for_error(node: &Node, message: &str) {
 /// Checks that each probe shows its message in `quorate status`, logs it once although it retries,
 /// logs no secret and does not bootstrap.
 #[track_caller]
-pub(super) fn assert_failures(lab: &Lab, cases: &[(Node, &str)], secrets: &[&str]) {
+pub(super) fn assert_failures(cases: &[(Node, &str)], secrets: &[&str]) {
     for (node, message) in cases {
         wait_for_error(node, message);
     }
     assert_no_bootstrap(&cases.iter().map(|(node, _)| node).collect::<Vec<_>>());
     for (node, message) in cases {
-        let (_, status) = lab.run(PROBE_HOST, &["status", "--data", &node.data.to_string_lossy()]);
+        let (_, status) = node.run(&["status"]);
         assert!(status.contains("DISCOVERY") && status.contains(message), "{status}");
         let log = node.log();
         assert_eq!(log.matches(message).count(), 1, "{}: {message}", node.name);
@@ -200,11 +172,9 @@ pub(super) fn lifecycle(
     mut publish: impl FnMut(&mut [Node], &[String]),
 ) {
     publish(&mut nodes[..3], &addresses(3, 0));
-    nodes[..3].iter_mut().for_each(Node::start);
-    lab.await_cluster(&nodes[..3]);
+    lab.start(&mut nodes[..3]);
     eventually("the database is created", DEADLINE, || {
-        let (code, text) =
-            lab.run(1, &["db", "create", "demo", "--data", &nodes[0].data.to_string_lossy()]);
+        let (code, text) = nodes[0].run(&["db", "create", "demo"]);
         (code == 0 || text.contains("already exists")).then_some(()).ok_or(text)
     });
     sql(&nodes[0], "CREATE TABLE IF NOT EXISTS t (value TEXT PRIMARY KEY)");
@@ -236,10 +206,8 @@ pub(super) fn change_addresses(
     nodes.iter_mut().for_each(Node::start);
     assert_eq!(lab.await_cluster(&*nodes).cluster, before.cluster);
     lab.wait_until(&nodes[0], "lists the new addresses", |view| {
-        view.servers
-            .iter()
-            .zip(&addresses)
-            .all(|(it, ip)| it.address.starts_with(&format!("{ip}:")))
+        let mut servers = view.servers.iter().zip(&addresses);
+        servers.all(|(it, ip)| it.address.starts_with(&format!("{ip}:")))
     });
     for node in nodes {
         eventually("the data is back", DEADLINE, || {
