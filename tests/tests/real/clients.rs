@@ -133,12 +133,17 @@ fn write_during(lab: &Lab, host: usize, url: &str, faults: impl FnOnce()) -> BTr
             let done = client.execute("INSERT INTO t VALUES (?, ?, 0)", (id, writer)).await;
             let took = started.elapsed();
             match done {
-                Ok(_) => _ = latencies.lock().unwrap().insert(id, took),
-                Err(error) => errors.lock().unwrap().push(format!("{id} after {took:?}: {error}")),
+                Ok(_) => _ = latencies.lock().expect("no panic").insert(id, took),
+                Err(error) => {
+                    errors.lock().expect("no panic").push(format!("{id} after {took:?}: {error}"))
+                }
             }
             match client.fetch::<(i64,)>("SELECT id FROM t WHERE id = ?", (id,)).await {
                 Ok(rows) if rows == [(id,)] => {}
-                other => errors.lock().unwrap().push(format!("reading {id} returned {other:?}")),
+                other => errors
+                    .lock()
+                    .expect("no panic")
+                    .push(format!("reading {id} returned {other:?}")),
             }
         }
     };
@@ -146,9 +151,9 @@ fn write_during(lab: &Lab, host: usize, url: &str, faults: impl FnOnce()) -> BTr
         lab.run_async(host, async || join_all((0..8).map(|writer| write(writer, running))).await)
     };
     under_load(1, write_all, faults);
-    let latencies = latencies.into_inner().unwrap();
+    let latencies = latencies.into_inner().expect("no panic");
     println!("{} writes, longest stall {:?}", latencies.len(), latencies.values().max());
-    assert_eq!(errors.into_inner().unwrap(), Vec::<String>::new());
+    assert_eq!(errors.into_inner().expect("no panic"), Vec::<String>::new());
     latencies.into_keys().collect()
 }
 

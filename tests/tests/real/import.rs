@@ -34,9 +34,10 @@ fn start_isolated_clusters(lab: &Lab, groups: &[usize]) -> Vec<Node> {
 /// Creates the database `name` on `node` and inserts `rows`.
 fn create_database(node: &Node, name: &str, rows: Range<i64>) {
     node.run_ok(&["db", "create", name]);
-    node.execute(name, TABLE).unwrap();
+    node.execute(name, TABLE).expect("acknowledged");
     for id in rows {
-        node.execute(name, &format!("INSERT INTO t VALUES ({id}, '{name}')")).unwrap();
+        node.execute(name, &format!("INSERT INTO t VALUES ({id}, '{name}')"))
+            .expect("acknowledged");
     }
 }
 
@@ -171,7 +172,7 @@ fn kill_during_import_step(under: &str, depth: usize, prefix: &str) -> bool {
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 400)
              INSERT INTO t (v) SELECT hex(randomblob(2000)) FROM n";
     for _ in 0..20 {
-        nodes[2].execute("solo", fill).unwrap();
+        nodes[2].execute("solo", fill).expect("acknowledged");
     }
     lab.heal();
     let dir = nodes[2].data.join(under);
@@ -197,7 +198,7 @@ fn kill_during_import_step(under: &str, depth: usize, prefix: &str) -> bool {
     await_ids(&nodes, "solo", |local_ids| local_ids.len() == 8_000);
     await_ids(&nodes, "demo", |local_ids| local_ids.len() == 5);
     await_verified(&nodes[0], "solo");
-    nodes[1].execute("solo", "INSERT INTO t VALUES (1000000, 'after')").unwrap();
+    nodes[1].execute("solo", "INSERT INTO t VALUES (1000000, 'after')").expect("acknowledged");
     await_ids(&nodes, "solo", |local_ids| local_ids.len() == 8_001);
     assert!(!nodes[2].data.join("FOLLOWS").exists());
     true

@@ -321,7 +321,7 @@ fn check_disk_fills_during_writes(others_write: bool) {
     lab.start(&mut nodes);
     nodes[0].run_ok(&["db", "create", "demo"]);
     let run = |node: &Node, sql: &str| node.execute("demo", sql);
-    run(&nodes[0], "CREATE TABLE big (id INTEGER PRIMARY KEY, v BLOB)").unwrap();
+    run(&nodes[0], "CREATE TABLE big (id INTEGER PRIMARY KEY, v BLOB)").expect("acknowledged");
     // Write through the node with the small disk until it rejects writes.
     let insert = "INSERT INTO big (v) VALUES (randomblob(300000))";
     let mut acknowledged = 0;
@@ -339,7 +339,8 @@ fn check_disk_fills_during_writes(others_write: bool) {
         eventually("the other nodes accept writes", WAIT_TIMEOUT, || run(&nodes[1], last));
     }
     let sql = "SELECT count(*) FROM big WHERE length(v) = 300000";
-    let count = |node: &Node| node.query("demo", sql).unwrap()[0][0].as_u64().unwrap();
+    let count =
+        |node: &Node| node.query("demo", sql).expect("rows")[0][0].as_u64().expect("a count");
     disk.resize(400);
     // The node exits with code 7 if its log ran out of space, and keeps running if only its copy
     // did.

@@ -17,7 +17,9 @@ fn with_table(lab: &Lab, count: usize, config: &str) -> Vec<Node> {
     let create = json!({ "todo": "create", "name": "demo" });
     let (_, response) = nodes[0].post("/admin/db", &create).expect("a response");
     assert_eq!(response["outcome"], "done", "{response}");
-    nodes[0].execute("demo", "CREATE TABLE t (id INTEGER PRIMARY KEY, side TEXT)").unwrap();
+    nodes[0]
+        .execute("demo", "CREATE TABLE t (id INTEGER PRIMARY KEY, side TEXT)")
+        .expect("acknowledged");
     await_exact_ids(&nodes, &BTreeSet::new());
     nodes
 }

@@ -10,7 +10,9 @@ use serde_json::{Value, json};
 
 fn with_rows(lab: &Lab) -> Vec<Node> {
     let nodes = with_database(lab, 3);
-    nodes[0].execute("demo", "CREATE TABLE big (id INTEGER PRIMARY KEY, v TEXT)").unwrap();
+    nodes[0]
+        .execute("demo", "CREATE TABLE big (id INTEGER PRIMARY KEY, v TEXT)")
+        .expect("acknowledged");
     fill(&nodes[0], 3000);
     nodes
 }
@@ -20,7 +22,7 @@ fn fill(node: &Node, rows: u32) {
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows})
          INSERT INTO big (v) SELECT hex(randomblob(300)) FROM n"
     );
-    node.execute("demo", &sql).unwrap();
+    node.execute("demo", &sql).expect("acknowledged");
 }
 
 /// Waits until every copy has `rows` rows and `quorate verify` finds them equal. Returns the

@@ -4,7 +4,7 @@ use quorate_tests::{Lab, Node, SETTLE_TIMEOUT, await_rows, eventually, with_data
 use serde_json::{Value, json};
 
 fn open_session(node: &Node) -> String {
-    let body = node.post_ok("/db/demo/session", &json!({})).unwrap();
+    let body = node.post_ok("/db/demo/session", &json!({})).expect("a session");
     body["session"].as_str().expect("a session").to_owned()
 }
 
