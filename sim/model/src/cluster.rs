@@ -55,7 +55,6 @@ pub enum Transition {
 
 impl Transition {
     /// The node that the transition acts on.
-    #[must_use]
     pub fn node(&self) -> NodeId {
         match self {
             Self::Deliver { envelope, .. } => envelope.to,
@@ -82,38 +81,24 @@ pub struct Cluster {
     reported: [AtomicBool; Invariant::ALL.len()],
     /// Whether a crash loses writes that were reported as durable.
     lying_disks: bool,
-    idle: NoOpCache,
+    no_ops: NoOpCache,
 }
 
 impl Cluster {
     /// Creates the model of `world`.
-    #[must_use]
     pub fn new(world: &World) -> Self {
         let (marks, reported) = (Marks::default(), Default::default());
-        Self {
-            world: world.clone(),
-            marks,
-            reported,
-            lying_disks: false,
-            idle: NoOpCache::default(),
-        }
+        let no_ops = NoOpCache::default();
+        Self { world: world.clone(), marks, reported, lying_disks: false, no_ops }
     }
 
     /// Creates a model in which a crash loses writes that were reported as durable. Raft cannot
     /// survive that, so this verifies that the checker detects violations.
-    #[must_use]
     pub fn with_lying_disks(world: &World) -> Self {
         Self { lying_disks: true, ..Self::new(world) }
     }
 
-    /// The modelled world.
-    #[must_use]
-    pub fn world(&self) -> &World {
-        &self.world
-    }
-
     /// The world's expected coverage marks that were not reached.
-    #[must_use]
     pub fn missed(&self) -> Vec<Mark> {
         let expected = self.world.expected.iter().copied();
         expected.filter(|mark| !self.marks.has(*mark)).collect()
@@ -209,21 +194,14 @@ impl Cluster {
             }
             return;
         }
-        if left.heartbeats > 0 {
-            steps.push(Transition::Heartbeat(node));
-        }
-        if left.quorum_timeouts > 0 {
-            steps.push(Transition::QuorumTimeout(node));
-        }
-        if raft.is_transferring() {
-            steps.push(Transition::TransferTimeout(node));
-        }
-        if left.proposals > 0 {
-            steps.push(Transition::Propose(node));
-        }
-        if left.changes > 0 {
-            steps.push(Transition::Change(node));
-        }
+        let enabled = [
+            (left.heartbeats > 0, Transition::Heartbeat(node)),
+            (left.quorum_timeouts > 0, Transition::QuorumTimeout(node)),
+            (raft.is_transferring(), Transition::TransferTimeout(node)),
+            (left.proposals > 0, Transition::Propose(node)),
+            (left.changes > 0, Transition::Change(node)),
+        ];
+        steps.extend(enabled.into_iter().filter_map(|(enabled, step)| enabled.then_some(step)));
         if left.transfers > 0 {
             let others = state.hosts.iter().filter(|(other, _)| *other != node);
             steps.extend(others.map(|(other, _)| Transition::Transfer(node, *other)));
@@ -261,14 +239,12 @@ impl Cluster {
                 let Envelope { from, to, message } = &**envelope;
                 let mut node_step = NodeStep::new(state, &self.marks, *to, slow);
                 let changed = node_step.with(|raft| {
-                    raft.trigger_timer(
-                        NOW,
-                        if *lease_expired {
-                            TimerEvent::LeaseExpired
-                        } else {
-                            TimerEvent::LeaderHeard
-                        },
-                    );
+                    let lease = if *lease_expired {
+                        TimerEvent::LeaseExpired
+                    } else {
+                        TimerEvent::LeaderHeard
+                    };
+                    raft.trigger_timer(NOW, lease);
                     let is_heartbeat_reply = matches!(message.body, Body::HeartbeatReply { .. });
                     let behind =
                         raft.matched(*from).is_some_and(|matched| matched < raft.last_index());
@@ -279,7 +255,7 @@ impl Cluster {
                     raft.receive(NOW, *from, message.clone());
                 })?;
                 if let Some(responses) = node_step.responses_if_unchanged() {
-                    self.idle.record(state.host(*to), envelope, *lease_expired, responses);
+                    self.no_ops.record(state.host(*to), envelope, *lease_expired, responses);
                 }
                 Ok(changed)
             }
@@ -373,22 +349,22 @@ impl Model for Cluster {
             if campaigns && raft.term().0 >= self.world.terms_max {
                 continue;
             }
-            steps
-                .push(Transition::Deliver { envelope: Arc::clone(envelope), lease_expired: false });
+            let deliver = |lease_expired| Transition::Deliver {
+                envelope: Arc::clone(envelope),
+                lease_expired,
+            };
+            steps.push(deliver(false));
             let is_vote_request =
                 matches!(envelope.message.body, Body::PreVote { .. } | Body::Vote { .. });
             if is_vote_request && raft.leader().is_some() && !raft.is_leader() {
-                steps.push(Transition::Deliver {
-                    envelope: Arc::clone(envelope),
-                    lease_expired: true,
-                });
+                steps.push(deliver(true));
             }
         }
     }
 
     fn next_state(&self, state: &State, step: Transition) -> Option<State> {
         if let Transition::Deliver { envelope, lease_expired } = &step
-            && self.idle.is_no_op(state, envelope, *lease_expired)
+            && self.no_ops.is_no_op(state, envelope, *lease_expired)
         {
             return None;
         }
@@ -409,32 +385,12 @@ impl Model for Cluster {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        let mut all = vec![
-            invariant::<0>(),
-            invariant::<1>(),
-            invariant::<2>(),
-            invariant::<3>(),
-            invariant::<4>(),
-            invariant::<5>(),
-            invariant::<6>(),
-            invariant::<7>(),
-            invariant::<8>(),
-            invariant::<9>(),
-            invariant::<10>(),
-            invariant::<11>(),
-        ];
-        let marks = [
-            mark::<0>(),
-            mark::<1>(),
-            mark::<2>(),
-            mark::<3>(),
-            mark::<4>(),
-            mark::<5>(),
-            mark::<6>(),
-            mark::<7>(),
-            mark::<8>(),
-            mark::<9>(),
-        ];
+        // A property is a plain function pointer, so each needs its own instantiation.
+        macro_rules! each {
+            ($property:ident: $($index:literal)*) => { vec![$($property::<$index>()),*] };
+        }
+        let mut all = each!(invariant: 0 1 2 3 4 5 6 7 8 9 10 11);
+        let marks = each!(mark: 0 1 2 3 4 5 6 7 8 9);
         let expected = |property: &Property<Cluster>| {
             self.world.expected.iter().any(|mark| mark.name() == property.name)
         };

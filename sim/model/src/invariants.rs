@@ -9,60 +9,59 @@ use quorate_core::{HardState, RecoveredLog, StorageOp};
 use crate::quorums::{intersect, is_quorum};
 use crate::state::{Host, State, entry_in};
 
-/// A safety invariant.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[repr(u8)]
-pub enum Invariant {
-    /// Each term has at most one leader.
-    OneLeader,
-    /// Two logs with the same term at an index are identical up to it.
-    LogMatching,
-    /// A leader has every entry committed in earlier terms.
-    LeaderCompleteness,
-    /// All nodes commit the same entry at an index.
-    CommittedOnce,
-    /// A leader commits only up to an entry of its own term that is durable on a quorum of voters.
-    /// Learners and removed members never count.
-    CommittedByQuorum,
-    /// A committed entry stays durable on a quorum of the membership that committed it.
-    CommittedStays,
-    /// A leader has durable votes from a quorum.
-    ElectedByQuorum,
-    /// On disk, term, vote and commit index never regress, and no entry precedes its term.
-    DiskNeverRegresses,
-    /// The state that a message reports is durable on its sender.
-    SentIsDurable,
-    /// The quorums of consecutive memberships intersect.
-    MembershipsIntersect,
-    /// The membership in effect is the last one in the log.
-    MembershipOfLog,
-    /// No assertion in the core crate fails.
-    Assertions,
+/// Defines an enum whose variants have display names.
+macro_rules! named_enum {
+    (#[$doc:meta] $enum:ident { $($(#[$docs:meta])* $variant:ident = $name:literal,)* }) => {
+        #[$doc]
+        #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+        pub enum $enum {
+            $($(#[$docs])* $variant,)*
+        }
+
+        impl $enum {
+            /// Every variant with its name, in order.
+            pub const ALL: &[(Self, &str)] = &[$((Self::$variant, $name),)*];
+
+            /// The display name.
+            pub fn name(self) -> &'static str {
+                Self::ALL[self as usize].1
+            }
+        }
+    };
+}
+
+named_enum! {
+    /// A safety invariant.
+    Invariant {
+        /// Each term has at most one leader.
+        OneLeader = "at most one leader per term",
+        /// Two logs with the same term at an index are identical up to it.
+        LogMatching = "log matching",
+        /// A leader has every entry committed in earlier terms.
+        LeaderCompleteness = "leader completeness",
+        /// All nodes commit the same entry at an index.
+        CommittedOnce = "one entry is committed at an index",
+        /// A leader commits only up to an entry of its own term that is durable on a quorum of
+        /// voters. Learners and removed members never count.
+        CommittedByQuorum = "committed by a quorum of disks",
+        /// A committed entry stays durable on a quorum of the membership that committed it.
+        CommittedStays = "committed entries stay on a quorum",
+        /// A leader has durable votes from a quorum.
+        ElectedByQuorum = "elected by a quorum of disks",
+        /// On disk, term, vote and commit index never regress, and no entry precedes its term.
+        DiskNeverRegresses = "disks never regress",
+        /// The state that a message reports is durable on its sender.
+        SentIsDurable = "sent state is durable",
+        /// The quorums of consecutive memberships intersect.
+        MembershipsIntersect = "adjacent memberships intersect",
+        /// The membership in effect is the last one in the log.
+        MembershipOfLog = "the membership in effect matches the log",
+        /// No assertion in the core crate fails.
+        Assertions = "core assertions",
+    }
 }
 
 impl Invariant {
-    /// Every invariant with its name.
-    pub const ALL: [(Self, &'static str); 12] = [
-        (Self::OneLeader, "at most one leader per term"),
-        (Self::LogMatching, "log matching"),
-        (Self::LeaderCompleteness, "leader completeness"),
-        (Self::CommittedOnce, "one entry is committed at an index"),
-        (Self::CommittedByQuorum, "committed by a quorum of disks"),
-        (Self::CommittedStays, "committed entries stay on a quorum"),
-        (Self::ElectedByQuorum, "elected by a quorum of disks"),
-        (Self::DiskNeverRegresses, "disks never regress"),
-        (Self::SentIsDurable, "sent state is durable"),
-        (Self::MembershipsIntersect, "adjacent memberships intersect"),
-        (Self::MembershipOfLog, "the membership in effect matches the log"),
-        (Self::Assertions, "core assertions"),
-    ];
-
-    /// The invariant's name.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(invariant, _)| *invariant == self).map_or("", |(_, name)| name)
-    }
-
     /// Builds a violation of this invariant.
     pub(crate) fn violated(self, detail: impl Into<String>) -> Violation {
         Violation { invariant: self, detail: detail.into() }
@@ -78,51 +77,29 @@ pub struct Violation {
     pub detail: String,
 }
 
-/// A coverage mark: an event that a search is expected to reach.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[repr(u8)]
-pub enum Mark {
-    /// A leader was elected.
-    Elected,
-    /// A client's entry was committed.
-    Committed,
-    /// A client's entry was committed after a change of leader.
-    CommittedAfterChange,
-    /// The final membership of a change was committed.
-    ChangeDone,
-    /// A leader was elected under joint consensus.
-    JointLeader,
-    /// Entries were truncated.
-    Truncated,
-    /// A joint membership was truncated.
-    ChangeTruncated,
-    /// A crash lost operations that were not durable.
-    CrashBeforeSync,
-    /// A leader stepped down because it lost its quorum.
-    SteppedDown,
-    /// A leader was elected through a leadership transfer.
-    LeadershipTransferred,
-}
-
-impl Mark {
-    /// Every mark with its name.
-    pub const ALL: [(Self, &'static str); 10] = [
-        (Self::Elected, "a leader elected"),
-        (Self::Committed, "an entry committed"),
-        (Self::CommittedAfterChange, "an entry committed after a change of leader"),
-        (Self::ChangeDone, "a change of membership done"),
-        (Self::JointLeader, "a leader elected under a joint membership"),
-        (Self::Truncated, "a log truncated"),
-        (Self::ChangeTruncated, "a joint membership truncated"),
-        (Self::CrashBeforeSync, "a crash between write and sync"),
-        (Self::SteppedDown, "a leader stepped down"),
-        (Self::LeadershipTransferred, "a leadership transfer"),
-    ];
-
-    /// The mark's name.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(mark, _)| *mark == self).map_or("", |(_, name)| name)
+named_enum! {
+    /// A coverage mark: an event that a search is expected to reach.
+    Mark {
+        /// A leader was elected.
+        Elected = "a leader elected",
+        /// A client's entry was committed.
+        Committed = "an entry committed",
+        /// A client's entry was committed after a change of leader.
+        CommittedAfterChange = "an entry committed after a change of leader",
+        /// The final membership of a change was committed.
+        ChangeDone = "a change of membership done",
+        /// A leader was elected under joint consensus.
+        JointLeader = "a leader elected under a joint membership",
+        /// Entries were truncated.
+        Truncated = "a log truncated",
+        /// A joint membership was truncated.
+        ChangeTruncated = "a joint membership truncated",
+        /// A crash lost operations that were not durable.
+        CrashBeforeSync = "a crash between write and sync",
+        /// A leader stepped down because it lost its quorum.
+        SteppedDown = "a leader stepped down",
+        /// A leader was elected through a leadership transfer.
+        LeadershipTransferred = "a leadership transfer",
     }
 }
 
@@ -236,31 +213,22 @@ pub(crate) fn check_disk_write(log: &RecoveredLog, op: &StorageOp) -> Option<Vio
     let violation = |detail: String| Some(Invariant::DiskNeverRegresses.violated(detail));
     match op {
         StorageOp::HardState { state, .. } => {
-            let stored = log.hard_state;
-            if state.term < stored.term {
+            let HardState { term, vote, commit } = log.hard_state;
+            if state.term < term {
+                return violation(format!("the term decreases from {term} to {}", state.term));
+            }
+            if state.term == term && vote.is_some() && state.vote != vote {
+                let to = state.vote;
                 return violation(format!(
-                    "the term decreases from {} to {}",
-                    stored.term, state.term
+                    "the vote in term {term} changes from {vote:?} to {to:?}"
                 ));
             }
-            if state.term == stored.term && stored.vote.is_some() && state.vote != stored.vote {
-                let (term, from, to) = (stored.term, stored.vote, state.vote);
-                return violation(format!(
-                    "the vote in term {term} changes from {from:?} to {to:?}"
-                ));
+            let to = state.commit;
+            if to < commit {
+                return violation(format!("the commit index decreases from {commit} to {to}"));
             }
-            if state.commit < stored.commit {
-                return violation(format!(
-                    "the commit index decreases from {} to {}",
-                    stored.commit, state.commit
-                ));
-            }
-            let last = log.entries.last().map_or(Index::ZERO, |entry| entry.index);
-            if state.commit > last {
-                return violation(format!(
-                    "commit index {} is durable before its entries",
-                    state.commit
-                ));
+            if to > log.entries.last().map_or(Index::ZERO, |entry| entry.index) {
+                return violation(format!("commit index {to} is durable before its entries"));
             }
         }
         StorageOp::Append { entries, .. } => {
@@ -290,7 +258,7 @@ pub(crate) fn check_send(
 ) -> Option<Violation> {
     let HardState { term, vote, .. } = host.durable().hard_state;
     let body = &message.body;
-    let voted = |whom: NodeId| (term, vote) == (message.term, Some(whom));
+    let voted = |candidate: NodeId| (term, vote) == (message.term, Some(candidate));
     let durable = term >= message.term
         && match body {
             Body::Vote { .. } => voted(from),

@@ -57,7 +57,6 @@ impl Network {
     }
 
     /// Whether the message is present.
-    #[must_use]
     pub fn has(&self, envelope: &Envelope) -> bool {
         let key = digest(envelope);
         self.envelopes.binary_search_by_key(&key, |(digest, _)| *digest).is_ok()
@@ -89,7 +88,6 @@ impl Network {
 /// * a response or `TimeoutNow` from a term before the persisted one;
 /// * a response to a candidate or leader of the persisted term, if the host no longer has that
 ///   role. It never campaigns in a persisted term again.
-#[must_use]
 pub fn is_obsolete(message: &Message, host: &Host) -> bool {
     let term = host.durable().hard_state.term;
     let open = |roles: &[Role]| {

@@ -20,7 +20,7 @@ pub struct SearchOptions {
     pub breadth_first: bool,
     /// The number of threads.
     pub threads: NonZeroUsize,
-    /// Stop after generating this many states; `NotNeeded` for no limit.
+    /// Stop after generating this many states; `None` for no limit.
     pub states_max: Option<NonZeroUsize>,
 }
 
@@ -51,7 +51,6 @@ pub struct SearchReport {
 
 impl SearchReport {
     /// Whether no invariant was violated and all expected marks were reached.
-    #[must_use]
     pub fn passed(&self) -> bool {
         self.violation.is_none() && self.missed.is_empty()
     }
@@ -62,7 +61,6 @@ impl SearchReport {
 ///
 /// # Panics
 /// If a checker thread panics.
-#[must_use]
 pub fn search(
     cluster: Cluster,
     options: SearchOptions,

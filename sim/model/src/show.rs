@@ -8,7 +8,6 @@ use crate::world::World;
 
 impl World {
     /// Describes the world's size and event budget.
-    #[must_use]
     pub fn bound(&self) -> String {
         let mut text = format!("{} voters", self.voters.len());
         let counted = [
@@ -38,7 +37,6 @@ impl SearchReport {
         "world            generated       unique  depth  seconds  complete  bound";
 
     /// Formats the result as a table row.
-    #[must_use]
     pub fn line(&self, world: &World) -> String {
         let complete = if self.complete { "yes" } else { "NO" };
         format!(
@@ -53,7 +51,6 @@ impl SearchReport {
     }
 
     /// Describes the violation and the missed marks; empty if the search passed.
-    #[must_use]
     pub fn problems(&self) -> String {
         let mut text = String::new();
         if let Some((violation, steps)) = &self.violation {
@@ -71,28 +68,27 @@ impl SearchReport {
 }
 
 fn describe(step: &Transition) -> String {
+    let node = step.node().0;
     match step {
         Transition::Deliver { envelope, lease_expired } => {
             let lease = if *lease_expired { " (lease expired)" } else { "" };
-            let (from, to, message) = (envelope.from.0, envelope.to.0, &envelope.message);
-            format!("{to}{lease} receives from {from}, term {}: {:?}", message.term, message.body)
+            let (from, message) = (envelope.from.0, &envelope.message);
+            format!("{node}{lease} receives from {from}, term {}: {:?}", message.term, message.body)
         }
-        Transition::Sync(node) => format!("{} persists its oldest write", node.0),
-        Transition::Timeout(node) => format!("{} reaches its election timeout", node.0),
-        Transition::Heartbeat(node) => format!("{} sends heartbeats", node.0),
-        Transition::QuorumTimeout(node) => {
-            format!("{} checks its quorum and has had no responses", node.0)
+        Transition::Sync(_) => format!("{node} persists its oldest write"),
+        Transition::Timeout(_) => format!("{node} reaches its election timeout"),
+        Transition::Heartbeat(_) => format!("{node} sends heartbeats"),
+        Transition::QuorumTimeout(_) => {
+            format!("{node} checks its quorum and has had no responses")
         }
-        Transition::TransferTimeout(node) => {
-            format!("{} times out its leadership transfer", node.0)
+        Transition::TransferTimeout(_) => format!("{node} times out its leadership transfer"),
+        Transition::Propose(_) => format!("a client proposes an entry to {node}"),
+        Transition::Change(_) => format!("{node} is asked to change the membership"),
+        Transition::Transfer(_, to) => {
+            format!("{node} is asked to transfer leadership to {}", to.0)
         }
-        Transition::Propose(node) => format!("a client proposes an entry to {}", node.0),
-        Transition::Change(node) => format!("{} is asked to change the membership", node.0),
-        Transition::Transfer(node, to) => {
-            format!("{} is asked to transfer leadership to {}", node.0, to.0)
-        }
-        Transition::Crash(node, kept) => {
-            format!("{} crashes and restarts with {kept} of its pending operations on disk", node.0)
+        Transition::Crash(_, kept) => {
+            format!("{node} crashes and restarts with {kept} of its pending operations on disk")
         }
     }
 }

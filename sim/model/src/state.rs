@@ -38,19 +38,16 @@ pub struct Host {
 
 impl Host {
     /// The durable log.
-    #[must_use]
     pub fn durable(&self) -> &RecoveredLog {
         &self.disk.logs[&LOG]
     }
 
     /// Whether the entry (`index`, `term`) is durable.
-    #[must_use]
     pub fn holds(&self, index: Index, term: Term) -> bool {
         entry_in(&self.durable().entries, index).is_some_and(|entry| entry.term == term)
     }
 
     /// The number of operations that are not durable yet.
-    #[must_use]
     pub fn unsynced(&self) -> usize {
         self.writes.iter().map(|(_, ops)| ops.len()).sum()
     }
@@ -95,7 +92,6 @@ impl State {
     ///
     /// # Panics
     /// If the node does not exist.
-    #[must_use]
     pub fn host(&self, node: NodeId) -> &Arc<Host> {
         let found = self.hosts.iter().find(|(id, _)| *id == node);
         &found.unwrap_or_else(|| panic!("node {node:?} does not exist in this world")).1

@@ -1,7 +1,6 @@
 //! Executes one transition on one node, as a real driver would, and checks the transition
 //! invariants.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::raft::{Body, Entry, Index, Membership, NodeId, Payload, Raft, Term};
@@ -54,16 +53,14 @@ pub(crate) struct NodeStep<'a> {
 }
 
 impl<'a> NodeStep<'a> {
-    pub(crate) fn new(state: &'a mut State, marks: &'a Marks, node: NodeId, slow: bool) -> Self {
-        Self {
-            state,
-            marks,
-            node,
-            slow_disks: slow,
-            sent: false,
-            sent_envelopes: Vec::new(),
-            changed: false,
-        }
+    pub(crate) fn new(
+        state: &'a mut State,
+        marks: &'a Marks,
+        node: NodeId,
+        slow_disks: bool,
+    ) -> Self {
+        let sent_envelopes = Vec::new();
+        Self { state, marks, node, slow_disks, sent: false, sent_envelopes, changed: false }
     }
 
     /// Runs `act` on the node and processes its outputs. Returns whether the model's state changed.
@@ -143,16 +140,16 @@ impl<'a> NodeStep<'a> {
         fail_on(check_disk_write(host.durable(), op))?;
         host.disk.apply(op);
         if let StorageOp::HardState { state, .. } = op
-            && let Some(whom) = state.vote
+            && let Some(candidate) = state.vote
         {
             let key = (state.term, self.node);
             if let Some(known) = self.state.history.votes.get(&key) {
-                if *known != whom {
-                    let detail = format!("{:?} votes for {known:?} and {whom:?}", self.node);
+                if *known != candidate {
+                    let detail = format!("{:?} votes for {known:?} and {candidate:?}", self.node);
                     return Err(Invariant::DiskNeverRegresses.violated(detail));
                 }
             } else {
-                Arc::make_mut(&mut self.state.history).votes.insert(key, whom);
+                Arc::make_mut(&mut self.state.history).votes.insert(key, candidate);
             }
         }
         Ok(())
@@ -284,9 +281,7 @@ impl<'a> NodeStep<'a> {
         let terms = self.state.hosts.iter().map(|(_, host)| host.durable().hard_state.term);
         let open = terms.min().unwrap_or_default();
         if self.state.history.votes.keys().any(|(term, _)| *term < open) {
-            let votes: BTreeMap<_, _> = self.state.history.votes.clone();
-            let kept = votes.into_iter().filter(|((term, _), _)| *term >= open).collect();
-            Arc::make_mut(&mut self.state.history).votes = kept;
+            Arc::make_mut(&mut self.state.history).votes.retain(|(term, _), _| *term >= open);
         }
     }
 }

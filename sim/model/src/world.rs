@@ -66,7 +66,7 @@ pub struct World {
     pub expected: &'static [Mark],
 }
 
-fn half(voters: &[u128]) -> VoterSet {
+fn voter_set(voters: &[u128]) -> VoterSet {
     VoterSet {
         voters: voters.iter().copied().map(NodeId).collect(),
         tie_breaker: voters.first().copied().map(NodeId),
@@ -75,36 +75,31 @@ fn half(voters: &[u128]) -> VoterSet {
 
 impl World {
     /// All worlds, smallest first.
-    #[must_use]
     pub fn all() -> &'static [Self] {
         &WORLDS
     }
 
     /// Looks up a world by name.
-    #[must_use]
     pub fn named(name: &str) -> Option<&'static Self> {
         WORLDS.iter().find(|world| world.name == name)
     }
 
     /// Whether a complete search takes only seconds.
-    #[must_use]
     pub fn is_small(&self) -> bool {
         let small = ["contention", "two-removal", "two-crash", "vote", "learner", "diverged"];
         small.contains(&self.name) || self.name == "replication-1"
     }
 
     /// All nodes that ever take part.
-    #[must_use]
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         let all = self.voters.iter().chain(self.learners).chain(self.change_to);
         all.copied().map(NodeId).collect()
     }
 
     /// The initial membership.
-    #[must_use]
     pub fn membership(&self) -> Membership {
         Membership {
-            incoming: half(self.voters),
+            incoming: voter_set(self.voters),
             outgoing: None,
             learners: self.learners.iter().copied().map(NodeId).collect(),
             version: ConfigVersion(1),
@@ -112,9 +107,8 @@ impl World {
     }
 
     /// The world's membership change, if any. It removes every node that is not a new voter.
-    #[must_use]
     pub fn change(&self) -> Option<MembershipChange> {
-        let (voter_set, learners) = (half(self.change_to), BTreeSet::new());
+        let (voter_set, learners) = (voter_set(self.change_to), BTreeSet::new());
         let version = ConfigVersion(2);
         (!self.change_to.is_empty()).then_some(MembershipChange { voter_set, learners, version })
     }

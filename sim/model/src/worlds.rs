@@ -1,6 +1,6 @@
 //! The predefined worlds.
 
-use crate::invariants::Mark;
+use crate::invariants::Mark::*;
 use crate::world::{Budget, Disk, World};
 
 const NONE: Budget = Budget {
@@ -22,11 +22,11 @@ const THREE: World = World {
     starts_with_leader: true,
     disks: &[],
     single_entry_appends: false,
-    terms_max: 4,
+    terms_max: 3,
     slow_disks: false,
     change_to: &[],
     budget: NONE,
-    expected: &[Mark::Elected],
+    expected: &[Elected],
 };
 
 /// Nodes 1 and 3 each led a term and have an entry that no other node has. Node 2 voted for node 3.
@@ -48,7 +48,6 @@ pub(crate) static WORLDS: [World; 18] = [
         starts_with_leader: false,
         terms_max: 2,
         budget: Budget { timeouts: 2, ..NONE },
-        expected: &[Mark::Elected],
         ..THREE
     },
     World {
@@ -56,32 +55,24 @@ pub(crate) static WORLDS: [World; 18] = [
         about: "two voters, the leader removes itself and steps down, one election",
         voters: &[1, 2],
         change_to: &[2],
-        terms_max: 3,
         budget: Budget { timeouts: 1, quorum_timeouts: 1, changes: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::ChangeDone, Mark::JointLeader],
+        expected: &[Elected, ChangeDone, JointLeader],
         ..THREE
     },
     World {
         name: "two-crash",
         about: "two voters, slow disks, an entry, one election, a crash",
         voters: &[1, 2],
-        terms_max: 3,
         slow_disks: true,
         budget: Budget { timeouts: 1, proposals: 1, crashes: 1, ..NONE },
-        expected: &[
-            Mark::Elected,
-            Mark::Committed,
-            Mark::CommittedAfterChange,
-            Mark::CrashBeforeSync,
-        ],
+        expected: &[Elected, Committed, CommittedAfterChange, CrashBeforeSync],
         ..THREE
     },
     World {
         name: "replication-1",
         about: "an entry, one election",
-        terms_max: 3,
         budget: Budget { timeouts: 1, proposals: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::Committed, Mark::CommittedAfterChange, Mark::Truncated],
+        expected: &[Elected, Committed, CommittedAfterChange, Truncated],
         ..THREE
     },
     World {
@@ -92,7 +83,7 @@ pub(crate) static WORLDS: [World; 18] = [
         terms_max: 2,
         slow_disks: true,
         budget: Budget { timeouts: 2, crashes: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::CrashBeforeSync],
+        expected: &[Elected, CrashBeforeSync],
         ..THREE
     },
     World {
@@ -101,7 +92,7 @@ pub(crate) static WORLDS: [World; 18] = [
         learners: &[4],
         terms_max: 2,
         budget: Budget { proposals: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::Committed],
+        expected: &[Elected, Committed],
         ..THREE
     },
     World {
@@ -109,58 +100,51 @@ pub(crate) static WORLDS: [World; 18] = [
         about: "three diverged logs, one election, one entry per append",
         terms_max: 4,
         budget: Budget { timeouts: 2, ..NONE },
-        expected: &[Mark::Elected, Mark::Truncated],
+        expected: &[Elected, Truncated],
         ..DIVERGED
     },
     World {
         name: "transfer",
         about: "an entry, a leadership transfer",
-        terms_max: 3,
         budget: Budget { transfers: 1, proposals: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::Committed, Mark::LeadershipTransferred],
+        expected: &[Elected, Committed, LeadershipTransferred],
         ..THREE
     },
     World {
         name: "resignation",
         about: "an entry, a leader that steps down, one election",
-        terms_max: 3,
         budget: Budget { timeouts: 1, quorum_timeouts: 1, proposals: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::Committed, Mark::SteppedDown],
+        expected: &[Elected, Committed, SteppedDown],
         ..THREE
     },
     World {
         name: "removal",
         about: "a voter is removed, the tie-breaker moves, one election",
-        terms_max: 3,
         change_to: &[2, 1],
         budget: Budget { timeouts: 1, changes: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::ChangeDone, Mark::JointLeader, Mark::ChangeTruncated],
+        expected: &[Elected, ChangeDone, JointLeader, ChangeTruncated],
         ..THREE
     },
     World {
         name: "self-removal",
         about: "the leader is removed, one election",
-        terms_max: 3,
         change_to: &[2, 3],
         budget: Budget { timeouts: 1, changes: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::ChangeDone, Mark::JointLeader, Mark::ChangeTruncated],
+        expected: &[Elected, ChangeDone, JointLeader, ChangeTruncated],
         ..THREE
     },
     World {
         name: "replication",
         about: "two entries, one election",
-        terms_max: 3,
         budget: Budget { timeouts: 1, proposals: 2, ..NONE },
-        expected: &[Mark::Elected, Mark::Committed, Mark::CommittedAfterChange, Mark::Truncated],
+        expected: &[Elected, Committed, CommittedAfterChange, Truncated],
         ..THREE
     },
     World {
         name: "election",
         about: "three voters, two elections",
         starts_with_leader: false,
-        terms_max: 3,
         budget: Budget { timeouts: 2, ..NONE },
-        expected: &[Mark::Elected],
         ..THREE
     },
     World {
@@ -170,41 +154,33 @@ pub(crate) static WORLDS: [World; 18] = [
         terms_max: 2,
         slow_disks: true,
         budget: Budget { timeouts: 2, crashes: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::CrashBeforeSync],
+        expected: &[Elected, CrashBeforeSync],
         ..THREE
     },
     World {
         name: "crash",
         about: "an entry, slow disks, one election, a crash",
-        terms_max: 3,
         slow_disks: true,
         budget: Budget { timeouts: 1, proposals: 1, crashes: 1, ..NONE },
-        expected: &[
-            Mark::Elected,
-            Mark::Committed,
-            Mark::CommittedAfterChange,
-            Mark::CrashBeforeSync,
-        ],
+        expected: &[Elected, Committed, CommittedAfterChange, CrashBeforeSync],
         ..THREE
     },
     World {
         name: "replacement",
         about: "a learner replaces a voter, one election",
-        terms_max: 3,
         learners: &[4],
         change_to: &[2, 1, 4],
         budget: Budget { timeouts: 1, changes: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::ChangeDone, Mark::JointLeader],
+        expected: &[Elected, ChangeDone, JointLeader],
         ..THREE
     },
     World {
         name: "small-cluster",
         about: "two entries, a removal, one election, slow disks, a crash",
-        terms_max: 3,
         slow_disks: true,
         change_to: &[2, 1],
         budget: Budget { timeouts: 1, proposals: 2, changes: 1, crashes: 1, ..NONE },
-        expected: &[Mark::Elected, Mark::Committed, Mark::ChangeDone, Mark::CrashBeforeSync],
+        expected: &[Elected, Committed, ChangeDone, CrashBeforeSync],
         ..THREE
     },
     World {
@@ -223,7 +199,6 @@ pub(crate) static WORLDS: [World; 18] = [
             transfers: 1,
             crashes: 1,
         },
-        expected: &[Mark::Elected],
         ..THREE
     },
 ];
