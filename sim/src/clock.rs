@@ -1,13 +1,17 @@
 //! A host's simulated clock, which has an arbitrary offset, drifts, and may jump forward.
 
+use std::time::Duration;
+
 use quorate_core::Time;
+
+use crate::random::SimRng;
 
 /// The value 1 in fixed point with 32 fractional bits.
 const ONE: u64 = 1 << 32;
 
 /// Local time as a monotonic, piecewise linear function of global simulated time ("world time").
 #[derive(Clone, Debug)]
-pub struct Clock {
+pub(crate) struct Clock {
     /// World time at the start of the current linear segment, in nanoseconds.
     base_world: u64,
     /// Local time at the start of the current segment.
@@ -18,25 +22,39 @@ pub struct Clock {
     inverse: u64,
 }
 
+/// A duration in whole milliseconds.
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Default for Clock {
+    fn default() -> Self {
+        Self::new(0, 0)
+    }
+}
+
 impl Clock {
+    /// Draws a clock with an arbitrary offset and a drift of up to `drift_ppm` in either direction.
+    pub(crate) fn draw(rng: &mut SimRng, drift_ppm: u32) -> Self {
+        let ppm = i32::try_from(rng.below(2 * u64::from(drift_ppm) + 1)).unwrap_or(0);
+        Self::new(rng.below(1 << 50), ppm - i32::try_from(drift_ppm).unwrap_or(0))
+    }
+
     /// Creates a clock that reads `offset` at world time 0 and drifts by `ppm` parts per million.
-    #[must_use]
-    pub fn new(offset: u64, ppm: i32) -> Self {
+    pub(crate) fn new(offset: u64, ppm: i32) -> Self {
         let mut clock = Self { base_world: 0, base_local: offset, rate: ONE, inverse: ONE };
         clock.set_rate(0, ppm);
         clock
     }
 
     /// The local time at world time `now`.
-    #[must_use]
-    pub fn local(&self, now: u64) -> Time {
+    pub(crate) fn local(&self, now: u64) -> Time {
         let passed = (u128::from(now - self.base_world) * u128::from(self.rate)) >> 32;
         Time(self.base_local + u64::try_from(passed).unwrap_or(u64::MAX / 2))
     }
 
     /// The earliest world time at which the clock reads at least `local`.
-    #[must_use]
-    pub fn world(&self, local: Time) -> u64 {
+    pub(crate) fn world(&self, local: Time) -> u64 {
         let ahead = local.0.saturating_sub(self.base_local);
         let guess = (u128::from(ahead) * u128::from(self.inverse)) >> 32;
         let mut world =
@@ -55,7 +73,7 @@ impl Clock {
     }
 
     /// Sets the drift to `ppm` parts per million from `now` on.
-    pub fn set_rate(&mut self, now: u64, ppm: i32) {
+    pub(crate) fn set_rate(&mut self, now: u64, ppm: i32) {
         self.base_local = self.local(now).0;
         self.base_world = now;
         let parts = u64::try_from(1_000_000 + i64::from(ppm.max(-900_000))).unwrap_or(1_000_000);
@@ -65,7 +83,7 @@ impl Clock {
     }
 
     /// Moves the clock forward by `ahead` nanoseconds, as after a system suspend.
-    pub fn jump(&mut self, now: u64, ahead: u64) {
+    pub(crate) fn jump(&mut self, now: u64, ahead: u64) {
         self.base_local = self.local(now).0 + ahead;
         self.base_world = now;
     }

@@ -6,13 +6,13 @@ macro_rules! counts {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
         /// A kind of event that is counted.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        pub enum Count {
+        pub(crate) enum Count {
             $($(#[$doc])* $variant,)*
         }
 
         impl Count {
             /// All counters with their names.
-            pub const ALL: &'static [(Self, &'static str)] = &[$((Self::$variant, $name),)*];
+            pub(crate) const ALL: &'static [(Self, &'static str)] = &[$((Self::$variant, $name),)*];
         }
     };
 }
@@ -262,7 +262,7 @@ counts! {
 
 /// The values of all counters in a run.
 #[derive(Clone, Debug)]
-pub struct Counts([u64; Count::ALL.len()]);
+pub(crate) struct Counts([u64; Count::ALL.len()]);
 
 impl Default for Counts {
     fn default() -> Self {
@@ -272,19 +272,19 @@ impl Default for Counts {
 
 impl Counts {
     /// Increments a counter.
-    pub fn add(&mut self, count: Count) {
+    pub(crate) fn add(&mut self, count: Count) {
         self.0[count as usize] += 1;
     }
 
-    /// The value of a counter.
-    #[must_use]
-    pub fn get(&self, count: Count) -> u64 {
-        self.0[count as usize]
+    pub(crate) fn add_many(&mut self, count: Count, times: u64) {
+        self.0[count as usize] += times;
     }
 
     /// All counter values by name.
-    #[must_use]
-    pub fn by_name(&self) -> BTreeMap<String, u64> {
-        Count::ALL.iter().map(|(count, name)| ((*name).to_owned(), self.get(*count))).collect()
+    pub(crate) fn by_name(&self) -> BTreeMap<String, u64> {
+        Count::ALL
+            .iter()
+            .map(|(count, name)| ((*name).to_owned(), self.0[*count as usize]))
+            .collect()
     }
 }

@@ -1,14 +1,12 @@
 //! A rolling hash over all events, used to verify that two runs of a seed are identical.
 
 /// Folds one word into a hash.
-#[must_use]
-pub fn mix(hash: u64, word: u64) -> u64 {
+pub(crate) fn mix(hash: u64, word: u64) -> u64 {
     (hash.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 /// Folds bytes into a hash, eight at a time.
-#[must_use]
-pub fn mix_bytes(mut hash: u64, bytes: &[u8]) -> u64 {
+pub(crate) fn mix_bytes(mut hash: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     for word in words {
         hash = mix(hash, u64::from_le_bytes(*word));
@@ -22,7 +20,7 @@ pub fn mix_bytes(mut hash: u64, bytes: &[u8]) -> u64 {
 /// The rolling hash of a run. It can record its value after each event or compare it with a
 /// recording.
 #[derive(Debug, Default)]
-pub struct Fingerprint {
+pub(crate) struct Fingerprint {
     hash: u64,
     events: u64,
     /// The hash after each event, if recording.
@@ -34,29 +32,27 @@ pub struct Fingerprint {
 
 impl Fingerprint {
     /// Creates a fingerprint that records the hash after each event.
-    #[must_use]
-    pub fn recording() -> Self {
+    pub(crate) fn recording() -> Self {
         Self { record: Some(Vec::new()), ..Self::default() }
     }
 
     /// Creates a fingerprint that compares each event with an earlier recording.
-    #[must_use]
-    pub fn comparing(expected: Vec<u64>) -> Self {
+    pub(crate) fn comparing(expected: Vec<u64>) -> Self {
         Self { expected: Some(expected), ..Self::default() }
     }
 
     /// Hashes one word of the current event.
-    pub fn word(&mut self, word: u64) {
+    pub(crate) fn word(&mut self, word: u64) {
         self.hash = mix(self.hash, word);
     }
 
     /// Hashes bytes of the current event.
-    pub fn bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         self.hash = mix_bytes(self.hash, bytes);
     }
 
     /// Ends the current event.
-    pub fn end_event(&mut self) {
+    pub(crate) fn end_event(&mut self) {
         self.events += 1;
         if let Some(record) = &mut self.record {
             record.push(self.hash);
@@ -69,28 +65,23 @@ impl Fingerprint {
         }
     }
 
-    /// The number of events so far.
-    #[must_use]
-    pub fn events(&self) -> u64 {
+    pub(crate) fn events(&self) -> u64 {
         self.events
     }
 
     /// The hash of everything so far.
-    #[must_use]
-    pub fn hash(&self) -> u64 {
+    pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
 
     /// The first event, counted from 0, in which this run differs from the one it is compared with.
-    #[must_use]
-    pub fn differs_at(&self) -> Option<u64> {
+    pub(crate) fn differs_at(&self) -> Option<u64> {
         let shorter = self.expected.as_ref().is_some_and(|e| e.len() as u64 > self.events);
         self.differs_at.or_else(|| shorter.then_some(self.events))
     }
 
     /// The recorded hashes, one per event.
-    #[must_use]
-    pub fn into_record(self) -> Vec<u64> {
+    pub(crate) fn into_record(self) -> Vec<u64> {
         self.record.unwrap_or_default()
     }
 }

@@ -13,24 +13,24 @@
 //! seed reproduces its run bit for bit.
 #![forbid(unsafe_code)]
 
-pub mod checks;
+mod checks;
 pub mod cli;
-pub mod clock;
-pub mod counts;
-pub mod disk;
-pub mod hash;
-pub mod liveness;
-pub mod message_bench;
-pub mod network;
+mod clock;
+mod counts;
+mod disk;
+mod hash;
+mod liveness;
+mod message_bench;
+mod network;
 pub mod outcome;
 pub mod plan;
-pub mod queue;
-pub mod random;
+mod queue;
+mod random;
 mod run;
-pub mod shrink;
+mod shrink;
 pub mod trace;
-pub mod view;
-pub mod world;
+mod view;
+mod world;
 
 pub use outcome::{Report, Violation};
 pub use run::{Options, run, run_plan, run_plan_twice, run_twice};

@@ -10,9 +10,7 @@ use quorate_core::{LinkId, NodeId, Time};
 
 use crate::clock::Clock;
 use crate::hash::Fingerprint;
-use crate::network::{
-    Arrival, HOSTS_MAX, LinkRef, MS, Network, Side, StreamPacket, address, host_at,
-};
+use crate::network::{HOSTS_MAX, LinkRef, MS, Network, Side, StreamPacket, address, host_at};
 use crate::plan::{ClockPlan, NetworkPlan, Plan};
 use crate::queue::Queue;
 use crate::random::{RngStream, SimRng};
@@ -20,7 +18,7 @@ use crate::world::{NEVER, ProcessId, SimEvent, first_due};
 
 /// The parameters of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Job {
+pub(crate) struct Job {
     /// The number of hosts, at most [`HOSTS_MAX`].
     pub hosts: usize,
     /// The message size in bytes. Sizes below 8 are rounded up.
@@ -33,14 +31,12 @@ pub struct Job {
 
 impl Job {
     /// The number of rounds that each host sends.
-    #[must_use]
-    pub fn rounds(&self) -> u64 {
+    pub(crate) fn rounds(&self) -> u64 {
         self.for_ms / self.every_ms.max(1)
     }
 
     /// The total number of messages.
-    #[must_use]
-    pub fn messages(&self) -> u64 {
+    pub(crate) fn messages(&self) -> u64 {
         let hosts = self.hosts as u64;
         self.rounds() * hosts * hosts.saturating_sub(1)
     }
@@ -48,7 +44,7 @@ impl Job {
 
 /// The result of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct BenchResult {
+pub(crate) struct BenchResult {
     /// The number of delivered messages.
     pub arrived: u64,
     /// The simulated duration in nanoseconds.
@@ -80,7 +76,7 @@ impl BenchHost {
 
 /// The hosts, network and event queue of the benchmark.
 #[derive(Debug)]
-pub struct MessageBench {
+pub(crate) struct MessageBench {
     job: Job,
     now: u64,
     hosts: Vec<BenchHost>,
@@ -94,8 +90,7 @@ pub struct MessageBench {
 
 impl MessageBench {
     /// Sets up the benchmark, with every host dialing those before it. Messages take 1 to 10 ms.
-    #[must_use]
-    pub fn new(seed: u64, job: Job) -> Self {
+    pub(crate) fn new(seed: u64, job: Job) -> Self {
         let base_plan = Plan::fault_free(seed, job.hosts, job.for_ms);
         let plan = NetworkPlan {
             delay_min_us: 1_000,
@@ -106,9 +101,7 @@ impl MessageBench {
         let mut clock_rng = SimRng::new(seed, RngStream::Clocks);
         let drift = base_plan.clocks.drift_ppm;
         let hosts = (0..job.hosts.min(HOSTS_MAX)).map(|_| {
-            let ppm = i32::try_from(clock_rng.below(2 * u64::from(drift) + 1)).unwrap_or(0);
-            let ppm = ppm - i32::try_from(drift).unwrap_or(0);
-            let clock = Clock::new(clock_rng.below(1 << 50), ppm);
+            let clock = Clock::draw(&mut clock_rng, drift);
             BenchHost { clock, links: Vec::new(), next: None, rounds: 0, received: (0, 0) }
         });
         let hosts: Vec<BenchHost> = hosts.collect();
@@ -133,7 +126,7 @@ impl MessageBench {
     }
 
     /// Runs the benchmark to completion.
-    pub fn run(&mut self) -> BenchResult {
+    pub(crate) fn run(&mut self) -> BenchResult {
         while self.step() {}
         BenchResult {
             arrived: self.hosts.iter().map(|host| host.received.0).sum(),
@@ -187,7 +180,7 @@ impl MessageBench {
     }
 
     fn packet(&mut self, link: LinkRef, side: Side, bytes: &Bytes) {
-        let Arrival::Delivered(by) = self.network.arrival(link, side) else { return };
+        let Some(by) = self.network.arrival(link, side) else { return };
         self.fingerprint.word(0x200 + by.host as u64);
         let (count, sum) = &mut self.hosts[by.host].received;
         *count += 1;
@@ -211,9 +204,9 @@ impl MessageBench {
             let mut message = vec![0; self.job.bytes.max(8)];
             message[..8].copy_from_slice(&host_state.rounds.to_le_bytes());
             self.fingerprint.bytes(&message);
-            let parcel =
+            let packet =
                 StreamPacket { pre_vote: false, trace_id: None, bytes: Bytes::from(message) };
-            self.network.send(&mut self.queue, self.now, link, parcel);
+            self.network.send(&mut self.queue, self.now, link, packet);
         }
         self.reset_timer(host);
     }
@@ -236,11 +229,11 @@ mod tests {
 
     #[test]
     fn every_message_arrives_once_and_in_time() {
-        let mut messengers = MessageBench::new(1, JOB);
-        let done = messengers.run();
+        let mut bench = MessageBench::new(1, JOB);
+        let done = bench.run();
         assert_eq!(done.arrived, JOB.messages());
         let sum = 4 * JOB.rounds() * (JOB.rounds() + 1) / 2;
-        assert!(messengers.hosts.iter().all(|host| host.received.1 == sum));
+        assert!(bench.hosts.iter().all(|host| host.received.1 == sum));
         assert!((2_000 * MS..2_100 * MS).contains(&done.simulated_ns), "{}", done.simulated_ns);
     }
 

@@ -17,7 +17,6 @@ pub struct Violation {
 
 impl Violation {
     /// Creates a violation of `invariant`.
-    #[must_use]
     pub fn new(invariant: &str, detail: impl Into<String>) -> Self {
         Self { invariant: invariant.to_owned(), detail: detail.into() }
     }
@@ -25,6 +24,18 @@ impl Violation {
 
 /// The result of an invariant check.
 pub type CheckResult = Result<(), Violation>;
+
+/// Fails with a violation of `invariant` unless it `holds`.
+pub(crate) fn ensure(holds: bool, invariant: &str, detail: impl FnOnce() -> String) -> CheckResult {
+    if holds { Ok(()) } else { Err(Violation::new(invariant, detail())) }
+}
+
+/// Asserts that a check reports a violation of `invariant`.
+#[cfg(test)]
+#[track_caller]
+pub(crate) fn assert_violates(result: CheckResult, invariant: &str) {
+    assert_eq!(result.expect_err("the history is invalid").invariant, invariant);
+}
 
 /// The report of a run, which ends early at the first violation.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -54,7 +65,6 @@ pub struct Report {
 
 impl Report {
     /// Whether the run violated no invariant.
-    #[must_use]
     pub fn is_clean(&self) -> bool {
         self.violation.is_none()
     }

@@ -15,7 +15,7 @@ struct Key {
 
 /// A priority queue of timed events.
 #[derive(Debug)]
-pub struct Queue<E> {
+pub(crate) struct Queue<E> {
     heap: BinaryHeap<Reverse<Key>>,
     slab: Vec<Option<E>>,
     free: Vec<u32>,
@@ -33,7 +33,7 @@ impl<E> Queue<E> {
     ///
     /// # Panics
     /// Panics if more than 2^32 events are queued.
-    pub fn push(&mut self, at: u64, event: E) {
+    pub(crate) fn push(&mut self, at: u64, event: E) {
         let slot = match self.free.pop() {
             Some(slot) => {
                 self.slab[slot as usize] = Some(event);
@@ -49,28 +49,14 @@ impl<E> Queue<E> {
     }
 
     /// When the next event is due.
-    #[must_use]
-    pub fn next_at(&self) -> Option<u64> {
+    pub(crate) fn next_at(&self) -> Option<u64> {
         self.heap.peek().map(|Reverse(key)| key.at)
     }
 
-    /// Takes the next event.
-    pub fn pop(&mut self) -> Option<(u64, E)> {
+    pub(crate) fn pop(&mut self) -> Option<(u64, E)> {
         let Reverse(key) = self.heap.pop()?;
         self.free.push(key.slot);
         self.slab[key.slot as usize].take().map(|event| (key.at, event))
-    }
-
-    /// The number of queued events.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.heap.len()
-    }
-
-    /// Whether the queue is empty.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.heap.is_empty()
     }
 }
 
@@ -86,7 +72,7 @@ mod tests {
         }
         let order: String = std::iter::from_fn(|| queue.pop().map(|(_, name)| name)).collect();
         assert_eq!(order, "abcde");
-        assert!(queue.is_empty());
+        assert!(queue.next_at().is_none());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::hash::mix;
 /// The part of the simulation that a random stream belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u64)]
-pub enum RngStream {
+pub(crate) enum RngStream {
     /// The plan: hosts, rates and timings.
     Plan = 1,
     /// Delays, losses, resets.
@@ -42,54 +42,65 @@ pub enum RngStream {
 
 /// A seeded random number generator that keeps a hash of all its draws.
 #[derive(Debug)]
-pub struct SimRng {
+pub(crate) struct SimRng {
     rng: ChaCha8Rng,
     hash: u64,
 }
 
 /// The denominator of probabilities, which are in parts per million.
-pub const MILLION: u32 = 1_000_000;
+pub(crate) const MILLION: u32 = 1_000_000;
 
 impl SimRng {
     /// Creates the generator for one stream of `seed`.
-    #[must_use]
-    pub fn new(seed: u64, stream: RngStream) -> Self {
+    pub(crate) fn new(seed: u64, stream: RngStream) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(stream as u64);
         Self { rng, hash: stream as u64 }
     }
 
     /// The next 64 bits.
-    pub fn bits(&mut self) -> u64 {
+    pub(crate) fn bits(&mut self) -> u64 {
         let drawn = self.rng.next_u64();
         self.hash = mix(self.hash, drawn);
         drawn
     }
 
     /// The next 128 bits.
-    pub fn wide(&mut self) -> u128 {
+    pub(crate) fn wide(&mut self) -> u128 {
         (u128::from(self.bits()) << 64) | u128::from(self.bits())
     }
 
+    /// A seed for the generator of a node or client.
+    pub(crate) fn seed(&mut self) -> [u8; 32] {
+        let mut seed = [0; 32];
+        seed.chunks_mut(8).for_each(|word| word.copy_from_slice(&self.bits().to_le_bytes()));
+        seed
+    }
+
     /// Uniform below `bound`; 0 if `bound` is 0.
-    pub fn below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         let wide = u128::from(self.bits()) * u128::from(bound);
         u64::try_from(wide >> 64).unwrap_or(0)
     }
 
     /// Uniform from `low` to `high`, both included.
-    pub fn between(&mut self, low: u64, high: u64) -> u64 {
+    pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low).saturating_add(1))
     }
 
+    /// Like [`Self::below`], for SQL integers.
+    pub(crate) fn integer(&mut self, bound: i64) -> i64 {
+        self.below(bound.unsigned_abs()).cast_signed()
+    }
+
     /// Uniform index below `len`.
-    pub fn index(&mut self, len: usize) -> usize {
+    pub(crate) fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).unwrap_or(0)
     }
 
     /// Returns true with a probability of `ppm` per million. Probabilities of 0 and 1 consume no
     /// randomness.
-    pub fn chance(&mut self, ppm: u32) -> bool {
+    pub(crate) fn chance(&mut self, ppm: u32) -> bool {
         match ppm {
             0 => false,
             MILLION.. => true,
@@ -98,7 +109,7 @@ impl SimRng {
     }
 
     /// Returns true with a probability of one in `n`.
-    pub fn one_in(&mut self, n: u64) -> bool {
+    pub(crate) fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
@@ -106,12 +117,12 @@ impl SimRng {
     ///
     /// # Panics
     /// Panics if `choices` is empty.
-    pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.index(choices.len())]
     }
 
     /// Picks an index with probability proportional to its weight, or 0 if all weights are 0.
-    pub fn weighted(&mut self, weights: &[u32]) -> usize {
+    pub(crate) fn weighted(&mut self, weights: &[u32]) -> usize {
         let total: u64 = weights.iter().map(|w| u64::from(*w)).sum();
         let mut drawn = self.below(total);
         for (index, weight) in weights.iter().enumerate() {
@@ -125,15 +136,47 @@ impl SimRng {
 
     /// Draws a long-tailed duration around `mean`: uniform below 1.5 times `mean`, plus up to 8
     /// times `mean` in one of 16 draws.
-    pub fn long_tailed(&mut self, mean: u64) -> u64 {
+    pub(crate) fn long_tailed(&mut self, mean: u64) -> u64 {
         let base = self.below(mean.saturating_mul(3) / 2);
         if self.one_in(16) { base.saturating_add(self.below(mean.saturating_mul(8))) } else { base }
     }
 
-    /// The hash of all draws so far.
-    #[must_use]
-    pub fn hash(&self) -> u64 {
+    pub(crate) fn hash(&self) -> u64 {
         self.hash
+    }
+}
+
+/// The streams that a world draws from while it runs.
+#[derive(Debug)]
+pub(crate) struct RngStreams {
+    pub disk: SimRng,
+    pub clock: SimRng,
+    pub node: SimRng,
+    pub fault: SimRng,
+    pub engine: SimRng,
+    pub client: SimRng,
+    pub session: SimRng,
+}
+
+impl RngStreams {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            disk: SimRng::new(seed, RngStream::Disks),
+            clock: SimRng::new(seed, RngStream::Clocks),
+            node: SimRng::new(seed, RngStream::Nodes),
+            // The schedule has already used the fault stream of `seed`.
+            fault: SimRng::new(seed ^ 0x5eed, RngStream::Faults),
+            engine: SimRng::new(seed, RngStream::Engines),
+            client: SimRng::new(seed, RngStream::Clients),
+            session: SimRng::new(seed, RngStream::Sessions),
+        }
+    }
+
+    /// The combined hash of all draws so far.
+    pub(crate) fn hash(&self) -> u64 {
+        let Self { disk, clock, node, fault, engine, client, session } = self;
+        let all = [disk, clock, node, fault, engine, client, session];
+        all.iter().fold(0, |sum, rng| sum.wrapping_add(rng.hash()))
     }
 }
 

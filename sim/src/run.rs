@@ -1,6 +1,6 @@
 //! Entry points that run a seed or a plan and return its report.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::panic;
 use std::panic::AssertUnwindSafe;
 use std::sync::Once;
@@ -22,7 +22,7 @@ pub struct Options {
 
 thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
-    static QUIET: RefCell<bool> = const { RefCell::new(false) };
+    static QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Installs a hook that captures panics during a run for the report instead of printing them.
@@ -31,7 +31,7 @@ fn capture_panics() {
     ONCE.call_once(|| {
         let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            if QUIET.with(|quiet| *quiet.borrow()) {
+            if QUIET.get() {
                 PANIC.with(|captured| *captured.borrow_mut() = Some(info.to_string()));
             } else {
                 default_hook(info);
@@ -46,9 +46,9 @@ fn run_world(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> (Report, Fin
     capture_panics();
     let _before = marks::take();
     let mut world = World::new(plan, fingerprint, trace);
-    QUIET.with(|quiet| *quiet.borrow_mut() = true);
+    QUIET.set(true);
     let outcome = panic::catch_unwind(AssertUnwindSafe(|| world.run()));
-    QUIET.with(|quiet| *quiet.borrow_mut() = false);
+    QUIET.set(false);
     let mut report = outcome.unwrap_or_else(|_| {
         let text = PANIC.with(|captured| captured.borrow_mut().take()).unwrap_or_default();
         Report {
@@ -67,26 +67,22 @@ fn run_world(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> (Report, Fin
 }
 
 /// Runs a seed once. Returns the report and the trace.
-#[must_use]
 pub fn run(seed: u64, options: Options) -> (Report, Trace) {
     run_plan(Plan::from_seed(seed), options)
 }
 
 /// Runs a plan once.
-#[must_use]
 pub fn run_plan(plan: Plan, options: Options) -> (Report, Trace) {
     let (report, _, trace) = run_world(plan, Fingerprint::default(), options.trace);
     (report, trace)
 }
 
 /// Runs a seed twice and checks that all events are identical.
-#[must_use]
 pub fn run_twice(seed: u64) -> Report {
     run_plan_twice(Plan::from_seed(seed))
 }
 
 /// Runs a plan twice and checks that all events are identical.
-#[must_use]
 pub fn run_plan_twice(plan: Plan) -> Report {
     let seed = plan.seed;
     let (first, fingerprint, _) =

@@ -14,7 +14,7 @@ use crate::{Options, Violation, run_plan};
 
 /// The result of shrinking.
 #[derive(Clone, Debug)]
-pub struct ShrinkResult {
+pub(crate) struct ShrinkResult {
     /// The smallest failing case found.
     pub case: Case,
     /// The violation that it produces.
@@ -27,7 +27,7 @@ pub struct ShrinkResult {
 
 /// The time and threads available for shrinking.
 #[derive(Clone, Copy, Debug)]
-pub struct ShrinkBudget {
+pub(crate) struct ShrinkBudget {
     /// The number of parallel runs.
     pub jobs: NonZeroUsize,
     /// The time after which no new run is started.
@@ -51,7 +51,7 @@ fn fails(case: &Case) -> Option<Violation> {
 ///
 /// # Errors
 /// Returns a message if the case does not fail.
-pub fn shrink(
+pub(crate) fn shrink(
     case: Case,
     budget: ShrinkBudget,
     on_progress: &mut dyn FnMut(&Case, u64),
@@ -190,8 +190,7 @@ impl Shrinker<'_> {
 }
 
 /// Formats the case as a Rust test that fails until the bug is fixed.
-#[must_use]
-pub fn as_test(case: &Case, violation: &Violation) -> String {
+pub(crate) fn as_test(case: &Case, violation: &Violation) -> String {
     let invariant = violation.invariant.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
     format!(
         "/// {}\n#[test]\nfn seed_{}_{invariant}() {{\n    let case = r#\"{}\"#;\n    let case = \

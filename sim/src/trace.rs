@@ -35,13 +35,11 @@ pub struct Trace {
 
 impl Trace {
     /// Prints every line, optionally including heartbeats.
-    #[must_use]
     pub fn print(heartbeats: bool) -> Self {
         Self { lines: Lines::Print { heartbeats }, recording: None }
     }
 
     /// Keeps the last `max` lines.
-    #[must_use]
     pub fn keep(max: usize) -> Self {
         Self { lines: Lines::Keep { lines: VecDeque::new(), max }, recording: None }
     }
@@ -53,21 +51,19 @@ impl Trace {
     }
 
     /// Whether lines or a recording are enabled.
-    #[must_use]
     #[inline]
-    pub fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.recording.is_some() || !matches!(self.lines, Lines::Off)
     }
 
     /// Whether the run is recorded for the HTML viewer.
-    #[must_use]
-    pub fn is_recording(&self) -> bool {
+    pub(crate) fn is_recording(&self) -> bool {
         self.recording.is_some()
     }
 
     /// Traces an event with its text. Cold because tracing is usually off.
     #[cold]
-    pub fn record(&mut self, now: u64, event: TraceEvent<'_>, text: fmt::Arguments<'_>) {
+    pub(crate) fn record(&mut self, now: u64, event: TraceEvent<'_>, text: fmt::Arguments<'_>) {
         if let Some(recording) = &mut self.recording {
             recording.record(now, event, text);
         }
@@ -76,7 +72,7 @@ impl Trace {
 
     /// Traces a packet between hosts. `blocked` says whether a partition currently blocks it.
     #[cold]
-    pub fn record_packet(
+    pub(crate) fn record_packet(
         &mut self,
         now: u64,
         (from, to): (usize, usize),
@@ -93,9 +89,9 @@ impl Trace {
         recording.record_send(now, ends, blocked, (info, bytes), format_args!("{packet:?}"))
     }
 
-    /// Records a multicast announcement. `blocked` is the bit mask of hosts that a partition keeps it
-    /// from.
-    pub fn record_announcement(
+    /// Records a multicast announcement. `blocked` is the bit mask of hosts that a partition keeps
+    /// it from.
+    pub(crate) fn record_announcement(
         &mut self,
         now: u64,
         host: usize,
@@ -105,17 +101,12 @@ impl Trace {
         let recording = self.recording.as_mut()?;
         let info_and_size = (MessageInfo::announcement(), bytes.len());
         let announcement = wire::decode_announce(bytes).ok();
-        recording.record_send(
-            now,
-            (Lane::Host(host), None),
-            blocked,
-            info_and_size,
-            format_args!("{announcement:?}"),
-        )
+        let ends = (Lane::Host(host), None);
+        recording.record_send(now, ends, blocked, info_and_size, format_args!("{announcement:?}"))
     }
 
     /// Records a dial from one host to another.
-    pub fn record_dial(
+    pub(crate) fn record_dial(
         &mut self,
         now: u64,
         ends: (Lane, Option<Lane>),
@@ -127,7 +118,7 @@ impl Trace {
     }
 
     /// Records a message between a client and a host.
-    pub fn record_client_message<'a, M>(
+    pub(crate) fn record_client_message<'a, M>(
         &mut self,
         now: u64,
         ends: (Lane, Lane),
@@ -139,32 +130,26 @@ impl Trace {
     {
         let recording = self.recording.as_mut()?;
         let ends = (ends.0, Some(ends.1));
-        recording.record_send(
-            now,
-            ends,
-            0,
-            (MessageInfo::from(message), 0),
-            format_args!("{message:?}"),
-        )
+        recording.record_send(now, ends, 0, (message.into(), 0), format_args!("{message:?}"))
     }
 
     /// Records how the delivery of a message ended.
     #[inline]
-    pub fn record_delivery(
+    pub(crate) fn record_delivery(
         &mut self,
         now: u64,
         trace_id: Option<MessageId>,
         to: Lane,
-        fate: DeliveryOutcome,
+        outcome: DeliveryOutcome,
     ) {
         if let (Some(recording), Some(trace_id)) = (&mut self.recording, trace_id) {
-            recording.record_delivery(now, trace_id, to, fate);
+            recording.record_delivery(now, trace_id, to, outcome);
         }
     }
 
     /// Records any change in the Raft roles and copy statuses of a host's node.
     #[inline]
-    pub fn record_node_state(&mut self, now: u64, host: usize, node: Option<&Node>) {
+    pub(crate) fn record_node_state(&mut self, now: u64, host: usize, node: Option<&Node>) {
         if let (Some(recording), Some(node)) = (&mut self.recording, node) {
             recording.record_node_state(now, host, node);
         }
@@ -185,8 +170,7 @@ impl Trace {
     }
 
     /// Returns the kept lines and the recording.
-    #[must_use]
-    pub fn into_parts(self) -> (Vec<String>, Option<Box<Recording>>) {
+    pub(crate) fn into_parts(self) -> (Vec<String>, Option<Box<Recording>>) {
         let lines = match self.lines {
             Lines::Keep { lines, .. } => lines.into(),
             Lines::Off | Lines::Print { .. } => Vec::new(),
@@ -205,3 +189,27 @@ macro_rules! trace_event {
     };
 }
 pub(crate) use trace_event;
+
+/// Traces an event of a host, with the name of its [`EventKind`](crate::view::EventKind) and
+/// optionally the log that it concerns.
+macro_rules! trace_host {
+    ($world:expr, $host:expr, $kind:ident($log:expr), $($text:tt)*) => {{
+        use $crate::view::{EventKind, TraceEvent};
+        $crate::trace::trace_event!($world, TraceEvent::Log($host, EventKind::$kind, $log), $($text)*)
+    }};
+    ($world:expr, $host:expr, $kind:ident, $($text:tt)*) => {{
+        use $crate::view::{EventKind, TraceEvent};
+        $crate::trace::trace_event!($world, TraceEvent::at($host, EventKind::$kind), $($text)*)
+    }};
+}
+pub(crate) use trace_host;
+
+/// Traces an event of a failover client. The line starts with the client's name.
+macro_rules! trace_client {
+    ($world:expr, $app:expr, $($text:tt)*) => {{
+        use $crate::view::{EventKind, Lane, TraceEvent};
+        let event = TraceEvent::InLane(Lane::Failover($app), EventKind::Clients);
+        $crate::trace::trace_event!($world, event, "client {} {}", $app, format_args!($($text)*))
+    }};
+}
+pub(crate) use trace_client;

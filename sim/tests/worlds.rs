@@ -1,8 +1,7 @@
 //! End-to-end simulations: determinism, small campaigns and scripted scenarios.
 
 use quorate_sim::plan::{
-    Action, CrashPoint, DatabaseRequest, OperatorRequest, Plan, RestoreSource, ScheduledAction,
-    SwapStep,
+    Action, CrashPoint, DatabaseRequest, Plan, RestoreSource, ScheduledAction, SwapStep,
 };
 use quorate_sim::{Options, run, run_plan, run_twice};
 
@@ -89,10 +88,7 @@ fn node_recovers_from_a_crash_at_every_step_of_replacing_a_copy() {
 
 #[test]
 fn restore_accepts_a_backup_and_rejects_garbage() {
-    let request = |ms, request| {
-        let request = OperatorRequest::Database(0, Box::new(request));
-        at(ms, Action::Request { host: 1, order: request })
-    };
+    let request = |ms, request: DatabaseRequest| at(ms, request.sent_to(1, 0));
     let script = vec![
         request(5_000, DatabaseRequest::BackUp("main")),
         request(9_000, DatabaseRequest::Restore("main", RestoreSource::Backup(0))),
@@ -108,9 +104,7 @@ fn restore_accepts_a_backup_and_rejects_garbage() {
 
 #[test]
 fn only_a_restore_recovers_from_an_entry_that_fails_on_every_copy() {
-    let request = |ms, request| {
-        at(ms, Action::Request { host: 1, order: OperatorRequest::Database(0, Box::new(request)) })
-    };
+    let request = |ms, request: DatabaseRequest| at(ms, request.sent_to(1, 0));
     let poison = || at(4_000, Action::PoisonEntry { host: 0 });
     let (report, _) = run_plan(scripted(0, vec![poison()]), Options::default());
     assert_eq!(report.counts["content-placed"], 0);

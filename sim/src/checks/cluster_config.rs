@@ -8,34 +8,23 @@ use quorate_core::{ClusterId, Command, ConfigVersion, NodeId};
 
 use super::Checks;
 use crate::disk::Directory;
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 
 /// The configuration that one incarnation of a node has reported so far.
 #[derive(Clone, Default, Debug)]
-pub struct ReportedConfig {
+pub(crate) struct ReportedConfig {
     /// The cluster and version that it last reported as current.
     pub last: Option<(ClusterId, ConfigVersion)>,
 }
 
-/// An operator command that was acknowledged as successful.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct AcknowledgedCommand {
-    /// The cluster that executed it.
-    pub cluster: ClusterId,
-    /// The configuration version in the reply.
-    pub version: ConfigVersion,
-}
-
 impl Checks {
-    /// Checks a configuration that a node reports as current.
-    ///
-    /// # Errors
+    /// Checks a configuration that a node reports as current. Reports:
     /// - `configuration-not-committed`: the version was never committed by a quorum. This ensures
     ///   that a minority cannot remove servers or change anything else.
     /// - `configuration-diverged`: it differs from the committed configuration of that version.
     /// - `configuration-regressed`: this incarnation has already reported a newer version or
     ///   another cluster.
-    pub fn check_configuration(
+    pub(crate) fn check_configuration(
         &mut self,
         node: NodeId,
         run: &mut ReportedConfig,
@@ -58,21 +47,17 @@ impl Checks {
             );
             return Err(Violation::new("configuration-not-committed", detail));
         };
-        if **committed == **config {
-            return Ok(());
-        }
-        let detail = format!(
-            "{node:?} reports version {version} of {cluster:?} as {config:?}, but the committed \
-             one is {committed:?}"
-        );
-        Err(Violation::new("configuration-diverged", detail))
+        ensure(**committed == **config, "configuration-diverged", || {
+            format!(
+                "{node:?} reports version {version} of {cluster:?} as {config:?}, but the \
+                 committed one is {committed:?}"
+            )
+        })
     }
 
     /// Checks the configuration version in a coordinator's response to another node.
-    ///
-    /// # Errors
-    /// `acknowledged-before-commit` if the version is not committed.
-    pub fn check_response_version(
+    /// Reports `acknowledged-before-commit` if the version is not committed.
+    pub(crate) fn check_response_version(
         &mut self,
         node: NodeId,
         cluster: ClusterId,
@@ -87,31 +72,25 @@ impl Checks {
 
     /// Checks a node that stops because its cluster `from` has dissolved. The cluster that it joins
     /// next is not checked, because any cluster that knows of the dissolution may admit it.
-    ///
-    /// # Errors
-    /// `dissolved-uncommitted` if the dissolution is not committed.
-    pub fn check_dissolve(&self, directory: &Directory, from: ClusterId) -> CheckResult {
-        let config = self.config_ledger(from).and_then(|ledger| ledger.config());
+    /// Reports `dissolved-uncommitted` if the dissolution is not committed.
+    pub(crate) fn check_dissolve(&self, directory: &Directory, from: ClusterId) -> CheckResult {
+        let config = self.config(from);
         // After an unsafe recovery, members of the abandoned cluster that hold no data follow the
         // survivor.
         let ended = config.is_some_and(|current| current.dissolved_into.is_some());
-        if ended || self.is_abandoned(from) {
-            return Ok(());
-        }
-        let detail = format!(
-            "{:?} reports that {from:?} has dissolved, but that is not committed",
-            directory.node
-        );
-        Err(Violation::new("dissolved-uncommitted", detail))
+        ensure(ended || self.is_abandoned(from), "dissolved-uncommitted", || {
+            format!(
+                "{:?} reports that {from:?} has dissolved, but that is not committed",
+                directory.node
+            )
+        })
     }
 
     /// Checks an operator command that was acknowledged with configuration `version`. `since` is
     /// the version that the node knew when it received the command.
-    ///
-    /// # Errors
-    /// `acknowledged-before-commit` if the version is not committed, `acknowledged-without-effect`
-    /// if that version does not reflect the command.
-    pub fn check_command_ack(
+    /// Reports `acknowledged-before-commit` if the version is not committed,
+    /// `acknowledged-without-effect` if that version does not reflect the command.
+    pub(crate) fn check_command_ack(
         &mut self,
         node: NodeId,
         cluster: ClusterId,
@@ -125,31 +104,27 @@ impl Checks {
                 format!("{node:?} acknowledges {command:?} with uncommitted version {version}");
             return Err(Violation::new("acknowledged-before-commit", detail));
         };
-        if !command_took_effect(config, command, since) {
-            let detail = format!(
-                "{node:?} acknowledges {command:?} with version {version}, which does not \
-                     reflect it: {config:?}"
-            );
-            return Err(Violation::new("acknowledged-without-effect", detail));
-        }
-        self.acknowledged.push(AcknowledgedCommand { cluster, version });
+        ensure(command_took_effect(config, command, since), "acknowledged-without-effect", || {
+            format!(
+                "{node:?} acknowledges {command:?} with version {version}, which does not reflect \
+                 it: {config:?}"
+            )
+        })?;
+        self.acknowledged.push((cluster, version));
         Ok(())
     }
 
     /// Checks that every acknowledged version is still in its cluster's history.
-    ///
-    /// # Errors
-    /// `acknowledged-lost` if one is missing.
-    pub fn check_acknowledged_commands(&self) -> CheckResult {
-        for ack in &self.acknowledged {
-            let known = self.config_ledger(ack.cluster).and_then(|l| l.version(ack.version));
-            if known.is_none() {
-                let detail = format!(
-                    "acknowledged version {} of {:?} is missing from the committed history",
-                    ack.version, ack.cluster
-                );
-                return Err(Violation::new("acknowledged-lost", detail));
-            }
+    /// Reports `acknowledged-lost` if one is missing.
+    pub(crate) fn check_acknowledged_commands(&self) -> CheckResult {
+        for &(cluster, version) in &self.acknowledged {
+            let known = self.config_ledger(cluster).and_then(|l| l.version(version));
+            ensure(known.is_some(), "acknowledged-lost", || {
+                format!(
+                    "acknowledged version {version} of {cluster:?} is missing from the committed \
+                     history"
+                )
+            })?;
         }
         Ok(())
     }

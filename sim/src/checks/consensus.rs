@@ -10,12 +10,12 @@ use quorate_core::{Index, NodeId, Term};
 use super::quorum::{QuorumResult, evaluate_quorum};
 use super::{Checks, Ledger};
 use crate::disk::{Directory, Disks, ShadowLog};
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 
 /// A node's view of its Raft log when it wins an election or commits. The in-memory log may be
 /// ahead of the writes submitted to the disk.
 #[derive(Clone, Copy)]
-pub struct RaftView<'a> {
+pub(crate) struct RaftView<'a> {
     /// The log including all submitted writes.
     pub log: &'a ShadowLog,
     /// Looks up the term of an entry in the in-memory log.
@@ -46,13 +46,11 @@ impl<'a> RaftView<'a> {
 }
 
 impl Checks {
-    /// Checks that the node on `directory` may become leader in `term`.
-    ///
-    /// # Errors
+    /// Checks that the node on `directory` may become leader in `term`. Reports:
     /// - `two-leaders`: the term already has another leader.
     /// - `leader-without-quorum`: the durable votes do not form a quorum.
     /// - `leader-incomplete`: its log lacks a committed entry.
-    pub fn check_election(
+    pub(crate) fn check_election(
         &mut self,
         disks: &Disks,
         directory: &Directory,
@@ -67,12 +65,11 @@ impl Checks {
         let log = view.log.log;
         let ledger = self.ledger_mut(cluster, log);
         let known = *ledger.leaders.entry(term).or_insert(node);
-        if known != node {
-            let detail = format!(
+        ensure(known == node, "two-leaders", || {
+            format!(
                 "{known:?} and {node:?} are both leader in term {term} of {log:?} of {cluster:?}"
-            );
-            return Err(Violation::new("two-leaders", detail));
-        }
+            )
+        })?;
         check_leader_completeness(ledger, node, view, term)?;
         let voted = |id: NodeId| disks.voted(id, log, term, node);
         let governed = deciding_membership(view, &voted);
@@ -88,15 +85,13 @@ impl Checks {
         Ok(quorum)
     }
 
-    /// Checks that the node on `directory` may advance its commit index to `to`. `leader_term` is the term
-    /// in which it is leader, or `NotNeeded` for a follower.
-    ///
-    /// # Errors
+    /// Checks that the node on `directory` may advance its commit index to `to`. `leader_term` is
+    /// the term in which it is leader, or `None` for a follower. Reports:
     /// - `commit-by-old-term`: a leader commits an entry of an earlier term by counting replicas.
     /// - `commit-without-quorum`: the entry is not durable on a quorum.
     /// - `commit-ahead-of-leader`: a follower's commit index is beyond that of every leader.
     /// - `commit-diverged`: the node's entry at that index is not the committed one.
-    pub fn check_commit(
+    pub(crate) fn check_commit(
         &mut self,
         disks: &Disks,
         directory: &Directory,
@@ -151,11 +146,9 @@ fn check_leader_commit(
     now: u64,
 ) -> Result<QuorumResult, Violation> {
     let at = view.term(to);
-    if at != Some(term) {
-        let detail =
-            format!("{node:?}, leader in term {term}, commits index {to}, whose term is {at:?}");
-        return Err(Violation::new("commit-by-old-term", detail));
-    }
+    ensure(at == Some(term), "commit-by-old-term", || {
+        format!("{node:?}, leader in term {term}, commits index {to}, whose term is {at:?}")
+    })?;
     let holds = |id: NodeId| disks.holds(id, view.log.log, to, term);
     let Some((membership, quorum)) = deciding_membership(view, &holds) else {
         let detail = format!(
@@ -222,12 +215,10 @@ fn check_leader_completeness(
 
 fn check_not_diverged(ledger: &Ledger, node: NodeId, view: RaftView<'_>, to: Index) -> CheckResult {
     let Some(term) = ledger.committed_term(to) else { return Ok(()) };
-    if view.covers(to, term) {
-        return Ok(());
-    }
-    let detail = format!(
-        "{node:?} commits its entry {to} of term {:?}, but the committed entry has term {term}",
-        view.term(to)
-    );
-    Err(Violation::new("commit-diverged", detail))
+    ensure(view.covers(to, term), "commit-diverged", || {
+        format!(
+            "{node:?} commits its entry {to} of term {:?}, but the committed entry has term {term}",
+            view.term(to)
+        )
+    })
 }

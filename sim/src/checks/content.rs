@@ -11,14 +11,13 @@ use quorate_core::{Index, Term, shard};
 
 use super::sessions::SessionModel;
 use super::workloads::{APPENDS, BANK, COUNTERS, REGISTERS};
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 
 /// Files staged for a restore, keyed by the stage id that the restore entry refers to.
-pub type StagedFiles = BTreeMap<StageId, MemoryEngine>;
+pub(crate) type StagedFiles = BTreeMap<StageId, MemoryEngine>;
 
-/// Returns the stage that a shard log entry restores, or `NotNeeded` if it is not a restore entry.
-#[must_use]
-pub fn restored_stage(payload: &Payload) -> Option<StageId> {
+/// Returns the stage that a shard log entry restores, or `None` if it is not a restore entry.
+pub(crate) fn restored_stage(payload: &Payload) -> Option<StageId> {
     let Payload::Data(data) = payload else { return None };
     shard::restored_stage(data)
 }
@@ -26,14 +25,14 @@ pub fn restored_stage(payload: &Payload) -> Option<StageId> {
 /// The expected content of a shard: a hash for every position, and the full content at the last
 /// position and before each restore.
 #[derive(Clone, Debug, Default)]
-pub struct ShardContent {
+pub(crate) struct ShardContent {
     /// The content after the last committed entry.
     pub last: MemoryEngine,
     /// The index of each restore entry, with the content that it replaced.
     pre_restore: Vec<(Index, MemoryEngine)>,
     /// The term and content hash at each position that a copy can be at.
     hashes: BTreeMap<Index, (Term, [u8; 32])>,
-    /// The total balance of the bank table (`NotNeeded` if it does not exist), from each index on.
+    /// The total balance of the bank table (`None` if it does not exist), from each index on.
     sums: Vec<(Index, Option<i64>)>,
     /// The value of each register, from each index on.
     registers: BTreeMap<i64, Vec<(Index, Option<Value>)>>,
@@ -42,14 +41,13 @@ pub struct ShardContent {
 }
 
 impl ShardContent {
-    /// Applies the next committed entry.
-    ///
-    /// # Errors
-    /// - `committed-effects-inapplicable`: the entry's effects do not apply to the preceding content.
+    /// Applies the next committed entry. Reports:
+    /// - `committed-effects-inapplicable`: the entry's effects do not apply to the preceding
+    ///   content.
     /// - `balance-not-conserved`: the total balance of the accounts changed.
     /// - `restore-of-unstaged-file`: the entry restores a file that was never staged.
     /// - Any violation of the session invariants.
-    pub fn apply_entry(&mut self, entry: &Entry, stages: &StagedFiles) -> CheckResult {
+    pub(crate) fn apply_entry(&mut self, entry: &Entry, stages: &StagedFiles) -> CheckResult {
         let Payload::Data(data) = &entry.payload else { return Ok(()) };
         let at = Position { index: entry.index, term: entry.term };
         if let Some(stage) = restored_stage(&entry.payload) {
@@ -77,8 +75,7 @@ impl ShardContent {
     }
 
     /// Whether any table has rows, or had rows before a restore. No workload deletes rows.
-    #[must_use]
-    pub fn ever_had_rows(&self) -> bool {
+    pub(crate) fn ever_had_rows(&self) -> bool {
         self.last.has_rows() || self.pre_restore.iter().any(|(_, content)| content.has_rows())
     }
 
@@ -122,17 +119,14 @@ impl ShardContent {
             self.sums.push((at.index, Some(sum)));
             return Ok(());
         };
-        if before == sum {
-            return Ok(());
-        }
-        let detail = format!("entry {} changed the total balance from {before} to {sum}", at.index);
-        Err(Violation::new("balance-not-conserved", detail))
+        ensure(before == sum, "balance-not-conserved", || {
+            format!("entry {} changed the total balance from {before} to {sum}", at.index)
+        })
     }
 
     /// Returns the current content as the initial state of an imported shard, whose log starts
     /// after `at`.
-    #[must_use]
-    pub fn imported_at(&self, at: Position) -> Self {
+    pub(crate) fn imported_at(&self, at: Position) -> Self {
         let last = self.last.with_position(at, &[]);
         let registers = self.registers.iter().filter_map(|(key, versions)| {
             let (_, value) = versions.last()?;
@@ -151,39 +145,34 @@ impl ShardContent {
     }
 
     /// The index of the last restore entry at or before `at`, or 0 if there is none.
-    #[must_use]
-    pub fn last_restore_at(&self, at: Index) -> Index {
+    pub(crate) fn last_restore_at(&self, at: Index) -> Index {
         let count = self.pre_restore.partition_point(|(from, _)| *from <= at);
         self.pre_restore[..count].last().map_or(Index::ZERO, |(from, _)| *from)
     }
 
     /// The indexes of all restore entries.
-    pub fn restore_indexes(&self) -> impl Iterator<Item = Index> {
+    pub(crate) fn restore_indexes(&self) -> impl Iterator<Item = Index> {
         self.pre_restore.iter().map(|(at, _)| *at)
     }
 
     /// Whether a key appended at `at` survived until the next restore or, if there is none, until
     /// now.
-    #[must_use]
-    pub fn retains_key(&self, key: i64, at: Index) -> bool {
+    pub(crate) fn retains_key(&self, key: i64, at: Index) -> bool {
         let later = self.pre_restore.partition_point(|(from, _)| *from <= at);
         let content = self.pre_restore.get(later).map_or(&self.last, |(_, before)| before);
         content.row(APPENDS, key).is_some()
     }
 
     /// Whether a key exists now or existed just before any restore.
-    #[must_use]
-    pub fn ever_had_key(&self, key: i64) -> bool {
+    pub(crate) fn ever_had_key(&self, key: i64) -> bool {
         let all = self.pre_restore.iter().map(|(_, before)| before).chain([&self.last]);
         all.into_iter().any(|content| content.row(APPENDS, key).is_some())
     }
 
     /// Checks a copy's content hash against the expected hash at the position that it reports.
-    ///
-    /// # Errors
-    /// `copy-ahead` if no content is committed at that position, `copies-differ` if the term or
-    /// hash differs.
-    pub fn check_copy(&self, subject: &str, actual: &ContentHash) -> CheckResult {
+    /// Reports `copy-ahead` if no content is committed at that position, `copies-differ` if the
+    /// term or hash differs.
+    pub(crate) fn check_copy(&self, subject: &str, actual: &ContentHash) -> CheckResult {
         let at = actual.at;
         if at == Position::default() {
             return Ok(());
@@ -192,8 +181,8 @@ impl ShardContent {
             Some((term, hash)) if *term == at.term && *hash == actual.hash => Ok(()),
             Some((term, _)) => {
                 let detail = format!(
-                    "{subject} is at entry {} of term {}, but its content differs from the committed \
-                     content at that index (term {term})",
+                    "{subject} is at entry {} of term {}, but its content differs from the \
+                     committed content at that index (term {term})",
                     at.index, at.term
                 );
                 Err(Violation::new("copies-differ", detail))
@@ -209,36 +198,32 @@ impl ShardContent {
     }
 
     /// The value of a register at an index.
-    #[must_use]
-    pub fn register_at(&self, key: i64, at: Index) -> Option<&Value> {
+    pub(crate) fn register_at(&self, key: i64, at: Index) -> Option<&Value> {
         let versions = self.registers.get(&key)?;
         let count = versions.partition_point(|(from, _)| *from <= at);
         versions[..count].last().and_then(|(_, value)| value.as_ref())
     }
 
-    /// The total balance at an index, or `NotNeeded` if the bank table does not exist there.
-    #[must_use]
-    pub fn sum_at(&self, at: Index) -> Option<i64> {
+    /// The total balance at an index, or `None` if the bank table does not exist there.
+    pub(crate) fn sum_at(&self, at: Index) -> Option<i64> {
         let count = self.sums.partition_point(|(from, _)| *from <= at);
         self.sums[..count].last().and_then(|(_, sum)| *sum)
     }
 
     /// The position of a copy that has applied all entries up to `index`: the last of them that
     /// carries content.
-    #[must_use]
-    pub fn position_at(&self, index: Index) -> Index {
+    pub(crate) fn position_at(&self, index: Index) -> Index {
         self.hashes.range(..=index).next_back().map_or(Index::ZERO, |(at, _)| *at)
     }
 
     /// The position of a fully caught-up copy.
-    #[must_use]
-    pub fn position(&self) -> Position {
+    pub(crate) fn position(&self) -> Position {
         self.last.position()
     }
 }
 
 /// Sums the integers among `values`, ignoring other types.
-pub fn sum_integers<'a>(values: impl Iterator<Item = &'a Value>) -> i64 {
+pub(crate) fn sum_integers<'a>(values: impl Iterator<Item = &'a Value>) -> i64 {
     let number = |value: &Value| match value {
         Value::Integer(number) => *number,
         _ => 0,

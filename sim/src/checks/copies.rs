@@ -9,12 +9,14 @@ use quorate_core::raft::{Membership, Snapshot};
 use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
 use super::Checks;
+use super::ShardKey;
+use super::quorum::copies_needed;
 use crate::disk::{Directory, Disks, ShadowLog};
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 
 /// The state that the copy checks keep between events.
 #[derive(Debug, Default)]
-pub struct CopyHistory {
+pub(crate) struct CopyHistory {
     /// The logs that each node has ever stored durably.
     ever_durable: BTreeSet<(NodeId, LogId)>,
     /// `ONLINE` grants that were already checked when they were requested.
@@ -27,10 +29,8 @@ pub struct CopyHistory {
 
 /// A request to set a copy's status to `ONLINE`.
 #[derive(Clone, Copy, Debug)]
-pub struct OnlineGrant {
-    /// The cluster.
+pub(crate) struct OnlineGrant {
     pub cluster: ClusterId,
-    /// The shard's log.
     pub log: LogId,
     /// The server that holds the copy.
     pub node: NodeId,
@@ -40,8 +40,7 @@ pub struct OnlineGrant {
 
 /// A write that an owner acknowledged, with the quorum settings it applied.
 #[derive(Clone, Copy, Debug)]
-pub struct WriteAck {
-    /// The shard's log.
+pub(crate) struct WriteAck {
     pub log: LogId,
     /// The position of the write's entry.
     pub at: Position,
@@ -56,11 +55,13 @@ pub struct WriteAck {
 
 impl Checks {
     /// Checks a node that is about to append to a shard log.
-    ///
-    /// # Errors
-    /// `log-reinitialized` if the log is empty although the node has stored it before. The node would
-    /// have lost its votes and acknowledged entries.
-    pub fn check_not_reinitialized(&self, directory: &Directory, log: &ShadowLog) -> CheckResult {
+    /// Reports `log-reinitialized` if the log is empty although the node has stored it before. The
+    /// node would have lost its votes and acknowledged entries.
+    pub(crate) fn check_not_reinitialized(
+        &self,
+        directory: &Directory,
+        log: &ShadowLog,
+    ) -> CheckResult {
         let (node, which) = (directory.node, log.log);
         if log.last_index() > Index::ZERO || !self.copies.ever_durable.contains(&(node, which)) {
             return Ok(());
@@ -71,24 +72,24 @@ impl Checks {
     }
 
     /// Checks a node that deletes a shard's log.
-    ///
-    /// # Errors
-    /// `shard-log-dropped` if the shard still exists or never existed.
-    pub fn check_log_drop(&self, node: NodeId, cluster: ClusterId, log: LogId) -> CheckResult {
-        let config = self.config_ledger(cluster).and_then(|ledger| ledger.config());
+    /// Reports `shard-log-dropped` if the shard still exists or never existed.
+    pub(crate) fn check_log_drop(
+        &self,
+        node: NodeId,
+        cluster: ClusterId,
+        log: LogId,
+    ) -> CheckResult {
+        let config = self.config(cluster);
         let gone = |d: &Configuration| log <= d.last_log && d.shard_of(log).is_none();
-        if config.is_some_and(gone) {
-            return Ok(());
-        }
-        let detail =
-            format!("{node:?} deletes {log:?} of {cluster:?}, but that shard was not dropped");
-        Err(Violation::new("shard-log-dropped", detail))
+        ensure(config.is_some_and(gone), "shard-log-dropped", || {
+            format!("{node:?} deletes {log:?} of {cluster:?}, but that shard was not dropped")
+        })
     }
 
     /// Records which shard logs a directory stores durably. Call it when the durable state changes.
-    pub fn record_durable_logs(&mut self, directory: &Directory) {
-        for (log, held) in &directory.durable_shards {
-            if held.last_index() > Index::ZERO {
+    pub(crate) fn record_durable_logs(&mut self, directory: &Directory) {
+        for (log, shadow) in &directory.durable_shards {
+            if shadow.last_index() > Index::ZERO {
                 self.copies.ever_durable.insert((directory.node, *log));
             }
         }
@@ -96,19 +97,19 @@ impl Checks {
 
     /// Records the current time if the directory's log contains all committed entries. Call it when
     /// the log or its commit index advances.
-    pub fn record_caught_up(&mut self, directory: &Directory, log: LogId) {
+    pub(crate) fn record_caught_up(&mut self, directory: &Directory, log: LogId) {
         let Some(cluster) = directory.durable_log.cluster else { return };
         let Some(ledger) = self.shards.get(&(cluster, log)) else { return };
         let commit = ledger.commit();
         let Some(term) = ledger.committed_term(commit) else { return };
-        if directory.durable_log_of(log).is_some_and(|held| held.covers(commit, term)) {
+        if directory.durable_log_of(log).is_some_and(|known| known.covers(commit, term)) {
             self.copies.caught_up_at.insert((cluster, log, directory.node), self.now);
         }
     }
 
     /// Records which copies are caught up, just before the commit index of a log advances to
     /// `commit` and leaves them behind.
-    pub fn record_caught_up_before_commit(
+    pub(crate) fn record_caught_up_before_commit(
         &mut self,
         disks: &Disks,
         directory: &Directory,
@@ -123,20 +124,19 @@ impl Checks {
     }
 
     /// Calls [`Self::record_caught_up`] for every directory that is still in use.
-    pub fn record_all_caught_up(&mut self, disks: &Disks, log: LogId) {
+    pub(crate) fn record_all_caught_up(&mut self, disks: &Disks, log: LogId) {
         for (_, directory) in disks.iter().filter(|(_, d)| d.retired.is_none()) {
             self.record_caught_up(directory, log);
         }
     }
 
     /// Checks a node that writes the first entry of a shard's log.
-    ///
-    /// # Errors
-    /// `initial-membership-mismatch` if no committed configuration specifies this initial membership.
-    pub fn check_first_entry(
+    /// Reports `initial-membership-mismatch` if no committed configuration specifies this initial
+    /// membership.
+    pub(crate) fn check_first_entry(
         &mut self,
         node: NodeId,
-        (cluster, log): (ClusterId, LogId),
+        (cluster, log): ShardKey,
         first: &Membership,
         term: Term,
     ) -> CheckResult {
@@ -161,15 +161,15 @@ impl Checks {
     }
 
     /// Checks a node that starts a shard's log from a database imported from its former cluster.
-    ///
-    /// # Errors
-    /// - `initial-membership-mismatch`: no committed configuration specifies this initial membership.
+    /// Reports:
+    /// - `initial-membership-mismatch`: no committed configuration specifies this initial
+    ///   membership.
     /// - `import-from-live-cluster`: the source cluster has not dissolved.
     /// - `imported-twice`: the shard was already imported and has committed entries since.
-    pub fn check_import(
+    pub(crate) fn check_import(
         &mut self,
         node: NodeId,
-        (cluster, log): (ClusterId, LogId),
+        (cluster, log): ShardKey,
         base: &Snapshot,
     ) -> CheckResult {
         // The database may have been dropped without the node knowing yet.
@@ -193,8 +193,8 @@ impl Checks {
         if bootstrap.first != base.membership {
             return wrong("initial-membership-mismatch");
         }
-        let former = self.config_ledger(origin.cluster).and_then(|ledger| ledger.config());
-        if former.is_none_or(|held| held.dissolved_into.is_none()) {
+        let former = self.config(origin.cluster);
+        if former.is_none_or(|known| known.dissolved_into.is_none()) {
             return wrong("import-from-live-cluster");
         }
         if !self.copies.imported.insert((cluster, origin.cluster, origin.log)) {
@@ -212,17 +212,15 @@ impl Checks {
         Ok(())
     }
 
-    /// Checks a membership change in a shard's log.
-    ///
-    /// # Errors
+    /// Checks a membership change in a shard's log. Reports:
     /// - `membership-of-uncommitted-version`: the change is based on an uncommitted configuration.
     /// - `replica-votes`: a new voter is not a master on which the shard is placed.
     /// - `voter-dropped`: a removed voter is still such a master. Being unreachable must not cost a
     ///   master its vote.
-    pub fn check_shard_membership(
+    pub(crate) fn check_shard_membership(
         &self,
         node: NodeId,
-        (cluster, log): (ClusterId, LogId),
+        (cluster, log): ShardKey,
         before: &Membership,
         after: &Membership,
     ) -> CheckResult {
@@ -261,10 +259,8 @@ impl Checks {
 
     /// Checks a shard leader's request to set a copy `ONLINE`. `commit` is the leader's commit
     /// index at that time.
-    ///
-    /// # Errors
-    /// `online-while-lagging` if the copy's log lacks committed entries.
-    pub fn check_online_grant(
+    /// Reports `online-while-lagging` if the copy's log lacks committed entries.
+    pub(crate) fn check_online_grant(
         &mut self,
         disks: &Disks,
         leader: NodeId,
@@ -284,7 +280,7 @@ impl Checks {
         // caught up at some time after the request's configuration version was committed.
         let known = self.config_ledger(cluster).and_then(|l| l.version_committed_at(judged_at));
         let last_caught_up = self.copies.caught_up_at.get(&(cluster, log, node));
-        let was_caught_up = last_caught_up.zip(known).is_some_and(|(whole, known)| *whole >= known);
+        let was_caught_up = last_caught_up.zip(known).is_some_and(|(at, known)| *at >= known);
         // The database was dropped and the leader does not know yet. The request will be rejected.
         let dropped =
             self.config_ledger(cluster).and_then(|l| l.latest()).map(|d| d.shard_of(log).is_none());
@@ -304,20 +300,17 @@ impl Checks {
     }
 
     /// Whether a grant was already checked when it was requested.
-    #[must_use]
-    pub fn is_grant_checked(&self, grant: &OnlineGrant) -> bool {
+    pub(crate) fn is_grant_checked(&self, grant: &OnlineGrant) -> bool {
         let OnlineGrant { cluster, log, node, judged_at } = *grant;
         self.copies.grants.contains(&(cluster, log, node, judged_at))
     }
 
-    /// Checks a write acknowledged by the owner that runs on `directory`.
-    ///
-    /// # Errors
+    /// Checks a write acknowledged by the owner that runs on `directory`. Reports:
     /// - `replied-before-commit`: the entry is not committed.
     /// - `acknowledged-below-quorum`: fewer voters than the write quorum have the entry on disk.
     ///   Voters that had it when it was committed count too, because a retry may be answered after
     ///   they have left.
-    pub fn check_write_ack(
+    pub(crate) fn check_write_ack(
         &self,
         disks: &Disks,
         directory: &Directory,
@@ -352,20 +345,15 @@ impl Checks {
         let holds = |id: &&NodeId| disks.holds(**id, log, at.index, at.term) || held(**id);
         let voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
         for voter_set in voter_sets {
-            let needed = match rule {
-                QuorumRule::Majority => voter_set.voters.len() / 2 + 1,
-                QuorumRule::All => voter_set.voters.len(),
-                QuorumRule::Count(count) => usize::try_from(count).unwrap_or(usize::MAX).max(1),
-            };
+            let needed = copies_needed(rule, voter_set.voters.len());
             let holding = voter_set.voters.iter().filter(holds).count();
-            if holding < needed {
-                let detail = format!(
+            ensure(holding >= needed, "acknowledged-below-quorum", || {
+                format!(
                     "{node:?} acknowledges entry {} of {log:?}, which is durable on {holding} of \
                      {:?}, but the write quorum is {needed}",
                     at.index, voter_set.voters
-                );
-                return Err(Violation::new("acknowledged-below-quorum", detail));
-            }
+                )
+            })?;
         }
         Ok(())
     }

@@ -15,14 +15,10 @@ use super::copies::WriteAck;
 use super::workloads::{APPENDS, Operation, RequestRecord, ShardProgress};
 use super::{Checks, Ledger, ShardContent, StagedFiles};
 use crate::disk::{Batch, DirId, Directory, Disks, ShadowLog};
-use crate::outcome::CheckResult;
+use crate::outcome::assert_violates;
 
 const LOG: LogId = LogId(3);
 const CLUSTER: ClusterId = ClusterId(77);
-
-fn violated_invariant(outcome: CheckResult) -> String {
-    outcome.expect_err("the history is invalid").invariant
-}
 
 fn at(index: u64) -> Position {
     Position { index: Index(index), term: Term(2) }
@@ -105,10 +101,10 @@ fn detects_copy_with_wrong_content_or_position() {
     content.check_copy("it", &actual).expect("equal");
     copy.corrupt_row(APPENDS, 5);
     let corrupted = copy.content_hash().expect("a hash");
-    assert_eq!(violated_invariant(content.check_copy("it", &corrupted)), "copies-differ");
+    assert_violates(content.check_copy("it", &corrupted), "copies-differ");
     let mut ahead = actual;
     ahead.at = at(9);
-    assert_eq!(violated_invariant(content.check_copy("it", &ahead)), "copy-ahead");
+    assert_violates(content.check_copy("it", &ahead), "copy-ahead");
 }
 
 #[test]
@@ -119,9 +115,9 @@ fn detects_inapplicable_effects() {
     content.apply_entry(&entries[1], &StagedFiles::new()).expect("a key");
     let mut again = entries[1].clone();
     again.index = Index(9);
-    assert_eq!(
-        violated_invariant(content.apply_entry(&again, &StagedFiles::new())),
-        "committed-effects-inapplicable"
+    assert_violates(
+        content.apply_entry(&again, &StagedFiles::new()),
+        "committed-effects-inapplicable",
     );
 }
 
@@ -147,7 +143,7 @@ fn detects_write_acknowledged_below_its_quorum() {
     let (checks, disks) = fixture(&[5], 2);
     let later = WriteAck { at: at(4), ..write_ack(QuorumRule::Count(1), true) };
     let result = checks.check_write_ack(&disks, disks.get(DirId(0)), later);
-    assert_eq!(violated_invariant(result), "replied-before-commit");
+    assert_violates(result, "replied-before-commit");
 }
 
 #[test]
@@ -161,7 +157,7 @@ fn repeated_reply_counts_voters_that_held_the_entry_at_commit() {
     ledger.record_holders(Index(2), [NodeId(1), NodeId(2)].into());
     ledger.record_holders(Index(3), [NodeId(1)].into());
     let result = checks.check_write_ack(&disks, owner, again);
-    assert_eq!(violated_invariant(result), "acknowledged-below-quorum");
+    assert_violates(result, "acknowledged-below-quorum");
     checks.ledger_mut(CLUSTER, LOG).record_holders(Index(3), [NodeId(1), NodeId(2)].into());
     checks.check_write_ack(&disks, owner, again).expect("both held it");
 }
@@ -171,14 +167,14 @@ fn detects_lost_acknowledged_writes_and_applied_rejected_writes() {
     let (mut checks, _) = fixture(&[5], 2);
     checks.check_reply(&request_record(Operation::Append(5), 0), &done(3)).expect("the key exists");
     let lost = checks.check_reply(&request_record(Operation::Append(6), 0), &done(3));
-    assert_eq!(violated_invariant(lost), "acknowledged-lost");
+    assert_violates(lost, "acknowledged-lost");
     let early = checks.check_reply(&request_record(Operation::Append(5), 0), &done(4));
-    assert_eq!(violated_invariant(early), "replied-before-commit");
+    assert_violates(early, "replied-before-commit");
     let behind = checks.check_reply(&request_record(Operation::Append(5), 9), &done(3));
-    assert_eq!(violated_invariant(behind), "stale-reply");
+    assert_violates(behind, "stale-reply");
     let refused = Reply::Failed(ShardError::Busy);
     let applied_anyway = checks.check_reply(&request_record(Operation::Append(5), 0), &refused);
-    assert_eq!(violated_invariant(applied_anyway), "rejected-but-applied");
+    assert_violates(applied_anyway, "rejected-but-applied");
 }
 
 #[test]
@@ -186,7 +182,7 @@ fn detects_reinitialized_log() {
     let (checks, disks) = fixture(&[], 1);
     let empty = ShadowLog::empty(LOG, Some(CLUSTER));
     let reinitialized = checks.check_not_reinitialized(disks.get(DirId(0)), &empty);
-    assert_eq!(violated_invariant(reinitialized), "log-reinitialized");
+    assert_violates(reinitialized, "log-reinitialized");
     checks
         .check_not_reinitialized(disks.get(DirId(1)), &empty)
         .expect("this node never stored the log");
@@ -217,7 +213,7 @@ fn detects_two_swaps_of_the_same_value() {
     let (mut checks, _) = fixture(&[5], 2);
     let swap = |new| request_record(Operation::Swap { key: 0, old: 7, new }, 0);
     checks.check_reply(&swap(8), &done(3)).expect("the first");
-    assert_eq!(violated_invariant(checks.check_reply(&swap(9), &done(3))), "write-result-mismatch");
+    assert_violates(checks.check_reply(&swap(9), &done(3)), "write-result-mismatch");
 }
 
 /// Regression test for seed 8052037. A token from another cluster may have the same index and term
@@ -227,9 +223,9 @@ fn token_may_be_rejected_if_its_entry_was_committed_after_the_request() {
     let (mut checks, _) = fixture(&[5], 2);
     let read = Operation::Read(5, Consistency::AtLeast(at(3)));
     let refused = Reply::Failed(ShardError::TokenOfAnotherHistory { at: at(3) });
-    assert_eq!(
-        violated_invariant(checks.check_reply(&request_record(read.clone(), 3), &refused)),
-        "own-token-refused"
+    assert_violates(
+        checks.check_reply(&request_record(read.clone(), 3), &refused),
+        "own-token-refused",
     );
     checks
         .check_reply(&request_record(read, 2), &refused)
@@ -242,22 +238,15 @@ fn checks_session_replies_against_committed_entries() {
     let append = |key| request_record(Operation::Append(key), 0);
     let before = |index| Reply::Failed(ShardError::AlreadyDone { at: at(index) });
     checks.check_reply(&append(5), &before(3)).expect("the entry is committed");
-    assert_eq!(
-        violated_invariant(checks.check_reply(&append(5), &before(4))),
-        "replied-before-commit"
-    );
+    assert_violates(checks.check_reply(&append(5), &before(4)), "replied-before-commit");
     let id = SessionId { at: at(3), number: 0 };
     let open = request_record(Operation::OpenSession, 0);
     let session = |id| Reply::Session { session: id };
     checks.check_reply(&open, &session(id)).expect("its entry is committed");
-    assert_eq!(violated_invariant(checks.check_reply(&open, &session(id))), "duplicate-session-id");
+    assert_violates(checks.check_reply(&open, &session(id)), "duplicate-session-id");
     let early = SessionId { at: at(4), number: 0 };
-    assert_eq!(
-        violated_invariant(checks.check_reply(&open, &session(early))),
-        "replied-before-commit"
-    );
-    let wrong_type = checks.check_reply(&append(5), &session(id));
-    assert_eq!(violated_invariant(wrong_type), "wrong-reply-type");
+    assert_violates(checks.check_reply(&open, &session(early)), "replied-before-commit");
+    assert_violates(checks.check_reply(&append(5), &session(id)), "wrong-reply-type");
     checks.check_session_expired((CLUSTER, LOG), id).expect("the session does not exist");
 }
 
@@ -284,22 +273,19 @@ fn restored() -> Checks {
 #[test]
 fn detects_restore_of_an_unstaged_file() {
     let result = ShardContent::default().apply_entry(&restore_entry(4), &StagedFiles::new());
-    assert_eq!(violated_invariant(result), "restore-of-unstaged-file");
+    assert_violates(result, "restore-of-unstaged-file");
 }
 
 #[test]
 fn detects_staged_file_that_was_not_uploaded_or_differs_between_nodes() {
     let (mut checks, _) = fixture(&[5], 2);
     let [(_, nine), (_, eight)] = [9, 8].map(|key| history(&[key]));
-    assert_eq!(
-        violated_invariant(checks.check_staged_file((CLUSTER, LOG), STAGE, &nine)),
-        "staged-file-mismatch"
-    );
+    assert_violates(checks.check_staged_file((CLUSTER, LOG), STAGE, &nine), "staged-file-mismatch");
     let mut checks = restored();
     checks.record_upload((CLUSTER, LOG), 71, &eight);
-    assert_eq!(
-        violated_invariant(checks.check_staged_file((CLUSTER, LOG), STAGE, &eight)),
-        "staged-file-mismatch"
+    assert_violates(
+        checks.check_staged_file((CLUSTER, LOG), STAGE, &eight),
+        "staged-file-mismatch",
     );
 }
 
@@ -308,14 +294,12 @@ fn acknowledged_keys_must_survive_only_until_the_next_restore() {
     let mut checks = restored();
     let append = |key| request_record(Operation::Append(key), 0);
     checks.check_reply(&append(5), &done(3)).expect("the key existed until the restore");
-    let lost = checks.check_reply(&append(6), &done(3));
-    assert_eq!(violated_invariant(lost), "acknowledged-lost");
+    assert_violates(checks.check_reply(&append(6), &done(3)), "acknowledged-lost");
     let gone = checks.check_reply(&append(5), &done(4));
-    assert_eq!(violated_invariant(gone), "acknowledged-lost");
+    assert_violates(gone, "acknowledged-lost");
     checks.check_reply(&append(9), &done(4)).expect("the restored file contains the key");
     let refused = Reply::Failed(ShardError::Busy);
-    let applied_anyway = checks.check_reply(&append(5), &refused);
-    assert_eq!(violated_invariant(applied_anyway), "rejected-but-applied");
+    assert_violates(checks.check_reply(&append(5), &refused), "rejected-but-applied");
 }
 
 #[test]
@@ -324,9 +308,9 @@ fn detects_wrong_restore_replies() {
     let restore = |file| request_record(Operation::Restore(file), 0);
     checks.check_reply(&restore(70), &done(4)).expect("the file was restored");
     let another = checks.check_reply(&restore(71), &done(4));
-    assert_eq!(violated_invariant(another), "restored-wrong-file");
+    assert_violates(another, "restored-wrong-file");
     let elsewhere = checks.check_reply(&restore(70), &done(3));
-    assert_eq!(violated_invariant(elsewhere), "restored-wrong-file");
+    assert_violates(elsewhere, "restored-wrong-file");
     let refused = checks.check_reply(&restore(70), &Reply::Failed(ShardError::Busy));
-    assert_eq!(violated_invariant(refused), "rejected-but-applied");
+    assert_violates(refused, "rejected-but-applied");
 }

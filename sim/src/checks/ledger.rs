@@ -12,24 +12,22 @@ use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term, configu
 
 use super::{ShardContent, StagedFiles, restored_stage};
 use crate::disk::{EntrySummary, ShadowLog};
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 
 /// An entry that some node wrote, with the term of its predecessor.
 #[derive(Clone, Debug)]
-pub struct WrittenEntry {
+pub(crate) struct WrittenEntry {
     /// The term of the preceding entry.
     pub previous: Term,
     /// The entry's term and payload hash.
     pub summary: EntrySummary,
-    /// The entry.
     pub entry: Entry,
 }
 
 /// The full history of one Raft log, as seen by an observer with access to every disk. The ledger
 /// of a configuration log also holds the cluster's configuration history.
 #[derive(Debug)]
-pub struct Ledger {
-    /// The cluster.
+pub(crate) struct Ledger {
     pub cluster: ClusterId,
     /// The log within the cluster.
     pub log: LogId,
@@ -95,20 +93,15 @@ fn check_static_owners_kept(
     let Some(after) = after else { return Ok(()) };
     for (log, owner) in owners {
         let now = after.shard_of(*log).and_then(|shard| shard.shard.owner.as_ref());
-        if now != Some(owner) {
-            let detail = format!(
-                "the static owner of {log:?} changed from {owner} to {now:?} after {command:?}"
-            );
-            return Err(Violation::new("static-owner-replaced", detail));
-        }
+        ensure(now == Some(owner), "static-owner-replaced", || {
+            format!("the static owner of {log:?} changed from {owner} to {now:?} after {command:?}")
+        })?;
     }
     Ok(())
 }
 
 impl Ledger {
-    /// Creates an empty ledger.
-    #[must_use]
-    pub fn new(cluster: ClusterId, log: LogId) -> Self {
+    pub(crate) fn new(cluster: ClusterId, log: LogId) -> Self {
         Self {
             cluster,
             log,
@@ -133,8 +126,12 @@ impl Ledger {
 
     /// Creates the configuration ledger of a cluster produced by an unsafe recovery. Its history
     /// starts with the survivor's snapshot at index `at` and `term`.
-    #[must_use]
-    pub fn recovered(config: Configuration, at: Index, term: Term, survivor: Membership) -> Self {
+    pub(crate) fn recovered(
+        config: Configuration,
+        at: Index,
+        term: Term,
+        survivor: Membership,
+    ) -> Self {
         let mut ledger = Self::new(config.cluster, LogId::CONFIGURATION);
         ledger.base = at;
         ledger.base_term = term;
@@ -150,10 +147,8 @@ impl Ledger {
     /// Creates the ledger of a shard after an unsafe recovery, starting from the survivor's `log`.
     /// `abandoned` holds the shard's ledger in the abandoned cluster and the survivor's last entry
     /// there.
-    ///
-    /// # Errors
     /// Fails if the survivor's log cannot be replayed.
-    pub fn carried_over(
+    pub(crate) fn carried_over(
         log: &ShadowLog,
         abandoned: Option<(&Self, (Index, Term))>,
         into: ClusterId,
@@ -171,8 +166,7 @@ impl Ledger {
 
     /// Creates the ledger of a shard imported from this one. Its log starts after `base`, with this
     /// shard's current content.
-    #[must_use]
-    pub fn imported(&self, cluster: ClusterId, log: LogId, base: &Snapshot) -> Self {
+    pub(crate) fn imported(&self, cluster: ClusterId, log: LogId, base: &Snapshot) -> Self {
         let mut ledger = Self::new(cluster, log);
         (ledger.base, ledger.base_term) = (base.index, base.term);
         ledger.commit_membership = Some(Arc::new(base.membership.clone()));
@@ -187,11 +181,9 @@ impl Ledger {
         if index == Index::ZERO {
             return Ok(ShardContent::default());
         }
-        if index < self.base {
-            let detail =
-                format!("entry {index} of term {term} precedes the log's base {}", self.base);
-            return Err(Violation::new("log-of-unknown-entries", detail));
-        }
+        ensure(index >= self.base, "log-of-unknown-entries", || {
+            format!("entry {index} of term {term} precedes the log's base {}", self.base)
+        })?;
         let (mut at, mut entries) = ((index, term), Vec::new());
         while at.0 > self.base {
             let Some(written) = self.entries.get(&at) else {
@@ -208,15 +200,12 @@ impl Ledger {
     }
 
     /// The stage that the entry at a position restores, if it is a restore entry.
-    #[must_use]
-    pub fn restored_at(&self, at: Position) -> Option<StageId> {
-        self.entries
-            .get(&(at.index, at.term))
-            .and_then(|written| restored_stage(&written.entry.payload))
+    pub(crate) fn restored_at(&self, at: Position) -> Option<StageId> {
+        restored_stage(&self.entries.get(&(at.index, at.term))?.entry.payload)
     }
 
     /// Whether a committed entry restored a file whose hash satisfies the predicate.
-    pub fn has_restored(&self, matches_hash: impl Fn([u8; 32]) -> bool) -> bool {
+    pub(crate) fn has_restored(&self, matches_hash: impl Fn([u8; 32]) -> bool) -> bool {
         let done = self.content.restore_indexes().filter_map(|index| {
             let term = self.committed_term(index)?;
             self.stages.get(&self.restored_at(Position { index, term })?)
@@ -225,20 +214,17 @@ impl Ledger {
     }
 
     /// The index after which the history starts. Earlier entries are not checked.
-    #[must_use]
-    pub fn base(&self) -> Index {
+    pub(crate) fn base(&self) -> Index {
         self.base
     }
 
     /// The last committed index.
-    #[must_use]
-    pub fn commit(&self) -> Index {
+    pub(crate) fn commit(&self) -> Index {
         Index(self.base.0 + self.committed.len() as u64)
     }
 
     /// The term of a committed entry.
-    #[must_use]
-    pub fn committed_term(&self, index: Index) -> Option<Term> {
+    pub(crate) fn committed_term(&self, index: Index) -> Option<Term> {
         if index == self.base && index > Index::ZERO {
             return Some(self.base_term);
         }
@@ -247,20 +233,18 @@ impl Ledger {
     }
 
     /// Records the voters that had entry `to` on disk when it was committed.
-    pub fn record_holders(&mut self, to: Index, holders: BTreeSet<NodeId>) {
+    pub(crate) fn record_holders(&mut self, to: Index, holders: BTreeSet<NodeId>) {
         self.holders.insert(to, holders);
     }
 
     /// Whether the disk of `node` held an entry when it was committed.
-    #[must_use]
-    pub fn was_held_by(&self, index: Index, node: NodeId) -> bool {
+    pub(crate) fn was_held_by(&self, index: Index, node: NodeId) -> bool {
         self.holders.range(index..).next().is_some_and(|(_, holders)| holders.contains(&node))
     }
 
     /// The index and term of the last entry committed by a leader of a term before `term`. The
     /// leader of `term` must have this entry.
-    #[must_use]
-    pub fn committed_before(&self, term: Term) -> Option<(Index, Term)> {
+    pub(crate) fn committed_before(&self, term: Term) -> Option<(Index, Term)> {
         let count = self.committed.partition_point(|(_, by)| *by < term);
         let last = self.committed[..count].last().map(|(last, _)| *last);
         let last = last.or_else(|| (self.base > Index::ZERO).then_some(self.base_term))?;
@@ -268,59 +252,46 @@ impl Ledger {
     }
 
     /// The number of servers removed from the configuration so far.
-    #[must_use]
-    pub fn removals(&self) -> u64 {
+    pub(crate) fn removals(&self) -> u64 {
         self.removals
     }
 
     /// The configuration after the last committed entry.
-    #[must_use]
-    pub fn config(&self) -> Option<&Configuration> {
+    pub(crate) fn config(&self) -> Option<&Configuration> {
         self.config.as_ref()
     }
 
     /// The configuration with the given version, if that version is committed.
-    #[must_use]
-    pub fn version(&self, version: ConfigVersion) -> Option<&Arc<Configuration>> {
+    pub(crate) fn version(&self, version: ConfigVersion) -> Option<&Arc<Configuration>> {
         let offset = usize::try_from(version.0.checked_sub(self.base_version.0 + 1)?).ok()?;
         self.history.get(offset)
     }
 
     /// The latest committed configuration.
-    #[must_use]
-    pub fn latest(&self) -> Option<&Arc<Configuration>> {
+    pub(crate) fn latest(&self) -> Option<&Arc<Configuration>> {
         self.history.last()
     }
 
     /// The latest configuration that contains the shard with this log.
-    #[must_use]
-    pub fn last_config_with(&self, log: LogId) -> Option<&Configuration> {
-        self.history
-            .iter()
-            .rev()
-            .find(|candidate| candidate.shard_of(log).is_some())
-            .map(AsRef::as_ref)
+    pub(crate) fn last_config_with(&self, log: LogId) -> Option<&Configuration> {
+        self.history.iter().map(AsRef::as_ref).rfind(|config| config.shard_of(log).is_some())
     }
 
     /// Whether a version belongs to the abandoned cluster from which this one was recovered.
-    #[must_use]
-    pub fn predates_history(&self, version: ConfigVersion) -> bool {
+    pub(crate) fn predates_history(&self, version: ConfigVersion) -> bool {
         version <= self.base_version
     }
 
     /// When a version was committed, in nanoseconds. The first version after a recovery has time 0.
-    #[must_use]
-    pub fn version_committed_at(&self, version: ConfigVersion) -> Option<u64> {
+    pub(crate) fn version_committed_at(&self, version: ConfigVersion) -> Option<u64> {
         let offset = usize::try_from(version.0.checked_sub(self.base_version.0 + 1)?).ok()?;
         self.times.get(offset).copied()
     }
 
     /// Records an entry that a node writes after an entry of term `previous`.
-    ///
-    /// # Errors
-    /// `log-matching` if an entry with the same index and term has a different payload or
+    /// Reports `log-matching` if an entry with the same index and term has a different payload or
     /// predecessor.
-    pub fn record_entry(&mut self, previous: Term, entry: &Entry) -> CheckResult {
+    pub(crate) fn record_entry(&mut self, previous: Term, entry: &Entry) -> CheckResult {
         let summary = EntrySummary::of(entry);
         if let Some(known) = self.entries.get(&(entry.index, entry.term)) {
             if known.summary == summary && known.previous == previous {
@@ -344,17 +315,15 @@ impl Ledger {
     }
 
     /// Every committed version of the configuration, oldest first.
-    pub fn history(&self) -> impl Iterator<Item = &Configuration> {
+    pub(crate) fn history(&self) -> impl Iterator<Item = &Configuration> {
         self.history.iter().map(AsRef::as_ref)
     }
 
     /// Commits and applies the next entry. `term` is the entry's term and `by` the term of the
     /// committing leader.
-    ///
-    /// # Errors
-    /// `commit-of-unknown-entry` if no node ever wrote the entry, or any violation found while
-    /// applying it.
-    pub fn commit_next(&mut self, term: Term, by: Term, now: u64) -> CheckResult {
+    /// Reports `commit-of-unknown-entry` if no node ever wrote the entry, or any violation found
+    /// while applying it.
+    pub(crate) fn commit_next(&mut self, term: Term, by: Term, now: u64) -> CheckResult {
         let index = self.commit().next();
         let Some(written) = self.entries.get(&(index, term)) else {
             let detail = format!("entry {index} of term {term} is committed but was never written");

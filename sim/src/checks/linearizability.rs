@@ -8,11 +8,11 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{ClusterId, LogId};
 use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
 
+use super::ShardKey;
 use crate::outcome::Violation;
 
 /// The maximum number of operations on one register that are in flight or have an unknown outcome.
@@ -20,7 +20,7 @@ const OPEN_MAX: usize = 6;
 
 /// An operation on a register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RegisterOp {
+pub(crate) enum RegisterOp {
     /// Reads the value.
     Read,
     /// Writes a value.
@@ -31,7 +31,7 @@ pub enum RegisterOp {
 
 /// The outcome of an operation as seen by the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RegisterOutcome {
+pub(crate) enum RegisterOutcome {
     /// The operation was applied. For a swap, whether the comparison succeeded is unknown.
     Done,
     /// A read returned this value.
@@ -43,9 +43,6 @@ pub enum RegisterOutcome {
     /// The operation may or may not have been applied.
     Unknown,
 }
-
-/// Identifies a shard across clusters.
-type ShardKey = (ClusterId, LogId);
 
 #[derive(Clone, Debug)]
 struct Call {
@@ -64,7 +61,7 @@ struct Register {
 
 /// The histories of all registers.
 #[derive(Clone, Debug, Default)]
-pub struct RegisterHistories {
+pub(crate) struct RegisterHistories {
     registers: BTreeMap<i64, Register>,
     /// A logical clock that orders calls and responses.
     last: u64,
@@ -113,26 +110,17 @@ impl Register {
         let mut timed = Vec::new();
         for (process, call) in self.calls.iter().enumerate() {
             let (ended, outcome) = call.ended.unwrap_or((u64::MAX, RegisterOutcome::Unknown));
-            let (ended, step) = match (call.op, outcome) {
-                (_, RegisterOutcome::NotApplied) | (RegisterOp::Read, RegisterOutcome::Unknown) => {
-                    continue;
-                }
-                (RegisterOp::Read, RegisterOutcome::Value(value)) => {
-                    (ended, CompletedOp::Read(value))
-                }
-                (RegisterOp::Set(value), RegisterOutcome::Unknown) => {
-                    (u64::MAX, CompletedOp::Set(value))
-                }
-                (RegisterOp::Set(value), _) => (ended, CompletedOp::Set(value)),
-                (RegisterOp::Swap(old, new), RegisterOutcome::Swapped(done)) => {
-                    (ended, CompletedOp::Swap(old, new, Some(done)))
-                }
-                (RegisterOp::Swap(old, new), RegisterOutcome::Unknown) => {
-                    (u64::MAX, CompletedOp::Swap(old, new, None))
-                }
-                (RegisterOp::Swap(old, new), _) => (ended, CompletedOp::Swap(old, new, None)),
+            let step = match (call.op, outcome) {
+                (_, RegisterOutcome::NotApplied) => continue,
+                (RegisterOp::Read, RegisterOutcome::Value(value)) => CompletedOp::Read(value),
                 (RegisterOp::Read, _) => continue,
+                (RegisterOp::Set(value), _) => CompletedOp::Set(value),
+                (RegisterOp::Swap(old, new), RegisterOutcome::Swapped(done)) => {
+                    CompletedOp::Swap(old, new, Some(done))
+                }
+                (RegisterOp::Swap(old, new), _) => CompletedOp::Swap(old, new, None),
             };
+            let ended = if outcome == RegisterOutcome::Unknown { u64::MAX } else { ended };
             timed.push((call.began, process, Action::Call(step)));
             timed.push((ended, process, Action::Response(step)));
         }
@@ -150,8 +138,7 @@ impl Register {
 impl RegisterHistories {
     /// Whether a register's history has reached its limit, so that clients should use another
     /// register.
-    #[must_use]
-    pub fn is_full(&self, key: i64, max_calls: usize) -> bool {
+    pub(crate) fn is_full(&self, key: i64, max_calls: usize) -> bool {
         let register = self.registers.get(&key);
         register.is_some_and(|history| {
             history.calls.len() >= max_calls || history.open_calls() >= OPEN_MAX
@@ -159,7 +146,7 @@ impl RegisterHistories {
     }
 
     /// Records the start of an operation and returns its number.
-    pub fn record_call(&mut self, key: i64, client: usize, op: RegisterOp) -> u64 {
+    pub(crate) fn record_call(&mut self, key: i64, client: usize, op: RegisterOp) -> u64 {
         self.last += 1;
         let register = self.registers.entry(key).or_default();
         register.calls.push(Call { client, op, began: self.last, ended: None });
@@ -167,7 +154,7 @@ impl RegisterHistories {
     }
 
     /// Records the outcome of an operation and the shard that replied.
-    pub fn record_response(
+    pub(crate) fn record_response(
         &mut self,
         key: i64,
         number: u64,
@@ -188,10 +175,11 @@ impl RegisterHistories {
 
     /// Checks all histories, except those that span several shards of the same name or whose shard
     /// was restored. Returns how many were checked and how many were skipped.
-    ///
-    /// # Errors
-    /// `not-linearizable`, with the offending history.
-    pub fn check(&self, replaced: impl Fn(ShardKey) -> bool) -> Result<(u64, u64), Violation> {
+    /// Reports `not-linearizable`, with the offending history.
+    pub(crate) fn check(
+        &self,
+        replaced: impl Fn(ShardKey) -> bool,
+    ) -> Result<(u64, u64), Violation> {
         let (mut checked, mut skipped) = (0, 0);
         for (key, register) in &self.registers {
             if register.shards.len() > 1 || register.shards.iter().any(|of| replaced(*of)) {
@@ -220,7 +208,7 @@ mod tests {
     use super::*;
 
     /// Checks a sequential history. An operation without an outcome stays open.
-    fn is_linearizable_history(steps: &[(RegisterOp, Option<RegisterOutcome>)]) -> bool {
+    fn accepts(steps: &[(RegisterOp, Option<RegisterOutcome>)]) -> bool {
         let mut histories = RegisterHistories::default();
         for (op, outcome) in steps {
             let number = histories.record_call(1, 0, *op);
@@ -234,42 +222,30 @@ mod tests {
     #[test]
     fn detects_stale_read() {
         let set = |value| (RegisterOp::Set(value), Some(RegisterOutcome::Done));
-        let held = |value| (RegisterOp::Read, Some(RegisterOutcome::Value(value)));
-        assert!(is_linearizable_history(&[
-            held(None),
-            set(1),
-            held(Some(1)),
-            set(2),
-            held(Some(2))
-        ]));
-        assert!(!is_linearizable_history(&[set(1), set(2), held(Some(1))]));
-        assert!(!is_linearizable_history(&[set(1), held(None)]));
+        let read = |value| (RegisterOp::Read, Some(RegisterOutcome::Value(value)));
+        assert!(accepts(&[read(None), set(1), read(Some(1)), set(2), read(Some(2))]));
+        assert!(!accepts(&[set(1), set(2), read(Some(1))]));
+        assert!(!accepts(&[set(1), read(None)]));
     }
 
     #[test]
     fn unknown_write_may_apply_at_any_time_but_at_most_once() {
         let set = (RegisterOp::Set(1), Some(RegisterOutcome::Done));
-        let held = |value| (RegisterOp::Read, Some(RegisterOutcome::Value(value)));
+        let read = |value| (RegisterOp::Read, Some(RegisterOutcome::Value(value)));
         for unknown in [Some(RegisterOutcome::Unknown), None] {
             let unknown = (RegisterOp::Set(2), unknown);
-            assert!(is_linearizable_history(&[
-                unknown,
-                set,
-                held(Some(1)),
-                held(Some(2)),
-                held(Some(2))
-            ]));
-            assert!(is_linearizable_history(&[unknown, set, held(Some(1))]));
-            assert!(!is_linearizable_history(&[unknown, set, held(Some(2)), held(Some(1))]));
+            assert!(accepts(&[unknown, set, read(Some(1)), read(Some(2)), read(Some(2))]));
+            assert!(accepts(&[unknown, set, read(Some(1))]));
+            assert!(!accepts(&[unknown, set, read(Some(2)), read(Some(1))]));
         }
     }
 
     #[test]
     fn detects_read_of_rejected_write() {
         let not = (RegisterOp::Set(2), Some(RegisterOutcome::NotApplied));
-        let held = |value| (RegisterOp::Read, Some(RegisterOutcome::Value(value)));
-        assert!(is_linearizable_history(&[not, held(None)]));
-        assert!(!is_linearizable_history(&[not, held(Some(2))]));
+        let read = |value| (RegisterOp::Read, Some(RegisterOutcome::Value(value)));
+        assert!(accepts(&[not, read(None)]));
+        assert!(!accepts(&[not, read(Some(2))]));
     }
 
     #[test]
@@ -277,13 +253,13 @@ mod tests {
         let set = |value| (RegisterOp::Set(value), Some(RegisterOutcome::Done));
         let swap =
             |old, new, done| (RegisterOp::Swap(old, new), Some(RegisterOutcome::Swapped(done)));
-        let held = |value| (RegisterOp::Read, Some(RegisterOutcome::Value(Some(value))));
-        assert!(is_linearizable_history(&[set(1), swap(1, 2, true), swap(1, 3, false), held(2)]));
-        assert!(!is_linearizable_history(&[set(1), swap(1, 2, true), swap(1, 3, true)]));
-        assert!(!is_linearizable_history(&[set(1), swap(1, 2, false)]));
+        let read = |value| (RegisterOp::Read, Some(RegisterOutcome::Value(Some(value))));
+        assert!(accepts(&[set(1), swap(1, 2, true), swap(1, 3, false), read(2)]));
+        assert!(!accepts(&[set(1), swap(1, 2, true), swap(1, 3, true)]));
+        assert!(!accepts(&[set(1), swap(1, 2, false)]));
         let unknown = (RegisterOp::Swap(1, 2), Some(RegisterOutcome::Unknown));
-        assert!(is_linearizable_history(&[unknown, set(1), held(1), held(2)]));
-        assert!(!is_linearizable_history(&[unknown, set(3), held(2)]));
+        assert!(accepts(&[unknown, set(1), read(1), read(2)]));
+        assert!(!accepts(&[unknown, set(3), read(2)]));
     }
 
     #[test]

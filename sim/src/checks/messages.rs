@@ -1,20 +1,18 @@
 //! Checks that a node sends a message only after the state it depends on is durable.
 
 use quorate_core::raft::{Body, Message};
-use quorate_core::wire::{Announce, Packet};
+use quorate_core::wire::Packet;
 use quorate_core::{ClusterId, Index, LogId, NodeId, Term};
 
 use super::Checks;
 use crate::disk::Directory;
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 
 impl Checks {
     /// Checks a packet that the node on `directory` sends to `to`.
-    ///
-    /// # Errors
-    /// `vote-not-durable`, `voted-twice`, `append-not-durable`, `term-not-durable`,
+    /// Reports `vote-not-durable`, `voted-twice`, `append-not-durable`, `term-not-durable`,
     /// `incarnation-not-durable`, `welcome-not-durable` or `cluster-not-durable`.
-    pub fn check_packet(
+    pub(crate) fn check_packet(
         &mut self,
         directory: &Directory,
         to: NodeId,
@@ -54,19 +52,9 @@ impl Checks {
         }
     }
 
-    /// Checks an announcement that the node on `directory` multicasts.
-    ///
-    /// # Errors
-    /// `cluster-not-durable` if it advertises a cluster that is not durable on its disk.
-    pub fn check_announcement(
-        &mut self,
-        directory: &Directory,
-        announce: &Announce,
-    ) -> CheckResult {
-        self.check_advertised_cluster(directory, announce.cluster)
-    }
-
-    fn check_advertised_cluster(
+    /// Checks the cluster that the node on `directory` advertises.
+    /// Reports `cluster-not-durable` if that cluster is not durable on its disk.
+    pub(crate) fn check_advertised_cluster(
         &mut self,
         directory: &Directory,
         cluster: Option<ClusterId>,
@@ -78,16 +66,14 @@ impl Checks {
         // empty.
         let bootstrapped = ledger.announced || log.last_index() > Index::ZERO;
         ledger.announced = true;
-        if log.cluster == Some(cluster) && bootstrapped {
-            return Ok(());
-        }
-        let detail = format!(
-            "{:?} advertises {cluster:?}, but its disk has cluster {:?} and last log index {}",
-            directory.node,
-            log.cluster,
-            log.last_index()
-        );
-        Err(Violation::new("cluster-not-durable", detail))
+        ensure(log.cluster == Some(cluster) && bootstrapped, "cluster-not-durable", || {
+            format!(
+                "{:?} advertises {cluster:?}, but its disk has cluster {:?} and last log index {}",
+                directory.node,
+                log.cluster,
+                log.last_index()
+            )
+        })
     }
 
     fn check_raft_message(
@@ -104,12 +90,9 @@ impl Checks {
             Body::VoteReply { granted: true } => {
                 check_vote_durable(directory, log, term, to)?;
                 let before = *self.votes.entry((node, log, term)).or_insert(to);
-                if before == to {
-                    return Ok(());
-                }
-                let detail =
-                    format!("{node:?} votes for both {before:?} and {to:?} in term {term}");
-                Err(Violation::new("voted-twice", detail))
+                ensure(before == to, "voted-twice", || {
+                    format!("{node:?} votes for both {before:?} and {to:?} in term {term}")
+                })
             }
             Body::Appended { matched } => check_append_durable(directory, log, term, *matched),
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Install { .. } => {
@@ -126,16 +109,14 @@ fn check_vote_durable(
     term: Term,
     candidate: NodeId,
 ) -> CheckResult {
-    if directory.votes.get(&(log, term)) == Some(&candidate) {
-        return Ok(());
-    }
-    let detail = format!(
-        "{:?} sends a vote for {candidate:?} in term {term} of {log:?}, but its durable state is \
-         {:?}",
-        directory.node,
-        directory.durable_log_of(log).map(|durable_state| durable_state.hard)
-    );
-    Err(Violation::new("vote-not-durable", detail))
+    ensure(directory.votes.get(&(log, term)) == Some(&candidate), "vote-not-durable", || {
+        format!(
+            "{:?} sends a vote for {candidate:?} in term {term} of {log:?}, but its durable state \
+             is {:?}",
+            directory.node,
+            directory.durable_log_of(log).map(|durable| durable.hard)
+        )
+    })
 }
 
 fn check_append_durable(
@@ -161,29 +142,24 @@ fn check_append_durable(
         Some(term) => log.covers(matched, term),
         None => log.last_index() >= matched,
     };
-    if log.base >= matched || agrees {
-        return Ok(());
-    }
-    let detail = format!(
-        "{:?} acknowledges index {matched} in term {term}, but its durable log (last index {}) \
-         lacks that entry",
-        directory.node,
-        log.last_index()
-    );
-    Err(Violation::new("append-not-durable", detail))
+    ensure(log.base >= matched || agrees, "append-not-durable", || {
+        format!(
+            "{:?} acknowledges index {matched} in term {term}, but its durable log (last index \
+             {}) lacks that entry",
+            directory.node,
+            log.last_index()
+        )
+    })
 }
 
 fn check_term_durable(directory: &Directory, log: LogId, term: Term) -> CheckResult {
-    let durable_state = directory
-        .durable_log_of(log)
-        .map(|durable_state| durable_state.hard.term.max(durable_state.last_term()));
-    let durable_state = durable_state.unwrap_or_default();
-    if durable_state >= term {
-        return Ok(());
-    }
-    let detail = format!(
-        "{:?} sends a message in term {term} of {log:?}, but its durable term is {durable_state}",
-        directory.node
-    );
-    Err(Violation::new("term-not-durable", detail))
+    let durable =
+        directory.durable_log_of(log).map(|durable| durable.hard.term.max(durable.last_term()));
+    let durable = durable.unwrap_or_default();
+    ensure(durable >= term, "term-not-durable", || {
+        format!(
+            "{:?} sends a message in term {term} of {log:?}, but its durable term is {durable}",
+            directory.node
+        )
+    })
 }

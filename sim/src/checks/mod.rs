@@ -7,14 +7,14 @@
 mod cluster_config;
 mod consensus;
 mod content;
-pub mod copies;
+pub(crate) mod copies;
 #[cfg(test)]
 mod copy_tests;
 mod ledger;
-pub mod linearizability;
+pub(crate) mod linearizability;
 mod messages;
-pub mod quorum;
-pub mod session_guarantees;
+pub(crate) mod quorum;
+pub(crate) mod session_guarantees;
 #[cfg(test)]
 mod session_tests;
 mod sessions;
@@ -22,48 +22,53 @@ mod storage_ops;
 mod sweep;
 #[cfg(test)]
 mod tests;
-pub mod workloads;
+pub(crate) mod workloads;
+
+pub(crate) use cluster_config::ReportedConfig;
+pub(crate) use consensus::RaftView;
+pub(crate) use content::{ShardContent, StagedFiles, restored_stage, sum_integers};
+pub(crate) use ledger::Ledger;
+pub(crate) use sessions::{OperationIntent, RequestKey};
 
 use std::collections::BTreeMap;
 
-pub use cluster_config::{AcknowledgedCommand, ReportedConfig};
-pub use consensus::RaftView;
-pub use content::{ShardContent, StagedFiles, restored_stage, sum_integers};
-pub use ledger::{Ledger, WrittenEntry};
-pub use quorate_core::ClusterId;
-use quorate_core::{LogId, NodeId, Term};
-pub use sessions::{OperationIntent, RequestKey};
+use quorate_core::configuration::Configuration;
+use quorate_core::{ClusterId, ConfigVersion, LogId, NodeId, Term};
 
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, ensure};
+
+/// Identifies a shard across clusters.
+pub(crate) type ShardKey = (ClusterId, LogId);
 
 /// The state of all invariant checks.
 #[derive(Debug, Default)]
-pub struct Checks {
+pub(crate) struct Checks {
     ledgers: Vec<Ledger>,
     /// The ledgers of shard logs.
     shards: BTreeMap<(ClusterId, LogId), Ledger>,
     /// Every vote that was ever sent.
     votes: BTreeMap<(NodeId, LogId, Term), NodeId>,
     /// The history of client requests and replies.
-    pub workloads: workloads::Workloads,
+    clients: BTreeMap<ShardKey, workloads::ClientHistory>,
     copies: copies::CopyHistory,
     /// The simulated time in nanoseconds.
     pub now: u64,
-    acknowledged: Vec<AcknowledgedCommand>,
+    /// The configuration versions with which operator commands were acknowledged.
+    acknowledged: Vec<(ClusterId, ConfigVersion)>,
     /// Clusters abandoned by an unsafe recovery, each with the cluster that replaced it.
     abandoned: Vec<(ClusterId, ClusterId)>,
 }
 
 /// The maximum number of outputs that one input may produce.
-pub const OUTPUTS_MAX: usize = 4_096;
+pub(crate) const OUTPUTS_MAX: usize = 4_096;
 /// The maximum number of pending write batches per node.
-pub const PENDING_MAX: usize = 512;
+pub(crate) const PENDING_MAX: usize = 512;
 /// The maximum number of concurrent dials per node.
-pub const DIALS_MAX: usize = 256;
+pub(crate) const DIALS_MAX: usize = 256;
 
 impl Checks {
     /// The ledger of a cluster's configuration log, created on first use.
-    pub fn config_ledger_mut(&mut self, cluster: ClusterId) -> &mut Ledger {
+    pub(crate) fn config_ledger_mut(&mut self, cluster: ClusterId) -> &mut Ledger {
         let known = self.ledgers.iter().position(|ledger| ledger.cluster == cluster);
         let index = known.unwrap_or_else(|| {
             self.ledgers.push(Ledger::new(cluster, LogId::CONFIGURATION));
@@ -73,71 +78,65 @@ impl Checks {
     }
 
     /// The ledger of a cluster's configuration log, if it exists.
-    #[must_use]
-    pub fn config_ledger(&self, cluster: ClusterId) -> Option<&Ledger> {
+    pub(crate) fn config_ledger(&self, cluster: ClusterId) -> Option<&Ledger> {
         self.ledgers.iter().find(|ledger| ledger.cluster == cluster)
     }
 
+    /// The committed configuration of a cluster.
+    pub(crate) fn config(&self, cluster: ClusterId) -> Option<&Configuration> {
+        self.config_ledger(cluster)?.config()
+    }
+
     /// The ledger of any log of a cluster, created on first use.
-    pub fn ledger_mut(&mut self, cluster: ClusterId, log: LogId) -> &mut Ledger {
-        match log {
-            LogId::CONFIGURATION => self.config_ledger_mut(cluster),
-            log => {
-                let new = || Ledger::new(cluster, log);
-                self.shards.entry((cluster, log)).or_insert_with(new)
-            }
+    pub(crate) fn ledger_mut(&mut self, cluster: ClusterId, log: LogId) -> &mut Ledger {
+        if log == LogId::CONFIGURATION {
+            return self.config_ledger_mut(cluster);
         }
+        self.shards.entry((cluster, log)).or_insert_with(|| Ledger::new(cluster, log))
     }
 
     /// The ledger of a shard's log, if it exists.
-    #[must_use]
-    pub fn shard(&self, cluster: ClusterId, log: LogId) -> Option<&Ledger> {
+    pub(crate) fn shard(&self, cluster: ClusterId, log: LogId) -> Option<&Ledger> {
         self.shards.get(&(cluster, log))
     }
 
     /// The ledgers of all shards in all clusters.
-    pub fn shards(&self) -> impl Iterator<Item = &Ledger> {
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &Ledger> {
         self.shards.values()
     }
 
     /// The ledgers of one cluster's shards.
-    pub fn shards_of(&self, cluster: ClusterId) -> impl Iterator<Item = &Ledger> {
+    pub(crate) fn shards_of(&self, cluster: ClusterId) -> impl Iterator<Item = &Ledger> {
         let all = (cluster, LogId(0))..=(cluster, LogId(u64::MAX));
         self.shards.range(all).map(|(_, ledger)| ledger)
     }
 
     /// Adds the ledger of a shard that was carried over by an unsafe recovery.
-    pub fn add_shard_ledger(&mut self, ledger: Ledger) {
+    pub(crate) fn add_shard_ledger(&mut self, ledger: Ledger) {
         self.shards.insert((ledger.cluster, ledger.log), ledger);
     }
 
     /// Records an unsafe recovery, which abandons cluster `from` and starts the one in `ledger`.
-    pub fn record_recovery(&mut self, from: ClusterId, ledger: Ledger) {
+    pub(crate) fn record_recovery(&mut self, from: ClusterId, ledger: Ledger) {
         self.abandoned.push((from, ledger.cluster));
         self.ledgers.push(ledger);
     }
 
     /// Whether the cluster was abandoned by an unsafe recovery.
-    #[must_use]
-    pub fn is_abandoned(&self, cluster: ClusterId) -> bool {
+    pub(crate) fn is_abandoned(&self, cluster: ClusterId) -> bool {
         self.abandoned.iter().any(|(from, _)| *from == cluster)
     }
 
     /// The configuration ledgers of all clusters, in order of creation.
-    #[must_use]
-    pub fn ledgers(&self) -> &[Ledger] {
+    pub(crate) fn ledgers(&self) -> &[Ledger] {
         &self.ledgers
     }
 }
 
 /// Checks that the length of a queue is within its bound.
-///
-/// # Errors
-/// `queue-unbounded` if it is not.
-pub fn check_bound(node: NodeId, items: &str, length: usize, bound: usize) -> CheckResult {
-    if length <= bound {
-        return Ok(());
-    }
-    let detail = format!("{node:?} has {length} {items}, but the limit is {bound}");
-    Err(Violation::new("queue-unbounded", detail))
+/// Reports `queue-unbounded` if it is not.
+pub(crate) fn check_bound(node: NodeId, items: &str, length: usize, bound: usize) -> CheckResult {
+    ensure(length <= bound, "queue-unbounded", || {
+        format!("{node:?} has {length} {items}, but the limit is {bound}")
+    })
 }

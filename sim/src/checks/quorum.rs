@@ -2,11 +2,12 @@
 //! detected.
 
 use quorate_core::NodeId;
+use quorate_core::configuration::QuorumRule;
 use quorate_core::raft::{Membership, VoterSet};
 
 /// Whether and how a set of nodes forms a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum QuorumResult {
+pub(crate) enum QuorumResult {
     /// It is not a quorum.
     NoQuorum,
     /// It is a strict majority.
@@ -31,14 +32,13 @@ fn evaluate_voter_set(voter_set: &VoterSet, agrees: &dyn Fn(NodeId) -> bool) -> 
 /// Evaluates whether the nodes that satisfy `agrees` form a quorum. A joint membership needs a
 /// quorum in both voter sets, and the result is a tie-break if either of them needed the
 /// tie-breaker.
-#[must_use]
-pub fn evaluate_quorum(membership: &Membership, agrees: &dyn Fn(NodeId) -> bool) -> QuorumResult {
+pub(crate) fn evaluate_quorum(
+    membership: &Membership,
+    agrees: &dyn Fn(NodeId) -> bool,
+) -> QuorumResult {
     let incoming = evaluate_voter_set(&membership.incoming, agrees);
-    let outgoing = membership
-        .outgoing
-        .as_ref()
-        .map_or(QuorumResult::Majority, |voter_set| evaluate_voter_set(voter_set, agrees));
-    match (incoming, outgoing) {
+    let outgoing = membership.outgoing.as_ref().map(|set| evaluate_voter_set(set, agrees));
+    match (incoming, outgoing.unwrap_or(QuorumResult::Majority)) {
         (QuorumResult::NoQuorum, _) | (_, QuorumResult::NoQuorum) => QuorumResult::NoQuorum,
         (QuorumResult::Majority, QuorumResult::Majority) => QuorumResult::Majority,
         _ => QuorumResult::TieBreak,
@@ -46,18 +46,25 @@ pub fn evaluate_quorum(membership: &Membership, agrees: &dyn Fn(NodeId) -> bool)
 }
 
 /// Whether the nodes that satisfy `agrees` form a quorum.
-#[must_use]
-pub fn is_quorum(membership: &Membership, agrees: &dyn Fn(NodeId) -> bool) -> bool {
+pub(crate) fn is_quorum(membership: &Membership, agrees: &dyn Fn(NodeId) -> bool) -> bool {
     evaluate_quorum(membership, agrees) != QuorumResult::NoQuorum
 }
 
+/// The number of copies that a write quorum requires among `voters` voters.
+pub(crate) fn copies_needed(rule: QuorumRule, voters: usize) -> usize {
+    match rule {
+        QuorumRule::Majority => voters / 2 + 1,
+        QuorumRule::All => voters,
+        QuorumRule::Count(count) => usize::try_from(count).unwrap_or(usize::MAX).max(1),
+    }
+}
+
 /// The maximum number of voters for which [`find_disjoint_quorums`] searches.
-pub const VOTERS_MAX: usize = 18;
+pub(crate) const VOTERS_MAX: usize = 18;
 
 /// Searches all subsets for a quorum of `one` and a quorum of `two` that have no voter in common.
-/// Returns `NotNeeded` if all quorums intersect, or if there are more than [`VOTERS_MAX`] voters.
-#[must_use]
-pub fn find_disjoint_quorums(
+/// Returns `None` if all quorums intersect, or if there are more than [`VOTERS_MAX`] voters.
+pub(crate) fn find_disjoint_quorums(
     one: &Membership,
     two: &Membership,
 ) -> Option<(Vec<NodeId>, Vec<NodeId>)> {

@@ -6,11 +6,9 @@ use std::collections::BTreeMap;
 use quorate_core::client::Layout;
 use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
+use super::ShardKey;
 use super::{Checks, ShardContent};
 use crate::outcome::{CheckResult, Violation};
-
-/// Identifies a shard across clusters.
-type ShardKey = (ClusterId, LogId);
 
 /// The highest indexes at which a client has written to and read from a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -24,7 +22,7 @@ struct ObservedIndexes {
 /// If two clusters have a database of the same name, only the one that replied last is tracked.
 /// There are no guarantees across clusters.
 #[derive(Clone, Debug, Default)]
-pub struct SessionGuarantees {
+pub(crate) struct SessionGuarantees {
     seen: Option<(ShardKey, ObservedIndexes)>,
     /// Incremented whenever the tracked positions are reset.
     epoch: u64,
@@ -32,20 +30,19 @@ pub struct SessionGuarantees {
 
 /// The positions that a client had observed when it sent a request: the lower bound for the reply.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SessionBound {
+pub(crate) struct SessionBound {
     seen: Option<(ShardKey, ObservedIndexes)>,
     epoch: u64,
 }
 
 impl SessionGuarantees {
     /// The lower bound for a request sent now.
-    #[must_use]
-    pub fn bound(&self) -> SessionBound {
+    pub(crate) fn bound(&self) -> SessionBound {
         SessionBound { seen: self.seen, epoch: self.epoch }
     }
 
     /// Records a reply from index `at` of a shard.
-    pub fn record_reply(&mut self, shard_key: ShardKey, at: Index, is_read: bool) {
+    pub(crate) fn record_reply(&mut self, shard_key: ShardKey, at: Index, is_read: bool) {
         if self.seen.is_none_or(|(known, _)| known != shard_key) {
             self.epoch += 1;
             self.seen = Some((shard_key, ObservedIndexes::default()));
@@ -56,7 +53,7 @@ impl SessionGuarantees {
     }
 
     /// Discards the observed positions, after the client's consistency token was rejected.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.seen = None;
         self.epoch += 1;
     }
@@ -64,17 +61,14 @@ impl SessionGuarantees {
 
 impl SessionBound {
     /// Whether this bound still applies, that is, there was no reset since it was taken.
-    #[must_use]
-    pub fn is_current(&self, guarantees: &SessionGuarantees) -> bool {
+    pub(crate) fn is_current(&self, guarantees: &SessionGuarantees) -> bool {
         self.epoch == guarantees.epoch
     }
 
     /// Checks a reply from index `at` against this bound.
-    ///
-    /// # Errors
-    /// `read-your-writes`, `monotonic-reads`, `monotonic-writes` or `writes-follow-reads` if the
-    /// reply is older than the bound.
-    pub fn check_reply(
+    /// Reports `read-your-writes`, `monotonic-reads`, `monotonic-writes` or `writes-follow-reads`
+    /// if the reply is older than the bound.
+    pub(crate) fn check_reply(
         &self,
         describe: impl Fn() -> String,
         shard_key: ShardKey,
@@ -95,8 +89,8 @@ impl SessionBound {
             // any.
             if at < least && content.position_at(least) > at {
                 let detail = format!(
-                    "{}: reply is from index {at} of {shard_key:?}, but the client had already observed \
-                     {least}",
+                    "{}: reply is from index {at} of {shard_key:?}, but the client had already \
+                     observed {least}",
                     describe()
                 );
                 return Err(Violation::new(name, detail));
@@ -108,7 +102,7 @@ impl SessionBound {
 
 /// The newest layout information that a client has received.
 #[derive(Clone, Debug, Default)]
-pub struct LayoutHistory {
+pub(crate) struct LayoutHistory {
     cluster: Option<ClusterId>,
     version: ConfigVersion,
     /// The latest term and owner of each shard.
@@ -117,11 +111,9 @@ pub struct LayoutHistory {
 
 impl LayoutHistory {
     /// Checks and records a layout that the client adopts.
-    ///
-    /// # Errors
-    /// `layout-regressed` if its version or a term is older than before, `two-owners-in-a-term` if
-    /// an owner changed within a term.
-    pub fn check_update(&mut self, layout: &Layout) -> CheckResult {
+    /// Reports `layout-regressed` if its version or a term is older than before,
+    /// `two-owners-in-a-term` if an owner changed within a term.
+    pub(crate) fn check_update(&mut self, layout: &Layout) -> CheckResult {
         if layout.cluster != self.cluster {
             *self = Self { cluster: layout.cluster, ..Self::default() };
         }
@@ -155,10 +147,8 @@ impl LayoutHistory {
 impl Checks {
     /// Checks that a client's layout matches the committed configuration of its version, and that
     /// each owner in it was elected in the stated term.
-    ///
-    /// # Errors
-    /// `layout-mismatch` otherwise.
-    pub fn check_layout(&self, layout: &Layout) -> CheckResult {
+    /// Reports `layout-mismatch` otherwise.
+    pub(crate) fn check_layout(&self, layout: &Layout) -> CheckResult {
         let Some(cluster) = layout.cluster else { return Ok(()) };
         let mismatch = |detail: String| Err(Violation::new("layout-mismatch", detail));
         let mut owners = BTreeMap::new();
@@ -197,24 +187,22 @@ impl Checks {
     }
 
     /// Whether default reads of a shard are linearizable under the latest committed configuration.
-    #[must_use]
-    pub fn has_linearizable_reads(&self, cluster: ClusterId, log: LogId) -> bool {
+    pub(crate) fn has_linearizable_reads(&self, cluster: ClusterId, log: LogId) -> bool {
         let config = self.config_ledger(cluster).and_then(|ledger| ledger.latest());
         let shard = config.and_then(|config| config.shard_of(log));
         shard.is_some_and(|s| s.read_quorum().copies(s.masters().count()) > 1)
     }
 
     /// Checks that no shard contains a key whose write was reported as definitely failed.
-    ///
-    /// # Errors
-    /// `rejected-but-applied` if one does.
-    pub fn check_key_absent(&self, key: i64) -> CheckResult {
+    /// Reports `rejected-but-applied` if one does.
+    pub(crate) fn check_key_absent(&self, key: i64) -> CheckResult {
         match self.shards().find(|ledger| ledger.content.ever_had_key(key)) {
             None => Ok(()),
             Some(ledger) => {
                 let shard_key = (ledger.cluster, ledger.log);
                 let detail = format!(
-                    "{shard_key:?} contains key {key}, but the client was told that the write failed"
+                    "{shard_key:?} contains key {key}, but the client was told that the write \
+                     failed"
                 );
                 Err(Violation::new("rejected-but-applied", detail))
             }
@@ -225,6 +213,7 @@ impl Checks {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::outcome::assert_violates;
     use quorate_core::DatabaseId;
     use quorate_core::client::LayoutShard;
 
@@ -244,28 +233,17 @@ mod tests {
         Layout { cluster, version, servers: Vec::new(), shards: vec![shard] }
     }
 
-    fn name(verdict: CheckResult) -> Option<String> {
-        verdict.err().map(|violation| violation.invariant)
-    }
-
     #[test]
     fn detects_regressed_layout_version_and_owner() {
         let mut seen = LayoutHistory::default();
-        assert_eq!(name(seen.check_update(&layout(3, 5, 1))), None);
-        assert_eq!(name(seen.check_update(&layout(4, 6, 2))), None);
-        assert_eq!(
-            name(seen.clone().check_update(&layout(3, 6, 2))).as_deref(),
-            Some("layout-regressed")
-        );
-        assert_eq!(
-            name(seen.clone().check_update(&layout(5, 5, 1))).as_deref(),
-            Some("layout-regressed")
-        );
-        let two = name(seen.clone().check_update(&layout(4, 6, 1)));
-        assert_eq!(two.as_deref(), Some("two-owners-in-a-term"));
+        assert_eq!(seen.check_update(&layout(3, 5, 1)), Ok(()));
+        assert_eq!(seen.check_update(&layout(4, 6, 2)), Ok(()));
+        assert_violates(seen.clone().check_update(&layout(3, 6, 2)), "layout-regressed");
+        assert_violates(seen.clone().check_update(&layout(5, 5, 1)), "layout-regressed");
+        assert_violates(seen.clone().check_update(&layout(4, 6, 1)), "two-owners-in-a-term");
         // Versions and terms of different clusters are unrelated.
         let other = Layout { cluster: Some(ClusterId(2)), ..layout(1, 1, 1) };
-        assert_eq!(name(seen.check_update(&other)), None);
+        assert_eq!(seen.check_update(&other), Ok(()));
     }
 
     #[test]

@@ -11,14 +11,10 @@ use quorate_core::{Index, Term};
 
 use super::OperationIntent;
 use super::sessions::SessionModel;
-use crate::outcome::CheckResult;
+use crate::outcome::assert_violates;
 
 const OPENED: Position = Position { index: Index(4), term: Term(2) };
 const ID: SessionId = SessionId { at: OPENED, number: 0 };
-
-fn violated_invariant(result: CheckResult) -> String {
-    result.expect_err("the history is invalid").invariant
-}
 
 fn at(index: u64) -> Position {
     Position { index: Index(index), term: Term(2) }
@@ -55,7 +51,7 @@ fn detects_request_executed_twice() {
     sessions.apply_records(at(6), &ran(2, 1, &Ok(rows()))).expect("another");
     assert_eq!([1, 3].map(|n| sessions.executed_at((ID.key(), n))), [Some(at(5)), None]);
     let twice = sessions.apply_records(at(7), &ran(1, 0, &Ok(rows())));
-    assert_eq!(violated_invariant(twice), "request-executed-twice");
+    assert_violates(twice, "request-executed-twice");
 }
 
 #[test]
@@ -63,13 +59,13 @@ fn detects_operation_applied_twice_and_unsent_request() {
     let mut sessions = opened();
     sessions.record_send((ID.key(), 9), intent(101), 0);
     sessions.apply_records(at(5), &ran(1, 0, &Ok(rows()))).expect("once");
-    assert_eq!(
-        violated_invariant(sessions.apply_records(at(6), &ran(9, 0, &Ok(rows())))),
-        "operation-applied-twice"
+    assert_violates(
+        sessions.apply_records(at(6), &ran(9, 0, &Ok(rows()))),
+        "operation-applied-twice",
     );
-    assert_eq!(
-        violated_invariant(sessions.apply_records(at(7), &ran(8, 0, &Ok(rows())))),
-        "unsent-request-executed"
+    assert_violates(
+        sessions.apply_records(at(7), &ran(8, 0, &Ok(rows()))),
+        "unsent-request-executed",
     );
 }
 
@@ -78,18 +74,15 @@ fn detects_execution_in_an_expired_session() {
     let mut sessions = opened();
     assert!(sessions.is_live(ID));
     let late = SessionRecords { time: 1_000, ..ran(1, 0, &Ok(rows())) };
-    assert_eq!(
-        violated_invariant(sessions.clone().apply_records(at(5), &late)),
-        "executed-without-session"
-    );
+    assert_violates(sessions.clone().apply_records(at(5), &late), "executed-without-session");
     sessions
         .apply_records(at(5), &SessionRecords { time: 999, ..late })
         .expect("the session has not expired yet");
     sessions.reset(at(6), None);
     assert!(!sessions.is_live(ID));
-    assert_eq!(
-        violated_invariant(sessions.apply_records(at(7), &ran(2, 0, &Ok(rows())))),
-        "executed-without-session"
+    assert_violates(
+        sessions.apply_records(at(7), &ran(2, 0, &Ok(rows()))),
+        "executed-without-session",
     );
 }
 
@@ -100,10 +93,7 @@ fn detects_counter_mismatch() {
     sessions.apply_records(at(5), &ran(1, 0, &Ok(rows()))).expect("one increment");
     sessions.check_counters(at(5), Some(&holds(1))).expect("the counter matches");
     for wrong in [0, 2] {
-        assert_eq!(
-            violated_invariant(sessions.check_counters(at(5), Some(&holds(wrong)))),
-            "counter-mismatch"
-        );
+        assert_violates(sessions.check_counters(at(5), Some(&holds(wrong))), "counter-mismatch");
     }
     let (message, kind) = ("no".to_owned(), SqlErrorKind::Statement);
     let failed = Err(SqlError { kind, code: 1, message, statement: 0 });
@@ -139,15 +129,9 @@ fn detects_copy_with_wrong_session_records() {
         .check_copy("it", at(6), &notes(session(&[2], 20, 1)))
         .expect("the first reply is discarded");
     for wrong in [session(&[1, 2], 20, 1), session(&[], 20, 1), session(&[2], 10, 1)] {
-        assert_eq!(
-            violated_invariant(sessions.check_copy("it", at(6), &notes(wrong))),
-            "sessions-differ"
-        );
+        assert_violates(sessions.check_copy("it", at(6), &notes(wrong)), "sessions-differ");
     }
-    assert_eq!(
-        violated_invariant(sessions.check_copy("it", at(6), &BTreeMap::new())),
-        "sessions-differ"
-    );
+    assert_violates(sessions.check_copy("it", at(6), &BTreeMap::new()), "sessions-differ");
 }
 
 #[test]
@@ -174,17 +158,14 @@ fn detects_reply_that_differs_from_the_committed_result() {
         Reply::Failed(ShardError::AlreadyDone { at: at(4) }),
         Reply::Failed(failed),
     ] {
-        assert_eq!(
-            violated_invariant(sessions.check_final_reply(sent, &wrong)),
-            "retry-reply-mismatch"
-        );
+        assert_violates(sessions.check_final_reply(sent, &wrong), "retry-reply-mismatch");
     }
     let never = sessions.check_final_reply((ID.key(), 2), &done(5, rows()));
-    assert_eq!(violated_invariant(never), "retry-reply-mismatch");
+    assert_violates(never, "retry-reply-mismatch");
     let superseded = Reply::Failed(ShardError::Superseded);
-    assert_eq!(
-        violated_invariant(sessions.check_final_reply(sent, &superseded)),
-        "superseded-before-acknowledged"
+    assert_violates(
+        sessions.check_final_reply(sent, &superseded),
+        "superseded-before-acknowledged",
     );
     sessions.record_send((ID.key(), 3), intent(103), 1);
     sessions.check_final_reply(sent, &superseded).expect("the client has acknowledged the reply");
@@ -194,5 +175,5 @@ fn detects_reply_that_differs_from_the_committed_result() {
 fn detects_duplicate_session_id() {
     let mut sessions = opened();
     sessions.check_new_session(ID).expect("the first");
-    assert_eq!(violated_invariant(sessions.check_new_session(ID)), "duplicate-session-id");
+    assert_violates(sessions.check_new_session(ID), "duplicate-session-id");
 }

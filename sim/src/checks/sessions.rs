@@ -11,15 +11,16 @@ use quorate_core::shard::{
     ShardError,
 };
 
+use super::sum_integers;
 use crate::hash::mix_bytes;
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 
 /// Identifies a request in a session: [`SessionId::key`] and the sequence number.
-pub type RequestKey = (u64, u64);
+pub(crate) type RequestKey = (u64, u64);
 
 /// The application-level operation behind a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OperationIntent {
+pub(crate) struct OperationIntent {
     /// A unique operation id that stays the same across sessions and sequence numbers.
     pub operation: u64,
     /// The counter that the operation increments, if any.
@@ -28,7 +29,7 @@ pub struct OperationIntent {
 
 /// The expected session state of one shard.
 #[derive(Clone, Debug, Default)]
-pub struct SessionModel {
+pub(crate) struct SessionModel {
     /// The sessions that every copy must store at the last position.
     live: BTreeMap<u64, Session>,
     /// A checksum of all session records, from each index on.
@@ -50,17 +51,14 @@ pub struct SessionModel {
     uncertain: BTreeMap<i64, i64>,
 }
 
-fn record_checksum(key: u64, note: &Bytes) -> u64 {
-    mix_bytes(key, note)
-}
-
-fn violation(invariant: &str, detail: String) -> Violation {
-    Violation::new(invariant, detail)
-}
-
 impl SessionModel {
     /// Records a request that a client sends, and the sequence number that it acknowledges.
-    pub fn record_send(&mut self, request: RequestKey, intent: OperationIntent, acknowledged: u64) {
+    pub(crate) fn record_send(
+        &mut self,
+        request: RequestKey,
+        intent: OperationIntent,
+        acknowledged: u64,
+    ) {
         self.intents.insert(request, intent);
         let known = self.acknowledged.entry(request.0).or_default();
         *known = (*known).max(acknowledged);
@@ -75,20 +73,16 @@ impl SessionModel {
     }
 
     /// Whether the session exists at the last position.
-    #[must_use]
-    pub fn is_live(&self, id: SessionId) -> bool {
+    pub(crate) fn is_live(&self, id: SessionId) -> bool {
         self.live.get(&id.key()).is_some_and(|session| session.term == id.at.term)
     }
 
     /// The position at which a request was executed, if it was.
-    #[must_use]
-    pub fn executed_at(&self, request: RequestKey) -> Option<Position> {
+    pub(crate) fn executed_at(&self, request: RequestKey) -> Option<Position> {
         self.executed.get(&request).map(|(at, _)| *at)
     }
 
-    /// Applies the session records of a committed entry.
-    ///
-    /// # Errors
+    /// Applies the session records of a committed entry. Reports:
     /// - `executed-without-session`: a request was executed in an expired session.
     /// - `request-executed-twice`: a request was executed before.
     /// - `unsent-request-executed`: no client sent the request.
@@ -112,53 +106,58 @@ impl SessionModel {
             self.live.insert(key, session);
             sum = sum.wrapping_add(self.session_checksum(key));
         }
-        for ran in &records.executed {
-            let before = self.session_checksum(ran.key);
-            self.apply_request(at, records.time, ran)?;
-            sum = sum.wrapping_sub(before).wrapping_add(self.session_checksum(ran.key));
+        for executed in &records.executed {
+            let before = self.session_checksum(executed.key);
+            self.apply_request(at, records.time, executed)?;
+            sum = sum.wrapping_sub(before).wrapping_add(self.session_checksum(executed.key));
         }
         self.sums.push((at.index, sum));
         Ok(())
     }
 
     fn session_checksum(&self, key: u64) -> u64 {
-        self.live.get(&key).map_or(0, |session| record_checksum(key, &session.encode()))
+        self.live.get(&key).map_or(0, |session| mix_bytes(key, &session.encode()))
     }
 
-    fn apply_request(&mut self, at: Position, time: u64, ran: &ExecutedRequest) -> CheckResult {
-        let request = (ran.key, ran.sequence);
+    fn apply_request(
+        &mut self,
+        at: Position,
+        time: u64,
+        executed: &ExecutedRequest,
+    ) -> CheckResult {
+        let request = (executed.key, executed.sequence);
         let index = at.index;
-        let Some(session) = self.live.get_mut(&ran.key) else {
-            let detail = format!("entry {index} executes {ran:?} in an expired session");
-            return Err(violation("executed-without-session", detail));
+        let Some(session) = self.live.get_mut(&executed.key) else {
+            let detail = format!("entry {index} executes {executed:?} in an expired session");
+            return Err(Violation::new("executed-without-session", detail));
         };
         session.last_used = session.last_used.max(time);
-        session.acknowledged = session.acknowledged.max(ran.acknowledged);
+        session.acknowledged = session.acknowledged.max(executed.acknowledged);
         session
             .responses
-            .insert(ran.sequence, CachedResponse { at, response: ran.response.clone() });
+            .insert(executed.sequence, CachedResponse { at, response: executed.response.clone() });
         let acknowledged = session.acknowledged;
         session.responses.retain(|sequence, _| *sequence > acknowledged);
-        if let Some((before, _)) = self.executed.insert(request, (at, ran.clone())) {
+        if let Some((before, _)) = self.executed.insert(request, (at, executed.clone())) {
             let detail = format!(
                 "request {request:?} was executed at both index {} and index {index}",
                 before.index
             );
-            return Err(violation("request-executed-twice", detail));
+            return Err(Violation::new("request-executed-twice", detail));
         }
         let Some(intent) = self.intents.get(&request) else {
             let detail =
                 format!("request {request:?} was executed at index {index}, but no client sent it");
-            return Err(violation("unsent-request-executed", detail));
+            return Err(Violation::new("unsent-request-executed", detail));
         };
         if let Some(before) = self.applied_operations.insert(intent.operation, request) {
             let detail = format!(
                 "{intent:?} was applied by request {before:?} and again by {request:?} at index \
                  {index}"
             );
-            return Err(violation("operation-applied-twice", detail));
+            return Err(Violation::new("operation-applied-twice", detail));
         }
-        match (intent.counter, changed_a_row(ran)) {
+        match (intent.counter, changed_a_row(executed)) {
             (Some(row), Some(true)) => *self.counted.entry(row).or_default() += 1,
             (Some(row), None) => {
                 *self.uncertain.entry(row).or_default() += 1;
@@ -172,19 +171,13 @@ impl SessionModel {
     pub(super) fn reset(&mut self, at: Position, counters: Option<&BTreeMap<i64, Value>>) {
         self.live.clear();
         self.sums.push((at.index, 0));
-        let number = |value: &Value| match value {
-            Value::Integer(number) => *number,
-            _ => 0,
-        };
         let rows = counters.into_iter().flatten();
-        self.counted = rows.map(|(row, value)| (*row, number(value))).collect();
+        self.counted = rows.map(|(row, value)| (*row, sum_integers([value].into_iter()))).collect();
         self.uncertain.clear();
     }
 
     /// Checks that each counter equals the number of increments applied to it.
-    ///
-    /// # Errors
-    /// `counter-mismatch` if one does not.
+    /// Reports `counter-mismatch` if one does not.
     pub(super) fn check_counters(
         &self,
         at: Position,
@@ -199,7 +192,7 @@ impl SessionModel {
                     "counter {row} is {value:?} at index {index}, but {counted} increments were \
                      applied"
                 );
-                return Err(violation("counter-mismatch", detail));
+                return Err(Violation::new("counter-mismatch", detail));
             }
         }
         Ok(())
@@ -211,55 +204,49 @@ impl SessionModel {
     }
 
     /// Checks the session records of a copy at position `at`.
-    ///
-    /// # Errors
-    /// `sessions-differ` if they are not the expected ones.
-    pub fn check_copy(
+    /// Reports `sessions-differ` if they are not the expected ones.
+    pub(crate) fn check_copy(
         &self,
         subject: &str,
         at: Position,
-        notes: &BTreeMap<u64, Bytes>,
+        records: &BTreeMap<u64, Bytes>,
     ) -> CheckResult {
-        let sessions = notes.iter().filter(|(key, _)| **key != CopyIdentity::KEY);
+        let sessions = records.iter().filter(|(key, _)| **key != CopyIdentity::KEY);
         let sum =
-            sessions.fold(0, |sum: u64, (key, note)| sum.wrapping_add(record_checksum(*key, note)));
+            sessions.fold(0, |sum: u64, (key, record)| sum.wrapping_add(mix_bytes(*key, record)));
         if sum == self.sum_at(at.index) {
             return Ok(());
         }
-        let (index, notes) = (at.index, notes.len());
+        let (index, records) = (at.index, records.len());
         let detail = format!(
-            "{subject} is at entry {index}, but its {notes} session records differ from the expected \
-             ones"
+            "{subject} is at entry {index}, but its {records} session records differ from the \
+             expected ones"
         );
-        Err(violation("sessions-differ", detail))
+        Err(Violation::new("sessions-differ", detail))
     }
 
     /// Checks that a session id returned to a client is unique.
-    ///
-    /// # Errors
-    /// `duplicate-session-id` if it was returned before.
+    /// Reports `duplicate-session-id` if it was returned before.
     pub(super) fn check_new_session(&mut self, id: SessionId) -> CheckResult {
         if self.issued_ids.insert(id) {
             return Ok(());
         }
-        Err(violation("duplicate-session-id", format!("{id:?}")))
+        Err(Violation::new("duplicate-session-id", format!("{id:?}")))
     }
 
     /// Checks that the final reply to a request matches the result committed with it.
-    ///
-    /// # Errors
-    /// `retry-reply-mismatch` if it does not, `superseded-before-acknowledged` if the reply was
-    /// discarded before the client acknowledged it.
+    /// Reports `retry-reply-mismatch` if it does not, `superseded-before-acknowledged` if the reply
+    /// was discarded before the client acknowledged it.
     pub(super) fn check_final_reply(&self, request: RequestKey, reply: &Reply) -> CheckResult {
-        let ran = self.executed.get(&request);
-        let outcome = ran.and_then(|(_, ran)| ran.outcome());
-        let is_same_position = |at: &Position| ran.is_some_and(|(known, _)| known == at);
+        let executed = self.executed.get(&request);
+        let outcome = executed.and_then(|(_, executed)| executed.outcome());
+        let is_same_position = |at: &Position| executed.is_some_and(|(known, _)| known == at);
         let agrees = match reply {
             Reply::Done { at, rows } => {
                 let same = |known| match known {
                     Some(Ok(known)) => known == *rows,
                     // The reply was too large to store.
-                    None => ran.is_some_and(|(_, ran)| ran.response.is_empty()),
+                    None => executed.is_some_and(|(_, executed)| executed.response.is_empty()),
                     Some(Err(_)) => false,
                 };
                 is_same_position(at) && same(outcome)
@@ -274,7 +261,7 @@ impl SessionModel {
             }
             Reply::Failed(ShardError::AlreadyDone { at }) => is_same_position(at),
             // This error is final, so the transaction must not have been committed.
-            Reply::Failed(ShardError::TransactionLost { .. }) => ran.is_none(),
+            Reply::Failed(ShardError::TransactionLost { .. }) => executed.is_none(),
             Reply::Failed(ShardError::Superseded) => {
                 if self.acknowledged.get(&request.0).is_some_and(|known| *known >= request.1) {
                     return Ok(());
@@ -283,21 +270,18 @@ impl SessionModel {
                     "request {request:?} is reported as superseded, but the client has not \
                      acknowledged its reply"
                 );
-                return Err(violation("superseded-before-acknowledged", detail));
+                return Err(Violation::new("superseded-before-acknowledged", detail));
             }
             _ => true,
         };
-        if agrees {
-            return Ok(());
-        }
-        let detail =
-            format!("request {request:?} was executed as {ran:?}, but the reply is {reply:?}");
-        Err(violation("retry-reply-mismatch", detail))
+        ensure(agrees, "retry-reply-mismatch", || {
+            format!("request {request:?} was executed as {executed:?}, but the reply is {reply:?}")
+        })
     }
 }
 
-/// Whether a request changed a row, or `NotNeeded` if its reply was too large to store.
-fn changed_a_row(ran: &ExecutedRequest) -> Option<bool> {
-    let rows = ran.outcome()?.unwrap_or_default();
+/// Whether a request changed a row, or `None` if its reply was too large to store.
+fn changed_a_row(executed: &ExecutedRequest) -> Option<bool> {
+    let rows = executed.outcome()?.unwrap_or_default();
     Some(rows.iter().any(|rows| rows.affected > 0))
 }

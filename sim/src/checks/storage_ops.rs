@@ -1,25 +1,23 @@
 //! Invariants of storage operations: durable state never regresses, and logs never disagree about
 //! an entry.
 
-use quorate_core::raft::{Entry, Payload};
+use quorate_core::raft::{Entry, Membership, Payload};
 use quorate_core::{ClusterId, HardState, Index, LogId, StorageOp, Term};
 
 use super::Checks;
 use super::quorum::find_disjoint_quorums;
 use crate::disk::{Directory, ShadowLog};
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 
 impl Checks {
     /// Checks a storage operation that a node submits. `directory` is the state before the
     /// operation, `commit` is the node's commit index, and `cluster` is its cluster after the whole
     /// batch.
-    ///
-    /// # Errors
-    /// `term-regressed`, `vote-changed`, `commit-regressed`, `committed-entry-truncated`,
-    /// `cluster-changed`, `incarnation-forgotten`, `log-gap`, `log-without-cluster`, `log-matching`,
-    /// `quorums-disjoint`, `membership-version-regressed`, `snapshot-regressed`, `log-dropped`,
-    /// `leftover-log-adopted` or `identity-changed`.
-    pub fn check_storage_op(
+    /// Reports `term-regressed`, `vote-changed`, `commit-regressed`, `committed-entry-truncated`,
+    /// `cluster-changed`, `incarnation-forgotten`, `log-gap`, `log-without-cluster`,
+    /// `log-matching`, `quorums-disjoint`, `membership-version-regressed`, `snapshot-regressed`,
+    /// `log-dropped`, `leftover-log-adopted` or `identity-changed`.
+    pub(crate) fn check_storage_op(
         &mut self,
         directory: &Directory,
         commit: Index,
@@ -29,11 +27,9 @@ impl Checks {
         let log = &directory.written_log;
         match op {
             StorageOp::Identity(identity) => {
-                if identity.node != directory.node {
-                    let detail =
-                        format!("{:?} changes its node id to {:?}", directory.node, identity.node);
-                    return Err(Violation::new("identity-changed", detail));
-                }
+                ensure(identity.node == directory.node, "identity-changed", || {
+                    format!("{:?} changes its node id to {:?}", directory.node, identity.node)
+                })?;
                 if log.cluster.is_some() && identity.cluster != log.cluster {
                     let detail = format!(
                         "{:?} moves from cluster {:?} to {:?} without a new node id",
@@ -82,7 +78,7 @@ impl Checks {
                 let Some(shadow) = directory.written(*log_id) else { return Ok(()) };
                 check_snapshot_advances(directory, shadow, snapshot.index)
             }
-            // Dropping a shard's log is checked against the configuration in `drops`.
+            // Dropping a shard's log is checked against the configuration in `check_log_drop`.
             StorageOp::DropLog { log: LogId::CONFIGURATION } if log.cluster.is_some() => {
                 let detail = format!(
                     "{:?} deletes its configuration log of {:?}",
@@ -138,10 +134,8 @@ impl Checks {
 
     /// Checks that a snapshot covers only committed entries. Call it after all outputs of an input
     /// are processed, because a leader may commit and compact in one step.
-    ///
-    /// # Errors
-    /// `snapshot-of-uncommitted` otherwise.
-    pub fn check_snapshot(
+    /// Reports `snapshot-of-uncommitted` otherwise.
+    pub(crate) fn check_snapshot(
         &mut self,
         directory: &Directory,
         log: LogId,
@@ -153,36 +147,31 @@ impl Checks {
         // Entries before the base of a recovered log are unknown.
         let before = log != LogId::CONFIGURATION && index < ledger.base();
         let committed = ledger.committed_term(index);
-        if before || committed == Some(term) {
-            return Ok(());
-        }
-        let detail = format!(
-            "{:?} writes a snapshot of {log:?} at index {index} of term {term}, but the committed \
-             term at that index is {committed:?}",
-            directory.node
-        );
-        Err(Violation::new("snapshot-of-uncommitted", detail))
+        ensure(before || committed == Some(term), "snapshot-of-uncommitted", || {
+            format!(
+                "{:?} writes a snapshot of {log:?} at index {index} of term {term}, but the \
+                 committed term at that index is {committed:?}",
+                directory.node
+            )
+        })
     }
 }
 
 fn check_snapshot_advances(directory: &Directory, log: &ShadowLog, index: Index) -> CheckResult {
     let base = log.base;
-    if index >= base {
-        return Ok(());
-    }
-    let detail = format!(
-        "{:?} replaces its snapshot at index {base} with an older one at {index}",
-        directory.node
-    );
-    Err(Violation::new("snapshot-regressed", detail))
+    ensure(index >= base, "snapshot-regressed", || {
+        format!(
+            "{:?} replaces its snapshot at index {base} with an older one at {index}",
+            directory.node
+        )
+    })
 }
 
 fn check_hard_state(directory: &Directory, log: &ShadowLog, after: &HardState) -> CheckResult {
     let (node, before) = (directory.node, &log.hard);
-    if after.term < before.term {
-        let detail = format!("{node:?} writes term {} after term {}", after.term, before.term);
-        return Err(Violation::new("term-regressed", detail));
-    }
+    ensure(after.term >= before.term, "term-regressed", || {
+        format!("{node:?} writes term {} after term {}", after.term, before.term)
+    })?;
     let vote = directory.votes.get(&(log.log, after.term)).copied();
     let vote = vote.or(before.vote.filter(|_| after.term == before.term));
     if vote.is_some() && after.vote != vote {
@@ -192,12 +181,9 @@ fn check_hard_state(directory: &Directory, log: &ShadowLog, after: &HardState) -
         );
         return Err(Violation::new("vote-changed", detail));
     }
-    if after.commit < before.commit {
-        let detail =
-            format!("{node:?} writes commit index {} after {}", after.commit, before.commit);
-        return Err(Violation::new("commit-regressed", detail));
-    }
-    Ok(())
+    ensure(after.commit >= before.commit, "commit-regressed", || {
+        format!("{node:?} writes commit index {} after {}", after.commit, before.commit)
+    })
 }
 
 fn check_truncation(
@@ -251,17 +237,16 @@ fn check_entry_sequence(
 fn check_quorums_intersect(
     directory: &Directory,
     index: Index,
-    before: &quorate_core::raft::Membership,
-    after: &quorate_core::raft::Membership,
+    before: &Membership,
+    after: &Membership,
 ) -> CheckResult {
     let node = directory.node;
-    if after.version < before.version {
-        let detail = format!(
+    ensure(after.version >= before.version, "membership-version-regressed", || {
+        format!(
             "{node:?} writes a membership of version {} at index {index} after one of version {}",
             after.version, before.version
-        );
-        return Err(Violation::new("membership-version-regressed", detail));
-    }
+        )
+    })?;
     let same = before.incoming == after.incoming && before.outgoing == after.outgoing;
     if let Some((one, other)) = (!same).then(|| find_disjoint_quorums(before, after)).flatten() {
         let detail = format!(

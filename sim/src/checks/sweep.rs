@@ -6,23 +6,21 @@ use quorate_core::{Index, LogId, NodeId};
 use super::quorum::is_quorum;
 use super::{Checks, Ledger};
 use crate::disk::{Directory, Disks, ShadowLog};
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 
 impl Checks {
-    /// Checks every cluster and every disk.
-    ///
-    /// # Errors
+    /// Checks every cluster and every disk. Reports:
     /// - `committed-can-be-lost`: the voters that lack a committed entry could elect a leader.
     /// - `disks-diverged`: a disk marks an entry as committed that is not the committed one.
     /// - `dissolve-cycle`: clusters have dissolved into each other.
     /// - `acknowledged-lost`: an acknowledged configuration version is missing.
-    pub fn sweep(&self, disks: &Disks) -> CheckResult {
+    pub(crate) fn sweep(&self, disks: &Disks) -> CheckResult {
         for ledger in self.ledgers() {
             check_commit_survives_elections(ledger, disks)?;
             self.check_no_dissolve_cycle(ledger)?;
         }
         for ledger in self.shards() {
-            let config = self.config_ledger(ledger.cluster).and_then(|known| known.config());
+            let config = self.config(ledger.cluster);
             if config.is_none_or(|config| config.shard_of(ledger.log).is_none()) {
                 // Its database was dropped.
                 continue;
@@ -63,16 +61,14 @@ fn check_committed_prefix(node: NodeId, log: &ShadowLog, ledger: &Ledger) -> Che
     }
     let to = log.hard.commit.min(log.last_index()).min(ledger.commit());
     let Some(term) = ledger.committed_term(to) else { return Ok(()) };
-    if log.covers(to, term) {
-        return Ok(());
-    }
-    let detail = format!(
-        "{node:?} has entry {to} of term {:?} of {:?} marked as committed, but the committed \
-         entry has term {term}",
-        log.term_at(to),
-        log.log
-    );
-    Err(Violation::new("disks-diverged", detail))
+    ensure(log.covers(to, term), "disks-diverged", || {
+        format!(
+            "{node:?} has entry {to} of term {:?} of {:?} marked as committed, but the committed \
+             entry has term {term}",
+            log.term_at(to),
+            log.log
+        )
+    })
 }
 
 /// Checks that the voters that lack the last committed entry do not form a quorum. Retired

@@ -14,6 +14,7 @@ use quorate_core::{
 
 use super::{Checks, RaftView, ReportedConfig};
 use crate::disk::{Batch, DirId, Directory, Disks};
+use crate::outcome::assert_violates;
 use crate::outcome::{CheckResult, Violation};
 
 const LOG: LogId = LogId::CONFIGURATION;
@@ -37,6 +38,10 @@ fn membership(voters: &[u128], tie_breaker: u128, version: u64) -> Membership {
 
 fn entry(index: u64, term: u64, payload: Payload) -> Entry {
     Entry { index: Index(index), term: Term(term), payload }
+}
+
+fn members(index: u64, term: u64, membership: Membership) -> Entry {
+    entry(index, term, Payload::Membership(membership))
 }
 
 fn empty(index: u64, term: u64) -> Entry {
@@ -71,11 +76,6 @@ fn hard(term: u64, vote: Option<u128>, commit: u64) -> StorageOp {
 
 fn append(entries: Vec<Entry>) -> StorageOp {
     StorageOp::Append { log: LOG, entries }
-}
-
-/// The name of the invariant that a failed check reports.
-fn violated_invariant<T: std::fmt::Debug>(result: Result<T, Violation>) -> String {
-    result.expect_err("the history is invalid").invariant
 }
 
 impl Fixture {
@@ -143,7 +143,7 @@ impl Fixture {
 /// Three voters whose logs contain the same membership entry and bootstrap command.
 fn three_voters() -> Fixture {
     let mut fixture = Fixture::of(3);
-    let first = entry(1, 1, Payload::Membership(membership(&[1, 2, 3], 1, 1)));
+    let first = members(1, 1, membership(&[1, 2, 3], 1, 1));
     for node in 1..=3 {
         let log = append(vec![first.clone(), data(2, 1, &bootstrap_command())]);
         fixture.store(node, vec![log, hard(1, Some(1), 0)]);
@@ -165,20 +165,17 @@ fn valid_history_passes_every_check() {
 fn detects_two_leaders_in_a_term() {
     let mut fixture = three_voters();
     fixture.leads(1, 1).expect("elected");
-    assert_eq!(violated_invariant(fixture.leads(2, 1)), "two-leaders");
+    assert_violates(fixture.leads(2, 1), "two-leaders");
 }
 
 #[test]
 fn detects_leader_without_a_quorum_of_durable_votes() {
     let mut fixture = three_voters();
     fixture.store(2, vec![hard(2, Some(2), 0)]);
-    assert_eq!(violated_invariant(fixture.leads(2, 2)), "leader-without-quorum");
+    assert_violates(fixture.leads(2, 2), "leader-without-quorum");
     fixture.write(3, vec![hard(2, Some(2), 0)]).expect("valid");
-    assert_eq!(
-        violated_invariant(fixture.leads(2, 2)),
-        "leader-without-quorum",
-        "a pending vote is not durable"
-    );
+    // A pending vote is not durable.
+    assert_violates(fixture.leads(2, 2), "leader-without-quorum");
 }
 
 #[test]
@@ -192,7 +189,7 @@ fn detects_leader_that_lacks_a_committed_entry() {
     for node in 1..=3 {
         fixture.store(node, vec![hard(2, Some(3), 0)]);
     }
-    assert_eq!(violated_invariant(fixture.leads(3, 2)), "leader-incomplete");
+    assert_violates(fixture.leads(3, 2), "leader-incomplete");
 }
 
 #[test]
@@ -200,20 +197,17 @@ fn detects_commit_without_a_durable_quorum() {
     let mut fixture = three_voters();
     fixture.leads(1, 1).expect("elected");
     fixture.store(1, vec![append(vec![empty(3, 1)])]);
-    assert_eq!(violated_invariant(fixture.commits(1, 3, Some(1))), "commit-without-quorum");
+    assert_violates(fixture.commits(1, 3, Some(1)), "commit-without-quorum");
     fixture.write(2, vec![append(vec![empty(3, 1)])]).expect("valid");
-    assert_eq!(
-        violated_invariant(fixture.commits(1, 3, Some(1))),
-        "commit-without-quorum",
-        "not durable"
-    );
+    // Not durable.
+    assert_violates(fixture.commits(1, 3, Some(1)), "commit-without-quorum");
 }
 
 #[test]
 fn half_of_the_voters_commit_only_with_the_tie_breaker() {
     for (leader, decides) in [(1, true), (2, false)] {
         let mut fixture = Fixture::of(2);
-        let first = entry(1, 1, Payload::Membership(membership(&[1, 2], 1, 1)));
+        let first = members(1, 1, membership(&[1, 2], 1, 1));
         for node in 1..=2 {
             let log = append(vec![first.clone(), data(2, 1, &bootstrap_command())]);
             fixture.store(node, vec![log, hard(1, Some(leader), 0)]);
@@ -234,7 +228,7 @@ fn detects_learner_counted_in_a_quorum() {
             vec![entry(1, 1, Payload::Membership(first.clone())), data(2, 1, &bootstrap_command())];
         fixture.store(node, vec![append(log), hard(1, Some(1), 0)]);
     }
-    assert_eq!(violated_invariant(fixture.commits(1, 2, Some(1))), "commit-without-quorum");
+    assert_violates(fixture.commits(1, 2, Some(1)), "commit-without-quorum");
 }
 
 #[test]
@@ -244,13 +238,13 @@ fn detects_old_term_entry_committed_by_counting() {
         fixture.store(node, vec![hard(2, Some(1), 0)]);
     }
     fixture.leads(1, 2).expect("elected");
-    assert_eq!(violated_invariant(fixture.commits(1, 2, Some(2))), "commit-by-old-term");
+    assert_violates(fixture.commits(1, 2, Some(2)), "commit-by-old-term");
 }
 
 #[test]
 fn detects_follower_commit_ahead_of_the_leader() {
     let mut fixture = three_voters();
-    assert_eq!(violated_invariant(fixture.commits(2, 2, None)), "commit-ahead-of-leader");
+    assert_violates(fixture.commits(2, 2, None), "commit-ahead-of-leader");
 }
 
 #[test]
@@ -262,28 +256,22 @@ fn detects_follower_committing_a_divergent_entry() {
     }
     fixture.commits(1, 3, Some(1)).expect("on two of three");
     fixture.store(3, vec![hard(2, Some(3), 0), append(vec![empty(3, 2)])]);
-    assert_eq!(violated_invariant(fixture.commits(3, 3, None)), "commit-diverged");
+    assert_violates(fixture.commits(3, 3, None), "commit-diverged");
 }
 
 #[test]
 fn detects_regressions_of_durable_state() {
     let mut fixture = three_voters();
     fixture.store(1, vec![hard(5, Some(2), 2)]);
-    assert_eq!(violated_invariant(fixture.write(1, vec![hard(4, None, 2)])), "term-regressed");
-    assert_eq!(violated_invariant(fixture.write(1, vec![hard(5, Some(3), 2)])), "vote-changed");
-    assert_eq!(violated_invariant(fixture.write(1, vec![hard(5, None, 2)])), "vote-changed");
-    assert_eq!(violated_invariant(fixture.write(1, vec![hard(5, Some(2), 1)])), "commit-regressed");
+    assert_violates(fixture.write(1, vec![hard(4, None, 2)]), "term-regressed");
+    assert_violates(fixture.write(1, vec![hard(5, Some(3), 2)]), "vote-changed");
+    assert_violates(fixture.write(1, vec![hard(5, None, 2)]), "vote-changed");
+    assert_violates(fixture.write(1, vec![hard(5, Some(2), 1)]), "commit-regressed");
     let cut = StorageOp::Truncate { log: LOG, from: Index(2) };
-    assert_eq!(violated_invariant(fixture.write(1, vec![cut])), "committed-entry-truncated");
-    assert_eq!(
-        violated_invariant(fixture.write(1, vec![append(vec![empty(2, 5)])])),
-        "committed-entry-truncated"
-    );
-    assert_eq!(violated_invariant(fixture.write(1, vec![append(vec![empty(9, 5)])])), "log-gap");
-    assert_eq!(
-        violated_invariant(fixture.write(1, vec![StorageOp::DropLog { log: LOG }])),
-        "log-dropped"
-    );
+    assert_violates(fixture.write(1, vec![cut]), "committed-entry-truncated");
+    assert_violates(fixture.write(1, vec![append(vec![empty(2, 5)])]), "committed-entry-truncated");
+    assert_violates(fixture.write(1, vec![append(vec![empty(9, 5)])]), "log-gap");
+    assert_violates(fixture.write(1, vec![StorageOp::DropLog { log: LOG }]), "log-dropped");
 }
 
 #[test]
@@ -291,7 +279,7 @@ fn detects_vote_forgotten_across_a_restart() {
     let mut fixture = three_voters();
     fixture.store(2, vec![hard(3, Some(1), 0)]);
     fixture.disks.get_mut(Fixture::dir(2)).crash(0);
-    assert_eq!(violated_invariant(fixture.write(2, vec![hard(3, Some(3), 0)])), "vote-changed");
+    assert_violates(fixture.write(2, vec![hard(3, Some(3), 0)]), "vote-changed");
 }
 
 #[test]
@@ -299,25 +287,22 @@ fn detects_log_matching_violations() {
     let mut fixture = three_voters();
     fixture.store(1, vec![append(vec![empty(3, 1)])]);
     let other = data(3, 1, &ConfigCommand::DropDatabase { name: "x".to_owned() });
-    assert_eq!(violated_invariant(fixture.write(2, vec![append(vec![other])])), "log-matching");
+    assert_violates(fixture.write(2, vec![append(vec![other])]), "log-matching");
     // The same entry with a different predecessor is a violation too.
     fixture.store(1, vec![append(vec![empty(4, 2)])]);
     fixture.store(2, vec![append(vec![empty(3, 2)])]);
-    assert_eq!(
-        violated_invariant(fixture.write(2, vec![append(vec![empty(4, 2)])])),
-        "log-matching"
-    );
+    assert_violates(fixture.write(2, vec![append(vec![empty(4, 2)])]), "log-matching");
 }
 
 #[test]
 fn detects_unsafe_single_step_membership_change() {
     let mut fixture = Fixture::of(3);
-    let pair = entry(1, 1, Payload::Membership(membership(&[1, 2], 1, 1)));
+    let pair = members(1, 1, membership(&[1, 2], 1, 1));
     let bootstrap_entry = data(2, 1, &bootstrap_command());
     fixture.store(1, vec![append(vec![pair, bootstrap_entry]), hard(1, Some(1), 0)]);
     let after = membership(&[1, 2, 3], 1, 2);
     let step = append(vec![entry(3, 1, Payload::Membership(after.clone()))]);
-    assert_eq!(violated_invariant(fixture.write(1, vec![step])), "quorums-disjoint");
+    assert_violates(fixture.write(1, vec![step]), "quorums-disjoint");
     let outgoing = Some(membership(&[1, 2], 1, 1).incoming);
     let joint = append(vec![entry(3, 2, Payload::Membership(Membership { outgoing, ..after }))]);
     fixture.write(1, vec![joint]).expect("the joint step is safe");
@@ -326,12 +311,9 @@ fn detects_unsafe_single_step_membership_change() {
 #[test]
 fn detects_membership_from_an_older_configuration() {
     let mut fixture = three_voters();
-    fixture.store(
-        1,
-        vec![append(vec![entry(3, 1, Payload::Membership(membership(&[1, 2, 3], 1, 4)))])],
-    );
-    let older = append(vec![entry(4, 1, Payload::Membership(membership(&[1, 2, 3], 1, 3)))]);
-    assert_eq!(violated_invariant(fixture.write(1, vec![older])), "membership-version-regressed");
+    fixture.store(1, vec![append(vec![members(3, 1, membership(&[1, 2, 3], 1, 4))])]);
+    let older = append(vec![members(4, 1, membership(&[1, 2, 3], 1, 3))]);
+    assert_violates(fixture.write(1, vec![older]), "membership-version-regressed");
 }
 
 #[test]
@@ -339,7 +321,7 @@ fn detects_uncommitted_and_regressing_snapshots() {
     let mut fixture = three_voters();
     let result =
         fixture.checks.check_snapshot(fixture.disks.get(Fixture::dir(1)), LOG, Index(2), Term(1));
-    assert_eq!(violated_invariant(result), "snapshot-of-uncommitted");
+    assert_violates(result, "snapshot-of-uncommitted");
     fixture.leads(1, 1).expect("elected");
     fixture.commits(1, 2, Some(1)).expect("on three disks");
     let snapshot = |index| Snapshot {
@@ -350,7 +332,7 @@ fn detects_uncommitted_and_regressing_snapshots() {
     };
     fixture.store(1, vec![StorageOp::Snapshot { log: LOG, snapshot: snapshot(2), reset: false }]);
     let back = StorageOp::Snapshot { log: LOG, snapshot: snapshot(1), reset: false };
-    assert_eq!(violated_invariant(fixture.write(1, vec![back])), "snapshot-regressed");
+    assert_violates(fixture.write(1, vec![back]), "snapshot-regressed");
 }
 
 #[test]
@@ -358,13 +340,13 @@ fn detects_messages_sent_before_their_state_is_durable() {
     let mut fixture = three_voters();
     fixture.write(2, vec![hard(2, Some(3), 0), append(vec![empty(3, 2)])]).expect("valid");
     let vote = fixture.send_raft(2, 3, 2, Body::VoteReply { granted: true });
-    assert_eq!(violated_invariant(vote), "vote-not-durable");
+    assert_violates(vote, "vote-not-durable");
     let request = Body::Vote { last_index: Index(2), last_term: Term(1), transfer: false };
-    assert_eq!(violated_invariant(fixture.send_raft(2, 3, 2, request)), "vote-not-durable");
+    assert_violates(fixture.send_raft(2, 3, 2, request), "vote-not-durable");
     let matched = fixture.send_raft(2, 3, 1, Body::Appended { matched: Index(3) });
-    assert_eq!(violated_invariant(matched), "append-not-durable");
+    assert_violates(matched, "append-not-durable");
     let heartbeat = Body::Heartbeat { commit: Index::ZERO, round: 1 };
-    assert_eq!(violated_invariant(fixture.send_raft(2, 3, 2, heartbeat)), "term-not-durable");
+    assert_violates(fixture.send_raft(2, 3, 2, heartbeat), "term-not-durable");
     fixture
         .send_raft(2, 3, 2, Body::VoteReply { granted: false })
         .expect("a rejection needs no durable state");
@@ -381,11 +363,11 @@ fn detects_double_vote_after_a_directory_rollback() {
     fixture.send_raft(2, 3, 2, Body::VoteReply { granted: true }).expect("durable");
     let directory = fixture.disks.get_mut(Fixture::dir(2));
     let copies = crate::disk::CopyFiles::default();
-    directory.restore(crate::disk::DirectoryBackup { at: 0, state: before, copies });
+    directory.restore(crate::disk::DirectoryBackup { state: before, copies });
     directory.votes.clear();
     fixture.store(2, vec![hard(2, Some(1), 0)]);
     let again = fixture.send_raft(2, 1, 2, Body::VoteReply { granted: true });
-    assert_eq!(violated_invariant(again), "voted-twice");
+    assert_violates(again, "voted-twice");
 }
 
 #[test]
@@ -393,7 +375,7 @@ fn detects_welcome_sent_before_the_incarnation_is_durable() {
     let mut fixture = three_voters();
     let incarnation = Incarnation::new(1, 9);
     let welcome = Packet::Welcome { incarnation };
-    assert_eq!(violated_invariant(fixture.sends(1, 2, &welcome)), "welcome-not-durable");
+    assert_violates(fixture.sends(1, 2, &welcome), "welcome-not-durable");
     fixture.store(1, vec![StorageOp::PeerIncarnation { peer: NodeId(2), incarnation }]);
     fixture.sends(1, 2, &welcome).expect("durable now");
 }
@@ -419,13 +401,10 @@ fn info(cluster: ClusterId) -> Packet {
 #[test]
 fn detects_cluster_advertised_before_its_bootstrap_is_durable() {
     let mut fixture = Fixture::of(1);
-    assert_eq!(
-        violated_invariant(fixture.sends(1, 2, &info(CLUSTER))),
-        "cluster-not-durable",
-        "no entry yet"
-    );
+    // No entry yet.
+    assert_violates(fixture.sends(1, 2, &info(CLUSTER)), "cluster-not-durable");
     let mut fixture = three_voters();
-    assert_eq!(violated_invariant(fixture.sends(1, 2, &info(ClusterId(5)))), "cluster-not-durable");
+    assert_violates(fixture.sends(1, 2, &info(ClusterId(5))), "cluster-not-durable");
     fixture.sends(1, 2, &info(CLUSTER)).expect("bootstrapped");
 }
 
@@ -434,7 +413,7 @@ fn detects_reuse_of_an_interrupted_bootstrap_log() {
     let mut disks = Disks::default();
     let dir = disks.add(Directory::new(Recovered::fresh(NodeId(1))));
     let directory = disks.get_mut(dir);
-    let first = entry(1, 1, Payload::Membership(membership(&[1], 1, 1)));
+    let first = members(1, 1, membership(&[1], 1, 1));
     let ops = vec![append(vec![first]), hard(1, Some(1), 1)];
     for op in &ops {
         directory.write(op);
@@ -447,7 +426,7 @@ fn detects_reuse_of_an_interrupted_bootstrap_log() {
     identity.cluster = Some(CLUSTER);
     let joins = StorageOp::Identity(identity);
     let result = checks.check_storage_op(disks.get(dir), Index::ZERO, Some(CLUSTER), &joins);
-    assert_eq!(violated_invariant(result), "leftover-log-adopted");
+    assert_violates(result, "leftover-log-adopted");
     disks.get_mut(dir).write(&StorageOp::DropLog { log: LOG });
     checks
         .check_storage_op(disks.get(dir), Index::ZERO, Some(CLUSTER), &joins)
@@ -460,15 +439,15 @@ fn detects_changed_cluster_and_forgotten_incarnations() {
     let mut identity = fixture.directory(1).durable.identity.clone();
     identity.cluster = Some(ClusterId(5));
     let result = fixture.write(1, vec![StorageOp::Identity(identity.clone())]);
-    assert_eq!(violated_invariant(result), "cluster-changed");
+    assert_violates(result, "cluster-changed");
     identity.cluster = Some(CLUSTER);
     let with = |numbers: &[u64]| {
-        let start = |number: &u64| Incarnation::new(*number, 3);
-        let incarnations = numbers.iter().map(start).collect();
+        let incarnation = |number: &u64| Incarnation::new(*number, 3);
+        let incarnations = numbers.iter().map(incarnation).collect();
         StorageOp::Identity(Identity { incarnations, ..identity.clone() })
     };
     fixture.store(1, vec![with(&[1, 2])]);
-    assert_eq!(violated_invariant(fixture.write(1, vec![with(&[1])])), "incarnation-forgotten");
+    assert_violates(fixture.write(1, vec![with(&[1])]), "incarnation-forgotten");
 }
 
 /// Commits the bootstrap command and `more`, and returns the resulting configuration.
@@ -483,7 +462,7 @@ fn committed(more: &[ConfigCommand]) -> (Fixture, Arc<Configuration>) {
         }
     }
     fixture.commits(1, index, Some(1)).expect("on three disks");
-    let config = fixture.checks.config_ledger(CLUSTER).and_then(|l| l.config()).cloned();
+    let config = fixture.checks.config(CLUSTER).cloned();
     (fixture, Arc::new(config.expect("bootstrapped")))
 }
 
@@ -496,7 +475,7 @@ fn detects_uncommitted_configuration() {
     ahead.version = ConfigVersion(2);
     ahead.servers.clear();
     let result = fixture.checks.check_configuration(NodeId(1), &mut run, &Arc::new(ahead));
-    assert_eq!(violated_invariant(result), "configuration-not-committed");
+    assert_violates(result, "configuration-not-committed");
 }
 
 #[test]
@@ -504,12 +483,9 @@ fn detects_two_configurations_with_the_same_version() {
     let (mut fixture, config) = committed(&[]);
     let mut other = (*config).clone();
     other.servers.clear();
-    let result = fixture.checks.check_configuration(
-        NodeId(2),
-        &mut ReportedConfig::default(),
-        &Arc::new(other),
-    );
-    assert_eq!(violated_invariant(result), "configuration-diverged");
+    let mut run = ReportedConfig::default();
+    let result = fixture.checks.check_configuration(NodeId(2), &mut run, &Arc::new(other));
+    assert_violates(result, "configuration-diverged");
 }
 
 #[test]
@@ -520,12 +496,9 @@ fn detects_configuration_version_regression() {
         fixture.checks.config_ledger(CLUSTER).and_then(|l| l.version(ConfigVersion(1))).cloned();
     let mut run = ReportedConfig::default();
     fixture.checks.check_configuration(NodeId(1), &mut run, &newer).expect("committed");
-    let result = fixture.checks.check_configuration(
-        NodeId(1),
-        &mut run,
-        &older.expect("version 1 is committed"),
-    );
-    assert_eq!(violated_invariant(result), "configuration-regressed");
+    let older = older.expect("version 1 is committed");
+    let result = fixture.checks.check_configuration(NodeId(1), &mut run, &older);
+    assert_violates(result, "configuration-regressed");
 }
 
 #[test]
@@ -538,35 +511,22 @@ fn detects_acknowledged_command_without_effect() {
     };
     let command = Command::Change(create);
     acknowledges(&mut fixture, 2, &command).expect("the command took effect");
-    assert_eq!(
-        violated_invariant(acknowledges(&mut fixture, 1, &command)),
-        "acknowledged-without-effect"
-    );
-    assert_eq!(
-        violated_invariant(acknowledges(&mut fixture, 3, &command)),
-        "acknowledged-before-commit"
-    );
+    assert_violates(acknowledges(&mut fixture, 1, &command), "acknowledged-without-effect");
+    assert_violates(acknowledges(&mut fixture, 3, &command), "acknowledged-before-commit");
     let remove = Command::RemoveServer { server: "n1".to_owned() };
-    assert_eq!(
-        violated_invariant(acknowledges(&mut fixture, 2, &remove)),
-        "acknowledged-without-effect"
-    );
-    assert_eq!(
-        violated_invariant(fixture.checks.check_response_version(
-            NodeId(1),
-            CLUSTER,
-            ConfigVersion(9)
-        )),
-        "acknowledged-before-commit"
+    assert_violates(acknowledges(&mut fixture, 2, &remove), "acknowledged-without-effect");
+    assert_violates(
+        fixture.checks.check_response_version(NodeId(1), CLUSTER, ConfigVersion(9)),
+        "acknowledged-before-commit",
     );
 }
 
 #[test]
 fn detects_stop_for_an_uncommitted_dissolution() {
     let (fixture, _) = committed(&[]);
-    assert_eq!(
-        violated_invariant(fixture.checks.check_dissolve(fixture.directory(1), CLUSTER)),
-        "dissolved-uncommitted"
+    assert_violates(
+        fixture.checks.check_dissolve(fixture.directory(1), CLUSTER),
+        "dissolved-uncommitted",
     );
     let into = ClusterId(5);
     let (fixture, _) = committed(&[ConfigCommand::Dissolve { into, addresses: Vec::new() }]);
@@ -582,7 +542,7 @@ fn sweep_detects_committed_entries_on_too_few_disks() {
         let directory = fixture.disks.get_mut(Fixture::dir(node));
         directory.durable_log = crate::disk::ShadowLog::of(&Recovered::fresh(NodeId(node)), LOG);
     }
-    assert_eq!(violated_invariant(fixture.checks.sweep(&fixture.disks)), "committed-can-be-lost");
+    assert_violates(fixture.checks.sweep(&fixture.disks), "committed-can-be-lost");
     // Retired directories never vote, so the entries are unavailable but cannot be overwritten.
     for node in 1..=2 {
         fixture.disks.get_mut(Fixture::dir(node)).retire();
@@ -592,9 +552,6 @@ fn sweep_detects_committed_entries_on_too_few_disks() {
 
 #[test]
 fn detects_queue_over_its_bound() {
-    assert_eq!(
-        violated_invariant(super::check_bound(NodeId(1), "things", 11, 10)),
-        "queue-unbounded"
-    );
+    assert_violates(super::check_bound(NodeId(1), "things", 11, 10), "queue-unbounded");
     super::check_bound(NodeId(1), "things", 10, 10).expect("at its bound");
 }

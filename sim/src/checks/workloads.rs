@@ -10,24 +10,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Position, Rows, SqlErrorKind, Value};
-use quorate_core::shard::{Consistency, Reply, SessionId, ShardError, StageId};
+use quorate_core::shard::{Consistency, IdempotencyKey, Reply, SessionId, ShardError, StageId};
 use quorate_core::{ClusterId, Index, LogId};
 
-use super::{Checks, Ledger, RequestKey, sum_integers};
-use crate::outcome::{CheckResult, Violation};
+use super::ShardKey;
+use super::{Checks, Ledger, OperationIntent, RequestKey, sum_integers};
+use crate::outcome::{CheckResult, Violation, ensure};
 
 /// The table into which clients insert unique keys.
-pub const APPENDS: &str = "a";
+pub(crate) const APPENDS: &str = "a";
 /// The table of bank accounts, whose total balance is constant.
-pub const BANK: &str = "b";
+pub(crate) const BANK: &str = "b";
 /// The table of registers.
-pub const REGISTERS: &str = "r";
+pub(crate) const REGISTERS: &str = "r";
 /// The table of counters, which clients increment in sessions.
-pub const COUNTERS: &str = "n";
+pub(crate) const COUNTERS: &str = "n";
 
 /// An operation of a client workload.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Operation {
+pub(crate) enum Operation {
     /// Creates a table with its initial rows.
     CreateTable(&'static str),
     /// Inserts a unique key.
@@ -38,18 +39,14 @@ pub enum Operation {
     ReadBank(Consistency),
     /// Sets a register to a unique value.
     Set(i64, i64),
-    /// Compare-and-swap on a register.
+    /// Replaces the value `old` of a register with `new`, which is unique.
     Swap {
-        /// The register.
         key: i64,
-        /// The expected value.
         old: i64,
-        /// The new value, which is unique.
         new: i64,
     },
     /// Reads a register.
     Read(i64, Consistency),
-    /// Increments a counter.
     Increment(i64),
     /// Opens a session.
     OpenSession,
@@ -71,19 +68,21 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// The counter that the operation increments, if any.
+    pub(crate) fn counter(&self) -> Option<i64> {
+        if let Self::Increment(row) = self { Some(*row) } else { None }
+    }
+
     /// Whether the operation is part of an interactive transaction.
-    #[must_use]
-    pub fn is_interactive(&self) -> bool {
+    pub(crate) fn is_interactive(&self) -> bool {
         matches!(self, Self::Step | Self::Finish { .. } | Self::Abandon(_))
     }
 }
 
 /// A client request, with the context needed to check its reply.
 #[derive(Clone, Debug)]
-pub struct RequestRecord {
-    /// The cluster.
+pub(crate) struct RequestRecord {
     pub cluster: ClusterId,
-    /// The shard's log.
     pub log: LogId,
     /// The requested operation.
     pub operation: Operation,
@@ -93,7 +92,7 @@ pub struct RequestRecord {
 
 /// The progress of a shard at one moment.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct ShardProgress {
+pub(crate) struct ShardProgress {
     /// The highest index of any acknowledged write.
     pub answered: Index,
     /// The commit index.
@@ -102,7 +101,7 @@ pub struct ShardProgress {
 
 /// The replies that clients of one shard have received.
 #[derive(Clone, Debug, Default)]
-struct ClientHistory {
+pub(super) struct ClientHistory {
     /// The highest index of any acknowledged write.
     acknowledged_index: Index,
     /// Keys whose insertion was acknowledged, with the index of the entry.
@@ -117,81 +116,53 @@ struct ClientHistory {
     rejected_files: BTreeSet<u64>,
 }
 
-/// The client history of all shards.
-#[derive(Debug, Default)]
-pub struct Workloads {
-    shards: BTreeMap<(ClusterId, LogId), ClientHistory>,
-}
-
-impl Workloads {
-    /// The highest index of any acknowledged write to a shard.
-    #[must_use]
-    pub fn acknowledged_index(&self, cluster: ClusterId, log: LogId) -> Index {
-        self.shards.get(&(cluster, log)).map_or(Index::ZERO, |clients| clients.acknowledged_index)
-    }
-}
-
 fn bad_reply(invariant: &str, request: &RequestRecord, reply: &Reply) -> Violation {
     Violation::new(invariant, format!("{request:?} received the reply {reply:?}"))
 }
 
 impl Checks {
     /// The current progress of a shard.
-    #[must_use]
-    pub fn shard_progress(&self, cluster: ClusterId, log: LogId) -> ShardProgress {
+    pub(crate) fn shard_progress(&self, cluster: ClusterId, log: LogId) -> ShardProgress {
         let committed = self.shard(cluster, log).map_or(Index::ZERO, Ledger::commit);
-        ShardProgress { answered: self.workloads.acknowledged_index(cluster, log), committed }
+        let clients = self.clients.get(&(cluster, log));
+        ShardProgress { answered: clients.map_or(Index::ZERO, |c| c.acknowledged_index), committed }
     }
 
     /// The current progress of every shard.
-    #[must_use]
-    pub fn all_shard_progress(&self) -> BTreeMap<(ClusterId, LogId), ShardProgress> {
-        self.shards
-            .keys()
-            .map(|shard_key| (*shard_key, self.shard_progress(shard_key.0, shard_key.1)))
-            .collect()
+    pub(crate) fn all_shard_progress(&self) -> BTreeMap<ShardKey, ShardProgress> {
+        self.shards.keys().map(|&key| (key, self.shard_progress(key.0, key.1))).collect()
     }
 
     /// Checks a read that a node served from index `at` without waiting, although it had already
     /// replied from the later index `watermark`.
-    ///
-    /// # Errors
-    /// `read-watermark-regressed` if an entry between the two has content.
-    pub fn check_read_watermark(
+    /// Reports `read-watermark-regressed` if an entry between the two has content.
+    pub(crate) fn check_read_watermark(
         &self,
-        key: (ClusterId, LogId),
+        key: ShardKey,
         at: Index,
         watermark: Index,
     ) -> CheckResult {
         let Some(ledger) = self.shards.get(&key) else { return Ok(()) };
-        if ledger.content.position_at(watermark) <= at {
-            return Ok(());
-        }
-        let detail = format!(
-            "{key:?}: a read was served from index {at} without waiting, after the same node had \
-             replied from index {watermark}"
-        );
-        Err(Violation::new("read-watermark-regressed", detail))
+        ensure(ledger.content.position_at(watermark) <= at, "read-watermark-regressed", || {
+            format!(
+                "{key:?}: a read was served from index {at} without waiting, after the same node \
+                 had replied from index {watermark}"
+            )
+        })
     }
 
     /// Checks the reply that a client received. In a session this is the final reply of the
     /// operation, however often it was retried.
-    ///
-    /// # Errors
-    /// Among others: `replied-before-commit`, `stale-reply`, `acknowledged-lost`,
-    /// `operation-applied-twice`, `rejected-but-applied`, `read-value-mismatch`, `balance-not-conserved` and
-    /// `own-token-refused`.
-    pub fn check_reply(&mut self, request: &RequestRecord, reply: &Reply) -> CheckResult {
+    /// Reports, among others, `replied-before-commit`, `stale-reply`, `acknowledged-lost`,
+    /// `operation-applied-twice`, `rejected-but-applied`, `read-value-mismatch`,
+    /// `balance-not-conserved` and `own-token-refused`.
+    pub(crate) fn check_reply(&mut self, request: &RequestRecord, reply: &Reply) -> CheckResult {
         let key = (request.cluster, request.log);
-        let clients = self.workloads.shards.entry(key).or_default();
+        let clients = self.clients.entry(key).or_default();
         let Some(ledger) = self.shards.get_mut(&key) else {
             return match reply {
-                Reply::Done { .. }
-                | Reply::Compared { .. }
-                | Reply::Session { .. }
-                | Reply::Began { .. }
-                | Reply::Stepped { .. } => Err(bad_reply("replied-before-commit", request, reply)),
                 Reply::Failed(_) => Ok(()),
+                _ => Err(bad_reply("replied-before-commit", request, reply)),
             };
         };
         match (&request.operation, reply) {
@@ -246,13 +217,8 @@ impl Checks {
             ) => Err(bad_reply("wrong-reply-type", request, reply)),
             (_, Reply::Done { at, rows }) => {
                 check_successful_write(clients, ledger, request, *at, reply)?;
-                check_write_result(
-                    clients,
-                    ledger.content.last_restore_at(at.index),
-                    request,
-                    rows,
-                    reply,
-                )
+                let last_restore = ledger.content.last_restore_at(at.index);
+                check_write_result(clients, last_restore, request, rows, reply)
             }
             (_, Reply::Failed(ShardError::CommittedBelowQuorum { at })) => {
                 check_successful_write(clients, ledger, request, *at, reply)
@@ -268,11 +234,7 @@ impl Checks {
                 {
                     return Err(bad_reply("operation-applied-twice", request, reply));
                 }
-                clients.rejected_keys.insert(*key);
-                if ledger.content.ever_had_key(*key) {
-                    return Err(bad_reply("rejected-but-applied", request, reply));
-                }
-                Ok(())
+                check_failed_write(clients, ledger, Some(*key), request, reply)
             }
             (Operation::Finish { key, .. }, Reply::Failed(_)) => {
                 check_failed_write(clients, ledger, *key, request, reply)
@@ -288,19 +250,23 @@ impl Checks {
         }
     }
 
+    /// Records a request that a client sends in a session.
+    pub(crate) fn record_send(&mut self, key: &IdempotencyKey, intent: OperationIntent) {
+        let sessions = &mut self.ledger_mut(key.cluster, key.log).content.sessions;
+        sessions.record_send((key.session.key(), key.sequence), intent, key.acknowledged);
+    }
+
     /// Records the key of an interactive transaction that the client will never commit.
-    pub fn record_uncommitted_key(&mut self, shard_key: (ClusterId, LogId), key: i64) {
-        self.workloads.shards.entry(shard_key).or_default().rejected_keys.insert(key);
+    pub(crate) fn record_uncommitted_key(&mut self, shard_key: ShardKey, key: i64) {
+        self.clients.entry(shard_key).or_default().rejected_keys.insert(key);
     }
 
     /// Checks a final reply to a request in a session. It may answer a retry of an operation that
     /// has already completed.
-    ///
-    /// # Errors
-    /// `retry-reply-mismatch`, `superseded-before-acknowledged` or `replied-before-commit`.
-    pub fn check_session_reply(
+    /// Reports `retry-reply-mismatch`, `superseded-before-acknowledged` or `replied-before-commit`.
+    pub(crate) fn check_session_reply(
         &self,
-        shard_key: (ClusterId, LogId),
+        shard_key: ShardKey,
         sent: RequestKey,
         reply: &Reply,
     ) -> CheckResult {
@@ -314,24 +280,15 @@ impl Checks {
     }
 
     /// Checks a request that was sent only once and was reported as not executed.
-    ///
-    /// # Errors
-    /// `rejected-but-applied` if it was executed.
-    pub fn check_not_executed(
-        &self,
-        shard_key: (ClusterId, LogId),
-        sent: RequestKey,
-    ) -> CheckResult {
-        match self
-            .shards
-            .get(&shard_key)
-            .and_then(|ledger| ledger.content.sessions.executed_at(sent))
-        {
+    /// Reports `rejected-but-applied` if it was executed.
+    pub(crate) fn check_not_executed(&self, shard_key: ShardKey, sent: RequestKey) -> CheckResult {
+        let ledger = self.shards.get(&shard_key);
+        match ledger.and_then(|ledger| ledger.content.sessions.executed_at(sent)) {
             None => Ok(()),
             Some(at) => {
                 let detail = format!(
-                    "request {sent:?} to {shard_key:?} was reported as not executed, but was executed at \
-                     index {}",
+                    "request {sent:?} to {shard_key:?} was reported as not executed, but was \
+                     executed at index {}",
                     at.index
                 );
                 Err(Violation::new("rejected-but-applied", detail))
@@ -340,12 +297,10 @@ impl Checks {
     }
 
     /// Checks a session that is reported as expired in a run where sessions never time out.
-    ///
-    /// # Errors
-    /// `session-lost` if the session still exists.
-    pub fn check_session_expired(
+    /// Reports `session-lost` if the session still exists.
+    pub(crate) fn check_session_expired(
         &self,
-        shard_key: (ClusterId, LogId),
+        shard_key: ShardKey,
         session: SessionId,
     ) -> CheckResult {
         let ledger = self.shards.get(&shard_key);
@@ -359,18 +314,16 @@ impl Checks {
 
     /// Copies the client history of a shard since its last restore to the shard that it was
     /// imported as.
-    pub(super) fn carry_over_replies(&mut self, from: (ClusterId, LogId), to: (ClusterId, LogId)) {
-        let Some(clients) = self.workloads.shards.get(&from).cloned() else { return };
-        let last_restore = self
-            .shards
-            .get(&from)
-            .map_or(Index::ZERO, |l| l.content.last_restore_at(Index(u64::MAX)));
+    pub(super) fn carry_over_replies(&mut self, from: ShardKey, to: ShardKey) {
+        let Some(clients) = self.clients.get(&from).cloned() else { return };
+        let source = self.shards.get(&from);
+        let last_restore =
+            source.map_or(Index::ZERO, |l| l.content.last_restore_at(Index(u64::MAX)));
         let base = self.shards.get(&to).map_or(Index::ZERO, Ledger::base);
         let added = clients.added.into_iter().filter(|(_, at)| *at >= last_restore);
-        let swapped =
-            clients.swapped.into_iter().filter(|(shard_key, ..)| *shard_key == last_restore);
+        let swapped = clients.swapped.into_iter().filter(|(restore, ..)| *restore == last_restore);
         // The target may already have received requests and uploads before the import.
-        let target = self.workloads.shards.entry(to).or_default();
+        let target = self.clients.entry(to).or_default();
         target.acknowledged_index = Index::ZERO;
         target.added.extend(added.map(|(key, _)| (key, base)));
         target.rejected_keys.extend(clients.rejected_keys);
@@ -378,48 +331,42 @@ impl Checks {
     }
 
     /// Records a file uploaded to a node for a restore.
-    pub fn record_upload(
+    pub(crate) fn record_upload(
         &mut self,
-        shard_key: (ClusterId, LogId),
+        shard_key: ShardKey,
         file_number: u64,
         content: &MemoryEngine,
     ) {
-        let clients = self.workloads.shards.entry(shard_key).or_default();
+        let clients = self.clients.entry(shard_key).or_default();
         clients.files.insert(content.hash().hash, file_number);
     }
 
     /// Checks a file that a node has staged for a restore.
-    ///
-    /// # Errors
-    /// `staged-file-mismatch` if no such file was uploaded, or another node staged different content
-    /// under the same id.
-    pub fn check_staged_file(
+    /// Reports `staged-file-mismatch` if no such file was uploaded, or another node staged
+    /// different content under the same id.
+    pub(crate) fn check_staged_file(
         &mut self,
-        shard_key: (ClusterId, LogId),
+        shard_key: ShardKey,
         stage: StageId,
         staged: &MemoryEngine,
     ) -> CheckResult {
         let hash = staged.hash().hash;
-        let given =
-            self.workloads.shards.get(&shard_key).is_some_and(|c| c.files.contains_key(&hash));
+        let given = self.clients.get(&shard_key).is_some_and(|c| c.files.contains_key(&hash));
         let ledger = self.ledger_mut(shard_key.0, shard_key.1);
         let known = ledger.stages.entry(stage).or_insert_with(|| staged.clone());
-        if given && known.hash().hash == hash {
-            return Ok(());
-        }
-        let detail = format!(
-            "staged file {stage} of {shard_key:?} has unexpected content (matches an upload: {given})"
-        );
-        Err(Violation::new("staged-file-mismatch", detail))
+        ensure(given && known.hash().hash == hash, "staged-file-mismatch", || {
+            format!(
+                "staged file {stage} of {shard_key:?} has unexpected content (matches an upload: \
+                 {given})"
+            )
+        })
     }
 
     /// Checks a shard after a restore entry was committed.
-    ///
-    /// # Errors
-    /// `rejected-but-applied` if that restore was reported as failed.
-    pub(super) fn check_restore_not_rejected(&self, shard_key: (ClusterId, LogId)) -> CheckResult {
+    /// Reports `rejected-but-applied` if that restore was reported as failed.
+    pub(super) fn check_restore_not_rejected(&self, shard_key: ShardKey) -> CheckResult {
         let (Some(clients), Some(ledger)) =
-            (self.workloads.shards.get(&shard_key), self.shards.get(&shard_key))
+            (self.clients.get(&shard_key), self.shards.get(&shard_key))
         else {
             return Ok(());
         };
@@ -436,11 +383,9 @@ impl Checks {
     }
 
     /// Checks every acknowledged and every rejected insertion against the shards' content.
-    ///
-    /// # Errors
-    /// `acknowledged-lost` or `rejected-but-applied`.
-    pub fn check_all_replies(&self) -> CheckResult {
-        for (key, clients) in &self.workloads.shards {
+    /// Reports `acknowledged-lost` or `rejected-but-applied`.
+    pub(crate) fn check_all_replies(&self) -> CheckResult {
+        for (key, clients) in &self.clients {
             let Some(ledger) = self.shards.get(key) else { continue };
             let lost =
                 clients.added.iter().find(|(key, at)| !ledger.content.retains_key(**key, **at));
@@ -540,15 +485,7 @@ fn check_write_result(
         Operation::Swap { key, old, .. } => {
             affected == 0 || clients.swapped.insert((last_restore, *key, *old))
         }
-        Operation::CreateTable(_)
-        | Operation::Read(..)
-        | Operation::ReadBank(_)
-        | Operation::OpenSession
-        | Operation::Compare
-        | Operation::Step
-        | Operation::Finish { .. }
-        | Operation::Abandon(_)
-        | Operation::Restore(_) => true,
+        _ => true,
     };
     if is_valid { Ok(()) } else { Err(bad_reply("write-result-mismatch", request, reply)) }
 }
@@ -596,11 +533,10 @@ fn check_read(
     Ok(())
 }
 
-/// Returns the value if it is an integer.
-#[must_use]
-pub fn as_integer(value: Option<&Value>) -> Option<i64> {
-    match value {
-        Some(Value::Integer(as_integer)) => Some(*as_integer),
+/// The first column of the first row, if it is an integer.
+pub(crate) fn first_integer(rows: &Rows) -> Option<i64> {
+    match rows.rows.first()?.first()? {
+        Value::Integer(number) => Some(*number),
         _ => None,
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::summary::{Failure, Summary};
+use super::summary::Summary;
 use crate::outcome::Report;
 use crate::plan::Profile;
 use crate::{Options, run_plan, run_plan_twice};
@@ -85,14 +85,8 @@ struct SharedState<'a> {
 }
 
 impl Campaign {
-    pub(super) fn run(&self) -> ExitCode {
-        let summary = match self.load_or_create_summary() {
-            Ok(summary) => summary,
-            Err(problem) => {
-                eprintln!("{problem}");
-                return ExitCode::from(2);
-            }
-        };
+    pub(super) fn run(&self) -> Result<ExitCode, String> {
+        let summary = self.load_or_create_summary()?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let jobs = self.jobs.unwrap_or(cores).max(1);
         let bar = ProgressBar::new(self.chunks().end * CHUNK);
@@ -153,25 +147,24 @@ impl Campaign {
         from..(from + CHUNK).min(self.seeds.end)
     }
 
-    fn finish(&self, summary: &Summary, took: Duration) -> ExitCode {
-        if let Some(Err(problem)) = self.summary.as_ref().map(|path| summary.save(path)) {
-            eprintln!("{problem}");
-            return ExitCode::from(2);
+    fn finish(&self, summary: &Summary, took: Duration) -> Result<ExitCode, String> {
+        if let Some(path) = &self.summary {
+            summary.save(path)?;
         }
         print!("{}", summary.to_text(took));
         let uncovered = summary.uncovered(RUNS_TO_COVER_COUNTS, RUNS_TO_COVER_MARKS);
         if !uncovered.is_empty() {
             println!("FAILED: coverage gap, these events never occurred: {}", uncovered.join(", "));
-            return ExitCode::FAILURE;
+            return Ok(ExitCode::FAILURE);
         }
-        let Some(failure) = summary.failures.first() else { return ExitCode::SUCCESS };
+        let Some(failure) = summary.failures.first() else { return Ok(ExitCode::SUCCESS) };
         let twice = if self.twice { " --twice" } else { "" };
         let profile = match self.profile {
             Profile::Swarm => String::new(),
             other => format!(" --profile {other}"),
         };
         println!("replay: quorate-sim run --seed {}{profile}{twice} --verbose", failure.seed);
-        ExitCode::FAILURE
+        Ok(ExitCode::FAILURE)
     }
 }
 
@@ -244,32 +237,13 @@ impl SharedState<'_> {
     }
 }
 
-/// Extracts the failure from a report, if it has one.
-impl From<&Report> for Option<Failure> {
-    fn from(report: &Report) -> Self {
-        report.violation.as_ref().map(|violation| Failure {
-            seed: report.seed,
-            invariant: violation.invariant.clone(),
-            detail: violation.detail.clone(),
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn campaign(seeds: Range<u64>, shard: (u64, u64)) -> Campaign {
-        let profile = Profile::Swarm;
-        Campaign {
-            seeds,
-            jobs: None,
-            shard,
-            twice: false,
-            keep_going: false,
-            summary: None,
-            profile,
-        }
+        let (jobs, summary, profile) = (None, None, Profile::Swarm);
+        Campaign { seeds, jobs, shard, twice: false, keep_going: false, summary, profile }
     }
 
     #[test]

@@ -108,30 +108,21 @@ fn build() -> Result<PathBuf> {
     command.args(["--target-dir", TARGET]).env("RUSTFLAGS", "--cfg madsim");
     let status = command.status()?;
     let path = Path::new(TARGET).join("release/beside-madsim");
-    status
-        .success()
-        .then_some(path)
-        .ok_or_else(|| Error::other(format!("failed to build {MANIFEST}")))
+    let failed = || Error::other(format!("failed to build {MANIFEST}"));
+    status.success().then_some(path).ok_or_else(failed)
 }
 
 fn run(command: &mut Command) -> Result<Run> {
     let output = command.output()?;
     let stdout_text = String::from_utf8_lossy(&output.stdout);
     let run = Run::parse(&stdout_text).filter(|_| output.status.success());
-    let run = run.ok_or_else(|| {
-        Error::other(format!(
-            "{command:?} failed: {stdout_text}{}",
-            String::from_utf8_lossy(&output.stderr)
-        ))
-    })?;
-    if run.arrived == JOB.messages() {
-        Ok(run)
-    } else {
-        Err(Error::other(format!(
-            "{command:?} delivered an unexpected number of messages: {}",
-            run.arrived
-        )))
-    }
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let problem = match run {
+        Some(run) if run.arrived == JOB.messages() => return Ok(run),
+        Some(run) => format!("delivered an unexpected number of messages: {}", run.arrived),
+        None => format!("failed: {stdout_text}{stderr}"),
+    };
+    Err(Error::other(format!("{command:?} {problem}")))
 }
 
 /// The run with the median speed. For an even count, the slower of the middle two.

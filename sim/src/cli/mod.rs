@@ -50,15 +50,18 @@ enum Command {
 }
 
 /// Parses the command line and runs the subcommand.
-#[must_use]
 pub fn main() -> ExitCode {
-    match Arguments::parse().command {
+    let result = match Arguments::parse().command {
         Command::Run(run) => run.run(),
         Command::Campaign(campaign) => campaign.run(),
-        Command::Schedule(schedule) => schedule.run(),
-        Command::Shrink(shrink) => shrink.run(),
+        Command::Schedule(schedule) => schedule.run().map(|()| ExitCode::SUCCESS),
+        Command::Shrink(shrink) => shrink.run().map(|()| ExitCode::SUCCESS),
         #[cfg(quorate_faults)]
-        Command::Mutants(mutants) => mutants.run(),
-        Command::Bench(bench) => bench.run(),
-    }
+        Command::Mutants(mutants) => Ok(mutants.run()),
+        Command::Bench(bench) => Ok(bench.run()),
+    };
+    result.unwrap_or_else(|problem| {
+        eprintln!("{problem}");
+        ExitCode::from(2)
+    })
 }

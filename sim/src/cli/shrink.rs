@@ -4,7 +4,6 @@
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
@@ -81,26 +80,13 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    pub(super) fn run(&self) -> ExitCode {
+    pub(super) fn run(&self) -> Result<(), String> {
         let text = Case::of(self.seed, self.profile).to_json() + "\n";
-        let written = match &self.out {
-            Some(path) => write(path, &text),
-            None => {
-                print!("{text}");
-                Ok(())
-            }
-        };
-        exit_code(written)
-    }
-}
-
-fn exit_code(result: Result<(), String>) -> ExitCode {
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(problem) => {
-            eprintln!("{problem}");
-            ExitCode::from(2)
+        match &self.out {
+            Some(path) => write(path, &text)?,
+            None => print!("{text}"),
         }
+        Ok(())
     }
 }
 
@@ -125,13 +111,9 @@ pub(super) struct Shrink {
 }
 
 impl Shrink {
-    pub(super) fn run(&self) -> ExitCode {
+    pub(super) fn run(&self) -> Result<(), String> {
         #[cfg(quorate_faults)]
         quorate_core::set_fault(self.fault);
-        exit_code(self.shrink())
-    }
-
-    fn shrink(&self) -> Result<(), String> {
         let case = self.which.case()?;
         let jobs = self.jobs.or(std::thread::available_parallelism().ok());
         let jobs = jobs.unwrap_or(NonZeroUsize::MIN);

@@ -38,30 +38,14 @@ pub(super) struct Run {
 }
 
 impl Run {
-    pub(super) fn run(&self) -> ExitCode {
+    pub(super) fn run(&self) -> Result<ExitCode, String> {
         #[cfg(quorate_faults)]
         quorate_core::set_fault(self.fault);
-        let plan = match self.which.case() {
-            Ok(case) => case.plan(),
-            Err(problem) => {
-                eprintln!("{problem}");
-                return ExitCode::from(2);
-            }
-        };
+        let plan = self.which.case()?.plan();
         if self.verbose > 0 {
             print!("{plan}");
         }
-        let report = if self.twice {
-            run_plan_twice(plan)
-        } else {
-            match self.run_once(plan) {
-                Ok(report) => report,
-                Err(problem) => {
-                    eprintln!("{problem}");
-                    return ExitCode::from(2);
-                }
-            }
-        };
+        let report = if self.twice { run_plan_twice(plan) } else { self.run_once(plan)? };
         println!("{}", line(&report));
         if self.verbose > 0 {
             let (counts, marks) = (report.counts.iter(), report.marks.iter());
@@ -69,7 +53,7 @@ impl Run {
                 println!("  {name} {count}");
             }
         }
-        if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
     fn run_once(&self, plan: Plan) -> Result<Report, String> {

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::outcome::Report;
+use crate::clock::millis;
+use crate::outcome::{Report, Violation};
 use crate::plan::Profile;
 
 /// A seed that failed.
@@ -20,7 +21,7 @@ pub(super) struct Failure {
 }
 
 /// The aggregated reports of a campaign.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Summary {
     pub(super) seeds: Range<u64>,
     pub(super) shard: (u64, u64),
@@ -52,24 +53,7 @@ pub(super) struct Summary {
 
 impl Summary {
     pub(super) fn new(seeds: Range<u64>, shard: (u64, u64), twice: bool, profile: Profile) -> Self {
-        Self {
-            seeds,
-            shard,
-            twice,
-            profile,
-            done: Vec::new(),
-            runs: 0,
-            events: 0,
-            simulated_ms: 0,
-            processor_ms: 0,
-            converged_ms_max: 0,
-            slowest: 0,
-            reasons: BTreeMap::new(),
-            counts: BTreeMap::new(),
-            marks: BTreeMap::new(),
-            failures: Vec::new(),
-            saved: None,
-        }
+        Self { seeds, shard, twice, profile, ..Self::default() }
     }
 
     pub(super) fn is_same_campaign(&self, other: &Self) -> bool {
@@ -93,11 +77,13 @@ impl Summary {
                 *all.entry(name.clone()).or_insert(0) += count;
             }
         }
-        self.failures.extend(Option::<Failure>::from(report));
+        if let Some(Violation { invariant, detail }) = report.violation.clone() {
+            self.failures.push(Failure { seed: report.seed, invariant, detail });
+        }
     }
 
     pub(super) fn add_cpu_time(&mut self, processor: Duration) {
-        self.processor_ms += u64::try_from(processor.as_millis()).unwrap_or(u64::MAX);
+        self.processor_ms += millis(processor);
     }
 
     pub(super) fn mark_done(&mut self, seeds: &Range<u64>) {

@@ -10,7 +10,7 @@ use quorate_core::{Generation, LogId};
 
 /// All files of one shard.
 #[derive(Clone, Debug, Default)]
-pub struct ShardFiles {
+pub(crate) struct ShardFiles {
     /// The file contents: durable, in the page cache, and in open transactions.
     pub store: MemoryFiles,
     /// Corrupt generations. Opening or reading one fails.
@@ -23,7 +23,7 @@ pub struct ShardFiles {
 
 impl ShardFiles {
     /// Executes a file operation. Operations that install a file also sync the directory.
-    pub fn execute(&mut self, call: CopyCall) -> Option<CopyResult> {
+    pub(crate) fn execute(&mut self, call: CopyCall) -> Option<CopyResult> {
         let archives = matches!(call, CopyCall::Cleanup { .. });
         let syncs_directory = matches!(
             call,
@@ -42,18 +42,17 @@ impl ShardFiles {
     }
 
     /// The number of files archived since the directory was last synced.
-    #[must_use]
-    pub fn unsynced(&self) -> usize {
+    pub(crate) fn unsynced(&self) -> usize {
         self.unsynced.len()
     }
 
     /// Syncs the directory, which makes all archive renames durable.
-    pub fn sync_directory(&mut self) {
+    pub(crate) fn sync_directory(&mut self) {
         self.unsynced.clear();
     }
 
     /// Simulates a crash in which only the first `kept` unsynced archive renames survive.
-    pub fn undo_renames_after(&mut self, kept: usize) {
+    pub(crate) fn undo_renames_after(&mut self, kept: usize) {
         while self.unsynced.len() > kept
             && let Some(generation) = self.unsynced.pop()
             && let Some((_, copy)) = self.store.backups.pop()
@@ -64,25 +63,24 @@ impl ShardFiles {
     }
 
     /// The file of a generation, if it exists.
-    pub fn copy(&mut self, generation: Generation) -> Option<&mut MemoryEngine> {
+    pub(crate) fn copy(&mut self, generation: Generation) -> Option<&mut MemoryEngine> {
         self.store.generations.get_mut(&generation)
     }
 
     /// Whether a generation's file exists and is neither corrupt nor misplaced.
-    #[must_use]
-    pub fn is_intact(&self, generation: Generation) -> bool {
+    pub(crate) fn is_intact(&self, generation: Generation) -> bool {
         let is_faulty = self.corrupt.contains(&generation) || self.misplaced.contains(&generation);
         self.store.generations.contains_key(&generation) && !is_faulty
     }
 
     /// Clears the injected faults of a generation that is being rewritten.
-    pub fn clear_faults(&mut self, generation: Generation) {
+    pub(crate) fn clear_faults(&mut self, generation: Generation) {
         self.corrupt.remove(&generation);
         self.misplaced.remove(&generation);
     }
 
     /// Replaces a generation's file with a copy of another shard.
-    pub fn misplace(&mut self, generation: Generation, mut other: MemoryEngine) {
+    pub(crate) fn misplace(&mut self, generation: Generation, mut other: MemoryEngine) {
         other.kill();
         let synced = other.sync();
         debug_assert!(synced.is_ok(), "syncing an idle in-memory copy cannot fail");
@@ -93,7 +91,7 @@ impl ShardFiles {
 }
 
 /// The files of all shards in a directory, by log.
-pub type CopyFiles = BTreeMap<LogId, ShardFiles>;
+pub(crate) type CopyFiles = BTreeMap<LogId, ShardFiles>;
 
 #[cfg(test)]
 mod tests {

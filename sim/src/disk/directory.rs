@@ -4,19 +4,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_core::raft::{Entry, LogRead, UnreadableEntry};
 use quorate_core::{
-    Incarnation, Index, LogId, NodeId, PersistId, Recovered, RecoveredLog, StorageOp, Term, Window,
+    Incarnation, Index, LogId, NodeId, PersistId, Recovered, StorageOp, Term, Window,
 };
 
 use super::copies::{CopyFiles, ShardFiles};
 use super::shadow::{LogChange, ShadowLog};
 
+/// The number of backups kept per data directory.
+const BACKUPS_MAX: usize = 4;
+
 /// Identifies a directory within a run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct DirId(pub usize);
+pub(crate) struct DirId(pub usize);
 
 /// A batch of storage operations that is not yet durable.
 #[derive(Clone, Debug)]
-pub struct Batch {
+pub(crate) struct Batch {
     /// The id that the node assigned to the batch.
     pub id: PersistId,
     /// The operations, in order.
@@ -25,9 +28,7 @@ pub struct Batch {
 
 /// A file-system backup of a directory's durable state.
 #[derive(Clone, Debug)]
-pub struct DirectoryBackup {
-    /// The simulated time at which the backup was made.
-    pub at: u64,
+pub(crate) struct DirectoryBackup {
     /// The identity and logs.
     pub state: Recovered,
     /// The files of the shard copies.
@@ -36,7 +37,7 @@ pub struct DirectoryBackup {
 
 /// A data directory: its durable state and its pending writes.
 #[derive(Debug)]
-pub struct Directory {
+pub(crate) struct Directory {
     /// The node that the directory belongs to.
     pub node: NodeId,
     /// The state that a restart would find.
@@ -70,21 +71,17 @@ pub struct Directory {
     pub restored: bool,
     /// Backups of this directory, oldest first.
     pub backups: Vec<DirectoryBackup>,
-    /// Every incarnation ever recorded here, including those lost in a rollback.
-    pub incarnations: Vec<Incarnation>,
 }
 
 impl Directory {
     /// Creates a directory that contains only `recovered`.
-    #[must_use]
-    pub fn new(recovered: Recovered) -> Self {
+    pub(crate) fn new(recovered: Recovered) -> Self {
         let log = ShadowLog::of(&recovered, LogId::CONFIGURATION);
         let shards = shards_of(&recovered);
         let mut votes = BTreeMap::new();
         shards.values().chain([&log]).for_each(|log| record_vote(&mut votes, log));
         Self {
             node: recovered.identity.node,
-            incarnations: recovered.identity.incarnations.clone(),
             durable: recovered,
             written_log: log.clone(),
             durable_log: log,
@@ -104,7 +101,7 @@ impl Directory {
 
     /// Applies one operation to the summaries of pending state. The caller then passes the whole
     /// batch to [`Directory::enqueue`].
-    pub fn write(&mut self, op: &StorageOp) -> LogChange {
+    pub(crate) fn write(&mut self, op: &StorageOp) -> LogChange {
         if matches!(op, StorageOp::DropLog { log: LogId::CONFIGURATION }) {
             // These votes belong to an interrupted bootstrap, whose cluster never existed.
             self.votes.retain(|(log, _), _| *log != LogId::CONFIGURATION);
@@ -113,8 +110,7 @@ impl Directory {
     }
 
     /// A log including its pending writes.
-    #[must_use]
-    pub fn written(&self, log: LogId) -> Option<&ShadowLog> {
+    pub(crate) fn written(&self, log: LogId) -> Option<&ShadowLog> {
         match log {
             LogId::CONFIGURATION => Some(&self.written_log),
             log => self.written_shards.get(&log),
@@ -122,8 +118,7 @@ impl Directory {
     }
 
     /// A log as a restart would find it.
-    #[must_use]
-    pub fn durable_log_of(&self, log: LogId) -> Option<&ShadowLog> {
+    pub(crate) fn durable_log_of(&self, log: LogId) -> Option<&ShadowLog> {
         match log {
             LogId::CONFIGURATION => Some(&self.durable_log),
             log => self.durable_shards.get(&log),
@@ -131,19 +126,19 @@ impl Directory {
     }
 
     /// Forgets the memberships that were in force before the previous event.
-    pub fn begin_event(&mut self) {
+    pub(crate) fn begin_event(&mut self) {
         self.written_log.begin_event();
         self.written_shards.values_mut().for_each(ShadowLog::begin_event);
     }
 
     /// Queues a batch. It becomes durable in a later [`Directory::sync`].
-    pub fn enqueue(&mut self, batch: Batch) {
+    pub(crate) fn enqueue(&mut self, batch: Batch) {
         self.pending.push_back(batch);
     }
 
     /// Makes the oldest pending batch durable. Returns its id and the shard logs that it appended
     /// to.
-    pub fn sync(&mut self) -> Option<(PersistId, Vec<LogId>)> {
+    pub(crate) fn sync(&mut self) -> Option<(PersistId, Vec<LogId>)> {
         let batch = self.pending.pop_front()?;
         let mut grown = Vec::new();
         for op in &batch.ops {
@@ -166,35 +161,24 @@ impl Directory {
         apply_in_place(&mut self.durable, op);
         self.clear_overwritten_corruption(op);
         apply(&mut self.durable_log, &mut self.durable_shards, op);
-        match op {
-            StorageOp::HardState { log, .. } => {
-                let shadow = match *log {
-                    LogId::CONFIGURATION => Some(&self.durable_log),
-                    log => self.durable_shards.get(&log),
-                };
-                shadow.into_iter().for_each(|shadow| record_vote(&mut self.votes, shadow));
-            }
-            StorageOp::Identity(identity) => {
-                if let Some(last) =
-                    identity.incarnations.last().filter(|s| !self.incarnations.contains(s))
-                {
-                    self.incarnations.push(*last);
-                }
-            }
-            _ => {}
+        if let StorageOp::HardState { log, .. } = op {
+            let shadow = match *log {
+                LogId::CONFIGURATION => Some(&self.durable_log),
+                log => self.durable_shards.get(&log),
+            };
+            shadow.into_iter().for_each(|shadow| record_vote(&mut self.votes, shadow));
         }
     }
 
     /// The last entry of each shard's log, as a restart would find it.
-    #[must_use]
-    pub fn shard_ends(&self) -> BTreeMap<LogId, (Index, Term)> {
+    pub(crate) fn shard_ends(&self) -> BTreeMap<LogId, (Index, Term)> {
         let end = |log: &ShadowLog| (log.last_index(), log.last_term());
         self.durable_shards.iter().map(|(log, shadow)| (*log, end(shadow))).collect()
     }
 
     /// Corrupts the entry `back` positions before the last, and `more` earlier entries at the same
     /// spacing, wrapping around. Returns false if the log is empty.
-    pub fn corrupt_entries(&mut self, log: LogId, back: usize, more: usize) -> bool {
+    pub(crate) fn corrupt_entries(&mut self, log: LogId, back: usize, more: usize) -> bool {
         let Some(stored) = self.durable.logs.get(&log).filter(|stored| !stored.entries.is_empty())
         else {
             return false;
@@ -209,55 +193,51 @@ impl Directory {
     }
 
     /// Whether any log is corrupt, detected or not.
-    #[must_use]
-    pub fn has_corrupt_logs(&self) -> bool {
+    pub(crate) fn has_corrupt_logs(&self) -> bool {
         !(self.unreadable.is_empty() && self.damaged.is_empty())
     }
 
     /// Whether the node abstains from voting in this log because it has detected corruption in it
     /// or in the configuration log.
-    #[must_use]
-    pub fn abstains_from(&self, log: LogId) -> bool {
+    pub(crate) fn abstains_from(&self, log: LogId) -> bool {
         [log, LogId::CONFIGURATION].iter().any(|log| self.damaged.contains(log))
     }
 
     /// Copies the log corruption of the directory that this one was cloned from.
-    pub fn copy_corruption_from(&mut self, other: &Self) {
+    pub(crate) fn copy_corruption_from(&mut self, other: &Self) {
         (self.unreadable, self.damaged) = (other.unreadable.clone(), other.damaged.clone());
     }
 
     /// Clears the corruption of entries that an operation overwrites or removes.
     fn clear_overwritten_corruption(&mut self, op: &StorageOp) {
         let Some(log) = op.log().filter(|_| self.has_corrupt_logs()) else { return };
-        let rotten = self.unreadable.entry(log).or_default();
+        let corrupt = self.unreadable.entry(log).or_default();
         match op {
             StorageOp::Append { entries, .. } => {
                 let first = entries.first().map(|entry| entry.index);
-                first.into_iter().for_each(|first| rotten.retain(|index| *index < first));
+                first.into_iter().for_each(|first| corrupt.retain(|index| *index < first));
             }
-            StorageOp::Truncate { from, .. } => rotten.retain(|index| index < from),
+            StorageOp::Truncate { from, .. } => corrupt.retain(|index| index < from),
             StorageOp::Snapshot { snapshot, reset, .. } => {
-                rotten.retain(|index| !reset && *index > snapshot.index);
+                corrupt.retain(|index| !reset && *index > snapshot.index);
             }
-            StorageOp::DropLog { .. } => rotten.clear(),
+            StorageOp::DropLog { .. } => corrupt.clear(),
             _ => {}
         }
-        self.unreadable.retain(|_, rotten| !rotten.is_empty());
+        self.unreadable.retain(|_, corrupt| !corrupt.is_empty());
         if let StorageOp::DropLog { log } = op {
             self.damaged.remove(log);
         }
     }
 
     /// Reads entries of a log, stopping before the first corrupt one.
-    ///
-    /// # Errors
     /// Fails if the first requested entry is corrupt.
-    pub fn read(&self, log: LogId, read: LogRead) -> Result<Vec<Entry>, UnreadableEntry> {
+    pub(crate) fn read(&self, log: LogId, read: LogRead) -> Result<Vec<Entry>, UnreadableEntry> {
         let stored = self.durable.logs.get(&log);
         let mut entries = stored.map_or(Vec::new(), |stored| stored.read(read));
-        if let Some(rotten) = self.unreadable.get(&log) {
+        if let Some(corrupt) = self.unreadable.get(&log) {
             let readable =
-                entries.iter().take_while(|entry| !rotten.contains(&entry.index)).count();
+                entries.iter().take_while(|entry| !corrupt.contains(&entry.index)).count();
             if let (0, Some(Entry { index, .. })) = (readable, entries.first()) {
                 return Err(UnreadableEntry { index: *index });
             }
@@ -268,8 +248,7 @@ impl Directory {
 
     /// The state that a starting process recovers. Shard logs include only the newest entries, and
     /// a corrupt log ends before its first corrupt entry.
-    #[must_use]
-    pub fn recovered(&mut self, window: Window) -> Recovered {
+    pub(crate) fn recovered(&mut self, window: Window) -> Recovered {
         let mut recovered = self.durable.clone();
         for (log, stored) in &mut recovered.logs {
             if let Some(first) = self.unreadable.get(log).and_then(BTreeSet::first) {
@@ -287,14 +266,13 @@ impl Directory {
     }
 
     /// The number of pending operations.
-    #[must_use]
-    pub fn outstanding(&self) -> usize {
+    pub(crate) fn outstanding(&self) -> usize {
         self.pending.iter().map(|batch| batch.ops.len()).sum()
     }
 
     /// Simulates a crash: the first `survive` pending operations become durable and the rest are
     /// lost.
-    pub fn crash(&mut self, survive: usize) {
+    pub(crate) fn crash(&mut self, survive: usize) {
         let pending = std::mem::take(&mut self.pending);
         for op in pending.iter().flat_map(|batch| &batch.ops).take(survive) {
             self.make_durable(op);
@@ -304,16 +282,16 @@ impl Directory {
     }
 
     /// Makes a backup, discarding the oldest one if the limit is reached.
-    pub fn back_up(&mut self, at: u64, max_backups: usize) {
-        if self.backups.len() >= max_backups {
+    pub(crate) fn back_up(&mut self) {
+        if self.backups.len() >= BACKUPS_MAX {
             self.backups.remove(0);
         }
         let (state, copies) = (self.durable.clone(), self.copy_files.clone());
-        self.backups.push(DirectoryBackup { at, state, copies });
+        self.backups.push(DirectoryBackup { state, copies });
     }
 
     /// Rolls the directory back to a backup. This retires it, and peers must detect it as stale.
-    pub fn restore(&mut self, copy: DirectoryBackup) {
+    pub(crate) fn restore(&mut self, copy: DirectoryBackup) {
         self.retire();
         self.durable_log = ShadowLog::of(&copy.state, LogId::CONFIGURATION);
         self.written_log = self.durable_log.clone();
@@ -328,7 +306,7 @@ impl Directory {
     }
 
     /// Retires the directory, so that it no longer represents its node.
-    pub fn retire(&mut self) {
+    pub(crate) fn retire(&mut self) {
         if self.retired.is_none() {
             let mut logs = self.durable_shards.clone();
             logs.insert(LogId::CONFIGURATION, self.durable_log.clone());
@@ -337,8 +315,7 @@ impl Directory {
     }
 
     /// Whether an entry is durable here, or was when the directory was retired or the log dropped.
-    #[must_use]
-    pub fn has_held(&self, log: LogId, index: Index, term: Term) -> bool {
+    pub(crate) fn has_held(&self, log: LogId, index: Index, term: Term) -> bool {
         let shadow = match &self.retired {
             Some(logs) => logs.get(&log),
             None => self.durable_log_of(log),
@@ -348,27 +325,19 @@ impl Directory {
     }
 
     /// The last incarnation of `peer` that is durably recorded here.
-    #[must_use]
-    pub fn peer_incarnation(&self, peer: NodeId) -> Option<Incarnation> {
+    pub(crate) fn peer_incarnation(&self, peer: NodeId) -> Option<Incarnation> {
         self.durable.peer_incarnations.get(&peer).copied()
     }
 
     /// The files of a shard.
-    pub fn files(&mut self, log: LogId) -> &mut ShardFiles {
+    pub(crate) fn files(&mut self, log: LogId) -> &mut ShardFiles {
         self.copy_files.entry(log).or_default()
     }
 
-    /// Whether the live copy of a shard is intact, or `NotNeeded` if no live copy was ever recorded.
-    #[must_use]
-    pub fn has_intact_copy(&self, log: LogId) -> Option<bool> {
+    /// Whether the live copy of a shard is intact, or `None` if no live copy was ever recorded.
+    pub(crate) fn has_intact_copy(&self, log: LogId) -> Option<bool> {
         let live = self.durable.logs.get(&log)?.copy?;
         Some(self.copy_files.get(&log).is_some_and(|files| files.is_intact(live)))
-    }
-
-    /// The configuration log as a restart would find it.
-    #[must_use]
-    pub fn configuration_log(&self) -> Option<&RecoveredLog> {
-        self.durable.logs.get(&LogId::CONFIGURATION)
     }
 }
 
@@ -432,6 +401,7 @@ fn apply_in_place(durable: &mut Recovered, op: &StorageOp) {
 #[cfg(test)]
 mod tests {
     use quorate_core::HardState;
+    use quorate_core::raft::{Payload, Snapshot};
 
     use super::*;
 
@@ -465,21 +435,13 @@ mod tests {
     #[test]
     fn in_place_apply_matches_core() {
         let log = LogId(3);
-        let entry = |index| quorate_core::raft::Entry {
-            index: Index(index),
-            term: Term(1),
-            payload: quorate_core::raft::Payload::Empty,
-        };
+        let entry = |index| Entry { index: Index(index), term: Term(1), payload: Payload::Empty };
         let append = |entries: std::ops::Range<u64>| {
             let entries = entries.map(entry).collect();
             StorageOp::Append { log, entries }
         };
         let snapshot = |index, reset| {
-            let snapshot = quorate_core::raft::Snapshot {
-                index: Index(index),
-                term: Term(1),
-                ..quorate_core::raft::Snapshot::default()
-            };
+            let snapshot = Snapshot { index: Index(index), term: Term(1), ..Snapshot::default() };
             StorageOp::Snapshot { log, snapshot, reset }
         };
         let ops = [

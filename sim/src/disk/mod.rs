@@ -4,65 +4,60 @@ mod copies;
 mod directory;
 mod shadow;
 
-pub use copies::{CopyFiles, ShardFiles};
-pub use directory::{Batch, DirId, Directory, DirectoryBackup};
-pub use shadow::{EntrySummary, LogChange, ShadowLog};
+pub(crate) use copies::ShardFiles;
+pub(crate) use directory::{Batch, DirId, Directory};
+pub(crate) use shadow::{EntrySummary, LogChange, ShadowLog};
+
+#[cfg(test)]
+pub(crate) use {copies::CopyFiles, directory::DirectoryBackup};
 
 use quorate_core::{Index, LogId, NodeId, Term};
 
 /// All data directories ever created in a run.
 #[derive(Debug, Default)]
-pub struct Disks {
+pub(crate) struct Disks {
     dirs: Vec<Directory>,
 }
 
 impl Disks {
-    /// Adds a directory and returns its id.
-    pub fn add(&mut self, directory: Directory) -> DirId {
+    pub(crate) fn add(&mut self, directory: Directory) -> DirId {
         self.dirs.push(directory);
         DirId(self.dirs.len() - 1)
     }
 
-    /// The directory with this id.
-    #[must_use]
-    pub fn get(&self, id: DirId) -> &Directory {
+    pub(crate) fn get(&self, id: DirId) -> &Directory {
         &self.dirs[id.0]
     }
 
-    /// The directory with this id, mutably.
-    pub fn get_mut(&mut self, id: DirId) -> &mut Directory {
+    pub(crate) fn get_mut(&mut self, id: DirId) -> &mut Directory {
         &mut self.dirs[id.0]
     }
 
     /// The directory that currently represents `node`, that is, the one that is not retired.
-    #[must_use]
-    pub fn current_of(&self, node: NodeId) -> Option<&Directory> {
+    pub(crate) fn current_of(&self, node: NodeId) -> Option<&Directory> {
         self.dirs.iter().rev().find(|d| d.node == node && d.retired.is_none())
     }
 
     /// All directories with their ids.
-    pub fn iter(&self) -> impl Iterator<Item = (DirId, &Directory)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (DirId, &Directory)> {
         self.dirs.iter().enumerate().map(|(index, dir)| (DirId(index), dir))
     }
 
     /// Whether the node's directory was cloned or rolled back. In that case any directory with this
     /// node id may be rejected as stale.
-    #[must_use]
-    pub fn is_ambiguous(&self, node: NodeId) -> bool {
+    pub(crate) fn is_ambiguous(&self, node: NodeId) -> bool {
         let mut directories_of = self.dirs.iter().filter(|d| d.node == node);
         directories_of.clone().count() > 1 || directories_of.any(|d| d.restored)
     }
 
     /// Whether `node` has the entry on disk, or had it when its directory was retired. The latter
     /// is safe because a retired directory never votes again.
-    #[must_use]
-    pub fn holds(&self, node: NodeId, log: LogId, index: Index, term: Term) -> bool {
+    pub(crate) fn holds(&self, node: NodeId, log: LogId, index: Index, term: Term) -> bool {
         self.directories_of(node).any(|dir| dir.has_held(log, index, term))
     }
 
     /// Whether `node` has ever durably voted for `candidate` in `term` of `log`.
-    #[must_use]
-    pub fn voted(&self, node: NodeId, log: LogId, term: Term, candidate: NodeId) -> bool {
+    pub(crate) fn voted(&self, node: NodeId, log: LogId, term: Term, candidate: NodeId) -> bool {
         self.directories_of(node).any(|dir| dir.votes.get(&(log, term)) == Some(&candidate))
     }
 

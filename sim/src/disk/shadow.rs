@@ -10,8 +10,7 @@ use crate::hash::{mix, mix_bytes};
 
 /// The term and payload hash of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct EntrySummary {
-    /// The entry's term.
+pub(crate) struct EntrySummary {
     pub term: Term,
     /// Whether the entry carries content.
     pub data: bool,
@@ -20,9 +19,7 @@ pub struct EntrySummary {
 }
 
 impl EntrySummary {
-    /// Summarizes an entry.
-    #[must_use]
-    pub fn of(entry: &Entry) -> Self {
+    pub(crate) fn of(entry: &Entry) -> Self {
         let hash = match &entry.payload {
             Payload::Empty => 1,
             Payload::Data(bytes) => mix_bytes(2, bytes),
@@ -59,7 +56,7 @@ fn hash_membership(membership: &Membership) -> u64 {
 
 /// The destructive effects of a storage operation on a log.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct LogChange {
+pub(crate) struct LogChange {
     /// The index from which existing entries were removed, if any were.
     pub truncated: Option<Index>,
     /// Whether a membership entry was removed.
@@ -69,8 +66,7 @@ pub struct LogChange {
 /// A compact mirror of a log. Unlike the real log, it keeps summaries of compacted entries so that
 /// they can still be compared.
 #[derive(Clone, Debug)]
-pub struct ShadowLog {
-    /// The log's id.
+pub(crate) struct ShadowLog {
     pub log: LogId,
     /// The term, vote and commit index.
     pub hard: HardState,
@@ -99,9 +95,7 @@ pub struct ShadowLog {
 const MEMBERSHIPS_REMEMBERED: usize = 16;
 
 impl ShadowLog {
-    /// Creates an empty log.
-    #[must_use]
-    pub fn empty(log: LogId, cluster: Option<ClusterId>) -> Self {
+    pub(crate) fn empty(log: LogId, cluster: Option<ClusterId>) -> Self {
         Self {
             log,
             hard: HardState::default(),
@@ -118,8 +112,7 @@ impl ShadowLog {
     }
 
     /// Creates the mirror of `log` in a recovered state.
-    #[must_use]
-    pub fn of(recovered: &Recovered, log: LogId) -> Self {
+    pub(crate) fn of(recovered: &Recovered, log: LogId) -> Self {
         let mut shadow = Self::empty(log, recovered.identity.cluster);
         if let Some(log) = recovered.logs.get(&log) {
             shadow.hard = log.hard_state;
@@ -134,28 +127,22 @@ impl ShadowLog {
         shadow
     }
 
-    /// The index of the last entry.
-    #[must_use]
-    pub fn last_index(&self) -> Index {
+    pub(crate) fn last_index(&self) -> Index {
         Index(self.first.0 + self.summaries.len() as u64 - 1)
     }
 
-    /// The term of the last entry.
-    #[must_use]
-    pub fn last_term(&self) -> Term {
+    pub(crate) fn last_term(&self) -> Term {
         self.summaries.last().map_or(self.base_term, |summary| summary.term)
     }
 
     /// The summary of the entry at `index`, even if it has been compacted.
-    #[must_use]
-    pub fn summary(&self, index: Index) -> Option<EntrySummary> {
+    pub(crate) fn summary(&self, index: Index) -> Option<EntrySummary> {
         let offset = index.0.checked_sub(self.first.0)?;
         self.summaries.get(usize::try_from(offset).ok()?).copied()
     }
 
     /// The term of the entry at `index`. Index 0 has term 0.
-    #[must_use]
-    pub fn term_at(&self, index: Index) -> Option<Term> {
+    pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base {
             return Some(self.base_term);
         }
@@ -163,16 +150,14 @@ impl ShadowLog {
     }
 
     /// The last entry of a term before `term` that carries content.
-    #[must_use]
-    pub fn last_content_before(&self, term: Term) -> Option<Index> {
+    pub(crate) fn last_content_before(&self, term: Term) -> Option<Index> {
         let count = self.summaries.partition_point(|summary| summary.term < term);
         let offset = self.summaries[..count].iter().rposition(|summary| summary.data)?;
         Some(Index(self.first.0 + offset as u64))
     }
 
     /// Whether the log or its snapshot contains this entry.
-    #[must_use]
-    pub fn covers(&self, index: Index, term: Term) -> bool {
+    pub(crate) fn covers(&self, index: Index, term: Term) -> bool {
         match self.summary(index) {
             Some(summary) => summary.term == term,
             None => index <= self.base && self.base > Index::ZERO,
@@ -180,27 +165,18 @@ impl ShadowLog {
     }
 
     /// The membership in force: the last in the log, committed or not.
-    #[must_use]
-    pub fn membership(&self) -> Option<&Arc<Membership>> {
+    pub(crate) fn membership(&self) -> Option<&Arc<Membership>> {
         self.memberships.last().map(|(_, membership)| membership)
     }
 
-    /// All memberships the log knows of, oldest first.
-    #[must_use]
-    pub fn memberships(&self) -> &[(Index, Arc<Membership>)] {
-        &self.memberships
-    }
-
     /// The membership that was in force at `index`.
-    #[must_use]
-    pub fn membership_at(&self, index: Index) -> Option<&Arc<Membership>> {
+    pub(crate) fn membership_at(&self, index: Index) -> Option<&Arc<Membership>> {
         self.memberships.iter().rev().find(|(at, _)| *at <= index).map(|(_, m)| m)
     }
 
     /// The first index for which the node still knows the membership. For earlier entries it uses
     /// the membership at this index.
-    #[must_use]
-    pub fn remembered_from(&self) -> Index {
+    pub(crate) fn remembered_from(&self) -> Index {
         let cut =
             self.memberships.iter().filter(|(at, _)| *at > self.base_at_start && *at <= self.base);
         let mut governing = self.membership_at(self.base_at_start);
@@ -215,8 +191,7 @@ impl ShadowLog {
     }
 
     /// The membership that was in force when [`ShadowLog::begin_event`] was last called.
-    #[must_use]
-    pub fn previous_membership(&self) -> Option<&Arc<Membership>> {
+    pub(crate) fn previous_membership(&self) -> Option<&Arc<Membership>> {
         match &self.previous {
             Some(previous) => previous.as_ref(),
             None => self.membership(),
@@ -224,7 +199,7 @@ impl ShadowLog {
     }
 
     /// Records that a process starts on this log.
-    pub fn on_process_start(&mut self) {
+    pub(crate) fn on_process_start(&mut self) {
         self.base_at_start = self.base;
         if self.cluster.is_none() {
             let entries = self.last_index() > Index::ZERO;
@@ -233,18 +208,17 @@ impl ShadowLog {
     }
 
     /// Whether state from an interrupted bootstrap remains.
-    #[must_use]
-    pub fn has_leftover(&self) -> bool {
+    pub(crate) fn has_leftover(&self) -> bool {
         self.leftover != (false, false)
     }
 
     /// Starts a new event by forgetting the previous membership.
-    pub fn begin_event(&mut self) {
+    pub(crate) fn begin_event(&mut self) {
         self.previous = None;
     }
 
     /// Applies one operation.
-    pub fn apply(&mut self, op: &StorageOp) -> LogChange {
+    pub(crate) fn apply(&mut self, op: &StorageOp) -> LogChange {
         match op {
             StorageOp::Identity(identity) => self.cluster = identity.cluster,
             StorageOp::HardState { log, state } if *log == self.log => {
@@ -351,6 +325,12 @@ mod tests {
         Membership::single_voter(NodeId(node), ConfigVersion(1))
     }
 
+    fn snapshot(index: u64, term: u64, node: u128, reset: bool) -> StorageOp {
+        let (index, term, membership) = (Index(index), Term(term), membership(node));
+        let snapshot = Snapshot { index, term, membership, data: Default::default() };
+        StorageOp::Snapshot { log: LOG, snapshot, reset }
+    }
+
     fn fresh() -> ShadowLog {
         ShadowLog::of(&Recovered::fresh(NodeId(1)), LOG)
     }
@@ -376,13 +356,7 @@ mod tests {
     fn compacted_entries_can_still_be_compared() {
         let mut log = fresh();
         log.apply(&StorageOp::Append { log: LOG, entries: (1..=5).map(|i| entry(i, 1)).collect() });
-        let snapshot = Snapshot {
-            index: Index(3),
-            term: Term(1),
-            membership: membership(1),
-            data: Default::default(),
-        };
-        log.apply(&StorageOp::Snapshot { log: LOG, snapshot, reset: false });
+        log.apply(&snapshot(3, 1, 1, false));
         assert_eq!(log.last_index(), Index(5));
         assert!(log.covers(Index(2), Term(1)) && !log.covers(Index(2), Term(2)));
         assert!(log.covers(Index(5), Term(1)) && !log.covers(Index(6), Term(1)));
@@ -392,13 +366,7 @@ mod tests {
     fn installed_snapshot_discards_divergent_entries() {
         let mut log = fresh();
         log.apply(&StorageOp::Append { log: LOG, entries: (1..=5).map(|i| entry(i, 1)).collect() });
-        let snapshot = Snapshot {
-            index: Index(7),
-            term: Term(3),
-            membership: membership(2),
-            data: Default::default(),
-        };
-        log.apply(&StorageOp::Snapshot { log: LOG, snapshot, reset: true });
+        log.apply(&snapshot(7, 3, 2, true));
         assert_eq!((log.last_index(), log.last_term()), (Index(7), Term(3)));
         assert!(log.covers(Index(7), Term(3)) && log.covers(Index(4), Term(9)));
         log.apply(&StorageOp::Append { log: LOG, entries: vec![entry(8, 3)] });
@@ -414,12 +382,7 @@ mod tests {
         };
         let entries = (1..=20).flat_map(|i| [entry(2 * i - 1, 1), changed(i)]).collect();
         log.apply(&StorageOp::Append { log: LOG, entries });
-        let cut = |index: u64, node: u128| {
-            let (index, term) = (Index(index), Term(1));
-            let membership = membership(node);
-            let snapshot = Snapshot { index, term, membership, data: Default::default() };
-            StorageOp::Snapshot { log: LOG, snapshot, reset: false }
-        };
+        let cut = |index, node| snapshot(index, 1, node, false);
         assert_eq!(log.remembered_from(), Index::ZERO, "nothing is compacted");
         log.apply(&cut(31, 15));
         assert_eq!(

@@ -22,13 +22,13 @@ pub(super) fn check(
     let leaders: Vec<&&RunningNode<'_>> = members.iter().filter(|m| m.leads).collect();
     let [leader] = leaders.as_slice() else {
         let hosts: Vec<usize> = leaders.iter().map(|l| l.host).collect();
-        assessment.problems.push(format!(
+        assessment.fail(format!(
             "{cluster:?} should have one leader, but has leaders on hosts {hosts:?}"
         ));
         return;
     };
-    let Some(config) = world.checks.config_ledger(cluster).and_then(|l| l.config()) else {
-        assessment.problems.push(format!("{cluster:?} has no committed configuration"));
+    let Some(config) = world.checks.config(cluster) else {
+        assessment.fail(format!("{cluster:?} has no committed configuration"));
         return;
     };
     super::shards::check(world, cluster, config, members, assessment);
@@ -36,7 +36,7 @@ pub(super) fn check(
     let in_force = leader.directory.written_log.membership();
     let change_blocked = in_force.is_some_and(|m| is_change_blocked(config, m, &living));
     if change_blocked {
-        assessment.degraded.add("masters-away");
+        assessment.excuse("masters-away");
     }
     for member in members {
         // A removed server keeps voting until the new voters can form a quorum without it.
@@ -47,18 +47,18 @@ pub(super) fn check(
         // A server whose name was taken while it was away is refused as long as the new holder
         // runs.
         if !config.servers.contains_key(&member.id) && has_duplicate_name(member, class) {
-            assessment.degraded.add("duplicate-name");
+            assessment.excuse("duplicate-name");
             continue;
         }
         if !config.servers.contains_key(&member.id) && assessment.needed.contains(&member.id) {
             if member.status.needed_by.is_empty() {
                 let host = member.host;
-                assessment.problems.push(format!(
+                assessment.fail(format!(
                     "host {host} is removed and still needed by a shard, but its status does not \
                      report that"
                 ));
             }
-            assessment.degraded.add("removed-and-needed");
+            assessment.excuse("removed-and-needed");
             continue;
         }
         check_member(member, leader.id, config, assessment);
@@ -69,7 +69,7 @@ pub(super) fn check(
     match in_force {
         Some(_) if change_blocked => {}
         Some(membership) => check_membership(config, membership, &living, assessment),
-        None => assessment.problems.push(format!("{cluster:?} has no membership")),
+        None => assessment.fail(format!("{cluster:?} has no membership")),
     }
 }
 
@@ -96,27 +96,23 @@ fn check_member(
     let host = member.host;
     if member.status.coordinator != Some(leader) {
         let other = member.status.coordinator;
-        assessment
-            .problems
-            .push(format!("host {host} reports coordinator {other:?}, expected {leader:?}"));
+        assessment.fail(format!("host {host} reports coordinator {other:?}, expected {leader:?}"));
     }
     let version = member.status.configuration.as_ref().map(|current| current.version);
     if version != Some(config.version) {
         let committed_version = config.version;
-        assessment.problems.push(format!(
+        assessment.fail(format!(
             "host {host} has configuration version {version:?}, expected {committed_version}"
         ));
     }
     if !config.servers.contains_key(&member.id) {
-        assessment
-            .problems
-            .push(format!("host {host} {:?} is not in the configuration", member.id));
+        assessment.fail(format!("host {host} {:?} is not in the configuration", member.id));
     }
     if member.status.joint {
-        assessment.problems.push(format!("host {host} still reports a joint membership"));
+        assessment.fail(format!("host {host} still reports a joint membership"));
     }
     if member.status.no_quorum.is_some() {
-        assessment.problems.push(format!("host {host} reports no quorum although there is one"));
+        assessment.fail(format!("host {host} reports no quorum although there is one"));
     }
 }
 
@@ -140,7 +136,7 @@ fn check_server_status(
         && !config.is_auto_removable(id)
     {
         // The server may hold the only copy of some data. The other copies are checked separately.
-        assessment.degraded.add("last-copy-away");
+        assessment.excuse("last-copy-away");
         return;
     }
     let problem = match (is_running, server.status) {
@@ -149,7 +145,7 @@ fn check_server_status(
         (false, ServerStatus::Away) if !awaited => "is down and dynamic but was not removed",
         _ => return,
     };
-    assessment.problems.push(format!("server {id:?} '{}' {problem}", server.name));
+    assessment.fail(format!("server {id:?} '{}' {problem}", server.name));
 }
 
 /// Checks that the Raft membership matches the configuration: masters are voters and replicas are
@@ -161,7 +157,7 @@ fn check_membership(
     assessment: &mut Assessment,
 ) {
     if membership.is_joint() {
-        assessment.problems.push("a membership change is still in progress".to_owned());
+        assessment.fail("a membership change is still in progress".to_owned());
     }
     let voters = &membership.incoming.voters;
     for (id, server) in &config.servers {
@@ -173,7 +169,7 @@ fn check_membership(
             _ if !membership.contains(*id) => "is not in the Raft membership",
             _ => continue,
         };
-        assessment.problems.push(format!("server {id:?} '{}' {problem}", server.name));
+        assessment.fail(format!("server {id:?} '{}' {problem}", server.name));
     }
     // A replaced server stays a member until its successor is promoted, which requires the
     // successor to be running.
@@ -184,12 +180,10 @@ fn check_membership(
     let unlisted = membership.members();
     let unlisted = unlisted.iter().filter(|id| !config.servers.contains_key(id));
     for id in unlisted.filter(|id| !replaced(id)) {
-        assessment
-            .problems
-            .push(format!("{id:?} is in the Raft membership but not in the configuration"));
+        assessment.fail(format!("{id:?} is in the Raft membership but not in the configuration"));
     }
     if membership.incoming.tie_breaker.is_none_or(|id| !living.contains(&id)) {
         let holder = membership.incoming.tie_breaker;
-        assessment.problems.push(format!("the tie-breaker {holder:?} is not running"));
+        assessment.fail(format!("the tie-breaker {holder:?} is not running"));
     }
 }

@@ -21,26 +21,11 @@ use crate::plan::Credentials;
 use crate::world::{Probe, World};
 
 /// Known, acceptable reasons for a degraded final state, with the number of occurrences of each.
-#[derive(Clone, Debug, Default)]
-pub struct DegradedReasons {
-    reasons: BTreeMap<String, u32>,
-}
-
-impl DegradedReasons {
-    pub(crate) fn add(&mut self, reason: &str) {
-        *self.reasons.entry(reason.to_owned()).or_insert(0) += 1;
-    }
-
-    /// The number of occurrences by reason name.
-    #[must_use]
-    pub fn into_reasons(self) -> BTreeMap<String, u32> {
-        self.reasons
-    }
-}
+pub(crate) type DegradedReasons = BTreeMap<String, u32>;
 
 /// The result of checking all liveness conditions at one moment.
 #[derive(Debug, Default)]
-pub struct Assessment {
+pub(crate) struct Assessment {
     /// Unmet conditions that no known reason explains.
     pub problems: Vec<String>,
     /// Known reasons for a degraded state.
@@ -56,6 +41,17 @@ pub struct Assessment {
     pub hash: u64,
 }
 
+impl Assessment {
+    fn fail(&mut self, problem: String) {
+        self.problems.push(problem);
+    }
+
+    /// Records a known reason for a degraded state.
+    pub(crate) fn excuse(&mut self, reason: &str) {
+        *self.degraded.entry(reason.to_owned()).or_insert(0) += 1;
+    }
+}
+
 /// A running node with its status and data directory.
 #[derive(Debug)]
 pub(crate) struct RunningNode<'a> {
@@ -67,8 +63,7 @@ pub(crate) struct RunningNode<'a> {
 }
 
 /// Checks all liveness conditions.
-#[must_use]
-pub fn assess(world: &World) -> Assessment {
+pub(crate) fn assess(world: &World) -> Assessment {
     let mut assessment = Assessment::default();
     let mut groups: BTreeMap<Credentials, Vec<RunningNode<'_>>> = BTreeMap::new();
     for (host, node) in world.running() {
@@ -82,15 +77,15 @@ pub fn assess(world: &World) -> Assessment {
     }
     for host in &world.hosts {
         if let Some(reason) = host.ended {
-            assessment.degraded.add(reason);
+            assessment.excuse(reason);
         }
         let waits = host.ended.is_none() && !host.is_up();
         if waits && (host.plan.start_at.is_some() || host.dir.is_some()) {
-            assessment.problems.push(format!("host {} is down", host.plan.index));
+            assessment.fail(format!("host {} is down", host.plan.index));
         }
     }
     if groups.len() > 1 {
-        assessment.degraded.add("different-credentials");
+        assessment.excuse("different-credentials");
     }
     let mixed_credentials = groups.len() > 1;
     for running in groups.into_values() {
@@ -101,16 +96,10 @@ pub fn assess(world: &World) -> Assessment {
         // for peers that met the stale one first.
         let hides = |old: &RunningNode<'_>| running.iter().any(|l| l.leads && l.id == old.id);
         let alone = running.iter().all(|l| l.status.cluster.is_none());
-        let waits_for_stale_node =
+        let awaits_stale =
             stale.iter().any(|old| old.status.cluster.is_some() && (alone || hides(old)));
         check_stale_nodes(stale, &running, &mut assessment);
-        check_credential_group(
-            world,
-            &running,
-            mixed_credentials,
-            waits_for_stale_node,
-            &mut assessment,
-        );
+        check_credential_group(world, &running, mixed_credentials, awaits_stale, &mut assessment);
     }
     assessment
 }
@@ -134,12 +123,12 @@ fn check_stale_nodes(
                 && remembered.is_some_and(|start| !knows.knows_incarnation(start))
         };
         if running.iter().any(peer) {
-            assessment.problems.push(format!(
+            assessment.fail(format!(
                 "host {} runs on a stale directory and no peer has rejected it",
                 old.host
             ));
         } else {
-            assessment.degraded.add("stale-disk-undetected");
+            assessment.excuse("stale-disk-undetected");
         }
     }
 }
@@ -149,7 +138,7 @@ fn check_credential_group(
     world: &World,
     running: &[RunningNode<'_>],
     mixed_credentials: bool,
-    waits_for_stale_node: bool,
+    awaits_stale: bool,
     assessment: &mut Assessment,
 ) {
     let clusters: BTreeSet<ClusterId> = running.iter().filter_map(|l| l.status.cluster).collect();
@@ -165,16 +154,14 @@ fn check_credential_group(
                 Some(into) if alive.contains(&into) => {
                     check_dissolved_member(world, member, into, &alive, assessment);
                 }
-                _ => assessment.degraded.add("quorum-lost"),
+                _ => assessment.excuse("quorum-lost"),
             }
         }
         // A node that was admitted but has received no entries does not know the voters yet.
         let knows = |m: &&&RunningNode<'_>| m.directory.written_log.membership().is_some();
         let silent = members.iter().filter(knows).all(|m| m.status.no_quorum.is_none());
         if ended.is_none() && silent && members.iter().any(|m| knows(&m)) {
-            assessment
-                .problems
-                .push(format!("{cluster:?} has no quorum, but no member reports that"));
+            assessment.fail(format!("{cluster:?} has no quorum, but no member reports that"));
         }
     }
     if alive.len() > 1 {
@@ -187,11 +174,11 @@ fn check_credential_group(
     for unjoined in running.iter().filter(|l| l.status.cluster.is_none()) {
         // A node that all others refuse keeps retrying and does not bootstrap its own cluster.
         if mixed_credentials && clusters.is_empty() && !unjoined.status.refused.is_empty() {
-            assessment.degraded.add("wrong-password");
+            assessment.excuse("wrong-password");
             continue;
         }
-        if waits_for_stale_node {
-            assessment.degraded.add("stale-disk-undetected");
+        if awaits_stale {
+            assessment.excuse("stale-disk-undetected");
             continue;
         }
         check_unjoined_node(unjoined, running, !lost.is_empty() && alive.is_empty(), assessment);
@@ -215,17 +202,17 @@ fn check_dissolved_member(
     let Some(cluster) = member.status.cluster else { return };
     // If no former member has joined another cluster, no running node knows of the dissolution.
     let dissolution_known = alive.iter().any(|other| {
-        let document = world.checks.config_ledger(*other).and_then(|l| l.config());
-        document.is_some_and(|config| config.absorbed.get(&cluster) == Some(&Absorption::Done))
+        let config = world.checks.config(*other);
+        config.is_some_and(|config| config.absorbed.get(&cluster) == Some(&Absorption::Done))
     });
     let has_databases =
         member.status.configuration.as_ref().is_some_and(|config| !config.databases.is_empty());
     if !dissolution_known {
-        assessment.degraded.add("dissolution-unknown");
+        assessment.excuse("dissolution-unknown");
     } else if has_databases {
-        assessment.degraded.add("keeps-its-databases");
+        assessment.excuse("keeps-its-databases");
     } else {
-        assessment.problems.push(format!(
+        assessment.fail(format!(
             "host {} is still in {cluster:?}, which has dissolved into {into:?}",
             member.host
         ));
@@ -242,17 +229,17 @@ fn check_unjoined_node(
     let imports_databases = unjoined.directory.durable.identity.imports_from.is_some();
     let unknown = matches!(unjoined.status.join_refused, Some(Rejection::NotReserved { .. }));
     if has_duplicate_name(unjoined, running) {
-        assessment.degraded.add("duplicate-name");
+        assessment.excuse("duplicate-name");
     } else if imports_databases && (unknown || running.iter().all(|l| l.status.cluster.is_none())) {
         // No cluster has reserved the database names for this import. An operator has to resolve
         // it.
-        assessment.degraded.add("import-target-gone");
+        assessment.excuse("import-target-gone");
     } else if all_lost {
-        assessment.degraded.add("quorum-lost");
+        assessment.excuse("quorum-lost");
     } else {
         let (state, refused) = (unjoined.status.state, &unjoined.status.join_refused);
         let host = unjoined.host;
-        assessment.problems.push(format!(
+        assessment.fail(format!(
             "host {host} is in no cluster: state {state}, join rejection {refused:?}"
         ));
     }

@@ -3,12 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::configuration::{Configuration, CopyStatus, QuorumRule, Role, ShardRef};
+use quorate_core::configuration::{Configuration, CopyStatus, Role, ShardRef};
 use quorate_core::raft::Membership;
-use quorate_core::{ClusterId, LogId, NodeId};
+use quorate_core::shard::Shard;
+use quorate_core::{ClusterId, Index, LogId, NodeId};
 
 use super::electability::can_elect;
 use super::{Assessment, RunningNode};
+use crate::checks::quorum::copies_needed;
 use crate::disk::ShadowLog;
 use crate::world::World;
 
@@ -26,7 +28,8 @@ pub(super) fn check(
     // `members` includes removed servers that are still running, because they may still vote in
     // shards.
     for shard in config.shards() {
-        ShardCheck { world, cluster, shard, members }.check(assessment);
+        let name = format!("{:?} ({}/{})", shard.shard.log, shard.database_name, shard.name);
+        ShardCheck { world, cluster, shard, members, name }.check(assessment);
     }
 }
 
@@ -35,6 +38,8 @@ struct ShardCheck<'a> {
     cluster: ClusterId,
     shard: ShardRef<'a>,
     members: &'a [&'a RunningNode<'a>],
+    /// The shard's log and name, for messages.
+    name: String,
 }
 
 impl ShardCheck<'_> {
@@ -42,18 +47,18 @@ impl ShardCheck<'_> {
         self.shard.shard.log
     }
 
+    /// The shard as a member's node runs it.
+    fn local(&self, member: &RunningNode<'_>) -> Option<&Shard> {
+        self.world.node(member.host)?.shard(self.log())
+    }
+
     fn shadow(&self, member: &RunningNode<'_>) -> Option<&ShadowLog> {
         let directory = self.world.disks.get(self.world.hosts[member.host].dir?);
-        directory.written(self.log()).filter(|log| log.last_index() > quorate_core::Index::ZERO)
+        directory.written(self.log()).filter(|log| log.last_index() > Index::ZERO)
     }
 
     fn has_intact_copy(&self, member: &RunningNode<'_>) -> bool {
-        let directory = self.world.hosts[member.host].dir.map(|dir| self.world.disks.get(dir));
-        directory.is_none_or(|directory| directory.has_intact_copy(self.log()) != Some(false))
-    }
-
-    fn name(&self) -> String {
-        format!("{:?} ({}/{})", self.log(), self.shard.database_name, self.shard.name)
+        member.directory.has_intact_copy(self.log()) != Some(false)
     }
 
     fn check(&self, assessment: &mut Assessment) {
@@ -61,17 +66,17 @@ impl ShardCheck<'_> {
             self.members.iter().filter_map(|m| Some((m.id, self.shadow(m)?))).collect();
         if !can_elect(&logs) {
             if self.needs_departed_server(&logs, "left") {
-                assessment.problems.push(format!(
+                assessment.fail(format!(
                     "{} has no quorum without a server that was allowed to leave",
-                    self.name()
+                    self.name
                 ));
             }
             if self.needs_departed_server(&logs, "removed") {
                 // An operator removed the server while the shard had no leader. The removal does
                 // not wait forever.
-                assessment.degraded.add("shard-quorum-removed");
+                assessment.excuse("shard-quorum-removed");
             }
-            assessment.degraded.add(if logs.is_empty() {
+            assessment.excuse(if logs.is_empty() {
                 "shard-holders-away"
             } else {
                 "shard-quorum-lost"
@@ -83,8 +88,7 @@ impl ShardCheck<'_> {
         // shards created since it was last admitted. Its operator is asked to restart it under
         // another name.
         let learns = |member: &&&RunningNode<'_>| {
-            let known =
-                member.status.configuration.as_ref().map(|known_config| known_config.version);
+            let known = member.status.configuration.as_ref().map(|config| config.version);
             self.shard.config.servers.contains_key(&member.id)
                 || known >= Some(self.shard.database.created)
         };
@@ -92,19 +96,17 @@ impl ShardCheck<'_> {
         let answering: Vec<(NodeId, &ShadowLog)> =
             answering.filter_map(|m| Some((m.id, self.shadow(m)?))).collect();
         if !can_elect(&answering) {
-            assessment.degraded.add("shard-voter-refused");
+            assessment.excuse("shard-voter-refused");
             return;
         }
-        let leads = |member: &&&RunningNode<'_>| {
-            let node = self.world.hosts[member.host].node.as_ref();
-            node.and_then(|node| node.shard(self.log())).is_some_and(|s| s.log().is_leader())
-        };
+        let leads =
+            |member: &&&RunningNode<'_>| self.local(member).is_some_and(|s| s.log().is_leader());
         let leaders: Vec<&&RunningNode<'_>> = self.members.iter().filter(leads).collect();
         let [leader] = leaders.as_slice() else {
             let hosts: Vec<usize> = leaders.iter().map(|l| l.host).collect();
-            assessment.problems.push(format!(
+            assessment.fail(format!(
                 "{} should have one leader, but has leaders on hosts {hosts:?}",
-                self.name()
+                self.name
             ));
             return;
         };
@@ -117,9 +119,9 @@ impl ShardCheck<'_> {
             // No donor is left. All servers with an intact copy were abandoned, removed or left
             // before the corruption was detected or repaired.
             let ledger = self.world.checks.shard(self.cluster, self.log());
-            let recovered = ledger.is_some_and(|ledger| ledger.base() > quorate_core::Index::ZERO);
+            let recovered = ledger.is_some_and(|ledger| ledger.base() > Index::ZERO);
             let names = ["shard-intact-copies-gone", "recovered-without-content"];
-            assessment.degraded.add(names[usize::from(recovered)]);
+            assessment.excuse(names[usize::from(recovered)]);
             return;
         }
         let before = assessment.problems.len();
@@ -133,15 +135,11 @@ impl ShardCheck<'_> {
         }
         if assessment.problems.len() > before {
             let listed = self.shard.config.servers.contains_key(&leader.id);
-            let known_config =
-                leader.status.configuration.as_ref().map(|known_config| known_config.version);
-            assessment.problems.push(format!(
+            let known_config = leader.status.configuration.as_ref().map(|config| config.version);
+            assessment.fail(format!(
                 "the leader of {} is host {} {:?} (in the configuration: {listed}, state {}, \
                  configuration version {known_config:?})",
-                self.name(),
-                leader.host,
-                leader.id,
-                leader.status.state
+                self.name, leader.host, leader.id, leader.status.state
             ));
         }
     }
@@ -156,8 +154,7 @@ impl ShardCheck<'_> {
             let here = directory.durable.identity.cluster == Some(self.cluster);
             let log = directory.written(self.log()).filter(|_| here)?;
             let listed = self.shard.config.servers.contains_key(&directory.node);
-            (!listed && log.last_index() > quorate_core::Index::ZERO)
-                .then_some((directory.node, log))
+            (!listed && log.last_index() > Index::ZERO).then_some((directory.node, log))
         });
         let with: Vec<(NodeId, &ShadowLog)> = logs.iter().copied().chain(departed).collect();
         with.len() > logs.len() && can_elect(&with)
@@ -174,8 +171,7 @@ impl ShardCheck<'_> {
     /// case is checked directly, because a node outside the membership is not told that it needs a
     /// full sync.
     fn lacks_usable_copy(&self, member: &RunningNode<'_>, leader: &ShadowLog) -> bool {
-        let node = self.world.hosts[member.host].node.as_ref();
-        let local = node.and_then(|node| node.shard(self.log()));
+        let local = self.local(member);
         let begins = leader.base;
         let lacks =
             local.is_none_or(|local| local.needs_full_sync().is_some() || local.applied() < begins);
@@ -185,13 +181,10 @@ impl ShardCheck<'_> {
     /// Checks that no node acts as established leader of a shard that has no quorum.
     fn check_no_leader(&self, assessment: &mut Assessment) {
         for member in self.members {
-            let node = self.world.hosts[member.host].node.as_ref();
-            let shard = node.and_then(|node| node.shard(self.log()));
+            let shard = self.local(member);
             if shard.is_some_and(|shard| shard.log().is_established_leader()) {
                 let host = member.host;
-                assessment
-                    .problems
-                    .push(format!("host {host} is leader of {} without a quorum", self.name()));
+                assessment.fail(format!("host {host} is leader of {} without a quorum", self.name));
             }
         }
     }
@@ -207,7 +200,7 @@ impl ShardCheck<'_> {
         let Some(status) = self.shard.shard.copies.get(&member.id) else { return };
         let host = member.host;
         if *status == CopyStatus::Offline {
-            assessment.degraded.add("copy-offline");
+            assessment.excuse("copy-offline");
             return;
         }
         if !self.has_intact_copy(member) {
@@ -215,39 +208,35 @@ impl ShardCheck<'_> {
             if accepts_writes {
                 assessment
                     .problems_after_probes
-                    .push(format!("host {host} has a corrupt copy of {}", self.name()));
+                    .push(format!("host {host} has a corrupt copy of {}", self.name));
             } else {
-                assessment.degraded.add("copy-corruption-undetected");
+                assessment.excuse("copy-corruption-undetected");
             }
         }
         if *status != CopyStatus::Online {
-            let node = self.world.hosts[host].node.as_ref();
-            let local = node.and_then(|node| node.shard(self.log()));
+            let local = self.local(member);
             let state =
                 local.map(|local| (local.is_open(), local.blocked_reason(), local.applied()));
-            assessment.problems.push(format!(
+            assessment.fail(format!(
                 "the copy of {} on host {host} is {status}, expected ONLINE; local state \
                  {state:?}, membership {:?}",
-                self.name(),
+                self.name,
                 leader.membership()
             ));
             return;
         }
         let content = self.world.checks.shard(self.cluster, self.log()).map(|l| &l.content);
-        let node = self.world.hosts[host].node.as_ref();
-        let local = node.and_then(|node| node.shard(self.log()));
+        let local = self.local(member);
         let at = local.map(|shard| shard.position());
         if at != content.map(|content| content.position()) {
-            assessment.problems.push(format!(
+            assessment.fail(format!(
                 "the copy of {} on host {host} is at {at:?}, expected {:?}",
-                self.name(),
+                self.name,
                 content.map(|content| content.position())
             ));
         }
         if !leader.membership().is_some_and(|membership| membership.contains(member.id)) {
-            assessment
-                .problems
-                .push(format!("host {host} is not in the Raft membership of {}", self.name()));
+            assessment.fail(format!("host {host} is not in the Raft membership of {}", self.name));
         }
     }
 
@@ -255,18 +244,14 @@ impl ShardCheck<'_> {
     /// only while they are still needed.
     fn check_voters(&self, membership: &Membership, assessment: &mut Assessment) {
         if membership.is_joint() {
-            assessment
-                .problems
-                .push(format!("a membership change of {} is still in progress", self.name()));
+            assessment.fail(format!("a membership change of {} is still in progress", self.name));
         }
         let masters: BTreeSet<NodeId> = self.shard.masters().map(|(id, _)| id).collect();
         let living = |id: &NodeId| self.members.iter().find(|m| m.id == *id);
         for id in masters.difference(&membership.incoming.voters) {
             let status = self.shard.shard.copies.get(id);
             if living(id).is_some() && status == Some(&CopyStatus::Online) {
-                assessment
-                    .problems
-                    .push(format!("{id:?} is ONLINE but not a voter of {}", self.name()));
+                assessment.fail(format!("{id:?} is ONLINE but not a voter of {}", self.name));
             }
         }
         let is_running = |id: &NodeId| living(id).is_some();
@@ -293,16 +278,16 @@ impl ShardCheck<'_> {
                 assessment.needed.insert(*id);
             }
             if awaited {
-                assessment.degraded.add("successor-away");
+                assessment.excuse("successor-away");
             } else if change_blocked {
                 let names = ["shard-masters-away", "shard-masters-offline"];
-                assessment.degraded.add(names[usize::from(to_vote.len() < masters.len())]);
+                assessment.excuse(names[usize::from(to_vote.len() < masters.len())]);
             } else {
-                assessment.problems.push(format!(
+                assessment.fail(format!(
                     "{id:?} (in the configuration: {}, replica: {replica}) is a voter of {} but \
                      not one of its masters: placement {:?}, {membership:?}",
                     server.is_some(),
-                    self.name(),
+                    self.name,
                     self.shard.shard.placements
                 ));
             }
@@ -315,13 +300,9 @@ impl ShardCheck<'_> {
         let rule = self.shard.write_quorum();
         let living = |id: &&NodeId| self.members.iter().any(|m| m.id == **id);
         let voter_set = &membership.incoming;
-        let needed = match rule {
-            QuorumRule::Majority => voter_set.voters.len() / 2 + 1,
-            QuorumRule::All => voter_set.voters.len(),
-            QuorumRule::Count(count) => usize::try_from(count).unwrap_or(usize::MAX).max(1),
-        };
+        let needed = copies_needed(rule, voter_set.voters.len());
         if voter_set.voters.iter().filter(living).count() < needed {
-            assessment.degraded.add("write-quorum-away");
+            assessment.excuse("write-quorum-away");
             return false;
         }
         let servers = &self.shard.config.servers;
@@ -330,7 +311,7 @@ impl ShardCheck<'_> {
             living(&&id) && status != Some(&CopyStatus::Offline)
         };
         if !self.shard.masters().any(in_use) {
-            assessment.degraded.add("copies-offline");
+            assessment.excuse("copies-offline");
             return false;
         }
         let owner = self.shard.shard.owner.as_ref();
@@ -338,7 +319,7 @@ impl ShardCheck<'_> {
             self.members.iter().any(|m| servers.get(&m.id).is_some_and(|s| s.name == *name))
         };
         if owner.is_some_and(|owner| !is_running(owner)) {
-            assessment.degraded.add("owner-away");
+            assessment.excuse("owner-away");
             return false;
         }
         let is_ineligible = |name: &String| {
@@ -350,7 +331,7 @@ impl ShardCheck<'_> {
             })
         };
         if owner.is_some_and(is_ineligible) {
-            assessment.degraded.add("owner-ineligible");
+            assessment.excuse("owner-ineligible");
             return false;
         }
         for member in self.members.iter().filter(|member| servers.contains_key(&member.id)) {

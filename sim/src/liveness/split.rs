@@ -16,8 +16,7 @@ pub(super) fn check(
     living: &[RunningNode<'_>],
     assessment: &mut Assessment,
 ) {
-    let config_of =
-        |cluster: &ClusterId| world.checks.config_ledger(*cluster).and_then(|l| l.config());
+    let config_of = |cluster: &ClusterId| world.checks.config(*cluster);
     let configs: Vec<&Configuration> = alive.iter().filter_map(config_of).collect();
     // A cluster that has only import reservations does not dissolve until the importing server
     // arrives. If it never does, an operator has to drop them.
@@ -35,33 +34,31 @@ pub(super) fn check(
     let (records_dissolution, configs): (Vec<_>, Vec<_>) =
         configs.into_iter().partition(records_dissolution);
     if holding.len() + awaiting.len() + records_dissolution.len() < alive.len() {
-        assessment.problems.push(format!("clusters {alive:?} have not merged"));
+        assessment.fail(format!("clusters {alive:?} have not merged"));
         return;
     }
     for config in awaiting.iter().chain(&configs) {
         let in_cluster = || living.iter().filter(|l| l.status.cluster == Some(config.cluster));
         if in_cluster().all(|member| member.status.split_with.is_empty()) {
-            assessment
-                .problems
-                .push(format!("no member of {:?} reports the split", config.cluster));
+            assessment.fail(format!("no member of {:?} reports the split", config.cluster));
         }
     }
     if !awaiting.is_empty() {
-        assessment.degraded.add("split-awaits-import");
+        assessment.excuse("split-awaits-import");
     }
     if !records_dissolution.is_empty() {
-        assessment.degraded.add("split-recorded-as-dissolved");
+        assessment.excuse("split-recorded-as-dissolved");
     }
     if configs.len() < 2 {
         return;
     }
-    assessment.degraded.add("split-with-databases");
+    assessment.excuse("split-with-databases");
     let lone: Vec<&&Configuration> = configs.iter().filter(|d| d.servers.len() == 1).collect();
     for source in lone {
         let others = configs.iter().filter(|other| other.cluster != source.cluster);
         if !others.into_iter().any(|other| import_is_blocked(source, other, living, assessment)) {
             let source = source.cluster;
-            assessment.problems.push(format!(
+            assessment.fail(format!(
                 "{source:?} has a single server but has not imported its databases into another \
                  cluster"
             ));
@@ -81,7 +78,7 @@ fn import_is_blocked(
         config.databases.keys().map(|name| name.to_ascii_lowercase()).collect()
     };
     if !names(source).is_disjoint(&names(other)) {
-        assessment.degraded.add("split-same-name");
+        assessment.excuse("split-same-name");
         return true;
     }
     let in_cluster = |l: &&RunningNode<'_>| l.status.cluster == Some(source.cluster);
@@ -90,7 +87,7 @@ fn import_is_blocked(
         source.shards().any(|shard| !is_intact(shard.shard.log))
     });
     if damaged {
-        assessment.degraded.add("split-damaged-copy");
+        assessment.excuse("split-damaged-copy");
         return true;
     }
     // Rely on the nodes' own reports for other conflicts, such as a name reserved for a third
@@ -101,7 +98,7 @@ fn import_is_blocked(
         pair.contains(&l.status.cluster) && clash
     });
     if has_clash {
-        assessment.degraded.add("split-refused");
+        assessment.excuse("split-refused");
     }
     has_clash
 }

@@ -16,7 +16,7 @@ const REPLAY_BUFFER_MAX: usize = 64;
 impl Network {
     /// Multicasts a datagram to all `hosts` hosts, including the sender. Returns the number of
     /// deliveries that were lost or corrupted.
-    pub fn multicast(
+    pub(crate) fn multicast(
         &mut self,
         queue: &mut Queue<SimEvent>,
         now: u64,
@@ -35,8 +35,8 @@ impl Network {
             }
             let mut at = now + self.delay(from, to);
             let (mut trace_id, mut bytes) = (trace_id, bytes.clone());
-            let with_fault = |trace_id: Option<MessageId>, way| {
-                trace_id.map(|trace_id| trace_id.with_fault(way))
+            let with_fault = |trace_id: Option<MessageId>, fault| {
+                trace_id.map(|trace_id| trace_id.with_fault(fault))
             };
             if !self.fault_free {
                 if self.rng.chance(self.plan.loss_ppm) {

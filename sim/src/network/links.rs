@@ -13,25 +13,23 @@ use crate::view::MessageId;
 use crate::world::{ProcessId, SimEvent};
 
 /// An end of a link: 0 is the dialer and 1 the acceptor.
-pub type Side = usize;
+pub(crate) type Side = usize;
 
 /// A handle to a link. It becomes invalid when both ends have closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LinkRef {
+pub(crate) struct LinkRef {
     slot: u32,
     generation: u32,
 }
 
 impl LinkRef {
     /// The id by which the node at `side` knows the link.
-    #[must_use]
-    pub fn id(self, side: Side) -> LinkId {
+    pub(crate) fn id(self, side: Side) -> LinkId {
         LinkId((u64::from(self.generation) << 24) | (u64::from(self.slot) << 1) | side as u64)
     }
 
     /// The link and the end that a node's link id refers to.
-    #[must_use]
-    pub fn from_id(id: LinkId) -> (Self, Side) {
+    pub(crate) fn from_id(id: LinkId) -> (Self, Side) {
         let slot = u32::try_from((id.0 >> 1) & 0x7f_ffff).unwrap_or(u32::MAX);
         let generation = u32::try_from(id.0 >> 24).unwrap_or(u32::MAX);
         (Self { slot, generation }, usize::from(id.0 & 1 == 1))
@@ -48,7 +46,7 @@ enum EndState {
 
 /// A stream between two processes.
 #[derive(Debug)]
-pub struct Link {
+pub(crate) struct Link {
     generation: u32,
     /// The process at each end.
     pub ends: [ProcessId; 2],
@@ -68,7 +66,7 @@ pub struct Link {
 
 /// A packet in flight on a stream.
 #[derive(Clone, Debug)]
-pub struct StreamPacket {
+pub(crate) struct StreamPacket {
     /// Whether it is a pre-vote request, which must not change the receiver's term or vote.
     pub pre_vote: bool,
     /// The packet's id in the recording, if the run is recorded.
@@ -77,18 +75,9 @@ pub struct StreamPacket {
     pub bytes: Bytes,
 }
 
-/// The result of a packet reaching the end of a link.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Arrival {
-    /// It is delivered to this process.
-    Delivered(ProcessId),
-    /// It is lost because the link is down.
-    Lost,
-}
-
 /// The notification that a process receives when its end of a link goes down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum CloseNotice {
+pub(crate) enum CloseNotice {
     /// The established link is down.
     Down(ProcessId),
     /// The dial failed before the handshake completed.
@@ -100,17 +89,15 @@ pub enum CloseNotice {
 /// The number of packets that may queue up behind a partition before the stream is reset.
 const STALLED_MAX: usize = 2_000;
 
-/// All streams.
 #[derive(Debug, Default)]
-pub struct Links {
+pub(crate) struct Links {
     links: Vec<Link>,
     free: Vec<u32>,
 }
 
 impl Links {
     /// The link, unless both ends have closed.
-    #[must_use]
-    pub fn get(&self, link: LinkRef) -> Option<&Link> {
+    pub(crate) fn get(&self, link: LinkRef) -> Option<&Link> {
         self.links.get(link.slot as usize).filter(|l| l.generation == link.generation)
     }
 
@@ -150,7 +137,7 @@ impl Links {
     }
 
     /// The links of a process, each with the process's own end.
-    pub fn of_process(&self, by: ProcessId) -> Vec<(LinkRef, Side)> {
+    pub(crate) fn of_process(&self, by: ProcessId) -> Vec<(LinkRef, Side)> {
         let mut found = Vec::new();
         for (slot, link) in self.links.iter().enumerate() {
             let slot = u32::try_from(slot).unwrap_or(u32::MAX);
@@ -167,7 +154,7 @@ impl Links {
 
 impl Network {
     /// Opens a link after successful authentication. Each end is notified after its own delay.
-    pub fn open(
+    pub(crate) fn open(
         &mut self,
         queue: &mut Queue<SimEvent>,
         now: u64,
@@ -188,7 +175,7 @@ impl Network {
 
     /// Completes the handshake at one end. Returns the process to notify, unless that end has
     /// closed in the meantime.
-    pub fn complete_handshake(&mut self, link: LinkRef, side: Side) -> Option<ProcessId> {
+    pub(crate) fn complete_handshake(&mut self, link: LinkRef, side: Side) -> Option<ProcessId> {
         let entry = self.links.get_mut(link)?;
         if entry.state[side] != EndState::Connecting {
             return None;
@@ -198,7 +185,7 @@ impl Network {
     }
 
     /// Sends a packet. It is silently lost if the link is down, which the sender may not know yet.
-    pub fn send(
+    pub(crate) fn send(
         &mut self,
         queue: &mut Queue<SimEvent>,
         now: u64,
@@ -268,7 +255,13 @@ impl Network {
 
     /// Retries the packets blocked by a partition, or resets the stream if they have waited too
     /// long.
-    pub fn retransmit(&mut self, queue: &mut Queue<SimEvent>, now: u64, link: LinkRef, side: Side) {
+    pub(crate) fn retransmit(
+        &mut self,
+        queue: &mut Queue<SimEvent>,
+        now: u64,
+        link: LinkRef,
+        side: Side,
+    ) {
         let Some(entry) = self.links.get_mut(link) else { return };
         if entry.dead || entry.state[side] == EndState::Closed {
             entry.stalled[side].clear();
@@ -290,19 +283,15 @@ impl Network {
         }
     }
 
-    /// Decides whether a packet that reaches one end is delivered.
-    pub fn arrival(&self, link: LinkRef, side: Side) -> Arrival {
-        match self.links.get(link) {
-            Some(entry) if !entry.dead && entry.state[side] == EndState::Open => {
-                Arrival::Delivered(entry.ends[side])
-            }
-            _ => Arrival::Lost,
-        }
+    /// The process to which a packet that reaches one end is delivered, unless the link is down.
+    pub(crate) fn arrival(&self, link: LinkRef, side: Side) -> Option<ProcessId> {
+        let entry = self.links.get(link)?;
+        (!entry.dead && entry.state[side] == EndState::Open).then_some(entry.ends[side])
     }
 
     /// Breaks a link, losing the packets in flight. Each end notices after its own delay, and
     /// sometimes one end stays half-open for much longer.
-    pub fn reset(&mut self, queue: &mut Queue<SimEvent>, now: u64, link: LinkRef) {
+    pub(crate) fn reset(&mut self, queue: &mut Queue<SimEvent>, now: u64, link: LinkRef) {
         let half_open = self.rng.one_in(4).then(|| self.rng.index(2));
         let late = self.rng.between(200 * MS, self.plan.give_up_ms * MS);
         let soon = [self.rng.below(5 * MS), self.rng.below(5 * MS)];
@@ -319,7 +308,7 @@ impl Network {
 
     /// Closes one end of a link. If `silent`, as in a power loss, the other end only notices after
     /// a timeout.
-    pub fn close(
+    pub(crate) fn close(
         &mut self,
         queue: &mut Queue<SimEvent>,
         now: u64,
@@ -352,7 +341,7 @@ impl Network {
 
     /// Closes an end that has noticed the link is down, and returns the notification for its
     /// process.
-    pub fn mark_down(&mut self, link: LinkRef, side: Side) -> CloseNotice {
+    pub(crate) fn mark_down(&mut self, link: LinkRef, side: Side) -> CloseNotice {
         let Some(entry) = self.links.get_mut(link) else { return CloseNotice::Nothing };
         let ended = match entry.state[side] {
             EndState::Closed => return CloseNotice::Nothing,

@@ -7,8 +7,8 @@ mod partitions;
 #[cfg(test)]
 mod tests;
 
-pub use links::{Arrival, CloseNotice, Link, LinkRef, Links, Side, StreamPacket};
-pub use partitions::{HOSTS_MAX, Partition, Partitions};
+pub(crate) use links::{CloseNotice, LinkRef, Links, Side, StreamPacket};
+pub(crate) use partitions::{HOSTS_MAX, Partition, Partitions};
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -18,25 +18,23 @@ use crate::plan::NetworkPlan;
 use crate::queue::Queue;
 use crate::random::{RngStream, SimRng};
 use crate::view::MessageId;
-use crate::world::SimEvent;
+use crate::world::{ProcessId, SimEvent};
 
 /// The node-to-node port. All addresses are simulated, and no traffic leaves the process.
-pub const PORT: u16 = 2434;
+pub(crate) const PORT: u16 = 2434;
 /// The port that multicast datagrams come from.
 const MULTICAST_PORT: u16 = 54327;
 /// One millisecond in nanoseconds, the simulator's unit of time.
-pub const MS: u64 = 1_000_000;
+pub(crate) const MS: u64 = 1_000_000;
 
 /// The address of a host.
-#[must_use]
-pub fn address(host: usize) -> SocketAddr {
+pub(crate) fn address(host: usize) -> SocketAddr {
     let last = u8::try_from(host + 1).unwrap_or(u8::MAX);
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, last)), PORT)
 }
 
 /// The host at an address.
-#[must_use]
-pub fn host_at(addr: SocketAddr) -> Option<usize> {
+pub(crate) fn host_at(addr: SocketAddr) -> Option<usize> {
     match addr.ip() {
         IpAddr::V4(ip) if addr.port() == PORT => match ip.octets() {
             [10, 0, 0, last] => usize::from(last).checked_sub(1),
@@ -48,7 +46,7 @@ pub fn host_at(addr: SocketAddr) -> Option<usize> {
 
 /// The simulated network of a run.
 #[derive(Debug)]
-pub struct Network {
+pub(crate) struct Network {
     /// Fault rates and delays.
     pub plan: NetworkPlan,
     /// The active partitions.
@@ -69,8 +67,7 @@ pub struct Network {
 
 impl Network {
     /// Creates the network described by `plan`.
-    #[must_use]
-    pub fn new(seed: u64, plan: NetworkPlan) -> Self {
+    pub(crate) fn new(seed: u64, plan: NetworkPlan) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Network);
         let mut base_delay = [[0; HOSTS_MAX]; HOSTS_MAX];
         for (from, row) in base_delay.iter_mut().enumerate() {
@@ -101,17 +98,16 @@ impl Network {
     }
 
     /// Whether a stream between two hosts could be opened: both directions must be open.
-    #[must_use]
-    pub fn can_connect(&self, one: usize, other: usize) -> bool {
+    pub(crate) fn can_connect(&self, one: usize, other: usize) -> bool {
         self.partitions.stream_open(one, other) && self.partitions.stream_open(other, one)
     }
 
     /// Starts a dial, which reaches its target after a network delay.
-    pub fn dial(
+    pub(crate) fn dial(
         &mut self,
         queue: &mut Queue<SimEvent>,
         now: u64,
-        by: crate::world::ProcessId,
+        by: ProcessId,
         addr: SocketAddr,
         trace_id: Option<MessageId>,
     ) {

@@ -1,11 +1,10 @@
 //! Network partitions, which can be one-way and can block datagrams, streams or both.
 
 /// The maximum number of hosts in a run.
-pub const HOSTS_MAX: usize = 24;
+pub(crate) const HOSTS_MAX: usize = 24;
 
-/// One partition.
 #[derive(Clone, Debug)]
-pub struct Partition {
+pub(crate) struct Partition {
     /// The id used to heal the partition.
     pub id: u32,
     /// For each sender, a bit mask of the hosts that its datagrams do not reach.
@@ -16,8 +15,7 @@ pub struct Partition {
 
 impl Partition {
     /// Creates a partition that blocks traffic from the hosts in mask `from` to those in mask `to`.
-    #[must_use]
-    pub fn one_way(id: u32, from: u32, to: u32, datagrams: bool, streams: bool) -> Self {
+    pub(crate) fn one_way(id: u32, from: u32, to: u32, datagrams: bool, streams: bool) -> Self {
         let mut partition = Self { id, datagrams: [0; HOSTS_MAX], streams: [0; HOSTS_MAX] };
         for host in (0..HOSTS_MAX).filter(|host| from & (1 << host) != 0) {
             let others = to & !(1 << host);
@@ -29,7 +27,7 @@ impl Partition {
 
     /// Blocks the reverse direction too.
     #[must_use]
-    pub fn both_ways(mut self) -> Self {
+    pub(crate) fn both_ways(mut self) -> Self {
         let one_way = self.clone();
         for (from, to) in (0..HOSTS_MAX).flat_map(|a| (0..HOSTS_MAX).map(move |b| (a, b))) {
             self.datagrams[to] |= ((one_way.datagrams[from] >> to) & 1) << from;
@@ -41,27 +39,25 @@ impl Partition {
 
 /// All active partitions.
 #[derive(Clone, Debug, Default)]
-pub struct Partitions {
+pub(crate) struct Partitions {
     partitions: Vec<Partition>,
     datagrams: [u32; HOSTS_MAX],
     streams: [u32; HOSTS_MAX],
 }
 
 impl Partitions {
-    /// Activates a partition.
-    pub fn begin(&mut self, partition: Partition) {
+    pub(crate) fn begin(&mut self, partition: Partition) {
         self.partitions.push(partition);
         self.recompute();
     }
 
     /// Heals the partition with this id.
-    pub fn heal(&mut self, id: u32) {
+    pub(crate) fn heal(&mut self, id: u32) {
         self.partitions.retain(|partition| partition.id != id);
         self.recompute();
     }
 
-    /// Heals all partitions.
-    pub fn heal_all(&mut self) {
+    pub(crate) fn heal_all(&mut self) {
         self.partitions.clear();
         self.recompute();
     }
@@ -79,20 +75,17 @@ impl Partitions {
 
     /// A bit mask of the hosts that a datagram from `from` does not reach. A host always reaches
     /// itself.
-    #[must_use]
-    pub fn datagrams_blocked_from(&self, from: usize) -> u32 {
+    pub(crate) fn datagrams_blocked_from(&self, from: usize) -> u32 {
         self.datagrams[from] & !(1 << from)
     }
 
     /// Whether a datagram gets through.
-    #[must_use]
-    pub fn datagram_open(&self, from: usize, to: usize) -> bool {
+    pub(crate) fn datagram_open(&self, from: usize, to: usize) -> bool {
         self.datagrams[from] & (1 << to) == 0
     }
 
     /// Whether a stream gets through, in this direction.
-    #[must_use]
-    pub fn stream_open(&self, from: usize, to: usize) -> bool {
+    pub(crate) fn stream_open(&self, from: usize, to: usize) -> bool {
         self.streams[from] & (1 << to) == 0
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_core::NodeId;
 use quorate_core::wire::PacketKind;
 
-use super::{Arrival, CloseNotice, LinkRef, MS, Network, Partition, StreamPacket, address};
+use super::{CloseNotice, LinkRef, MS, Network, Partition, StreamPacket, address};
 use crate::plan::Plan;
 use crate::queue::Queue;
 use crate::world::{ProcessId, SimEvent};
@@ -44,9 +44,9 @@ fn send_as(
     bytes: [u8; 2],
 ) {
     assert_eq!(PacketKind::of(&bytes).is_low_priority(), bytes[0] == MAY_WAIT);
-    let parcel =
+    let packet =
         StreamPacket { pre_vote: false, trace_id: None, bytes: Bytes::copy_from_slice(&bytes) };
-    network.send(queue, now, link.id(0), parcel);
+    network.send(queue, now, link.id(0), packet);
 }
 
 /// Drains the queue and returns the numbers of the packets that reach the accepting end, in order.
@@ -55,7 +55,7 @@ fn received(network: &mut Network, queue: &mut Queue<SimEvent>) -> Vec<u8> {
     while let Some((now, event)) = queue.pop() {
         match event {
             SimEvent::Packet { link, side: 1, packet: StreamPacket { bytes, .. } } => {
-                if let Arrival::Delivered(_) = network.arrival(link, 1) {
+                if network.arrival(link, 1).is_some() {
                     got.push(bytes[1]);
                 }
             }
@@ -122,7 +122,7 @@ fn reset_loses_packets_in_flight_and_notifies_both_ends() {
     while let Some((_, event)) = queue.pop() {
         match event {
             SimEvent::Packet { link, side, .. } => {
-                assert_eq!(network.arrival(link, side), Arrival::Lost);
+                assert_eq!(network.arrival(link, side), None);
             }
             SimEvent::LinkDown { link, side } => {
                 assert!(matches!(network.mark_down(link, side), CloseNotice::Down(_)));

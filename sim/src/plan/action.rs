@@ -90,7 +90,7 @@ pub enum OperatorRequest {
     Stop,
     /// A request that concerns one database.
     Database(u8, Box<DatabaseRequest>),
-    /// Run `quorate merge` if the node reports a SPLIT.
+    /// Runs `quorate merge` if the node reports a split.
     Merge,
 }
 
@@ -121,17 +121,23 @@ pub enum DatabaseRequest {
     Restore(#[serde(deserialize_with = "shard")] ShardName, RestoreSource),
 }
 
+impl DatabaseRequest {
+    /// The action that sends this request for the given database to `host`.
+    pub fn sent_to(self, host: usize, database: u8) -> Action {
+        Action::Request { host, order: OperatorRequest::Database(database, Box::new(self)) }
+    }
+}
+
 impl OperatorRequest {
     /// The host that the request refers to, as opposed to the host that receives it.
-    #[must_use]
-    pub fn target_host(&self) -> Option<usize> {
+    fn target_mut(&mut self) -> Option<&mut usize> {
         match self {
-            Self::Remove(target) | Self::SetRole(target, _) | Self::SetRegistration(target, _) => {
-                Some(*target)
+            Self::Remove(host) | Self::SetRole(host, _) | Self::SetRegistration(host, _) => {
+                Some(host)
             }
-            Self::Database(_, order) => match **order {
-                DatabaseRequest::SetOwner(_, target) => target,
-                DatabaseRequest::SetOffline(_, target, _) => Some(target),
+            Self::Database(_, request) => match &mut **request {
+                DatabaseRequest::SetOwner(_, host) => host.as_mut(),
+                DatabaseRequest::SetOffline(_, host, _) => Some(host),
                 _ => None,
             },
             Self::Create(_) | Self::Drop(_) | Self::Stop | Self::Merge => None,
@@ -139,20 +145,9 @@ impl OperatorRequest {
     }
 
     /// Returns the request with its target, if it has one, replaced by `host`.
-    #[must_use]
     pub fn with_target(mut self, host: usize) -> Self {
-        match &mut self {
-            Self::Remove(target) | Self::SetRole(target, _) | Self::SetRegistration(target, _) => {
-                *target = host
-            }
-            Self::Database(_, order) => match &mut **order {
-                DatabaseRequest::SetOwner(_, Some(target))
-                | DatabaseRequest::SetOffline(_, target, _) => {
-                    *target = host;
-                }
-                _ => {}
-            },
-            Self::Create(_) | Self::Drop(_) | Self::Stop | Self::Merge => {}
+        if let Some(target) = self.target_mut() {
+            *target = host;
         }
         self
     }
@@ -173,253 +168,110 @@ pub enum RestoreSource {
 
 /// The action taken against a host when its node reaches a coverage mark.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the fields are those of `Action`")]
 pub enum TriggeredAction {
-    /// Kills the process.
-    Crash {
-        /// Whether this is a power loss, in which peers are not notified and unsynced data may be
-        /// lost.
-        power: bool,
-        /// The downtime before the restart.
-        down: u64,
-    },
+    /// Kills the process, as in [`Action::Crash`].
+    Crash { power: bool, down: u64 },
     /// Pauses the process.
-    Pause {
-        /// The duration of the pause.
-        lasts: u64,
-    },
-    /// Sends an operator request, retargeted at the host if the request has a target.
+    Pause { lasts: u64 },
+    /// Sends an operator request to `host`. If the request has a target, the target becomes the
+    /// host that reached the mark.
     #[serde(rename = "Order")]
-    Request {
-        /// The host that receives the request.
-        host: usize,
-        /// The request.
-        order: OperatorRequest,
-    },
+    Request { host: usize, order: OperatorRequest },
 }
 
-/// A fault or an operator request. Durations are in nanoseconds and sets of hosts are bit masks.
+/// A fault or an operator request.
+///
+/// `host` is the index of the affected host, `lasts` the duration of the fault, `down` the time
+/// until a stopped process restarts, and `id` identifies a partition when it heals. Durations are
+/// in nanoseconds and sets of hosts are bit masks. `which` selects among a host's copies or logs,
+/// modulo their number.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the fields are described above and in each variant")]
 pub enum Action {
-    /// Blocks traffic from one set of hosts to another.
+    /// Blocks datagrams, streams or both from one set of hosts to another. If `both` is set, the
+    /// reverse direction is blocked too.
     #[serde(rename = "Cut")]
     Partition {
-        /// The partition's id.
         id: u32,
-        /// The senders.
         from: u32,
-        /// The receivers.
         to: u32,
-        /// Whether the reverse direction is blocked too.
         both: bool,
-        /// Whether datagrams are blocked.
         datagrams: bool,
-        /// Whether streams are blocked.
         streams: bool,
-        /// The duration of the partition.
         lasts: u64,
     },
-    /// Partitions the current leader of a log from all other hosts.
-    IsolateLeader {
-        /// The partition's id.
-        id: u32,
-        /// Selects among the logs that have a leader, modulo their number. The configuration log
-        /// comes first.
-        which: usize,
-        /// Whether the leader can still send.
-        sends: bool,
-        /// Whether the leader can still receive.
-        hears: bool,
-        /// The duration of the partition.
-        lasts: u64,
-    },
+    /// Partitions a leader from all other hosts, except that it can still send if `sends` is set
+    /// and receive if `hears` is. `which` selects among the logs that have a leader, starting with
+    /// the configuration log.
+    IsolateLeader { id: u32, which: usize, sends: bool, hears: bool, lasts: u64 },
     /// Pauses a process.
-    Pause {
-        /// The affected host.
-        host: usize,
-        /// The duration of the pause.
-        lasts: u64,
-    },
-    /// Kills processes.
-    Crash {
-        /// The affected hosts.
-        hosts: u32,
-        /// Whether this is a power loss, in which peers are not notified and unsynced data may be
-        /// lost.
-        power: bool,
-        /// The downtime of the first host. The restarts of the others are staggered.
-        down: u64,
-    },
-    /// Kills a process when it reaches a crash point.
+    Pause { host: usize, lasts: u64 },
+    /// Kills processes and staggers their restarts. In a `power` loss, peers are not notified and
+    /// unsynced data may be lost.
+    Crash { hosts: u32, power: bool, down: u64 },
+    /// Kills a process at the crash point `moment`, after skipping `skip` occurrences.
     #[serde(rename = "Arm")]
-    CrashAt {
-        /// The affected host.
-        host: usize,
-        /// The crash point.
-        moment: CrashPoint,
-        /// The number of occurrences of the crash point to skip first.
-        skip: u32,
-        /// The downtime before the restart.
-        down: u64,
-    },
-    /// Wipes a disk. The host restarts as a new node with the same name.
-    Wipe {
-        /// The affected host.
-        host: usize,
-        /// The downtime before the restart.
-        down: u64,
-        /// Whether to wipe the disk even if that loses a quorum permanently.
-        ruthless: bool,
-    },
+    CrashAt { host: usize, moment: CrashPoint, skip: u32, down: u64 },
+    /// Wipes a disk. The host restarts as a new node with the same name. Unless `ruthless` is set,
+    /// the action is skipped if it would lose a quorum permanently.
+    Wipe { host: usize, down: u64, ruthless: bool },
     /// Makes a file-system backup of a data directory.
-    BackUp {
-        /// The affected host.
-        host: usize,
-    },
-    /// Rolls a data directory back to a backup, provided that peers are able to detect it.
-    Restore {
-        /// The affected host.
-        host: usize,
-        /// Selects the backup. 0 is the most recent.
-        copy: usize,
-    },
+    BackUp { host: usize },
+    /// Rolls a data directory back to backup number `copy` (0 is the most recent), provided that
+    /// peers are able to detect it.
+    Restore { host: usize, copy: usize },
     /// Stops a host, clones its data directory to a spare host and starts the clone.
-    Clone {
-        /// The host to clone.
-        host: usize,
-    },
-    /// Makes a disk fail all writes.
-    FailDisk {
-        /// The affected host.
-        host: usize,
-        /// The time until the disk is repaired and the process restarts.
-        down: u64,
-    },
-    /// Slows down a disk.
-    SlowDisk {
-        /// The affected host.
-        host: usize,
-        /// The delay added to each sync.
-        extra: u64,
-        /// The duration of the fault.
-        lasts: u64,
-    },
-    /// Changes the drift of a clock.
-    Drift {
-        /// The affected host.
-        host: usize,
-        /// The new drift in parts per million.
-        ppm: i32,
-    },
+    Clone { host: usize },
+    /// Makes a disk fail all writes until the process restarts.
+    FailDisk { host: usize, down: u64 },
+    /// Adds the delay `extra` to each sync of a disk.
+    SlowDisk { host: usize, extra: u64, lasts: u64 },
+    /// Sets the drift of a clock, in parts per million.
+    Drift { host: usize, ppm: i32 },
     /// Moves a clock forward.
-    Jump {
-        /// The affected host.
-        host: usize,
-        /// The size of the jump.
-        ahead: u64,
-    },
-    /// Slows down all links of a host.
-    SlowLinks {
-        /// The affected host.
-        host: usize,
-        /// The delay added in each direction.
-        extra: u64,
-        /// The duration of the fault.
-        lasts: u64,
-    },
-    /// Resets streams of a host.
-    Reset {
-        /// The affected host.
-        host: usize,
-        /// Each stream is reset with a probability of one in this number.
-        one_in: u64,
-    },
+    Jump { host: usize, ahead: u64 },
+    /// Adds the delay `extra` to all links of a host, in each direction.
+    SlowLinks { host: usize, extra: u64, lasts: u64 },
+    /// Resets each stream of a host with a probability of one in `one_in`.
+    Reset { host: usize, one_in: u64 },
     /// Makes a host's engines run out of disk space.
-    FillDisk {
-        /// The affected host.
-        host: usize,
-        /// The duration of the fault.
-        lasts: u64,
-    },
-    /// Slows down a host's engines.
-    SlowEngines {
-        /// The affected host.
-        host: usize,
-        /// The delay added to each call.
-        extra: u64,
-        /// The duration of the fault.
-        lasts: u64,
-    },
-    /// Makes all engine and file calls of a host hang.
-    HangEngines {
-        /// The affected host.
-        host: usize,
-        /// The duration of the hang. It ends at the start of the fault-free phase at the latest.
-        lasts: u64,
-    },
-    /// The next write to `db0/main` commits in the log but fails on every copy. Only scripts use
-    /// this action, because the shard then stays down until an operator restores it.
-    PoisonEntry {
-        /// The host whose log determines the next entry.
-        host: usize,
-    },
+    FillDisk { host: usize, lasts: u64 },
+    /// Adds the delay `extra` to each engine call of a host.
+    SlowEngines { host: usize, extra: u64, lasts: u64 },
+    /// Makes all engine and file calls of a host hang, at most until the fault-free phase.
+    HangEngines { host: usize, lasts: u64 },
+    /// The next write to `db0/main` after the end of the host's log commits but fails on every
+    /// copy. Only scripts use this, because the shard stays down until an operator restores it.
+    PoisonEntry { host: usize },
     /// Corrupts the file of a copy, provided that a quorum of other copies is intact.
     #[serde(rename = "Rot")]
-    CorruptCopy {
-        /// The affected host.
-        host: usize,
-        /// Selects among the host's copies, modulo their number.
-        which: usize,
-    },
-    /// Kills a process and replaces one of its copies with a copy of another shard, provided that a
-    /// quorum of other copies is intact.
+    CorruptCopy { host: usize, which: usize },
+    /// Kills a process and replaces one of its copies, provided that a quorum of other copies is
+    /// intact. `other` selects the replacement among the copies of other shards in any cluster.
     #[serde(rename = "Misplace")]
-    MisplaceCopy {
-        /// The affected host.
-        host: usize,
-        /// Selects among the host's copies, modulo their number.
-        which: usize,
-        /// Selects the replacement among the copies of all other shards in any cluster.
-        other: usize,
-        /// The downtime before the restart.
-        down: u64,
-    },
+    MisplaceCopy { host: usize, which: usize, other: usize, down: u64 },
     /// Makes log entries unreadable, as after bit rot or a misdirected write, provided that the
-    /// other servers keep a quorum and the data.
+    /// other servers keep a quorum and the data. The first is `back` entries before the end of the
+    /// log, and `more` others precede it at the same spacing.
     #[serde(rename = "RotLog")]
-    CorruptLog {
-        /// The affected host.
-        host: usize,
-        /// Selects among the host's logs, modulo their number.
-        which: usize,
-        /// The distance of the first corrupted entry from the end of the log.
-        back: usize,
-        /// The number of additional corrupted entries, at the same spacing.
-        more: usize,
-    },
-    /// Installs a trigger that acts against the next node to reach a coverage mark.
+    CorruptLog { host: usize, which: usize, back: usize, more: usize },
+    /// Installs a trigger that takes the action `strike` against the next node to reach a coverage
+    /// mark of [`quorate_core::marks`], after skipping `skip` occurrences.
     #[serde(rename = "Ambush")]
     Trigger {
-        /// The name of the mark in [`quorate_core::marks`].
         #[serde(deserialize_with = "mark")]
         mark: MarkName,
-        /// The number of occurrences of the mark to skip first.
         skip: u64,
-        /// The action to take.
         strike: TriggeredAction,
     },
-    /// Sends an operator request.
+    /// Sends an operator request to a host.
     #[serde(rename = "Order")]
-    Request {
-        /// The host that receives the request.
-        host: usize,
-        /// The request.
-        order: OperatorRequest,
-    },
+    Request { host: usize, order: OperatorRequest },
 }
 
 impl Action {
     /// The highest host index that the action refers to.
-    #[must_use]
     pub fn last_host(&self) -> Option<usize> {
         let last = |hosts: u32| hosts.checked_ilog2().and_then(|last| usize::try_from(last).ok());
         match self {
@@ -427,23 +279,15 @@ impl Action {
             Self::Crash { hosts, .. } => last(*hosts),
             Self::Request { host, order }
             | Self::Trigger { strike: TriggeredAction::Request { host, order }, .. } => {
-                Some(order.target_host().map_or(*host, |target| target.max(*host)))
+                Some(order.clone().target_mut().map_or(*host, |target| (*target).max(*host)))
             }
             other => other.host(),
         }
     }
 
     /// The host that the action applies to, if it applies to exactly one.
-    #[must_use]
     pub fn host(&self) -> Option<usize> {
         match self {
-            Self::Partition { .. }
-            | Self::Crash { .. }
-            | Self::IsolateLeader { .. }
-            | Self::Trigger {
-                strike: TriggeredAction::Crash { .. } | TriggeredAction::Pause { .. },
-                ..
-            } => None,
             Self::Request { host, .. }
             | Self::Trigger { strike: TriggeredAction::Request { host, .. }, .. }
             | Self::Pause { host, .. }
@@ -465,6 +309,10 @@ impl Action {
             | Self::CorruptCopy { host, .. }
             | Self::MisplaceCopy { host, .. }
             | Self::CorruptLog { host, .. } => Some(*host),
+            Self::Partition { .. }
+            | Self::Crash { .. }
+            | Self::IsolateLeader { .. }
+            | Self::Trigger { .. } => None,
         }
     }
 }

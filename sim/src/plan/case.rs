@@ -11,7 +11,7 @@ use super::{AddressKnowledge, Plan, Profile, ScheduledAction, schedule};
 ///
 /// The plan that a seed generates can change between simulator versions, so a case is only
 /// guaranteed to reproduce on the commit that created it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Case {
     /// The seed that generates everything not specified here.
@@ -79,17 +79,8 @@ pub(super) fn disable_random_fault(plan: &mut Plan, name: &str) {
 
 impl Case {
     /// Creates the complete case for a seed.
-    #[must_use]
     pub fn of(seed: u64, profile: Profile) -> Self {
-        Self {
-            seed,
-            profile,
-            without_hosts: BTreeSet::new(),
-            without_clients: BTreeSet::new(),
-            without_apps: BTreeSet::new(),
-            without: BTreeSet::new(),
-            schedule: schedule(&profile.plan(seed)),
-        }
+        Self { seed, profile, schedule: schedule(&profile.plan(seed)), ..Self::default() }
     }
 
     /// Parses a case from JSON.
@@ -106,9 +97,9 @@ impl Case {
             ("without_apps", &case.without_apps, plan.apps().len()),
         ];
         for (field, named, count) in indexes {
-            if let Some(place) = named.iter().find(|place| **place >= count) {
+            if let Some(index) = named.iter().find(|index| **index >= count) {
                 return Err(format!(
-                    "{field} names {place}, but seed {} has only {count}",
+                    "{field} names {index}, but seed {} has only {count}",
                     case.seed
                 ));
             }
@@ -136,7 +127,6 @@ impl Case {
     }
 
     /// Serializes the case for [`Case::parse`], with one scheduled action per line.
-    #[must_use]
     pub fn to_json(&self) -> String {
         let line =
             |scheduled: &ScheduledAction| serde_json::to_string(scheduled).unwrap_or_default();
@@ -149,19 +139,20 @@ impl Case {
     }
 
     /// Builds the plan for this case.
-    #[must_use]
     pub fn plan(&self) -> Plan {
         let mut plan = self.profile.plan(self.seed);
         for host in plan.hosts.iter_mut().filter(|host| self.without_hosts.contains(&host.index)) {
             host.start_at = None;
         }
         if let Some(databases) = &mut plan.databases {
-            databases.isolated_hosts.retain(|loner| !self.without_hosts.contains(&loner.host));
+            databases
+                .isolated_hosts
+                .retain(|isolated| !self.without_hosts.contains(&isolated.host));
         }
         if let Some(failover) = &mut plan.failover {
             let mut indexes = 0..;
             let without = &self.without_apps;
-            failover.apps.retain(|_| indexes.next().is_some_and(|place| !without.contains(&place)));
+            failover.apps.retain(|_| indexes.next().is_some_and(|index| !without.contains(&index)));
         }
         plan.failover = plan.failover.filter(|failover| !failover.apps.is_empty());
         self.without.iter().for_each(|name| disable_random_fault(&mut plan, name));

@@ -31,6 +31,14 @@ pub enum ClientWorkload {
     Registers,
 }
 
+/// The workloads that clients draw from. Appends are twice as likely as the others.
+const WORKLOAD_MIX: [ClientWorkload; 4] = [
+    ClientWorkload::Appends,
+    ClientWorkload::Appends,
+    ClientWorkload::Bank,
+    ClientWorkload::Registers,
+];
+
 /// A direct client, which submits requests to nodes without going through the network.
 #[derive(Clone, Debug)]
 pub struct ClientPlan {
@@ -75,7 +83,7 @@ fn own_database(host: usize) -> u8 {
 }
 
 /// The database-related parameters of a run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct DatabasePlan {
     /// The batch, queue and retention limits of shards.
     pub limits: ShardLimits,
@@ -121,7 +129,6 @@ impl DatabasePlan {
         ["create", "drop", "configure", "add-shard", "drop-shard", "set-owner", "set-offline"];
 
     /// A plan with one default database, one client per workload, and no faults.
-    #[must_use]
     pub fn fault_free() -> Self {
         let client = |work| ClientPlan {
             work,
@@ -134,29 +141,17 @@ impl DatabasePlan {
             sessions: None,
         };
         Self {
-            limits: ShardLimits::default(),
-            window: Window::default(),
             call_min_us: 20,
             call_max_us: 200,
-            hiccup_ppm: 0,
-            fail_ppm: 0,
-            fault_every_ms: 0,
-            fault_weights: [0; Self::FAULTS.len()],
-            request_every_ms: 0,
-            request_weights: [0; Self::REQUESTS.len()],
             databases: vec![DatabaseRules::default()],
             clients: [ClientWorkload::Appends, ClientWorkload::Bank, ClientWorkload::Registers]
                 .map(client)
                 .to_vec(),
-            isolated_hosts: Vec::new(),
-            restore_every_ms: 0,
-            swap_crash_every_ms: 0,
-            sync_every_ms: 0,
+            ..DatabasePlan::default()
         }
     }
 
     /// Adds hosts that start isolated, each with its own database and clients.
-    #[must_use]
     pub(super) fn with_isolated_hosts(
         mut self,
         rng: &mut SimRng,
@@ -185,12 +180,7 @@ impl DatabasePlan {
             };
             for _ in 0..rng.between(1, 3) {
                 self.clients.push(ClientPlan {
-                    work: rng.pick(&[
-                        ClientWorkload::Appends,
-                        ClientWorkload::Appends,
-                        ClientWorkload::Bank,
-                        ClientWorkload::Registers,
-                    ]),
+                    work: rng.pick(&WORKLOAD_MIX),
                     database,
                     shard: MAIN,
                     every_ms: rng.pick(&[20, 50, 200]),
@@ -211,28 +201,23 @@ pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan>
     if rng.one_in(3) {
         return None;
     }
-    let default_values = ShardLimits::default();
+    let defaults = ShardLimits::default();
     let limits = ShardLimits {
-        batch_max: rng.pick(&[1, 3, default_values.batch_max]),
-        apply_max: rng.pick(&[1, 4, default_values.apply_max]),
-        calls_max: rng.pick(&[1, 2, default_values.calls_max]),
-        sync_after: rng.pick(&[1, 5, 20, default_values.sync_after]),
-        queue_max: rng.pick(&[2, default_values.queue_max, default_values.queue_max]),
-        interactive_timeout: rng
-            .pick(&[Duration::from_millis(400), default_values.interactive_timeout]),
+        batch_max: rng.pick(&[1, 3, defaults.batch_max]),
+        apply_max: rng.pick(&[1, 4, defaults.apply_max]),
+        calls_max: rng.pick(&[1, 2, defaults.calls_max]),
+        sync_after: rng.pick(&[1, 5, 20, defaults.sync_after]),
+        queue_max: rng.pick(&[2, defaults.queue_max, defaults.queue_max]),
+        interactive_timeout: rng.pick(&[Duration::from_millis(400), defaults.interactive_timeout]),
         interactive_idle_timeout: rng
-            .pick(&[Duration::from_millis(150), default_values.interactive_idle_timeout]),
-        ..default_values
+            .pick(&[Duration::from_millis(150), defaults.interactive_idle_timeout]),
+        ..defaults
     };
     let (call_min_us, call_max_us) = rng.pick(&[(10, 100), (50, 2_000), (500, 20_000)]);
-    let mut fault_weights = [0; DatabasePlan::FAULTS.len()];
-    fault_weights.iter_mut().for_each(|weight| *weight = zero_or_up_to(rng, 10));
-    let mut request_weights = [0; DatabasePlan::REQUESTS.len()];
-    for (kind, weight) in DatabasePlan::REQUESTS.iter().zip(&mut request_weights) {
-        // Keep requests rare that would end the clients' workload.
-        let max = if matches!(*kind, "drop" | "drop-shard") { 2 } else { 10 };
-        *weight = zero_or_up_to(rng, max);
-    }
+    let fault_weights = DatabasePlan::FAULTS.map(|_| zero_or_up_to(rng, 10));
+    // Keep requests rare that would end the clients' workload.
+    let max = |kind| if matches!(kind, "drop" | "drop-shard") { 2 } else { 10 };
+    let request_weights = DatabasePlan::REQUESTS.map(|kind| zero_or_up_to(rng, max(kind)));
     let count = rng.pick(&[1, 1, 1, 2, 3]);
     let databases: Vec<DatabaseRules> = (0..count).map(|_| rules(rng, hosts)).collect();
     let clients = clients(rng, &databases);
@@ -254,19 +239,16 @@ pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan>
         request_weights,
         databases,
         clients,
-        isolated_hosts: Vec::new(),
-        restore_every_ms: 0,
-        swap_crash_every_ms: 0,
-        sync_every_ms: 0,
+        ..DatabasePlan::default()
     })
 }
 
 /// Draws small log windows and retention limits, because a short run would never reach the
 /// defaults.
 fn short_logs(rng: &mut SimRng, limits: ShardLimits) -> (ShardLimits, Window) {
-    let default_values = Window::default();
-    let entries_max = rng.pick(&[1, 3, 10, default_values.entries_max]);
-    let window = Window { entries_max, ..default_values };
+    let defaults = Window::default();
+    let entries_max = rng.pick(&[1, 3, 10, defaults.entries_max]);
+    let window = Window { entries_max, ..defaults };
     // An entry is a few hundred bytes.
     let retain_bytes = rng.pick(&[0, 400, 4_000, limits.retain_bytes]);
     let retain_age = rng.pick(&[Duration::ZERO, Duration::from_secs(1), Duration::from_secs(5)]);
@@ -293,12 +275,7 @@ fn clients(rng: &mut SimRng, databases: &[DatabaseRules]) -> Vec<ClientPlan> {
         let named = databases[database].shards.keys().filter_map(|name| known(name));
         let shards: Vec<&'static str> = named.chain([MAIN]).collect();
         ClientPlan {
-            work: rng.pick(&[
-                ClientWorkload::Appends,
-                ClientWorkload::Appends,
-                ClientWorkload::Bank,
-                ClientWorkload::Registers,
-            ]),
+            work: rng.pick(&WORKLOAD_MIX),
             database: u8::try_from(database).unwrap_or(0),
             shard: rng.pick(&shards),
             every_ms: pace,
@@ -322,27 +299,25 @@ fn quorum(rng: &mut SimRng) -> QuorumRule {
 
 /// Draws a placement: some of the server names in random order, optionally followed by the rule for
 /// new nodes.
-fn places(rng: &mut SimRng, names: &[String]) -> Vec<PlacementRule> {
+fn placement(rng: &mut SimRng, names: &[String]) -> Vec<PlacementRule> {
     let mut left = names.to_vec();
-    let mut places = Vec::new();
+    let mut placement = Vec::new();
     let count = rng.index(left.len().min(4) + 1);
     for _ in 0..count {
-        places.push(PlacementRule::Server(left.remove(rng.index(left.len()))));
+        placement.push(PlacementRule::Server(left.remove(rng.index(left.len()))));
     }
-    if places.is_empty() || rng.one_in(2) {
-        places.push(PlacementRule::NewNode);
+    if placement.is_empty() || rng.one_in(2) {
+        placement.push(PlacementRule::NewNode);
     }
-    places
+    placement
 }
 
-fn owner(rng: &mut SimRng, places: &[PlacementRule]) -> Option<String> {
-    let named: Vec<&String> = places
-        .iter()
-        .filter_map(|place| match place {
-            PlacementRule::Server(name) => Some(name),
-            PlacementRule::NewNode => None,
-        })
-        .collect();
+fn owner(rng: &mut SimRng, placement: &[PlacementRule]) -> Option<String> {
+    let named = placement.iter().filter_map(|rule| match rule {
+        PlacementRule::Server(name) => Some(name),
+        PlacementRule::NewNode => None,
+    });
+    let named: Vec<&String> = named.collect();
     if named.is_empty() || rng.one_in(2) {
         return None;
     }
@@ -352,8 +327,8 @@ fn owner(rng: &mut SimRng, places: &[PlacementRule]) -> Option<String> {
 /// Draws the rules of one shard.
 pub(super) fn shard_rules(rng: &mut SimRng, hosts: &[HostPlan]) -> ShardRules {
     let names = names(hosts);
-    let placements = (!rng.one_in(3)).then(|| places(rng, &names));
-    let owner = placements.as_deref().and_then(|places| owner(rng, places));
+    let placements = (!rng.one_in(3)).then(|| placement(rng, &names));
+    let owner = placements.as_deref().and_then(|placement| owner(rng, placement));
     let write_quorum = if rng.one_in(2) { Some(quorum(rng)) } else { None };
     ShardRules { placements, owner, write_quorum, ..ShardRules::default() }
 }
@@ -364,7 +339,8 @@ pub(super) fn rules(rng: &mut SimRng, hosts: &[HostPlan]) -> DatabaseRules {
         return DatabaseRules::default();
     }
     let names = names(hosts);
-    let placements = if rng.one_in(2) { vec![PlacementRule::NewNode] } else { places(rng, &names) };
+    let placements =
+        if rng.one_in(2) { vec![PlacementRule::NewNode] } else { placement(rng, &names) };
     let mut roles = BTreeMap::from([(WILDCARD.to_owned(), Role::Master)]);
     if rng.one_in(4)
         && let Some(name) = names.get(rng.index(names.len()))

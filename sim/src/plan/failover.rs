@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_core::client::{ClientConfig, ReadConsistency, Strategy};
 use quorate_core::configuration::{MAIN, QuorumRule};
 
+use self::AppWorkload::{Appends, Bank, Counters, Registers};
 use super::databases::SHARDS;
 use super::{DatabasePlan, HostPlan, zero_or_up_to};
 use crate::network::MS;
@@ -14,6 +15,9 @@ use crate::random::SimRng;
 
 /// The minimum session lifetime in runs with failover clients, chosen to allow for slow networks.
 const SESSION_TTL_MIN: Duration = Duration::from_secs(1);
+
+const STRATEGIES: [Strategy; 3] =
+    [Strategy::Sticky, Strategy::RoundRobinConnect, Strategy::RoundRobinRequest];
 
 /// The workload of a failover client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,7 +55,7 @@ pub struct AppPlan {
     pub data_center: Option<&'static str>,
     /// The hosts whose addresses the client starts with.
     pub seeds: Vec<usize>,
-    /// The host whose partitions also apply to this client, or `NotNeeded` if partitions between nodes
+    /// The host whose partitions also apply to this client, or `None` if partitions between nodes
     /// do not affect it.
     pub colocated_with: Option<usize>,
     /// The start time in nanoseconds.
@@ -71,7 +75,7 @@ pub struct AppPlan {
 }
 
 /// The failover clients of a run and their faults.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct FailoverPlan {
     /// The clients.
     pub apps: Vec<AppPlan>,
@@ -99,7 +103,6 @@ impl FailoverPlan {
         ["client-cut", "client-deaf", "client-mute", "client-resets", "client-clock"];
 
     /// A plan with clients for every workload, default timeouts and no client faults.
-    #[must_use]
     pub fn fault_free(hosts: usize) -> Self {
         let defaults = ClientConfig::new(Vec::new());
         let app = |(which, task): (usize, AppWorkload)| AppPlan {
@@ -110,8 +113,7 @@ impl FailoverPlan {
             timeouts_ms: [10_000; 2],
             concurrency: 3,
             readings: [ReadConsistency::Session, ReadConsistency::Linearizable],
-            strategy: [Strategy::Sticky, Strategy::RoundRobinConnect, Strategy::RoundRobinRequest]
-                [which % 3],
+            strategy: STRATEGIES[which % 3],
             data_center: None,
             seeds: (0..hosts).collect(),
             colocated_with: None,
@@ -123,27 +125,12 @@ impl FailoverPlan {
             drift_ppm: 50,
             unknown_user: false,
         };
-        let tasks = [
-            AppWorkload::Registers,
-            AppWorkload::Appends,
-            AppWorkload::Counters,
-            AppWorkload::Bank,
-            AppWorkload::Registers,
-        ];
-        Self {
-            apps: tasks.into_iter().enumerate().map(app).collect(),
-            fault_every_ms: 0,
-            fault_weights: [0; Self::FAULTS.len()],
-            reset_ppm: 0,
-            late_ppm: 0,
-            after_close_ppm: 0,
-            register_max: 40,
-            linearizable: Vec::new(),
-        }
+        let tasks = [Registers, Appends, Counters, Bank, Registers];
+        let apps = tasks.into_iter().enumerate().map(app).collect();
+        Self { apps, register_max: 40, ..Self::default() }
     }
 
     /// Draws the failover clients and adjusts the database plan to suit them.
-    #[must_use]
     pub(super) fn draw(rng: &mut SimRng, plan: &mut DatabasePlan, hosts: &[HostPlan]) -> Self {
         // Register histories cannot be checked across restores or database changes, so half of the
         // runs have neither.
@@ -189,8 +176,7 @@ impl FailoverPlan {
             hosts.iter().filter(|host| host.start_at.is_some()).map(|host| host.index).collect();
         let pace = rng.pick(&[15, 40, 100]) * count;
         let apps = (0..count).map(|_| app(rng, plan, &starting, pace)).collect();
-        let mut fault_weights = [0; Self::FAULTS.len()];
-        fault_weights.iter_mut().for_each(|weight| *weight = zero_or_up_to(rng, 10));
+        let fault_weights = Self::FAULTS.map(|_| zero_or_up_to(rng, 10));
         Self {
             apps,
             fault_every_ms: if rng.one_in(3) { 0 } else { rng.between(300, 5_000) },
@@ -211,29 +197,17 @@ fn app(rng: &mut SimRng, plan: &DatabasePlan, hosts: &[usize], pace: u64) -> App
     let seeds: Vec<usize> = hosts.iter().copied().filter(|_| rng.one_in(2)).collect();
     let seeds = if seeds.is_empty() { hosts.to_vec() } else { seeds };
     let silence = rng.pick(&[250, 700, 1_500]);
-    let readings = [
-        ReadConsistency::Session,
-        ReadConsistency::Session,
-        ReadConsistency::Linearizable,
-        ReadConsistency::Local,
-    ];
-    let strategies = [Strategy::Sticky, Strategy::RoundRobinConnect, Strategy::RoundRobinRequest];
+    use ReadConsistency::{Linearizable, Local, Session};
+    let readings = [Session, Session, Linearizable, Local];
     AppPlan {
-        task: rng.pick(&[
-            AppWorkload::Registers,
-            AppWorkload::Registers,
-            AppWorkload::Registers,
-            AppWorkload::Appends,
-            AppWorkload::Counters,
-            AppWorkload::Bank,
-        ]),
+        task: rng.pick(&[Registers, Registers, Registers, Appends, Counters, Bank]),
         database: u8::try_from(database).unwrap_or(0),
         shard: rng.pick(&shards),
         every_ms: pace,
         timeouts_ms: [rng.pick(&[40, 150, 700, 3_000]), rng.pick(&[700, 3_000, 10_000, 30_000])],
         concurrency: rng.pick(&[1, 1, 3, 8]),
         readings: [rng.pick(&readings), rng.pick(&readings)],
-        strategy: rng.pick(&strategies),
+        strategy: rng.pick(&STRATEGIES),
         data_center: rng.pick(&[None, None, Some("a"), Some("b")]),
         seeds,
         colocated_with: (!rng.one_in(3)).then(|| rng.pick(hosts)),

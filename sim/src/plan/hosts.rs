@@ -11,7 +11,7 @@ use crate::random::{RngStream, SimRng};
 
 /// The settings that must match for two nodes to connect. Only equality matters, so each is a
 /// number.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Credentials {
     /// Identifies the group name.
     pub group: u8,
@@ -23,31 +23,31 @@ pub struct Credentials {
 
 impl Credentials {
     /// The group name.
-    #[must_use]
     pub fn group_name(self) -> String {
         format!("group-{}", self.group)
     }
 }
 
 /// How a starting node learns its own address.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum AddressKnowledge {
     /// An operator configured the address.
     Configured,
     /// The node detects the correct address among its host's interfaces.
+    #[default]
     Detected,
     /// The host has no address yet. The node learns it this many nanoseconds after each start.
     Late(u64),
 }
 
 /// The plan for one host.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct HostPlan {
     /// The host's index.
     pub index: usize,
-    /// The configured server name, or `NotNeeded` to derive it from the node id.
+    /// The configured server name, or `None` to derive it from the node id.
     pub name: Option<String>,
-    /// The time of its first start, or `NotNeeded` for a spare host that only runs a cloned directory.
+    /// The time of its first start, or `None` for a spare host that only runs a cloned directory.
     pub start_at: Option<u64>,
     /// Whether it uses multicast.
     pub multicast: bool,
@@ -69,20 +69,15 @@ pub struct HostPlan {
 
 impl HostPlan {
     /// A host with default settings.
-    #[must_use]
     pub fn plain(index: usize) -> Self {
         Self {
             index,
             name: Some(format!("n{index}")),
             start_at: Some(0),
             multicast: true,
-            seeds: Vec::new(),
-            provider_outage: None,
-            address_knowledge: AddressKnowledge::Detected,
-            credentials: Credentials { group: 0, password: 0, encryption: 0 },
             returns_after_leaving: true,
             replaces_stale_directory: true,
-            upgraded_at: 0,
+            ..Self::default()
         }
     }
 }
@@ -164,13 +159,8 @@ pub(super) fn upgrade(seed: u64, hosts: &mut [HostPlan], faults_until: u64) {
 pub(super) fn draw(seed: u64, rng: &mut SimRng) -> Vec<HostPlan> {
     let usual = usize::try_from(rng.between(3, 9)).unwrap_or(3);
     let count = unusual_size(seed).unwrap_or(usual);
-    let discovery = rng.pick(&[
-        DiscoveryMode::Multicast,
-        DiscoveryMode::Multicast,
-        DiscoveryMode::List,
-        DiscoveryMode::Both,
-        DiscoveryMode::Mixed,
-    ]);
+    use DiscoveryMode::{Both, List, Mixed, Multicast};
+    let discovery = rng.pick(&[Multicast, Multicast, List, Both, Mixed]);
     let late = rng.one_in(2);
     let mixed_credentials = rng.one_in(6);
     let spread = rng.pick(&[50, 50, 500, 3_000]);
@@ -183,11 +173,11 @@ pub(super) fn draw(seed: u64, rng: &mut SimRng) -> Vec<HostPlan> {
         // Seed lists are complete, so they include the spare hosts.
         let seeds = || (0..count + SPARES).map(address).collect();
         (host.multicast, host.seeds) = match discovery {
-            DiscoveryMode::Multicast => (true, Vec::new()),
-            DiscoveryMode::List => (false, seeds()),
-            DiscoveryMode::Both => (true, seeds()),
-            DiscoveryMode::Mixed if index == 0 || rng.one_in(2) => (true, seeds()),
-            DiscoveryMode::Mixed => (true, vec![address(0)]),
+            Multicast => (true, Vec::new()),
+            List => (false, seeds()),
+            Both => (true, seeds()),
+            Mixed if index == 0 || rng.one_in(2) => (true, seeds()),
+            Mixed => (true, vec![address(0)]),
         };
         if mixed_credentials && index >= 2 && rng.one_in(3) {
             let wrong = rng.index(3);
@@ -258,10 +248,7 @@ mod tests {
 
     #[test]
     fn runs_have_one_to_fifteen_hosts() {
-        let started = |seed| {
-            let hosts = Plan::from_seed(seed).hosts;
-            hosts.iter().filter(|host| host.start_at.is_some()).count()
-        };
+        let started = |seed| Plan::from_seed(seed).starting().count();
         let sizes: BTreeSet<usize> = (0..1_000).map(started).collect();
         assert_eq!(sizes, (1..=10).chain([12, 15]).collect());
     }

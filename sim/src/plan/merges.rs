@@ -1,10 +1,11 @@
-//! Worlds in which clusters with conflicting databases merge.
+//! The plan for runs in which clusters with conflicting databases merge.
 
-use super::{Action, DatabasePlan, DatabaseRequest, OperatorRequest, Plan, ScheduledAction};
+use super::schedule::ActionGenerator;
+use super::{Action, DatabasePlan, DatabaseRequest, OperatorRequest, Plan};
 use crate::network::MS;
 use crate::random::{RngStream, SimRng};
 
-/// The join options of the hosts, and what operators do about a SPLIT. Host sets are bit masks.
+/// The join options of the hosts, and what operators do about a split. Host sets are bit masks.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct MergePlan {
     /// The hosts that may archive a database automatically.
@@ -16,7 +17,7 @@ pub struct MergePlan {
 }
 
 impl MergePlan {
-    /// Enables merging in half of the worlds, and gives more of their isolated hosts a conflict.
+    /// Enables merging in half of the runs, and gives more of their isolated hosts a conflict.
     pub(super) fn draw(seed: u64, databases: Option<&mut DatabasePlan>) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Merges);
         let Some(databases) = databases.filter(|_| rng.one_in(2)) else { return Self::default() };
@@ -33,35 +34,30 @@ impl MergePlan {
     }
 }
 
-/// Adds the restarts, unwritten databases and operator commands that lead to merges.
-pub(super) fn schedule(plan: &Plan, actions: &mut Vec<ScheduledAction>) {
-    let Some(databases) = plan.databases.as_ref().filter(|_| plan.merges.auto_archive != 0) else {
-        return;
-    };
-    let mut rng = SimRng::new(plan.seed ^ 1, RngStream::Merges);
-    for isolated in &databases.isolated_hosts {
-        let (host, at) = (isolated.host, isolated.until.saturating_sub(rng.between(1, 500) * MS));
-        let action = if isolated.database == 0 {
-            Action::Crash {
-                hosts: 1 << host,
-                power: rng.one_in(2),
-                down: rng.between(1, 1_000) * MS,
-            }
-        } else {
-            // The first write to this database races with the merge.
-            let create = DatabaseRequest::Create(isolated.rules.clone());
-            Action::Request { host, order: OperatorRequest::Database(0, Box::new(create)) }
+impl ActionGenerator<'_> {
+    /// Schedules the restarts, unwritten databases and operator commands that lead to merges.
+    pub(super) fn merges(&mut self) {
+        let Plan { databases, merges, faults_until, .. } = self.plan;
+        let Some(databases) = databases.as_ref().filter(|_| merges.auto_archive != 0) else {
+            return;
         };
-        actions.extend((!rng.one_in(4)).then_some(ScheduledAction { at, action }));
-    }
-    let every = plan.merges.request_every_ms * MS;
-    let mut at = rng.below(plan.faults_until);
-    while every > 0 && at < plan.faults_until {
-        let host = rng.index(plan.starting().count());
-        actions.push(ScheduledAction {
-            at,
-            action: Action::Request { host, order: OperatorRequest::Merge },
+        for isolated in &databases.isolated_hosts {
+            let at = isolated.until.saturating_sub(self.rng.between(1, 500) * MS);
+            let action = if isolated.database == 0 {
+                let (power, down) = (self.rng.one_in(2), self.rng.between(1, 1_000) * MS);
+                Action::Crash { hosts: 1 << isolated.host, power, down }
+            } else {
+                // The first write to this database races with the merge.
+                DatabaseRequest::Create(isolated.rules.clone()).sent_to(isolated.host, 0)
+            };
+            if !self.rng.one_in(4) {
+                self.push(at, action);
+            }
+        }
+        let first = self.rng.below(*faults_until);
+        self.repeat_from(first, merges.request_every_ms, |this, at| {
+            let host = this.host();
+            this.push(at, Action::Request { host, order: OperatorRequest::Merge });
         });
-        at += 1 + rng.long_tailed(every);
     }
 }

@@ -38,7 +38,7 @@ use crate::network::MS;
 use crate::random::{RngStream, SimRng};
 
 /// The delays and fault rates of the network. Probabilities are in parts per million.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct NetworkPlan {
     /// The minimum base delay between two hosts, in microseconds.
     pub delay_min_us: u64,
@@ -67,7 +67,6 @@ pub struct NetworkPlan {
 
 impl NetworkPlan {
     /// The maximum latency of a message in the absence of faults, in microseconds.
-    #[must_use]
     pub fn latency_max_us(&self) -> u64 {
         self.delay_max_us * u64::from(100 + self.jitter_percent) / 100
     }
@@ -99,7 +98,6 @@ pub struct ClockPlan {
 impl ClockPlan {
     /// The delay with which a timer set for `due` fires, in nanoseconds. It is a hash of `due`, so
     /// repeated calls agree and consume no randomness.
-    #[must_use]
     pub fn lateness(&self, due: u64) -> u64 {
         let spread = due.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
         (spread * self.lateness_us * 1_000) >> 24
@@ -107,7 +105,7 @@ impl ClockPlan {
 }
 
 /// The frequency and mix of scheduled faults.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct FaultPlan {
     /// The mean interval between faults, in milliseconds.
     pub every_ms: u64,
@@ -140,7 +138,7 @@ impl FaultPlan {
 }
 
 /// The frequency and mix of cluster-level operator requests.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct OperatorPlan {
     /// The mean interval between requests in milliseconds, or 0 for none.
     pub every_ms: u64,
@@ -191,7 +189,7 @@ pub struct Plan {
     pub trigger_every_ms: u64,
     /// The cluster-level operator requests.
     pub workload: OperatorPlan,
-    /// The databases, engines and direct clients, or `NotNeeded` if nodes hold no copies.
+    /// The databases, engines and direct clients, or `None` if nodes hold no copies.
     pub databases: Option<DatabasePlan>,
     /// The failover clients. Requires databases.
     pub failover: Option<FailoverPlan>,
@@ -201,13 +199,12 @@ pub struct Plan {
     pub script: Vec<ScheduledAction>,
     /// The indexes of direct clients that send no requests.
     pub idle_clients: BTreeSet<usize>,
-    /// An explicit schedule, or `NotNeeded` to generate one.
+    /// An explicit schedule, or `None` to generate one.
     pub schedule: Option<Vec<ScheduledAction>>,
 }
 
 impl Plan {
     /// Generates the plan for `seed`.
-    #[must_use]
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Plan);
         let timings = timings(&mut rng);
@@ -226,28 +223,19 @@ impl Plan {
             databases =
                 databases.map(|plan| plan.with_isolated_hosts(&mut others, &hosts, faults_until));
         }
-        if others.one_in(2)
-            && let Some(plan) = &mut databases
-        {
-            plan.restore_every_ms = others.between(500, 6_000);
-        }
-        if others.one_in(2)
-            && let Some(plan) = &mut databases
-        {
-            plan.swap_crash_every_ms = others.between(300, 5_000);
+        if let Some(plan) = &mut databases {
+            plan.restore_every_ms = if others.one_in(2) { others.between(500, 6_000) } else { 0 };
+            plan.swap_crash_every_ms =
+                if others.one_in(2) { others.between(300, 5_000) } else { 0 };
         }
         let merges = MergePlan::draw(seed, databases.as_mut());
         let mut syncs = SimRng::new(seed ^ 0x5749, RngStream::Databases);
-        if syncs.one_in(4)
-            && let Some(plan) = &mut databases
-        {
-            plan.sync_every_ms = syncs.between(200, 5_000);
-        }
-        if syncs.one_in(6)
-            && let Some(plan) = &mut databases
-        {
-            // A stored reply is about twenty bytes.
-            plan.limits.session_bytes_max = syncs.pick(&[0, 10, 50, 200]);
+        if let Some(plan) = &mut databases {
+            plan.sync_every_ms = if syncs.one_in(4) { syncs.between(200, 5_000) } else { 0 };
+            if syncs.one_in(6) {
+                // A stored reply is about twenty bytes.
+                plan.limits.session_bytes_max = syncs.pick(&[0, 10, 50, 200]);
+            }
         }
         let mut sessions = SimRng::new(seed ^ 0x5e55, RngStream::Sessions);
         if !sessions.one_in(3) {
@@ -268,16 +256,11 @@ impl Plan {
             // An isolated host cannot bootstrap if it has to wait for other servers.
             defaults.expect = 0;
         }
-        let mut shapes = SimRng::new(seed ^ 0x5a9e, RngStream::Plan);
-        let shape_every_ms = if shapes.one_in(4) { shapes.between(1_000, 10_000) } else { 0 };
-        let mut corruptions = SimRng::new(seed ^ 0x7077, RngStream::Plan);
-        let log_corruption_every_ms =
-            if corruptions.one_in(4) { corruptions.between(2_000, 20_000) } else { 0 };
-        let mut misplaced = SimRng::new(seed ^ 0x3159, RngStream::Plan);
-        let misplace_every_ms =
-            if misplaced.one_in(4) { misplaced.between(2_000, 20_000) } else { 0 };
-        let mut triggers = SimRng::new(seed ^ 0xa3b5, RngStream::Plan);
-        let trigger_every_ms = if triggers.one_in(4) { triggers.between(200, 5_000) } else { 0 };
+        // A quarter of the runs enable each of these faults.
+        let interval = |salt: u64, low, high| {
+            let mut rng = SimRng::new(seed ^ salt, RngStream::Plan);
+            if rng.one_in(4) { rng.between(low, high) } else { 0 }
+        };
         Self {
             seed,
             timings,
@@ -295,10 +278,10 @@ impl Plan {
             disks: disks(&mut rng),
             clocks: clocks(&mut rng),
             faults: faults(&mut rng),
-            shape_every_ms,
-            log_corruption_every_ms,
-            misplace_every_ms,
-            trigger_every_ms,
+            shape_every_ms: interval(0x5a9e, 1_000, 10_000),
+            log_corruption_every_ms: interval(0x7077, 2_000, 20_000),
+            misplace_every_ms: interval(0x3159, 2_000, 20_000),
+            trigger_every_ms: interval(0xa3b5, 200, 5_000),
             workload: workload(&mut rng),
             hosts,
         }
@@ -310,13 +293,11 @@ impl Plan {
     }
 
     /// The direct clients.
-    #[must_use]
     pub fn clients(&self) -> &[ClientPlan] {
         self.databases.as_ref().map_or(&[], |databases| &databases.clients)
     }
 
     /// The failover clients.
-    #[must_use]
     pub fn apps(&self) -> &[AppPlan] {
         self.failover.as_ref().map_or(&[], |failover| &failover.apps)
     }
@@ -336,7 +317,6 @@ impl Plan {
     }
 
     /// A plan with default settings and no faults, for tests and benchmarks.
-    #[must_use]
     pub fn fault_free(seed: u64, hosts: usize, duration_ms: u64) -> Self {
         let mut plan = Self::from_seed(seed);
         plan.hosts = (0..hosts).map(HostPlan::plain).collect();
@@ -352,21 +332,15 @@ impl Plan {
             delay_min_us: 100,
             delay_max_us: 500,
             jitter_percent: 50,
-            loss_ppm: 0,
-            duplicate_ppm: 0,
-            reorder_ppm: 0,
-            mangle_ppm: 0,
-            replay_ppm: 0,
-            retransmit_ppm: 0,
-            dial_fail_ppm: 0,
             give_up_ms: 5_000,
+            ..NetworkPlan::default()
         };
         plan.disks = DiskPlan { sync_min_us: 200, sync_max_us: 2_000, hiccup_ppm: 0, crash_ppm: 0 };
         plan.clocks = ClockPlan { drift_ppm: 50, lateness_us: 200 };
-        plan.faults = FaultPlan { every_ms: 0, weights: [0; FaultPlan::KINDS.len()] };
+        plan.faults = FaultPlan::default();
         (plan.shape_every_ms, plan.log_corruption_every_ms) = (0, 0);
         (plan.misplace_every_ms, plan.trigger_every_ms) = (0, 0);
-        plan.workload = OperatorPlan { every_ms: 0, weights: [0; OperatorPlan::KINDS.len()] };
+        plan.workload = OperatorPlan::default();
         plan
     }
 }
@@ -380,22 +354,22 @@ fn zero_or_up_to(rng: &mut SimRng, max: u32) -> u32 {
 }
 
 fn timings(rng: &mut SimRng) -> Timings {
-    let default_values = Timings::default();
+    let defaults = Timings::default();
     let max_no_heartbeat = Duration::from_millis(rng.pick(&[1_500, 3_000, 5_000, 5_000]));
-    let pause = if rng.one_in(4) { Duration::from_millis(150) } else { default_values.pause };
+    let pause = if rng.one_in(4) { Duration::from_millis(150) } else { defaults.pause };
     let leave = Duration::from_millis(rng.pick(&[2_000, 10_000]));
-    Timings { max_no_heartbeat, pause, leave, ..default_values }
+    Timings { max_no_heartbeat, pause, leave, ..defaults }
 }
 
 /// Draws small limits, so that short runs also exercise single-entry appends, full replication
 /// windows and snapshots.
 fn limits(rng: &mut SimRng) -> Limits {
-    let default_values = Limits::default();
+    let defaults = Limits::default();
     Limits {
-        append_count_max: rng.pick(&[1, 2, 5, default_values.append_count_max]),
-        in_flight_max: rng.pick(&[1, 2, default_values.in_flight_max]),
-        entries_before_snapshot: rng.pick(&[3, 10, 40, default_values.entries_before_snapshot]),
-        ..default_values
+        append_count_max: rng.pick(&[1, 2, 5, defaults.append_count_max]),
+        in_flight_max: rng.pick(&[1, 2, defaults.in_flight_max]),
+        entries_before_snapshot: rng.pick(&[3, 10, 40, defaults.entries_before_snapshot]),
+        ..defaults
     }
 }
 
@@ -436,27 +410,23 @@ fn clocks(rng: &mut SimRng) -> ClockPlan {
 }
 
 fn faults(rng: &mut SimRng) -> FaultPlan {
-    let mut weights = [0; FaultPlan::KINDS.len()];
-    for (kind, weight) in FaultPlan::KINDS.iter().zip(&mut weights) {
+    let weights = FaultPlan::KINDS.map(|kind| {
         // Keep faults that retire a directory rare. Otherwise most clusters would eventually lose
         // their quorum.
-        let max = match *kind {
+        let max = match kind {
             "wipe" | "clone" => 4,
             "restore" => 12,
             "crash-at-write" => 40,
             "crash" | "partition" => 20,
             _ => 10,
         };
-        *weight = zero_or_up_to(rng, max);
-    }
+        zero_or_up_to(rng, max)
+    });
     FaultPlan { every_ms: rng.between(200, 4_000), weights }
 }
 
 fn workload(rng: &mut SimRng) -> OperatorPlan {
-    let mut weights = [0; OperatorPlan::KINDS.len()];
-    for weight in &mut weights {
-        *weight = zero_or_up_to(rng, 10);
-    }
+    let weights = OperatorPlan::KINDS.map(|_| zero_or_up_to(rng, 10));
     let every_ms = match rng.below(6) {
         0 | 1 => 0,
         // Enough requests to force compaction and snapshot transfers.

@@ -1,25 +1,19 @@
 //! Generates partitions with special shapes, and partitions that isolate a leader.
 
+use super::Action;
 use super::schedule::ActionGenerator;
-use super::{Action, Plan, ScheduledAction};
 use crate::network::MS;
 
-impl ActionGenerator {
+impl ActionGenerator<'_> {
     /// Schedules shaped partitions, if the run has at least three hosts.
-    pub(super) fn shapes(&mut self, plan: &Plan, actions: &mut Vec<ScheduledAction>) {
-        let every = plan.shape_every_ms * MS;
-        if every == 0 || self.hosts < 3 {
-            return;
-        }
-        let mut at = self.rng.long_tailed(every);
-        while at < plan.faults_until {
-            match self.rng.below(6) {
-                0 => self.ring(at, actions),
-                1 => self.bridge(at, actions),
-                2 => self.swizzle(at, actions),
-                _ => self.isolate_leader(at, actions),
-            }
-            at += 1 + self.rng.long_tailed(every);
+    pub(super) fn shapes(&mut self) {
+        if self.hosts >= 3 {
+            self.repeat(self.plan.shape_every_ms, |this, at| match this.rng.below(6) {
+                0 => this.ring(at),
+                1 => this.bridge(at),
+                2 => this.swizzle(at),
+                _ => this.isolate_leader(at),
+            });
         }
     }
 
@@ -31,7 +25,7 @@ impl ActionGenerator {
 
     /// Arranges the hosts in a ring in which each reaches just enough neighbours for a majority, so
     /// that their majorities differ.
-    fn ring(&mut self, at: u64, actions: &mut Vec<ScheduledAction>) {
+    fn ring(&mut self, at: u64) {
         let (hosts, lasts) = (self.hosts, self.duration());
         let mut circle: Vec<usize> = (0..hosts).collect();
         self.shuffle(&mut circle);
@@ -44,21 +38,21 @@ impl ActionGenerator {
             let far = far.fold(0, |far, (_, host)| far | 1 << host);
             if far != 0 {
                 let action = self.partition(1 << host, far, false, (true, true), lasts);
-                actions.push(ScheduledAction { at, action });
+                self.push(at, action);
             }
         }
     }
 
     /// Splits the hosts into two sides, with one host that reaches both.
-    fn bridge(&mut self, at: u64, actions: &mut Vec<ScheduledAction>) {
+    fn bridge(&mut self, at: u64) {
         let (between, side, lasts) = (1 << self.host(), self.random_hosts(), self.duration());
         let all = self.all_hosts() & !between;
-        let action = self.partition(side & all, all & !side, true, (true, true), lasts);
-        actions.push(ScheduledAction { at, action });
+        let action = self.split(side & all, all & !side, lasts);
+        self.push(at, action);
     }
 
     /// Isolates some hosts one after another, then reconnects them in a different order.
-    fn swizzle(&mut self, at: u64, actions: &mut Vec<ScheduledAction>) {
+    fn swizzle(&mut self, at: u64) {
         let mut hosts: Vec<usize> = (0..self.hosts).collect();
         self.shuffle(&mut hosts);
         hosts.truncate(self.rng.index(self.hosts) + 1);
@@ -68,20 +62,20 @@ impl ActionGenerator {
         self.shuffle(&mut back);
         for ((turn, host), back) in (0..).zip(hosts).zip(back) {
             let lasts = all_cut - turn * gap + (back + 1) * gap;
-            let action = self.partition(1 << host, self.all_hosts(), true, (true, true), lasts);
-            actions.push(ScheduledAction { at: at + turn * gap, action });
+            let action = self.split(1 << host, self.all_hosts(), lasts);
+            self.push(at + turn * gap, action);
         }
     }
 
     /// Isolates a leader, either completely or in one direction.
-    fn isolate_leader(&mut self, at: u64, actions: &mut Vec<ScheduledAction>) {
+    fn isolate_leader(&mut self, at: u64) {
         let (id, lasts) = (self.next_partition_id, self.duration());
         self.next_partition_id += 1;
         let (sends, hears) =
             self.rng.pick(&[(false, false), (false, false), (true, false), (false, true)]);
         let which = self.rng.index(8);
         let action = Action::IsolateLeader { id, which, sends, hears, lasts };
-        actions.push(ScheduledAction { at, action });
+        self.push(at, action);
     }
 }
 
@@ -89,19 +83,14 @@ impl ActionGenerator {
 mod tests {
     use super::*;
     use crate::network::{Partition, Partitions};
-    use crate::random::{RngStream, SimRng};
+    use crate::plan::{Plan, ScheduledAction};
 
-    fn draw(hosts: usize) -> ActionGenerator {
-        ActionGenerator {
-            hosts,
-            next_partition_id: 1,
-            rng: SimRng::new(hosts as u64, RngStream::Faults),
-        }
-    }
-
-    fn apply_partitions(actions: &[ScheduledAction]) -> Partitions {
+    fn draw(hosts: usize, shape: fn(&mut ActionGenerator<'_>)) -> Partitions {
+        let plan = Plan::fault_free(hosts as u64, hosts, 1);
+        let mut generator = ActionGenerator::new(&plan);
+        shape(&mut generator);
         let mut partitions = Partitions::default();
-        for ScheduledAction { action, .. } in actions {
+        for ScheduledAction { action, .. } in &generator.actions {
             let Action::Partition { id, from, to, both, .. } = *action else {
                 panic!("{action:?}")
             };
@@ -114,9 +103,7 @@ mod tests {
     #[test]
     fn ring_gives_each_host_a_majority_and_distinct_ones_from_five_hosts() {
         for hosts in 3..=15 {
-            let mut actions = Vec::new();
-            draw(hosts).ring(0, &mut actions);
-            let partitions = apply_partitions(&actions);
+            let partitions = draw(hosts, |generator| generator.ring(0));
             let reached = |host: usize| {
                 (0..hosts)
                     .filter(|other| *other == host || partitions.datagram_open(host, *other))
@@ -135,9 +122,7 @@ mod tests {
 
     #[test]
     fn bridge_has_one_host_that_reaches_both_sides() {
-        let mut actions = Vec::new();
-        draw(9).bridge(0, &mut actions);
-        let partitions = apply_partitions(&actions);
+        let partitions = draw(9, |generator| generator.bridge(0));
         let reaches_all = |host: usize| (0..9).all(|other| partitions.datagram_open(host, other));
         assert_eq!((0..9).filter(|host| reaches_all(*host)).count(), 1);
     }

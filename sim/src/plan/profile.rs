@@ -40,56 +40,31 @@ impl Profile {
     ];
 
     /// Generates the plan for `seed` under this profile.
-    #[must_use]
     pub fn plan(self, seed: u64) -> Plan {
         let mut plan = Plan::from_seed(seed);
-        let (faults, engine_faults): (&[&str], &[&str]) = match self {
+        let faults = match self {
             Self::Swarm => return plan,
-            Self::Crash => (&["pause", "long-pause", "crash", "crash-at-write", "crash-many"], &[]),
-            Self::Partition => (
-                &[
-                    "partition",
-                    "one-way",
-                    "isolate",
-                    "datagrams-only",
-                    "streams-only",
-                    "slow-links",
-                    "reset",
-                ],
-                &[],
-            ),
-            Self::Disk => (
-                &[
-                    "crash",
-                    "crash-at-write",
-                    "wipe",
-                    "restore",
-                    "clone",
-                    "disk-failure",
-                    "slow-disk",
-                ],
-                &DatabasePlan::FAULTS,
-            ),
-            Self::Churn => (&["crash", "pause"], &[]),
-            Self::Client => (&["isolate", "crash", "long-pause", "reset", "clock"], &[]),
+            Self::Crash => "pause long-pause crash crash-at-write crash-many",
+            Self::Partition => {
+                "partition one-way isolate datagrams-only streams-only slow-links reset"
+            }
+            Self::Disk => "crash crash-at-write wipe restore clone disk-failure slow-disk",
+            Self::Churn => "crash pause",
+            Self::Client => "isolate crash long-pause reset clock",
         };
-        restrict_to(&FaultPlan::KINDS, &mut plan.faults.weights, faults);
+        let faults: Vec<&str> = faults.split(' ').collect();
+        let engine_faults: &[&str] = if self == Self::Disk { &DatabasePlan::FAULTS } else { &[] };
+        restrict_to(&FaultPlan::KINDS, &mut plan.faults.weights, &faults);
         let is = |profiles: &[Self]| profiles.contains(&self);
-        plan.shape_every_ms = match (self, plan.shape_every_ms) {
-            (Self::Partition, 0) => 5_000,
-            (Self::Partition, every) => every,
-            _ => 0,
+        // These faults are always enabled in their own profile and never in another.
+        let only_in = |profile: Self, drawn_ms: u64, default_ms: u64| match drawn_ms {
+            _ if self != profile => 0,
+            0 => default_ms,
+            _ => drawn_ms,
         };
-        plan.log_corruption_every_ms = match (self, plan.log_corruption_every_ms) {
-            (Self::Disk, 0) => 10_000,
-            (Self::Disk, every) => every,
-            _ => 0,
-        };
-        plan.misplace_every_ms = match (self, plan.misplace_every_ms) {
-            (Self::Disk, 0) => 10_000,
-            (Self::Disk, every) => every,
-            _ => 0,
-        };
+        plan.shape_every_ms = only_in(Self::Partition, plan.shape_every_ms, 5_000);
+        plan.log_corruption_every_ms = only_in(Self::Disk, plan.log_corruption_every_ms, 10_000);
+        plan.misplace_every_ms = only_in(Self::Disk, plan.misplace_every_ms, 10_000);
         if !is(&[Self::Churn]) {
             plan.trigger_every_ms = 0;
             plan.merges.request_every_ms = 0;
@@ -112,13 +87,10 @@ impl Profile {
                 databases.isolated_hosts.clear();
             }
             if !is(&[Self::Churn, Self::Disk]) {
-                databases.restore_every_ms = 0;
+                (databases.restore_every_ms, databases.sync_every_ms) = (0, 0);
             }
             if !is(&[Self::Crash, Self::Disk]) {
                 databases.swap_crash_every_ms = 0;
-            }
-            if !is(&[Self::Churn, Self::Disk]) {
-                databases.sync_every_ms = 0;
             }
         }
         let off: &[&str] = match self {

@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::databases::{DATABASES, SHARDS, rules, shard_rules};
 use super::{
-    Action, CrashPoint, DatabasePlan, DatabaseRequest, FaultPlan, OperatorPlan, OperatorRequest,
-    Plan, RestoreSource, SwapStep,
+    Action, CrashPoint, DatabasePlan, DatabaseRequest, FaultPlan, IsolatedHost, OperatorPlan,
+    OperatorRequest, Plan, RestoreSource, SwapStep,
 };
+use crate::clock::millis;
 use crate::network::MS;
 use crate::random::{RngStream, SimRng};
 
@@ -22,63 +23,35 @@ pub struct ScheduledAction {
 }
 
 /// Returns the plan's explicit schedule, or generates one.
-#[must_use]
 pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
     if let Some(given) = &plan.schedule {
         return given.clone();
     }
-    let mut actions = plan.script.clone();
-    let starting = plan.starting().count();
-    let mut generator = ActionGenerator {
-        hosts: starting,
-        next_partition_id: 1,
-        rng: SimRng::new(plan.seed, RngStream::Faults),
-    };
+    let mut generator = ActionGenerator::new(plan);
     if let Some((side, until)) = plan.initial_partition {
-        let all = generator.all_hosts();
-        let action = generator.partition(side, all & !side, true, (true, true), until);
-        actions.push(ScheduledAction { at: 0, action });
+        let action = generator.split(side, generator.all_hosts() & !side, until);
+        generator.push(0, action);
     }
-    if plan.faults.every_ms > 0 && plan.faults.weights.iter().any(|w| *w > 0) {
-        let mut at = generator.rng.long_tailed(plan.faults.every_ms * MS);
-        while at < plan.faults_until {
-            let kind = FaultPlan::KINDS[generator.rng.weighted(&plan.faults.weights)];
-            let action = generator.fault(kind, &plan.timings);
-            actions.push(ScheduledAction { at, action });
-            at += 1 + generator.rng.long_tailed(plan.faults.every_ms * MS);
-        }
-    }
-    generator.rng = SimRng::new(plan.seed, RngStream::Workload);
-    if plan.workload.every_ms > 0 && plan.workload.weights.iter().any(|w| *w > 0) {
-        let mut at = generator.rng.long_tailed(plan.workload.every_ms * MS);
-        while at < plan.faults_until {
-            let kind = OperatorPlan::KINDS[generator.rng.weighted(&plan.workload.weights)];
-            let action = generator.operator_request(kind);
-            actions.push(ScheduledAction { at, action });
-            at += 1 + generator.rng.long_tailed(plan.workload.every_ms * MS);
-        }
-    }
+    let FaultPlan { every_ms, weights } = &plan.faults;
+    generator.repeat_weighted(*every_ms, weights, |this, kind| this.fault(FaultPlan::KINDS[kind]));
+    generator.reseed(0, RngStream::Workload);
+    let OperatorPlan { every_ms, weights } = &plan.workload;
+    generator.repeat_weighted(*every_ms, weights, |this, kind| {
+        this.operator_request(OperatorPlan::KINDS[kind])
+    });
     if let Some(databases) = &plan.databases {
-        generator.rng = SimRng::new(plan.seed ^ 0xdb, RngStream::Databases);
-        generator.databases(plan, databases, &mut actions);
-        generator.isolated_hosts(databases, &mut actions);
-        generator.rng = SimRng::new(plan.seed ^ 0x4e57, RngStream::Databases);
-        generator.restores(plan, databases, &mut actions);
-        generator.rng = SimRng::new(plan.seed ^ 0x57e9, RngStream::Databases);
-        generator.swap_crashes(plan, databases, &mut actions);
-        generator.rng = SimRng::new(plan.seed ^ 0x5749, RngStream::Databases);
-        generator.syncs(plan, databases, &mut actions);
+        generator.reseed(0xdb, RngStream::Databases).databases(databases);
+        generator.isolated_hosts(databases);
+        generator.reseed(0x4e57, RngStream::Databases).restores(databases);
+        generator.reseed(0x57e9, RngStream::Databases).swap_crashes(databases);
+        generator.reseed(0x5749, RngStream::Databases).syncs(databases);
     }
-    generator.rng = SimRng::new(plan.seed ^ 0x5a9e, RngStream::Faults);
-    generator.shapes(plan, &mut actions);
-    generator.rng = SimRng::new(plan.seed ^ 0x7077, RngStream::Faults);
-    generator.log_corruptions(plan, &mut actions);
-    generator.rng = SimRng::new(plan.seed ^ 0xa3b5, RngStream::Faults);
-    generator.triggers(plan, &mut actions);
-    generator.rng = SimRng::new(plan.seed ^ 0x3159, RngStream::Faults);
-    generator.misplacements(plan, &mut actions);
-    super::merges::schedule(plan, &mut actions);
-    actions
+    generator.reseed(0x5a9e, RngStream::Faults).shapes();
+    generator.reseed(0x7077, RngStream::Faults).log_corruptions();
+    generator.reseed(0xa3b5, RngStream::Faults).triggers();
+    generator.reseed(0x3159, RngStream::Faults).misplacements();
+    generator.reseed(1, RngStream::Merges).merges();
+    generator.actions
 }
 
 /// Redirects requests that create a database away from isolated hosts. Otherwise both clusters
@@ -100,14 +73,63 @@ fn avoid_creates_on_isolated_hosts(databases: &DatabasePlan, actions: &mut [Sche
     }
 }
 
-/// Generates random actions for a number of hosts.
-pub(super) struct ActionGenerator {
+/// Generates the random actions of a plan.
+pub(super) struct ActionGenerator<'a> {
+    pub(super) plan: &'a Plan,
+    /// The number of hosts, not counting spares.
     pub(super) hosts: usize,
     pub(super) next_partition_id: u32,
     pub(super) rng: SimRng,
+    pub(super) actions: Vec<ScheduledAction>,
 }
 
-impl ActionGenerator {
+impl<'a> ActionGenerator<'a> {
+    pub(super) fn new(plan: &'a Plan) -> Self {
+        let (hosts, rng) = (plan.starting().count(), SimRng::new(plan.seed, RngStream::Faults));
+        Self { plan, hosts, next_partition_id: 1, rng, actions: plan.script.clone() }
+    }
+
+    /// Switches to another random stream, so that each kind of action is drawn independently.
+    fn reseed(&mut self, salt: u64, stream: RngStream) -> &mut Self {
+        self.rng = SimRng::new(self.plan.seed ^ salt, stream);
+        self
+    }
+
+    pub(super) fn push(&mut self, at: u64, action: Action) {
+        self.actions.push(ScheduledAction { at, action });
+    }
+
+    /// Calls `act` with random times from `at` until faults end, on average `every_ms` apart. Does
+    /// nothing if `every_ms` is 0.
+    pub(super) fn repeat_from(&mut self, mut at: u64, every_ms: u64, act: impl Fn(&mut Self, u64)) {
+        while every_ms > 0 && at < self.plan.faults_until {
+            act(self, at);
+            at += 1 + self.rng.long_tailed(every_ms * MS);
+        }
+    }
+
+    /// Like [`Self::repeat_from`], with a random first time.
+    pub(super) fn repeat(&mut self, every_ms: u64, act: impl Fn(&mut Self, u64)) {
+        let first = self.rng.long_tailed(every_ms * MS);
+        self.repeat_from(first, every_ms, act);
+    }
+
+    /// Repeatedly draws an index into `weights` and schedules the action that `draw` makes of it.
+    fn repeat_weighted(
+        &mut self,
+        every_ms: u64,
+        weights: &[u32],
+        draw: impl Fn(&mut Self, usize) -> Action,
+    ) {
+        if weights.iter().any(|weight| *weight > 0) {
+            self.repeat(every_ms, |this, at| {
+                let kind = this.rng.weighted(weights);
+                let action = draw(this, kind);
+                this.push(at, action);
+            });
+        }
+    }
+
     pub(super) fn all_hosts(&self) -> u32 {
         (1 << self.hosts) - 1
     }
@@ -133,6 +155,11 @@ impl ActionGenerator {
         Action::Partition { id, from, to, both, datagrams: blocks.0, streams: blocks.1, lasts }
     }
 
+    /// A partition that blocks all traffic between two sets of hosts.
+    pub(super) fn split(&mut self, one: u32, other: u32, lasts: u64) -> Action {
+        self.partition(one, other, true, (true, true), lasts)
+    }
+
     /// Draws the duration of a fault. Half are brief, and half are long enough to exceed timeouts.
     pub(super) fn duration(&mut self) -> u64 {
         if self.rng.one_in(2) {
@@ -150,13 +177,13 @@ impl ActionGenerator {
         }
     }
 
-    fn fault(&mut self, kind: &str, timings: &quorate_core::Timings) -> Action {
+    fn fault(&mut self, kind: &str) -> Action {
         let all = self.all_hosts();
         let host = self.host();
         match kind {
             "partition" => {
                 let (side, lasts) = (self.random_hosts(), self.duration());
-                self.partition(side, all & !side, true, (true, true), lasts)
+                self.split(side, all & !side, lasts)
             }
             "one-way" => {
                 let (from, to, lasts) = (self.random_hosts(), self.random_hosts(), self.duration());
@@ -164,7 +191,7 @@ impl ActionGenerator {
             }
             "isolate" => {
                 let lasts = self.duration();
-                self.partition(1 << host, all, true, (true, true), lasts)
+                self.split(1 << host, all, lasts)
             }
             "datagrams-only" => {
                 let (from, lasts) = (self.random_hosts(), self.duration());
@@ -177,8 +204,7 @@ impl ActionGenerator {
             }
             "pause" => Action::Pause { host, lasts: self.rng.between(5, 600) * MS },
             "long-pause" => {
-                let longest =
-                    u64::try_from(timings.max_no_heartbeat.as_millis()).unwrap_or(5_000) * 3;
+                let longest = 3 * millis(self.plan.timings.max_no_heartbeat);
                 Action::Pause { host, lasts: self.rng.between(600, longest) * MS }
             }
             "crash" => {
@@ -225,154 +251,91 @@ impl ActionGenerator {
 
     /// Schedules the creation of the initial databases, repeated because the cluster may not be
     /// ready, then database changes and engine faults.
-    fn databases(
-        &mut self,
-        plan: &Plan,
-        databases: &DatabasePlan,
-        actions: &mut Vec<ScheduledAction>,
-    ) {
+    fn databases(&mut self, databases: &DatabasePlan) {
         for round in 0..8 {
             for (number, rules) in (0..).zip(&databases.databases) {
                 let at = (1_500 + round * 2_500) * MS + self.rng.below(1_000 * MS);
-                let order = OperatorRequest::Database(
-                    number,
-                    Box::new(DatabaseRequest::Create(rules.clone())),
-                );
-                actions.push(ScheduledAction {
-                    at,
-                    action: Action::Request { host: self.host(), order },
-                });
+                let host = self.host();
+                self.push(at, DatabaseRequest::Create(rules.clone()).sent_to(host, number));
             }
         }
-        let mut every = |generator: &mut Self, every_ms: u64, act: &dyn Fn(&mut Self) -> Action| {
-            let mut at = generator.rng.long_tailed(every_ms * MS);
-            while every_ms > 0 && at < plan.faults_until {
-                let action = act(generator);
-                actions.push(ScheduledAction { at, action });
-                at += 1 + generator.rng.long_tailed(every_ms * MS);
-            }
-        };
-        if databases.request_weights.iter().any(|weight| *weight > 0) {
-            every(self, databases.request_every_ms, &|generator| {
-                let kind =
-                    DatabasePlan::REQUESTS[generator.rng.weighted(&databases.request_weights)];
-                generator.database_request(kind, plan, databases)
+        let (every_ms, weights) = (databases.request_every_ms, &databases.request_weights);
+        self.repeat_weighted(every_ms, weights, |this, kind| {
+            this.database_request(DatabasePlan::REQUESTS[kind], databases)
+        });
+        // `engine_fault` draws the host before the kind, so it cannot use `repeat_weighted`.
+        if databases.fault_weights.iter().any(|weight| *weight > 0) {
+            self.repeat(databases.fault_every_ms, |this, at| {
+                let action = this.engine_fault(databases);
+                this.push(at, action);
             });
         }
-        if databases.fault_weights.iter().any(|weight| *weight > 0) {
-            every(self, databases.fault_every_ms, &|generator| generator.engine_fault(databases));
-        }
-        actions.retain(|scheduled| scheduled.at < plan.faults_until);
+        self.actions.retain(|scheduled| scheduled.at < self.plan.faults_until);
     }
 
     /// Schedules the initial partition of each isolated host and the creation of its database.
-    fn isolated_hosts(&mut self, databases: &DatabasePlan, actions: &mut Vec<ScheduledAction>) {
-        avoid_creates_on_isolated_hosts(databases, actions);
-        for isolated in &databases.isolated_hosts {
-            let (host, until) = (isolated.host, isolated.until);
-            let action = self.partition(
-                1 << host,
-                self.all_hosts() & !(1 << host),
-                true,
-                (true, true),
-                until,
-            );
-            actions.push(ScheduledAction { at: 0, action });
-            let create = OperatorRequest::Database(
-                isolated.database,
-                Box::new(DatabaseRequest::Create(isolated.rules.clone())),
-            );
-            let (first, every) = (until.saturating_sub(2_500 * MS), 500 * MS);
+    fn isolated_hosts(&mut self, databases: &DatabasePlan) {
+        avoid_creates_on_isolated_hosts(databases, &mut self.actions);
+        for &IsolatedHost { host, until, database, ref rules, drop_at } in &databases.isolated_hosts
+        {
+            let action = self.split(1 << host, self.all_hosts() & !(1 << host), until);
+            self.push(0, action);
             for round in 0..5 {
-                let at = first + round * every;
-                actions.push(ScheduledAction {
-                    at,
-                    action: Action::Request { host, order: create.clone() },
-                });
+                let at = until.saturating_sub(2_500 * MS) + round * 500 * MS;
+                self.push(at, DatabaseRequest::Create(rules.clone()).sent_to(host, database));
             }
-            if let Some(at) = isolated.drop_at {
-                let order =
-                    OperatorRequest::Database(isolated.database, Box::new(DatabaseRequest::Drop));
-                actions.push(ScheduledAction { at, action: Action::Request { host, order } });
+            if let Some(at) = drop_at {
+                self.push(at, DatabaseRequest::Drop.sent_to(host, database));
             }
         }
     }
 
     /// Schedules backups of shards, and restores into the same or other shards.
-    fn restores(
-        &mut self,
-        plan: &Plan,
-        databases: &DatabasePlan,
-        actions: &mut Vec<ScheduledAction>,
-    ) {
-        let every = databases.restore_every_ms * MS;
-        let mut at = 3_000 * MS;
-        while every > 0 && at < plan.faults_until {
-            let order = match self.rng.below(8) {
-                0..4 => DatabaseRequest::BackUp(self.rng.pick(&SHARDS)),
-                4..7 => {
-                    let content = RestoreSource::Backup(self.rng.index(3));
-                    DatabaseRequest::Restore(self.rng.pick(&SHARDS), content)
-                }
-                _ => {
-                    let content = self.rng.pick(&[RestoreSource::Empty, RestoreSource::Garbage]);
-                    DatabaseRequest::Restore(self.rng.pick(&SHARDS), content)
-                }
+    fn restores(&mut self, plan: &DatabasePlan) {
+        self.repeat_from(3_000 * MS, plan.restore_every_ms, |this, at| {
+            let source = match this.rng.below(8) {
+                0..4 => None,
+                4..7 => Some(RestoreSource::Backup(this.rng.index(3))),
+                _ => Some(this.rng.pick(&[RestoreSource::Empty, RestoreSource::Garbage])),
             };
-            let number = self.rng.index(databases.databases.len() + databases.isolated_hosts.len());
-            let isolated =
-                databases.isolated_hosts.get(number.wrapping_sub(databases.databases.len()));
+            let shard = this.rng.pick(&SHARDS);
+            let request = match source {
+                Some(source) => DatabaseRequest::Restore(shard, source),
+                None => DatabaseRequest::BackUp(shard),
+            };
+            let number = this.rng.index(plan.databases.len() + plan.isolated_hosts.len());
+            let isolated = plan.isolated_hosts.get(number.wrapping_sub(plan.databases.len()));
             let (number, home) = match isolated {
                 Some(isolated) => (isolated.database, Some(isolated.host)),
                 None => (u8::try_from(number).unwrap_or(0), None),
             };
-            let host = home.filter(|_| self.rng.one_in(2)).unwrap_or_else(|| self.host());
-            let order = OperatorRequest::Database(number, Box::new(order));
-            actions.push(ScheduledAction { at, action: Action::Request { host, order } });
-            at += 1 + self.rng.long_tailed(every);
-        }
+            let host = home.filter(|_| this.rng.one_in(2)).unwrap_or_else(|| this.host());
+            this.push(at, request.sent_to(host, number));
+        });
     }
 
     /// Schedules crashes at random steps of replacing a copy.
-    fn swap_crashes(
-        &mut self,
-        plan: &Plan,
-        databases: &DatabasePlan,
-        actions: &mut Vec<ScheduledAction>,
-    ) {
-        let every = databases.swap_crash_every_ms * MS;
-        let mut at = 2_000 * MS;
-        while every > 0 && at < plan.faults_until {
-            let (host, moment) = (self.host(), CrashPoint::Swap(self.rng.pick(&SwapStep::ALL)));
-            let action = Action::CrashAt { host, moment, skip: 0, down: self.downtime() / 4 };
-            actions.push(ScheduledAction { at, action });
-            at += 1 + self.rng.long_tailed(every);
-        }
+    fn swap_crashes(&mut self, databases: &DatabasePlan) {
+        self.repeat_from(2_000 * MS, databases.swap_crash_every_ms, |this, at| {
+            let (host, moment) = (this.host(), CrashPoint::Swap(this.rng.pick(&SwapStep::ALL)));
+            let down = this.downtime() / 4;
+            this.push(at, Action::CrashAt { host, moment, skip: 0, down });
+        });
     }
 
-    fn syncs(&mut self, plan: &Plan, databases: &DatabasePlan, actions: &mut Vec<ScheduledAction>) {
-        let every = databases.sync_every_ms * MS;
-        let mut at = 3_000 * MS;
-        while every > 0 && at < plan.faults_until {
-            let (host, number) = (self.host(), self.rng.index(databases.databases.len()));
-            let (full, force) = (!self.rng.one_in(4), !self.rng.one_in(4));
-            let order = DatabaseRequest::Sync(self.rng.pick(&SHARDS), full, force);
-            let number = u8::try_from(number).unwrap_or(0);
-            let order = OperatorRequest::Database(number, Box::new(order));
-            actions.push(ScheduledAction { at, action: Action::Request { host, order } });
-            at += 1 + self.rng.long_tailed(every);
-        }
+    fn syncs(&mut self, databases: &DatabasePlan) {
+        self.repeat_from(3_000 * MS, databases.sync_every_ms, |this, at| {
+            let (host, number) = (this.host(), this.rng.index(databases.databases.len()));
+            let (full, force) = (!this.rng.one_in(4), !this.rng.one_in(4));
+            let request = DatabaseRequest::Sync(this.rng.pick(&SHARDS), full, force);
+            this.push(at, request.sent_to(host, u8::try_from(number).unwrap_or(0)));
+        });
     }
 
-    pub(super) fn database_request(
-        &mut self,
-        kind: &str,
-        plan: &Plan,
-        databases: &DatabasePlan,
-    ) -> Action {
+    pub(super) fn database_request(&mut self, kind: &str, databases: &DatabasePlan) -> Action {
         let shard = self.rng.pick(&SHARDS);
         let (host, target) = (self.host(), self.host());
-        let names = &plan.hosts;
+        let names = &self.plan.hosts;
         let order = match kind {
             "create" => DatabaseRequest::Create(rules(&mut self.rng, names)),
             "drop" => DatabaseRequest::Drop,
@@ -392,8 +355,7 @@ impl ActionGenerator {
             "create" => self.rng.index(DATABASES.into()),
             _ => self.rng.index(databases.databases.len()),
         };
-        let number = u8::try_from(number).unwrap_or(0);
-        Action::Request { host, order: OperatorRequest::Database(number, Box::new(order)) }
+        order.sent_to(host, u8::try_from(number).unwrap_or(0))
     }
 
     fn engine_fault(&mut self, databases: &DatabasePlan) -> Action {
@@ -443,37 +405,11 @@ mod tests {
         let text = |seed| format!("{:?}", schedule(&Plan::from_seed(seed)));
         assert_eq!(text(5), text(5));
         let all: String = (0..200).map(text).collect();
-        for kind in [
-            "Partition",
-            "Pause",
-            "Crash",
-            "CrashAt",
-            "Wipe",
-            "BackUp",
-            "Restore",
-            "Clone",
-            "FailDisk",
-            "SlowDisk",
-            "Drift",
-            "Jump",
-            "SlowLinks",
-            "Reset",
-            "Request",
-            "FillDisk",
-            "SlowEngines",
-            "HangEngines",
-            "CorruptCopy",
-            "CorruptLog",
-            "Trigger",
-            "Configure",
-            "AddShard",
-            "DropShard",
-            "SetOwner",
-            "SetOffline",
-            "BackUp(",
-            "Restore(",
-            "Sync(",
-        ] {
+        let kinds = "Partition Pause Crash CrashAt Wipe BackUp Restore Clone FailDisk SlowDisk \
+                     Drift Jump SlowLinks Reset Request FillDisk SlowEngines HangEngines \
+                     CorruptCopy CorruptLog Trigger Configure AddShard DropShard SetOwner \
+                     SetOffline BackUp( Restore( Sync(";
+        for kind in kinds.split(' ') {
             assert!(all.contains(kind), "{kind} is never drawn");
         }
     }

@@ -1,15 +1,14 @@
 //! Converts a recording to columns of numbers, which are compact in JSON and fast for the viewer to
-//! load.
+//! load. Enums are stored as their discriminants, so the viewer's scripts depend on the order of
+//! their variants.
 
 use std::collections::BTreeMap;
 
 use quorate_core::LogId;
 use serde::Serialize;
 
-use super::event::{EventKind, Lane, RequestOutcome};
-use super::recording::{
-    Delivery, DeliveryOutcome, ProcessState, Recording, SentMessage, TransitFault,
-};
+use super::event::Lane;
+use super::recording::{Delivery, DeliveryOutcome, Recording, SentMessage, TransitFault};
 
 /// The column value for "none".
 const NONE: i64 = -1;
@@ -145,8 +144,7 @@ fn points(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) ->
     for point in &recording.points {
         columns.t.push(since(&mut last, point.at));
         columns.lane.push(lanes.row(point.lane));
-        let kind = EventKind::ALL.iter().position(|(kind, _)| *kind == point.kind);
-        columns.kind.push(kind.map_or(NONE, number));
+        columns.kind.push(point.kind as i64);
         columns.shard.push(shard(point.log));
         columns.span.push(point.span.map_or(NONE, number));
         columns.text.push(point.text.into());
@@ -171,12 +169,13 @@ fn messages(
         }
         for to in missing {
             let blocked = matches!(to, Lane::Host(host) if sent.cut & (1 << host) != 0);
-            let fate = match (blocked, sent.to) {
+            let outcome = match (blocked, sent.to) {
                 (true, _) => DeliveryOutcome::Partitioned,
                 (false, None) => DeliveryOutcome::Lost,
                 (false, Some(_)) => DeliveryOutcome::LinkClosed,
             };
-            let delivery = Delivery { sent: 0, to, at: sent.at, fate, way: TransitFault::Intact };
+            let delivery =
+                Delivery { sent: 0, to, at: sent.at, outcome, fault: TransitFault::Intact };
             columns.add((sent, &delivery), &mut last, lanes, shard);
         }
     }
@@ -204,25 +203,12 @@ impl Messages {
         self.from.push(lanes.row(sent.from));
         self.to.push(lanes.row(delivery.to));
         self.kind.push(info.kind.into());
-        self.fate.push(match delivery.fate {
-            DeliveryOutcome::Arrived => 0,
-            DeliveryOutcome::Queued => 1,
-            DeliveryOutcome::NoReceiver => 2,
-            DeliveryOutcome::Lost => 3,
-            DeliveryOutcome::Partitioned => 4,
-            DeliveryOutcome::LinkClosed => 5,
-            DeliveryOutcome::InFlight => 6,
-        });
-        self.way.push(match delivery.way {
-            TransitFault::Intact => 0,
-            TransitFault::Duplicated => 1,
-            TransitFault::Mangled => 2,
-            TransitFault::Replayed => 3,
-        });
+        self.fate.push(delivery.outcome as i64);
+        self.way.push(delivery.fault as i64);
         self.shard.push(shard(info.log));
-        self.term.push(info.term.map_or(NONE, |term| to_i64(term.0)));
-        self.index.push(info.index.map_or(NONE, |index| to_i64(index.0)));
-        self.commit.push(info.commit.map_or(NONE, |index| to_i64(index.0)));
+        self.term.push(info.term.map_or(NONE, |term| number(term.0)));
+        self.index.push(info.index.map_or(NONE, |index| number(index.0)));
+        self.commit.push(info.commit.map_or(NONE, |index| number(index.0)));
         self.count.push(info.count.map_or(NONE, number));
         self.bytes.push(number(sent.bytes));
         self.text.push(sent.text.into());
@@ -236,13 +222,7 @@ fn spans(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) -> 
         columns.d.push(span.to.map_or(NONE, |to| micros(to) - micros(span.from)));
         columns.lane.push(lanes.row(span.lane));
         columns.label.push(span.label.into());
-        columns.outcome.push(match span.outcome {
-            None => NONE,
-            Some(RequestOutcome::Pending) => 0,
-            Some(RequestOutcome::Done) => 1,
-            Some(RequestOutcome::Failed) => 2,
-            Some(RequestOutcome::Unknown) => 3,
-        });
+        columns.outcome.push(span.outcome.map_or(NONE, |outcome| outcome as i64));
         columns.shard.push(shard(span.log));
         columns.host.push(span.host.map_or(NONE, |host| lanes.row(Lane::Host(host))));
     }
@@ -256,8 +236,8 @@ fn states(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) ->
         columns.lane.push(lanes.row(Lane::Host(track.host)));
         columns.shard.push(shard(Some(track.log)));
         columns.role.push(state.map_or(NONE, |state| state.role.into()));
-        columns.term.push(state.map_or(NONE, |state| to_i64(state.term.0)));
-        columns.version.push(state.map_or(NONE, |state| to_i64(state.version)));
+        columns.term.push(state.map_or(NONE, |state| number(state.term.0)));
+        columns.version.push(state.map_or(NONE, |state| number(state.version)));
         columns.owns.push(state.is_some_and(|state| state.owns).into());
     }
     columns
@@ -265,22 +245,17 @@ fn states(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) ->
 
 fn lives(recording: &Recording, lanes: Lanes) -> ProcessStates {
     let (mut columns, mut last) = (ProcessStates::default(), 0);
-    for (at, host, life) in &recording.lives {
+    for (at, host, life) in &recording.process_states {
         columns.t.push(since(&mut last, *at));
         columns.lane.push(lanes.row(Lane::Host(*host)));
-        columns.life.push(match life {
-            ProcessState::Up => 0,
-            ProcessState::Paused => 1,
-            ProcessState::Killed => 2,
-            ProcessState::Ended => 3,
-        });
+        columns.life.push(*life as i64);
     }
     columns
 }
 
 /// Converts simulated nanoseconds to microseconds.
 pub(super) fn micros(at: u64) -> i64 {
-    to_i64(at / 1_000)
+    number(at / 1_000)
 }
 
 fn since(last: &mut u64, at: u64) -> i64 {
@@ -289,10 +264,6 @@ fn since(last: &mut u64, at: u64) -> i64 {
     passed
 }
 
-fn number(value: usize) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
-}
-
-fn to_i64(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
+fn number(value: impl TryInto<i64>) -> i64 {
+    value.try_into().unwrap_or(i64::MAX)
 }

@@ -10,7 +10,7 @@ use crate::plan::Action;
 
 /// A row of the viewer's timeline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Lane {
+pub(crate) enum Lane {
     /// Run-wide events, such as the end of faults and violations.
     World,
     /// Operator requests and the final probe writes.
@@ -25,7 +25,7 @@ pub enum Lane {
 
 /// The category of an event, by which the viewer filters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum EventKind {
+pub(crate) enum EventKind {
     /// A process starts, stops, pauses or resumes.
     Process,
     /// A node becomes leader.
@@ -56,7 +56,7 @@ pub enum EventKind {
 
 impl EventKind {
     /// All categories in order, with their display names.
-    pub const ALL: [(Self, &'static str); 13] = [
+    pub(crate) const ALL: [(Self, &'static str); 13] = [
         (Self::Process, "processes"),
         (Self::Elections, "elections"),
         (Self::Commits, "commits"),
@@ -71,9 +71,7 @@ impl EventKind {
         (Self::Faults, "faults"),
         (Self::Violation, "violation"),
     ];
-}
 
-impl EventKind {
     /// The category of requests that originate in a lane.
     pub(super) fn of_lane(lane: Lane) -> Self {
         match lane {
@@ -86,7 +84,7 @@ impl EventKind {
 
 /// Identifies a request, so that its response can be matched to it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum RequestRef {
+pub(crate) enum RequestRef {
     /// A SQL request submitted to a node, by id.
     Request(u64),
     /// An operator command, by id.
@@ -97,7 +95,7 @@ pub enum RequestRef {
 
 /// The outcome of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RequestOutcome {
+pub(crate) enum RequestOutcome {
     /// It has not been answered.
     Pending,
     /// It succeeded.
@@ -110,7 +108,7 @@ pub enum RequestOutcome {
 
 /// The structured part of a trace line.
 #[derive(Clone, Copy, Debug)]
-pub enum TraceEvent<'a> {
+pub(crate) enum TraceEvent<'a> {
     /// An event in a lane.
     InLane(Lane, EventKind),
     /// An event that concerns one log or copy on a host.
@@ -153,8 +151,7 @@ pub enum TraceEvent<'a> {
 
 impl TraceEvent<'_> {
     /// An event in a host's lane.
-    #[must_use]
-    pub fn at(host: usize, kind: EventKind) -> Self {
+    pub(crate) fn at(host: usize, kind: EventKind) -> Self {
         Self::InLane(Lane::Host(host), kind)
     }
 }
@@ -162,12 +159,9 @@ impl TraceEvent<'_> {
 impl From<&quorate_core::Reply> for RequestOutcome {
     fn from(reply: &quorate_core::Reply) -> Self {
         match reply {
-            quorate_core::Reply::Done { .. }
-            | quorate_core::Reply::Syncing { .. }
-            | quorate_core::Reply::Barrier { .. }
-            | quorate_core::Reply::Stats { .. } => Self::Done,
             quorate_core::Reply::Failed(CommandError::OutcomeUnknown) => Self::Unknown,
             quorate_core::Reply::Failed(_) => Self::Failed,
+            _ => Self::Done,
         }
     }
 }
@@ -177,11 +171,7 @@ impl From<&Reply> for RequestOutcome {
         match reply {
             Reply::Failed(ShardError::OutcomeUnknown) => Self::Unknown,
             Reply::Failed(_) => Self::Failed,
-            Reply::Done { .. }
-            | Reply::Session { .. }
-            | Reply::Began { .. }
-            | Reply::Stepped { .. }
-            | Reply::Compared { .. } => Self::Done,
+            _ => Self::Done,
         }
     }
 }

@@ -71,7 +71,7 @@ pub(super) const KINDS: [(&str, u8); 46] = [
 
 /// The kind and key numbers of a message.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct MessageInfo {
+pub(crate) struct MessageInfo {
     /// An index into [`KINDS`].
     pub(super) kind: u8,
     pub(super) log: Option<LogId>,
@@ -89,12 +89,10 @@ impl MessageInfo {
         Self { kind, ..Self::default() }
     }
 
-    /// The summary of a multicast announcement.
     pub(crate) fn announcement() -> Self {
         Self::of(0)
     }
 
-    /// The summary of a dial.
     pub(crate) fn dial() -> Self {
         Self::of(1)
     }

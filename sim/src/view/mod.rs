@@ -10,7 +10,7 @@ mod page;
 mod recording;
 mod state;
 
-pub use event::{EventKind, Lane, RequestOutcome, RequestRef, TraceEvent};
-pub use message::MessageInfo;
-pub use page::page;
-pub use recording::{DeliveryOutcome, MessageId, Recording, TransitFault};
+pub(crate) use event::{EventKind, Lane, RequestOutcome, RequestRef, TraceEvent};
+pub(crate) use message::MessageInfo;
+pub(crate) use page::page;
+pub(crate) use recording::{DeliveryOutcome, MessageId, Recording, TransitFault};

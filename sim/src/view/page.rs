@@ -61,8 +61,7 @@ struct PageData<'a> {
 }
 
 /// Renders a recorded run as HTML. `command` is the command line that replays it.
-#[must_use]
-pub fn page(plan: &Plan, report: &Report, recording: &Recording, command: &str) -> String {
+pub(crate) fn page(plan: &Plan, report: &Report, recording: &Recording, command: &str) -> String {
     let (clients, failover) = (plan.clients().len(), plan.apps().len());
     let lanes = Lanes { hosts: plan.hosts.len(), clients, failover };
     let happened = report.counts.iter().filter(|(_, count)| **count > 0);
@@ -101,24 +100,14 @@ pub fn page(plan: &Plan, report: &Report, recording: &Recording, command: &str) 
 
 fn lane_headers(plan: &Plan, lanes: Lanes) -> Vec<LaneHeader> {
     let head = |kind, name: String, title: String| LaneHeader { kind, name, title };
-    let mut lane_headers = vec![
-        head(
-            "world",
-            "world".to_owned(),
-            "run-wide events: healed partitions, the end of faults and violations".to_owned(),
-        ),
-        head(
-            "operators",
-            "operators".to_owned(),
-            "operator requests and the final probe writes".to_owned(),
-        ),
+    let fixed = [
+        ("world", "run-wide events: healed partitions, the end of faults and violations"),
+        ("operators", "operator requests and the final probe writes"),
     ];
-    lane_headers.extend(
-        plan.hosts
-            .iter()
-            .enumerate()
-            .map(|(index, host)| head("host", format!("host {index}"), host.to_string())),
-    );
+    let mut lane_headers =
+        Vec::from(fixed.map(|(kind, title)| head(kind, kind.to_owned(), title.to_owned())));
+    let hosts = plan.hosts.iter().enumerate();
+    lane_headers.extend(hosts.map(|(i, host)| head("host", format!("host {i}"), host.to_string())));
     lane_headers.extend(plan.clients().iter().enumerate().map(|(index, client)| {
         let title = format!("{:?} in db{}/{}", client.work, client.database, client.shard);
         head("client", format!("direct {index}"), title)

@@ -21,22 +21,22 @@ const LABEL_MAX: usize = 48;
 
 /// Identifies a recorded message while it is in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct MessageId {
+pub(crate) struct MessageId {
     number: NonZeroU32,
-    way: TransitFault,
+    fault: TransitFault,
 }
 
 impl MessageId {
     /// Returns the same id, tagged with a transit fault.
     #[must_use]
-    pub fn with_fault(self, way: TransitFault) -> Self {
-        Self { way, ..self }
+    pub(crate) fn with_fault(self, fault: TransitFault) -> Self {
+        Self { fault, ..self }
     }
 }
 
 /// A fault that affects a message in transit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum TransitFault {
+pub(crate) enum TransitFault {
     /// No fault.
     Intact,
     /// This delivery is a duplicate.
@@ -49,7 +49,7 @@ pub enum TransitFault {
 
 /// How the delivery of a message ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DeliveryOutcome {
+pub(crate) enum DeliveryOutcome {
     /// It was delivered.
     Arrived,
     /// It reached a paused process and was queued there.
@@ -60,10 +60,10 @@ pub enum DeliveryOutcome {
     Lost,
     /// A partition blocked it.
     Partitioned,
-    /// It was still in flight when the run ended.
-    InFlight,
     /// Its link closed before it could be delivered.
     LinkClosed,
+    /// It was still in flight when the run ended.
+    InFlight,
 }
 
 /// The state of a host's process.
@@ -92,7 +92,7 @@ pub(super) struct Point {
 pub(super) struct SentMessage {
     pub(super) at: u64,
     pub(super) from: Lane,
-    /// The receiver, or `NotNeeded` for a multicast.
+    /// The receiver, or `None` for a multicast.
     pub(super) to: Option<Lane>,
     /// A bit mask of the hosts that a partition keeps it from.
     pub(super) cut: u32,
@@ -107,8 +107,8 @@ pub(super) struct Delivery {
     pub(super) sent: u32,
     pub(super) to: Lane,
     pub(super) at: u64,
-    pub(super) fate: DeliveryOutcome,
-    pub(super) way: TransitFault,
+    pub(super) outcome: DeliveryOutcome,
+    pub(super) fault: TransitFault,
 }
 
 /// A time interval: a fault, or a request until its reply.
@@ -118,7 +118,7 @@ pub(super) struct Span {
     pub(super) from: u64,
     pub(super) to: Option<u64>,
     pub(super) label: u32,
-    /// The request's outcome, or `NotNeeded` for a fault.
+    /// The request's outcome, or `None` for a fault.
     pub(super) outcome: Option<RequestOutcome>,
     pub(super) log: Option<LogId>,
     pub(super) host: Option<usize>,
@@ -161,7 +161,7 @@ impl fmt::Write for TruncatingWriter {
             self.text.push_str(part);
             return Ok(());
         }
-        let fits = (0..=left).rev().find(|end| part.is_char_boundary(*end)).unwrap_or(0);
+        let fits = part.floor_char_boundary(left);
         self.text.push_str(&part[..fits]);
         self.text.push('…');
         Err(fmt::Error)
@@ -177,13 +177,13 @@ fn format_truncated(max: usize, text: fmt::Arguments<'_>) -> String {
 
 /// The complete recording of a run.
 #[derive(Debug, Default)]
-pub struct Recording {
+pub(crate) struct Recording {
     pub(super) texts: StringTable,
     pub(super) points: Vec<Point>,
     pub(super) sent: Vec<SentMessage>,
     pub(super) deliveries: Vec<Delivery>,
     pub(super) spans: Vec<Span>,
-    pub(super) lives: Vec<(u64, usize, ProcessState)>,
+    pub(super) process_states: Vec<(u64, usize, ProcessState)>,
     pub(super) nodes: BTreeMap<NodeId, usize>,
     pub(super) shards: BTreeMap<LogId, String>,
     pub(super) states: Vec<(u64, Track, Option<LogState>)>,
@@ -194,7 +194,7 @@ pub struct Recording {
 
 impl Recording {
     /// Records an event and its trace line.
-    pub fn record(&mut self, now: u64, event: TraceEvent<'_>, line: fmt::Arguments<'_>) {
+    pub(crate) fn record(&mut self, now: u64, event: TraceEvent<'_>, line: fmt::Arguments<'_>) {
         let text = self.texts.add(format_truncated(TEXT_MAX, line));
         let mut point = |lane, kind, log, span| {
             self.points.push(Point { at: now, lane, kind, log, span, text });
@@ -205,20 +205,20 @@ impl Recording {
             TraceEvent::Started(host, node) => {
                 point(Lane::Host(host), EventKind::Process, None, None);
                 self.nodes.insert(node, host);
-                self.lives.push((now, host, ProcessState::Up));
+                self.process_states.push((now, host, ProcessState::Up));
             }
             TraceEvent::Crashed(host)
             | TraceEvent::Stopped(host)
             | TraceEvent::Paused(host)
             | TraceEvent::Resumed(host) => {
                 point(Lane::Host(host), EventKind::Process, None, None);
-                let life = match event {
+                let state = match event {
                     TraceEvent::Crashed(_) => ProcessState::Killed,
                     TraceEvent::Stopped(_) => ProcessState::Ended,
                     TraceEvent::Paused(_) => ProcessState::Paused,
                     _ => ProcessState::Up,
                 };
-                self.lives.push((now, host, life));
+                self.process_states.push((now, host, state));
                 if matches!(event, TraceEvent::Crashed(_) | TraceEvent::Stopped(_)) {
                     self.clear_host(now, host);
                     self.close_requests_of(now, host);
@@ -246,29 +246,20 @@ impl Recording {
                     span.to = span.to.map(|to| to.min(now));
                 }
             }
-            TraceEvent::Request { id, lane: who, host, log, description } => {
-                point(who, EventKind::of_lane(who), log, Some(self.spans.len()));
+            TraceEvent::Request { id, lane, host, log, description } => {
+                point(lane, EventKind::of_lane(lane), log, Some(self.spans.len()));
                 if let Some(host) = host {
-                    point(Lane::Host(host), EventKind::of_lane(who), log, Some(self.spans.len()));
+                    point(Lane::Host(host), EventKind::of_lane(lane), log, Some(self.spans.len()));
                 }
                 let label =
                     self.texts.add(format_truncated(LABEL_MAX, format_args!("{description:?}")));
                 self.open.insert(id, self.spans.len());
                 let outcome = Some(RequestOutcome::Pending);
-                let (lane, from) = (who, now);
-                self.spans.push(Span {
-                    lane,
-                    from,
-                    to: None,
-                    label,
-                    outcome,
-                    log,
-                    host,
-                    cut: None,
-                });
+                let span = Span { lane, from: now, to: None, label, outcome, log, host, cut: None };
+                self.spans.push(span);
             }
-            TraceEvent::Response(ask, outcome) => {
-                let Some(index) = self.open.remove(&ask) else { return };
+            TraceEvent::Response(id, outcome) => {
+                let Some(index) = self.open.remove(&id) else { return };
                 let span = &mut self.spans[index];
                 (span.to, span.outcome) = (Some(now), Some(outcome));
                 let (lane, log) = (span.host.map_or(span.lane, Lane::Host), span.log);
@@ -283,11 +274,11 @@ impl Recording {
         let Self { open, spans, .. } = self;
         open.retain(|_, index| {
             let span = &mut spans[*index];
-            let asked = span.host == Some(host);
-            if asked {
+            let is_lost = span.host == Some(host);
+            if is_lost {
                 span.to = Some(now);
             }
-            !asked
+            !is_lost
         });
     }
 
@@ -304,7 +295,7 @@ impl Recording {
         let text = self.texts.add(format_truncated(max, line));
         self.sent.push(SentMessage { at: now, from, to, cut, info, bytes, text });
         let number = u32::try_from(self.sent.len()).ok().and_then(NonZeroU32::new)?;
-        Some(MessageId { number, way: TransitFault::Intact })
+        Some(MessageId { number, fault: TransitFault::Intact })
     }
 
     /// Records how the delivery of a message to one receiver ended.
@@ -313,10 +304,10 @@ impl Recording {
         now: u64,
         trace_id: MessageId,
         to: Lane,
-        fate: DeliveryOutcome,
+        outcome: DeliveryOutcome,
     ) {
         let sent = trace_id.number.get() - 1;
-        self.deliveries.push(Delivery { sent, to, at: now, fate, way: trace_id.way });
+        self.deliveries.push(Delivery { sent, to, at: now, outcome, fault: trace_id.fault });
     }
 
     fn record_fault(&mut self, now: u64, action: &Action, text: u32) {
@@ -326,7 +317,7 @@ impl Recording {
             Action::Partition { id, from, to, both, datagrams, streams, lasts } => {
                 let (from, to) = (*from, *to);
                 hosts = from | to;
-                let what = match (datagrams, streams) {
+                let traffic = match (datagrams, streams) {
                     (true, true) => "",
                     (true, false) => " datagrams",
                     _ => " streams",
@@ -340,7 +331,8 @@ impl Recording {
                     {
                         if set != 0 {
                             let peers: Vec<String> = hosts_in(set).map(|h| h.to_string()).collect();
-                            let label = format_args!("partition{what} {arrow} {}", peers.join(" "));
+                            let label =
+                                format_args!("partition{traffic} {arrow} {}", peers.join(" "));
                             self.add_fault_span(Lane::Host(host), now, *lasts, label, Some(*id));
                         }
                     }
@@ -363,13 +355,8 @@ impl Recording {
                 self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);
             }
             Action::FillDisk { host, lasts } => {
-                self.add_fault_span(
-                    Lane::Host(*host),
-                    now,
-                    *lasts,
-                    format_args!("disk full"),
-                    None,
-                );
+                let label = format_args!("disk full");
+                self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);
             }
             Action::Crash { hosts: crashed, .. } => hosts = *crashed,
             _ => {}
@@ -377,14 +364,8 @@ impl Recording {
         for host in hosts_in(hosts) {
             let lane = Lane::Host(host);
             let span = (first..self.spans.len()).find(|index| self.spans[*index].lane == lane);
-            self.points.push(Point {
-                at: now,
-                lane,
-                kind: EventKind::Faults,
-                log: None,
-                span,
-                text,
-            });
+            let kind = EventKind::Faults;
+            self.points.push(Point { at: now, lane, kind, log: None, span, text });
         }
     }
 

@@ -1,6 +1,7 @@
 //! Invariants for clusters that archive databases in order to join another cluster.
 //!
-//! They are evaluated on the committed logs and the disks, not on the summaries that nodes exchange.
+//! They are evaluated on the committed logs and the disks, not on the summaries that nodes
+//! exchange.
 
 use quorate_core::configuration::{Configuration, Database};
 use quorate_core::node::ArchivedShard;

@@ -11,7 +11,6 @@ use super::World;
 use super::clients::{AckKind, PendingRequest};
 use super::sessions::Attempt;
 use crate::checks::OperationIntent;
-use crate::checks::workloads::Operation;
 use crate::counts::Count;
 use crate::network::MS;
 use crate::outcome::CheckResult;
@@ -31,10 +30,10 @@ impl World {
     /// Sends an attempt of an operation to `host`.
     pub(super) fn send_attempt(&mut self, number: u64, host: usize) -> CheckResult {
         let Some(pending) = self.clients.sessions.operations.get(&number) else { return Ok(()) };
-        let client_index = pending.client;
-        let plan = self.clients.plan(client_index).clone();
+        let client = pending.client;
+        let plan = self.clients.plan(client).clone();
         let Some(sessions) = plan.sessions.clone() else { return Ok(()) };
-        let retry_after = 1 + self.session_rng.long_tailed(sessions.retry_after_ms * MS);
+        let retry_after = 1 + self.rng.session.long_tailed(sessions.retry_after_ms * MS);
         // Retry sooner in the fault-free phase, where replies arrive quickly.
         let retry_after =
             if self.fault_free.is_some() { retry_after.min(1_000 * MS) } else { retry_after };
@@ -44,18 +43,16 @@ impl World {
             self.schedule_retry(number, retry_after.min(500 * MS));
             return Ok(());
         }
-        let timeout_ms = match self.session_rng.below(3) {
+        let timeout_ms = match self.rng.session.below(3) {
             0 => plan.timeout_ms,
             1 => sessions.retry_after_ms.max(50),
             _ => sessions.retry_after_ms * 2 + 50,
         };
         let timeout_ms = if self.fault_free.is_some() { timeout_ms.min(3_000) } else { timeout_ms };
-        let lags = self.session_rng.chance(sessions.lag_ppm);
-        let races = self.session_rng.chance(sessions.race_ppm);
+        let lags = self.rng.session.chance(sessions.lag_ppm);
+        let races = self.rng.session.chance(sessions.race_ppm);
         let Some((once, intent)) = self.next_attempt(number, lags) else { return Ok(()) };
-        let ledger = self.checks.ledger_mut(once.cluster, once.log);
-        let sent = (once.session.key(), once.sequence);
-        ledger.content.sessions.record_send(sent, intent, once.acknowledged);
+        self.checks.record_send(&once, intent);
         let id = self.clients.peek_next();
         let Some(pending) = self.clients.sessions.operations.get_mut(&number) else {
             return Ok(());
@@ -69,14 +66,14 @@ impl World {
             kind: SqlKind::IdempotentWrite(once),
             timeout: Duration::from_millis(timeout_ms),
         };
-        let after = if races { self.session_rng.below(20 * MS) } else { retry_after };
+        let after = if races { self.rng.session.below(20 * MS) } else { retry_after };
         self.schedule_retry(number, after);
         let (session, sequence) = (once.session, once.sequence);
         let until = self.now + timeout_ms * MS;
         let attempt = Attempt { operation: number, session, sequence, until };
         let process = self.process_of(host);
         let in_flight = PendingRequest {
-            client: Some(client_index),
+            client: Some(client),
             process,
             at: self.now,
             record,
@@ -119,10 +116,7 @@ impl World {
         // not have.
         let acknowledged = acknowledged.min(pending.sequence - 1);
         let ((cluster, log), session, sequence) = (pending.of, pending.session, pending.sequence);
-        let counter = match pending.record.operation {
-            Operation::Increment(row) => Some(row),
-            _ => None,
-        };
+        let counter = pending.record.operation.counter();
         let once = IdempotencyKey { cluster, log, session, sequence, acknowledged };
         Some((once, OperationIntent { operation: number, counter }))
     }

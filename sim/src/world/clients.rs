@@ -7,15 +7,17 @@ use quorate_core::configuration::ExecutionMode;
 use quorate_core::engine::{Position, Transaction};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
-use quorate_core::{ClusterId, CommandId, Index, Input, LinkId, LogId};
+use quorate_core::{CommandId, Index, Input, LinkId, LogId};
 
 use super::interactive::Transfers;
+use super::outputs::DeferredCheck;
 use super::read_watermark::{WatermarkRequest, Watermarks};
 use super::sessions::{Attempt, ClientSessions};
 use super::snapshot_reads::SnapshotReads;
 use super::{ProcessId, SimEvent, World};
+use crate::checks::ShardKey;
 use crate::checks::copies::WriteAck;
-use crate::checks::workloads::{Operation, RequestRecord, as_integer};
+use crate::checks::workloads::{Operation, RequestRecord, first_integer};
 use crate::counts::Count;
 use crate::disk::ShadowLog;
 use crate::network::MS;
@@ -26,7 +28,7 @@ use crate::view::{Lane, RequestOutcome, RequestRef, TraceEvent};
 
 /// The state of a direct client.
 #[derive(Debug)]
-pub struct DirectClient {
+pub(crate) struct DirectClient {
     pub(super) plan: ClientPlan,
     /// The id of the request that it is waiting for.
     pending_request: Option<u64>,
@@ -42,8 +44,8 @@ pub struct DirectClient {
 
 /// A SQL request that a node has not answered yet.
 #[derive(Debug)]
-pub struct PendingRequest {
-    /// The client, or `NotNeeded` for a probe or a restore.
+pub(crate) struct PendingRequest {
+    /// The client, or `None` for a probe or a restore.
     pub client: Option<usize>,
     /// The process that received the request.
     pub process: ProcessId,
@@ -76,7 +78,7 @@ impl PendingRequest {
 
 /// All direct clients and their pending requests.
 #[derive(Debug, Default)]
-pub struct DirectClients {
+pub(crate) struct DirectClients {
     pub(super) all: Vec<DirectClient>,
     /// The pending requests by id.
     pub requests: BTreeMap<u64, PendingRequest>,
@@ -94,8 +96,7 @@ pub struct DirectClients {
 
 impl DirectClients {
     /// Creates the clients described by `plans`.
-    #[must_use]
-    pub fn of(plans: &[ClientPlan]) -> Self {
+    pub(crate) fn of(plans: &[ClientPlan]) -> Self {
         let client = |plan: &ClientPlan| DirectClient {
             plan: plan.clone(),
             pending_request: None,
@@ -147,17 +148,13 @@ impl DirectClients {
 
     /// Forgets the requests forwarded over a link that has closed.
     pub(super) fn forget_link(&mut self, link: LinkId) {
-        let all = (link, 0)..=(link, u64::MAX);
-        let gone: Vec<(LinkId, u64)> = self.forwarded.range(all).map(|(key, _)| *key).collect();
-        for key in gone {
-            self.forwarded.remove(&key);
-        }
+        self.forwarded.extract_if((link, 0)..=(link, u64::MAX), |_, _| true).for_each(drop);
     }
 }
 
 /// The kind of write that a successful reply acknowledges.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum AckKind {
+pub(crate) enum AckKind {
     /// The request commits no write.
     NoWrite,
     /// A write that the current owner executed itself.
@@ -190,26 +187,25 @@ impl World {
             return Ok(());
         }
         let plan = self.clients.all[client_index].plan.clone();
-        let wait = 1 + self.client_rng.long_tailed(plan.every_ms * MS);
+        let wait = 1 + self.rng.client.long_tailed(plan.every_ms * MS);
         self.queue.push(self.now + wait, SimEvent::ClientTurn(client_index));
         if let Some(id) = self.clients.all[client_index].pending_request {
             // A request is lost if the process that received it has stopped.
-            let gone = self.clients.requests.get(&id).is_none_or(|r| !self.is_alive(r.process));
-            if !gone {
+            if !self.is_lost(id) {
                 return Ok(());
             }
-            let asked = self.clients.requests.remove(&id).map(|request| request.record.operation);
+            let lost = self.clients.requests.remove(&id).map(|request| request.record.operation);
             self.clients.all[client_index].pending_request = None;
-            if asked.is_none_or(|operation| operation.is_interactive()) {
+            if lost.is_none_or(|operation| operation.is_interactive()) {
                 self.on_step_reply(client_index, None);
             }
         }
         let hosts = self.hosts.len();
         let preferred = self.clients.all[client_index].host;
-        let stays = plan.sticky && self.hosts[preferred].is_up() && !self.client_rng.one_in(20);
-        let host = if stays { preferred } else { self.client_rng.index(hosts) };
+        let stays = plan.sticky && self.hosts[preferred].is_up() && !self.rng.client.one_in(20);
+        let host = if stays { preferred } else { self.rng.client.index(hosts) };
         self.clients.all[client_index].host = host;
-        let shard = Some(plan.shard).filter(|shard| *shard != "main" || self.client_rng.one_in(2));
+        let shard = Some(plan.shard).filter(|shard| *shard != "main" || self.rng.client.one_in(2));
         let name = format!("db{}", plan.database);
         let Some((cluster, log)) = self.shard_at(host, &name, plan.shard) else {
             self.clients.all[client_index].host = plan.home;
@@ -220,9 +216,8 @@ impl World {
         {
             return Ok(());
         }
-        let (operation, kind, statements) = match self
-            .next_transfer_step(client_index, (cluster, log))
-        {
+        let step = self.next_transfer_step(client_index, (cluster, log));
+        let (operation, kind, statements) = match step {
             Some(step) => step,
             None => {
                 let (operation, statements) = self.next_operation(client_index, log);
@@ -247,7 +242,7 @@ impl World {
             timeout: Duration::from_millis(plan.timeout_ms),
         };
         let reads = matches!(kind, SqlKind::Read(_));
-        let in_snapshot = (reads && self.client_rng.one_in(3)).then(|| request.clone());
+        let in_snapshot = (reads && self.rng.client.one_in(3)).then(|| request.clone());
         let id =
             self.submit_request(host, Some(client_index), (cluster, log), operation, request)?;
         if self.clients.requests.contains_key(&id) {
@@ -261,14 +256,9 @@ impl World {
         Ok(())
     }
 
-    /// Resolves a shard name in a host's configuration. Returns `NotNeeded` if the host is down or
+    /// Resolves a shard name in a host's configuration. Returns `None` if the host is down or
     /// paused.
-    pub(super) fn shard_at(
-        &self,
-        host: usize,
-        database: &str,
-        shard: &str,
-    ) -> Option<(ClusterId, LogId)> {
+    pub(super) fn shard_at(&self, host: usize, database: &str, shard: &str) -> Option<ShardKey> {
         let host_state = &self.hosts[host];
         let node = host_state.node.as_ref().filter(|_| !host_state.paused)?;
         let shard = node.configuration()?.shard(database, shard)?;
@@ -280,16 +270,12 @@ impl World {
         &mut self,
         host: usize,
         client: Option<usize>,
-        (cluster, log): (ClusterId, LogId),
+        (cluster, log): ShardKey,
         operation: Operation,
         request: SqlRequest,
     ) -> Result<u64, Violation> {
-        let record = RequestRecord {
-            cluster,
-            log,
-            operation,
-            before: self.checks.shard_progress(cluster, log),
-        };
+        let before = self.checks.shard_progress(cluster, log);
+        let record = RequestRecord { cluster, log, operation, before };
         let (process, ack_kind) = (self.process_of(host), AckKind::of(request.kind));
         let watermark = self.clients.watermarks.get(process, cluster, log);
         let (at, timeout, attempt) = (self.now, request.timeout, None);
@@ -307,8 +293,8 @@ impl World {
         let id = self.clients.next();
         let (lane, log) =
             (pending.client.map_or(Lane::Operators, Lane::DirectClient), Some(pending.record.log));
-        let (ask, description) = (RequestRef::Request(id), &pending.record.operation);
-        let event = TraceEvent::Request { id: ask, lane, host: Some(host), log, description };
+        let (of, description) = (RequestRef::Request(id), &pending.record.operation);
+        let event = TraceEvent::Request { id: of, lane, host: Some(host), log, description };
         trace_event!(
             self,
             event,
@@ -348,21 +334,14 @@ impl World {
             return unexpected("it was sent to another process");
         }
         let (log, ack_kind) = (request.record.log, request.ack_kind);
-        self.deferred_checks.push(super::outputs::DeferredCheck::WriteQuorum(
-            log,
-            ack_kind,
-            reply.clone(),
-        ));
+        self.defer(DeferredCheck::WriteQuorum(log, ack_kind, reply.clone()));
         self.count_reply(reply);
         self.track_watermark(request.watermark_request(), reply);
         if let Some(attempt) = request.attempt {
             self.on_attempt_reply(host, id.0, (&request, attempt), reply);
             return Ok(());
         }
-        self.deferred_checks.push(super::outputs::DeferredCheck::ClientReply(
-            Box::new(request.record.clone()),
-            reply.clone(),
-        ));
+        self.defer(DeferredCheck::ClientReply(Box::new(request.record.clone()), reply.clone()));
         if let (Operation::Restore(_), Reply::Done { .. }) = (&request.record.operation, reply) {
             self.counts.add(Count::ContentRestored);
         }
@@ -408,33 +387,28 @@ impl World {
     pub(super) fn update_client(
         &mut self,
         client_index: usize,
-        asked: &RequestRecord,
+        request: &RequestRecord,
         reply: &Reply,
     ) {
         let client = &mut self.clients.all[client_index];
         match reply {
-            Reply::Done { at, rows } => match &asked.operation {
+            Reply::Done { at, rows } => match &request.operation {
                 Operation::Read(key, _) => {
-                    let row = rows.first().and_then(|rows| rows.rows.first());
-                    if let Some(value) = as_integer(row.and_then(|row| row.first())) {
+                    if let Some(value) = rows.first().and_then(first_integer) {
                         client.read.insert(*key, value);
                     }
                 }
                 Operation::ReadBank(_) => {}
-                _ => client.last_write = Some((asked.log, *at)),
+                _ => client.last_write = Some((request.log, *at)),
             },
             Reply::Failed(ShardError::Sql(error)) => {
                 client.lacks_table = error.message.starts_with("no such table");
             }
-            Reply::Failed(_)
-            | Reply::Compared { .. }
-            | Reply::Session { .. }
-            | Reply::Began { .. }
-            | Reply::Stepped { .. } => {}
+            _ => {}
         }
     }
 
-    /// Describes the write that a reply acknowledges, or returns `NotNeeded` unless this host's node
+    /// Describes the write that a reply acknowledges, or returns `None` unless this host's node
     /// acknowledged a write as the owner.
     pub(super) fn write_ack(
         &self,
@@ -447,17 +421,14 @@ impl World {
         let (at, rows) = match reply {
             Reply::Done { at, rows } => (at, rows),
             Reply::Session { session } => (&session.at, &none),
-            Reply::Compared { .. }
-            | Reply::Began { .. }
-            | Reply::Stepped { .. }
-            | Reply::Failed(_) => return None,
+            _ => return None,
         };
         // A write that changed no rows only reports the copy's position, which is committed but
         // need not meet the write quorum.
         if !rows.is_empty() && rows.iter().all(|rows| rows.affected == 0) {
             return None;
         }
-        let node = self.hosts[host].node.as_ref()?;
+        let node = self.node(host)?;
         let cluster = node.cluster()?;
         let ran = match ack_kind {
             AckKind::NoWrite => false,

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{ClusterId, LogId};
+use quorate_core::LogId;
 
 use super::failover::ClientStall;
 use super::{SimEvent, World};
 use crate::checks::Ledger;
+use crate::checks::ShardKey;
+use crate::clock::millis;
 use crate::liveness::{Assessment, DegradedReasons, assess};
 use crate::network::MS;
 use crate::outcome::{CheckResult, Violation};
@@ -19,8 +21,8 @@ const CHECK_INTERVAL: u64 = 250 * MS;
 const STABLE_PERIOD: u64 = 3_000 * MS;
 
 /// The state of the fault-free phase.
-#[derive(Debug)]
-pub struct FaultFreePhase {
+#[derive(Debug, Default)]
+pub(crate) struct FaultFreePhase {
     /// When the phase began.
     pub since: u64,
     /// The time by which the run must converge.
@@ -44,14 +46,7 @@ impl World {
         self.network.partitions.heal_all();
         self.network.slow = Default::default();
         let deadline = self.now + self.convergence_timeout();
-        self.fault_free = Some(FaultFreePhase {
-            since: self.now,
-            deadline,
-            over: false,
-            converged_ms: None,
-            stable_since: None,
-            degraded: DegradedReasons::default(),
-        });
+        self.fault_free = Some(FaultFreePhase { since: self.now, deadline, ..Default::default() });
         self.triggers.clear();
         for host in 0..self.hosts.len() {
             self.hosts[host].pending_crash = None;
@@ -68,15 +63,14 @@ impl World {
             }
             let starts = self.hosts[host].plan.start_at.is_some() || self.hosts[host].dir.is_some();
             if starts {
-                let at = self.now + self.fault_rng.below(500) * MS;
-                let run = self.hosts[host].run;
-                self.queue.push(at, SimEvent::Start { host, run });
+                let down = self.rng.fault.below(500) * MS;
+                self.schedule_start(host, down);
             }
         }
         self.retry_all_operations();
         self.end_client_faults();
-        self.queue.push(self.now + CHECK_INTERVAL, SimEvent::CheckConvergence);
-        self.queue.push(self.now + 1_500 * MS, SimEvent::UnsafeRecovery);
+        self.schedule_in(CHECK_INTERVAL, SimEvent::CheckConvergence);
+        self.schedule_in(1_500 * MS, SimEvent::UnsafeRecovery);
         Ok(())
     }
 
@@ -85,17 +79,16 @@ impl World {
     /// directories, an election, removals, joins and a merge.
     fn convergence_timeout(&self) -> u64 {
         let timings = &self.plan.timings;
-        let ms = |d: std::time::Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let after = match self.plan.defaults.auto_remove {
             quorate_core::configuration::AutoRemove::AfterMs(ms) => ms,
             _ => 0,
         };
         let all = self.network.plan.give_up_ms
-            + 3 * ms(timings.max_no_heartbeat)
+            + 3 * millis(timings.max_no_heartbeat)
             + 2 * after
-            + ms(timings.leave)
-            + 20 * ms(timings.election_max)
-            + 10 * ms(timings.retry)
+            + millis(timings.leave)
+            + 20 * millis(timings.election_max)
+            + 10 * millis(timings.retry)
             + 40_000;
         all * MS + self.catch_up_time()
     }
@@ -104,7 +97,7 @@ impl World {
     /// batch limits and latencies.
     fn catch_up_time(&self) -> u64 {
         let (limits, network) = (&self.plan.limits, &self.network.plan);
-        let mut ends: BTreeMap<(ClusterId, LogId), (u64, u64)> = BTreeMap::new();
+        let mut ends: BTreeMap<ShardKey, (u64, u64)> = BTreeMap::new();
         for dir in self.hosts.iter().filter_map(|host| host.dir) {
             let directory = self.disks.get(dir);
             let Some(cluster) = directory.durable_log.cluster else { continue };
@@ -137,7 +130,7 @@ impl World {
             answered &= self.unfinished_operations(&assessment.probes).is_empty();
             for stall in self.stalled_clients(&assessment.probes) {
                 match stall {
-                    ClientStall::Expected(reason) => assessment.degraded.add(reason),
+                    ClientStall::Expected(reason) => assessment.excuse(reason),
                     ClientStall::Unexpected(_) => answered = false,
                 }
             }
@@ -155,7 +148,7 @@ impl World {
         } else {
             phase.stable_since = None;
         }
-        self.queue.push(self.now + CHECK_INTERVAL, SimEvent::CheckConvergence);
+        self.schedule_in(CHECK_INTERVAL, SimEvent::CheckConvergence);
         Ok(())
     }
 

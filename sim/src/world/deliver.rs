@@ -1,16 +1,15 @@
 //! Delivers an input to a node, executes the resulting outputs, and checks the node's new Raft
 //! state.
 
-use quorate_core::{Index, Input, LogId};
+use quorate_core::{Index, Input, LogId, Term};
 
 use super::{NEVER, ObservedRaftState, World};
 use crate::checks::quorum::QuorumResult;
-use crate::checks::{OUTPUTS_MAX, RaftView, check_bound};
+use crate::checks::{OUTPUTS_MAX, RaftView};
 use crate::counts::{Count, Counts};
 use crate::disk::ShadowLog;
-use crate::outcome::{CheckResult, Violation};
-use crate::trace::trace_event;
-use crate::view::{EventKind, TraceEvent};
+use crate::outcome::{CheckResult, Violation, ensure};
+use crate::trace::trace_host;
 
 /// The number of consecutive timer inputs without time advancing after which a node counts as
 /// busy-looping.
@@ -33,11 +32,6 @@ impl World {
             return Ok(());
         }
         self.last_active_host = host;
-        self.handle_input(host, input, pre_vote)
-    }
-
-    fn handle_input(&mut self, host: usize, input: Input, pre_vote: bool) -> CheckResult {
-        let host_state = &mut self.hosts[host];
         let local = host_state.clock.local(self.now);
         let (Some(node), Some(dir)) = (host_state.node.as_mut(), host_state.dir) else {
             return Ok(());
@@ -61,15 +55,16 @@ impl World {
         let mut outputs = 0;
         while let Some(output) = self.hosts[host].node.as_mut().and_then(|n| n.poll_output()) {
             if crash_after == Some(outputs) {
-                trace_event!(
+                trace_host!(
                     self,
-                    TraceEvent::at(host, EventKind::Process),
+                    host,
+                    Process,
                     "host {host} crashes after {outputs} outputs of one input"
                 );
                 self.observe_config_log(host, false)?;
                 self.observe_shards(host, false)?;
                 self.run_deferred_checks(host)?;
-                let down = self.fault_rng.between(1, 3_000) * 1_000_000;
+                let down = self.rng.fault.between(1, 3_000) * 1_000_000;
                 return self.kill(host, false, Some(down));
             }
             outputs += 1;
@@ -78,9 +73,7 @@ impl World {
                 break;
             }
         }
-        if let Some(node) = self.hosts[host].node.as_ref() {
-            check_bound(node.id(), "outputs for one input", outputs, OUTPUTS_MAX)?;
-        }
+        self.check_bound(host, "outputs for one input", outputs, OUTPUTS_MAX)?;
         // A node that has stopped submits no more writes, so its disk may lag behind its in-memory
         // state.
         self.observe_config_log(host, self.stopped[host].is_none())?;
@@ -95,8 +88,8 @@ impl World {
     }
 
     fn draw_crash_point(&mut self) -> Option<usize> {
-        let dies = self.fault_free.is_none() && self.fault_rng.chance(self.plan.disks.crash_ppm);
-        dies.then(|| self.fault_rng.index(6))
+        let dies = self.fault_free.is_none() && self.rng.fault.chance(self.plan.disks.crash_ppm);
+        dies.then(|| self.rng.fault.index(6))
     }
 
     /// Fires a host's timer.
@@ -104,10 +97,9 @@ impl World {
         self.due[host] = NEVER;
         let host_state = &mut self.hosts[host];
         host_state.spins += 1;
-        if host_state.spins > SPINS_MAX {
-            let detail = format!("host {host} keeps setting an expired timer at {} ns", self.now);
-            return Err(Violation::new("node-busy-loop", detail));
-        }
+        ensure(host_state.spins <= SPINS_MAX, "node-busy-loop", || {
+            format!("host {host} keeps setting an expired timer at {} ns", self.now)
+        })?;
         self.deliver(host, Input::Timer, false)
     }
 
@@ -130,8 +122,8 @@ impl World {
         self.due[host] = due.max(self.now).saturating_add(late);
     }
 
-    /// Checks changes to a node's term, role and commit index in the configuration log. `all_outputs_done`
-    /// says whether all of its outputs were executed.
+    /// Checks changes to a node's term, role and commit index in the configuration log.
+    /// `all_outputs_done` says whether all of its outputs were executed.
     fn observe_config_log(&mut self, host: usize, all_outputs_done: bool) -> CheckResult {
         let host_state = &self.hosts[host];
         let (Some(node), Some(dir)) = (host_state.node.as_ref(), host_state.dir) else {
@@ -166,9 +158,10 @@ impl World {
             if joint {
                 self.counts.add(Count::ElectionsJoint);
             }
-            trace_event!(
+            trace_host!(
                 self,
-                TraceEvent::Log(host, EventKind::Elections, LogId::CONFIGURATION),
+                host,
+                Elections(LogId::CONFIGURATION),
                 "host {host} {id:?} becomes leader in term {term}, joint {joint}, by {quorum:?}"
             );
         }
@@ -181,7 +174,7 @@ impl World {
             self.observe_config_commit(host, commit, leader_term)?;
             known = commit;
         }
-        self.hosts[host].seen = super::ObservedRaftState { term, leads, commit: known };
+        self.hosts[host].seen = ObservedRaftState { term, leads, commit: known };
         Ok(())
     }
 
@@ -189,7 +182,7 @@ impl World {
         &mut self,
         host: usize,
         commit: Index,
-        leader_term: Option<quorate_core::Term>,
+        leader_term: Option<Term>,
     ) -> CheckResult {
         let host_state = &self.hosts[host];
         let (Some(dir), Some(node)) = (host_state.dir, &host_state.node) else { return Ok(()) };
@@ -208,20 +201,18 @@ impl World {
             self.counts.add(Count::Commits);
             count_tie_break(&mut self.counts, quorum);
             let after = directory.written_log.cluster.and_then(|c| self.checks.config_ledger(c));
-            for _ in removed_before..after.map_or(0, |l| l.removals()) {
-                self.counts.add(Count::Removals);
-            }
-            trace_event!(
+            let removed = after.map_or(0, |l| l.removals()) - removed_before;
+            self.counts.add_many(Count::Removals, removed);
+            trace_host!(
                 self,
-                TraceEvent::Log(host, EventKind::Commits, LogId::CONFIGURATION),
+                host,
+                Commits(LogId::CONFIGURATION),
                 "host {host} commits {commit} by {quorum:?}"
             );
         }
         Ok(())
     }
-}
 
-impl World {
     /// Checks changes to a node's term, role and commit index in each shard.
     fn observe_shards(&mut self, host: usize, all_outputs_done: bool) -> CheckResult {
         if self.plan.databases.is_none() {
@@ -232,17 +223,13 @@ impl World {
         let mut changed = Vec::new();
         for (log, shard) in node.shards() {
             let raft = shard.log();
-            let now = ObservedRaftState {
-                term: raft.term(),
-                leads: raft.is_leader(),
-                commit: raft.commit(),
-            };
+            let (term, leads, commit) = (raft.term(), raft.is_leader(), raft.commit());
+            let now = ObservedRaftState { term, leads, commit };
             let seen = host_state.seen_shards.get(&log).copied().unwrap_or_default();
             if now != seen {
                 changed.push((log, seen, now));
             }
-            let open_term =
-                host_state.engines.get(&log).and_then(|open_term| open_term.transaction);
+            let open_term = host_state.engines.get(&log).and_then(|engine| engine.transaction);
             // A node that was paused may not have received the engine's reply yet.
             let is_queued_reply =
                 |input: &Input| matches!(input, Input::Engine { log: of, .. } if *of == log);
@@ -293,9 +280,10 @@ impl World {
         if now.leads && (!seen.leads || now.term > seen.term) {
             self.checks.check_election(&self.disks, directory, view, now.term)?;
             self.counts.add(Count::ShardElections);
-            trace_event!(
+            trace_host!(
                 self,
-                TraceEvent::Log(host, EventKind::Elections, log),
+                host,
+                Elections(log),
                 "host {host} {id:?} becomes leader of {log:?} in term {}",
                 now.term
             );
@@ -310,9 +298,10 @@ impl World {
             if decided.is_some() {
                 self.counts.add(Count::ShardCommits);
                 self.checks.record_all_caught_up(&self.disks, log);
-                trace_event!(
+                trace_host!(
                     self,
-                    TraceEvent::Log(host, EventKind::Commits, log),
+                    host,
+                    Commits(log),
                     "host {host} commits {} of {log:?}",
                     now.commit
                 );

@@ -3,27 +3,29 @@
 
 use std::collections::VecDeque;
 
+use quorate_core::configuration::Configuration;
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, Fault, Reader as _, SqlLimits};
+use quorate_core::engine::{Engine as _, Fault, Position, Reader as _, SqlLimits};
 use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse};
 use quorate_core::{Generation, Index, Input, LogId, Term};
 
+use super::outputs::DeferredCheck;
 use super::{ProcessId, SimEvent, World};
+use crate::checks::Ledger;
 use crate::counts::{Count, Counts};
 use crate::disk::{DirId, ShardFiles};
 use crate::network::MS;
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::SwapStep;
 use crate::random::SimRng;
-use crate::trace::trace_event;
-use crate::view::{EventKind, TraceEvent};
+use crate::trace::trace_host;
 
 /// The maximum number of pending calls per engine.
 const CALLS_MAX: usize = 16;
 
 /// The engine of one copy in one process.
 #[derive(Debug, Default)]
-pub struct SimEngine {
+pub(crate) struct SimEngine {
     /// The pending calls, oldest first, each with the term in which it was made.
     pub calls: VecDeque<(EngineCall, Term)>,
     /// The generation that is open.
@@ -37,9 +39,10 @@ pub struct SimEngine {
 impl World {
     /// Queues a node's call to the engine of a copy.
     pub(super) fn call_engine(&mut self, host: usize, log: LogId, call: EngineCall) -> CheckResult {
-        trace_event!(
+        trace_host!(
             self,
-            TraceEvent::Log(host, EventKind::Copies, log),
+            host,
+            Copies(log),
             "host {host} calls the engine of {log:?}: {:?}",
             call.kind
         );
@@ -56,14 +59,14 @@ impl World {
         let host_state = &mut self.hosts[host];
         let shard = host_state.node.as_ref().and_then(|node| node.shard(log));
         let term = shard.map(|shard| shard.log().term()).unwrap_or_default();
-        let engine_state = host_state.engines.entry(log).or_default();
+        let engine = host_state.engines.entry(log).or_default();
         match call.kind {
             EngineCallKind::Execute(..) => {
                 self.counts.add(Count::Batches);
-                self.deferred_checks.push(super::outputs::DeferredCheck::Execution(log));
+                self.deferred_checks.push(DeferredCheck::Execution(log));
             }
             EngineCallKind::Begin(..) => {
-                self.deferred_checks.push(super::outputs::DeferredCheck::Execution(log));
+                self.deferred_checks.push(DeferredCheck::Execution(log));
             }
             // The reply to `Finish` determines whether a transaction is open afterwards, as for a
             // batch.
@@ -71,42 +74,33 @@ impl World {
             | EngineCallKind::Rollback
             | EngineCallKind::Finish
             | EngineCallKind::Open { .. } => {
-                engine_state.transaction = None;
+                engine.transaction = None;
             }
             _ => {}
         }
-        engine_state.calls.push_back((call, term));
-        let waiting = engine_state.calls.len();
+        engine.calls.push_back((call, term));
+        let waiting = engine.calls.len();
         if waiting == 1 {
             self.queue.push(self.now + wait, SimEvent::Engine { by, log });
         }
-        match &host_state.node {
-            Some(node) => {
-                crate::checks::check_bound(node.id(), "pending engine calls", waiting, CALLS_MAX)
-            }
-            None => Ok(()),
-        }
+        self.check_bound(host, "pending engine calls", waiting, CALLS_MAX)
     }
 
     pub(super) fn draw_engine_latency(&mut self, host: usize) -> u64 {
         let Some(plan) = &self.plan.databases else { return 0 };
-        let wait = self.engine_rng.between(plan.call_min_us, plan.call_max_us) * 1_000;
-        let hiccup = self.fault_free.is_none() && self.engine_rng.chance(plan.hiccup_ppm);
-        let more = if hiccup { self.engine_rng.below(1_000 * MS) } else { 0 };
+        let wait = self.rng.engine.between(plan.call_min_us, plan.call_max_us) * 1_000;
+        let hiccup = self.fault_free.is_none() && self.rng.engine.chance(plan.hiccup_ppm);
+        let more = if hiccup { self.rng.engine.below(1_000 * MS) } else { 0 };
         let hangs = self.hosts[host].engines_hang_until.saturating_sub(self.now);
         hangs + wait + more + self.hosts[host].engines_slow
     }
 
     /// Closes the engine of a copy, discarding any open transaction.
     pub(super) fn close_engine(&mut self, host: usize, log: LogId) {
-        trace_event!(
-            self,
-            TraceEvent::Log(host, EventKind::Copies, log),
-            "host {host} closes the engine of {log:?}"
-        );
-        let engine_state = self.hosts[host].engines.remove(&log);
-        let (Some(engine_state), Some(dir)) = (engine_state, self.hosts[host].dir) else { return };
-        if let Some(generation) = engine_state.open
+        trace_host!(self, host, Copies(log), "host {host} closes the engine of {log:?}");
+        let engine = self.hosts[host].engines.remove(&log);
+        let (Some(engine), Some(dir)) = (engine, self.hosts[host].dir) else { return };
+        if let Some(generation) = engine.open
             && let Some(copy) = self.disks.get_mut(dir).files(log).copy(generation)
         {
             copy.kill();
@@ -115,19 +109,15 @@ impl World {
 
     /// Executes an engine's oldest pending call and delivers the reply.
     pub(super) fn complete_engine_call(&mut self, by: ProcessId, log: LogId) -> CheckResult {
-        if !self.is_alive(by) {
-            return Ok(());
-        }
         let host = by.host;
-        let Some(engine_state) = self.hosts[host].engines.get_mut(&log) else { return Ok(()) };
-        let Some((call, call_term)) = engine_state.calls.pop_front() else { return Ok(()) };
-        if !engine_state.calls.is_empty() {
+        let Some(engine) = self.hosts[host].engines.get_mut(&log) else { return Ok(()) };
+        let Some((call, call_term)) = engine.calls.pop_front() else { return Ok(()) };
+        if !engine.calls.is_empty() {
             let wait = self.draw_engine_latency(host);
             self.queue.push(self.now + wait, SimEvent::Engine { by, log });
         }
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
-        let failed =
-            self.hosts[host].engines.get(&log).map_or(0, |engine_state| engine_state.failed_epoch);
+        let failed = self.hosts[host].engines.get(&log).map_or(0, |engine| engine.failed_epoch);
         if failed == call.epoch {
             return Ok(());
         }
@@ -142,31 +132,24 @@ impl World {
             }
         };
         self.fingerprint.word(0x300 + host as u64);
-        trace_event!(
-            self,
-            TraceEvent::Log(host, EventKind::Copies, log),
-            "host {host} {log:?} engine returns {answer:?}"
-        );
+        trace_host!(self, host, Copies(log), "host {host} {log:?} engine returns {answer:?}");
         self.deliver(host, Input::Engine { log, epoch: call.epoch, answer }, false)
     }
 
     /// Drops a random suffix of the unsynced commits, as an OS may do after a failed fsync.
     fn lose_unsynced(&mut self, host: usize, dir: DirId, log: LogId) {
-        let open = self.hosts[host].engines.get(&log).and_then(|engine_state| engine_state.open);
+        let open = self.open_generation(host, log);
         let copy = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g));
         let Some(copy) = copy.filter(|copy| copy.unsynced() > 0) else { return };
-        copy.lose_after(draw_surviving_commits(
-            &mut self.engine_rng,
-            &mut self.counts,
-            copy.unsynced(),
-        ));
+        let kept = draw_surviving_commits(&mut self.rng.engine, &mut self.counts, copy.unsynced());
+        copy.lose_after(kept);
     }
 
     /// Fails an engine for the rest of `epoch` and rolls back its open transaction.
     fn fail_engine(&mut self, host: usize, dir: DirId, log: LogId, epoch: u64) {
-        let Some(engine_state) = self.hosts[host].engines.get_mut(&log) else { return };
-        (engine_state.failed_epoch, engine_state.transaction) = (epoch, None);
-        let open = engine_state.open.take();
+        let Some(engine) = self.hosts[host].engines.get_mut(&log) else { return };
+        (engine.failed_epoch, engine.transaction) = (epoch, None);
+        let open = engine.open.take();
         if let Some(copy) = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g)) {
             copy.kill();
         }
@@ -179,8 +162,7 @@ impl World {
             self.counts.add(Count::EngineFaults);
             return Some((Fault::Full("no space left on device".to_owned()), false));
         }
-        let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.fail_ppm);
-        if self.fault_free.is_some() || !self.engine_rng.chance(ppm) {
+        if !self.draw_io_failure() {
             return None;
         }
         self.counts.add(Count::EngineFaults);
@@ -191,13 +173,10 @@ impl World {
         let done = matches!(
             kind,
             EngineCallKind::Commit(..) | EngineCallKind::Apply(..) | EngineCallKind::Sync
-        ) && self.engine_rng.one_in(2);
+        ) && self.rng.engine.one_in(2);
         let text = "input/output error".to_owned();
-        Some(if self.engine_rng.one_in(3) {
-            (Fault::Full(text), done)
-        } else {
-            (Fault::Io(text), done)
-        })
+        let fault = if self.rng.engine.one_in(3) { Fault::Full(text) } else { Fault::Io(text) };
+        Some((fault, done))
     }
 
     fn execute_engine_call(
@@ -217,7 +196,7 @@ impl World {
         if let EngineCallKind::Open { generation, create } = kind {
             return self.open_copy(host, dir, log, (*generation, *create));
         }
-        let open = self.hosts[host].engines.get(&log).and_then(|engine_state| engine_state.open);
+        let open = self.open_generation(host, log);
         let files = self.disks.get_mut(dir).files(log);
         let is_corrupt = open.is_some_and(|g| files.corrupt.contains(&g));
         let Some(at) = open.and_then(|g| files.copy(g)).map(|copy| copy.position()) else {
@@ -233,7 +212,7 @@ impl World {
         // Occasionally the first transaction uses up the batch's time limit, leaving the rest for
         // the next call.
         let slow = matches!(kind, EngineCallKind::Execute(batch, _) if batch.len() > 1)
-            && self.engine_rng.one_in(8);
+            && self.rng.engine.one_in(8);
         let copy = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g));
         let Some(copy) = copy else { return Ok(Ok(EngineResponse::RolledBack)) };
         let answer = match kind {
@@ -274,12 +253,12 @@ impl World {
         };
         let shard = self.hosts[host].node.as_ref().and_then(|node| node.shard(log));
         let term = shard.map(|shard| shard.log().term());
-        if let Some(engine_state) = self.hosts[host].engines.get_mut(&log) {
+        if let Some(engine) = self.hosts[host].engines.get_mut(&log) {
             let ends = |call: &EngineCall| {
                 matches!(call.kind, EngineCallKind::Rollback | EngineCallKind::Open { .. })
             };
-            let over = engine_state.calls.iter().any(|(call, _)| ends(call));
-            engine_state.transaction = term.filter(|_| open && !over);
+            let over = engine.calls.iter().any(|(call, _)| ends(call));
+            engine.transaction = term.filter(|_| open && !over);
         }
     }
 
@@ -300,7 +279,7 @@ impl World {
         let misplaced = files.misplaced.contains(&generation);
         let opened = files.store.open(generation, create);
         let opened = opened.and_then(|copy| Ok((copy.position(), copy.metadata()?)));
-        let (at, notes) = match opened {
+        let (at, metadata) = match opened {
             Ok(opened) => opened,
             // The database was dropped, but this node no longer knows that.
             Err(fault) if self.was_dropped(dir, log) => return Ok(Err(fault)),
@@ -309,27 +288,45 @@ impl World {
                 return Err(Violation::new("live-copy-missing", detail));
             }
         };
-        if let Some(engine_state) = self.hosts[host].engines.get_mut(&log) {
-            engine_state.open = Some(generation);
+        if let Some(engine) = self.hosts[host].engines.get_mut(&log) {
+            engine.open = Some(generation);
         }
         // The node must detect a misplaced copy itself. Any later use of it is still checked.
         if !misplaced {
             self.compare_copy(host, dir, log)?;
         }
-        Ok(Ok(EngineResponse::Opened(at, notes)))
+        Ok(Ok(EngineResponse::Opened(at, metadata)))
+    }
+
+    /// The generation of a shard's copy that a host's engine has open.
+    pub(super) fn open_generation(&self, host: usize, log: LogId) -> Option<Generation> {
+        self.hosts[host].engines.get(&log)?.open
+    }
+
+    /// The committed configuration of a directory's cluster.
+    pub(super) fn committed_config(&self, dir: DirId) -> Option<&Configuration> {
+        self.checks.config(self.disks.get(dir).written_log.cluster?)
+    }
+
+    /// The ledger of a shard in a directory's cluster.
+    pub(super) fn shard_ledger(&self, dir: DirId, log: LogId) -> Option<&Ledger> {
+        self.checks.shard(self.disks.get(dir).written_log.cluster?, log)
     }
 
     /// Whether the committed configuration no longer contains the shard with this log.
     pub(super) fn was_dropped(&self, dir: DirId, log: LogId) -> bool {
-        let cluster = self.disks.get(dir).written_log.cluster;
-        let ledger = cluster.and_then(|cluster| self.checks.config_ledger(cluster));
-        let config = ledger.and_then(|ledger| ledger.config());
-        config.is_some_and(|config| config.shard_of(log).is_none())
+        self.committed_config(dir).is_some_and(|config| config.shard_of(log).is_none())
+    }
+
+    /// Draws whether an engine call or file operation fails.
+    pub(super) fn draw_io_failure(&mut self) -> bool {
+        let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.fail_ppm);
+        self.fault_free.is_none() && self.rng.engine.chance(ppm)
     }
 
     /// Checks the open copy's content, sessions and shard name against the reference model.
     fn compare_copy(&mut self, host: usize, dir: DirId, log: LogId) -> CheckResult {
-        let open = self.hosts[host].engines.get(&log).and_then(|engine_state| engine_state.open);
+        let open = self.open_generation(host, log);
         let directory = self.disks.get_mut(dir);
         let cluster = directory.written_log.cluster;
         let copy = open.and_then(|g| directory.files(log).copy(g));
@@ -361,10 +358,10 @@ impl World {
         log: LogId,
         call: EngineCall,
     ) -> CheckResult {
-        let Some(dir) = self.hosts[by.host].dir.filter(|_| self.is_alive(by)) else {
+        let Some(dir) = self.hosts[by.host].dir else {
             return Ok(());
         };
-        let open = self.hosts[by.host].engines.get(&log).and_then(|engine_state| engine_state.open);
+        let open = self.open_generation(by.host, log);
         let (id, snapshot, transaction) = match call.kind {
             EngineCallKind::Query(id, transaction) => (id, None, transaction),
             EngineCallKind::QuerySnapshot(id, key, transaction) => (id, Some(key), transaction),
@@ -376,8 +373,7 @@ impl World {
             }
             _ => return Ok(()),
         };
-        let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.fail_ppm);
-        let fails = self.fault_free.is_none() && self.engine_rng.chance(ppm);
+        let fails = self.draw_io_failure();
         let files = self.disks.get_mut(dir).files(log);
         let is_corrupt = open.is_some_and(|g| files.corrupt.contains(&g));
         let result = match open.and_then(|g| files.copy(g)) {
@@ -387,7 +383,7 @@ impl World {
             Some(mut copy) => {
                 if let Some(key) = snapshot {
                     // The real engine releases snapshots when the WAL grows too large.
-                    if self.engine_rng.one_in(8) {
+                    if self.rng.engine.one_in(8) {
                         copy.close_snapshot(key);
                     }
                     copy = copy.snapshot(key);
@@ -406,10 +402,10 @@ impl World {
         &self,
         (host, dir): (usize, DirId),
         log: LogId,
-        at: quorate_core::engine::Position,
+        at: Position,
         call_term: Term,
     ) -> CheckResult {
-        let shard = self.hosts[host].node.as_ref().and_then(|node| node.shard(log));
+        let shard = self.node(host).and_then(|node| node.shard(log));
         // A call from an earlier term is harmless, because it is rolled back right after it runs.
         let leads = shard.filter(|s| s.log().is_leader() && s.log().term() == call_term);
         let (Some(shard), Some(shadow)) = (leads, self.disks.get(dir).written(log)) else {
@@ -418,15 +414,13 @@ impl World {
         let ledger = shadow.cluster.and_then(|cluster| self.checks.shard(cluster, log));
         let gone = ledger.map(|ledger| ledger.content.position_at(shadow.base));
         let least = shadow.last_content_before(shard.log().term()).max(gone);
-        if least.is_none_or(|least| at.index >= least) {
-            return Ok(());
-        }
-        let detail = format!(
-            "host {host} executes transactions of {log:?} on a copy at index {}, but its log has \
-             entry {least:?} from an earlier term",
-            at.index
-        );
-        Err(Violation::new("executed-on-stale-copy", detail))
+        ensure(least.is_none_or(|least| at.index >= least), "executed-on-stale-copy", || {
+            format!(
+                "host {host} executes transactions of {log:?} on a copy at index {}, but its log \
+                 has entry {least:?} from an earlier term",
+                at.index
+            )
+        })
     }
 
     /// Simulates a crash of a host's engines. The call in progress may or may not take effect, and
@@ -434,12 +428,12 @@ impl World {
     /// commits.
     pub(super) fn crash_engines(&mut self, host: usize, power: bool) {
         let Some(dir) = self.hosts[host].dir else { return };
-        let engine_states = std::mem::take(&mut self.hosts[host].engines);
-        for (log, mut engine_state) in engine_states {
-            let Some((call, _)) = engine_state.calls.pop_front() else { continue };
-            let took_effect = call.epoch != engine_state.failed_epoch && self.engine_rng.one_in(2);
+        let engines = std::mem::take(&mut self.hosts[host].engines);
+        for (log, mut engine) in engines {
+            let Some((call, _)) = engine.calls.pop_front() else { continue };
+            let took_effect = call.epoch != engine.failed_epoch && self.rng.engine.one_in(2);
             let files = self.disks.get_mut(dir).files(log);
-            match (call.kind, engine_state.open) {
+            match (call.kind, engine.open) {
                 (EngineCallKind::Open { generation, create: true }, _) if took_effect => {
                     files.clear_faults(generation);
                     let _created = files.store.open(generation, true);
@@ -466,11 +460,11 @@ impl World {
             let ShardFiles { store, .. } = self.disks.get_mut(dir).files(log);
             // A partially received file has never been synced.
             if let Some(incoming) = &mut store.incoming {
-                incoming.truncate(self.engine_rng.index(incoming.len() + 1));
+                incoming.truncate(self.rng.engine.index(incoming.len() + 1));
             }
             for copy in store.generations.values_mut() {
                 let kept =
-                    draw_surviving_commits(&mut self.engine_rng, &mut self.counts, copy.unsynced());
+                    draw_surviving_commits(&mut self.rng.engine, &mut self.counts, copy.unsynced());
                 copy.lose_power_after(kept);
             }
         }
@@ -478,8 +472,8 @@ impl World {
 }
 
 /// Draws how many of a copy's unsynced commits survive.
-fn draw_surviving_commits(dice: &mut SimRng, counts: &mut Counts, unsynced: usize) -> usize {
-    let kept = dice.index(unsynced + 1);
+fn draw_surviving_commits(rng: &mut SimRng, counts: &mut Counts, unsynced: usize) -> usize {
+    let kept = rng.index(unsynced + 1);
     if kept < unsynced {
         counts.add(Count::CommitsLost);
     }
@@ -498,16 +492,16 @@ fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineRes
         EngineCallKind::Step(statements) => EngineResponse::Stepped(memory.step(statements)?),
         EngineCallKind::Finish => EngineResponse::Executed(memory.finish()?),
         EngineCallKind::Hash(mark, _) => EngineResponse::Hashed(*mark, Ok(memory.hash())),
-        EngineCallKind::Commit(at, notes) => {
-            memory.commit(*at, notes)?;
+        EngineCallKind::Commit(at, metadata) => {
+            memory.commit(*at, metadata)?;
             EngineResponse::Committed
         }
         EngineCallKind::Rollback => {
             memory.rollback()?;
             EngineResponse::RolledBack
         }
-        EngineCallKind::Apply(entries, notes) => {
-            memory.apply(entries, notes)?;
+        EngineCallKind::Apply(entries, metadata) => {
+            memory.apply(entries, metadata)?;
             EngineResponse::Applied
         }
         EngineCallKind::Sync => EngineResponse::Synced(memory.sync()?),

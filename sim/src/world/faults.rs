@@ -1,19 +1,22 @@
 //! Executes the scheduled actions and injects faults.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use quorate_core::engine::memory::MemoryEngine;
+use quorate_core::raft::Membership;
 use quorate_core::shard::CopyIdentity;
 use quorate_core::{Generation, LogId, Node, RecoveredLog};
 
-use super::process::DIRECTORY_BACKUPS_MAX;
-use super::{PendingCrash, SimEvent, World};
+use super::{Host, PendingCrash, SimEvent, World};
 use crate::checks::quorum::is_quorum;
 use crate::counts::Count;
 use crate::disk::{DirId, Directory};
 use crate::network::{MS, Partition};
 use crate::outcome::CheckResult;
 use crate::plan::Action;
-use crate::trace::trace_event;
-use crate::view::{EventKind, TraceEvent};
+use crate::trace::{trace_event, trace_host};
+use crate::view::TraceEvent;
 
 impl World {
     pub(super) fn perform_action(&mut self, index: usize) -> CheckResult {
@@ -35,83 +38,59 @@ impl World {
                 let cut = Partition::one_way(id, from, to, datagrams, streams);
                 self.network.partitions.begin(if both { cut.both_ways() } else { cut });
                 self.counts.add(Count::Partitions);
-                self.queue.push(self.now + lasts, SimEvent::Heal(id));
-                Ok(())
+                self.schedule_in(lasts, SimEvent::Heal(id));
             }
-            Action::Pause { host, lasts } => {
-                self.pause(host, lasts);
-                Ok(())
-            }
-            Action::Crash { hosts, power, down } => self.crash_many(hosts, power, down),
+            Action::Pause { host, lasts } => self.pause(host, lasts),
+            Action::Crash { hosts, power, down } => self.crash_many(hosts, power, down)?,
             Action::CrashAt { host, moment, skip, down } => {
                 self.hosts[host].pending_crash = Some(PendingCrash { moment, skip, down });
-                Ok(())
             }
-            Action::Wipe { host, down, ruthless } => self.wipe(host, down, ruthless),
+            Action::Wipe { host, down, ruthless } => self.wipe(host, down, ruthless)?,
             Action::BackUp { host } => {
                 if let Some(dir) = self.hosts[host].dir {
-                    let now = self.now;
-                    self.disks.get_mut(dir).back_up(now, DIRECTORY_BACKUPS_MAX);
+                    self.disks.get_mut(dir).back_up();
                 }
-                Ok(())
             }
-            Action::Restore { host, copy } => self.roll_back_directory(host, copy),
-            Action::Clone { host } => self.clone_disk(host),
-            Action::FailDisk { host, down } => self.fail_disk(host, down),
+            Action::Restore { host, copy } => self.roll_back_directory(host, copy)?,
+            Action::Clone { host } => self.clone_disk(host)?,
+            Action::FailDisk { host, down } => self.fail_disk(host, down)?,
             Action::SlowDisk { host, extra, lasts } => {
                 self.hosts[host].disk_slow = extra;
-                self.queue.push(self.now + lasts, SimEvent::DiskRecovered(host));
-                Ok(())
+                self.schedule_in(lasts, SimEvent::DiskRecovered(host));
             }
             Action::FillDisk { host, lasts } => {
                 self.hosts[host].disk_full = true;
-                self.queue.push(self.now + lasts, SimEvent::DiskSpaceFreed(host));
-                Ok(())
+                self.schedule_in(lasts, SimEvent::DiskSpaceFreed(host));
             }
             Action::SlowEngines { host, extra, lasts } => {
                 self.hosts[host].engines_slow = extra;
-                self.queue.push(self.now + lasts, SimEvent::EnginesRecovered(host));
-                Ok(())
+                self.schedule_in(lasts, SimEvent::EnginesRecovered(host));
             }
             Action::HangEngines { host, lasts } => {
                 let until = (self.now + lasts).min(self.plan.faults_until);
                 self.hosts[host].engines_hang_until = until;
-                Ok(())
             }
-            Action::PoisonEntry { host } => {
-                self.poison_entry(host);
-                Ok(())
-            }
-            Action::CorruptCopy { host, which } => {
-                self.corrupt_copy(host, which);
-                Ok(())
-            }
+            Action::PoisonEntry { host } => self.poison_entry(host),
+            Action::CorruptCopy { host, which } => self.corrupt_copy(host, which),
             Action::MisplaceCopy { host, which, other, down } => {
-                self.misplace_copy(host, (which, other), down)
+                self.misplace_copy(host, (which, other), down)?;
             }
             Action::CorruptLog { host, which, back, more } => {
-                self.corrupt_log(host, which, back, more);
-                Ok(())
+                self.corrupt_log(host, which, back, more)
             }
-            Action::Trigger { mark, skip, strike } => {
-                self.triggers.add_trigger(mark, skip, strike);
-                Ok(())
-            }
+            Action::Trigger { mark, skip, strike } => self.triggers.add_trigger(mark, skip, strike),
             Action::Drift { host, ppm } => {
                 self.hosts[host].disturb_clock(|clock| clock.set_rate(self.now, ppm));
                 self.reset_timer(host);
-                Ok(())
             }
             Action::Jump { host, ahead } => {
                 self.hosts[host].disturb_clock(|clock| clock.jump(self.now, ahead));
                 self.hosts[host].jumped = self.now;
                 self.reset_timer(host);
-                Ok(())
             }
             Action::SlowLinks { host, extra, lasts } => {
                 self.network.slow[host] = extra;
-                self.queue.push(self.now + lasts, SimEvent::LinksRecovered(host));
-                Ok(())
+                self.schedule_in(lasts, SimEvent::LinksRecovered(host));
             }
             Action::Reset { host, one_in } => {
                 let by = self.process_of(host);
@@ -121,16 +100,16 @@ impl World {
                         self.network.reset(&mut self.queue, self.now, link);
                     }
                 }
-                Ok(())
             }
-            Action::Request { host, order } => self.send_operator_request(host, order),
+            Action::Request { host, order } => self.send_operator_request(host, order)?,
             Action::IsolateLeader { .. } => unreachable!("it was converted to a partition above"),
         }
+        Ok(())
     }
 
     /// The host that leads the `which`th log among those that have a leader, wrapping around.
     fn leader_of(&self, which: usize) -> Option<usize> {
-        let mut leaders = std::collections::BTreeMap::new();
+        let mut leaders = BTreeMap::new();
         for (host, host_state) in self.hosts.iter().enumerate() {
             let Some(node) = &host_state.node else { continue };
             let configuration = node.configuration_log().map(|log| (LogId::CONFIGURATION, log));
@@ -149,7 +128,7 @@ impl World {
         for host in 0..self.hosts.len() {
             if hosts & (1 << host) != 0 {
                 self.kill(host, power, Some(down + later))?;
-                later += self.fault_rng.between(0, 1_000) * MS;
+                later += self.rng.fault.between(0, 1_000) * MS;
             }
         }
         Ok(())
@@ -165,11 +144,9 @@ impl World {
         let (log, generation) = all.get(which % all.len().max(1)).copied()?;
         let ledger = directory.written_log.cluster.and_then(|c| self.checks.shard(c, log));
         let lost = directory.node;
-        let is_intact = |id: quorate_core::NodeId| {
-            let ended = self
-                .hosts
-                .iter()
-                .any(|h| h.ended.is_some() && h.dir.is_some_and(|d| self.disks.get(d).node == id));
+        let is_intact = |id| {
+            let holds = |h: &Host| h.dir.is_some_and(|d| self.disks.get(d).node == id);
+            let ended = self.hosts.iter().any(|h| h.ended.is_some() && holds(h));
             let stored = self.disks.current_of(id).filter(|_| id != lost && !ended);
             let stored = stored.filter(|stored| !stored.has_corrupt_logs());
             stored.is_some_and(|stored| stored.has_intact_copy(log) == Some(true))
@@ -186,11 +163,7 @@ impl World {
         let Some((dir, log, generation)) = self.expendable_copy(host, which) else { return };
         self.disks.get_mut(dir).files(log).corrupt.insert(generation);
         self.counts.add(Count::CopiesCorrupted);
-        trace_event!(
-            self,
-            TraceEvent::Log(host, EventKind::Copies, log),
-            "host {host}: the copy of {log:?} is corrupted"
-        );
+        trace_host!(self, host, Copies(log), "host {host}: the copy of {log:?} is corrupted");
     }
 
     /// Kills a host's process and replaces one of its copies with a copy of another shard.
@@ -211,8 +184,7 @@ impl World {
             let files = directory.copy_files.get(log).filter(|files| files.is_intact(generation));
             files.and_then(|files| files.store.generations.get(&generation)).cloned()
         };
-        let cluster = self.disks.get(dir).written_log.cluster;
-        let config = cluster.and_then(|cluster| self.checks.config_ledger(cluster)?.config());
+        let config = self.committed_config(dir);
         let Some(origin) = config.map(|config| config.origin) else { return Ok(()) };
         let own = CopyIdentity::new(origin, log).to_record().value;
         let others: Vec<MemoryEngine> = self
@@ -229,9 +201,10 @@ impl World {
         let Some(other) = others.get(other % others.len().max(1)) else { return Ok(()) };
         self.disks.get_mut(dir).files(log).misplace(generation, other.clone());
         self.counts.add(Count::CopiesMisplaced);
-        trace_event!(
+        trace_host!(
             self,
-            TraceEvent::Log(host, EventKind::Copies, log),
+            host,
+            Copies(log),
             "host {host}: the copy of {log:?} is replaced by a copy of another shard"
         );
         Ok(())
@@ -250,11 +223,7 @@ impl World {
         let Some(log) = logs.get(which % logs.len().max(1)).copied() else { return };
         if self.disks.get_mut(dir).corrupt_entries(log, back, more) {
             self.counts.add(Count::LogsCorrupted);
-            trace_event!(
-                self,
-                TraceEvent::Log(host, EventKind::Disk, log),
-                "host {host}: entries of {log:?} are corrupted"
-            );
+            trace_host!(self, host, Disk(log), "host {host}: entries of {log:?} are corrupted");
         }
     }
 
@@ -268,7 +237,7 @@ impl World {
         };
         let lost = directory.node;
         let stays = |id| {
-            let holder = |h: &&super::Host| h.dir.is_some_and(|d| self.disks.get(d).node == id);
+            let holder = |h: &&Host| h.dir.is_some_and(|d| self.disks.get(d).node == id);
             let ended = self.hosts.iter().find(holder).is_none_or(|h| h.ended.is_some());
             // A node with a corrupt log stops voting once it detects the corruption.
             let is_readable =
@@ -282,21 +251,17 @@ impl World {
             shards.filter_map(|shard| Some((shard.log, shard.commit_membership.as_ref()?)));
         let own = directory.written_shards.iter();
         let mut own = own.filter_map(|(log, shard)| Some((*log, shard.membership()?)));
-        let keeps_quorum = |(log, membership): (LogId, &std::sync::Arc<_>)| {
+        let keeps_quorum = |(log, membership): (LogId, &Arc<Membership>)| {
             // A node with a corrupt copy can still vote but cannot supply the data.
             let is_intact = |id| {
                 self.disks.current_of(id).is_some_and(|d| d.has_intact_copy(log) != Some(false))
             };
-            let candidate = |id| (stays(id) && is_intact(id)) || !Self::has_voter(membership, lost);
+            let candidate = |id| (stays(id) && is_intact(id)) || !membership.is_voter(lost);
             is_quorum(membership, &candidate)
         };
         memberships.all(|membership| is_quorum(membership, &stays))
             && governing.all(keeps_quorum)
             && own.all(keeps_quorum)
-    }
-
-    fn has_voter(membership: &quorate_core::raft::Membership, node: quorate_core::NodeId) -> bool {
-        membership.is_voter(node)
     }
 
     fn wipe(&mut self, host: usize, down: u64, ruthless: bool) -> CheckResult {
@@ -308,8 +273,7 @@ impl World {
         self.counts.add(Count::Wipes);
         self.disks.get_mut(dir).retire();
         self.new_directory(host);
-        let run = self.hosts[host].run;
-        self.queue.push(self.now + down, SimEvent::Start { host, run });
+        self.schedule_start(host, down);
         Ok(())
     }
 
@@ -327,14 +291,9 @@ impl World {
         let Some(old) = detectable.cloned() else { return Ok(()) };
         self.kill(host, true, None)?;
         self.counts.add(Count::Restores);
-        trace_event!(
-            self,
-            TraceEvent::at(host, EventKind::Disk),
-            "host {host}: data directory rolled back to a backup"
-        );
+        trace_host!(self, host, Disk, "host {host}: data directory rolled back to a backup");
         self.disks.get_mut(dir).restore(old);
-        let run = self.hosts[host].run;
-        self.queue.push(self.now + MS, SimEvent::Start { host, run });
+        self.schedule_start(host, MS);
         Ok(())
     }
 
@@ -360,16 +319,15 @@ impl World {
         self.hosts[spare].dir = Some(copy);
         self.hosts[spare].plan.name = self.hosts[host].plan.name.clone();
         self.hosts[spare].plan.credentials = self.hosts[host].plan.credentials;
-        trace_event!(
+        trace_host!(
             self,
-            TraceEvent::at(host, EventKind::Disk),
+            host,
+            Disk,
             "the data directory of host {host} is cloned to host {spare}"
         );
-        let run = self.hosts[spare].run;
-        self.queue.push(self.now + MS, SimEvent::Start { host: spare, run });
-        let again = self.now + self.fault_rng.between(500, 20_000) * MS;
-        let run = self.hosts[host].run;
-        self.queue.push(again, SimEvent::Start { host, run });
+        self.schedule_start(spare, MS);
+        let down = self.rng.fault.between(500, 20_000) * MS;
+        self.schedule_start(host, down);
         Ok(())
     }
 

@@ -12,23 +12,23 @@ use quorate_core::{Generation, Input, LogId};
 use super::{ProcessId, SimEvent, World};
 use crate::counts::Count;
 use crate::disk::DirId;
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, ensure};
 use crate::plan::SwapStep;
-use crate::trace::trace_event;
-use crate::view::{EventKind, TraceEvent};
+use crate::trace::trace_host;
 
 /// The maximum number of pending file operations per copy.
 const CALLS_MAX: usize = 512;
 
 /// The pending file operations of one copy, oldest first.
-pub type FileCalls = VecDeque<CopyCall>;
+pub(crate) type FileCalls = VecDeque<CopyCall>;
 
 impl World {
     /// Queues a node's file operation on a copy.
     pub(super) fn call_files(&mut self, host: usize, log: LogId, call: CopyCall) -> CheckResult {
-        trace_event!(
+        trace_host!(
             self,
-            TraceEvent::Log(host, EventKind::Copies, log),
+            host,
+            Copies(log),
             "host {host} starts a file operation on {log:?}: {}",
             describe_call(&call)
         );
@@ -51,19 +51,11 @@ impl World {
         if waiting == 1 {
             self.queue.push(self.now + wait, SimEvent::Files { by, log });
         }
-        match &host_state.node {
-            Some(node) => {
-                crate::checks::check_bound(node.id(), "pending file operations", waiting, CALLS_MAX)
-            }
-            None => Ok(()),
-        }
+        self.check_bound(host, "pending file operations", waiting, CALLS_MAX)
     }
 
     /// Executes a copy's oldest pending file operation and delivers the reply.
     pub(super) fn complete_file_call(&mut self, by: ProcessId, log: LogId) -> CheckResult {
-        if !self.is_alive(by) {
-            return Ok(());
-        }
         let host = by.host;
         let calls = self.hosts[host].file_calls.entry(log).or_default();
         let Some(call) = calls.pop_front() else { return Ok(()) };
@@ -141,8 +133,7 @@ impl World {
                 // Archiving can need disk space, because the backups may be on another disk.
                 | CopyCall::Cleanup { .. }
         );
-        let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.fail_ppm);
-        let fails = self.fault_free.is_none() && self.engine_rng.chance(ppm);
+        let fails = self.draw_io_failure();
         let fault = if damaged {
             Some(Fault::Corrupt("database disk image is malformed".to_owned()))
         } else if self.hosts[host].disk_full && writes {
@@ -162,7 +153,7 @@ impl World {
         dir: DirId,
         log: LogId,
         call: CopyCall,
-    ) -> Option<quorate_core::transfer::CopyResult> {
+    ) -> Option<CopyResult> {
         if let CopyCall::Import { origin, at, metadata, generation } = call {
             let result = self.import_copy(host, dir, (log, generation), origin, (at, &metadata));
             return Some(CopyResult::Imported { result });
@@ -236,26 +227,22 @@ impl World {
             return Ok(());
         }
         // The copy of a dropped shard is archived.
-        if self.was_dropped(dir, log) {
-            return Ok(());
-        }
-        let detail = format!(
-            "host {host} has no file for {live:?} of {log:?}, which its log store records as live"
-        );
-        Err(Violation::new("live-copy-archived", detail))
+        ensure(self.was_dropped(dir, log), "live-copy-archived", || {
+            format!(
+                "host {host} has no file for {live:?} of {log:?}, which its log store records as \
+                 live"
+            )
+        })
     }
 
     /// Checks that all files of a dropped shard are archived before its log is deleted. A restart
     /// would not find them afterwards.
     pub(super) fn check_files_archived(&self, host: usize, dir: DirId, log: LogId) -> CheckResult {
         let files = self.disks.get(dir).copy_files.get(&log);
-        match files.is_none_or(|files| files.store.generations.is_empty()) {
-            true => Ok(()),
-            false => {
-                let detail = format!("host {host} deletes {log:?} before archiving its copies");
-                Err(Violation::new("dropped-copy-left", detail))
-            }
-        }
+        let archived = files.is_none_or(|files| files.store.generations.is_empty());
+        ensure(archived, "dropped-copy-left", || {
+            format!("host {host} deletes {log:?} before archiving its copies")
+        })
     }
 
     /// Simulates a crash of a host's file operations. The one in progress may or may not take
@@ -264,7 +251,7 @@ impl World {
         let calls = std::mem::take(&mut self.hosts[host].file_calls);
         for (log, mut calls) in calls {
             let Some(call) = calls.pop_front() else { continue };
-            if self.engine_rng.one_in(2) {
+            if self.rng.engine.one_in(2) {
                 let archives = matches!(call, CopyCall::Cleanup { .. });
                 let _unreported = self.execute_file_call(host, dir, log, call);
                 if archives {
@@ -274,15 +261,13 @@ impl World {
             }
         }
     }
-}
 
-impl World {
     /// Simulates a crash that undoes a random suffix of the archive renames since the last
     /// directory sync.
     pub(super) fn lose_unsynced_renames(&mut self, dir: DirId, log: LogId) {
         let files = self.disks.get_mut(dir).files(log);
         let unsynced = files.unsynced();
-        let kept = self.engine_rng.index(unsynced + 1);
+        let kept = self.rng.engine.index(unsynced + 1);
         if kept < unsynced {
             self.counts.add(Count::RenamesLost);
         }

@@ -11,12 +11,10 @@ use crate::checks::ReportedConfig;
 use crate::clock::Clock;
 use crate::disk::DirId;
 use crate::plan::{CrashPoint, HostPlan};
-use crate::view::DeliveryOutcome;
 
 /// A crash that is waiting for its crash point.
 #[derive(Clone, Copy, Debug)]
-pub struct PendingCrash {
-    /// The crash point.
+pub(crate) struct PendingCrash {
     pub moment: CrashPoint,
     /// The number of occurrences of the crash point still to skip.
     pub skip: u32,
@@ -26,21 +24,17 @@ pub struct PendingCrash {
 
 /// The Raft state of a node in one log when it was last checked.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct ObservedRaftState {
-    /// The term.
+pub(crate) struct ObservedRaftState {
     pub term: Term,
     /// Whether the node was leader.
     pub leads: bool,
-    /// The commit index.
     pub commit: Index,
 }
 
 /// A simulated host.
-#[derive(Debug)]
-pub struct Host {
-    /// The host's plan.
+#[derive(Debug, Default)]
+pub(crate) struct Host {
     pub plan: HostPlan,
-    /// The local clock.
     pub clock: Clock,
     /// The node's last timeout in local time and in world time. Cached because it rarely changes,
     /// and cleared when the clock does.
@@ -102,45 +96,12 @@ pub struct Host {
 }
 
 impl Host {
-    /// Creates a host that has not been started.
-    #[must_use]
-    pub fn new(plan: HostPlan, clock: Clock) -> Self {
-        Self {
-            plan,
-            clock,
-            cached_timeout: None,
-            dir: None,
-            node: None,
-            run: 0,
-            paused: false,
-            resumed: 0,
-            jumped: 0,
-            inbox: VecDeque::new(),
-            seen: ObservedRaftState::default(),
-            seen_shards: BTreeMap::new(),
-            live_generations: BTreeMap::new(),
-            engines: BTreeMap::new(),
-            former_dirs: BTreeMap::new(),
-            file_calls: BTreeMap::new(),
-            disk_full: false,
-            engines_slow: 0,
-            engines_hang_until: 0,
-            reported_config: ReportedConfig::default(),
-            pending_crash: None,
-            ended: None,
-            merge_targets: Vec::new(),
-            disk_failed: false,
-            provider_failing: false,
-            disk_slow: 0,
-            disk_busy: 0,
-            links: Vec::new(),
-            dials: 0,
-            spins: 0,
-        }
+    pub(crate) fn new(plan: HostPlan, clock: Clock) -> Self {
+        Self { plan, clock, ..Self::default() }
     }
 
     /// The earliest world time at which the host's clock reads at least `local`.
-    pub fn world_time(&mut self, local: Time) -> u64 {
+    pub(crate) fn world_time(&mut self, local: Time) -> u64 {
         if let Some((cached, world)) = self.cached_timeout
             && cached == local
         {
@@ -153,24 +114,13 @@ impl Host {
     }
 
     /// Modifies the clock and invalidates the cached timeout.
-    pub fn disturb_clock(&mut self, disturb: impl FnOnce(&mut Clock)) {
+    pub(crate) fn disturb_clock(&mut self, disturb: impl FnOnce(&mut Clock)) {
         self.cached_timeout = None;
         disturb(&mut self.clock);
     }
 
-    /// The outcome for a message that arrives now. `listens` says whether the process accepts it.
-    #[must_use]
-    pub fn delivery_outcome(&self, listens: bool) -> DeliveryOutcome {
-        match (&self.node, self.paused) {
-            (Some(_), false) if listens => DeliveryOutcome::Arrived,
-            (Some(_), true) if listens => DeliveryOutcome::Queued,
-            _ => DeliveryOutcome::NoReceiver,
-        }
-    }
-
     /// Whether the process is running, even if paused.
-    #[must_use]
-    pub fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         self.node.is_some()
     }
 }

@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::{Rows, Statement, Value};
+use quorate_core::engine::Statement;
 use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId};
-use quorate_core::{ClusterId, LogId};
 
 use super::World;
-use super::workload::{ACCOUNTS, append, statement};
-use crate::checks::workloads::{BANK, Operation, as_integer};
+use super::workload::{append, draw_transfer, read_balances, write_balances};
+use crate::checks::ShardKey;
+use crate::checks::workloads::{Operation, first_integer};
 use crate::counts::Count;
 use crate::plan::ClientWorkload;
 
@@ -31,7 +31,7 @@ enum Stage {
 /// The state of a client's unfinished transfer.
 #[derive(Debug)]
 struct Transfer {
-    of: (ClusterId, LogId),
+    of: ShardKey,
     stage: Stage,
     transaction: Option<TransactionId>,
     accounts: [i64; 2],
@@ -50,12 +50,12 @@ struct Transfer {
 pub(super) struct Transfers(BTreeMap<usize, Transfer>);
 
 impl World {
-    /// Returns the next step of a client's transfer, sometimes starting a new one. `NotNeeded` means the
+    /// Returns the next step of a client's transfer, sometimes starting a new one. `None` means the
     /// client should run an ordinary operation.
     pub(super) fn next_transfer_step(
         &mut self,
         client_index: usize,
-        of: (ClusterId, LogId),
+        of: ShardKey,
     ) -> Option<(Operation, SqlKind, Vec<Statement>)> {
         if self.clients.transactions.0.get(&client_index).is_some_and(|transfer| transfer.of != of)
         {
@@ -64,60 +64,41 @@ impl World {
         if !self.clients.transactions.0.contains_key(&client_index) {
             let client = &self.clients.all[client_index];
             let plain = client.plan.work == ClientWorkload::Bank && client.plan.sessions.is_none();
-            if !plain || client.lacks_table || !self.client_rng.one_in(3) {
+            if !plain || client.lacks_table || !self.rng.client.one_in(3) {
                 return None;
             }
-            self.draw_transfer(client_index, of);
+            self.begin_transfer(client_index, of);
         }
         let limit = self.plan.databases.as_ref()?.limits.interactive_timeout;
-        let abandons = self.client_rng.one_in(6);
+        let abandons = self.rng.client.one_in(6);
         let now = self.now;
         let transfer = self.clients.transactions.0.get_mut(&client_index)?;
-        let transaction = |transfer: &Transfer| transfer.transaction;
-        let step = |statements| Some((Operation::Step, statements));
-        let (operation, statements) = match transfer.stage {
+        let statements = match transfer.stage {
             Stage::Begin | Stage::Ended => {
                 return Some((Operation::Step, SqlKind::Begin, Vec::new()));
             }
-            Stage::Read => {
-                let sql = format!("SELECT v FROM {BANK} WHERE k = ?");
-                step(transfer.accounts.map(|account| statement(sql.clone(), &[account])).to_vec())?
-            }
-            Stage::Write => {
-                let sql = format!("UPDATE {BANK} SET v = ? WHERE k = ?");
-                let after = [
-                    transfer.balances[0] - transfer.amount,
-                    transfer.balances[1] + transfer.amount,
-                ];
-                let both = after.iter().zip(transfer.accounts);
-                step(both.map(|(v, k)| statement(sql.clone(), &[*v, k])).collect())?
-            }
-            Stage::AddKey => step(append(transfer.key).1)?,
+            Stage::Read => read_balances(transfer.accounts),
+            Stage::Write => write_balances(transfer.accounts, &transfer.balances, transfer.amount),
+            Stage::AddKey => append(transfer.key).1,
             Stage::End => {
                 transfer.stage = Stage::Ended;
-                let of = transaction(transfer)?;
+                let of = transfer.transaction?;
+                let key = transfer.key_inserted.then_some(transfer.key);
                 if abandons {
-                    let key = transfer.key_inserted.then_some(transfer.key);
                     return Some((Operation::Abandon(key), SqlKind::Rollback(of), Vec::new()));
                 }
                 // Allow twice the limit, because clocks drift.
                 let limit = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
                 let late = now > transfer.begun.saturating_add(limit.saturating_mul(2));
-                let key = transfer.key_inserted.then_some(transfer.key);
                 let operation = Operation::Finish { key, late };
                 return Some((operation, SqlKind::Finish(of, None), Vec::new()));
             }
         };
-        Some((operation, SqlKind::Step(transaction(transfer)?), statements))
+        Some((Operation::Step, SqlKind::Step(transfer.transaction?), statements))
     }
 
-    fn draw_transfer(&mut self, client_index: usize, of: (ClusterId, LogId)) {
-        let accounts = u64::try_from(ACCOUNTS).unwrap_or(2);
-        let rng = &mut self.client_rng;
-        let from = rng.below(accounts);
-        let to = (from + 1 + rng.below(accounts - 1)) % accounts;
-        let amount = i64::try_from(rng.between(1, 9)).unwrap_or(1);
-        let accounts = [from, to].map(|account| i64::try_from(account).unwrap_or(0));
+    fn begin_transfer(&mut self, client_index: usize, of: ShardKey) {
+        let (accounts, amount) = draw_transfer(&mut self.rng.client);
         let transfer = Transfer {
             of,
             stage: Stage::Begin,
@@ -132,7 +113,7 @@ impl World {
         self.clients.transactions.0.insert(client_index, transfer);
     }
 
-    /// Advances a client's transfer with the reply to its last step. `NotNeeded` means the reply was
+    /// Advances a client's transfer with the reply to its last step. `None` means the reply was
     /// lost.
     pub(super) fn on_step_reply(&mut self, client_index: usize, reply: Option<&Reply>) {
         let now = self.now;
@@ -144,7 +125,7 @@ impl World {
                 self.counts.add(Count::InteractiveBegun);
             }
             (Stage::Read, Some(Reply::Stepped { rows, error: None })) => {
-                transfer.balances = rows.iter().filter_map(balance).collect();
+                transfer.balances = rows.iter().filter_map(first_integer).collect();
                 let both = transfer.balances.len() == transfer.accounts.len();
                 transfer.stage = if both { Stage::Write } else { Stage::Ended };
                 if !both {
@@ -160,15 +141,11 @@ impl World {
                 transfer.stage = Stage::End;
             }
             (_, reply) => {
-                self.count_end(reply);
+                if let Some(Reply::Failed(ShardError::TransactionLost { .. })) = reply {
+                    self.counts.add(Count::InteractiveLost);
+                }
                 self.drop_transfer(client_index);
             }
-        }
-    }
-
-    fn count_end(&mut self, reply: Option<&Reply>) {
-        if let Some(Reply::Failed(ShardError::TransactionLost { .. })) = reply {
-            self.counts.add(Count::InteractiveLost);
         }
     }
 
@@ -179,9 +156,4 @@ impl World {
             self.checks.record_uncommitted_key(transfer.of, transfer.key);
         }
     }
-}
-
-pub(super) fn balance(rows: &Rows) -> Option<i64> {
-    let value: Option<&Value> = rows.rows.first().and_then(|row| row.first());
-    as_integer(value)
 }

@@ -30,20 +30,19 @@ mod streams;
 mod triggers;
 mod workload;
 
-pub use clients::{DirectClient, DirectClients};
-pub use convergence::FaultFreePhase;
-pub use engines::SimEngine;
-pub use event::{ProcessId, SimEvent};
-pub use failover::{FailoverClients, FailoverEvent};
-pub use files::FileCalls;
-pub use host::{Host, ObservedRaftState, PendingCrash};
-pub use operator::IssuedCommand;
-pub use probes::{Probe, Probes};
+pub(crate) use event::{ProcessId, SimEvent};
+pub(crate) use probes::Probe;
 
-use quorate_core::StopReason;
+use quorate_core::{Input, Node, StopReason};
 
-use self::triggers::Ambushes;
-use crate::checks::Checks;
+use self::clients::DirectClients;
+use self::convergence::FaultFreePhase;
+use self::failover::{FailoverClients, FailoverEvent};
+use self::host::{Host, ObservedRaftState, PendingCrash};
+use self::operator::IssuedCommand;
+use self::probes::Probes;
+use self::triggers::Triggers;
+use crate::checks::{Checks, check_bound};
 use crate::clock::Clock;
 use crate::counts::{Count, Counts};
 use crate::disk::Disks;
@@ -52,7 +51,7 @@ use crate::network::{HOSTS_MAX, Network};
 use crate::outcome::{CheckResult, Report, Violation};
 use crate::plan::{Plan, ScheduledAction, schedule};
 use crate::queue::Queue;
-use crate::random::{RngStream, SimRng};
+use crate::random::RngStreams;
 use crate::trace::{Trace, trace_event};
 use crate::view::{EventKind, Lane, TraceEvent};
 
@@ -76,11 +75,11 @@ pub(crate) fn first_due(due: &[u64]) -> (usize, u64) {
 
 /// The complete state of one simulation run.
 #[derive(Debug)]
-pub struct World {
+pub(crate) struct World {
     /// The parameters of the run.
     pub plan: Plan,
     /// The scheduled faults and operator requests.
-    pub schedule: Vec<ScheduledAction>,
+    schedule: Vec<ScheduledAction>,
     /// The simulated time in nanoseconds.
     pub now: u64,
     /// The hosts.
@@ -89,39 +88,31 @@ pub struct World {
     due: [u64; HOSTS_MAX],
     /// All directories.
     pub disks: Disks,
-    /// The network.
-    pub network: Network,
+    network: Network,
     /// The invariant checks.
     pub checks: Checks,
     /// The event counters.
-    pub counts: Counts,
+    counts: Counts,
     /// The trace output.
-    pub trace: Trace,
+    trace: Trace,
     /// All operator commands issued so far, indexed by command id.
-    pub issued: Vec<IssuedCommand>,
-    /// The direct clients.
-    pub clients: DirectClients,
+    issued: Vec<IssuedCommand>,
+    clients: DirectClients,
     /// The shard backups that operators have made, oldest first.
-    pub backups: Vec<Vec<u8>>,
+    backups: Vec<Vec<u8>>,
     poison: Option<poison::Poison>,
     /// The probe writes of the fault-free phase.
-    pub probes: Probes,
+    probes: Probes,
     /// Set once the fault-free phase has begun.
-    pub fault_free: Option<FaultFreePhase>,
+    fault_free: Option<FaultFreePhase>,
     queue: Queue<SimEvent>,
     fingerprint: Fingerprint,
-    disk_rng: SimRng,
-    clock_rng: SimRng,
-    node_rng: SimRng,
-    fault_rng: SimRng,
-    engine_rng: SimRng,
-    client_rng: SimRng,
-    session_rng: SimRng,
+    rng: RngStreams,
     failover: Option<FailoverClients>,
     deferred_checks: Vec<outputs::DeferredCheck>,
     /// A host that has reached its crash point and crashes after the current input's outputs.
     crashing: Option<usize>,
-    triggers: Ambushes,
+    triggers: Triggers,
     /// The host whose node received the last input.
     last_active_host: usize,
     /// The stop reason of each node that has asked to stop and has not been shut down yet.
@@ -130,17 +121,13 @@ pub struct World {
 
 impl World {
     /// Creates the initial state of a run.
-    #[must_use]
-    pub fn new(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> Self {
+    pub(crate) fn new(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> Self {
         let seed = plan.seed;
-        let mut clock_rng = SimRng::new(seed, RngStream::Clocks);
+        let mut rng = RngStreams::new(seed);
         let mut queue = Queue::default();
         let mut hosts = Vec::new();
         for (index, host) in plan.hosts.iter().enumerate() {
-            let drift = u64::from(plan.clocks.drift_ppm);
-            let ppm = i32::try_from(clock_rng.below(2 * drift + 1)).unwrap_or(0);
-            let ppm = ppm - i32::try_from(drift).unwrap_or(0);
-            let clock = Clock::new(clock_rng.below(1 << 50), ppm);
+            let clock = Clock::draw(&mut rng.clock, plan.clocks.drift_ppm);
             hosts.push(Host::new(host.clone(), clock));
             if let Some(at) = host.start_at {
                 queue.push(at, SimEvent::Start { host: index, run: 0 });
@@ -154,10 +141,8 @@ impl World {
             queue.push(due.at, SimEvent::Scheduled(index));
         }
         let direct_clients = plan.clients();
-        for client_index in (0..direct_clients.len())
-            .filter(|client_index| !plan.idle_clients.contains(client_index))
-        {
-            queue.push(2_000_000_000, SimEvent::ClientTurn(client_index));
+        for client in (0..direct_clients.len()).filter(|i| !plan.idle_clients.contains(i)) {
+            queue.push(2_000_000_000, SimEvent::ClientTurn(client));
         }
         queue.push(plan.faults_until, SimEvent::EndFaults);
         Self {
@@ -178,18 +163,10 @@ impl World {
             fault_free: None,
             queue,
             fingerprint,
-            disk_rng: SimRng::new(seed, RngStream::Disks),
-            clock_rng,
-            node_rng: SimRng::new(seed, RngStream::Nodes),
-            // The schedule has already used the fault stream, so draws made while executing a fault
-            // use a different seed.
-            fault_rng: SimRng::new(seed ^ 0x5eed, RngStream::Faults),
-            engine_rng: SimRng::new(seed, RngStream::Engines),
-            client_rng: SimRng::new(seed, RngStream::Clients),
-            session_rng: SimRng::new(seed, RngStream::Sessions),
+            rng,
             failover: FailoverClients::of(&plan),
             deferred_checks: Vec::new(),
-            triggers: Ambushes::default(),
+            triggers: Triggers::default(),
             last_active_host: 0,
             crashing: None,
             stopped: [const { None }; HOSTS_MAX],
@@ -198,7 +175,7 @@ impl World {
     }
 
     /// Runs the simulation until it converges, times out, or violates an invariant.
-    pub fn run(&mut self) -> Report {
+    pub(crate) fn run(&mut self) -> Report {
         self.begin_failover();
         let violation = loop {
             match self.step() {
@@ -223,7 +200,7 @@ impl World {
             violated_at: violation.as_ref().map_or(0, |_| self.now),
             violation,
             converged_ms: fault_free.as_ref().and_then(|p| p.converged_ms),
-            reasons: fault_free.map(|p| p.degraded).unwrap_or_default().into_reasons(),
+            reasons: fault_free.map(|p| p.degraded).unwrap_or_default(),
             counts: self.counts.by_name(),
             ..Report::default()
         }
@@ -264,62 +241,67 @@ impl World {
         Ok(true)
     }
 
-    fn handle_event(&mut self, payload: SimEvent) -> CheckResult {
-        match payload {
+    fn handle_event(&mut self, event: SimEvent) -> CheckResult {
+        match event {
+            // An event that is addressed to a process is dropped if that process has stopped.
+            SimEvent::DialArrives { by, .. }
+            | SimEvent::DialFailed { by, .. }
+            | SimEvent::Refused { by, .. }
+            | SimEvent::Synced { by, .. }
+            | SimEvent::Engine { by, .. }
+            | SimEvent::Files { by, .. }
+            | SimEvent::Query { by, .. }
+            | SimEvent::LogRead { by, .. }
+            | SimEvent::Traffic(by)
+            | SimEvent::AddressAssigned(by)
+            | SimEvent::ProviderRecovered(by)
+            | SimEvent::ReplaceNode(by)
+                if !self.is_alive(by) => {}
             SimEvent::Datagram { to, from, trace_id, bytes } => {
-                self.on_datagram(to, from, trace_id, bytes)
+                self.on_datagram(to, from, trace_id, bytes)?;
             }
-            SimEvent::Packet { link, side, packet } => self.on_packet(link, side, packet),
-            SimEvent::Upgrade(host) => self.upgrade(host),
-            SimEvent::DialArrives { by, addr, trace_id } => self.on_dial(by, addr, trace_id),
-            SimEvent::LinkUp { link, side } => self.on_link_up(link, side),
-            SimEvent::LinkDown { link, side } => self.on_link_down(link, side),
+            SimEvent::Packet { link, side, packet } => self.on_packet(link, side, packet)?,
+            SimEvent::Upgrade(host) => self.upgrade(host)?,
+            SimEvent::DialArrives { by, addr, trace_id } => self.on_dial(by, addr, trace_id)?,
+            SimEvent::LinkUp { link, side } => self.on_link_up(link, side)?,
+            SimEvent::LinkDown { link, side } => self.on_link_down(link, side)?,
             SimEvent::Retransmit { link, side } => {
-                self.network.retransmit(&mut self.queue, self.now, link, side);
-                Ok(())
+                self.network.retransmit(&mut self.queue, self.now, link, side)
             }
-            SimEvent::DialFailed { by, addr, error } => self.on_dial_failed(by, addr, error),
-            SimEvent::Refused { by, from } => self.on_peer_refused(by, from),
-            SimEvent::Synced { dir, by } => self.complete_sync(dir, by),
-            SimEvent::Engine { by, log } => self.complete_engine_call(by, log),
-            SimEvent::Files { by, log } => self.complete_file_call(by, log),
-            SimEvent::Query { by, log, call } => self.complete_query(by, log, *call),
-            SimEvent::ClientTurn(client_index) => self.client_turn(client_index),
-            SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn),
-            SimEvent::DiskSpaceFreed(host) => {
-                self.hosts[host].disk_full = false;
-                Ok(())
+            SimEvent::DialFailed { by, addr, error } => self.on_dial_failed(by, addr, error)?,
+            SimEvent::Refused { by, from } => {
+                self.deliver(by.host, Input::PeerRefused { from }, false)?
             }
-            SimEvent::EnginesRecovered(host) => {
-                self.hosts[host].engines_slow = 0;
-                Ok(())
+            SimEvent::Synced { dir, by } => self.complete_sync(dir, by)?,
+            SimEvent::Engine { by, log } => self.complete_engine_call(by, log)?,
+            SimEvent::Files { by, log } => self.complete_file_call(by, log)?,
+            SimEvent::Query { by, log, call } => self.complete_query(by, log, *call)?,
+            SimEvent::ClientTurn(client) => self.client_turn(client)?,
+            SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn)?,
+            SimEvent::DiskSpaceFreed(host) => self.hosts[host].disk_full = false,
+            SimEvent::EnginesRecovered(host) => self.hosts[host].engines_slow = 0,
+            SimEvent::Traffic(by) => self.report_traffic(by)?,
+            SimEvent::LogRead { dir, by, log, read } => {
+                self.complete_log_read(dir, by, log, read)?
             }
-            SimEvent::Traffic(by) => self.report_traffic(by),
-            SimEvent::LogRead { dir, by, log, read } => self.complete_log_read(dir, by, log, read),
-            SimEvent::Failover(happening) => self.handle_failover_event(happening),
-            SimEvent::Scheduled(index) => self.perform_action(index),
+            SimEvent::Failover(event) => self.handle_failover_event(event)?,
+            SimEvent::Scheduled(index) => self.perform_action(index)?,
             SimEvent::Heal(id) => {
                 self.network.partitions.heal(id);
                 trace_event!(self, TraceEvent::Healed(id), "partition {id} is healed");
-                Ok(())
             }
-            SimEvent::LinksRecovered(host) => {
-                self.network.slow[host] = 0;
-                Ok(())
-            }
-            SimEvent::DiskRecovered(host) => {
-                self.hosts[host].disk_slow = 0;
-                Ok(())
-            }
-            SimEvent::Start { host, run } => self.start_if_allowed(host, run),
-            SimEvent::AddressAssigned(by) => self.assign_address(by),
-            SimEvent::ProviderRecovered(by) => self.provider_recovered(by),
-            SimEvent::ReplaceNode(by) => self.replace_node(by),
-            SimEvent::Resume(by) => self.resume(by),
-            SimEvent::EndFaults => self.end_faults(),
-            SimEvent::CheckConvergence => self.check_convergence(),
-            SimEvent::UnsafeRecovery => self.recover_lost_clusters(),
+            SimEvent::LinksRecovered(host) => self.network.slow[host] = 0,
+            SimEvent::DiskRecovered(host) => self.hosts[host].disk_slow = 0,
+            SimEvent::Start { host, run } => self.start_if_allowed(host, run)?,
+            SimEvent::AddressAssigned(by) => self.assign_address(by)?,
+            SimEvent::ProviderRecovered(by) => self.provider_recovered(by)?,
+            SimEvent::ReplaceNode(by) => self.replace_node(by)?,
+            SimEvent::Resume(by) => self.resume(by)?,
+            SimEvent::EndFaults => self.end_faults()?,
+            SimEvent::CheckConvergence => self.check_convergence()?,
+            SimEvent::UnsafeRecovery => self.recover_lost_clusters()?,
         }
+        Ok(())
     }
 
     fn sweep(&mut self) -> CheckResult {
@@ -339,30 +321,39 @@ impl World {
 
     /// The combined hash of all random draws so far.
     fn rng_hash(&self) -> u64 {
-        self.network
-            .rng
-            .hash()
-            .wrapping_add(self.disk_rng.hash())
-            .wrapping_add(self.clock_rng.hash())
-            .wrapping_add(self.node_rng.hash())
-            .wrapping_add(self.fault_rng.hash())
-            .wrapping_add(self.engine_rng.hash())
-            .wrapping_add(self.client_rng.hash())
-            .wrapping_add(self.session_rng.hash())
-            .wrapping_add(self.failover.as_ref().map_or(0, FailoverClients::rng_hash))
+        let failover = self.failover.as_ref().map_or(0, FailoverClients::rng_hash);
+        self.rng.hash().wrapping_add(self.network.rng.hash()).wrapping_add(failover)
     }
 
     /// The hash of every event and every random draw so far.
-    #[must_use]
-    pub fn hash(&self) -> u64 {
+    pub(crate) fn hash(&self) -> u64 {
         self.fingerprint.hash()
     }
 
     /// Ends the run and returns its fingerprint and trace.
-    #[must_use]
-    pub fn into_parts(mut self) -> (Fingerprint, Trace) {
+    pub(crate) fn into_parts(mut self) -> (Fingerprint, Trace) {
         self.record_in_flight();
         (self.fingerprint, self.trace)
+    }
+
+    /// Queues an event to happen in `after` nanoseconds.
+    fn schedule_in(&mut self, after: u64, event: impl Into<SimEvent>) {
+        self.queue.push(self.now + after, event.into());
+    }
+
+    /// Schedules a host's restart in `after` nanoseconds.
+    fn schedule_start(&mut self, host: usize, after: u64) {
+        self.schedule_in(after, SimEvent::Start { host, run: self.hosts[host].run });
+    }
+
+    /// The node that runs on a host, if its process is up.
+    pub(crate) fn node(&self, host: usize) -> Option<&Node> {
+        self.hosts[host].node.as_ref()
+    }
+
+    /// Checks that a queue of a host's node is within its bound.
+    fn check_bound(&self, host: usize, items: &str, length: usize, bound: usize) -> CheckResult {
+        self.node(host).map_or(Ok(()), |node| check_bound(node.id(), items, length, bound))
     }
 
     fn is_alive(&self, by: ProcessId) -> bool {

@@ -26,12 +26,11 @@ const OPEN_SESSION_TIMEOUT_MAX: u64 = 10_000 * MS;
 
 /// An operator command that was sent to a node.
 #[derive(Clone, Debug)]
-pub struct IssuedCommand {
+pub(crate) struct IssuedCommand {
     /// The process that received the command.
     pub by: ProcessId,
     /// When the command was sent.
     pub at: u64,
-    /// The command.
     pub command: Command,
     /// The configuration version that the node knew at that time. Server names in the command refer
     /// to this version.
@@ -78,26 +77,16 @@ impl World {
 
     fn issue_command(&mut self, host: usize, command: Command) -> CheckResult {
         let id = CommandId(self.issued.len() as u64);
-        let (ask, lane) = (RequestRef::Command(id.0), Lane::Operators);
-        let event = TraceEvent::Request {
-            id: ask,
-            lane,
-            host: Some(host),
-            log: None,
-            description: &command,
-        };
+        let (of, lane, description) = (RequestRef::Command(id.0), Lane::Operators, &command);
+        let event = TraceEvent::Request { id: of, lane, host: Some(host), log: None, description };
         trace_event!(self, event, "host {host} receives command {}: {command:?}", id.0);
         self.counts.add(Count::Commands);
         let by = self.process_of(host);
         let known = self.hosts[host].node.as_ref().and_then(|node| node.configuration());
         let since = known.map_or(ConfigVersion::ZERO, |config| config.version);
-        self.issued.push(IssuedCommand {
-            by,
-            at: self.now,
-            command: command.clone(),
-            since,
-            reply: None,
-        });
+        let issued =
+            IssuedCommand { by, at: self.now, command: command.clone(), since, reply: None };
+        self.issued.push(issued);
         self.deliver(host, Input::Command { id, command }, false)
     }
 
@@ -151,7 +140,7 @@ impl World {
         name: String,
         request: DatabaseRequest,
     ) -> Option<ConfigCommand> {
-        let node = self.hosts[receiver].node.as_ref()?;
+        let node = self.node(receiver)?;
         let existing = node.configuration().and_then(|existing| existing.databases.get(&name));
         let id = existing.map(|existing| existing.id);
         let server = |host: usize| Some(self.disks.get(self.hosts[host].dir?).node);
@@ -187,7 +176,8 @@ impl World {
                 let log = existing?.shards.get(shard)?.log;
                 ConfigCommand::SetOffline { log, node: server(host)?, offline }
             }
-            // These are not configuration changes. See `handle_backup_or_restore` and `World::build_command`.
+            // These are not configuration changes. See `handle_backup_or_restore` and
+            // `World::build_command`.
             DatabaseRequest::BackUp(_)
             | DatabaseRequest::Restore(..)
             | DatabaseRequest::Sync(..) => {
@@ -226,12 +216,10 @@ impl World {
             // A paused node cannot notice the timeout until it resumes.
             let since = at.max(self.hosts[host].resumed);
             if servers.len() > servers_max || self.now > since + STATS_TIMEOUT_MS * MS + GRACE {
-                return Err(Violation::new(
-                    "statistics-late",
-                    format!(
-                        "host {host} returned statistics too late or for too many servers: {reply:?}"
-                    ),
-                ));
+                let detail = format!(
+                    "host {host} returned statistics too late or for too many servers: {reply:?}"
+                );
+                return Err(Violation::new("statistics-late", detail));
             }
         }
         self.acknowledge(command, since, reply);

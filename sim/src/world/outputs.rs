@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus};
+use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
 use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
 use quorate_core::shard::SessionId;
 use quorate_core::stats::Traffic;
@@ -11,22 +11,23 @@ use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::{PACKET_BYTES_MAX, Packet, Request, Response};
 use quorate_core::{
     ClusterId, Command, ConfigVersion, Event, Generation, Index, Input, LinkId, LogId, NodeId,
-    Output, PersistId, Reply, State, StorageOp, Term, wire,
+    Output, PersistId, Reply, State, StorageOp, Term, shard, wire,
 };
 
 use super::clients::AckKind;
 use super::failover::is_failover_request;
-use super::{SimEvent, World};
+use super::{ProcessId, SimEvent, World};
+use crate::checks::ShardKey;
 use crate::checks::copies::OnlineGrant;
 use crate::checks::workloads::RequestRecord;
 use crate::checks::{DIALS_MAX, PENDING_MAX, RequestKey, check_bound};
 use crate::counts::Count;
-use crate::disk::{Batch, DirId};
-use crate::network::{LinkRef, MS, StreamPacket, host_at};
-use crate::outcome::{CheckResult, Violation};
+use crate::disk::{Batch, DirId, Directory, LogChange};
+use crate::network::{LinkRef, MS, Side, StreamPacket, host_at};
+use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::{CrashPoint, SwapStep};
-use crate::trace::trace_event;
-use crate::view::{EventKind, Lane, MessageId, TraceEvent};
+use crate::trace::{trace_event, trace_host};
+use crate::view::{Lane, MessageId, TraceEvent};
 
 /// A check that is deferred until all outputs of the current input have been executed.
 #[derive(Clone, Debug)]
@@ -39,20 +40,21 @@ pub(super) enum DeferredCheck {
     FirstEntry(LogId, Membership, Term),
     /// A node starts a shard's log from a snapshot, which may be an import.
     Import(LogId, Box<Snapshot>),
-    MembershipChange(LogId, Box<(Membership, Membership)>),
+    /// The previous and the new membership of a shard.
+    MembershipChange(LogId, Arc<Membership>, Arc<Membership>),
     Execution(LogId),
     LogDropped(LogId),
-    WriteQuorum(LogId, AckKind, quorate_core::shard::Reply),
-    ClientReply(Box<RequestRecord>, quorate_core::shard::Reply),
+    WriteQuorum(LogId, AckKind, shard::Reply),
+    ClientReply(Box<RequestRecord>, shard::Reply),
     /// A session request received a final reply.
-    SessionReply((ClusterId, LogId), RequestKey, quorate_core::shard::Reply),
+    SessionReply(ShardKey, RequestKey, shard::Reply),
     /// A session request that was sent only once is reported as not executed.
-    NotExecuted((ClusterId, LogId), RequestKey),
+    NotExecuted(ShardKey, RequestKey),
     /// A session is reported as expired in a run where sessions never time out.
-    SessionExpired((ClusterId, LogId), SessionId),
+    SessionExpired(ShardKey, SessionId),
     OnlineRequested(OnlineGrant, Index),
     /// A node served a read from the first index although its read watermark was the second.
-    ReadWatermark((ClusterId, LogId), Index, Index),
+    ReadWatermark(ShardKey, Index, Index),
 }
 
 /// The tags (first bytes) of packets that no check inspects, so that decoding them can be skipped:
@@ -70,85 +72,67 @@ impl World {
         pre_vote: bool,
     ) -> CheckResult {
         match output {
-            Output::Persist { id, ops } => self.persist(host, id, ops, pre_vote),
-            Output::Datagram { bytes } => self.multicast(host, &bytes),
+            Output::Persist { id, ops } => self.persist(host, id, ops, pre_vote)?,
+            Output::Datagram { bytes } => self.multicast(host, &bytes)?,
             Output::Dial { addr } => {
-                trace_event!(
-                    self,
-                    TraceEvent::at(host, EventKind::Links),
-                    "host {host} dials {addr}"
-                );
+                trace_host!(self, host, Links, "host {host} dials {addr}");
                 self.hosts[host].dials += 1;
                 let dials = self.hosts[host].dials;
-                if let Some(node) = &self.hosts[host].node {
-                    check_bound(node.id(), "dials in progress", dials, DIALS_MAX)?;
-                }
+                self.check_bound(host, "dials in progress", dials, DIALS_MAX)?;
                 let by = self.process_of(host);
                 let ends = (Lane::Host(host), host_at(addr).map(Lane::Host));
                 let trace_id = self.trace.record_dial(self.now, ends, addr);
                 self.network.dial(&mut self.queue, self.now, by, addr, trace_id);
-                Ok(())
             }
             Output::Close { link } => {
                 self.hosts[host].links.retain(|open| *open != link);
-                trace_event!(
-                    self,
-                    TraceEvent::at(host, EventKind::Links),
-                    "host {host} closes {link:?}"
-                );
+                trace_host!(self, host, Links, "host {host} closes {link:?}");
                 self.clients.forget_link(link);
                 let (link, side) = LinkRef::from_id(link);
                 self.network.close(&mut self.queue, self.now, link, side, false);
-                Ok(())
             }
-            Output::Packet { link, bytes } => self.send_packet(host, link, bytes),
-            Output::Reply { id, reply } => self.on_command_reply(host, id, &reply),
+            Output::Packet { link, bytes } => self.send_packet(host, link, bytes)?,
+            Output::Reply { id, reply } => self.on_command_reply(host, id, &reply)?,
             Output::Event(Event::State(State::Founding)) if self.hosts[host].provider_failing => {
                 let detail = format!("host {host} bootstraps while its discovery provider fails");
-                Err(Violation::new("bootstrap-without-discovery", detail))
+                return Err(Violation::new("bootstrap-without-discovery", detail));
             }
-            Output::Event(event) => {
-                self.on_node_event(host, event);
-                Ok(())
-            }
+            Output::Event(event) => self.on_node_event(host, event),
             Output::SqlReply { id, reply, shard } if is_failover_request(id) => {
-                self.on_failover_reply(host, id, reply, shard)
+                self.on_failover_reply(host, id, reply, shard)?;
             }
-            Output::SqlReply { id, reply, shard: _ } => self.on_sql_reply(host, id, &reply),
+            Output::SqlReply { id, reply, shard: _ } => self.on_sql_reply(host, id, &reply)?,
             Output::Engine { log, call } if self.plan.databases.is_some() => {
-                self.call_engine(host, log, call)
+                self.call_engine(host, log, call)?;
             }
             Output::CloseEngine { log } if self.plan.databases.is_some() => {
-                self.close_engine(host, log);
-                Ok(())
+                self.close_engine(host, log)
             }
             Output::Copy { log, call } if self.plan.databases.is_some() => {
-                self.call_files(host, log, call)
+                self.call_files(host, log, call)?;
             }
             Output::Engine { .. } | Output::CloseEngine { .. } | Output::Copy { .. } => {
                 let detail = format!("host {host} calls an engine, but this run has no databases");
-                Err(Violation::new("unexpected-engine-call", detail))
+                return Err(Violation::new("unexpected-engine-call", detail));
             }
             Output::ReadLog { log, read } => {
                 if let Some(dir) = self.hosts[host].dir {
                     let wait =
-                        self.disk_rng.between(10, 1_000) * 1_000 + self.hosts[host].disk_slow;
+                        self.rng.disk.between(10, 1_000) * 1_000 + self.hosts[host].disk_slow;
                     let (at, by) = (self.now + wait, self.process_of(host));
                     self.queue.push(at, SimEvent::LogRead { dir, by, log, read });
                 }
-                Ok(())
             }
             Output::CountTraffic => {
                 let by = self.process_of(host);
-                self.queue.push(self.now + TRAFFIC_REPORT_DELAY, SimEvent::Traffic(by));
-                Ok(())
+                self.schedule_in(TRAFFIC_REPORT_DELAY, SimEvent::Traffic(by));
             }
             Output::Stop(reason) => {
                 trace_event!(self, TraceEvent::Stopped(host), "host {host} stops: {reason}");
                 self.stopped[host] = Some(reason);
-                Ok(())
             }
         }
+        Ok(())
     }
 
     fn persist(
@@ -160,13 +144,7 @@ impl World {
     ) -> CheckResult {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let commit = self.hosts[host].seen.commit;
-        trace_event!(
-            self,
-            TraceEvent::at(host, EventKind::Disk),
-            "host {host} writes {} {}",
-            id.0,
-            describe_ops(&ops)
-        );
+        trace_host!(self, host, Disk, "host {host} writes {} {}", id.0, describe_ops(&ops));
         let named = ops.iter().rev().find_map(|op| match op {
             StorageOp::Identity(identity) => Some(identity.cluster),
             _ => None,
@@ -187,7 +165,7 @@ impl World {
             if let (StorageOp::DropLog { log }, Some(_)) = (op, of_shard) {
                 self.check_files_archived(host, dir, *log)?;
                 self.hosts[host].live_generations.remove(log);
-                self.deferred_checks.push(DeferredCheck::LogDropped(*log));
+                self.defer(DeferredCheck::LogDropped(*log));
             }
             if let StorageOp::Copy { log, generation } = op {
                 self.hosts[host].live_generations.insert(*log, *generation);
@@ -196,14 +174,9 @@ impl World {
                 let shadow = of_shard.and_then(|log| self.disks.get(dir).written(log));
                 let begins = shadow.is_none_or(|shadow| shadow.last_index() == Index::ZERO);
                 if of_shard.is_some() && begins && *reset {
-                    self.deferred_checks
-                        .push(DeferredCheck::Import(*log, Box::new(snapshot.clone())));
+                    self.defer(DeferredCheck::Import(*log, Box::new(snapshot.clone())));
                 }
-                self.deferred_checks.push(DeferredCheck::SnapshotWritten(
-                    *log,
-                    snapshot.index,
-                    snapshot.term,
-                ));
+                self.defer(DeferredCheck::SnapshotWritten(*log, snapshot.index, snapshot.term));
                 if of_shard.is_some() {
                     self.check_compaction(host, dir, *log, snapshot.index, *reset)?;
                 }
@@ -216,7 +189,7 @@ impl World {
                 continue;
             }
             if change.reverted {
-                self.deferred_checks.push(DeferredCheck::MembershipReverted);
+                self.defer(DeferredCheck::MembershipReverted);
             }
             self.count_op(op, change);
         }
@@ -256,23 +229,20 @@ impl World {
             return Ok(());
         }
         self.counts.add(Count::ShardCompactions);
-        let cluster = self.disks.get(dir).written_log.cluster;
-        let ledger = cluster.and_then(|cluster| self.checks.shard(cluster, log));
+        let ledger = self.shard_ledger(dir, log);
         let least = ledger.map_or(Index::ZERO, |ledger| ledger.content.position_at(index));
-        let open = self.hosts[host].engines.get(&log).and_then(|engine_state| engine_state.open);
+        let open = self.open_generation(host, log);
         let live = self.hosts[host].live_generations.get(&log).copied().or(open);
         let Some(synced) = self.synced_index(dir, log, live) else { return Ok(()) };
-        if synced >= least {
-            return Ok(());
-        }
-        let detail = format!(
-            "host {host} compacts {log:?} up to index {index}, which includes content at {least}, \
-             but its copy is only synced up to {synced}"
-        );
-        Err(Violation::new("unsynced-entries-compacted", detail))
+        ensure(synced >= least, "unsynced-entries-compacted", || {
+            format!(
+                "host {host} compacts {log:?} up to index {index}, which includes content at \
+                 {least}, but its copy is only synced up to {synced}"
+            )
+        })
     }
 
-    fn count_op(&mut self, op: &StorageOp, change: crate::disk::LogChange) {
+    fn count_op(&mut self, op: &StorageOp, change: LogChange) {
         if change.truncated.is_some() {
             self.counts.add(Count::Truncations);
         }
@@ -289,9 +259,9 @@ impl World {
     fn schedule_sync(&mut self, host: usize, dir: DirId) {
         let disks = &self.plan.disks;
         let (low, high, hiccup) = (disks.sync_min_us, disks.sync_max_us, disks.hiccup_ppm);
-        let mut wait = self.disk_rng.between(low, high) * 1_000 + self.hosts[host].disk_slow;
-        if self.fault_free.is_none() && self.disk_rng.chance(hiccup) {
-            wait += self.disk_rng.below(1_000 * MS);
+        let mut wait = self.rng.disk.between(low, high) * 1_000 + self.hosts[host].disk_slow;
+        if self.fault_free.is_none() && self.rng.disk.chance(hiccup) {
+            wait += self.rng.disk.below(1_000 * MS);
         }
         let at = (self.now + wait).max(self.hosts[host].disk_busy);
         self.hosts[host].disk_busy = at;
@@ -300,16 +270,12 @@ impl World {
     }
 
     /// Makes a directory's oldest pending batch durable and notifies the node.
-    pub(super) fn complete_sync(&mut self, dir: DirId, by: super::ProcessId) -> CheckResult {
-        if !self.is_alive(by) || self.hosts[by.host].disk_failed {
+    pub(super) fn complete_sync(&mut self, dir: DirId, by: ProcessId) -> CheckResult {
+        if self.hosts[by.host].disk_failed {
             return Ok(());
         }
-        let records = self
-            .disks
-            .get(dir)
-            .pending
-            .front()
-            .is_some_and(|b| b.ops.iter().any(records_live_copy));
+        let batch = self.disks.get(dir).pending.front();
+        let records = batch.is_some_and(|batch| batch.ops.iter().any(records_live_copy));
         let Some((id, grown)) = self.disks.get_mut(dir).sync() else { return Ok(()) };
         if !grown.is_empty() {
             let directory = self.disks.get(dir);
@@ -327,22 +293,13 @@ impl World {
         if self.crashing == Some(by.host) {
             return self.crash_if_due(by.host);
         }
-        trace_event!(
-            self,
-            TraceEvent::at(by.host, EventKind::Disk),
-            "host {} batch {} is durable",
-            by.host,
-            id.0
-        );
+        trace_host!(self, by.host, Disk, "host {} batch {} is durable", by.host, id.0);
         self.deliver(by.host, Input::Persisted { id }, false)
     }
 
     /// Delivers traffic counters to a node. They cover the node of every host, as a transport that
     /// had connected to all of them would report.
-    pub(super) fn report_traffic(&mut self, by: super::ProcessId) -> CheckResult {
-        if !self.is_alive(by) {
-            return Ok(());
-        }
+    pub(super) fn report_traffic(&mut self, by: ProcessId) -> CheckResult {
         let nodes: Vec<NodeId> =
             self.hosts.iter().filter_map(|host| Some(self.disks.get(host.dir?).node)).collect();
         let traffic = nodes.into_iter().map(|node| (node, Traffic::default())).collect();
@@ -354,13 +311,10 @@ impl World {
     pub(super) fn complete_log_read(
         &mut self,
         dir: DirId,
-        by: super::ProcessId,
+        by: ProcessId,
         log: LogId,
         read: LogRead,
     ) -> CheckResult {
-        if !self.is_alive(by) {
-            return Ok(());
-        }
         let result = self.disks.get(dir).read(log, read);
         self.counts.add(Count::LogReads);
         self.fingerprint.word(0x600 + by.host as u64);
@@ -369,12 +323,13 @@ impl World {
 
     fn multicast(&mut self, host: usize, bytes: &Bytes) -> CheckResult {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
-        if !self.hosts[host].plan.multicast {
-            let detail = format!("host {host} sends a multicast although multicast is disabled");
-            return Err(Violation::new("multicast-while-disabled", detail));
-        }
+        ensure(self.hosts[host].plan.multicast, "multicast-while-disabled", || {
+            format!("host {host} sends a multicast although multicast is disabled")
+        })?;
         match wire::decode_announce(bytes) {
-            Ok(announce) => self.checks.check_announcement(self.disks.get(dir), &announce)?,
+            Ok(announce) => {
+                self.checks.check_advertised_cluster(self.disks.get(dir), announce.cluster)?
+            }
             Err(error) => {
                 let detail = format!(
                     "host {host} multicasts an announcement that cannot be decoded: {error}"
@@ -388,9 +343,7 @@ impl World {
         let trace_id = self.trace.record_announcement(self.now, host, cut, bytes);
         let damaged =
             self.network.multicast(&mut self.queue, self.now, host, hosts, (trace_id, bytes));
-        for _ in 0..damaged {
-            self.counts.add(Count::DatagramsDamaged);
-        }
+        self.counts.add_many(Count::DatagramsDamaged, damaged);
         Ok(())
     }
 
@@ -403,24 +356,18 @@ impl World {
             (pre_vote, trace_id) = self.inspect_packet(host, link, side, &bytes)?;
         }
         self.reach_crash_point(host, CrashPoint::Send);
-        if !self.hosts[host].links.contains(&id) {
-            let detail = format!("host {host} sends on {id:?}, which is closed or never was open");
-            return Err(Violation::new("sent-on-closed-link", detail));
-        }
-        if bytes.len() > PACKET_BYTES_MAX {
-            let detail = format!(
+        ensure(self.hosts[host].links.contains(&id), "sent-on-closed-link", || {
+            format!("host {host} sends on {id:?}, which is closed or never was open")
+        })?;
+        ensure(bytes.len() <= PACKET_BYTES_MAX, "sent-too-long", || {
+            format!(
                 "host {host} sends a packet of {} bytes, which exceeds the limit and would close \
                  the link",
                 bytes.len()
-            );
-            return Err(Violation::new("sent-too-long", detail));
-        }
-        self.network.send(
-            &mut self.queue,
-            self.now,
-            id,
-            StreamPacket { pre_vote, trace_id, bytes },
-        );
+            )
+        })?;
+        let packet = StreamPacket { pre_vote, trace_id, bytes };
+        self.network.send(&mut self.queue, self.now, id, packet);
         Ok(())
     }
 
@@ -430,16 +377,13 @@ impl World {
         &mut self,
         host: usize,
         link: LinkRef,
-        side: crate::network::Side,
+        side: Side,
         bytes: &Bytes,
     ) -> Result<(bool, Option<MessageId>), Violation> {
-        let packet = match wire::decode_packet(bytes) {
-            Ok(packet) => packet,
-            Err(error) => {
-                let detail = format!("host {host} sends a packet that cannot be decoded: {error}");
-                return Err(Violation::new("sent-undecodable", detail));
-            }
-        };
+        let packet = wire::decode_packet(bytes).map_err(|error| {
+            let detail = format!("host {host} sends a packet that cannot be decoded: {error}");
+            Violation::new("sent-undecodable", detail)
+        })?;
         let Some(link_state) = self.network.links.get(link) else { return Ok((false, None)) };
         let to = link_state.nodes[1 - side];
         let other = link_state.ends[1 - side];
@@ -459,7 +403,7 @@ impl World {
         }
         let Some(dir) = self.hosts[host].dir else { return Ok((false, trace_id)) };
         if let Packet::Response { response: Response::Done { cluster, version }, .. } = &packet {
-            self.deferred_checks.push(DeferredCheck::ResponseVersion(*cluster, *version));
+            self.defer(DeferredCheck::ResponseVersion(*cluster, *version));
         } else {
             self.checks.check_packet(self.disks.get(dir), to, &packet)?;
         }
@@ -478,16 +422,17 @@ impl World {
     fn on_node_event(&mut self, host: usize, event: Event) {
         match event {
             Event::Configuration(config) => {
-                trace_event!(
+                trace_host!(
                     self,
-                    TraceEvent::at(host, EventKind::Configurations),
+                    host,
+                    Configurations,
                     "host {host} reports configuration version {} of {:?}: {}",
                     config.version,
                     config.cluster,
                     servers(&config)
                 );
                 self.mark_layout_stale(host);
-                self.deferred_checks.push(DeferredCheck::ReportedConfig(config));
+                self.defer(DeferredCheck::ReportedConfig(config));
             }
             other => {
                 if matches!(other, Event::Owner { .. }) {
@@ -496,11 +441,7 @@ impl World {
                 if let Event::Copies(copies) = &other {
                     self.push_copies(host, copies);
                 }
-                trace_event!(
-                    self,
-                    TraceEvent::at(host, EventKind::NodeEvents),
-                    "host {host} emits {other:?}"
-                );
+                trace_host!(self, host, NodeEvents, "host {host} emits {other:?}");
                 match other {
                     Event::State(State::Founding) => self.counts.add(Count::Bootstraps),
                     Event::Paused { .. } => self.counts.add(Count::PausesNoticed),
@@ -519,13 +460,13 @@ impl World {
             self.counts.add(Count::Acknowledged);
             // A node that stops without ever having been a member has no version to report.
             if command != Command::Stop {
-                self.deferred_checks.push(DeferredCheck::CommandAck(
-                    Box::new(command),
-                    *version,
-                    since,
-                ));
+                self.defer(DeferredCheck::CommandAck(Box::new(command), *version, since));
             }
         }
+    }
+
+    pub(super) fn defer(&mut self, check: DeferredCheck) {
+        self.deferred_checks.push(check);
     }
 
     /// Runs the checks that were deferred until all outputs of an input were executed.
@@ -534,36 +475,28 @@ impl World {
             return Ok(());
         }
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
-        let node = self.disks.get(dir).node;
+        let (node, cluster) = (self.disks.get(dir).node, self.disks.get(dir).written_log.cluster);
         let mut deferred = std::mem::take(&mut self.deferred_checks);
         for check in deferred.drain(..) {
             match check {
                 DeferredCheck::ReportedConfig(config) => {
-                    self.checks.check_configuration(
-                        node,
-                        &mut self.hosts[host].reported_config,
-                        &config,
-                    )?;
+                    let reported = &mut self.hosts[host].reported_config;
+                    self.checks.check_configuration(node, reported, &config)?;
                 }
                 DeferredCheck::Import(log, base) => {
-                    let Some(cluster) = self.disks.get(dir).written_log.cluster else { continue };
+                    let Some(cluster) = cluster else { continue };
                     self.checks.check_import(node, (cluster, log), &base)?;
                 }
                 DeferredCheck::FirstEntry(log, first, term) => {
-                    let Some(cluster) = self.disks.get(dir).written_log.cluster else { continue };
+                    let Some(cluster) = cluster else { continue };
                     self.checks.check_first_entry(node, (cluster, log), &first, term)?;
                 }
-                DeferredCheck::MembershipChange(log, change) => {
-                    let Some(cluster) = self.disks.get(dir).written_log.cluster else { continue };
-                    self.checks.check_shard_membership(
-                        node,
-                        (cluster, log),
-                        &change.0,
-                        &change.1,
-                    )?;
+                DeferredCheck::MembershipChange(log, old, new) => {
+                    let Some(cluster) = cluster else { continue };
+                    self.checks.check_shard_membership(node, (cluster, log), &old, &new)?;
                 }
                 DeferredCheck::LogDropped(log) => {
-                    let Some(cluster) = self.disks.get(dir).written_log.cluster else { continue };
+                    let Some(cluster) = cluster else { continue };
                     self.checks.check_log_drop(node, cluster, log)?;
                 }
                 DeferredCheck::Execution(log) => self.check_committed_in_own_term(host, log)?,
@@ -572,8 +505,8 @@ impl World {
                         self.checks.check_write_ack(&self.disks, self.disks.get(dir), ack)?;
                     }
                 }
-                DeferredCheck::ClientReply(request_info, reply) => {
-                    self.checks.check_reply(&request_info, &reply)?
+                DeferredCheck::ClientReply(request, reply) => {
+                    self.checks.check_reply(&request, &reply)?
                 }
                 DeferredCheck::SessionReply(of, sent, reply) => {
                     self.checks.check_session_reply(of, sent, &reply)?
@@ -599,7 +532,7 @@ impl World {
                     self.checks.check_response_version(node, cluster, version)?
                 }
                 DeferredCheck::CommandAck(command, version, since) => {
-                    let Some(cluster) = self.disks.get(dir).written_log.cluster else { continue };
+                    let Some(cluster) = cluster else { continue };
                     self.checks.check_command_ack(node, cluster, version, &command, since)?;
                 }
             }
@@ -607,9 +540,7 @@ impl World {
         self.deferred_checks = deferred;
         Ok(())
     }
-}
 
-impl World {
     /// Checks that a node uses the last membership in its log. Skipped while it has entries that
     /// are not yet submitted to the disk.
     fn check_membership_matches_log(&self, host: usize, dir: DirId) -> CheckResult {
@@ -618,19 +549,15 @@ impl World {
         let log = &self.disks.get(dir).written_log;
         let is_fully_written = raft.last_index() == log.last_index();
         let (Some(logged), true) = (log.membership(), is_fully_written) else { return Ok(()) };
-        if **logged == *raft.membership() {
-            return Ok(());
-        }
-        let detail = format!(
-            "{:?} uses membership {:?}, but the last one in its log is {logged:?}",
-            node.id(),
-            raft.membership()
-        );
-        Err(Violation::new("membership-not-in-log", detail))
+        ensure(**logged == *raft.membership(), "membership-not-in-log", || {
+            format!(
+                "{:?} uses membership {:?}, but the last one in its log is {logged:?}",
+                node.id(),
+                raft.membership()
+            )
+        })
     }
-}
 
-impl World {
     /// Queues checks of the membership entries in an append. They are deferred because they need
     /// the configuration that the same input may commit.
     fn queue_membership_checks(
@@ -651,21 +578,18 @@ impl World {
         let base = self.checks.shard(cluster, *log).map_or(Index::ZERO, |ledger| ledger.base());
         for entry in entries {
             let Payload::Membership(membership) = &entry.payload else { continue };
+            let current = Arc::new(membership.clone());
+            let previous = before.replace(current.clone());
             if entry.index <= base {
                 // An unsafe recovery makes the survivor the only voter, regardless of the previous
                 // membership.
-                before = Some(Arc::new(membership.clone()));
                 continue;
             }
             self.counts.add(Count::ShardMemberships);
-            self.deferred_checks.push(match before {
+            self.defer(match previous {
                 None => DeferredCheck::FirstEntry(*log, membership.clone(), entry.term),
-                Some(previous) => DeferredCheck::MembershipChange(
-                    *log,
-                    Box::new(((*previous).clone(), membership.clone())),
-                ),
+                Some(previous) => DeferredCheck::MembershipChange(*log, previous, current),
             });
-            before = Some(Arc::new(membership.clone()));
         }
     }
 
@@ -699,7 +623,7 @@ impl World {
         // A retried request has already been checked.
         if leads && !already_checked {
             let commit = seen.map_or(Index::ZERO, |seen| seen.commit);
-            self.deferred_checks.push(DeferredCheck::OnlineRequested(grant, commit));
+            self.defer(DeferredCheck::OnlineRequested(grant, commit));
         }
         leads
     }
@@ -710,7 +634,7 @@ impl World {
         &mut self,
         host: usize,
         link: LinkRef,
-        side: crate::network::Side,
+        side: Side,
         packet: &Packet,
     ) -> CheckResult {
         match packet {
@@ -718,13 +642,9 @@ impl World {
                 self.clients.record_forward(link.id(side), *id, *log, *kind);
             }
             Packet::SqlReply { id, reply } => {
-                let request_info = self.clients.take_forwarded(link.id(1 - side), *id);
-                if let Some((log, ack_kind)) = request_info {
-                    self.deferred_checks.push(DeferredCheck::WriteQuorum(
-                        log,
-                        ack_kind,
-                        reply.clone(),
-                    ));
+                let request = self.clients.take_forwarded(link.id(1 - side), *id);
+                if let Some((log, ack_kind)) = request {
+                    self.defer(DeferredCheck::WriteQuorum(log, ack_kind, reply.clone()));
                 }
             }
             Packet::Copy { log, message: CopyMessage::Request { at_least, .. }, .. } => {
@@ -753,14 +673,12 @@ impl World {
         let open = node.shard(log).filter(|shard| shard.is_open()).and_then(|s| s.generation());
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let Some(durable) = self.synced_index(dir, log, open) else { return Ok(()) };
-        if at_least >= durable {
-            return Ok(());
-        }
-        let detail = format!(
-            "{id:?} would accept a copy of {log:?} at index {at_least}, but its own copy is \
-             durable up to {durable}"
-        );
-        Err(Violation::new("copy-regressed", detail))
+        ensure(at_least >= durable, "copy-regressed", || {
+            format!(
+                "{id:?} would accept a copy of {log:?} at index {at_least}, but its own copy is \
+                 durable up to {durable}"
+            )
+        })
     }
 
     /// Checks that a leader executes transactions only after committing an entry of its own term.
@@ -768,17 +686,15 @@ impl World {
         let Some(node) = &self.hosts[host].node else { return Ok(()) };
         let Some(raft) = node.shard(log).map(|shard| shard.log()) else { return Ok(()) };
         let term = raft.term_at(raft.commit());
-        if !raft.is_leader() || term == Some(raft.term()) {
-            return Ok(());
-        }
-        let detail = format!(
-            "{:?} executes transactions of {log:?} in term {}, but its last committed entry {} \
-             has term {term:?}",
-            node.id(),
-            raft.term(),
-            raft.commit()
-        );
-        Err(Violation::new("executed-before-own-term", detail))
+        ensure(!raft.is_leader() || term == Some(raft.term()), "executed-before-own-term", || {
+            format!(
+                "{:?} executes transactions of {log:?} in term {}, but its last committed entry \
+                 {} has term {term:?}",
+                node.id(),
+                raft.term(),
+                raft.commit()
+            )
+        })
     }
 }
 
@@ -801,7 +717,7 @@ fn grant(cluster: ClusterId, command: &ConfigCommand) -> Option<OnlineGrant> {
     }
 }
 
-fn check_pre_vote_is_stateless(directory: &crate::disk::Directory, op: &StorageOp) -> CheckResult {
+fn check_pre_vote_is_stateless(directory: &Directory, op: &StorageOp) -> CheckResult {
     let StorageOp::HardState { log: LogId::CONFIGURATION, state } = op else { return Ok(()) };
     let before = directory.written_log.hard;
     // The node's election timeout may expire in the same step, in which case it votes for itself.
@@ -817,7 +733,7 @@ fn check_pre_vote_is_stateless(directory: &crate::disk::Directory, op: &StorageO
 }
 
 fn servers(config: &Configuration) -> String {
-    let line = |(id, s): (&quorate_core::NodeId, &quorate_core::configuration::Server)| {
+    let line = |(id, s): (&NodeId, &Server)| {
         format!("{id:?} '{}' {:?} {:?} {:?}", s.name, s.role, s.registration, s.status)
     };
     let servers: Vec<String> = config.servers.iter().map(line).collect();
@@ -838,11 +754,11 @@ fn describe_op(op: &StorageOp) -> String {
             identity.incarnations.last()
         ),
         StorageOp::Append { log, entries } => {
-            let entry = |e: &quorate_core::raft::Entry| {
+            let entry = |e: &Entry| {
                 let payload_text = match &e.payload {
-                    quorate_core::raft::Payload::Empty => "empty".to_owned(),
-                    quorate_core::raft::Payload::Membership(m) => format!("{m:?}"),
-                    quorate_core::raft::Payload::Data(bytes) => describe_payload(*log, bytes),
+                    Payload::Empty => "empty".to_owned(),
+                    Payload::Membership(m) => format!("{m:?}"),
+                    Payload::Data(bytes) => describe_payload(*log, bytes),
                 };
                 format!("{}/{} {payload_text}", e.index, e.term)
             };

@@ -12,12 +12,13 @@ use quorate_core::{ClusterId, LogId};
 use super::World;
 use super::clients::PendingRequest;
 use super::workload::{append, create_table};
+use crate::checks::ShardKey;
 use crate::checks::workloads::{APPENDS, Operation};
 use crate::counts::{Count, Counts};
-use crate::outcome::CheckResult;
+use crate::outcome::{CheckResult, Violation};
 
 /// A probe write: the host to send it through, and the target shard.
-pub type Probe = (usize, ClusterId, LogId);
+pub(crate) type Probe = (usize, ClusterId, LogId);
 
 #[derive(Clone, Debug)]
 enum ProbeState {
@@ -31,11 +32,11 @@ enum ProbeState {
 
 /// The state of all probe writes.
 #[derive(Debug, Default)]
-pub struct Probes {
+pub(crate) struct Probes {
     all: BTreeMap<Probe, ProbeState>,
-    /// Per shard, the id of the request that creates the probe table, or `NotNeeded` once the table
+    /// Per shard, the id of the request that creates the probe table, or `None` once the table
     /// exists.
-    tables: BTreeMap<(ClusterId, LogId), Option<u64>>,
+    tables: BTreeMap<ShardKey, Option<u64>>,
 }
 
 impl Probes {
@@ -61,19 +62,13 @@ impl Probes {
             let table_exists = match reply {
                 Reply::Done { .. } => true,
                 Reply::Failed(ShardError::Sql(error)) => error.message.ends_with("already exists"),
-                Reply::Failed(_)
-                | Reply::Compared { .. }
-                | Reply::Session { .. }
-                | Reply::Began { .. }
-                | Reply::Stepped { .. } => false,
+                _ => false,
             };
             if table_exists {
                 self.tables.insert((record.cluster, record.log), None);
             }
-            self.all.insert(
-                probe,
-                ProbeState::Failed(format!("only the table creation was attempted: {reply:?}")),
-            );
+            let reason = format!("only the table creation was attempted: {reply:?}");
+            self.all.insert(probe, ProbeState::Failed(reason));
             return;
         }
         let state = match reply {
@@ -82,10 +77,7 @@ impl Probes {
                 ProbeState::Done
             }
             Reply::Failed(error) => ProbeState::Failed(error.to_string()),
-            Reply::Compared { .. }
-            | Reply::Session { .. }
-            | Reply::Began { .. }
-            | Reply::Stepped { .. } => ProbeState::Failed("unexpected reply type".to_owned()),
+            _ => ProbeState::Failed("unexpected reply type".to_owned()),
         };
         self.all.insert(probe, state);
     }
@@ -93,7 +85,7 @@ impl Probes {
 
 impl World {
     /// Sends the probes that have not succeeded yet and returns a description of each.
-    pub(super) fn run_probes(&mut self, wanted: &[Probe]) -> Result<Vec<String>, crate::Violation> {
+    pub(super) fn run_probes(&mut self, wanted: &[Probe]) -> Result<Vec<String>, Violation> {
         for probe in wanted {
             let (host, cluster, log) = *probe;
             match self.probes.all.get(probe) {
@@ -127,7 +119,7 @@ impl World {
                 self.probes.tables.insert(key, Some(self.clients.peek_next()));
                 create_table(APPENDS)
             }
-            Some(None) => append(i64::try_from(self.clients.next()).unwrap_or(i64::MAX)),
+            Some(None) => append(self.clients.unique()),
         };
         let transaction = Transaction { statements };
         let timeout = Duration::from_secs(3);

@@ -14,13 +14,10 @@ use crate::checks::ReportedConfig;
 use crate::counts::Count;
 use crate::disk::{DirId, Directory, ShadowLog};
 use crate::network::{MS, PORT, address};
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::{AddressKnowledge, CrashPoint, SwapStep};
-use crate::trace::trace_event;
-use crate::view::{EventKind, TraceEvent};
-
-/// The number of backups kept per data directory.
-pub(super) const DIRECTORY_BACKUPS_MAX: usize = 4;
+use crate::trace::{trace_event, trace_host};
+use crate::view::TraceEvent;
 
 /// The seed sources of a host that uses one discovery provider.
 fn provider(state: SeedSourceState) -> Vec<SeedSource> {
@@ -30,7 +27,7 @@ fn provider(state: SeedSourceState) -> Vec<SeedSource> {
 impl World {
     /// Gives a host an empty directory with a new node id.
     pub(super) fn new_directory(&mut self, host: usize) -> DirId {
-        let node = NodeId(self.node_rng.wide());
+        let node = NodeId(self.rng.node.wide());
         let dir = self.disks.add(Directory::new(Recovered::fresh(node)));
         self.hosts[host].dir = Some(dir);
         dir
@@ -48,9 +45,10 @@ impl World {
             None => self.new_directory(host),
         };
         if self.disks.get(dir).retired.is_some() && !self.may_start_stale(dir) {
-            trace_event!(
+            trace_host!(
                 self,
-                TraceEvent::at(host, EventKind::Process),
+                host,
+                Process,
                 "host {host} stays down: peers could not detect that its directory is stale"
             );
             if self.fault_free.is_some() {
@@ -64,12 +62,8 @@ impl World {
     fn start(&mut self, host: usize, dir: DirId) -> CheckResult {
         self.counts.add(Count::Starts);
         // Back up the directory before each start, for later rollback faults.
-        let now = self.now;
-        self.disks.get_mut(dir).back_up(now, DIRECTORY_BACKUPS_MAX);
-        let mut seed = [0; 32];
-        for word in seed.chunks_mut(8) {
-            word.copy_from_slice(&self.node_rng.bits().to_le_bytes());
-        }
+        self.disks.get_mut(dir).back_up();
+        let seed = self.rng.node.seed();
         let config = self.node_config(host);
         let recovered = self.disks.get_mut(dir).recovered(config.limits.window);
         trace_event!(
@@ -114,9 +108,6 @@ impl World {
 
     /// Delivers the first successful lookup of a process's discovery provider.
     pub(super) fn provider_recovered(&mut self, by: ProcessId) -> CheckResult {
-        if !self.is_alive(by) {
-            return Ok(());
-        }
         let host = &mut self.hosts[by.host];
         host.provider_failing = false;
         let addrs: Vec<_> = host.plan.seeds.iter().chain(&host.merge_targets).copied().collect();
@@ -127,9 +118,6 @@ impl World {
 
     /// Tells a process the address that its host has just been assigned.
     pub(super) fn assign_address(&mut self, by: ProcessId) -> CheckResult {
-        if !self.is_alive(by) {
-            return Ok(());
-        }
         let addresses = self.addresses(by.host, address(by.host));
         self.deliver(by.host, Input::AddressesChanged { addresses }, false)
     }
@@ -195,12 +183,8 @@ impl World {
 
     /// Upgrades a host by killing its process, which then restarts with the newest release.
     pub(super) fn upgrade(&mut self, host: usize) -> CheckResult {
-        trace_event!(
-            self,
-            TraceEvent::at(host, EventKind::Process),
-            "host {host} is upgraded to the newest release"
-        );
-        let down = self.fault_rng.between(50, 2_000) * MS;
+        trace_host!(self, host, Process, "host {host} is upgraded to the newest release");
+        let down = self.rng.fault.between(50, 2_000) * MS;
         self.kill(host, false, Some(down))
     }
 
@@ -213,10 +197,10 @@ impl World {
         self.counts.add(Count::Crashes);
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let outstanding = self.disks.get(dir).outstanding();
-        let survive = match self.disk_rng.below(3) {
+        let survive = match self.rng.disk.below(3) {
             0 => 0,
             1 => outstanding,
-            _ => self.disk_rng.index(outstanding + 1),
+            _ => self.rng.disk.index(outstanding + 1),
         };
         if outstanding > 0 {
             self.counts.add(Count::CrashesWithWrites);
@@ -229,8 +213,7 @@ impl World {
         );
         self.end_process(host, survive, power);
         if let Some(down) = down {
-            let run = self.hosts[host].run;
-            self.queue.push(self.now + down, SimEvent::Start { host, run });
+            self.schedule_start(host, down);
         }
         Ok(())
     }
@@ -287,7 +270,9 @@ impl World {
                 let detail = format!("host {host}: {reason}");
                 return Err(Violation::new("committed-entry-contradicted", detail));
             }
-            StopReason::StaleDisk(why) => return self.on_stale_stop(host, dir, &why.to_string()),
+            StopReason::StaleDisk(cause) => {
+                return self.on_stale_stop(host, dir, &cause.to_string());
+            }
             StopReason::Dissolved { from, addresses, committed, importer_id, archived, .. } => {
                 if committed {
                     self.checks.check_dissolve(self.disks.get(dir), from)?;
@@ -295,7 +280,7 @@ impl World {
                 }
                 self.counts.add(Count::Dissolutions);
                 self.disks.get_mut(dir).retire();
-                let node = NodeId(self.node_rng.wide());
+                let node = NodeId(self.rng.node.wide());
                 let new = if committed {
                     Recovered::after_dissolve(node, from)
                 } else {
@@ -322,9 +307,7 @@ impl World {
     /// Whether the directory's node is still in its cluster's committed configuration.
     fn is_listed(&self, dir: DirId) -> bool {
         let own = self.disks.get(dir);
-        let cluster =
-            own.durable.identity.cluster.and_then(|cluster| self.checks.config_ledger(cluster));
-        let config = cluster.and_then(|ledger| ledger.config());
+        let config = own.durable.identity.cluster.and_then(|cluster| self.checks.config(cluster));
         config.is_some_and(|config| config.servers.contains_key(&own.node))
     }
 
@@ -342,9 +325,8 @@ impl World {
 
     fn start_in(&mut self, host: usize, low_ms: u64, high_ms: u64) {
         let high_ms = if self.fault_free.is_some() { high_ms.min(500) } else { high_ms };
-        let at = self.now + self.fault_rng.between(low_ms.min(high_ms), high_ms) * MS;
-        let run = self.hosts[host].run;
-        self.queue.push(at, SimEvent::Start { host, run });
+        let down = self.rng.fault.between(low_ms.min(high_ms), high_ms) * MS;
+        self.schedule_start(host, down);
     }
 
     /// Handles a node that stopped as stale. That is valid only if its directory was cloned or
@@ -352,13 +334,12 @@ impl World {
     fn on_stale_stop(&mut self, host: usize, dir: DirId, reason: &str) -> CheckResult {
         self.counts.add(Count::StaleDisks);
         let node = self.disks.get(dir).node;
-        if !self.disks.is_ambiguous(node) {
-            let detail = format!(
+        ensure(self.disks.is_ambiguous(node), "valid-disk-rejected-as-stale", || {
+            format!(
                 "host {host} {node:?} stopped as stale, but its directory was never cloned or \
                  rolled back: {reason}"
-            );
-            return Err(Violation::new("valid-disk-rejected-as-stale", detail));
-        }
+            )
+        })?;
         self.disks.get_mut(dir).retire();
         if self.hosts[host].plan.replaces_stale_directory {
             self.new_directory(host);
@@ -372,13 +353,13 @@ impl World {
     /// Schedules an operator's replacement of a node that reported an unreadable log.
     pub(super) fn schedule_replacement(&mut self, host: usize) {
         let high_ms = if self.fault_free.is_some() { 500 } else { 20_000 };
-        let at = self.now + self.fault_rng.between(50, high_ms) * MS;
+        let at = self.now + self.rng.fault.between(50, high_ms) * MS;
         self.queue.push(at, SimEvent::ReplaceNode(self.process_of(host)));
     }
 
     /// Stops a node with an unreadable log and starts a new node on an empty directory.
     pub(super) fn replace_node(&mut self, by: ProcessId) -> CheckResult {
-        let Some(dir) = self.hosts[by.host].dir.filter(|_| self.is_alive(by)) else {
+        let Some(dir) = self.hosts[by.host].dir else {
             return Ok(());
         };
         self.kill(by.host, false, None)?;
@@ -413,7 +394,7 @@ impl World {
         trace_event!(self, TraceEvent::Resumed(host), "host {host} resumes");
         self.hosts[host].paused = false;
         self.hosts[host].resumed = self.now;
-        if self.fault_rng.one_in(2) {
+        if self.rng.fault.one_in(2) {
             self.reset_timer(host);
             if self.due[host] <= self.now {
                 self.fire_timer(host)?;
@@ -450,7 +431,7 @@ impl World {
         match self.hosts[host].pending_crash.take() {
             Some(PendingCrash { moment: CrashPoint::Swap(step), down, .. }) => {
                 self.counts.add(crash_counter(step));
-                let power = self.engine_rng.one_in(2);
+                let power = self.rng.engine.one_in(2);
                 self.kill(host, power, Some(down))
             }
             Some(PendingCrash { down, .. }) => self.kill(host, false, Some(down)),
@@ -470,12 +451,9 @@ impl World {
         }
         self.counts.add(Count::DiskFailures);
         self.hosts[host].disk_failed = true;
-        trace_event!(self, TraceEvent::at(host, EventKind::Disk), "host {host}: the disk fails");
-        self.deliver(
-            host,
-            Input::StorageFailed { reason: "no space left on device".into() },
-            false,
-        )?;
+        trace_host!(self, host, Disk, "host {host}: the disk fails");
+        let reason = "no space left on device".into();
+        self.deliver(host, Input::StorageFailed { reason }, false)?;
         // The node must stop by itself. A paused one cannot, so it is killed.
         let run = self.hosts[host].run;
         if self.hosts[host].is_up() && !self.hosts[host].paused {

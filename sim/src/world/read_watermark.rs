@@ -11,6 +11,7 @@ use quorate_core::{ClusterId, Index, LogId};
 use super::event::ProcessId;
 use super::outputs::DeferredCheck;
 use super::{FailoverClients, World};
+use crate::checks::ShardKey;
 use crate::counts::Count;
 use crate::network::MS;
 
@@ -24,7 +25,7 @@ pub(super) struct WatermarkRequest {
     /// The process that received the request.
     pub(super) by: ProcessId,
     /// The shard.
-    pub(super) of: (ClusterId, LogId),
+    pub(super) of: ShardKey,
     /// When the request was submitted.
     pub(super) at: u64,
     /// The timeout given to the node.
@@ -80,8 +81,7 @@ impl Watermark {
         }
         // The node drops the watermark before it answers the request that timed out. A request
         // submitted in between need not wait.
-        let dropped_since =
-            self.dropped_at.is_some_and(|dropped_since| dropped_since >= request.at);
+        let dropped_since = self.dropped_at.is_some_and(|at| at >= request.at);
         if dropped_since || waited {
             StaleReadCause::DroppedByAnother
         } else {

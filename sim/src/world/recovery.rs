@@ -6,18 +6,17 @@ use std::collections::BTreeMap;
 use quorate_core::engine::{Engine as _, Position};
 use quorate_core::raft::Membership;
 use quorate_core::{
-    ClusterId, Generation, Index, LogId, NodeId, Recovery, StorageOp, Term, recover_unsafe,
+    ClusterId, Generation, Index, LogId, Recovery, StorageOp, Term, recover_unsafe,
 };
 
 use super::{SimEvent, World};
 use crate::checks::Ledger;
 use crate::counts::Count;
-use crate::disk::{DirId, Directory, ShadowLog};
+use crate::disk::{DirId, Directory};
 use crate::liveness::electability::can_elect;
 use crate::network::MS;
 use crate::outcome::CheckResult;
-use crate::trace::trace_event;
-use crate::view::{EventKind, TraceEvent};
+use crate::trace::trace_host;
 
 impl World {
     /// Recovers each cluster that has permanently lost its quorum, with a probability of one half.
@@ -25,12 +24,9 @@ impl World {
         let clusters: Vec<ClusterId> = self.checks.ledgers().iter().map(|l| l.cluster).collect();
         for cluster in clusters {
             let members = self.members(cluster);
-            let logs: Vec<(NodeId, &ShadowLog)> = members
-                .iter()
-                .map(|(_, dir)| self.disks.get(*dir))
-                .map(|d| (d.node, &d.written_log))
-                .collect();
-            if can_elect(&logs) || self.checks.is_abandoned(cluster) || self.fault_rng.one_in(2) {
+            let directories = members.iter().map(|(_, dir)| self.disks.get(*dir));
+            let logs: Vec<_> = directories.map(|d| (d.node, &d.written_log)).collect();
+            if can_elect(&logs) || self.checks.is_abandoned(cluster) || self.rng.fault.one_in(2) {
                 continue;
             }
             // Choose the survivor with the most up-to-date readable log, as `quorate recover`
@@ -60,13 +56,13 @@ impl World {
 
     fn recover(&mut self, host: usize, dir: DirId, from: ClusterId) -> CheckResult {
         self.kill(host, false, None)?;
-        let into = ClusterId(self.node_rng.wide());
+        let into = ClusterId(self.rng.node.wide());
         let state = &self.disks.get(dir).durable;
         if state.identity.cluster != Some(from) {
             return Ok(());
         }
         let run = self.hosts[host].run;
-        let again = self.now + self.fault_rng.between(1, 1_000) * MS;
+        let again = self.now + self.rng.fault.between(1, 1_000) * MS;
         self.queue.push(again, SimEvent::Start { host, run });
         let live = state.logs.iter().filter_map(|(log, state)| Some((*log, state.copy?)));
         let live: Vec<(LogId, Generation)> = live.collect();
@@ -79,9 +75,10 @@ impl World {
         let Ok(Recovery { ops, configuration, .. }) = recover_unsafe(state, &copies, into) else {
             return Ok(());
         };
-        trace_event!(
+        trace_host!(
             self,
-            TraceEvent::at(host, EventKind::Process),
+            host,
+            Process,
             "host {host} runs an unsafe recovery: {from:?} is replaced by {into:?}"
         );
         self.counts.add(Count::Recoveries);

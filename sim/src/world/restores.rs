@@ -12,10 +12,9 @@ use super::World;
 use crate::checks::workloads::Operation;
 use crate::counts::Count;
 use crate::disk::DirId;
-use crate::outcome::CheckResult;
+use crate::outcome::{CheckResult, Violation};
 use crate::plan::{DatabaseRequest, RestoreSource};
-use crate::trace::trace_event;
-use crate::view::{EventKind, TraceEvent};
+use crate::trace::trace_host;
 
 /// The number of backup files kept.
 const BACKUPS_MAX: usize = 8;
@@ -29,20 +28,17 @@ impl World {
         &mut self,
         host: usize,
         database: u8,
-        operator_request: &DatabaseRequest,
-    ) -> Result<bool, crate::Violation> {
+        request: &DatabaseRequest,
+    ) -> Result<bool, Violation> {
         let name = format!("db{database}");
-        match operator_request {
-            DatabaseRequest::BackUp(shard) => {
-                self.back_up_shard(host, &name, shard)?;
-                Ok(true)
+        match request {
+            DatabaseRequest::BackUp(shard) => self.back_up_shard(host, &name, shard)?,
+            DatabaseRequest::Restore(shard, source) => {
+                self.restore_shard(host, name, shard, *source)?
             }
-            DatabaseRequest::Restore(shard, content) => {
-                self.restore_shard(host, name, shard, *content)?;
-                Ok(true)
-            }
-            _ => Ok(false),
+            _ => return Ok(false),
         }
+        Ok(true)
     }
 
     /// Serializes the committed content of a node's copy, if the copy is intact.
@@ -58,19 +54,18 @@ impl World {
         let found = self.shard_at(host, database, shard).zip(self.hosts[host].dir);
         let Some(((cluster, log), dir)) = found else { return Ok(()) };
         let Some(file) = self.open_content(host, dir, log) else { return Ok(()) };
-        trace_event!(
+        trace_host!(
             self,
-            TraceEvent::Log(host, EventKind::Copies, log),
+            host,
+            Copies(log),
             "host {host} backs up {log:?} to a file of {} bytes",
             file.len()
         );
         self.counts.add(Count::Backups);
-        if let (Some(database_file), Some(ledger)) =
+        if let (Some(copy), Some(ledger)) =
             (MemoryEngine::from_file(&file), self.checks.shard(cluster, log))
         {
-            ledger
-                .content
-                .check_copy(&format!("the backup of host {host}"), &database_file.hash())?;
+            ledger.content.check_copy(&format!("the backup of host {host}"), &copy.hash())?;
         }
         if self.backups.len() >= BACKUPS_MAX {
             self.backups.remove(0);
@@ -89,7 +84,7 @@ impl World {
         let found = self.shard_at(host, &database, shard).zip(self.hosts[host].dir);
         let Some((of, dir)) = found else { return Ok(()) };
         let number = self.clients.next();
-        let database_file = match content {
+        let copy = match content {
             RestoreSource::Garbage => None,
             RestoreSource::Empty => Some(MemoryEngine::default()),
             RestoreSource::Backup(ago) => {
@@ -97,13 +92,11 @@ impl World {
                 MemoryEngine::from_file(file)
             }
         };
-        let database_file =
-            database_file.map(|database_file| with_marker_row(database_file, number));
-        if let Some(database_file) = &database_file {
-            self.checks.record_upload(of, number, database_file);
+        let copy = copy.map(|copy| with_marker_row(copy, number));
+        if let Some(copy) = &copy {
+            self.checks.record_upload(of, number, copy);
         }
-        let file = database_file
-            .map_or_else(|| b"rubbish".to_vec(), |database_file| database_file.to_file());
+        let file = copy.map_or_else(|| b"rubbish".to_vec(), |copy| copy.to_file());
         self.disks.get_mut(dir).files(of.1).store.uploads.insert(number, file);
         self.counts.add(Count::ContentRestores);
         let upload = Upload { node: self.disks.get(dir).node, number };
@@ -120,19 +113,19 @@ impl World {
 }
 
 /// Adds a row that no other file has, so that the checks can identify the file by its hash.
-fn with_marker_row(mut database_file: MemoryEngine, number: u64) -> MemoryEngine {
+fn with_marker_row(mut copy: MemoryEngine, number: u64) -> MemoryEngine {
     let table = Statement::new(format!("CREATE TABLE {MARKER_TABLE} (k INTEGER PRIMARY KEY, v)"));
     let args = [i64::try_from(number).unwrap_or(i64::MAX), 1].map(Value::Integer);
     let row = Statement::with(format!("INSERT INTO {MARKER_TABLE} (k, v) VALUES (?, ?)"), args);
     for statement in [table, row] {
         let batch = [Transaction { statements: vec![statement] }];
-        let at = database_file.position();
+        let at = copy.position();
         let next = Position { index: Index(at.index.0 + 1), term: at.term };
         // If the table exists from an earlier restore, there is nothing to commit.
-        let ran = database_file.execute(&batch, &SqlLimits::default());
-        let _empty = ran.and_then(|_| database_file.commit(next, &[]));
+        let ran = copy.execute(&batch, &SqlLimits::default());
+        let _empty = ran.and_then(|_| copy.commit(next, &[]));
     }
-    let synced = database_file.sync();
+    let synced = copy.sync();
     assert!(synced.is_ok(), "syncing an in-memory copy cannot fail");
-    database_file
+    copy
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use quorate_core::engine::{Statement, Transaction};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Reply, SessionId, ShardError, SqlKind};
-use quorate_core::{ClusterId, LogId};
 
 use super::clients::PendingRequest;
 use super::outputs::DeferredCheck;
 use super::{SimEvent, World};
+use crate::checks::ShardKey;
 use crate::checks::workloads::{Operation, RequestRecord};
 use crate::counts::Count;
 use crate::network::MS;
@@ -23,7 +23,7 @@ use crate::view::{EventKind, Lane, TraceEvent};
 /// The client's state of an open session.
 #[derive(Debug)]
 pub(super) struct OpenSession {
-    of: (ClusterId, LogId),
+    of: ShardKey,
     pub(super) id: SessionId,
     /// The last sequence number used.
     pub(super) last: u64,
@@ -36,14 +36,14 @@ pub(super) struct OpenSession {
 impl OpenSession {
     /// Compares both shard and id, because session ids are unique only within one shard of one
     /// cluster.
-    pub(super) fn matches(&self, of: (ClusterId, LogId), id: SessionId) -> bool {
+    pub(super) fn matches(&self, of: ShardKey, id: SessionId) -> bool {
         (self.of, self.id) == (of, id)
     }
 }
 
 /// One attempt of an exactly-once operation.
 #[derive(Clone, Copy, Debug)]
-pub struct Attempt {
+pub(crate) struct Attempt {
     /// The operation's id.
     pub operation: u64,
     /// The session that the attempt was sent in.
@@ -58,7 +58,7 @@ pub struct Attempt {
 #[derive(Debug)]
 pub(super) struct PendingOperation {
     pub(super) client: usize,
-    pub(super) of: (ClusterId, LogId),
+    pub(super) of: ShardKey,
     pub(super) record: RequestRecord,
     pub(super) statements: Vec<Statement>,
     pub(super) session: SessionId,
@@ -85,18 +85,12 @@ pub(super) struct ClientSessions {
 impl ClientSessions {
     /// The number of a client's operations that have no final reply yet.
     fn pending_count(&self, client: usize) -> usize {
-        self.operations
-            .values()
-            .filter(|pending| pending.client == client && !pending.completed)
-            .count()
+        self.operations.values().filter(|op| op.client == client && !op.completed).count()
     }
 
     /// Describes the operations on the given shards that have no final reply yet.
-    pub(super) fn unfinished(&self, of: &BTreeSet<(ClusterId, LogId)>) -> Vec<String> {
-        let open = self
-            .operations
-            .iter()
-            .filter(|(_, pending)| !pending.completed && of.contains(&pending.of));
+    pub(super) fn unfinished(&self, of: &BTreeSet<ShardKey>) -> Vec<String> {
+        let open = self.operations.iter().filter(|(_, op)| !op.completed && of.contains(&op.of));
         open.map(|(number, pending)| format!("{number} {:?}", pending.record)).collect()
     }
 }
@@ -105,26 +99,25 @@ impl World {
     /// Whether a client may begin another operation. Starts opening a session if it has none.
     pub(super) fn may_begin_operation(
         &mut self,
-        client_index: usize,
+        client: usize,
         host: usize,
         plan: &SessionPlan,
     ) -> Result<bool, Violation> {
-        if !self.clients.sessions.open.contains_key(&client_index) {
-            self.open_session(client_index, host)?;
+        if !self.clients.sessions.open.contains_key(&client) {
+            self.open_session(client, host)?;
             return Ok(false);
         }
-        Ok(self.clients.sessions.pending_count(client_index) < plan.concurrency)
+        Ok(self.clients.sessions.pending_count(client) < plan.concurrency)
     }
 
-    fn open_session(&mut self, client_index: usize, host: usize) -> CheckResult {
-        if let Some(id) = self.clients.sessions.opening.get(&client_index) {
-            let waits = self.clients.requests.get(id).is_some_and(|r| self.is_alive(r.process));
-            if waits {
+    fn open_session(&mut self, client: usize, host: usize) -> CheckResult {
+        if let Some(id) = self.clients.sessions.opening.get(&client) {
+            if !self.is_lost(*id) {
                 return Ok(());
             }
             self.clients.requests.remove(id);
         }
-        let plan = self.clients.plan(client_index).clone();
+        let plan = self.clients.plan(client).clone();
         let name = format!("db{}", plan.database);
         let Some(of) = self.shard_at(host, &name, plan.shard) else { return Ok(()) };
         let request = SqlRequest {
@@ -135,9 +128,9 @@ impl World {
             timeout: Duration::from_millis(plan.timeout_ms),
         };
         let id = self.clients.peek_next();
-        self.clients.sessions.opening.insert(client_index, id);
+        self.clients.sessions.opening.insert(client, id);
         let actual_id =
-            self.submit_request(host, Some(client_index), of, Operation::OpenSession, request)?;
+            self.submit_request(host, Some(client), of, Operation::OpenSession, request)?;
         assert_eq!(actual_id, id, "the request has the predicted id");
         Ok(())
     }
@@ -145,34 +138,34 @@ impl World {
     /// Handles the reply to a request to open a session.
     pub(super) fn on_session_reply(
         &mut self,
-        client_index: usize,
+        client: usize,
         record: &RequestRecord,
         reply: &Reply,
     ) {
-        self.clients.sessions.opening.remove(&client_index);
+        self.clients.sessions.opening.remove(&client);
         if let Reply::Session { session } = reply {
             self.counts.add(Count::SessionsOpened);
             let of = (record.cluster, record.log);
             let (id, ended) = (*session, BTreeSet::new());
             let open = OpenSession { of, id, last: 0, ended, acknowledged: 0 };
-            self.clients.sessions.open.insert(client_index, open);
+            self.clients.sessions.open.insert(client, open);
         }
     }
 
     /// Begins an exactly-once operation and sends its first attempt.
     pub(super) fn begin_session_operation(
         &mut self,
-        client_index: usize,
+        client: usize,
         operation: Operation,
         statements: Vec<Statement>,
     ) -> CheckResult {
         let number = self.clients.next();
-        let Some(open) = self.clients.sessions.open.get_mut(&client_index) else { return Ok(()) };
+        let Some(open) = self.clients.sessions.open.get_mut(&client) else { return Ok(()) };
         open.last += 1;
         let ((cluster, log), session, sequence) = (open.of, open.id, open.last);
         let before = self.checks.shard_progress(cluster, log);
         let pending = PendingOperation {
-            client: client_index,
+            client,
             of: (cluster, log),
             record: RequestRecord { cluster, log, operation, before },
             statements,
@@ -184,7 +177,7 @@ impl World {
             turn: 0,
         };
         self.clients.sessions.operations.insert(number, pending);
-        let host = self.clients.host(client_index);
+        let host = self.clients.host(client);
         self.send_attempt(number, host)
     }
 
@@ -194,14 +187,14 @@ impl World {
         if pending.turn != turn {
             return Ok(());
         }
-        let (client_index, of, session) = (pending.client, pending.of, pending.session);
+        let (client, of, session) = (pending.client, pending.of, pending.session);
         let (sent, over) = (pending.attempts, pending.completed);
         let open = pending.in_flight.clone();
-        let Some(host) = self.host_for(client_index, of) else {
+        let Some(host) = self.host_for(client, of) else {
             self.schedule_retry(number, 300 * MS);
             return Ok(());
         };
-        let current = self.clients.sessions.open.get(&client_index);
+        let current = self.clients.sessions.open.get(&client);
         if sent == 0 && !current.is_some_and(|open| open.matches(of, session)) {
             return self.move_to_new_session(number, host);
         }
@@ -229,15 +222,15 @@ impl World {
 
     /// Chooses the host for the next attempt. In the fault-free phase, only hosts that know the
     /// shard qualify.
-    fn host_for(&mut self, client_index: usize, of: (ClusterId, LogId)) -> Option<usize> {
+    fn host_for(&mut self, client: usize, of: ShardKey) -> Option<usize> {
         let hosts = self.hosts.len();
-        let rng = &mut self.session_rng;
-        let preferred = self.clients.host(client_index);
+        let rng = &mut self.rng.session;
+        let preferred = self.clients.host(client);
         let drawn = if rng.one_in(3) { preferred } else { rng.index(hosts) };
         if self.fault_free.is_none() {
             return Some(drawn);
         }
-        let plan = self.clients.plan(client_index);
+        let plan = self.clients.plan(client);
         let name = format!("db{}", plan.database);
         let mut all = (0..hosts).map(|step| (drawn + step) % hosts);
         all.find(|host| self.shard_at(*host, &name, plan.shard) == Some(of))
@@ -249,9 +242,9 @@ impl World {
         let Some(pending) = self.clients.sessions.operations.get_mut(&number) else {
             return Ok(());
         };
-        let client_index = pending.client;
-        let Some(open) = self.clients.sessions.open.get_mut(&client_index) else {
-            self.open_session(client_index, host)?;
+        let client = pending.client;
+        let Some(open) = self.clients.sessions.open.get_mut(&client) else {
+            self.open_session(client, host)?;
             self.schedule_retry(number, 50 * MS);
             return Ok(());
         };
@@ -270,10 +263,8 @@ impl World {
     pub(super) fn schedule_retry(&mut self, number: u64, after: u64) {
         let Some(pending) = self.clients.sessions.operations.get_mut(&number) else { return };
         pending.turn += 1;
-        self.queue.push(
-            self.now + after,
-            SimEvent::SessionTurn { operation: number, turn: pending.turn },
-        );
+        let turn = pending.turn;
+        self.schedule_in(after, SimEvent::SessionTurn { operation: number, turn });
     }
 
     /// Handles the reply to an attempt.
@@ -286,33 +277,23 @@ impl World {
     ) {
         let Attempt { operation: number, session, sequence, .. } = attempt;
         let of = (request.record.cluster, request.record.log);
+        let (mut first, mut unfinished) = (false, false);
         if let Some(pending) = self.clients.sessions.operations.get_mut(&number) {
             pending.in_flight.remove(&id);
+            (first, unfinished) = (pending.attempts == 1, !pending.completed);
         }
         let is_final = reply.is_final();
         let sent = (session.key(), sequence);
-        let first = self
-            .clients
-            .sessions
-            .operations
-            .get(&number)
-            .is_some_and(|pending| pending.attempts == 1);
         if first && !is_final && *reply != Reply::Failed(ShardError::OutcomeUnknown) {
-            self.deferred_checks.push(DeferredCheck::NotExecuted(of, sent));
+            self.defer(DeferredCheck::NotExecuted(of, sent));
         }
         if is_final {
-            self.deferred_checks.push(DeferredCheck::SessionReply(of, sent, reply.clone()));
+            self.defer(DeferredCheck::SessionReply(of, sent, reply.clone()));
             self.complete_operation(number, &request.record, reply);
         } else if *reply == Reply::Failed(ShardError::SessionExpired) {
             self.on_session_expired(host, number, (of, session));
-        } else if self
-            .clients
-            .sessions
-            .operations
-            .get(&number)
-            .is_some_and(|pending| !pending.completed)
-        {
-            let after = 1 + self.session_rng.below(100 * MS);
+        } else if unfinished {
+            let after = 1 + self.rng.session.below(100 * MS);
             self.schedule_retry(number, after);
         }
     }
@@ -329,22 +310,21 @@ impl World {
             return;
         };
         pending.completed = true;
-        let (client_index, of, session) = (pending.client, pending.of, pending.session);
+        let (client, of, session) = (pending.client, pending.of, pending.session);
         let sequence = pending.sequence;
-        let open = sessions.open.get_mut(&client_index);
+        let open = sessions.open.get_mut(&client);
         if let Some(open) = open.filter(|open| open.matches(of, session)) {
             open.ended.insert(sequence);
             while open.ended.remove(&(open.acknowledged + 1)) {
                 open.acknowledged += 1;
             }
         }
-        self.deferred_checks
-            .push(DeferredCheck::ClientReply(Box::new(record.clone()), reply.clone()));
-        self.update_client(client_index, record, reply);
-        let plan = self.clients.plan(client_index).sessions.as_ref();
+        self.defer(DeferredCheck::ClientReply(Box::new(record.clone()), reply.clone()));
+        self.update_client(client, record, reply);
+        let plan = self.clients.plan(client).sessions.as_ref();
         let late_ppm = plan.map_or(0, |plan| plan.late_ppm);
-        if self.session_rng.chance(late_ppm) {
-            let after = 1 + self.session_rng.long_tailed(2_000 * MS);
+        if self.rng.session.chance(late_ppm) {
+            let after = 1 + self.rng.session.long_tailed(2_000 * MS);
             self.schedule_retry(number, after);
         } else {
             self.clients.sessions.operations.remove(&number);
@@ -356,28 +336,28 @@ impl World {
         &mut self,
         host: usize,
         number: u64,
-        (of, session): ((ClusterId, LogId), SessionId),
+        (of, session): (ShardKey, SessionId),
     ) {
         let sessions = &mut self.clients.sessions;
         let Some(pending) = sessions.operations.get_mut(&number) else { return };
-        let (client_index, over, sent) = (pending.client, pending.completed, pending.attempts);
-        if sessions.open.get(&client_index).is_some_and(|open| open.matches(of, session)) {
-            sessions.open.remove(&client_index);
+        let (client, over, sent) = (pending.client, pending.completed, pending.attempts);
+        if sessions.open.get(&client).is_some_and(|open| open.matches(of, session)) {
+            sessions.open.remove(&client);
             self.counts.add(Count::SessionsExpired);
         }
-        let plan = self.clients.plan(client_index);
+        let plan = self.clients.plan(client);
         let name = format!("db{}", plan.database);
         let here = self.shard_at(host, &name, plan.shard) == Some(of);
         let ends = self.plan.databases.as_ref().map(|plan| plan.limits.session_time_to_live);
         if here && ends == Some(UNLIMITED_SESSION_TTL) {
-            self.deferred_checks.push(DeferredCheck::SessionExpired(of, session));
+            self.defer(DeferredCheck::SessionExpired(of, session));
         }
         if over {
             return;
         }
         trace_event!(
             self,
-            TraceEvent::InLane(Lane::DirectClient(client_index), EventKind::Requests),
+            TraceEvent::InLane(Lane::DirectClient(client), EventKind::Requests),
             "the session of operation {number} expired after {sent} attempts"
         );
         if sent == 1 && !(self.fault_free.is_some() && self.sessions_expire_in_flight()) {
@@ -408,7 +388,7 @@ impl World {
     pub(super) fn retry_all_operations(&mut self) {
         let open: Vec<u64> = self.clients.sessions.operations.keys().copied().collect();
         for number in open {
-            let after = self.session_rng.below(2_000 * MS);
+            let after = self.rng.session.below(2_000 * MS);
             self.schedule_retry(number, after);
         }
     }

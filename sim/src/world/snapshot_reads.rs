@@ -7,10 +7,11 @@ use quorate_core::engine::Statement;
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
 use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
-use quorate_core::{ClusterId, CommandId, Index, Input, LogId};
+use quorate_core::{CommandId, Index, Input};
 
 use super::World;
 use super::read_watermark::WatermarkRequest;
+use crate::checks::ShardKey;
 use crate::counts::Count;
 use crate::outcome::{CheckResult, Violation};
 
@@ -36,13 +37,13 @@ impl World {
     pub(super) fn snapshot_read(
         &mut self,
         (client, host): (usize, usize),
-        of: (ClusterId, LogId),
+        of: ShardKey,
         mut request: SqlRequest,
     ) -> CheckResult {
         let statements = &mut request.transaction.statements;
         let (operation, expected) = match self.clients.snapshots.open.get(&client).cloned() {
             None => (SnapshotRequest::Open, Expected::Opened(statements.clone())),
-            Some((id, ..)) if self.client_rng.one_in(8) => {
+            Some((id, ..)) if self.rng.client.one_in(8) => {
                 self.clients.snapshots.open.remove(&client);
                 (SnapshotRequest::Close(id), Expected::Closed)
             }
@@ -61,7 +62,7 @@ impl World {
         self.deliver(host, Input::Sql { id, request }, false)
     }
 
-    /// Checks the reply to a snapshot request. Returns `NotNeeded` if `id` is another kind of request.
+    /// Checks the reply to a snapshot request. Returns `None` if `id` is another kind of request.
     pub(super) fn snapshot_replied(&mut self, id: CommandId, reply: &Reply) -> Option<CheckResult> {
         let (client, watermark_request, expected) = self.clients.snapshots.in_flight.remove(&id)?;
         self.track_watermark(watermark_request, reply);

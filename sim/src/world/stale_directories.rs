@@ -51,8 +51,8 @@ impl World {
             && self.hosts.iter().any(|h| h.dir == Some(dir) && h.ended.is_none())
     }
 
-    /// Whether all peers know an incarnation that `old` does not. `pending_rollback` substitutes the state
-    /// of a peer that is about to be rolled back.
+    /// Whether all peers know an incarnation that `old` does not. `pending_rollback` substitutes
+    /// the state of a peer that is about to be rolled back.
     fn is_known_stale(
         &self,
         dir: DirId,
@@ -103,11 +103,8 @@ mod tests {
 
     /// A fault-free world with `hosts` hosts, after running for `ms` milliseconds.
     fn world(hosts: usize, ms: u64) -> World {
-        let mut world = World::new(
-            Plan::fault_free(3, hosts, 600_000),
-            Fingerprint::default(),
-            Trace::default(),
-        );
+        let plan = Plan::fault_free(3, hosts, 600_000);
+        let mut world = World::new(plan, Fingerprint::default(), Trace::default());
         run_for(&mut world, ms);
         world
     }
@@ -166,11 +163,8 @@ mod tests {
         assert!(world.may_roll_back(dirs[0], &old[0]));
         assert!(world.may_roll_back(dirs[1], &old[1]));
         world.kill(0, false, None).expect("killed");
-        world.disks.get_mut(dirs[0]).restore(DirectoryBackup {
-            at: 0,
-            state: old[0].clone(),
-            copies: CopyFiles::default(),
-        });
+        let backup = DirectoryBackup { state: old[0].clone(), copies: CopyFiles::default() };
+        world.disks.get_mut(dirs[0]).restore(backup);
         assert!(!world.may_roll_back(dirs[1], &old[1]), "the two would accept each other");
     }
 }

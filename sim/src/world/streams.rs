@@ -8,10 +8,10 @@ use quorate_core::{DialError, Input, Node};
 
 use super::{FailoverEvent, ProcessId, SimEvent, World};
 use crate::counts::Count;
-use crate::network::{Arrival, CloseNotice, LinkRef, MS, Side, StreamPacket, address, host_at};
+use crate::network::{CloseNotice, LinkRef, MS, Side, StreamPacket, address, host_at};
 use crate::outcome::CheckResult;
-use crate::trace::trace_event;
-use crate::view::{DeliveryOutcome, EventKind, Lane, MessageId, TraceEvent};
+use crate::trace::trace_host;
+use crate::view::{DeliveryOutcome, Lane, MessageId};
 
 impl World {
     /// Records the messages that are still in flight when the run ends.
@@ -22,19 +22,19 @@ impl World {
         while let Some((_, event)) = self.queue.pop() {
             let (trace_id, to) = match event {
                 SimEvent::Datagram { to, trace_id, .. } => (trace_id, Some(Lane::Host(to))),
-                SimEvent::Packet { link, side, packet: stream_packet } => {
-                    let link_state = self.network.links.get(link);
-                    (
-                        stream_packet.trace_id,
-                        link_state.map(|link_state| Lane::Host(link_state.ends[side].host)),
-                    )
+                SimEvent::Packet { link, side, packet } => {
+                    let end = self.network.links.get(link).map(|link| link.ends[side]);
+                    (packet.trace_id, end.map(|end| Lane::Host(end.host)))
                 }
                 SimEvent::DialArrives { addr, trace_id, .. } => {
                     (trace_id, host_at(addr).map(Lane::Host))
                 }
-                SimEvent::Failover(FailoverEvent::AtHost(line, _, trace_id)) => {
+                SimEvent::Failover(FailoverEvent::AtHost(connection, _, trace_id)) => {
                     let failover = self.failover.as_ref();
-                    (trace_id, failover.and_then(|f| f.host_of_connection(line)).map(Lane::Host))
+                    (
+                        trace_id,
+                        failover.and_then(|f| f.host_of_connection(connection)).map(Lane::Host),
+                    )
                 }
                 SimEvent::Failover(FailoverEvent::AtClient { app, trace_id, .. }) => {
                     (trace_id, Some(Lane::Failover(app)))
@@ -47,6 +47,21 @@ impl World {
         }
     }
 
+    /// Records that a message reaches a host. `listens` says whether the process accepts it.
+    pub(super) fn record_arrival(
+        &mut self,
+        trace_id: Option<MessageId>,
+        host: usize,
+        listens: bool,
+    ) {
+        let outcome = match (self.hosts[host].is_up() && listens, self.hosts[host].paused) {
+            (true, false) => DeliveryOutcome::Arrived,
+            (true, true) => DeliveryOutcome::Queued,
+            (false, _) => DeliveryOutcome::NoReceiver,
+        };
+        self.trace.record_delivery(self.now, trace_id, Lane::Host(host), outcome);
+    }
+
     pub(super) fn on_datagram(
         &mut self,
         to: usize,
@@ -56,12 +71,7 @@ impl World {
     ) -> CheckResult {
         let host_state = &self.hosts[to];
         let listens = host_state.is_up() && host_state.plan.multicast;
-        self.trace.record_delivery(
-            self.now,
-            trace_id,
-            Lane::Host(to),
-            host_state.delivery_outcome(listens),
-        );
+        self.record_arrival(trace_id, to, listens);
         if !listens {
             return Ok(());
         }
@@ -74,26 +84,18 @@ impl World {
         &mut self,
         link: LinkRef,
         side: Side,
-        stream_packet: StreamPacket,
+        packet: StreamPacket,
     ) -> CheckResult {
-        let StreamPacket { pre_vote, trace_id, bytes } = stream_packet;
+        let StreamPacket { pre_vote, trace_id, bytes } = packet;
         let arrival = self.network.arrival(link, side);
-        let is_deliverable = matches!(arrival, Arrival::Delivered(by) if self.is_alive(by));
+        let is_deliverable = arrival.is_some_and(|by| self.is_alive(by));
         if trace_id.is_some()
             && let Some(link_state) = self.network.links.get(link)
         {
             let host = link_state.ends[side].host;
-            self.trace.record_delivery(
-                self.now,
-                trace_id,
-                Lane::Host(host),
-                self.hosts[host].delivery_outcome(is_deliverable),
-            );
+            self.record_arrival(trace_id, host, is_deliverable);
         }
-        let Arrival::Delivered(by) = arrival else { return Ok(()) };
-        if !is_deliverable {
-            return Ok(());
-        }
+        let Some(by) = arrival.filter(|_| is_deliverable) else { return Ok(()) };
         self.counts.add(Count::Packets);
         self.fingerprint.word(0x200 + by.host as u64);
         self.deliver(by.host, Input::Packet { link: link.id(side), bytes }, pre_vote)
@@ -107,37 +109,27 @@ impl World {
         addr: SocketAddr,
         trace_id: Option<MessageId>,
     ) -> CheckResult {
-        if !self.is_alive(by) {
-            return Ok(());
-        }
         let soon = self.network.rng.between(1, 5) * MS;
         let dial_timeout = self.network.rng.between(500, 3_000) * MS;
-        let fails = self.fault_free.is_none() && {
-            let ppm = self.network.plan.dial_fail_ppm;
-            self.network.rng.chance(ppm)
-        };
+        let fails =
+            self.fault_free.is_none() && self.network.rng.chance(self.network.plan.dial_fail_ppm);
         if addr.ip().is_loopback() {
             return self.schedule_dial_failure(by, addr, DialError::Myself, soon);
         }
         let target = host_at(addr).filter(|host| *host < self.hosts.len());
-        let Some(target) = target.filter(|host| !fails && self.network.can_connect(by.host, *host))
-        else {
-            if let Some(target) = host_at(addr).filter(|host| *host < self.hosts.len()) {
-                self.trace.record_delivery(
-                    self.now,
-                    trace_id,
-                    Lane::Host(target),
-                    DeliveryOutcome::Lost,
-                );
-            }
+        let Some(target) = target else {
             return self.schedule_dial_failure(by, addr, DialError::Unreachable, dial_timeout);
         };
-        self.trace.record_delivery(
-            self.now,
-            trace_id,
-            Lane::Host(target),
-            self.hosts[target].delivery_outcome(true),
-        );
+        if fails || !self.network.can_connect(by.host, target) {
+            self.trace.record_delivery(
+                self.now,
+                trace_id,
+                Lane::Host(target),
+                DeliveryOutcome::Lost,
+            );
+            return self.schedule_dial_failure(by, addr, DialError::Unreachable, dial_timeout);
+        }
+        self.record_arrival(trace_id, target, true);
         let (dialler, dialled) = (&self.hosts[by.host], &self.hosts[target]);
         let ids = (dialler.node.as_ref().map(Node::id), dialled.node.as_ref().map(Node::id));
         let (Some(one), Some(other)) = ids else {
@@ -156,7 +148,7 @@ impl World {
                 40_000 + u16::try_from(self.network.rng.below(20_000)).unwrap_or(0),
             );
             let acceptor = self.process_of(target);
-            self.queue.push(self.now + soon, SimEvent::Refused { by: acceptor, from });
+            self.schedule_in(soon, SimEvent::Refused { by: acceptor, from });
             return self.schedule_dial_failure(by, addr, DialError::Refused, soon);
         }
         let ends = [by, self.process_of(target)];
@@ -171,7 +163,7 @@ impl World {
         error: DialError,
         wait: u64,
     ) -> CheckResult {
-        self.queue.push(self.now + wait, SimEvent::DialFailed { by, addr, error });
+        self.schedule_in(wait, SimEvent::DialFailed { by, addr, error });
         Ok(())
     }
 
@@ -181,24 +173,9 @@ impl World {
         addr: SocketAddr,
         error: DialError,
     ) -> CheckResult {
-        if !self.is_alive(by) {
-            return Ok(());
-        }
         self.hosts[by.host].dials = self.hosts[by.host].dials.saturating_sub(1);
-        trace_event!(
-            self,
-            TraceEvent::at(by.host, EventKind::Links),
-            "host {} failed to dial {addr}: {error:?}",
-            by.host
-        );
+        trace_host!(self, by.host, Links, "host {} failed to dial {addr}: {error:?}", by.host);
         self.deliver(by.host, Input::DialFailed { addr, error }, false)
-    }
-
-    pub(super) fn on_peer_refused(&mut self, by: ProcessId, from: SocketAddr) -> CheckResult {
-        if !self.is_alive(by) {
-            return Ok(());
-        }
-        self.deliver(by.host, Input::PeerRefused { from }, false)
     }
 
     pub(super) fn on_link_up(&mut self, link: LinkRef, side: Side) -> CheckResult {
@@ -214,34 +191,35 @@ impl World {
         if side == 0 {
             self.hosts[by.host].dials = self.hosts[by.host].dials.saturating_sub(1);
         }
-        trace_event!(
+        trace_host!(
             self,
-            TraceEvent::at(by.host, EventKind::Links),
+            by.host,
+            Links,
             "host {} opens link {:?} to {peer:?}",
             by.host,
             link.id(side)
         );
-        self.deliver(
-            by.host,
-            Input::LinkUp { link: link.id(side), peer, dialed, same_host: false },
-            false,
-        )
+        let input = Input::LinkUp { link: link.id(side), peer, dialed, same_host: false };
+        self.deliver(by.host, input, false)
     }
 
     pub(super) fn on_link_down(&mut self, link: LinkRef, side: Side) -> CheckResult {
         match self.network.mark_down(link, side) {
             CloseNotice::Down(by) if self.is_alive(by) => {
-                trace_event!(
+                trace_host!(
                     self,
-                    TraceEvent::at(by.host, EventKind::Links),
+                    by.host,
+                    Links,
                     "host {} loses link {:?}",
                     by.host,
                     link.id(side)
                 );
                 self.deliver(by.host, Input::LinkDown { link: link.id(side) }, false)
             }
-            CloseNotice::NeverUp(by, addr) => self.on_dial_failed(by, addr, DialError::Unreachable),
-            CloseNotice::Down(_) | CloseNotice::Nothing => Ok(()),
+            CloseNotice::NeverUp(by, addr) if self.is_alive(by) => {
+                self.on_dial_failed(by, addr, DialError::Unreachable)
+            }
+            _ => Ok(()),
         }
     }
 }

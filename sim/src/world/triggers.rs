@@ -8,8 +8,7 @@ use super::World;
 use crate::counts::Count;
 use crate::outcome::CheckResult;
 use crate::plan::TriggeredAction;
-use crate::trace::trace_event;
-use crate::view::{EventKind, TraceEvent};
+use crate::trace::trace_host;
 
 /// A trigger that has not fired yet.
 #[derive(Debug)]
@@ -21,33 +20,33 @@ struct Trigger {
     strike: TriggeredAction,
 }
 
-/// The faults that are armed to fire when a node reaches a mark.
+/// The triggers that have not fired yet.
 #[derive(Default, Debug)]
-pub(super) struct Ambushes {
-    ambushes: Vec<Trigger>,
+pub(super) struct Triggers {
+    armed: Vec<Trigger>,
 }
 
-impl Ambushes {
+impl Triggers {
     /// Adds a trigger on the named mark that ignores the next `skip` occurrences.
     pub(super) fn add_trigger(&mut self, name: &str, skip: u64, strike: TriggeredAction) {
         let known = Mark::ALL.iter().find(|(_, known)| *known == name);
         let Some((mark, _)) = known.copied() else { return };
         let threshold = marks::reached(mark) + skip;
-        self.ambushes.push(Trigger { mark, threshold, strike });
+        self.armed.push(Trigger { mark, threshold, strike });
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.ambushes.is_empty()
+        self.armed.is_empty()
     }
 
     pub(super) fn clear(&mut self) {
-        self.ambushes.clear();
+        self.armed.clear();
     }
 
-    /// Removes and returns the faults whose mark has been reached.
+    /// Removes and returns the triggers whose mark has been reached.
     fn take_triggered(&mut self) -> Vec<Trigger> {
-        let seen = |ambush: &mut Trigger| marks::reached(ambush.mark) > ambush.threshold;
-        self.ambushes.extract_if(.., seen).collect()
+        let seen = |trigger: &mut Trigger| marks::reached(trigger.mark) > trigger.threshold;
+        self.armed.extract_if(.., seen).collect()
     }
 }
 
@@ -57,11 +56,7 @@ impl World {
         let host = self.last_active_host;
         for Trigger { mark, strike, .. } in self.triggers.take_triggered() {
             self.counts.add(Count::Triggers);
-            trace_event!(
-                self,
-                TraceEvent::at(host, EventKind::Process),
-                "host {host} reached {mark:?}, triggering {strike:?}"
-            );
+            trace_host!(self, host, Process, "host {host} reached {mark:?}, triggering {strike:?}");
             match strike {
                 TriggeredAction::Crash { power, down } => self.kill(host, power, Some(down))?,
                 TriggeredAction::Pause { lasts } => self.pause(host, lasts),

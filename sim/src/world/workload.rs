@@ -1,4 +1,4 @@
-//! Generates the tables and operations of the direct clients' workloads.
+//! Generates the tables and operations of the clients' workloads.
 
 use quorate_core::LogId;
 use quorate_core::engine::{Statement, Value};
@@ -7,6 +7,7 @@ use quorate_core::shard::Consistency;
 use super::World;
 use crate::checks::workloads::{APPENDS, BANK, COUNTERS, Operation, REGISTERS};
 use crate::plan::ClientWorkload;
+use crate::random::SimRng;
 
 /// The number of bank accounts.
 pub(super) const ACCOUNTS: i64 = 4;
@@ -16,13 +17,16 @@ const REGISTERS_MAX: i64 = 2;
 /// The number of counters, which is usually enough for one per client.
 const COUNTERS_MAX: i64 = 8;
 
+/// An operation with the statements that perform it.
+pub(super) type SqlOperation = (Operation, Vec<Statement>);
+
 pub(super) fn statement(sql: String, args: &[i64]) -> Statement {
     let args: Vec<Value> = args.iter().map(|arg| Value::Integer(*arg)).collect();
     Statement::with(sql, args)
 }
 
 /// Builds the operation that creates a table with its initial rows.
-pub(super) fn create_table(name: &'static str) -> (Operation, Vec<Statement>) {
+pub(super) fn create_table(name: &'static str) -> SqlOperation {
     let mut statements =
         vec![statement(format!("CREATE TABLE {name} (k INTEGER PRIMARY KEY, v)"), &[])];
     let rows = match name {
@@ -38,19 +42,57 @@ pub(super) fn create_table(name: &'static str) -> (Operation, Vec<Statement>) {
 }
 
 /// Builds the operation that inserts a unique key.
-pub(super) fn append(key: i64) -> (Operation, Vec<Statement>) {
+pub(super) fn append(key: i64) -> SqlOperation {
     let sql = format!("INSERT INTO {APPENDS} (k, v) VALUES (?, ?)");
     (Operation::Append(key), vec![statement(sql, &[key, 1])])
 }
 
+/// Draws two different accounts and an amount for an interactive transfer.
+pub(super) fn draw_transfer(rng: &mut SimRng) -> ([i64; 2], i64) {
+    let from = rng.integer(ACCOUNTS);
+    let to = (from + 1 + rng.integer(ACCOUNTS - 1)) % ACCOUNTS;
+    ([from, to], 1 + rng.integer(9))
+}
+
+pub(super) fn read_balances(accounts: [i64; 2]) -> Vec<Statement> {
+    accounts.map(|key| statement(format!("SELECT v FROM {BANK} WHERE k = ?"), &[key])).to_vec()
+}
+
+/// Overwrites the `balances` that were read, so that `amount` moves to the second account.
+pub(super) fn write_balances(accounts: [i64; 2], balances: &[i64], amount: i64) -> Vec<Statement> {
+    let set = |key, value| statement(format!("UPDATE {BANK} SET v = ? WHERE k = ?"), &[value, key]);
+    vec![set(accounts[0], balances[0] - amount), set(accounts[1], balances[1] + amount)]
+}
+
+pub(super) fn transfer(from: i64, to: i64, amount: i64) -> SqlOperation {
+    let add = |key, n| statement(format!("UPDATE {BANK} SET v = v + ? WHERE k = ?"), &[n, key]);
+    (Operation::Transfer, vec![add(from, -amount), add(to, amount)])
+}
+
+pub(super) fn read_bank(consistency: Consistency) -> SqlOperation {
+    let sql = format!("SELECT k, v FROM {BANK} ORDER BY k");
+    (Operation::ReadBank(consistency), vec![statement(sql, &[])])
+}
+
+pub(super) fn increment(row: i64) -> SqlOperation {
+    let sql = format!("UPDATE {COUNTERS} SET v = v + ? WHERE k = ?");
+    (Operation::Increment(row), vec![statement(sql, &[1, row])])
+}
+
+pub(super) fn swap(key: i64, old: i64, new: i64) -> SqlOperation {
+    let sql = format!("UPDATE {REGISTERS} SET v = ? WHERE k = ? AND v = ?");
+    (Operation::Swap { key, old, new }, vec![statement(sql, &[new, key, old])])
+}
+
+pub(super) fn read_register(key: i64, consistency: Consistency) -> SqlOperation {
+    let sql = format!("SELECT v FROM {REGISTERS} WHERE k = ?");
+    (Operation::Read(key, consistency), vec![statement(sql, &[key])])
+}
+
 impl World {
     /// Generates a client's next operation on the shard with this log.
-    pub(super) fn next_operation(
-        &mut self,
-        client_index: usize,
-        log: LogId,
-    ) -> (Operation, Vec<Statement>) {
-        let rng = &mut self.client_rng;
+    pub(super) fn next_operation(&mut self, client_index: usize, log: LogId) -> SqlOperation {
+        let rng = &mut self.rng.client;
         let client = &self.clients.all[client_index].plan;
         let work = client.work;
         let counts = client.sessions.as_ref().is_some_and(|sessions| sessions.increments_counter);
@@ -66,9 +108,7 @@ impl World {
             return (Operation::Compare, Vec::new());
         }
         if counts {
-            let row = i64::try_from(client_index).unwrap_or(0) % COUNTERS_MAX;
-            let sql = format!("UPDATE {COUNTERS} SET v = v + ? WHERE k = ?");
-            return (Operation::Increment(row), vec![statement(sql, &[1, row])]);
+            return increment(i64::try_from(client_index).unwrap_or(0) % COUNTERS_MAX);
         }
         let wrote = self.clients.all[client_index].last_write.filter(|(of, _)| *of == log);
         let consistency = match (rng.below(4), wrote) {
@@ -79,23 +119,12 @@ impl World {
         };
         match work {
             ClientWorkload::Appends => append(self.clients.unique()),
-            ClientWorkload::Bank if rng.one_in(3) => {
-                let sql = format!("SELECT k, v FROM {BANK} ORDER BY k");
-                (Operation::ReadBank(consistency), vec![statement(sql, &[])])
-            }
+            ClientWorkload::Bank if rng.one_in(3) => read_bank(consistency),
             ClientWorkload::Bank => {
-                let accounts = u64::try_from(ACCOUNTS).unwrap_or(1);
-                let mut account = || i64::try_from(rng.below(accounts)).unwrap_or(0);
-                let (from, to) = (account(), account());
-                let amount = i64::try_from(rng.between(1, 9)).unwrap_or(1);
-                let sql = format!("UPDATE {BANK} SET v = v + ? WHERE k = ?");
-                let both =
-                    [statement(sql.clone(), &[-amount, from]), statement(sql, &[amount, to])];
-                (Operation::Transfer, both.to_vec())
+                transfer(rng.integer(ACCOUNTS), rng.integer(ACCOUNTS), 1 + rng.integer(9))
             }
             ClientWorkload::Registers => {
-                let registers = u64::try_from(REGISTERS_MAX).unwrap_or(1);
-                let key = i64::try_from(rng.below(registers)).unwrap_or(0);
+                let key = rng.integer(REGISTERS_MAX);
                 let known = self.clients.all[client_index].read.get(&key).copied();
                 match (rng.below(3), known) {
                     (0, _) => {
@@ -103,16 +132,8 @@ impl World {
                         let sql = format!("UPDATE {REGISTERS} SET v = ? WHERE k = ?");
                         (Operation::Set(key, new), vec![statement(sql, &[new, key])])
                     }
-                    (1, Some(old)) => {
-                        let new = self.clients.unique();
-                        let sql = format!("UPDATE {REGISTERS} SET v = ? WHERE k = ? AND v = ?");
-                        let swap = statement(sql, &[new, key, old]);
-                        (Operation::Swap { key, old, new }, vec![swap])
-                    }
-                    _ => {
-                        let sql = format!("SELECT v FROM {REGISTERS} WHERE k = ?");
-                        (Operation::Read(key, consistency), vec![statement(sql, &[key])])
-                    }
+                    (1, Some(old)) => swap(key, old, self.clients.unique()),
+                    _ => read_register(key, consistency),
                 }
             }
         }

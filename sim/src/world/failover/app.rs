@@ -3,28 +3,28 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_core::Time;
 use quorate_core::client::{
     ClientError, ClientResult, Input, ReadConsistency, Request, RequestKind, TicketId,
 };
 use quorate_core::engine::{Statement, Transaction, Value};
 use quorate_core::shard::{Consistency, Reply, ShardError};
-use quorate_core::{ClusterId, LogId, Time};
 
 use super::interactive::Transfer;
-use super::{FailoverEvent, World};
+use super::{FailoverClients, FailoverEvent, World};
+use crate::checks::ShardKey;
 use crate::checks::linearizability::{RegisterOp, RegisterOutcome};
 use crate::checks::session_guarantees::SessionBound;
 use crate::checks::workloads::{
-    APPENDS, BANK, COUNTERS, Operation, REGISTERS, RequestRecord, ShardProgress, as_integer,
+    APPENDS, BANK, COUNTERS, Operation, REGISTERS, RequestRecord, ShardProgress, first_integer,
 };
 use crate::counts::Count;
 use crate::network::MS;
 use crate::outcome::{CheckResult, Violation};
 use crate::plan::{AppPlan, AppWorkload};
 use crate::trace::trace_event;
-use crate::view::{Lane, RequestOutcome, RequestRef, TraceEvent};
-use crate::world::SimEvent;
-use crate::world::workload::{append, create_table, statement};
+use crate::view::{Lane, RequestRef, TraceEvent};
+use crate::world::workload::{self, ACCOUNTS, SqlOperation};
 
 /// The first register used by failover clients. Lower ones belong to direct clients.
 const FIRST_REGISTER: i64 = 1_000;
@@ -51,7 +51,7 @@ pub(super) struct AppRequest {
     /// The deadline on the client's clock.
     pub(super) deadline: Time,
     /// The progress of each shard when the request was made.
-    pub(super) before: BTreeMap<(ClusterId, LogId), ShardProgress>,
+    pub(super) before: BTreeMap<ShardKey, ShardProgress>,
     /// The positions that this client had observed by then.
     pub(super) bound: SessionBound,
     pub(super) reading: Option<ReadConsistency>,
@@ -61,6 +61,56 @@ pub(super) struct AppRequest {
     pub(super) is_final_write: bool,
     /// The interactive transaction that it is part of, if any.
     pub(super) transfer: Option<Box<Transfer>>,
+}
+
+impl FailoverClients {
+    /// Generates an application's next operation. A read uses the level `reading`.
+    fn next_operation(
+        &mut self,
+        app_index: usize,
+        is_final_write: bool,
+        reading: ReadConsistency,
+    ) -> SqlOperation {
+        let app = &mut self.apps[app_index];
+        let task = if is_final_write { AppWorkload::Appends } else { app.plan.task };
+        if std::mem::take(&mut app.lacks_table) {
+            return workload::create_table(match task {
+                AppWorkload::Registers => REGISTERS,
+                AppWorkload::Appends => APPENDS,
+                AppWorkload::Counters => COUNTERS,
+                AppWorkload::Bank => BANK,
+            });
+        }
+        match task {
+            AppWorkload::Appends => workload::append(self.unique()),
+            AppWorkload::Counters => workload::increment(i64::try_from(app_index % 8).unwrap_or(0)),
+            AppWorkload::Bank if self.rng.one_in(3) => {
+                workload::read_bank(consistency(reading, false))
+            }
+            AppWorkload::Bank => {
+                let amount = 1 + self.rng.integer(9);
+                workload::transfer(self.rng.integer(ACCOUNTS), self.rng.integer(ACCOUNTS), amount)
+            }
+            AppWorkload::Registers => {
+                let next = FIRST_REGISTER + i64::try_from(self.registers.len()).unwrap_or(0);
+                let shard = (app.plan.database, app.plan.shard);
+                let key = self.registers.entry(shard).or_insert(next * 100_000);
+                *key += i64::from(self.histories.is_full(*key, self.plan.register_max));
+                let key = *key;
+                let linearizable = self.plan.linearizable.contains(&app.plan.database);
+                match (self.rng.below(5), app.read.filter(|(of, _)| *of == key)) {
+                    (0 | 1, _) => {
+                        let new = self.unique();
+                        let sql =
+                            format!("INSERT OR REPLACE INTO {REGISTERS} (k, v) VALUES (?, ?)");
+                        (Operation::Set(key, new), vec![workload::statement(sql, &[key, new])])
+                    }
+                    (2, Some((_, old))) => workload::swap(key, old, self.unique()),
+                    _ => workload::read_register(key, consistency(reading, linearizable)),
+                }
+            }
+        }
+    }
 }
 
 impl World {
@@ -77,7 +127,7 @@ impl World {
         let busy = app.open.len() >= app.plan.concurrency;
         let done = fault_free && app.final_write.is_ok();
         if !done {
-            self.queue.push(self.now + after, SimEvent::Failover(FailoverEvent::Turn(app_index)));
+            self.queue.push(self.now + after, FailoverEvent::Turn(app_index).into());
         }
         let final_write_pending = app.open.values().any(|pending| pending.is_final_write);
         if done || (busy && !fault_free) || final_write_pending {
@@ -95,10 +145,12 @@ impl World {
                 return self.begin_app_transfer(app_index);
             }
         }
-        let (op, mut statements, reading) = self.next_app_operation(app_index, is_final_write);
+        let Some(failover) = &mut self.failover else { return Ok(()) };
+        let reading = failover.rng.pick(&failover.apps[app_index].plan.readings);
+        let (op, mut statements) = failover.next_operation(app_index, is_final_write, reading);
+        let reading = matches!(op, Operation::Read(..) | Operation::ReadBank(_)).then_some(reading);
         let before = self.checks.all_shard_progress();
         let now = self.now;
-        let Some(failover) = &mut self.failover else { return Ok(()) };
         let number = failover.next();
         let operation = OPERATION_ID_BIT | number;
         if let (None, Some(first)) = (reading, statements.first_mut()) {
@@ -121,10 +173,7 @@ impl World {
         let app = &mut failover.apps[app_index];
         let timeout = Duration::from_millis(timeout_ms);
         let deadline = app.clock.local(now) + timeout;
-        let counter = match op {
-            Operation::Increment(row) => Some(row),
-            _ => None,
-        };
+        let counter = op.counter();
         let bound = app.guarantees.bound();
         let kind = reading.map_or(RequestKind::Write, RequestKind::Read);
         let request = request(&app.plan, &statements, kind, timeout);
@@ -156,92 +205,6 @@ impl World {
         self.deliver_to_client(app_index, Input::Request(ticket, request))
     }
 
-    /// Generates an application's next operation.
-    fn next_app_operation(
-        &mut self,
-        app_index: usize,
-        is_final_write: bool,
-    ) -> (Operation, Vec<Statement>, Option<ReadConsistency>) {
-        let Some(failover) = &mut self.failover else { return (Operation::Compare, vec![], None) };
-        let app = &failover.apps[app_index];
-        let (task, place) = (app.plan.task, (app.plan.database, app.plan.shard));
-        let reading = failover.rng.pick(&app.plan.readings);
-        let name = match task {
-            _ if is_final_write => APPENDS,
-            AppWorkload::Registers => REGISTERS,
-            AppWorkload::Appends => APPENDS,
-            AppWorkload::Counters => COUNTERS,
-            AppWorkload::Bank => BANK,
-        };
-        if std::mem::take(&mut failover.apps[app_index].lacks_table) {
-            let (operation, statements) = create_table(name);
-            return (operation, statements, None);
-        }
-        if is_final_write {
-            let (operation, statements) = append(failover.unique());
-            return (operation, statements, None);
-        }
-        match task {
-            AppWorkload::Appends => {
-                let (operation, statements) = append(failover.unique());
-                (operation, statements, None)
-            }
-            AppWorkload::Counters => {
-                let row = i64::try_from(app_index % 8).unwrap_or(0);
-                let sql = format!("UPDATE {COUNTERS} SET v = v + ? WHERE k = ?");
-                (Operation::Increment(row), vec![statement(sql, &[1, row])], None)
-            }
-            AppWorkload::Bank if failover.rng.one_in(3) => {
-                let consistency = consistency(reading, false);
-                let sql = format!("SELECT k, v FROM {BANK} ORDER BY k");
-                (Operation::ReadBank(consistency), vec![statement(sql, &[])], Some(reading))
-            }
-            AppWorkload::Bank => {
-                let sum = i64::try_from(failover.rng.between(1, 9)).unwrap_or(1);
-                let (from, to) = (failover.rng.below(4), failover.rng.below(4));
-                let account = |drawn: u64| i64::try_from(drawn).unwrap_or(0);
-                let sql = format!("UPDATE {BANK} SET v = v + ? WHERE k = ?");
-                let both = [
-                    statement(sql.clone(), &[-sum, account(from)]),
-                    statement(sql, &[sum, account(to)]),
-                ];
-                (Operation::Transfer, both.to_vec(), None)
-            }
-            AppWorkload::Registers => {
-                let max_calls = failover.plan.register_max;
-                let next = FIRST_REGISTER + i64::try_from(failover.registers.len()).unwrap_or(0);
-                let key = *failover.registers.entry(place).or_insert(next * 100_000);
-                let key = if failover.histories.is_full(key, max_calls) {
-                    failover.registers.insert(place, key + 1);
-                    key + 1
-                } else {
-                    key
-                };
-                let linearizable = failover.plan.linearizable.contains(&place.0);
-                let known = failover.apps[app_index].read.filter(|(of, _)| *of == key);
-                match (failover.rng.below(5), known) {
-                    (0 | 1, _) => {
-                        let new = failover.unique();
-                        let sql =
-                            format!("INSERT OR REPLACE INTO {REGISTERS} (k, v) VALUES (?, ?)");
-                        (Operation::Set(key, new), vec![statement(sql, &[key, new])], None)
-                    }
-                    (2, Some((_, old))) => {
-                        let new = failover.unique();
-                        let sql = format!("UPDATE {REGISTERS} SET v = ? WHERE k = ? AND v = ?");
-                        let swap = statement(sql, &[new, key, old]);
-                        (Operation::Swap { key, old, new }, vec![swap], None)
-                    }
-                    _ => {
-                        let sql = format!("SELECT v FROM {REGISTERS} WHERE k = ?");
-                        let read = Operation::Read(key, consistency(reading, linearizable));
-                        (read, vec![statement(sql, &[key])], Some(reading))
-                    }
-                }
-            }
-        }
-    }
-
     /// Checks and handles a response that a failover client returns to its application.
     pub(super) fn on_app_response(
         &mut self,
@@ -249,16 +212,13 @@ impl World {
         ticket: TicketId,
         answer: &ClientResult,
     ) -> CheckResult {
-        let event = TraceEvent::Response(
-            RequestRef::Ticket(app_index, ticket.0),
-            RequestOutcome::from(answer),
-        );
+        let event = TraceEvent::Response(RequestRef::Ticket(app_index, ticket.0), answer.into());
         trace_event!(self, event, "client {app_index} completes request {}: {answer:?}", ticket.0);
         let (now, late) = (self.now, Duration::from_micros(self.plan.clocks.lateness_us));
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let of = failover.replying_shard;
         let app = &mut failover.apps[app_index];
-        let Some(pending) = app.open.remove(&ticket) else {
+        let Some(mut pending) = app.open.remove(&ticket) else {
             let detail = format!(
                 "client {app_index} completes request {} a second time: {answer:?}",
                 ticket.0
@@ -304,7 +264,6 @@ impl World {
         if self.on_transfer_response(app_index, &pending, answer)? {
             return Ok(());
         }
-        let mut pending = pending;
         let linearizable =
             of.is_some_and(|(cluster, log)| self.checks.has_linearizable_reads(cluster, log));
         if let (Operation::Read(_, consistency), Some(ReadConsistency::Session), false) =
@@ -322,18 +281,19 @@ impl World {
     fn record_register_outcome(
         &mut self,
         pending: &AppRequest,
-        of: Option<(ClusterId, LogId)>,
+        of: Option<ShardKey>,
         answer: &ClientResult,
     ) {
         let Some((key, number)) = pending.history_entry else { return };
         let Some(failover) = &mut self.failover else { return };
-        let affected = |rows: &[quorate_core::engine::Rows]| {
-            rows.iter().map(|rows| rows.affected).sum::<u64>() > 0
-        };
         let outcome = match answer {
             Ok(done) => match pending.op {
-                Operation::Read(..) => RegisterOutcome::Value(value(&done.rows)),
-                Operation::Swap { .. } => RegisterOutcome::Swapped(affected(&done.rows)),
+                Operation::Read(..) => {
+                    RegisterOutcome::Value(done.rows.first().and_then(first_integer))
+                }
+                Operation::Swap { .. } => {
+                    RegisterOutcome::Swapped(done.rows.iter().any(|rows| rows.affected > 0))
+                }
                 _ => RegisterOutcome::Done,
             },
             Err(ClientError::Shard(error)) if error.applied_at().is_some() => RegisterOutcome::Done,
@@ -348,7 +308,7 @@ impl World {
         &mut self,
         app_index: usize,
         pending: &AppRequest,
-        of: Option<(ClusterId, LogId)>,
+        of: Option<ShardKey>,
         answer: &ClientResult,
     ) -> CheckResult {
         let reply = match answer {
@@ -361,11 +321,9 @@ impl World {
             &reply,
             Reply::Failed(error) if error.applied_at().is_none() && *error != ShardError::OutcomeUnknown
         );
-        if let (
-            Operation::Append(key) | Operation::Finish { key: Some(key), .. },
-            true,
-            Some(failover),
-        ) = (&pending.op, definitely_failed, &mut self.failover)
+        if let Operation::Append(key) | Operation::Finish { key: Some(key), .. } = &pending.op
+            && definitely_failed
+            && let Some(failover) = &mut self.failover
         {
             failover.rejected_keys.insert(*key);
             self.checks.check_key_absent(*key)?;
@@ -391,14 +349,15 @@ impl World {
         };
         if reply == Reply::Failed(ShardError::Superseded) {
             let detail = format!(
-                "client {app_index}: {:?} was reported as superseded while still waiting for its reply",
+                "client {app_index}: {:?} was reported as superseded while still waiting for its \
+                 reply",
                 pending.op
             );
             return Err(Violation::new("superseded-before-acknowledged", detail));
         }
         let before = pending.before.get(&(cluster, log)).copied().unwrap_or_default();
-        let asked = RequestRecord { cluster, log, operation: pending.op.clone(), before };
-        self.checks.check_reply(&asked, &reply)?;
+        let record = RequestRecord { cluster, log, operation: pending.op.clone(), before };
+        self.checks.check_reply(&record, &reply)?;
         if let Operation::Abandon(_) = pending.op {
             return Ok(());
         }
@@ -406,19 +365,14 @@ impl World {
         let known = self.checks.shard(cluster, log).map(|ledger| &ledger.content);
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let guarantees = &mut failover.apps[app_index].guarantees;
+        let is_read = pending.reading.is_some();
         let counts =
             pending.reading != Some(ReadConsistency::Local) && pending.bound.is_current(guarantees);
-        let who = || format!("client {app_index}, {:?}", pending.op);
+        let describe = || format!("client {app_index}, {:?}", pending.op);
         if counts && let Some(content) = known {
-            pending.bound.check_reply(
-                who,
-                (cluster, log),
-                at.index,
-                content,
-                pending.reading.is_some(),
-            )?;
+            pending.bound.check_reply(describe, (cluster, log), at.index, content, is_read)?;
         }
-        guarantees.record_reply((cluster, log), at.index, pending.reading.is_some());
+        guarantees.record_reply((cluster, log), at.index, is_read);
         Ok(())
     }
 
@@ -427,7 +381,9 @@ impl World {
         let app = &mut failover.apps[app_index];
         match answer {
             Ok(done) => {
-                if let (Operation::Read(key, _), Some(value)) = (&pending.op, value(&done.rows)) {
+                if let (Operation::Read(key, _), Some(value)) =
+                    (&pending.op, done.rows.first().and_then(first_integer))
+                {
                     app.read = Some((*key, value));
                 }
                 if pending.is_final_write && matches!(pending.op, Operation::Append(_)) {
@@ -469,12 +425,6 @@ pub(super) fn request(
         kind,
         timeout,
     }
-}
-
-fn value(rows: &[quorate_core::engine::Rows]) -> Option<i64> {
-    let row = rows.first().and_then(|rows| rows.rows.first());
-    let value: Option<&Value> = row.and_then(|row| row.first());
-    as_integer(value)
 }
 
 /// The consistency level that the position-based check should expect of a read.

@@ -2,17 +2,17 @@
 //! When one end closes, the other notices after a delay or a timeout.
 
 use std::collections::VecDeque;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use quorate_core::client::{ConnectionId, Input, ToClient, ToServer};
 
 use super::{FailoverClients, FailoverEvent};
 use crate::counts::Count;
-use crate::network::{MS, host_at};
+use crate::network::{MS, address, host_at};
 use crate::outcome::CheckResult;
-use crate::trace::trace_event;
-use crate::view::{DeliveryOutcome, EventKind, Lane, MessageId, TraceEvent};
-use crate::world::{ProcessId, SimEvent, World};
+use crate::trace::trace_client;
+use crate::view::{DeliveryOutcome, Lane, MessageId};
+use crate::world::{ProcessId, World};
 
 /// The simulated client port.
 const PORT: u16 = 2424;
@@ -20,10 +20,8 @@ const PORT: u16 = 2424;
 const STALLED_MAX: usize = 1_000;
 
 /// The address on which a host listens for clients.
-#[must_use]
 pub(in crate::world) fn client_address(host: usize) -> SocketAddr {
-    let last = u8::try_from(host + 1).unwrap_or(u8::MAX);
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, last)), PORT)
+    SocketAddr::new(address(host).ip(), PORT)
 }
 
 fn listener_at(address: SocketAddr) -> Option<usize> {
@@ -32,7 +30,7 @@ fn listener_at(address: SocketAddr) -> Option<usize> {
 }
 
 /// A client connection. It exists until both ends know that it has closed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Connection {
     /// The client's index.
     pub(super) app: usize,
@@ -75,6 +73,10 @@ impl FailoverClients {
 }
 
 impl World {
+    pub(super) fn connection(&self, number: u64) -> Option<&Connection> {
+        self.failover.as_ref()?.connections.get(&number)
+    }
+
     /// Whether no partition blocks the given direction between a client and a host.
     fn is_client_path_open(&self, app: usize, host: usize, to_host: bool) -> bool {
         let Some(failover) = &self.failover else { return false };
@@ -111,25 +113,19 @@ impl World {
             app,
             id,
             host: host.unwrap_or(0),
-            run: None,
             client_open: true,
-            host_open: false,
             after_close: failover.rng.chance(ppm),
             dead: host.is_none(),
-            horizon: [0; 2],
-            to_host: VecDeque::new(),
-            to_client: VecDeque::new(),
-            stalled_since: [0; 2],
+            ..Connection::default()
         };
         failover.connections.insert(number, connection);
         failover.apps[app].connections.insert(id, number);
-        self.queue.push(self.now + delay, SimEvent::Failover(FailoverEvent::DialArrives(number)));
+        self.schedule_in(delay, FailoverEvent::DialArrives(number));
     }
 
     /// Handles a dial that reaches its host. It is accepted, refused, or times out.
     pub(super) fn on_client_dial(&mut self, number: u64) -> CheckResult {
-        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
-        else {
+        let Some(connection) = self.connection(number) else {
             return Ok(());
         };
         let (app, host, nowhere) = (connection.app, connection.host, connection.dead);
@@ -151,8 +147,7 @@ impl World {
             if let Some(connection) = failover.connections.get_mut(&number) {
                 connection.dead = true;
             }
-            self.queue
-                .push(self.now + after, SimEvent::Failover(FailoverEvent::ClosedAtClient(number)));
+            self.schedule_in(after, FailoverEvent::ClosedAtClient(number));
             return Ok(());
         }
         let run = self.process_of(host);
@@ -173,29 +168,22 @@ impl World {
         if self.draw_connection_reset(number) {
             return;
         }
-        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
-        else {
+        let Some(connection) = self.connection(number) else {
             return;
         };
         if connection.dead {
             return;
         }
         let host = connection.host;
-        let trace_id = self.trace.record_client_message(
-            self.now,
-            (Lane::Failover(app), Lane::Host(host)),
-            &message,
-        );
-        if !connection.to_host.is_empty() || !self.is_client_path_open(app, host, true) {
+        let is_stalled = !connection.to_host.is_empty();
+        let ends = (Lane::Failover(app), Lane::Host(host));
+        let trace_id = self.trace.record_client_message(self.now, ends, &message);
+        if is_stalled || !self.is_client_path_open(app, host, true) {
             return self.stall_connection(number, TO_HOST, |connection| {
                 connection.to_host.push_back((message, trace_id))
             });
         }
-        let at = self.draw_arrival_time(number, TO_HOST);
-        self.queue.push(
-            at,
-            SimEvent::Failover(FailoverEvent::AtHost(number, Box::new(message), trace_id)),
-        );
+        self.schedule_at_host(number, message, trace_id);
     }
 
     /// Sends a message from a host to a client.
@@ -203,20 +191,17 @@ impl World {
         if self.draw_connection_reset(number) {
             return;
         }
-        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
-        else {
+        let Some(connection) = self.connection(number) else {
             return;
         };
         if connection.dead || !connection.host_open {
             return;
         }
         let (app, host) = (connection.app, connection.host);
-        let trace_id = self.trace.record_client_message(
-            self.now,
-            (Lane::Host(host), Lane::Failover(app)),
-            &message,
-        );
-        if !connection.to_client.is_empty() || !self.is_client_path_open(app, host, false) {
+        let is_stalled = !connection.to_client.is_empty();
+        let ends = (Lane::Host(host), Lane::Failover(app));
+        let trace_id = self.trace.record_client_message(self.now, ends, &message);
+        if is_stalled || !self.is_client_path_open(app, host, false) {
             return self.stall_connection(number, TO_CLIENT, |connection| {
                 connection.to_client.push_back((message, trace_id))
             });
@@ -224,28 +209,25 @@ impl World {
         self.schedule_at_client(number, message, trace_id);
     }
 
+    fn schedule_at_host(&mut self, number: u64, message: ToServer, trace_id: Option<MessageId>) {
+        let at = self.draw_arrival_time(number, TO_HOST);
+        self.queue.push(at, FailoverEvent::AtHost(number, Box::new(message), trace_id).into());
+    }
+
     fn schedule_at_client(&mut self, number: u64, message: ToClient, trace_id: Option<MessageId>) {
         let at = self.draw_arrival_time(number, TO_CLIENT);
-        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
-        else {
+        let Some(connection) = self.connection(number) else {
             return;
         };
-        let message = Box::new(message);
-        let event = FailoverEvent::AtClient {
-            connection: number,
-            app: connection.app,
-            id: connection.id,
-            message,
-            trace_id,
-        };
-        self.queue.push(at, SimEvent::Failover(event));
+        let (app, id, message) = (connection.app, connection.id, Box::new(message));
+        let event = FailoverEvent::AtClient { connection: number, app, id, message, trace_id };
+        self.queue.push(at, event.into());
     }
 
     /// Draws the arrival time of a message sent now, after all earlier messages in the same
     /// direction.
     fn draw_arrival_time(&mut self, number: u64, direction: usize) -> u64 {
-        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
-        else {
+        let Some(connection) = self.connection(number) else {
             return self.now;
         };
         let (app, host) = (connection.app, connection.host);
@@ -291,9 +273,8 @@ impl World {
         connection.to_client.clear();
         self.counts.add(Count::ClientConnectionsLost);
         let at = self.now + if half_open { late } else { soon[0] };
-        self.queue.push(at, SimEvent::Failover(FailoverEvent::ClosedAtClient(number)));
-        self.queue
-            .push(self.now + soon[1], SimEvent::Failover(FailoverEvent::ClosedAtHost(number)));
+        self.queue.push(at, FailoverEvent::ClosedAtClient(number).into());
+        self.schedule_in(soon[1], FailoverEvent::ClosedAtHost(number));
     }
 
     fn stall_connection(
@@ -315,7 +296,7 @@ impl World {
         if first {
             connection.stalled_since[direction] = now;
             let again = FailoverEvent::Retransmit(number, direction == TO_HOST);
-            self.queue.push(now + wait, SimEvent::Failover(again));
+            self.queue.push(now + wait, again.into());
         }
         keep(connection);
         if waiting >= STALLED_MAX {
@@ -328,8 +309,7 @@ impl World {
     pub(super) fn retransmit_connection(&mut self, number: u64, to_host: bool) {
         let give_up = self.give_up_after();
         let now = self.now;
-        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
-        else {
+        let Some(connection) = self.connection(number) else {
             return;
         };
         let direction = if to_host { TO_HOST } else { TO_CLIENT };
@@ -342,15 +322,7 @@ impl World {
             let Some(connection) = failover.connections.get_mut(&number) else { return };
             if to_host {
                 for (message, trace_id) in std::mem::take(&mut connection.to_host) {
-                    let at = self.draw_arrival_time(number, TO_HOST);
-                    self.queue.push(
-                        at,
-                        SimEvent::Failover(FailoverEvent::AtHost(
-                            number,
-                            Box::new(message),
-                            trace_id,
-                        )),
-                    );
+                    self.schedule_at_host(number, message, trace_id);
                 }
             } else {
                 for (message, trace_id) in std::mem::take(&mut connection.to_client) {
@@ -361,7 +333,7 @@ impl World {
             self.reset_connection(number);
         } else {
             let again = now + (waited / 2).clamp(100 * MS, 2_000 * MS);
-            self.queue.push(again, SimEvent::Failover(FailoverEvent::Retransmit(number, to_host)));
+            self.queue.push(again, FailoverEvent::Retransmit(number, to_host).into());
         }
     }
 
@@ -382,9 +354,9 @@ impl World {
         let delay = self.connection_delay(app, host);
         let after =
             if self.is_client_path_open(app, host, true) { delay } else { self.give_up_after() };
-        let horizon = self.failover.as_ref().and_then(|f| f.connections.get(&number));
+        let horizon = self.connection(number);
         let at = horizon.map_or(0, |connection| connection.horizon[TO_HOST]).max(self.now + after);
-        self.queue.push(at, SimEvent::Failover(FailoverEvent::ClosedAtHost(number)));
+        self.queue.push(at, FailoverEvent::ClosedAtHost(number).into());
     }
 
     /// Handles a message that arrives at a client.
@@ -401,8 +373,8 @@ impl World {
         let broken = connection.is_some_and(|connection| connection.dead && connection.client_open);
         let late = connection.is_none_or(|connection| !connection.after_close);
         let lost = app.reported_closed.contains(&id) || broken || (!is_known && late);
-        let fate = if lost { DeliveryOutcome::NoReceiver } else { DeliveryOutcome::Arrived };
-        self.trace.record_delivery(self.now, trace_id, Lane::Failover(app_index), fate);
+        let outcome = if lost { DeliveryOutcome::NoReceiver } else { DeliveryOutcome::Arrived };
+        self.trace.record_delivery(self.now, trace_id, Lane::Failover(app_index), outcome);
         if lost {
             return Ok(());
         }
@@ -427,12 +399,7 @@ impl World {
             return Ok(());
         }
         app.reported_closed.insert(id);
-        trace_event!(
-            self,
-            TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
-            "client {app_index} loses connection {}",
-            id.0
-        );
+        trace_client!(self, app_index, "loses connection {}", id.0);
         self.deliver_to_client(app_index, Input::Closed(id))
     }
 
@@ -446,8 +413,7 @@ impl World {
     /// `silent` or partitioned, after a timeout.
     pub(super) fn host_close(&mut self, number: u64, silent: bool) {
         let late = self.give_up_after();
-        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
-        else {
+        let Some(connection) = self.connection(number) else {
             return;
         };
         let (app, host, dead) = (connection.app, connection.host, connection.dead);
@@ -465,6 +431,6 @@ impl World {
         }
         let after = self.now + if client_notices { delay } else { late };
         let at = if connection.dead { after } else { after.max(connection.horizon[TO_CLIENT]) };
-        self.queue.push(at, SimEvent::Failover(FailoverEvent::ClosedAtClient(number)));
+        self.queue.push(at, FailoverEvent::ClosedAtClient(number).into());
     }
 }

@@ -6,7 +6,7 @@ use crate::network::MS;
 use crate::plan::FailoverPlan;
 use crate::trace::trace_event;
 use crate::view::TraceEvent;
-use crate::world::{SimEvent, World};
+use crate::world::World;
 
 /// A partition between a client and some hosts, in one or both directions.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl World {
         };
         if to_host || to_client {
             failover.partitions.push(ClientPartition { number, app, hosts, to_host, to_client });
-            self.queue.push(now + lasts, SimEvent::Failover(FailoverEvent::Heal(number)));
+            self.queue.push(now + lasts, FailoverEvent::Heal(number).into());
         }
         match kind {
             "client-resets" => {
@@ -81,7 +81,7 @@ impl World {
             "FAULT {kind} of client {app}, hosts {hosts:#b}, for {} ms",
             lasts / MS
         );
-        self.queue.push(next, SimEvent::Failover(FailoverEvent::Fault));
+        self.queue.push(next, FailoverEvent::Fault.into());
     }
 
     /// Heals all client partitions and stops clock drift.

@@ -12,13 +12,12 @@ use quorate_core::shard::{ShardError, TransactionId};
 
 use super::World;
 use super::app::{AppRequest, OPERATION_ID_BIT, request};
-use crate::checks::workloads::{BANK, Operation};
+use crate::checks::workloads::{Operation, first_integer};
 use crate::counts::Count;
-use crate::outcome::CheckResult;
+use crate::outcome::{CheckResult, Violation};
 use crate::trace::trace_event;
 use crate::view::{Lane, RequestRef, TraceEvent};
-use crate::world::interactive::balance;
-use crate::world::workload::{ACCOUNTS, append, statement};
+use crate::world::workload::{append, draw_transfer, read_balances, write_balances};
 
 /// The step of a transfer that was requested last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,14 +45,12 @@ impl World {
     /// Starts a transfer between two random accounts.
     pub(super) fn begin_app_transfer(&mut self, app_index: usize) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
-        let accounts = u64::try_from(ACCOUNTS).unwrap_or(2);
-        let from = failover.rng.below(accounts);
-        let to = (from + 1 + failover.rng.below(accounts - 1)) % accounts;
+        let (accounts, amount) = draw_transfer(&mut failover.rng);
         let transfer = Transfer {
             stage: Stage::Begin,
             transaction: None,
-            accounts: [from, to].map(|account| i64::try_from(account).unwrap_or(0)),
-            amount: i64::try_from(failover.rng.between(1, 9)).unwrap_or(1),
+            accounts,
+            amount,
             key: failover.unique(),
             key_inserted: false,
         };
@@ -116,14 +113,14 @@ impl World {
         app_index: usize,
         pending: &AppRequest,
         answer: &ClientResult,
-    ) -> Result<bool, crate::outcome::Violation> {
+    ) -> Result<bool, Violation> {
         let Some(transfer) = pending.transfer.as_deref().filter(|_| pending.op == Operation::Step)
         else {
             return Ok(false);
         };
         let mut transfer = transfer.clone();
         let balances: Vec<i64> = match answer {
-            Ok(done) => done.rows.iter().filter_map(balance).collect(),
+            Ok(done) => done.rows.iter().filter_map(first_integer).collect(),
             Err(ClientError::Shard(ShardError::Sql(_))) if transfer.stage == Stage::AddKey => {
                 Vec::new()
             }
@@ -139,17 +136,12 @@ impl World {
             Stage::Begin => {
                 transfer.transaction = answer.as_ref().ok().and_then(|done| done.transaction);
                 transfer.stage = Stage::Read;
-                let sql = format!("SELECT v FROM {BANK} WHERE k = ?");
-                let both = transfer.accounts.map(|account| statement(sql.clone(), &[account]));
-                (RequestKind::Step, Operation::Step, both.to_vec())
+                (RequestKind::Step, Operation::Step, read_balances(transfer.accounts))
             }
             Stage::Read if balances.len() == transfer.accounts.len() => {
                 transfer.stage = Stage::Write;
-                let sql = format!("UPDATE {BANK} SET v = ? WHERE k = ?");
-                let after = [balances[0] - transfer.amount, balances[1] + transfer.amount];
-                let both = after.iter().zip(transfer.accounts);
-                let both = both.map(|(v, k)| statement(sql.clone(), &[*v, k])).collect();
-                (RequestKind::Step, Operation::Step, both)
+                let statements = write_balances(transfer.accounts, &balances, transfer.amount);
+                (RequestKind::Step, Operation::Step, statements)
             }
             // One of the accounts does not exist.
             Stage::Read => {
@@ -172,10 +164,10 @@ impl World {
                 }
             }
         };
-        let (Some(of), (kind, what, statements)) = (transfer.transaction, next) else {
+        let (Some(of), (kind, op, statements)) = (transfer.transaction, next) else {
             return Ok(true);
         };
-        self.send_transfer_step(app_index, transfer, kind(of), what, statements).map(|()| true)
+        self.send_transfer_step(app_index, transfer, kind(of), op, statements).map(|()| true)
     }
 
     /// Drops a transfer after an error. It was never committed, so its key must stay absent.

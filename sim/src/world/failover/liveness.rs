@@ -29,7 +29,7 @@ impl World {
         apps.collect()
     }
 
-    /// Why a client has not converged, or `NotNeeded` if it has.
+    /// Why a client has not converged, or `None` if it has.
     fn client_stall(
         &self,
         app_index: usize,
@@ -41,7 +41,7 @@ impl World {
         if let Err(reason) = &app.final_write {
             let database = format!("db{}", app.plan.database);
             let accepts_writes = probes.iter().any(|(host, _, log)| {
-                let node = self.hosts[*host].node.as_ref();
+                let node = self.node(*host);
                 let config = node.and_then(|node| node.configuration());
                 let shard = config.and_then(|config| config.shard(&database, app.plan.shard));
                 shard.is_some_and(|shard| shard.shard.log == *log)
@@ -61,12 +61,12 @@ impl World {
             return None;
         }
         let host = app.current_server.and_then(|node| self.host_of(node))?;
-        let on_host = self.hosts[host].node.as_ref()?.layout()?;
+        let on_host = self.node(host)?.layout()?;
         let machine = app.client.as_ref()?;
         let seen = machine.layout();
-        let mut lines =
+        let mut connections =
             app.connections.values().filter_map(|connection| failover.connections.get(connection));
-        if !lines.any(|connection| connection.host == host && connection.host_open) {
+        if !connections.any(|connection| connection.host == host && connection.host_open) {
             return None;
         }
         let owners = on_host.shards.iter().all(|shard| {
@@ -78,16 +78,16 @@ impl World {
         let newest = seen.cluster == on_host.cluster && seen.version >= on_host.version && owners;
         if !newest {
             return Some(ClientStall::Unexpected(format!(
-                "client {app_index} has layout version {} of {:?}, but its server on host {host} has \
-                 version {} of {:?} (owners up to date: {owners})",
+                "client {app_index} has layout version {} of {:?}, but its server on host {host} \
+                 has version {} of {:?} (owners up to date: {owners})",
                 seen.version, seen.cluster, on_host.version, on_host.cluster
             )));
         }
         let (on_host, seen) = (&failover.host_ends[host].copies, machine.copies());
         (on_host != seen).then(|| {
             ClientStall::Unexpected(format!(
-                "client {app_index} has copy statuses {seen:?}, but its server on host {host} reports \
-                 {on_host:?}"
+                "client {app_index} has copy statuses {seen:?}, but its server on host {host} \
+                 reports {on_host:?}"
             ))
         })
     }
@@ -119,12 +119,8 @@ impl World {
             let ledger = self.checks.shard(cluster, log);
             ledger.is_some_and(|ledger| ledger.content.restore_indexes().next().is_some())
         })?;
-        for _ in 0..checked {
-            self.counts.add(Count::HistoriesJudged);
-        }
-        for _ in 0..skipped {
-            self.counts.add(Count::HistoriesSkipped);
-        }
+        self.counts.add_many(Count::HistoriesJudged, checked);
+        self.counts.add_many(Count::HistoriesSkipped, skipped);
         Ok(())
     }
 }

@@ -31,42 +31,32 @@ use crate::checks::session_guarantees::{LayoutHistory, SessionGuarantees};
 use crate::clock::Clock;
 use crate::counts::Count;
 use crate::network::{HOSTS_MAX, MS};
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::{AppPlan, FailoverPlan, Plan};
 use crate::random::{RngStream, SimRng};
-use crate::trace::trace_event;
-use crate::view::{EventKind, Lane, MessageId, TraceEvent};
+use crate::trace::trace_client;
+use crate::view::MessageId;
 
 /// An event of a failover client or one of its connections. Connections are identified by a
 /// run-wide number.
 #[derive(Clone, Debug)]
-pub enum FailoverEvent {
+pub(crate) enum FailoverEvent {
     /// A client's process starts.
     Start(usize),
     /// An application may make its next request.
     Turn(usize),
-    /// A client's timer fires.
-    Timer {
-        /// The client's index.
-        app: usize,
-        /// The event is ignored unless this is still the client's latest timer.
-        generation: u64,
-    },
+    /// A client's timer fires, unless a newer generation of the timer has been set since.
+    Timer { app: usize, generation: u64 },
     /// A client's dial reaches its host.
     DialArrives(u64),
     /// A message arrives at a host.
     AtHost(u64, Box<ToServer>, Option<MessageId>),
-    /// A message arrives at a client.
+    /// A message arrives at a client, which knows the connection as `id`.
     AtClient {
-        /// The connection's run-wide number.
         connection: u64,
-        /// The client's index.
         app: usize,
-        /// The client's id for the connection.
         id: ConnectionId,
-        /// The message.
         message: Box<ToClient>,
-        /// The id in the recording, if the run is recorded.
         trace_id: Option<MessageId>,
     },
     /// A client notices that a connection has closed.
@@ -80,6 +70,12 @@ pub enum FailoverEvent {
     Fault,
     /// The client partition with this id heals.
     Heal(u64),
+}
+
+impl From<FailoverEvent> for SimEvent {
+    fn from(event: FailoverEvent) -> Self {
+        Self::Failover(event)
+    }
 }
 
 /// Identifies a request in a session by shard, session and sequence number.
@@ -124,7 +120,7 @@ struct App {
 
 /// All failover clients of a run, with their connections.
 #[derive(Debug)]
-pub struct FailoverClients {
+pub(crate) struct FailoverClients {
     plan: FailoverPlan,
     rng: SimRng,
     apps: Vec<App>,
@@ -148,19 +144,14 @@ pub struct FailoverClients {
 
 impl FailoverClients {
     /// Creates the failover clients of a plan, if it has any.
-    #[must_use]
-    pub fn of(plan: &Plan) -> Option<Self> {
+    pub(crate) fn of(plan: &Plan) -> Option<Self> {
         let drawn = plan.failover.clone()?;
         let mut rng = SimRng::new(plan.seed ^ 0xc11e, RngStream::Failover);
         let mut base_delay = Vec::new();
         let mut apps = Vec::new();
         for app in &drawn.apps {
-            let mut delays = [0; HOSTS_MAX];
-            for delay in &mut delays {
-                let (low, high) = (plan.network.delay_min_us, plan.network.delay_max_us);
-                *delay = rng.between(low, high) * 1_000;
-            }
-            base_delay.push(delays);
+            let (low, high) = (plan.network.delay_min_us, plan.network.delay_max_us);
+            base_delay.push(std::array::from_fn(|_| rng.between(low, high) * 1_000));
             apps.push(App {
                 plan: app.clone(),
                 client: None,
@@ -227,17 +218,17 @@ impl World {
         let fault = (failover.plan.fault_every_ms > 0)
             .then(|| 1 + failover.rng.long_tailed(failover.plan.fault_every_ms * MS));
         for (app, at) in starts.into_iter().enumerate() {
-            self.queue.push(at, SimEvent::Failover(FailoverEvent::Start(app)));
+            self.queue.push(at, FailoverEvent::Start(app).into());
         }
         if let Some(at) = fault {
-            self.queue.push(at, SimEvent::Failover(FailoverEvent::Fault));
+            self.queue.push(at, FailoverEvent::Fault.into());
         }
     }
 
     pub(super) fn handle_failover_event(&mut self, event: FailoverEvent) -> CheckResult {
         match event {
-            FailoverEvent::Start(app) => self.start_app(app),
-            FailoverEvent::Turn(app) => self.app_turn(app),
+            FailoverEvent::Start(app) => self.start_app(app)?,
+            FailoverEvent::Turn(app) => self.app_turn(app)?,
             FailoverEvent::Timer { app, generation } => {
                 let Some(entry) = self.failover.as_mut().and_then(|f| f.apps.get_mut(app)) else {
                     return Ok(());
@@ -246,43 +237,33 @@ impl World {
                     return Ok(());
                 }
                 entry.due = None;
-                self.deliver_to_client(app, Input::Timer)
+                self.deliver_to_client(app, Input::Timer)?;
             }
-            FailoverEvent::DialArrives(connection) => self.on_client_dial(connection),
+            FailoverEvent::DialArrives(connection) => self.on_client_dial(connection)?,
             FailoverEvent::AtHost(connection, message, trace_id) => {
-                self.on_message_at_host(connection, *message, trace_id)
+                self.on_message_at_host(connection, *message, trace_id)?;
             }
             FailoverEvent::AtClient { connection, app, id, message, trace_id } => {
-                self.on_message_at_client(connection, (app, id), (*message, trace_id))
+                self.on_message_at_client(connection, (app, id), (*message, trace_id))?;
             }
-            FailoverEvent::ClosedAtClient(connection) => self.on_closed_at_client(connection),
-            FailoverEvent::ClosedAtHost(connection) => {
-                self.on_closed_at_host(connection);
-                Ok(())
-            }
+            FailoverEvent::ClosedAtClient(connection) => self.on_closed_at_client(connection)?,
+            FailoverEvent::ClosedAtHost(connection) => self.on_closed_at_host(connection),
             FailoverEvent::Retransmit(connection, to_host) => {
-                self.retransmit_connection(connection, to_host);
-                Ok(())
+                self.retransmit_connection(connection, to_host)
             }
-            FailoverEvent::Fault => {
-                self.inject_client_fault();
-                Ok(())
-            }
+            FailoverEvent::Fault => self.inject_client_fault(),
             FailoverEvent::Heal(cut) => {
                 if let Some(failover) = &mut self.failover {
                     failover.partitions.retain(|entry| entry.number != cut);
                 }
-                Ok(())
             }
         }
+        Ok(())
     }
 
     fn start_app(&mut self, app_index: usize) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
-        let mut seed = [0; 32];
-        for word in seed.chunks_mut(8) {
-            word.copy_from_slice(&failover.rng.bits().to_le_bytes());
-        }
+        let seed = failover.rng.seed();
         let app = &mut failover.apps[app_index];
         let plan = &app.plan;
         let seeds = plan.seeds.iter().map(|host| connections::client_address(*host)).collect();
@@ -298,12 +279,8 @@ impl World {
         };
         app.client = Some(Client::new(config, seed, app.clock.local(self.now)));
         let first = failover.rng.long_tailed(failover.apps[app_index].plan.every_ms * MS);
-        trace_event!(
-            self,
-            TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
-            "client {app_index} starts"
-        );
-        self.queue.push(self.now + first, SimEvent::Failover(FailoverEvent::Turn(app_index)));
+        trace_client!(self, app_index, "starts");
+        self.queue.push(self.now + first, FailoverEvent::Turn(app_index).into());
         self.drain_client_outputs(app_index)
     }
 
@@ -328,10 +305,9 @@ impl World {
         }
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let bound = 4 * failover.apps[app_index].plan.requests_max + 64;
-        if outputs > bound {
-            let detail = format!("client {app_index} produces {outputs} outputs for one input");
-            return Err(Violation::new("queue-unbounded", detail));
-        }
+        ensure(outputs <= bound, "queue-unbounded", || {
+            format!("client {app_index} produces {outputs} outputs for one input")
+        })?;
         self.check_client_bounds(app_index)?;
         self.set_client_timer(app_index);
         Ok(())
@@ -351,8 +327,7 @@ impl World {
         app.generation += 1;
         if let Some(at) = due {
             let generation = app.generation;
-            self.queue
-                .push(at, SimEvent::Failover(FailoverEvent::Timer { app: app_index, generation }));
+            self.queue.push(at, FailoverEvent::Timer { app: app_index, generation }.into());
         }
     }
 
@@ -393,78 +368,55 @@ impl World {
     fn execute_client_output(&mut self, app_index: usize, output: Output) -> CheckResult {
         match output {
             Output::Dial(id, address) => {
-                trace_event!(
-                    self,
-                    TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
-                    "client {app_index} dials {address} as connection {}",
-                    id.0
-                );
+                trace_client!(self, app_index, "dials {address} as connection {}", id.0);
                 self.client_dial(app_index, id, address);
-                Ok(())
             }
             Output::Send(id, message) => {
                 self.record_session_request(app_index, id, &message)?;
                 self.send_to_host(app_index, id, message);
-                Ok(())
             }
             Output::Close(id) => {
-                trace_event!(
-                    self,
-                    TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
-                    "client {app_index} closes connection {}",
-                    id.0
-                );
+                trace_client!(self, app_index, "closes connection {}", id.0);
                 self.client_close(app_index, id);
-                Ok(())
             }
-            Output::Completed(ticket, answer) => self.on_app_response(app_index, ticket, &answer),
+            Output::Completed(ticket, answer) => {
+                self.on_app_response(app_index, ticket, &answer)?
+            }
             Output::Event(Event::ServerChanged(node)) => {
-                trace_event!(
-                    self,
-                    TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
-                    "client {app_index} uses {node:?}"
-                );
+                trace_client!(self, app_index, "uses {node:?}");
                 let Some(failover) = &mut self.failover else { return Ok(()) };
                 let app = &mut failover.apps[app_index];
                 if node.is_some() && app.current_server.is_some() && app.current_server != node {
                     self.counts.add(Count::ClientSwitches);
                 }
                 app.current_server = node.or(app.current_server);
-                Ok(())
             }
             Output::Event(Event::Refused { reason, .. }) => {
                 let Some(failover) = &self.failover else { return Ok(()) };
-                if failover.apps[app_index].plan.unknown_user {
-                    self.counts.add(Count::UnknownUsersRefused);
-                    return Ok(());
-                }
-                let detail =
-                    format!("client {app_index} has a valid user but was refused: {reason}");
-                Err(Violation::new("client-refused", detail))
+                ensure(failover.apps[app_index].plan.unknown_user, "client-refused", || {
+                    format!("client {app_index} has a valid user but was refused: {reason}")
+                })?;
+                self.counts.add(Count::UnknownUsersRefused);
             }
             Output::Event(Event::Copies(copies)) => {
-                trace_event!(
-                    self,
-                    TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
-                    "client {app_index} learns copy statuses {copies:?}"
-                );
+                trace_client!(self, app_index, "learns copy statuses {copies:?}");
                 self.counts.add(Count::ClientCopies);
-                Ok(())
             }
             Output::Event(Event::Layout(layout)) => {
-                trace_event!(
+                trace_client!(
                     self,
-                    TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
-                    "client {app_index} learns layout version {} of {:?}",
+                    app_index,
+                    "learns layout version {} of {:?}",
                     layout.version,
                     layout.cluster
                 );
                 self.counts.add(Count::ClientLayouts);
                 let Some(failover) = &mut self.failover else { return Ok(()) };
                 failover.apps[app_index].layouts.check_update(&layout)?;
-                self.checks.check_layout(&layout)
+                self.checks.check_layout(&layout)?;
             }
         }
+        Ok(())
     }
 
     /// Checks and records a session request that a client sends, for the exactly-once checks.
@@ -475,10 +427,10 @@ impl World {
         message: &ToServer,
     ) -> CheckResult {
         let ToServer::Sql { id: number, kind, transaction, .. } = message else { return Ok(()) };
-        trace_event!(
+        trace_client!(
             self,
-            TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
-            "client {app_index} sends {number} on connection {}: {kind:?} {transaction:?}",
+            app_index,
+            "sends {number} on connection {}: {kind:?} {transaction:?}",
             id.0
         );
         let Some(failover) = &mut self.failover else { return Ok(()) };
@@ -506,21 +458,14 @@ impl World {
         };
         let name = (once.cluster, once.log, once.session, once.sequence);
         let first = app.session_requests.entry(name).or_insert((request.operation, id));
-        if first.0 != request.operation {
-            let detail =
-                format!("client {app_index} reuses {name:?} for a different request: {message:?}");
-            return Err(Violation::new("sequence-used-twice", detail));
-        }
+        ensure(first.0 == request.operation, "sequence-used-twice", || {
+            format!("client {app_index} reuses {name:?} for a different request: {message:?}")
+        })?;
         if first.1 != id {
             self.counts.add(Count::ClientReplays);
         }
         let intent = OperationIntent { operation: request.operation, counter: request.counter };
-        let ledger = self.checks.ledger_mut(once.cluster, once.log);
-        ledger.content.sessions.record_send(
-            (once.session.key(), once.sequence),
-            intent,
-            once.acknowledged,
-        );
+        self.checks.record_send(once, intent);
         Ok(())
     }
 }

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use quorate_core::client::{
-    AccessLevel, Input as ClientInput, Layout, Service, ServiceAction, ToClient, ToServer, greeting,
+    AccessLevel, ConnectionId, Input as ClientInput, Layout, Service, ServiceAction, ToClient,
+    ToServer, greeting,
 };
 use quorate_core::configuration::MAIN;
 use quorate_core::node::SqlRequest;
@@ -12,13 +13,12 @@ use quorate_core::shard::{Consistency, Reply, ShardError, ShardId, SqlKind};
 use quorate_core::transfer::CopyReport;
 use quorate_core::{CommandId, Input, LogId, NodeId};
 
-use crate::checks::workloads;
-use crate::checks::workloads::{Operation, ShardProgress};
+use crate::checks::workloads::{Operation, RequestRecord, ShardProgress};
 use crate::counts::Count;
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::UNLIMITED_SESSION_TTL;
-use crate::trace::trace_event;
-use crate::view::{EventKind, Lane, MessageId, TraceEvent};
+use crate::trace::{trace_client, trace_host};
+use crate::view::MessageId;
 use crate::world::clients::AckKind;
 use crate::world::outputs::DeferredCheck;
 use crate::world::read_watermark::WatermarkRequest;
@@ -38,7 +38,7 @@ pub(in crate::world) fn is_failover_request(id: CommandId) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct HostEnd {
     services: BTreeMap<u64, Service>,
-    /// Messages, and new connections (`NotNeeded`), that arrived while the process was paused.
+    /// Messages, and new connections (`None`), that arrived while the process was paused.
     inbox: Vec<(u64, Option<ToServer>)>,
     /// The layout last pushed to clients.
     last_layout: Option<Layout>,
@@ -64,7 +64,7 @@ impl FailoverClients {
     pub(in crate::world) fn pending_watermark_requests(
         &self,
     ) -> impl Iterator<Item = WatermarkRequest> {
-        self.pending.values().filter_map(|pending_request| pending_request.watermark)
+        self.pending.values().filter_map(|request| request.watermark)
     }
 }
 
@@ -75,8 +75,7 @@ impl World {
 
     /// Handles a connection that a host has accepted.
     pub(super) fn on_client_accepted(&mut self, number: u64) {
-        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
-        else {
+        let Some(connection) = self.connection(number) else {
             return;
         };
         let host = connection.host;
@@ -121,18 +120,12 @@ impl World {
         message: ToServer,
         trace_id: Option<MessageId>,
     ) -> CheckResult {
-        let Some(connection) = self.failover.as_ref().and_then(|f| f.connections.get(&number))
-        else {
+        let Some(connection) = self.connection(number) else {
             return Ok(());
         };
         let (host, run) = (connection.host, connection.run);
         let is_listening = connection.host_open && run.is_some_and(|run| self.is_alive(run));
-        self.trace.record_delivery(
-            self.now,
-            trace_id,
-            Lane::Host(host),
-            self.hosts[host].delivery_outcome(is_listening),
-        );
+        self.record_arrival(trace_id, host, is_listening);
         if !is_listening {
             return Ok(());
         }
@@ -158,20 +151,16 @@ impl World {
                 let kind = request.kind;
                 let watermark = self.watermark_request(by, &request);
                 let Some(failover) = &mut self.failover else { return Ok(()) };
-                failover
-                    .pending
-                    .insert(command, ServerRequest { by, connection: number, id, kind, watermark });
-                if failover.pending.len() > PENDING_MAX {
-                    let detail = format!(
-                        "{} client requests are pending at the nodes",
-                        failover.pending.len()
-                    );
-                    return Err(Violation::new("queue-unbounded", detail));
-                }
+                let pending = ServerRequest { by, connection: number, id, kind, watermark };
+                failover.pending.insert(command, pending);
+                ensure(failover.pending.len() <= PENDING_MAX, "queue-unbounded", || {
+                    format!("{} client requests are pending at the nodes", failover.pending.len())
+                })?;
                 self.counts.add(Count::Requests);
-                trace_event!(
+                trace_host!(
                     self,
-                    TraceEvent::at(host, EventKind::Requests),
+                    host,
+                    Requests,
                     "host {host} receives request {command} on connection {number}: {kind:?}"
                 );
                 let input = Input::Sql { id: CommandId(command), request };
@@ -187,19 +176,13 @@ impl World {
 
     /// Captures the context for the read watermark check of a request.
     fn watermark_request(&self, by: ProcessId, request: &SqlRequest) -> Option<WatermarkRequest> {
-        let config = self.hosts[by.host].node.as_ref()?.configuration()?;
+        let config = self.node(by.host)?.configuration()?;
         let shard = config.shard(&request.database, request.shard.as_deref().unwrap_or(MAIN));
         let of = (config.cluster, shard?.shard.log);
-        let highest_index = self.clients.watermarks.get(by, of.0, of.1);
+        let watermark = self.clients.watermarks.get(by, of.0, of.1);
         let as_configured = request.kind == SqlKind::Read(Consistency::AsConfigured);
-        Some(WatermarkRequest {
-            by,
-            of,
-            at: self.now,
-            timeout: request.timeout,
-            watermark: highest_index,
-            as_configured,
-        })
+        let (at, timeout) = (self.now, request.timeout);
+        Some(WatermarkRequest { by, of, at, timeout, watermark, as_configured })
     }
 
     /// Checks a node's reply to a failover client's request and sends it to the client.
@@ -210,18 +193,10 @@ impl World {
         reply: Reply,
         of: Option<ShardId>,
     ) -> CheckResult {
-        trace_event!(
-            self,
-            TraceEvent::at(host, EventKind::Requests),
-            "host {host} replies to {} for {of:?}: {reply:?}",
-            id.0
-        );
+        trace_host!(self, host, Requests, "host {host} replies to {} for {of:?}: {reply:?}", id.0);
         let run = self.process_of(host);
-        let pending_request =
-            self.failover.as_mut().and_then(|failover| failover.pending.remove(&id.0));
-        let Some(pending_request) =
-            pending_request.filter(|pending_request| pending_request.by == run)
-        else {
+        let pending = self.failover.as_mut().and_then(|failover| failover.pending.remove(&id.0));
+        let Some(pending) = pending.filter(|pending| pending.by == run) else {
             let detail = format!(
                 "host {host} replies to command {} with {reply:?}, but no such request is pending",
                 id.0
@@ -229,16 +204,14 @@ impl World {
             return Err(Violation::new("unexpected-reply", detail));
         };
         self.count_reply(&reply);
-        if let Some(watermark) = pending_request.watermark {
+        if let Some(watermark) = pending.watermark {
             self.track_watermark(watermark, &reply);
         }
-        self.queue_reply_checks(host, &pending_request, &reply, of);
+        self.queue_reply_checks(host, &pending, &reply, of);
         let Some(end) = self.host_end(host) else { return Ok(()) };
-        let service = end.services.get_mut(&pending_request.connection);
-        if let Some(answer) =
-            service.and_then(|service| service.on_reply(pending_request.id, reply, of))
-        {
-            self.send_to_client(pending_request.connection, answer);
+        let service = end.services.get_mut(&pending.connection);
+        if let Some(answer) = service.and_then(|service| service.on_reply(pending.id, reply, of)) {
+            self.send_to_client(pending.connection, answer);
         }
         Ok(())
     }
@@ -247,29 +220,24 @@ impl World {
     fn queue_reply_checks(
         &mut self,
         host: usize,
-        pending_request: &ServerRequest,
+        pending: &ServerRequest,
         reply: &Reply,
         of: Option<ShardId>,
     ) {
         let Some(of) = of else { return };
-        let ack_kind = AckKind::of(pending_request.kind);
-        self.deferred_checks.push(DeferredCheck::WriteQuorum(of.log, ack_kind, reply.clone()));
+        let ack_kind = AckKind::of(pending.kind);
+        self.defer(DeferredCheck::WriteQuorum(of.log, ack_kind, reply.clone()));
         let key = (of.cluster, of.log);
         if let Reply::Session { .. } = reply {
             self.counts.add(Count::SessionsOpened);
             let (cluster, log, before) = (of.cluster, of.log, ShardProgress::default());
-            let opened = workloads::RequestRecord {
-                cluster,
-                log,
-                operation: Operation::OpenSession,
-                before,
-            };
-            self.deferred_checks.push(DeferredCheck::ClientReply(Box::new(opened), reply.clone()));
+            let opened = RequestRecord { cluster, log, operation: Operation::OpenSession, before };
+            self.defer(DeferredCheck::ClientReply(Box::new(opened), reply.clone()));
         }
-        let Some(once) = pending_request.kind.idempotency_key() else { return };
+        let Some(once) = pending.kind.idempotency_key() else { return };
         let sent = (once.session.key(), once.sequence);
         if reply.is_final() && (once.cluster, once.log) == key {
-            self.deferred_checks.push(DeferredCheck::SessionReply(key, sent, reply.clone()));
+            self.defer(DeferredCheck::SessionReply(key, sent, reply.clone()));
         }
         if *reply == Reply::Failed(ShardError::SessionExpired) {
             self.counts.add(Count::SessionsExpired);
@@ -277,7 +245,7 @@ impl World {
             let node = self.hosts[host].node.as_ref();
             let here = node.and_then(|node| node.cluster()) == Some(once.cluster);
             if here && once.log == of.log && ends == Some(UNLIMITED_SESSION_TTL) {
-                self.deferred_checks.push(DeferredCheck::SessionExpired(key, once.session));
+                self.defer(DeferredCheck::SessionExpired(key, once.session));
             }
         }
     }
@@ -347,12 +315,9 @@ impl World {
         let by = self.process_of(host);
         let Some(failover) = &mut self.failover else { return };
         failover.host_ends[host] = HostEnd::default();
-        failover.pending.retain(|_, pending_request| pending_request.by != by);
-        let connections = failover
-            .connections
-            .iter()
-            .filter(|(_, connection)| connection.run == Some(by) && connection.host_open);
-        let connections: Vec<u64> = connections.map(|(number, _)| *number).collect();
+        failover.pending.retain(|_, pending| pending.by != by);
+        let open = failover.connections.iter().filter(|(_, c)| c.run == Some(by) && c.host_open);
+        let connections: Vec<u64> = open.map(|(number, _)| *number).collect();
         for connection in connections {
             self.host_close(connection, silent);
         }
@@ -375,15 +340,10 @@ impl World {
     pub(super) fn receive_at_client(
         &mut self,
         app_index: usize,
-        id: quorate_core::client::ConnectionId,
+        id: ConnectionId,
         message: ToClient,
     ) -> CheckResult {
-        trace_event!(
-            self,
-            TraceEvent::InLane(Lane::Failover(app_index), EventKind::Clients),
-            "client {app_index} receives on connection {}: {message:?}",
-            id.0
-        );
+        trace_client!(self, app_index, "receives on connection {}: {message:?}", id.0);
         let Some(failover) = &mut self.failover else { return Ok(()) };
         failover.replying_shard = match &message {
             ToClient::Reply { shard, .. } => *shard,
