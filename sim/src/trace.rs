@@ -195,7 +195,8 @@ pub(crate) use trace_event;
 macro_rules! trace_host {
     ($world:expr, $host:expr, $kind:ident($log:expr), $($text:tt)*) => {{
         use $crate::view::{EventKind, TraceEvent};
-        $crate::trace::trace_event!($world, TraceEvent::Log($host, EventKind::$kind, $log), $($text)*)
+        let event = TraceEvent::Log($host, EventKind::$kind, $log);
+        $crate::trace::trace_event!($world, event, $($text)*)
     }};
     ($world:expr, $host:expr, $kind:ident, $($text:tt)*) => {{
         use $crate::view::{EventKind, TraceEvent};

@@ -199,7 +199,7 @@ fn detects_commit_without_a_durable_quorum() {
     fixture.store(1, vec![append(vec![empty(3, 1)])]);
     assert_violates(fixture.commits(1, 3, Some(1)), "commit-without-quorum");
     fixture.write(2, vec![append(vec![empty(3, 1)])]).expect("valid");
-    // Not durable.
+    // A pending append is not durable.
     assert_violates(fixture.commits(1, 3, Some(1)), "commit-without-quorum");
 }
 
@@ -401,7 +401,7 @@ fn info(cluster: ClusterId) -> Packet {
 #[test]
 fn detects_cluster_advertised_before_its_bootstrap_is_durable() {
     let mut fixture = Fixture::of(1);
-    // No entry yet.
+    // The log has no entry yet.
     assert_violates(fixture.sends(1, 2, &info(CLUSTER)), "cluster-not-durable");
     let mut fixture = three_voters();
     assert_violates(fixture.sends(1, 2, &info(ClusterId(5))), "cluster-not-durable");

@@ -54,10 +54,8 @@ fn received(network: &mut Network, queue: &mut Queue<SimEvent>) -> Vec<u8> {
     let mut got = Vec::new();
     while let Some((now, event)) = queue.pop() {
         match event {
-            SimEvent::Packet { link, side: 1, packet: StreamPacket { bytes, .. } } => {
-                if network.arrival(link, 1).is_some() {
-                    got.push(bytes[1]);
-                }
+            SimEvent::Packet { link, side: 1, packet } => {
+                got.extend(network.arrival(link, 1).map(|_| packet.bytes[1]));
             }
             SimEvent::Retransmit { link, side } => network.retransmit(queue, now, link, side),
             SimEvent::LinkDown { link, side } => {
