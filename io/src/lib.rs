@@ -20,6 +20,13 @@ pub mod snapshot;
 mod spin_wait;
 #[cfg(feature = "node")]
 pub mod sqlite;
+#[cfg(test)]
+mod test_util;
 
 #[cfg(feature = "node")]
 use quorate_sqlite as _;
+
+/// Locks a mutex, ignoring poisoning.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
