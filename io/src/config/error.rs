@@ -5,6 +5,8 @@ use std::{fmt, io};
 
 use thiserror::Error;
 
+pub(super) type Result<T> = std::result::Result<T, ConfigError>;
+
 /// Size limits for configuration files. A file that exceeds one is rejected.
 #[derive(Clone, Copy, Debug)]
 pub struct ConfigLimits;

@@ -7,18 +7,15 @@ use std::path::Path;
 
 use super::error::{ConfigError, ConfigLimits};
 
-/// Reads at most [`ConfigLimits::FILE_BYTES`] plus one byte, which is enough to detect an oversized file
-/// without loading it.
+/// Reads at most [`ConfigLimits::FILE_BYTES`] plus one byte, which is enough to detect an oversized
+/// file without loading it.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
     let file = path.display().to_string();
     let unreadable = |source| ConfigError::Unreadable { file: file.clone(), source };
     let mut bytes = Vec::new();
-    let limit = u64::try_from(ConfigLimits::FILE_BYTES).unwrap_or(u64::MAX).saturating_add(1);
-    File::open(path)
-        .map_err(unreadable)?
-        .take(limit)
-        .read_to_end(&mut bytes)
-        .map_err(unreadable)?;
+    let mut limited =
+        File::open(path).map_err(unreadable)?.take(ConfigLimits::FILE_BYTES as u64 + 1);
+    limited.read_to_end(&mut bytes).map_err(unreadable)?;
     Ok(bytes)
 }
 

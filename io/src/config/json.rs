@@ -73,11 +73,8 @@ impl Reader<'_> {
     fn value(&self, piece: &str, path: &str, depth: usize) -> Result<Json, ConfigError> {
         if depth > ConfigLimits::DEPTH {
             let (location, max) = (self.location(piece, path), ConfigLimits::DEPTH);
-            return Err(ConfigError::LimitExceeded {
-                location,
-                max,
-                what: "levels of objects and lists",
-            });
+            let what = "levels of objects and lists";
+            return Err(ConfigError::LimitExceeded { location, max, what });
         }
         let kind = match piece.as_bytes().first() {
             Some(b'{') => self.object(piece, path, depth)?,
@@ -96,11 +93,9 @@ impl Reader<'_> {
 
     fn list(&self, piece: &str, path: &str, depth: usize) -> Result<Kind, ConfigError> {
         let pieces: Vec<&RawValue> = self.parse(piece)?;
-        let values = pieces
-            .iter()
-            .enumerate()
-            .map(|(at, raw)| self.value(raw.get(), &format!("{path}[{at}]"), depth + 1));
-        Ok(Kind::List(values.collect::<Result<_, _>>()?))
+        let item =
+            |(at, raw): (_, &RawValue)| self.value(raw.get(), &format!("{path}[{at}]"), depth + 1);
+        pieces.into_iter().enumerate().map(item).collect::<Result<_, _>>().map(Kind::List)
     }
 
     fn object(&self, piece: &str, path: &str, depth: usize) -> Result<Kind, ConfigError> {

@@ -12,7 +12,7 @@ use super::error::ConfigLimits;
 use super::hazelcast::Hazelcast;
 use super::interfaces::Interfaces;
 use super::pattern::AddressPattern;
-use super::ports::Port;
+use super::ports::{Port, parse_port};
 
 /// Timeout for resolving one name. The system resolver waits 5 s before it tries the next name
 /// server, and does so for each search domain.
@@ -25,14 +25,14 @@ pub enum Member {
     Addresses {
         /// The address or address range.
         pattern: AddressPattern,
-        /// The port. See [`Members`] for the meaning of `NotNeeded`.
+        /// The port. See [`Members`] for the meaning of `None`.
         port: Option<u16>,
     },
     /// A host name, which may resolve to several addresses.
     Host {
         /// The host name.
         name: String,
-        /// The port. See [`Members`] for the meaning of `NotNeeded`.
+        /// The port. See [`Members`] for the meaning of `None`.
         port: Option<u16>,
     },
 }
@@ -42,7 +42,7 @@ pub(crate) const MEMBER_SYNTAX: &str = "a host, host:port, or an IPv4 address wi
      in the last octet, such as 192.168.1.0-7:2434 or 192.168.1.* (ports 1 to 65535)";
 
 impl Member {
-    /// Parses one entry. Returns `NotNeeded` if it is invalid.
+    /// Parses one entry. Returns `None` if it is invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (host, port) = split_port(text)?;
@@ -55,14 +55,10 @@ impl Member {
 
 /// Splits `host`, `host:port`, `v6`, `[v6]` or `[v6]:port`.
 pub(crate) fn split_port(text: &str) -> Option<(&str, Option<u16>)> {
-    let number = |port: &str| {
-        let digits = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
-        port.parse::<u16>().ok().filter(|n| digits && *n > 0)
-    };
     if let Some(rest) = text.strip_prefix('[') {
         let (host, after) = rest.split_once(']')?;
         let port = match after.strip_prefix(':') {
-            Some(port) => Some(number(port)?),
+            Some(port) => Some(parse_port(port)?),
             None if after.is_empty() => None,
             None => return None,
         };
@@ -71,7 +67,7 @@ pub(crate) fn split_port(text: &str) -> Option<(&str, Option<u16>)> {
     match text.split_once(':') {
         None => Some((text, None)),
         Some((_, rest)) if rest.contains(':') => Some((text, None)),
-        Some((host, port)) => Some((host, Some(number(port)?))),
+        Some((host, port)) => Some((host, Some(parse_port(port)?))),
     }
 }
 
@@ -153,10 +149,9 @@ impl Members {
                 Member::Addresses { pattern, port } => (pattern.count(), *port),
                 Member::Host { port, .. } => (1, *port),
             };
-            let ports = u64::try_from(self.ports(port).len()).unwrap_or(u64::MAX);
-            sum.saturating_add(addresses.saturating_mul(ports))
+            sum.saturating_add(addresses.saturating_mul(self.ports(port).len() as u64))
         });
-        if count > u64::try_from(ConfigLimits::CANDIDATES).unwrap_or(u64::MAX) {
+        if count > ConfigLimits::CANDIDATES as u64 {
             return Err(TooManyCandidates { count, max: ConfigLimits::CANDIDATES });
         }
         let mut candidates = Candidates::default();
@@ -191,7 +186,7 @@ impl Members {
     /// The default of [`Members::port_tries`].
     pub const PORT_TRIES: u16 = 3;
 
-    /// Returns the member list of a file, or `NotNeeded` if `<tcp-ip>` is disabled.
+    /// Returns the member list of a file, or `None` if `<tcp-ip>` is disabled.
     #[must_use]
     pub fn from_hazelcast(hazelcast: &Hazelcast) -> Option<Self> {
         let network = &hazelcast.network;

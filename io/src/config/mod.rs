@@ -39,19 +39,17 @@ mod note;
 mod pattern;
 mod ports;
 mod provider;
+mod public_address;
 mod secret;
 mod settings;
 mod timings;
 mod variables;
 mod xml;
 
-mod public_address;
 #[cfg(test)]
 mod tests;
 
-pub use database::{
-    DataCenter, DatabaseConfig, EffectiveRules, ExecutionMode, Placement, QuorumRule, ShardRules,
-};
+pub use database::{DataCenter, DatabaseConfig, QuorumRule, ShardRules};
 pub use error::{ConfigError, ConfigLimits, Location};
 pub use hazelcast::{
     DEFAULT_GROUP, Group, Hazelcast, Join, Located, Multicast, Network, Properties,
@@ -60,12 +58,12 @@ pub use hazelcast::{
 pub use interfaces::{Interfaces, NoMatchingInterface, Patterns};
 pub use members::{Candidates, Member, Members, TooManyCandidates};
 pub use note::{Level, Note};
-pub use pattern::{AddressPattern, V4Pattern, V6Pattern};
+pub use pattern::AddressPattern;
 pub use ports::{Port, parse_outbound_ports};
 pub use provider::{
     AwsCredentials, Ec2Config, KubernetesConfig, KubernetesSelector, ProviderConfig,
 };
 pub use public_address::PublicAddress;
 pub use secret::Secret;
-pub use settings::{EncryptionSettings, MulticastSettings, Settings};
+pub use settings::Settings;
 pub use variables::Variables;

@@ -4,7 +4,7 @@
 //! scope (`%eth0`) is dropped.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 /// The inclusive range of values that one octet or group matches.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -25,48 +25,40 @@ impl Part {
 
 /// A set of addresses of one family.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum AddressPattern {
-    /// IPv4, four octets.
-    V4(V4Pattern),
-    /// IPv6, eight groups.
-    V6(V6Pattern),
+pub struct AddressPattern(Parts);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+enum Parts {
+    V4([Part; 4]),
+    V6([Part; 8]),
 }
-
-/// Four octets, each a number, a range or `*`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct V4Pattern([Part; 4]);
-
-/// Eight groups, each a number, a range or `*`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct V6Pattern([Part; 8]);
 
 /// The syntax of an address pattern, for error messages.
 pub(crate) const PATTERN_SYNTAX: &str = "an address whose parts are numbers, ranges or *, such as \
      10.3.10.7, 10.3.16.*, 10.3.10.4-18 or fe80::1-ff";
 
 impl AddressPattern {
-    /// Parses a pattern. Returns `NotNeeded` if it is invalid.
+    /// Parses a pattern. Returns `None` if it is invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         match text.rsplit_once(':') {
-            None => v4(text).map(Self::V4),
+            None => v4(text),
             Some((prefix, mapped)) if mapped.contains('.') => {
-                let is_mapped = prefix.eq_ignore_ascii_case("::ffff");
-                v4(mapped).filter(|_| is_mapped).map(Self::V4)
+                v4(mapped).filter(|_| prefix.eq_ignore_ascii_case("::ffff"))
             }
-            Some(_) => v6(text).map(Self::V6),
+            Some(_) => v6(text),
         }
     }
 
     /// Whether the pattern matches `address`. An IPv4-mapped IPv6 address is treated as IPv4.
     #[must_use]
     pub fn matches(&self, address: IpAddr) -> bool {
-        match (self, address.to_canonical()) {
-            (Self::V4(pattern), IpAddr::V4(address)) => {
-                pattern.0.iter().zip(address.octets()).all(|(part, n)| part.contains(u16::from(n)))
+        match (&self.0, address.to_canonical()) {
+            (Parts::V4(parts), IpAddr::V4(address)) => {
+                parts.iter().zip(address.octets()).all(|(part, n)| part.contains(u16::from(n)))
             }
-            (Self::V6(pattern), IpAddr::V6(address)) => {
-                pattern.0.iter().zip(address.segments()).all(|(part, n)| part.contains(n))
+            (Parts::V6(parts), IpAddr::V6(address)) => {
+                parts.iter().zip(address.segments()).all(|(part, n)| part.contains(n))
             }
             _ => false,
         }
@@ -76,18 +68,18 @@ impl AddressPattern {
     /// may be a range or `*`, or a single IPv6 address.
     #[must_use]
     pub fn is_listable(&self) -> bool {
-        match self {
-            Self::V4(pattern) => pattern.0[..3].iter().all(|part| part.is_single()),
-            Self::V6(pattern) => pattern.0.iter().all(|part| part.is_single()),
+        match &self.0 {
+            Parts::V4(parts) => parts[..3].iter().all(|part| part.is_single()),
+            Parts::V6(parts) => parts.iter().all(|part| part.is_single()),
         }
     }
 
     /// Returns the number of matching addresses, saturating at `u64::MAX`.
     #[must_use]
     pub fn count(&self) -> u64 {
-        let parts: &[Part] = match self {
-            Self::V4(pattern) => &pattern.0,
-            Self::V6(pattern) => &pattern.0,
+        let parts: &[Part] = match &self.0 {
+            Parts::V4(parts) => parts,
+            Parts::V6(parts) => parts,
         };
         let sizes = parts.iter().map(|part| u64::from(part.high - part.low) + 1);
         sizes.fold(1, u64::saturating_mul)
@@ -96,32 +88,27 @@ impl AddressPattern {
     /// Iterates over the addresses in ascending order. Only the last octet or group varies, so the
     /// result is complete only if the pattern [`is_listable`](Self::is_listable).
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
-        let (lows, last) = match self {
-            Self::V4(V4Pattern(parts)) => (parts.iter().map(|p| p.low).collect(), parts[3]),
-            Self::V6(V6Pattern(parts)) => {
-                (parts.iter().map(|p| p.low).collect::<Vec<_>>(), parts[7])
+        let parts = self.0.clone();
+        let (Parts::V4([.., last]) | Parts::V6([.., last])) = parts;
+        (last.low..=last.high).filter_map(move |number| match parts {
+            Parts::V4([a, b, c, _]) => {
+                let [a, b, c, d] = [a.low, b.low, c.low, number].map(u8::try_from);
+                Some(IpAddr::from([a.ok()?, b.ok()?, c.ok()?, d.ok()?]))
             }
-        };
-        (last.low..=last.high).filter_map(move |number| match lows.as_slice() {
-            [a, b, c, _] => {
-                let [a, b, c, d] = [*a, *b, *c, number].map(u8::try_from);
-                Some(IpAddr::V4(Ipv4Addr::new(a.ok()?, b.ok()?, c.ok()?, d.ok()?)))
+            Parts::V6([a, b, c, d, e, f, g, _]) => {
+                Some(IpAddr::from([a.low, b.low, c.low, d.low, e.low, f.low, g.low, number]))
             }
-            [a, b, c, d, e, f, g, _] => {
-                Some(IpAddr::V6(Ipv6Addr::new(*a, *b, *c, *d, *e, *f, *g, number)))
-            }
-            _ => None,
         })
     }
 }
 
-fn v4(text: &str) -> Option<V4Pattern> {
+fn v4(text: &str) -> Option<AddressPattern> {
     let parts: Vec<Part> =
         text.split('.').map(|piece| part(piece, 10, 255)).collect::<Option<_>>()?;
-    Some(V4Pattern(parts.try_into().ok()?))
+    Some(AddressPattern(Parts::V4(parts.try_into().ok()?)))
 }
 
-fn v6(text: &str) -> Option<V6Pattern> {
+fn v6(text: &str) -> Option<AddressPattern> {
     let text = text.split_once('%').map_or(text, |(address, _)| address);
     let groups = |side: &str| -> Option<Vec<Part>> {
         if side.is_empty() {
@@ -139,7 +126,7 @@ fn v6(text: &str) -> Option<V6Pattern> {
             left
         }
     };
-    Some(V6Pattern(parts.try_into().ok()?))
+    Some(AddressPattern(Parts::V6(parts.try_into().ok()?)))
 }
 
 fn part(piece: &str, radix: u32, max: u16) -> Option<Part> {
@@ -151,18 +138,16 @@ fn part(piece: &str, radix: u32, max: u16) -> Option<Part> {
         let digits = text.chars().all(|c| c.is_digit(radix));
         u16::from_str_radix(text, radix).ok().filter(|n| digits && *n <= max)
     };
-    let (low, high) = match piece.split_once('-') {
-        Some((low, high)) => (number(low)?, number(high)?),
-        None => (number(piece)?, number(piece)?),
-    };
+    let (low, high) = piece.split_once('-').unwrap_or((piece, piece));
+    let (low, high) = (number(low)?, number(high)?);
     (low <= high).then_some(Part { low, high })
 }
 
 impl fmt::Display for AddressPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (parts, separator, max): (&[Part], _, _) = match self {
-            Self::V4(pattern) => (&pattern.0, '.', 255),
-            Self::V6(pattern) => (&pattern.0, ':', u16::MAX),
+        let (parts, separator, max): (&[Part], _, _) = match &self.0 {
+            Parts::V4(parts) => (parts, '.', 255),
+            Parts::V6(parts) => (parts, ':', u16::MAX),
         };
         for (at, part) in parts.iter().enumerate() {
             if at > 0 {

@@ -26,12 +26,17 @@ impl Port {
     }
 }
 
+/// Parses a port from 1 to 65535, written without a sign.
+pub(super) fn parse_port(text: &str) -> Option<u16> {
+    text.parse().ok().filter(|port| *port > 0 && !text.starts_with('+'))
+}
+
 /// The syntax of `<ports>` in `<outbound-ports>`, for error messages.
 pub(crate) const PORTS_SYNTAX: &str = "comma-separated ports or port ranges from 1 to 65535, such as 33000-35000,37000, or * or 0 \
      for any port";
 
 /// Parses ports and ranges such as `33000-35000,37000` into sorted, merged ranges. An empty result
-/// means any port, which Hazelcast writes as `*` or `0`. Returns `NotNeeded` if `text` is invalid.
+/// means any port, which Hazelcast writes as `*` or `0`. Returns `None` if `text` is invalid.
 #[must_use]
 pub fn parse_outbound_ports(text: &str) -> Option<Vec<(u16, u16)>> {
     let mut ranges = Vec::new();
@@ -39,14 +44,8 @@ pub fn parse_outbound_ports(text: &str) -> Option<Vec<(u16, u16)>> {
         if piece == "*" || piece == "0" {
             return Some(Vec::new());
         }
-        let number = |text: &str| {
-            let digits = text.bytes().all(|b| b.is_ascii_digit());
-            text.parse::<u16>().ok().filter(|n| digits && *n > 0)
-        };
-        let (low, high) = match piece.split_once('-') {
-            Some((low, high)) => (number(low)?, number(high)?),
-            None => (number(piece)?, number(piece)?),
-        };
+        let (low, high) = piece.split_once('-').unwrap_or((piece, piece));
+        let (low, high) = (parse_port(low)?, parse_port(high)?);
         if low > high {
             return None;
         }

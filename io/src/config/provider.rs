@@ -15,7 +15,7 @@ pub enum ProviderConfig {
     Dns {
         /// The name.
         name: String,
-        /// The port of the nodes; `NotNeeded`: this node's configured port.
+        /// The port of the nodes; `None`: this node's configured port.
         port: Option<u16>,
     },
     /// The SRV records of a name.
@@ -31,13 +31,13 @@ pub enum ProviderConfig {
 pub struct Ec2Config {
     /// How requests are authenticated.
     pub credentials: AwsCredentials,
-    /// The region; `NotNeeded`: taken from the environment or the instance metadata.
+    /// The region; `None`: taken from the environment or the instance metadata.
     pub region: Option<String>,
     /// A URL or host name that replaces the regional endpoint.
     pub endpoint: Option<String>,
     /// Names and values of `DescribeInstances` filters, all of which must match.
     pub filters: Vec<(String, String)>,
-    /// The ports of the nodes; `NotNeeded`: this node's configured port.
+    /// The ports of the nodes; `None`: this node's configured port.
     pub ports: Option<RangeInclusive<u16>>,
     /// The connect timeout.
     pub connect_timeout: Option<Duration>,
@@ -69,7 +69,7 @@ pub struct KubernetesConfig {
     pub selector: KubernetesSelector,
     /// The namespace of those objects.
     pub namespace: Option<String>,
-    /// The port of the nodes; `NotNeeded`: chosen from the ports that the objects declare.
+    /// The port of the nodes; `None`: chosen from the ports that the objects declare.
     pub port: Option<u16>,
     /// Whether to skip pods that are not ready.
     pub ready_only: bool,

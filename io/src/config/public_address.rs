@@ -10,12 +10,12 @@ use super::members::{is_host_name, lookup, split_port};
 pub struct PublicAddress {
     /// A host name or IP address.
     pub host: String,
-    /// The port. `NotNeeded` means the listening port.
+    /// The port. `None` means the listening port.
     pub port: Option<u16>,
 }
 
 impl PublicAddress {
-    /// Parses `host`, `host:port`, an IPv6 address or `[v6]:port`. Returns `NotNeeded` if `text` is
+    /// Parses `host`, `host:port`, an IPv6 address or `[v6]:port`. Returns `None` if `text` is
     /// invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {

@@ -1,15 +1,14 @@
 //! A node's settings, merged from both configuration files with all defaults applied.
 
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use quorate_core::Timings;
 use quorate_core::configuration::{AutoRemove, Defaults};
 
 use super::database::DatabaseConfig;
-use super::error::ConfigError;
-use super::hazelcast::{DEFAULT_GROUP, Group, Hazelcast, Multicast, Network};
-use super::interfaces::{Interfaces, Patterns};
+use super::error::{ConfigError, Location};
+use super::hazelcast::{DEFAULT_GROUP, Group, Hazelcast, Multicast, Network, SymmetricEncryption};
+use super::interfaces::Interfaces;
 use super::members::Members;
 use super::note::{Note, Notes};
 use super::ports::Port;
@@ -50,8 +49,9 @@ pub struct Settings {
     pub group: String,
     /// The group password.
     pub password: Secret,
-    /// Additional key derivation input from `<symmetric-encryption>`, if it is enabled.
-    pub encryption: Option<EncryptionSettings>,
+    /// Additional key derivation input from `<symmetric-encryption>`, if it is enabled. All fields
+    /// except `algorithm` must be equal on every node of a cluster.
+    pub encryption: Option<SymmetricEncryption>,
     /// The port on which to listen for peers.
     pub port: Port,
     /// Sorted ranges of source ports for outgoing connections. Empty means any port.
@@ -63,8 +63,8 @@ pub struct Settings {
     pub interfaces: Interfaces,
     /// The address advertised to peers, if it differs from the listening address.
     pub public_address: Option<PublicAddress>,
-    /// Multicast discovery, or `NotNeeded` if it is disabled.
-    pub multicast: Option<MulticastSettings>,
+    /// Multicast discovery, or `None` if it is disabled.
+    pub multicast: Option<Multicast>,
     /// The TCP/IP member list, if one is enabled.
     pub members: Option<Members>,
     /// The DNS, EC2 and Kubernetes discovery providers.
@@ -81,49 +81,20 @@ pub struct Settings {
     pub timings: Timings,
 }
 
-/// `<symmetric-encryption>`. All fields except `algorithm` must be equal on every node of a
-/// cluster.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct EncryptionSettings {
-    /// The algorithm as written. It does not affect the cipher.
-    pub algorithm: String,
-    /// The salt, an input to key derivation.
-    pub salt: String,
-    /// The password, an input to key derivation.
-    pub password: Secret,
-    /// The iteration count, an input to key derivation.
-    pub iteration_count: u32,
-}
-
-/// Settings of multicast discovery.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct MulticastSettings {
-    /// The multicast address.
-    pub group: Ipv4Addr,
-    /// The UDP port.
-    pub port: u16,
-    /// The time to live in hops.
-    pub time_to_live: u8,
-    /// Whether to use multicast when bound to a loopback address. `IP_MULTICAST_LOOP` stays on
-    /// regardless, so nodes on the same host find each other.
-    pub loopback: bool,
-    /// The source addresses whose datagrams are accepted.
-    pub trusted: Patterns,
-}
-
 impl Settings {
     /// Builds the settings from the two optional files and returns notes about their values.
     /// Without a `hazelcast.xml`, the settings match the file that OrientDB ships (multicast to
     /// 235.1.1.1:2434), except that Quorate's faster timings apply.
     ///
     /// # Errors
-    /// [`ConfigError::HeartbeatTimeoutTooShort`]. Everything else was validated when the files were parsed.
+    /// [`ConfigError::HeartbeatTimeoutTooShort`]. Everything else was validated when the files were
+    /// parsed.
     pub fn new(
         hazelcast: Option<Hazelcast>,
         database: Option<DatabaseConfig>,
     ) -> Result<(Self, Vec<Note>), ConfigError> {
         let mut notes = Notes::default();
-        let hazelcast = hazelcast.unwrap_or_else(Hazelcast::without_file);
+        let hazelcast = hazelcast.unwrap_or_default();
         let timings = timings::from_hazelcast(&hazelcast, &mut notes)?;
         let database = database.unwrap_or_default();
         let auto_remove = auto_remove(&hazelcast, &database, &mut notes);
@@ -132,23 +103,16 @@ impl Settings {
         let members = Members::from_hazelcast(&hazelcast);
         let Hazelcast { group: Group { name: group, password }, network, .. } = hazelcast;
         let Network { port, outbound_ports, reuse_address, .. } = network;
-        let multicast = network.join.multicast;
-        let encryption = network.encryption;
         let settings = Self {
             group,
             password,
-            encryption: encryption.enabled.then(|| EncryptionSettings {
-                algorithm: encryption.algorithm.clone(),
-                salt: encryption.salt.clone(),
-                password: encryption.password.clone(),
-                iteration_count: encryption.iteration_count,
-            }),
+            encryption: Some(network.encryption).filter(|encryption| encryption.enabled),
             port,
             outbound_ports,
             reuse_address,
             interfaces: network.interfaces,
             public_address: network.public_address,
-            multicast: multicast.enabled.then(|| MulticastSettings::from_config(multicast)),
+            multicast: Some(network.join.multicast).filter(|multicast| multicast.enabled),
             members,
             providers: network.join.providers,
             auto_detect: network.join.auto_detect,
@@ -168,22 +132,6 @@ impl Settings {
     }
 }
 
-impl MulticastSettings {
-    fn from_config(multicast: Multicast) -> Self {
-        let Multicast { group, port, time_to_live, loopback, trusted, .. } = multicast;
-        Self { group, port, time_to_live, loopback, trusted }
-    }
-}
-
-impl Hazelcast {
-    /// The configuration used without a file: the one that OrientDB ships, minus its properties.
-    #[must_use]
-    pub fn without_file() -> Self {
-        let network = Network::default();
-        Self { group: Group::default(), network, properties: super::Properties::default() }
-    }
-}
-
 /// Returns the value of the Hazelcast property, and warns if the database JSON overrides it. The
 /// JSON takes precedence because it is replicated at bootstrap.
 fn auto_remove(
@@ -193,13 +141,10 @@ fn auto_remove(
 ) -> Option<AutoRemove> {
     let property = hazelcast.properties.auto_remove.as_ref()?;
     if let Some(json) = database.auto_remove.as_ref().filter(|json| json.value != property.value) {
-        notes.warn(
-            property.location.clone(),
-            format!(
-                "ignored: overridden by autoRemoveOfflineServers on line {} of {}",
-                json.location.line, json.location.file
-            ),
-        );
+        let Location { file, line, .. } = &json.location;
+        let message =
+            format!("ignored: overridden by autoRemoveOfflineServers on line {line} of {file}");
+        notes.warn(property.location.clone(), message);
     }
     Some(property.value)
 }

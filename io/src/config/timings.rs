@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_core::Timings;
 
-use super::error::{ConfigError, Location};
+use super::error::{ConfigError, Result};
 use super::hazelcast::{Hazelcast, Located, Properties};
 use super::note::Notes;
 
@@ -21,10 +21,7 @@ const TIMEOUT_INTERVALS_DEFAULT: u64 = 6;
 const DEFER_MARGIN: Duration = Duration::from_secs(1);
 
 /// Computes the timings for this file.
-pub(super) fn from_hazelcast(
-    hazelcast: &Hazelcast,
-    notes: &mut Notes,
-) -> Result<Timings, ConfigError> {
+pub(super) fn from_hazelcast(hazelcast: &Hazelcast, notes: &mut Notes) -> Result<Timings> {
     let mut timings = Timings::default();
     let properties = &hazelcast.properties;
     apply_heartbeat_interval(&mut timings, properties, notes);
@@ -45,20 +42,17 @@ fn apply_heartbeat_interval(timings: &mut Timings, properties: &Properties, note
         (seconds(interval) / HEARTBEAT_DIVISOR).clamp(default_interval, HEARTBEAT_MAX);
     timings.election_min = timings.heartbeat * 3;
     timings.election_max = timings.heartbeat * 6;
-    notes.info(
-        interval.location.clone(),
-        format!(
-            "scaled to a Raft heartbeat interval of {} ms to keep leader elections fast",
-            timings.heartbeat.as_millis()
-        ),
-    );
+    let ms = timings.heartbeat.as_millis();
+    let message =
+        format!("scaled to a Raft heartbeat interval of {ms} ms to keep leader elections fast");
+    notes.info(interval.location.clone(), message);
 }
 
 fn heartbeat_timeout(
     timings: &mut Timings,
     properties: &Properties,
     notes: &mut Notes,
-) -> Result<(), ConfigError> {
+) -> Result<()> {
     let interval = properties.heartbeat_interval.as_ref().map(|at| u64::from(at.value));
     let Some(heartbeat_timeout) = &properties.max_no_heartbeat else {
         let derived = Duration::from_secs(interval.unwrap_or(0) * TIMEOUT_INTERVALS_DEFAULT);
@@ -90,14 +84,12 @@ fn heartbeat_timeout(
         }
     }
     if timings.max_no_heartbeat < timings.election_max * 3 {
-        notes.warn(
-            heartbeat_timeout.location.clone(),
-            format!(
-                "close to the election timeout (up to {} ms), so a brief pause may remove healthy \
-                 servers; use 2 or more",
-                timings.election_max.as_millis()
-            ),
+        let ms = timings.election_max.as_millis();
+        let message = format!(
+            "close to the election timeout (up to {ms} ms), so a brief pause may remove healthy \
+             servers; use 2 or more"
         );
+        notes.warn(heartbeat_timeout.location.clone(), message);
     }
     Ok(())
 }
@@ -114,21 +106,16 @@ fn apply_bootstrap_waits(timings: &mut Timings, hazelcast: &Hazelcast, notes: &m
         timings.bootstrap_wait = wait.max(min_wait);
         timings.defer_wait = timings.bootstrap_wait + DEFER_MARGIN;
         if let Some(at) = properties.wait_before_join.as_ref().filter(|_| wait < min_wait) {
-            notes.warn(
-                at.location.clone(),
-                format!(
-                    "raised to {} ms, the minimum time needed to discover other nodes",
-                    min_wait.as_millis()
-                ),
-            );
+            let ms = min_wait.as_millis();
+            let message =
+                format!("raised to {ms} ms, the minimum time needed to discover other nodes");
+            notes.warn(at.location.clone(), message);
         }
     }
     let Some(max_wait) = &properties.max_wait_before_join else { return };
     if seconds(max_wait) < timings.bootstrap_wait {
-        notes.warn(
-            max_wait.location.clone(),
-            "shorter than the wait before bootstrapping a cluster, which is not reduced",
-        );
+        let message = "shorter than the wait before bootstrapping a cluster, which is not reduced";
+        notes.warn(max_wait.location.clone(), message);
     }
     let rest = seconds(max_wait).saturating_sub(timings.bootstrap_wait);
     timings.defer_wait = timings.defer_wait.min(rest.max(DEFER_MARGIN));
@@ -137,8 +124,7 @@ fn apply_bootstrap_waits(timings: &mut Timings, hazelcast: &Hazelcast, notes: &m
 fn add_property_notes(properties: &Properties, notes: &mut Notes) {
     let mut note = |at: &Option<Located<u32>>, message: &str| {
         if let Some(Located { location, .. }) = at {
-            let location: Location = location.clone();
-            notes.info(location, message);
+            notes.info(location.clone(), message);
         }
     };
     if properties.initial_min_cluster_size.as_ref().is_some_and(|at| at.value > 1) {

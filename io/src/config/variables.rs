@@ -60,10 +60,8 @@ impl<'a> Variables<'a> {
                 Some(value) => out.push_str(&value),
                 None => {
                     let shown: String = name.chars().take(60).collect();
-                    notes.warn(
-                        location.clone(),
-                        format!("undefined variable ${{{shown}}} is left unchanged"),
-                    );
+                    let message = format!("undefined variable ${{{shown}}} is left unchanged");
+                    notes.warn(location.clone(), message);
                     out.push_str(&rest[start..=start + length]);
                 }
             }
@@ -80,10 +78,6 @@ fn check_length(text: &str, location: &Location) -> Result<(), ConfigError> {
     if text.len() <= ConfigLimits::TEXT_BYTES {
         return Ok(());
     }
-    let what = "bytes of text in one element";
-    Err(ConfigError::LimitExceeded {
-        location: location.clone(),
-        max: ConfigLimits::TEXT_BYTES,
-        what,
-    })
+    let (location, max) = (location.clone(), ConfigLimits::TEXT_BYTES);
+    Err(ConfigError::LimitExceeded { location, max, what: "bytes of text in one element" })
 }

@@ -66,13 +66,7 @@ pub(crate) fn read(
                 let declared = declaration.encoding().and_then(Result::ok);
                 builder.encoding(at, declared.as_deref(), text)?;
             }
-            Event::DocType(_) => {
-                return Err(ConfigError::Entity {
-                    file: file.to_owned(),
-                    line: builder.lines.line_of(at),
-                    what: "a DOCTYPE".to_owned(),
-                });
-            }
+            Event::DocType(_) => return Err(builder.forbidden(at, "a DOCTYPE".to_owned())),
             Event::Comment(_) | Event::PI(_) => {}
             Event::Eof => return builder.finish(at),
         }
@@ -96,12 +90,16 @@ struct Builder<'a> {
 
 impl Builder<'_> {
     fn syntax(&self, at: usize, reason: String) -> ConfigError {
-        ConfigError::Syntax {
-            file: self.file.to_owned(),
-            line: self.lines.line_of(at),
-            format: "XML",
-            reason: escape_control(&reason),
-        }
+        let (file, line) = (self.file.to_owned(), self.lines.line_of(at));
+        ConfigError::Syntax { file, line, format: "XML", reason: escape_control(&reason) }
+    }
+
+    fn forbidden(&self, at: usize, what: String) -> ConfigError {
+        ConfigError::Entity { file: self.file.to_owned(), line: self.lines.line_of(at), what }
+    }
+
+    fn exceeded(&self, at: usize, max: usize, what: &'static str) -> ConfigError {
+        ConfigError::LimitExceeded { location: self.location(self.lines.line_of(at)), max, what }
     }
 
     fn location(&self, line: u32) -> Location {
@@ -115,13 +113,11 @@ impl Builder<'_> {
         }
         let line = self.lines.line_of(at);
         self.count += 1;
-        let bound =
-            |max, what| ConfigError::LimitExceeded { location: self.location(line), max, what };
         if self.count > ConfigLimits::ELEMENTS {
-            return Err(bound(ConfigLimits::ELEMENTS, "elements"));
+            return Err(self.exceeded(at, ConfigLimits::ELEMENTS, "elements"));
         }
         if self.open.len() >= ConfigLimits::DEPTH {
-            return Err(bound(ConfigLimits::DEPTH, "levels of elements"));
+            return Err(self.exceeded(at, ConfigLimits::DEPTH, "levels of elements"));
         }
         let name = self.name(at, start.local_name().as_ref())?;
         self.open.push(Element { name, line, ..Element::default() });
@@ -140,13 +136,7 @@ impl Builder<'_> {
             return Err(self.syntax(at, format!("the name {name:?} contains a control character")));
         }
         if name.len() > ConfigLimits::NAME_BYTES {
-            let location = self.location(self.lines.line_of(at));
-            let what = "bytes in a name";
-            return Err(ConfigError::LimitExceeded {
-                location,
-                max: ConfigLimits::NAME_BYTES,
-                what,
-            });
+            return Err(self.exceeded(at, ConfigLimits::NAME_BYTES, "bytes in a name"));
         }
         Ok(name.to_ascii_lowercase())
     }
@@ -159,9 +149,7 @@ impl Builder<'_> {
         let mut all = Vec::new();
         for (count, attribute) in start.attributes().enumerate() {
             if count >= ConfigLimits::ATTRIBUTES {
-                let (location, max) =
-                    (self.location(self.lines.line_of(at)), ConfigLimits::ATTRIBUTES);
-                return Err(ConfigError::LimitExceeded { location, max, what: "attributes" });
+                return Err(self.exceeded(at, ConfigLimits::ATTRIBUTES, "attributes"));
             }
             let attribute = attribute.map_err(|error| self.syntax(at, error.to_string()))?;
             let key = attribute.key.as_ref();
@@ -206,11 +194,8 @@ impl Builder<'_> {
         let Some(character) = character else {
             let name: String = entity.chars().take(40).collect();
             let path = self.location(0).path;
-            return Err(ConfigError::Entity {
-                file: self.file.to_owned(),
-                line: self.lines.line_of(at),
-                what: format!("the entity &{}; in {path}", escape_control(&name)),
-            });
+            let what = format!("the entity &{}; in {path}", escape_control(&name));
+            return Err(self.forbidden(at, what));
         };
         self.text(at, character.encode_utf8(&mut [0; 4]))
     }
@@ -221,12 +206,9 @@ impl Builder<'_> {
         if text.is_ascii() || utf8.iter().any(|name| declared.eq_ignore_ascii_case(name)) {
             return Ok(());
         }
-        Err(self.syntax(
-            at,
-            "the declared encoding is not UTF-8; save the file in UTF-8 and update its XML \
-             declaration"
-                .to_owned(),
-        ))
+        let reason = "the declared encoding is not UTF-8; save the file in UTF-8 and update its \
+                      XML declaration";
+        Err(self.syntax(at, reason.to_owned()))
     }
 
     fn end(&mut self) -> Result<(), ConfigError> {
@@ -247,12 +229,9 @@ impl Builder<'_> {
 
     fn finish(self, at: usize) -> Result<Element, ConfigError> {
         if let Some(open) = self.open.last() {
-            return Err(ConfigError::Syntax {
-                file: self.file.to_owned(),
-                line: open.line,
-                format: "XML",
-                reason: format!("<{0}> is never closed: </{0}> is missing", open.name),
-            });
+            let reason = format!("<{0}> is never closed: </{0}> is missing", open.name);
+            let file = self.file.to_owned();
+            return Err(ConfigError::Syntax { file, line: open.line, format: "XML", reason });
         }
         let empty = self.syntax(at, "no root element".to_owned());
         self.root.ok_or(empty)
@@ -292,14 +271,11 @@ impl<'a> XmlNode<'a> {
     }
 
     pub(crate) fn location(&self) -> Location {
-        let mut names = vec![self.name()];
-        let mut ancestor = self.parent;
-        while let Some(node) = ancestor {
-            names.push(node.name());
-            ancestor = node.parent;
-        }
-        names.reverse();
-        Location { file: self.file.to_owned(), line: self.element.line, path: names.join("/") }
+        let path = match self.parent {
+            Some(parent) => format!("{}/{}", parent.location().path, self.name()),
+            None => self.name().to_owned(),
+        };
+        Location { file: self.file.to_owned(), line: self.element.line, path }
     }
 
     pub(crate) fn attribute_location(&self, name: &str) -> Location {

@@ -7,7 +7,9 @@ mod rules;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use quorate_core::configuration::{AutoRemove, Defaults, Registration, Role};
+use quorate_core::configuration::{
+    AutoRemove, Defaults, ExecutionMode, PlacementRule, Registration, Role,
+};
 
 use super::error::ConfigError;
 use super::file;
@@ -46,18 +48,6 @@ pub struct DatabaseConfig {
     pub auto_remove: Option<Located<AutoRemove>>,
 }
 
-/// `executionMode`: when a write is acknowledged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum ExecutionMode {
-    /// `undefined`: like `synchronous`, unless the client requests otherwise.
-    #[default]
-    Undefined,
-    /// `synchronous`: once it is durable on `writeQuorum` copies.
-    Synchronous,
-    /// `asynchronous`: once it is committed in the Raft log, even if the write quorum is larger.
-    Asynchronous,
-}
-
 /// `readQuorum` or `writeQuorum`: how many copies must take part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QuorumRule {
@@ -81,13 +71,13 @@ pub struct DataCenter {
     pub servers: Vec<String>,
 }
 
-/// The rules of one shard. `NotNeeded` or an empty list inherits from `*`, and then from the top level
+/// The rules of one shard. `None` or an empty list inherits from `*`, and then from the top level
 /// of the file.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShardRules {
     /// `servers`: the servers that hold a copy. The first is the preferred owner unless `owner` is
     /// set.
-    pub servers: Vec<Placement>,
+    pub servers: Vec<PlacementRule>,
     /// `owner`.
     pub owner: Option<String>,
     /// `writeQuorum`.
@@ -98,37 +88,11 @@ pub struct ShardRules {
     pub read_your_writes: Option<bool>,
 }
 
-/// An entry of a shard's `servers`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Placement {
-    /// The server with this name.
-    Server(String),
-    /// `<NEW_NODE>`: each joining server is inserted at this position.
-    NewNode,
-}
-
-/// The rules of one shard after inheritance and defaults are applied.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct EffectiveRules {
-    /// The servers that hold a copy.
-    pub servers: Vec<Placement>,
-    /// The preferred owner: `owner` if set, otherwise the first named server.
-    pub owner: Option<String>,
-    /// Whether the owner was set explicitly with `owner`. A static owner is kept even while it is
-    /// down.
-    pub owner_is_static: bool,
-    /// How many copies must be durable before a write is acknowledged.
-    pub write_quorum: QuorumRule,
-    /// How many copies must agree on a read.
-    pub read_quorum: QuorumRule,
-    /// Whether a client sees its own writes.
-    pub read_your_writes: bool,
-}
-
 impl Default for DatabaseConfig {
     /// The configuration used without a file, equal to the file that OrientDB 2.2 ships.
     fn default() -> Self {
-        let wildcard = ShardRules { servers: vec![Placement::NewNode], ..ShardRules::default() };
+        let wildcard =
+            ShardRules { servers: vec![PlacementRule::NewNode], ..ShardRules::default() };
         Self {
             auto_deploy: true,
             execution_mode: ExecutionMode::Undefined,
@@ -180,34 +144,6 @@ impl DatabaseConfig {
             roles: self.servers.clone(),
             auto_remove: here.or(auto_remove).unwrap_or_default(),
             expect,
-        }
-    }
-
-    /// Returns the effective rules of shard `name`: its own, then those of `*`, then those of the
-    /// top level.
-    ///
-    /// The quorums and `readYourWrites` are inherited individually. `servers` and `owner` are
-    /// inherited together, and only if the shard sets neither.
-    #[must_use]
-    pub fn effective(&self, name: &str) -> EffectiveRules {
-        let empty = ShardRules::default();
-        let wildcard = self.shards.get("*").unwrap_or(&empty);
-        let own = self.shards.get(name).unwrap_or(wildcard);
-        let placed = if own.servers.is_empty() && own.owner.is_none() { wildcard } else { own };
-        let first = placed.servers.iter().find_map(|placement| match placement {
-            Placement::Server(name) => Some(name.clone()),
-            Placement::NewNode => None,
-        });
-        EffectiveRules {
-            servers: placed.servers.clone(),
-            owner: placed.owner.clone().or(first),
-            owner_is_static: placed.owner.is_some(),
-            write_quorum: own.write_quorum.or(wildcard.write_quorum).unwrap_or(self.write_quorum),
-            read_quorum: own.read_quorum.or(wildcard.read_quorum).unwrap_or(self.read_quorum),
-            read_your_writes: own
-                .read_your_writes
-                .or(wildcard.read_your_writes)
-                .unwrap_or(self.read_your_writes),
         }
     }
 }

@@ -3,35 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::configuration::{
-    AutoRemove, Configuration, Registration, Role, check_server_name,
+    Configuration, ExecutionMode, PlacementRule, Registration, Role, check_server_name,
 };
 
-use super::{DataCenter, DatabaseConfig, ExecutionMode, Placement, QuorumRule, ShardRules};
-use crate::config::error::{ConfigError, Location};
+use super::{DataCenter, DatabaseConfig, QuorumRule, ShardRules};
+use crate::config::error::{ConfigError, Location, Result};
 use crate::config::hazelcast::{AUTO_REMOVE_SYNTAX, Located, auto_remove_from_ms};
 use crate::config::json::{Json, Kind, join};
 use crate::config::note::Notes;
-
-type Result<T> = std::result::Result<T, ConfigError>;
 
 const QUORUM: &str = "a number from 1 to 64, \"majority\", \"all\" or \"localDataCenter\"";
 const SERVER: &str = "a server name (1 to 64 letters, digits, - or _)";
 const OBJECT: &str = "an object: {\"name\": value, …}";
 const LIST: &str = "a list: [value, …]";
 const OBSOLETE_NOTE: &str = "ignored: this setting was removed in OrientDB 2.2";
+#[rustfmt::skip]
 const KEYS: [&str; 12] = [
-    "autoDeploy",
-    "executionMode",
-    "readQuorum",
-    "writeQuorum",
-    "readYourWrites",
-    "newNodeStrategy",
-    "dataCenters",
-    "servers",
-    "clusters",
-    "version",
-    "autoRemoveOfflineServers",
-    "owner",
+    "autoDeploy", "executionMode", "readQuorum", "writeQuorum", "readYourWrites", "newNodeStrategy",
+    "dataCenters", "servers", "clusters", "version", "autoRemoveOfflineServers", "owner",
 ];
 
 /// A JSON value with its path in the file.
@@ -58,8 +47,9 @@ pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<Dat
             "clusters" => config.shards = shards(&field, &mut local_dc_uses, notes)?,
             "version" => config.version = version(&field)?,
             "autoRemoveOfflineServers" => {
-                config.auto_remove =
-                    Some(Located { value: auto_remove(&field)?, location: field.location() });
+                let value = field.integer().and_then(auto_remove_from_ms);
+                let value = value.ok_or_else(|| field.invalid_value(AUTO_REMOVE_SYNTAX))?;
+                config.auto_remove = Some(Located { value, location: field.location() });
             }
             "hotAlignment" | "failureAvailableNodesLessQuorum" => {
                 notes.info(field.location(), OBSOLETE_NOTE)
@@ -139,10 +129,10 @@ impl<'a> Field<'a> {
 
 fn note_unknown_key(name: &str, field: &Field<'_>, notes: &mut Notes) {
     match KEYS.iter().find(|key| **key != name && key.eq_ignore_ascii_case(name)) {
-        Some(key) => notes.warn(
-            field.location(),
-            format!("ignored: keys are case-sensitive; did you mean {key:?}?"),
-        ),
+        Some(key) => {
+            let message = format!("ignored: keys are case-sensitive; did you mean {key:?}?");
+            notes.warn(field.location(), message);
+        }
         None => notes.info(field.location(), "ignored: not used by Quorate"),
     }
 }
@@ -168,9 +158,8 @@ fn quorum(
             notes.warn(field.location(), "a quorum of 0 is treated as 1");
             return Ok(QuorumRule::Count(1));
         }
-        let max = Configuration::SERVERS_MAX;
-        let count = usize::try_from(number).ok().filter(|count| (1..=max).contains(count));
-        let count = count.and_then(|count| u32::try_from(count).ok());
+        let count = u32::try_from(number).ok();
+        let count = count.filter(|count| *count as usize <= Configuration::SERVERS_MAX);
         return count.map(QuorumRule::Count).ok_or_else(|| field.invalid_value(QUORUM));
     }
     match field.keyword().as_deref() {
@@ -227,8 +216,10 @@ fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String,
                     for item in value.items()? {
                         let server = item.server()?;
                         if let Some(first) = first_lines.insert(server.clone(), item.json.line) {
-                            let location = item.location();
-                            return Err(ConfigError::Duplicate { location, first });
+                            return Err(ConfigError::Duplicate {
+                                location: item.location(),
+                                first,
+                            });
                         }
                         read.servers.push(server);
                     }
@@ -237,10 +228,8 @@ fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String,
             }
         }
         if read.servers.is_empty() {
-            return Err(ConfigError::Missing {
-                location: center.location(),
-                missing: "\"servers\"",
-            });
+            let location = center.location();
+            return Err(ConfigError::Missing { location, missing: "\"servers\"" });
         }
         all.insert(name.to_owned(), read);
     }
@@ -259,11 +248,8 @@ fn shards(
     local_dc_uses: &mut Vec<Location>,
     notes: &mut Notes,
 ) -> Result<BTreeMap<String, ShardRules>> {
-    let mut all = BTreeMap::new();
-    for (name, shard) in field.fields()? {
-        all.insert(name.to_owned(), rules(&shard, local_dc_uses, notes)?);
-    }
-    Ok(all)
+    let shard = |(name, shard): (&str, _)| Ok((name.into(), rules(&shard, local_dc_uses, notes)?));
+    field.fields()?.map(shard).collect()
 }
 
 fn rules(
@@ -288,13 +274,13 @@ fn rules(
     Ok(rules)
 }
 
-fn placements(field: &Field<'_>, notes: &mut Notes) -> Result<Vec<Placement>> {
+fn placements(field: &Field<'_>, notes: &mut Notes) -> Result<Vec<PlacementRule>> {
     let mut all = Vec::new();
     let mut seen = BTreeSet::new();
     for item in field.items()? {
         let placement = match item.keyword().as_deref() {
-            Some("<new_node>") => Placement::NewNode,
-            _ => Placement::Server(
+            Some("<new_node>") => PlacementRule::NewNode,
+            _ => PlacementRule::Server(
                 item.server().map_err(|_| item.invalid_value(format!("<NEW_NODE> or {SERVER}")))?,
             ),
         };
@@ -319,11 +305,4 @@ fn owner(field: &Field<'_>) -> Result<Option<String>> {
 fn version(field: &Field<'_>) -> Result<u64> {
     let number = field.integer().and_then(|number| u64::try_from(number).ok());
     number.ok_or_else(|| field.invalid_value("a non-negative integer"))
-}
-
-fn auto_remove(field: &Field<'_>) -> Result<AutoRemove> {
-    field
-        .integer()
-        .and_then(auto_remove_from_ms)
-        .ok_or_else(|| field.invalid_value(AUTO_REMOVE_SYNTAX))
 }

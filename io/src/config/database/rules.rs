@@ -5,7 +5,7 @@ use quorate_core::configuration::{
     DatabaseRules, IGNORED_SHARD_NAMES, PlacementRule, Settings, WILDCARD,
 };
 
-use super::{DatabaseConfig, ExecutionMode, Placement, QuorumRule, ShardRules};
+use super::{DatabaseConfig, QuorumRule, ShardRules};
 
 impl DatabaseConfig {
     /// Returns the rules for a command that creates or configures a database: the top-level
@@ -21,24 +21,22 @@ impl DatabaseConfig {
         let empty = ShardRules::default();
         let wildcard = self.shards.get(WILDCARD).unwrap_or(&empty);
         let everywhere = vec![PlacementRule::NewNode];
+        let data_centers = self.data_centers.iter();
         let settings = Settings {
             write_quorum: quorum(wildcard.write_quorum.unwrap_or(self.write_quorum)),
             read_quorum: quorum(wildcard.read_quorum.unwrap_or(self.read_quorum)),
             read_your_writes: wildcard.read_your_writes.unwrap_or(self.read_your_writes),
-            execution_mode: execution_mode(self.execution_mode),
+            execution_mode: self.execution_mode,
             auto_deploy: self.auto_deploy,
             roles: self.servers.clone(),
             placements: places(&wildcard.servers).unwrap_or(everywhere),
             owner: wildcard.owner.clone(),
-            data_centers: self
-                .data_centers
-                .iter()
-                .map(|(name, center)| (name.clone(), center.servers.clone()))
+            data_centers: data_centers
+                .map(|(name, dc)| (name.clone(), dc.servers.clone()))
                 .collect(),
         };
-        let is_reserved = |name: &str| {
-            IGNORED_SHARD_NAMES.iter().any(|is_reserved| is_reserved.eq_ignore_ascii_case(name))
-        };
+        let is_reserved =
+            |name: &str| IGNORED_SHARD_NAMES.iter().any(|n| n.eq_ignore_ascii_case(name));
         let named = self.shards.iter().filter(|(name, _)| *name != WILDCARD && !is_reserved(name));
         let shards = named.map(|(name, rules)| (name.clone(), shard(rules))).collect();
         DatabaseRules { settings, shards }
@@ -55,13 +53,9 @@ fn shard(rules: &ShardRules) -> core::ShardRules {
     }
 }
 
-/// Converts a `servers` list. An empty list becomes `NotNeeded`, which inherits.
-fn places(servers: &[Placement]) -> Option<Vec<PlacementRule>> {
-    let place = |placement: &Placement| match placement {
-        Placement::Server(name) => PlacementRule::Server(name.clone()),
-        Placement::NewNode => PlacementRule::NewNode,
-    };
-    (!servers.is_empty()).then(|| servers.iter().map(place).collect())
+/// Converts a `servers` list. An empty list becomes `None`, which inherits.
+fn places(servers: &[PlacementRule]) -> Option<Vec<PlacementRule>> {
+    (!servers.is_empty()).then(|| servers.to_vec())
 }
 
 fn quorum(rule: QuorumRule) -> core::QuorumRule {
@@ -69,13 +63,5 @@ fn quorum(rule: QuorumRule) -> core::QuorumRule {
         QuorumRule::Count(count) => core::QuorumRule::Count(count),
         QuorumRule::Majority | QuorumRule::LocalDataCenter => core::QuorumRule::Majority,
         QuorumRule::All => core::QuorumRule::All,
-    }
-}
-
-fn execution_mode(mode: ExecutionMode) -> core::ExecutionMode {
-    match mode {
-        ExecutionMode::Undefined => core::ExecutionMode::Undefined,
-        ExecutionMode::Synchronous => core::ExecutionMode::Synchronous,
-        ExecutionMode::Asynchronous => core::ExecutionMode::Asynchronous,
     }
 }

@@ -14,8 +14,7 @@ use super::parse::{
     patterns, port, text_number, warn_if_repeated,
 };
 use super::{Hazelcast, Join, Multicast, TcpIp};
-
-type Result<T> = std::result::Result<T, ConfigError>;
+use crate::config::error::Result;
 
 /// Hazelcast's elements for cloud discovery, including the unsupported ones.
 const CLOUD_ELEMENTS: [&str; 5] = ["aws", "kubernetes", "gcp", "azure", "eureka"];
@@ -32,7 +31,7 @@ pub(super) struct JoinParser {
     enabled: Option<String>,
     /// Whether there is a `<multicast>` element, enabled or not.
     has_multicast: bool,
-    /// Whether `<auto-detection>` is enabled; `NotNeeded` without that element.
+    /// Whether `<auto-detection>` is enabled; `None` without that element.
     auto_detection: Option<bool>,
 }
 
@@ -85,10 +84,8 @@ impl JoinParser {
             "aws" | "AwsDiscoveryStrategy" => ProviderConfig::ec2,
             "kubernetes" | "HazelcastKubernetesDiscoveryStrategy" => ProviderConfig::kubernetes,
             _ => {
-                return Err(ConfigError::UnsupportedJoinMethod {
-                    location: node.location(),
-                    instead: SUPPORTED,
-                });
+                let location = node.location();
+                return Err(ConfigError::UnsupportedJoinMethod { location, instead: SUPPORTED });
             }
         };
         note_unknown_attributes(node, &["enabled", "class", TIMEOUT_ATTRIBUTE], notes);
@@ -263,15 +260,11 @@ pub(super) fn check_candidates(network: &XmlNode<'_>, read: &Hazelcast) -> Resul
     let Some(Err(error)) = Members::from_hazelcast(read).map(|members| members.expand()) else {
         return Ok(());
     };
-    let location = network
-        .children()
-        .filter(|child| child.name() == "join")
-        .flat_map(|join| {
-            let blocks = join.children().filter(|child| child.name() == "tcp-ip");
-            blocks.map(|block| block.location()).collect::<Vec<_>>()
-        })
-        .last()
-        .unwrap_or_else(|| network.location());
+    let mut location = network.location();
+    for join in network.children().filter(|child| child.name() == "join") {
+        let blocks = join.children().filter(|child| child.name() == "tcp-ip");
+        location = blocks.last().map_or(location, |block| block.location());
+    }
     let expected =
         format!("at most {}; narrow the ranges or give each entry an explicit port", error.max);
     Err(ConfigError::value(location, &format!("{} addresses and ports", error.count), expected))

@@ -37,7 +37,9 @@ pub const DEFAULT_GROUP: &str = "orientdb";
 /// - Values are validated when the file is read, not on first use.
 /// - `<group>` defaults to `orientdb`/`orientdb` and `<port>` to 2434, as in the file that OrientDB
 ///   ships. Hazelcast uses `dev` and 5701.
-#[derive(Clone, PartialEq, Eq, Debug)]
+///
+/// The default is the file that OrientDB ships, minus its properties.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Hazelcast {
     /// `<group>`.
     pub group: Group,

@@ -4,52 +4,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use super::{Group, Hazelcast, Network, SymmetricEncryption, join, properties};
-use crate::config::error::ConfigError;
+use crate::config::error::{ConfigError, Result};
 use crate::config::interfaces::Patterns;
 use crate::config::note::Notes;
 use crate::config::pattern::{AddressPattern, PATTERN_SYNTAX};
-use crate::config::ports::{PORTS_SYNTAX, merge_ranges, parse_outbound_ports};
+use crate::config::ports::{PORTS_SYNTAX, merge_ranges, parse_outbound_ports, parse_port};
 use crate::config::public_address::PublicAddress;
 use crate::config::secret::Secret;
 use crate::config::xml::XmlNode;
 
-type Result<T> = std::result::Result<T, ConfigError>;
-
 /// Children of `<hazelcast>` that may occur only once, as in Hazelcast 3.6 to 3.12.
+#[rustfmt::skip]
 const UNIQUE_ELEMENTS: [&str; 17] = [
-    "cluster-name",
-    "group",
-    "network",
-    "properties",
-    "instance-name",
-    "license-key",
-    "management-center",
-    "partition-group",
-    "listeners",
-    "serialization",
-    "services",
-    "security",
-    "member-attributes",
-    "native-memory",
-    "lite-member",
-    "hot-restart-persistence",
+    "cluster-name", "group", "network", "properties", "instance-name", "license-key",
+    "management-center", "partition-group", "listeners", "serialization", "services", "security",
+    "member-attributes", "native-memory", "lite-member", "hot-restart-persistence",
     "user-code-deployment",
 ];
 
 pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelcast> {
     let mut seen: BTreeMap<&str, u32> = BTreeMap::new();
-    let mut read = Hazelcast {
-        group: Group::default(),
-        network: Network::default(),
-        properties: properties::Properties::default(),
-    };
+    let mut read = Hazelcast::default();
     note_unknown_attributes(root, &["id"], notes);
     for child in root.children() {
-        if UNIQUE_ELEMENTS.contains(&child.name()) {
-            let line = child.element.line;
-            if let Some(first) = seen.insert(child.name(), line) {
-                return Err(ConfigError::Duplicate { location: child.location(), first });
-            }
+        if UNIQUE_ELEMENTS.contains(&child.name())
+            && let Some(first) = seen.insert(child.name(), child.element.line)
+        {
+            return Err(ConfigError::Duplicate { location: child.location(), first });
         }
         match child.name() {
             "group" => read.group = group(&child, notes)?,
@@ -70,16 +51,12 @@ pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelca
         if !groups.any(|group| group.children().any(|child| child.name() == "name")) {
             read.group.name = name;
         } else if name != read.group.name {
-            notes.warn(
-                node.location(),
-                "ignored: <group><name> takes precedence; remove one of them",
-            );
+            let message = "ignored: <group><name> takes precedence; remove one of them";
+            notes.warn(node.location(), message);
         }
     } else if !seen.contains_key("group") {
-        notes.info(
-            root.location(),
-            "no <group> element; using the default group name and password \"orientdb\"",
-        );
+        let message = "no <group> element; using the default group name and password \"orientdb\"";
+        notes.info(root.location(), message);
     }
     if let Some(network) = root.children().find(|child| child.name() == "network") {
         join::check_candidates(&network, &read)?;
@@ -114,7 +91,7 @@ pub(super) fn warn_if_repeated(node: &XmlNode<'_>, seen: &mut BTreeSet<String>, 
 
 /// Parses a boolean: Hazelcast's three words for true, or their opposites.
 fn parse_bool(text: &str) -> Option<bool> {
-    let is = |words: &[&str]| words.iter().any(|parse_bool| text.eq_ignore_ascii_case(parse_bool));
+    let is = |words: &[&str]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
     if is(&["true", "yes", "on"]) {
         Some(true)
     } else if is(&["false", "no", "off"]) {
@@ -126,7 +103,7 @@ fn parse_bool(text: &str) -> Option<bool> {
 
 const BOOLEAN: &str = "true, yes, on, false, no or off";
 
-/// Parses a boolean attribute. Returns `NotNeeded` if it is absent.
+/// Parses a boolean attribute. Returns `None` if it is absent.
 pub(super) fn bool_attribute(node: &XmlNode<'_>, name: &str) -> Result<Option<bool>> {
     let Some(text) = node.attribute(name) else { return Ok(None) };
     let invalid = || ConfigError::value(node.attribute_location(name), text, BOOLEAN);
@@ -139,7 +116,7 @@ pub(super) fn number(text: &str, range: &RangeInclusive<u32>) -> Option<u32> {
     text.parse().ok().filter(|number| digits && range.contains(number))
 }
 
-fn describe_range(range: &RangeInclusive<u32>, unit: &str) -> String {
+pub(super) fn describe_range(range: &RangeInclusive<u32>, unit: &str) -> String {
     format!("a whole number{unit} from {} to {}", range.start(), range.end())
 }
 
@@ -154,11 +131,10 @@ pub(super) fn text_number(
 
 /// Parses the text of `node` as a port.
 pub(super) fn port(node: &XmlNode<'_>) -> Result<u16> {
-    let port = number(node.text(), &(1..=65_535)).and_then(|port| u16::try_from(port).ok());
-    port.ok_or_else(|| node.invalid_value("a port from 1 to 65535"))
+    parse_port(node.text()).ok_or_else(|| node.invalid_value("a port from 1 to 65535"))
 }
 
-/// Parses an attribute as a number within `range`. Returns `NotNeeded` if it is absent.
+/// Parses an attribute as a number within `range`. Returns `None` if it is absent.
 pub(super) fn attribute_number(
     node: &XmlNode<'_>,
     name: &str,
@@ -325,10 +301,8 @@ fn encryption(node: &XmlNode<'_>, notes: &mut Notes) -> Result<SymmetricEncrypti
     let encryption = SymmetricEncryption { enabled, ..read.unwrap_or_default() };
     if enabled {
         if [EXAMPLE_PASSWORD, ""].contains(&encryption.password.expose()) {
-            notes.warn(
-                node.location(),
-                "<password> is empty or has the default value, so it adds no security",
-            );
+            let message = "<password> is empty or has the default value, so it adds no security";
+            notes.warn(node.location(), message);
         }
         notes.info(
             node.location(),

@@ -1,16 +1,13 @@
 //! Parses the entries of `<properties>` that Quorate recognizes.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 
 use quorate_core::configuration::AutoRemove;
 
-use super::super::error::{ConfigError, Location};
-use super::super::note::Notes;
-use super::super::xml::XmlNode;
-use super::parse::{note_unknown_attributes, number};
-
-type Result<T> = std::result::Result<T, ConfigError>;
+use super::parse::{describe_range, note_unknown_attributes, number};
+use crate::config::error::{ConfigError, Location, Result};
+use crate::config::note::Notes;
+use crate::config::xml::XmlNode;
 
 /// A value with its location in the file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,7 +18,7 @@ pub struct Located<T> {
     pub location: Location,
 }
 
-/// The properties that Quorate recognizes. `NotNeeded` means absent from the file. Durations are in
+/// The properties that Quorate recognizes. `None` means absent from the file. Durations are in
 /// seconds, and Hazelcast's defaults are given in parentheses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Properties {
@@ -83,9 +80,11 @@ pub(super) fn read(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Properties> 
 
 /// Parses one property into `all`. Returns false if the property is not recognized.
 fn property(all: &mut Properties, name: &str, text: &str, location: &Location) -> Result<bool> {
+    let invalid = |expected: String| ConfigError::value(location.clone(), text, expected);
     if name == "distributed.autoremoveofflineservers" {
-        all.auto_remove =
-            Some(Located { value: auto_remove(text, location)?, location: location.clone() });
+        let value = text.parse().ok().and_then(auto_remove_from_ms);
+        let value = value.ok_or_else(|| invalid(AUTO_REMOVE_SYNTAX.to_owned()))?;
+        all.auto_remove = Some(Located { value, location: location.clone() });
         return Ok(true);
     }
     let (slot, range, unit) = match name {
@@ -112,10 +111,8 @@ fn property(all: &mut Properties, name: &str, text: &str, location: &Location) -
         }
         _ => return Ok(false),
     };
-    *slot = Some(Located {
-        value: parse_in_range(text, &range, unit, location)?,
-        location: location.clone(),
-    });
+    let value = number(text, &range).ok_or_else(|| invalid(describe_range(&range, unit)))?;
+    *slot = Some(Located { value, location: location.clone() });
     Ok(true)
 }
 
@@ -123,30 +120,11 @@ const SECONDS: &str = " of seconds";
 /// [`quorate_core::configuration::Configuration::SERVERS_MAX`] as a `u32`.
 const SERVERS_MAX: u32 = 64;
 
-fn parse_in_range(
-    text: &str,
-    range: &RangeInclusive<u32>,
-    unit: &str,
-    location: &Location,
-) -> Result<u32> {
-    number(text, range).ok_or_else(|| {
-        let expected = format!("a whole number{unit} from {} to {}", range.start(), range.end());
-        ConfigError::value(location.clone(), text, expected)
-    })
-}
-
 /// The valid values of `autoRemoveOfflineServers`, for error messages.
 pub(in crate::config) const AUTO_REMOVE_SYNTAX: &str =
     "-1 (never), 0 (immediately) or a whole number of milliseconds";
 
-fn auto_remove(text: &str, location: &Location) -> Result<AutoRemove> {
-    let number = text.parse::<i64>().ok();
-    number
-        .and_then(auto_remove_from_ms)
-        .ok_or_else(|| ConfigError::value(location.clone(), text, AUTO_REMOVE_SYNTAX))
-}
-
-/// Converts -1, 0 or a number of milliseconds. Returns `NotNeeded` for other negative numbers.
+/// Converts -1, 0 or a number of milliseconds. Returns `None` for other negative numbers.
 pub(in crate::config) fn auto_remove_from_ms(number: i64) -> Option<AutoRemove> {
     match number {
         -1 => Some(AutoRemove::Never),

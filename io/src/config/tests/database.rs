@@ -4,17 +4,46 @@ use std::collections::BTreeMap;
 
 use quorate_core::configuration as core;
 use quorate_core::configuration::{
-    AutoRemove, DatabaseRules, Defaults, PlacementRule, Registration, Role,
+    AutoRemove, DatabaseRules, Defaults, ExecutionMode, PlacementRule, Registration, Role,
 };
 
-use super::super::{DatabaseConfig, ExecutionMode, Level, Note, Placement, QuorumRule, ShardRules};
+use super::super::{DatabaseConfig, Level, Note, QuorumRule, ShardRules};
+
+/// The rules of one shard after inheritance: a reference model for `DatabaseConfig::rules`.
+struct Effective {
+    servers: Vec<PlacementRule>,
+    owner: Option<String>,
+    owner_is_static: bool,
+    write_quorum: QuorumRule,
+    read_quorum: QuorumRule,
+    read_your_writes: bool,
+}
+
+fn effective(file: &DatabaseConfig, name: &str) -> Effective {
+    let any = &file.shards.get("*").cloned().unwrap_or_default();
+    let own = file.shards.get(name).unwrap_or(any);
+    let placed = if own.servers.is_empty() && own.owner.is_none() { any } else { own };
+    let first = placed.servers.iter().find_map(|placement| match placement {
+        PlacementRule::Server(name) => Some(name.clone()),
+        PlacementRule::NewNode => None,
+    });
+    let read_your_writes = own.read_your_writes.or(any.read_your_writes);
+    Effective {
+        servers: placed.servers.clone(),
+        owner: placed.owner.clone().or(first),
+        owner_is_static: placed.owner.is_some(),
+        write_quorum: own.write_quorum.or(any.write_quorum).unwrap_or(file.write_quorum),
+        read_quorum: own.read_quorum.or(any.read_quorum).unwrap_or(file.read_quorum),
+        read_your_writes: read_your_writes.unwrap_or(file.read_your_writes),
+    }
+}
 
 fn read(json: &str) -> (DatabaseConfig, Vec<Note>) {
     DatabaseConfig::parse("x.json", json.as_bytes()).expect("accepted")
 }
 
-fn on(name: &str) -> Placement {
-    Placement::Server(name.to_owned())
+fn on(name: &str) -> PlacementRule {
+    PlacementRule::Server(name.to_owned())
 }
 
 #[test]
@@ -55,7 +84,7 @@ fn all_keys_are_parsed_and_keywords_are_case_insensitive() {
     assert_eq!(read.servers["archive"], Role::Replica);
     assert_eq!(read.shards["internal"], ShardRules::default());
     let europe = &read.shards["client_europe"];
-    assert_eq!(europe.servers, [on("europe-0"), on("europe-1"), Placement::NewNode]);
+    assert_eq!(europe.servers, [on("europe-0"), on("europe-1"), PlacementRule::NewNode]);
     assert_eq!(europe.owner.as_deref(), Some("europe-1"));
     assert_eq!(europe.read_your_writes, Some(true));
     assert_eq!(notes.len(), 1);
@@ -65,18 +94,18 @@ fn all_keys_are_parsed_and_keywords_are_case_insensitive() {
 #[test]
 fn shard_inherits_from_wildcard_then_top_level() {
     let (read, _) = read(include_str!("../testdata/sharded-db-config.json"));
-    let unnamed = read.effective("main");
-    assert_eq!(unnamed.servers, [on("europe-0"), Placement::NewNode]);
+    let unnamed = effective(&read, "main");
+    assert_eq!(unnamed.servers, [on("europe-0"), PlacementRule::NewNode]);
     assert_eq!((unnamed.owner.as_deref(), unnamed.owner_is_static), (Some("europe-0"), false));
     assert_eq!(unnamed.write_quorum, QuorumRule::Majority);
     assert_eq!(unnamed.read_quorum, QuorumRule::All);
     assert!(!unnamed.read_your_writes);
-    let usa = read.effective("client_usa");
+    let usa = effective(&read, "client_usa");
     assert_eq!((usa.owner.as_deref(), usa.write_quorum), (Some("usa-0"), QuorumRule::Count(1)));
-    let europe = read.effective("client_europe");
+    let europe = effective(&read, "client_europe");
     assert_eq!((europe.owner.as_deref(), europe.owner_is_static), (Some("europe-1"), true));
     assert!(europe.read_your_writes);
-    let notes = read.effective("notes");
+    let notes = effective(&read, "notes");
     assert_eq!((notes.read_quorum, notes.servers.len()), (QuorumRule::Count(2), 2));
 }
 
@@ -86,7 +115,7 @@ fn empty_object_uses_defaults() {
     let expected = DatabaseConfig { shards: BTreeMap::new(), ..DatabaseConfig::default() };
     assert_eq!(read, expected);
     assert!(notes.is_empty());
-    assert_eq!(read.effective("main").write_quorum, QuorumRule::Majority);
+    assert_eq!(effective(&read, "main").write_quorum, QuorumRule::Majority);
 }
 
 #[test]
@@ -127,10 +156,8 @@ fn unknown_keys_are_noted_and_wrong_case_is_pointed_out() {
                 \"replication\": true, \"readQuorum\": 1.0e0}}}";
     let error =
         DatabaseConfig::parse("x.json", json.as_bytes()).expect_err("1.0e0 is not an integer");
-    assert!(
-        error.to_string().starts_with("x.json:5: clusters.*.readQuorum: invalid value \"1.0\""),
-        "{error}"
-    );
+    let expected = "x.json:5: clusters.*.readQuorum: invalid value \"1.0\"";
+    assert!(error.to_string().starts_with(expected), "{error}");
     let (_, notes) = read(&json.replace("1.0e0", "1"));
     let shown: Vec<String> = notes.iter().map(ToString::to_string).collect();
     let expected = [
@@ -155,7 +182,7 @@ fn quorum_of_zero_becomes_one_and_65_is_rejected() {
 #[test]
 fn duplicate_server_is_listed_once() {
     let (read, notes) = read(r#"{"clusters": {"*": {"servers": ["a", "<NEW_NODE>", "a"]}}}"#);
-    assert_eq!(read.shards["*"].servers, [on("a"), Placement::NewNode]);
+    assert_eq!(read.shards["*"].servers, [on("a"), PlacementRule::NewNode]);
     assert_eq!(notes[0].location.path, "clusters.*.servers[2]");
 }
 
@@ -170,13 +197,10 @@ fn non_object_root_is_rejected_with_its_line() {
 
 #[test]
 fn shipped_file_yields_the_default_rules() {
-    let (read, _) = read(include_str!("../testdata/orientdb-2.2-db-config.json"));
-    assert_eq!(read.rules(), DatabaseRules::default());
-    let (empty, _) = DatabaseConfig::parse("x.json", b"{}").expect("accepted");
-    assert_eq!(empty.rules(), DatabaseRules::default());
-    let (old, _) =
-        DatabaseConfig::parse("x.json", include_bytes!("../testdata/orientdb-1.7-db-config.json"))
-            .expect("accepted");
+    let (shipped, _) = read(include_str!("../testdata/orientdb-2.2-db-config.json"));
+    assert_eq!(shipped.rules(), DatabaseRules::default());
+    assert_eq!(read("{}").0.rules(), DatabaseRules::default());
+    let (old, _) = read(include_str!("../testdata/orientdb-1.7-db-config.json"));
     assert!(old.rules().shards.is_empty(), "internal and index are omitted");
 }
 
@@ -184,8 +208,7 @@ fn shipped_file_yields_the_default_rules() {
 fn converted_rules_match_the_effective_rules() {
     let (read, _) = read(include_str!("../testdata/sharded-db-config.json"));
     let rules = read.rules();
-    let place = |name: &str| PlacementRule::Server(name.to_owned());
-    assert_eq!(rules.settings.placements, [place("europe-0"), PlacementRule::NewNode]);
+    assert_eq!(rules.settings.placements, [on("europe-0"), PlacementRule::NewNode]);
     assert_eq!(rules.settings.write_quorum, core::QuorumRule::Majority, "inherited from *");
     assert_eq!(rules.settings.read_quorum, core::QuorumRule::All, "inherited from the top level");
     assert_eq!(rules.settings.execution_mode, core::ExecutionMode::Asynchronous);
@@ -194,14 +217,14 @@ fn converted_rules_match_the_effective_rules() {
     let names: Vec<&String> = rules.shards.keys().collect();
     assert_eq!(names, ["client_europe", "client_usa", "notes"]);
     let usa = &rules.shards["client_usa"];
-    assert_eq!(usa.placements, Some(vec![place("usa-0"), place("europe-0")]));
+    assert_eq!(usa.placements, Some(vec![on("usa-0"), on("europe-0")]));
     assert_eq!(usa.write_quorum, Some(core::QuorumRule::Count(1)));
     let europe = &rules.shards["client_europe"];
     assert_eq!((europe.owner.as_deref(), europe.read_your_writes), (Some("europe-1"), Some(true)));
     assert_eq!((&rules.shards["notes"].placements, &rules.shards["notes"].owner), (&None, &None));
     // The file's effective rules and the converted rules must agree.
     for name in ["main", "client_usa", "client_europe", "notes"] {
-        let effective = read.effective(name);
+        let effective = effective(&read, name);
         let own = rules.shards.get(name).cloned().unwrap_or_default();
         let places = own.placements.unwrap_or_else(|| rules.settings.placements.clone());
         assert_eq!(places.len(), effective.servers.len(), "{name}");

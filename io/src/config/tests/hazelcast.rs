@@ -91,15 +91,8 @@ fn all_settings_are_parsed_with_a_namespace_prefix() {
     assert!(tcp_ip.enabled);
     assert_eq!(tcp_ip.connection_timeout, Duration::from_secs(11));
     assert_eq!(tcp_ip.required_member, Member::parse("seed.example.org:7001"));
-    let listed = [
-        "node-a",
-        "node_b:7002",
-        "10.3.16.8",
-        "192.168.1.0-7:2434",
-        "192.168.2.*",
-        "[fe80::1]:7003",
-    ];
-    assert_eq!(tcp_ip.members, members(&listed));
+    let listed = "node-a node_b:7002 10.3.16.8 192.168.1.0-7:2434 192.168.2.* [fe80::1]:7003";
+    assert_eq!(tcp_ip.members, members(&listed.split(' ').collect::<Vec<_>>()));
     assert!(network.join.providers.is_empty());
     let encryption = &network.encryption;
     assert!(encryption.enabled);
@@ -121,10 +114,7 @@ fn all_settings_are_parsed_with_a_namespace_prefix() {
     let values = values.map(|at| at.as_ref().map(|at| at.value));
     assert_eq!(values, [3, 21, 301, 10, 60, 31, 32, 3, 2].map(Some));
     assert_eq!(p.auto_remove.as_ref().map(|at| at.value), Some(AutoRemove::Never));
-    assert!(
-        !messages(&notes).iter().any(|note| note.contains("not used by Quorate")),
-        "{notes:#?}"
-    );
+    assert!(!messages(&notes).concat().contains("not used by Quorate"), "{notes:#?}");
 }
 
 #[test]
@@ -226,10 +216,8 @@ fn invalid_value_in_disabled_block_is_a_warning() {
     assert!(read.network.join.multicast.enabled);
     let warning = notes.iter().find(|note| note.level == Level::Warning).expect("a warning");
     assert_eq!(warning.location.line, 3);
-    assert!(
-        warning.message.starts_with("invalid value \"a.host.300\" in a disabled block"),
-        "{warning}"
-    );
+    let expected = "invalid value \"a.host.300\" in a disabled block";
+    assert!(warning.message.starts_with(expected), "{warning}");
 }
 
 #[test]
@@ -315,10 +303,8 @@ fn cluster_name_sets_the_group_unless_the_group_has_a_name() {
     assert_eq!((group.name.as_str(), group.password.expose()), ("shop", "p"));
     let (read, notes) = with("<group><name>old</name></group>");
     assert_eq!(read.group.name, "old");
-    assert_eq!(
-        (notes[0].level, notes[0].location.path.as_str()),
-        (Level::Warning, "hazelcast/cluster-name")
-    );
+    assert_eq!(notes[0].level, Level::Warning);
+    assert_eq!(notes[0].location.path, "hazelcast/cluster-name");
 }
 
 #[test]
@@ -336,21 +322,11 @@ fn encryption_with_default_password_is_a_warning() {
 
 #[test]
 fn duplicate_unique_element_is_an_error() {
+    #[rustfmt::skip]
     let once = [
-        "group",
-        "network",
-        "properties",
-        "instance-name",
-        "license-key",
-        "management-center",
-        "partition-group",
-        "listeners",
-        "serialization",
-        "services",
-        "security",
-        "member-attributes",
-        "native-memory",
-        "lite-member",
+        "group", "network", "properties", "instance-name", "license-key", "management-center",
+        "partition-group", "listeners", "serialization", "services", "security",
+        "member-attributes", "native-memory", "lite-member",
     ];
     for name in once {
         let xml = format!("<hazelcast><{name}/>\n<map/>\n<{name}/></hazelcast>");

@@ -13,140 +13,94 @@ use super::{ConfigError, ConfigLimits, DatabaseConfig, Hazelcast, Settings, Vari
 
 /// Parses an invalid file, builds the settings, and returns the error message.
 fn message(name: &str, bytes: &[u8]) -> String {
-    let read = || -> Result<(), ConfigError> {
-        let (mut hazelcast, mut database) = (None, None);
-        if name.ends_with(".xml") {
-            hazelcast = Some(Hazelcast::parse(name, bytes, &Variables::none())?.0);
-        } else {
-            database = Some(DatabaseConfig::parse(name, bytes)?.0);
-        }
-        Settings::new(hazelcast, database).map(|_| ())
+    let settings = if name.ends_with(".xml") {
+        let read = Hazelcast::parse(name, bytes, &Variables::none());
+        read.and_then(|(hazelcast, _)| Settings::new(Some(hazelcast), None))
+    } else {
+        let read = DatabaseConfig::parse(name, bytes);
+        read.and_then(|(database, _)| Settings::new(None, Some(database)))
     };
-    match read() {
-        Ok(()) => format!("{name} was accepted"),
-        Err(error) => error.to_string(),
+    settings.expect_err(name).to_string()
+}
+
+#[test]
+fn every_broken_file_yields_its_exact_message() {
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/config/testdata/broken");
+    let files: Vec<_> = std::fs::read_dir(folder).unwrap().map(Result::unwrap).collect();
+    assert_eq!(files.len(), BROKEN.len());
+    for file in files {
+        let name = file.file_name().into_string().unwrap();
+        let found = message(&name, &std::fs::read(file.path()).unwrap());
+        let expected = BROKEN.iter().find(|message| message.starts_with(&format!("{name}:")));
+        assert_eq!(Some(&found.as_str()), expected);
     }
 }
 
-macro_rules! broken {
-    ($($test:ident: $file:literal => $message:literal;)*) => {
-        $(
-            #[test]
-            fn $test() {
-                let bytes = include_bytes!(concat!("../testdata/broken/", $file));
-                assert_eq!(message($file, bytes), $message);
-            }
-        )*
-
-        #[test]
-        fn every_broken_file_has_its_exact_message_tested() {
-            let listed = [$($file),*];
-            let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/config/testdata/broken");
-            let files = std::fs::read_dir(folder).expect("the folder of broken files");
-            let names = files.map(|f| f.expect("a file").file_name().into_string().expect("UTF-8"));
-            let mut names: Vec<String> = names.collect();
-            names.sort();
-            let mut expected: Vec<String> = listed.iter().map(|f| (*f).to_owned()).collect();
-            expected.sort();
-            assert_eq!(names, expected);
-        }
-    };
-}
-
-broken! {
-    an_end_tag_that_does_not_match_is_named: "mismatched-end.xml" =>
-        "mismatched-end.xml:3: XML syntax error: expected `</port>`, but `</prot>` was found";
-    truncated_file_names_the_unclosed_element: "cut-off.xml" =>
-        "cut-off.xml:3: XML syntax error: <network> is never closed: </network> is missing";
-    another_kind_of_file_is_recognised: "wrong-root.xml" =>
-        "wrong-root.xml:2: orient-server: expected root element <hazelcast>, found <orient-server>";
-    a_second_group_is_an_error: "duplicate-group.xml" =>
-        "duplicate-group.xml:4: hazelcast/group: duplicate of the entry on line 2; remove one of \
-         them";
-    two_enabled_discovery_methods_are_an_error: "two-joiners.xml" =>
-        "two-joiners.xml:5: hazelcast/network/join/tcp-ip: <multicast> and <tcp-ip> are both \
-         enabled, but only one discovery method is allowed; set enabled=\"false\" on the other";
-    a_zone_given_as_region_is_an_error: "aws-zone.xml" =>
-        "aws-zone.xml:5: hazelcast/network/join/aws: \"eu-west-1a\" is an availability zone, not a region; use \"eu-west-1\"";
-    an_unknown_discovery_strategy_is_an_error: "unknown-strategy.xml" =>
-        "unknown-strategy.xml:3: hazelcast/network/join/discovery-strategies/discovery-strategy: \
-         unsupported discovery method; use <multicast>, <tcp-ip>, <aws>, <kubernetes> or \
-         --discover dns:NAME";
-    a_port_that_is_no_number_is_an_error: "port.xml" =>
-        "port.xml:5: hazelcast/network/port: invalid value \"24x4\"; expected a port from 1 to \
-         65535";
-    a_port_count_of_zero_is_an_error: "port-count.xml" =>
-        "port-count.xml:3: hazelcast/network/port/@port-count: invalid value \"0\"; expected a \
-         whole number from 1 to 65535";
-    a_mistyped_true_is_an_error_not_a_false: "boolean.xml" =>
-        "boolean.xml:4: hazelcast/network/join/multicast/@enabled: invalid value \"ture\"; \
-         expected true, yes, on, false, no or off";
-    a_range_that_runs_backwards_is_an_error: "member-range.xml" =>
-        "member-range.xml:5: hazelcast/network/join/tcp-ip/members: invalid value \
-         \"192.168.1.9-2:2434\"; expected a host, host:port, or an IPv4 address with a range or * \
-         in the last octet, such as 192.168.1.0-7:2434 or 192.168.1.* (ports 1 to 65535)";
-    a_list_of_too_many_addresses_is_an_error: "too-many-members.xml" =>
-        "too-many-members.xml:3: hazelcast/network/join/tcp-ip: invalid value \"4608 addresses \
-         and ports\"; expected at most 4096; narrow the ranges or give each entry an explicit port";
-    a_group_that_is_no_multicast_address_is_an_error: "multicast-group.xml" =>
-        "multicast-group.xml:4: hazelcast/network/join/multicast/multicast-group: invalid value \
-         \"192.168.1.1\"; expected an IPv4 multicast address, 224.0.0.0 to 239.255.255.255";
-    a_time_to_live_above_255_is_an_error: "time-to-live.xml" =>
-        "time-to-live.xml:4: hazelcast/network/join/multicast/multicast-time-to-live: invalid \
-         value \"256\"; expected a whole number of hops from 0 to 255";
-    an_interface_with_a_wrong_octet_is_an_error: "interface.xml" =>
-        "interface.xml:5: hazelcast/network/interfaces/interface: invalid value \"10.3.*.300\"; \
-         expected an address whose parts are numbers, ranges or *, such as 10.3.10.7, 10.3.16.*, \
-         10.3.10.4-18 or fe80::1-ff";
-    outbound_ports_that_run_backwards_are_an_error: "outbound-ports.xml" =>
-        "outbound-ports.xml:4: hazelcast/network/outbound-ports/ports: invalid value \
-         \"35000-33000\"; expected comma-separated ports or port ranges from 1 to 65535, such as \
-         33000-35000,37000, or * or 0 for any port";
-    a_doctype_is_refused_before_any_entity_is_read: "doctype.xml" =>
-        "doctype.xml:2: a DOCTYPE is not allowed in a configuration file; use literal text or \
-         ${variable}";
-    an_unknown_entity_is_refused: "entity.xml" =>
-        "entity.xml:3: the entity &passwd; in hazelcast/group/name is not allowed in a \
-         configuration file; use literal text or ${variable}";
-    a_file_that_is_not_utf8_names_the_line: "latin-1.xml" =>
-        "latin-1.xml:3: invalid UTF-8; save the file in UTF-8";
-    a_property_that_is_no_number_is_an_error: "property.xml" =>
-        "property.xml:3: hazelcast/properties/property[hazelcast.wait.seconds.before.join]: \
-         invalid value \"5s\"; expected a whole number of seconds from 0 to 86400";
-    a_heartbeat_limit_at_the_interval_is_an_error: "heartbeat-limit.xml" =>
-        "heartbeat-limit.xml:4: \
-         hazelcast/properties/property[hazelcast.max.no.heartbeat.seconds]: the heartbeat timeout \
-         (5 s) must be longer than the heartbeat interval (5 s); set it to 15 or more, or lower \
-         hazelcast.heartbeat.interval.seconds";
-    a_trailing_comma_names_its_line: "trailing-comma.json" =>
-        "trailing-comma.json:5: JSON syntax error: key must be a string (column 3)";
-    an_unknown_quorum_word_is_an_error: "write-quorum.json" =>
-        "write-quorum.json:3: writeQuorum: invalid value \"most\"; expected a number from 1 to \
-         64, \"majority\", \"all\" or \"localDataCenter\"";
-    an_unknown_role_is_an_error: "role.json" =>
-        "role.json:4: servers.europe-1: invalid value \"slave\"; expected \"master\" or \
-         \"replica\"";
-    an_unknown_strategy_is_an_error: "strategy.json" =>
-        "strategy.json:3: newNodeStrategy: invalid value \"elastic\"; expected \"static\" or \
-         \"dynamic\"";
-    a_server_name_with_a_dot_is_an_error: "server-name.json" =>
-        "server-name.json:6: clusters.*.servers[1]: invalid value \"node.example.org\"; expected \
-         <NEW_NODE> or a server name (1 to 64 letters, digits, - or _)";
-    local_data_center_without_data_centers_is_an_error: "local-data-center.json" =>
-        "local-data-center.json:4: clusters.client.writeQuorum: invalid value \
-         \"localDataCenter\"; expected a number from 1 to 64, \"majority\" or \"all\" \
-         (\"localDataCenter\" requires \"dataCenters\")";
-    a_duplicate_key_is_an_error: "duplicate-key.json" =>
-        "duplicate-key.json:4: writeQuorum: duplicate of the entry on line 2; remove one of them";
-    a_negative_removal_time_is_an_error: "auto-remove.json" =>
-        "auto-remove.json:2: autoRemoveOfflineServers: invalid value \"-2\"; expected -1 (never), \
-         0 (immediately) or a whole number of milliseconds";
-    a_flag_that_is_no_boolean_is_an_error: "auto-deploy.json" =>
-        "auto-deploy.json:2: autoDeploy: invalid value \"yes\"; expected true or false";
-    a_server_in_two_data_centers_is_an_error: "two-centers.json" =>
-        "two-centers.json:4: dataCenters.austin.servers[1]: duplicate of the entry on line 3; \
-         remove one of them";
-}
+/// The message for each file in `testdata/broken`. It starts with the file's name.
+const BROKEN: &[&str] = &[
+    "mismatched-end.xml:3: XML syntax error: expected `</port>`, but `</prot>` was found",
+    "cut-off.xml:3: XML syntax error: <network> is never closed: </network> is missing",
+    "wrong-root.xml:2: orient-server: expected root element <hazelcast>, found <orient-server>",
+    "duplicate-group.xml:4: hazelcast/group: duplicate of the entry on line 2; remove one of \
+     them",
+    "two-joiners.xml:5: hazelcast/network/join/tcp-ip: <multicast> and <tcp-ip> are both \
+     enabled, but only one discovery method is allowed; set enabled=\"false\" on the other",
+    "aws-zone.xml:5: hazelcast/network/join/aws: \"eu-west-1a\" is an availability zone, not a \
+     region; use \"eu-west-1\"",
+    "unknown-strategy.xml:3: hazelcast/network/join/discovery-strategies/discovery-strategy: \
+     unsupported discovery method; use <multicast>, <tcp-ip>, <aws>, <kubernetes> or \
+     --discover dns:NAME",
+    "port.xml:5: hazelcast/network/port: invalid value \"24x4\"; expected a port from 1 to \
+     65535",
+    "port-count.xml:3: hazelcast/network/port/@port-count: invalid value \"0\"; expected a \
+     whole number from 1 to 65535",
+    "boolean.xml:4: hazelcast/network/join/multicast/@enabled: invalid value \"ture\"; \
+     expected true, yes, on, false, no or off",
+    "member-range.xml:5: hazelcast/network/join/tcp-ip/members: invalid value \
+     \"192.168.1.9-2:2434\"; expected a host, host:port, or an IPv4 address with a range or * \
+     in the last octet, such as 192.168.1.0-7:2434 or 192.168.1.* (ports 1 to 65535)",
+    "too-many-members.xml:3: hazelcast/network/join/tcp-ip: invalid value \"4608 addresses \
+     and ports\"; expected at most 4096; narrow the ranges or give each entry an explicit port",
+    "multicast-group.xml:4: hazelcast/network/join/multicast/multicast-group: invalid value \
+     \"192.168.1.1\"; expected an IPv4 multicast address, 224.0.0.0 to 239.255.255.255",
+    "time-to-live.xml:4: hazelcast/network/join/multicast/multicast-time-to-live: invalid \
+     value \"256\"; expected a whole number of hops from 0 to 255",
+    "interface.xml:5: hazelcast/network/interfaces/interface: invalid value \"10.3.*.300\"; \
+     expected an address whose parts are numbers, ranges or *, such as 10.3.10.7, 10.3.16.*, \
+     10.3.10.4-18 or fe80::1-ff",
+    "outbound-ports.xml:4: hazelcast/network/outbound-ports/ports: invalid value \
+     \"35000-33000\"; expected comma-separated ports or port ranges from 1 to 65535, such as \
+     33000-35000,37000, or * or 0 for any port",
+    "doctype.xml:2: a DOCTYPE is not allowed in a configuration file; use literal text or \
+     ${variable}",
+    "entity.xml:3: the entity &passwd; in hazelcast/group/name is not allowed in a \
+     configuration file; use literal text or ${variable}",
+    "latin-1.xml:3: invalid UTF-8; save the file in UTF-8",
+    "property.xml:3: hazelcast/properties/property[hazelcast.wait.seconds.before.join]: \
+     invalid value \"5s\"; expected a whole number of seconds from 0 to 86400",
+    "heartbeat-limit.xml:4: \
+     hazelcast/properties/property[hazelcast.max.no.heartbeat.seconds]: the heartbeat timeout \
+     (5 s) must be longer than the heartbeat interval (5 s); set it to 15 or more, or lower \
+     hazelcast.heartbeat.interval.seconds",
+    "trailing-comma.json:5: JSON syntax error: key must be a string (column 3)",
+    "write-quorum.json:3: writeQuorum: invalid value \"most\"; expected a number from 1 to \
+     64, \"majority\", \"all\" or \"localDataCenter\"",
+    "role.json:4: servers.europe-1: invalid value \"slave\"; expected \"master\" or \
+     \"replica\"",
+    "strategy.json:3: newNodeStrategy: invalid value \"elastic\"; expected \"static\" or \
+     \"dynamic\"",
+    "server-name.json:6: clusters.*.servers[1]: invalid value \"node.example.org\"; expected \
+     <NEW_NODE> or a server name (1 to 64 letters, digits, - or _)",
+    "local-data-center.json:4: clusters.client.writeQuorum: invalid value \
+     \"localDataCenter\"; expected a number from 1 to 64, \"majority\" or \"all\" \
+     (\"localDataCenter\" requires \"dataCenters\")",
+    "duplicate-key.json:4: writeQuorum: duplicate of the entry on line 2; remove one of them",
+    "auto-remove.json:2: autoRemoveOfflineServers: invalid value \"-2\"; expected -1 (never), \
+     0 (immediately) or a whole number of milliseconds",
+    "auto-deploy.json:2: autoDeploy: invalid value \"yes\"; expected true or false",
+    "two-centers.json:4: dataCenters.austin.servers[1]: duplicate of the entry on line 3; \
+     remove one of them",
+];
 
 const SEEDS: [&[u8]; 7] = [
     include_bytes!("../testdata/orientdb-2.2-hazelcast.xml"),
@@ -159,31 +113,11 @@ const SEEDS: [&[u8]; 7] = [
 ];
 
 /// Tokens that the parsers recognize, so that generated input gets past the first checks.
+#[rustfmt::skip]
 const TOKENS: [&str; 24] = [
-    "<hazelcast>",
-    "</hazelcast>",
-    "<network>",
-    "<join>",
-    "<tcp-ip enabled='true'>",
-    "<members>",
-    "</",
-    "/>",
-    "&amp;",
-    "&x;",
-    "<!DOCTYPE a>",
-    "<![CDATA[",
-    "]]>",
-    "<!--",
-    "-->",
-    "${",
-    "}",
-    "0-255",
-    "*",
-    "[::1]:",
-    "{\"clusters\":",
-    "[\"<NEW_NODE>\"",
-    "-1",
-    "\u{e9}\0",
+    "<hazelcast>", "</hazelcast>", "<network>", "<join>", "<tcp-ip enabled='true'>", "<members>",
+    "</", "/>", "&amp;", "&x;", "<!DOCTYPE a>", "<![CDATA[", "]]>", "<!--", "-->", "${", "}",
+    "0-255", "*", "[::1]:", "{\"clusters\":", "[\"<NEW_NODE>\"", "-1", "\u{e9}\0",
 ];
 
 /// Parses `bytes` as both file types and builds the settings. Checks that nothing panics or hangs,
@@ -245,6 +179,10 @@ fn parse(xml: &str) -> Result<Hazelcast, ConfigError> {
     Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).map(|read| read.0)
 }
 
+fn exceeds(xml: &str, limit: usize) -> bool {
+    matches!(parse(xml), Err(ConfigError::LimitExceeded { max, .. }) if max == limit)
+}
+
 #[test]
 fn oversized_file_is_rejected() {
     let folder = tempfile::tempdir().expect("a scratch directory");
@@ -269,10 +207,7 @@ fn missing_file_error_names_the_path() {
 #[test]
 fn excessive_nesting_is_rejected() {
     let deep = format!("<hazelcast>{}{}</hazelcast>", "<a>".repeat(40), "</a>".repeat(40));
-    assert!(matches!(
-        parse(&deep),
-        Err(ConfigError::LimitExceeded { max: ConfigLimits::DEPTH, .. })
-    ));
+    assert!(exceeds(&deep, ConfigLimits::DEPTH));
     let deep = format!("{{\"x\": {}{}}}", "[".repeat(100_000), "]".repeat(100_000));
     let read = DatabaseConfig::parse("x.json", deep.as_bytes());
     assert!(matches!(read, Err(ConfigError::LimitExceeded { .. } | ConfigError::Syntax { .. })));
@@ -281,16 +216,9 @@ fn excessive_nesting_is_rejected() {
 #[test]
 fn too_many_elements_or_attributes_are_rejected() {
     let many = format!("<hazelcast>{}</hazelcast>", "<a/>".repeat(ConfigLimits::ELEMENTS));
-    assert!(matches!(
-        parse(&many),
-        Err(ConfigError::LimitExceeded { max: ConfigLimits::ELEMENTS, .. })
-    ));
+    assert!(exceeds(&many, ConfigLimits::ELEMENTS));
     let all: String = (0..=ConfigLimits::ATTRIBUTES).map(|n| format!(" a{n}=''")).collect();
-    let many = format!("<hazelcast><a{all}/></hazelcast>");
-    assert!(matches!(
-        parse(&many),
-        Err(ConfigError::LimitExceeded { max: ConfigLimits::ATTRIBUTES, .. })
-    ));
+    assert!(exceeds(&format!("<hazelcast><a{all}/></hazelcast>"), ConfigLimits::ATTRIBUTES));
 }
 
 #[test]

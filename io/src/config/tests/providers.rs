@@ -47,10 +47,8 @@ fn tags_and_labels_are_paired_by_position() {
         ec2(options).filters.iter().map(|(name, value)| format!("{name}={value}")).collect()
     };
     assert_eq!(filters("tag-key=a,b,c,tag-value=1,2"), ["tag:a=1", "tag:b=2", "tag-key=c"]);
-    assert_eq!(
-        filters("tag-value=1,security-group-name=g"),
-        ["tag-value=1", "instance.group-name=g"]
-    );
+    let with_group = filters("tag-value=1,security-group-name=g");
+    assert_eq!(with_group, ["tag-value=1", "instance.group-name=g"]);
     let parsed = "k8s:pod-label-name=a,b,pod-label-value=1".parse();
     let Ok(ProviderConfig::Kubernetes(config)) = parsed else { panic!("{parsed:?}") };
     assert_eq!(config.selector, KubernetesSelector::PodLabels("a=1,b=true".to_owned()));
@@ -98,10 +96,7 @@ fn multicast_is_the_default_and_auto_detection_yields_to_an_explicit_method() {
         (&format!("{auto}<aws enabled='true'/>"), false, false),
     ] {
         let join = join(content);
-        assert_eq!(
-            (join.multicast.enabled, join.auto_detect),
-            (multicast, auto_detect),
-            "{content}"
-        );
+        assert_eq!(join.multicast.enabled, multicast, "{content}");
+        assert_eq!(join.auto_detect, auto_detect, "{content}");
     }
 }

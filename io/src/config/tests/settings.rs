@@ -13,13 +13,13 @@ fn settings_from_xml(xml: &str) -> (Settings, Vec<Note>) {
     Settings::new(Some(read), None).expect("settings")
 }
 
-/// Builds a file that contains only these properties. Names omit the `hazelcast.` prefix.
-fn xml_with_properties(properties: &[(&str, u32)]) -> String {
+/// Loads a file that contains only these properties. Names omit the `hazelcast.` prefix.
+fn with_properties(properties: &[(&str, u32)]) -> (Settings, Vec<Note>) {
     let all: String = properties
         .iter()
         .map(|(name, value)| format!("\n<property name='hazelcast.{name}'>{value}</property>"))
         .collect();
-    format!("<hazelcast><properties>{all}</properties></hazelcast>")
+    settings_from_xml(&format!("<hazelcast><properties>{all}</properties></hazelcast>"))
 }
 
 const INTERVAL: &str = "heartbeat.interval.seconds";
@@ -83,8 +83,7 @@ fn all_file_values_reach_the_settings() {
 #[test]
 fn election_timeout_scales_with_the_heartbeat() {
     for (interval, heartbeat_ms) in [(1, 100), (5, 100), (10, 200), (50, 1_000), (3_600, 1_000)] {
-        let (settings, _) =
-            settings_from_xml(&xml_with_properties(&[(INTERVAL, interval), (LIMIT, interval * 6)]));
+        let (settings, _) = with_properties(&[(INTERVAL, interval), (LIMIT, interval * 6)]);
         let timings = settings.timings;
         assert_eq!(timings.heartbeat, Duration::from_millis(heartbeat_ms), "{interval}");
         assert_eq!(timings.election_min, timings.heartbeat * 3);
@@ -95,29 +94,24 @@ fn election_timeout_scales_with_the_heartbeat() {
 
 #[test]
 fn timeout_below_three_intervals_is_kept_with_a_warning() {
-    let (settings, notes) = settings_from_xml(&xml_with_properties(&[(INTERVAL, 5), (LIMIT, 14)]));
+    let (settings, notes) = with_properties(&[(INTERVAL, 5), (LIMIT, 14)]);
     assert_eq!(settings.timings.max_no_heartbeat, Duration::from_secs(14));
     let shown: Vec<String> = notes.iter().map(ToString::to_string).collect();
     let expected = "x.xml:3: hazelcast/properties/property[hazelcast.max.no.heartbeat.seconds]: shorter than \
          three heartbeat intervals, so a brief pause may remove healthy servers; use 15 or more";
     assert!(shown.contains(&expected.to_owned()), "{shown:#?}");
-    assert_eq!(
-        warnings(&settings_from_xml(&xml_with_properties(&[(INTERVAL, 5), (LIMIT, 15)])).1),
-        0
-    );
+    assert_eq!(warnings(&with_properties(&[(INTERVAL, 5), (LIMIT, 15)]).1), 0);
 }
 
 #[test]
 fn heartbeat_timeout_near_the_election_timeout_is_a_warning() {
-    assert_eq!(warnings(&settings_from_xml(&xml_with_properties(&[(LIMIT, 1)])).1), 1);
-    assert_eq!(warnings(&settings_from_xml(&xml_with_properties(&[(LIMIT, 2)])).1), 0);
+    assert_eq!(warnings(&with_properties(&[(LIMIT, 1)]).1), 1);
+    assert_eq!(warnings(&with_properties(&[(LIMIT, 2)]).1), 0);
 }
 
 #[test]
 fn heartbeat_timeout_defaults_to_six_intervals() {
-    let limit = |interval| {
-        settings_from_xml(&xml_with_properties(&[(INTERVAL, interval)])).0.timings.max_no_heartbeat
-    };
+    let limit = |interval| with_properties(&[(INTERVAL, interval)]).0.timings.max_no_heartbeat;
     assert_eq!(limit(5), Duration::from_secs(30));
     assert_eq!(limit(20), Duration::from_secs(120));
     assert_eq!(limit(1), Duration::from_secs(6));
@@ -125,25 +119,25 @@ fn heartbeat_timeout_defaults_to_six_intervals() {
 
 #[test]
 fn zero_wait_is_raised_to_two_announcement_intervals() {
-    let (settings, notes) = settings_from_xml(&xml_with_properties(&[(WAIT, 0)]));
+    let (settings, notes) = with_properties(&[(WAIT, 0)]);
     assert_eq!(settings.timings.bootstrap_wait, settings.timings.announce_seeking * 2);
     assert_eq!(warnings(&notes), 1);
 }
 
 #[test]
 fn defer_wait_exceeds_the_bootstrap_wait() {
-    let (settings, _) = settings_from_xml(&xml_with_properties(&[(WAIT, 7)]));
+    let (settings, _) = with_properties(&[(WAIT, 7)]);
     assert_eq!(settings.timings.bootstrap_wait, Duration::from_secs(7));
     assert!(settings.timings.defer_wait > settings.timings.bootstrap_wait);
 }
 
 #[test]
 fn max_wait_limits_the_sum_of_both_waits() {
-    let (settings, notes) = settings_from_xml(&xml_with_properties(&[(WAIT, 5), (MAX_WAIT, 8)]));
+    let (settings, notes) = with_properties(&[(WAIT, 5), (MAX_WAIT, 8)]);
     assert_eq!(settings.timings.bootstrap_wait, Duration::from_secs(5));
     assert_eq!(settings.timings.defer_wait, Duration::from_secs(3));
     assert_eq!(warnings(&notes), 0);
-    let (settings, notes) = settings_from_xml(&xml_with_properties(&[(WAIT, 5), (MAX_WAIT, 2)]));
+    let (settings, notes) = with_properties(&[(WAIT, 5), (MAX_WAIT, 2)]);
     assert_eq!(settings.timings.bootstrap_wait, Duration::from_secs(5));
     assert_eq!(warnings(&notes), 1);
 }
