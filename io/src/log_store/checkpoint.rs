@@ -5,11 +5,11 @@
 //! segments are retained and listed in it. The cost of a checkpoint is therefore bounded by the
 //! space it frees and by [`Options::carry_bytes_max`], regardless of how much the logs hold.
 
-use quorate_core::{LogId, StorageOp};
+use quorate_core::StorageOp;
 
 use super::Options;
 use super::error::StoreError;
-use super::item::{Batch, Checkpoint, RetainedSegment, decode_entry, decode_snapshot};
+use super::item::{Batch, Checkpoint, RetainedSegment, decode_snapshot};
 use super::shared::DurableState;
 
 /// A checkpoint starts a new frame once the current one reaches this size.
@@ -28,7 +28,7 @@ pub(super) struct CheckpointPlan {
     snapshots: Vec<Batch>,
 }
 
-/// Plans a checkpoint, or returns `NotNeeded` if it would free too little or write more than a quarter
+/// Plans a checkpoint, or returns `None` if it would free too little or write more than a quarter
 /// of what it frees.
 ///
 /// A corrupt segment must be removed by the checkpoint. The checkpoint does not repeat the log drop
@@ -58,15 +58,11 @@ pub(super) fn plan(shared: &DurableState, options: &Options) -> Option<Checkpoin
     if freed < options.checkpoint_bytes_min || cost > freed / 4 {
         return None;
     }
-    let mut plan = CheckpointPlan::default();
-    match snapshots(shared) {
-        Ok(snapshots) => plan.snapshots = snapshots,
-        // Keep all segments until a newer snapshot of that log replaces the unreadable one.
-        Err(error) => {
-            tracing::error!(%error, "cannot read a Raft snapshot; log store checkpoint skipped");
-            return None;
-        }
-    }
+    // On an error, keep all segments until a newer snapshot replaces the unreadable one.
+    let snapshots = snapshots(shared).inspect_err(|error| {
+        tracing::error!(%error, "cannot read a Raft snapshot; log store checkpoint skipped");
+    });
+    let mut plan = CheckpointPlan { snapshots: snapshots.ok()?, ..CheckpointPlan::default() };
     for (intact, _, number, _) in candidates {
         match read_live_entries(shared, number) {
             Ok(batches) => {
@@ -82,15 +78,9 @@ pub(super) fn plan(shared: &DurableState, options: &Options) -> Option<Checkpoin
             }
         }
     }
-    let is_retained = |number: &u64| !plan.obsolete.contains(number);
-    let retained = shared.segments.iter().filter(|(number, _)| is_retained(number));
-    plan.retained = retained
-        .map(|(number, segment)| RetainedSegment {
-            number: *number,
-            salt: segment.salt,
-            end: segment.end,
-        })
-        .collect();
+    for (&number, segment) in shared.segments.iter().filter(|(n, _)| !plan.obsolete.contains(n)) {
+        plan.retained.push(RetainedSegment { number, salt: segment.salt, end: segment.end });
+    }
     (!plan.obsolete.is_empty()).then_some(plan)
 }
 
@@ -101,10 +91,7 @@ fn read_live_entries(shared: &DurableState, segment: u64) -> Result<Vec<Batch>, 
     for (log, current) in &shared.state.logs {
         for (meta, location) in current.entries.in_segment(segment) {
             let unreadable = || shared.unreadable_error(*log, meta.index, location);
-            let found = decode_entry(&shared.item(location)?);
-            let found =
-                found.filter(|(owner_log, entry)| owner_log == log && entry.index == meta.index);
-            let (_, entry) = found.ok_or_else(unreadable)?;
+            let entry = shared.entry(*log, meta.index, location)?;
             batch.push_carried(*log, &entry).map_err(|_| unreadable())?;
             if batch.bytes.len() >= FRAME_BYTES {
                 batches.push(std::mem::take(&mut batch));
@@ -164,11 +151,10 @@ fn metadata_ops(shared: &DurableState) -> Vec<StorageOp> {
     let state = &shared.state;
     let mut ops: Vec<StorageOp> = Vec::new();
     ops.extend(state.identity.clone().map(StorageOp::Identity));
-    for (peer, start) in &state.peer_starts {
-        ops.push(StorageOp::PeerIncarnation { peer: *peer, incarnation: *start });
+    for (&peer, &incarnation) in &state.peer_incarnations {
+        ops.push(StorageOp::PeerIncarnation { peer, incarnation });
     }
-    for (log, current) in &state.logs {
-        let log: LogId = *log;
+    for (&log, current) in &state.logs {
         ops.push(StorageOp::HardState { log, state: current.hard_state });
         ops.extend(current.copy.map(|generation| StorageOp::Copy { log, generation }));
     }

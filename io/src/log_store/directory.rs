@@ -1,8 +1,7 @@
 //! The data directory: its lock, its format file, the node that owns it, and archiving its
 //! contents.
 
-use std::fs;
-use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use quorate_core::{ClusterId, Identity, NodeId, Recovered, StorageOp, Window};
 
-use super::error::StoreError;
+use super::error::{FORMAT_VERSION, StoreError, check_format};
 use super::fs::{FileSystem, RealFs, read_full, write_all};
 use super::item::Batch;
 use super::log::{SegmentedLog, random_u64, read_only as read_log};
@@ -20,9 +19,6 @@ use super::{Completion, Options, Reader, Store};
 
 const LOCK: &str = "lock";
 const FORMAT: &str = "FORMAT";
-/// The format version of the data directory, stored in FORMAT. Since version 2, each incarnation
-/// records the protocol versions that its release supports.
-pub(super) const FORMAT_VERSION: &str = "quorate 2";
 pub(crate) const LOG: &str = "log";
 const BACKUP: &str = "backup";
 /// The archive directory, normally inside [`BACKUP`]. Archiving only renames, so if that is on
@@ -112,7 +108,7 @@ impl DataDir {
     /// # Errors
     /// [`StoreError::Format`], [`StoreError::WrongLog`], [`StoreError::IdentityUnreadable`] or
     /// [`StoreError::Io`]. Corruption that leaves the identity readable is not an error. It is
-    /// reported by [`quorate_core::RecoveredLog::damaged`] and [`Store::findings`].
+    /// reported by [`quorate_core::RecoveredLog::damaged`] and logged.
     pub fn open(
         self,
         options: Options,
@@ -141,7 +137,7 @@ impl DataDir {
 
     /// Moves everything except the lock and earlier backups to `backup/clusters/<time>-<id>/`, or
     /// to `clusters/<time>-<id>/` if `backup` is on another file system. Returns that path, or
-    /// `NotNeeded` if there was nothing to move. Nothing is deleted.
+    /// `None` if there was nothing to move. Nothing is deleted.
     ///
     /// # Errors
     /// [`StoreError::Io`]. After an error or a crash, the next call or the next open completes the
@@ -160,7 +156,7 @@ impl DataDir {
         // Remove the record only after archiving succeeded, because it may describe databases that
         // are still to be imported.
         remove_predecessor(&RealFs, &self.path)?;
-        self.create_node(archive)
+        Ok((self.create_node()?, archive))
     }
 
     /// Like [`DataDir::new_identity`], for a node whose cluster has dissolved. The new node's
@@ -174,17 +170,13 @@ impl DataDir {
     ) -> Result<(NodeId, Option<PathBuf>), StoreError> {
         write_small(&RealFs, &self.path, PREDECESSOR_FILE, &predecessor.to_text())?;
         let archive = self.archive_contents()?;
-        self.create_node(archive)
+        Ok((self.create_node()?, archive))
     }
 
-    fn create_node(
-        &self,
-        archive: Option<PathBuf>,
-    ) -> Result<(NodeId, Option<PathBuf>), StoreError> {
+    fn create_node(&self) -> Result<NodeId, StoreError> {
         let (mut log, _) = open_log(Arc::new(RealFs), &self.path, Options::default())?;
         log.seal(true)?;
-        let recovered = super::read_shared(&log.shared()).recovered()?;
-        Ok((recovered.identity.node, archive))
+        Ok(super::read_shared(&log.shared()).recovered()?.identity.node)
     }
 }
 
@@ -196,11 +188,7 @@ impl DataDir {
 /// node, and the errors of [`DataDir::open`].
 pub fn read_only(dir: &Path, window: Window) -> Result<OfflineView, StoreError> {
     let name = dir.join(LOCK);
-    let lock = match File::open(&name) {
-        Ok(lock) => Some(lock),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
-        Err(e) => return Err(StoreError::io("open", &name)(e)),
-    };
+    let lock = if_exists(File::open(&name)).map_err(StoreError::io("open", &name))?;
     if let Some(lock) = &lock {
         try_lock(dir, lock, File::try_lock_shared)?;
     }
@@ -219,7 +207,7 @@ pub fn read_only(dir: &Path, window: Window) -> Result<OfflineView, StoreError> 
     Ok(OfflineView { recovered, findings, log_bytes, reader })
 }
 
-/// Returns the id of the process that holds the directory's lock (0 if unknown), or `NotNeeded` if it is
+/// Returns the id of the process that holds the directory's lock (0 if unknown), or `None` if it is
 /// not locked.
 ///
 /// # Errors
@@ -258,8 +246,7 @@ fn try_lock(
     match tried {
         Ok(()) => Ok(()),
         Err(TryLockError::WouldBlock) => {
-            let lock_holder = read_holder_pid(&mut { lock });
-            Err(StoreError::Locked { dir: dir.to_owned(), holder: lock_holder })
+            Err(StoreError::Locked { dir: dir.to_owned(), holder: read_holder_pid(&mut { lock }) })
         }
         Err(TryLockError::Error(e)) => Err(StoreError::io("lock", dir)(e)),
     }
@@ -277,8 +264,7 @@ pub(super) fn open_log(
     let names = fs.list(dir).map_err(StoreError::io("list", dir))?;
     if !names.iter().any(|name| name == LOG) {
         check_format(dir, format, None)?;
-        fs.make_dir(&log_dir).map_err(StoreError::io("create directory", &log_dir))?;
-        fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
+        make_durable_dir(&*fs, dir, LOG)?;
     }
     let (log, findings) =
         match SegmentedLog::open(Arc::clone(&fs), &log_dir, format, options.clone())? {
@@ -298,7 +284,7 @@ pub(super) fn open_log(
         };
     if format.is_none() {
         // FORMAT is written last, so its presence guarantees that the log exists.
-        write_format(&*fs, dir, log.node())?;
+        write_small(&*fs, dir, FORMAT, &format!("{FORMAT_VERSION}\nnode {}\n", log.node()))?;
     }
     // The record is still needed while the previous node occupies the directory.
     if read_predecessor(&*fs, dir)?.is_some_and(|predecessor| predecessor.node_id != log.node()) {
@@ -307,16 +293,28 @@ pub(super) fn open_log(
     Ok((log, findings))
 }
 
+/// Maps a `NotFound` error to `None`.
+fn if_exists<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Durably creates the directory `name` in `parent`, if it does not exist.
+fn make_durable_dir(fs: &dyn FileSystem, parent: &Path, name: &str) -> Result<PathBuf, StoreError> {
+    let path = parent.join(name);
+    fs.make_dir(&path).map_err(StoreError::io("create directory", &path))?;
+    fs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
+    Ok(path)
+}
+
 fn has_node(fs: &dyn FileSystem, dir: &Path) -> Result<bool, StoreError> {
-    let names = match fs.list(dir) {
-        Ok(names) => names,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(false),
-        Err(e) => return Err(StoreError::io("list", dir)(e)),
-    };
+    let names = if_exists(fs.list(dir)).map_err(StoreError::io("list", dir))?.unwrap_or_default();
     Ok(names.iter().any(|name| name == LOG) && !names.iter().any(|name| name == MOVING_FILE))
 }
 
-/// Returns the node id in FORMAT, or `NotNeeded` if the file does not exist.
+/// Returns the node id in FORMAT, or `None` if the file does not exist.
 fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreError> {
     let path = dir.join(FORMAT);
     let Some(text) = read_small(fs, &path)? else { return Ok(None) };
@@ -328,10 +326,6 @@ fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreE
     }
     let node = lines.next().and_then(|line| NodeId::parse(line.strip_prefix("node ")?));
     node.map(Some).ok_or_else(|| StoreError::Format { dir: dir.to_owned(), found: text.clone() })
-}
-
-fn write_format(fs: &dyn FileSystem, dir: &Path, node: NodeId) -> Result<(), StoreError> {
-    write_small(fs, dir, FORMAT, &format!("{FORMAT_VERSION}\nnode {node}\n"))
 }
 
 impl Predecessor {
@@ -387,41 +381,18 @@ fn remove_predecessor(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError>
 pub fn find_archive(dir: &Path, node: NodeId) -> Result<Option<PathBuf>, StoreError> {
     let mut found: Vec<(String, PathBuf)> = Vec::new();
     for clusters in [dir.join(CLUSTERS), dir.join(BACKUP).join(CLUSTERS)] {
-        match RealFs.list(&clusters) {
-            Ok(names) => {
-                let paths = names.into_iter().map(|name| (name.clone(), clusters.join(name)));
-                found.extend(paths);
-            }
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-            Err(e) => return Err(StoreError::io("list", &clusters)(e)),
-        }
+        let names = if_exists(RealFs.list(&clusters)).map_err(StoreError::io("list", &clusters))?;
+        found.extend(names.into_iter().flatten().map(|name| (name.clone(), clusters.join(name))));
     }
     let of = |path: &PathBuf| matches!(read_format(&RealFs, path), Ok(Some(id)) if id == node);
     found.sort();
     Ok(found.into_iter().map(|(_, path)| path).rfind(of))
 }
 
-/// Checks that the log belongs to the node named in FORMAT.
-pub(super) fn check_format(
-    dir: &Path,
-    format: Option<NodeId>,
-    found: Option<NodeId>,
-) -> Result<(), StoreError> {
-    match format {
-        Some(expected) if found != Some(expected) => {
-            Err(StoreError::WrongLog { dir: dir.to_owned(), expected, found })
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Reads up to 4 KiB of a file. Returns `NotNeeded` if it does not exist.
+/// Reads up to 4 KiB of a file. Returns `None` if it does not exist.
 fn read_small(fs: &dyn FileSystem, path: &Path) -> Result<Option<String>, StoreError> {
-    let file = match fs.open(path, false) {
-        Ok(file) => file,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(StoreError::io("open", path)(e)),
-    };
+    let file = if_exists(fs.open(path, false)).map_err(StoreError::io("open", path))?;
+    let Some(file) = file else { return Ok(None) };
     let mut bytes = vec![0; 4096];
     let read = read_full(&*file, &mut bytes, 0).map_err(StoreError::io("read", path))?;
     Ok(Some(String::from_utf8_lossy(&bytes[..read]).into_owned()))
@@ -465,12 +436,7 @@ pub(super) fn archive_contents(
     let node = read_format(fs, dir).ok().flatten();
     let id = node.map_or_else(|| "unknown".to_owned(), |node| node.short());
     let stem = format!("{}-{id}", utc_timestamp(now));
-    let backup = dir.join(BACKUP);
-    let clusters = backup.join(CLUSTERS);
-    for (made, parent) in [(&backup, dir), (&clusters, backup.as_path())] {
-        fs.make_dir(made).map_err(StoreError::io("create directory", made))?;
-        fs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
-    }
+    let clusters = make_durable_dir(fs, &make_durable_dir(fs, dir, BACKUP)?, CLUSTERS)?;
     let taken = fs.list(&clusters).map_err(StoreError::io("list", &clusters))?;
     let mut name = stem.clone();
     let mut copy = 1;
@@ -482,7 +448,7 @@ pub(super) fn archive_contents(
     finish_move(fs, dir)
 }
 
-/// Completes the move that the marker describes. Returns `NotNeeded` if there is no marker.
+/// Completes the move that the marker describes. Returns `None` if there is no marker.
 fn finish_move(fs: &dyn FileSystem, dir: &Path) -> Result<Option<PathBuf>, StoreError> {
     let marker = dir.join(MOVING_FILE);
     let Some(name) = read_small(fs, &marker)? else { return Ok(None) };
@@ -511,9 +477,7 @@ fn move_contents(
     clusters: &Path,
     name: &str,
 ) -> Result<PathBuf, StoreError> {
-    let target = clusters.join(name);
-    fs.make_dir(&target).map_err(StoreError::io("create directory", &target))?;
-    fs.sync_dir(clusters).map_err(StoreError::io("sync", clusters))?;
+    let target = make_durable_dir(fs, clusters, name)?;
     for moved in fs.list(dir).map_err(StoreError::io("list", dir))? {
         if is_excluded(&moved) {
             continue;
@@ -541,12 +505,7 @@ fn archive_mount_point(
     name: &str,
     link: &Path,
 ) -> Result<(), StoreError> {
-    let clusters = mount.join(CLUSTERS);
-    let target = clusters.join(name);
-    for (made, parent) in [(&clusters, mount), (&target, clusters.as_path())] {
-        fs.make_dir(made).map_err(StoreError::io("create directory", made))?;
-        fs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
-    }
+    let target = make_durable_dir(fs, &make_durable_dir(fs, mount, CLUSTERS)?, name)?;
     for moved in fs.list(mount).map_err(StoreError::io("list", mount))? {
         if !is_excluded(&moved) {
             let from = mount.join(&moved);

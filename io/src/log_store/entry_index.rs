@@ -47,10 +47,9 @@ impl EntryIndex {
     /// Sets the location of one entry without affecting the others.
     pub(super) fn set(&mut self, meta: EntryMeta, location: ItemLocation) {
         let index = meta.index.0;
-        let has_successor = self.split_at(index + 1);
+        self.split_at(index + 1);
         self.split_at(index);
         self.extents.remove(&index);
-        debug_assert!(!has_successor || self.extents.contains_key(&(index + 1)));
         self.memberships.remove(&meta.index);
         self.insert(meta, location);
     }
@@ -76,20 +75,15 @@ impl EntryIndex {
         self.extents.insert(index, extent);
     }
 
-    /// Splits the extent that contains `index`, so that `index` starts an extent. Returns whether
-    /// the entry exists.
-    fn split_at(&mut self, index: u64) -> bool {
-        let Some((first, extent)) = self.extents.range_mut(..index).next_back() else {
-            return self.extents.contains_key(&index);
-        };
+    /// Splits the extent that contains `index`, so that `index` starts an extent.
+    fn split_at(&mut self, index: u64) {
+        let Some((first, extent)) = self.extents.range_mut(..index).next_back() else { return };
         let before = distance(*first, index);
-        if before >= extent.slots.len() {
-            return self.extents.contains_key(&index);
+        if before < extent.slots.len() {
+            let slots = extent.slots.split_off(before);
+            let rest = Extent { segment: extent.segment, term: extent.term, slots };
+            self.extents.insert(index, rest);
         }
-        let slots = extent.slots.split_off(before);
-        let rest = Extent { segment: extent.segment, term: extent.term, slots };
-        self.extents.insert(index, rest);
-        true
     }
 
     /// Removes the entries at and after `from`.
@@ -124,11 +118,8 @@ impl EntryIndex {
         Some(Index(first + extent.slots.len() as u64 - 1))
     }
 
-    /// Iterates over the entries from `iter_from` onwards.
-    pub(super) fn iter_from(
-        &self,
-        from: Index,
-    ) -> impl Iterator<Item = (Index, ItemLocation)> + '_ {
+    /// Iterates over the entries from `from` onwards.
+    pub(super) fn iter_from(&self, from: Index) -> impl Iterator<Item = (Index, ItemLocation)> {
         let first = self.extents.range(..=from.0).next_back().map_or(from.0, |(first, _)| *first);
         let all = self.extents.range(first..).flat_map(|(first, extent)| {
             let locations = (0..extent.slots.len()).filter_map(|at| extent.location(at));
@@ -152,12 +143,8 @@ impl EntryIndex {
 
     /// Returns the first index and the term of each run of entries with the same term.
     pub(super) fn runs(&self) -> Vec<(Index, Term)> {
-        let mut runs: Vec<(Index, Term)> = Vec::new();
-        for (first, extent) in &self.extents {
-            if runs.last().is_none_or(|(_, term)| *term != extent.term) {
-                runs.push((Index(*first), extent.term));
-            }
-        }
+        let mut runs: Vec<_> = self.extents.iter().map(|(at, e)| (Index(*at), e.term)).collect();
+        runs.dedup_by_key(|(_, term)| *term);
         runs
     }
 
@@ -177,7 +164,7 @@ impl EntryIndex {
     pub(super) fn in_segment(
         &self,
         segment: u64,
-    ) -> impl Iterator<Item = (EntryMeta, ItemLocation)> + '_ {
+    ) -> impl Iterator<Item = (EntryMeta, ItemLocation)> {
         let here = self.extents.iter().filter(move |(_, extent)| extent.segment == segment);
         here.flat_map(|(first, extent)| {
             let locations = (0..extent.slots.len()).filter_map(|at| extent.location(at));
@@ -228,7 +215,7 @@ mod tests {
             while model.contains_key(&last.next()) {
                 last = last.next();
             }
-            if model.keys().all(|held| *held > index) {
+            if model.keys().all(|key| *key > index) {
                 assert_eq!(entries.last_contiguous(index), last);
             }
         }

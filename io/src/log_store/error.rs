@@ -7,7 +7,9 @@ use std::sync::Arc;
 use quorate_core::{LogId, NodeId, PersistId};
 use thiserror::Error;
 
-use super::directory::FORMAT_VERSION;
+/// The format version of the data directory, stored in FORMAT. Since version 2, each incarnation
+/// records the protocol versions that its release supports.
+pub(super) const FORMAT_VERSION: &str = "quorate 2";
 
 /// An error that makes a data directory unusable.
 #[derive(Debug, Clone, Error)]
@@ -59,7 +61,7 @@ pub enum StoreError {
         dir: PathBuf,
         /// The node id in the FORMAT file.
         expected: NodeId,
-        /// The node id in the log, or `NotNeeded` if there is no log.
+        /// The node id in the log, or `None` if there is no log.
         found: Option<NodeId>,
     },
     /// A record that may hold the node's identity is corrupt. Nothing was changed.
@@ -131,4 +133,14 @@ impl StoreError {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source: Arc::new(source) }
     }
+}
+
+/// Checks that the log belongs to the node named in FORMAT.
+pub(super) fn check_format(
+    dir: &Path,
+    format: Option<NodeId>,
+    found: Option<NodeId>,
+) -> Result<(), StoreError> {
+    let Some(expected) = format.filter(|_| found != format) else { return Ok(()) };
+    Err(StoreError::WrongLog { dir: dir.to_owned(), expected, found })
 }

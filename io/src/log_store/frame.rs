@@ -69,20 +69,26 @@ pub(super) struct SegmentHeader {
 }
 
 impl SegmentHeader {
+    /// The header of a node's first segment, before any frame is written.
+    pub(super) fn first(node: NodeId, salt: u64) -> Self {
+        let [first_frame, initial_frames, previous_salt, size] = [0; 4];
+        let checkpoint = true;
+        Self { number: 1, salt, first_frame, initial_frames, previous_salt, size, checkpoint, node }
+    }
+
+    /// The position of frame `number` at `offset`, written after all earlier frames were synced.
+    pub(super) fn position(&self, offset: u64, number: u64) -> FramePosition {
+        FramePosition { segment: self.number, salt: self.salt, offset, number, synced: number }
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(BLOCK_BYTES);
         out.extend_from_slice(&SEGMENT_MAGIC);
         out.extend_from_slice(&[0; 4]);
         let flags = if self.checkpoint { FLAG_CHECKPOINT } else { 0 };
         out.extend_from_slice(&flags.to_le_bytes());
-        for field in [
-            self.number,
-            self.salt,
-            self.first_frame,
-            self.initial_frames,
-            self.previous_salt,
-            self.size,
-        ] {
+        let Self { number, salt, first_frame, initial_frames, previous_salt, size, .. } = *self;
+        for field in [number, salt, first_frame, initial_frames, previous_salt, size] {
             out.extend_from_slice(&field.to_le_bytes());
         }
         out.extend_from_slice(&self.node.0.to_le_bytes());
@@ -93,7 +99,7 @@ impl SegmentHeader {
         out
     }
 
-    /// Returns `NotNeeded` if the block is not an intact segment header.
+    /// Returns `None` if the block is not an intact segment header.
     pub(super) fn decode(block: &[u8]) -> Option<Self> {
         let bytes = block.get(..SEGMENT_HEADER_BYTES)?;
         let intact =
@@ -148,7 +154,7 @@ impl FrameHeader {
         (u64::from(self.header_bytes) + u64::from(self.payload_bytes)).next_multiple_of(BLOCK)
     }
 
-    /// Decodes the frame header at `offset`. Returns `NotNeeded` if there is no intact header, or if it
+    /// Decodes the frame header at `offset`. Returns `None` if there is no intact header, or if it
     /// belongs to another segment or offset.
     pub(super) fn decode(segment: &SegmentHeader, bytes: &[u8], offset: u64) -> Option<Self> {
         let frame = bytes.get(usize::try_from(offset).ok()?..)?;
@@ -261,13 +267,9 @@ pub(super) fn encode_frame(
 
 /// The caller must have checked the length of `bytes`.
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    let mut field = [0; 4];
-    field.copy_from_slice(&bytes[at..at + 4]);
-    u32::from_le_bytes(field)
+    u32::from_le_bytes(std::array::from_fn(|i| bytes[at + i]))
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let mut field = [0; 8];
-    field.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(field)
+    u64::from_le_bytes(std::array::from_fn(|i| bytes[at + i]))
 }

@@ -133,12 +133,8 @@ impl FileSystem for RealFs {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
-        for entry in fs::read_dir(dir)? {
-            if let Ok(name) = entry?.file_name().into_string() {
-                names.push(name);
-            }
-        }
+        let entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
+        let mut names: Vec<_> = entries.iter().flat_map(|e| e.file_name().into_string()).collect();
         names.sort();
         Ok(names)
     }

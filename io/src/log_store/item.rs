@@ -68,7 +68,7 @@ pub(super) struct Span {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Change {
     Identity(Box<Identity>),
-    PeerStart(NodeId, Incarnation),
+    PeerIncarnation(NodeId, Incarnation),
     HardState(LogId, HardState),
     /// Appends one entry, truncating any entries at or after its index.
     Entry(LogId, EntryMeta, Span),
@@ -130,7 +130,7 @@ impl WriteSet {
     pub(super) fn record(&mut self, change: &Change) {
         match change {
             Change::Identity(_) => self.identity = true,
-            Change::PeerStart(..) => self.peers = true,
+            Change::PeerIncarnation(..) => self.peers = true,
             // Nothing that follows a checkpoint can be interpreted without it.
             Change::Checkpoint(_) => *self = Self::unknown(),
             // `Batch::damaged` sets the write set of a corruption record.
@@ -272,7 +272,9 @@ impl Change {
 fn change_of(op: StorageOp, span: Span) -> Change {
     match op {
         StorageOp::Identity(identity) => Change::Identity(Box::new(identity)),
-        StorageOp::PeerIncarnation { peer, incarnation } => Change::PeerStart(peer, incarnation),
+        StorageOp::PeerIncarnation { peer, incarnation } => {
+            Change::PeerIncarnation(peer, incarnation)
+        }
         StorageOp::HardState { log, state } => Change::HardState(log, state),
         StorageOp::Append { log, .. } => Change::Touch(log),
         StorageOp::Truncate { log, from } => Change::Truncate(log, from),
@@ -284,40 +286,32 @@ fn change_of(op: StorageOp, span: Span) -> Change {
     }
 }
 
-/// Returns the body and total size of the item at the start of `bytes`, or `NotNeeded` if it is
-/// truncated or its checksum fails.
-fn split_item(bytes: &[u8]) -> Option<(&[u8], usize)> {
+/// Returns the item at the start of `bytes` and its size, or `None` if it is corrupt or unknown.
+fn decode_item(bytes: &[u8]) -> Option<(Item, usize)> {
     let length = u32::from_le_bytes(bytes.get(0..4)?.try_into().ok()?);
     let crc = u32::from_le_bytes(bytes.get(4..8)?.try_into().ok()?);
     let end = ITEM_HEADER_BYTES.checked_add(usize::try_from(length).ok()?)?;
-    let body = bytes.get(ITEM_HEADER_BYTES..end)?;
-    (crc32c::crc32c(body) == crc).then_some((body, end))
+    let body = bytes.get(ITEM_HEADER_BYTES..end).filter(|body| crc32c::crc32c(body) == crc)?;
+    let (item, rest) = postcard::take_from_bytes(body).ok()?;
+    rest.is_empty().then_some((item, end))
 }
 
-/// Decodes all items of a frame's payload. Returns `NotNeeded` if any is corrupt or unknown.
+/// Decodes all items of a frame's payload. Returns `None` if any is corrupt or unknown.
 pub(super) fn decode_changes(payload: &[u8]) -> Option<Vec<Change>> {
     let mut changes = Vec::new();
     let mut at = 0;
     while at < payload.len() {
-        let (body, len) = split_item(&payload[at..])?;
+        let (item, len) = decode_item(&payload[at..])?;
         let span = Span { at: at as u64, len: u32::try_from(len).ok()? };
-        let change = match postcard::take_from_bytes::<Item>(body) {
-            Ok((Item::Op(op), [])) => match op {
-                // Invalid: a non-empty append is always written as one item per entry.
-                StorageOp::Append { ref entries, .. } if !entries.is_empty() => return None,
-                op => change_of(op, span),
-            },
-            Ok((Item::Entry(log, entry), [])) => {
-                Change::Entry(log, EntryMeta::from_entry(&entry), span)
-            }
-            Ok((Item::Carried(log, entry), [])) => {
-                Change::Carried(log, EntryMeta::from_entry(&entry), span)
-            }
-            Ok((Item::Checkpoint(checkpoint), [])) => Change::Checkpoint(checkpoint),
-            Ok((Item::Damaged(damage), [])) => Change::Damaged(damage),
-            _ => return None,
-        };
-        changes.push(change);
+        changes.push(match item {
+            // Invalid: a non-empty append is always written as one item per entry.
+            Item::Op(StorageOp::Append { entries, .. }) if !entries.is_empty() => return None,
+            Item::Op(op) => change_of(op, span),
+            Item::Entry(log, entry) => Change::Entry(log, EntryMeta::from_entry(&entry), span),
+            Item::Carried(log, entry) => Change::Carried(log, EntryMeta::from_entry(&entry), span),
+            Item::Checkpoint(checkpoint) => Change::Checkpoint(checkpoint),
+            Item::Damaged(damage) => Change::Damaged(damage),
+        });
         at += len;
     }
     Some(changes)
@@ -325,22 +319,16 @@ pub(super) fn decode_changes(payload: &[u8]) -> Option<Vec<Change>> {
 
 /// Decodes an item that holds an entry.
 pub(super) fn decode_entry(item: &[u8]) -> Option<(LogId, Entry)> {
-    let (body, len) = split_item(item)?;
-    match postcard::take_from_bytes::<Item>(body) {
-        Ok((Item::Entry(log, entry) | Item::Carried(log, entry), [])) if len == item.len() => {
-            Some((log, entry))
-        }
+    match decode_item(item).filter(|(_, len)| *len == item.len())?.0 {
+        Item::Entry(log, entry) | Item::Carried(log, entry) => Some((log, entry)),
         _ => None,
     }
 }
 
 /// Decodes an item that holds a snapshot.
 pub(super) fn decode_snapshot(item: &[u8]) -> Option<(LogId, Snapshot)> {
-    let (body, len) = split_item(item)?;
-    match postcard::take_from_bytes::<Item>(body) {
-        Ok((Item::Op(StorageOp::Snapshot { log, snapshot, .. }), [])) if len == item.len() => {
-            Some((log, snapshot))
-        }
+    match decode_item(item).filter(|(_, len)| *len == item.len())?.0 {
+        Item::Op(StorageOp::Snapshot { log, snapshot, .. }) => Some((log, snapshot)),
         _ => None,
     }
 }

@@ -9,9 +9,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use quorate_core::{Identity, NodeId, Recovered, Window};
 
 use super::checkpoint::CheckpointPlan;
-use super::directory::check_format;
-use super::error::StoreError;
-use super::frame::{BLOCK, FrameKind, FramePosition, SegmentHeader, encode_frame, frame_bytes_max};
+use super::error::{StoreError, check_format};
+use super::frame::{BLOCK, FrameKind, SegmentHeader, encode_frame, frame_bytes_max};
 use super::fs::FileSystem;
 use super::item::{Batch, WriteSet};
 use super::scan::{CorruptionFinding, ScanResult, UnprovenFrame, scan};
@@ -56,6 +55,19 @@ struct NewSegment {
 }
 
 impl SegmentedLog {
+    fn new(
+        fs: Arc<dyn FileSystem>,
+        dir: &Path,
+        options: Options,
+        state: DurableState,
+        active: ActiveSegment,
+    ) -> Self {
+        let (dir, shared) = (dir.to_owned(), Arc::new(RwLock::new(state)));
+        let next_frame = active.header.first_frame + active.header.initial_frames;
+        let (sealed, poisoned_by, buffer) = (true, None, Vec::new());
+        Self { fs, dir, options, shared, active, next_frame, sealed, poisoned_by, buffer }
+    }
+
     /// Creates the log of a new data directory, containing only the identity.
     pub(super) fn create(
         fs: Arc<dyn FileSystem>,
@@ -63,42 +75,18 @@ impl SegmentedLog {
         identity: Identity,
         options: Options,
     ) -> Result<Self, StoreError> {
-        let node = identity.node;
         remove_unfinished(&*fs, dir)?;
-        let header = SegmentHeader {
-            number: 1,
-            salt: random_u64()?,
-            first_frame: 0,
-            initial_frames: 0,
-            previous_salt: 0,
-            size: 0,
-            checkpoint: true,
-            node,
-        };
+        let header = SegmentHeader::first(identity.node, random_u64()?);
         let state = StoreState { identity: Some(identity), ..StoreState::default() };
         let mut shared = DurableState { state, ..DurableState::default() };
         let mut new_segment = NewSegment::new(&*fs, dir, header)?;
         new_segment.write_checkpoint(&shared, &CheckpointPlan::default())?;
-        let next_frame = new_segment.next_frame;
         let (active, changes) = new_segment.finish(&*fs, dir, &options)?;
         shared.add_segment(&active.segment, header.number, &changes);
-        let shared = Arc::new(RwLock::new(shared));
-        let dir = dir.to_owned();
-        let buffer = Vec::new();
-        Ok(Self {
-            fs,
-            dir,
-            options,
-            shared,
-            active,
-            next_frame,
-            sealed: true,
-            poisoned_by: None,
-            buffer,
-        })
+        Ok(Self::new(fs, dir, options, shared, active))
     }
 
-    /// Recovers the log in `dir` and starts a new segment. Returns `NotNeeded` if there is no log. Fails
+    /// Recovers the log in `dir` and starts a new segment. Returns `None` if there is no log. Fails
     /// if the log belongs to a node other than `expected`.
     pub(super) fn open(
         fs: Arc<dyn FileSystem>,
@@ -132,13 +120,9 @@ impl SegmentedLog {
         let end = next_frame;
         let mut header = SegmentHeader {
             number,
-            salt: random_u64()?,
             first_frame: next_frame - u64::from(unproven.is_some()),
-            initial_frames: 0,
             previous_salt: tail.map_or(0, |tail| tail.header.salt),
-            size: 0,
-            checkpoint: false,
-            node,
+            ..SegmentHeader::first(node, random_u64()?)
         };
         if let Some(mut last) = shared.segments.last_entry() {
             last.get_mut().end = header.first_frame;
@@ -153,7 +137,6 @@ impl SegmentedLog {
         if let Some(UnprovenFrame { payload: bytes, changes, write_set, .. }) = unproven {
             new_segment.write_frame(&Batch { bytes, changes, write_set })?;
         }
-        let next_frame = new_segment.next_frame;
         let (active, changes) = new_segment.finish(&*fs, dir, &options)?;
         let obsolete = plan.map(|plan| plan.obsolete).unwrap_or_default();
         let ends = unmarked.into_iter().chain(tail.map(|tail| (tail, end)));
@@ -164,21 +147,7 @@ impl SegmentedLog {
         // Prune earlier quarantined segments before this start adds new ones.
         prune_quarantined(&*fs, dir, shared.state.damage.any());
         remove_segments(&*fs, dir, shared.take_segments(&obsolete));
-        let shared = Arc::new(RwLock::new(shared));
-        let dir = dir.to_owned();
-        let buffer = Vec::new();
-        let log = Self {
-            fs,
-            dir,
-            options,
-            shared,
-            active,
-            next_frame,
-            sealed: true,
-            poisoned_by: None,
-            buffer,
-        };
-        Ok(Some((log, findings)))
+        Ok(Some((Self::new(fs, dir, options, shared, active), findings)))
     }
 
     /// Returns the node that owns this log.
@@ -229,7 +198,7 @@ impl SegmentedLog {
         if self.active.offset + need > self.options.segment_bytes && self.active.offset > BLOCK {
             self.roll()?;
         }
-        let at = self.position();
+        let at = self.active.header.position(self.active.offset, self.next_frame);
         let header =
             encode_frame(&mut self.buffer, at, FrameKind::Data, &group.write_set, &group.bytes);
         let end = at.offset + self.buffer.len() as u64;
@@ -251,7 +220,7 @@ impl SegmentedLog {
     }
 
     fn try_seal(&mut self, sync: bool) -> Result<(), StoreError> {
-        let at = self.position();
+        let at = self.active.header.position(self.active.offset, self.next_frame);
         let kind = FrameKind::Seal { continues: false };
         encode_frame(&mut self.buffer, at, kind, &WriteSet::default(), &[]);
         self.active.segment.write(&self.buffer, at.offset)?;
@@ -262,27 +231,13 @@ impl SegmentedLog {
         Ok(())
     }
 
-    fn position(&self) -> FramePosition {
-        FramePosition {
-            segment: self.active.header.number,
-            salt: self.active.header.salt,
-            offset: self.active.offset,
-            number: self.next_frame,
-            synced: self.next_frame,
-        }
-    }
-
     /// Starts the next segment, beginning with a checkpoint if one is worthwhile.
     fn roll(&mut self) -> Result<(), StoreError> {
         let mut header = SegmentHeader {
             number: self.active.header.number + 1,
-            salt: random_u64()?,
             first_frame: self.next_frame,
-            initial_frames: 0,
             previous_salt: self.active.header.salt,
-            size: 0,
-            checkpoint: false,
-            node: self.active.header.node,
+            ..SegmentHeader::first(self.active.header.node, random_u64()?)
         };
         let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(mut last) = shared.segments.last_entry() {
@@ -333,13 +288,7 @@ impl NewSegment {
 
     /// Writes one of the segment's initial frames.
     fn write_frame(&mut self, batch: &Batch) -> Result<(), StoreError> {
-        let at = FramePosition {
-            segment: self.header.number,
-            salt: self.header.salt,
-            offset: self.offset,
-            number: self.next_frame,
-            synced: self.next_frame,
-        };
+        let at = self.header.position(self.offset, self.next_frame);
         let header =
             encode_frame(&mut self.buffer, at, FrameKind::Data, &batch.write_set, &batch.bytes);
         self.segment.write(&self.buffer, at.offset)?;
@@ -401,15 +350,11 @@ pub(super) fn read_only(
 ) -> Result<Option<(Recovered, Vec<CorruptionFinding>, DurableState)>, StoreError> {
     let Some(mut found) = scan(fs, dir)? else { return Ok(None) };
     check_identity(dir, &found)?;
-    apply_unproven(&mut found.state, found.unproven.as_ref());
+    if let Some(frame) = &found.unproven {
+        frame.changes.iter().for_each(|change| found.state.apply(change, frame.base));
+    }
     let shared = DurableState { state: found.state, segments: found.segments, window };
     Ok(Some((shared.recovered()?, found.findings, shared)))
-}
-
-fn apply_unproven(state: &mut StoreState, unproven: Option<&UnprovenFrame>) {
-    if let Some(frame) = unproven {
-        frame.changes.iter().for_each(|change| state.apply(change, frame.base));
-    }
 }
 
 /// Fails if the latest identity record may have been lost.
@@ -433,13 +378,7 @@ fn mark_continued(
     end: u64,
 ) -> Result<(), StoreError> {
     let segment = segment::open(fs, dir, header.number, true)?;
-    let at = FramePosition {
-        segment: header.number,
-        salt: header.salt,
-        offset,
-        number: end,
-        synced: end,
-    };
+    let at = header.position(offset, end);
     let mut seal = Vec::new();
     encode_frame(&mut seal, at, FrameKind::Seal { continues: true }, &WriteSet::default(), &[]);
     segment.write(&seal, offset)?;

@@ -130,6 +130,7 @@
 
 mod checkpoint;
 mod directory;
+mod entry_index;
 mod error;
 mod frame;
 mod fs;
@@ -141,7 +142,6 @@ mod shared;
 mod state;
 mod writer;
 
-mod entry_index;
 #[cfg(test)]
 mod tests;
 
@@ -153,15 +153,11 @@ use std::time::Duration;
 use quorate_core::raft::{Entry, Index};
 use quorate_core::{LogId, NodeId, PersistId, Recovered, StorageOp, Window};
 
-#[cfg(feature = "node")]
-pub(crate) use directory::LOG;
-#[cfg(feature = "node")]
-pub(crate) use directory::TEMP;
-#[cfg(feature = "node")]
-pub(crate) use directory::utc_timestamp;
 pub use directory::{
     DataDir, OfflineView, Predecessor, find_archive, is_data_dir, lock_holder, read_only,
 };
+#[cfg(feature = "node")]
+pub(crate) use directory::{LOG, TEMP, utc_timestamp};
 pub use error::StoreError;
 pub use scan::CorruptionFinding;
 pub use writer::Completion;
@@ -219,7 +215,6 @@ pub struct Store {
     // Declared before `dir`, so that the writer is dropped before the lock is released.
     writer: Writer,
     shared: Arc<RwLock<DurableState>>,
-    findings: Vec<CorruptionFinding>,
     dir: DataDir,
 }
 
@@ -242,14 +237,6 @@ pub fn open(
 /// As that function and [`DataDir::lock`].
 pub fn append_offline(dir: &Path, ops: &[StorageOp]) -> Result<(), StoreError> {
     lock_existing(dir)?.append_offline(ops)
-}
-
-/// Locks a stopped node's directory and calls [`DataDir::archive_contents`].
-///
-/// # Errors
-/// As that function and [`DataDir::lock`].
-pub fn archive_contents(dir: &Path) -> Result<Option<PathBuf>, StoreError> {
-    lock_existing(dir)?.archive_contents()
 }
 
 /// Locks a stopped node's directory and calls [`DataDir::new_identity`].
@@ -281,7 +268,7 @@ impl Store {
         let shared = log.shared();
         let writer = Writer::start(log, options, complete)
             .map_err(StoreError::io("start the writer thread for", dir.path()))?;
-        Ok(Self { writer, shared, findings, dir })
+        Ok(Self { writer, shared, dir })
     }
 
     /// Queues a batch to be made durable after all earlier ones. Its [`Completion`] follows.
@@ -297,36 +284,10 @@ impl Store {
         self.writer.submit(id, ops)
     }
 
-    /// Returns the number of batches that the writer thread has not taken yet.
-    #[must_use]
-    pub fn queued_batches(&self) -> usize {
-        self.writer.queued_batches()
-    }
-
-    /// Reads the existing, durable entries of `log` in `range`, in order.
-    ///
-    /// # Errors
-    /// [`StoreError::EntryUnreadable`] or [`StoreError::Io`].
-    pub fn read_entries(&self, log: LogId, range: Range<Index>) -> Result<Vec<Entry>, StoreError> {
-        self.reader().read(log, range, usize::MAX)
-    }
-
     /// Returns a reader that can be used from any thread.
     #[must_use]
     pub fn reader(&self) -> Reader {
         Reader { shared: Arc::clone(&self.shared) }
-    }
-
-    /// Returns the corruption that was found when the store was opened.
-    #[must_use]
-    pub fn findings(&self) -> &[CorruptionFinding] {
-        &self.findings
-    }
-
-    /// Returns the path of the data directory.
-    #[must_use]
-    pub fn dir(&self) -> &Path {
-        self.dir.path()
     }
 
     /// Returns the size of the log on disk in bytes.

@@ -11,8 +11,7 @@ use super::error::StoreError;
 use super::frame::{BLOCK, FrameHeader, FrameKind, SegmentHeader};
 use super::fs::FileSystem;
 use super::item::{Change, RetainedSegment, WriteSet, decode_changes};
-use super::segment;
-use super::segment::{RetryBudget, Segment, SegmentData};
+use super::segment::{self, RetryBudget, Segment, SegmentData};
 use super::state::{Damage, PayloadLocation, StoreState};
 
 /// Describes durable data that is corrupt or missing.
@@ -24,7 +23,7 @@ pub struct CorruptionFinding {
     pub offset: u64,
     /// A description of the problem.
     pub problem: &'static str,
-    /// The affected logs, or `NotNeeded` if they cannot be determined.
+    /// The affected logs, or `None` if they cannot be determined.
     pub logs: Option<Vec<LogId>>,
 }
 
@@ -79,7 +78,7 @@ pub(super) struct ScanResult {
     pub(super) next_frame: u64,
     /// The last frame, if it must be rewritten. Its number is `next_frame - 1`.
     pub(super) unproven: Option<UnprovenFrame>,
-    /// `NotNeeded` if the newest segment has no readable header.
+    /// `None` if the newest segment has no readable header.
     pub(super) tail: Option<Tail>,
     /// Older segments that lack the seal marking a successor because of a crash, each with its next
     /// frame number.
@@ -88,7 +87,7 @@ pub(super) struct ScanResult {
     pub(super) newer_release_at: Option<(PathBuf, u64)>,
 }
 
-/// Scans all segments in `dir`. Returns `NotNeeded` if there are none.
+/// Scans all segments in `dir`. Returns `None` if there are none.
 pub(super) fn scan(fs: &dyn FileSystem, dir: &Path) -> Result<Option<ScanResult>, StoreError> {
     let names = fs.list(dir).map_err(StoreError::io("list", dir))?;
     let numbers: Vec<u64> = names.iter().filter_map(|name| segment::parse_name(name)).collect();
@@ -262,12 +261,8 @@ impl<'a> Scanner<'a> {
             match self.headers.get(&number) {
                 None => self.record_loss(&path, 0, "a required segment is missing", None),
                 Some(Some(header)) if header.salt != salt => {
-                    self.record_loss(
-                        &path,
-                        0,
-                        "segment does not match the one recorded in the checkpoint",
-                        None,
-                    );
+                    let problem = "segment does not match the one recorded in the checkpoint";
+                    self.record_loss(&path, 0, problem, None);
                 }
                 Some(_) => {}
             }
@@ -305,12 +300,8 @@ impl<'a> Scanner<'a> {
         } else if let (Some(before), Some(header)) = (before_header, header)
             && before.salt != header.previous_salt
         {
-            self.record_loss(
-                &segment.path,
-                0,
-                "segment does not follow the previous segment",
-                None,
-            );
+            let problem = "segment does not follow the previous segment";
+            self.record_loss(&segment.path, 0, problem, None);
         }
         if let Some(header) = header {
             self.next_frame = header.first_frame;
@@ -360,7 +351,7 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Processes the frame at `offset`. Returns the offset of the next one, or `NotNeeded` at the end.
+    /// Processes the frame at `offset`. Returns the offset of the next one, or `None` at the end.
     fn scan_frame(
         &mut self,
         segment: &Segment,
@@ -398,11 +389,8 @@ impl<'a> Scanner<'a> {
             }
             FrameSlot::Undecodable(frame) => {
                 self.newer_release_at.get_or_insert_with(|| (segment.path.clone(), frame.offset));
-                Some(self.skip_corrupt_frame(
-                    segment,
-                    &frame,
-                    "frame is intact but cannot be decoded by this release",
-                ))
+                let problem = "frame is intact but cannot be decoded by this release";
+                Some(self.skip_corrupt_frame(segment, &frame, problem))
             }
             // The next segment exists, although its header is unreadable.
             FrameSlot::Seal { continues: true } if !content.newest && content.end.is_none() => None,
@@ -521,15 +509,11 @@ impl LoadedSegment {
     /// Returns the first frame header at or after offset `from` that was written after frame
     /// `number` was synced.
     fn find_later_frame(&self, from: u64, number: u64) -> Option<FrameHeader> {
-        let mut offset = from.next_multiple_of(BLOCK);
-        while offset < self.read.bytes.len() as u64 {
-            let found = FrameHeader::decode(&self.header, &self.read.bytes, offset);
-            if let Some(frame) = found.filter(|f| f.number > number && f.synced > number) {
-                return Some(frame);
-            }
-            offset += BLOCK;
-        }
-        None
+        let offsets = (from.div_ceil(BLOCK)..).map(|block| block * BLOCK);
+        offsets
+            .take_while(|offset| *offset < self.read.bytes.len() as u64)
+            .filter_map(|offset| FrameHeader::decode(&self.header, &self.read.bytes, offset))
+            .find(|frame| frame.number > number && frame.synced > number)
     }
 
     /// Inspects `offset`, where frame `expected` should be.

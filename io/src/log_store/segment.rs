@@ -83,7 +83,7 @@ pub(super) fn quarantine_path_of(segment: &Path) -> PathBuf {
     segment.with_extension(&QUARANTINE_SUFFIX[1..])
 }
 
-/// Parses a segment's number from its file name. Returns `NotNeeded` for other files.
+/// Parses a segment's number from its file name. Returns `None` for other files.
 pub(super) fn parse_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(SUFFIX)?;
     let plain = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
@@ -120,24 +120,28 @@ impl Segment {
     /// Reads the whole segment. Blocks that still fail after the retries are reported as such, so
     /// that they are not mistaken for unused space.
     pub(super) fn read(&self, retries: &mut RetryBudget<'_>) -> Result<SegmentData, StoreError> {
-        let too_long = || std::io::Error::from(std::io::ErrorKind::FileTooLarge);
         if self.size > SEGMENT_BYTES_MAX {
-            return Err(StoreError::io("read", &self.path)(too_long()));
+            return Err(StoreError::io("read", &self.path)(io::ErrorKind::FileTooLarge.into()));
         }
-        let size = usize::try_from(self.size).unwrap_or(usize::MAX);
-        let mut bytes = vec![0; size];
+        let mut bytes = vec![0; usize::try_from(self.size).unwrap_or(usize::MAX)];
+        let Some(read) = self.read_start(&mut bytes, retries)? else {
+            return self.read_by_block(bytes);
+        };
+        bytes.truncate(read);
+        Ok(SegmentData { bytes, bad_blocks: BTreeSet::new() })
+    }
+
+    /// Fills `buf` from the start of the file. Returns `None` if EIO persists after the retries.
+    fn read_start(
+        &self,
+        buf: &mut [u8],
+        retries: &mut RetryBudget<'_>,
+    ) -> Result<Option<usize>, StoreError> {
         loop {
-            match read_full(&*self.file, &mut bytes, 0) {
-                Ok(read) => {
-                    bytes.truncate(read);
-                    return Ok(SegmentData { bytes, bad_blocks: BTreeSet::new() });
-                }
-                Err(error) if is_eio(&error) => {
-                    if !retries.wait(&self.path) {
-                        return self.read_by_block(bytes);
-                    }
-                }
-                Err(error) => return Err(StoreError::io("read", &self.path)(error)),
+            match read_full(&*self.file, buf, 0) {
+                Err(error) if is_eio(&error) && retries.wait(&self.path) => {}
+                Err(error) if is_eio(&error) => return Ok(None),
+                read => return read.map(Some).map_err(StoreError::io("read", &self.path)),
             }
         }
     }
@@ -159,24 +163,15 @@ impl Segment {
         Ok(SegmentData { bytes, bad_blocks })
     }
 
-    /// Reads the header. Returns `NotNeeded` if it is corrupt or unreadable.
+    /// Reads the header. Returns `None` if it is corrupt or unreadable.
     pub(super) fn header(
         &mut self,
         retries: &mut RetryBudget<'_>,
     ) -> Result<Option<SegmentHeader>, StoreError> {
         let mut block = vec![0; usize::try_from(BLOCK.min(self.size)).unwrap_or(0)];
-        loop {
-            match read_full(&*self.file, &mut block, 0) {
-                Ok(read) => return Ok(SegmentHeader::decode(&block[..read])),
-                Err(error) if is_eio(&error) => {
-                    if !retries.wait(&self.path) {
-                        self.had_read_errors = true;
-                        return Ok(None);
-                    }
-                }
-                Err(error) => return Err(StoreError::io("read", &self.path)(error)),
-            }
-        }
+        let read = self.read_start(&mut block, retries)?;
+        self.had_read_errors |= read.is_none();
+        Ok(read.and_then(|read| SegmentHeader::decode(&block[..read])))
     }
 
     /// Reads `len` bytes at `offset`, or fewer at the end of the file.
@@ -202,10 +197,8 @@ impl Segment {
         static ZERO_CHUNK: [u8; ZERO_CHUNK_BYTES] = [0; ZERO_CHUNK_BYTES];
         while self.size < size {
             let step = (size - self.size).min(ZERO_CHUNK_BYTES as u64);
-            self.write(
-                &ZERO_CHUNK[..usize::try_from(step).unwrap_or(ZERO_CHUNK_BYTES)],
-                self.size,
-            )?;
+            let zeros = &ZERO_CHUNK[..usize::try_from(step).unwrap_or(ZERO_CHUNK_BYTES)];
+            self.write(zeros, self.size)?;
             self.size += step;
         }
         Ok(())

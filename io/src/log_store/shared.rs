@@ -51,7 +51,7 @@ impl DurableState {
                 logs.entry(log).or_default().damaged = true;
             }
         }
-        Ok(Recovered { identity, peer_incarnations: self.state.peer_starts.clone(), logs })
+        Ok(Recovered { identity, peer_incarnations: self.state.peer_incarnations.clone(), logs })
     }
 
     fn recovered_log(&self, log: LogId) -> Result<RecoveredLog, StoreError> {
@@ -84,14 +84,8 @@ impl DurableState {
         }
         entries.reverse();
         let on_disk = self.on_disk(log, snapshot.index, index)?;
-        Ok(RecoveredLog {
-            hard_state: stored.hard_state,
-            snapshot,
-            on_disk,
-            entries,
-            copy: stored.copy,
-            damaged,
-        })
+        let (hard_state, copy) = (stored.hard_state, stored.copy);
+        Ok(RecoveredLog { hard_state, snapshot, on_disk, entries, copy, damaged })
     }
 
     /// Summarizes the entries after `base` and up to `last` that are not loaded into memory.
@@ -144,10 +138,15 @@ impl DurableState {
         }
     }
 
-    fn entry(&self, log: LogId, index: Index, location: ItemLocation) -> Result<Entry, StoreError> {
-        let found = decode_entry(&self.item(location)?);
+    pub(super) fn entry(
+        &self,
+        log: LogId,
+        index: Index,
+        at: ItemLocation,
+    ) -> Result<Entry, StoreError> {
+        let found = decode_entry(&self.item(at)?);
         let found = found.filter(|(owner_log, entry)| *owner_log == log && entry.index == index);
-        found.map(|(_, entry)| entry).ok_or_else(|| self.unreadable_error(log, index, location))
+        found.map(|(_, entry)| entry).ok_or_else(|| self.unreadable_error(log, index, at))
     }
 
     fn snapshot(&self, log: LogId, location: ItemLocation) -> Result<Snapshot, StoreError> {

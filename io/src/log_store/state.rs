@@ -102,7 +102,7 @@ pub(super) struct StoreState {
     pub(super) identity: Option<Identity>,
     /// Whether an identity newer than `identity` may have been lost.
     pub(super) identity_may_be_stale: bool,
-    pub(super) peer_starts: BTreeMap<NodeId, Incarnation>,
+    pub(super) peer_incarnations: BTreeMap<NodeId, Incarnation>,
     pub(super) logs: BTreeMap<LogId, LogState>,
     pub(super) damage: Damage,
 }
@@ -116,8 +116,8 @@ impl StoreState {
                 self.identity = Some((**identity).clone());
                 self.identity_may_be_stale = false;
             }
-            Change::PeerStart(peer, start) => {
-                self.peer_starts.insert(*peer, *start);
+            Change::PeerIncarnation(peer, start) => {
+                self.peer_incarnations.insert(*peer, *start);
             }
             Change::HardState(log, state) => self.log(*log).hard_state = *state,
             Change::Entry(log, meta, span) => {
@@ -138,9 +138,7 @@ impl StoreState {
             Change::Touch(log) => {
                 self.log(*log);
             }
-            Change::Truncate(log, from) => {
-                self.log(*log).entries.truncate(*from);
-            }
+            Change::Truncate(log, from) => self.log(*log).entries.truncate(*from),
             Change::Snapshot { log, index, reset, span } => {
                 let stored = self.log(*log);
                 if *reset {
@@ -208,7 +206,7 @@ impl StoreState {
         const RECORD_BYTES: u64 = 64;
         let starts =
             self.identity.as_ref().map_or(0, |identity| identity.incarnations.len() as u64);
-        let mut sum = RECORD_BYTES * (1 + self.peer_starts.len() as u64) + 24 * starts;
+        let mut sum = RECORD_BYTES * (1 + self.peer_incarnations.len() as u64) + 24 * starts;
         for log in self.logs.values() {
             let snapshot = log.snapshot.map_or(0, |(_, location)| u64::from(location.len));
             sum += RECORD_BYTES + snapshot;

@@ -2,8 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread;
-use std::thread::JoinHandle;
+use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 use quorate_core::{PersistId, StorageOp};
@@ -12,6 +11,7 @@ use super::Options;
 use super::error::StoreError;
 use super::item::Batch;
 use super::log::SegmentedLog;
+use crate::lock;
 use crate::spin_wait::SpinWait;
 
 /// The outcome of a submitted batch: it is durable, or it has failed.
@@ -88,6 +88,7 @@ impl Writer {
     }
 
     /// Returns the number of batches that the thread has not taken yet.
+    #[cfg(test)]
     pub(super) fn queued_batches(&self) -> usize {
         self.shared.lock().batches.len()
     }
@@ -127,10 +128,10 @@ impl Queue {
 
 impl WriterQueue {
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue)
     }
 
-    /// Waits for batches. Returns `NotNeeded` if the log has been idle long enough to be sealed, and an
+    /// Waits for batches. Returns `None` if the log has been idle long enough to be sealed, and an
     /// empty group when closing.
     fn next_group(&self, sealed: bool, spin_wait: &mut SpinWait) -> Option<Vec<QueuedBatch>> {
         let began = Instant::now();

@@ -10,11 +10,12 @@ use quorate_core::raft::{Entry, Index, Payload, Snapshot};
 use quorate_core::{Incarnation, LogId, NodeId, Recovered, StorageOp, Term, Window};
 
 use super::model::{HistoryStep, batches, history, materialize};
-use super::sim_fs::{SimFs, TestRng};
-use super::{Opened, StoreError, append, log_dir, open, segments, small};
+use super::sim_fs::SimFs;
+use super::{Opened, StoreError, append, entries_op, find_run, log_dir, open, segments, small};
 use crate::log_store::directory::open_log;
 use crate::log_store::item::Batch;
 use crate::log_store::log::read_only;
+use crate::test_util::TestRng;
 
 /// Writes a history across several segments and either closes the store cleanly or leaves it as
 /// after a crash. Returns the file system and the states that recovery may yield without
@@ -44,6 +45,10 @@ struct Outcomes {
 }
 
 impl Outcomes {
+    fn assert_all_occurred(&self) {
+        assert!(self.harmless > 0 && self.reported > 0 && self.open_failed > 0, "{self:?}");
+    }
+
     /// Opens a tampered directory and checks that any loss is reported, both now and at the next
     /// start.
     fn check(&mut self, fs: &SimFs, allowed: &[Recovered], context: &str) {
@@ -51,10 +56,8 @@ impl Outcomes {
         let opened = match open(fs, &small()) {
             Ok(opened) => opened,
             Err(StoreError::IdentityUnreadable { .. } | StoreError::WrongLog { .. }) => {
-                assert!(
-                    open(fs, &small()).is_err(),
-                    "{context}: the first open failed but the second succeeded"
-                );
+                let fails_again = open(fs, &small()).is_err();
+                assert!(fails_again, "{context}: the first open failed but the second succeeded");
                 self.open_failed += 1;
                 return;
             }
@@ -117,11 +120,7 @@ fn any_corrupt_byte_is_harmless_or_reported() {
                 outcomes.check(&corrupted, &allowed, &context);
             }
         }
-        let Outcomes { harmless, reported, open_failed } = outcomes;
-        assert!(
-            harmless > 0 && reported > 0 && open_failed > 0,
-            "not all outcomes occurred: {outcomes:?}"
-        );
+        outcomes.assert_all_occurred();
     }
 }
 
@@ -202,20 +201,13 @@ fn number(path: &Path) -> u64 {
 }
 
 fn entry(log: u64, index: u64, fill: u8) -> Vec<StorageOp> {
-    let payload = Payload::Data(Bytes::from(vec![fill; 100]));
-    let entry = Entry { index: Index(index), term: Term(1), payload };
-    vec![StorageOp::Append { log: LogId(log), entries: vec![entry] }]
+    vec![entries_op(log, index..=index, fill, 100)]
 }
 
 /// Finds the run of `fill` bytes, which must occur in only one frame.
 fn position_of(fs: &SimFs, fill: u8) -> (PathBuf, usize) {
-    for path in segments(fs) {
-        let content = fs.content(&path);
-        if let Some(at) = content.windows(60).position(|w| w.iter().all(|b| *b == fill)) {
-            return (path, at);
-        }
-    }
-    panic!("no run of {fill}");
+    let run = |path: PathBuf| find_run(&fs.content(&path), fill).map(|at| (path, at));
+    segments(fs).into_iter().find_map(run).expect("the run exists")
 }
 
 fn three_entries(close: bool) -> SimFs {
@@ -265,8 +257,6 @@ fn read_error_is_damage_and_never_a_torn_write() {
     for (fill, log, left) in [(0x52, 2, 2), (0x53, 1, 1)] {
         let fs = three_entries(false);
         let (path, at) = position_of(&fs, fill);
-        let payload = Payload::Data(Bytes::from(vec![0x54; 9000]));
-        let long = Entry { index: Index(2), term: Term(1), payload };
         fs.add_bad_sector(&path, at);
         for _ in 0..2 {
             // The frame's header is in the same block, so the affected state is unknown.
@@ -278,8 +268,7 @@ fn read_error_is_damage_and_never_a_torn_write() {
         // If the header is readable, the other logs remain usable.
         let fs = three_entries(false);
         let mut opened = open(&fs, &small()).unwrap();
-        let op = StorageOp::Append { log: LogId(log), entries: vec![long] };
-        append(&mut opened.log, &[op]).unwrap();
+        append(&mut opened.log, &[entries_op(log, 2..=2, 0x54, 9000)]).unwrap();
         drop(opened);
         let (path, at) = position_of(&fs, 0x54);
         fs.add_bad_sector(&path, at + 8000);
@@ -315,9 +304,7 @@ fn segment_with_read_errors_is_quarantined_until_repaired() {
     let options = super::Options { checkpoint_bytes_min: 0, ..small() };
     let fs = three_entries(true);
     let mut opened = open(&fs, &small()).unwrap();
-    let payload = Payload::Data(Bytes::from(vec![0x54; 9000]));
-    let long = Entry { index: Index(2), term: Term(1), payload };
-    append(&mut opened.log, &[StorageOp::Append { log: LogId(2), entries: vec![long] }]).unwrap();
+    append(&mut opened.log, &[entries_op(2, 2..=2, 0x54, 9000)]).unwrap();
     opened.log.seal(true).unwrap();
     drop(opened);
     let (path, at) = position_of(&fs, 0x54);
@@ -351,10 +338,7 @@ fn bad_sector_anywhere_is_harmless_or_reported() {
             outcomes.check(&bad, &allowed, &format!("{path:?} cannot be read at {at}"));
         }
     }
-    assert!(
-        outcomes.harmless > 0 && outcomes.reported > 0 && outcomes.open_failed > 0,
-        "{outcomes:?}"
-    );
+    outcomes.assert_all_occurred();
 }
 
 #[test]
@@ -398,10 +382,8 @@ fn initial_frame_of_a_segment_is_never_treated_as_torn() {
     let fs = three_entries(false);
     drop(open(&fs, &small()).unwrap());
     let newest = segments(&fs).pop().expect("at least one segment");
-    fs.tamper(&newest, |bytes| {
-        let at = bytes.windows(60).position(|w| w.iter().all(|b| *b == 0x53));
-        bytes[at.expect("the frame was rewritten")] = 0;
-    });
+    let at = find_run(&fs.content(&newest), 0x53).expect("the frame was rewritten");
+    fs.tamper(&newest, |bytes| bytes[at] = 0);
     let found = open(&fs, &small()).expect("the identity is readable").recovered;
     assert!(found.logs[&LogId(1)].damaged);
 }
@@ -597,11 +579,7 @@ fn log_copy_inside_an_entry_is_not_mistaken_for_frames() {
 #[test]
 fn truncated_entry_does_not_fill_a_gap() {
     let fs = SimFs::new();
-    let entry = |log, index| {
-        let payload = Payload::Data(Bytes::from(vec![0xAB; 4000]));
-        let entries = vec![Entry { index: Index(index), term: Term(1), payload }];
-        StorageOp::Append { log: LogId(log), entries }
-    };
+    let entry = |log, index| entries_op(log, index..=index, 0xAB, 4000);
     let mut opened = open(&fs, &small()).unwrap();
     let first: Vec<StorageOp> = (1..4).flat_map(|at| [entry(1, at), entry(2, at)]).collect();
     append(&mut opened.log, &first).unwrap();
@@ -651,10 +629,8 @@ fn lost_frame_with_many_logs_keeps_the_identity_readable() {
     drop(log);
     corrupt_entry(&fs, 0x51);
     let found = open(&fs, &small()).expect("the identity is in an earlier frame");
-    assert!(
-        found.recovered.logs[&LogId::CONFIGURATION].damaged,
-        "the configuration log may be among the affected logs"
-    );
+    let damaged = found.recovered.logs[&LogId::CONFIGURATION].damaged;
+    assert!(damaged, "the configuration log may be among the affected logs");
 }
 
 #[test]
@@ -675,15 +651,9 @@ fn corrupt_snapshot_does_not_block_appends() {
 #[test]
 fn corruption_in_superseded_data_of_a_retained_segment_is_harmless() {
     let fs = SimFs::new();
-    let long = |index| {
-        let payload = Payload::Data(Bytes::from(vec![0xAB; 4000]));
-        let entries = vec![Entry { index: Index(index), term: Term(1), payload }];
-        StorageOp::Append { log: LogId(1), entries }
-    };
-    let start = StorageOp::PeerIncarnation {
-        peer: NodeId(7),
-        incarnation: Incarnation::new(3, 0x6161_6161_6161),
-    };
+    let long = |index| entries_op(1, index..=index, 0xAB, 4000);
+    let incarnation = Incarnation::new(3, 0x6161_6161_6161);
+    let start = StorageOp::PeerIncarnation { peer: NodeId(7), incarnation };
     let batches = [vec![start], vec![long(1), long(2), long(3)]];
     let mut log = open(&fs, &small()).unwrap().log;
     let path = segments(&fs).pop().expect("at least one segment");
@@ -729,14 +699,7 @@ fn missing_successor_seal_is_written_at_the_next_start() {
 fn bad_sector_affects_only_the_entries_on_it() {
     let fs = SimFs::new();
     let mut log = open(&fs, &small()).unwrap().log;
-    let payload = |fill| Payload::Data(Bytes::from(vec![fill; 5000]));
-    let entries = [0x61, 0x62, 0x63, 0x64];
-    let entries = (1..).zip(entries).map(|(at, fill)| Entry {
-        index: Index(at),
-        term: Term(1),
-        payload: payload(fill),
-    });
-    let ops = [StorageOp::Append { log: LogId(1), entries: entries.collect() }];
+    let ops = [1, 2, 3, 4].map(|at| entries_op(1, at.into()..=at.into(), 0x60_u8 + at, 5000));
     append(&mut log, &ops).unwrap();
     let (path, at) = position_of(&fs, 0x63);
     fs.add_bad_sector(&path, at + 2500);

@@ -5,9 +5,10 @@ use proptest::prelude::*;
 use quorate_core::Recovered;
 
 use super::model::{HistoryStep, batches, history, materialize};
-use super::sim_fs::{Faults, SimFs, TestRng};
+use super::sim_fs::{Faults, SimFs};
 use super::{append, open, small};
 use crate::log_store::Options;
+use crate::test_util::TestRng;
 
 /// The possible states, and how many batches were acknowledged before the crash.
 struct Expectation {
@@ -22,9 +23,7 @@ fn run(fs: &SimFs, history: &[Vec<HistoryStep>]) -> Option<Expectation> {
     let mut acknowledged = 0;
     for (at, batch) in ops.iter().enumerate() {
         if at == history.len() / 2 {
-            let Ok(again) = open(fs, &small()) else {
-                return Some(Expectation { states, acknowledged });
-            };
+            let Ok(again) = open(fs, &small()) else { break };
             assert_eq!(again.recovered, states[acknowledged]);
             opened = again;
         }
@@ -57,15 +56,26 @@ fn check(fs: &SimFs, expectation: Option<&Expectation>, when: &str) -> Recovered
     recovered
 }
 
+/// Returns the numbers of changes, file syncs and writes of a run without faults.
+fn counts_of(history: &[Vec<HistoryStep>]) -> (u64, u64, u64) {
+    let fs = SimFs::new();
+    run(&fs, history).expect("no fault was set");
+    fs.counts()
+}
+
+/// Runs the history on a new file system with the given faults.
+fn run_with(faults: Faults, history: &[Vec<HistoryStep>]) -> (SimFs, Option<Expectation>) {
+    let fs = SimFs::new();
+    fs.set_faults(faults);
+    let expectation = run(&fs, history);
+    (fs, expectation)
+}
+
 /// Crashes at every file system change of a run, with several power-loss outcomes for each.
 fn crash_everywhere(history: &[Vec<HistoryStep>], seeds: u64) {
-    let counting = SimFs::new();
-    run(&counting, history).expect("no fault was set");
-    let (changes, ..) = counting.counts();
+    let (changes, ..) = counts_of(history);
     for die_at in 0..=changes {
-        let fs = SimFs::new();
-        fs.set_faults(Faults { crash_at: Some(die_at), ..Faults::default() });
-        let expectation = run(&fs, history);
+        let (fs, expectation) = run_with(Faults::crash(die_at), history);
         for seed in 0..seeds {
             let when = format!("stopped at change {die_at} of {changes}, seed {seed}");
             let power = fs.copy();
@@ -98,8 +108,7 @@ fn crash_during_recovery_loses_nothing() {
     // The last batch is written but not synced.
     let more = materialize(&expectation.states[expectation.acknowledged], &history);
     let mut opened = open(&fs, &small()).unwrap();
-    let (.., syncs_before) = (0, fs.counts().1);
-    fs.set_faults(Faults { fail_sync_at: Some(syncs_before), ..Faults::default() });
+    fs.set_faults(Faults::fail_sync(fs.counts().1));
     append(&mut opened.log, &more.0[0]).expect_err("the sync fails");
     expectation.states.push(more.1[1].clone());
     let before = fs.counts().0;
@@ -111,7 +120,7 @@ fn crash_during_recovery_loses_nothing() {
     for die_at in 0..steps {
         let again = fs.copy();
         again.restart_process();
-        again.set_faults(Faults { crash_at: Some(before + die_at), ..Faults::default() });
+        again.set_faults(Faults::crash(before + die_at));
         let _ = open(&again, &small());
         again.lose_power(die_at);
         check(&again, Some(&expectation), &format!("recovery stopped at change {die_at}"));
@@ -121,18 +130,13 @@ fn crash_during_recovery_loses_nothing() {
 #[test]
 fn kill_then_power_loss_during_recovery_loses_nothing() {
     let history = history(3, 30);
-    let counting = SimFs::new();
-    run(&counting, &history).expect("no fault was set");
-    let (changes, ..) = counting.counts();
-    for die_at in 0..changes {
-        let killed = SimFs::new();
-        killed.set_faults(Faults { crash_at: Some(die_at), ..Faults::default() });
-        let expectation = run(&killed, &history);
+    for die_at in 0..counts_of(&history).0 {
+        let (killed, expectation) = run_with(Faults::crash(die_at), &history);
         killed.restart_process();
         let begun = killed.counts().0;
         for step in 0.. {
             let fs = killed.copy();
-            fs.set_faults(Faults { crash_at: Some(begun + step), ..Faults::default() });
+            fs.set_faults(Faults::crash(begun + step));
             let finished = open(&fs, &small()).is_ok();
             for seed in 0..3 {
                 let power = fs.copy();
@@ -191,12 +195,8 @@ fn restarts_do_not_accumulate_segments() {
 #[test]
 fn failed_sync_loses_no_acknowledged_batch() {
     let history = history(5, 16);
-    let counting = SimFs::new();
-    run(&counting, &history).expect("no fault was set");
-    for fail_at in 0..counting.counts().1 {
-        let fs = SimFs::new();
-        fs.set_faults(Faults { fail_sync_at: Some(fail_at), ..Faults::default() });
-        let expectation = run(&fs, &history);
+    for fail_at in 0..counts_of(&history).1 {
+        let (fs, expectation) = run_with(Faults::fail_sync(fail_at), &history);
         let when = format!("sync {fail_at} failed");
         // The next process sees cached pages that never reached the disk. It must make what it
         // reads durable.
@@ -236,9 +236,8 @@ fn failed_write_or_sync_poisons_the_store() {
 fn full_disk_stops_the_store_without_loss() {
     let history = history(2, 40);
     for space in (16..160).map(|kib| kib << 10) {
-        let fs = SimFs::new();
-        fs.set_faults(Faults { space: Some(space), ..Faults::default() });
-        let expectation = run(&fs, &history);
+        let faults = Faults { space: Some(space), ..Faults::default() };
+        let (fs, expectation) = run_with(faults, &history);
         fs.lose_power(space as u64);
         check(&fs, expectation.as_ref(), &format!("{space} bytes of space"));
     }
@@ -247,9 +246,8 @@ fn full_disk_stops_the_store_without_loss() {
 #[test]
 fn short_reads_and_writes_are_handled() {
     let history = history(4, 30);
-    let fs = SimFs::new();
-    fs.set_faults(Faults { short: true, ..Faults::default() });
-    let expectation = run(&fs, &history).expect("short I/O is not an error");
+    let (fs, expectation) = run_with(Faults { short: true, ..Faults::default() }, &history);
+    let expectation = expectation.expect("short I/O is not an error");
     assert_eq!(expectation.acknowledged, history.len());
     check(&fs, Some(&expectation), "short");
 }

@@ -18,7 +18,9 @@ use crate::log_store::directory::archive_contents;
 use crate::log_store::fs::FileSystem;
 use crate::log_store::{DataDir, Options, StoreError};
 
-fn ignore(_: store::Completion) {}
+fn open_store(dir: &Path) -> Result<(store::Store, quorate_core::Recovered), StoreError> {
+    store::open(dir, Options::default(), |_| {})
+}
 
 fn entry(index: u64) -> Vec<StorageOp> {
     let data = Bytes::from(index.to_string());
@@ -56,7 +58,7 @@ fn newest_archive_of_a_node_is_found() {
 fn new_directory_is_private_and_keeps_its_id() {
     let temp = tempfile::tempdir().expect("a scratch directory");
     let dir = temp.path().join("a/b");
-    let (store, recovered) = store::open(&dir, Options::default(), ignore).unwrap();
+    let (store, recovered) = open_store(&dir).unwrap();
     let node = recovered.identity.node;
     assert_eq!(recovered, quorate_core::Recovered::fresh(node));
     let mode = |path: &Path| std::fs::metadata(path).expect("the path exists").permissions().mode();
@@ -64,10 +66,10 @@ fn new_directory_is_private_and_keeps_its_id() {
     assert_eq!(mode(&dir.join("log")) & 0o777, 0o700);
     assert_eq!(mode(&dir.join("FORMAT")) & 0o777, 0o600);
     drop(store);
-    let (_store, again) = store::open(&dir, Options::default(), ignore).unwrap();
+    let (_store, again) = open_store(&dir).unwrap();
     assert_eq!(again.identity.node, node);
     let other = temp.path().join("other");
-    let (_store, other) = store::open(&other, Options::default(), ignore).unwrap();
+    let (_store, other) = open_store(&other).unwrap();
     assert_ne!(other.identity.node, node, "two directories got the same id");
 }
 
@@ -98,13 +100,9 @@ fn a_second_process_is_refused_and_a_killed_one_loses_nothing_acknowledged() {
     while acknowledged < 200 {
         acknowledged = next().expect("the child writes until it is killed");
     }
-    let error = store::open(temp.path(), Options::default(), ignore)
-        .err()
-        .expect("the directory is locked");
-    assert!(
-        matches!(error, StoreError::Locked { holder, .. } if holder == Some(child.id())),
-        "{error}"
-    );
+    let error = open_store(temp.path()).err().expect("the directory is locked");
+    let pid = Some(child.id());
+    assert!(matches!(error, StoreError::Locked { holder, .. } if holder == pid), "{error}");
     let dir = temp.path().canonicalize().expect("the directory exists");
     assert!(error.to_string().contains(&dir.display().to_string()), "{error}");
     let error =
@@ -115,7 +113,7 @@ fn a_second_process_is_refused_and_a_killed_one_loses_nothing_acknowledged() {
     while let Some(more) = next() {
         acknowledged = more;
     }
-    let (_store, found) = store::open(temp.path(), Options::default(), ignore).unwrap();
+    let (_store, found) = open_store(temp.path()).unwrap();
     let stored = found.logs[&LogId::CONFIGURATION].entries.len() as u64;
     assert!(stored >= acknowledged, "{acknowledged} were acknowledged, {stored} are there");
     assert!(found.logs.values().all(|log| !log.damaged));
@@ -178,13 +176,13 @@ fn offline_read_append_and_new_identity() {
 #[test]
 fn lock_is_held_while_archiving() {
     let temp = tempfile::tempdir().expect("a scratch directory");
-    let (opened, first) = store::open(temp.path(), Options::default(), ignore).expect("new");
+    let (opened, first) = open_store(temp.path()).expect("new");
     let dir = opened.close();
     let locked = || matches!(DataDir::lock(temp.path()), Err(StoreError::Locked { .. }));
     assert!(locked());
     let archive = dir.archive_contents().unwrap().expect("there was something to move");
     assert_eq!(dir.archive_contents().unwrap(), None, "nothing is left to move");
-    let (opened, second) = dir.open(Options::default(), ignore).unwrap();
+    let (opened, second) = dir.open(Options::default(), |_| {}).unwrap();
     assert!(locked());
     assert_ne!(first.identity.node, second.identity.node);
     assert_eq!(store::read_only(&archive, Window::UNLIMITED).expect("whole").recovered, first);
@@ -201,11 +199,8 @@ fn archiving_handles_lost_and_found_and_a_backup_on_another_device() {
         FileSystem::make_dir(&fs, &data_dir().join("lost+found")).expect("create lost+found");
         fs.set_faults(Faults { backup_on_other_device, ..Faults::default() });
         let archive = archive_contents(&fs, &data_dir(), now).unwrap().expect("moved");
-        assert_eq!(
-            archive.starts_with(data_dir().join("backup")),
-            !backup_on_other_device,
-            "{archive:?}"
-        );
+        let in_backup = archive.starts_with(data_dir().join("backup"));
+        assert_eq!(in_backup, !backup_on_other_device, "{archive:?}");
         assert!(fs.names(&archive).contains(&"FORMAT".to_owned()));
         assert_eq!(archive_contents(&fs, &data_dir(), now).unwrap(), None, "nothing is left");
         let next = super::open(&fs, &small()).unwrap().recovered.identity.node;
@@ -219,7 +214,7 @@ fn files_written_by_root_inherit_the_directory_owner() {
     use std::os::unix::fs::{MetadataExt, chown};
     let temp = tempfile::tempdir().expect("a scratch directory");
     let dir = temp.path().join("node");
-    let (opened, _) = store::open(&dir, Options::default(), ignore).expect("new");
+    let (opened, _) = open_store(&dir).expect("new");
     drop(opened);
     let all = || {
         let log = std::fs::read_dir(dir.join("log")).expect("there");

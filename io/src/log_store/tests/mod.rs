@@ -10,10 +10,12 @@ mod sim_fs;
 mod space;
 mod writing;
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use quorate_core::{LogId, Recovered, StorageOp, Window};
+use quorate_core::raft::{Entry, Index, Payload};
+use quorate_core::{LogId, Recovered, StorageOp, Term, Window};
 
 use super::directory::open_log;
 use super::item::Batch;
@@ -77,6 +79,18 @@ fn open(world: &SimFs, options: &Options) -> Result<Opened, StoreError> {
 
 fn append(log: &mut SegmentedLog, ops: &[StorageOp]) -> Result<(), StoreError> {
     log.append(&Batch::encode(ops).expect("a valid batch"))
+}
+
+/// An append of term 1 entries that each hold `bytes` copies of `fill`.
+fn entries_op(log: u64, indexes: RangeInclusive<u64>, fill: u8, bytes: usize) -> StorageOp {
+    let payload = Payload::Data(vec![fill; bytes].into());
+    let entry = |index| Entry { index: Index(index), term: Term(1), payload: payload.clone() };
+    StorageOp::Append { log: LogId(log), entries: indexes.map(entry).collect() }
+}
+
+/// Returns the offset of the first long run of `fill` bytes.
+fn find_run(bytes: &[u8], fill: u8) -> Option<usize> {
+    bytes.windows(60).position(|window| window == [fill; 60])
 }
 
 fn log_dir() -> PathBuf {

@@ -1,5 +1,6 @@
 //! Generates histories: batches of valid operations, and the expected state after each.
 
+use crate::test_util::TestRng;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::raft::{Entry, Index, Membership, Payload, Snapshot};
@@ -8,13 +9,11 @@ use quorate_core::{
     StorageOp, Term,
 };
 
-use super::sim_fs::TestRng;
-
 /// An abstract operation, which is made concrete against the current state.
 #[derive(Clone, Debug)]
 pub(super) enum HistoryStep {
     Identity(u64),
-    PeerStart(u64),
+    PeerIncarnation(u64),
     HardState(u64, u64),
     Append { log: u64, back: u64, count: u64, bytes: usize },
     Truncate { log: u64, back: u64 },
@@ -26,7 +25,7 @@ pub(super) enum HistoryStep {
 pub(super) fn step() -> impl Strategy<Value = HistoryStep> {
     prop_oneof![
         1 => (0..9u64).prop_map(HistoryStep::Identity),
-        1 => (0..9u64).prop_map(HistoryStep::PeerStart),
+        1 => (0..9u64).prop_map(HistoryStep::PeerIncarnation),
         2 => (0..3u64, 0..9u64).prop_map(|(log, n)| HistoryStep::HardState(log, n)),
         6 => (0..3u64, 0..3u64, 0..4u64, 0..6000usize)
             .prop_map(|(log, back, count, bytes)| HistoryStep::Append { log, back, count, bytes }),
@@ -47,7 +46,7 @@ fn random_step(rng: &mut TestRng) -> HistoryStep {
     let log = rng.next_u64() % 3;
     match rng.below(15) {
         0 => HistoryStep::Identity(rng.next_u64() % 9),
-        1 => HistoryStep::PeerStart(rng.next_u64() % 9),
+        1 => HistoryStep::PeerIncarnation(rng.next_u64() % 9),
         2 | 3 => HistoryStep::HardState(log, rng.next_u64() % 9),
         4 => HistoryStep::Truncate { log, back: rng.next_u64() % 3 },
         5 | 6 => HistoryStep::Snapshot {
@@ -78,10 +77,8 @@ impl HistoryStep {
         let last = |log: u64| {
             let stored = state.logs.get(&LogId(log));
             let base = stored.map_or(0, |stored| stored.snapshot.index.0);
-            (
-                base,
-                stored.and_then(|stored| stored.entries.last()).map_or(base, |entry| entry.index.0),
-            )
+            let last = stored.and_then(|stored| stored.entries.last());
+            (base, last.map_or(base, |entry| entry.index.0))
         };
         match *self {
             Self::Identity(n) => {
@@ -92,7 +89,7 @@ impl HistoryStep {
                 identity.incarnations.push(Incarnation::new(number, n));
                 StorageOp::Identity(identity)
             }
-            Self::PeerStart(n) => StorageOp::PeerIncarnation {
+            Self::PeerIncarnation(n) => StorageOp::PeerIncarnation {
                 peer: NodeId(u128::from(n % 3)),
                 incarnation: Incarnation::new(n, n),
             },
@@ -103,18 +100,14 @@ impl HistoryStep {
             Self::Append { log, back, count, bytes } => {
                 let (base, last) = last(log);
                 let first = (last + 1).saturating_sub(back).max(base + 1);
-                let entry = |index| Entry {
-                    index: Index(index),
-                    term: Term(back),
-                    payload: match bytes % 5 {
-                        0 => Payload::Empty,
-                        1 => Payload::Membership(Membership::single_voter(
-                            NodeId(1),
-                            ConfigVersion(2),
-                        )),
-                        _ => Payload::Data(Bytes::from(vec![0xAB; bytes])),
-                    },
+                let membership = || Membership::single_voter(NodeId(1), ConfigVersion(2));
+                let payload = match bytes % 5 {
+                    0 => Payload::Empty,
+                    1 => Payload::Membership(membership()),
+                    _ => Payload::Data(Bytes::from(vec![0xAB; bytes])),
                 };
+                let term = Term(back);
+                let entry = |index| Entry { index: Index(index), term, payload: payload.clone() };
                 let entries = (first..first + count).map(entry).collect();
                 StorageOp::Append { log: LogId(log), entries }
             }
@@ -145,13 +138,12 @@ pub(super) fn materialize(
     let mut states = vec![state.clone()];
     let mut all = Vec::new();
     for steps in batches {
-        let mut ops = Vec::new();
-        for step in steps {
+        let apply = |step: &HistoryStep| {
             let op = step.op(&state);
             state.apply(&op);
-            ops.push(op);
-        }
-        all.push(ops);
+            op
+        };
+        all.push(steps.iter().map(apply).collect());
         states.push(state.clone());
     }
     (all, states)

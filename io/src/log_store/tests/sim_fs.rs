@@ -8,26 +8,10 @@ use std::time::Duration;
 
 use super::parent;
 use crate::log_store::fs::{FileSystem, StoreFile};
+use crate::test_util::TestRng;
 
 /// The unit that the disk writes atomically.
 const SECTOR: usize = 512;
-
-/// A small deterministic RNG (SplitMix64, Steele et al. 2014).
-pub(super) struct TestRng(pub(super) u64);
-
-impl TestRng {
-    pub(super) fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
-    pub(super) fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.next_u64() % bound.max(1) as u64).expect("the value fits in a usize")
-    }
-}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Node {
@@ -76,6 +60,16 @@ pub(super) struct Faults {
     pub(super) backup_on_other_device: bool,
     /// `/data/log` is a mount point.
     pub(super) log_is_mounted: bool,
+}
+
+impl Faults {
+    pub(super) fn crash(change: u64) -> Self {
+        Self { crash_at: Some(change), ..Self::default() }
+    }
+
+    pub(super) fn fail_sync(sync: u64) -> Self {
+        Self { fail_sync_at: Some(sync), ..Self::default() }
+    }
 }
 
 /// The error returned for a bad sector.
@@ -165,9 +159,7 @@ impl SimFs {
 
     /// Lists a directory.
     pub(super) fn names(&self, dir: &Path) -> Vec<String> {
-        let disk = self.lock();
-        let Ok(dir) = disk.dir(dir) else { return Vec::new() };
-        disk.dirs[dir].current.keys().cloned().collect()
+        self.list(dir).unwrap_or_default()
     }
 
     /// Durably modifies a file, bypassing the store.
@@ -211,15 +203,12 @@ impl SimFs {
 
     fn change(&self) -> io::Result<MutexGuard<'_, Disk>> {
         let mut disk = self.lock();
-        if disk.faults.crash_at == Some(disk.changes) {
-            disk.crashed = true;
-        }
+        disk.crashed |= disk.faults.crash_at == Some(disk.changes);
         disk.changes += 1;
         if disk.crashed {
-            Err(io::Error::other("the simulated machine has crashed"))
-        } else {
-            Ok(disk)
+            return Err(io::Error::other("the simulated machine has crashed"));
         }
+        Ok(disk)
     }
 }
 
@@ -238,12 +227,7 @@ fn write_at(bytes: &mut Vec<u8>, offset: usize, new: &[u8]) {
 fn write_some(bytes: &mut Vec<u8>, offset: usize, new: &[u8], rng: &mut TestRng) {
     let mode = rng.below(4);
     for (at, sector) in new.chunks(SECTOR).enumerate() {
-        let survives = match mode {
-            0 => true,
-            1 => false,
-            _ => rng.below(2) == 0,
-        };
-        if survives {
+        if mode == 0 || (mode > 1 && rng.one_in(2)) {
             write_at(bytes, offset + at * SECTOR, sector);
         }
     }
@@ -461,12 +445,9 @@ impl FileSystem for SimFs {
             change.unlink.as_ref().is_some_and(|(d, _)| *d == dir)
                 || change.link.as_ref().is_some_and(|(d, ..)| *d == dir)
         };
-        let (now, later) = std::mem::take(&mut disk.journal).into_iter().partition(concerns);
+        let (now, later): (Vec<_>, _) = disk.journal.drain(..).partition(concerns);
         disk.journal = later;
-        let now: Vec<NameChange> = now;
-        for change in now {
-            disk.make_durable(change);
-        }
+        now.into_iter().for_each(|change| disk.make_durable(change));
         Ok(())
     }
 

@@ -1,20 +1,17 @@
 //! Tests of space reclamation and its write amplification.
 
-use bytes::Bytes;
-use quorate_core::raft::{Entry, Index, Payload, Snapshot};
+use quorate_core::raft::{Entry, Index, Snapshot};
 use quorate_core::{LogId, StorageOp, Term};
 
 use super::sim_fs::SimFs;
-use super::{Opened, append, open, read_shared, segments, small};
+use super::{Opened, append, entries_op, find_run, open, read_shared, segments, small};
 use crate::log_store::{Options, StoreError};
 
 const BUSY: LogId = LogId(4);
 const IDLE: LogId = LogId(5);
 
 fn entry(log: LogId, index: u64, bytes: usize) -> StorageOp {
-    let payload = Payload::Data(Bytes::from(vec![u8::try_from(index % 251).unwrap(); bytes]));
-    let entry = Entry { index: Index(index), term: Term(1), payload };
-    StorageOp::Append { log, entries: vec![entry] }
+    entries_op(log.0, index..=index, (index % 251) as u8, bytes)
 }
 
 fn compacted(log: LogId, index: u64) -> StorageOp {
@@ -49,10 +46,7 @@ fn retained_entries_are_not_rewritten_and_space_is_reclaimed() {
         // Each block is written twice because of zero-filling. The compactions add 100 frames.
         let minimum = 2 * 1100 * 4096;
         let amplification = (fs.bytes_written() - before) as f64 / f64::from(minimum);
-        assert!(
-            amplification < 1.5,
-            "{retain} retained: {amplification:.2} times the minimum bytes written"
-        );
+        assert!(amplification < 1.5, "{retain} retained: write amplification {amplification:.2}");
         let on_disk: usize = segments(&fs).iter().map(|path| fs.content(path).len()).sum();
         let live = usize::try_from(retain).unwrap() * 4096;
         // Of a segment's eight blocks, one is the header, one is the checkpoint and one stays
@@ -139,10 +133,8 @@ fn corrupt_entry_keeps_its_segment_and_the_store_continues() {
     let mut opened = open(&fs, &small()).unwrap();
     append(&mut opened.log, &[entry(IDLE, 1, 500)]).unwrap();
     let first = segments(&fs)[0].clone();
-    fs.tamper(&first, |bytes| {
-        let at = bytes.windows(60).position(|w| w.iter().all(|b| *b == 1)).expect("the entry");
-        bytes[at] = 0;
-    });
+    let at = find_run(&fs.content(&first), 1).expect("the entry");
+    fs.tamper(&first, |bytes| bytes[at] = 0);
     write(&mut opened, 1..300, 10);
     assert!(segments(&fs).contains(&first));
     assert!(segments(&fs).len() < 12);

@@ -1,16 +1,15 @@
 //! Tests of the writer thread (ordering, group commit, limits and failures) and of reading entries
 //! back.
 
+use std::sync::RwLock;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use quorate_core::raft::{Entry, Index, Payload, Snapshot};
+use quorate_core::raft::{Index, Payload, Snapshot};
 use quorate_core::{LogId, PersistId, StorageOp, Term};
 
 use super::sim_fs::{Faults, SimFs};
-use super::{append, open, segments, small};
+use super::{append, entries_op, find_run, open, read_shared, segments, small};
 use crate::log_store as store;
 use crate::log_store::shared::DurableState;
 use crate::log_store::writer::Writer;
@@ -19,14 +18,10 @@ use crate::log_store::{Completion, Options, StoreError};
 const LOG: LogId = LogId(4);
 
 fn entries(from: u64, to: u64, bytes: usize) -> StorageOp {
-    let entry = |index| {
-        let payload = Payload::Data(Bytes::from(vec![0x77; bytes]));
-        Entry { index: Index(index), term: Term(1), payload }
-    };
-    StorageOp::Append { log: LOG, entries: (from..=to).map(entry).collect() }
+    entries_op(LOG.0, from..=to, 0x77, bytes)
 }
 
-/// A writer whose thread blocks in the first batch's completion until the test releases it.
+/// A writer whose thread is blocked in the first batch's completion until the test releases it.
 struct PausedWriter {
     fs: SimFs,
     writer: Writer,
@@ -48,26 +43,24 @@ fn paused(options: &Options) -> PausedWriter {
     };
     let writer = Writer::start(log, options.clone(), complete).expect("a thread");
     writer.submit(PersistId(1), &[entries(1, 1, 10)]).expect("the thread runs");
+    let first = done.recv().expect("the first completes");
+    assert_eq!(first.id, PersistId(1));
+    first.result.unwrap();
     PausedWriter { fs, writer, done, resume }
 }
 
 impl PausedWriter {
-    /// Waits until the first batch is durable and the thread is blocked in its completion.
-    fn wait_for_first(&self) {
-        let first = self.done.recv().expect("the first completes");
-        assert_eq!(first.id, PersistId(1));
-        first.result.unwrap();
+    /// Submits batch `id`, which holds the entry with that index.
+    fn submit(&self, id: u64, bytes: usize) {
+        self.writer.submit(PersistId(id), &[entries(id, id, bytes)]).expect("the thread runs");
     }
 }
 
 #[test]
 fn queued_batches_share_one_write_and_sync_and_complete_in_order() {
     let paused = paused(&Options::default());
-    paused.wait_for_first();
     let (_, syncs, writes) = paused.fs.counts();
-    for id in 2..=100 {
-        paused.writer.submit(PersistId(id), &[entries(id, id, 100)]).expect("the thread runs");
-    }
+    (2..=100).for_each(|id| paused.submit(id, 100));
     paused.resume.send(()).expect("the thread is paused");
     for id in 2..=100 {
         let completion = paused.done.recv().expect("every batch completes");
@@ -88,11 +81,8 @@ fn queued_batches_share_one_write_and_sync_and_complete_in_order() {
 #[test]
 fn group_size_is_limited() {
     let paused = paused(&Options { group_bytes_max: 1000, ..Options::default() });
-    paused.wait_for_first();
     let (_, syncs, _) = paused.fs.counts();
-    for id in 2..=9 {
-        paused.writer.submit(PersistId(id), &[entries(id, id, 400)]).expect("the thread runs");
-    }
+    (2..=9).for_each(|id| paused.submit(id, 400));
     paused.resume.send(()).expect("the thread is paused");
     let results: Vec<_> = (2..=9).map(|_| paused.done.recv().expect("it completes")).collect();
     assert!(results.iter().all(|completion| completion.result.is_ok()));
@@ -102,13 +92,12 @@ fn group_size_is_limited() {
 #[test]
 fn failed_sync_fails_all_later_batches_in_order() {
     let paused = paused(&Options::default());
-    paused.wait_for_first();
-    paused.fs.set_faults(Faults { fail_sync_at: Some(paused.fs.counts().1), ..Faults::default() });
-    paused.writer.submit(PersistId(2), &[entries(2, 2, 10)]).expect("the thread runs");
+    paused.fs.set_faults(Faults::fail_sync(paused.fs.counts().1));
+    paused.submit(2, 10);
     paused.resume.send(()).expect("the thread is paused");
     for id in 2..=6 {
         if id > 2 {
-            paused.writer.submit(PersistId(id), &[entries(id, id, 10)]).expect("the thread runs");
+            paused.submit(id, 10);
         }
         let completion = paused.done.recv().expect("every batch completes");
         assert_eq!(completion.id, PersistId(id));
@@ -121,11 +110,10 @@ fn failed_sync_fails_all_later_batches_in_order() {
 #[test]
 fn invalid_batch_fails_later_batches_but_not_earlier_ones() {
     let paused = paused(&Options::default());
-    paused.wait_for_first();
     let StorageOp::Append { log, mut entries } = entries(3, 5, 10) else { unreachable!() };
     entries.swap(0, 1);
     let bad = [StorageOp::Append { log, entries }];
-    paused.writer.submit(PersistId(2), &[self::entries(2, 2, 10)]).expect("the thread runs");
+    paused.submit(2, 10);
     paused.writer.submit(PersistId(3), &bad).expect("the thread runs");
     paused.writer.submit(PersistId(4), &[self::entries(3, 3, 10)]).expect("the thread runs");
     paused.resume.send(()).expect("the thread is paused");
@@ -142,10 +130,7 @@ fn invalid_batch_fails_later_batches_but_not_earlier_ones() {
 #[test]
 fn submit_never_waits_for_the_disk() {
     let paused = paused(&Options::default());
-    paused.wait_for_first();
-    for id in 2..=100 {
-        paused.writer.submit(PersistId(id), &[entries(id, id, 1 << 20)]).expect("the thread runs");
-    }
+    (2..=100).for_each(|id| paused.submit(id, 1 << 20));
     assert_eq!(paused.writer.queued_batches(), 99);
     paused.resume.send(()).expect("the thread is paused");
     for id in 2..=100 {
@@ -188,20 +173,14 @@ fn idle_store_seals_its_last_frame() {
     // Simulate a kill: the writes are visible, but the store was not closed.
     let after_kill = fs.copy();
     let path = segments(&after_kill).pop().expect("at least one segment");
-    after_kill.tamper(&path, |bytes| {
-        let at = bytes.windows(60).position(|w| w.iter().all(|b| *b == 0x77)).expect("the entry");
-        bytes[at] = 0;
-    });
+    let at = find_run(&after_kill.content(&path), 0x77).expect("the entry");
+    after_kill.tamper(&path, |bytes| bytes[at] = 0);
     let found = open(&after_kill, &small()).expect("the identity is readable").recovered;
     assert!(found.logs[&LOG].damaged, "the loss of the last batch went unnoticed");
 }
 
-fn read(shared: &Arc<RwLock<DurableState>>, from: u64, to: u64) -> Vec<u64> {
-    let places = shared.read().unwrap_or_else(PoisonError::into_inner).locations(
-        LOG,
-        Index(from)..Index(to),
-        usize::MAX,
-    );
+fn read(shared: &RwLock<DurableState>, from: u64, to: u64) -> Vec<u64> {
+    let places = read_shared(shared).locations(LOG, Index(from)..Index(to), usize::MAX);
     places.iter().map(|(index, ..)| index.0).collect()
 }
 
@@ -219,7 +198,7 @@ fn entries_are_read_across_segments_and_checkpoints() {
         submit(index, &[entries(index, index, 2000)]);
     }
     let indexes = |from: u64, to: u64| -> Vec<u64> {
-        let read = opened.read_entries(LOG, Index(from)..Index(to)).expect("readable");
+        let read = opened.reader().read(LOG, Index(from)..Index(to), usize::MAX).expect("readable");
         assert!(read.iter().all(|e| matches!(&e.payload, Payload::Data(d) if d.len() == 2000)));
         read.iter().map(|entry| entry.index.0).collect()
     };
@@ -237,7 +216,7 @@ fn entries_are_read_across_segments_and_checkpoints() {
     assert_eq!(indexes(1, 200), (91..=140).collect::<Vec<_>>());
     drop(opened);
     let (opened, recovered) = store::open(temp.path(), small(), |_| {}).unwrap();
-    let all = opened.read_entries(LOG, Index(0)..Index(u64::MAX)).expect("readable");
+    let all = opened.reader().read(LOG, Index(0)..Index(u64::MAX), usize::MAX).expect("readable");
     assert_eq!(all, recovered.logs[&LOG].entries);
     assert_eq!(all.len(), 50);
 }
@@ -249,7 +228,7 @@ fn only_durable_entries_are_read() {
     append(&mut opened.log, &[entries(1, 3, 10)]).unwrap();
     let shared = opened.log.shared();
     assert_eq!(read(&shared, 0, 9), [1, 2, 3]);
-    fs.set_faults(Faults { fail_sync_at: Some(fs.counts().1), ..Faults::default() });
+    fs.set_faults(Faults::fail_sync(fs.counts().1));
     append(&mut opened.log, &[entries(4, 5, 10)]).expect_err("the sync fails");
     assert_eq!(read(&shared, 0, 9), [1, 2, 3]);
 }
@@ -264,10 +243,13 @@ fn entry_corrupted_after_writing_is_not_returned() {
     done.recv().expect("it completes").result.expect("the write succeeds");
     let path = temp.path().join("log/0000000000000001.seg");
     let mut bytes = std::fs::read(&path).expect("the segment exists");
-    let at = bytes.windows(60).position(|w| w.iter().all(|b| *b == 0x77)).expect("the entry");
+    let at = find_run(&bytes, 0x77).expect("the entry");
     bytes[at] = 0;
     std::fs::write(&path, bytes).expect("write the corrupted segment");
-    let error = opened.read_entries(LOG, Index(1)..Index(3)).expect_err("the entry is corrupt");
+    let error = opened
+        .reader()
+        .read(LOG, Index(1)..Index(3), usize::MAX)
+        .expect_err("the entry is corrupt");
     assert!(matches!(error, StoreError::EntryUnreadable { index: 1, .. }), "{error}");
-    assert_eq!(opened.read_entries(LOG, Index(2)..Index(3)).unwrap().len(), 1);
+    assert_eq!(opened.reader().read(LOG, Index(2)..Index(3), usize::MAX).unwrap().len(), 1);
 }
