@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, interval};
@@ -16,28 +16,17 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::bind::StartError;
 use super::config::NetConfig;
 use super::events::NetEvent;
-use super::interfaces;
-use super::interfaces::HostAddress;
+use super::interfaces::{self, HostAddress, Reachability};
 use super::shared::TransportState;
 use crate::config::Patterns;
+use crate::lock;
 
 /// Interval between scans of the host's interfaces.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the links have shown about the reachability of a local address. Ordered from best to worst.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Reachability {
-    /// Another host has connected to this address.
-    Inbound,
-    /// This node has connected to another host from this address.
-    Outbound,
-    /// No link has used this address.
-    Unknown,
-}
-
 /// The advertised address and the inputs for choosing it.
 pub(crate) struct AdvertisedAddress {
-    /// The wildcard bind address and the interface filter, or `NotNeeded` if the operator configured the
+    /// The wildcard bind address and the interface filter, or `None` if the operator configured the
     /// address.
     auto_select: Option<(IpAddr, Patterns)>,
     state: Mutex<State>,
@@ -52,9 +41,6 @@ struct State {
 impl AdvertisedAddress {
     /// Uses the configured public address, or else a specific bind address, or else the best
     /// address of this host.
-    ///
-    /// # Errors
-    /// [`StartError::Interfaces`] or [`StartError::NoInterface`].
     pub(crate) fn new(config: &NetConfig, local: SocketAddr) -> Result<Self, StartError> {
         let public = config.public_address.map(|public| public.with_bound_port(local.port()));
         let chosen = public.or_else(|| Some(local).filter(|local| !local.ip().is_unspecified()));
@@ -74,7 +60,7 @@ impl AdvertisedAddress {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Returns the address that peers should currently dial.
@@ -162,10 +148,8 @@ mod tests {
 
     fn advertised(address: &str) -> AdvertisedAddress {
         let state = State { address: address.parse().unwrap(), reachability: BTreeMap::new() };
-        AdvertisedAddress {
-            auto_select: Some((ANY, Patterns::default())),
-            state: Mutex::new(state),
-        }
+        let auto_select = Some((ANY, Patterns::default()));
+        AdvertisedAddress { auto_select, state: Mutex::new(state) }
     }
 
     #[test]
@@ -185,10 +169,8 @@ mod tests {
         let address = advertised("10.0.2.15:2434");
         let all = [host(2, "eth0", "10.0.2.15"), host(3, "eth1", "192.168.56.3")];
         assert!(!address.reselect(&all));
-        address
-            .state()
-            .reachability
-            .insert("192.168.56.3".parse().unwrap(), Reachability::Outbound);
+        let used = "192.168.56.3".parse().unwrap();
+        address.state().reachability.insert(used, Reachability::Outbound);
         assert!(address.reselect(&all));
         assert_eq!(address.address().to_string(), "192.168.56.3:2434");
         assert!(!address.reselect(&all));

@@ -37,7 +37,7 @@ pub struct NetConfig {
     pub public_address: Option<PublicAddress>,
     /// The local addresses that may be used (`<interfaces>`). Empty means all.
     pub interfaces: Patterns,
-    /// Multicast discovery, or `NotNeeded` to disable it.
+    /// Multicast discovery, or `None` to disable it.
     pub multicast: Option<MulticastConfig>,
     /// Limits and timeouts.
     pub limits: NetLimits,
@@ -48,7 +48,7 @@ pub struct NetConfig {
 pub struct PublicAddress {
     /// The IP address.
     pub ip: IpAddr,
-    /// The port. `NotNeeded` means the listening port.
+    /// The port. `None` means the listening port.
     pub port: Option<u16>,
 }
 
@@ -109,8 +109,8 @@ pub struct NetLimits {
     /// Maximum number of open links.
     pub links_max: usize,
     /// Soft limit on the bytes queued for one link. Above it, the link is closed if the peer has
-    /// not read for `write_stall_timeout`. At eight times the limit it is closed regardless. The effective
-    /// limit is at least two packets of maximum size.
+    /// not read for `write_stall_timeout`. At eight times the limit it is closed regardless. The
+    /// effective limit is at least two packets of maximum size.
     pub write_queue_bytes_max: usize,
     /// A peer that has accepted no data for this long is considered stalled.
     pub write_stall_timeout: Duration,

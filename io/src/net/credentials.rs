@@ -102,18 +102,13 @@ impl fmt::Debug for Credentials {
 /// Hashes the settings. Each field is length-prefixed, so the encoding is unambiguous.
 fn settings_hash(encryption: Option<&EncryptionSettings>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key(SETTINGS_CONTEXT);
-    match encryption {
-        None => {
-            hasher.update(&[0]);
+    hasher.update(&[u8::from(encryption.is_some())]);
+    if let Some(EncryptionSettings { passphrase, salt, iteration_count }) = encryption {
+        for field in [passphrase, salt] {
+            hasher.update(&(field.len() as u64).to_le_bytes());
+            hasher.update(field.as_bytes());
         }
-        Some(EncryptionSettings { passphrase, salt, iteration_count }) => {
-            hasher.update(&[1]);
-            for field in [passphrase, salt] {
-                hasher.update(&(field.len() as u64).to_le_bytes());
-                hasher.update(field.as_bytes());
-            }
-            hasher.update(&iteration_count.to_le_bytes());
-        }
+        hasher.update(&iteration_count.to_le_bytes());
     }
     *hasher.finalize().as_bytes()
 }

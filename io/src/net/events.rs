@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use super::frame::FrameError;
 
-/// An event from the transport. Except for `Trouble`, each corresponds to a
+/// An event from the transport. Except for `Notice`, each corresponds to a
 /// [`quorate_core::Input`].
 #[derive(Debug)]
 pub enum NetEvent {
@@ -19,7 +19,7 @@ pub enum NetEvent {
         link: LinkId,
         /// The node at the other end.
         peer: NodeId,
-        /// The address that was dialed, or `NotNeeded` for an incoming connection.
+        /// The address that was dialed, or `None` for an incoming connection.
         dialed: Option<SocketAddr>,
         /// Whether both ends of the connection are on this host.
         same_host: bool,

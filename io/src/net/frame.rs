@@ -223,8 +223,9 @@ impl PacketReader {
         Ok(())
     }
 
-    /// Reserves `bytes` more, plus up to [`RESERVE_BYTES_MAX`] for the rest of the current packet. A
-    /// large packet is then reallocated only a few times, while a false length costs little memory.
+    /// Reserves `bytes` more, plus up to [`RESERVE_BYTES_MAX`] for the rest of the current packet.
+    /// A large packet is then reallocated only a few times, while a false length costs little
+    /// memory.
     fn reserve(&mut self, bytes: usize) {
         if self.plain.capacity() - self.plain.len() >= bytes {
             return;

@@ -4,8 +4,18 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::advertised::Reachability;
 use crate::config::Patterns;
+
+/// What the links have shown about the reachability of a local address. Ordered from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Reachability {
+    /// Another host has connected to this address.
+    Inbound,
+    /// This node has connected to another host from this address.
+    Outbound,
+    /// No link has used this address.
+    Unknown,
+}
 
 /// One address of one interface.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -72,11 +82,8 @@ pub(crate) fn for_multicast(
                 _ => loopback || (filter.allows(host.ip) && !host.point_to_point),
             };
             if eligible && !seen {
-                chosen.insert(MulticastInterface {
-                    index: host.index,
-                    ip,
-                    name: host.name.clone(),
-                });
+                let (index, name) = (host.index, host.name.clone());
+                chosen.insert(MulticastInterface { index, ip, name });
             }
         }
         chosen
@@ -95,7 +102,7 @@ pub(crate) fn for_multicast(
 /// tunnels, IPv4 over IPv6, and finally the first listed. IPv6 link-local addresses are never used,
 /// because their scope id differs from host to host.
 ///
-/// If no address qualifies, returns loopback when the filter is empty and `NotNeeded` otherwise.
+/// If no address qualifies, returns loopback when the filter is empty and `None` otherwise.
 pub(crate) fn best(
     all: &[HostAddress],
     bind: IpAddr,
@@ -115,12 +122,8 @@ pub(crate) fn best(
         (link_local, bridge, works, kind)
     };
     let candidates = all.iter().filter(|h| !h.ip.is_loopback() && filter.allows(h.ip));
-    let chosen = candidates.filter(usable).min_by_key(|h| rank(h));
-    match chosen {
-        Some(host) => Some(host.ip),
-        None if filter.0.is_empty() => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
-        None => None,
-    }
+    let chosen = candidates.filter(usable).min_by_key(|h| rank(h)).map(|host| host.ip);
+    chosen.or(filter.0.is_empty().then_some(Ipv4Addr::LOCALHOST.into()))
 }
 
 /// Returns the loopback address to listen on if the filter allows one and no other local address.

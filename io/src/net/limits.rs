@@ -4,12 +4,13 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::config::NetLimits;
+use crate::lock;
 
 /// Maximum number of sources whose failures are tracked.
 const FAILURES_MAX: usize = 1_024;
@@ -36,7 +37,7 @@ impl From<IpAddr> for Source {
 #[derive(Clone, Copy)]
 struct Failures {
     count: u32,
-    last: Instant,
+    expiry: Instant,
 }
 
 #[derive(Default)]
@@ -68,10 +69,10 @@ impl HandshakeLimiter {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
-    /// Acquires a handshake slot. Returns `NotNeeded` if the total, per-address or per-network limit is
+    /// Acquires a handshake slot. Returns `None` if the total, per-address or per-network limit is
     /// reached.
     pub(crate) fn try_acquire(self: &Arc<Self>, from: IpAddr) -> Option<HandshakePermit> {
         let (address, source) = (from.to_canonical(), Source::from(from));
@@ -100,12 +101,12 @@ impl HandshakeLimiter {
     pub(crate) fn record_failure(&self, from: IpAddr, now: Instant) -> Duration {
         let source = Source::from(from);
         let mut state = self.state();
-        let known = state.failures.get(&source).copied().filter(|f| f.expiry() > now);
+        let known = state.failures.get(&source).copied().filter(|f| f.expiry > now);
         if known.is_none() {
-            evict(&mut state.failures, FAILURES_MAX, now, Failures::expiry);
+            evict(&mut state.failures, FAILURES_MAX, now, |f| f.expiry);
         }
         let count = known.map_or(0, |f| f.count).saturating_add(1);
-        state.failures.insert(source, Failures { count, last: now });
+        state.failures.insert(source, Failures { count, expiry: now + FAILURE_TTL });
         debug_assert!(state.failures.len() <= FAILURES_MAX);
         let doubled = 1_u32.checked_shl(count - 1).unwrap_or(u32::MAX);
         self.limits.penalty_initial.saturating_mul(doubled).min(self.limits.penalty_max)
@@ -114,12 +115,6 @@ impl HandshakeLimiter {
     /// Returns the number of handshakes in progress.
     pub(crate) fn half_open(&self) -> usize {
         self.state().open
-    }
-}
-
-impl Failures {
-    fn expiry(&self) -> Instant {
-        self.last + FAILURE_TTL
     }
 }
 
@@ -213,11 +208,8 @@ mod tests {
             (0..70).map(|_| limiter.record_failure(ip(1), now).as_millis()).collect();
         assert_eq!(delays[..5], [100, 200, 400, 800, 1_000]);
         assert_eq!(delays[69], 1_000);
-        assert_eq!(
-            limiter.record_failure(ip(2), now).as_millis(),
-            100,
-            "another source starts at the initial penalty"
-        );
+        let other = limiter.record_failure(ip(2), now);
+        assert_eq!(other.as_millis(), 100, "another source starts at the initial penalty");
         let later = now + FAILURE_TTL;
         assert_eq!(limiter.record_failure(ip(1), later).as_millis(), 100, "failures expire");
     }
@@ -231,11 +223,7 @@ mod tests {
         }
         let at = now + Duration::from_secs(5);
         assert_eq!(limiter.state().failures.len(), FAILURES_MAX);
-        assert_eq!(
-            limiter.record_failure(ip(4_999), at).as_millis(),
-            200,
-            "the latest is remembered"
-        );
+        assert_eq!(limiter.record_failure(ip(4_999), at).as_millis(), 200, "the latest is kept");
         assert_eq!(limiter.record_failure(ip(0), at).as_millis(), 100, "the oldest is not");
     }
 
@@ -243,11 +231,8 @@ mod tests {
     async fn ipv6_network_counts_as_one_source() {
         let limiter = HandshakeLimiter::new(NetLimits::default());
         let now = Instant::now();
-        limiter.record_failure("2001:db8::1".parse().unwrap(), now);
-        assert_eq!(limiter.record_failure("2001:db8::2".parse().unwrap(), now).as_millis(), 200);
-        assert_eq!(
-            limiter.record_failure("2001:db8:0:1::2".parse().unwrap(), now).as_millis(),
-            100
-        );
+        let fail = |ip: &str| limiter.record_failure(ip.parse().unwrap(), now).as_millis();
+        fail("2001:db8::1");
+        assert_eq!((fail("2001:db8::2"), fail("2001:db8:0:1::2")), (200, 100));
     }
 }

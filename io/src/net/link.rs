@@ -46,15 +46,6 @@ enum CloseReason {
     Slow { queued_bytes: usize },
 }
 
-impl From<AbortReason> for CloseReason {
-    fn from(abort: AbortReason) -> Self {
-        match abort {
-            AbortReason::Slow { queued_bytes } => Self::Slow { queued_bytes },
-            AbortReason::TooLong { bytes } => Self::Frame(FrameError::PacketTooLong { bytes }),
-        }
-    }
-}
-
 /// Runs a link from its `LinkUp` event until it ends.
 pub(crate) async fn run(
     shared: Arc<TransportState>,
@@ -69,7 +60,11 @@ pub(crate) async fn run(
     let reader = FrameReader::new(session.opener);
     let end = tokio::select! {
         biased;
-        aborted = &mut abort => aborted.map_or(CloseReason::ClosedLocally, CloseReason::from),
+        aborted = &mut abort => match aborted {
+            Ok(AbortReason::Slow { queued_bytes }) => CloseReason::Slow { queued_bytes },
+            Ok(AbortReason::TooLong { bytes }) => FrameError::PacketTooLong { bytes }.into(),
+            Err(_) => CloseReason::ClosedLocally,
+        },
         written = &mut writing => match written {
             Ok(Ok(())) => CloseReason::ClosedLocally,
             Ok(Err(end)) => end,

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::config::NetLimits;
 use super::events::NetEvent;
 use super::traffic::{PeerTraffic, TrafficTable, single_packet};
+use crate::lock;
 
 /// Overhead charged per queued packet, so that empty packets also count against the limit.
 const PACKET_COST_BYTES: usize = 64;
@@ -53,7 +54,7 @@ struct State {
 
 struct Entry {
     traffic: Arc<PeerTraffic>,
-    /// `NotNeeded` if the link is shutting down and its `LinkDown` has not been sent yet.
+    /// `None` if the link is shutting down and its `LinkDown` has not been sent yet.
     handle: Option<LinkHandle>,
 }
 
@@ -76,11 +77,7 @@ struct QueueStats {
 
 impl QueueStats {
     fn new() -> Self {
-        Self {
-            bytes: AtomicUsize::new(0),
-            since: Instant::now(),
-            last_progress_ms: AtomicU64::new(0),
-        }
+        Self { bytes: 0.into(), since: Instant::now(), last_progress_ms: 0.into() }
     }
 
     /// Adds `bytes` to the queue size and returns the new size.
@@ -108,15 +105,9 @@ impl QueueStats {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AbortReason {
     /// The write queue exceeded its limit.
-    Slow {
-        /// The size of the queue in bytes.
-        queued_bytes: usize,
-    },
+    Slow { queued_bytes: usize },
     /// An outgoing packet exceeded the size limit.
-    TooLong {
-        /// The packet's length.
-        bytes: usize,
-    },
+    TooLong { bytes: usize },
 }
 
 /// The state that a link's task takes ownership of.
@@ -143,7 +134,7 @@ pub(crate) struct WriteQueue {
 }
 
 impl WriteQueue {
-    /// Waits for the next packet. Returns `NotNeeded` once the link is closed and the queue is empty.
+    /// Waits for the next packet. Returns `None` once the link is closed and the queue is empty.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
         if let Some(packet) = self.try_next() {
             return Some(packet);
@@ -165,13 +156,9 @@ impl WriteQueue {
                 return self.track_dequeued(Some(packet));
             }
         }
-        let packet = match self.priority.try_recv() {
-            Ok(packet) => {
-                self.priority_bytes += packet.len();
-                Some(packet)
-            }
-            Err(_) => self.bulk.try_recv().ok(),
-        };
+        let priority = self.priority.try_recv().ok();
+        self.priority_bytes += priority.as_ref().map_or(0, Bytes::len);
+        let packet = priority.or_else(|| self.bulk.try_recv().ok());
         self.track_dequeued(packet)
     }
 
@@ -223,10 +210,10 @@ impl LinkTable {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
-    /// Registers a link and sends `LinkUp`. Returns `NotNeeded` if the link limit is reached or the
+    /// Registers a link and sends `LinkUp`. Returns `None` if the link limit is reached or the
     /// transport has stopped. Outgoing links are exempt from the limit, because the core requested
     /// them.
     pub(crate) async fn register(
@@ -286,10 +273,7 @@ impl LinkTable {
         let Entry { traffic, handle: open } = entry;
         let packet = single_packet(bytes.len());
         traffic.submitted(bytes.len());
-        let Some(handle) = open else {
-            traffic.dropped(packet);
-            return;
-        };
+        let Some(handle) = open else { return traffic.dropped(packet) };
         let cost = bytes.len() + PACKET_COST_BYTES;
         let abort = if bytes.len() > PACKET_BYTES_MAX {
             Some(AbortReason::TooLong { bytes: bytes.len() })
@@ -322,7 +306,7 @@ impl LinkTable {
     pub(crate) fn close(&self, link: LinkId) {
         let mut state = self.state();
         drop(state.open.remove(&link));
-        state.pending_downs.retain(|report_down| *report_down != link);
+        state.pending_downs.retain(|pending| *pending != link);
     }
 
     /// Closes all links and rejects new ones.
@@ -341,7 +325,7 @@ impl LinkTable {
                 state.open.contains_key(link) || state.pending_downs.contains(link)
             }
             NetEvent::LinkDown { link } => {
-                let found = state.pending_downs.iter().position(|report_down| report_down == link);
+                let found = state.pending_downs.iter().position(|pending| pending == link);
                 found.is_some_and(|at| state.pending_downs.remove(at).is_some())
             }
             _ => true,

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::mem::Discriminant;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_core::NodeId;
@@ -18,6 +18,7 @@ use super::credentials::Credentials;
 use super::events::{NetCounters, NetEvent, NetNotice};
 use super::limits::HandshakeLimiter;
 use super::links::LinkTable;
+use crate::lock;
 
 /// Minimum interval between notices of the same kind about the same address.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(60);
@@ -72,11 +73,11 @@ impl TransportState {
     }
 
     pub(crate) fn count(&self, change: impl FnOnce(&mut NetCounters)) {
-        change(&mut self.counters.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut lock(&self.counters));
     }
 
     pub(crate) fn counters(&self) -> NetCounters {
-        *self.counters.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.counters)
     }
 
     /// Reports a notice without blocking. It is dropped if the event channel is full.
@@ -88,7 +89,7 @@ impl TransportState {
     pub(crate) fn report_rate_limited(&self, ip: IpAddr, notice: NetNotice) {
         let key = (std::mem::discriminant(&notice), ip.to_canonical());
         let now = Instant::now();
-        let mut last_reported = self.last_reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_reported = lock(&self.last_reported);
         if last_reported.get(&key).is_some_and(|at| now.duration_since(*at) < NOTICE_INTERVAL) {
             return;
         }
@@ -112,7 +113,7 @@ pub(crate) struct TaskTracker {
 }
 
 impl TaskTracker {
-    /// The returned receiver yields `NotNeeded` once the tracker is closed and all tasks have finished.
+    /// The returned receiver yields `None` once the tracker is closed and all tasks have finished.
     pub(crate) fn new(runtime: Handle) -> (Self, mpsc::Receiver<()>) {
         let (alive, ended) = mpsc::channel(1);
         (Self { runtime, alive: Mutex::new(Some(alive)) }, ended)
@@ -120,7 +121,7 @@ impl TaskTracker {
 
     /// Spawns a task, unless the transport is stopping.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let alive = self.alive.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let alive = lock(&self.alive).clone();
         let Some(alive) = alive else { return };
         self.runtime.spawn(async move {
             task.await;
@@ -130,6 +131,6 @@ impl TaskTracker {
 
     /// Prevents further tasks from being spawned.
     pub(crate) fn close(&self) {
-        self.alive.lock().unwrap_or_else(PoisonError::into_inner).take();
+        lock(&self.alive).take();
     }
 }

@@ -1,8 +1,9 @@
 //! Per-peer traffic counters. They persist across reconnects.
 
+use crate::lock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use quorate_core::NodeId;
 use quorate_core::stats::{PacketCount, Traffic};
@@ -19,7 +20,7 @@ impl TrafficTable {
     /// Records a new link and returns the peer's counters. If the table is full and nothing can be
     /// evicted, returns detached counters that are never reported.
     pub(crate) fn link_opened(&self, peer: NodeId) -> Arc<PeerTraffic> {
-        let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = lock(&self.0);
         if peers.len() >= PEERS_MAX && !peers.contains_key(&peer) {
             let linked = |traffic: &Arc<PeerTraffic>| Arc::strong_count(traffic) > 1;
             let evicted = peers.iter().find(|(_, traffic)| !linked(traffic)).map(|(id, _)| *id);
@@ -35,7 +36,7 @@ impl TrafficTable {
 
     /// Returns the current values of all counters.
     pub(crate) fn snapshot(&self) -> Vec<(NodeId, Traffic)> {
-        let peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = lock(&self.0);
         peers.iter().map(|(peer, traffic)| (*peer, traffic.snapshot())).collect()
     }
 }

@@ -14,11 +14,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::advertised::{AdvertisedAddress, Reachability};
+use super::advertised::AdvertisedAddress;
 use super::bind::StartError;
 use super::config::NetConfig;
 use super::events::{NetCounters, NetEvent, NetNotice};
 use super::handshake::{Established, HandshakeError};
+use super::interfaces::Reachability;
 use super::limits::HandshakePermit;
 use super::links::DialStart;
 use super::multicast::Multicast;
@@ -274,13 +275,11 @@ async fn respond(
 ) -> Result<Established, HandshakeError> {
     stream.set_nodelay(true)?;
     let responded = handshake::respond(stream, &shared.credentials, shared.me);
-    timeout(shared.limits.handshake_timeout, responded)
-        .await
-        .unwrap_or_else(|_| handshake_timed_out())
+    timeout(shared.limits.handshake_timeout, responded).await.map_err(timed_out)?
 }
 
-fn handshake_timed_out() -> Result<Established, HandshakeError> {
-    Err(io::Error::from(io::ErrorKind::TimedOut).into())
+fn timed_out(_: tokio::time::error::Elapsed) -> io::Error {
+    io::ErrorKind::TimedOut.into()
 }
 
 /// Runs an outgoing connection from the dial until its link ends.
@@ -319,15 +318,13 @@ async fn connect(
     shared: &TransportState,
     addr: SocketAddr,
 ) -> Result<(TcpStream, Established), HandshakeError> {
-    let mut random = [0; 8];
     // Only spreads dials over the outbound ports. If the RNG fails, they start at the first one.
-    let _ = getrandom::fill(&mut random);
-    let start = usize::from_ne_bytes(random);
+    let start = getrandom::u32().unwrap_or(0) as usize;
     let connected = timeout(shared.limits.connect_timeout, shared.outbound.connect(addr, start));
-    let mut stream = connected.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    let mut stream = connected.await.map_err(timed_out)??;
     let proven = handshake::initiate(&mut stream, &shared.credentials, shared.me);
     let proven = timeout(shared.limits.handshake_timeout, proven);
-    let established = proven.await.unwrap_or_else(|_| handshake_timed_out())?;
+    let established = proven.await.map_err(timed_out)??;
     Ok((stream, established))
 }
 
@@ -377,10 +374,7 @@ fn report_handshake_error(shared: &TransportState, peer: SocketAddr, error: Hand
             NetNotice::VersionMismatch { peer, theirs, ours }
         }
         HandshakeError::NotQuorate => NetNotice::NotQuorate { peer },
-        HandshakeError::Io(error) => {
-            tracing::debug!(%peer, %error, "peer handshake failed");
-            return;
-        }
+        HandshakeError::Io(error) => return tracing::debug!(%peer, %error, "peer handshake failed"),
         HandshakeError::Refused => return,
     };
     shared.report_rate_limited(peer.ip(), notice);

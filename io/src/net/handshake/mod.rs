@@ -56,14 +56,11 @@ pub enum HandshakeError {
 ///
 /// # Errors
 /// [`HandshakeError`]. The caller must drop the connection.
-pub async fn initiate<S>(
-    stream: &mut S,
+pub async fn initiate(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     credentials: &Credentials,
     me: NodeId,
-) -> Result<Established, HandshakeError>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
+) -> Result<Established, HandshakeError> {
     let (initiator, hello) = Initiator::new(credentials, me);
     stream.write_all(&hello).await?;
     let challenge: [u8; CHALLENGE_BYTES] = read_with_header(stream).await?;
@@ -79,14 +76,11 @@ where
 /// # Errors
 /// [`HandshakeError`]. The caller must drop the connection. After [`HandshakeError::Refused`] the
 /// peer is still waiting: first send it [`messages::refusal`], after the rate-limiting delay.
-pub async fn respond<S>(
-    stream: &mut S,
+pub async fn respond(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     credentials: &Credentials,
     me: NodeId,
-) -> Result<Established, HandshakeError>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
+) -> Result<Established, HandshakeError> {
     let hello: [u8; HELLO_BYTES] = match read_with_header(stream).await {
         Err(mismatch @ HandshakeError::VersionMismatch { .. }) => {
             // Send our version, so that the peer can log both.
@@ -106,12 +100,9 @@ where
 
 /// Reads a message that starts with a header. The header is validated first, because the rest has a
 /// different length in other versions.
-async fn read_with_header<S, const BYTES: usize>(
-    stream: &mut S,
-) -> Result<[u8; BYTES], HandshakeError>
-where
-    S: AsyncRead + Unpin,
-{
+async fn read_with_header<const BYTES: usize>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> Result<[u8; BYTES], HandshakeError> {
     let mut message = [0; BYTES];
     let mut header = [0; HEADER_BYTES];
     stream.read_exact(&mut header).await?;

@@ -82,16 +82,10 @@ impl Sealer {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let sealed = state.write_message(self.nonce, plain, &mut out[start..]);
         self.nonce = next;
-        match sealed {
-            Ok(bytes) => {
-                debug_assert_eq!(bytes, plain.len() + TAG_BYTES);
-                Ok(())
-            }
-            Err(_) => {
-                out.truncate(start);
-                Err(SessionError::Exhausted)
-            }
+        if sealed.is_err() {
+            out.truncate(start);
         }
+        sealed.map(drop).map_err(|_| SessionError::Exhausted)
     }
 }
 

@@ -6,7 +6,7 @@ mod sockets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use quorate_core::wire::DATAGRAM_BYTES_MAX;
@@ -17,10 +17,10 @@ use self::sockets::Sender;
 use super::bind::StartError;
 use super::config::MulticastConfig;
 use super::events::{NetEvent, NetNotice};
-use super::interfaces;
-use super::interfaces::{HostAddress, MulticastInterface};
+use super::interfaces::{self, HostAddress, MulticastInterface};
 use super::shared::TransportState;
 use crate::config::Patterns;
+use crate::lock;
 
 /// Membership of the multicast group on all selected interfaces.
 pub(crate) struct Multicast {
@@ -76,7 +76,10 @@ impl Multicast {
         if this.interface_states().is_empty() {
             this.shared.report_notice(NetNotice::NoMulticastInterface);
         }
-        let routed = |host: &HostAddress| matches!(host.ip, IpAddr::V6(ip) if !ip.is_loopback() && !ip.is_unicast_link_local());
+        let routed = |host: &HostAddress| match host.ip {
+            IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
+            IpAddr::V4(_) => false,
+        };
         if !bind.is_loopback()
             && this.interface_states().keys().all(|interface| interface.ip.is_loopback())
             && now.iter().any(|host| host.up && routed(host))
@@ -88,15 +91,12 @@ impl Multicast {
     }
 
     fn interface_states(&self) -> MutexGuard<'_, BTreeMap<MulticastInterface, InterfaceState>> {
-        self.interface_states.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.interface_states)
     }
 
     /// Sends a datagram on every working interface.
     pub(crate) fn send(&self, datagram: &Bytes) {
-        debug_assert!(
-            datagram.len() <= DATAGRAM_BYTES_MAX,
-            "the core never sends oversized datagrams"
-        );
+        debug_assert!(datagram.len() <= DATAGRAM_BYTES_MAX, "the core sent an oversized datagram");
         if datagram.len() > DATAGRAM_BYTES_MAX {
             self.shared.count(|c| c.datagrams_oversized += 1);
             return;
@@ -165,7 +165,7 @@ impl Multicast {
         if !self.config.trusted.allows(from.ip()) {
             return self.shared.count(|c| c.datagrams_untrusted += 1);
         }
-        let is_own = |p: &InterfaceState| p.sender.as_ref().is_some_and(|s| s.local() == from);
+        let is_own = |p: &InterfaceState| p.sender.as_ref().is_some_and(|s| s.local == from);
         if self.interface_states().values().any(is_own) {
             return;
         }

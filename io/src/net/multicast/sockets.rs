@@ -44,7 +44,7 @@ pub(super) fn leave(receiver: &UdpSocket, group: Ipv4Addr, interface: u32) -> io
 /// A socket that sends multicast datagrams on one interface.
 pub(super) struct Sender {
     socket: StdUdpSocket,
-    local: SocketAddr,
+    pub(super) local: SocketAddr,
 }
 
 impl Sender {
@@ -62,10 +62,6 @@ impl Sender {
         let socket: StdUdpSocket = socket.into();
         let local = socket.local_addr()?;
         Ok(Self { socket, local })
-    }
-
-    pub(super) fn local(&self) -> SocketAddr {
-        self.local
     }
 
     pub(super) fn send(&self, datagram: &[u8], group: SocketAddrV4) -> io::Result<()> {

@@ -25,6 +25,12 @@ fn direction() -> (FrameWriter, FrameReader) {
     (FrameWriter::new(a.sealer), FrameReader::new(b.opener))
 }
 
+/// Seals `packet` in a record of its own.
+fn send(writer: &mut FrameWriter, packet: &[u8]) {
+    writer.push(packet).unwrap();
+    writer.flush().unwrap();
+}
+
 fn read_all(reader: &mut FrameReader) -> Result<Vec<Bytes>, FrameError> {
     let mut packets = Vec::new();
     while let Some(packet) = reader.next_packet()? {
@@ -43,8 +49,7 @@ fn small_packets_share_a_record_and_large_ones_span_several() {
     let one_record = RECORD_HEADER_BYTES + 100 * 14 + TAG_BYTES;
     assert_eq!(writer.sealed().len(), one_record);
     let long = vec![9; PACKET_BYTES_MAX];
-    writer.push(&long).unwrap();
-    writer.flush().unwrap();
+    send(&mut writer, &long);
     for chunk in writer.sealed()[..one_record].chunks(7) {
         reader.buffer().extend_from_slice(chunk);
     }
@@ -90,8 +95,7 @@ fn too_short_record_is_rejected() {
 #[test]
 fn replayed_dropped_and_reordered_records_are_detected() {
     let record = |writer: &mut FrameWriter, text: &[u8]| {
-        writer.push(text).unwrap();
-        writer.flush().unwrap();
+        send(writer, text);
         let sealed = writer.sealed().to_vec();
         writer.clear_output(0);
         sealed
@@ -111,8 +115,7 @@ fn replayed_dropped_and_reordered_records_are_detected() {
 fn reflected_record_is_rejected() {
     let (a, _) = sessions();
     let (mut writer, mut reader) = (FrameWriter::new(a.sealer), FrameReader::new(a.opener));
-    writer.push(b"mirror").unwrap();
-    writer.flush().unwrap();
+    send(&mut writer, b"mirror");
     reader.buffer().extend_from_slice(writer.sealed());
     assert_eq!(reader.next_packet(), Err(FrameError::Session(SessionError::Forged)));
 }
@@ -125,8 +128,7 @@ fn both_sides_rekey_at_the_same_record() {
     let mut back = (FrameWriter::new(b.sealer), FrameReader::new(a.opener));
     for n in 0..20_u8 {
         for (writer, reader) in [&mut forth, &mut back] {
-            writer.push(&[n]).unwrap();
-            writer.flush().unwrap();
+            send(writer, &[n]);
             reader.buffer().extend_from_slice(writer.sealed());
             writer.clear_output(0);
             assert_eq!(read_all(reader).unwrap(), [vec![n]]);
@@ -139,10 +141,7 @@ fn mismatched_rekey_intervals_fail_authentication() {
     let (a, b) = sessions();
     let mut writer = FrameWriter::new(a.rekey_every(2).sealer);
     let mut reader = FrameReader::new(b.opener);
-    for _ in 0..3 {
-        writer.push(b"x").unwrap();
-        writer.flush().unwrap();
-    }
+    (0..3).for_each(|_| send(&mut writer, b"x"));
     reader.buffer().extend_from_slice(writer.sealed());
     assert_eq!(read_all(&mut reader), Err(FrameError::Session(SessionError::Forged)));
 }
@@ -180,10 +179,7 @@ proptest! {
         change in 1_u8..=255,
     ) {
         let (mut writer, mut reader) = direction();
-        for packet in &packets {
-            writer.push(packet).unwrap();
-            writer.flush().unwrap();
-        }
+        packets.iter().for_each(|packet| send(&mut writer, packet));
         let mut bytes = writer.sealed().to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= change;

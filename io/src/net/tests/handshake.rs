@@ -20,7 +20,7 @@ const B: NodeId = NodeId(0xb);
 
 type Outcome = Result<Established, HandshakeError>;
 
-/// Runs a handshake in which `on_the_way(message, bytes)` may modify each of the four messages.
+/// Runs a handshake in which `tamper(message, bytes)` may modify each of the four messages.
 /// Like the transport, the responder answers a failed proof with a refusal.
 fn exchange(
     initiators: &Credentials,
@@ -152,11 +152,7 @@ fn reflection_attack_is_rejected() {
 
 #[test]
 fn invalid_group_elements_fail_like_a_wrong_password() {
-    let identity = {
-        let mut bytes = [0; 32];
-        bytes[0] = 1;
-        bytes
-    };
+    let identity: [u8; 32] = std::array::from_fn(|i| u8::from(i == 0));
     let no_point = [0xff; 32];
     for element in [identity, [0; 32], no_point] {
         for (message, at) in [(2, HELLO_BYTES), (3, 0)] {
@@ -223,10 +219,8 @@ async fn eavesdropper_cannot_distinguish_success_from_failure() {
 
 #[tokio::test]
 async fn handshakes_share_only_magic_version_and_ids() {
-    let (one, two) = (
-        eavesdrop(credentials(), credentials()).await,
-        eavesdrop(credentials(), credentials()).await,
-    );
+    let one = eavesdrop(credentials(), credentials()).await;
+    let two = eavesdrop(credentials(), credentials()).await;
     for (one, two) in [(&one.0, &two.0), (&one.1, &two.1)] {
         let later = one[HELLO_BYTES..].chunks(16).zip(two[HELLO_BYTES..].chunks(16));
         assert!(later.into_iter().all(|(a, b)| a != b));

@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::{LinkId, NodeId};
+use quorate_core::{DialError, LinkId, NodeId};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -63,11 +63,20 @@ fn config() -> NetConfig {
     }
 }
 
+/// Listens on any free port of 127.0.0.1.
+async fn listen() -> TcpListener {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap()
+}
+
 impl Peer {
     fn start(config: NetConfig, node: u128) -> Self {
         let (sender, events) = mpsc::channel(256);
         let net = Transport::start(config, NodeId(node), sender).unwrap();
         Self { net, events }
+    }
+
+    fn with_limits(limits: NetLimits, node: u128) -> Self {
+        Self::start(NetConfig { limits, ..config() }, node)
     }
 
     fn addr(&self) -> SocketAddr {
@@ -90,7 +99,7 @@ impl Peer {
         loop {
             match self.event().await {
                 NetEvent::Notice(_) => {}
-                non_notice_event => return non_notice_event,
+                event => return event,
             }
         }
     }
@@ -99,6 +108,13 @@ impl Peer {
         match self.non_notice_event().await {
             NetEvent::LinkUp { link, peer, dialed, .. } => (link, peer, dialed),
             other => panic!("expected LinkUp, got {other:?}"),
+        }
+    }
+
+    async fn dial_failed(&mut self) -> (SocketAddr, DialError) {
+        match self.non_notice_event().await {
+            NetEvent::DialFailed { addr, error } => (addr, error),
+            other => panic!("expected DialFailed, got {other:?}"),
         }
     }
 
@@ -128,13 +144,13 @@ async fn linked_pair() -> (Peer, LinkId, Peer, LinkId) {
 
 /// Starts node 1 with a minimal write queue and links it to a node 2 that never reads.
 async fn link_to_stalled_peer() -> (Peer, LinkId, TcpStream) {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let listener = listen().await;
     let limits = NetLimits {
         write_queue_bytes_max: 0,
         write_stall_timeout: Duration::ZERO,
         ..Default::default()
     };
-    let mut a = Peer::start(NetConfig { limits, ..config() }, 1);
+    let mut a = Peer::with_limits(limits, 1);
     a.net.dial(listener.local_addr().unwrap());
     let (mut stream, _) = listener.accept().await.unwrap();
     let responded = super::handshake::respond(&mut stream, &credentials(), NodeId(2)).await;

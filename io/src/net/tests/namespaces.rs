@@ -7,8 +7,7 @@ use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread;
-use std::thread::JoinHandle;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -27,10 +26,8 @@ fn ip(arguments: &str) {
     let output = Command::new("ip").args(arguments.split_whitespace()).output();
     let output = output.expect("the tests need the `ip` command (iproute2)");
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success(),
-        "`ip {arguments}` failed, and the tests need network namespaces (run as root): {stderr}"
-    );
+    let hint = "the tests need network namespaces (run as root)";
+    assert!(output.status.success(), "`ip {arguments}` failed, and {hint}: {stderr}");
 }
 
 /// Two network namespaces connected by a veth pair.
@@ -90,28 +87,16 @@ struct Remote {
 }
 
 fn config() -> NetConfig {
-    NetConfig {
-        multicast: Some(MulticastConfig {
-            poll_interval: Duration::from_millis(100),
-            ttl: 1,
-            ..Default::default()
-        }),
-        port_auto_increment: false,
-        ..NetConfig::new(credentials())
-    }
+    let poll_interval = Duration::from_millis(100);
+    let multicast = Some(MulticastConfig { poll_interval, ttl: 1, ..Default::default() });
+    NetConfig { multicast, port_auto_increment: false, ..NetConfig::new(credentials()) }
 }
 
 impl Remote {
     fn start(namespace: String, node: u128, config: NetConfig) -> Self {
         let (events, heard) = channel();
         let (stop, stopped) = channel();
-        let thread = thread::spawn(move || {
-            enter(&namespace);
-            // A single-threaded runtime, so that all sockets are created in this thread's
-            // namespace.
-            let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(run_node(node, config, &events, &stopped));
-        });
+        let thread = spawn_in(namespace, run_node(node, config, events, stopped));
         Self { events: heard, stop: Some(stop), thread: Some(thread) }
     }
 
@@ -149,17 +134,16 @@ impl Drop for Remote {
     }
 }
 
-fn enter(namespace: &str) {
-    let file = File::open(format!("/run/netns/{namespace}")).expect("the namespace exists");
-    setns(file, CloneFlags::CLONE_NEWNET).expect("root may enter a namespace");
+/// Runs `task` in a namespace. The runtime is single-threaded, so all sockets are created there.
+fn spawn_in(namespace: String, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    thread::spawn(move || {
+        let file = File::open(format!("/run/netns/{namespace}")).expect("the namespace exists");
+        setns(file, CloneFlags::CLONE_NEWNET).expect("root may enter a namespace");
+        Builder::new_current_thread().enable_all().build().unwrap().block_on(task);
+    })
 }
 
-async fn run_node(
-    node: u128,
-    config: NetConfig,
-    events: &Sender<NetEvent>,
-    stopped: &Receiver<()>,
-) {
+async fn run_node(node: u128, config: NetConfig, events: Sender<NetEvent>, stopped: Receiver<()>) {
     let (sender, mut receiver) = mpsc::channel(256);
     let net = Transport::start(config, NodeId(node), sender).unwrap();
     let mut tick = tokio::time::interval(Duration::from_millis(100));
@@ -182,18 +166,15 @@ fn multicast_resumes_after_an_interface_is_down_or_recreated() {
     b.expect_datagram_from(A);
 
     ip(&format!("-n {} link set eth0 down", wire.a()));
-    a.wait_for("the interface to go down", |e| {
-        matches!(e, NetEvent::Notice(NetNotice::InterfaceDown { .. }))
-    });
+    let is_down = |e: &NetEvent| matches!(e, NetEvent::Notice(NetNotice::InterfaceDown { .. }));
+    a.wait_for("the interface to go down", is_down);
     ip(&format!("-n {} link set eth0 up", wire.a()));
     a.expect_datagram_from(B);
     b.drain_events();
     b.expect_datagram_from(A);
 
     wire.unplug();
-    a.wait_for("the interface to go down", |e| {
-        matches!(e, NetEvent::Notice(NetNotice::InterfaceDown { .. }))
-    });
+    a.wait_for("the interface to go down", is_down);
     a.drain_events();
     b.drain_events();
     wire.plug();
@@ -248,49 +229,36 @@ fn interface_added_after_startup_is_joined() {
 #[ignore = "needs root; run by tests/system.sh"]
 fn wildcard_bind_advertises_the_reachable_address() {
     let wire = VethPair::new("d");
-    let (a, b) = (wire.a(), wire.b());
-    let at_a = thread::spawn(move || {
-        enter(&a);
-        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
-            let mut peer = Peer::start(config(), 1);
-            assert_eq!(peer.net.advertised_addr().to_string(), format!("{A}:2434"));
-            loop {
-                if let NetEvent::LinkUp { peer: other, .. } = peer.event().await {
-                    assert_eq!(other, NodeId(2));
-                    return peer.net.shutdown().await;
-                }
+    let at_a = spawn_in(wire.a(), async {
+        let mut peer = Peer::start(config(), 1);
+        assert_eq!(peer.net.advertised_addr().to_string(), format!("{A}:2434"));
+        loop {
+            if let NetEvent::LinkUp { peer: other, .. } = peer.event().await {
+                assert_eq!(other, NodeId(2));
+                return peer.net.shutdown().await;
             }
-        });
+        }
     });
-    let dialling = Remote::spawn_dialer(b, (Ipv4Addr::new(10, 77, 0, 1), 2434).into());
-    dialling.join().unwrap();
+    spawn_in(wire.b(), dial_until_linked((Ipv4Addr::new(10, 77, 0, 1), 2434).into()))
+        .join()
+        .unwrap();
     at_a.join().unwrap();
 }
 
-impl Remote {
-    /// Spawns a thread in `namespace` that dials until a link is up.
-    fn spawn_dialer(namespace: String, to: std::net::SocketAddr) -> JoinHandle<()> {
-        thread::spawn(move || {
-            enter(&namespace);
-            let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(async {
-                let mut peer = Peer::start(config(), 2);
-                loop {
-                    peer.net.dial(to);
-                    let answer = loop {
-                        match peer.event().await {
-                            NetEvent::Datagram { .. } | NetEvent::Notice(_) => {}
-                            answer => break answer,
-                        }
-                    };
-                    if let NetEvent::LinkUp { peer: other, dialed, .. } = answer {
-                        return assert_eq!((other, dialed), (NodeId(1), Some(to)));
-                    }
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-            });
-        })
+async fn dial_until_linked(to: std::net::SocketAddr) {
+    let mut peer = Peer::start(config(), 2);
+    loop {
+        peer.net.dial(to);
+        let answer = loop {
+            match peer.event().await {
+                NetEvent::Datagram { .. } | NetEvent::Notice(_) => {}
+                answer => break answer,
+            }
+        };
+        if let NetEvent::LinkUp { peer: other, dialed, .. } = answer {
+            return assert_eq!((other, dialed), (NodeId(1), Some(to)));
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
@@ -298,22 +266,13 @@ impl Remote {
 #[ignore = "needs root; run by tests/system.sh"]
 fn absent_host_is_unreachable_after_the_connect_timeout() {
     let wire = VethPair::new("t");
-    let a = wire.a();
-    let dialling = thread::spawn(move || {
-        enter(&a);
-        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
-            let connect_timeout = Duration::from_millis(50);
-            let limits = NetLimits { connect_timeout, ..Default::default() };
-            let mut peer = Peer::start(NetConfig { multicast: None, limits, ..config() }, 1);
-            let absent = "10.77.0.99:2434".parse().unwrap();
-            peer.net.dial(absent);
-            let failed = peer.non_notice_event().await;
-            assert!(matches!(
-                failed,
-                NetEvent::DialFailed { addr, error: DialError::Unreachable } if addr == absent
-            ));
-        });
+    let dialling = spawn_in(wire.a(), async {
+        let connect_timeout = Duration::from_millis(50);
+        let limits = NetLimits { connect_timeout, ..Default::default() };
+        let mut peer = Peer::start(NetConfig { multicast: None, limits, ..config() }, 1);
+        let absent = "10.77.0.99:2434".parse().unwrap();
+        peer.net.dial(absent);
+        assert_eq!(peer.dial_failed().await, (absent, DialError::Unreachable));
     });
     dialling.join().unwrap();
 }

@@ -1,6 +1,6 @@
 //! Tests of the transport on 127.0.0.1.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,7 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Peer, TEST_TIMEOUT, config, credentials, link_to_stalled_peer, linked_pair, wrong_credentials,
+    Peer, TEST_TIMEOUT, config, credentials, link_to_stalled_peer, linked_pair, listen,
+    wrong_credentials,
 };
 use crate::net::handshake::messages::{HELLO_BYTES, Initiator, PROTOCOL_VERSION};
 use crate::net::handshake::{Established, initiate};
@@ -68,17 +69,9 @@ async fn wrong_credentials_are_rejected_and_later_dials_succeed() {
     for (difference, other) in wrong_credentials() {
         let mut a = Peer::start(NetConfig { credentials: other.clone(), ..config() }, 1);
         a.net.dial(b.addr());
-        let refused = a.non_notice_event().await;
-        let expected = b.addr();
-        assert!(
-            matches!(refused, NetEvent::DialFailed { addr, error: DialError::Refused } if addr == expected),
-            "{difference}: {refused:?}"
-        );
+        assert_eq!(a.dial_failed().await, (b.addr(), DialError::Refused), "{difference}");
         assert!(matches!(b.non_notice_event().await, NetEvent::PeerRefused { .. }), "{difference}");
-        assert!(
-            a.is_quiet().await && b.is_quiet().await,
-            "{difference}: unexpected further events"
-        );
+        assert!(a.is_quiet().await && b.is_quiet().await, "{difference}: further events");
     }
     let mut a = Peer::start(config(), 1);
     a.net.dial(b.addr());
@@ -100,7 +93,7 @@ async fn rejection_and_success_have_the_same_length_on_the_wire() {
         std::iter::once(credentials()).chain(wrong_credentials().iter().map(|(_, c)| c.clone()));
     for credentials in all {
         let mut b = Peer::start(config(), 2);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let listener = listen().await;
         let tapped = listener.local_addr().unwrap();
         let tap = tokio::spawn(tap(listener, b.addr()));
         let mut a = Peer::start(NetConfig { credentials, ..config() }, 1);
@@ -122,52 +115,41 @@ async fn version_mismatch_is_reported_on_both_sides() {
     hello[5] += 1;
     stream.write_all(&hello).await.unwrap();
     let event = b.event().await;
-    let theirs = PROTOCOL_VERSION + 1;
-    assert!(
-        matches!(event, NetEvent::Notice(NetNotice::VersionMismatch { theirs: t, ours, .. }) if t == theirs && ours == PROTOCOL_VERSION),
-        "{event:?}"
-    );
+    let NetEvent::Notice(NetNotice::VersionMismatch { theirs, ours, .. }) = event else {
+        panic!("expected VersionMismatch, got {event:?}");
+    };
+    assert_eq!((theirs, ours), (PROTOCOL_VERSION + 1, PROTOCOL_VERSION));
     let mut answer = Vec::new();
     timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer)).await.unwrap().unwrap();
     assert_eq!(answer[4..], PROTOCOL_VERSION.to_be_bytes());
 
-    let newer = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let newer = listen().await;
     b.net.dial(newer.local_addr().unwrap());
     let (mut stream, _) = newer.accept().await.unwrap();
     stream.write_all(&hello[..6]).await.unwrap();
     // The notice is rate-limited per address and not repeated, but the dial still fails.
-    let failed = b.non_notice_event().await;
-    assert!(matches!(failed, NetEvent::DialFailed { error: DialError::Unreachable, .. }));
+    assert_eq!(b.dial_failed().await.1, DialError::Unreachable);
 }
 
 #[tokio::test]
 async fn closed_port_fails_immediately_and_can_be_redialed() {
-    let closed = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
+    let closed = listen().await.local_addr().unwrap();
     let mut a = Peer::start(config(), 1);
     for _ in 0..3 {
         a.net.dial(closed);
         let before = Instant::now();
-        let failed = a.non_notice_event().await;
-        assert!(
-            matches!(failed, NetEvent::DialFailed { addr, error: DialError::Unreachable } if addr == closed)
-        );
-        assert!(
-            before.elapsed() < NetLimits::default().connect_timeout,
-            "the dial waited for the connect timeout"
-        );
+        assert_eq!(a.dial_failed().await, (closed, DialError::Unreachable));
+        assert!(before.elapsed() < NetLimits::default().connect_timeout, "the dial timed out");
     }
 }
 
 #[tokio::test]
 async fn silent_peer_is_unreachable_after_the_handshake_timeout() {
-    let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let silent = listen().await;
     let limits = NetLimits { handshake_timeout: Duration::from_millis(100), ..Default::default() };
-    let mut a = Peer::start(NetConfig { limits, ..config() }, 1);
+    let mut a = Peer::with_limits(limits, 1);
     a.net.dial(silent.local_addr().unwrap());
-    assert!(matches!(
-        a.non_notice_event().await,
-        NetEvent::DialFailed { error: DialError::Unreachable, .. }
-    ));
+    assert_eq!(a.dial_failed().await.1, DialError::Unreachable);
 }
 
 #[tokio::test]
@@ -175,10 +157,7 @@ async fn self_dial_is_detected() {
     let mut a = Peer::start(config(), 1);
     let me = a.addr();
     a.net.dial(me);
-    let failed = a.non_notice_event().await;
-    assert!(
-        matches!(failed, NetEvent::DialFailed { addr, error: DialError::Myself } if addr == me)
-    );
+    assert_eq!(a.dial_failed().await, (me, DialError::Myself));
     assert!(a.is_quiet().await, "the accepting side reports nothing");
 }
 
@@ -195,11 +174,7 @@ async fn duplicate_node_id_is_reported_on_both_sides() {
     for peer in [&mut a, &mut copy] {
         let event = peer.event().await;
         assert!(matches!(event, NetEvent::Notice(NetNotice::DuplicateNodeId { .. })), "{event:?}");
-        assert_eq!(
-            peer.link_up().await.1,
-            NodeId(1),
-            "the link comes up; the core decides which node is outdated"
-        );
+        assert_eq!(peer.link_up().await.1, NodeId(1), "the core decides which node is outdated");
     }
 }
 
@@ -214,37 +189,20 @@ async fn concurrent_dials_to_one_address_are_merged() {
     b.link_up().await;
     assert!(a.is_quiet().await && b.is_quiet().await);
     a.net.dial(b.addr());
-    assert_eq!(
-        a.link_up().await.0.0,
-        2,
-        "a completed dial can be repeated, and link ids are not reused"
-    );
+    assert_eq!(a.link_up().await.0.0, 2, "a dial can be repeated, and link ids are not reused");
 }
 
 #[test]
 fn preferred_port_is_tried_first_if_in_range() {
-    let order = |preferred, auto| {
-        let config = NetConfig {
-            port: 2434,
-            port_count: 3,
-            port_auto_increment: auto,
-            port_preferred: preferred,
-            ..config()
-        };
+    let order = |port_preferred, port_auto_increment| {
+        let range = NetConfig { port: 2434, port_count: 3, ..config() };
+        let config = NetConfig { port_preferred, port_auto_increment, ..range };
         config.ports_in_order().collect::<Vec<u16>>()
     };
     assert_eq!(order(None, true), [2434, 2435, 2436]);
     assert_eq!(order(Some(2436), true), [2436, 2434, 2435]);
-    assert_eq!(
-        order(Some(2437), true),
-        [2434, 2435, 2436],
-        "a preferred port outside the range is ignored"
-    );
-    assert_eq!(
-        order(Some(2436), false),
-        [2434],
-        "without auto-increment only the configured port is used"
-    );
+    assert_eq!(order(Some(2437), true), [2434, 2435, 2436], "outside the range");
+    assert_eq!(order(Some(2436), false), [2434], "without auto-increment");
 }
 
 #[tokio::test]
@@ -290,11 +248,10 @@ async fn port_can_be_rebound_immediately_after_shutdown() {
 
 #[tokio::test]
 async fn outgoing_connections_use_the_allowed_ports() {
-    let first = config();
-    let free = Peer::start(first, 9).addr().port();
+    let free = Peer::start(config(), 9).addr().port();
     let ports = free..=free.saturating_add(20);
     let mut a = Peer::start(NetConfig { outbound_ports: vec![ports.clone()], ..config() }, 1);
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let listener = listen().await;
     a.net.dial(listener.local_addr().unwrap());
     let (stream, from) = timeout(TEST_TIMEOUT, listener.accept()).await.unwrap().unwrap();
     assert!(ports.contains(&from.port()), "{from} not in {ports:?}");
@@ -326,7 +283,7 @@ async fn stalled_peer_is_disconnected_with_bounded_memory() {
     let (mut a, link, _unread) = link_to_stalled_peer().await;
     let packet = Bytes::from(vec![7; 1024 * 1024]);
     let mut sent = 0;
-    let trouble = loop {
+    let notice = loop {
         a.net.send(link, packet.clone());
         sent += packet.len();
         assert!(sent < 1 << 30, "the queue grows without bound");
@@ -334,8 +291,8 @@ async fn stalled_peer_is_disconnected_with_bounded_memory() {
             break event;
         }
     };
-    let NetEvent::Notice(NetNotice::SlowPeer { queued_bytes, .. }) = trouble else {
-        panic!("expected SlowPeer, got {trouble:?}");
+    let NetEvent::Notice(NetNotice::SlowPeer { queued_bytes, .. }) = notice else {
+        panic!("expected SlowPeer, got {notice:?}");
     };
     assert!(queued_bytes <= 2 * PACKET_BYTES_MAX + 2 * packet.len(), "{queued_bytes}");
     assert!(matches!(a.non_notice_event().await, NetEvent::LinkDown { link: l } if l == link));
@@ -358,10 +315,7 @@ async fn burst_of_large_responses_neither_closes_nor_blocks_the_link() {
     a.net.send(link_a, alive.clone());
     let mut received = Vec::new();
     while received.len() < 41 {
-        let NetEvent::Packet { bytes, .. } = b.non_notice_event().await else {
-            panic!("the link was closed")
-        };
-        received.push(bytes);
+        received.push(b.packet().await);
     }
     let at = received.iter().position(|bytes| *bytes == alive).expect("the heartbeat arrived");
     assert!(at < 5, "{at} responses arrived before the heartbeat");
@@ -403,6 +357,12 @@ async fn raw_link(peer: &mut Peer) -> (TcpStream, Established) {
     (stream, established)
 }
 
+/// Asserts that the other side closes `stream` without sending anything.
+async fn assert_closed(stream: &mut TcpStream) {
+    let read = timeout(TEST_TIMEOUT, stream.read(&mut [0])).await.expect("closed in time");
+    assert!(matches!(read, Ok(0) | Err(_)));
+}
+
 #[tokio::test]
 async fn invalid_records_close_only_their_own_link() {
     let mut b = Peer::start(config(), 2);
@@ -442,7 +402,7 @@ async fn half_open_connections_are_limited_and_time_out() {
         handshake_timeout: Duration::from_millis(500),
         ..Default::default()
     };
-    let mut b = Peer::start(NetConfig { limits, ..config() }, 2);
+    let mut b = Peer::with_limits(limits, 2);
     let mut idle = Vec::new();
     for _ in 0..50 {
         idle.push(TcpStream::connect(b.addr()).await.unwrap());
@@ -456,10 +416,8 @@ async fn half_open_connections_are_limited_and_time_out() {
     }
     assert!(max_half_open <= 8);
     // The admitted connections eventually time out, which frees their slots.
-    let mut left = vec![0; 1];
     for stream in &mut idle {
-        let end = timeout(TEST_TIMEOUT, stream.read(&mut left)).await.expect("closed in time");
-        assert!(matches!(end, Ok(0) | Err(_)));
+        assert_closed(stream).await;
     }
     let mut a = Peer::start(config(), 1);
     a.net.dial(b.addr());
@@ -475,7 +433,7 @@ async fn password_guessing_is_throttled_without_delaying_valid_peers() {
         half_open_per_source_max: 3,
         ..Default::default()
     };
-    let mut b = Peer::start(NetConfig { limits, ..config() }, 2);
+    let mut b = Peer::with_limits(limits, 2);
     let guess = async |b: &mut Peer| {
         let mut stream = TcpStream::connect(b.addr()).await.unwrap();
         let (initiator, hello) = Initiator::new(&wrong_credentials()[1].1, NodeId(1));
@@ -494,10 +452,8 @@ async fn password_guessing_is_throttled_without_delaying_valid_peers() {
     b.link_up().await;
     guess(&mut b).await;
     assert_eq!(b.net.connection_counts().1, 3);
-    let mut stream = TcpStream::connect(b.addr()).await.unwrap();
-    let mut end = [0; 1];
-    let read = timeout(TEST_TIMEOUT, stream.read(&mut end)).await.unwrap();
-    assert!(matches!(read, Ok(0) | Err(_)), "the fourth guess is rejected before the handshake");
+    // The fourth guess is rejected before the handshake.
+    assert_closed(&mut TcpStream::connect(b.addr()).await.unwrap()).await;
 }
 
 #[tokio::test]
@@ -506,15 +462,12 @@ async fn foreign_protocol_is_reported_once_and_not_as_an_auth_failure() {
     for _ in 0..3 {
         let mut stream = TcpStream::connect(b.addr()).await.unwrap();
         stream.write_all(b"GET /status HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-        let mut end = [0; 1];
-        let _ = timeout(TEST_TIMEOUT, stream.read(&mut end)).await.expect("closed in time");
+        let _ = timeout(TEST_TIMEOUT, stream.read(&mut [0])).await.expect("closed in time");
     }
     let event = b.event().await;
     assert!(matches!(event, NetEvent::Notice(NetNotice::NotQuorate { .. })), "{event:?}");
-    assert!(
-        timeout(Duration::from_millis(100), b.event()).await.is_err(),
-        "the notice is sent only once"
-    );
+    let again = timeout(Duration::from_millis(100), b.event()).await;
+    assert!(again.is_err(), "the notice is sent only once");
     assert_eq!(b.net.counters().handshakes_failed, 3);
     assert_eq!(b.net.counters().peers_refused, 0);
 }
@@ -522,21 +475,19 @@ async fn foreign_protocol_is_reported_once_and_not_as_an_auth_failure() {
 #[tokio::test]
 async fn links_beyond_the_limit_are_rejected() {
     let limits = NetLimits { links_max: 2, ..Default::default() };
-    let mut b = Peer::start(NetConfig { limits, ..config() }, 2);
+    let mut b = Peer::with_limits(limits, 2);
     let _one = raw_link(&mut b).await;
     let _two = raw_link(&mut b).await;
     let mut stream = TcpStream::connect(b.addr()).await.unwrap();
     let _three = initiate(&mut stream, &credentials(), NodeId(7)).await.unwrap();
-    let mut end = [0; 1];
-    let read = timeout(TEST_TIMEOUT, stream.read(&mut end)).await.expect("closed in time");
-    assert!(matches!(read, Ok(0) | Err(_)));
+    assert_closed(&mut stream).await;
     assert_eq!(b.net.connection_counts().0, 2);
 }
 
 #[tokio::test]
 async fn stalled_peer_does_not_block_close_or_shutdown() {
     let limits = NetLimits { flush_timeout: Duration::from_millis(100), ..Default::default() };
-    let mut b = Peer::start(NetConfig { limits, ..config() }, 2);
+    let mut b = Peer::with_limits(limits, 2);
     let (mut closed, _one) = raw_link(&mut b).await;
     let (mut stopped, _two) = raw_link(&mut b).await;
     for link in [1, 2] {
