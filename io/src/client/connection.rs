@@ -14,8 +14,7 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::wire;
-use super::wire::{Hello, MAGIC, MessageReader, RESPONSE_BYTES_MAX};
+use super::wire::{self, Hello, MAGIC, MessageReader, RESPONSE_BYTES_MAX};
 
 #[cfg(test)]
 mod tests;
@@ -47,7 +46,7 @@ pub(super) struct ConnectSettings {
     /// Whether the token may be sent only to servers on this host.
     pub(super) token_is_local: bool,
     pub(super) tls: Option<TlsConnector>,
-    /// PEM file with the trusted CA certificates. `NotNeeded` uses the system trust store.
+    /// PEM file with the trusted CA certificates. `None` uses the system trust store.
     pub(super) ca_file: Option<Arc<Path>>,
     /// The local server whose certificate is not verified, and the connector to use for it.
     pub(super) trusted_local: Option<(SocketAddr, TlsConnector)>,
@@ -187,8 +186,8 @@ impl TransferProgress {
         self.socket_full = left > 0;
     }
 
-    /// Returns whether any data was transferred since the last call. `received` is the number of bytes
-    /// of the next incoming message that are buffered now.
+    /// Returns whether any data was transferred since the last call. `received` is the number of
+    /// bytes of the next incoming message that are buffered now.
     fn take_progress(&mut self, received: usize) -> bool {
         let more = std::mem::replace(&mut self.received, received) != received && received > 0;
         std::mem::take(&mut self.sent_more) || more
@@ -214,15 +213,13 @@ async fn exchange_messages(
             written = wire::write(&mut writer, &mut out, &mut needs_flush), if needs_flush || !out.is_empty() => {
                 progress.record_write(written.map_err(|error| error.to_string())?, out.len());
             }
-            message = incoming.next() => match message {
-                Some(Ok(message)) => {
-                    if events.send(ConnectionEvent::Message(id, message)).await.is_err() {
+            message = incoming.next() => {
+                let Some(message) = message else { return Ok(()) };
+                let message = message.map_err(|error| error.to_string())?;
+                if events.send(ConnectionEvent::Message(id, message)).await.is_err() {
                         return Ok(());
-                    }
                 }
-                Some(Err(error)) => return Err(error.to_string()),
-                None => return Ok(()),
-            },
+            }
             message = outgoing.recv() => match message {
                 Some(message) => {
                     let mut has_ping = matches!(message, ToServer::Ping(_));

@@ -17,8 +17,7 @@ use quorate_core::{LogId, NodeId, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::connection;
-use super::connection::{CONNECTION_EVENTS_MAX, ConnectSettings, ConnectionEvent};
+use super::connection::{self, CONNECTION_EVENTS_MAX, ConnectSettings, ConnectionEvent};
 
 /// A request from the application to the driver.
 #[derive(Debug)]
@@ -36,7 +35,7 @@ pub struct ClusterView {
     /// The copies that are not complete, by log and server, as reported by the current server.
     /// [`ClusterView::copies`] returns the same with names.
     pub incomplete_copies: Arc<Vec<(LogId, NodeId, CopyReport)>>,
-    /// The server that the client is using, or `NotNeeded` if it is not connected.
+    /// The server that the client is using, or `None` if it is not connected.
     pub current_server: Option<NodeId>,
     /// The most recent connection error for each address that failed.
     pub connection_errors: BTreeMap<SocketAddr, String>,
@@ -174,7 +173,7 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) fn new(
-        machine: impl FnOnce(Time) -> Machine,
+        machine: Machine,
         settings: ConnectSettings,
         resolver: SeedResolver,
         requests: mpsc::Receiver<DriverRequest>,
@@ -182,7 +181,7 @@ impl Driver {
     ) -> Self {
         let (event_sender, events) = mpsc::channel(CONNECTION_EVENTS_MAX);
         Self {
-            machine: machine(Time::ZERO),
+            machine,
             started_at: Instant::now(),
             settings,
             resolver,
@@ -200,7 +199,7 @@ impl Driver {
     pub(super) async fn run(mut self) {
         loop {
             self.process_outputs();
-            let due = self.machine.next_timeout().map(|due| self.until(due));
+            let due = self.machine.next_timeout().map(|due| due.since(self.now()));
             let disconnected = self.view.borrow().current_server.is_none();
             tokio::select! {
                 biased;
@@ -208,8 +207,8 @@ impl Driver {
                     Some(event) => self.on_connection_event(event),
                     None => return,
                 },
-                ask = self.requests.recv() => match ask {
-                    Some(ask) => self.on_request(ask),
+                request = self.requests.recv() => match request {
+                    Some(request) => self.on_request(request),
                     None => return,
                 },
                 () = tokio::time::sleep(due.unwrap_or(Duration::MAX)), if due.is_some() => {
@@ -229,19 +228,14 @@ impl Driver {
         Time::ZERO + self.started_at.elapsed()
     }
 
-    fn until(&self, due: Time) -> Duration {
-        due.since(self.now())
-    }
-
     fn handle(&mut self, input: Input) {
-        let now = self.now();
-        self.machine.handle(now, input);
+        self.machine.handle(self.now(), input);
     }
 
-    fn on_request(&mut self, ask: DriverRequest) {
+    fn on_request(&mut self, request: DriverRequest) {
         self.tickets += 1;
         let ticket = TicketId(self.tickets);
-        let request = match ask {
+        let request = match request {
             DriverRequest::Request(request, answer) => {
                 let begins = (request.kind == RequestKind::Begin)
                     .then(|| (request.database.clone(), request.shard.clone()));
@@ -291,9 +285,9 @@ impl Driver {
                 self.handle(Input::Received(id, message));
             }
             ConnectionEvent::Progress(id) => self.handle(Input::Progress(id)),
-            ConnectionEvent::Closed(id, why) => {
+            ConnectionEvent::Closed(id, reason) => {
                 let Some(connection) = self.connections.remove(&id) else { return };
-                self.record_connection_error(connection.address, why);
+                self.record_connection_error(connection.address, reason);
                 self.handle(Input::Closed(id));
             }
         }
@@ -316,15 +310,11 @@ impl Driver {
                     let (send, outgoing) = mpsc::unbounded_channel();
                     self.connections.insert(id, Connection { address, send, has_received: false });
                     let layout = self.view.borrow().layout.clone();
-                    let layout_name = layout
-                        .name_at(address)
-                        .or(self.resolver.known.name_at(address))
-                        .map(str::to_owned);
-                    let (settings, event_sender) = (
-                        ConnectSettings { layout_name, ..self.settings.clone() },
-                        self.event_sender.clone(),
-                    );
-                    tokio::spawn(connection::run(id, address, settings, outgoing, event_sender));
+                    let name = layout.name_at(address).or(self.resolver.known.name_at(address));
+                    let layout_name = name.map(str::to_owned);
+                    let settings = ConnectSettings { layout_name, ..self.settings.clone() };
+                    let events = self.event_sender.clone();
+                    tokio::spawn(connection::run(id, address, settings, outgoing, events));
                 }
                 Output::Send(id, message) => {
                     // If the send fails, the connection task reports the closure itself.
@@ -346,26 +336,20 @@ impl Driver {
                         self.roll_back_unclaimed(pending.begins, transaction_id);
                     }
                 }
-                Output::Event(Event::ServerChanged(node)) => {
-                    self.view.send_modify(|view| {
+                Output::Event(event) => self.view.send_modify(|view| match event {
+                    Event::ServerChanged(node) => {
                         view.current_server = node;
                         if node.is_some() {
                             view.connection_errors.clear();
                             view.rejection_reason = None;
                         }
-                    });
-                }
-                Output::Event(Event::Refused { reason, permanent }) => {
-                    self.view.send_modify(|view| {
-                        view.rejection_reason = Some(reason).filter(|_| permanent)
-                    });
-                }
-                Output::Event(Event::Copies(copies)) => {
-                    self.view.send_modify(|view| view.incomplete_copies = Arc::new(copies));
-                }
-                Output::Event(Event::Layout(layout)) => {
-                    self.view.send_modify(|view| view.layout = Arc::new(layout));
-                }
+                    }
+                    Event::Refused { reason, permanent } => {
+                        view.rejection_reason = permanent.then_some(reason)
+                    }
+                    Event::Copies(copies) => view.incomplete_copies = Arc::new(copies),
+                    Event::Layout(layout) => view.layout = Arc::new(layout),
+                }),
             }
         }
     }

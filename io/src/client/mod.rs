@@ -1,5 +1,5 @@
-//! A client of a Quorate cluster: it finds the servers, goes on with another one when one is gone, and
-//! does nothing twice.
+//! A client for a Quorate cluster. It discovers the servers, fails over between them and executes
+//! each write exactly once.
 //!
 //! ```no_run
 //! use quorate_io::client::Client;
@@ -15,7 +15,7 @@
 //! # }
 //! ```
 //!
-//! Several statements that are done together, or not at all:
+//! A batch executes several statements atomically:
 //!
 //! ```no_run
 //! # use quorate_io::client::{Client, Error};
@@ -31,9 +31,8 @@
 //! # }
 //! ```
 //!
-//! Statements of which the next depends on what the one before found. The transaction is open at the
-//! owner of the shard, and no other writes while it is: so the owner ends one that takes longer than 5
-//! seconds, or of which nothing is heard for 2.
+//! An interactive transaction lets a statement depend on earlier results. It runs on the shard's
+//! owner and blocks other writes, so the owner aborts it after 5 seconds, or after 2 idle seconds.
 //!
 //! ```no_run
 //! # use quorate_io::client::{Client, Error};
@@ -50,7 +49,7 @@
 //! # }
 //! ```
 //!
-//! Who is there, and who has what, as it changes:
+//! Watching membership and shard placement:
 //!
 //! ```no_run
 //! # use quorate_io::client::Client;
@@ -64,7 +63,7 @@
 //! # }
 //! ```
 //!
-//! How far copies are that are on their way to a server, for a bar or a log:
+//! Watching the progress of snapshot transfers:
 //!
 //! ```no_run
 //! # use quorate_io::client::{Client, CopyState};
@@ -81,17 +80,17 @@
 //! # }
 //! ```
 //!
-//! # What can be relied on
+//! # Guarantees
 //!
-//! * A write is done once, however often it had to be sent and to whichever server. If its time is up
-//!   and nobody could say what became of it, that is [`Error::OutcomeUnknown`], and only that.
-//! * Reads see what this client wrote and read before, on whatever server, unless [`ReaderJob::Local`] is
-//!   asked for.
-//! * Each call ends by its time-out ([`Client::timeout`]).
-//! * A client may be cloned; all clones share connections, and what they have seen.
+//! * A write is applied at most once, even if it is retried on another server. If it times out with
+//!   an unknown outcome, the error is always [`Error::OutcomeUnknown`].
+//! * Reads on any server see what this client wrote and read before, unless
+//!   [`ReadConsistency::Local`] is requested.
+//! * Every call returns within its timeout ([`Client::timeout`]).
+//! * Clones of a client share connections and read positions.
 //!
-//! What decides is `quorate_core::client`, a pure machine that the simulator puts through crashes and
-//! cut networks; here are its sockets and its clock.
+//! The logic is in `quorate_core::client`, a pure state machine that the simulator tests under
+//! crashes and partitions. This module supplies its sockets and clock.
 
 /// Invokes a macro with the tuples of one to eight elements, each given as type parameters with
 /// their indexes.
@@ -173,7 +172,7 @@ pub struct Options {
     pub timeout: Duration,
     /// Whether to use TLS.
     pub tls: bool,
-    /// A PEM file with the trusted CA certificates. `NotNeeded` uses the system trust store.
+    /// A PEM file with the trusted CA certificates. `None` uses the system trust store.
     pub tls_ca: Option<PathBuf>,
     /// A server on this host whose address was read from its data directory. Its TLS certificate is
     /// not verified, because the connection does not leave the host.
@@ -371,7 +370,7 @@ impl Client {
     /// - `token`: a user's token
     /// - `strategy`: `sticky`, `round-robin-connect` or `round-robin-request`
     /// - `data-center`: the data center whose servers are preferred
-    /// - `read_consistency`: the read consistency, one of `session`, `local` and `linearizable`
+    /// - `reading`: the read consistency, one of `session`, `local` and `linearizable`
     /// - `timeout-ms`: the timeout for connecting and for each call
     /// - `tls`: `on` or `off`
     /// - `tls-ca`: a PEM file with the trusted CA certificates; implies `tls=on`
@@ -411,8 +410,9 @@ impl Client {
         Ok(client.timeout(timeout))
     }
 
-    /// Like [`Client::connect_with`], but returns without waiting for a connection. Each call then waits
-    /// for a server within its own timeout. Use [`Client::wait_until_connected`] to wait explicitly.
+    /// Like [`Client::connect_with`], but returns without waiting for a connection. Each call then
+    /// waits for a server within its own timeout. Use [`Client::wait_until_connected`] to wait
+    /// explicitly.
     ///
     /// # Errors
     /// [`ConnectError::Resolve`], [`ConnectError::Tls`] or [`ConnectError::Random`].
@@ -423,40 +423,29 @@ impl Client {
     ) -> Result<Self, ConnectError> {
         let names = resolve(&options.servers).await?;
         let tls = if options.tls { Some(tls::connector(options.tls_ca.as_deref())?) } else { None };
-        let lookup = SeedResolver::new(options.servers, options.known_layout);
+        let resolver = SeedResolver::new(options.servers, options.known_layout);
         let config = ClientConfig {
             strategy: options.strategy,
             data_center: options.data_center,
-            ..ClientConfig::new(lookup.seeds(&names))
+            ..ClientConfig::new(resolver.seeds(&names))
         };
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(|_| ConnectError::Random)?;
-        let token = options.token.map(Into::into);
-        let ca_file = options.tls_ca.map(Into::into);
-        let trusted_local_server = match options.trusted_local_server.filter(|_| options.tls) {
-            Some(at) => Some((at, tls::unverified_connector()?)),
-            None => None,
-        };
-        let token_is_local = options.token_is_local;
+        let trusted_local = options.trusted_local_server.filter(|_| options.tls);
+        let trusted_local = trusted_local.map(|at| Ok((at, tls::unverified_connector()?)));
         let settings = ConnectSettings {
-            token,
-            token_is_local,
+            token: options.token.map(Into::into),
+            token_is_local: options.token_is_local,
             tls,
-            ca_file,
-            trusted_local: trusted_local_server,
+            ca_file: options.tls_ca.map(Into::into),
+            trusted_local: trusted_local.transpose()?,
             names: Arc::new(names),
             layout_name: None,
         };
         let (requests, inbox) = mpsc::channel(QUEUED_REQUESTS_MAX);
         let (view_sender, view) = watch::channel(ClusterView::default());
-        let driver = Driver::new(
-            |now| Machine::new(config, seed, now),
-            settings,
-            lookup,
-            inbox,
-            view_sender,
-        );
-        tokio::spawn(driver.run());
+        let machine = Machine::new(config, seed, quorate_core::Time::ZERO);
+        tokio::spawn(Driver::new(machine, settings, resolver, inbox, view_sender).run());
         Ok(Self {
             requests,
             view,
@@ -481,11 +470,9 @@ impl Client {
         if let Some(reason) = view.rejection_reason.clone() {
             return Err(ConnectError::Refused { reason });
         }
-        if in_time {
-            Ok(())
-        } else {
-            Err(ConnectError::NoServer { problems: view.connection_errors() })
-        }
+        in_time
+            .then_some(())
+            .ok_or_else(|| ConnectError::NoServer { problems: view.connection_errors() })
     }
 
     /// Returns a clone of this client that uses another shard of the same database.
@@ -667,18 +654,14 @@ impl Client {
             return Err(Error::TooLarge { bytes, max });
         }
         let (answer, response) = oneshot::channel();
-        let ask = DriverRequest::Request(Box::new(request), answer);
-        self.requests.send(ask).await.map_err(|_| Error::Closed)?;
+        let request = DriverRequest::Request(Box::new(request), answer);
+        self.requests.send(request).await.map_err(|_| Error::Closed)?;
         let answer = response.await.map_err(|_| Error::Closed)?;
         answer.map_err(|error| match error {
             ClientError::TimedOut { last: last_error } => {
                 let problems = self.view.borrow().connection_errors();
-                let last_error = if problems.is_empty() {
-                    last_error
-                } else {
-                    format!("{last_error}; {problems}")
-                };
-                Error::TimedOut { last_error }
+                let separator = if problems.is_empty() { "" } else { "; " };
+                Error::TimedOut { last_error: format!("{last_error}{separator}{problems}") }
             }
             other => other.into(),
         })

@@ -8,58 +8,25 @@ pub trait ToValue: Sync {
     fn to_value(&self) -> Value;
 }
 
-macro_rules! integers {
-    ($($of:ty),*) => {$(
+macro_rules! to_value {
+    ($($($of:ty),+ => $convert:expr;)*) => {$($(
         impl ToValue for $of {
             fn to_value(&self) -> Value {
-                Value::Integer(i64::from(*self))
+                let convert: fn(&Self) -> Value = $convert;
+                convert(self)
             }
         }
-    )*};
+    )+)*};
 }
 
-integers!(i8, i16, i32, i64, u8, u16, u32, bool);
-
-impl ToValue for f64 {
-    fn to_value(&self) -> Value {
-        Value::Real(*self)
-    }
-}
-
-impl ToValue for f32 {
-    fn to_value(&self) -> Value {
-        Value::Real(f64::from(*self))
-    }
-}
-
-impl ToValue for str {
-    fn to_value(&self) -> Value {
-        Value::Text(self.to_owned())
-    }
-}
-
-impl ToValue for String {
-    fn to_value(&self) -> Value {
-        Value::Text(self.clone())
-    }
-}
-
-impl ToValue for [u8] {
-    fn to_value(&self) -> Value {
-        Value::Blob(self.to_vec())
-    }
-}
-
-impl ToValue for Vec<u8> {
-    fn to_value(&self) -> Value {
-        Value::Blob(self.clone())
-    }
-}
-
-impl ToValue for Value {
-    fn to_value(&self) -> Value {
-        self.clone()
-    }
+to_value! {
+    i8, i16, i32, u8, u16, u32, bool => |n| Value::Integer(i64::from(*n));
+    i64 => |n| Value::Integer(*n);
+    f32 => |n| Value::Real(f64::from(*n));
+    f64 => |n| Value::Real(*n);
+    str, String => |text| Value::Text(text.to_owned());
+    [u8], Vec<u8> => |bytes| Value::Blob(bytes.to_vec());
+    Value => Value::clone;
 }
 
 impl<T: ToValue> ToValue for Option<T> {

@@ -33,7 +33,7 @@ pub trait FromValue: Sized {
     /// A description of the accepted values, for error messages.
     const WANTED: &'static str;
 
-    /// Converts `value`, or returns `NotNeeded` if it has the wrong type or is out of range.
+    /// Converts `value`, or returns `None` if it has the wrong type or is out of range.
     fn from_value(value: &Value) -> Option<Self>;
 }
 
@@ -43,10 +43,8 @@ macro_rules! integers {
             const WANTED: &'static str = concat!("an INTEGER that fits ", stringify!($of));
 
             fn from_value(value: &Value) -> Option<Self> {
-                match value {
-                    Value::Integer(integer) => Self::try_from(*integer).ok(),
-                    _ => None,
-                }
+                let Value::Integer(integer) = value else { return None };
+                Self::try_from(*integer).ok()
             }
         }
     )*};
@@ -79,10 +77,7 @@ impl FromValue for String {
     const WANTED: &'static str = "TEXT";
 
     fn from_value(value: &Value) -> Option<Self> {
-        match value {
-            Value::Text(text) => Some(text.clone()),
-            _ => None,
-        }
+        if let Value::Text(text) = value { Some(text.clone()) } else { None }
     }
 }
 
@@ -90,10 +85,7 @@ impl FromValue for Vec<u8> {
     const WANTED: &'static str = "a BLOB";
 
     fn from_value(value: &Value) -> Option<Self> {
-        match value {
-            Value::Blob(bytes) => Some(bytes.clone()),
-            _ => None,
-        }
+        if let Value::Blob(bytes) = value { Some(bytes.clone()) } else { None }
     }
 }
 
@@ -318,10 +310,7 @@ mod tests {
         let columns = vec![column("id"), column("Name"), column("score"), column("none")];
         let values =
             vec![Value::Integer(300), Value::Text("ada".to_owned()), Value::Real(1.5), Value::Null];
-        Rows::from_raw(Raw { columns, rows: vec![values], ..Raw::default() })
-            .first()
-            .unwrap()
-            .clone()
+        Row { columns: columns.into(), values }
     }
 
     #[test]

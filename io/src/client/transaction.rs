@@ -38,13 +38,7 @@ impl Transaction {
     /// [`Error::TimedOut`]. After [`ShardError::TransactionLost`] it has been rolled back.
     pub async fn query(&mut self, sql: &str, params: impl Params) -> Result<Rows, Error> {
         let statement = params.statement(sql);
-        if self.state != State::Open {
-            return Err(transaction_lost(
-                "an earlier call in the transaction failed or was canceled before its response \
-                 arrived",
-            ));
-        }
-        self.state = State::InFlight;
+        self.start_call()?;
         let answer = self.client.call(vec![statement], RequestKind::Step(self.id)).await;
         self.state = match &answer {
             Ok(_) | Err(Error::Sql(_) | Error::TimedOut { .. } | Error::TooLarge { .. }) => {
@@ -108,13 +102,7 @@ impl Transaction {
     /// [`Error::OutcomeUnknown`], and it has committed after [`ShardError::CommittedBelowQuorum`]
     /// or [`ShardError::AlreadyDone`]. After any other error it was rolled back.
     pub async fn commit(mut self) -> Result<WriteResult, Error> {
-        if self.state != State::Open {
-            return Err(transaction_lost(
-                "an earlier call in the transaction failed or was canceled before its response \
-                 arrived",
-            ));
-        }
-        self.state = State::InFlight;
+        self.start_call()?;
         let ClientResponse { position, rows, .. } =
             self.client.call(Vec::new(), RequestKind::Finish(self.id)).await?;
         self.state = State::Closed;
@@ -133,6 +121,16 @@ impl Transaction {
         self.state = State::Closed;
         self.client.call(Vec::new(), RequestKind::Abandon(self.id)).await.map(|_| ())
     }
+
+    fn start_call(&mut self) -> Result<(), Error> {
+        if self.state != State::Open {
+            let reason = "an earlier call in the transaction failed or was canceled before its \
+                          response arrived";
+            return Err(Error::Shard(ShardError::TransactionLost { reason: reason.to_owned() }));
+        }
+        self.state = State::InFlight;
+        Ok(())
+    }
 }
 
 impl Drop for Transaction {
@@ -141,8 +139,4 @@ impl Drop for Transaction {
             self.client.send_detached(Vec::<Statement>::new(), RequestKind::Abandon(self.id));
         }
     }
-}
-
-fn transaction_lost(reason: &str) -> Error {
-    Error::Shard(ShardError::TransactionLost { reason: reason.to_owned() })
 }

@@ -34,12 +34,9 @@ impl ConnectionUrl {
     /// Like [`ConnectionUrl::parse`], but the database is optional.
     pub(super) fn parse_cluster(url: &str) -> Result<(Options, Option<Target>), ConnectError> {
         let invalid = |problem: String| ConnectError::InvalidUrl { problem };
-        let rest = url.strip_prefix("quorate://").ok_or_else(|| {
-            invalid(
-                "the URL must start with quorate://, as in quorate://host1,host2:2424/database"
-                    .to_owned(),
-            )
-        })?;
+        let no_scheme =
+            "the URL must start with quorate://, as in quorate://host1,host2:2424/database";
+        let rest = url.strip_prefix("quorate://").ok_or_else(|| invalid(no_scheme.to_owned()))?;
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (hosts, path) =
             rest.split_once('/').map_or((rest, None), |(hosts, path)| (hosts, Some(path)));
@@ -107,28 +104,16 @@ fn parse_server(text: &str) -> Result<(String, u16), String> {
         format!("invalid server address '{text}': expected host, host:port or [v6-address]:port")
     };
     let (host, port) = match text.strip_prefix('[') {
-        Some(rest) => {
-            let (host, rest) = rest.split_once(']').ok_or_else(invalid)?;
-            (
-                host,
-                if rest.is_empty() {
-                    None
-                } else {
-                    Some(rest.strip_prefix(':').ok_or_else(invalid)?)
-                },
-            )
-        }
-        None => match text.split_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (text, None),
+        Some(rest) => match rest.split_once(']').ok_or_else(invalid)? {
+            (host, "") => (host, None),
+            (host, rest) => (host, Some(rest.strip_prefix(':').ok_or_else(invalid)?)),
         },
+        None => text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port))),
     };
     let port = port.map_or(Ok(PORT), |port| port.parse().map_err(|_| invalid()))?;
     let is_host_char = |c: char| c.is_ascii_alphanumeric() || ".-_:%".contains(c);
-    match !host.is_empty() && host.chars().all(is_host_char) && port != 0 {
-        true => Ok((host.to_owned(), port)),
-        false => Err(invalid()),
-    }
+    let is_valid = !host.is_empty() && host.chars().all(is_host_char) && port != 0;
+    is_valid.then(|| (host.to_owned(), port)).ok_or_else(invalid)
 }
 
 /// Decodes percent-escapes such as `%41`.

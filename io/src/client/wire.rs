@@ -74,7 +74,7 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> MessageReader<R, T> {
         Self { frames: FramedRead::new(reader, codec), _message: PhantomData }
     }
 
-    /// Reads the next message, or returns `NotNeeded` at the end of the stream. Cancel safe.
+    /// Reads the next message, or returns `None` at the end of the stream. Cancel safe.
     ///
     /// # Errors
     /// [`WireError`]. The connection is unusable afterwards.
@@ -120,9 +120,9 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> MessageReader<R, T> {
 /// Writes as much of `out` as the stream accepts, or flushes the stream if `out` is empty. Returns
 /// the number of bytes taken from `out`. Cancel safe.
 ///
-/// Call this for as long as `out` is not empty or `needs_flush` is true. The flush is required because,
-/// when the socket is full, the TLS layer buffers up to 64 KiB that it reports as written and sends
-/// only when polled again.
+/// Call this for as long as `out` is not empty or `needs_flush` is true. The flush is required
+/// because, when the socket is full, the TLS layer buffers up to 64 KiB that it reports as written
+/// and sends only when polled again.
 ///
 /// # Errors
 /// The connection failed.
