@@ -23,13 +23,13 @@ pub(crate) struct SpinWait {
 }
 
 impl SpinWait {
-    /// Returns how long to spin before parking, or `NotNeeded` to park immediately.
+    /// Returns how long to spin before parking, or `None` to park immediately.
     pub(crate) fn spin_duration(&self) -> Option<Duration> {
         (self.consecutive_short_waits >= SHORT_WAITS_TO_SPIN).then_some(SPIN_DURATION)
     }
 
     /// Polls until a value is available or the spin time, measured from `started`, is used up.
-    /// Returns `NotNeeded` without polling if recent waits were long.
+    /// Returns `None` without polling if recent waits were long.
     pub(crate) fn spin<T>(
         &self,
         started: Instant,

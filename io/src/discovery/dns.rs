@@ -1,8 +1,7 @@
 //! DNS discovery. Host names go through the system resolver. It has no interface for SRV records,
 //! so those are requested from the name servers in `/etc/resolv.conf`.
 
-use std::io;
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 

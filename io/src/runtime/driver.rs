@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use quorate_core::configuration::{Addresses, Configuration};
 use quorate_core::node::SqlRequest;
-use quorate_core::shard::Reply::Began;
-use quorate_core::shard::SqlKind;
+use quorate_core::shard::{self, SqlKind};
 use quorate_core::{
-    Command, CommandId, Event, Generation, Input, LogId, Node, NodeConfig, NodeId, Output,
-    Recovered, Reply, StopReason, Term, Time,
+    CommandId, Event, Generation, Input, LogId, Node, NodeConfig, NodeId, Output, Reply,
+    StopReason, Term, Time,
 };
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
@@ -18,13 +17,13 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use super::engines::{Engines, TaggedResponse};
+use super::engines::Engines;
 use super::event_logger::EventLogger;
 use super::handle::{Inbox, NodeRequest, SnapshotError, SqlResponse};
 use super::log_reader::{EntryReader, LogReadResponse};
-use super::transfers::{CopyResponse, Transfers, reserve_log_space};
-use crate::discovery;
-use crate::discovery::{SeedUpdate, Sources};
+use super::readers::TaggedResponse;
+use super::transfers::{CopyResponse, Transfers};
+use crate::discovery::{self, SeedUpdate, Sources};
 use crate::log_store::{Completion, DataDir, Options, Store, StoreError};
 use crate::net::{NetConfig, NetEvent, NetNotice, StartError, Transport};
 use crate::snapshot::CopyFiles;
@@ -181,7 +180,7 @@ impl Runtime {
         let (copied, copy_responses) = mpsc::unbounded_channel();
         let copies = Transfers::new(dir.path(), copied).map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
-        reserve_log_space(&CopyFiles::new(dir.path()));
+        CopyFiles::new(dir.path()).reserve_log_space();
         let (store, recovered) = dir.open(Options::default(), complete)?;
         let (read, entries) = mpsc::unbounded_channel();
         let entry_reader =
@@ -195,7 +194,9 @@ impl Runtime {
         let (seed_updates, seeds) = mpsc::channel(1);
         let resolver = tokio::spawn(discovery::poll(discovery, config.seeds.clone(), seed_updates));
         let clock = Clock(Instant::now());
-        let node = new_node(config, recovered, clock.now())?;
+        let mut seed = [0; 32];
+        getrandom::fill(&mut seed).map_err(RuntimeError::Random)?;
+        let node = Node::new(config, recovered, seed, clock.now());
         Ok(Self {
             event_logger: EventLogger::new(id),
             node,
@@ -267,8 +268,7 @@ impl Runtime {
             } else if std::mem::take(&mut self.traffic_requested) {
                 Some(Input::Traffic { traffic: self.transport.traffic() })
             } else if let Some(request) = self.unclaimed.pop() {
-                self.last_command_id += 1;
-                Some(Input::Sql { id: CommandId(self.last_command_id), request })
+                Some(Input::Sql { id: self.next_command_id(), request })
             } else {
                 if consecutive == EVENTS_PER_YIELD {
                     consecutive = 0;
@@ -333,7 +333,7 @@ impl Runtime {
                 2 => self.engine_responses.try_recv().ok().map(RuntimeEvent::Engine),
                 3 => self.entries.try_recv().ok().map(RuntimeEvent::Entries),
                 4 => self.copy_responses.try_recv().ok().map(RuntimeEvent::Copy),
-                5 => inbox.try_next().map(RuntimeEvent::Request),
+                5 => inbox.requests.try_recv().ok().map(RuntimeEvent::Request),
                 _ => self.seeds.try_recv().ok().map(RuntimeEvent::Seeds),
             };
             if found.is_some() {
@@ -384,14 +384,14 @@ impl Runtime {
             Some(response) = self.engine_responses.recv() => RuntimeEvent::Engine(response),
             Some(entries) = self.entries.recv() => RuntimeEvent::Entries(entries),
             Some(response) = self.copy_responses.recv() => RuntimeEvent::Copy(response),
-            Some(request) = inbox.next() => RuntimeEvent::Request(request),
+            Some(request) = inbox.requests.recv() => RuntimeEvent::Request(request),
             Some(update) = self.seeds.recv() => RuntimeEvent::Seeds(update),
         }
     }
 
-    /// Converts an event to an input for the core, or handles it here and returns `NotNeeded`.
-    fn convert_event(&mut self, happened: RuntimeEvent) -> Option<Input> {
-        match happened {
+    /// Converts an event to an input for the core, or handles it here and returns `None`.
+    fn convert_event(&mut self, event: RuntimeEvent) -> Option<Input> {
+        match event {
             RuntimeEvent::Timer => Some(Input::Timer),
             RuntimeEvent::Network(event) => self.network_input(event),
             RuntimeEvent::Persisted(Completion { id, result }) => Some(match result {
@@ -438,68 +438,55 @@ impl Runtime {
         })
     }
 
-    fn handle_request(&mut self, ask: NodeRequest) -> Option<Input> {
-        match ask {
-            NodeRequest::Status(answer) => {
-                // The caller may be gone.
-                let _ = answer.send(self.node.status(self.clock.now()));
-                None
-            }
+    fn handle_request(&mut self, request: NodeRequest) -> Option<Input> {
+        // Sending an answer fails only if the caller is gone.
+        match request {
+            NodeRequest::Status(answer) => _ = answer.send(self.node.status(self.clock.now())),
             NodeRequest::Readiness(traffic, database, answer) => {
-                let _ = answer.send(self.node.readiness(traffic, database.as_deref()));
-                None
+                _ = answer.send(self.node.readiness(traffic, database.as_deref()));
+            }
+            NodeRequest::Stats(answer) => {
+                _ = answer.send(self.node.stats(self.clock.now(), self.transport.traffic()));
+            }
+            NodeRequest::Snapshot { database, shard, answer } => {
+                match self.backup_source(&database, &shard) {
+                    Ok((log, live)) => self.copies.snapshot(log, live, answer),
+                    Err(error) => _ = answer.send(Err(error)),
+                }
+            }
+            NodeRequest::Upload { database, shard, answer } => {
+                // If the caller is gone, dropping the file removes it.
+                _ = answer
+                    .send(self.log_of(&database, &shard).and_then(|log| self.copies.upload(log)));
             }
             NodeRequest::Advertise(ip, http, client) => {
                 let mut node = self.transport.advertised_addr();
                 node.set_ip(ip.unwrap_or(node.ip()));
                 self.listening = (http, client);
-                Some(Input::AddressesChanged { addresses: addresses(node, self.listening) })
+                return Some(Input::AddressesChanged {
+                    addresses: addresses(node, self.listening),
+                });
             }
-            NodeRequest::Stats(answer) => {
-                let measures = self.node.stats(self.clock.now(), self.transport.traffic());
-                let _ = answer.send(measures);
-                None
-            }
-            NodeRequest::Command(command, answer) => Some(self.command(*command, answer)),
-            NodeRequest::Snapshot { database, shard, answer } => {
-                match self.backup_source(&database, &shard) {
-                    Ok((log, live)) => self.copies.snapshot(log, live, answer),
-                    Err(error) => {
-                        let _ = answer.send(Err(error));
-                    }
-                }
-                None
-            }
-            NodeRequest::Upload { database, shard, answer } => {
-                match self.log_of(&database, &shard) {
-                    Ok(log) => self.copies.upload(log, answer),
-                    Err(error) => {
-                        let _ = answer.send(Err(error));
-                    }
-                }
-                None
+            NodeRequest::Command(command, answer) => {
+                let id = self.next_command_id();
+                self.replies.insert(id, answer);
+                return Some(Input::Command { id, command: *command });
             }
             NodeRequest::Sql(request, answer) => {
-                self.last_command_id += 1;
-                let id = CommandId(self.last_command_id);
+                let id = self.next_command_id();
                 let begins = matches!(request.kind, SqlKind::Begin)
                     .then(|| (request.database.clone(), request.shard.clone()));
                 self.sql_replies.insert(id, PendingSql { answer, begins });
-                Some(Input::Sql { id, request: *request })
+                return Some(Input::Sql { id, request: *request });
             }
         }
+        None
     }
 
     fn log_of(&self, database: &str, shard: &str) -> Result<LogId, SnapshotError> {
-        let found = self
-            .node
-            .configuration()
-            .and_then(|config| config.shard(database, shard).map(|shard| shard.shard.log));
-        let Some(log) = found else {
-            let (database, shard) = (database.to_owned(), shard.to_owned());
-            return Err(SnapshotError::UnknownShard { database, shard });
-        };
-        Ok(log)
+        let found = self.node.configuration().and_then(|config| config.shard(database, shard));
+        let (database, shard) = (database.to_owned(), shard.to_owned());
+        found.map(|found| found.shard.log).ok_or(SnapshotError::UnknownShard { database, shard })
     }
 
     /// The local copy of a shard, if it can be backed up now.
@@ -513,11 +500,9 @@ impl Runtime {
         Ok((log, live))
     }
 
-    fn command(&mut self, command: Command, answer: oneshot::Sender<Reply>) -> Input {
+    fn next_command_id(&mut self) -> CommandId {
         self.last_command_id += 1;
-        let id = CommandId(self.last_command_id);
-        self.replies.insert(id, answer);
-        Input::Command { id, command }
+        CommandId(self.last_command_id)
     }
 
     /// Executes all pending outputs in order. Returns the stop reason if the node has stopped.
@@ -550,20 +535,15 @@ impl Runtime {
                         let _ = answer.send(reply);
                     }
                 }
-                Output::SqlReply { id, reply, shard: of } => {
-                    let Some(PendingSql { answer, begins }) = self.sql_replies.remove(&id) else {
-                        continue;
-                    };
-                    if let (Err(SqlResponse { reply: Began { transaction }, .. }), Some(at)) =
-                        (answer.send(SqlResponse { reply, shard: of }), begins)
+                Output::SqlReply { id, reply, shard } => {
+                    if let Some(PendingSql { answer, begins }) = self.sql_replies.remove(&id)
+                        && let Err(unclaimed) = answer.send(SqlResponse { reply, shard })
+                        && let shard::Reply::Began { transaction } = unclaimed.reply
+                        && let Some((database, shard)) = begins
                     {
-                        let (database, shard) = at;
-                        self.unclaimed.push(SqlRequest::abandon(
-                            transaction,
-                            database,
-                            shard,
-                            ROLLBACK_TIMEOUT,
-                        ));
+                        let rollback =
+                            SqlRequest::abandon(transaction, database, shard, ROLLBACK_TIMEOUT);
+                        self.unclaimed.push(rollback);
                     }
                 }
                 Output::Engine { log, call } => self.engines.call(log, call),
@@ -614,10 +594,4 @@ fn addresses(node: SocketAddr, listening: (Option<SocketAddr>, Option<SocketAddr
         false => at,
     };
     Addresses { node, client: client.map(advertised), http: http.map(advertised) }
-}
-
-fn new_node(config: NodeConfig, recovered: Recovered, now: Time) -> Result<Node, RuntimeError> {
-    let mut seed = [0; 32];
-    getrandom::fill(&mut seed).map_err(RuntimeError::Random)?;
-    Ok(Node::new(config, recovered, seed, now))
 }

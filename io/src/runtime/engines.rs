@@ -20,13 +20,9 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
 
 use super::mailbox::{Receiver, Sender, mailbox};
-use super::readers::{Query, ReaderPool};
-use super::transfers::reserve_log_space;
+use super::readers::{IDLE_TIMEOUT, Query, ReaderPool, TaggedResponse};
 use crate::snapshot::CopyFiles;
 use crate::sqlite::{HashTask, SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault};
-
-/// A copy that is idle for this long releases its caches.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// When disk space for the logs runs low, the owner reports a write fault for this long so that
 /// another server can take over the shard. After that it rejects writes and keeps serving
@@ -37,9 +33,6 @@ const INTEGRITY_CHECK_TIMEOUT_MS: u64 = 86_400_000;
 /// After this long without a write hitting low disk space, the next one starts a new handover
 /// period.
 const LOW_SPACE_RESET: Duration = Duration::from_secs(60);
-
-/// An engine's response, tagged with its shard's log and the epoch of the call.
-pub(super) type TaggedResponse = (LogId, u64, EngineResponse);
 
 struct CopyEngine {
     /// The most recently opened generation.
@@ -179,7 +172,7 @@ fn start(
     };
     let to = responses.clone();
     let name = format!("shard-{}-write", log.0);
-    let thread = Builder::new().name(name).spawn(move || run_writer(state, log, calls, &to))?;
+    let thread = Builder::new().name(name).spawn(move || run_writer(state, calls, &to))?;
     Ok(CopyEngine { live: Generation::ZERO, writer, readers, closing, thread })
 }
 
@@ -209,10 +202,10 @@ struct WriterState {
 
 fn run_writer(
     mut state: WriterState,
-    log: LogId,
     mut calls: Receiver<EngineCall>,
     responses: &UnboundedSender<TaggedResponse>,
 ) {
+    let log = state.log;
     while let Some(EngineCall { epoch, kind }) =
         calls.recv_or_idle(IDLE_TIMEOUT, || state.release_idle_resources())
     {
@@ -221,11 +214,10 @@ fn run_writer(
         }
         if let EngineCallKind::Hash(mark, scope) = kind {
             let to = responses.clone();
-            let respond = move |hash| {
-                // The receiver is gone if the node has stopped.
-                let _ = to.send((log, epoch, EngineResponse::Hashed(mark, hash)));
-            };
-            state.hash(log, scope, respond);
+            // The receiver is gone if the node has stopped.
+            state.hash(scope, move |hash| {
+                _ = to.send((log, epoch, EngineResponse::Hashed(mark, hash)))
+            });
             continue;
         }
         let answer = panic_to_fault(|| state.handle_call(kind)).unwrap_or_else(|fault| {
@@ -257,9 +249,8 @@ impl WriterState {
             self.integrity_check = None;
             return self.open(generation, create);
         }
-        if let Some(finished_check) =
-            self.integrity_check.take_if(|integrity_check| integrity_check.is_finished())
-            && let Ok(Err(damage @ Fault::Corrupt(_))) = finished_check.join()
+        if let Some(check) = self.integrity_check.take_if(|check| check.is_finished())
+            && let Ok(Err(damage @ Fault::Corrupt(_))) = check.join()
         {
             return Err(damage);
         }
@@ -278,7 +269,7 @@ impl WriterState {
                 let position_before = engine.position();
                 EngineResponse::Stepped(match engine.step(&statements) {
                     Err(Fault::Corrupt(cause)) => {
-                        let error = self.handle_reported_corruption(position_before, cause)?;
+                        let error = self.handle_corruption(position_before, cause)?;
                         StepResult { rows: Vec::new(), error: Some(error), lost: true }
                     }
                     stepped => stepped?,
@@ -288,7 +279,7 @@ impl WriterState {
                 let position_before = engine.position();
                 let executed = match engine.finish() {
                     Err(Fault::Corrupt(cause)) => {
-                        rejected(self.handle_reported_corruption(position_before, cause)?)
+                        rejected(self.handle_corruption(position_before, cause)?)
                     }
                     executed => executed?,
                 };
@@ -312,9 +303,7 @@ impl WriterState {
             | EngineCallKind::Query(..)
             | EngineCallKind::QuerySnapshot(..)
             | EngineCallKind::CloseSnapshot(_)
-            | EngineCallKind::Hash(..) => {
-                unreachable!("handled elsewhere")
-            }
+            | EngineCallKind::Hash(..) => unreachable!("handled elsewhere"),
         })
     }
 
@@ -334,7 +323,7 @@ impl WriterState {
             Err(cause) => (cause, false),
         };
         let error = match batch {
-            [_] if is_corrupt => self.handle_reported_corruption(position_before, cause)?,
+            [_] if is_corrupt => self.handle_corruption(position_before, cause)?,
             _ => self.reopen_after_failure(position_before, cause)?,
         };
         match batch {
@@ -345,14 +334,10 @@ impl WriterState {
 
     /// Reopens the engine after a transaction crashed it. Returns the error for that transaction's
     /// client.
-    fn reopen_after_failure(
-        &mut self,
-        position_before: Position,
-        cause: String,
-    ) -> Result<SqlError, Fault> {
+    fn reopen_after_failure(&mut self, before: Position, cause: String) -> Result<SqlError, Fault> {
         warn!(log = self.log.0, cause, "transaction crashed the engine; reopening");
         self.open(self.generation, false)?;
-        if self.engine.as_ref().is_none_or(|engine| engine.position() != position_before) {
+        if self.engine.as_ref().is_none_or(|engine| engine.position() != before) {
             // The fault makes the core reopen the copy and replay the missing entries from the log.
             return Err(Fault::Io(format!(
                 "{cause}; the most recent commits are missing from the reopened file"
@@ -367,20 +352,14 @@ impl WriterState {
     /// statements. Trusting that would make one server after another discard a healthy copy. So an
     /// integrity check runs in the background, and the copy stays in use unless it finds
     /// corruption.
-    fn handle_reported_corruption(
-        &mut self,
-        position_before: Position,
-        cause: String,
-    ) -> Result<SqlError, Fault> {
-        let error = self.reopen_after_failure(position_before, cause)?;
+    fn handle_corruption(&mut self, before: Position, cause: String) -> Result<SqlError, Fault> {
+        let error = self.reopen_after_failure(before, cause)?;
         if self.integrity_check.is_none() {
             let (path, closing) =
                 (self.files.copy(self.log, self.generation), Arc::clone(&self.closing));
             let check = move || check_copy_integrity(&path, &closing, INTEGRITY_CHECK_TIMEOUT_MS);
-            let integrity_check = Builder::new().name(format!("shard-{}-check", self.log.0));
-            let integrity_check = integrity_check.spawn(check);
-            self.integrity_check =
-                Some(integrity_check.map_err(|_| Fault::Corrupt(error.message.clone()))?);
+            let thread = Builder::new().name(format!("shard-{}-check", self.log.0)).spawn(check);
+            self.integrity_check = Some(thread.map_err(|_| Fault::Corrupt(error.message.clone()))?);
         }
         let message =
             format!("{}; an integrity check of the database has been started", error.message);
@@ -394,7 +373,7 @@ impl WriterState {
         if executed.effects.is_empty() || self.files.log_space_shortage().is_none() {
             return Ok(executed);
         }
-        reserve_log_space(&self.files);
+        self.files.reserve_log_space();
         let Some(message) = self.files.log_space_shortage() else { return Ok(executed) };
         let now = Instant::now();
         let known = self.low_space.filter(|(_, last)| now.duration_since(*last) < LOW_SPACE_RESET);
@@ -419,7 +398,6 @@ impl WriterState {
     /// Hashes the current content on a separate thread. Only one hash runs at a time.
     fn hash(
         &mut self,
-        log: LogId,
         scope: HashScope,
         respond: impl FnOnce(Result<ContentHash, Fault>) + Send + Clone + 'static,
     ) {
@@ -429,7 +407,7 @@ impl WriterState {
             Some(engine) => engine.view(scope),
             None => Err(Fault::Misuse { call: "hash", state: "the copy is not open" }),
         };
-        let name = format!("shard-{}-hash", log.0);
+        let name = format!("shard-{}-hash", self.log.0);
         let respond_on_error = respond.clone();
         match view.and_then(|view| HashTask::start(view, name, respond)) {
             Ok(hashing) => self.hashing = Some(hashing),
@@ -439,10 +417,13 @@ impl WriterState {
 
     fn open(&mut self, generation: Generation, create: bool) -> Result<EngineResponse, Fault> {
         self.engine = None;
+        let (files, log) = (&self.files, self.log);
         let mut engine = match create {
-            true => self.files.create(self.log, generation)?,
-            false if self.had_disk_fault => self.files.open_after_fault(self.log, generation)?,
-            false => self.files.open(self.log, generation)?,
+            true => files.create(log, generation)?,
+            false if self.had_disk_fault => {
+                SqliteEngine::open_after_fault(&files.existing_copy(log, generation)?)?
+            }
+            false => files.open(log, generation)?,
         };
         self.had_disk_fault = false;
         engine.interrupt_on(Arc::clone(&self.closing))?;

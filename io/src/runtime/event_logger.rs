@@ -3,8 +3,10 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_core::configuration::{Absorption, Configuration, Rejection, Server, ServerStatus};
-use quorate_core::{ConfigVersion, Event, LogId, NoQuorum, NodeId, State};
+use quorate_core::configuration::{
+    Absorption, Configuration, Registration, Rejection, Role, Server, ServerStatus,
+};
+use quorate_core::{Event, LogId, NoQuorum, NodeId, State};
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
@@ -54,9 +56,7 @@ impl EventLogger {
                 "merging this single-server cluster into another; writes are paused until its \
                  databases are imported"
             ),
-            Event::ShardImported { database, shard } => info!(
-                %database, %shard, "shard imported"
-            ),
+            Event::ShardImported { database, shard } => info!(%database, %shard, "shard imported"),
             Event::ImportFailed { database, shard, reason } => error!(
                 %database, %shard, %reason,
                 "shard import failed; retrying. Do not remove backup/clusters, which holds the \
@@ -73,8 +73,8 @@ impl EventLogger {
             Event::Owner { log, node, term } => {
                 debug!(log = log.0, owner = self.name(*node), term = term.0, "shard owner changed")
             }
-            Event::TransferStarted { database, shard, donor, reason: why } => info!(
-                %database, %shard, donor = self.name(*donor), reason = %why,
+            Event::TransferStarted { database, shard, donor, reason } => info!(
+                    %database, %shard, donor = self.name(*donor), %reason,
                 "snapshot transfer started"
             ),
             Event::TransferCompleted { database, shard, donor, bytes, resumed_bytes, ms } => info!(
@@ -157,7 +157,7 @@ impl EventLogger {
             info!(%cluster, version, servers = servers.join(", "), "cluster configuration loaded");
             return;
         };
-        let version = new.version;
+        let version = new.version.0;
         for (id, server) in &new.servers {
             match old.servers.get(id) {
                 None => log_server_joined(version, *id, server, &old),
@@ -167,14 +167,11 @@ impl EventLogger {
         for (id, server) in old.servers.iter().filter(|(id, _)| !new.servers.contains_key(*id)) {
             let replaced = new.servers.values().any(|s| s.replaces == Some(*id));
             if *id == self.me && self.state == Some(State::Leaving) {
-                info!(
-                    version = version.0,
-                    "this node was removed from the cluster for graceful shutdown"
-                );
+                info!(version, "this node was removed from the cluster for graceful shutdown");
             } else if *id == self.me {
-                warn!(version = version.0, "this node was removed from the cluster");
+                warn!(version, "this node was removed from the cluster");
             } else if !replaced {
-                warn!(version = version.0, server = server.name, %id, "server removed");
+                warn!(version, server = server.name, %id, "server removed");
             }
         }
         log_databases_and_merges(&old, new);
@@ -199,18 +196,24 @@ fn log_no_quorum(no_quorum: &NoQuorum) {
     );
 }
 
-fn log_server_joined(version: ConfigVersion, id: NodeId, server: &Server, old: &Configuration) {
-    let (name, at) = (&server.name, server.addresses.node);
-    let (role, registration) = (server.role, server.registration);
-    if let Some(before) = server.replaces.filter(|before| old.servers.contains_key(before)) {
-        info!(version = version.0, server = name, %id, previous_id = %before, addr = %at, "server rejoined with a new id");
-        return;
-    }
-    info!(version = version.0, server = name, %id, addr = %at, ?role, ?registration, "server joined");
+fn role_and_registration(server: &Server) -> (&'static str, &'static str) {
+    let role = if server.role == Role::Master { "master" } else { "replica" };
+    (role, if server.registration == Registration::Static { "static" } else { "dynamic" })
 }
 
-fn log_server_changes(version: ConfigVersion, before: &Server, now: &Server) {
-    let (version, server) = (version.0, &now.name);
+fn log_server_joined(version: u64, id: NodeId, joined: &Server, old: &Configuration) {
+    let (server, addr) = (&joined.name, joined.addresses.node);
+    let (role, registration) = role_and_registration(joined);
+    match joined.replaces.filter(|before| old.servers.contains_key(before)) {
+        Some(previous_id) => {
+            info!(version, server, %id, %previous_id, %addr, "server rejoined with a new id");
+        }
+        None => info!(version, server, %id, %addr, %role, %registration, "server joined"),
+    }
+}
+
+fn log_server_changes(version: u64, before: &Server, now: &Server) {
+    let (server, (role, registration)) = (&now.name, role_and_registration(now));
     match (before.status, now.status) {
         (ServerStatus::Online, ServerStatus::Away) => {
             warn!(version, server, "server is AWAY; it remains a member");
@@ -224,10 +227,10 @@ fn log_server_changes(version: ConfigVersion, before: &Server, now: &Server) {
         info!(version, server, previous_name = before.name, "server renamed");
     }
     if before.role != now.role {
-        info!(version, server, role = ?now.role, "server role changed");
+        info!(version, server, %role, "server role changed");
     }
     if before.registration != now.registration {
-        info!(version, server, registration = ?now.registration, "server registration changed");
+        info!(version, server, %registration, "server registration changed");
     }
     if before.addresses != now.addresses {
         info!(version, server, addr = %now.addresses.node, "server addresses changed");

@@ -51,7 +51,7 @@ pub struct Stopped;
 pub struct SqlResponse {
     /// The outcome of the request.
     pub reply: SqlReply,
-    /// The shard that handled the request. `NotNeeded` if it reached no shard, or if the node has since
+    /// The shard that handled the request. `None` if it reached no shard, or if the node has since
     /// joined another cluster.
     pub shard: Option<ShardId>,
 }
@@ -108,7 +108,7 @@ pub struct Handle {
 /// identity.
 #[derive(Debug)]
 pub struct Inbox {
-    requests: mpsc::Receiver<NodeRequest>,
+    pub(super) requests: mpsc::Receiver<NodeRequest>,
     layout: watch::Sender<Layout>,
     changes: broadcast::Sender<Layout>,
     stopped: watch::Sender<Option<StopReason>>,
@@ -239,10 +239,8 @@ impl Handle {
     #[must_use]
     pub fn is_local_admin_token(&self, token: TokenHash) -> bool {
         let layout = self.layout.borrow();
-        layout
-            .configuration
-            .as_ref()
-            .is_some_and(|config| layout.local_peers.accepts(token, config))
+        let config = layout.configuration.as_ref();
+        config.is_some_and(|config| layout.local_peers.accepts(token, config))
     }
 
     /// Subscribes to layout changes. A subscriber that lags by more than 64 changes gets a `Lagged`
@@ -252,8 +250,8 @@ impl Handle {
         self.changes.subscribe()
     }
 
-    /// Calls `on_change` with the current layout and then with each change, until the node stops. If the
-    /// callback lags, it skips to the latest layout.
+    /// Calls `on_change` with the current layout and then with each change, until the node stops.
+    /// If the callback lags, it skips to the latest layout.
     pub async fn follow_layout(self, mut on_change: impl FnMut(&Layout)) {
         // Subscribe before reading the current layout, so that no change is missed.
         let mut changes = self.changes();
@@ -292,15 +290,6 @@ impl Inbox {
     /// Marks the node as permanently stopped and wakes all callers of [`Handle::stopped`].
     pub fn close(self, reason: StopReason) {
         self.stopped.send_replace(Some(reason));
-    }
-
-    pub(super) async fn next(&mut self) -> Option<NodeRequest> {
-        self.requests.recv().await
-    }
-
-    /// Returns the next request without waiting.
-    pub(super) fn try_next(&mut self) -> Option<NodeRequest> {
-        self.requests.try_recv().ok()
     }
 
     /// Modifies the layout and notifies the subscribers.

@@ -20,7 +20,7 @@ pub(super) struct LogThrottle {
 
 impl LogThrottle {
     /// Records a rejection of `host`. Returns the number of suppressed rejections if this one
-    /// should be logged, and `NotNeeded` otherwise.
+    /// should be logged, and `None` otherwise.
     pub(super) fn should_log(&mut self, host: IpAddr, now: Instant) -> Option<u32> {
         let recent = |logged_at: Instant| now.duration_since(logged_at) < LOG_INTERVAL;
         let not_logged = match self.hosts.get_mut(&host) {
@@ -54,11 +54,8 @@ mod tests {
             .filter_map(|s| Some((s, throttle.should_log(host, begin + Duration::from_secs(s))?)))
             .collect();
         assert_eq!(logged, [(0, 0), (60, 59), (120, 59)]);
-        assert_eq!(
-            throttle.should_log(IpAddr::from([10, 0, 0, 8]), begin),
-            Some(0),
-            "other hosts are still logged"
-        );
+        let other = IpAddr::from([10, 0, 0, 8]);
+        assert_eq!(throttle.should_log(other, begin), Some(0), "other hosts are still logged");
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::lock;
 use crate::spin_wait::SpinWait;
 
 struct Queue<T> {
@@ -22,7 +23,7 @@ struct Shared<T> {
     not_empty: Condvar,
 }
 
-/// The sending end. After it is dropped, the receiver drains the queue and then gets `NotNeeded`.
+/// The sending end. After it is dropped, the receiver drains the queue and then gets `None`.
 pub(super) struct Sender<T>(Arc<Shared<T>>);
 
 /// The receiving end.
@@ -34,9 +35,6 @@ pub(super) struct Receiver<T> {
 /// An additional, non-blocking consumer of the queue.
 pub(super) struct Helper<T>(Arc<Shared<T>>);
 
-/// No item arrived before the timeout.
-struct RecvTimeout;
-
 /// Creates an unbounded mailbox. The sender is responsible for limiting its size.
 pub(super) fn mailbox<T>() -> (Sender<T>, Receiver<T>) {
     let queue = Queue { items: VecDeque::new(), receiver_parked: false, closed: false };
@@ -46,7 +44,7 @@ pub(super) fn mailbox<T>() -> (Sender<T>, Receiver<T>) {
 
 impl<T> Shared<T> {
     fn lock(&self) -> MutexGuard<'_, Queue<T>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue)
     }
 
     fn update(&self, change: impl FnOnce(&mut Queue<T>)) {
@@ -91,7 +89,7 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// Waits for the next item, or returns `NotNeeded` once the mailbox is closed and empty. Calls
+    /// Waits for the next item, or returns `None` once the mailbox is closed and empty. Calls
     /// `on_idle` once if nothing arrives within `idle_timeout`, and then keeps waiting.
     pub(super) fn recv_or_idle(
         &mut self,
@@ -110,25 +108,21 @@ impl<T> Receiver<T> {
     }
 
     fn park(&self, idle_timeout: Duration, on_idle: impl FnOnce()) -> Option<T> {
-        let mut on_idle = Some(on_idle);
-        loop {
-            let timeout = if on_idle.is_some() { idle_timeout } else { Duration::MAX };
-            match (self.park_timeout(timeout), on_idle.take()) {
-                (Ok(next), _) => return next,
-                (Err(RecvTimeout), Some(on_idle)) => on_idle(),
-                (Err(RecvTimeout), None) => {}
-            }
-        }
+        self.park_timeout(idle_timeout).unwrap_or_else(|| {
+            on_idle();
+            self.park_timeout(Duration::MAX).flatten()
+        })
     }
 
-    fn park_timeout(&self, timeout: Duration) -> Result<Option<T>, RecvTimeout> {
+    /// Returns `None` on timeout, and `Some(None)` once the mailbox is closed and empty.
+    fn park_timeout(&self, timeout: Duration) -> Option<Option<T>> {
         let idle = |queue: &mut Queue<T>| queue.items.is_empty() && !queue.closed;
         let mut queue = self.shared.lock();
         queue.receiver_parked = idle(&mut queue);
         let slept = self.shared.not_empty.wait_timeout_while(queue, timeout, idle);
         let (mut queue, waited) = slept.unwrap_or_else(PoisonError::into_inner);
         queue.receiver_parked = false;
-        if waited.timed_out() { Err(RecvTimeout) } else { Ok(queue.items.pop_front()) }
+        (!waited.timed_out()).then(|| queue.items.pop_front())
     }
 }
 
@@ -201,10 +195,8 @@ mod tests {
         let (sender, mut receiver) = mailbox();
         sender.send(1);
         let idle_timeout = Duration::from_millis(1);
-        assert_eq!(
-            receiver.recv_or_idle(idle_timeout, || unreachable!("an item is queued")),
-            Some(1)
-        );
+        let queued = receiver.recv_or_idle(idle_timeout, || unreachable!("an item is queued"));
+        assert_eq!(queued, Some(1));
         let thread = thread::spawn(move || {
             let mut idle_calls = 0;
             (receiver.recv_or_idle(idle_timeout, || idle_calls += 1), idle_calls)

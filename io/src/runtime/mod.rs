@@ -14,18 +14,17 @@
 
 mod driver;
 mod engines;
+mod event_logger;
 mod handle;
+mod log_reader;
+mod log_throttle;
 mod mailbox;
 mod readers;
 mod snapshot;
+#[cfg(test)]
+mod tests;
+mod transfers;
 
 pub use driver::{RunOutcome, Runtime, RuntimeConfig, RuntimeError};
 pub use handle::{Handle, Inbox, Layout, SnapshotError, SqlResponse, Stopped, channel};
 pub use snapshot::Snapshot;
-
-mod event_logger;
-mod log_reader;
-mod log_throttle;
-#[cfg(test)]
-mod tests;
-mod transfers;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -20,10 +20,15 @@ use quorate_core::snapshot_read::SnapshotKey;
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
 
-use super::engines::{IDLE_TIMEOUT, TaggedResponse};
 use super::mailbox::{Helper, Receiver, Sender, mailbox};
+use crate::lock;
 use crate::sqlite::{SqliteReader, check_copy_integrity, panic_to_fault, truncate_wal};
 
+/// An engine's response, tagged with its shard's log and the epoch of the call.
+pub(super) type TaggedResponse = (LogId, u64, EngineResponse);
+
+/// A copy that is idle for this long releases its caches.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent queries on one copy.
 const CONCURRENT_QUERIES_MAX: usize = 4;
 /// A helper takes a query that has waited this long. This is also its polling interval.
@@ -45,7 +50,7 @@ pub(super) struct Query {
     pub(super) path: PathBuf,
     pub(super) id: RequestId,
     pub(super) transaction: Transaction,
-    /// The snapshot to read from; `NotNeeded` for the current state.
+    /// The snapshot to read from; `None` for the current state.
     pub(super) snapshot: Option<SnapshotSlot>,
 }
 
@@ -118,9 +123,8 @@ impl ReaderPool {
             running: Arc::default(),
             snapshots: Arc::default(),
         };
-        let at = state.clone();
-        let name = format!("shard-{}-read", log.0);
-        let first = Builder::new().name(name).spawn(move || at.run_main(queries))?;
+        let (shared, name) = (state.clone(), format!("shard-{}-read", log.0));
+        let first = Builder::new().name(name).spawn(move || shared.run_main(queries))?;
         Ok(Self { state, queue, threads: vec![first] })
     }
 
@@ -206,8 +210,7 @@ impl ReaderPoolState {
     /// Waits for running queries to finish and truncates the WAL. New queries block in the
     /// meantime.
     fn truncate_wal_when_idle(&self, path: &Path) {
-        let mut last_failure =
-            self.last_failed_truncate.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_failure = lock(&self.last_failed_truncate);
         if !self.wal_too_large.load(Ordering::SeqCst) {
             return;
         }
@@ -271,10 +274,6 @@ impl ReaderPoolState {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Runs an integrity check after SQLite reported corruption on a query. Returns a fault if the copy
 /// is corrupt, and otherwise an SQL error for the client.
 fn verify_reported_corruption(
@@ -282,15 +281,11 @@ fn verify_reported_corruption(
     closing: &Arc<AtomicBool>,
     cause: &str,
 ) -> Result<(Position, Outcome), Fault> {
-    let at =
-        check_copy_integrity(path, closing, INTEGRITY_CHECK_TIMEOUT_MS).map_err(
-            |fault| match fault {
-                Fault::Corrupt(_) => Fault::Corrupt(cause.to_owned()),
-                other => Fault::Io(format!(
-                    "{cause}; the integrity check could not be completed: {other}"
-                )),
-            },
-        )?;
+    let checked = check_copy_integrity(path, closing, INTEGRITY_CHECK_TIMEOUT_MS);
+    let at = checked.map_err(|fault| match fault {
+        Fault::Corrupt(_) => Fault::Corrupt(cause.to_owned()),
+        other => Fault::Io(format!("{cause}; the integrity check could not be completed: {other}")),
+    })?;
     let message = format!("{cause}, but an integrity check found no corruption");
     let error = SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 };
     Ok((at, Err(error)))

@@ -49,7 +49,7 @@ impl Snapshot {
         self.bytes
     }
 
-    /// Returns the next chunk, or `NotNeeded` at the end. No chunks follow an error.
+    /// Returns the next chunk, or `None` at the end. No chunks follow an error.
     pub async fn next(&mut self) -> Option<Result<Bytes, Fault>> {
         self.chunks.recv().await
     }
@@ -82,14 +82,11 @@ fn try_stream_chunks(
         };
         let left = u32::try_from(source.bytes() - at).unwrap_or(u32::MAX);
         let len = left.min(CHUNK_BYTES);
-        match source.read(at, len, None, false)? {
-            (_, ChunkData::Plain(chunk)) => permit.send(Ok(chunk)),
-            _ => {
-                return Err(Fault::Io(
-                    "internal error: snapshot chunk has an unexpected encoding".into(),
-                ));
-            }
-        }
+        let (_, ChunkData::Plain(chunk)) = source.read(at, len, None, false)? else {
+            let message = "internal error: snapshot chunk has an unexpected encoding";
+            return Err(Fault::Io(message.into()));
+        };
+        permit.send(Ok(chunk));
         at += u64::from(len);
     }
     Ok(())

@@ -38,7 +38,8 @@ struct Running {
     task: JoinHandle<RunOutcome>,
 }
 
-fn start(setup: RuntimeConfig, dir: DataDir) -> Running {
+fn start(setup: RuntimeConfig, dir: &TempDir) -> Running {
+    let dir = DataDir::lock(dir.path()).unwrap();
     let runtime = Runtime::open(setup, dir).expect("the runtime opens");
     let address = runtime.address();
     let (handle, mut inbox) = channel();
@@ -50,11 +51,7 @@ fn start(setup: RuntimeConfig, dir: DataDir) -> Running {
     Running { handle, address, task }
 }
 
-async fn wait_for_status(
-    handle: &Handle,
-    description: &str,
-    test: impl Fn(&Status) -> bool,
-) -> Status {
+async fn wait_for(handle: &Handle, description: &str, test: impl Fn(&Status) -> bool) -> Status {
     let waiting = async {
         loop {
             let status = handle.status().await.expect("the node is running");
@@ -70,18 +67,11 @@ async fn wait_for_status(
 #[tokio::test]
 async fn single_node_bootstraps_serves_and_returns_its_locked_directory() {
     let scratch = TempDir::new().unwrap();
-    let dir = DataDir::lock(scratch.path()).unwrap();
-    let node = start(setup(vec![]), dir);
-    let status = wait_for_status(&node.handle, "the node becomes coordinator", |s| {
-        s.state == State::Member && s.coordinator == Some(s.node)
-    })
-    .await;
+    let node = start(setup(vec![]), &scratch);
+    let coordinates = |s: &Status| s.state == State::Member && s.coordinator == Some(s.node);
+    let status = wait_for(&node.handle, "the node becomes coordinator", coordinates).await;
     let server = status.configuration.and_then(|c| c.servers.get(&status.node).cloned());
-    assert_eq!(
-        server.map(|s| s.addresses.node),
-        Some(node.address),
-        "the bound port is advertised"
-    );
+    assert_eq!(server.unwrap().addresses.node, node.address, "the bound port is advertised");
     let layout = node.handle.layout();
     assert_eq!(layout.coordinator, Some(status.node));
     assert_eq!(layout.configuration.map(|c| c.version), Some(ConfigVersion(1)));
@@ -104,14 +94,13 @@ async fn single_node_bootstraps_serves_and_returns_its_locked_directory() {
 #[tokio::test]
 async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
     let scratch = [TempDir::new().unwrap(), TempDir::new().unwrap()];
-    let first = start(setup(vec![]), DataDir::lock(scratch[0].path()).unwrap());
-    wait_for_status(&first.handle, "the first node bootstraps", |s| s.state == State::Member).await;
+    let first = start(setup(vec![]), &scratch[0]);
+    wait_for(&first.handle, "the first node bootstraps", |s| s.state == State::Member).await;
     let mut changes = first.handle.changes();
-    let listed = setup(vec![first.address]);
-    let second = start(listed, DataDir::lock(scratch[1].path()).unwrap());
+    let second = start(setup(vec![first.address]), &scratch[1]);
     let both = |s: &Status| s.configuration.as_ref().is_some_and(|c| c.servers.len() == 2);
-    let joined = wait_for_status(&second.handle, "the second node joins", both).await;
-    wait_for_status(&first.handle, "the first node sees the second", both).await;
+    let joined = wait_for(&second.handle, "the second node joins", both).await;
+    wait_for(&first.handle, "the first node sees the second", both).await;
     let notified = timeout(TEST_TIMEOUT, async {
         loop {
             let layout = changes.recv().await.unwrap();
@@ -125,7 +114,7 @@ async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
     let _ = second.handle.command(Command::Stop).await;
     let ended = timeout(TEST_TIMEOUT, second.task).await.unwrap().unwrap();
     assert_eq!(ended.reason, StopReason::Left);
-    wait_for_status(&first.handle, "the first node marks the second as away", |s| {
+    wait_for(&first.handle, "the first node marks the second as away", |s| {
         use quorate_core::configuration::ServerStatus::Away;
         let server = s.configuration.as_ref().and_then(|c| c.servers.get(&joined.node));
         server.is_some_and(|s| s.status == Away)
@@ -145,11 +134,8 @@ async fn with_table() -> (TempDir, Running) {
     let scratch = TempDir::new().unwrap();
     let mut setup = setup(vec![]);
     setup.node.shards = Some(ShardLimits::default());
-    let node = start(setup, DataDir::lock(scratch.path()).unwrap());
-    wait_for_status(&node.handle, "the node becomes coordinator", |s| {
-        s.coordinator == Some(s.node)
-    })
-    .await;
+    let node = start(setup, &scratch);
+    wait_for(&node.handle, "the node becomes coordinator", |s| s.coordinator == Some(s.node)).await;
     let create = ConfigCommand::create_database("demo", DatabaseId(7));
     let reply = node.handle.command(Command::Change(create)).await.unwrap();
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");

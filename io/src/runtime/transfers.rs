@@ -18,15 +18,12 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 use tracing::warn;
 
+pub(super) use self::receive_pool::CopyResponse;
 use self::receive_pool::ReceivePool;
-pub(super) use self::receive_pool::reserve_log_space;
 use super::engines::EngineThreads;
 use super::handle::{SnapshotError, SnapshotResult, UploadResult};
 use super::snapshot::{Snapshot, stream_chunks};
 use crate::snapshot::{CopyFiles, EvictionPolicy, OutgoingFile, SnapshotSource, UploadFile};
-
-/// The result of a [`CopyCall`], tagged with its shard's log.
-pub(super) type CopyResponse = (LogId, CopyResult);
 
 type Call = (LogId, CopyCall);
 
@@ -122,7 +119,7 @@ impl Transfers {
         self.next_local_id -= 1;
         let run = move || {
             let is_wanted = || !answer.is_closed();
-            let snapshot_source = match SnapshotSource::pin(
+            let source = match SnapshotSource::pin(
                 &files,
                 log,
                 live,
@@ -130,15 +127,12 @@ impl Transfers {
                 EvictionPolicy::Keep,
                 is_wanted,
             ) {
-                Ok(snapshot_source) => snapshot_source,
-                Err(fault) => {
-                    let _ = answer.send(Err(SnapshotError::Failed(fault)));
-                    return;
-                }
+                Ok(source) => source,
+                Err(fault) => return drop(answer.send(Err(SnapshotError::Failed(fault)))),
             };
-            let (snapshot, parts) = Snapshot::from_source(&snapshot_source);
+            let (snapshot, chunks) = Snapshot::from_source(&source);
             if answer.send(Ok(snapshot)).is_ok() {
-                stream_chunks(snapshot_source, &parts);
+                stream_chunks(source, &chunks);
             }
         };
         if let Err(error) = Builder::new().name(format!("backup-{}", log.0)).spawn(run) {
@@ -148,16 +142,11 @@ impl Transfers {
     }
 
     /// Creates an empty file into which a local caller uploads a database for a shard.
-    pub(super) fn upload(&self, log: LogId, answer: oneshot::Sender<UploadResult>) {
-        let mut number = [0; 8];
-        let begun = match getrandom::fill(&mut number) {
-            Ok(()) => UploadFile::begin(&self.files, log, u64::from_le_bytes(number)),
-            Err(error) => Err(Fault::Io(format!(
-                "cannot read random bytes from the operating system: {error}"
-            ))),
-        };
-        // If the caller is gone, dropping the file removes it.
-        let _ = answer.send(begun.map_err(SnapshotError::Failed));
+    pub(super) fn upload(&self, log: LogId) -> UploadResult {
+        let failed = |error| format!("cannot read random bytes from the operating system: {error}");
+        let number = getrandom::u64().map_err(failed).map_err(Fault::Io);
+        let file = number.and_then(|number| UploadFile::begin(&self.files, log, number));
+        file.map_err(SnapshotError::Failed)
     }
 
     fn export(&mut self, log: LogId, export: u64, source: ExportSource) {
@@ -167,9 +156,7 @@ impl Transfers {
             (self.files.clone(), self.responses.clone(), stop.clone());
         let work = move || run_export(&files, (log, export, source), &queue, &responses, &stopped);
         match Builder::new().name(format!("export-{}", log.0)).spawn(work) {
-            Ok(thread) => {
-                self.exports.insert(export, Export { calls, stop, thread });
-            }
+            Ok(thread) => _ = self.exports.insert(export, Export { calls, stop, thread }),
             Err(error) => {
                 let fault = Fault::Io(format!("cannot spawn a snapshot thread: {error}"));
                 let _ = self.responses.send((log, CopyResult::ExportFailed { export, fault }));
@@ -229,19 +216,18 @@ fn run_export(
             OutgoingFile::from_upload(files, log, upload).map(SnapshotSource::file)
         }
     };
-    let mut snapshot_source = match opened {
-        Ok(snapshot_source) => snapshot_source,
+    let mut source = match opened {
+        Ok(source) => source,
         Err(fault) => {
-            let _ = responses.send((log, CopyResult::ExportFailed { export, fault }));
-            return;
+            return drop(responses.send((log, CopyResult::ExportFailed { export, fault })));
         }
     };
-    let (at, bytes) = (snapshot_source.position(), snapshot_source.bytes());
+    let (at, bytes) = (source.position(), source.bytes());
     let _ = responses.send((log, CopyResult::Exported { export, at, bytes }));
     loop {
-        let answer = match next_call(&mut snapshot_source, queue) {
+        let answer = match next_call(&mut source, queue) {
             Ok(Some((_, CopyCall::Read { at, len, known, compress, .. }))) => {
-                match snapshot_source.read(at, len, known, compress) {
+                match source.read(at, len, known, compress) {
                     Ok((hash, data)) => CopyResult::Read { export, hash, data },
                     Err(fault) => CopyResult::ExportFailed { export, fault },
                 }
@@ -257,15 +243,14 @@ fn run_export(
     }
 }
 
-/// Waits for the next call, doing the snapshot's maintenance in the meantime. Returns `NotNeeded` when
+/// Waits for the next call, doing the snapshot's maintenance in the meantime. Returns `None` when
 /// the channel is closed.
 fn next_call(
-    snapshot_source: &mut SnapshotSource,
+    source: &mut SnapshotSource,
     queue: &mpsc::Receiver<Call>,
 ) -> Result<Option<Call>, Fault> {
     loop {
-        let wait =
-            if snapshot_source.limit_wal_growth()? { Duration::ZERO } else { MAINTENANCE_INTERVAL };
+        let wait = if source.limit_wal_growth()? { Duration::ZERO } else { MAINTENANCE_INTERVAL };
         match queue.recv_timeout(wait) {
             Ok(call) => return Ok(Some(call)),
             Err(RecvTimeoutError::Timeout) => {}

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use quorate_core::LogId;
@@ -21,6 +21,7 @@ use tracing::warn;
 use super::backup::{is_unfinished, sanitize, shard_of};
 use super::permanent_archive::is_permanent;
 use super::{CopyFiles, FILE, disk_space, exists, list, name_of, remove_dir};
+use crate::lock;
 use crate::sqlite::io_fault;
 
 /// A file in a copy's directory that holds the shard's name in the backup directory.
@@ -91,17 +92,18 @@ impl CopyFiles {
         copy(&self.data, self.live_backup_name(log)?.as_deref(), from, to)
     }
 
-    /// Like [`CopyFiles::ensure_space`], for a duplicate of the file `source`. A missing file counts as empty.
+    /// Like [`CopyFiles::ensure_space`], for a duplicate of the file `source`. A missing file
+    /// counts as empty.
     ///
     /// # Errors
     /// As for [`CopyFiles::ensure_space`].
-    pub(super) fn ensure_space_for_file(
+    pub(super) fn ensure_space_for(
         &self,
         log: LogId,
         dir: &Path,
-        source: &Path,
+        from: &Path,
     ) -> Result<(), Fault> {
-        self.ensure_space(log, dir, source.metadata().map_or(0, |metadata| metadata.len()))
+        self.ensure_space(log, dir, from.metadata().map_or(0, |metadata| metadata.len()))
     }
 
     /// Checks that `bytes` fit in the data directory, or would fit after eviction. Evicts nothing.
@@ -122,10 +124,13 @@ impl CopyFiles {
     /// Evicts the oldest archives until the logs' disk space reserve is restored. Archives of
     /// dropped databases accumulate on all servers alike, and a node that cannot write its log
     /// stops.
-    ///
-    /// # Errors
-    /// [`Fault::Io`] if a file cannot be read or removed.
-    pub(crate) fn restore_log_reserve(&self) -> Result<(), Fault> {
+    pub(crate) fn reserve_log_space(&self) {
+        if let Err(fault) = self.restore_log_reserve() {
+            warn!(%fault, "cannot evict archived copies to free disk space for the logs");
+        }
+    }
+
+    fn restore_log_reserve(&self) -> Result<(), Fault> {
         let data = &self.data;
         if disk_space::missing(data, 0)? == 0 {
             return Ok(());
@@ -134,8 +139,8 @@ impl CopyFiles {
         if disk_space::missing(data, 0)? == 0 {
             return Ok(());
         }
-        let why = "the disk is almost full and the logs need space";
-        evict(&mut guard, evictable_archives(data, None, data)?, (data, 0), why)
+        let reason = "the disk is almost full and the logs need space";
+        evict(&mut guard, evictable_archives(data, None, data)?, (data, 0), reason)
     }
 
     /// The shard's name in the backup directory, if it has a copy in the shards directory.
@@ -166,7 +171,7 @@ pub(super) fn ensure_space(
 }
 
 fn lock_eviction() -> MutexGuard<'static, Option<Instant>> {
-    EVICTION_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&EVICTION_LOCK)
 }
 
 fn ensure_space_locked(
@@ -225,7 +230,7 @@ fn evict(
     last_futile: &mut Option<Instant>,
     archives: Vec<EvictableArchive>,
     (dir, bytes): (&Path, u64),
-    why: &str,
+    reason: &str,
 ) -> Result<(), Fault> {
     if last_futile.is_some_and(|at| at.elapsed() < EVICTION_BACKOFF) {
         return Ok(());
@@ -241,7 +246,7 @@ fn evict(
         freed += bytes;
         #[cfg(test)]
         disk_space::FREE.set(disk_space::FREE.get().map(|free| free + bytes));
-        warn!(path = %path.display(), bytes, reason = why, "evicted an archived copy");
+        warn!(path = %path.display(), bytes, reason, "evicted an archived copy");
     }
     // Expect only half of the freed space, since other writers may have used some.
     if freed > 0 && !disk_space::wait_for_free_space(dir, bytes, missing.saturating_sub(freed / 2))?
@@ -298,7 +303,7 @@ pub(super) fn evictable_archives(
         }
     }
     found.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
-    Ok(found.into_iter().map(|(.., evictable_archives)| evictable_archives).collect())
+    Ok(found.into_iter().map(|(.., archive)| archive).collect())
 }
 
 /// Whether a name starts with a timestamp in the format of `utc`. Other entries belong to the

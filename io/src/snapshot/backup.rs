@@ -2,14 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 use quorate_core::Generation;
 use quorate_core::engine::Fault;
 
 use super::permanent_archive::is_permanent;
-use super::{FILE, archive_eviction, exists, list, make_dir, name_of, remove_dir, rename, sync};
+use super::{
+    FILE, archive_eviction, exists, list, make_dir, name_of, remove_dir, remove_on_error, rename,
+    sync,
+};
+use crate::lock;
 use crate::log_store::utc_timestamp;
 use crate::sqlite::{checkpoint_all, io_fault};
 
@@ -28,20 +32,17 @@ struct ArchiveLock(PathBuf);
 
 impl ArchiveLock {
     fn acquire(name: PathBuf) -> Result<Self, Fault> {
-        let mut busy = LOCKED_NAMES.lock().unwrap_or_else(PoisonError::into_inner);
-        match busy.insert(name.clone()) {
-            true => Ok(Self(name)),
-            false => Err(Fault::Io(format!(
-                "another copy is already being archived as {}",
-                name.display()
-            ))),
+        if !lock(&LOCKED_NAMES).insert(name.clone()) {
+            let name = name.display();
+            return Err(Fault::Io(format!("another copy is already being archived as {name}")));
         }
+        Ok(Self(name))
     }
 }
 
 impl Drop for ArchiveLock {
     fn drop(&mut self) {
-        LOCKED_NAMES.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+        lock(&LOCKED_NAMES).remove(&self.0);
     }
 }
 
@@ -115,12 +116,10 @@ fn copy_dir(
 ) -> Result<(), Fault> {
     let unfinished = to.with_extension(UNFINISHED);
     make_dir(&unfinished)?;
-    let copied = copy_files(from, &unfinished, copy).and_then(|()| rename(&unfinished, to));
-    if copied.is_err() {
-        // Report the original fault. The next attempt removes any leftovers.
-        let _ = remove_dir(&unfinished);
-    }
-    copied
+    remove_on_error(
+        &unfinished,
+        copy_files(from, &unfinished, copy).and_then(|()| rename(&unfinished, to)),
+    )
 }
 
 /// The total size of the files in a directory.
@@ -140,10 +139,9 @@ fn copy_files(
         copy(&path, &target)?;
         sync(&target)?;
         if hash(&path)? != hash(&target)? {
-            return Err(Fault::Io(format!(
-                "the archived copy of {} does not match the original",
-                path.display()
-            )));
+            let path = path.display();
+            let message = format!("the archived copy of {path} does not match the original");
+            return Err(Fault::Io(message));
         }
     }
     sync(unfinished)
@@ -183,10 +181,8 @@ fn prune_archives(archive_dir: &Path, shard: &str, newest: &Path) -> Result<(), 
     let mut kept: Vec<&PathBuf> = of_shard.collect();
     // Keep the last dropped copy: the drop may have been a mistake, and a new database of the same
     // name must not displace it.
-    let dropped = kept
-        .iter()
-        .rposition(|path| exists(&path.join(archive_eviction::REMOVED_MARKER)).unwrap_or(true));
-    if let Some(dropped) = dropped {
+    let is_dropped = |path: &&PathBuf| exists(&path.join(archive_eviction::REMOVED_MARKER));
+    if let Some(dropped) = kept.iter().rposition(|path| is_dropped(path).unwrap_or(true)) {
         kept.remove(dropped);
     }
     for oldest in kept.iter().take((kept.len() + 1).saturating_sub(BACKUPS_MAX)) {

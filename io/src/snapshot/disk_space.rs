@@ -35,15 +35,13 @@ fn free_and_reserve(dir: &Path) -> Result<(u64, u64), Fault> {
 }
 
 /// How many more free bytes the file system of `dir` needs to hold `bytes` plus the reserve.
-///
-/// # Errors
-/// [`Fault::Io`] if the free space cannot be determined.
+/// Fails with [`Fault::Io`] if the free space cannot be determined.
 pub(super) fn missing(dir: &Path, bytes: u64) -> Result<u64, Fault> {
     let (free, reserve) = free_and_reserve(dir)?;
     Ok(bytes.saturating_add(reserve).saturating_sub(free))
 }
 
-/// Returns a message if the free space for the logs in `dir` is below the reserve. `NotNeeded` if it is
+/// Returns a message if the free space for the logs in `dir` is below the reserve. `None` if it is
 /// sufficient or unknown.
 pub(super) fn reserve_shortage(dir: &Path) -> Option<String> {
     let (free, reserve) = free_and_reserve(dir).ok().filter(|(free, reserve)| free < reserve)?;

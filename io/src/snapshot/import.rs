@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use quorate_core::configuration::ImportOrigin;
 use quorate_core::engine::{Fault, MetadataRecord, Position};
@@ -15,10 +15,11 @@ use quorate_core::shard::is_mark;
 use quorate_core::{Generation, Index, LogId, NodeId, RecoveredLog, Window};
 
 use super::{
-    CopyFiles, FILE, archive_eviction, disk_space, make_dir, remove_dir, rename, staged, sync,
+    CopyFiles, FILE, archive_eviction, disk_space, fresh_dir, remove_dir, remove_on_error, rename,
+    staged, sync,
 };
-use crate::log_store;
-use crate::log_store::{OfflineView, Reader, StoreError};
+use crate::lock;
+use crate::log_store::{self, OfflineView, Reader, StoreError};
 use crate::sqlite::{snapshot_to, write_position};
 
 /// The live copy of one of the previous node's logs.
@@ -43,7 +44,7 @@ impl PreviousNodeCache {
         data: &Path,
         origin: ImportOrigin,
     ) -> Result<(PathBuf, Option<LiveCopy>), Fault> {
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock(&self.0);
         let previous = match cached.take() {
             Some(known) if known.0 == origin.node => known,
             _ => read(data, origin.node)?,
@@ -74,18 +75,11 @@ fn read(data: &Path, node: NodeId) -> Result<PreviousNode, Fault> {
 }
 
 /// The index of a log's last entry with content. Verification marks do not count.
-fn last_content(
-    reader: &Reader,
-    log: LogId,
-    recovered: &RecoveredLog,
-) -> Result<Index, StoreError> {
-    let mut index = recovered.entries.last().map_or(Index::ZERO, |entry| entry.index);
-    while index > recovered.snapshot.index {
+fn last_content(reader: &Reader, log: LogId, stored: &RecoveredLog) -> Result<Index, StoreError> {
+    let mut index = stored.entries.last().map_or(Index::ZERO, |entry| entry.index);
+    while index > stored.snapshot.index {
         let entries = reader.read(log, index..index.next(), usize::MAX)?;
-        let content = |entry: &Entry| match &entry.payload {
-            Payload::Data(data) => !is_mark(data),
-            _ => false,
-        };
+        let content = |entry: &Entry| matches!(&entry.payload, Payload::Data(d) if !is_mark(d));
         if entries.iter().any(content) {
             return Ok(index);
         }
@@ -103,14 +97,9 @@ impl CopyFiles {
     pub fn check_import_space(&self, copies: &[(LogId, Generation)]) -> Result<(), Fault> {
         let files = copies.iter().map(|(log, live)| self.copy(*log, *live));
         // Count the WAL too.
-        let length = |path: PathBuf| {
-            let wal = path.with_file_name(format!("{FILE}-wal"));
-            [path, wal]
-                .map(|path| path.metadata().map_or(0, |metadata| metadata.len()))
-                .iter()
-                .sum::<u64>()
-        };
-        self.check_space_after_eviction(files.map(length).sum())
+        let files = files.flat_map(|path| [path.with_file_name(format!("{FILE}-wal")), path]);
+        let lengths = files.map(|path| path.metadata().map_or(0, |metadata| metadata.len()));
+        self.check_space_after_eviction(lengths.sum())
     }
 
     /// Durably installs the previous node's copy of `origin` as generation `to` of `log`, at
@@ -129,10 +118,8 @@ impl CopyFiles {
         let (path, live) = previous_node.lookup(&self.data, origin)?;
         let old_files = CopyFiles::new(&path);
         let Some(live) = live else {
-            return Err(Fault::Missing(format!(
-                "a copy in {}",
-                old_files.shard(origin.log).display()
-            )));
+            let dir = old_files.shard(origin.log);
+            return Err(Fault::Missing(format!("a copy in {}", dir.display())));
         };
         let from = old_files.copy(origin.log, live.generation);
         if !from.exists() {
@@ -141,19 +128,14 @@ impl CopyFiles {
         let shard = self.shard(log);
         let (temp_dir, target) =
             (shard.join(format!("{}{to}", staged::PLACING)), shard.join(to.to_string()));
-        remove_dir(&temp_dir)?;
-        make_dir(&temp_dir)?;
-        let fits = self.ensure_space_for_file(log, &temp_dir, &from);
+        fresh_dir(&temp_dir)?;
+        let fits = self.ensure_space_for(log, &temp_dir, &from);
         // Keep checking, since other writers share the disk.
         let has_space = || archive_eviction::ensure_space(&self.data, None, &temp_dir, 0).is_ok();
         let copied = fits
             .and_then(|()| snapshot_to(&from, &temp_dir.join(FILE), |_| has_space()))
             .map_err(|fault| disk_space::check(&temp_dir, 0).err().unwrap_or(fault));
-        if copied.is_err() {
-            // Report the original fault. The next attempt removes any leftovers.
-            let _ = remove_dir(&temp_dir);
-        }
-        let position = copied?;
+        let position = remove_on_error(&temp_dir, copied)?;
         if position.index < live.last {
             let (path, last) = (from.display(), live.last);
             return Err(Fault::Corrupt(format!(
@@ -166,10 +148,7 @@ impl CopyFiles {
         // A directory left by an interrupted attempt was never opened, so it can be replaced.
         remove_dir(&target)?;
         rename(&temp_dir, &target)?;
-        for dir in [shard, self.shards(), self.data.clone()] {
-            sync(&dir)?;
-        }
-        Ok(())
+        self.sync_shard_path(log)
     }
 }
 

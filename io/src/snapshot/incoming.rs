@@ -22,6 +22,9 @@ use crate::sqlite::{SqliteEngine, io_fault};
 /// writers on the disk.
 const FLUSH_BYTES: u64 = 8 * 1024 * 1024;
 
+/// A partial file and the hashes of the chunks that it already holds.
+type Resumed = (IncomingFile, Vec<ChunkHash>);
+
 /// A file that is being received.
 #[derive(Debug)]
 pub struct IncomingFile {
@@ -95,11 +98,7 @@ impl IncomingFile {
     ///
     /// # Errors
     /// The file cannot be read or written.
-    pub fn begin(
-        files: &CopyFiles,
-        log: LogId,
-        shape: ChunkLayout,
-    ) -> Result<(Self, Vec<ChunkHash>), Fault> {
+    pub fn begin(files: &CopyFiles, log: LogId, shape: ChunkLayout) -> Result<Resumed, Fault> {
         Self::begin_in(files, log, files.shard(log).join(INCOMING), shape)
     }
 
@@ -112,7 +111,7 @@ impl IncomingFile {
         log: LogId,
         stage: StageId,
         shape: ChunkLayout,
-    ) -> Result<(Self, Vec<ChunkHash>), Fault> {
+    ) -> Result<Resumed, Fault> {
         Self::begin_in(files, log, files.staging(log, stage), shape)
     }
 
@@ -121,7 +120,7 @@ impl IncomingFile {
         log: LogId,
         dir: PathBuf,
         shape: ChunkLayout,
-    ) -> Result<(Self, Vec<ChunkHash>), Fault> {
+    ) -> Result<Resumed, Fault> {
         make_dir(&dir)?;
         let path = dir.join(FILE);
         let mut open = OpenOptions::new();
@@ -170,10 +169,8 @@ impl IncomingFile {
         let bytes: &[u8] = match data {
             ChunkData::Plain(bytes) => bytes,
             ChunkData::Compressed(bytes) => {
-                let done = zstd::bulk::decompress(bytes, len as usize);
-                unpacked = done.map_err(|error| {
-                    invalid_chunk(&format!("it cannot be decompressed: {error}"))
-                })?;
+                let invalid = |error| invalid_chunk(&format!("it cannot be decompressed: {error}"));
+                unpacked = zstd::bulk::decompress(bytes, len as usize).map_err(invalid)?;
                 &unpacked
             }
             ChunkData::Unchanged => return Err(invalid_chunk("it has no content")),
@@ -234,7 +231,7 @@ impl IncomingFile {
 }
 
 /// Checks the file's length, and that it opens as a copy at position `at`.
-fn check(path: &std::path::Path, bytes: u64, at: Position) -> Result<(), Fault> {
+fn check(path: &Path, bytes: u64, at: Position) -> Result<(), Fault> {
     check_length(path, bytes)?;
     let mut engine = SqliteEngine::open(path)?;
     // The shard reads the metadata first. If it is corrupt, fail now so that another donor is used.
@@ -249,14 +246,12 @@ fn check(path: &std::path::Path, bytes: u64, at: Position) -> Result<(), Fault> 
     Ok(())
 }
 
-fn check_length(path: &std::path::Path, bytes: u64) -> Result<(), Fault> {
-    let file_len = path.metadata().map_err(|error| io_fault(path, &error))?.len();
-    match file_len == bytes {
-        true => Ok(()),
-        false => {
-            Err(Fault::Corrupt(format!("the received file has {file_len} bytes, expected {bytes}")))
-        }
+fn check_length(path: &Path, bytes: u64) -> Result<(), Fault> {
+    let found = path.metadata().map_err(|error| io_fault(path, &error))?.len();
+    if found == bytes {
+        return Ok(());
     }
+    Err(Fault::Corrupt(format!("the received file has {found} bytes, expected {bytes}")))
 }
 
 fn invalid_chunk(reason: &str) -> Fault {

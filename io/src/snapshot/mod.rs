@@ -100,13 +100,15 @@ impl CopyFiles {
     pub fn create(&self, log: LogId, generation: Generation) -> Result<SqliteEngine, Fault> {
         let path = self.copy(log, generation);
         let dir = self.shard(log).join(generation.to_string());
-        remove_dir(&dir)?;
-        make_dir(&dir)?;
+        fresh_dir(&dir)?;
         let engine = SqliteEngine::create(&path)?;
-        for dir in [self.shard(log), self.shards(), self.data.clone()] {
-            sync(&dir)?;
-        }
+        self.sync_shard_path(log)?;
         Ok(engine)
+    }
+
+    /// Syncs the shard's directory and its ancestors within the data directory.
+    fn sync_shard_path(&self, log: LogId) -> Result<(), Fault> {
+        [&self.shard(log), &self.shards(), &self.data].into_iter().try_for_each(|dir| sync(dir))
     }
 
     /// Opens the live copy.
@@ -117,19 +119,11 @@ impl CopyFiles {
         SqliteEngine::open(&self.existing_copy(log, generation)?)
     }
 
-    /// Opens the live copy with [`SqliteEngine::open_after_fault`].
-    ///
-    /// # Errors
-    /// As for that function, or [`Fault::Missing`].
-    pub(crate) fn open_after_fault(
+    pub(crate) fn existing_copy(
         &self,
         log: LogId,
         generation: Generation,
-    ) -> Result<SqliteEngine, Fault> {
-        SqliteEngine::open_after_fault(&self.existing_copy(log, generation)?)
-    }
-
-    fn existing_copy(&self, log: LogId, generation: Generation) -> Result<PathBuf, Fault> {
+    ) -> Result<PathBuf, Fault> {
         let path = self.copy(log, generation);
         if exists(&path)? { Ok(path) } else { Err(Fault::Missing(path.display().to_string())) }
     }
@@ -153,7 +147,7 @@ impl CopyFiles {
     }
 
     /// Archives all of a shard's generations except `live` under `name` (database and shard), and
-    /// deletes any partly received copy unless `receiving`. If `live` is `NotNeeded`, the shard's
+    /// deletes any partly received copy unless `receiving`. If `live` is `None`, the shard's
     /// directory is removed.
     ///
     /// # Errors
@@ -224,6 +218,17 @@ fn remove_dir(dir: &Path) -> Result<(), Fault> {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io_fault(dir, &error)),
         _ => Ok(()),
     }
+}
+
+/// Creates an empty directory, replacing any existing one.
+fn fresh_dir(dir: &Path) -> Result<(), Fault> {
+    remove_dir(dir).and_then(|()| make_dir(dir))
+}
+
+/// Returns `result`, after trying to remove `dir` if it is a fault. The next attempt or the next
+/// startup removes any leftovers.
+fn remove_on_error<T>(dir: &Path, result: Result<T, Fault>) -> Result<T, Fault> {
+    result.inspect_err(|_| _ = remove_dir(dir))
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), Fault> {

@@ -9,7 +9,7 @@ use quorate_core::engine::{Fault, Position};
 use quorate_core::transfer::{ChunkData, ChunkHash};
 use quorate_core::{Generation, LogId};
 
-use super::{CopyFiles, FILE, OUTGOING, disk_space, make_dir, remove_dir};
+use super::{CopyFiles, FILE, OUTGOING, disk_space, fresh_dir, remove_dir, remove_on_error};
 use crate::sqlite::{io_fault, snapshot_unsynced};
 
 /// The zstd compression level, chosen for speed.
@@ -38,8 +38,7 @@ impl OutgoingFile {
         mut should_continue: impl FnMut() -> bool,
     ) -> Result<Self, Fault> {
         let dir = files.shard(log).join(format!("{OUTGOING}{export}"));
-        remove_dir(&dir)?;
-        make_dir(&dir)?;
+        fresh_dir(&dir)?;
         let path = dir.join(FILE);
         let from = files.copy(log, live);
         let fits = disk_space::check_for_file(&dir, &from);
@@ -48,19 +47,15 @@ impl OutgoingFile {
         let taken = fits
             .and_then(|()| snapshot_unsynced(&from, &path, |_| has_space() && should_continue()))
             .map_err(|fault| disk_space::check(&dir, 0).err().unwrap_or(fault));
-        let opened = taken.and_then(|at| {
-            let file = File::open(&path).map_err(|error| io_fault(&path, &error))?;
-            let bytes = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
-            Ok((at, file, bytes))
-        });
-        match opened {
-            Ok((at, file, bytes)) => Ok(Self { dir: Some(dir), path, file, at, bytes }),
-            Err(fault) => {
-                // Report the original fault. Leftovers are removed on the next startup.
-                let _ = remove_dir(&dir);
-                Err(fault)
-            }
-        }
+        let mut file = remove_on_error(&dir, taken.and_then(|at| Self::open(path, at)))?;
+        file.dir = Some(dir);
+        Ok(file)
+    }
+
+    fn open(path: PathBuf, at: Position) -> Result<Self, Fault> {
+        let file = File::open(&path).map_err(|error| io_fault(&path, &error))?;
+        let bytes = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
+        Ok(Self { dir: None, path, file, at, bytes })
     }
 
     /// Opens an uploaded file. It is not deleted on drop.
@@ -68,10 +63,7 @@ impl OutgoingFile {
     /// # Errors
     /// The file no longer exists or cannot be read.
     pub fn from_upload(files: &CopyFiles, log: LogId, upload: u64) -> Result<Self, Fault> {
-        let path = files.upload(log, upload);
-        let file = File::open(&path).map_err(|error| io_fault(&path, &error))?;
-        let bytes = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
-        Ok(Self { dir: None, path, file, at: Position::default(), bytes })
+        Self::open(files.upload(log, upload), Position::default())
     }
 
     /// The log position of the content.
@@ -102,10 +94,10 @@ impl OutgoingFile {
         Ok(encode_chunk(bytes, known, compress))
     }
 
-    /// Creates an empty file for the content at position `at`. Fill it with [`OutgoingFile::append`].
+    /// Creates an empty file for the content at position `at`. Fill it with
+    /// [`OutgoingFile::append`].
     pub(super) fn begin(dir: PathBuf, at: Position) -> Result<Self, Fault> {
-        remove_dir(&dir)?;
-        make_dir(&dir)?;
+        fresh_dir(&dir)?;
         let path = dir.join(FILE);
         let mut options = File::options();
         let file = options.read(true).write(true).create_new(true).open(&path);

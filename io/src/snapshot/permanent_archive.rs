@@ -47,12 +47,8 @@ impl CopyFiles {
         std::fs::write(&marker, MARKER_TEXT).map_err(|error| io_fault(&marker, &error))?;
         sync(&marker)?;
         sync(&dir)?;
-        archive_copy(
-            &self.data,
-            &dir,
-            &(copy.database.clone(), copy.shard.clone()),
-            copy.generation,
-        )
+        let name = (copy.database.clone(), copy.shard.clone());
+        archive_copy(&self.data, &dir, &name, copy.generation)
     }
 
     /// All permanent archives, by database and then by age.

@@ -72,7 +72,7 @@ impl SnapshotSource {
         let Some(pinned) = PinnedFile::open(&files.copy(log, live))? else {
             debug!(log = log.0, "cannot pin the copy; taking a snapshot instead");
             if eviction == EvictionPolicy::Evict {
-                files.ensure_space_for_file(log, &files.shard(log), &files.copy(log, live))?;
+                files.ensure_space_for(log, &files.shard(log), &files.copy(log, live))?;
             }
             return OutgoingFile::take(files, log, live, export, should_continue).map(Self::file);
         };

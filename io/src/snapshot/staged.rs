@@ -12,7 +12,8 @@ use quorate_core::transfer::StageSelector;
 use quorate_core::{Generation, LogId, Term};
 
 use super::{
-    CopyFiles, FILE, disk_space, exists, list, make_dir, name_of, remove_dir, rename, sync,
+    CopyFiles, FILE, disk_space, exists, fresh_dir, list, name_of, remove_dir, remove_on_error,
+    rename, sync,
 };
 use crate::sqlite::{AdoptError, adopt, check_adopted, io_fault, write_position};
 
@@ -33,7 +34,7 @@ pub struct UploadFile {
     number: u64,
     dir: PathBuf,
     path: PathBuf,
-    /// `NotNeeded` only during drop.
+    /// `None` only during drop.
     file: Option<File>,
     bytes: u64,
     foreign_keys: bool,
@@ -46,8 +47,7 @@ impl UploadFile {
     /// The file cannot be created.
     pub fn begin(files: &CopyFiles, log: LogId, number: u64) -> Result<Self, Fault> {
         let dir = files.shard(log).join(format!("{UPLOAD}{number}"));
-        remove_dir(&dir)?;
-        make_dir(&dir)?;
+        fresh_dir(&dir)?;
         let path = dir.join(FILE);
         let file = File::create_new(&path).map_err(|error| io_fault(&path, &error))?;
         Ok(Self { number, dir, path, file: Some(file), bytes: 0, foreign_keys: true })
@@ -147,15 +147,9 @@ impl CopyFiles {
     /// The upload is missing, is not a valid copy, or cannot be copied.
     pub fn stage_upload(&self, log: LogId, stage: StageId, upload: u64) -> Result<(), Fault> {
         let (from, dir) = (self.upload(log, upload), self.staging(log, stage));
-        remove_dir(&dir)?;
-        make_dir(&dir)?;
+        fresh_dir(&dir)?;
         let to = dir.join(FILE);
-        let copied = self.copy_file(log, &from, &to).and_then(|()| sync(&to));
-        if copied.is_err() {
-            // Report the original fault. Leftovers are removed on the next startup.
-            let _ = remove_dir(&dir);
-        }
-        copied?;
+        remove_on_error(&dir, self.copy_file(log, &from, &to).and_then(|()| sync(&to)))?;
         self.finish_staging(log, stage)
     }
 
@@ -195,17 +189,11 @@ impl CopyFiles {
         write_position(&path, at, notes)?;
         let shard = self.shard(log);
         let (temp_dir, target) = (shard.join(format!("{PLACING}{to}")), shard.join(to.to_string()));
-        remove_dir(&temp_dir)?;
-        make_dir(&temp_dir)?;
+        fresh_dir(&temp_dir)?;
         // Any existing directory was never recorded as live, since `to` follows the live
         // generation.
         remove_dir(&target)?;
-        let linked = self.link_or_copy(log, &path, &temp_dir.join(FILE));
-        if linked.is_err() {
-            // Report the original fault. The next attempt removes any leftovers.
-            let _ = remove_dir(&temp_dir);
-        }
-        linked?;
+        remove_on_error(&temp_dir, self.link_or_copy(log, &path, &temp_dir.join(FILE)))?;
         sync(&temp_dir.join(FILE))?;
         sync(&temp_dir)?;
         rename(&temp_dir, &target)?;
@@ -220,8 +208,7 @@ impl CopyFiles {
         for path in list(&self.shard(log))? {
             let name = name_of(&path);
             let named = name.strip_prefix(STAGED).or_else(|| name.strip_prefix(STAGING));
-            let is_unneeded = named.and_then(parse).is_some_and(|stage| which.covers(stage));
-            if is_unneeded {
+            if named.and_then(parse).is_some_and(|stage| which.covers(stage)) {
                 remove_dir(&path)?;
             }
         }

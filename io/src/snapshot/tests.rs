@@ -3,23 +3,18 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use quorate_core::engine::{
-    ContentHash, Engine as _, Fault, Position, SqlLimits, Statement, Transaction,
-};
+use quorate_core::engine::{Engine as _, Fault, SqlLimits};
 use quorate_core::transfer::{ChunkData, ChunkHash, ChunkLayout};
-use quorate_core::{Generation, Index, LogId, Term};
+use quorate_core::{Generation, LogId};
 use tempfile::TempDir;
 
 use super::{BACKUPS_MAX, CopyFiles, EvictionPolicy, IncomingFile, OutgoingFile, SnapshotSource};
 use crate::sqlite::SqliteEngine;
+use crate::test_util::{at, transaction};
 
 const LOG: LogId = LogId(7);
 const LIVE: Generation = Generation(1);
 const CHUNK: u32 = 4096;
-
-fn at(index: u64) -> Position {
-    Position { index: Index(index), term: Term(1) }
-}
 
 fn name() -> (String, String) {
     ("demo".to_owned(), "main".to_owned())
@@ -43,20 +38,17 @@ impl Server {
     }
 
     fn run(&mut self, index: u64, sql: &str) {
-        let batch = [Transaction { statements: vec![Statement::new(sql)] }];
-        let done = self.engine.execute(&batch, &SqlLimits::default()).unwrap();
+        let done = self.engine.execute(&[transaction(&[sql])], &SqlLimits::default()).unwrap();
         assert!(done.outcomes[0].is_ok(), "{:?}", done.outcomes);
         self.engine.commit(at(index), &[]).unwrap();
     }
 
     fn fill(&mut self, index: u64, rows: u64) {
-        self.run(
-            index,
-            &format!(
-                "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows})
+        let sql = format!(
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows})
                  INSERT INTO t(v) SELECT randomblob(1000) FROM n"
-            ),
         );
+        self.run(index, &sql);
     }
 
     fn serve(&self) -> (SnapshotSource, ChunkLayout) {
@@ -92,10 +84,6 @@ fn fetch(
     same
 }
 
-fn hash(engine: &mut SqliteEngine) -> ContentHash {
-    engine.content_hash().unwrap()
-}
-
 #[test]
 fn transfer_reproduces_the_copy_and_the_old_one_is_archived() {
     for pack in [false, true] {
@@ -126,10 +114,9 @@ fn transfer_reproduces_the_copy_and_the_old_one_is_archived() {
         let kept = kept[0].as_ref().unwrap().path();
         assert!(kept.display().to_string().ends_with("-main-1"), "{kept:?}");
         let mut old = SqliteEngine::open(&kept.join("copy.sqlite")).unwrap();
-        assert_eq!(hash(&mut old), hash(&mut receiver.engine));
+        assert_eq!(old.content_hash().unwrap(), receiver.engine.content_hash().unwrap());
         // The received copy is writable.
-        let batch = [Transaction { statements: vec![Statement::new("DELETE FROM t")] }];
-        copy.execute(&batch, &SqlLimits::default()).unwrap();
+        copy.execute(&[transaction(&["DELETE FROM t"])], &SqlLimits::default()).unwrap();
         copy.commit(at(4), &[]).unwrap();
     }
 }
@@ -151,7 +138,7 @@ fn partial_transfer_resumes_from_a_newer_snapshot() {
     assert!(same >= 45, "{same} of 50 were kept");
     incoming.finish(shape.bytes, at(3), Generation(2)).unwrap();
     let mut copy = receiver.files.open(LOG, Generation(2)).unwrap();
-    assert_eq!(hash(&mut copy), hash(&mut donor.engine));
+    assert_eq!(copy.content_hash().unwrap(), donor.engine.content_hash().unwrap());
 }
 
 #[test]
@@ -260,11 +247,9 @@ fn archives_are_limited_and_the_oldest_are_removed() {
     files.archive_old_generations(LOG, None, false, &other).unwrap();
     assert!(!files.shard(LOG).exists());
     let backups = server.dir.path().join("backup/databases/demo");
-    let kept = std::fs::read_dir(backups).unwrap();
-    let mut kept: Vec<String> =
-        kept.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    kept.sort();
-    let tails: Vec<&str> = kept.iter().map(|name| name.split_once('-').unwrap().1).collect();
+    let kept = super::list(&backups).unwrap();
+    let tails: Vec<&str> =
+        kept.iter().map(|path| super::name_of(path).split_once('-').unwrap().1).collect();
     assert_eq!(kept.len(), BACKUPS_MAX + 2, "{kept:?}");
     for generation in [5, 6, 7] {
         let tail = format!("main-{generation}");

@@ -89,12 +89,11 @@ impl State {
 pub fn statements(script: &str) -> Vec<&str> {
     let mut found = Vec::new();
     let (mut state, mut begin, mut rest, mut empty) = (State::Start, script, script, true);
-    let part = |begin: &'_ str, rest: &str| begin.len() - rest.len();
     while let Some((token, tail)) = token(rest) {
         state = state.after(token);
         if token == Token::Semicolon && state == State::Start {
             if !empty {
-                found.push(&begin[..part(begin, rest)]);
+                found.push(&begin[..begin.len() - rest.len()]);
             }
             (begin, empty) = (tail, true);
         } else {

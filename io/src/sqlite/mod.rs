@@ -1,8 +1,8 @@
 //! The SQL engine: one copy of one shard, stored in SQLite.
 //!
 //! [`SqliteEngine`] is a copy's writer, and [`SqliteReader`] reads concurrently with it. [`Syncer`]
-//! makes the copy durable, [`snapshot_to`] duplicates it, and [`PinnedFile`] reads its raw file. The
-//! contract that they implement is in [`quorate_core::engine`].
+//! makes the copy durable, [`snapshot_to`] duplicates it, and [`PinnedFile`] reads its raw file.
+//! The contract that they implement is in [`quorate_core::engine`].
 //!
 //! # What is replicated
 //!
@@ -101,6 +101,14 @@ pub(crate) use files::sync::truncate_wal;
 pub(crate) use files::temp::ensure as ensure_temp_dir;
 pub(crate) use files::user_rows::user_content;
 pub use files::view::{HashTask, ReadView};
+
+/// Opens a connection that bypasses the engine. The allocator is installed first, because that is
+/// impossible once SQLite is in use, and later tests in the process would fail.
+#[cfg(test)]
+pub(crate) fn open_plain(path: impl AsRef<Path>) -> Connection {
+    ffi::memory::install().unwrap();
+    Connection::open(path).unwrap()
+}
 
 /// The engine's transaction state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -202,7 +210,7 @@ impl SqliteEngine {
     /// A [`Fault`].
     pub fn interrupt_on(&mut self, closing: Arc<AtomicBool>) -> Result<(), Fault> {
         self.executor.watch.interrupt_on(Arc::clone(&closing));
-        self.applier.interrupt_on(closing).map_err(|error| fault(&error))
+        self.applier.interrupt_on(closing).map_err(fault)
     }
 
     /// Opens a new reader for this copy.
@@ -281,13 +289,13 @@ impl SqliteEngine {
         write_meta(&self.executor.conn, &meta)
             .and_then(|()| write_notes(&self.executor.conn, notes))
             .and_then(|()| self.executor.run_internal(COMMIT))
-            .map_err(|error| self.commit_fault(&error))?;
+            .map_err(|error| self.commit_fault(error))?;
         self.meta = meta;
         self.applier_stale |= std::mem::take(&mut self.executor.schema_changed);
         Ok(())
     }
 
-    fn commit_fault(&self, error: &rusqlite::Error) -> Fault {
+    fn commit_fault(&self, error: rusqlite::Error) -> Fault {
         match self.executor.capture().stray() {
             Some(table) => Fault::Io(format!(
                 "commit refused: table {table} was changed after the effects were captured"
@@ -304,11 +312,10 @@ impl SqliteEngine {
         let mut last = self.meta.at;
         let mut new_entries = Vec::with_capacity(entries.len());
         for entry in entries {
-            if entry.at.index <= last.index {
-                continue;
+            if entry.at.index > last.index {
+                last = entry.at;
+                new_entries.push(entry);
             }
-            last = entry.at;
-            new_entries.push(entry);
         }
         if new_entries.is_empty() {
             return Ok(());
@@ -321,7 +328,7 @@ impl SqliteEngine {
     /// Reloads the applier's schema if the executor has changed it.
     fn refresh_applier(&mut self) -> Result<(), Fault> {
         if std::mem::take(&mut self.applier_stale) {
-            self.applier.read_schema().map_err(|error| fault(&error))?;
+            self.applier.read_schema().map_err(fault)?;
         }
         Ok(())
     }
@@ -333,7 +340,7 @@ impl SqliteEngine {
             self.executor.forget_schema();
         }
         if meta.foreign_keys != self.meta.foreign_keys {
-            self.executor.set_foreign_keys(meta.foreign_keys).map_err(|error| fault(&error))?;
+            self.executor.set_foreign_keys(meta.foreign_keys).map_err(fault)?;
         }
         self.meta = meta;
         Ok(())
@@ -349,7 +356,7 @@ impl Engine for SqliteEngine {
         if self.state == EngineState::Failed {
             self.require_state("notes", EngineState::Idle)?;
         }
-        read_notes(&self.viewer).map_err(|error| fault(&error))
+        read_notes(&self.viewer).map_err(fault)
     }
 
     fn execute(
@@ -407,10 +414,8 @@ impl Engine for SqliteEngine {
     fn commit(&mut self, at: Position, notes: &[MetadataRecord]) -> Result<(), Fault> {
         self.require_state("commit", EngineState::Open)?;
         if at.index <= self.meta.at.index {
-            return Err(Fault::Misuse {
-                call: "commit",
-                state: "the copy is already at or past that position",
-            });
+            let state = "the copy is already at or past that position";
+            return Err(Fault::Misuse { call: "commit", state });
         }
         let result = self.commit_at(at, notes);
         self.fail_on_fault(result)?;
@@ -423,12 +428,12 @@ impl Engine for SqliteEngine {
             return self.require_state("rollback", EngineState::Idle);
         }
         self.interactive = None;
+        let foreign_keys = self.meta.foreign_keys;
         let result = match self.normalized.take() {
             Some(_) => self.applier.rollback(),
-            None => self
-                .executor
-                .rollback()
-                .and_then(|()| self.executor.forget_batch(self.meta.foreign_keys)),
+            None => {
+                self.executor.rollback().and_then(|()| self.executor.forget_batch(foreign_keys))
+            }
         };
         self.fail_on_fault(result)?;
         self.state = EngineState::Idle;
@@ -448,7 +453,7 @@ impl Engine for SqliteEngine {
         let mut result = self.syncer.sync();
         if result.is_ok() && self.state == EngineState::Idle {
             let conns = [&self.executor.conn, &self.applier.conn];
-            let adjusted = self.cache_share.adjust(conns).map_err(|error| fault(&error));
+            let adjusted = self.cache_share.adjust(conns).map_err(fault);
             result = self.syncer.bound_wal().and(adjusted).and(result);
         }
         self.fail_on_fault(result)

@@ -5,7 +5,7 @@ mod signing;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_executor::block_on;
@@ -18,6 +18,7 @@ use ureq::tls::RootCerts;
 use super::http::{HttpClient, TIMEOUT, base_url};
 use super::{LookupResult, Provider, first_env};
 use crate::config::Ec2Config;
+use crate::lock;
 
 const PAGE_SIZE: &str = "100";
 /// Ends a lookup against a server that never stops paginating.
@@ -46,7 +47,7 @@ impl Provider for Ec2 {
     }
 
     fn lookup(&self) -> LookupResult {
-        let mut cached = self.session.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock(&self.session);
         let session = cached.take().map_or_else(|| self.new_session(), Ok)?;
         let ips = self.instance_addresses(&session)?;
         if ips.is_empty() {

@@ -19,10 +19,13 @@ use quorate_core::transfer::{CopyCall, CopyResult};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
-use super::CopyResponse;
+use crate::lock;
 use crate::runtime::engines::EngineThreads;
 use crate::snapshot::{CopyFiles, IncomingFile, PreviousNodeCache};
 use crate::sqlite::{panic_to_fault, user_content};
+
+/// The result of a [`CopyCall`], tagged with its shard's log.
+pub(crate) type CopyResponse = (LogId, CopyResult);
 
 /// Interval for checking that the logs have enough free disk space.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -90,7 +93,7 @@ impl ReceivePool {
         let monitor = move || {
             while matches!(ended.recv_timeout(DISK_CHECK_INTERVAL), Err(RecvTimeoutError::Timeout))
             {
-                reserve_log_space(&for_thread);
+                for_thread.reserve_log_space();
             }
         };
         let disk_monitor =
@@ -128,16 +131,9 @@ impl ReceivePool {
     }
 }
 
-/// Evicts archived copies if the logs need their disk space.
-pub(in crate::runtime) fn reserve_log_space(files: &CopyFiles) {
-    if let Err(fault) = files.restore_log_reserve() {
-        warn!(%fault, "cannot evict archived copies to free disk space for the logs");
-    }
-}
-
 impl PoolState {
     fn work(&self) -> MutexGuard<'_, WorkQueue> {
-        self.work.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.work)
     }
 
     fn enqueue(&self, log: LogId, job: Job) {
@@ -152,7 +148,7 @@ impl PoolState {
         }
     }
 
-    /// Waits for a job and checks out its shard's transfers. Returns `NotNeeded` at shutdown once no job
+    /// Waits for a job and checks out its shard's transfers. Returns `None` at shutdown once no job
     /// is ready.
     fn next_job(&self) -> Option<(LogId, Job, ShardTransfers)> {
         let mut work = self.work();
@@ -190,16 +186,14 @@ impl PoolState {
     /// The body of a pool thread: runs jobs until shutdown.
     fn run_worker(&self) {
         while let Some((log, job, mut transfers)) = self.next_job() {
-            let answer = match job {
-                Job::Call(call) => self.handle_call(log, &mut transfers, &call),
-                Job::WaitForThreads(threads) => {
-                    threads.join();
-                    None
+            match job {
+                Job::Call(call) => {
+                    if let Some(answer) = self.handle_call(log, &mut transfers, &call) {
+                        // The receiver is gone if the node has stopped.
+                        let _ = self.responses.send((log, answer));
+                    }
                 }
-            };
-            if let Some(answer) = answer {
-                // The receiver is gone if the node has stopped.
-                let _ = self.responses.send((log, answer));
+                Job::WaitForThreads(threads) => threads.join(),
             }
             self.finish_job(log, transfers);
         }
@@ -266,12 +260,8 @@ impl PoolState {
             CopyCall::InstallStaged { stage, at, metadata, generation } => {
                 let result = files.install_staged(log, *stage, (*at, metadata), *generation);
                 match &result {
-                    Ok(()) => {
-                        info!(log = log.0, entry = at.index.0, "restored database installed")
-                    }
-                    Err(fault) => {
-                        warn!(log = log.0, %fault, "cannot install restored database")
-                    }
+                    Ok(()) => info!(log = log.0, entry = at.index.0, "restored database installed"),
+                    Err(fault) => warn!(log = log.0, %fault, "cannot install restored database"),
                 }
                 Some(CopyResult::Installed { stage: *stage, result })
             }
@@ -322,25 +312,19 @@ fn transfer_of(call: &CopyCall) -> Option<u64> {
     }
 }
 
-/// Builds the failure response for a call, or `NotNeeded` if the call has no response.
+/// Builds the failure response for a call, or `None` if the call has no response.
 fn failure_response(call: &CopyCall, fault: Fault) -> Option<CopyResult> {
-    match call {
-        CopyCall::Cleanup { live, .. } => {
-            Some(CopyResult::CleanedUp { live: *live, result: Err(fault) })
-        }
-        CopyCall::StageUpload { stage, .. } => {
-            Some(CopyResult::Staged { stage: *stage, result: Err(fault) })
-        }
+    Some(match *call {
+        CopyCall::Cleanup { live, .. } => CopyResult::CleanedUp { live, result: Err(fault) },
+        CopyCall::StageUpload { stage, .. } => CopyResult::Staged { stage, result: Err(fault) },
         CopyCall::InstallStaged { stage, .. } => {
-            Some(CopyResult::Installed { stage: *stage, result: Err(fault) })
+            CopyResult::Installed { stage, result: Err(fault) }
         }
-        CopyCall::CheckRows { link, .. } => {
-            Some(CopyResult::RowsChecked { link: *link, result: Err(fault) })
-        }
-        CopyCall::CheckSpace { .. } => Some(CopyResult::SpaceChecked { result: Err(fault) }),
-        CopyCall::Import { .. } => Some(CopyResult::Imported { result: Err(fault) }),
-        _ => transfer_of(call).map(|transfer| CopyResult::ReceiveFailed { transfer, fault }),
-    }
+        CopyCall::CheckRows { link, .. } => CopyResult::RowsChecked { link, result: Err(fault) },
+        CopyCall::CheckSpace { .. } => CopyResult::SpaceChecked { result: Err(fault) },
+        CopyCall::Import { .. } => CopyResult::Imported { result: Err(fault) },
+        _ => CopyResult::ReceiveFailed { transfer: transfer_of(call)?, fault },
+    })
 }
 
 #[cfg(test)]

@@ -44,17 +44,10 @@ fn unfinished_archive_does_not_displace_a_complete_one() {
     }
     make_dir(&archive_dir.join(format!("20260202T000000Z-main-eu-4.{UNFINISHED}"))).unwrap();
     prune_archives(&archive_dir, MAIN, &archive_dir.join(&complete[2])).unwrap();
-    assert!(
-        complete.iter().all(|name| archive_dir.join(name).exists()),
-        "{:?}",
-        names(&archive_dir)
-    );
+    let left = names(&archive_dir);
+    assert!(complete.iter().all(|name| left.contains(name)), "{left:?}");
     remove_unfinished(&archive_dir, MAIN).unwrap();
-    assert_eq!(
-        names(&archive_dir).len(),
-        4,
-        "another shard's unfinished archive may still be in progress"
-    );
+    assert_eq!(names(&archive_dir).len(), 4, "another shard's unfinished archive is kept");
     let newest = archive_dir.join("20260203T000000Z-main-4");
     copy_dir(&copy(&dir, false), &newest, copied).unwrap();
     prune_archives(&archive_dir, MAIN, &newest).unwrap();

@@ -1,7 +1,7 @@
 //! An import reproduces the source at a new position and leaves the source unchanged.
 
 use quorate_core::configuration::ImportOrigin;
-use quorate_core::engine::{Engine as _, Reader as _, SqlLimits, Statement, Transaction, Value};
+use quorate_core::engine::{Engine as _, Reader as _, SqlLimits, Transaction, Value};
 use quorate_core::raft::Entry;
 use quorate_core::{ClusterId, HardState, StorageOp, Term};
 use tempfile::TempDir;
@@ -16,7 +16,7 @@ const NEW: LogId = LogId(9);
 const AT: Position = Position { index: Index(1), term: Term(1) };
 
 fn sql(text: &str) -> Transaction {
-    Transaction { statements: vec![Statement::with(text, Vec::new())] }
+    crate::test_util::transaction(&[text])
 }
 
 /// A verification mark entry, as `core` encodes it.
@@ -68,6 +68,10 @@ fn origin(node: NodeId) -> ImportOrigin {
     ImportOrigin { cluster: ClusterId(7), node, log: OLD }
 }
 
+fn import(files: &CopyFiles, origin: ImportOrigin) -> Result<(), Fault> {
+    files.import(&PreviousNodeCache::default(), (NEW, Generation(1)), origin, (AT, &[]))
+}
+
 fn rows(engine: &SqliteEngine) -> Value {
     let mut reader = engine.reader().unwrap();
     let (_, outcome) = reader.query(&sql("SELECT count(*) FROM t"), &SqlLimits::default()).unwrap();
@@ -79,8 +83,7 @@ fn import_creates_a_copy_at_the_new_position_and_is_idempotent() {
     let (dir, was, node) = moved_aside(100, 5, 0);
     let files = CopyFiles::new(dir.path());
     for _ in 0..2 {
-        let previous = PreviousNodeCache::default();
-        files.import(&previous, (NEW, Generation(1)), origin(was), (AT, &[])).unwrap();
+        import(&files, origin(was)).unwrap();
         let mut engine = files.open(NEW, Generation(1)).unwrap();
         assert_eq!(engine.position(), AT);
         assert_eq!(rows(&engine), Value::Integer(100));
@@ -98,8 +101,7 @@ fn copy_whose_log_ends_with_marks_is_imported() {
     for marks in [1, 3] {
         let (dir, was, _) = moved_aside(7, 5, marks);
         let files = CopyFiles::new(dir.path());
-        let to = (NEW, Generation(1));
-        files.import(&PreviousNodeCache::default(), to, origin(was), (AT, &[])).unwrap();
+        import(&files, origin(was)).unwrap();
         assert_eq!(rows(&files.open(NEW, Generation(1)).unwrap()), Value::Integer(7));
     }
 }
@@ -108,10 +110,8 @@ fn copy_whose_log_ends_with_marks_is_imported() {
 fn copy_that_is_behind_its_log_is_rejected() {
     let (dir, was, _) = moved_aside(3, 6, 0);
     let files = CopyFiles::new(dir.path());
-    let refused = files
-        .import(&PreviousNodeCache::default(), (NEW, Generation(1)), origin(was), (AT, &[]))
-        .unwrap_err();
-    assert!(matches!(&refused, Fault::Corrupt(why) if why.contains("entry 5")), "{refused}");
+    let refused = import(&files, origin(was)).unwrap_err();
+    assert!(matches!(&refused, Fault::Corrupt(text) if text.contains("entry 5")), "{refused}");
     assert!(!files.copy(NEW, Generation(1)).exists());
 }
 
@@ -131,15 +131,12 @@ fn missing_source_is_reported() {
 fn import_without_disk_space_fails_and_leaves_nothing() {
     let (dir, was, _) = moved_aside(3, 5, 0);
     let files = CopyFiles::new(dir.path());
-    let import = || {
-        files.import(&PreviousNodeCache::default(), (NEW, Generation(1)), origin(was), (AT, &[]))
-    };
     disk_space::FREE.set(Some(0));
-    let refused = import();
+    let refused = import(&files, origin(was));
     assert!(matches!(refused, Err(Fault::Full(_))), "{refused:?}");
     assert_eq!(std::fs::read_dir(files.shard(NEW)).unwrap().count(), 0);
     disk_space::FREE.set(None);
-    import().unwrap();
+    import(&files, origin(was)).unwrap();
 }
 
 #[test]

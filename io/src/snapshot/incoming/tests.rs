@@ -1,14 +1,12 @@
 //! A partly received file is discarded after a failed sync, even though it is still readable.
 
-use std::path::Path;
-
 use bytes::Bytes;
 use quorate_core::{Index, Term};
-use rusqlite::Connection;
 use tempfile::TempDir;
 
 use super::*;
 use crate::snapshot::UploadFile;
+use crate::sqlite::open_plain;
 
 const LOG: LogId = LogId(7);
 const STAGE: StageId = StageId { term: Term(3), number: 2 };
@@ -17,9 +15,7 @@ const STAGE: StageId = StageId { term: Term(3), number: 2 };
 fn content() -> Vec<u8> {
     let dir = TempDir::new().unwrap();
     let (files, made) = (CopyFiles::new(dir.path()), dir.path().join("made.sqlite"));
-    // An engine must be the first to use SQLite in a process.
-    assert!(SqliteEngine::open(Path::new("/nowhere")).is_err());
-    let conn = Connection::open(&made).unwrap();
+    let conn = open_plain(&made);
     conn.execute_batch("CREATE TABLE t (k); INSERT INTO t VALUES (randomblob(20000))").unwrap();
     conn.close().unwrap();
     let mut upload = UploadFile::begin(&files, LOG, 9).unwrap();
@@ -44,11 +40,7 @@ fn unsynced(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> Incomi
     incoming
 }
 
-fn begin(
-    files: &CopyFiles,
-    stage: Option<StageId>,
-    content: &[u8],
-) -> (IncomingFile, Vec<ChunkHash>) {
+fn begin(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> Resumed {
     let shape = ChunkLayout { bytes: content.len() as u64, chunk: 4096 };
     match stage {
         Some(stage) => IncomingFile::begin_stage(files, LOG, stage, shape).unwrap(),

@@ -2,25 +2,18 @@
 //! behind.
 
 use bytes::Bytes;
-use quorate_core::engine::{Engine as _, MetadataRecord, SqlLimits, Statement, Transaction};
+use quorate_core::engine::{Engine as _, MetadataRecord, SqlLimits};
 use quorate_core::transfer::{ChunkData, ChunkLayout};
 use quorate_core::{Index, LogId};
-use rusqlite::Connection;
 use tempfile::TempDir;
 
 use super::*;
 use crate::snapshot::{IncomingFile, OutgoingFile};
-use crate::sqlite::SqliteEngine;
+use crate::sqlite::open_plain;
+use crate::test_util::transaction;
 
 const LOG: LogId = LogId(7);
 const STAGE: StageId = StageId { term: Term(3), number: 2 };
-
-/// A plain SQLite connection. An engine must be the first to use SQLite in a process.
-fn outside(path: &Path) -> Connection {
-    let nowhere = SqliteEngine::open(Path::new("/nowhere"));
-    assert!(nowhere.is_err());
-    Connection::open(path).unwrap()
-}
 
 fn at(index: u64) -> Position {
     Position { index: Index(index), term: Term(3) }
@@ -37,7 +30,7 @@ fn server() -> (TempDir, CopyFiles) {
 fn database(sql: &str) -> Vec<u8> {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("made.sqlite");
-    let conn = outside(&path);
+    let conn = open_plain(&path);
     conn.execute_batch(sql).unwrap();
     conn.close().unwrap();
     std::fs::read(&path).unwrap()
@@ -69,7 +62,7 @@ const ROWS: &str = "CREATE TABLE t (k TEXT PRIMARY KEY, v);
 
 /// The rows of `t` as a single string.
 fn rows(path: &Path) -> String {
-    let conn = outside(path);
+    let conn = open_plain(path);
     let sql = "SELECT group_concat(rowid || k || hex(v)) FROM t";
     conn.query_row(sql, [], |row| row.get(0)).unwrap()
 }
@@ -104,8 +97,7 @@ fn plain_database_becomes_a_writable_copy() {
             let mut engine = files.open(LOG, Generation(2)).unwrap();
             assert_eq!(engine.position(), at(40));
             assert_eq!(rows(engine.path()), rows_in(&content));
-            let insert = Statement::new("INSERT INTO t VALUES ('new', 1)");
-            let batch = [Transaction { statements: vec![insert] }];
+            let batch = [transaction(&["INSERT INTO t VALUES ('new', 1)"])];
             let done = engine.execute(&batch, &SqlLimits::default()).unwrap();
             assert!(done.outcomes[0].is_ok(), "{:?}", done.outcomes);
             engine.commit(at(41), &[]).unwrap();
@@ -130,8 +122,7 @@ fn backup_of_a_copy_is_restored_with_its_settings() {
     let (dir, files) = server();
     let mut engine = files.open(LOG, Generation(1)).unwrap();
     let off = ["PRAGMA foreign_keys = OFF", "CREATE TABLE t (k, v)", "INSERT INTO t VALUES (1, 2)"];
-    let statements = off.map(Statement::new).to_vec();
-    let done = engine.execute(&[Transaction { statements }], &SqlLimits::default()).unwrap();
+    let done = engine.execute(&[transaction(&off)], &SqlLimits::default()).unwrap();
     assert!(done.outcomes[0].is_ok(), "{:?}", done.outcomes);
     let note = MetadataRecord { key: 7, value: Bytes::from_static(b"of another log") };
     engine.commit(at(5), &[note]).unwrap();
@@ -141,17 +132,14 @@ fn backup_of_a_copy_is_restored_with_its_settings() {
     let mut file = upload(&files, &std::fs::read(saved).unwrap());
     file.check().unwrap();
     files.stage_upload(LOG, STAGE, 9).unwrap();
-    let name = MetadataRecord { key: 0, value: b"a name"[..].into() };
+    let notes = [MetadataRecord { key: 0, value: b"a name"[..].into() }];
     for _ in 0..2 {
-        files
-            .install_staged(LOG, STAGE, (at(90), std::slice::from_ref(&name)), Generation(2))
-            .unwrap();
+        files.install_staged(LOG, STAGE, (at(90), &notes), Generation(2)).unwrap();
     }
     let mut restored = files.open(LOG, Generation(2)).unwrap();
     let after = restored.content_hash().unwrap();
     assert_eq!((after.at, after.hash), (at(90), before.hash));
-    let notes = restored.metadata();
-    assert_eq!(notes, Ok(vec![name]), "the other log's metadata records are dropped");
+    assert_eq!(restored.metadata(), Ok(notes.to_vec()), "the other log's records are dropped");
 }
 
 #[test]
@@ -207,9 +195,8 @@ fn stages_survive_startup_and_are_removed_by_id_or_term() {
     file.check().unwrap();
     stages.iter().for_each(|stage| files.stage_upload(LOG, *stage, 9).unwrap());
     files.remove_temporary_files().unwrap();
-    files
-        .archive_old_generations(LOG, Some(Generation(1)), false, &("demo".into(), "main".into()))
-        .unwrap();
+    let name = ("demo".into(), "main".into());
+    files.archive_old_generations(LOG, Some(Generation(1)), false, &name).unwrap();
     let exist = || stages.map(|stage| files.staged(LOG, stage).exists());
     assert_eq!(exist(), [true; 4]);
     assert!(OutgoingFile::from_upload(&files, LOG, 9).is_err(), "startup removes uploads");

@@ -5,12 +5,14 @@
 //! specific message: transaction control, access to other files, changes to the file format,
 //! per-connection state, and Quorate's internal tables.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use crate::lock;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
-use crate::sqlite::replicate::schema::STATISTICS;
+/// The tables that ANALYZE fills.
+pub(crate) const STATISTICS: [&str; 2] = ["sqlite_stat1", "sqlite_stat4"];
 
 /// The name prefix reserved for Quorate's internal schema objects.
 pub(crate) const RESERVED_PREFIX: &str = "_quorate";
@@ -19,64 +21,24 @@ pub(crate) const RESERVED_PREFIX: &str = "_quorate";
 pub(crate) const MODULES: [&str; 4] = ["fts5", "fts5vocab", "rtree", "rtree_i32"];
 
 /// Pragmas that are allowed with or without an argument. All but `optimize` are read-only.
+#[rustfmt::skip]
 const QUERY_PRAGMAS: [&str; 21] = [
-    "collation_list",
-    "compile_options",
-    "data_version",
-    "database_list",
-    "foreign_key_check",
-    "foreign_key_list",
-    "freelist_count",
-    "function_list",
-    "index_info",
-    "index_list",
-    "index_xinfo",
-    "integrity_check",
-    "module_list",
-    "page_count",
-    "pragma_list",
-    "quick_check",
-    "stats",
-    "table_info",
-    "table_list",
-    "table_xinfo",
-    "optimize",
+    "collation_list", "compile_options", "data_version", "database_list", "foreign_key_check",
+    "foreign_key_list", "freelist_count", "function_list", "index_info", "index_list",
+    "index_xinfo", "integrity_check", "module_list", "page_count", "pragma_list", "quick_check",
+    "stats", "table_info", "table_list", "table_xinfo", "optimize",
 ];
 
 /// Pragmas that are read-only without an argument, but change a setting with one.
+#[rustfmt::skip]
 const SETTING_PRAGMAS: [&str; 32] = [
-    "analysis_limit",
-    "application_id",
-    "auto_vacuum",
-    "automatic_index",
-    "busy_timeout",
-    "cache_size",
-    "cache_spill",
-    "case_sensitive_like",
-    "cell_size_check",
-    "checkpoint_fullfsync",
-    "defer_foreign_keys",
-    "encoding",
-    "foreign_keys",
-    "fullfsync",
-    "ignore_check_constraints",
-    "journal_mode",
-    "journal_size_limit",
-    "legacy_alter_table",
-    "locking_mode",
-    "max_page_count",
-    "mmap_size",
-    "page_size",
-    "query_only",
-    "read_uncommitted",
-    "recursive_triggers",
-    "schema_version",
-    "secure_delete",
-    "synchronous",
-    "temp_store",
-    "trusted_schema",
-    "user_version",
-    "wal_autocheckpoint",
+    "analysis_limit", "application_id", "auto_vacuum", "automatic_index", "busy_timeout",
+    "cache_size", "cache_spill", "case_sensitive_like", "cell_size_check", "checkpoint_fullfsync",
+    "defer_foreign_keys", "encoding", "foreign_keys", "fullfsync", "ignore_check_constraints",
+    "journal_mode", "journal_size_limit", "legacy_alter_table", "locking_mode", "max_page_count",
+    "mmap_size", "page_size", "query_only", "read_uncommitted", "recursive_triggers",
+    "schema_version", "secure_delete", "synchronous", "temp_store", "trusted_schema",
+    "user_version", "wal_autocheckpoint",
 ];
 
 /// The properties of a statement that matter for replication.
@@ -112,6 +74,7 @@ pub(crate) struct StatementInfo {
     pub(crate) pragma: Option<(String, Option<String>)>,
 }
 
+#[derive(Default)]
 struct AuthorizerState {
     enforcing: bool,
     info: StatementInfo,
@@ -125,9 +88,7 @@ pub(crate) struct Authorizer(Arc<Mutex<AuthorizerState>>);
 impl Authorizer {
     /// Installs an authorizer on `conn`.
     pub(crate) fn install(conn: &mut Connection) -> rusqlite::Result<Self> {
-        let state =
-            AuthorizerState { enforcing: false, info: StatementInfo::default(), denial: None };
-        let authorizer = Self(Arc::new(Mutex::new(state)));
+        let authorizer = Self(Arc::default());
         let callback = authorizer.clone();
         conn.authorizer(Some(move |context: AuthContext<'_>| callback.decide(&context)))?;
         Ok(authorizer)
@@ -156,7 +117,7 @@ impl Authorizer {
     }
 
     fn state(&self) -> MutexGuard<'_, AuthorizerState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn decide(&self, context: &AuthContext<'_>) -> Authorization {
@@ -228,46 +189,36 @@ fn authorize(
                         .into(),
                 );
             }
-            reject_reserved(table_name)
+            return reject_reserved(table_name);
         }
-        AuthAction::Select => {
-            info.selects = true;
-            Ok(())
-        }
-        AuthAction::Recursive => Ok(()),
-        AuthAction::Function { function_name } => function(function_name),
+        AuthAction::Select => info.selects = true,
+        AuthAction::Recursive => {}
+        AuthAction::Function { function_name } => function(function_name)?,
         AuthAction::Insert { table_name } => {
             info.inserts |= !is_schema(table_name);
-            row_change(table_name, info)
+            row_change(table_name, info)?;
         }
         AuthAction::Update { table_name, .. } | AuthAction::Delete { table_name } => {
-            row_change(table_name, info)
+            row_change(table_name, info)?;
         }
-        AuthAction::Pragma { pragma_name, pragma_value } => {
-            pragma(pragma_name, *pragma_value, info)
+        AuthAction::Pragma { pragma_name: name, pragma_value } => {
+            pragma(name, *pragma_value, info)?
         }
-        AuthAction::Analyze { .. } => {
-            info.analyzes = true;
-            Ok(())
+        AuthAction::Analyze { .. } => info.analyzes = true,
+        AuthAction::Reindex { .. } => info.reindexes = true,
+        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => {
+            return Err(TRANSACTION_CONTROL.into());
         }
-        AuthAction::Reindex { .. } => {
-            info.reindexes = true;
-            Ok(())
+        AuthAction::Attach { filename } => {
+            let reason = "only the shard's own file is replicated";
+            return Err(format!("ATTACH of {filename:?} is not supported: {reason}"));
         }
-        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Err(
-            "BEGIN, COMMIT, ROLLBACK, SAVEPOINT and RELEASE are not allowed here: the statements \
-             of one request already form one transaction. Savepoints can be used in an \
-             interactive transaction"
-                .into(),
-        ),
-        AuthAction::Attach { filename } => Err(format!(
-            "ATTACH of {filename:?} is not supported: only the shard's own file is replicated"
-        )),
-        AuthAction::Detach { database_name } => {
-            Err(format!("DETACH of {database_name} is not supported: a copy is a single file"))
+        AuthAction::Detach { database_name: name } => {
+            return Err(format!("DETACH of {name} is not supported: a copy is a single file"));
         }
-        _ => schema_change(action, database, info),
+        _ => schema_change(action, database, info)?,
     }
+    Ok(())
 }
 
 fn row_change(table: &str, info: &mut StatementInfo) -> Result<(), String> {
@@ -339,14 +290,17 @@ fn schema_change(
     }
 }
 
-const TEMPORARY: &str = "temporary tables, views, indexes and triggers are not supported because they exist on only \
-     one connection of one node; use an ordinary table, or WITH within a single statement";
+const TEMPORARY: &str = "temporary tables, views, indexes and triggers are not supported because \
+    they exist on only one connection of one node; use an ordinary table, or WITH within a single \
+    statement";
+const TRANSACTION_CONTROL: &str = "BEGIN, COMMIT, ROLLBACK, SAVEPOINT and RELEASE are not allowed \
+    here: the statements of one request already form one transaction. Savepoints can be used in an \
+    interactive transaction";
 
 fn function(name: &str) -> Result<(), String> {
     if ["load_extension", "fts3_tokenizer"].iter().any(|denied| name.eq_ignore_ascii_case(denied)) {
-        return Err(format!(
-            "{name}() is not allowed because it accesses resources outside the database"
-        ));
+        let reason = "it accesses resources outside the database";
+        return Err(format!("{name}() is not allowed because {reason}"));
     }
     Ok(())
 }
@@ -371,9 +325,7 @@ fn pragma(name: &str, value: Option<&str>, info: &mut StatementInfo) -> Result<(
              connection on one node"
         ));
     }
-    if name == "optimize" {
-        info.analyzes = true;
-    }
+    info.analyzes |= name == "optimize";
     info.pragma.get_or_insert((name, value.map(str::to_owned)));
     Ok(())
 }

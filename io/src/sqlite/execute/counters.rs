@@ -5,11 +5,12 @@
 //! count only the statements that run inside [`Counters::track`].
 
 use std::ffi::CStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_core::engine::ConnectionState;
 use rusqlite::Connection;
 
+use crate::lock;
 use crate::sqlite::ffi::counters::{NativeCounters, replace, set_last_insert_rowid};
 
 /// A read without a connection could only return 0, which the client might take for a real value.
@@ -28,7 +29,7 @@ pub(crate) struct Counters(Arc<Mutex<Shared>>);
 
 #[derive(Clone, Copy, Default)]
 struct Shared {
-    /// The client's state before the running statement. If `NotNeeded`, the functions fail.
+    /// The client's state before the running statement. If `None`, the functions fail.
     client: Option<ConnectionState>,
     /// SQLite's `total_changes` before the running statement.
     native_total: i64,
@@ -105,6 +106,6 @@ impl Counters {
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

@@ -8,8 +8,7 @@
 use quorate_core::engine::{Column, Rows, Value};
 use rusqlite::Statement;
 
-use super::authorizer;
-use super::authorizer::StatementInfo;
+use super::authorizer::{self, StatementInfo};
 
 /// The text after `DESCRIBE`, if `sql` starts with that keyword.
 pub(crate) fn strip_describe(sql: &str) -> Option<&str> {
@@ -29,11 +28,8 @@ pub(crate) fn describe(statement: &Statement<'_>, info: &StatementInfo) -> Rows 
         (false, false) => "read",
     };
     let mut rows = vec![vec![text("statement"), text(kind), Value::Null]];
-    rows.extend(
-        statement
-            .columns()
-            .map(|column| vec![text("column"), text(column.name()), optional(column.decl_type())]),
-    );
+    let columns = statement.columns();
+    rows.extend(columns.map(|c| vec![text("column"), text(c.name()), optional(c.decl_type())]));
     rows.extend((1..=statement.parameter_count()).map(|number| {
         vec![text("parameter"), optional(statement.parameter_name(number)), Value::Null]
     }));

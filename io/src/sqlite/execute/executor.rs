@@ -1,16 +1,16 @@
 //! The connection that executes write transactions, and its cached state.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_core::engine::Fault;
-use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 use super::authorizer::Authorizer;
 use super::counters::Counters;
 use super::statement::StatementCache;
 use super::watch::StatementWatch;
+use crate::lock;
 use crate::sqlite::errors::fault;
 use crate::sqlite::ffi::preupdate::ObservedConnection;
 use crate::sqlite::files::open::{self, ConnectionRole};
@@ -44,8 +44,11 @@ impl Executor {
         let mut conn = open::connect(path, ConnectionRole::Executor)?;
         let watch = StatementWatch::install(&mut conn)?;
         let capture = Arc::new(Mutex::new(Capture::new(Arc::clone(&watch))));
-        let authorizer = install(&mut conn, &capture).map_err(|error| fault(&error))?;
-        let counters = Counters::install(&conn).map_err(|error| fault(&error))?;
+        let captured = Arc::clone(&capture);
+        // The last chance to reject stray changes: a virtual table may flush its writes at commit.
+        conn.commit_hook(Some(move || lock(&captured).stray().is_some())).map_err(fault)?;
+        let authorizer = Authorizer::install(&mut conn).map_err(fault)?;
+        let counters = Counters::install(&conn).map_err(fault)?;
         let observed = Arc::clone(&capture);
         let conn = ObservedConnection::new(conn, move |row| lock(&observed).on_row_change(row));
         let mut executor = Self {
@@ -62,7 +65,7 @@ impl Executor {
             to_merge: Vec::new(),
             lengths_for: 0,
         };
-        executor.set_foreign_keys(foreign_keys).map_err(|error| fault(&error))?;
+        executor.set_foreign_keys(foreign_keys).map_err(fault)?;
         Ok(executor)
     }
 
@@ -100,11 +103,9 @@ impl Executor {
     }
 
     pub(crate) fn detect_virtual_tables(&mut self) -> rusqlite::Result<()> {
-        self.has_virtual_tables = self.conn.query_row(
-            "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE rootpage = 0 AND type = 'table')",
-            [],
-            |row| row.get(0),
-        )?;
+        let sql = "SELECT 1 FROM sqlite_schema WHERE rootpage = 0 AND type = 'table'";
+        let found = self.conn.prepare(sql)?.exists([])?;
+        self.has_virtual_tables = found;
         Ok(())
     }
 
@@ -115,15 +116,4 @@ impl Executor {
         self.stale = false;
         Ok(())
     }
-}
-
-fn install(conn: &mut Connection, capture: &Arc<Mutex<Capture>>) -> rusqlite::Result<Authorizer> {
-    let captured = Arc::clone(capture);
-    // The last chance to reject stray changes: a virtual table may flush buffered writes at commit.
-    conn.commit_hook(Some(move || lock(&captured).stray().is_some()))?;
-    Authorizer::install(conn)
-}
-
-fn lock(capture: &Mutex<Capture>) -> MutexGuard<'_, Capture> {
-    capture.lock().unwrap_or_else(PoisonError::into_inner)
 }

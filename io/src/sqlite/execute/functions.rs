@@ -131,7 +131,7 @@ impl<'c> CharacterSet<'c> {
 }
 
 /// Decodes hexadecimal digits and passes each byte to `put`. Characters from `between` may separate
-/// the bytes. Returns `NotNeeded` for any other character.
+/// the bytes. Returns `None` for any other character.
 pub(crate) fn unhex(text: &[u8], between: &[u8], mut put: impl FnMut(u8)) -> Option<()> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let mut separators = None;
@@ -177,11 +177,8 @@ fn read(text: &mut &[u8]) -> u32 {
 /// Splits off the first character.
 fn split_character(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let (lead, tail) = text.split_first()?;
-    let more = if *lead < 0xc0 {
-        0
-    } else {
-        tail.iter().take_while(|byte| is_continuation(**byte)).count()
-    };
+    let continuation = tail.iter().take_while(|byte| is_continuation(**byte));
+    let more = if *lead < 0xc0 { 0 } else { continuation.count() };
     Some(text.split_at(1 + more))
 }
 

@@ -16,8 +16,8 @@ use quorate_core::engine::{
 use super::executor::Executor;
 use super::savepoints::{Savepoint, SavepointCommand};
 use super::statement::ResultBudget;
-use super::transaction::{BatchOutput, TransactionFlags, too_large};
-use crate::sqlite::errors::{ExecError, fault, refusal};
+use super::transaction::{BatchOutput, TransactionFlags};
+use crate::sqlite::errors::{ExecError, fault, refusal, too_large};
 use crate::sqlite::ffi::has_deferred_violations;
 use crate::sqlite::ffi::memory::MemoryBudget;
 use crate::sqlite::files::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
@@ -72,7 +72,7 @@ impl Executor {
         })
     }
 
-    /// Runs statements until one fails. If [`Stepped::lost`] is set, SQLite rolled back the
+    /// Runs statements until one fails. If [`StepResult::lost`] is set, SQLite rolled back the
     /// transaction.
     pub(crate) fn step(
         &mut self,
@@ -115,7 +115,7 @@ impl Executor {
             return self.savepoint(open, command);
         }
         let before = self.rollback_point();
-        open.memory.unlimited(|| self.run_internal(SAVEPOINT)).map_err(|error| fault(&error))?;
+        open.memory.unlimited(|| self.run_internal(SAVEPOINT)).map_err(fault)?;
         self.watch.begin_at(open.begun, open.limits.time_ms);
         self.statements.authorizer.set_enforcing(true);
         let mut flags = TransactionFlags::default();
@@ -127,9 +127,7 @@ impl Executor {
         match result {
             Ok(rows) => {
                 // Releasing frees the statement journal, which was charged to the transaction.
-                open.memory
-                    .unlimited(|| self.run_internal(RELEASE))
-                    .map_err(|error| fault(&error))?;
+                open.memory.unlimited(|| self.run_internal(RELEASE)).map_err(fault)?;
                 open.flags = open.flags.union(flags);
                 open.count += 1;
                 Ok(Ok(rows))
@@ -172,16 +170,12 @@ impl Executor {
     /// Fails if the time limit has passed. Needed because very short statements are never
     /// interrupted.
     pub(crate) fn check_time(&self, limits: &SqlLimits) -> Result<(), ExecError> {
-        match self.watch.is_timed_out() {
-            false => Ok(()),
-            true => Err(refusal(
-                SqlErrorKind::Timeout,
-                format!(
-                    "the transaction timed out: it was open for longer than {} ms",
-                    limits.time_ms
-                ),
-            )),
+        if !self.watch.is_timed_out() {
+            return Ok(());
         }
+        let ms = limits.time_ms;
+        let message = format!("the transaction timed out: it was open for longer than {ms} ms");
+        Err(refusal(SqlErrorKind::Timeout, message))
     }
 
     /// Captures the current state, for a later rollback.
@@ -202,13 +196,14 @@ impl Executor {
     ) -> Result<(), Fault> {
         self.rollback_to(memory, before, |executor| match executor.conn.is_autocommit() {
             true => Ok(()),
-            false => {
-                let undone = executor
-                    .run_internal(ROLLBACK_TO)
-                    .and_then(|()| executor.run_internal(RELEASE));
-                undone.map_err(|error| fault(&error))
-            }
+            false => executor.undo_savepoint().map_err(fault),
         })
+    }
+
+    /// Rolls back to the engine's innermost savepoint and releases it.
+    fn undo_savepoint(&self) -> rusqlite::Result<()> {
+        self.run_internal(ROLLBACK_TO)?;
+        self.run_internal(RELEASE)
     }
 
     /// Restores the executor's state to `before`, and calls `undo` to roll back in SQLite.
@@ -224,7 +219,7 @@ impl Executor {
         }
         memory.unlimited(|| undo(self))?;
         if self.foreign_keys != before.foreign_keys {
-            self.set_foreign_keys(before.foreign_keys).map_err(|error| fault(&error))?;
+            self.set_foreign_keys(before.foreign_keys).map_err(fault)?;
         }
         self.sequences = before.sequences;
         self.has_virtual_tables = before.virtual_tables;

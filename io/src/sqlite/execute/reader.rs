@@ -23,9 +23,7 @@ use crate::sqlite::files::open::{self, BEGIN, ConnectionRole, Meta, ROLLBACK, re
 /// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
 /// Needed because SQLite also reports a healthy file as corrupt when a full-text index fails to
 /// compile an internal statement.
-///
-/// # Errors
-/// [`Fault::Corrupt`] if the check fails, or another fault on a read error or timeout.
+/// Fails with [`Fault::Corrupt`] if the check fails, or another fault on a read error or timeout.
 pub(crate) fn check_copy_integrity(
     path: &Path,
     closing: &Arc<AtomicBool>,
@@ -35,7 +33,7 @@ pub(crate) fn check_copy_integrity(
     reader.interrupt_on(Arc::clone(closing));
     reader.watch.begin(time_ms);
     open::check_integrity(&reader.conn)?;
-    read_meta(&reader.conn).map(|meta| meta.at).map_err(|error| fault(&error))
+    read_meta(&reader.conn).map(|meta| meta.at).map_err(fault)
 }
 
 /// A read-only connection. Any number can run concurrently, each on its own thread.
@@ -61,9 +59,9 @@ impl SqliteReader {
         let mut conn = open::connect(path, ConnectionRole::Reader)?;
         open::check(&conn)?;
         let watch = StatementWatch::install(&mut conn)?;
-        let authorizer = Authorizer::install(&mut conn).map_err(|error| fault(&error))?;
+        let authorizer = Authorizer::install(&mut conn).map_err(fault)?;
         let statements = StatementCache::new(authorizer, Arc::clone(&watch));
-        let counters = Counters::install(&conn).map_err(|error| fault(&error))?;
+        let counters = Counters::install(&conn).map_err(fault)?;
         Ok(Self {
             conn,
             statements,
@@ -128,12 +126,7 @@ impl SqliteReader {
         bind(&mut prepared, statement, limits)?;
         let rows =
             self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, bytes))?;
-        if self.watch.is_timed_out() {
-            return Err(refusal(
-                SqlErrorKind::Timeout,
-                format!("the transaction timed out: it ran longer than {} ms", limits.time_ms),
-            ));
-        }
+        self.watch.check_deadline(limits.time_ms)?;
         Ok(rows)
     }
 
@@ -159,7 +152,7 @@ impl SqliteReader {
         transaction: &Transaction,
         limits: &SqlLimits,
     ) -> Result<(Position, Outcome), Fault> {
-        let at = self.begin(limits).map_err(|error| fault(&error))?;
+        let at = self.begin(limits).map_err(fault)?;
         self.watch.begin(limits.time_ms);
         self.statements.authorizer.set_enforcing(true);
         let outcome =
@@ -168,9 +161,9 @@ impl SqliteReader {
         self.watch.end();
         if self.holds_snapshot {
             // Hundreds of idle snapshots must not each keep a page cache.
-            self.conn.release_memory().map_err(|error| fault(&error))?;
+            self.conn.release_memory().map_err(fault)?;
         } else if !self.conn.is_autocommit() {
-            run(&self.conn, ROLLBACK).map_err(|error| fault(&error))?;
+            run(&self.conn, ROLLBACK).map_err(fault)?;
         }
         Ok((at, outcome?))
     }
@@ -183,10 +176,8 @@ impl Reader for SqliteReader {
         limits: &SqlLimits,
     ) -> Result<(Position, Outcome), Fault> {
         if self.failed {
-            return Err(Fault::Misuse {
-                call: "query",
-                state: "the reader has failed and must be reopened",
-            });
+            let state = "the reader has failed and must be reopened";
+            return Err(Fault::Misuse { call: "query", state });
         }
         let result = self.read(transaction, limits);
         self.failed = result.is_err();

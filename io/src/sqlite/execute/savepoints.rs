@@ -1,7 +1,7 @@
 //! `SAVEPOINT`, `RELEASE` and `ROLLBACK TO` in an interactive transaction, which client libraries
 //! use for nested transactions. Captured effects are rolled back together with the rows.
 
-use quorate_core::engine::{Fault, Rows, SqlError, SqlErrorKind, SqlLimits};
+use quorate_core::engine::{Fault, Rows, SqlError, SqlErrorKind};
 
 use super::executor::Executor;
 use super::interactive::{InteractiveState, RollbackPoint};
@@ -26,7 +26,7 @@ pub(crate) enum SavepointCommand {
 }
 
 impl SavepointCommand {
-    /// Returns `NotNeeded` for any other statement, or for a malformed one, which SQLite then reports.
+    /// Returns `None` for any other statement, or for a malformed one, which SQLite then reports.
     pub(crate) fn parse(sql: &str) -> Option<Self> {
         let is =
             |word: &Word, keyword: &str| !word.quoted && word.text.eq_ignore_ascii_case(keyword);
@@ -41,13 +41,12 @@ impl SavepointCommand {
         }
         // The last word is the name, even if it looks like a keyword.
         let name = all.pop()?.text;
-        let before: Vec<&Word> = all.iter().collect();
-        match before.as_slice() {
+        match all.as_slice() {
             [] if is(&first, "savepoint") => Some(Self::Set(name)),
             [] if is(&first, "release") => Some(Self::Release(name)),
             [word] if is(&first, "release") && is(word, "savepoint") => Some(Self::Release(name)),
             _ if is(&first, "rollback") => {
-                let rest = match before.as_slice() {
+                let rest = match all.as_slice() {
                     [word, rest @ ..] if is(word, "transaction") => rest,
                     rest => rest,
                 };
@@ -91,11 +90,8 @@ impl Iterator for Words<'_> {
             };
         }
         let first = self.0.chars().next()?;
-        if let Some(end) = match first {
-            '"' | '\'' | '`' => Some(first),
-            '[' => Some(']'),
-            _ => None,
-        } {
+        if matches!(first, '"' | '\'' | '`' | '[') {
+            let end = if first == '[' { ']' } else { first };
             let mut text = String::new();
             let mut rest = &self.0[1..];
             loop {
@@ -103,10 +99,9 @@ impl Iterator for Words<'_> {
                 text.push_str(part);
                 rest = tail;
                 // A doubled quote is an escaped quote.
-                match rest.strip_prefix(end).filter(|_| end != ']') {
-                    Some(tail) => (text.push(end), rest = tail),
-                    None => break,
-                };
+                let Some(tail) = rest.strip_prefix(end).filter(|_| end != ']') else { break };
+                text.push(end);
+                rest = tail;
             }
             self.0 = rest;
             return Some(Word { text, quoted: true });
@@ -127,26 +122,10 @@ impl Executor {
         open: &mut InteractiveState,
         command: SavepointCommand,
     ) -> Result<Result<Rows, SqlError>, Fault> {
-        let done = self.run_within_time_limit(open, |executor, open| match command {
-            SavepointCommand::Set(name) => executor.set_savepoint(open, name),
-            SavepointCommand::Release(name) => {
-                let at = open.find(&name)?;
-                open.savepoints.truncate(at);
-                open.memory
-                    .unlimited(|| executor.run_savepoint_sql("RELEASE", at))
-                    .map_err(ExecError::Fault)
-            }
-            SavepointCommand::RollbackTo(name) => {
-                let at = open.find(&name)?;
-                open.savepoints.truncate(at + 1);
-                let before = open.savepoints[at].before.clone();
-                let (memory, sql) = (&mut open.memory, "ROLLBACK TO");
-                executor
-                    .rollback_to(memory, before, |executor| executor.run_savepoint_sql(sql, at))
-                    .map_err(ExecError::Fault)
-            }
-        });
-        match done {
+        self.watch.begin_at(open.begun, open.limits.time_ms);
+        let in_time = self.check_time(&open.limits);
+        self.watch.end();
+        match in_time.and_then(|()| self.run_savepoint_command(open, command)) {
             Ok(()) => {
                 open.count += 1;
                 Ok(Ok(Rows::default()))
@@ -156,17 +135,26 @@ impl Executor {
         }
     }
 
-    fn run_within_time_limit(
+    fn run_savepoint_command(
         &mut self,
         open: &mut InteractiveState,
-        work: impl FnOnce(&mut Self, &mut InteractiveState) -> Result<(), ExecError>,
+        command: SavepointCommand,
     ) -> Result<(), ExecError> {
-        let limits: SqlLimits = open.limits;
-        self.watch.begin_at(open.begun, limits.time_ms);
-        let late = self.check_time(&limits);
-        self.watch.end();
-        late?;
-        work(self, open)
+        match command {
+            SavepointCommand::Set(name) => self.set_savepoint(open, name),
+            SavepointCommand::Release(name) => {
+                let at = open.find(&name)?;
+                open.savepoints.truncate(at);
+                Ok(open.memory.unlimited(|| self.run_savepoint_sql("RELEASE", at))?)
+            }
+            SavepointCommand::RollbackTo(name) => {
+                let at = open.find(&name)?;
+                open.savepoints.truncate(at + 1);
+                let before = open.savepoints[at].before.clone();
+                let undo = |executor: &Self| executor.run_savepoint_sql("ROLLBACK TO", at);
+                Ok(self.rollback_to(&mut open.memory, before, undo)?)
+            }
+        }
     }
 
     fn set_savepoint(
@@ -193,7 +181,7 @@ impl Executor {
     /// Runs a savepoint command in SQLite. Savepoints are named by depth, since client names are
     /// arbitrary.
     fn run_savepoint_sql(&self, verb: &str, at: usize) -> Result<(), Fault> {
-        self.conn.execute_batch(&format!("{verb} _quorate_{at}")).map_err(|error| fault(&error))
+        self.conn.execute_batch(&format!("{verb} _quorate_{at}")).map_err(fault)
     }
 }
 
@@ -212,8 +200,7 @@ mod tests {
 
     #[test]
     fn savepoint_statements_are_parsed_like_sqlite() {
-        crate::sqlite::ffi::memory::install().unwrap();
-        let conn = rusqlite::Connection::open_in_memory().unwrap();
+        let conn = crate::sqlite::open_plain(":memory:");
         type Constructor = fn(String) -> SavepointCommand;
         let cases: [(&str, Option<Constructor>); 20] = [
             ("SAVEPOINT a", Some(Set)),
@@ -238,11 +225,8 @@ mod tests {
             ("", None),
         ];
         for (sql, expected) in cases {
-            assert_eq!(
-                SavepointCommand::parse(sql),
-                expected.map(|of| of("a".to_owned())),
-                "{sql}"
-            );
+            let expected = expected.map(|command| command("a".to_owned()));
+            assert_eq!(SavepointCommand::parse(sql), expected, "{sql}");
             assert!(expected.is_none() || conn.prepare(sql).is_ok(), "{sql}");
         }
         assert_eq!(SavepointCommand::parse("SAVEPOINT \"a\"\"b\""), Some(Set("a\"b".to_owned())));

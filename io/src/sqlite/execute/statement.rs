@@ -6,18 +6,16 @@ use std::sync::Arc;
 use quorate_core::engine::{Column, Rows, SqlErrorKind, SqlLimits, Statement, Value};
 use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
-use rusqlite::{CachedStatement, Connection, Error, ffi};
+use rusqlite::{CachedStatement, Connection, Error};
 
 use super::authorizer::{Authorizer, StatementInfo};
 use super::describe::describe;
 use super::watch::StatementWatch;
-use crate::sqlite::errors::{ExecError, exec_error, refusal};
+use crate::sqlite::errors::{ExecError, TOO_LARGE, exec_error, refusal};
 use crate::sqlite::ffi::memory;
-use crate::sqlite::files::open::INTERNAL_STATEMENTS;
+use crate::sqlite::files::open::{CACHED_MAX, INTERNAL_STATEMENTS};
 use crate::sqlite::lexer;
 
-/// The capacity of a connection's statement cache.
-pub(crate) const CACHED_MAX: usize = 256;
 /// SQLite's own limit on the length of a value.
 const LENGTH_MAX: u64 = 1_000_000_000;
 /// Larger statements are evicted from the cache, since 256 of them would use too much memory.
@@ -104,8 +102,7 @@ impl StatementCache {
     ) -> Result<(CachedStatement<'c>, StatementInfo), ExecError> {
         self.authorizer.reset();
         let statement = conn.prepare_cached(sql).map_err(|error| self.map_error(&error))?;
-        reject_empty(&statement)?;
-        let info = refine_info(&statement, self.authorizer.info(), sql);
+        let info = refine_info(&statement, self.authorizer.info(), sql)?;
         Ok((statement, info))
     }
 
@@ -120,8 +117,7 @@ impl StatementCache {
         check(sql, limits)?;
         self.authorizer.reset();
         let statement = conn.prepare(sql).map_err(|error| self.map_error(&error))?;
-        reject_empty(&statement)?;
-        let info = refine_info(&statement, self.authorizer.info(), sql);
+        let info = refine_info(&statement, self.authorizer.info(), sql)?;
         Ok(describe(&statement, &info))
     }
 
@@ -135,10 +131,7 @@ impl StatementCache {
         } else if failure.kind == SqlErrorKind::Timeout {
             if self.watch.is_too_large() {
                 failure.kind = SqlErrorKind::TooLarge;
-                failure.message =
-                    "transaction is too large: its changes exceed the maximum log entry size; \
-                     split it into smaller transactions"
-                        .into();
+                failure.message = TOO_LARGE.into();
             } else {
                 failure.message =
                     "the transaction timed out: it ran longer than its time limit".into();
@@ -160,33 +153,24 @@ impl StatementCache {
         let mut known = None;
         let mut rows = Vec::new();
         let mut cursor = statement.raw_query();
-        loop {
-            match cursor.next() {
-                Ok(None) => break,
-                Ok(Some(row)) => {
-                    let width = known.get_or_insert_with(|| columns(row.as_ref())).len();
-                    let mut values = Vec::with_capacity(width);
-                    for at in 0..width {
-                        // SQLite may copy a text to NUL-terminate it. If that allocation failed,
-                        // rusqlite would panic.
-                        let value = memory::unlimited(|| row.get_ref(at));
-                        let value = value.map_err(|error| self.map_error(&error))?;
-                        let length = match value {
-                            ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len(),
-                            _ => 0,
-                        };
-                        bytes.take(VALUE_BYTES + length)?;
-                        let value = owned(value);
-                        if let Value::Text(text) = &value {
-                            // Replacing invalid UTF-8 can make the text longer.
-                            bytes.take(text.len().saturating_sub(length))?;
-                        }
-                        values.push(value);
-                    }
-                    rows.push(values);
+        while let Some(row) = cursor.next().map_err(|error| self.map_error(&error))? {
+            let width = known.get_or_insert_with(|| columns(row.as_ref())).len();
+            let mut values = Vec::with_capacity(width);
+            for at in 0..width {
+                // SQLite may copy a text to NUL-terminate it. If that allocation failed, rusqlite
+                // would panic.
+                let value = memory::unlimited(|| row.get_ref(at));
+                let value = value.map_err(|error| self.map_error(&error))?;
+                let length = value.as_bytes().map_or(0, <[u8]>::len);
+                bytes.take(VALUE_BYTES + length)?;
+                let value = owned(value);
+                if let Value::Text(text) = &value {
+                    // Replacing invalid UTF-8 can make the text longer.
+                    bytes.take(text.len().saturating_sub(length))?;
                 }
-                Err(error) => return Err(self.map_error(&error)),
+                values.push(value);
             }
+            rows.push(values);
         }
         drop(cursor);
         let columns = known.unwrap_or_else(|| columns(statement));
@@ -203,36 +187,25 @@ impl ResultBudget {
     }
 
     fn take(&mut self, size: usize) -> Result<(), ExecError> {
-        match self.left.checked_sub(size) {
-            Some(left) => {
-                self.left = left;
-                Ok(())
-            }
-            None => Err(refusal(
-                SqlErrorKind::TooLarge,
-                format!(
-                    "the results are larger than {} bytes; select fewer rows or columns",
-                    self.limit
-                ),
-            )),
-        }
+        self.left = self.left.checked_sub(size).ok_or_else(|| {
+            let (limit, advice) = (self.limit, "select fewer rows or columns");
+            let message = format!("the results are larger than {limit} bytes; {advice}");
+            refusal(SqlErrorKind::TooLarge, message)
+        })?;
+        Ok(())
     }
-}
-
-fn reject_empty(statement: &rusqlite::Statement<'_>) -> Result<(), ExecError> {
-    if statement.column_count() == 0 && statement.expanded_sql().is_none() {
-        return Err(refusal(SqlErrorKind::Statement, "the text contains no SQL statement"));
-    }
-    Ok(())
 }
 
 /// Removes from `info` what the authorizer saw only because a virtual table accessed its shadow
-/// tables, or because the statement is an EXPLAIN.
+/// tables, or because the statement is an EXPLAIN. Fails if the statement is empty.
 fn refine_info(
     statement: &rusqlite::Statement<'_>,
     mut info: StatementInfo,
     sql: &str,
-) -> StatementInfo {
+) -> Result<StatementInfo, ExecError> {
+    if statement.column_count() == 0 && statement.expanded_sql().is_none() {
+        return Err(refusal(SqlErrorKind::Statement, "the text contains no SQL statement"));
+    }
     let begins = |word: &str| Statement::first_word(sql).eq_ignore_ascii_case(word);
     if !begins("pragma") {
         info.pragma = None;
@@ -241,9 +214,9 @@ fn refine_info(
     let inserts = begins("insert") || begins("replace") || begins("with");
     info.adds_rows = inserts && info.inserts_directly || info.created.is_some() && info.selects;
     if statement.is_explain() != 0 || (statement.readonly() && info.pragma.is_none()) {
-        return StatementInfo::default();
+        return Ok(StatementInfo::default());
     }
-    info
+    Ok(info)
 }
 
 /// Sets the connection's length limit for values and rows from the memory limit.
@@ -270,18 +243,23 @@ pub(crate) fn bind(
     for number in 1..=count {
         let name = prepared.parameter_name(number).map(str::to_owned);
         let named = name.as_deref().and_then(|name| by_name(&statement.named, name));
-        if let Some((_, value)) = named {
-            used += 1;
-            bind_one(prepared, number, value, name.as_deref(), limits)?;
-        } else if let Some(value) = statement.args.get(number - 1) {
-            bind_one(prepared, number, value, name.as_deref(), limits)?;
-        } else {
-            let name = name.unwrap_or_else(|| format!("?{number}"));
-            return Err(refusal(
-                SqlErrorKind::Statement,
-                format!("no value was given for parameter {name}"),
-            ));
+        used += usize::from(named.is_some());
+        let name = || name.clone().unwrap_or_else(|| format!("?{number}"));
+        let Some(value) = named.map(|(_, value)| value).or(statement.args.get(number - 1)) else {
+            let message = format!("no value was given for parameter {}", name());
+            return Err(refusal(SqlErrorKind::Statement, message));
+        };
+        let value = borrowed(value);
+        let length = value.as_bytes().map_or(0, <[u8]>::len);
+        let limit = limits.effect_bytes.max(limits.result_bytes);
+        if length > limit {
+            let name = name();
+            let message =
+                format!("the value of parameter {name} has {length} bytes; the limit is {limit}");
+            return Err(refusal(SqlErrorKind::TooLarge, message));
         }
+        let bound = prepared.raw_bind_parameter(number, ToSqlOutput::Borrowed(value));
+        bound.map_err(|error| exec_error(&error))?;
     }
     if used < statement.named.len() {
         check_names(prepared, &statement.named)?;
@@ -309,36 +287,14 @@ fn check_names(prepared: &CachedStatement<'_>, named: &[(String, Value)]) -> Res
     Ok(())
 }
 
-fn bind_one(
-    prepared: &mut CachedStatement<'_>,
-    number: usize,
-    value: &Value,
-    name: Option<&str>,
-    limits: &SqlLimits,
-) -> Result<(), ExecError> {
-    let value = match value {
+fn borrowed(value: &Value) -> ValueRef<'_> {
+    match value {
         Value::Null => ValueRef::Null,
         Value::Integer(integer) => ValueRef::Integer(*integer),
         Value::Real(real) => ValueRef::Real(*real),
         Value::Text(text) => ValueRef::Text(text.as_bytes()),
         Value::Blob(blob) => ValueRef::Blob(blob),
-    };
-    if let ValueRef::Text(bytes) | ValueRef::Blob(bytes) = value
-        && bytes.len() > limits.effect_bytes.max(limits.result_bytes)
-    {
-        let name = name.map_or_else(|| format!("?{number}"), str::to_owned);
-        return Err(refusal(
-            SqlErrorKind::TooLarge,
-            format!(
-                "the value of parameter {name} has {} bytes; the limit is {}",
-                bytes.len(),
-                limits.effect_bytes.max(limits.result_bytes)
-            ),
-        ));
     }
-    prepared
-        .raw_bind_parameter(number, ToSqlOutput::Borrowed(value))
-        .map_err(|error| exec_error(&error))
 }
 
 fn columns(statement: &rusqlite::Statement<'_>) -> Vec<Column> {
@@ -352,7 +308,7 @@ fn columns(statement: &rusqlite::Statement<'_>) -> Vec<Column> {
 }
 
 /// Converts a result value. Invalid UTF-8 in TEXT is replaced with U+FFFD.
-pub(crate) fn owned(value: ValueRef<'_>) -> Value {
+fn owned(value: ValueRef<'_>) -> Value {
     match value {
         ValueRef::Null => Value::Null,
         ValueRef::Integer(integer) => Value::Integer(integer),
@@ -371,14 +327,10 @@ fn check(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
     #[cfg(test)]
     assert!(sql != PANIC_SQL, "panic requested by a test");
     if sql.len() > limits.effect_bytes {
-        return Err(refusal(
-            SqlErrorKind::TooLarge,
-            format!(
-                "the statement has {} bytes; the limit is {}. Pass large values as parameters",
-                sql.len(),
-                limits.effect_bytes
-            ),
-        ));
+        let (length, limit) = (sql.len(), limits.effect_bytes);
+        let advice = "Pass large values as parameters";
+        let message = format!("the statement has {length} bytes; the limit is {limit}. {advice}");
+        return Err(refusal(SqlErrorKind::TooLarge, message));
     }
     if sql.contains('\0') {
         return Err(refusal(SqlErrorKind::Statement, "the SQL contains a NUL character"));
@@ -387,22 +339,12 @@ fn check(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
         // Compiling would recurse once per statement, and one text can hold many thousands.
         return Err(refusal(SqlErrorKind::Statement, MULTIPLE_STATEMENTS));
     }
-    reject_by_keyword(sql)
-}
-
-const MULTIPLE_STATEMENTS: &str = "the text contains more than one statement; send one at a time";
-
-/// Rejects statements for which SQLite does not call the authorizer.
-fn reject_by_keyword(sql: &str) -> Result<(), ExecError> {
-    let word = Statement::first_word(sql);
-    if word.eq_ignore_ascii_case("vacuum") {
-        return Err(refusal(
-            SqlErrorKind::Unsupported,
-            "VACUUM cannot be replicated because it may change rowids",
-        ));
+    // SQLite does not call the authorizer for VACUUM.
+    if Statement::first_word(sql).eq_ignore_ascii_case("vacuum") {
+        let message = "VACUUM cannot be replicated because it may change rowids";
+        return Err(refusal(SqlErrorKind::Unsupported, message));
     }
     Ok(())
 }
 
-/// SQLite's extended result code for a foreign key violation.
-pub(crate) const FOREIGN_KEY_CODE: i32 = ffi::SQLITE_CONSTRAINT_FOREIGNKEY;
+const MULTIPLE_STATEMENTS: &str = "the text contains more than one statement; send one at a time";

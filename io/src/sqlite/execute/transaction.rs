@@ -12,8 +12,8 @@ use rusqlite::config::DbConfig;
 
 use super::describe::strip_describe;
 use super::executor::Executor;
-use super::statement::{FOREIGN_KEY_CODE, ResultBudget, bind, set_lengths};
-use crate::sqlite::errors::{ExecError, fault, refusal};
+use super::statement::{ResultBudget, bind, set_lengths};
+use crate::sqlite::errors::{ExecError, fault, refusal, too_large};
 use crate::sqlite::ffi::{has_deferred_violations, memory};
 use crate::sqlite::files::open::{
     BEGIN_WRITING, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
@@ -22,6 +22,7 @@ use crate::sqlite::lexer::{Token, Tokens};
 use crate::sqlite::replicate::capture::{CaptureError, CaptureMark, CaptureMode};
 use crate::sqlite::replicate::effects;
 use crate::sqlite::replicate::fts_merge::with_fts_advice;
+use crate::sqlite::replicate::sequences::Sequences;
 
 /// The result of a batch.
 pub(crate) struct BatchOutput {
@@ -105,7 +106,7 @@ impl Executor {
 
     pub(crate) fn set_lengths_for(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
         if self.lengths_for != limits.memory_bytes {
-            set_lengths(&self.conn, limits).map_err(|error| fault(&error))?;
+            set_lengths(&self.conn, limits).map_err(fault)?;
             self.lengths_for = limits.memory_bytes;
         }
         Ok(())
@@ -113,11 +114,9 @@ impl Executor {
 
     /// Takes the captured effects. If there are none, also rolls back the SQLite transaction.
     pub(crate) fn take_effects(&mut self) -> Result<Vec<u8>, Fault> {
-        let effects = {
-            let mut capture = self.capture();
-            capture.mode = CaptureMode::Off;
-            if capture.is_empty() { Vec::new() } else { capture.take() }
-        };
+        self.set_capture_mode(CaptureMode::Off);
+        let is_empty = self.capture().is_empty();
+        let effects = if is_empty { Vec::new() } else { self.capture().take() };
         if effects.is_empty() && !self.conn.is_autocommit() {
             self.rollback()?;
         }
@@ -156,9 +155,9 @@ impl Executor {
     }
 
     pub(crate) fn begin(&mut self) -> Result<(), Fault> {
-        self.run_internal(BEGIN_WRITING).map_err(|error| fault(&error))?;
+        self.run_internal(BEGIN_WRITING).map_err(fault)?;
         if self.stale {
-            self.refresh().map_err(|error| fault(&error))?;
+            self.refresh().map_err(fault)?;
         }
         Ok(())
     }
@@ -166,7 +165,7 @@ impl Executor {
     /// Resets cached state after a batch was rolled back.
     pub(crate) fn forget_batch(&mut self, foreign_keys: bool) -> Result<(), Fault> {
         if self.foreign_keys != foreign_keys {
-            self.set_foreign_keys(foreign_keys).map_err(|error| fault(&error))?;
+            self.set_foreign_keys(foreign_keys).map_err(fault)?;
         }
         if self.schema_changed {
             self.forget_schema();
@@ -180,7 +179,7 @@ impl Executor {
     pub(crate) fn rollback(&mut self) -> Result<(), Fault> {
         self.set_capture_mode(CaptureMode::Off);
         if !self.conn.is_autocommit() {
-            memory::unlimited(|| self.run_internal(ROLLBACK)).map_err(|error| fault(&error))?;
+            memory::unlimited(|| self.run_internal(ROLLBACK)).map_err(fault)?;
         }
         Ok(())
     }
@@ -218,7 +217,7 @@ impl Executor {
         // If nothing was written before, a full rollback is enough and no savepoint is needed.
         let is_first = self.capture().is_empty();
         if !is_first {
-            self.run_internal(SAVEPOINT).map_err(|error| fault(&error))?;
+            self.run_internal(SAVEPOINT).map_err(fault)?;
         }
         let sequences = Arc::clone(&self.sequences);
         let (foreign_keys, virtual_tables) = (self.foreign_keys, self.has_virtual_tables);
@@ -239,7 +238,7 @@ impl Executor {
             Ok(_) if !is_first && self.capture().needs_normalizing() => None,
             Ok(rows) => {
                 if !is_first {
-                    self.run_internal(RELEASE).map_err(|error| fault(&error))?;
+                    self.run_internal(RELEASE).map_err(fault)?;
                 }
                 return Ok(Ok(TransactionEnd::Completed(Ok(rows))));
             }
@@ -251,7 +250,7 @@ impl Executor {
             stop.as_ref().map_or_else(Vec::new, |error| self.oversized_fts_candidates(error));
         self.rollback_transaction(mark, is_first)?;
         if self.foreign_keys != foreign_keys {
-            self.set_foreign_keys(foreign_keys).map_err(|error| fault(&error))?;
+            self.set_foreign_keys(foreign_keys).map_err(fault)?;
         }
         self.sequences = sequences;
         self.has_virtual_tables = virtual_tables;
@@ -288,7 +287,7 @@ impl Executor {
                 self.run_internal(RELEASE)
             }
         });
-        undone.map_err(|error| fault(&error))
+        undone.map_err(fault)
     }
 
     /// Runs a transaction's statements and its final checks.
@@ -324,9 +323,9 @@ impl Executor {
         // added later, the index would no longer match its table. Other DDL keeps this legacy
         // behaviour because many schemas rely on it.
         let quotes = DbConfig::SQLITE_DBCONFIG_DQS_DDL;
-        self.conn.set_db_config(quotes, false).map_err(|error| ExecError::Fault(fault(&error)))?;
+        self.conn.set_db_config(quotes, false).map_err(fault)?;
         let created = self.dispatch_statement(statement, limits, bytes, flags);
-        self.conn.set_db_config(quotes, true).map_err(|error| ExecError::Fault(fault(&error)))?;
+        self.conn.set_db_config(quotes, true).map_err(fault)?;
         created
     }
 
@@ -375,9 +374,8 @@ impl Executor {
         self.check_capture()?;
         if self.conn.is_autocommit() {
             // Only a failing statement may end the SQLite transaction, and then the batch is rerun.
-            return Err(ExecError::Fault(Fault::Io(
-                "a statement unexpectedly ended the batch's SQLite transaction".into(),
-            )));
+            let message = "a statement unexpectedly ended the batch's SQLite transaction";
+            return Err(Fault::Io(message.into()).into());
         }
         if info.writes {
             rows.affected = self.conn.changes();
@@ -403,22 +401,14 @@ impl Executor {
         let mut capture = self.capture();
         capture.flush_blob_write(&self.conn);
         match capture.capture_error() {
-            None => {}
             Some(CaptureError::Memory) => {
-                return Err(refusal(
-                    SqlErrorKind::Memory,
-                    "out of memory while capturing the statement's changes",
-                ));
+                let message = "out of memory while capturing the statement's changes";
+                Err(refusal(SqlErrorKind::Memory, message))
             }
-            Some(CaptureError::Table(message)) => {
-                return Err(refusal(SqlErrorKind::Unsupported, message.clone()));
-            }
+            Some(CaptureError::Table(message)) => Err(refusal(SqlErrorKind::Unsupported, message)),
+            None if self.watch.is_too_large() => Err(too_large()),
+            None => Ok(()),
         }
-        drop(capture);
-        if self.watch.is_too_large() {
-            return Err(too_large());
-        }
-        Ok(())
     }
 
     /// Runs the checks and flushes that end a transaction.
@@ -430,7 +420,7 @@ impl Executor {
         if has_deferred_violations(&self.conn) {
             return Err(ExecError::Sql(SqlError {
                 kind: SqlErrorKind::Constraint,
-                code: FOREIGN_KEY_CODE,
+                code: rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY,
                 message: "FOREIGN KEY constraint failed at the end of the transaction".into(),
                 statement: 0,
             }));
@@ -448,17 +438,10 @@ impl Executor {
         if self.sequences.exist() && (flags.inserts || flags.sequences || flags.schema) {
             self.capture_sequences(flags)?;
         }
-        let own = self.capture().transaction_bytes();
-        if own > limits.effect_bytes {
+        if self.capture().transaction_bytes() > limits.effect_bytes {
             return Err(too_large());
         }
-        if self.watch.is_timed_out() {
-            return Err(refusal(
-                SqlErrorKind::Timeout,
-                format!("the transaction timed out: it ran longer than {} ms", limits.time_ms),
-            ));
-        }
-        Ok(())
+        self.watch.check_deadline(limits.time_ms)
     }
 
     /// Opens a savepoint to make full-text indexes write the changes that they buffer until commit.
@@ -472,8 +455,8 @@ impl Executor {
     }
 
     fn capture_sequences(&mut self, flags: &TransactionFlags) -> Result<(), ExecError> {
-        let after =
-            self.sequences.reread(&self.conn).map_err(|error| self.statements.map_error(&error))?;
+        let after = Sequences::read_existing(&self.conn);
+        let after = after.map_err(|error| self.statements.map_error(&error))?;
         // DDL may also create, rename or drop sequences on followers, so send the whole table
         // unless it is empty before and after. A direct write always sends it: the statement may
         // have deleted a sequence that earlier inserts created on followers.
@@ -483,9 +466,7 @@ impl Executor {
         if capture.is_empty() && after == *self.sequences {
             return Ok(());
         }
-        capture.add(|out| {
-            self.sequences.put_difference(&after, all, out);
-        });
+        capture.add(|out| self.sequences.put_difference(&after, all, out));
         drop(capture);
         self.sequences = Arc::new(after);
         Ok(())
@@ -513,7 +494,6 @@ pub(crate) struct TransactionFlags {
 }
 
 impl TransactionFlags {
-    /// The union of both sets of flags.
     pub(crate) fn union(self, other: Self) -> Self {
         Self {
             writes: self.writes || other.writes,
@@ -523,14 +503,6 @@ impl TransactionFlags {
             defers: self.defers || other.defers,
         }
     }
-}
-
-pub(crate) fn too_large() -> ExecError {
-    refusal(
-        SqlErrorKind::TooLarge,
-        "transaction is too large: its changes exceed the maximum log entry size; split it into \
-         smaller transactions",
-    )
 }
 
 fn with_statement_index(stop: ExecError, at: usize) -> ExecError {

@@ -1,14 +1,15 @@
 //! Interrupts a statement that runs too long, produces too many effects, or whose copy is closing.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::Fault;
+use quorate_core::engine::{Fault, SqlErrorKind};
 use rusqlite::{Connection, InterruptHandle};
 
 use super::watchdog;
-use crate::sqlite::errors::fault;
+use crate::lock;
+use crate::sqlite::errors::{ExecError, fault, refusal};
 
 /// The number of SQLite VM instructions between deadline checks, about 20 µs.
 pub(crate) const STEPS: i32 = 2_000;
@@ -43,13 +44,11 @@ impl StatementWatch {
             late: AtomicBool::new(false),
             closing: OnceLock::new(),
         });
-        let handler_watch = Arc::clone(&watch);
-        conn.progress_handler(STEPS, Some(move || handler_watch.should_interrupt()))
-            .map_err(|error| fault(&error))?;
-        let registered = watchdog::register(&watch);
-        registered.map_err(|error| {
-            Fault::Io(format!("cannot start the statement watchdog thread: {error}"))
-        })?;
+        let watched = Arc::clone(&watch);
+        let should_interrupt = move || watched.is_too_large() || watched.is_timed_out();
+        conn.progress_handler(STEPS, Some(should_interrupt)).map_err(fault)?;
+        let failed = |error| format!("cannot start the statement watchdog thread: {error}");
+        watchdog::register(&watch).map_err(failed).map_err(Fault::Io)?;
         Ok(watch)
     }
 
@@ -86,7 +85,7 @@ impl StatementWatch {
 
     /// Interrupts the connection if its deadline has passed. Returns whether a deadline is active.
     pub(crate) fn interrupt_if_late(&self) -> bool {
-        let _guard = self.interrupt_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.interrupt_lock);
         if self.deadline.load(Ordering::Relaxed) == u64::MAX {
             return false;
         }
@@ -122,8 +121,12 @@ impl StatementWatch {
         late
     }
 
-    /// The progress handler's result: whether to interrupt the statement.
-    pub(crate) fn should_interrupt(&self) -> bool {
-        self.is_too_large() || self.is_timed_out()
+    /// Fails if the deadline, which was set to `time_ms`, has passed.
+    pub(crate) fn check_deadline(&self, time_ms: u64) -> Result<(), ExecError> {
+        if !self.is_timed_out() {
+            return Ok(());
+        }
+        let message = format!("the transaction timed out: it ran longer than {time_ms} ms");
+        Err(refusal(SqlErrorKind::Timeout, message))
     }
 }

@@ -6,11 +6,12 @@
 //! deadline is active.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::{Builder, Thread};
 use std::time::Duration;
 
 use super::watch::StatementWatch;
+use crate::lock;
 use crate::sqlite::ffi::memory;
 
 /// The polling interval, and thus how far a statement can overrun its deadline.
@@ -27,7 +28,7 @@ static FREED: AtomicBool = AtomicBool::new(false);
 /// # Errors
 /// The thread cannot be spawned.
 pub(crate) fn register(watch: &Arc<StatementWatch>) -> std::io::Result<()> {
-    let mut watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut watched = lock(&WATCHED);
     watched.retain(|watch| watch.strong_count() > 0);
     watched.push(Arc::downgrade(watch));
     drop(watched);
@@ -41,7 +42,7 @@ pub(crate) fn register(watch: &Arc<StatementWatch>) -> std::io::Result<()> {
 /// The thread cannot be spawned.
 pub(crate) fn start() -> std::io::Result<()> {
     // The lock prevents two threads from being spawned.
-    let _watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
+    let _watched = lock(&WATCHED);
     if THREAD.get().is_none() {
         let thread = Builder::new().name("sql-watchdog".to_owned()).spawn(run)?;
         THREAD.get_or_init(|| thread.thread().clone());
@@ -61,7 +62,7 @@ pub(crate) fn wake() {
 
 /// Asks the thread to return freed memory to the operating system, once for all copies.
 pub(crate) fn request_memory_trim() {
-    let watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
+    let watched = lock(&WATCHED);
     FREED.store(true, Ordering::Relaxed);
     drop(watched);
     wake();
@@ -89,7 +90,7 @@ fn run() {
 
 /// Interrupts overdue statements, and returns whether any deadline is active.
 fn poll() -> bool {
-    let watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let watched = lock(&WATCHED).clone();
     let running =
         watched.iter().filter_map(Weak::upgrade).filter(|watch| watch.interrupt_if_late());
     running.count() > 0

@@ -2,7 +2,7 @@
 
 use std::ffi::{CStr, c_int, c_void};
 
-use rusqlite::{Connection, Error, ffi};
+use rusqlite::{Connection, ffi};
 
 /// SQLite's own counters at the time of a call.
 #[derive(Clone, Copy)]
@@ -33,10 +33,7 @@ where
             Some(destroy::<F>),
         )
     };
-    match rc {
-        ffi::SQLITE_OK => Ok(()),
-        rc => Err(Error::SqliteFailure(ffi::Error::new(rc), None)),
-    }
+    super::check(rc)
 }
 
 unsafe extern "C" fn call<F: Fn(NativeCounters) -> Result<i64, &'static CStr>>(

@@ -7,9 +7,11 @@ use std::ffi::{c_int, c_void};
 
 use rusqlite::{Connection, ffi};
 
+use super::{check, error};
+
 /// The number of frames in the connection's WAL (0 if it has none) and how many of them are
-/// checkpointed, or SQLite's error code. Unlike the PRAGMA, this reads no database page.
-pub(crate) fn wal_frames(conn: &Connection) -> Result<(u32, u32), c_int> {
+/// checkpointed. Unlike the PRAGMA, this reads no database page.
+pub(crate) fn wal_frames(conn: &Connection) -> rusqlite::Result<(u32, u32)> {
     let (mut frames, mut checkpointed): (c_int, c_int) = (0, 0);
     // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
     let rc = unsafe {
@@ -22,20 +24,17 @@ pub(crate) fn wal_frames(conn: &Connection) -> Result<(u32, u32), c_int> {
         )
     };
     let number = |count| u32::try_from(count).unwrap_or(0);
-    if rc == ffi::SQLITE_OK { Ok((number(frames), number(checkpointed))) } else { Err(rc) }
+    check(rc).map(|()| (number(frames), number(checkpointed)))
 }
 
-/// Syncs the database file, or returns SQLite's error code.
-pub(crate) fn sync(conn: &Connection) -> Result<(), c_int> {
-    let file = main_file(conn)?;
+/// Syncs the database file.
+pub(crate) fn sync(conn: &Connection) -> rusqlite::Result<()> {
+    let file = main_file(conn).map_err(error)?;
     // SAFETY: `file` is valid while `conn` is borrowed; see `main_file`.
     let sync = unsafe { (*file).pMethods.as_ref() }.and_then(|methods| methods.xSync);
-    let sync = sync.ok_or(ffi::SQLITE_CANTOPEN)?;
+    let sync = sync.ok_or(ffi::SQLITE_CANTOPEN).map_err(error)?;
     // SAFETY: this is the file's own method, and no other thread uses `conn`, which is not `Sync`.
-    match unsafe { sync(file, ffi::SQLITE_SYNC_NORMAL) } {
-        ffi::SQLITE_OK => Ok(()),
-        code => Err(code),
-    }
+    check(unsafe { sync(file, ffi::SQLITE_SYNC_NORMAL) })
 }
 
 /// Fills `into` from the database file at offset `at`, or returns SQLite's error code.

@@ -1,15 +1,15 @@
-//! Registers the replacement string functions from [`crate::sqlite::execute::functions`] with SQLite.
+//! Registers the string functions of [`crate::sqlite::execute::functions`] with SQLite.
 
 use std::ffi::{CStr, c_int};
 use std::ptr;
 
-use rusqlite::{Connection, Error, ffi};
+use rusqlite::{Connection, ffi};
 
-use crate::sqlite::execute::functions;
-use crate::sqlite::execute::functions::TrimEnds;
+use crate::sqlite::execute::functions::{self, TrimEnds};
 
-type Function =
-    unsafe extern "C" fn(*mut ffi::sqlite3_context, c_int, *mut *mut ffi::sqlite3_value);
+type Context = *mut ffi::sqlite3_context;
+type Arguments = *mut *mut ffi::sqlite3_value;
+type Function = unsafe extern "C" fn(Context, c_int, Arguments);
 
 /// Name, argument count and implementation. SQLite's overloads with other counts stay in place.
 const FUNCTIONS: [(&CStr, c_int, Function); 6] = [
@@ -30,43 +30,23 @@ const UTF8: u8 = ffi::SQLITE_UTF8 as u8;
 
 /// Registers the functions on `conn`.
 pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
-    FUNCTIONS
-        .into_iter()
-        .try_for_each(|(name, values, function)| create(conn, name, values, FLAGS, function))
-}
-
-fn create(
-    conn: &Connection,
-    name: &CStr,
-    values: c_int,
-    flags: c_int,
-    function: Function,
-) -> rusqlite::Result<()> {
-    // SAFETY: the handle is open while `conn` is borrowed, the name is NUL-terminated, and the
-    // callback is a static function without user data.
-    let rc = unsafe {
-        ffi::sqlite3_create_function_v2(
-            conn.handle(),
-            name.as_ptr(),
-            values,
-            flags,
-            ptr::null_mut(),
-            Some(function),
-            None,
-            None,
-            None,
-        )
-    };
-    match rc {
-        ffi::SQLITE_OK => Ok(()),
-        rc => Err(Error::SqliteFailure(ffi::Error::new(rc), None)),
-    }
+    FUNCTIONS.into_iter().try_for_each(|(name, values, function)| {
+        let (name, data, function) = (name.as_ptr(), ptr::null_mut(), Some(function));
+        // SAFETY: the handle is open while `conn` is borrowed, the name is NUL-terminated, and the
+        // callback is a static function without user data.
+        super::check(unsafe {
+            let db = conn.handle();
+            ffi::sqlite3_create_function_v2(
+                db, name, values, FLAGS, data, function, None, None, None,
+            )
+        })
+    })
 }
 
 /// The context and arguments of one function call. Both are valid until the call returns.
 struct FunctionCall {
-    context: *mut ffi::sqlite3_context,
-    values: *mut *mut ffi::sqlite3_value,
+    context: Context,
+    values: Arguments,
 }
 
 /// A duplicate of a value, which can be converted to another type without affecting the original.
@@ -125,7 +105,7 @@ impl FunctionCall {
     }
 
     /// Allocates a result buffer through SQLite, so that it counts towards the memory limit. Sets
-    /// the call's error and returns `NotNeeded` if that fails or the result would be too long.
+    /// the call's error and returns `None` if that fails or the result would be too long.
     fn allocate(&self, bytes: usize) -> Option<SqliteBuffer> {
         // SAFETY: the context is valid during the call. Passing -1 only reads the limit.
         let longest = unsafe {
@@ -177,7 +157,7 @@ impl Drop for SqliteBuffer {
     }
 }
 
-/// A value as text. Returns `NotNeeded` for NULL or if memory runs out.
+/// A value as text. Returns `None` for NULL or if memory runs out.
 ///
 /// # Safety
 /// The value must outlive the returned slice and must not be converted to another type meanwhile.
@@ -202,11 +182,7 @@ unsafe fn slice<'v>(bytes: *const u8, length: c_int) -> &'v [u8] {
     }
 }
 
-unsafe extern "C" fn instr(
-    context: *mut ffi::sqlite3_context,
-    _: c_int,
-    values: *mut *mut ffi::sqlite3_value,
-) {
+unsafe extern "C" fn instr(context: Context, _: c_int, values: Arguments) {
     let call = FunctionCall { context, values };
     let types = [call.type_of(0), call.type_of(1)];
     if types.contains(&ffi::SQLITE_NULL) {
@@ -239,11 +215,7 @@ unsafe extern "C" fn instr(
     }
 }
 
-unsafe extern "C" fn replace(
-    context: *mut ffi::sqlite3_context,
-    _: c_int,
-    values: *mut *mut ffi::sqlite3_value,
-) {
+unsafe extern "C" fn replace(context: Context, _: c_int, values: Arguments) {
     let call = FunctionCall { context, values };
     let (Some(text), Some(pattern)) = (call.text(0), call.text(1)) else { return };
     // Like SQLite, treat a pattern that starts with NUL as empty and ignore the third argument.
@@ -264,9 +236,9 @@ unsafe extern "C" fn replace(
 }
 
 unsafe extern "C" fn trim<const LEFT: bool, const RIGHT: bool>(
-    context: *mut ffi::sqlite3_context,
+    context: Context,
     _: c_int,
-    values: *mut *mut ffi::sqlite3_value,
+    values: Arguments,
 ) {
     let call = FunctionCall { context, values };
     let (Some(text), Some(characters)) = (call.text(0), call.text(1)) else { return };
@@ -276,23 +248,14 @@ unsafe extern "C" fn trim<const LEFT: bool, const RIGHT: bool>(
 
 /// Returns a text result, which SQLite copies.
 fn result_text(call: &FunctionCall, text: &[u8]) {
+    let (start, length) = (text.as_ptr().cast(), text.len() as u64);
     // SAFETY: the context is valid during the call, and `text` is valid while SQLite copies it.
     unsafe {
-        ffi::sqlite3_result_text64(
-            call.context,
-            text.as_ptr().cast(),
-            text.len() as u64,
-            ffi::SQLITE_TRANSIENT(),
-            UTF8,
-        );
+        ffi::sqlite3_result_text64(call.context, start, length, ffi::SQLITE_TRANSIENT(), UTF8)
     }
 }
 
-unsafe extern "C" fn unhex(
-    context: *mut ffi::sqlite3_context,
-    _: c_int,
-    values: *mut *mut ffi::sqlite3_value,
-) {
+unsafe extern "C" fn unhex(context: Context, _: c_int, values: Arguments) {
     let call = FunctionCall { context, values };
     let (Some(text), Some(between)) = (call.text(0), call.text(1)) else { return };
     let Some(mut buffer) = call.allocate(text.len() / 2) else { return };

@@ -116,16 +116,8 @@ pub(crate) fn install() -> Result<(), &'static str> {
 }
 
 fn wrap() -> bool {
-    let mut inner = ffi::sqlite3_mem_methods {
-        xMalloc: None,
-        xFree: None,
-        xRealloc: None,
-        xSize: None,
-        xRoundup: None,
-        xInit: None,
-        xShutdown: None,
-        pAppData: std::ptr::null_mut(),
-    };
+    // SAFETY: the structure holds only nullable pointers, for which zero is valid.
+    let mut inner: ffi::sqlite3_mem_methods = unsafe { std::mem::zeroed() };
     // SAFETY: this option fills the structure behind the pointer. It fails without effect if SQLite
     // is already initialized.
     if unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut inner) }

@@ -31,12 +31,8 @@ impl ObservedConnection {
         let observer: *mut Observer = Box::into_raw(Box::new(Box::new(observer)));
         // SAFETY: the handle is open, and `observer` stays valid until `drop` removes the hook.
         unsafe {
-            ffi::sqlite3_preupdate_hook(
-                conn.handle(),
-                Some(preupdate_callback),
-                observer.cast::<c_void>(),
-            );
-        }
+            ffi::sqlite3_preupdate_hook(conn.handle(), Some(preupdate_callback), observer.cast())
+        };
         Self { conn, observer }
     }
 }
@@ -63,11 +59,8 @@ impl Drop for ObservedConnection {
 /// The kind of row change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChangeKind {
-    /// The row is inserted.
     Insert,
-    /// The row's values or rowid change.
     Update,
-    /// The row is deleted.
     Delete,
 }
 

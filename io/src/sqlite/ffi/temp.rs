@@ -54,8 +54,8 @@ pub(crate) fn set_directory(dir: CString) {
     unsafe { ffi::sqlite3_temp_directory = dir.into_raw() }
 }
 
-/// Makes temporary file writes fail when `space_shortage` returns a reason. Applies to memory-limited
-/// calls (see [`memory::limited`]) on connections opened afterwards. Call once.
+/// Makes temporary file writes fail when `space_shortage` returns a reason. Applies to
+/// memory-limited calls (see [`memory::limited`]) on connections opened afterwards. Call once.
 ///
 /// # Errors
 /// The VFS wrapper cannot be installed.

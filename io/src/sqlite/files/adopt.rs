@@ -48,7 +48,7 @@ pub enum AdoptError {
 
 impl From<rusqlite::Error> for AdoptError {
     fn from(error: rusqlite::Error) -> Self {
-        match fault(&error) {
+        match fault(error) {
             Fault::Corrupt(text) => Self::Corrupt(text),
             other => Self::Failed(other),
         }
@@ -90,7 +90,7 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
 /// # Errors
 /// The file is not a copy, or cannot be read.
 pub(crate) fn check_adopted(path: &Path) -> Result<(), Fault> {
-    let conn = open_standalone(path).map_err(|error| fault(&error))?;
+    let conn = open_standalone(path).map_err(fault)?;
     open::check(&conn)?;
     close(conn, path)
 }
@@ -104,15 +104,15 @@ pub(crate) fn write_position(
     at: Position,
     notes: &[MetadataRecord],
 ) -> Result<(), Fault> {
-    let conn = open_standalone(path).map_err(|error| fault(&error))?;
+    let conn = open_standalone(path).map_err(fault)?;
     let meta = open::check(&conn)?;
-    let written = conn
-        .execute_batch("BEGIN")
-        .and_then(|()| conn.execute_batch(&format!("DELETE FROM {NOTES}")))
-        .and_then(|()| write_notes(&conn, notes))
-        .and_then(|()| write_meta(&conn, &Meta { at, ..meta }))
-        .and_then(|()| conn.execute_batch("COMMIT"));
-    written.map_err(|error| fault(&error))?;
+    let write = || {
+        conn.execute_batch(&format!("BEGIN; DELETE FROM {NOTES}"))?;
+        write_notes(&conn, notes)?;
+        write_meta(&conn, &Meta { at, ..meta })?;
+        conn.execute_batch("COMMIT")
+    };
+    write().map_err(fault)?;
     close(conn, path)
 }
 
@@ -134,7 +134,7 @@ fn open_standalone(path: &Path) -> rusqlite::Result<Connection> {
 }
 
 fn close(conn: Connection, path: &Path) -> Result<(), Fault> {
-    conn.close().map_err(|(_, error)| fault(&error))?;
+    conn.close().map_err(|(_, error)| fault(error))?;
     File::open(path).and_then(|file| file.sync_all()).map_err(|error| io_fault(path, &error))
 }
 
@@ -225,13 +225,12 @@ fn check_module(name: &str, sql: &str) -> Result<(), AdoptError> {
     if MODULES.iter().any(|known| module.eq_ignore_ascii_case(known)) {
         return Ok(());
     }
-    Err(AdoptError::Unsupported(format!(
-        "virtual table {name}: {}; supported modules are fts5, fts5vocab, rtree and rtree_i32",
-        match module {
-            "" => "its module name cannot be parsed".to_owned(),
-            module => format!("the module {module} cannot be replicated"),
-        }
-    )))
+    let problem = match module {
+        "" => "its module name cannot be parsed".to_owned(),
+        module => format!("the module {module} cannot be replicated"),
+    };
+    let supported = "supported modules are fts5, fts5vocab, rtree and rtree_i32";
+    Err(AdoptError::Unsupported(format!("virtual table {name}: {problem}; {supported}")))
 }
 
 /// Reads the copy's metadata, first creating the internal tables if this is a plain database.
@@ -244,10 +243,8 @@ fn ensure_meta(conn: &Connection, foreign_keys: bool) -> Result<Meta, AdoptError
             .map_err(|error| invalid_internal_table(NOTES, &error))?;
         return Ok(Meta { foreign_keys, ..read_meta(conn)? });
     }
-    let format = conn.query_row(&format!("SELECT format FROM {META} WHERE id = 1"), [], |row| {
-        row.get::<_, i64>(0)
-    });
-    match format {
+    let sql = format!("SELECT format FROM {META} WHERE id = 1");
+    match conn.query_row(&sql, [], |row| row.get::<_, i64>(0)) {
         Ok(FORMAT) => read_meta(conn).map_err(|error| invalid_internal_table(META, &error)),
         Ok(format) => Err(AdoptError::NewerVersion(format!(
             "the copy has format {format}, but this version supports format {FORMAT}"

@@ -1,11 +1,10 @@
 //! Opens and configures the connections of a copy, and accesses Quorate's internal tables in it.
 //!
 //! A copy uses WAL mode. Commits do not wait for the disk (`synchronous = NORMAL`, no automatic
-//! checkpoints), because their content is already durable in the shard's log. [`crate::sqlite::Syncer`]
-//! reports how far the file itself is durable.
+//! checkpoints), because their content is already durable in the shard's log.
+//! [`crate::sqlite::Syncer`] reports how far the file itself is durable.
 
-use std::ffi::OsString;
-use std::fs::OpenOptions;
+use std::fs::File;
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -35,6 +34,8 @@ pub(crate) const COLUMNS_MAX: i32 = 2_000;
 /// Maximum length of a `LIKE` or `GLOB` pattern. Matching can take this many uninterruptible steps
 /// per character of text. A pattern that spells out the digits of a SHA-512 needs 1,408 bytes.
 const LIKE_BYTES_MAX: i32 = 2048;
+/// The capacity of a connection's statement cache.
+pub(crate) const CACHED_MAX: usize = 256;
 /// How long a connection waits for a lock held by another connection in this process.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -113,14 +114,9 @@ pub(crate) fn create(path: &Path) -> Result<(), Fault> {
             Err(error) => return Err(io_fault(&path, &error)),
         }
     }
-    OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .open(path)
-        .map_err(|error| io_fault(path, &error))?;
+    File::create_new(path).map_err(|error| io_fault(path, &error))?;
     let conn = connect(path, ConnectionRole::Applier)?;
-    let created = conn.execute_batch(&create_tables_sql());
-    created.map_err(|error| fault(&error))?;
+    conn.execute_batch(&create_tables_sql()).map_err(fault)?;
     sync_directory(path)
 }
 
@@ -143,7 +139,7 @@ pub(crate) fn create_tables_sql() -> String {
 /// The file is missing or is not a database, or its directory is not writable.
 pub(crate) fn connect(path: &Path, role: ConnectionRole) -> Result<Connection, Fault> {
     let conn = connect_unconfigured(path, role)?;
-    configure(&conn, role).map_err(|error| fault(&error))?;
+    configure(&conn, role).map_err(fault)?;
     Ok(conn)
 }
 
@@ -154,7 +150,7 @@ pub(crate) fn connect(path: &Path, role: ConnectionRole) -> Result<Connection, F
 pub(crate) fn checkpoint_all(path: &Path) -> Result<bool, Fault> {
     let conn = connect_unconfigured(path, ConnectionRole::Applier)?;
     let busy = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
-    busy.map(|busy| busy == 0).map_err(|error| fault(&error))
+    busy.map(|busy| busy == 0).map_err(fault)
 }
 
 /// Opens a connection without configuring it or reading the file.
@@ -165,10 +161,9 @@ pub(crate) fn connect_unconfigured(path: &Path, role: ConnectionRole) -> Result<
         ConnectionRole::Executor | ConnectionRole::Applier => OpenFlags::SQLITE_OPEN_READ_WRITE,
     };
     let conn = Connection::open_with_flags(path, access | OpenFlags::SQLITE_OPEN_NO_MUTEX)
-        .map_err(|error| fault(&error))?;
+        .map_err(fault)?;
     if role != ConnectionRole::Reader {
-        conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
-            .map_err(|error| fault(&error))?;
+        conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fault)?;
     }
     Ok(conn)
 }
@@ -187,7 +182,7 @@ fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Result<()> {
     }
     conn.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
     conn.set_limit(Limit::SQLITE_LIMIT_WORKER_THREADS, 0)?;
-    conn.set_prepared_statement_cache_capacity(crate::sqlite::execute::statement::CACHED_MAX);
+    conn.set_prepared_statement_cache_capacity(CACHED_MAX);
     match role {
         ConnectionRole::Executor => {
             conn.execute_batch(&cache_size_sql(share()))?;
@@ -270,7 +265,7 @@ fn cache_size_sql(kib: u64) -> String {
 }
 
 /// The memory available to this process: the minimum of physical memory and the limits of its
-/// cgroup and that cgroup's ancestors. `NotNeeded` if unknown.
+/// cgroup and that cgroup's ancestors. `None` if unknown.
 fn memory_bytes() -> Option<u64> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
@@ -292,28 +287,25 @@ fn memory_bytes() -> Option<u64> {
 pub(crate) fn check(conn: &Connection) -> Result<Meta, Fault> {
     let has_meta: bool = conn
         .query_row("SELECT count(*) FROM sqlite_schema WHERE name = ?1", [META], |row| row.get(0))
-        .map_err(|error| fault(&error))?;
+        .map_err(fault)?;
     if !has_meta {
         return Err(Fault::Corrupt(format!(
             "the file is a SQLite database but not a Quorate copy: it has no table {META}"
         )));
     }
-    let format: i64 = conn
-        .query_row("SELECT format FROM _quorate_meta", [], |row| row.get(0))
-        .map_err(|error| fault(&error))?;
+    let format: i64 =
+        conn.query_row("SELECT format FROM _quorate_meta", [], |row| row.get(0)).map_err(fault)?;
     if format != FORMAT {
         return Err(Fault::Corrupt(format!(
             "the copy has format {format}, but this version supports format {FORMAT}"
         )));
     }
-    read_meta(conn).map_err(|error| fault(&error))
+    read_meta(conn).map_err(fault)
 }
 
 /// Runs SQLite's integrity check on all tables and their indexes. Virtual tables are checked
 /// through their shadow tables.
-///
-/// # Errors
-/// [`Fault::Corrupt`] if the check fails, or another fault if the file cannot be read.
+/// Fails with [`Fault::Corrupt`] if the check fails, or another fault if the file cannot be read.
 pub(crate) fn check_integrity(conn: &Connection) -> Result<(), Fault> {
     // Existing rows may violate CHECK constraints, which is not corruption.
     let checked = conn.execute_batch("PRAGMA ignore_check_constraints = ON").and_then(|()| {
@@ -325,29 +317,21 @@ pub(crate) fn check_integrity(conn: &Connection) -> Result<(), Fault> {
         )
         .optional()
     });
-    checked.map_err(|error| fault(&error))?.map_or(Ok(()), |damage| Err(Fault::Corrupt(damage)))
+    checked.map_err(fault)?.map_or(Ok(()), |damage| Err(Fault::Corrupt(damage)))
 }
 
 pub(crate) fn read_meta(conn: &Connection) -> rusqlite::Result<Meta> {
     conn.prepare_cached(READ_META)?.query_row([], |row| {
-        Ok(Meta {
-            at: Position {
-                index: Index(row.get::<_, i64>(0)?.cast_unsigned()),
-                term: Term(row.get::<_, i64>(1)?.cast_unsigned()),
-            },
-            foreign_keys: row.get(2)?,
-        })
+        let index = Index(row.get::<_, i64>(0)?.cast_unsigned());
+        let term = Term(row.get::<_, i64>(1)?.cast_unsigned());
+        Ok(Meta { at: Position { index, term }, foreign_keys: row.get(2)? })
     })
 }
 
 /// Writes `meta` in the open transaction.
 pub(crate) fn write_meta(conn: &Connection, meta: &Meta) -> rusqlite::Result<()> {
-    conn.prepare_cached(WRITE_META)?.execute((
-        meta.at.index.0.cast_signed(),
-        meta.at.term.0.cast_signed(),
-        meta.foreign_keys,
-    ))?;
-    Ok(())
+    let (index, term) = (meta.at.index.0.cast_signed(), meta.at.term.0.cast_signed());
+    conn.prepare_cached(WRITE_META)?.execute((index, term, meta.foreign_keys)).map(drop)
 }
 
 /// Reads all metadata records, ordered by key.
@@ -373,28 +357,22 @@ pub(crate) fn write_notes(conn: &Connection, notes: &[MetadataRecord]) -> rusqli
     Ok(())
 }
 
-/// Runs one of the [`INTERNAL_STATEMENTS`] statements.
+/// Runs one of the [`INTERNAL_STATEMENTS`].
 pub(crate) fn run(conn: &Connection, sql: &str) -> rusqlite::Result<()> {
-    conn.prepare_cached(sql)?.execute([])?;
-    Ok(())
+    conn.prepare_cached(sql)?.execute([]).map(drop)
 }
 
 /// Appends `suffix` to `path`, as in the names of SQLite's `-wal` and `-shm` files.
 pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = OsString::from(path.as_os_str());
+    let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     PathBuf::from(name)
 }
 
 /// Syncs the directory that contains `path`.
 pub(crate) fn sync_directory(path: &Path) -> Result<(), Fault> {
-    let parent = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
-    std::fs::File::open(parent)
-        .and_then(|directory| directory.sync_all())
-        .map_err(|error| io_fault(parent, &error))
+    let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    File::open(parent).and_then(|dir| dir.sync_all()).map_err(|error| io_fault(parent, &error))
 }
 
 /// Converts a file system error into a fault that names the file.
@@ -417,5 +395,5 @@ fn is_fd_exhaustion(error: &std::io::Error) -> bool {
 
 /// Whether the process is currently out of file descriptors.
 pub(crate) fn is_out_of_fds() -> bool {
-    std::fs::File::open("/dev/null").is_err_and(|error| is_fd_exhaustion(&error))
+    File::open("/dev/null").is_err_and(|error| is_fd_exhaustion(&error))
 }

@@ -10,7 +10,6 @@
 //! WAL frame is in the file. The transaction did not hold that checkpoint back, so nothing was
 //! committed after the transaction began.
 
-use std::ffi::c_int;
 use std::path::Path;
 use std::time::Duration;
 
@@ -39,7 +38,7 @@ pub struct PinnedFile {
 }
 
 impl PinnedFile {
-    /// Freezes the file of the copy at `path`. Returns `NotNeeded` if other readers or continuous writes
+    /// Freezes the file of the copy at `path`. Returns `None` if other readers or continuous writes
     /// prevent a complete checkpoint.
     ///
     /// # Errors
@@ -47,20 +46,18 @@ impl PinnedFile {
     pub fn open(path: &Path) -> Result<Option<Self>, Fault> {
         let conn = open::connect(path, ConnectionRole::Reader)?;
         // Leave checkpointing to the engine when this connection closes.
-        conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
-            .map_err(|error| fault(&error))?;
+        conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fault)?;
         let checkpointer = open::connect(path, ConnectionRole::Applier)?;
         // Checkpoint most of the WAL first, to shorten the window in which no commit may occur.
         checkpoint_fully(&checkpointer)?;
         for _ in 0..ATTEMPTS {
             let at = run(&conn, BEGIN).and_then(|()| read_meta(&conn));
-            let at = at.map_err(|error| fault(&error))?.at;
+            let at = at.map_err(fault)?.at;
             if checkpoint_fully(&checkpointer)? {
-                let size = pages(&conn).map_err(|error| fault(&error))?;
-                let (pages, page_bytes) = size;
+                let (pages, page_bytes) = pages(&conn).map_err(fault)?;
                 return Ok(Some(Self { conn, checkpointer, at, pages, page_bytes }));
             }
-            run(&conn, ROLLBACK).map_err(|error| fault(&error))?;
+            run(&conn, ROLLBACK).map_err(fault)?;
             std::thread::sleep(PAUSE);
         }
         Ok(None)
@@ -85,7 +82,7 @@ impl PinnedFile {
     pub fn read(&self, at: u64, into: &mut [u8]) -> Result<(), Fault> {
         file::read(&self.conn, at, into).map_err(|code| {
             let error = rusqlite::ffi::Error::new(code);
-            fault(&Error::SqliteFailure(error, Some(format!("{error}, at byte {at}"))))
+            fault(Error::SqliteFailure(error, Some(format!("{error}, at byte {at}"))))
         })
     }
 
@@ -94,8 +91,7 @@ impl PinnedFile {
     /// # Errors
     /// SQLite cannot report the size.
     pub fn wal_bytes(&self) -> Result<u64, Fault> {
-        let (frames, _) = file::wal_frames(&self.checkpointer)
-            .map_err(|code| fault(&Error::SqliteFailure(rusqlite::ffi::Error::new(code), None)))?;
+        let (frames, _) = file::wal_frames(&self.checkpointer).map_err(fault)?;
         Ok(u64::from(frames) * u64::from(self.page_bytes))
     }
 }
@@ -103,15 +99,13 @@ impl PinnedFile {
 /// Runs a passive checkpoint and returns whether it covered the whole WAL.
 fn checkpoint_fully(checkpointer: &Connection) -> Result<bool, Fault> {
     let row = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
-    let result = checkpointer.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], row);
+    let result: rusqlite::Result<(i32, i32, i32)> =
+        checkpointer.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], row);
     match result {
-        Ok((busy, in_wal, checkpointed)) => {
-            let (busy, in_wal, checkpointed): (c_int, c_int, c_int) = (busy, in_wal, checkpointed);
-            Ok(busy == 0 && in_wal >= 0 && in_wal == checkpointed)
-        }
+        Ok((busy, in_wal, checkpointed)) => Ok(busy == 0 && in_wal >= 0 && in_wal == checkpointed),
         // The engine is running a checkpoint itself.
         Err(Error::SqliteFailure(error, _)) if error.code == ErrorCode::DatabaseBusy => Ok(false),
-        Err(error) => Err(fault(&error)),
+        Err(error) => Err(fault(error)),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Duplicates a live copy page by page, using SQLite's backup API.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::path::Path;
 
 use quorate_core::engine::{Fault, Position};
@@ -56,11 +56,7 @@ pub fn snapshot_unsynced(
     progress: impl FnMut(SnapshotProgress) -> bool,
 ) -> Result<Position, Fault> {
     // Create the file exclusively, so that an existing one is never overwritten.
-    OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .open(to)
-        .map_err(|error| io_fault(to, &error))?;
+    File::create_new(to).map_err(|error| io_fault(to, &error))?;
     let copied = copy(from, to, progress);
     if copied.is_err() {
         // Best effort: the original error is the one to report.
@@ -77,33 +73,25 @@ fn copy(
     let source = open::connect(from, ConnectionRole::Reader)?;
     // Hold one read transaction across all steps, so that concurrent writes do not restart the
     // backup.
-    run(&source, BEGIN).map_err(|error| fault(&error))?;
-    let at = read_meta(&source).map_err(|error| fault(&error))?.at;
-    {
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let mut target = Connection::open_with_flags(to, flags).map_err(|error| fault(&error))?;
-        // No journal is needed: the file is not valid until it is complete and synced.
-        target
-            .execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-            .and_then(|()| target.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false))
-            .map_err(|error| fault(&error))?;
-        let backup = Backup::new(&source, &mut target).map_err(|error| fault(&error))?;
-        loop {
-            let step = backup.step(STEP_PAGES).map_err(|error| fault(&error))?;
-            let seen = backup.progress();
-            let (total, left) = (pages(seen.pagecount), pages(seen.remaining));
-            let proceed = progress(SnapshotProgress { done: total.saturating_sub(left), total });
-            match step {
-                StepResult::Done => break,
-                StepResult::More if proceed => {}
-                StepResult::More => return Err(Fault::Io("the snapshot was cancelled".into())),
-                _ => return Err(Fault::Io("the snapshot is locked by another process".into())),
-            }
+    run(&source, BEGIN).map_err(fault)?;
+    let at = read_meta(&source).map_err(fault)?.at;
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let mut target = Connection::open_with_flags(to, flags).map_err(fault)?;
+    // No journal is needed: the file is not valid until it is complete and synced.
+    target.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF").map_err(fault)?;
+    target.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fault)?;
+    let backup = Backup::new(&source, &mut target).map_err(fault)?;
+    let pages = |count| u64::try_from(count).unwrap_or(0);
+    loop {
+        let step = backup.step(STEP_PAGES).map_err(fault)?;
+        let seen = backup.progress();
+        let (total, left) = (pages(seen.pagecount), pages(seen.remaining));
+        let proceed = progress(SnapshotProgress { done: total.saturating_sub(left), total });
+        match step {
+            StepResult::Done => return Ok(at),
+            StepResult::More if proceed => {}
+            StepResult::More => return Err(Fault::Io("the snapshot was cancelled".into())),
+            _ => return Err(Fault::Io("the snapshot is locked by another process".into())),
         }
     }
-    Ok(at)
-}
-
-fn pages(count: i32) -> u64 {
-    u64::try_from(count).unwrap_or(0)
 }

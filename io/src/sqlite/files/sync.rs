@@ -49,9 +49,7 @@ pub(crate) fn truncate_wal(path: &Path) -> Result<bool, Fault> {
     let mut syncer = Syncer::open(path)?;
     // Do most of the work without blocking the writer.
     syncer.checkpoint("PASSIVE")?;
-    file::sync(&syncer.conn).map_err(|code| {
-        fault(&rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(code), None))
-    })?;
+    file::sync(&syncer.conn).map_err(fault)?;
     syncer.checkpoint("TRUNCATE")?;
     Ok(syncer.wal_bytes() == 0)
 }
@@ -75,7 +73,7 @@ impl Syncer {
     pub fn open(path: &Path) -> Result<Self, Fault> {
         let conn = open::connect(path, ConnectionRole::Applier)?;
         open::check(&conn)?;
-        conn.busy_timeout(READER_WAIT).map_err(|error| fault(&error))?;
+        conn.busy_timeout(READER_WAIT).map_err(fault)?;
         let wal = with_suffix(path, "-wal");
         let wal_file = File::open(&wal).map_err(|error| io_fault(&wal, &error))?;
         Ok(Self { conn, path: path.to_owned(), wal, wal_file, directory_synced: false })
@@ -86,13 +84,15 @@ impl Syncer {
     /// # Errors
     /// A [`Fault`]. Durability is then unknown until the copy is reopened.
     pub fn sync(&mut self) -> Result<Position, Fault> {
-        let at = read_meta(&self.conn).map_err(|error| fault(&error))?.at;
+        let at = read_meta(&self.conn).map_err(fault)?.at;
         self.wal_file.sync_data().map_err(|error| io_fault(&self.wal, &error))?;
         if !self.directory_synced {
             sync_directory(&self.path)?;
             self.directory_synced = true;
         }
-        if self.pending_pages()? >= CHECKPOINT_PAGES {
+        // The file size cannot tell what is pending, because a restarted WAL keeps its length.
+        let (in_wal, checkpointed) = self.checkpoint("NOOP")?;
+        if in_wal - checkpointed >= CHECKPOINT_PAGES {
             // Frames that readers still need, or that are added meanwhile, remain for the next
             // checkpoint.
             self.checkpoint("PASSIVE")?;
@@ -135,19 +135,9 @@ impl Syncer {
         self.wal_file.metadata().map_or(0, |wal| wal.len())
     }
 
-    /// The number of WAL pages that are not checkpointed yet. The file size cannot tell, because a
-    /// restarted WAL keeps its length.
-    fn pending_pages(&mut self) -> Result<i64, Fault> {
-        let (in_wal, checkpointed) = self.checkpoint("NOOP")?;
-        Ok(in_wal - checkpointed)
-    }
-
     /// Runs a checkpoint, and returns the number of pages in the WAL and how many are checkpointed.
     fn checkpoint(&mut self, mode: &str) -> Result<(i64, i64), Fault> {
-        self.conn
-            .query_row(&format!("PRAGMA wal_checkpoint({mode})"), [], |row| {
-                Ok((row.get(1)?, row.get(2)?))
-            })
-            .map_err(|error| fault(&error))
+        let sql = format!("PRAGMA wal_checkpoint({mode})");
+        self.conn.query_row(&sql, [], |row| Ok((row.get(1)?, row.get(2)?))).map_err(fault)
     }
 }

@@ -16,7 +16,7 @@ const USER_TABLES: &str = "SELECT name FROM pragma_table_list \
 
 /// Whether the copy at `path` has user tables and rows. Reads at most one row per table.
 pub(crate) fn user_content(path: &Path) -> Result<Content, Fault> {
-    inspect(&open::connect(path, ConnectionRole::Reader)?).map_err(|error| fault(&error))
+    inspect(&open::connect(path, ConnectionRole::Reader)?).map_err(fault)
 }
 
 fn inspect(conn: &Connection) -> rusqlite::Result<Content> {

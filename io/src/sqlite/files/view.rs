@@ -35,7 +35,7 @@ impl ReadView {
             .and_then(|()| run(&conn, BEGIN))
             // The first read fixes the transaction's snapshot.
             .and_then(|()| read_meta(&conn))
-            .map_err(|error| fault(&error))?;
+            .map_err(fault)?;
         Ok(Self { conn, scope, stop })
     }
 

@@ -53,9 +53,9 @@ pub(crate) fn rewrite(conn: &Connection, path: &Path) -> Result<(), Fault> {
     let failed = |error| io_fault(&wal, &error);
     let file = OpenOptions::new().read(true).write(true).open(&wal).map_err(failed)?;
     let bytes = verify_frames(&file, frames).map_err(failed)?;
-    conn.execute_batch("BEGIN IMMEDIATE").map_err(|error| fault(&error))?;
+    conn.execute_batch("BEGIN IMMEDIATE").map_err(fault)?;
     let written = rewrite_in_place(&file, bytes).and_then(|()| file.sync_data());
-    conn.execute_batch("ROLLBACK").map_err(|error| fault(&error))?;
+    conn.execute_batch("ROLLBACK").map_err(fault)?;
     written.map_err(failed)
 }
 

@@ -14,10 +14,10 @@ use rusqlite::{Connection, Error};
 
 use super::catalog::RELOAD;
 use super::effects::{DecodeError, Decoder, RowKey, Segment, Statistics};
-use super::schema::STATISTICS;
 use super::tables::{TableError, TableInfo, quoted};
 use super::{effects, sequences};
 use crate::sqlite::errors::{ExecError, apply_fault, exec_error, fault, refusal};
+use crate::sqlite::execute::authorizer::STATISTICS;
 use crate::sqlite::execute::watch::STEPS;
 use crate::sqlite::files::open::{
     BEGIN_WRITING, COMMIT, Meta, ROLLBACK, run, write_meta, write_notes,
@@ -71,25 +71,14 @@ struct TargetTable {
 }
 
 /// Why an entry cannot be applied.
+#[derive(Debug, thiserror::Error)]
 enum ApplyError {
-    /// The entry conflicts with the copy's content.
+    #[error("the entry conflicts with the copy's content: {0}")]
     Conflict(String),
-    /// The entry cannot be decoded.
-    Unreadable(DecodeError),
-    /// SQLite returned an error.
-    Sql(Error),
-}
-
-impl From<Error> for ApplyError {
-    fn from(error: Error) -> Self {
-        Self::Sql(error)
-    }
-}
-
-impl From<DecodeError> for ApplyError {
-    fn from(unreadable: DecodeError) -> Self {
-        Self::Unreadable(unreadable)
-    }
+    #[error(transparent)]
+    Unreadable(#[from] DecodeError),
+    #[error(transparent)]
+    Sql(#[from] Error),
 }
 
 /// What applied entries changed besides rows.
@@ -141,7 +130,7 @@ impl Applier {
         notes: &[MetadataRecord],
         meta: &mut Meta,
     ) -> Result<ApplySummary, Fault> {
-        run(&self.conn, BEGIN_WRITING).map_err(|error| fault(&error))?;
+        run(&self.conn, BEGIN_WRITING).map_err(fault)?;
         let mut applied = ApplySummary::default();
         let result = entries
             .iter()
@@ -161,7 +150,7 @@ impl Applier {
         effects: &mut Vec<u8>,
         meta: &mut Meta,
     ) -> Result<ApplySummary, ExecError> {
-        run(&self.conn, BEGIN_WRITING).map_err(|error| fault(&error))?;
+        run(&self.conn, BEGIN_WRITING).map_err(fault)?;
         let (mut applied, mut stored) =
             (ApplySummary::default(), StoredChecksums::Recorded(Vec::new()));
         // Generated values may differ from the ones that the executor checked.
@@ -202,9 +191,7 @@ impl Applier {
     }
 
     fn ignore_checks(&self, ignore: bool) -> Result<(), Fault> {
-        self.conn
-            .pragma_update(None, "ignore_check_constraints", ignore)
-            .map_err(|error| fault(&error))
+        self.conn.pragma_update(None, "ignore_check_constraints", ignore).map_err(fault)
     }
 
     /// Commits the open transaction together with `meta` and `notes`.
@@ -212,16 +199,16 @@ impl Applier {
         write_meta(&self.conn, meta)
             .and_then(|()| write_notes(&self.conn, notes))
             .and_then(|()| run(&self.conn, COMMIT))
-            .map_err(|error| fault(&error))
+            .map_err(fault)
     }
 
     /// Rolls back the open transaction, if any, and forgets its schema changes.
     pub(crate) fn rollback(&mut self) -> Result<(), Fault> {
         if !self.conn.is_autocommit() {
-            run(&self.conn, ROLLBACK).map_err(|error| fault(&error))?;
+            run(&self.conn, ROLLBACK).map_err(fault)?;
         }
         self.forget_schema();
-        self.conn.execute_batch(RELOAD).map_err(|error| fault(&error))
+        self.conn.execute_batch(RELOAD).map_err(fault)
     }
 
     fn apply_entry(
@@ -261,17 +248,20 @@ impl Applier {
                     targets.push(self.target(name, columns, key_columns)?);
                 }
                 Segment::Insert { table, rowid, values } => {
-                    self.insert(target(&targets, table)?, rowid, &values)?;
+                    let values = values.iter().copied();
+                    self.write_row(&target(&targets, table)?.insert, rowid, values, None)?;
                 }
                 Segment::Delete { table, key, check } => {
                     let target = target(&targets, table)?;
                     self.verify_row(target, &key, check, stored)?;
-                    self.delete(target, &key)?;
+                    one_row(self.write_row(&target.delete, None, [], Some(&key))?, target, &key)?;
                 }
                 Segment::Update { table, key, check, rowid, values } => {
                     let target = target(&targets, table)?;
                     self.verify_row(target, &key, check, stored)?;
-                    self.update(target, &key, rowid, &values)?;
+                    let sql = target.update(rowid.is_some(), &values);
+                    let values = values.iter().map(|(_, value)| *value);
+                    one_row(self.write_row(&sql, rowid, values, Some(&key))?, target, &key)?;
                 }
                 Segment::Script(sql) => {
                     targets.clear();
@@ -279,9 +269,7 @@ impl Applier {
                     self.conn.execute_batch(sql)?;
                     applied.schema_changed = true;
                 }
-                Segment::Sequences { all, names } => {
-                    sequences::apply(&self.conn, all, &names)?;
-                }
+                Segment::Sequences { all, names } => sequences::apply(&self.conn, all, &names)?,
                 Segment::StoredChecksums(checksums) => {
                     *stored = StoredChecksums::Expected(checksums.into_iter());
                 }
@@ -321,51 +309,23 @@ impl Applier {
         Ok(target)
     }
 
-    fn insert(
+    /// Runs `sql` with the parameters `rowid`, `values` and `key`, in that order. Returns the
+    /// number of changed rows.
+    fn write_row<'v>(
         &self,
-        target: &TargetTable,
+        sql: &str,
         rowid: Option<i64>,
-        values: &[ValueRef<'_>],
-    ) -> Result<(), ApplyError> {
-        let mut statement = self.conn.prepare_cached(&target.insert)?;
+        values: impl IntoIterator<Item = ValueRef<'v>>,
+        key: Option<&RowKey<'_>>,
+    ) -> rusqlite::Result<usize> {
+        let mut statement = self.conn.prepare_cached(sql)?;
         let mut number = 1;
-        if let Some(rowid) = rowid {
-            statement.raw_bind_parameter(number, rowid)?;
+        for value in rowid.map(ValueRef::Integer).into_iter().chain(values) {
+            statement.raw_bind_parameter(number, ToSqlOutput::Borrowed(value))?;
             number += 1;
         }
-        for value in values {
-            statement.raw_bind_parameter(number, ToSqlOutput::Borrowed(*value))?;
-            number += 1;
-        }
-        statement.raw_execute()?;
-        Ok(())
-    }
-
-    fn delete(&self, target: &TargetTable, key: &RowKey<'_>) -> Result<(), ApplyError> {
-        let mut statement = self.conn.prepare_cached(&target.delete)?;
-        bind_key(&mut statement, 1, key)?;
-        one_row(statement.raw_execute()?, target, key)
-    }
-
-    fn update(
-        &self,
-        target: &TargetTable,
-        key: &RowKey<'_>,
-        rowid: Option<i64>,
-        values: &[(usize, ValueRef<'_>)],
-    ) -> Result<(), ApplyError> {
-        let mut statement = self.conn.prepare_cached(&target.update(rowid.is_some(), values))?;
-        let mut number = 1;
-        if let Some(rowid) = rowid {
-            statement.raw_bind_parameter(number, rowid)?;
-            number += 1;
-        }
-        for (_, value) in values {
-            statement.raw_bind_parameter(number, ToSqlOutput::Borrowed(*value))?;
-            number += 1;
-        }
-        bind_key(&mut statement, number, key)?;
-        one_row(statement.raw_execute()?, target, key)
+        key.map_or(Ok(()), |key| bind_key(&mut statement, number, key))?;
+        statement.raw_execute()
     }
 
     /// Checks that the row has the values that it had on the owner.
@@ -393,14 +353,12 @@ impl Applier {
         if checksum(first, carried)? == check
             && (generated == 0 || stored.accept(checksum(first + carried, generated)?))
         {
-            Ok(())
-        } else {
-            Err(ApplyError::Conflict(format!(
-                "the row of table {} with {} has different values than on the owner",
-                target.table.name,
-                describe_key(key)
-            )))
+            return Ok(());
         }
+        let (name, key) = (&target.table.name, describe_key(key));
+        Err(ApplyError::Conflict(format!(
+            "the row of table {name} with {key} has different values than on the owner"
+        )))
     }
 
     fn apply_statistics(&mut self, tables: &[Statistics<'_>]) -> Result<(), ApplyError> {
@@ -419,7 +377,7 @@ impl Applier {
                         "{table} has different columns than on the owner"
                     )));
                 }
-                self.insert(&loaded, Some(*rowid), values)?;
+                self.write_row(&loaded.insert, Some(*rowid), values.iter().copied(), None)?;
             }
         }
         self.conn.execute_batch("ANALYZE sqlite_schema")?;
@@ -446,12 +404,9 @@ impl TargetTable {
         names.extend(table.rowid.as_deref());
         names.extend(table.columns.iter().map(|column| column.name.as_str()));
         let places = vec!["?"; names.len()].join(", ");
-        let row = table.row_condition(1);
+        let (row, names) = (table.row_condition(1), names.join(", "));
         Ok(Self {
-            insert: format!(
-                "INSERT OR ABORT INTO main.{target}({}) VALUES({places})",
-                names.join(", ")
-            ),
+            insert: format!("INSERT OR ABORT INTO main.{target}({names}) VALUES({places})"),
             delete: format!("DELETE FROM main.{target} WHERE {row}"),
             select: format!("{} WHERE {row}", table.select()),
             table,
@@ -467,19 +422,14 @@ impl TargetTable {
             sets.push(format!("{} = ?", self.table.columns[*column].name));
         }
         let row = self.table.row_condition(sets.len() + 1);
-        format!(
-            "UPDATE OR ABORT main.{} SET {} WHERE {row}",
-            quoted(&self.table.name),
-            sets.join(", ")
-        )
+        let (table, sets) = (quoted(&self.table.name), sets.join(", "));
+        format!("UPDATE OR ABORT main.{table} SET {sets} WHERE {row}")
     }
 }
 
 fn target(targets: &[Arc<TargetTable>], number: usize) -> Result<&TargetTable, ApplyError> {
-    targets
-        .get(number)
-        .map(Arc::as_ref)
-        .ok_or(ApplyError::Unreadable(DecodeError("a row refers to an undeclared table")))
+    let undeclared = DecodeError("a row refers to an undeclared table");
+    Ok(targets.get(number).ok_or(undeclared)?)
 }
 
 fn bind_key(
@@ -500,11 +450,8 @@ fn one_row(changed: usize, target: &TargetTable, key: &RowKey<'_>) -> Result<(),
 }
 
 fn missing_row(target: &TargetTable, key: &RowKey<'_>) -> ApplyError {
-    ApplyError::Conflict(format!(
-        "table {} has no row with {}",
-        target.table.name,
-        describe_key(key)
-    ))
+    let (name, key) = (&target.table.name, describe_key(key));
+    ApplyError::Conflict(format!("table {name} has no row with {key}"))
 }
 
 /// Formats a key for an error message, truncated to 100 characters.

@@ -38,7 +38,7 @@ impl Catalog {
 
     /// The script that turns this schema into `after`.
     ///
-    /// Returns `NotNeeded` for `DROP COLUMN` and `RENAME TO`, which change more than schema text.
+    /// Returns `None` for `DROP COLUMN` and `RENAME TO`, which change more than schema text.
     /// Neither validates rows, so followers run the original statement.
     pub(crate) fn script_to(&self, after: &Self) -> Option<String> {
         if after.columns < self.columns {

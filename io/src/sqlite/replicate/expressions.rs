@@ -8,21 +8,11 @@ use crate::sqlite::lexer::{Token, Tokens};
 
 /// Functions whose result depends on whether an argument came from a JSON function. SQLite tracks
 /// this *subtype* during a statement but does not store it, so followers never see it.
+#[rustfmt::skip]
 const SUBTYPE_READERS: [&str; 14] = [
-    "json_array",
-    "json_array_insert",
-    "json_insert",
-    "json_object",
-    "json_quote",
-    "json_replace",
-    "json_set",
-    "jsonb_array",
-    "jsonb_array_insert",
-    "jsonb_insert",
-    "jsonb_object",
-    "jsonb_replace",
-    "jsonb_set",
-    "subtype",
+    "json_array", "json_array_insert", "json_insert", "json_object", "json_quote", "json_replace",
+    "json_set", "jsonb_array", "jsonb_array_insert", "jsonb_insert", "jsonb_object",
+    "jsonb_replace", "jsonb_set", "subtype",
 ];
 
 /// The expressions that SQLite evaluates and stores when a row of one table is written.
@@ -30,7 +20,8 @@ const SUBTYPE_READERS: [&str; 14] = [
 pub(crate) struct Expressions {
     /// For each column, the numbers of the columns that it is generated from, transitively.
     inputs: Vec<BTreeSet<usize>>,
-    reads_subtypes: bool,
+    /// Whether a generated column or an index may depend on the subtype of a written value.
+    pub(crate) reads_subtypes: bool,
 }
 
 impl Expressions {
@@ -56,15 +47,8 @@ impl Expressions {
             generated.iter().map(|names| names.iter().filter_map(number).collect()).collect();
         let inputs: Vec<_> = (0..direct.len()).map(|column| reachable(&direct, column)).collect();
         let mut names = generated.iter().flatten().chain(&indexed);
-        Ok(Self {
-            inputs,
-            reads_subtypes: names.any(|name| SUBTYPE_READERS.contains(&name.as_str())),
-        })
-    }
-
-    /// Whether a generated column or an index may depend on the subtype of a written value.
-    pub(crate) fn reads_subtypes(&self) -> bool {
-        self.reads_subtypes
+        let reads_subtypes = names.any(|name| SUBTYPE_READERS.contains(&name.as_str()));
+        Ok(Self { inputs, reads_subtypes })
     }
 
     /// Whether the column numbered `generated` is computed from the column numbered `input`.

@@ -14,9 +14,8 @@ use rusqlite::OptionalExtension as _;
 
 use super::capture::CaptureMode;
 use super::tables::quoted;
-use crate::sqlite::errors::{ExecError, exec_error, fault};
+use crate::sqlite::errors::{ExecError, exec_error, fault, too_large};
 use crate::sqlite::execute::executor::Executor;
-use crate::sqlite::execute::transaction::too_large;
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
 
@@ -46,7 +45,7 @@ impl Executor {
         let mut indexes = Vec::new();
         for name in names {
             let found = self.conn.query_row(has_shadow, [&name], |row| row.get(0));
-            if found.map_err(|error| fault(&error))? {
+            if found.map_err(fault)? {
                 indexes.push(name);
             }
         }
@@ -66,7 +65,7 @@ impl Executor {
 
     fn merge_one(&mut self, index: &str, limits: &SqlLimits) -> Result<bool, Fault> {
         let sql = format!("INSERT INTO main.{index}({index}, rank) VALUES('merge', {STEP_PAGES})");
-        self.run_internal(SAVEPOINT).map_err(|error| fault(&error))?;
+        self.run_internal(SAVEPOINT).map_err(fault)?;
         self.set_capture_mode(CaptureMode::Ignore);
         let before = self.conn.total_changes();
         let ran = memory::limited(limits.memory_bytes, || self.conn.execute(&sql, []));
@@ -74,9 +73,9 @@ impl Executor {
         // As documented for FTS5, fewer than two changes mean that there was nothing to merge.
         let merged = ran.is_ok() && self.conn.total_changes() - before >= 2;
         if !merged {
-            self.run_internal(ROLLBACK_TO).map_err(|error| fault(&error))?;
+            self.run_internal(ROLLBACK_TO).map_err(fault)?;
         }
-        self.run_internal(RELEASE).map_err(|error| fault(&error))?;
+        self.run_internal(RELEASE).map_err(fault)?;
         if merged {
             self.capture().script(&format!("{REOPEN_INDEXES}; {sql}"));
         }
@@ -115,11 +114,9 @@ impl Executor {
     ) -> Result<Vec<SavedMergeSettings>, ExecError> {
         let mut saved = Vec::with_capacity(indexes.len());
         for index in indexes {
+            let config = quoted(&format!("{index}_config"));
+            let sql = format!("SELECT v FROM main.{config} WHERE k = ?1");
             let configured = |key: &str, default: i64| {
-                let sql = format!(
-                    "SELECT v FROM main.{} WHERE k = ?1",
-                    quoted(&format!("{index}_config"))
-                );
                 let found = self.conn.query_row(&sql, [key], |row| row.get(0)).optional();
                 found.map(|found| found.unwrap_or(default))
             };
@@ -144,11 +141,8 @@ impl Executor {
     ) -> Result<(), ExecError> {
         for settings in saved {
             let query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = ?1";
-            let name = self
-                .conn
-                .query_row(query, [settings.root], |row| row.get::<_, String>(0))
-                .optional();
-            let name = name.map_err(|error| exec_error(&error))?;
+            let name = self.conn.query_row(query, [settings.root], |row| row.get::<_, String>(0));
+            let name = name.optional().map_err(|error| exec_error(&error))?;
             // The index may have been dropped meanwhile.
             if let Some(index) = name.as_deref().and_then(|name| name.strip_suffix("_config")) {
                 self.configure(&quoted(index), settings.automerge, settings.crisismerge)?;
@@ -160,12 +154,7 @@ impl Executor {
         }
     }
 
-    fn configure(
-        &mut self,
-        index: &str,
-        automerge: i64,
-        crisismerge: i64,
-    ) -> Result<(), ExecError> {
+    fn configure(&self, index: &str, automerge: i64, crisismerge: i64) -> Result<(), ExecError> {
         self.set_capture_mode(CaptureMode::All);
         let sql = format!(
             "INSERT INTO main.{index}({index}, rank)

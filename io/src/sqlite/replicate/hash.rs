@@ -20,11 +20,11 @@ const BUFFER_BYTES: usize = 64 * 1024;
 
 /// Hashes the committed content in one read transaction.
 pub(crate) fn content(conn: &Connection) -> Result<ContentHash, Fault> {
-    run(conn, BEGIN).map_err(|error| fault(&error))?;
+    run(conn, BEGIN).map_err(fault)?;
     let hashed = hash_in_transaction(conn, HashScope::Full);
     let ended = run(conn, ROLLBACK);
     let hash = hashed?;
-    ended.map_err(|error| fault(&error))?;
+    ended.map_err(fault)?;
     Ok(hash)
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn hash_in_transaction(
     scope: HashScope,
 ) -> Result<ContentHash, Fault> {
     hash(conn, scope).map_err(|error| match error {
-        TableError::Sql(error) => fault(&error),
+        TableError::Sql(error) => fault(error),
         TableError::Unsupported(reason) => Fault::Corrupt(reason),
     })
 }

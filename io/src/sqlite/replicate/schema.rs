@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use quorate_core::engine::{Rows, SqlErrorKind, SqlLimits, Statement};
 use rusqlite::limits::Limit;
-use rusqlite::types::ValueRef;
-use rusqlite::{Connection, OptionalExtension as _, Row};
+use rusqlite::{Connection, OptionalExtension as _};
 
 use super::capture::CaptureMode;
 use super::catalog::Catalog;
 use super::effects;
+use super::sequences::Sequences;
 use super::tables::{TableError, TableInfo, quoted};
 use crate::sqlite::errors::{ExecError, refusal};
-use crate::sqlite::execute::authorizer::{RESERVED_PREFIX, StatementInfo, is_reserved};
+use crate::sqlite::execute::authorizer::{RESERVED_PREFIX, STATISTICS, StatementInfo, is_reserved};
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::execute::statement::{ResultBudget, bind};
 use crate::sqlite::execute::transaction::TransactionFlags;
@@ -20,9 +20,6 @@ use crate::sqlite::files::open::{COLUMNS_MAX, META, NOTES};
 
 /// The name prefix of SQLite's table-valued pragma functions.
 const PRAGMA_PREFIX: &str = "pragma_";
-
-/// The tables that ANALYZE fills.
-pub(crate) const STATISTICS: [&str; 2] = ["sqlite_stat1", "sqlite_stat4"];
 
 impl Executor {
     /// Runs a statement that changes the schema, rebuilds indexes or gathers statistics.
@@ -108,13 +105,8 @@ impl Executor {
             }
             self.check_names()?;
             self.sql(Self::detect_virtual_tables)?;
-            if !self.sequences.exist() {
-                let exist = self.sql(|executor| {
-                    super::sequences::Sequences::read(&executor.conn).map(|read| read.exist())
-                })?;
-                if exist {
-                    self.sequences = Arc::new(self.sequences.existing());
-                }
+            if !self.sequences.exist() && self.sql(|e| Sequences::read(&e.conn))?.exist() {
+                self.sequences = Arc::new(self.sequences.existing());
             }
         }
         Ok(())
@@ -122,86 +114,55 @@ impl Executor {
 
     /// Captures a new table as its stored definition, plus any rows from `AS SELECT`.
     fn capture_created_table(&mut self, name: &str) -> Result<(), ExecError> {
-        let (name, sql): (String, String) = self.sql(|executor| {
-            executor.conn.query_row(
-                "SELECT name, sql FROM sqlite_schema
-                 WHERE type = 'table' AND name = ?1 COLLATE NOCASE",
-                [name],
-                |row| Ok((row.get(0)?, row.get(1)?)),
-            )
-        })?;
+        let query = "SELECT name, sql FROM sqlite_schema
+                     WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
+        let (name, sql): (String, String) =
+            self.sql(|e| e.conn.query_row(query, [name], |row| row.try_into()))?;
         self.apply_numeric_affinity(&name)?;
-        let table = Arc::new(self.load(&name)?);
+        let table = self.load(&name)?;
         self.capture().script(&sql);
-        let failed = {
-            let mut statement =
-                self.select_all(&table).map_err(|error| self.statements.map_error(&error))?;
-            let mut rows = statement.raw_query();
-            loop {
-                match rows.next() {
-                    Ok(None) => break None,
-                    Ok(Some(row)) => {
-                        if let Err(error) = self.capture_row(&table, row) {
-                            break Some(error);
-                        }
-                        if self.watch.is_too_large() {
-                            break None;
-                        }
-                    }
-                    Err(error) => break Some(error),
-                }
+        self.sql(|executor| executor.capture_rows(&table))?;
+        self.check_capture()
+    }
+
+    /// Captures every row of a table as an insert.
+    fn capture_rows(&self, table: &TableInfo) -> rusqlite::Result<()> {
+        // The rowid may exceed the column limit by one.
+        self.conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX + 1)?;
+        let statement = self.conn.prepare(&table.select());
+        self.conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX)?;
+        let mut statement = statement?;
+        let mut rows = statement.raw_query();
+        while let Some(row) = rows.next()? {
+            let rowid = table.rowid.as_ref().map(|_| row.get(0)).transpose()?;
+            let first = usize::from(rowid.is_some());
+            let values = (0..table.columns.len()).map(|column| row.get_ref(first + column));
+            let values = values.collect::<Result<Vec<_>, _>>()?;
+            self.capture().existing_row(table, rowid, &values);
+            if self.watch.is_too_large() {
+                break;
             }
-        };
-        match failed {
-            Some(error) => Err(self.statements.map_error(&error)),
-            None => self.check_capture(),
         }
+        Ok(())
     }
 
     /// Reapplies column affinity. SQLite declares a column from a `CAST` in a compound query as
     /// `NUM` but fills it with a different affinity, so the owner would store 5.0 where followers
     /// store 5.
     fn apply_numeric_affinity(&mut self, name: &str) -> Result<(), ExecError> {
+        let query = "SELECT name FROM pragma_table_info(?1) WHERE type = 'NUM'";
         let columns: Vec<String> = self.sql(|executor| {
-            let mut columns = executor
-                .conn
-                .prepare_cached("SELECT name FROM pragma_table_info(?1) WHERE type = 'NUM'")?;
-            let names = columns.query_map([name], |row| row.get(0))?;
-            names.collect()
+            executor.conn.prepare_cached(query)?.query_map([name], |row| row.get(0))?.collect()
         })?;
         self.set_capture_mode(CaptureMode::Ignore);
         for column in &columns {
             let (table, column) = (quoted(name), quoted(column));
-            self.sql(|executor| {
-                executor.conn.execute(
-                    &format!(
-                        "UPDATE main.{table} SET {column} = {column} WHERE typeof({column}) = 'real'"
-                    ),
-                    [],
-                )
-            })?;
+            let sql = format!(
+                "UPDATE main.{table} SET {column} = {column} WHERE typeof({column}) = 'real'"
+            );
+            self.sql(|executor| executor.conn.execute(&sql, []))?;
         }
         self.set_capture_mode(CaptureMode::Off);
-        Ok(())
-    }
-
-    /// Prepares a query for all rows of a table. The rowid may exceed the column limit by one.
-    fn select_all(&self, table: &TableInfo) -> rusqlite::Result<rusqlite::Statement<'_>> {
-        self.conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX + 1)?;
-        let statement = self.conn.prepare(&table.select());
-        self.conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX)?;
-        statement
-    }
-
-    fn capture_row(&self, table: &Arc<TableInfo>, row: &Row<'_>) -> rusqlite::Result<()> {
-        let (rowid, first) = match &table.rowid {
-            Some(_) => (Some(row.get(0)?), 1),
-            None => (None, 0),
-        };
-        let values = (0..table.columns.len())
-            .map(|place| row.get_ref(first + place))
-            .collect::<rusqlite::Result<Vec<ValueRef<'_>>>>()?;
-        self.capture().existing_row(table, rowid, &values);
         Ok(())
     }
 
@@ -211,12 +172,8 @@ impl Executor {
         let encoded = self.sql(|executor| {
             let mut tables: Vec<(&str, usize, usize, Vec<u8>)> = Vec::new();
             for name in STATISTICS {
-                let exists = executor
-                    .conn
-                    .query_row("SELECT 1 FROM sqlite_schema WHERE name = ?1", [name], |_| Ok(()))
-                    .optional()?
-                    .is_some();
-                if exists {
+                let query = "SELECT 1 FROM sqlite_schema WHERE name = ?1";
+                if executor.conn.prepare(query)?.exists([name])? {
                     let (rows, columns, bytes) = encode_statistics(executor, name)?;
                     tables.push((name, rows, columns, bytes));
                 }
@@ -263,11 +220,9 @@ impl Executor {
         match (name, value) {
             ("defer_foreign_keys", Some(_)) => flags.defers = true,
             ("user_version" | "application_id", Some(_)) => {
-                let number: i64 = self.unguarded(|executor| {
-                    executor.sql(|executor| {
-                        executor.conn.query_row(&format!("PRAGMA {name}"), [], |row| row.get(0))
-                    })
-                })?;
+                let sql = format!("PRAGMA {name}");
+                let read = |e: &mut Self| e.conn.query_row(&sql, [], |row| row.get(0));
+                let number: i64 = self.unguarded(|executor| executor.sql(read))?;
                 self.capture().script(&format!("PRAGMA {name} = {number}"));
             }
             _ => {}
@@ -419,7 +374,7 @@ fn encode_statistics(
     let mut count = 0;
     let mut rows = statement.raw_query();
     while let Some(row) = rows.next()? {
-        effects::put_rowid(&mut bytes, row.get(0)?);
+        effects::put_signed(&mut bytes, row.get(0)?);
         for column in 0..columns {
             effects::put_value(&mut bytes, row.get_ref(column + 1)?);
         }

@@ -4,11 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rusqlite::Connection;
 use rusqlite::types::{ToSqlOutput, Value, ValueRef};
-use rusqlite::{Connection, OptionalExtension as _, ToSql as _};
 
-use super::effects;
-use super::effects::SequenceRow;
+use super::effects::{self, SequenceRow};
 
 /// A name and its rows, as pairs of rowid and value.
 type NamedRows = (Value, Vec<(i64, Value)>);
@@ -24,16 +23,9 @@ pub(crate) struct Sequences {
 
 impl Sequences {
     pub(crate) fn read(conn: &Connection) -> rusqlite::Result<Self> {
-        let exists = conn
-            .prepare_cached("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'")?
-            .query_row([], |_| Ok(()))
-            .optional()?
-            .is_some();
-        let mut sequences = Self { exists, names: BTreeMap::new() };
-        if exists {
-            sequences.fill(conn)?;
-        }
-        Ok(sequences)
+        let query = "SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'";
+        let exists = conn.prepare_cached(query)?.exists([])?;
+        if exists { Self::read_existing(conn) } else { Ok(Self::default()) }
     }
 
     /// Whether the table exists. It can never be dropped.
@@ -50,14 +42,9 @@ impl Sequences {
         Self { exists: true, names: self.names.clone() }
     }
 
-    /// Reads the table again. It must exist.
-    pub(crate) fn reread(&self, conn: &Connection) -> rusqlite::Result<Self> {
-        let mut sequences = Self { exists: true, names: BTreeMap::new() };
-        sequences.fill(conn)?;
-        Ok(sequences)
-    }
-
-    fn fill(&mut self, conn: &Connection) -> rusqlite::Result<()> {
+    /// Reads the table, which must exist.
+    pub(crate) fn read_existing(conn: &Connection) -> rusqlite::Result<Self> {
+        let mut names = BTreeMap::new();
         let mut statement =
             conn.prepare_cached("SELECT rowid, name, seq FROM sqlite_sequence ORDER BY rowid")?;
         let mut rows = statement.query([])?;
@@ -65,15 +52,14 @@ impl Sequences {
             let name: Value = row.get(1)?;
             let mut key = Vec::new();
             effects::put_value(&mut key, ValueRef::from(&name));
-            let entry = self.names.entry(key).or_insert_with(|| (name, Vec::new()));
+            let entry = names.entry(key).or_insert_with(|| (name, Vec::new()));
             entry.1.push((row.get(0)?, row.get(2)?));
         }
-        Ok(())
+        Ok(Self { exists: true, names })
     }
 
-    /// Encodes `after`, in full or only the names whose rows differ. Returns whether it wrote
-    /// anything.
-    pub(crate) fn put_difference(&self, after: &Self, all: bool, out: &mut Vec<u8>) -> bool {
+    /// Encodes `after`, in full or only the names whose rows differ.
+    pub(crate) fn put_difference(&self, after: &Self, all: bool, out: &mut Vec<u8>) {
         let keys: BTreeSet<&Vec<u8>> = self.names.keys().chain(after.names.keys()).collect();
         let mut names = Vec::new();
         for key in keys {
@@ -87,11 +73,9 @@ impl Sequences {
             });
             names.push((ValueRef::from(name), rows));
         }
-        if names.is_empty() && !all {
-            return false;
+        if all || !names.is_empty() {
+            effects::put_sequences(out, all, &names);
         }
-        effects::put_sequences(out, all, &names);
-        true
     }
 }
 
@@ -113,11 +97,8 @@ pub(crate) fn apply(
         conn.prepare_cached("INSERT INTO sqlite_sequence(rowid, name, seq) VALUES(?1, ?2, ?3)")?;
     for (name, rows) in names {
         for (rowid, value) in rows {
-            insert.execute([
-                rowid.to_sql()?,
-                ToSqlOutput::Borrowed(*name),
-                ToSqlOutput::Borrowed(*value),
-            ])?;
+            let [name, value] = [*name, *value].map(ToSqlOutput::Borrowed);
+            insert.execute((rowid, name, value))?;
         }
     }
     Ok(())

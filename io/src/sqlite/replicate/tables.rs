@@ -1,7 +1,7 @@
 //! The table information needed to identify rows and replicate their values.
 
+use rusqlite::Connection;
 use rusqlite::types::Type;
-use rusqlite::{Connection, OptionalExtension as _};
 
 use super::expressions::Expressions;
 
@@ -34,7 +34,7 @@ pub(crate) struct KeyColumn {
 pub(crate) struct TableInfo {
     /// Its name as written in the schema.
     pub(crate) name: String,
-    /// The SQL identifier for the rowid. `NotNeeded` for a WITHOUT ROWID table.
+    /// The SQL identifier for the rowid. `None` for a WITHOUT ROWID table.
     pub(crate) rowid: Option<String>,
     /// The columns whose values are replicated.
     pub(crate) columns: Vec<Column>,
@@ -47,18 +47,14 @@ pub(crate) struct TableInfo {
 }
 
 /// Why a table cannot be loaded for replication.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum TableError {
     /// Its definition is unsupported. Contains the message for the user.
+    #[error("{0}")]
     Unsupported(String),
     /// SQLite failed, or the table does not exist.
-    Sql(rusqlite::Error),
-}
-
-impl From<rusqlite::Error> for TableError {
-    fn from(error: rusqlite::Error) -> Self {
-        Self::Sql(error)
-    }
+    #[error(transparent)]
+    Sql(#[from] rusqlite::Error),
 }
 
 /// Quotes an SQL identifier.
@@ -86,13 +82,10 @@ impl TableInfo {
             .query_row([name], |row| Ok((row.get::<_, String>(0)?, row.get::<_, bool>(1)?)))?;
         let raw = raw_columns(conn, &name)?;
         let alias = if without_rowid { None } else { rowid_alias(conn, &name, &raw)? };
-        let rowid = if without_rowid {
-            None
-        } else {
-            Some(match alias {
-                Some(number) => quoted(&raw[number].name),
-                None => free_rowid_name(&raw).ok_or_else(|| hidden_rowid(&name))?.to_owned(),
-            })
+        let rowid = match alias {
+            _ if without_rowid => None,
+            Some(number) => Some(quoted(&raw[number].name)),
+            None => Some(free_rowid_name(&raw).ok_or_else(|| hidden_rowid(&name))?.to_owned()),
         };
         let of_kind = |hidden: i64| -> Vec<Column> {
             raw.iter()
@@ -120,16 +113,14 @@ impl TableInfo {
         let raw = raw_columns(conn, name)?;
         let names: Vec<&str> = raw.iter().map(|column| column.name.as_str()).collect();
         table.expressions = Expressions::load(conn, name, &names)?;
-        if table.rowid.is_none() {
-            let name = &table.name;
-            if stored_columns(conn, name)? > raw.len() + 1 {
-                // Rows are stored key first. SQLite's preupdate hook reads only the table's column
-                // count plus one, and reports NULL for anything beyond that.
-                return Err(TableError::Unsupported(format!(
-                    "table {name} cannot be replicated: its primary key repeats columns with \
+        let name = &table.name;
+        if table.rowid.is_none() && stored_columns(conn, name)? > raw.len() + 1 {
+            // Rows are stored key first. SQLite's preupdate hook reads only the table's column
+            // count plus one, and reports NULL for anything beyond that.
+            return Err(TableError::Unsupported(format!(
+                "table {name} cannot be replicated: its primary key repeats columns with \
                      different collations more than once; use separate UNIQUE indexes for those"
-                )));
-            }
+            )));
         }
         Ok(table)
     }
@@ -235,11 +226,8 @@ fn rowid_alias(
     if !column.decltype.eq_ignore_ascii_case("INTEGER") {
         return Ok(None);
     }
-    let indexed = conn
-        .prepare_cached("SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'")?
-        .query_row([table], |_| Ok(()))
-        .optional()?
-        .is_some();
+    let query = "SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'";
+    let indexed = conn.prepare_cached(query)?.exists([table])?;
     Ok((!indexed).then_some(number))
 }
 

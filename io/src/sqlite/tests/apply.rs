@@ -1,12 +1,9 @@
 //! Applying the effects of another copy.
 
-use quorate_core::engine::Fault;
-
 use super::*;
 
 fn filled() -> Copies {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)",
         "CREATE TABLE w(k PRIMARY KEY, v) WITHOUT ROWID",
     ]);
@@ -17,18 +14,12 @@ fn filled() -> Copies {
 /// Modifies the follower's file directly with `behind`, then applies the owner's `statement` to it.
 fn diverge(behind: &str, statement: &str) -> (Copies, Fault) {
     let mut copies = filled();
-    let path = copies.follower.path().to_owned();
-    let conn = rusqlite::Connection::open(&path).unwrap();
-    conn.execute_batch(behind).unwrap();
-    drop(conn);
-    copies.follower = SqliteEngine::open(&path).unwrap();
-    let executed = copies.owner.execute(&[transaction(&[statement])], &copies.limits).unwrap();
+    open_plain(copies.follower.path()).execute_batch(behind).unwrap();
+    reopen(&mut copies.follower);
+    let executed = copies.execute(&[statement]);
     copies.owner.commit(at(3), &[]).unwrap();
-    let fault = copies
-        .follower
-        .apply(&[Effect { at: at(3), effects: executed.effects }], &[])
-        .expect_err("the divergence was not detected");
-    (copies, fault)
+    let applied = copies.follower.apply(&[Effect { at: at(3), effects: executed.effects }], &[]);
+    (copies, applied.expect_err("the divergence was not detected"))
 }
 
 #[test]
@@ -46,16 +37,12 @@ fn diverged_copy_stops_with_a_conflict_and_changes_nothing() {
         ("CREATE TABLE n(a)", "CREATE TABLE n(b)", "already exists"),
     ] {
         let (mut copies, fault) = diverge(behind, statement);
-        match &fault {
-            Fault::Conflict { at: entry, reason } => {
-                assert_eq!(*entry, at(3));
-                assert!(reason.contains(expected), "{behind}; {statement}: {reason}");
-            }
-            other => panic!("{behind}; {statement}: {other}"),
-        }
+        let context = format!("{behind}; {statement}: {fault}");
+        let Fault::Conflict { at: entry, reason } = fault else { panic!("{context}") };
+        assert_eq!(entry, at(3));
+        assert!(reason.contains(expected), "{context}");
         assert!(matches!(copies.follower.apply(&[], &[]), Err(Fault::Misuse { .. })));
-        let path = copies.follower.path().to_owned();
-        copies.follower = SqliteEngine::open(&path).unwrap();
+        reopen(&mut copies.follower);
         assert_eq!(copies.follower.position(), at(2));
     }
 }

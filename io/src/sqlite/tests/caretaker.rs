@@ -5,8 +5,7 @@ use quorate_core::engine::WriteRights;
 use super::*;
 
 fn copies() -> Copies {
-    let mut copies = Copies::new();
-    copies.run(&[
+    Copies::with(&[
         "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)",
         "CREATE TABLE log(what)",
         "CREATE VIEW shown AS SELECT * FROM t",
@@ -18,16 +17,14 @@ fn copies() -> Copies {
         "INSERT INTO t VALUES(1, 'a'), (2, 'b')",
         "INSERT INTO ft VALUES('first words')",
         "INSERT INTO rt VALUES(1, 2, 3)",
-    ]);
-    copies
+    ])
 }
 
 fn caretaker() -> Copies {
     let mut copies = copies();
     copies.limits.rights = WriteRights::Caretaker;
     // Reopen, so that statements are recompiled and virtual tables are reconnected.
-    let path = copies.owner.path().to_owned();
-    copies.owner = SqliteEngine::open(&path).unwrap();
+    reopen(&mut copies.owner);
     copies
 }
 

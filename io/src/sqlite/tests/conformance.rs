@@ -1,8 +1,7 @@
 //! Runs the engine conformance suite on SQLite files, and checks that SQLite gives the same results
 //! as the simulator's in-memory engine.
 
-use quorate_core::engine::conformance;
-use quorate_core::engine::conformance::{EngineHarness, InMemory};
+use quorate_core::engine::conformance::{self, EngineHarness, InMemory};
 
 use super::*;
 

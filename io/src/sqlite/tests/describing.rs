@@ -14,8 +14,7 @@ fn row(kind: &str, name: Option<&str>, decltype: Option<&str>) -> Vec<Value> {
 
 #[test]
 fn columns_and_parameters_are_listed_in_order() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(id INTEGER PRIMARY KEY, name VARCHAR(9))"]);
+    let copies = Copies::with(&["CREATE TABLE t(id INTEGER PRIMARY KEY, name VARCHAR(9))"]);
     assert_eq!(
         described(&copies.owner, "SELECT *, id + 1 AS more FROM t WHERE id > ? AND name <> :n"),
         [
@@ -34,8 +33,7 @@ fn columns_and_parameters_are_listed_in_order() {
 
 #[test]
 fn writes_are_reported_but_not_executed() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let before = copies.owner.content_hash().unwrap();
     for (sql, kind) in [
         ("SELECT 1", "read"),
@@ -53,10 +51,7 @@ fn writes_are_reported_but_not_executed() {
         let reader = described(&copies.owner, sql);
         assert_eq!(reader[0][1], text(kind), "{sql}");
         // The writer returns the same description and produces no effects.
-        let executed = copies
-            .owner
-            .execute(&[transaction(&[&format!("DESCRIBE {sql}")])], &copies.limits)
-            .unwrap();
+        let executed = copies.execute(&[&format!("DESCRIBE {sql}")]);
         assert_eq!(executed.outcomes[0].as_ref().unwrap()[0].rows, reader, "{sql}");
         assert!(executed.effects.is_empty(), "{sql}");
     }
@@ -65,8 +60,7 @@ fn writes_are_reported_but_not_executed() {
 
 #[test]
 fn describe_sees_the_current_schema() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let mut reader = copies.owner.reader().unwrap();
     let columns = |reader: &mut SqliteReader| {
         let request = transaction(&["DESCRIBE SELECT * FROM t", "SELECT * FROM t"]);
@@ -83,24 +77,17 @@ fn describe_sees_the_current_schema() {
 
 #[test]
 fn invalid_statements_fail_to_be_described() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     for (sql, kind, expected) in [
         ("DESCRIBE SELECT * FROM nosuch", SqlErrorKind::Statement, "no such table"),
         ("DESCRIBE ", SqlErrorKind::Statement, "no SQL"),
         ("DESCRIBE SELECT 1; SELECT 2", SqlErrorKind::Statement, "more than one statement"),
-        ("DESCRIBE VACUUM", SqlErrorKind::Unsupported, "VACUUM"),
-        ("DESCRIBE COMMIT", SqlErrorKind::Unsupported, "COMMIT"),
-        (
-            "DESCRIBE SELECT * FROM _quorate_meta",
-            SqlErrorKind::Unsupported,
-            "is reserved for Quorate",
-        ),
+        ("DESCRIBE VACUUM", Unsupported, "VACUUM"),
+        ("DESCRIBE COMMIT", Unsupported, "COMMIT"),
+        ("DESCRIBE SELECT * FROM _quorate_meta", Unsupported, "is reserved for Quorate"),
         ("DESCRIBE DESCRIBE SELECT 1", SqlErrorKind::Statement, "syntax error"),
     ] {
-        let mut reader = copies.owner.reader().unwrap();
-        let (_, outcome) = reader.query(&transaction(&[sql]), &SqlLimits::default()).unwrap();
-        assert_kind(&outcome.unwrap_err(), kind, expected);
-        assert_kind(&copies.refused(&[sql]), kind, expected);
+        assert_kind(&read(&copies.owner, &[sql]).unwrap_err(), kind, expected);
+        copies.rejects(&[sql], kind, expected);
     }
 }

@@ -5,12 +5,10 @@ use proptest::prelude::*;
 use rusqlite::types::ValueRef;
 
 use super::*;
-use crate::sqlite::replicate::effects::{Decoder, Segment};
-use quorate_core::engine::Fault;
+use crate::sqlite::replicate::effects::{self, Decoder, RowKey, Segment};
 
 fn sample() -> Bytes {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v, w)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v, w)"]);
     copies.run(&[
         "INSERT INTO t(v, w) VALUES('a', 1.5), (x'00', NULL)",
         "UPDATE t SET w = 'long text'",
@@ -56,39 +54,30 @@ fn sample_contains_every_kind_of_segment() {
 
 #[test]
 fn effects_of_a_newer_version_are_rejected() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let effects = Bytes::from_static(&[2, 1, 2, 3]);
     let before = copies.follower.content_hash().unwrap();
     let fault = copies.follower.apply(&[Effect { at: at(2), effects }], &[]).unwrap_err();
-    assert!(
-        matches!(&fault, Fault::Unreadable { at: where_, reason }
-        if *where_ == at(2) && reason.contains("newer version")),
-        "{fault}"
-    );
+    let Fault::Unreadable { at: entry, reason } = &fault else { panic!("{fault}") };
+    assert!(*entry == at(2) && reason.contains("newer version"), "{fault}");
     assert_eq!(SqliteEngine::open(copies.follower.path()).unwrap().content_hash().unwrap(), before);
 }
 
 #[test]
 fn truncated_effects_change_nothing() {
     let effects = sample();
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v, w)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v, w)"]);
     let before = copies.follower.content_hash().unwrap();
     for length in (1..effects.len()).step_by(7) {
         let entries = [Effect { at: at(2), effects: effects.slice(..length) }];
         // Truncation at a segment boundary is undetectable here; the log's checksums catch it.
         if copies.follower.apply(&entries, &[]).is_err() {
-            let path = copies.follower.path().to_owned();
-            copies.follower = SqliteEngine::open(&path).unwrap();
+            reopen(&mut copies.follower);
             assert_eq!(copies.follower.content_hash().unwrap(), before);
         } else {
-            copies.follower = {
-                let path = copies.dir.path().join(format!("again{length}.db"));
-                let mut again = SqliteEngine::create(&path).unwrap();
-                again.apply(&copies.log, &[]).unwrap();
-                again
-            };
+            let path = copies.dir.path().join(format!("again{length}.db"));
+            copies.follower = SqliteEngine::create(&path).unwrap();
+            copies.follower.apply(&copies.log, &[]).unwrap();
         }
     }
 }
@@ -118,13 +107,13 @@ proptest! {
     #[test]
     fn values_round_trip(integer: i64, real: f64, blob: Vec<u8>, check: u32) {
         let mut bytes = vec![1];
-        crate::sqlite::replicate::effects::put_table(&mut bytes, "t", 5, 0);
-        crate::sqlite::replicate::effects::put_insert(&mut bytes, 0, Some(integer));
+        effects::put_table(&mut bytes, "t", 5, 0);
+        effects::put_insert(&mut bytes, 0, Some(integer));
         let values = [ValueRef::Null, ValueRef::Integer(integer), ValueRef::Real(real),
             ValueRef::Text(&blob), ValueRef::Blob(&blob)];
-        values.iter().for_each(|value| crate::sqlite::replicate::effects::put_value(&mut bytes, *value));
-        let key = crate::sqlite::replicate::effects::RowKey::Rowid(integer);
-        crate::sqlite::replicate::effects::put_delete(&mut bytes, 0, &key, check);
+        values.iter().for_each(|value| effects::put_value(&mut bytes, *value));
+        let key = RowKey::Rowid(integer);
+        effects::put_delete(&mut bytes, 0, &key, check);
         let mut decoder = Decoder::new(&bytes).unwrap();
         decoder.next().unwrap();
         match decoder.next().unwrap() {

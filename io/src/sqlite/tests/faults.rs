@@ -1,14 +1,16 @@
 //! Opening and closing, API misuse, corrupt files and full disks.
 
-use quorate_core::engine::Fault;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use super::*;
+use crate::sqlite::files::sync::WAL_BYTES_MAX;
 use crate::sqlite::{Syncer, io_fault, snapshot_to};
 
 #[test]
 fn out_of_order_calls_are_rejected_and_change_nothing() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let write = [transaction(&["INSERT INTO t VALUES(1)"])];
     let owner = &mut copies.owner;
     let misuse = |result: Result<(), Fault>| assert!(matches!(result, Err(Fault::Misuse { .. })));
@@ -25,10 +27,9 @@ fn out_of_order_calls_are_rejected_and_change_nothing() {
 
 #[test]
 fn reopening_drops_the_open_batch_and_keeps_commits() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let before = copies.owner.content_hash().unwrap();
-    copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(2)"])], &copies.limits).unwrap();
+    copies.execute(&["INSERT INTO t VALUES(2)"]);
     let path = copies.owner.path().to_owned();
     copies.owner = SqliteEngine::create(&copies.dir.path().join("another.db")).unwrap();
     copies.owner = SqliteEngine::open(&path).unwrap();
@@ -40,18 +41,17 @@ fn reopening_drops_the_open_batch_and_keeps_commits() {
 
 #[test]
 fn files_of_a_killed_process_open_at_the_last_commit() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     for n in 0..50 {
         copies.run(&[&format!("INSERT INTO t VALUES({n})")]);
     }
     let hash = copies.owner.content_hash().unwrap();
-    copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(99)"])], &copies.limits).unwrap();
+    copies.execute(&["INSERT INTO t VALUES(99)"]);
     // Copy the files as they are on disk, without the writer's shared memory.
     let killed = copies.dir.path().join("killed.db");
     for suffix in ["", "-wal"] {
-        let from = crate::sqlite::files::open::with_suffix(copies.owner.path(), suffix);
-        std::fs::copy(from, crate::sqlite::files::open::with_suffix(&killed, suffix)).unwrap();
+        let from = with_suffix(copies.owner.path(), suffix);
+        std::fs::copy(from, with_suffix(&killed, suffix)).unwrap();
     }
     let mut copy = SqliteEngine::open(&killed).unwrap();
     assert_eq!(copy.content_hash().unwrap(), hash);
@@ -64,9 +64,7 @@ fn create_never_overwrites_existing_files() {
     let path = dir.path().join("db");
     for beside in ["db", "db-wal", "db-shm"] {
         std::fs::write(dir.path().join(beside), b"something").unwrap();
-        let Err(fault) = SqliteEngine::create(&path) else {
-            panic!("created a copy although {beside} exists")
-        };
+        let fault = SqliteEngine::create(&path).err().expect(beside);
         assert!(fault.to_string().contains(&format!("{beside} already exists")), "{fault}");
         std::fs::remove_file(dir.path().join(beside)).unwrap();
     }
@@ -85,15 +83,14 @@ fn invalid_file_is_neither_opened_nor_modified() {
     assert!(matches!(fault, Fault::Corrupt(_)), "{fault}");
     assert_eq!(std::fs::read(&path).unwrap(), vec![7; 10_000]);
     let foreign = dir.path().join("foreign.db");
-    rusqlite::Connection::open(&foreign).unwrap().execute_batch("CREATE TABLE t(a)").unwrap();
+    open_plain(&foreign).execute_batch("CREATE TABLE t(a)").unwrap();
     let fault = SqliteEngine::open(&foreign).err().unwrap();
     assert!(fault.to_string().contains("not a Quorate copy"), "{fault}");
 }
 
 #[test]
 fn corrupt_file_is_a_fault_not_a_sql_error() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let copies = Copies::with(&[
         "CREATE TABLE t(a)",
         "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n
         WHERE i < 2000) INSERT INTO t SELECT hex(randomblob(100)) FROM n",
@@ -113,9 +110,8 @@ fn corrupt_file_is_a_fault_not_a_sql_error() {
 
 #[test]
 fn sync_returns_the_last_commit_and_bounds_the_wal() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
-    let wal = crate::sqlite::files::open::with_suffix(copies.owner.path(), "-wal");
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
+    let wal = with_suffix(copies.owner.path(), "-wal");
     let mut largest = 0;
     for n in 0..60 {
         copies.batch(&[transaction(&["INSERT INTO t VALUES(randomblob(200000))"])]);
@@ -124,7 +120,7 @@ fn sync_returns_the_last_commit_and_bounds_the_wal() {
     }
     assert!(largest < 6 * 1024 * 1024, "the WAL grew to {largest} bytes");
     assert!(std::fs::metadata(copies.owner.path()).unwrap().len() > 6 * 1024 * 1024);
-    copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(1)"])], &copies.limits).unwrap();
+    copies.execute(&["INSERT INTO t VALUES(1)"]);
     assert_eq!(copies.owner.sync().unwrap(), at(61));
     copies.owner.rollback().unwrap();
     copies.finish();
@@ -132,10 +128,9 @@ fn sync_returns_the_last_commit_and_bounds_the_wal() {
 
 #[test]
 fn wal_is_rewritten_on_open() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let path = copies.owner.path().to_owned();
-    let wal = crate::sqlite::files::open::with_suffix(&path, "-wal");
+    let wal = with_suffix(&path, "-wal");
     let (before, long_ago) = (std::fs::read(&wal).unwrap(), std::time::UNIX_EPOCH);
     std::fs::File::options().write(true).open(&wal).unwrap().set_modified(long_ago).unwrap();
     copies.owner = SqliteEngine::open(&path).unwrap();
@@ -148,10 +143,9 @@ fn wal_is_rewritten_on_open() {
 /// Simulates a failed sync after which the kernel dropped the unwritten pages.
 #[test]
 fn partly_lost_wal_recovers_once_readers_are_closed() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let path = copies.owner.path().to_owned();
-    let wal = crate::sqlite::files::open::with_suffix(&path, "-wal");
+    let wal = with_suffix(&path, "-wal");
     let durable = std::fs::read(&wal).unwrap().len();
     copies.run(&["INSERT INTO t VALUES(2)", "INSERT INTO t VALUES(3)"]);
     let reader = copies.owner.reader().unwrap();
@@ -171,26 +165,22 @@ fn partly_lost_wal_recovers_once_readers_are_closed() {
 
 #[test]
 fn oversized_wal_is_truncated_when_no_transaction_is_open() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
-    let wal = crate::sqlite::files::open::with_suffix(copies.owner.path(), "-wal");
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
+    let wal = with_suffix(copies.owner.path(), "-wal");
     let length = || std::fs::metadata(&wal).unwrap().len();
-    let reader = rusqlite::Connection::open(copies.owner.path()).unwrap();
+    let reader = open_plain(copies.owner.path());
     reader.execute_batch("BEGIN; SELECT count(*) FROM t").unwrap();
-    while length() <= crate::sqlite::files::sync::WAL_BYTES_MAX {
+    while length() <= WAL_BYTES_MAX {
         copies.batch(&[transaction(&["INSERT INTO t VALUES(zeroblob(2900000))"])]);
     }
-    let begun = std::time::Instant::now();
+    let begun = Instant::now();
     copies.owner.sync().unwrap();
-    assert!(
-        begun.elapsed() < std::time::Duration::from_secs(4),
-        "sync must not wait long for readers"
-    );
-    assert!(length() > crate::sqlite::files::sync::WAL_BYTES_MAX);
-    copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(1)"])], &copies.limits).unwrap();
+    assert!(begun.elapsed() < Duration::from_secs(4), "sync must not wait long for readers");
+    assert!(length() > WAL_BYTES_MAX);
+    copies.execute(&["INSERT INTO t VALUES(1)"]);
     reader.execute_batch("COMMIT").unwrap();
     copies.owner.sync().unwrap();
-    assert!(length() > crate::sqlite::files::sync::WAL_BYTES_MAX, "a batch is open");
+    assert!(length() > WAL_BYTES_MAX, "a batch is open");
     copies.owner.rollback().unwrap();
     copies.owner.sync().unwrap();
     assert_eq!(length(), 0);
@@ -199,14 +189,13 @@ fn oversized_wal_is_truncated_when_no_transaction_is_open() {
 
 #[test]
 fn sync_runs_concurrently_with_writes() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let mut syncer = Syncer::open(copies.owner.path()).unwrap();
-    let done = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let stop = std::sync::Arc::clone(&done);
+    let done = Arc::new(AtomicBool::new(false));
+    let stop = Arc::clone(&done);
     let thread = std::thread::spawn(move || {
         let mut last = at(0);
-        while !stop.load(std::sync::atomic::Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             let now = syncer.sync().unwrap();
             assert!(now >= last);
             last = now;
@@ -215,15 +204,17 @@ fn sync_runs_concurrently_with_writes() {
     for _ in 0..60 {
         copies.batch(&[transaction(&["INSERT INTO t VALUES(randomblob(200000))"])]);
     }
-    done.store(true, std::sync::atomic::Ordering::Relaxed);
+    done.store(true, Ordering::Relaxed);
     thread.join().unwrap();
     copies.finish();
 }
 
 #[test]
 fn snapshot_is_consistent_during_writes() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(k TEXT PRIMARY KEY, v)", "CREATE VIRTUAL TABLE ft USING fts5(x)"]);
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(k TEXT PRIMARY KEY, v)",
+        "CREATE VIRTUAL TABLE ft USING fts5(x)",
+    ]);
     for n in 0..20 {
         copies.run(&[
             &format!("INSERT INTO t VALUES('{n}', randomblob(100000))"),
@@ -244,7 +235,7 @@ fn snapshot_is_consistent_during_writes() {
     .unwrap();
     assert!(steps > 1);
     assert_eq!(position, hash.at);
-    assert!(!crate::sqlite::files::open::with_suffix(&to, "-wal").exists());
+    assert!(!with_suffix(&to, "-wal").exists());
     let mut snapshot = SqliteEngine::open(&to).unwrap();
     assert_eq!(snapshot.content_hash().unwrap(), hash);
     snapshot.apply(&copies.log, &[]).unwrap();
@@ -258,22 +249,19 @@ fn snapshot_is_consistent_during_writes() {
 
 #[test]
 fn uncaptured_change_fails_the_commit() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
-    copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(1)"])], &copies.limits).unwrap();
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
+    copies.execute(&["INSERT INTO t VALUES(1)"]);
     copies.owner.executor.conn.execute("INSERT INTO t VALUES(2)", []).unwrap();
     let fault = copies.owner.commit(at(2), &[]).unwrap_err();
     assert!(fault.to_string().contains("table t was changed"), "{fault}");
-    let path = copies.owner.path().to_owned();
-    copies.owner = SqliteEngine::open(&path).unwrap();
+    reopen(&mut copies.owner);
     assert_eq!(copies.owner.position(), at(1));
     copies.finish();
 }
 
 #[test]
 fn full_disk_fails_only_the_transaction_that_needs_space() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     copies.owner.executor.conn.execute_batch("PRAGMA max_page_count = 40").unwrap();
     let large = "INSERT INTO t VALUES(zeroblob(400000))";
     let outcomes = copies.batch(&[
@@ -290,21 +278,16 @@ fn full_disk_fails_only_the_transaction_that_needs_space() {
 
 #[test]
 fn full_disk_stops_applying_until_space_is_available() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let before = copies.follower.content_hash().unwrap();
-    let executed = copies
-        .owner
-        .execute(&[transaction(&["INSERT INTO t VALUES(zeroblob(400000))"])], &copies.limits)
-        .unwrap();
+    let executed = copies.execute(&["INSERT INTO t VALUES(zeroblob(400000))"]);
     copies.owner.commit(at(2), &[]).unwrap();
     let effect = Effect { at: at(2), effects: executed.effects };
     copies.follower.applier.limit_pages(40);
     let fault = copies.follower.apply(std::slice::from_ref(&effect), &[]).unwrap_err();
     assert!(matches!(fault, Fault::Full(_)), "{fault}");
     assert!(matches!(copies.follower.sync(), Err(Fault::Misuse { .. })));
-    let path = copies.follower.path().to_owned();
-    copies.follower = SqliteEngine::open(&path).unwrap();
+    reopen(&mut copies.follower);
     assert_eq!(copies.follower.content_hash().unwrap(), before);
     copies.follower.apply(std::slice::from_ref(&effect), &[]).unwrap();
     copies.log.push(effect);
@@ -321,10 +304,9 @@ fn engine_reader_and_syncer_are_send() {
 
 #[test]
 fn unsynced_partial_checkpoint_blocks_reopening_after_a_fault() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let path = copies.owner.path().to_owned();
-    let reading = rusqlite::Connection::open(&path).unwrap();
+    let reading = open_plain(&path);
     reading.execute_batch("BEGIN; SELECT * FROM t").unwrap();
     for _ in 0..3 {
         copies.run(&["INSERT INTO t VALUES(randomblob(2000000))"]);
@@ -346,10 +328,7 @@ fn descriptor_exhaustion_is_a_transient_fault() {
     let fault = |errno: Errno| io_fault(std::path::Path::new("copy.sqlite"), &errno.into());
     for errno in [Errno::MFILE, Errno::NFILE] {
         let fault = fault(errno);
-        assert!(
-            matches!(&fault, Fault::Full(message) if message.contains("LimitNOFILE")),
-            "{fault}"
-        );
+        assert!(matches!(&fault, Fault::Full(text) if text.contains("LimitNOFILE")), "{fault}");
     }
     assert!(matches!(fault(Errno::NOSPC), Fault::Full(_)));
     assert!(matches!(fault(Errno::IO), Fault::Io(_)));

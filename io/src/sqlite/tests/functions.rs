@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use rusqlite::Connection;
 
 use super::*;
-use crate::sqlite::ffi::{functions, memory};
+use crate::sqlite::ffi::functions;
 
 const CALLS: [&str; 6] = [
     "instr(?1, ?2)",
@@ -19,9 +19,8 @@ const CALLS: [&str; 6] = [
 
 /// Two connections: one with SQLite's built-in functions and one with the replacements.
 fn both(encoding: &str) -> [Connection; 2] {
-    memory::install().unwrap();
     let open = || {
-        let conn = Connection::open_in_memory().unwrap();
+        let conn = open_plain(":memory:");
         conn.execute_batch(&format!("PRAGMA encoding = '{encoding}'; CREATE TABLE t(a)")).unwrap();
         conn
     };
@@ -95,8 +94,7 @@ proptest! {
 
 #[test]
 fn replacement_functions_work_in_schema_expressions() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(a TEXT CHECK (instr(a, '@') > 1),
            b GENERATED ALWAYS AS (replace(a, '@', ' at ')) STORED,
            c GENERATED ALWAYS AS (trim(a, 'xy')) VIRTUAL)",
@@ -105,9 +103,9 @@ fn replacement_functions_work_in_schema_expressions() {
     ]);
     let row = [text("x@yx"), text("x at yx"), text("@")];
     assert_eq!(query(&copies.follower, "SELECT * FROM t"), [row]);
-    assert_kind(&copies.refused(&["INSERT INTO t(a) VALUES('x')"]), SqlErrorKind::Constraint, "");
+    copies.rejects(&["INSERT INTO t(a) VALUES('x')"], Constraint, "");
     // Other programs that open the file use SQLite's built-in functions.
-    let plain = Connection::open(copies.owner.path()).unwrap();
+    let plain = open_plain(copies.owner.path());
     let found = "SELECT count(*) FROM t WHERE rtrim(a, 'x') = 'x@y' AND instr(a, 'q') = 0";
     assert_eq!(plain.query_row(found, [], |row| row.get(0)), Ok(1));
     assert_eq!(plain.query_row("PRAGMA integrity_check", [], |r| r.get(0)), Ok("ok".to_owned()));
@@ -143,6 +141,6 @@ fn no_sql_function_greatly_exceeds_the_time_limit() {
         assert!(took < limit, "{call}: {took:?}");
     }
     let long = "SELECT 'a' LIKE printf('%.*c', 3000, 'a')";
-    assert_kind(&copies.refused(&[long]), SqlErrorKind::Statement, "too complex");
+    copies.rejects(&[long], SqlErrorKind::Statement, "too complex");
     copies.finish();
 }

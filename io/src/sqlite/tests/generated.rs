@@ -6,32 +6,7 @@
 use std::fmt::Write as _;
 
 use super::*;
-
-/// A small, portable random number generator (splitmix64).
-struct TestRng(u64);
-
-impl TestRng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.next() % bound as u64).unwrap()
-    }
-
-    fn one_in(&mut self, n: usize) -> bool {
-        self.below(n) == 0
-    }
-
-    fn pick<'a>(&mut self, from: &[&'a str]) -> &'a str {
-        from[self.below(from.len())]
-    }
-}
-
+use crate::test_util::TestRng;
 /// The columns that every generated table has.
 const COLUMNS: [&str; 4] = ["k", "u", "n", "x"];
 
@@ -126,16 +101,9 @@ impl SqlGenerator {
     }
 
     fn or(&mut self) -> &'static str {
-        self.rng.pick(&[
-            "",
-            "",
-            "",
-            "OR REPLACE ",
-            "OR IGNORE ",
-            "OR FAIL ",
-            "OR ROLLBACK ",
-            "OR ABORT ",
-        ])
+        const CLAUSES: [&str; 8] =
+            ["", "", "", "OR REPLACE ", "OR IGNORE ", "OR FAIL ", "OR ROLLBACK ", "OR ABORT "];
+        self.rng.pick(&CLAUSES)
     }
 
     fn create(&mut self) -> String {
@@ -224,11 +192,8 @@ impl SqlGenerator {
             }
             6 => {
                 self.made += 1;
-                format!(
-                    "ALTER TABLE {table} ADD COLUMN a{} DEFAULT {}",
-                    self.made,
-                    self.rng.below(9)
-                )
+                let default = self.rng.below(9);
+                format!("ALTER TABLE {table} ADD COLUMN a{} DEFAULT {default}", self.made)
             }
             7 if self.tables.len() > 3 => {
                 let name = format!("r{}", self.made);
@@ -267,10 +232,9 @@ impl SqlGenerator {
                 format!("INSERT {or}INTO {table}(k, u, n, x) VALUES{}", rows.join(", "))
             }
             4 => {
-                let other = self.table();
+                let (other, filter) = (self.table(), self.condition());
                 format!(
-                    "INSERT {or}INTO {table}(k, u, n, x) SELECT k, u, x, n FROM {other} WHERE {}",
-                    self.condition()
+                    "INSERT {or}INTO {table}(k, u, n, x) SELECT k, u, x, n FROM {other} WHERE {filter}"
                 )
             }
             5 | 6 => {
@@ -340,16 +304,8 @@ impl CopySet {
         let dir = TempDir::new().unwrap();
         let create = |name| SqliteEngine::create(&dir.path().join(name)).unwrap();
         let (owner, follower, late) = (create("a.db"), create("b.db"), create("c.db"));
-        Self {
-            dir,
-            owner,
-            follower,
-            late,
-            waiting: Vec::new(),
-            index: 0,
-            done: [0; 2],
-            finished: 0,
-        }
+        let waiting = Vec::new();
+        Self { dir, owner, follower, late, waiting, index: 0, done: [0; 2], finished: 0 }
     }
 
     fn batch(&mut self, batch: &[Transaction], in_steps: bool) {
@@ -405,17 +361,13 @@ impl CopySet {
             assert_eq!(query(copy, "PRAGMA integrity_check"), [[text("ok")]]);
         }
         assert_eq!(self.late.content_hash().unwrap(), self.owner.content_hash().unwrap());
-        let path = self.late.path().to_owned();
         if rng.one_in(2) {
-            self.late = SqliteEngine::open(&path).unwrap();
+            reopen(&mut self.late);
         }
         match rng.below(4) {
             0 => std::mem::swap(&mut self.owner, &mut self.follower),
             1 => std::mem::swap(&mut self.owner, &mut self.late),
-            2 => {
-                let path = self.owner.path().to_owned();
-                self.owner = SqliteEngine::open(&path).unwrap();
-            }
+            2 => reopen(&mut self.owner),
             _ => {}
         }
     }
@@ -425,10 +377,8 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
     let mut generator =
         SqlGenerator { rng: TestRng(seed), tables: Vec::new(), made: 0, full_text: false };
     let mut copies = CopySet::new();
-    copies.batch(
-        &[transaction(&["CREATE TABLE t0(k INTEGER PRIMARY KEY AUTOINCREMENT, u UNIQUE, n, x)"])],
-        false,
-    );
+    let create = "CREATE TABLE t0(k INTEGER PRIMARY KEY AUTOINCREMENT, u UNIQUE, n, x)";
+    copies.batch(&[transaction(&[create])], false);
     generator.tables.push("t0".into());
     for _ in 0..batches {
         let batch: Vec<Transaction> =
@@ -453,10 +403,8 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
         generator.full_text = existing.contains(&vec![text("ft")]);
         if generator.tables.is_empty() {
             let made = generator.made;
-            copies.batch(
-                &[transaction(&[&format!("CREATE TABLE e{made}(k, u UNIQUE, n, x)")])],
-                false,
-            );
+            let create = format!("CREATE TABLE e{made}(k, u UNIQUE, n, x)");
+            copies.batch(&[transaction(&[&create])], false);
             generator.tables.push(format!("e{made}"));
         }
     }

@@ -8,11 +8,11 @@ use super::*;
 use crate::sqlite::ffi::memory::MemoryBudget;
 
 impl Copies {
-    fn begin(&mut self) {
+    pub(super) fn begin(&mut self) {
         self.owner.begin(&self.limits).unwrap();
     }
 
-    fn try_step(&mut self, statements: &[&str]) -> StepResult {
+    pub(super) fn try_step(&mut self, statements: &[&str]) -> StepResult {
         self.owner.step(&transaction(statements)).unwrap()
     }
 
@@ -50,11 +50,7 @@ fn fts_indexes_and_sequences_replicate_across_steps() {
     copies.step(&["CREATE VIRTUAL TABLE ft USING fts5(x)"]);
     copies.step(&["CREATE TABLE t(k INTEGER PRIMARY KEY AUTOINCREMENT, x UNIQUE)"]);
     copies.step(&["INSERT INTO ft VALUES('one two')", "INSERT INTO t(x) VALUES(1), (2)"]);
-    assert_kind(
-        &copies.fails("INSERT OR FAIL INTO t(x) VALUES(3), (1)"),
-        SqlErrorKind::Constraint,
-        "t.x",
-    );
+    assert_kind(&copies.fails("INSERT OR FAIL INTO t(x) VALUES(3), (1)"), Constraint, "t.x");
     copies.step(&["INSERT INTO ft SELECT 'word ' || value FROM json_each('[1,2,3]')"]);
     let found = copies.step(&["SELECT rowid FROM ft WHERE ft MATCH 'word'"]);
     assert_eq!(found[0].rows.len(), 3);
@@ -69,8 +65,8 @@ fn fts_indexes_and_sequences_replicate_across_steps() {
 
 #[test]
 fn fts_index_is_still_captured_after_a_rolled_back_drop() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(x)", "CREATE TABLE t(x UNIQUE)"]);
+    let mut copies =
+        Copies::with(&["CREATE VIRTUAL TABLE ft USING fts5(x)", "CREATE TABLE t(x UNIQUE)"]);
     copies.begin();
     let stepped = copies.try_step(&["DROP TABLE ft", "CREATE TABLE _quorate_mine(x)"]);
     assert_eq!(stepped.rows.len(), 1);
@@ -86,8 +82,7 @@ fn fts_index_is_still_captured_after_a_rolled_back_drop() {
 
 #[test]
 fn rows_before_and_after_a_schema_change_are_captured() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(k TEXT PRIMARY KEY, x)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(k TEXT PRIMARY KEY, x)"]);
     copies.begin();
     copies.step(&["INSERT INTO t VALUES('a', 1)"]);
     copies.step(&["ALTER TABLE t ADD COLUMN y DEFAULT 7"]);
@@ -103,8 +98,7 @@ fn rows_before_and_after_a_schema_change_are_captured() {
 
 #[test]
 fn deferred_foreign_key_violation_rolls_back_at_finish() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE p(k INTEGER PRIMARY KEY)",
         "CREATE TABLE c(p REFERENCES p DEFERRABLE INITIALLY DEFERRED)",
     ]);
@@ -112,7 +106,7 @@ fn deferred_foreign_key_violation_rolls_back_at_finish() {
     copies.begin();
     copies.step(&["SELECT 1", "INSERT INTO c VALUES(1)"]);
     let error = copies.end().unwrap_err();
-    assert_kind(&error, SqlErrorKind::Constraint, "FOREIGN KEY");
+    assert_kind(&error, Constraint, "FOREIGN KEY");
     assert_eq!(error.statement, 2, "the index after the last statement");
     assert_eq!(copies.owner.content_hash().unwrap(), before);
     // A violation that is repaired before the finish is not an error.
@@ -128,15 +122,14 @@ fn deferred_foreign_key_violation_rolls_back_at_finish() {
     copies.step(&["INSERT INTO p VALUES(2)"]);
     copies.end().unwrap();
     copies.begin();
-    assert_kind(&copies.fails("INSERT INTO i VALUES(3)"), SqlErrorKind::Constraint, "FOREIGN KEY");
+    assert_kind(&copies.fails("INSERT INTO i VALUES(3)"), Constraint, "FOREIGN KEY");
     copies.end().unwrap();
     copies.finish();
 }
 
 #[test]
 fn sqlite_rollback_ends_the_transaction() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(k INTEGER PRIMARY KEY)",
         "INSERT INTO t VALUES(1)",
         "CREATE TRIGGER g AFTER INSERT ON t WHEN NEW.k > 10
@@ -154,7 +147,7 @@ fn sqlite_rollback_ends_the_transaction() {
         copies.step(&["INSERT INTO t VALUES(2)", "PRAGMA foreign_keys = OFF"]);
         let stepped = copies.try_step(&["SELECT 1", sql, "INSERT INTO t VALUES(3)"]);
         assert_eq!((stepped.rows.len(), stepped.lost), (1, true));
-        assert_kind(&stepped.error.unwrap(), SqlErrorKind::Constraint, expected);
+        assert_kind(&stepped.error.unwrap(), Constraint, expected);
         assert_eq!(copies.owner.content_hash().unwrap(), before);
         assert!(copies.owner.finish().is_err(), "nothing is open");
     }
@@ -165,8 +158,8 @@ fn sqlite_rollback_ends_the_transaction() {
 
 #[test]
 fn foreign_keys_pragma_applies_immediately_and_is_rolled_back() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE p(k INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p)"]);
+    let mut copies =
+        Copies::with(&["CREATE TABLE p(k INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p)"]);
     copies.begin();
     copies.fails("INSERT INTO c VALUES(1)");
     copies.step(&["PRAGMA foreign_keys = OFF"]);
@@ -184,8 +177,7 @@ fn foreign_keys_pragma_applies_immediately_and_is_rolled_back() {
 
 #[test]
 fn transaction_control_statements_are_rejected() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     copies.begin();
     copies.step(&["INSERT INTO t VALUES(1)"]);
     for sql in [
@@ -197,7 +189,7 @@ fn transaction_control_statements_are_rejected() {
         "VACUUM",
         "ATTACH ':memory:' AS o",
     ] {
-        assert_eq!(copies.fails(sql).kind, SqlErrorKind::Unsupported, "{sql}");
+        assert_eq!(copies.fails(sql).kind, Unsupported, "{sql}");
     }
     for sql in ["RELEASE a", "RELEASE _quorate", "ROLLBACK TO _quorate"] {
         assert_kind(&copies.fails(sql), SqlErrorKind::Statement, "no such savepoint");
@@ -210,8 +202,7 @@ fn transaction_control_statements_are_rejected() {
 
 #[test]
 fn no_op_update_produces_no_entry() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let entries = copies.log.len();
     copies.begin();
     assert_eq!(copies.step(&["UPDATE t SET a = 1"])[0].affected, 1);
@@ -230,26 +221,23 @@ fn no_op_update_produces_no_entry() {
 
 #[test]
 fn time_limit_covers_all_steps_and_the_gaps_between_them() {
-    const ENDLESS: &str =
-        "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     copies.limits.time_ms = 200;
     let start = Instant::now();
     copies.begin();
     copies.step(&["INSERT INTO t VALUES(1)"]);
-    assert_kind(&copies.fails(ENDLESS), SqlErrorKind::Timeout, "longer than");
-    assert_kind(&copies.fails("SELECT 1"), SqlErrorKind::Timeout, "longer than");
-    assert_kind(&copies.end().unwrap_err(), SqlErrorKind::Timeout, "longer than");
+    assert_kind(&copies.fails(ENDLESS), Timeout, "longer than");
+    assert_kind(&copies.fails("SELECT 1"), Timeout, "longer than");
+    assert_kind(&copies.end().unwrap_err(), Timeout, "longer than");
     copies.begin();
     copies.step(&["INSERT INTO t VALUES(1)"]);
     std::thread::sleep(Duration::from_millis(210));
-    assert_kind(&copies.fails("INSERT INTO t VALUES(2)"), SqlErrorKind::Timeout, "longer than");
+    assert_kind(&copies.fails("INSERT INTO t VALUES(2)"), Timeout, "longer than");
     copies.owner.rollback().unwrap();
     // An interrupted write may roll back the whole transaction.
     copies.begin();
     let stepped = copies.try_step(&[&format!("INSERT INTO t {ENDLESS}")]);
-    assert_kind(&stepped.error.unwrap(), SqlErrorKind::Timeout, "longer than");
+    assert_kind(&stepped.error.unwrap(), Timeout, "longer than");
     if !stepped.lost {
         copies.owner.rollback().unwrap();
     }
@@ -274,7 +262,7 @@ fn memory_limit_covers_net_allocation_of_all_steps() {
     copies.finish();
 
     // Memory that stays allocated between calls counts against each of them.
-    let conn = rusqlite::Connection::open_in_memory().unwrap();
+    let conn = open_plain(":memory:");
     conn.execute_batch("CREATE TABLE t(a)").unwrap();
     let mut budget = MemoryBudget::new(20_000_000);
     let mut insert =
@@ -289,8 +277,7 @@ fn memory_limit_covers_net_allocation_of_all_steps() {
 
 #[test]
 fn readers_are_isolated_from_an_open_transaction_and_never_wait() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     copies.begin();
     for value in 2..30 {
         copies.step(&[&format!("INSERT INTO t VALUES({value})")]);
@@ -304,8 +291,7 @@ fn readers_are_isolated_from_an_open_transaction_and_never_wait() {
 
 #[test]
 fn nested_savepoints_roll_back_and_release() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(k INTEGER PRIMARY KEY AUTOINCREMENT, x)",
         "CREATE VIRTUAL TABLE ft USING fts5(x)",
     ]);
@@ -333,9 +319,7 @@ fn nested_savepoints_roll_back_and_release() {
     assert_eq!(found, [[int(1), int(1)], [int(2), int(2)], [int(3), int(5)]]);
     assert_eq!(query(&copies.follower, "SELECT x FROM ft"), [[text("here")]]);
     assert_eq!(query(&copies.follower, "PRAGMA foreign_keys"), [[int(1)]]);
-    assert_eq!(
-        query(&copies.follower, "SELECT count(*) FROM sqlite_schema WHERE name = 'gone'"),
-        [[int(0)]]
-    );
+    let gone = "SELECT count(*) FROM sqlite_schema WHERE name = 'gone'";
+    assert_eq!(query(&copies.follower, gone), [[int(0)]]);
     copies.finish();
 }

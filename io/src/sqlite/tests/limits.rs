@@ -5,14 +5,9 @@ use std::time::{Duration, Instant};
 use super::*;
 use crate::sqlite::execute::watch::StatementWatch;
 use crate::sqlite::ffi::memory;
-use crate::sqlite::files::open;
-
-const ENDLESS: &str =
-    "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
 fn limited(change: impl FnOnce(&mut SqlLimits)) -> Copies {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     change(&mut copies.limits);
     copies
 }
@@ -21,7 +16,7 @@ fn limited(change: impl FnOnce(&mut SqlLimits)) -> Copies {
 fn slow_statement_is_interrupted_and_rolled_back_alone() {
     let mut copies = limited(|limits| limits.time_ms = 100);
     let start = Instant::now();
-    assert_kind(&copies.refused(&[ENDLESS]), SqlErrorKind::Timeout, "longer than");
+    copies.rejects(&[ENDLESS], Timeout, "longer than");
     let outcomes = copies.batch(&[
         transaction(&["INSERT INTO t VALUES(2)"]),
         transaction(&[
@@ -34,7 +29,7 @@ fn slow_statement_is_interrupted_and_rolled_back_alone() {
     assert!(start.elapsed() < Duration::from_secs(5));
     assert_eq!(outcomes.len(), 2, "later transactions are deferred to the next call");
     assert!(outcomes[0].is_ok());
-    assert_kind(outcomes[1].as_ref().unwrap_err(), SqlErrorKind::Timeout, "longer than");
+    assert_kind(outcomes[1].as_ref().unwrap_err(), Timeout, "longer than");
     assert_eq!(query(&copies.owner, "SELECT a FROM t"), [[int(1)], [int(2)]]);
     copies.finish();
 }
@@ -43,7 +38,7 @@ fn slow_statement_is_interrupted_and_rolled_back_alone() {
 /// large table.
 #[test]
 fn watchdog_interrupts_without_the_progress_handler() {
-    let mut conn = rusqlite::Connection::open_in_memory().unwrap();
+    let mut conn = open_plain(":memory:");
     let watch = StatementWatch::install(&mut conn).unwrap();
     conn.progress_handler(0, None::<fn() -> bool>).unwrap();
     let some = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < ?1)
@@ -67,7 +62,7 @@ fn time_limit_covers_many_short_statements() {
         "SELECT count(*) FROM (WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n
         WHERE i < 3000) SELECT i FROM n)";
     let error = copies.refused(&vec![sql; 2_000]);
-    assert_kind(&error, SqlErrorKind::Timeout, "longer than");
+    assert_kind(&error, Timeout, "longer than");
     copies.finish();
 }
 
@@ -91,10 +86,7 @@ fn memory_is_bounded_and_freed() {
         "SELECT length(randomblob(20000000)), length(randomblob(20000001)), length(hex(randomblob(19000000)))",
     ] {
         let error = copies.refused(&[sql]);
-        assert!(
-            matches!(error.kind, SqlErrorKind::Memory | SqlErrorKind::TooLarge),
-            "{sql}: {error}"
-        );
+        assert!(matches!(error.kind, Memory | TooLarge), "{sql}: {error}");
     }
     let outcomes = copies.batch(&[
         transaction(&["INSERT INTO t VALUES(5)"]),
@@ -113,11 +105,13 @@ fn memory_is_bounded_and_freed() {
 fn text_with_many_statements_is_rejected() {
     let mut copies = limited(|_| {});
     let many = "SELECT 1;".repeat(300_000);
-    assert_kind(&copies.refused(&[&many]), SqlErrorKind::Statement, "more than one statement");
-    let mut reader = copies.owner.reader().unwrap();
+    copies.rejects(&[&many], SqlErrorKind::Statement, "more than one statement");
     for sql in [many.clone(), format!("DESCRIBE {many}")] {
-        let (_, outcome) = reader.query(&transaction(&[&sql]), &copies.limits).unwrap();
-        assert_kind(&outcome.unwrap_err(), SqlErrorKind::Statement, "more than one statement");
+        assert_kind(
+            &read(&copies.owner, &[&sql]).unwrap_err(),
+            SqlErrorKind::Statement,
+            "more than one statement",
+        );
     }
     copies.run(&[&format!("SELECT 1{}", ";".repeat(1_000_000))]);
     copies.finish();
@@ -128,11 +122,11 @@ fn text_result_near_the_memory_limit_is_an_error() {
     let mut copies = limited(|limits| limits.memory_bytes = 40_000_000);
     // The text fits in the limit, but a NUL-terminated duplicate of it does not.
     let sql = "SELECT upper(hex(randomblob(7000000)))";
-    assert_kind(&copies.refused(&[sql]), SqlErrorKind::TooLarge, "results");
+    copies.rejects(&[sql], TooLarge, "results");
     copies.run(&["SELECT 1"]);
     let mut reader = copies.owner.reader().unwrap();
     let (_, outcome) = reader.query(&transaction(&[sql]), &copies.limits).unwrap();
-    assert_kind(&outcome.unwrap_err(), SqlErrorKind::TooLarge, "results");
+    assert_kind(&outcome.unwrap_err(), TooLarge, "results");
     assert!(reader.query(&transaction(&["SELECT 1"]), &copies.limits).unwrap().1.is_ok());
     copies.finish();
 }
@@ -141,10 +135,10 @@ fn text_result_near_the_memory_limit_is_an_error() {
 fn oversized_result_is_rejected() {
     let mut copies = limited(|limits| limits.result_bytes = 10_000);
     let rows = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 1000) SELECT i FROM n";
-    assert_kind(&copies.refused(&[rows]), SqlErrorKind::TooLarge, "10000 bytes");
+    copies.rejects(&[rows], TooLarge, "10000 bytes");
     let half = "SELECT zeroblob(6000)";
     copies.run(&[half]);
-    assert_kind(&copies.refused(&[half, half]), SqlErrorKind::TooLarge, "results");
+    copies.rejects(&[half, half], TooLarge, "results");
     copies.finish();
 }
 
@@ -159,12 +153,14 @@ fn full_batch_defers_and_oversized_effects_are_rejected() {
     copies.assert_same();
     let outcomes = copies.batch(&[put(9_000), put(20_000), put(100)]);
     assert!(outcomes[0].is_ok());
-    assert_kind(outcomes[1].as_ref().unwrap_err(), SqlErrorKind::TooLarge, "entry");
+    assert_kind(outcomes[1].as_ref().unwrap_err(), TooLarge, "entry");
     copies.assert_same();
     assert_eq!(query(&copies.owner, "SELECT count(*) FROM t WHERE length(a) = 20000"), [[int(0)]]);
-    let error = copies
-        .refused(&["CREATE TABLE made AS SELECT zeroblob(6000) UNION ALL SELECT zeroblob(6001)"]);
-    assert_kind(&error, SqlErrorKind::TooLarge, "entry");
+    copies.rejects(
+        &["CREATE TABLE made AS SELECT zeroblob(6000) UNION ALL SELECT zeroblob(6001)"],
+        TooLarge,
+        "entry",
+    );
     copies.finish();
 }
 
@@ -172,9 +168,12 @@ fn full_batch_defers_and_oversized_effects_are_rejected() {
 fn statement_with_oversized_effects_is_stopped_early() {
     let mut copies = limited(|limits| limits.effect_bytes = 100_000);
     let start = Instant::now();
-    let error = copies.refused(&["INSERT INTO t WITH RECURSIVE n(i) AS
-        (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT hex(i) FROM n"]);
-    assert_kind(&error, SqlErrorKind::TooLarge, "entry");
+    copies.rejects(
+        &["INSERT INTO t WITH RECURSIVE n(i) AS
+        (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT hex(i) FROM n"],
+        TooLarge,
+        "entry",
+    );
     assert!(start.elapsed() < Duration::from_secs(5));
     copies.finish();
 }
@@ -188,13 +187,9 @@ fn oversized_parameter_is_named_in_the_error() {
         named: vec![("photo".into(), Value::Blob(vec![0; 100_000_000]))],
     };
     let outcomes = copies.batch(&[Transaction { statements: vec![statement] }]);
-    assert_kind(
-        outcomes[0].as_ref().unwrap_err(),
-        SqlErrorKind::TooLarge,
-        ":photo has 100000000 bytes",
-    );
+    assert_kind(outcomes[0].as_ref().unwrap_err(), TooLarge, ":photo has 100000000 bytes");
     let long = format!("SELECT '{}'", "x".repeat(4_000_000));
-    assert_kind(&copies.refused(&[&long]), SqlErrorKind::TooLarge, "4000009 bytes");
+    copies.rejects(&[&long], TooLarge, "4000009 bytes");
     copies.finish();
 }
 
@@ -260,7 +255,7 @@ fn large_fts_index_keeps_accepting_rows() {
     assert_eq!(query(&copies.follower, found), [[int(4653)]]);
     let error =
         run_until_done(&mut copies, &["INSERT INTO ft(ft) VALUES('optimize')"]).0.unwrap_err();
-    assert_kind(&error, SqlErrorKind::TooLarge, "full-text index ft");
+    assert_kind(&error, TooLarge, "full-text index ft");
     copies.finish();
 }
 
@@ -272,11 +267,11 @@ fn fts_index_is_merged_before_retrying_an_interactive_transaction() {
     for n in 0..700 {
         for tries in 0.. {
             assert!(tries < 3, "row {n} is never written");
-            copies.owner.begin(&copies.limits).unwrap();
-            let stepped = copies.owner.step(&transaction(&[&words(n)])).unwrap();
+            copies.begin();
+            let stepped = copies.try_step(&[&words(n)]);
             match stepped.error {
                 None => break,
-                Some(error) => assert_kind(&error, SqlErrorKind::TooLarge, "full-text index ft"),
+                Some(error) => assert_kind(&error, TooLarge, "full-text index ft"),
             }
             refused += 1;
             if !stepped.lost {
@@ -296,8 +291,8 @@ fn fts_index_with_a_pending_merge_can_be_dropped_or_renamed() {
         let mut copies = limited(|limits| limits.effect_bytes = 100_000);
         copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(body)"]);
         let mut step = |statement: &str| {
-            copies.owner.begin(&copies.limits).unwrap();
-            let stepped = copies.owner.step(&transaction(&[statement])).unwrap();
+            copies.begin();
+            let stepped = copies.try_step(&[statement]);
             if stepped.error.is_some() {
                 copies.owner.rollback().unwrap();
                 return false;
@@ -326,8 +321,7 @@ fn large_statements_do_not_accumulate_in_the_cache() {
 
 #[test]
 fn idle_copy_releases_its_page_cache() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     for _ in 0..4 {
         copies.run(&["INSERT INTO t VALUES (randomblob(2900000))"]);
     }
@@ -343,7 +337,7 @@ fn idle_copy_releases_its_page_cache() {
     };
     assert!(allocate(&mut copies.owner, false).is_err());
     assert_eq!(allocate(&mut copies.owner, true), Ok(8_000_000));
-    let wal = open::with_suffix(copies.owner.path(), "-wal");
+    let wal = with_suffix(copies.owner.path(), "-wal");
     assert_eq!(wal.metadata().unwrap().len(), 0, "the WAL is truncated too");
     copies.run(&["INSERT INTO t VALUES (2)"]);
     copies.finish();
@@ -356,14 +350,10 @@ fn result_size_counts_column_names_and_encoded_text() {
     let latin = |length: usize| format!("SELECT CAST(x'{}' AS TEXT) AS v", "e0".repeat(length));
     assert!(copies.batch(&[transaction(&[&latin(30_000)])])[0].is_ok());
     let refused = copies.refused(&[&latin(40_000)]);
-    assert_kind(&refused, SqlErrorKind::TooLarge, "larger than 100000 bytes");
+    assert_kind(&refused, TooLarge, "larger than 100000 bytes");
     let nothing = format!("SELECT a AS \"{}\" FROM t WHERE a = 7", "n".repeat(1000));
     assert!(copies.batch(&[transaction(&[nothing.as_str(); 50])])[0].is_ok());
-    assert_kind(
-        &copies.refused(&[nothing.as_str(); 100]),
-        SqlErrorKind::TooLarge,
-        "larger than 100000",
-    );
+    assert_kind(&copies.refused(&[nothing.as_str(); 100]), TooLarge, "larger than 100000");
 }
 
 #[test]
@@ -376,13 +366,13 @@ fn transaction_memory_does_not_grow_with_the_number_of_statements() {
         (&[insert, "INSERT INTO t VALUES(2), (NULL)"], 1000),
         (&[insert, "INSERT INTO ft VALUES('word')"], 1000),
     ] {
-        let mut copies = Copies::new();
-        copies.run(&["CREATE TABLE t(a NOT NULL)", "CREATE VIRTUAL TABLE ft USING fts5(x)"]);
+        let mut copies =
+            Copies::with(&["CREATE TABLE t(a NOT NULL)", "CREATE VIRTUAL TABLE ft USING fts5(x)"]);
         let limits = SqlLimits { memory_bytes: 1 << 20, time_ms: 600_000, ..copies.limits };
         copies.owner.begin(&limits).unwrap();
         for _ in 0..1000 {
             if let Some(error) = copies.owner.step(&transaction(statements)).unwrap().error {
-                assert_kind(&error, SqlErrorKind::Constraint, "NOT NULL");
+                assert_kind(&error, Constraint, "NOT NULL");
             }
         }
         let effects = copies.owner.finish().unwrap().effects;

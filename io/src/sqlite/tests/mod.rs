@@ -19,24 +19,19 @@ mod schema;
 mod transactions;
 
 use bytes::Bytes;
+use quorate_core::engine::SqlErrorKind::{Constraint, Memory, Timeout, TooLarge, Unsupported};
 use quorate_core::engine::{
-    Effect, Engine, ExecuteResult, HashScope, Outcome, Position, Reader, Rows, SqlError,
+    Effect, Engine, ExecuteResult, Fault, HashScope, Outcome, Position, Reader, Rows, SqlError,
     SqlErrorKind, SqlLimits, Statement, Transaction, Value,
 };
-use quorate_core::{Index, Term};
 use tempfile::TempDir;
 
-use super::SqliteEngine;
+use super::files::open::with_suffix;
+use super::{SqliteEngine, open_plain};
+use crate::test_util::{at, transaction};
 
-/// A position in the first term.
-fn at(index: u64) -> Position {
-    Position { index: Index(index), term: Term(1) }
-}
-
-/// A transaction of statements without parameters.
-fn transaction(statements: &[&str]) -> Transaction {
-    Transaction { statements: statements.iter().map(|sql| Statement::new(*sql)).collect() }
-}
+const ENDLESS: &str =
+    "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
 fn int(value: i64) -> Value {
     Value::Integer(value)
@@ -62,6 +57,25 @@ impl Copies {
         let owner = SqliteEngine::create(&dir.path().join("owner.db")).unwrap();
         let follower = SqliteEngine::create(&dir.path().join("follower.db")).unwrap();
         Self { dir, owner, follower, log: Vec::new(), limits: SqlLimits::default() }
+    }
+
+    /// Creates the copies and runs a first transaction.
+    #[track_caller]
+    fn with(statements: &[&str]) -> Self {
+        let mut copies = Self::new();
+        copies.run(statements);
+        copies
+    }
+
+    /// Executes a transaction on the owner without committing it.
+    fn execute(&mut self, statements: &[&str]) -> ExecuteResult {
+        self.owner.execute(&[transaction(statements)], &self.limits).unwrap()
+    }
+
+    /// Like [`Self::refused`], and checks the error's kind and message.
+    #[track_caller]
+    fn rejects(&mut self, statements: &[&str], kind: SqlErrorKind, expected: &str) {
+        assert_kind(&self.refused(statements), kind, expected);
     }
 
     /// Executes and commits a batch, and applies it to the follower.
@@ -104,11 +118,8 @@ impl Copies {
     fn refused(&mut self, statements: &[&str]) -> SqlError {
         let before = self.owner.content_hash().unwrap();
         let error = self.outcome(statements).expect_err("the transaction should fail");
-        assert_eq!(
-            self.owner.content_hash().unwrap(),
-            before,
-            "the failed transaction changed the content: {statements:?}"
-        );
+        let after = self.owner.content_hash().unwrap();
+        assert_eq!(after, before, "the failed transaction changed the content: {statements:?}");
         error
     }
 
@@ -138,7 +149,7 @@ impl Copies {
 
 /// The schema and every column of every row, read without the engine's own code.
 fn dump(copy: &SqliteEngine) -> Vec<String> {
-    let conn = rusqlite::Connection::open(copy.path()).unwrap();
+    let conn = open_plain(copy.path());
     let mut tables = conn
         .prepare(
             "SELECT format('SELECT %s* FROM \"%w\" NOT INDEXED', iif(wr, '', '_rowid_, '), name)
@@ -162,12 +173,20 @@ fn dump(copy: &SqliteEngine) -> Vec<String> {
     lines
 }
 
-/// Runs a query on a new reader of the copy.
+/// Replaces an engine with a new one on the same file.
+fn reopen(copy: &mut SqliteEngine) {
+    *copy = SqliteEngine::open(copy.path()).unwrap();
+}
+
+/// Runs a transaction on a new reader of the copy.
+fn read(copy: &SqliteEngine, statements: &[&str]) -> Outcome {
+    copy.reader().unwrap().query(&transaction(statements), &SqlLimits::default()).unwrap().1
+}
+
+/// The rows of a query that must succeed.
 #[track_caller]
 fn query(copy: &SqliteEngine, sql: &str) -> Vec<Vec<Value>> {
-    let mut reader = copy.reader().unwrap();
-    let (_, outcome) = reader.query(&transaction(&[sql]), &SqlLimits::default()).unwrap();
-    outcome.unwrap_or_else(|error| panic!("{sql}: {error}")).remove(0).rows
+    read(copy, &[sql]).unwrap_or_else(|error| panic!("{sql}: {error}")).remove(0).rows
 }
 
 #[track_caller]

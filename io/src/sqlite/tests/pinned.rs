@@ -3,11 +3,8 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_core::engine::{Engine as _, SqlLimits, Statement, Transaction};
-use rusqlite::Connection;
-
-use super::{Copies, at, transaction};
-use crate::sqlite::{PinnedFile, SqliteEngine, Syncer};
+use super::*;
+use crate::sqlite::{PinnedFile, Syncer};
 
 const ACCOUNTS: u64 = 500;
 
@@ -82,7 +79,7 @@ fn pinned_file_stays_at_one_position_during_writes() {
             let received = SqliteEngine::open(&target).unwrap();
             assert_eq!(received.position(), pinned.position());
             drop(received);
-            let conn = Connection::open(&target).unwrap();
+            let conn = open_plain(&target);
             let one = |sql: &str| conn.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
             assert_eq!(one("SELECT i FROM n").cast_unsigned(), pinned.position().index.0);
             assert_eq!(one("SELECT sum(v) FROM a"), 50_000);
@@ -109,7 +106,7 @@ fn file_cannot_be_pinned_while_an_older_reader_is_open() {
     copies.outcome(&["CREATE TABLE t(a)"]).unwrap();
     let path = copies.owner.path().to_owned();
     Syncer::open(&path).unwrap().sync().unwrap();
-    let view = copies.owner.view(quorate_core::engine::HashScope::Full).unwrap();
+    let view = copies.owner.view(HashScope::Full).unwrap();
     copies.outcome(&["INSERT INTO t VALUES(1)"]).unwrap();
     let behind = PinnedFile::open(&path).unwrap();
     assert!(behind.is_none(), "the view reads an older state");

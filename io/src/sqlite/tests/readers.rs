@@ -4,8 +4,7 @@ use super::*;
 
 #[test]
 fn reader_never_sees_an_open_batch() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let mut reader = copies.owner.reader().unwrap();
     let count = transaction(&["SELECT count(*) FROM t"]);
     let mut read = || {
@@ -13,7 +12,7 @@ fn reader_never_sees_an_open_batch() {
         (at, outcome.unwrap()[0].rows[0][0].clone())
     };
     assert_eq!(read(), (at(1), int(1)));
-    copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(2)"])], &copies.limits).unwrap();
+    copies.execute(&["INSERT INTO t VALUES(2)"]);
     assert_eq!(read(), (at(1), int(1)));
     copies.owner.commit(at(2), &[]).unwrap();
     assert_eq!(read(), (at(2), int(2)));
@@ -21,8 +20,7 @@ fn reader_never_sees_an_open_batch() {
 
 #[test]
 fn reader_sees_a_consistent_state_during_writes() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(0), (0)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(0), (0)"]);
     let mut reader = copies.owner.reader().unwrap();
     let thread = std::thread::spawn(move || {
         let both = transaction(&["SELECT min(a) FROM t", "SELECT max(a) FROM t"]);
@@ -62,8 +60,7 @@ fn reader_reports_the_foreign_keys_setting() {
 
 #[test]
 fn reader_rejects_writes() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)"]);
+    let copies = Copies::with(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)"]);
     let mut reader = copies.owner.reader().unwrap();
     for sql in [
         "INSERT INTO t VALUES(1)",
@@ -91,19 +88,16 @@ fn reader_rejects_writes() {
         reader.query(&transaction(&[sql]), &copies.limits).unwrap().1.unwrap();
     }
     let (_, outcome) = reader.query(&transaction(&["COMMIT"]), &copies.limits).unwrap();
-    assert_kind(&outcome.unwrap_err(), SqlErrorKind::Unsupported, "one transaction");
+    assert_kind(&outcome.unwrap_err(), Unsupported, "one transaction");
     copies.finish();
 }
 
 #[test]
 fn reader_is_usable_after_an_error() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let copies = Copies::with(&["CREATE TABLE t(a)"]);
     let mut reader = copies.owner.reader().unwrap();
     let short = SqlLimits { time_ms: 20, ..copies.limits };
-    let endless =
-        "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
-    for (sql, kind) in [("SELECT no", SqlErrorKind::Statement), (endless, SqlErrorKind::Timeout)] {
+    for (sql, kind) in [("SELECT no", SqlErrorKind::Statement), (ENDLESS, Timeout)] {
         let (_, outcome) = reader.query(&transaction(&[sql]), &short).unwrap();
         assert_eq!(outcome.unwrap_err().kind, kind);
         reader.query(&transaction(&["SELECT * FROM t"]), &short).unwrap().1.unwrap();
@@ -112,8 +106,7 @@ fn reader_is_usable_after_an_error() {
 
 #[test]
 fn view_hash_is_unaffected_by_later_writes() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let before = copies.owner.content_hash().unwrap();
     // An uncommitted batch is not part of the view.
     let open = copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(2)"])], &copies.limits);
@@ -134,8 +127,7 @@ fn view_hash_is_unaffected_by_later_writes() {
 
 #[test]
 fn dropping_a_hash_task_stops_it() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 60000) \
                 INSERT INTO t SELECT i FROM n";
     copies.run(&[fill]);

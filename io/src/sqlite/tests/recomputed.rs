@@ -1,8 +1,6 @@
 //! Values that each copy computes for itself. `Copies::finish` compares the rows of three copies
 //! directly and runs `integrity_check` on each.
 
-use quorate_core::engine::Fault;
-
 use super::*;
 use crate::sqlite::replicate::effects;
 
@@ -18,15 +16,14 @@ fn write_with_expression(copy: &SqliteEngine, from: &str, to: &str, sql: &str) {
              PRAGMA writable_schema = RESET;"
         )
     };
-    let conn = rusqlite::Connection::open(copy.path()).unwrap();
+    let conn = open_plain(copy.path());
     conn.execute_batch(&format!("{} {sql}; {}", edit(from, to), edit(to, from))).unwrap();
 }
 
 #[test]
 fn stored_columns_do_not_depend_on_the_json_subtype() {
     for options in ["", "WITHOUT ROWID", "STRICT"] {
-        let mut copies = Copies::new();
-        copies.run(&[
+        let mut copies = Copies::with(&[
             &format!(
                 "CREATE TABLE t(k INT PRIMARY KEY DEFAULT (random()), a TEXT DEFAULT (json('[1]')),
                    v TEXT AS (\"JSON_object\"('k', a)), s TEXT AS (v) STORED) {options}"
@@ -42,10 +39,8 @@ fn stored_columns_do_not_depend_on_the_json_subtype() {
             &[INSERT_JSON, "DELETE FROM t", INSERT_JSON, "ALTER TABLE t ADD z INT"],
         ] {
             copies.run(write);
-            assert_eq!(
-                query(&copies.owner, "SELECT DISTINCT s FROM t"),
-                [[text(r#"{"k":"[1]"}"#)]]
-            );
+            let stored = query(&copies.owner, "SELECT DISTINCT s FROM t");
+            assert_eq!(stored, [[text(r#"{"k":"[1]"}"#)]]);
         }
         copies.finish();
     }
@@ -74,9 +69,10 @@ fn every_json_function_gives_the_same_stored_value_on_all_copies() {
 #[test]
 fn a_constraint_that_normalized_rows_violate_fails_only_that_transaction() {
     for constraint in ["UNIQUE", "CHECK (id = 1 OR s NOT LIKE '%[1]\"%')"] {
-        let mut copies = Copies::new();
-        copies.run(&[
-            &format!("CREATE TABLE t(id INTEGER PRIMARY KEY, a, s AS (json_array(a)) STORED {constraint})"),
+        let mut copies = Copies::with(&[
+            &format!(
+                "CREATE TABLE t(id INTEGER PRIMARY KEY, a, s AS (json_array(a)) STORED {constraint})"
+            ),
             "CREATE TABLE other(a)",
             "INSERT INTO t(a) VALUES('[1]')",
         ]);
@@ -88,7 +84,7 @@ fn a_constraint_that_normalized_rows_violate_fails_only_that_transaction() {
             outcomes.extend(copies.batch(&batch[outcomes.len()..]));
         }
         let [Ok(_), Err(error), Ok(_)] = &outcomes[..] else { panic!("{outcomes:?}") };
-        assert_kind(error, SqlErrorKind::Constraint, "rolled back");
+        assert_kind(error, Constraint, "rolled back");
 
         copies.owner.begin(&copies.limits).unwrap();
         assert_eq!(copies.owner.step(&failing).unwrap().error, None);
@@ -109,8 +105,8 @@ fn expression_and_partial_indexes_match_their_rows() {
         "(a) WHERE json_array(a) <> '[[1]]'",
         "(upper(a) COLLATE NOCASE) WHERE a LIKE '[%'",
     ] {
-        let mut copies = Copies::new();
-        copies.run(&["CREATE TABLE t(a TEXT)", &format!("CREATE INDEX i ON t{index}")]);
+        let mut copies =
+            Copies::with(&["CREATE TABLE t(a TEXT)", &format!("CREATE INDEX i ON t{index}")]);
         copies.run(&[INSERT_JSON, INSERT_JSON]);
         copies.run(&["UPDATE t SET a = json(a)"]);
         copies.run(&["DELETE FROM t WHERE rowid = 1"]);
@@ -120,10 +116,11 @@ fn expression_and_partial_indexes_match_their_rows() {
 
 #[test]
 fn an_index_mismatch_inside_a_transaction_does_not_fail_the_copy() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a) WHERE json_array(a) <> '[[1]]'"]);
-    let error = copies.refused(&[INSERT_JSON, "DELETE FROM t WHERE rowid = 1"]);
-    assert_kind(&error, SqlErrorKind::Unsupported, "Commit before");
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(a)",
+        "CREATE INDEX i ON t(a) WHERE json_array(a) <> '[[1]]'",
+    ]);
+    copies.rejects(&[INSERT_JSON, "DELETE FROM t WHERE rowid = 1"], Unsupported, "Commit before");
     copies.run(&[INSERT_JSON]);
     copies.finish();
 }
@@ -148,8 +145,7 @@ fn stale_stored_values_are_replaced_on_all_copies() {
 
 #[test]
 fn ordinary_generated_columns_keep_transactions_batched() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(s AS (v + 1) STORED, [A b] DEFAULT (json_array(1)), v AS (\"a B\" ->> 0))",
     ]);
     let write = transaction(&["INSERT INTO t DEFAULT VALUES", "UPDATE t SET [a b] = '[2]'"]);
@@ -172,13 +168,11 @@ fn checksums_and_the_content_hash_cover_stored_values() {
             };
             assert_eq!(legacy(&copies.owner), legacy(&copies.follower));
 
-            let executed = copies.owner.execute(&[transaction(&[write])], &copies.limits).unwrap();
+            let executed = copies.execute(&[write]);
             let entry = Effect { at: at(2), effects: executed.effects };
             let fault = copies.follower.apply(&[entry], &[]).unwrap_err();
-            assert!(
-                matches!(&fault, Fault::Conflict { reason, .. } if reason.contains("rowid 2")),
-                "{fault}"
-            );
+            let Fault::Conflict { reason, .. } = &fault else { panic!("{fault}") };
+            assert!(reason.contains("rowid 2"), "{fault}");
         }
     }
 }
@@ -202,8 +196,7 @@ fn entries_of_earlier_releases_still_apply() {
 
 #[test]
 fn defaults_and_affinities_give_the_same_values() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(a DEFAULT (random()), b DEFAULT CURRENT_TIMESTAMP, c TEXT DEFAULT (1.0 / 3))",
         "INSERT INTO t DEFAULT VALUES",
         "INSERT INTO t DEFAULT VALUES",
@@ -235,28 +228,25 @@ fn math_functions_give_the_same_values() {
 
 #[test]
 fn normalization_does_not_commit_a_foreign_key_violation() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(a TEXT, s AS (json_array(a)) STORED UNIQUE)",
         "CREATE TABLE child(x REFERENCES t(S))",
     ]);
     let insert_child = "INSERT INTO child SELECT s FROM t";
-    let error = copies.refused(&[INSERT_JSON, insert_child]);
-    assert_kind(&error, SqlErrorKind::Constraint, "FOREIGN KEY");
+    copies.rejects(&[INSERT_JSON, insert_child], Constraint, "FOREIGN KEY");
     copies.run(&["INSERT INTO t VALUES('plain')", insert_child]);
     copies.finish();
 }
 
 #[test]
 fn a_committed_index_mismatch_fails_the_statement_and_reindex_repairs_it() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(a, s AS (json(a)) STORED)",
         "CREATE INDEX i ON t(a) WHERE json_array(s) <> '[[1]]'",
         INSERT_JSON,
     ]);
     for write in ["DELETE FROM t", "UPDATE t SET a = '[2]'"] {
-        assert_kind(&copies.refused(&[write]), SqlErrorKind::Unsupported, "REINDEX");
+        copies.rejects(&[write], Unsupported, "REINDEX");
     }
     copies.run(&["REINDEX i"]);
     copies.run(&["DELETE FROM t"]);

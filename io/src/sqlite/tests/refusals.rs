@@ -1,7 +1,5 @@
 //! Statements that cannot be replicated are rejected with a specific error and change nothing.
 
-use rusqlite::Connection;
-
 use super::*;
 use crate::sqlite::files::adopt::adopt;
 use crate::sqlite::files::open::create_tables_sql;
@@ -10,13 +8,11 @@ use crate::sqlite::files::open::create_tables_sql;
 fn unsupported(copies: &mut Copies, sql: &str, expected: &str) {
     let error = copies.refused(&["INSERT INTO t VALUES(1)", sql]);
     assert_eq!(error.statement, 1, "{sql}: {error}");
-    assert_kind(&error, SqlErrorKind::Unsupported, expected);
+    assert_kind(&error, Unsupported, expected);
 }
 
 fn table() -> Copies {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "CREATE VIRTUAL TABLE ft USING fts5(x)"]);
-    copies
+    Copies::with(&["CREATE TABLE t(a)", "CREATE VIRTUAL TABLE ft USING fts5(x)"])
 }
 
 #[test]
@@ -176,29 +172,21 @@ fn internal_tables_and_names_are_inaccessible() {
         "CREATE TABLE c(x REFERENCES _quorate_meta(position_index))",
         "CREATE TABLE c(x, FOREIGN KEY(x) REFERENCES \"_QUORATE_notes\")",
         "ALTER TABLE t ADD COLUMN x REFERENCES _quorate_notes",
-        "ANALYZE _quorate_meta; SELECT no",
     ] {
-        if sql.starts_with("ANALYZE") {
-            continue;
-        }
         unsupported(&mut copies, sql, "Quorate");
     }
     copies.run(&["CREATE VIEW v AS SELECT * FROM _quorate_meta"]);
     unsupported(&mut copies, "SELECT * FROM v", "_quorate_meta");
-    let reader = &mut copies.owner.reader().unwrap();
-    let (_, outcome) =
-        reader.query(&transaction(&["SELECT * FROM _quorate_meta"]), &copies.limits).unwrap();
-    assert_kind(&outcome.unwrap_err(), SqlErrorKind::Unsupported, "Quorate");
+    let error = read(&copies.owner, &["SELECT * FROM _quorate_meta"]).unwrap_err();
+    assert_kind(&error, Unsupported, "Quorate");
     copies.finish();
 }
 
 #[test]
 fn shadow_tables_and_the_schema_table_are_read_only() {
     let mut copies = table();
-    let error = copies.refused(&["INSERT INTO ft_data VALUES(5, x'00')"]);
-    assert_kind(&error, SqlErrorKind::Statement, "ft_data");
-    let error = copies.refused(&["DELETE FROM sqlite_schema"]);
-    assert_kind(&error, SqlErrorKind::Statement, "sqlite_master");
+    copies.rejects(&["INSERT INTO ft_data VALUES(5, x'00')"], SqlErrorKind::Statement, "ft_data");
+    copies.rejects(&["DELETE FROM sqlite_schema"], SqlErrorKind::Statement, "sqlite_master");
     copies.finish();
 }
 
@@ -207,10 +195,12 @@ fn a_table_whose_columns_hide_the_rowid_is_refused() {
     let mut copies = table();
     unsupported(&mut copies, "CREATE TABLE x(rowid, _rowid_, OID)", "INTEGER PRIMARY KEY");
     copies.run(&["CREATE TABLE x(rowid, oid, z)", "INSERT INTO x VALUES(1, 2, 3)"]);
-    let error = copies.refused(&["ALTER TABLE x RENAME COLUMN z TO _rowid_"]);
-    assert_kind(&error, SqlErrorKind::Statement, "_rowid_");
-    let error = copies.refused(&["ALTER TABLE x ADD COLUMN _rowid_"]);
-    assert_kind(&error, SqlErrorKind::Statement, "_rowid_");
+    copies.rejects(
+        &["ALTER TABLE x RENAME COLUMN z TO _rowid_"],
+        SqlErrorKind::Statement,
+        "_rowid_",
+    );
+    copies.rejects(&["ALTER TABLE x ADD COLUMN _rowid_"], SqlErrorKind::Statement, "_rowid_");
     copies.run(&["UPDATE x SET z = 4"]);
     copies.finish();
 }
@@ -219,19 +209,14 @@ fn a_table_whose_columns_hide_the_rowid_is_refused() {
 fn invalid_sql_gets_a_specific_error() {
     let mut copies = table();
     let kind = SqlErrorKind::Statement;
-    assert_kind(&copies.refused(&["SELEC 1"]), kind, "SELEC");
-    assert_kind(&copies.refused(&["SELECT absent FROM t"]), kind, "no such column: absent");
-    assert_kind(&copies.refused(&["INSERT INTO nowhere VALUES(1)"]), kind, "nowhere");
-    assert_kind(
-        &copies.refused(&["INSERT INTO t VALUES(1); DELETE FROM t"]),
-        kind,
-        "more than one statement",
-    );
-    let error = copies.refused(&["INSERT INTO t VALUES(1); COMMIT"]);
-    assert_kind(&error, kind, "more than one statement");
-    assert_kind(&copies.refused(&[""]), kind, "no SQL statement");
-    assert_kind(&copies.refused(&["-- nothing"]), kind, "no SQL statement");
-    assert_kind(&copies.refused(&["SELECT 1\0; DELETE FROM t"]), kind, "NUL");
+    copies.rejects(&["SELEC 1"], kind, "SELEC");
+    copies.rejects(&["SELECT absent FROM t"], kind, "no such column: absent");
+    copies.rejects(&["INSERT INTO nowhere VALUES(1)"], kind, "nowhere");
+    copies.rejects(&["INSERT INTO t VALUES(1); DELETE FROM t"], kind, "more than one statement");
+    copies.rejects(&["INSERT INTO t VALUES(1); COMMIT"], kind, "more than one statement");
+    copies.rejects(&[""], kind, "no SQL statement");
+    copies.rejects(&["-- nothing"], kind, "no SQL statement");
+    copies.rejects(&["SELECT 1\0; DELETE FROM t"], kind, "NUL");
     copies.run(&["INSERT INTO t VALUES(1); -- the end"]);
     copies.finish();
 }
@@ -274,7 +259,7 @@ fn names_that_hide_pragma_functions_are_refused() {
 fn file_with_a_trigger_on_internal_tables_is_not_adopted() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("x.sqlite");
-    let conn = Connection::open(&path).unwrap();
+    let conn = open_plain(&path);
     conn.execute_batch(&create_tables_sql()).unwrap();
     conn.execute_batch(
         "CREATE TRIGGER x AFTER UPDATE OF position_index ON _quorate_meta

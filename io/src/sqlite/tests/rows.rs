@@ -4,8 +4,7 @@ use super::*;
 
 #[test]
 fn key_that_repeats_a_column_is_replicated() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE k(a TEXT, PRIMARY KEY(a, a COLLATE NOCASE)) WITHOUT ROWID",
         "INSERT INTO k VALUES('a'), ('A'), ('b')",
     ]);
@@ -21,7 +20,7 @@ fn key_with_too_many_repeated_columns_is_refused() {
     for key in ["a, a COLLATE NOCASE, a COLLATE RTRIM", "a, a COLLATE NOCASE, b, b COLLATE NOCASE"]
     {
         let table = format!("CREATE TABLE k(a TEXT, b, c, PRIMARY KEY({key})) WITHOUT ROWID");
-        assert_kind(&copies.refused(&[&table]), SqlErrorKind::Unsupported, "collations");
+        copies.rejects(&[&table], Unsupported, "collations");
     }
     copies.run(&[
         "CREATE TABLE k(a TEXT, c, g AS (a || c), PRIMARY KEY(a, a COLLATE NOCASE)) WITHOUT ROWID",
@@ -45,8 +44,11 @@ fn table_with_the_maximum_number_of_columns_is_replicated() {
     copies.run(&["CREATE TABLE same AS SELECT * FROM wide"]);
     let all: Vec<String> = (0..2_000).map(|n| format!("c{n} = {n}")).collect();
     copies.run(&[&format!("UPDATE same SET {}", all.join(", "))]);
-    let error = copies.refused(&[&format!("CREATE TABLE wider({})", names(2_001))]);
-    assert_kind(&error, SqlErrorKind::Statement, "too many columns");
+    copies.rejects(
+        &[&format!("CREATE TABLE wider({})", names(2_001))],
+        SqlErrorKind::Statement,
+        "too many columns",
+    );
     copies.finish();
 }
 
@@ -66,8 +68,7 @@ fn a_key_of_very_many_columns_is_replicated() {
 
 #[test]
 fn a_table_without_a_key_keeps_its_rowids() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     copies.run(&["INSERT INTO t VALUES('x'), ('x'), ('y')", "DELETE FROM t WHERE rowid = 2"]);
     copies.run(&["INSERT INTO t VALUES('z')", "UPDATE t SET a = 'w' WHERE a = 'x'"]);
     let rows = query(&copies.follower, "SELECT rowid, a FROM t ORDER BY 1");
@@ -77,8 +78,7 @@ fn a_table_without_a_key_keeps_its_rowids() {
 
 #[test]
 fn rows_with_a_text_key_keep_their_rowids_in_any_order_of_changes() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(k TEXT PRIMARY KEY, v)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(k TEXT PRIMARY KEY, v)"]);
     copies.run(&[
         "INSERT INTO t VALUES('q', 1), ('b', 2), ('zz', 3), ('a', 4)",
         "DELETE FROM t WHERE k = 'q'",
@@ -92,8 +92,8 @@ fn rows_with_a_text_key_keep_their_rowids_in_any_order_of_changes() {
 
 #[test]
 fn a_null_in_a_primary_key_is_replicated_by_insert_update_select_upsert_and_trigger() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(k TEXT PRIMARY KEY, v)", "CREATE TABLE src(k, v)"]);
+    let mut copies =
+        Copies::with(&["CREATE TABLE t(k TEXT PRIMARY KEY, v)", "CREATE TABLE src(k, v)"]);
     copies.run(&["INSERT INTO t VALUES(NULL, 1), (NULL, 2), ('a', 3)"]);
     copies.run(&["UPDATE t SET k = NULL WHERE k = 'a'"]);
     copies.run(&["INSERT INTO src VALUES(NULL, 10)", "INSERT INTO t SELECT k, v FROM src"]);
@@ -109,8 +109,7 @@ fn a_null_in_a_primary_key_is_replicated_by_insert_update_select_upsert_and_trig
 
 #[test]
 fn autoincrement_continues_after_the_last_row_is_deleted() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v)"]);
     copies.run(&["INSERT INTO t(v) VALUES('a'), ('b')", "DELETE FROM t WHERE id = 2"]);
     copies.swap();
     copies.run(&["INSERT INTO t(v) VALUES('c')"]);
@@ -120,8 +119,7 @@ fn autoincrement_continues_after_the_last_row_is_deleted() {
 
 #[test]
 fn sqlite_sequence_is_replicated_for_every_kind_of_write() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE a(id INTEGER PRIMARY KEY AUTOINCREMENT, v UNIQUE)",
         "CREATE TABLE b(id INTEGER PRIMARY KEY AUTOINCREMENT, v)",
         "CREATE TRIGGER tr AFTER INSERT ON b BEGIN INSERT INTO a(v) VALUES(NEW.v); END",
@@ -142,8 +140,7 @@ fn sqlite_sequence_is_replicated_for_every_kind_of_write() {
     copies.run(&["INSERT INTO sqlite_sequence VALUES('a', 20), ('a', 30), (NULL, 'x')"]);
     copies.run(&["INSERT INTO a(v) VALUES(11)"]);
     copies.finish();
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE s(id INTEGER PRIMARY KEY AUTOINCREMENT, v)"]);
+    let mut copies = Copies::with(&["CREATE TABLE s(id INTEGER PRIMARY KEY AUTOINCREMENT, v)"]);
     copies.run(&[
         "INSERT INTO s(v) VALUES(1), (2), (3)",
         "DELETE FROM s",
@@ -177,8 +174,7 @@ fn without_rowid_rows_are_identified_by_their_key() {
 
 #[test]
 fn generated_columns_are_computed_by_every_copy() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(
+    let mut copies = Copies::with(&["CREATE TABLE t(
         v1 INT GENERATED ALWAYS AS (a + 1) VIRTUAL, a INT, s TEXT AS (a || '!') STORED, b,
         PRIMARY KEY(b), UNIQUE(s))"]);
     copies.run(&["CREATE INDEX i ON t(v1)"]);
@@ -188,17 +184,14 @@ fn generated_columns_are_computed_by_every_copy() {
         WITHOUT ROWID"]);
     copies.run(&["INSERT INTO w(k, x) VALUES(1, 1), (2, 1)", "UPDATE w SET k = k + 5"]);
     copies.run(&["DELETE FROM w WHERE g = 12", "DELETE FROM t WHERE v1 = 2"]);
-    assert_eq!(
-        query(&copies.follower, "SELECT v1, s, b FROM t"),
-        [[int(6), text("5!"), text("y")]]
-    );
+    let rows = query(&copies.follower, "SELECT v1, s, b FROM t");
+    assert_eq!(rows, [[int(6), text("5!"), text("y")]]);
     copies.finish();
 }
 
 #[test]
 fn random_and_clock_values_are_equal_on_all_copies() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(
+    let mut copies = Copies::with(&["CREATE TABLE t(
         id INTEGER PRIMARY KEY, r DEFAULT (random()), at DEFAULT CURRENT_TIMESTAMP, b)"]);
     copies.run(&["INSERT INTO t(b) VALUES(randomblob(16)), (datetime('now', 'subsec'))"]);
     copies.run(&["UPDATE t SET b = random()"]);
@@ -208,8 +201,7 @@ fn random_and_clock_values_are_equal_on_all_copies() {
 
 #[test]
 fn triggers_run_once_and_their_changes_replicate() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "PRAGMA foreign_keys = ON",
         "CREATE TABLE t(id INTEGER PRIMARY KEY, v)",
         "CREATE TABLE log(what, id)",
@@ -230,8 +222,7 @@ fn triggers_run_once_and_their_changes_replicate() {
 
 #[test]
 fn foreign_key_cascades_replicate_as_rows() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE p(id INTEGER PRIMARY KEY, u UNIQUE)",
         "CREATE TABLE c(id INTEGER PRIMARY KEY, p REFERENCES p ON DELETE CASCADE ON UPDATE CASCADE)",
         "CREATE TABLE n(p REFERENCES p(u) ON DELETE SET NULL ON UPDATE SET DEFAULT)",
@@ -259,8 +250,7 @@ fn self_referencing_cascades_replicate() {
 
 #[test]
 fn swapping_unique_values_replicates() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE)",
         "INSERT INTO t VALUES(1, 1), (2, 2)",
     ]);
@@ -276,8 +266,9 @@ fn swapping_unique_values_replicates() {
 
 #[test]
 fn conflict_clauses_are_evaluated_only_on_the_owner() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a UNIQUE ON CONFLICT REPLACE, b UNIQUE ON CONFLICT IGNORE, c)"]);
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(a UNIQUE ON CONFLICT REPLACE, b UNIQUE ON CONFLICT IGNORE, c)",
+    ]);
     copies.run(&["INSERT INTO t VALUES(1, 1, 'x'), (2, 2, 'y')"]);
     copies.run(&[
         "INSERT INTO t VALUES(1, 3, 'z'), (4, 2, 'ignored')",
@@ -289,8 +280,7 @@ fn conflict_clauses_are_evaluated_only_on_the_owner() {
 
 #[test]
 fn upsert_reports_returned_rows_and_counters() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(k PRIMARY KEY, n INT)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(k PRIMARY KEY, n INT)"]);
     let upsert =
         "INSERT INTO t VALUES('a', 1) ON CONFLICT DO UPDATE SET n = n + 1 RETURNING k, n, rowid";
     let rows = copies.run(&[upsert]);
@@ -304,8 +294,8 @@ fn upsert_reports_returned_rows_and_counters() {
 
 #[test]
 fn values_of_every_type_replicate_exactly() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(i INTEGER, r REAL, s TEXT, b BLOB, n NUMERIC, x)"]);
+    let mut copies =
+        Copies::with(&["CREATE TABLE t(i INTEGER, r REAL, s TEXT, b BLOB, n NUMERIC, x)"]);
     copies.run(&["INSERT INTO t VALUES(1, 1, 1, 1, '1.0', 1.0)"]);
     copies.run(&[
         "INSERT INTO t VALUES(9223372036854775807, 1e308, 'ä€😀', x'00ff', '12abc', 9e999)",
@@ -321,8 +311,7 @@ fn values_of_every_type_replicate_exactly() {
 
 #[test]
 fn row_that_predates_a_column_can_be_changed() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1), (2), (3)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1), (2), (3)"]);
     copies.run(&[
         "ALTER TABLE t ADD COLUMN b DEFAULT 5.0",
         "ALTER TABLE t ADD COLUMN c TEXT DEFAULT 7",
@@ -331,11 +320,8 @@ fn row_that_predates_a_column_can_be_changed() {
     copies.run(&["DELETE FROM t WHERE a = 2", "UPDATE t SET b = 6, c = NULL"]);
     // Integers that a REAL cannot represent exactly.
     copies.run(&["CREATE TABLE large(a)", "INSERT INTO large VALUES(1), (2), (3), (4)"]);
-    for (name, column) in
-        ["DOUBLE DEFAULT 1e18", "REAL DEFAULT 9223372036854775807", "INT DEFAULT 1e18"]
-            .iter()
-            .enumerate()
-    {
+    let columns = ["DOUBLE DEFAULT 1e18", "REAL DEFAULT 9223372036854775807", "INT DEFAULT 1e18"];
+    for (name, column) in columns.iter().enumerate() {
         copies.run(&[&format!("ALTER TABLE large ADD COLUMN c{name} {column}")]);
     }
     copies.run(&["UPDATE large SET a = 10 WHERE a = 1", "DELETE FROM large WHERE a = 2"]);
@@ -364,16 +350,15 @@ fn rows_that_predate_a_column_are_copied_with_its_default() {
 
 #[test]
 fn math_functions_can_be_indexed() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a, up AS (ceil(a)))", "CREATE INDEX i ON t(ceil(a))"]);
+    let mut copies =
+        Copies::with(&["CREATE TABLE t(a, up AS (ceil(a)))", "CREATE INDEX i ON t(ceil(a))"]);
     copies.run(&["INSERT INTO t VALUES(1.5), (2.5), (sqrt(2))", "DELETE FROM t WHERE up = 3"]);
     copies.finish();
 }
 
 #[test]
 fn rowid_is_found_when_columns_shadow_its_names() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(rowid TEXT, oid, v)",
         "INSERT INTO t VALUES('r', 'o', 1), ('r', 'o', 2)",
     ]);
@@ -393,8 +378,7 @@ fn rowid_is_found_when_columns_shadow_its_names() {
 
 #[test]
 fn names_may_contain_any_character() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE \"a \"\" b; --\"(\"x y\" TEXT PRIMARY KEY, \"select\" INT) WITHOUT ROWID",
     ]);
     copies.run(&[
@@ -410,8 +394,7 @@ fn names_may_contain_any_character() {
 
 #[test]
 fn bulk_delete_and_bulk_copy_are_captured() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE a(id INTEGER PRIMARY KEY, v)",
         "CREATE TABLE b(id INTEGER PRIMARY KEY, v)",
     ]);
@@ -424,20 +407,19 @@ fn bulk_delete_and_bulk_copy_are_captured() {
 
 #[test]
 fn strict_tables_replicate_and_refuse_by_type() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(id INTEGER PRIMARY KEY, i INT, r REAL, s TEXT, a ANY) STRICT"]);
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(id INTEGER PRIMARY KEY, i INT, r REAL, s TEXT, a ANY) STRICT",
+    ]);
     copies.run(&["INSERT INTO t VALUES(1, 2, 3, 'x', '0012')", "UPDATE t SET r = 4, a = 7"]);
-    let error = copies.refused(&["INSERT INTO t(i) VALUES('word')"]);
-    assert_kind(&error, SqlErrorKind::Type, "t.i");
-    let error = copies.refused(&["INSERT INTO t(id) VALUES('word')"]);
-    assert_kind(&error, SqlErrorKind::Type, "");
+    copies.rejects(&["INSERT INTO t(i) VALUES('word')"], SqlErrorKind::Type, "t.i");
+    copies.rejects(&["INSERT INTO t(id) VALUES('word')"], SqlErrorKind::Type, "");
     copies.finish();
 }
 
 #[test]
 fn fts_index_is_byte_identical_and_intact() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(title, body, prefix='2 3')"]);
+    let mut copies =
+        Copies::with(&["CREATE VIRTUAL TABLE ft USING fts5(title, body, prefix='2 3')"]);
     copies
         .run(&["INSERT INTO ft VALUES('first', 'the quick brown fox'), ('second', 'jumps over')"]);
     copies.run(&["INSERT INTO ft(ft, rank) VALUES('pgsz', 64)"]);
@@ -466,8 +448,7 @@ fn fts_index_is_byte_identical_and_intact() {
 
 #[test]
 fn external_content_and_contentless_fts_indexes_replicate() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE doc(id INTEGER PRIMARY KEY, body)",
         "CREATE VIRTUAL TABLE ft USING fts5(body, content='doc', content_rowid='id')",
         "CREATE TRIGGER ai AFTER INSERT ON doc BEGIN
@@ -490,8 +471,8 @@ fn external_content_and_contentless_fts_indexes_replicate() {
 
 #[test]
 fn failed_transaction_leaves_no_trace_in_an_fts_index() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(body)", "CREATE TABLE t(a NOT NULL)"]);
+    let mut copies =
+        Copies::with(&["CREATE VIRTUAL TABLE ft USING fts5(body)", "CREATE TABLE t(a NOT NULL)"]);
     let outcomes = copies.batch(&[
         transaction(&["INSERT INTO ft VALUES('kept one')"]),
         transaction(&["INSERT INTO ft VALUES('lost two')", "INSERT INTO t VALUES(NULL)"]),
@@ -508,14 +489,12 @@ fn failed_transaction_leaves_no_trace_in_an_fts_index() {
 #[test]
 fn rtree_is_byte_identical() {
     for module in ["rtree", "rtree_i32"] {
-        let mut copies = Copies::new();
-        copies.run(&[&format!("CREATE VIRTUAL TABLE r USING {module}(id, x0, x1, y0, y1, +note)")]);
+        let mut copies = Copies::with(&[&format!(
+            "CREATE VIRTUAL TABLE r USING {module}(id, x0, x1, y0, y1, +note)"
+        )]);
         for n in 0..120 {
-            copies.run(&[&format!(
-                "INSERT INTO r VALUES({n}, {n}, {n}.5, {}, {}, 'n{n}')",
-                n % 7,
-                n % 7 + 1
-            )]);
+            let (y0, y1) = (n % 7, n % 7 + 1);
+            copies.run(&[&format!("INSERT INTO r VALUES({n}, {n}, {n}.5, {y0}, {y1}, 'n{n}')")]);
         }
         copies.run(&["UPDATE r SET x1 = 1000 WHERE id = 5", "DELETE FROM r WHERE id % 3 = 0"]);
         copies.swap();

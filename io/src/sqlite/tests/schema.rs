@@ -4,8 +4,7 @@ use super::*;
 
 #[test]
 fn rows_and_schema_changes_mix_in_one_transaction() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let copies = Copies::with(&[
         "CREATE TABLE a(x)",
         "INSERT INTO a VALUES(1), (2)",
         "ALTER TABLE a RENAME TO b",
@@ -26,8 +25,7 @@ fn rows_and_schema_changes_mix_in_one_transaction() {
 
 #[test]
 fn create_table_as_select_replicates_its_rows() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(i INTEGER PRIMARY KEY, s TEXT)",
         "INSERT INTO t VALUES(5, 'a'), (7, 'b')",
     ]);
@@ -50,8 +48,10 @@ fn create_table_as_select_replicates_its_rows() {
 /// SQLite stores 5.0 although the declared affinity calls for 5.
 #[test]
 fn numbers_cast_in_a_compound_query_are_equal_on_all_copies() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(p)", "INSERT INTO t VALUES(5), ('x'), (NULL), (0.5), (1e300)"]);
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(p)",
+        "INSERT INTO t VALUES(5), ('x'), (NULL), (0.5), (1e300)",
+    ]);
     copies.run(&[
         "CREATE TABLE a AS SELECT CAST(p AS REAL) AS \"the price\" FROM t UNION ALL SELECT 0.0",
         "CREATE TABLE b AS VALUES(CAST(1 AS REAL), 2.0), (2.0, 3)",
@@ -64,8 +64,7 @@ fn numbers_cast_in_a_compound_query_are_equal_on_all_copies() {
 
 #[test]
 fn no_op_ddl_produces_no_effects() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)"]);
     let before = copies.log.len();
     copies.run(&[
         "CREATE TABLE IF NOT EXISTS t(a)",
@@ -78,8 +77,7 @@ fn no_op_ddl_produces_no_effects() {
 
 #[test]
 fn indexes_views_and_triggers_replicate() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(a, b, c CHECK (c > 0))",
         "INSERT INTO t VALUES(1, 'x', 1), (2, 'y', 2)",
     ]);
@@ -105,8 +103,11 @@ fn indexes_views_and_triggers_replicate() {
 
 #[test]
 fn analyze_results_replicate() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a, b)", "CREATE INDEX i ON t(a)", "CREATE INDEX j ON t(b, a)"]);
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(a, b)",
+        "CREATE INDEX i ON t(a)",
+        "CREATE INDEX j ON t(b, a)",
+    ]);
     copies.run(&["WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 300)
         INSERT INTO t SELECT i % 10, i FROM n"]);
     copies.run(&["ANALYZE"]);
@@ -123,8 +124,7 @@ fn analyze_results_replicate() {
 #[test]
 fn analyze_without_tables_replicates_the_statistics_tables() {
     for analyze in ["ANALYZE", "ANALYZE sqlite_schema", "ANALYZE v"] {
-        let mut copies = Copies::new();
-        copies.run(&["CREATE VIEW v AS SELECT 1", analyze]);
+        let mut copies = Copies::with(&["CREATE VIEW v AS SELECT 1", analyze]);
         copies.run(&["CREATE TABLE t(a)", "INSERT INTO sqlite_stat1 VALUES('t', NULL, '3')"]);
         copies.finish();
     }
@@ -133,8 +133,7 @@ fn analyze_without_tables_replicates_the_statistics_tables() {
 #[test]
 fn missing_statistics_tables_are_not_created_on_followers() {
     for missing in ["sqlite_stat4", "sqlite_stat1"] {
-        let mut copies = Copies::new();
-        copies.run(&[
+        let mut copies = Copies::with(&[
             "CREATE TABLE t(a)",
             "CREATE INDEX i ON t(a)",
             "INSERT INTO t VALUES(1), (2)",
@@ -148,8 +147,7 @@ fn missing_statistics_tables_are_not_created_on_followers() {
 
 #[test]
 fn dropping_a_virtual_table_is_refused_while_it_would_cascade() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE VIRTUAL TABLE ft USING fts5(a)",
         "INSERT INTO ft VALUES('x'), ('y')",
         "CREATE TABLE child(id REFERENCES ft_content(id) ON DELETE CASCADE)",
@@ -157,7 +155,7 @@ fn dropping_a_virtual_table_is_refused_while_it_would_cascade() {
         "CREATE TABLE ft_notes(a)",
         "INSERT INTO ft_notes VALUES(1)",
     ]);
-    assert_kind(&copies.refused(&["DROP TABLE ft"]), SqlErrorKind::Unsupported, "table child");
+    copies.rejects(&["DROP TABLE ft"], Unsupported, "table child");
     copies.run(&["DELETE FROM ft", "DROP TABLE ft"]);
     assert_eq!(query(&copies.follower, "SELECT count(*) FROM child"), [[int(0)]]);
     assert_eq!(query(&copies.follower, "SELECT count(*) FROM ft_notes"), [[int(1)]]);
@@ -166,22 +164,33 @@ fn dropping_a_virtual_table_is_refused_while_it_would_cascade() {
 
 #[test]
 fn non_deterministic_schema_expressions_are_refused() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "ALTER TABLE t ADD COLUMN at DEFAULT CURRENT_TIMESTAMP"]);
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(a)",
+        "ALTER TABLE t ADD COLUMN at DEFAULT CURRENT_TIMESTAMP",
+    ]);
     copies.run(&["INSERT INTO t(a) VALUES(1)"]);
-    let error = copies.refused(&["ALTER TABLE t ADD COLUMN r DEFAULT (random())"]);
-    assert_kind(&error, SqlErrorKind::Statement, "non-constant default");
-    let error = copies.refused(&["CREATE INDEX i ON t(random())"]);
-    assert_kind(&error, SqlErrorKind::Statement, "non-deterministic");
-    let error = copies.refused(&["ALTER TABLE t ADD COLUMN g AS (random())"]);
-    assert_kind(&error, SqlErrorKind::Statement, "non-deterministic");
+    copies.rejects(
+        &["ALTER TABLE t ADD COLUMN r DEFAULT (random())"],
+        SqlErrorKind::Statement,
+        "non-constant default",
+    );
+    copies.rejects(
+        &["CREATE INDEX i ON t(random())"],
+        SqlErrorKind::Statement,
+        "non-deterministic",
+    );
+    copies.rejects(
+        &["ALTER TABLE t ADD COLUMN g AS (random())"],
+        SqlErrorKind::Statement,
+        "non-deterministic",
+    );
     copies.finish();
 }
 
 #[test]
 fn fts_index_is_renamed_with_its_shadow_tables() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(x)", "INSERT INTO ft VALUES('one')"]);
+    let mut copies =
+        Copies::with(&["CREATE VIRTUAL TABLE ft USING fts5(x)", "INSERT INTO ft VALUES('one')"]);
     copies.run(&["ALTER TABLE ft RENAME TO other", "INSERT INTO other VALUES('two')"]);
     copies.swap();
     copies.run(&[
@@ -193,8 +202,7 @@ fn fts_index_is_renamed_with_its_shadow_tables() {
 
 #[test]
 fn fts_index_can_be_filled_in_the_creating_transaction() {
-    let mut copies = Copies::new();
-    copies.run(&[
+    let mut copies = Copies::with(&[
         "CREATE VIRTUAL TABLE ft USING fts5(x)",
         "INSERT INTO ft VALUES('one')",
         "CREATE TABLE t(a)",
@@ -207,8 +215,7 @@ fn fts_index_can_be_filled_in_the_creating_transaction() {
 
 #[test]
 fn other_connections_pick_up_schema_changes() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a, b)", "INSERT INTO t VALUES(1, 2)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a, b)", "INSERT INTO t VALUES(1, 2)"]);
     let mut reader = copies.follower.reader().unwrap();
     let select = transaction(&["SELECT * FROM t"]);
     reader.query(&select, &SqlLimits::default()).unwrap().1.unwrap();
@@ -235,19 +242,15 @@ fn large_create_table_as_select_replicates() {
 /// The statement cache is keyed by the trimmed text.
 #[test]
 fn cached_statement_is_recognized_despite_surrounding_whitespace() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)", "PRAGMA optimize"]);
+    let mut copies =
+        Copies::with(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)", "PRAGMA optimize"]);
     copies.run(&["INSERT INTO t VALUES(1)", "PRAGMA optimize\n", " PRAGMA optimize"]);
     copies.run(&["INSERT INTO t VALUES(2)"]);
     copies.run(&["CREATE TABLE p(a INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p(a))"]);
     for pragma in ["on", "off", "on\n"] {
         copies.run(&[&format!("PRAGMA foreign_keys = {pragma}")]);
     }
-    assert_kind(
-        &copies.refused(&["INSERT INTO c VALUES(7)"]),
-        SqlErrorKind::Constraint,
-        "FOREIGN KEY",
-    );
+    copies.rejects(&["INSERT INTO c VALUES(7)"], Constraint, "FOREIGN KEY");
     copies.finish();
 }
 
@@ -255,8 +258,11 @@ fn cached_statement_is_recognized_despite_surrounding_whitespace() {
 /// of a name.
 #[test]
 fn whitespace_around_ddl_is_not_replicated() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)\n", "CREATE VIEW v AS SELECT 1 \n "]);
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(a)",
+        "CREATE INDEX i ON t(a)\n",
+        "CREATE VIEW v AS SELECT 1 \n ",
+    ]);
     copies.run(&["\u{3000}CREATE INDEX j ON t(a)\u{a0}", "REINDEX i\u{a0}", "DROP INDEX i\u{a0}"]);
     copies.run(&["ALTER TABLE t RENAME TO u\u{3000}", "INSERT INTO u VALUES(1)"]);
     copies.finish();
@@ -275,8 +281,7 @@ fn former_owner_applies_with_its_own_schema_changes() {
         ("SELECT 1", "ALTER TABLE t DROP COLUMN b", "ALTER TABLE t ADD COLUMN b INT"),
         ("SELECT 1", "CREATE INDEX i ON t(a)", "REINDEX i"),
     ] {
-        let mut copies = Copies::new();
-        copies.run(&["CREATE TABLE t(a, b)", before]);
+        let mut copies = Copies::with(&["CREATE TABLE t(a, b)", before]);
         copies.swap();
         copies.run(&[as_owner]);
         copies.swap();
@@ -313,10 +318,9 @@ fn statements_are_reclassified_when_foreign_keys_are_toggled() {
 /// SQLite would index a string literal, and later the column that is added under that name.
 #[test]
 fn index_on_an_unknown_double_quoted_name_is_refused() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(a)"]);
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let index = "CREATE INDEX i ON t(\"b\")";
-    assert_kind(&copies.refused(&[index]), SqlErrorKind::Statement, "no such column");
+    copies.rejects(&[index], SqlErrorKind::Statement, "no such column");
     copies.run(&["INSERT INTO t VALUES(1)", "ALTER TABLE t ADD COLUMN b", index]);
     copies.run(&["DELETE FROM t WHERE a = 1"]);
     // Many schemas use double-quoted strings elsewhere, and those keep working.
@@ -327,11 +331,10 @@ fn index_on_an_unknown_double_quoted_name_is_refused() {
 
 #[test]
 fn table_mistaken_for_an_fts_shadow_table_is_reported() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE posts_content(id INTEGER PRIMARY KEY, body)"]);
+    let mut copies = Copies::with(&["CREATE TABLE posts_content(id INTEGER PRIMARY KEY, body)"]);
     let index =
         "CREATE VIRTUAL TABLE posts USING fts5(body, content='posts_content', content_rowid='id')";
-    assert_kind(&copies.refused(&[index]), SqlErrorKind::Unsupported, "table posts_content");
+    copies.rejects(&[index], Unsupported, "table posts_content");
     copies.run(&[&index.replace("TABLE posts", "TABLE found")]);
     copies.run(&[
         "INSERT INTO posts_content VALUES(1, 'one')",
@@ -360,12 +363,12 @@ fn drop_table_is_refused_only_if_it_would_change_another_table() {
         copies.run(&["UPDATE b SET a = 2"]);
         for first in ["SELECT 1", "PRAGMA defer_foreign_keys = ON"] {
             let error = copies.refused(&[first, "DROP TABLE IF EXISTS main.A"]);
-            assert_kind(&error, SqlErrorKind::Unsupported, "rows of table b");
+            assert_kind(&error, Unsupported, "rows of table b");
         }
 
         copies.owner.begin(&copies.limits).unwrap();
         let refused = copies.owner.step(&transaction(&["DROP TABLE a"])).unwrap();
-        assert_kind(&refused.error.unwrap(), SqlErrorKind::Unsupported, "foreign_keys = OFF");
+        assert_kind(&refused.error.unwrap(), Unsupported, "foreign_keys = OFF");
         let remedy = transaction(&["PRAGMA foreign_keys = OFF", "DROP TABLE a"]);
         assert_eq!(copies.owner.step(&remedy).unwrap().error, None);
         let effects = copies.owner.finish().unwrap().effects;
@@ -385,10 +388,9 @@ fn followers_do_not_validate_rows_when_a_constraint_is_added() {
         "ADD COLUMN b AS (a) NOT NULL",
         "ADD COLUMN b NOT NULL",
     ] {
-        let mut copies = Copies::new();
-        copies.run(&["CREATE TABLE t(a)"]);
+        let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
         // Only the follower has this row, so any scan there would reject the constraint.
-        let observer = rusqlite::Connection::open(copies.follower.path()).unwrap();
+        let observer = open_plain(copies.follower.path());
         let violation = "INSERT INTO t(a) VALUES(NULL)";
         observer.execute(violation, []).unwrap();
         copies.outcome(&[&format!("ALTER TABLE t {alter}")]).unwrap();
@@ -396,7 +398,7 @@ fn followers_do_not_validate_rows_when_a_constraint_is_added() {
         observer.execute(violation, []).expect_err(alter);
         observer.execute("DELETE FROM t", []).unwrap();
         copies.swap();
-        assert_eq!(copies.refused(&[violation]).kind, SqlErrorKind::Constraint, "{alter}");
+        assert_eq!(copies.refused(&[violation]).kind, Constraint, "{alter}");
         copies.finish();
     }
 }

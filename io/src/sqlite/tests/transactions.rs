@@ -3,9 +3,7 @@
 use super::*;
 
 fn table() -> Copies {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE NOT NULL)"]);
-    copies
+    Copies::with(&["CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE NOT NULL)"])
 }
 
 fn kinds(outcomes: &[Outcome]) -> Vec<Option<SqlErrorKind>> {
@@ -21,12 +19,11 @@ fn failed_transaction_is_rolled_back_alone() {
         transaction(&["INSERT INTO t VALUES(4, 'd')"]),
         transaction(&["SELECT count(*) FROM t"]),
     ]);
-    assert_eq!(kinds(&outcomes), [None, Some(SqlErrorKind::Constraint), None, None]);
+    assert_eq!(kinds(&outcomes), [None, Some(Constraint), None, None]);
     let error = outcomes[1].as_ref().unwrap_err();
     assert_eq!(error.statement, 1);
     assert!(error.message.contains("t.v"), "{error}");
     assert_eq!(outcomes[3].as_ref().unwrap()[0].rows, [[int(2)]]);
-    copies.assert_same();
     copies.finish();
 }
 
@@ -57,7 +54,7 @@ fn or_rollback_fails_only_its_transaction_and_defers_later_ones() {
         transaction(&["INSERT INTO t VALUES(5, 'e')"]),
     ];
     let outcomes = copies.batch(&batch);
-    assert_eq!(kinds(&outcomes), [None, None, Some(SqlErrorKind::Constraint)]);
+    assert_eq!(kinds(&outcomes), [None, None, Some(Constraint)]);
     copies.assert_same();
     assert_eq!(query(&copies.owner, "SELECT id FROM t"), [[int(1)], [int(2)]]);
     assert_eq!(kinds(&copies.batch(&batch[3..])), [None]);
@@ -72,8 +69,7 @@ fn or_rollback_in_the_first_transaction_does_not_end_the_batch() {
         transaction(&["INSERT OR ROLLBACK INTO t VALUES(2, 'a')"]),
         transaction(&["INSERT INTO t VALUES(3, 'c')"]),
     ]);
-    assert_eq!(kinds(&outcomes), [Some(SqlErrorKind::Constraint), None]);
-    copies.assert_same();
+    assert_eq!(kinds(&outcomes), [Some(Constraint), None]);
     copies.finish();
 }
 
@@ -83,17 +79,15 @@ fn raise_rollback_in_a_trigger_fails_only_its_transaction() {
     copies.run(&["CREATE TRIGGER tr BEFORE DELETE ON t BEGIN SELECT RAISE(ROLLBACK, 'kept'); END"]);
     let outcomes = copies
         .batch(&[transaction(&["INSERT INTO t VALUES(1, 'a')"]), transaction(&["DELETE FROM t"])]);
-    assert_eq!(kinds(&outcomes), [None, Some(SqlErrorKind::Constraint)]);
+    assert_eq!(kinds(&outcomes), [None, Some(Constraint)]);
     assert_eq!(outcomes[1].as_ref().unwrap_err().message, "kept");
-    copies.assert_same();
     copies.finish();
 }
 
 #[test]
 fn or_fail_rolls_back_the_whole_transaction() {
     let mut copies = table();
-    let error = copies.refused(&["INSERT OR FAIL INTO t VALUES(1, 'a'), (2, 'a')"]);
-    assert_kind(&error, SqlErrorKind::Constraint, "t.v");
+    copies.rejects(&["INSERT OR FAIL INTO t VALUES(1, 'a'), (2, 'a')"], Constraint, "t.v");
     copies.finish();
 }
 
@@ -120,9 +114,8 @@ fn rolled_back_schema_change_is_forgotten() {
     ]);
     assert_eq!(
         kinds(&outcomes),
-        [None, Some(SqlErrorKind::Constraint), None, Some(SqlErrorKind::Statement), None]
+        [None, Some(Constraint), None, Some(SqlErrorKind::Statement), None]
     );
-    copies.assert_same();
     copies.finish();
 }
 
@@ -160,16 +153,15 @@ fn a_deferred_foreign_key_fails_its_own_transaction_at_its_end() {
         transaction(&["INSERT INTO c VALUES(99)", "SELECT 1"]),
         transaction(&["INSERT INTO c VALUES(2)", "INSERT INTO t VALUES(2, 'b')"]),
     ]);
-    assert_eq!(kinds(&outcomes), [None, Some(SqlErrorKind::Constraint), None]);
+    assert_eq!(kinds(&outcomes), [None, Some(Constraint), None]);
     assert_eq!(outcomes[1].as_ref().unwrap_err().statement, 2);
-    copies.assert_same();
     copies.finish();
 }
 
 #[test]
 fn defer_foreign_keys_ends_with_a_transaction_that_fails() {
-    let mut copies = Copies::new();
-    copies.run(&["CREATE TABLE p(k INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p)"]);
+    let mut copies =
+        Copies::with(&["CREATE TABLE p(k INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p)"]);
     let outcomes = copies.batch(&[
         transaction(&["INSERT INTO p VALUES(1)"]),
         transaction(&["PRAGMA defer_foreign_keys = ON", "INSERT INTO c VALUES(99)"]),
@@ -178,7 +170,7 @@ fn defer_foreign_keys_ends_with_a_transaction_that_fails() {
     assert!(outcomes[0].is_ok());
     for (outcome, statement) in [(&outcomes[1], 2), (&outcomes[2], 0)] {
         let error = outcome.as_ref().unwrap_err();
-        assert_kind(error, SqlErrorKind::Constraint, "FOREIGN KEY");
+        assert_kind(error, Constraint, "FOREIGN KEY");
         assert_eq!(error.statement, statement);
     }
     copies.finish();
@@ -197,11 +189,10 @@ fn defer_foreign_keys_ends_with_its_transaction() {
         transaction(&["INSERT INTO c VALUES(2)", "INSERT INTO t VALUES(2, 'b')"]),
         transaction(&["PRAGMA defer_foreign_keys = ON", "INSERT INTO c VALUES(3)"]),
     ]);
-    let constraint = Some(SqlErrorKind::Constraint);
+    let constraint = Some(Constraint);
     assert_eq!(kinds(&outcomes), [None, constraint, constraint]);
     assert_eq!(outcomes[1].as_ref().unwrap_err().statement, 0);
     assert_eq!(outcomes[2].as_ref().unwrap_err().statement, 2);
-    copies.assert_same();
     copies.finish();
 }
 
@@ -209,11 +200,7 @@ fn defer_foreign_keys_ends_with_its_transaction() {
 fn foreign_keys_default_to_on_and_toggle_on_all_copies() {
     let mut copies = table();
     copies.run(&["CREATE TABLE c(t REFERENCES t)"]);
-    assert_kind(
-        &copies.refused(&["INSERT INTO c VALUES(1)"]),
-        SqlErrorKind::Constraint,
-        "FOREIGN KEY",
-    );
+    copies.rejects(&["INSERT INTO c VALUES(1)"], Constraint, "FOREIGN KEY");
     copies.run(&[
         "INSERT INTO t VALUES(5, 'e')",
         "PRAGMA foreign_keys = off",
@@ -224,22 +211,13 @@ fn foreign_keys_default_to_on_and_toggle_on_all_copies() {
     assert_eq!(copies.run(&["PRAGMA foreign_keys"])[0].rows, [[int(0)]]);
     copies.run(&["INSERT INTO c VALUES(3)", "PRAGMA foreign_keys = 1"]);
     copies.swap();
-    assert_kind(
-        &copies.refused(&["INSERT INTO c VALUES(4)"]),
-        SqlErrorKind::Constraint,
-        "FOREIGN KEY",
+    copies.rejects(&["INSERT INTO c VALUES(4)"], Constraint, "FOREIGN KEY");
+    copies.rejects(
+        &["PRAGMA foreign_keys = OFF", "INSERT INTO c VALUES(4)", "SELECT * FROM no"],
+        SqlErrorKind::Statement,
+        "no such table: no",
     );
-    let error = copies.refused(&[
-        "PRAGMA foreign_keys = OFF",
-        "INSERT INTO c VALUES(4)",
-        "SELECT * FROM no",
-    ]);
-    assert_kind(&error, SqlErrorKind::Statement, "no such table: no");
-    assert_kind(
-        &copies.refused(&["INSERT INTO c VALUES(4)"]),
-        SqlErrorKind::Constraint,
-        "FOREIGN KEY",
-    );
+    copies.rejects(&["INSERT INTO c VALUES(4)"], Constraint, "FOREIGN KEY");
     copies.finish();
 }
 
@@ -247,8 +225,7 @@ fn foreign_keys_default_to_on_and_toggle_on_all_copies() {
 fn foreign_keys_setting_survives_a_restart() {
     let mut copies = table();
     copies.run(&["PRAGMA foreign_keys = OFF"]);
-    let path = copies.owner.path().to_owned();
-    copies.owner = SqliteEngine::open(&path).unwrap();
+    reopen(&mut copies.owner);
     assert_eq!(copies.run(&["PRAGMA foreign_keys"])[0].rows, [[int(0)]]);
     copies.finish();
 }

@@ -1,10 +1,10 @@
 //! Change capture: records the row changes of a batch as effects while it runs.
 //!
-//! Every row change passes through [`Capture::on_row_change`] in order, whether it comes from the statement,
-//! a trigger, a cascade, REPLACE or a virtual table's shadow tables. [`Capture::begin_transaction`] and
-//! [`Capture::rollback_to`] mirror SQLite's savepoints and discard changes that were rolled back. A
-//! change that arrives while capture is off makes the commit fail, because it would not be
-//! replicated.
+//! Every row change passes through [`Capture::on_row_change`] in order, whether it comes from the
+//! statement, a trigger, a cascade, REPLACE or a virtual table's shadow tables.
+//! [`Capture::begin_transaction`] and [`Capture::rollback_to`] mirror SQLite's savepoints and
+//! discard changes that were rolled back. A change that arrives while capture is off makes the
+//! commit fail, because it would not be replicated.
 
 mod row;
 
@@ -14,8 +14,7 @@ use std::sync::Arc;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
 
-use super::effects;
-use super::effects::RowKey;
+use super::effects::{self, RowKey};
 use super::tables::{TableError, TableInfo, quoted};
 use crate::sqlite::execute::watch::StatementWatch;
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
@@ -24,9 +23,10 @@ use row::{
 };
 
 /// Which row changes are recorded.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) enum CaptureMode {
     /// No change is expected. Any change is a stray and fails the commit.
+    #[default]
     Off,
     /// Every change is recorded.
     All,
@@ -67,12 +67,14 @@ struct BlobWrite {
 }
 
 /// The effects of the batch that is being executed.
+#[derive(Default)]
 pub(crate) struct Capture {
     pub(crate) mode: CaptureMode,
     bytes: Vec<u8>,
     /// Bytes that were counted but discarded because the size limit was exceeded.
     skipped: usize,
-    watch: Arc<StatementWatch>,
+    /// Aborts the running statement when its effects exceed the limit.
+    watch: Option<Arc<StatementWatch>>,
     limit: usize,
     /// The offset in `bytes` at which the current transaction starts.
     transaction_start: usize,
@@ -98,26 +100,7 @@ pub(crate) struct Capture {
 
 impl Capture {
     pub(crate) fn new(watch: Arc<StatementWatch>) -> Self {
-        Self {
-            watch,
-            mode: CaptureMode::Off,
-            bytes: Vec::new(),
-            skipped: 0,
-            limit: 0,
-            transaction_start: 0,
-            tables: HashMap::new(),
-            declared: Vec::new(),
-            generation: 0,
-            capture_error: None,
-            stray: None,
-            blob_write: None,
-            inserted: false,
-            indexes: Vec::new(),
-            scratch: Vec::new(),
-            stored_checksums: Vec::new(),
-            checksums_begin: 0,
-            needs_normalizing: false,
-        }
+        Self { watch: Some(watch), ..Self::default() }
     }
 
     /// Starts a batch whose effects may take at most `limit` bytes.
@@ -273,7 +256,7 @@ impl Capture {
     /// Records an insert for an existing row that the preupdate hook did not report.
     pub(crate) fn existing_row(
         &mut self,
-        table: &Arc<TableInfo>,
+        table: &TableInfo,
         rowid: Option<i64>,
         values: &[ValueRef<'_>],
     ) {
@@ -306,11 +289,8 @@ impl Capture {
             }
             CaptureMode::All | CaptureMode::Dropping(_) => {}
         }
-        if self.capture_error.is_some() {
-            return;
-        }
-        if let Err(capture_error) = self.record_change(row) {
-            self.capture_error = Some(capture_error);
+        if self.capture_error.is_none() {
+            self.capture_error = self.record_change(row).err();
         }
     }
 
@@ -352,24 +332,17 @@ impl Capture {
         let Some(BlobWrite { table, rowid, old, check }) = self.blob_write.take() else {
             return Ok(());
         };
-        let new: Option<Vec<Vec<u8>>> = conn
-            .query_row(
-                &format!("{} WHERE {}", table.select(), table.row_condition(1)),
-                [rowid],
-                |row| {
-                    (0..table.columns.len())
-                        .map(|place| row.get_ref(place + 1).map(encoded))
-                        .collect()
-                },
-            )
-            .optional()
-            .map_err(|error| unreadable(&table.name, &error))?;
-        let new = new.ok_or_else(|| {
-            CaptureError::Table(format!(
-                "row {rowid} of table {} was deleted without being captured",
-                table.name
-            ))
-        })?;
+        let sql = format!("{} WHERE {}", table.select(), table.row_condition(1));
+        let read = |row: &rusqlite::Row<'_>| {
+            (1..=table.columns.len()).map(|column| row.get_ref(column).map(encoded)).collect()
+        };
+        let (name, new) = (&table.name, conn.query_row(&sql, [rowid], read).optional());
+        let new: Vec<Vec<u8>> =
+            new.map_err(|error| unreadable(name, &error))?.ok_or_else(|| {
+                let message =
+                    format!("row {rowid} of table {name} was deleted without being captured");
+                CaptureError::Table(message)
+            })?;
         let changed: Vec<usize> =
             (0..old.len()).filter(|place| old[*place] != new[*place]).collect();
         if changed.is_empty() {
@@ -402,14 +375,10 @@ impl Capture {
         Ok(table)
     }
 
-    fn write(
-        &mut self,
-        row: &RowChange<'_>,
-        table: &Arc<TableInfo>,
-    ) -> Result<(), ValueUnavailable> {
+    fn write(&mut self, row: &RowChange<'_>, table: &TableInfo) -> Result<(), ValueUnavailable> {
         let stale = row.change == ChangeKind::Update && replaces_stale_value(row, table)?;
         self.needs_normalizing |=
-            stale || (row.change != ChangeKind::Delete && table.expressions.reads_subtypes());
+            stale || (row.change != ChangeKind::Delete && table.expressions.reads_subtypes);
         let checksum = stored_checksum(row, table)?;
         let (before, declared) = (self.bytes.len(), self.declared.len());
         let over = self.exceeds_limit();
@@ -431,7 +400,7 @@ impl Capture {
             out.clear();
             self.scratch = out;
             if self.transaction_bytes() > self.limit {
-                self.watch.abort_too_large();
+                self.watch.iter().for_each(|watch| watch.abort_too_large());
             }
         } else {
             if result.is_err() || out.len() == start {
@@ -445,7 +414,7 @@ impl Capture {
     }
 
     /// The number of `table` in the effects. Declares the table first if necessary.
-    fn table_number(&mut self, table: &Arc<TableInfo>) -> usize {
+    fn table_number(&mut self, table: &TableInfo) -> usize {
         if let Some(number) = self.declared.iter().rposition(|declared| **declared == *table.name) {
             return number;
         }

@@ -3,8 +3,7 @@
 use rusqlite::types::ValueRef;
 
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
-use crate::sqlite::replicate::effects;
-use crate::sqlite::replicate::effects::RowKey;
+use crate::sqlite::replicate::effects::{self, RowKey};
 use crate::sqlite::replicate::tables::{Column, TableInfo};
 
 pub(super) fn put_insert(
@@ -66,7 +65,7 @@ pub(super) fn put_update(
     Ok(())
 }
 
-/// The checksum of the row's STORED generated values before the change. `NotNeeded` for an insert, or
+/// The checksum of the row's STORED generated values before the change. `None` for an insert, or
 /// if the table has no such columns.
 pub(super) fn stored_checksum(
     row: &RowChange<'_>,

@@ -8,8 +8,9 @@ use super::{
 };
 
 /// Why effects cannot be decoded.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct DecodeError(pub(in super::super) &'static str);
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct DecodeError(pub(crate) &'static str);
 
 /// The column counts of a declared table.
 #[derive(Clone, Copy)]
@@ -25,8 +26,6 @@ pub(crate) struct Decoder<'a> {
 }
 
 impl<'a> Decoder<'a> {
-    /// # Errors
-    /// The input is empty or has an unsupported version.
     pub(crate) fn new(effects: &'a [u8]) -> Result<Self, DecodeError> {
         match effects.split_first() {
             Some((&VERSION, rest)) => Ok(Self { rest, tables: Vec::new() }),
@@ -38,7 +37,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// The next segment, or `NotNeeded` at the end.
+    /// The next segment, or `None` at the end.
     ///
     /// # Errors
     /// The input is malformed.
@@ -136,10 +135,9 @@ impl<'a> Decoder<'a> {
 
     fn shape(&mut self) -> Result<(usize, TableShape), DecodeError> {
         let table = self.size()?;
-        match self.tables.get(table) {
-            Some(shape) => Ok((table, *shape)),
-            None => Err(DecodeError("a row refers to an undeclared table")),
-        }
+        let shape =
+            self.tables.get(table).ok_or(DecodeError("a row refers to an undeclared table"));
+        Ok((table, *shape?))
     }
 
     fn key(&mut self, shape: TableShape) -> Result<RowKey<'a>, DecodeError> {
@@ -161,11 +159,7 @@ impl<'a> Decoder<'a> {
         Ok(match self.byte()? {
             0 => ValueRef::Null,
             1 => ValueRef::Integer(self.signed()?),
-            2 => {
-                let (bits, rest) = self.rest.split_first_chunk().ok_or(TRUNCATED)?;
-                self.rest = rest;
-                ValueRef::Real(f64::from_bits(u64::from_le_bytes(*bits)))
-            }
+            2 => ValueRef::Real(f64::from_le_bytes(self.array()?)),
             3 => ValueRef::Text(self.bytes()?),
             4 => ValueRef::Blob(self.bytes()?),
             _ => return Err(DecodeError("a value has an unknown type")),
@@ -183,10 +177,14 @@ impl<'a> Decoder<'a> {
         Ok(bytes)
     }
 
-    fn check(&mut self) -> Result<u32, DecodeError> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let (bytes, rest) = self.rest.split_first_chunk().ok_or(TRUNCATED)?;
         self.rest = rest;
-        Ok(u32::from_le_bytes(*bytes))
+        Ok(*bytes)
+    }
+
+    fn check(&mut self) -> Result<u32, DecodeError> {
+        self.array().map(u32::from_le_bytes)
     }
 
     fn flag(&mut self) -> Result<bool, DecodeError> {
@@ -198,9 +196,7 @@ impl<'a> Decoder<'a> {
     }
 
     fn byte(&mut self) -> Result<u8, DecodeError> {
-        let (&byte, rest) = self.rest.split_first().ok_or(TRUNCATED)?;
-        self.rest = rest;
-        Ok(byte)
+        self.array().map(u8::from_le_bytes)
     }
 
     fn size(&mut self) -> Result<usize, DecodeError> {

@@ -93,7 +93,7 @@ pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
     out.push((number & 0x7f) as u8);
 }
 
-fn put_signed(out: &mut Vec<u8>, number: i64) {
+pub(crate) fn put_signed(out: &mut Vec<u8>, number: i64) {
     put_number(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
 }
 
@@ -174,12 +174,9 @@ pub(crate) fn put_update(
     put_number(out, table as u64);
     put_key(out, key);
     out.extend_from_slice(&check.to_le_bytes());
-    match rowid {
-        None => out.push(0),
-        Some(rowid) => {
-            out.push(1);
-            put_signed(out, rowid);
-        }
+    out.push(u8::from(rowid.is_some()));
+    if let Some(rowid) = rowid {
+        put_signed(out, rowid);
     }
     put_number(out, changed as u64);
 }
@@ -215,8 +212,7 @@ pub(crate) fn stored_checksums_size(count: usize) -> usize {
 }
 
 pub(crate) fn put_foreign_keys(out: &mut Vec<u8>, on: bool) {
-    out.push(FOREIGN_KEYS);
-    out.push(u8::from(on));
+    out.extend([FOREIGN_KEYS, u8::from(on)]);
 }
 
 pub(crate) fn put_sequences(
@@ -224,8 +220,7 @@ pub(crate) fn put_sequences(
     all: bool,
     names: &[(ValueRef<'_>, Vec<SequenceRow<'_>>)],
 ) {
-    out.push(SEQUENCES);
-    out.push(u8::from(all));
+    out.extend([SEQUENCES, u8::from(all)]);
     put_number(out, names.len() as u64);
     for (name, rows) in names {
         put_value(out, *name);
@@ -247,8 +242,4 @@ pub(crate) fn put_statistics_table(out: &mut Vec<u8>, name: &str, rows: usize, c
     put_bytes(out, name.as_bytes());
     put_number(out, rows as u64);
     put_number(out, columns as u64);
-}
-
-pub(crate) fn put_rowid(out: &mut Vec<u8>, rowid: i64) {
-    put_signed(out, rowid);
 }
