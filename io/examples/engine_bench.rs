@@ -9,7 +9,7 @@
 //! 100-byte text column. Each batch is executed and then committed.
 
 use std::error::Error;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::{
@@ -21,21 +21,10 @@ use quorate_io::sqlite::SqliteEngine;
 type BenchResult<T> = Result<T, Box<dyn Error>>;
 
 fn main() -> BenchResult<()> {
-    let mut args = std::env::args_os().skip(1);
-    let parent = args.next().map_or_else(|| PathBuf::from("."), PathBuf::from);
-    let seconds: f64 = match args.next() {
-        Some(text) => text.to_string_lossy().parse()?,
-        None => 2.0,
-    };
-    let time = Duration::from_secs_f64(seconds);
-    let scratch = parent.join(format!("engine_bench.{}", std::process::id()));
-    std::fs::create_dir(&scratch)?;
-    let result = measure(&scratch, time);
-    std::fs::remove_dir_all(&scratch)?;
-    result
-}
-
-fn measure(scratch: &Path, time: Duration) -> BenchResult<()> {
+    let mut args = std::env::args().skip(1);
+    let scratch = tempfile::tempdir_in(args.next().as_deref().unwrap_or("."))?;
+    let seconds = args.next().map_or(Ok(2.0), |text| text.parse())?;
+    let (scratch, time) = (scratch.path(), Duration::from_secs_f64(seconds));
     for batch in [1, 16, 64] {
         let (owner, log, writes, took) = write(&scratch.join(format!("w{batch}.db")), batch, time)?;
         report(&format!("execute and commit, batches of {batch}"), writes, took);
@@ -86,20 +75,32 @@ fn report(label: &str, count: usize, [took, cpu]: [Duration; 2]) {
     );
 }
 
-fn at(index: usize) -> Position {
-    Position { index: Index(index as u64), term: Term(1) }
-}
-
 fn single_statement(sql: &str, args: Vec<Value>) -> Transaction {
     Transaction { statements: vec![Statement::with(sql, args)] }
 }
 
 fn create(path: &Path) -> BenchResult<(SqliteEngine, Vec<Effect>)> {
-    let mut engine = SqliteEngine::create(path)?;
+    let (mut engine, mut log) = (SqliteEngine::create(path)?, Vec::new());
     let create = single_statement("CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)", Vec::new());
-    let effects = engine.execute(&[create], &SqlLimits::default())?.effects;
-    engine.commit(at(1), &[])?;
-    Ok((engine, vec![Effect { at: at(1), effects }]))
+    commit(&mut engine, &mut log, &[create])?;
+    Ok((engine, log))
+}
+
+/// Executes and commits a batch, and appends its effects to `log`.
+fn commit(
+    engine: &mut SqliteEngine,
+    log: &mut Vec<Effect>,
+    batch: &[Transaction],
+) -> BenchResult<()> {
+    let effects = engine.execute(batch, &SqlLimits::default())?.effects;
+    let at = Position { index: Index(log.len() as u64 + 1), term: Term(1) };
+    engine.commit(at, &[])?;
+    log.push(Effect { at, effects });
+    Ok(())
+}
+
+fn insert() -> Transaction {
+    single_statement("INSERT INTO t(v) VALUES(?)", vec![Value::Text("x".repeat(100))])
 }
 
 fn write(
@@ -108,16 +109,11 @@ fn write(
     time: Duration,
 ) -> BenchResult<(SqliteEngine, Vec<Effect>, usize, [Duration; 2])> {
     let (mut engine, mut log) = create(path)?;
-    let limits = SqlLimits::default();
-    let insert = single_statement("INSERT INTO t(v) VALUES(?)", vec![Value::Text("x".repeat(100))]);
-    let transactions = vec![insert; batch];
+    let transactions = vec![insert(); batch];
     let mut writes = 0;
     let watch = Stopwatch::start();
     while watch.start.elapsed() < time {
-        let executed = engine.execute(&transactions, &limits)?;
-        let at = at(log.len() + 1);
-        engine.commit(at, &[])?;
-        log.push(Effect { at, effects: executed.effects });
+        commit(&mut engine, &mut log, &transactions)?;
         writes += batch;
         if log.len() % 256 == 0 {
             engine.sync()?;
@@ -156,13 +152,7 @@ fn read(engine: &SqliteEngine, rows: usize, time: Duration) -> BenchResult<(usiz
 /// Benchmarks executing and applying updates by key. Applying an update verifies the old row first.
 fn bench_updates(path: &Path, time: Duration) -> BenchResult<()> {
     let (mut engine, mut log) = create(path)?;
-    let limits = SqlLimits::default();
-    let fill: Vec<Transaction> = (0..10_000)
-        .map(|_| single_statement("INSERT INTO t(v) VALUES(?)", vec![Value::Text("x".repeat(100))]))
-        .collect();
-    let effects = engine.execute(&fill, &limits)?.effects;
-    engine.commit(at(2), &[])?;
-    log.push(Effect { at: at(2), effects });
+    commit(&mut engine, &mut log, &vec![insert(); 10_000])?;
     let mut writes = 0;
     let watch = Stopwatch::start();
     while watch.start.elapsed() < time {
@@ -173,10 +163,7 @@ fn bench_updates(path: &Path, time: Duration) -> BenchResult<()> {
                 single_statement("UPDATE t SET v = ? WHERE id = ?", vec![value, Value::Integer(id)])
             })
             .collect();
-        let effects = engine.execute(&batch, &limits)?.effects;
-        let at = at(log.len() + 1);
-        engine.commit(at, &[])?;
-        log.push(Effect { at, effects });
+        commit(&mut engine, &mut log, &batch)?;
         writes += batch.len();
         if log.len() % 64 == 0 {
             engine.sync()?;

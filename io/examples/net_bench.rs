@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_core::{LinkId, NodeId};
-use quorate_io::net::{Credentials, NetConfig, NetEvent, NetLimits, Transport};
+use quorate_io::net::{Credentials, NetConfig, NetEvent, Transport};
 use tokio::sync::mpsc;
 
 type BenchResult<T> = Result<T, Box<dyn Error>>;
@@ -29,13 +29,9 @@ struct Peer {
 
 impl Peer {
     fn start(credentials: &Credentials, node: u128) -> BenchResult<Self> {
-        let config = NetConfig {
-            bind: IpAddr::V4(Ipv4Addr::LOCALHOST),
-            port: 0,
-            multicast: None,
-            limits: NetLimits::default(),
-            ..NetConfig::new(credentials.clone())
-        };
+        let (bind, defaults) =
+            (IpAddr::V4(Ipv4Addr::LOCALHOST), NetConfig::new(credentials.clone()));
+        let config = NetConfig { bind, port: 0, multicast: None, ..defaults };
         let (sender, events) = mpsc::channel(1024);
         Ok(Self { net: Transport::start(config, NodeId(node), sender)?, events })
     }
@@ -143,13 +139,8 @@ async fn stream(
         }
     }
     let seconds = before.elapsed().as_secs_f64();
-    #[expect(clippy::cast_precision_loss, reason = "approximate figures for display")]
-    let (count, bytes) = (packets as f64, (packets * packet_bytes) as f64);
-    println!(
-        "{label}, one way: {:.0} MB/s, {:.0} packets/s",
-        bytes / seconds / 1e6,
-        count / seconds
-    );
+    let rate = packets as f64 / seconds;
+    println!("{label}, one way: {:.0} MB/s, {rate:.0} packets/s", rate * packet_bytes as f64 / 1e6);
     Ok(())
 }
 

@@ -12,35 +12,26 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, channel};
+use std::path::Path;
+use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_core::raft::{Entry, Index, Payload};
+use quorate_core::raft::{Entry, Index, Payload, Snapshot};
 use quorate_core::{LogId, PersistId, StorageOp, Term};
-use quorate_io::log_store::{Completion, Options, Store, open};
+use quorate_io::log_store::{Options, open};
+
+type BenchResult<T> = Result<T, Box<dyn Error>>;
 
 /// Payload size at which an entry's frame occupies exactly one block.
 const DATA_BYTES: usize = 3_900;
 const BLOCK: usize = 4096;
 
-fn main() -> Result<(), Box<dyn Error>> {
-    let mut args = std::env::args_os().skip(1);
-    let parent = args.next().map_or_else(|| PathBuf::from("."), PathBuf::from);
-    let seconds: f64 = match args.next() {
-        Some(text) => text.to_string_lossy().parse()?,
-        None => 3.0,
-    };
-    let time = Duration::from_secs_f64(seconds);
-    let scratch = parent.join(format!("store_bench.{}", std::process::id()));
-    std::fs::create_dir(&scratch)?;
-    let result = measure(&scratch, time);
-    std::fs::remove_dir_all(&scratch)?;
-    result
-}
-
-fn measure(scratch: &Path, time: Duration) -> Result<(), Box<dyn Error>> {
+fn main() -> BenchResult<()> {
+    let mut args = std::env::args().skip(1);
+    let scratch = tempfile::tempdir_in(args.next().as_deref().unwrap_or("."))?;
+    let seconds = args.next().map_or(Ok(3.0), |text| text.parse())?;
+    let (scratch, time) = (scratch.path(), Duration::from_secs_f64(seconds));
     println!("{:<44} {:>9} {:>9} {:>9} {:>11}", "", "p50 us", "p99 us", "max us", "batches/s");
     raw_writes(scratch, "raw write+fdatasync, growing file", 0, time)?;
     raw_writes(scratch, "raw write+fdatasync, pre-zeroed file", 64 << 20, time)?;
@@ -50,17 +41,11 @@ fn measure(scratch: &Path, time: Duration) -> Result<(), Box<dyn Error>> {
     for outstanding in [64, 1024] {
         store(scratch, outstanding, 100, time)?;
     }
-    raw_writes(scratch, "raw again, pre-zeroed file", 64 << 20, time)?;
-    Ok(())
+    raw_writes(scratch, "raw again, pre-zeroed file", 64 << 20, time)
 }
 
 /// Baseline: writes blocks sequentially and syncs after each one.
-fn raw_writes(
-    scratch: &Path,
-    label: &str,
-    zeroed_bytes: usize,
-    time: Duration,
-) -> Result<(), Box<dyn Error>> {
+fn raw_writes(scratch: &Path, label: &str, zeroed_bytes: usize, time: Duration) -> BenchResult<()> {
     let path = scratch.join("bare");
     let file = OpenOptions::new().write(true).create(true).truncate(true).open(&path)?;
     file.write_all_at(&vec![0; zeroed_bytes], 0)?;
@@ -85,56 +70,30 @@ fn raw_writes(
 }
 
 /// Keeps `outstanding` batches in flight by submitting a new one on each completion.
-fn store(
-    scratch: &Path,
-    outstanding: u64,
-    bytes: usize,
-    time: Duration,
-) -> Result<(), Box<dyn Error>> {
+fn store(scratch: &Path, outstanding: usize, bytes: usize, time: Duration) -> BenchResult<()> {
     let dir = scratch.join("store");
     let (send, done) = channel();
-    let complete = move |completion: Completion| {
-        // The receiver is dropped first when the benchmark ends.
-        let _ = send.send(completion);
-    };
-    let (store, _) = open(&dir, Options::default(), complete)?;
-    let start = Instant::now();
-    let mut latencies = run(&store, &done, outstanding, bytes, time)?;
-    let label = format!("store, {outstanding} outstanding, {bytes} B of data");
-    report(&label, &mut latencies, start.elapsed());
-    drop(store);
-    std::fs::remove_dir_all(dir)?;
-    Ok(())
-}
-
-fn run(
-    store: &Store,
-    done: &Receiver<Completion>,
-    outstanding: u64,
-    bytes: usize,
-    time: Duration,
-) -> Result<Vec<Duration>, Box<dyn Error>> {
+    let (store, _) = open(&dir, Options::default(), move |completion| drop(send.send(completion)))?;
     let data = Bytes::from(vec![7; bytes]);
-    let mut begun = BTreeMap::new();
-    let mut latencies = Vec::new();
+    let (mut begun, mut latencies, mut next) = (BTreeMap::new(), Vec::new(), 1);
     let start = Instant::now();
-    let mut next = 1;
-    while next <= outstanding {
-        begun.insert(next, Instant::now());
-        store.submit(PersistId(next), &batch(next, &data))?;
-        next += 1;
-    }
-    while !begun.is_empty() {
-        let completion = done.recv()?;
-        completion.result?;
-        latencies.extend(begun.remove(&completion.id.0).map(|at| at.elapsed()));
-        if start.elapsed() < time {
+    loop {
+        while begun.len() < outstanding && start.elapsed() < time {
             begun.insert(next, Instant::now());
             store.submit(PersistId(next), &batch(next, &data))?;
             next += 1;
         }
+        if begun.is_empty() {
+            break;
+        }
+        let completion = done.recv()?;
+        completion.result?;
+        latencies.extend(begun.remove(&completion.id.0).map(|at| at.elapsed()));
     }
-    Ok(latencies)
+    let label = format!("store, {outstanding} outstanding, {bytes} B of data");
+    report(&label, &mut latencies, start.elapsed());
+    drop(store);
+    Ok(std::fs::remove_dir_all(dir)?)
 }
 
 /// Builds a batch with one entry. Every thousandth batch also compacts the log.
@@ -143,11 +102,7 @@ fn batch(index: u64, data: &Bytes) -> Vec<StorageOp> {
     let entry = Entry { index: Index(index), term: Term(1), payload: Payload::Data(data.clone()) };
     let mut ops = vec![StorageOp::Append { log, entries: vec![entry] }];
     if index.is_multiple_of(1000) {
-        let snapshot = quorate_core::raft::Snapshot {
-            index: Index(index - 500),
-            term: Term(1),
-            ..Default::default()
-        };
+        let snapshot = Snapshot { index: Index(index - 500), term: Term(1), ..Default::default() };
         ops.push(StorageOp::Snapshot { log, snapshot, reset: false });
     }
     ops

@@ -2,13 +2,14 @@
 //! send it, and the encrypted records, as an attacker on the network could modify them.
 #![no_main]
 
+use std::sync::OnceLock;
+
 use libfuzzer_sys::fuzz_target;
 use quorate_core::NodeId;
 use quorate_core::wire::PACKET_BYTES_MAX;
 use quorate_io::net::Credentials;
 use quorate_io::net::frame::{FrameReader, FrameWriter, PacketReader};
 use quorate_io::net::handshake::messages::{Initiator, Responder};
-use std::sync::OnceLock;
 
 fuzz_target!(|chunks: Vec<Vec<u8>>| {
     plaintext(&chunks);
@@ -17,16 +18,16 @@ fuzz_target!(|chunks: Vec<Vec<u8>>| {
 
 fn plaintext(chunks: &[Vec<u8>]) {
     let mut packets = PacketReader::default();
-    let mut held = 0;
+    let mut buffered = 0;
     for chunk in chunks {
         packets.feed(chunk);
-        held += chunk.len();
+        buffered += chunk.len();
         loop {
-            assert_eq!(packets.buffered_bytes(), held);
+            assert_eq!(packets.buffered_bytes(), buffered);
             match packets.next_packet() {
                 Ok(Some(packet)) => {
                     assert!(packet.len() <= PACKET_BYTES_MAX);
-                    held -= packet.len() + 4;
+                    buffered -= packet.len() + 4;
                 }
                 Ok(None) => break,
                 Err(_) => return,
