@@ -217,7 +217,7 @@ async fn exchange_messages(
                 let Some(message) = message else { return Ok(()) };
                 let message = message.map_err(|error| error.to_string())?;
                 if events.send(ConnectionEvent::Message(id, message)).await.is_err() {
-                        return Ok(());
+                    return Ok(());
                 }
             }
             message = outgoing.recv() => match message {
