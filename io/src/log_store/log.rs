@@ -80,7 +80,9 @@ impl SegmentedLog {
         let state = StoreState { identity: Some(identity), ..StoreState::default() };
         let mut shared = DurableState { state, ..DurableState::default() };
         let mut new_segment = NewSegment::new(&*fs, dir, header)?;
-        new_segment.write_checkpoint(&shared, &CheckpointPlan::default())?;
+        checkpoint::write(&shared, &CheckpointPlan::default(), |batch| {
+            new_segment.write_frame(batch)
+        })?;
         let (active, changes) = new_segment.finish(&*fs, dir, &options)?;
         shared.add_segment(&active.segment, header.number, &changes);
         Ok(Self::new(fs, dir, options, shared, active))
@@ -131,7 +133,7 @@ impl SegmentedLog {
         header.checkpoint = plan.is_some();
         let mut new_segment = NewSegment::new(&*fs, dir, header)?;
         if let Some(plan) = &plan {
-            new_segment.write_checkpoint(&shared, plan)?;
+            checkpoint::write(&shared, plan, |batch| new_segment.write_frame(batch))?;
         }
         new_segment.write_damage_record(&shared.state)?;
         if let Some(UnprovenFrame { payload: bytes, changes, write_set, .. }) = unproven {
@@ -166,8 +168,7 @@ impl SegmentedLog {
         if let Some(earlier) = &self.poisoned_by {
             return Err(StoreError::Poisoned(Arc::clone(earlier)));
         }
-        let result = self.try_append(group);
-        self.poison_on_error(result)
+        self.try_append(group).inspect_err(|error| self.poison(error))
     }
 
     /// Makes every later append fail with this reason.
@@ -182,15 +183,7 @@ impl SegmentedLog {
         if self.poisoned_by.is_some() || (self.sealed && !sync) {
             return Ok(());
         }
-        let result = self.try_seal(sync);
-        self.poison_on_error(result)
-    }
-
-    fn poison_on_error(&mut self, result: Result<(), StoreError>) -> Result<(), StoreError> {
-        if let Err(error) = &result {
-            self.poison(error);
-        }
-        result
+        self.try_seal(sync).inspect_err(|error| self.poison(error))
     }
 
     fn try_append(&mut self, group: &Batch) -> Result<(), StoreError> {
@@ -252,7 +245,7 @@ impl SegmentedLog {
         header.checkpoint = plan.is_some();
         let mut new_segment = NewSegment::new(&*self.fs, &self.dir, header)?;
         if let Some(plan) = &plan {
-            new_segment.write_checkpoint(&shared, plan)?;
+            checkpoint::write(&shared, plan, |batch| new_segment.write_frame(batch))?;
             new_segment.write_damage_record(&shared.state)?;
         }
         drop(shared);
@@ -298,15 +291,6 @@ impl NewSegment {
         self.next_frame += 1;
         self.header.initial_frames += 1;
         Ok(())
-    }
-
-    /// Writes the planned checkpoint.
-    fn write_checkpoint(
-        &mut self,
-        shared: &DurableState,
-        plan: &CheckpointPlan,
-    ) -> Result<(), StoreError> {
-        checkpoint::write(shared, plan, |batch| self.write_frame(batch))
     }
 
     /// Records known corruption, so that it stays known after the corrupt segments are removed.
