@@ -4,45 +4,44 @@
 
 mod api;
 mod api_client;
-pub(crate) mod auth;
+mod auth;
 mod cli;
 mod commands;
 mod exit;
-pub(crate) mod hrana;
+mod hrana;
 mod http;
-mod listening;
+mod listener;
 mod native;
-mod node_info;
 mod output;
-pub(crate) mod proxy;
-mod signals;
+mod proxy;
 
 use std::process::ExitCode;
 
 use clap::Parser;
-use cli::Command;
+
+use crate::cli::Command;
 
 fn main() -> ExitCode {
-    let done = match cli::Cli::parse().command {
+    let result = match cli::Cli::parse().command {
         Command::Start(args) => commands::start::run(&args),
-        Command::Status(args) => commands::status(&args),
-        Command::Stop(args) => commands::stop(&args),
-        Command::Server(args) => commands::server(&args),
-        Command::Db(args) => commands::db::db(&args),
-        Command::User(args) => commands::user::user(&args),
-        Command::Sql(args) => commands::db::sql(&args),
+        Command::Status(args) => commands::status::run(&args),
+        Command::Stop(args) => commands::stop::run(&args),
+        Command::Server(args) => commands::server::run(&args),
+        Command::Db(args) => commands::db::run(&args),
+        Command::User(args) => commands::user::run(&args),
+        Command::Sql(args) => commands::sql::run(&args),
         Command::Shell(args) => commands::shell::run(&args),
         Command::Proxy(args) => commands::proxy::run(&args),
         Command::Playground(args) => commands::playground::run(&args),
-        Command::Verify(args) => commands::verify::verify(&args),
-        Command::Sync(args) => commands::sync_backup::sync(&args),
-        Command::Backup(args) => commands::sync_backup::backup(&args),
-        Command::Restore(args) => commands::restore::restore(&args),
+        Command::Verify(args) => commands::verify::run(&args),
+        Command::Sync(args) => commands::sync::run(&args),
+        Command::Backup(args) => commands::backup::run(&args),
+        Command::Restore(args) => commands::restore::run(&args),
         Command::Merge(args) => commands::merge::run(&args),
         Command::Recover(args) => commands::recover::run(&args),
         Command::Completions { shell } => commands::completions(shell),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }

@@ -13,7 +13,7 @@ use quorate_core::wire::PacketKind;
 use quorate_core::{LogId, NodeId, Status, Term};
 use serde::{Deserialize, Serialize};
 
-use crate::api::copy_status::{CopyStatusView, Progress, copy_status, copy_views};
+use super::copy_status::{CopyStatusView, Progress, copy_status, copy_views};
 
 /// The requested sections of the cluster statistics.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub(crate) struct ShardRow {
     pub(crate) database: String,
     /// Shard name.
     pub(crate) shard: String,
-    /// The server that reports owning the shard. `NotNeeded` if no responding server does.
+    /// The server that reports owning the shard. `None` if no responding server does.
     pub(crate) owner: Option<String>,
     /// The owner's Raft term.
     pub(crate) term: Option<u64>,
@@ -130,7 +130,7 @@ pub(crate) struct PairLatency {
     pub(crate) from: String,
     /// The follower.
     pub(crate) to: String,
-    /// The owner's measurements. `NotNeeded` if it did not respond.
+    /// The owner's measurements. `None` if it did not respond.
     pub(crate) measured: Option<LatencyView>,
 }
 
@@ -156,9 +156,9 @@ pub(crate) struct PairMessages {
     pub(crate) from: String,
     /// The receiver.
     pub(crate) to: String,
-    /// The sender's counters. `NotNeeded` if it did not respond.
+    /// The sender's counters. `None` if it did not respond.
     pub(crate) sent: Option<SentTraffic>,
-    /// The receiver's counters. `NotNeeded` if it did not respond.
+    /// The receiver's counters. `None` if it did not respond.
     pub(crate) received: Option<MessageCounts>,
 }
 

@@ -1,6 +1,12 @@
 //! JSON types shared by the HTTP handlers and the commands that call them.
 
+pub(crate) mod admin;
 pub(crate) mod cluster_stats;
 pub(crate) mod copy_status;
+pub(crate) mod databases;
 pub(crate) mod db_config_json;
+pub(crate) mod maintenance;
+pub(crate) mod node_info;
+pub(crate) mod sql;
+pub(crate) mod users;
 pub(crate) mod view;

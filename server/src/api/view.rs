@@ -13,8 +13,8 @@ use quorate_core::{Counters, LogId, NoQuorum, NodeId, Protocol, State, Status};
 use quorate_io::runtime::Layout;
 use serde::{Deserialize, Serialize};
 
-use crate::api::cluster_stats::{ClusterStats, NO_USABLE_COPY};
-use crate::api::copy_status::{CopyStatusView, copy_views};
+use super::cluster_stats::{ClusterStats, NO_USABLE_COPY};
+use super::copy_status::{CopyStatusView, copy_views};
 
 /// The response of `/status`: a node's view of itself and the cluster.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -142,7 +142,7 @@ pub(crate) struct ServerView {
     pub(crate) tie_breaker: bool,
     /// Whether it is the responding node.
     pub(crate) answering: bool,
-    /// Milliseconds since the responding node last heard from it. `NotNeeded` if it has not since
+    /// Milliseconds since the responding node last heard from it. `None` if it has not since
     /// starting.
     pub(crate) heard_ms: Option<u64>,
     /// Whether it was last started with an older release than the responding node's.

@@ -68,7 +68,7 @@ pub(super) fn authorization(target: &Target, local: bool) -> Result<Authorizatio
     }
 }
 
-/// Like [`authorization`], but returns the bare token. `NotNeeded` if there is no token or `target`
+/// Like [`authorization`], but returns the bare token. `None` if there is no token or `target`
 /// names a user.
 ///
 /// # Errors

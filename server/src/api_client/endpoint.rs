@@ -11,11 +11,11 @@ use tokio_rustls::rustls::crypto::ring;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
+use crate::api::node_info;
+use crate::api::node_info::NodeInfo;
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::http::certificates;
-use crate::node_info;
-use crate::node_info::NodeInfo;
 
 /// The verifier's error name for a CA certificate presented as a server certificate.
 const CA_AS_END_ENTITY: &str = "CaUsedAsEndEntity";
@@ -152,7 +152,7 @@ fn is_loopback_host(host: &str) -> bool {
     host == "localhost" || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// Explains `error` if it is a TLS error; returns `NotNeeded` otherwise.
+/// Explains `error` if it is a TLS error; returns `None` otherwise.
 pub(super) fn tls_failure(at: &str, url: &str, error: &ureq::Error) -> Option<Failure> {
     let problem = match error {
         ureq::Error::Io(error) => error.get_ref()?.downcast_ref::<rustls::Error>()?,

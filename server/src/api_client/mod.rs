@@ -15,15 +15,15 @@ use serde::de::DeserializeOwned;
 use ureq::Agent;
 use ureq::http::{Response, StatusCode};
 
+use self::credentials::Authorization;
+pub(crate) use self::credentials::{prompt_for_password, resolve_token};
+use self::endpoint::Endpoint;
+pub(crate) use self::endpoint::{connect_address, running_node};
+pub(crate) use self::local::local_node_options;
+use self::socket::ConnectedFlag;
+use crate::api::sql::OWNER_AWAY;
 use crate::cli::Target;
 use crate::exit::Failure;
-use crate::http::OWNER_AWAY;
-use credentials::Authorization;
-pub(crate) use credentials::{prompt_for_password, resolve_token};
-use endpoint::Endpoint;
-pub(crate) use endpoint::{connect_address, running_node};
-pub(crate) use local::local_node_options;
-use socket::ConnectedFlag;
 
 /// Default response timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -149,7 +149,7 @@ impl Transport for Socket {
     }
 }
 
-/// Returns the time remaining, or `NotNeeded` if there is no timeout.
+/// Returns the time remaining, or `None` if there is no timeout.
 fn remaining(timeout: NextTimeout) -> Result<Option<Duration>, Error> {
     match timeout.after.is_zero() {
         true => Err(Error::Timeout(timeout.reason)),

@@ -5,7 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use zeroize::Zeroizing;
 
-use super::passwords::Password;
+use crate::api::users::Password;
 
 /// The credentials in an `Authorization` header.
 pub(crate) enum Credentials<'a> {
@@ -31,7 +31,7 @@ impl<'a> Credentials<'a> {
         let encoded = encoded.trim_matches(' ');
         if scheme.eq_ignore_ascii_case("bearer") {
             // Without a token, the libSQL crate and its bindings send an empty value, and PyPI's
-            // libsql-client sends `NotNeeded`.
+            // libsql-client sends `None`.
             let none = encoded.is_empty() || encoded == "None";
             return if none { Self::Missing } else { Self::Bearer(encoded) };
         }

@@ -8,8 +8,15 @@
 //! Decisions use the cluster configuration that this node has applied, so a partitioned node may
 //! still accept credentials that have been revoked.
 
+pub(crate) mod admin_token;
 mod credentials;
+mod errors;
+mod origin;
 mod passwords;
+mod rate_limit;
+mod reauthorize;
+#[cfg(test)]
+mod tests;
 mod tokens;
 
 use std::net::{IpAddr, SocketAddr};
@@ -24,9 +31,6 @@ use quorate_core::client::AccessLevel;
 use quorate_core::configuration::{Configuration, PasswordHash, TokenHash, UserRole};
 use quorate_io::net::Source;
 
-pub(crate) use passwords::Password;
-pub(crate) use tokens::{generate, is_expired};
-
 use self::admin_token::AdminToken;
 pub(crate) use self::credentials::Credentials;
 pub(crate) use self::errors::AuthRejection;
@@ -36,6 +40,8 @@ use self::passwords::{PasswordError, PasswordService};
 use self::rate_limit::{FailureLimiter, PasswordLimiter};
 use self::reauthorize::ReauthorizingBody;
 use self::tokens::Tokens;
+pub(crate) use self::tokens::{generate, is_expired};
+use crate::api::users::Password;
 use crate::http::{App, error_response};
 
 /// The level of access that a route requires.
@@ -124,7 +130,7 @@ impl Principal {
         }
     }
 
-    /// The principal's role in `config`. `NotNeeded` if it has no role or its credentials are no
+    /// The principal's role in `config`. `None` if it has no role or its credentials are no
     /// longer valid.
     fn role(&self, config: Option<&Configuration>) -> Option<UserRole> {
         let user = |name: &str| config.and_then(|config| config.users.get(name));
@@ -393,7 +399,7 @@ pub(crate) fn authenticate_client(
     Err((errors::status_and_message(&why).1, !is_node_specific))
 }
 
-/// The current rights of an authenticated native-protocol client. `NotNeeded` if it has lost all access.
+/// The current rights of an authenticated native-protocol client. `None` if it has lost all access.
 pub(crate) fn client_rights(app: &App, principal: &Principal) -> Option<AccessLevel> {
     if let AuthMethod::PeerAdminToken(hash) = principal.0 {
         return app.handle.is_local_admin_token(hash).then_some(AccessLevel::Write);
@@ -476,11 +482,3 @@ pub(crate) async fn authorize(
         Ok(principal) => Err(insufficient_role(&principal, need, config.as_deref())),
     }
 }
-
-pub(crate) mod admin_token;
-mod errors;
-mod origin;
-mod rate_limit;
-mod reauthorize;
-#[cfg(test)]
-mod tests;

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, header};
 
-/// Whether a web page made this request. Browsers set `ImportOrigin` on all state-changing requests.
+/// Whether a web page made this request. Browsers set `Origin` on all state-changing requests.
 pub(crate) fn has_origin_header(headers: &HeaderMap) -> bool {
     headers.contains_key(header::ORIGIN)
 }

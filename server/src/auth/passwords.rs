@@ -2,17 +2,17 @@
 //! verifications are cached.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::{fmt, io};
 
 use argon2::password_hash::{
     PasswordHash as Phc, PasswordHasher as _, PasswordVerifier as _, SaltString,
 };
 use argon2::{Algorithm, Argon2, Params, Version};
 use quorate_core::configuration::{Configuration, PasswordHash};
-use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
-use zeroize::Zeroize;
+
+use crate::api::users::Password;
 
 /// Argon2id memory (KiB), passes and lanes, following OWASP's first recommendation.
 const MEMORY_KIB: u32 = 19 * 1024;
@@ -29,37 +29,6 @@ const QUEUED_MAX: usize = 32;
 /// Allowed password length in bytes.
 const BYTES_MIN: usize = 8;
 const BYTES_MAX: usize = 1024;
-
-/// A plaintext password. It is redacted in `Debug` output and zeroized on drop.
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(transparent)]
-pub(crate) struct Password(String);
-
-impl From<String> for Password {
-    fn from(text: String) -> Self {
-        Self(text)
-    }
-}
-
-impl Password {
-    /// The plaintext.
-    #[cfg(test)]
-    pub(crate) fn expose(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Password {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("***")
-    }
-}
-
-impl Drop for Password {
-    fn drop(&mut self) {
-        self.0.zeroize();
-    }
-}
 
 /// The reason a password could not be hashed or verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -113,7 +82,7 @@ impl PasswordService {
         // A `blake3::Hash` is compared in constant time.
         cache.get(user).is_some_and(|cached| {
             cached.stored == *stored
-                && cached.keyed == blake3::keyed_hash(&self.key, given.0.as_bytes())
+                && cached.keyed == blake3::keyed_hash(&self.key, given.expose().as_bytes())
         })
     }
 
@@ -121,7 +90,7 @@ impl PasswordService {
     pub(super) fn verification_lock(&self, user: &str, given: &Password) -> Arc<VerificationLock> {
         let mut hasher = blake3::Hasher::new_keyed(&self.key);
         hasher.update(&(user.len() as u64).to_le_bytes());
-        let same = hasher.update(user.as_bytes()).update(given.0.as_bytes()).finalize();
+        let same = hasher.update(user.as_bytes()).update(given.expose().as_bytes()).finalize();
         let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, turn| turn.strong_count() > 0);
         if let Some(turn) = locks.get(same.as_bytes()).and_then(Weak::upgrade) {
@@ -132,7 +101,7 @@ impl PasswordService {
         turn
     }
 
-    /// Verifies a password and caches a success. Returns the matching hash, or `NotNeeded` if the
+    /// Verifies a password and caches a success. Returns the matching hash, or `None` if the
     /// password is wrong. An unknown user or a user without a password takes equally long, so
     /// timing does not reveal user names.
     ///
@@ -145,7 +114,7 @@ impl PasswordService {
         stored: Option<PasswordHash>,
         config: &Configuration,
     ) -> Result<Option<PasswordHash>, PasswordError> {
-        let keyed = blake3::keyed_hash(&self.key, given.0.as_bytes());
+        let keyed = blake3::keyed_hash(&self.key, given.expose().as_bytes());
         let work = move || {
             let right = matches_hash(&given, stored.as_ref());
             stored.filter(|_| right)
@@ -163,7 +132,7 @@ impl PasswordService {
     /// # Errors
     /// See [`PasswordError`].
     pub(super) async fn hash(&self, password: Password) -> Result<PasswordHash, PasswordError> {
-        if !(BYTES_MIN..=BYTES_MAX).contains(&password.0.len()) {
+        if !(BYTES_MIN..=BYTES_MAX).contains(&password.expose().len()) {
             return Err(PasswordError::Invalid("a password must be 8 to 1024 bytes long"));
         }
         let mut salt = [0; 16];
@@ -197,14 +166,14 @@ fn argon2() -> Argon2<'static> {
 
 fn hash_with_salt(password: &Password, salt: &[u8]) -> Option<PasswordHash> {
     let salt = SaltString::encode_b64(salt).ok()?;
-    let hash = argon2().hash_password(password.0.as_bytes(), &salt).ok()?;
+    let hash = argon2().hash_password(password.expose().as_bytes(), &salt).ok()?;
     Some(PasswordHash(hash.to_string()))
 }
 
 fn matches_hash(given: &Password, stored: Option<&PasswordHash>) -> bool {
     let parsed = stored.and_then(|stored| Phc::new(&stored.0).ok());
     match parsed.filter(is_affordable) {
-        Some(phc) => argon2().verify_password(given.0.as_bytes(), &phc).is_ok(),
+        Some(phc) => argon2().verify_password(given.expose().as_bytes(), &phc).is_ok(),
         None => {
             // Do the same amount of work as for a real hash.
             hash_with_salt(given, &[0; 16]);

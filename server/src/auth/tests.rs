@@ -96,7 +96,7 @@ impl Fixture {
         self.access_level_with(from, authorization, &[])
     }
 
-    /// Like `may`, with extra headers.
+    /// Like `access_level`, with extra headers.
     fn access_level_with(
         &self,
         from: &str,

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_core::configuration::{AccessToken, Configuration, TokenHash};
 use zeroize::Zeroizing;
 
-use crate::auth::admin_token::hash;
+use super::admin_token::hash;
 
 /// Makes leaked tokens recognizable.
 const PREFIX: &str = "quorate_";

@@ -1,24 +1,108 @@
-//! The `db` and `sql` commands, and output helpers shared with other commands.
+//! `quorate db`: creates, drops, configures and lists databases.
 
-use std::io::Write as _;
-use std::path::Path;
-use std::{fs, io};
+use std::fs;
+use std::path::{Path, PathBuf};
 
-use comfy_table::{ContentArrangement, Table, presets};
-use serde_json::Value;
+use clap::Subcommand;
 
+use super::{committed_version, db_config};
+use crate::api::databases::{DatabaseRequest, DatabaseView};
+use crate::api::sql::{SqlBody, SqlResponse};
 use crate::api_client::Client;
-use crate::cli::{Db, ForeignKeys, Sql};
-use crate::commands::{committed_version, db_configure};
+use crate::cli::Target;
 use crate::exit::Failure;
-use crate::http::{Args, DatabaseRequest, DatabaseView, SqlBody, SqlResponse};
-use crate::output::terminal;
-use crate::output::terminal::{confirm, printable};
+use crate::output::terminal::confirm;
+use crate::output::{pretty_json, print, table, terminal};
 
 const FOREIGN_KEYS_OFF: &str = "PRAGMA foreign_keys = OFF";
 
-/// Runs `quorate db`.
-pub(crate) fn db(args: &Db) -> Result<(), Failure> {
+/// The value of `db create --foreign-keys`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub(crate) enum ForeignKeys {
+    On,
+    Off,
+}
+
+/// Subcommands of `quorate db`.
+#[derive(Subcommand, Debug)]
+pub(crate) enum Db {
+    /// Create a database
+    #[command(after_help = "\
+Examples:
+  quorate db create demo
+  quorate db create world --db-config sharded-db-config.json")]
+    Create {
+        /// Database name: 1 to 64 letters, digits, '-' and '_'
+        name: String,
+        /// Shard placement and quorums, in OrientDB's JSON format
+        #[arg(long, value_name = "FILE")]
+        db_config: Option<PathBuf>,
+        /// Whether foreign keys are enforced; turn off for migration tools that rebuild tables
+        #[arg(long, value_enum, value_name = "on|off", default_value = "on", ignore_case = true)]
+        foreign_keys: ForeignKeys,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Drop a database on all servers and archive its files
+    #[command(after_help = "\
+Example:
+  quorate db drop demo
+
+Each server moves the database's files to backup/databases in its data directory. They are kept
+until the disk space is needed for another copy; delete them to free the space sooner. To undo a
+drop, run `quorate db create demo`, then `quorate restore demo FILE` with the archived copy.sqlite.")]
+    Drop {
+        /// Database name
+        name: String,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Show or change a database's configuration and shard placement
+    #[command(after_help = "\
+Examples:
+  quorate db config demo > demo.json            save the configuration as JSON
+  quorate db config demo --file demo.json       preview the changes, confirm, and apply
+  quorate db config demo --file demo.json --dry-run
+  quorate db config demo --drop notes --yes     drop a shard and archive its files
+
+Shards that are new in the file are created. Existing shards that the file omits are kept and use
+the \"*\" entry; only --drop removes a shard. Each server moves a dropped shard's files to
+backup/databases in its data directory and keeps them until another copy needs the disk space.")]
+    Config {
+        /// Database name
+        name: String,
+        /// New configuration, in OrientDB's JSON format
+        #[arg(long, value_name = "FILE")]
+        file: Option<PathBuf>,
+        /// Drop this shard on all servers and archive its files. May be repeated
+        #[arg(long, value_name = "SHARD")]
+        drop: Vec<String>,
+        /// Show the changes without applying them
+        #[arg(long, conflicts_with = "yes")]
+        dry_run: bool,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+        /// Print JSON: the configuration with the current placement, or the planned changes
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// List databases, their shards and the status of each copy
+    List {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+pub(crate) fn run(args: &Db) -> Result<(), Failure> {
     match args {
         Db::Create { name, db_config, foreign_keys, target } => {
             let config = db_config.as_deref().map(read_text_file).transpose()?;
@@ -46,13 +130,13 @@ pub(crate) fn db(args: &Db) -> Result<(), Failure> {
             Ok(())
         }
         Db::Config { name, file, drop, dry_run, yes, json, target } => {
-            let change = db_configure::ConfigChangeOptions {
+            let change = db_config::ConfigChangeOptions {
                 file: file.as_deref(),
                 drop,
                 dry_run: *dry_run,
                 yes: *yes,
             };
-            db_configure::config(name, &change, *json, target)
+            db_config::config(name, &change, *json, target)
         }
         Db::List { json, target } => {
             let databases: Vec<DatabaseView> = Client::find(target)?.get("/db")?;
@@ -113,175 +197,4 @@ pub(crate) fn format_databases(databases: &[DatabaseView]) -> String {
         }
     }
     format!("{table}\n")
-}
-
-/// Runs `quorate sql`.
-pub(crate) fn sql(args: &Sql) -> Result<(), Failure> {
-    let (database, shard) = parse_database_name(&args.database)?;
-    let mut body = SqlBody { timeout_ms: Some(args.timeout * 1000), ..SqlBody::default() };
-    match (args.statements.as_slice(), args.args.is_empty()) {
-        ([sql], _) => {
-            body.sql = Some(sql.clone());
-            body.args =
-                Some(Args::List(args.args.iter().map(|text| parse_parameter(text)).collect()));
-        }
-        (several, true) => {
-            let statement =
-                |sql: &String| crate::http::StatementBody { sql: sql.clone(), args: None };
-            body.statements = several.iter().map(statement).collect();
-        }
-        (_, false) => {
-            let problem =
-                "--arg requires a single statement; with several, write the values in the SQL";
-            return Err(Failure::Usage(problem.to_owned()));
-        }
-    }
-    if args.linearizable {
-        body.consistency = Some(crate::http::ConsistencyBody::Linearizable);
-    }
-    body.token = args.since.clone();
-    let endpoint = if args.query { "query" } else { "execute" };
-    let of = shard.map(|shard| format!("?shard={shard}")).unwrap_or_default();
-    let path = format!("/db/{database}/{endpoint}{of}");
-    let answer: SqlResponse = Client::find(&args.target)?.sql(&path, &body, args.timeout)?;
-    let text = if args.json { pretty_json(&answer)? } else { format_results(&answer) };
-    print(&text)
-}
-
-/// Parses `DB` or `DB/SHARD`.
-///
-/// # Errors
-/// [`Failure::Usage`] if a name is empty or has invalid characters.
-pub(crate) fn parse_database_name(given: &str) -> Result<(&str, Option<&str>), Failure> {
-    let (database, shard) = match given.split_once('/') {
-        Some((database, shard)) => (database, Some(shard)),
-        None => (given, None),
-    };
-    let is_valid = |text: &str| {
-        let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        !text.is_empty() && text.chars().all(is_valid)
-    };
-    if is_valid(database) && shard.is_none_or(is_valid) {
-        return Ok((database, shard));
-    }
-    Err(Failure::Usage(format!(
-        "invalid database name '{given}': expected DB or DB/SHARD, using letters, digits, '-' and \
-         '_'"
-    )))
-}
-
-/// Converts an `--arg` value to `null`, a number or text. Only canonical numbers are converted, so
-/// that a TEXT column stores exactly the input: `01067`, `+49`, `1.50` and `1e3` remain text.
-fn parse_parameter(text: &str) -> Value {
-    if text == "null" {
-        return Value::Null;
-    }
-    let integer = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
-    // Require a decimal point and no exponent, because SQLite formats exponents differently.
-    let is_plain = text.chars().all(|c| matches!(c, '0'..='9' | '.' | '-'));
-    let real = text.parse::<f64>().ok().filter(|real| is_plain && format!("{real:?}") == text);
-    integer.map(Value::from).or(real.map(Value::from)).unwrap_or_else(|| Value::from(text))
-}
-
-fn format_results(answer: &SqlResponse) -> String {
-    let mut text = String::new();
-    for result in &answer.results {
-        if result.columns.is_empty() {
-            let rows = if result.affected == 1 { "row" } else { "rows" };
-            text += &format!("{} {rows} affected\n", result.affected);
-            continue;
-        }
-        let mut shown =
-            table(&result.columns.iter().map(|name| printable(name)).collect::<Vec<_>>());
-        for row in &result.rows {
-            shown.add_row(row.iter().map(cell));
-        }
-        let rows = if result.rows.len() == 1 { "row" } else { "rows" };
-        text += &format!("{shown}\n{} {rows}\n", result.rows.len());
-    }
-    text
-}
-
-fn cell(value: &Value) -> String {
-    match value {
-        Value::Null => "NULL".to_owned(),
-        Value::String(text) => printable(text),
-        other => other.to_string(),
-    }
-}
-
-pub(crate) fn table(head: &[impl AsRef<str>]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING);
-    table.set_content_arrangement(ContentArrangement::Dynamic);
-    table.set_header(head.iter().map(AsRef::as_ref));
-    table
-}
-
-pub(crate) fn pretty_json(value: &impl serde::Serialize) -> Result<String, Failure> {
-    let text = serde_json::to_string_pretty(value);
-    text.map(|text| text + "\n").map_err(|error| Failure::Refused(error.to_string()))
-}
-
-pub(crate) fn print(text: &str) -> Result<(), Failure> {
-    let mut out = io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        // The reader closed the pipe, as `head` does.
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
-        other => other
-            .map_err(|error| Failure::Refused(format!("cannot write to standard output: {error}"))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rusqlite::Connection;
-    use rusqlite::types::Value as Stored;
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn arguments_round_trip_through_text_column() {
-        for (text, number) in [
-            ("7", true),
-            ("-9223372036854775808", true),
-            ("0", true),
-            ("1.5", true),
-            ("-0.25", true),
-            ("1.0", true),
-            ("01067", false),
-            ("+4930123", false),
-            ("1.50", false),
-            (".5", false),
-            ("5.", false),
-            ("1e3", false),
-            ("1e16", false),
-            ("1.5e16", false),
-            ("0.00001", false),
-            ("-0", false),
-            ("9223372036854775808", false),
-            ("123456789012345678901234567890", false),
-            ("0.1234567890123456789", false),
-            ("inf", false),
-            ("NaN", false),
-            (" 7", false),
-            ("", false),
-            ("Ada", false),
-        ] {
-            let given = parse_parameter(text);
-            assert_eq!(given.is_number(), number, "{text}: {given}");
-            let stored = match (given.as_i64(), given.as_f64()) {
-                (Some(integer), _) => Stored::Integer(integer),
-                (None, Some(real)) => Stored::Real(real),
-                (None, None) => Stored::Text(given.as_str().unwrap().to_owned()),
-            };
-            let conn = Connection::open_in_memory().unwrap();
-            conn.execute_batch("CREATE TABLE t (a TEXT)").unwrap();
-            conn.execute("INSERT INTO t VALUES (?)", [stored]).unwrap();
-            let actual: String = conn.query_row("SELECT a FROM t", [], |row| row.get(0)).unwrap();
-            assert_eq!(actual, text, "value stored in a TEXT column");
-        }
-        assert_eq!(parse_parameter("null"), json!(null));
-    }
 }

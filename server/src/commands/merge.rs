@@ -1,23 +1,18 @@
 //! `quorate merge`: resolves a SPLIT by dissolving one cluster into the other.
 
 use std::fmt::Write as _;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_core::State;
-use quorate_core::configuration::MAIN;
-use quorate_io::snapshot::Archive;
-use serde::{Deserialize, Serialize};
 
+use super::committed_version;
+use crate::api::admin::{ArchiveView, ChangeResponse, MergeRequest};
 use crate::api::view::{ServerHealth, StatusView};
 use crate::api_client::Client;
 use crate::cli::Target;
-use crate::commands::committed_version;
-use crate::commands::db::print;
 use crate::exit::Failure;
-use crate::http::{ChangeResponse, MergeRequest};
-use crate::output::terminal::shell_quote;
+use crate::output::print;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of digits of a cluster ID that `quorate status` shows.
@@ -42,30 +37,6 @@ pub(crate) struct Merge {
     timeout: u64,
     #[command(flatten)]
     target: Target,
-}
-
-/// An element of the response to `GET /admin/archives`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct ArchiveView {
-    /// `DB`, or `DB/SHARD` for a shard other than the main one.
-    pub(crate) database: String,
-    /// The path of the SQLite file on the server.
-    pub(crate) file: String,
-    /// The command that replaces the cluster's content with the archive.
-    pub(crate) restore: String,
-}
-
-impl ArchiveView {
-    pub(crate) fn new(archive: Archive, data: &Path) -> Self {
-        let Archive { database, shard, file } = archive;
-        let database = if shard == MAIN { database } else { format!("{database}/{shard}") };
-        let restore = format!(
-            "quorate restore {database} {} --data {}",
-            shell_quote(&file),
-            shell_quote(data)
-        );
-        Self { database, file: file.display().to_string(), restore }
-    }
 }
 
 /// Repeats the request until the node and its former peers have joined the other cluster.
@@ -137,7 +108,7 @@ fn full_id(given: &str, view: &StatusView) -> Result<String, Failure> {
     })
 }
 
-/// Describes the step that the merge is waiting for, or returns `NotNeeded` if it is complete.
+/// Describes the step that the merge is waiting for, or returns `None` if it is complete.
 fn pending_step(before: &StatusView, now: &StatusView, into: &str) -> Option<String> {
     let has_joined = |name: &str| now.servers.iter().any(|server| server.name == name);
     if now.cluster.as_deref() != Some(into) || now.state != State::Member || !has_joined(&now.name)

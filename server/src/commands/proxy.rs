@@ -1,28 +1,93 @@
-//! The `proxy` command: flag handling and lifecycle. The handlers are in [`crate::http`].
+//! The `proxy` command: flag handling and lifecycle. The handlers are in [`crate::proxy`].
 
 use std::io::Write as _;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::Args;
 use quorate_io::client::{ConnectError, Options};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use super::logging::LogFormat;
+use super::{logging, signals};
 use crate::api_client::{local_node_options, resolve_token};
-use crate::cli::{DATA_DEFAULT, Proxy as Args, Target};
-use crate::commands::start::{logging, raise_open_files};
+use crate::cli::{DATA_DEFAULT, Target};
 use crate::exit::Failure;
-use crate::http::{Proxy, Tls};
-use crate::listening::{BoundListener, bind_exact};
-use crate::{http, signals};
+use crate::http::Tls;
+use crate::listener::{BoundListener, bind_exact, raise_open_files};
+use crate::proxy;
+use crate::proxy::Proxy;
 
 /// A warning is logged if no server is reachable this long after startup.
 const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Arguments of `quorate proxy`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate proxy --data a                           a cluster on this machine; no token needed
+  quorate proxy --to quorate://db1,db2             then use http://127.0.0.1:8081/db/NAME/
+  quorate proxy --to quorate://db1,db2/demo        demo is the default database for drivers
+  quorate proxy --to quorate://db1 --tls-ca ca.pem --token-file app.token
+
+The proxy serves POST /db/NAME/query and /db/NAME/execute, the libSQL API (/db/NAME/v1 to v3), and
+GET /layout, /events, /healthz and /readyz. If a node fails, requests fail over to another node and
+each write is applied exactly once. A request that times out returns 503 if it was not applied, or
+504 if its outcome is unknown.
+
+The cluster authenticates each request by its own token. With --token, requests without a token use
+the proxy's, so any client that can connect gets its permissions. Such requests must address the
+proxy by IP address or as localhost, which prevents DNS rebinding. A user token is valid on every
+node; an admin token only on its node's host.
+
+On SIGTERM or SIGINT (Ctrl-C), in-flight requests get up to 15 seconds to finish.")]
+pub(crate) struct ProxyArgs {
+    /// Cluster URL listing one or more servers: `quorate://HOST[:PORT],HOST[/DB][?key=value]`.
+    /// Keys: strategy, data-center, reading, tls, tls-ca
+    #[arg(long, env = "QUORATE_TO", value_name = "URL", hide_env_values = true)]
+    #[arg(required_unless_present = "data")]
+    to: Option<String>,
+    /// The data directory of a running node on this machine, instead of --to. Unless a token is
+    /// given, requests without one use the node's admin token
+    #[arg(long, value_name = "DIR", conflicts_with = "to")]
+    data: Option<PathBuf>,
+    /// Listen address: IP:PORT
+    #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:8081")]
+    listen: SocketAddr,
+    /// User token for requests that carry none. Prefer the environment variable, which other local
+    /// users cannot see
+    #[arg(long, env = "QUORATE_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// File containing the token, instead of --token
+    #[arg(long, env = "QUORATE_TOKEN_FILE", value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Also use the proxy's token for remote clients, when --listen is not a loopback address
+    #[arg(long)]
+    lend_token: bool,
+    /// Connect to the cluster with TLS, trusting the CA certificates in this PEM file
+    #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+    /// PEM certificate chain; enables TLS on the listen address
+    #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// PEM private key for --tls-cert
+    #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Log output format
+    #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
+    log_format: LogFormat,
+    /// Log filter: a level, or `target=level,...`
+    #[arg(long, env = "QUORATE_LOG", value_name = "FILTER", default_value = "info")]
+    log: String,
+}
 
 /// Runs the proxy until it receives a signal.
 ///
 /// # Errors
 /// [`Failure::Usage`] for invalid flags or a port that is in use.
-pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+pub(crate) fn run(args: &ProxyArgs) -> Result<(), Failure> {
     let (options, database) = client_options(args)?;
     let _logging = logging::start(&args.log, args.log_format)?;
     raise_open_files();
@@ -34,7 +99,11 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     runtime.block_on(serve(args, options, database))
 }
 
-async fn serve(args: &Args, options: Options, database: Option<String>) -> Result<(), Failure> {
+async fn serve(
+    args: &ProxyArgs,
+    options: Options,
+    database: Option<String>,
+) -> Result<(), Failure> {
     let tls = match (&args.tls_cert, &args.tls_key) {
         (Some(certificate), Some(key)) => Some(Tls::load(certificate, key)?),
         _ => None,
@@ -76,13 +145,13 @@ async fn serve(args: &Args, options: Options, database: Option<String>) -> Resul
             warn!(%reason, "cluster is unavailable");
         }
     });
-    http::serve_proxy(listening, proxy, acceptor).await;
+    proxy::serve(listening, proxy, acceptor).await;
     info!("proxy stopped");
     Ok(())
 }
 
 /// Returns the client options and the default database for libSQL drivers.
-fn client_options(args: &Args) -> Result<(Options, Option<String>), Failure> {
+fn client_options(args: &ProxyArgs) -> Result<(Options, Option<String>), Failure> {
     let usage = |problem: String| Err(Failure::Usage(problem));
     let data = args.data.as_deref().unwrap_or(DATA_DEFAULT.as_ref());
     let (mut options, database, shard) = match &args.to {
@@ -125,7 +194,7 @@ fn without_query(url: &str) -> &str {
     url.split('?').next().unwrap_or_default()
 }
 
-async fn listen(args: &Args) -> Result<BoundListener, Failure> {
+async fn listen(args: &ProxyArgs) -> Result<BoundListener, Failure> {
     bind_exact(args.listen).await.map_err(|error| {
         Failure::Usage(format!(
             "the proxy cannot listen on {}: {error}. Choose another address with --listen; port 0 \
@@ -142,7 +211,7 @@ mod tests {
     use super::*;
     use crate::cli::{Cli, Command};
 
-    fn args(flags: &[&str]) -> Args {
+    fn args(flags: &[&str]) -> ProxyArgs {
         let line = [&["quorate", "proxy"], flags].concat();
         match Cli::parse_from(line).command {
             Command::Proxy(args) => args,

@@ -2,8 +2,9 @@
 //! permanent quorum loss.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Args;
 use quorate_core::configuration::ServerStatus;
 use quorate_core::engine::{Engine as _, Position};
 use quorate_core::raft::Index;
@@ -12,9 +13,34 @@ use quorate_io::log_store;
 use quorate_io::log_store::{OfflineView, StoreError};
 use quorate_io::snapshot::CopyFiles;
 
-use crate::cli::Recover;
-use crate::commands::start::directory::switch_to_owner;
+use super::start::directory::switch_to_owner;
+use crate::cli::DATA_DEFAULT;
 use crate::exit::Failure;
+
+/// Arguments of `quorate recover`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate recover --unsafe --data /srv/quorate                      preview what is kept and lost
+  quorate recover --unsafe --data /srv/quorate --confirm 1a2b3c4d   recover
+
+Use this only if the cluster has lost its quorum permanently. Run it on ONE stopped node, the one
+with the most recent logs. Every other node of the old cluster must rejoin with an empty data
+directory (or `start --new-identity`). Writes held only by the lost servers are lost.
+
+It also recovers a server that reports DAMAGED and holds the only copy of a database; the contents
+of that copy are kept.")]
+pub(crate) struct Recover {
+    /// Data directory of the stopped node
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    data: PathBuf,
+    /// Accept that acknowledged writes may be lost
+    #[arg(long = "unsafe")]
+    accept_unsafe: bool,
+    /// First eight digits of the cluster ID, as printed by a run without this flag
+    #[arg(long, value_name = "CLUSTER")]
+    confirm: Option<String>,
+}
 
 /// Prints what would be kept and lost, and performs the recovery if `--confirm` matches the cluster
 /// ID.

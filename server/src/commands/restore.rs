@@ -3,26 +3,60 @@
 use std::fs::File;
 use std::io;
 use std::io::{IsTerminal as _, Read as _, Seek as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::Args;
 use indicatif::ProgressBar;
 use quorate_core::configuration::MAIN;
 use quorate_core::node::StuckShard;
 
+use super::backup::stuck_shard;
+use super::warn_if_pending;
+use crate::api::databases::DatabaseView;
+use crate::api::maintenance::RestoreResponse;
 use crate::api_client::Client;
-use crate::cli::Restore;
-use crate::commands::db::{parse_database_name, pretty_json, print};
-use crate::commands::sync_backup::stuck_shard;
-use crate::commands::warn_if_pending;
+use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
-use crate::http::{DatabaseView, RestoreResponse};
 use crate::output::terminal::{confirm, progress_style};
+use crate::output::{pretty_json, print};
+
+/// Arguments of `quorate restore`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate restore demo demo.sqlite
+  quorate restore world/client_usa usa.sqlite --yes
+
+The file can be the output of `quorate backup` or any SQLite database, and any node accepts it. It
+is validated, sent to all reachable servers, and takes effect on all copies at one entry of the
+shard's log: earlier writes are replaced, later writes are kept. Each node moves the previous
+contents to backup/databases in its data directory.
+
+If `quorate status` reports the shard as STUCK, take a backup and restore it. The restore moves
+past the entry that cannot be applied and reports which entries are lost.")]
+pub(crate) struct Restore {
+    /// DB or DB/SHARD [default shard: main]
+    database: String,
+    /// SQLite database to restore; it must not be open in another program
+    file: PathBuf,
+    /// Do not prompt for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Time limit in seconds, counted from the end of the upload
+    #[arg(long, value_name = "SECONDS", default_value_t = 3600,
+        value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    timeout: u64,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: Target,
+}
 
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
-/// Runs `quorate restore`.
-pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
+pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
     let (database, in_name) = parse_database_name(&args.database)?;
     let shard = in_name.unwrap_or(MAIN);
     let (file, bytes) = open(&args.file)?;

@@ -1,13 +1,41 @@
 //! The `verify` command, which checks that all copies of a database are identical.
 
-use crate::api_client::Client;
-use crate::cli::Verify;
-use crate::commands::db::{parse_database_name, pretty_json, print, table};
-use crate::exit::Failure;
-use crate::http::{Comparison, DatabaseView, VerifyBody};
+use clap::Args;
 
-/// Runs `quorate verify`.
-pub(crate) fn verify(args: &Verify) -> Result<(), Failure> {
+use crate::api::databases::DatabaseView;
+use crate::api::maintenance::{Comparison, VerifyBody};
+use crate::api_client::Client;
+use crate::cli::{Target, parse_database_name};
+use crate::exit::Failure;
+use crate::output::{pretty_json, print, table};
+
+/// Arguments of `quorate verify`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate verify demo                       all shards
+  quorate verify world --shard client_usa
+  quorate verify demo --json --timeout 600  a large database
+
+Each copy hashes its contents at the same entry of the shard's log. The exit code is 11 if a copy
+differs or does not respond. Nothing is repaired.")]
+pub(crate) struct Verify {
+    /// DB or DB/SHARD
+    database: String,
+    /// Verify only this shard
+    #[arg(long, value_name = "SHARD")]
+    shard: Option<String>,
+    /// Time limit per shard, in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    timeout: u64,
+    /// Print JSON, including the full hashes
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) fn run(args: &Verify) -> Result<(), Failure> {
     let (database, in_name) = parse_database_name(&args.database)?;
     let client = Client::find(&args.target)?;
     let shards: Vec<String> = match in_name.or(args.shard.as_deref()) {

@@ -3,8 +3,9 @@
 //! The result is used only for routing; SQLite decides what a statement really does. A statement
 //! that looks like a read is tried as one, and transaction control is handled by the stream.
 
-pub(super) use quorate_io::sqlite::lexer::statements;
 use quorate_io::sqlite::lexer::{Token, Tokens};
+
+pub(super) use quorate_io::sqlite::lexer::statements;
 
 /// The kind of a statement, judged by its first keywords.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,7 +16,7 @@ pub(super) enum StatementKind {
     Commit,
     /// `ROLLBACK`, not to a savepoint.
     Rollback,
-    /// `PRAGMA foreign_keys`, which is per-stream state. Holds the new value, or `NotNeeded` for a
+    /// `PRAGMA foreign_keys`, which is per-stream state. Holds the new value, or `None` for a
     /// query.
     ForeignKeys(Option<bool>),
     /// Looks like a read. `may_write` is set for `WITH` and `PRAGMA`, which can also write.
@@ -99,7 +100,7 @@ pub(crate) fn sets_foreign_keys(statement: &str) -> bool {
     matches!(kind(statement), StatementKind::ForeignKeys(Some(_)))
 }
 
-/// Parses `PRAGMA [main.]foreign_keys [= value]`. Returns `NotNeeded` for any other statement.
+/// Parses `PRAGMA [main.]foreign_keys [= value]`. Returns `None` for any other statement.
 fn foreign_keys(pragma: &str) -> Option<Option<bool>> {
     let tokens: Vec<Token<'_>> =
         Tokens(pragma).filter(|token| *token != Token::Space).take(8).collect();
@@ -125,7 +126,7 @@ fn foreign_keys(pragma: &str) -> Option<Option<bool>> {
     }
 }
 
-/// Strips the quotes. Returns `NotNeeded` if they are unterminated, which SQLite rejects.
+/// Strips the quotes. Returns `None` if they are unterminated, which SQLite rejects.
 fn unquoted(text: &str) -> Option<&str> {
     let mut inside = text.chars();
     let open = inside.next()?;

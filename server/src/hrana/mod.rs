@@ -18,7 +18,7 @@
 //! Limits:
 //! - Request body, and the SQL that it references: [`BODY_BYTES_MAX`].
 //! - Requests per pipeline: [`REQUESTS_MAX`].
-//! - Response size: [`lease_stream::RESPONSE_BYTES_MAX`] plus one result.
+//! - Response size: [`stream::RESPONSE_BYTES_MAX`] plus one result.
 //! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_TIMEOUT`], or
 //!   [`streams::TRANSACTION_IDLE_TIMEOUT`] in a transaction.
 
@@ -50,9 +50,6 @@ use quorate_core::NodeId;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
-pub(crate) use route::{HranaRoute, parse_route};
-use streams::StreamRegistry;
-
 pub(crate) use self::classify::sets_foreign_keys;
 use self::errors::HranaRejection;
 use self::holder::StreamHolder;
@@ -60,9 +57,9 @@ use self::proto::{
     BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, StreamResult, V1Response,
 };
 use self::route::{DatabaseSelector, Endpoint};
+pub(crate) use self::route::{HranaRoute, parse_route};
 use self::stream::{Stream, StreamExecutor, TIMEOUT};
-use self::streams::StreamLease;
-
+use self::streams::{StreamLease, StreamRegistry};
 use crate::auth::{Peer, RequiredRole};
 use crate::http::App;
 use crate::http::backend::Backend;
@@ -91,7 +88,7 @@ pub(crate) struct HranaState {
 }
 
 impl HranaState {
-    /// `default` is the database for requests that name none. If it is `NotNeeded`, the only database is
+    /// `default` is the database for requests that name none. If it is `None`, the only database is
     /// used.
     ///
     /// # Errors

@@ -22,7 +22,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// The body of `POST v2/pipeline` and `v3/pipeline`.
 #[derive(Debug, Deserialize)]
 pub(super) struct PipelineRequest {
-    /// Identifies the stream. `NotNeeded` opens a new one.
+    /// Identifies the stream. `None` opens a new one.
     #[serde(default)]
     pub(super) baton: Option<String>,
     pub(super) requests: Vec<StreamRequest>,
@@ -236,7 +236,7 @@ pub(super) struct Error {
 /// The response to a pipeline request.
 #[derive(Debug, Serialize)]
 pub(super) struct PipelineResponse {
-    /// The baton for the next request. `NotNeeded` if the stream is closed.
+    /// The baton for the next request. `None` if the stream is closed.
     pub(super) baton: Option<String>,
     /// Never set: the client keeps using the same URL.
     pub(super) base_url: Option<String>,

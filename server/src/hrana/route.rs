@@ -34,7 +34,7 @@ pub(super) enum DatabaseSelector {
     NameDropped,
 }
 
-/// Parses a path. Returns `NotNeeded` if it is not a Hrana path.
+/// Parses a path. Returns `None` if it is not a Hrana path.
 pub(crate) fn parse_route(path: &str) -> Option<HranaRoute> {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     let (which, rest) = match parts.as_slice() {

@@ -25,7 +25,7 @@ impl Drop for Snapshot {
     }
 }
 
-/// Runs a read in `snapshot`. If that is `NotNeeded`, opens one with the consistency of `request`.
+/// Runs a read in `snapshot`. If that is `None`, opens one with the consistency of `request`.
 pub(super) async fn read(
     backend: &Backend,
     snapshot: &mut Option<Snapshot>,

@@ -36,7 +36,7 @@ pub(super) struct Stream {
     /// The state that SQLite would keep for this stream's connection.
     pub(super) connection: ConnectionState,
     stored: BTreeMap<i32, String>,
-    /// The stream's `PRAGMA foreign_keys` override. `NotNeeded` uses the database's setting.
+    /// The stream's `PRAGMA foreign_keys` override. `None` uses the database's setting.
     pub(super) foreign_keys: Option<bool>,
     pub(super) transaction_state: TransactionState,
     /// The current or most recent request did more than read.

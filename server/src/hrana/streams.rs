@@ -308,7 +308,7 @@ impl Baton {
         payload
     }
 
-    /// Decodes a payload. Returns `NotNeeded` if it is invalid.
+    /// Decodes a payload. Returns `None` if it is invalid.
     fn decode(payload: &[u8]) -> Option<Self> {
         let mut rest = payload;
         let node = NodeId(u128::from_le_bytes(next(&mut rest)?));

@@ -22,8 +22,9 @@ use hyper_util::service::TowerToHyperService;
 use super::backend::Backend;
 use super::body_timeout::BodyReadTimeout;
 use super::routes::sql;
-use super::routes::sql::{SQL_BYTES_MAX, SqlAccess, SqlBody};
+use super::routes::sql::{SQL_BYTES_MAX, SqlAccess};
 use super::{App, error_response, router};
+use crate::api::sql::SqlBody;
 use crate::auth::Peer;
 use crate::{auth, hrana};
 

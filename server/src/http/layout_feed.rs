@@ -47,7 +47,7 @@ impl LayoutFeed {
         self.changes.subscribe()
     }
 
-    /// The latest layout. `NotNeeded` until the node has joined a cluster.
+    /// The latest layout. `None` until the node has joined a cluster.
     pub(crate) fn newest(&self) -> Option<Arc<LayoutUpdate>> {
         self.newest.borrow().clone()
     }

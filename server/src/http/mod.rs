@@ -69,30 +69,15 @@ use quorate_io::runtime::Handle;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-pub(crate) use crate::auth::{Password, Peer, Principal, authenticate_client, client_rights};
-pub(crate) use crate::hrana::sets_foreign_keys;
-pub(crate) use crate::proxy::{Proxy, serve as serve_proxy};
-pub(crate) use routes::admin::{
-    ChangeRequest, ChangeResponse, MergeRequest, ServerAction, StopResponse,
-};
-pub(crate) use routes::copies::{SyncBody, SyncStarted};
-pub(crate) use routes::databases::{DatabaseRequest, DatabaseView};
-pub(crate) use routes::preview::{ChangePlan, Preview};
-pub(crate) use routes::restore::RestoreResponse;
-pub(crate) use routes::sql::{
-    Args, ConsistencyBody, OWNER_AWAY, SqlBody, SqlResponse, StatementBody,
-};
-pub(crate) use routes::users::{EXPIRES_MAX, TokenView, UserRequest, UserResponse, UserView};
-pub(crate) use routes::verify::{Comparison, VerifyBody};
-pub(crate) use server::serve;
-pub(crate) use tls::{Tls, accept, certificates};
-pub(crate) use write_timeout::WRITE_TIMEOUT;
-
+use self::layout_feed::LayoutFeed;
+pub(crate) use self::server::serve;
+pub(crate) use self::tls::{Tls, accept, certificates};
+pub(crate) use self::write_timeout::WRITE_TIMEOUT;
+use crate::api::admin::ArchiveView;
 use crate::api::view::{LayoutView, StatusView};
 use crate::auth::Authenticator;
 use crate::auth::admin_token::AdminToken;
 use crate::hrana::HranaState;
-use layout_feed::LayoutFeed;
 
 /// Default maximum request body size in bytes.
 pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
@@ -118,7 +103,7 @@ pub(crate) struct AppState {
     layout_feed: LayoutFeed,
     client_metrics: ClientMetrics,
     /// The permanent archives found when the node last started or joined.
-    pub(crate) archives: tokio::sync::watch::Sender<Vec<crate::commands::merge::ArchiveView>>,
+    pub(crate) archives: tokio::sync::watch::Sender<Vec<ArchiveView>>,
 }
 
 /// Counters for the native-protocol client port.

@@ -23,7 +23,7 @@ use super::header_timeout::{HeaderReadTimeout, RequestInProgress};
 use super::tls::accept;
 use super::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
 use crate::auth::Peer;
-use crate::listening::BoundListener;
+use crate::listener::BoundListener;
 
 /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
 pub(crate) const CONNECTIONS_MAX: u32 = 4096;

@@ -1,5 +1,8 @@
 //! Serves one native-protocol connection: handshake, requests, responses and layout updates.
 
+#[cfg(test)]
+mod tests;
+
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -20,10 +23,8 @@ use tokio::time::Instant;
 
 use super::layouts::{LayoutFrames, LayoutReceiver};
 use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
-use crate::http::{App, Peer, Principal, WRITE_TIMEOUT, authenticate_client, client_rights};
-
-#[cfg(test)]
-mod tests;
+use crate::auth::{Peer, Principal, authenticate_client, client_rights};
+use crate::http::{App, WRITE_TIMEOUT};
 
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
 const BACKPRESSURE_BYTES: usize = 1024 * 1024;

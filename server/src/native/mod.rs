@@ -13,9 +13,10 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-use crate::http::{App, Peer, accept};
-use crate::listening::BoundListener;
-use connection::ConnectionError;
+use self::connection::ConnectionError;
+use crate::auth::Peer;
+use crate::http::{App, accept};
+use crate::listener::BoundListener;
 
 /// Maximum number of concurrent clients. Further connections wait in the listen backlog.
 const CLIENTS_MAX: u32 = 4096;

@@ -29,16 +29,15 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
-pub(crate) use caller::ProxyCaller;
-pub(crate) use pool::TokenKey;
-
+pub(crate) use self::caller::ProxyCaller;
 use self::pool::ClientPool;
+pub(crate) use self::pool::TokenKey;
 use self::routes::{ProxyService, routes};
 use crate::auth::{AuthRejection, Credentials, host_is_ip_or_localhost};
 use crate::hrana::HranaState;
 use crate::http::EVENTS_MAX;
 use crate::http::server::serve_with;
-use crate::listening::BoundListener;
+use crate::listener::BoundListener;
 
 /// Time allowed for in-flight requests at shutdown.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);

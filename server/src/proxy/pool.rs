@@ -24,7 +24,7 @@ const REJECTION_TTL: Duration = Duration::from_secs(2);
 /// Interval between checks for idle clients.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The hash of a token, or `NotNeeded` for anonymous requests.
+/// The hash of a token, or `None` for anonymous requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct TokenKey(Option<[u8; 32]>);
 

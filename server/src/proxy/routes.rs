@@ -16,12 +16,13 @@ use hyper_util::service::TowerToHyperService;
 use serde_json::json;
 
 use super::{Proxy, ProxyCaller, layout};
+use crate::api::sql::SqlBody;
 use crate::hrana;
 use crate::http::backend::Backend;
 use crate::http::body_timeout::BodyReadTimeout;
 use crate::http::error_response;
 use crate::http::routes::sql;
-use crate::http::routes::sql::{SQL_BYTES_MAX, ShardParam, SqlAccess, SqlBody};
+use crate::http::routes::sql::{SQL_BYTES_MAX, ShardParam, SqlAccess};
 
 /// How long `/readyz` waits for a server.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -22,7 +22,7 @@ pub(super) const STALL: Duration = Duration::from_millis(50);
 pub(super) struct NodeRow {
     pub(super) name: String,
     pub(super) process: ProcessState,
-    /// Whether the server is online according to the layout. `NotNeeded` if it is not a member.
+    /// Whether the server is online according to the layout. `None` if it is not a member.
     pub(super) online: Option<bool>,
     /// Status of its copy of the database, if it has one.
     pub(super) copy: Option<CopyStatus>,

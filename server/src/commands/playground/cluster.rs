@@ -13,12 +13,14 @@ use quorate_io::client::Options;
 
 use super::nodes::{NodeProcess, ProcessState};
 use super::{DATABASE, ports};
+use crate::api::admin::ChangeResponse;
+use crate::api::databases::DatabaseRequest;
+use crate::api::users::{UserRequest, UserResponse};
 use crate::api::view::{ServerHealth, StatusView};
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::commands::committed_version;
 use crate::exit::Failure;
-use crate::http::{ChangeResponse, DatabaseRequest, UserRequest, UserResponse};
 
 /// Timeout for the nodes to form a cluster.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);

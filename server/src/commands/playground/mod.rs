@@ -18,20 +18,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use clap::Args;
 use quorate_io::client::Client;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::Playground as Args;
-use crate::commands::shell::connect_failure;
+use self::board::{Board, WriterStats};
+use self::nodes::NodeProcess;
+use self::observer::StatusPoller;
+use self::script::{Script, ScriptStep};
+use self::writer::Writer;
+use super::shell::connect_failure;
 use crate::exit::Failure;
-use board::{Board, WriterStats};
-use nodes::NodeProcess;
-use observer::StatusPoller;
-pub(crate) use script::Script;
-use script::ScriptStep;
-use writer::Writer;
 
 /// Name of the playground's database.
 const DATABASE: &str = "demo";
@@ -44,8 +43,32 @@ const STATUS_EVERY: Duration = Duration::from_secs(1);
 const SCRIPT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const INTERACTIVE_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs `quorate playground`.
-pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+/// Arguments of `quorate playground`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate playground
+  quorate playground --nodes 5
+  quorate playground --script 'kill 2; wait 3; start 2; freeze 1 4; wait 6; quit'
+
+All traffic stays on this machine. Keys: 1 to 9 select a node, k kills it, f freezes or resumes it,
+s restarts it, t stops it gracefully, q quits. Commands for --script: kill N, stop N, start N,
+freeze N [SECONDS], thaw N, wait SECONDS, quit. The exit code is 0 if no write failed or was lost,
+and 4 if some writes were rejected because there was no quorum.")]
+pub(crate) struct PlaygroundArgs {
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
+    nodes: u8,
+    /// Directory for the nodes' data, kept on exit; must be new or empty [default: a temporary
+    /// directory]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Run these `;`-separated commands and print events, instead of the interactive screen
+    #[arg(long, value_name = "COMMANDS")]
+    script: Option<Script>,
+}
+
+pub(crate) fn run(args: &PlaygroundArgs) -> Result<(), Failure> {
     let count = usize::from(args.nodes);
     if let Some(plan) = args.script.as_ref().filter(|plan| plan.highest() > count) {
         let highest = plan.highest();
@@ -164,7 +187,7 @@ impl WorkDir {
 }
 
 /// A running playground. Dropping it kills the nodes.
-pub(crate) struct Playground {
+struct Playground {
     nodes: Vec<NodeProcess>,
     board: Arc<Board>,
     // Stopped before the nodes are.

@@ -10,7 +10,7 @@ use quorate_core::configuration::CopyStatus;
 use crate::api::copy_status::CopyStatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
-use crate::commands::db::table;
+use crate::output::table;
 
 fn owner(layout: &Layout, shard: &LayoutShard) -> String {
     shard.owner.map_or_else(|| "none".to_owned(), |owner| layout.name_of(owner))

@@ -4,16 +4,16 @@ use std::path::PathBuf;
 
 use quorate_io::client::{Client, Options};
 
+use super::Shell;
 use super::errors::connect_failure;
 use crate::api_client::{local_node_options, resolve_token};
-use crate::cli::{Shell, Target};
-use crate::commands::db::parse_database_name;
+use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 
 /// A connected client and the requested database.
 pub(super) struct ShellConnection {
     pub(super) client: Client,
-    /// `NotNeeded` if no database was specified.
+    /// `None` if no database was specified.
     pub(super) database: Option<String>,
     pub(super) shard: Option<String>,
     /// The local node's data directory, if the shell connected through it.

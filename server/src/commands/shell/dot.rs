@@ -4,7 +4,8 @@ use super::cluster_tables;
 use super::errors::ShellError;
 use super::output::OutputMode;
 use super::session::Session;
-use crate::commands::db::{parse_database_name, table};
+use crate::cli::parse_database_name;
+use crate::output::table;
 use crate::output::terminal::printable;
 
 /// Name, arguments and help text of each command.

@@ -14,28 +14,65 @@ mod statement;
 
 use std::io;
 use std::io::Write as _;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::cli::Shell;
-use crate::commands::db::print;
+use clap::Args;
+
+use self::completion::{CompletionNames, NAMES_MAX};
+use self::dot::DotOutcome;
+use self::editor::{Input, LineEditor};
+use self::errors::ShellError;
+pub(crate) use self::errors::{connect_failure, describe_client_error};
+use self::output::OutputMode;
+use self::script::{ScriptCommand, ScriptItem};
+pub(crate) use self::server_tracker::ServerTracker;
+use self::session::Session;
+use crate::cli::DATA_DEFAULT;
 use crate::exit::Failure;
+use crate::output::print;
 use crate::output::terminal::printable;
-use completion::{CompletionNames, NAMES_MAX};
-use dot::DotOutcome;
-use editor::{Input, LineEditor};
-use errors::ShellError;
-pub(crate) use errors::{connect_failure, describe_client_error};
-pub(crate) use output::OutputMode;
-use script::{ScriptCommand, ScriptItem};
-pub(crate) use server_tracker::ServerTracker;
-use session::Session;
 
 /// Maximum time that loading completion names may delay the prompt.
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(300);
 /// Completion names are reloaded after this long, since other clients also change the schema.
 const COMPLETION_TTL: Duration = Duration::from_secs(20);
 
-/// Runs `quorate shell`.
+/// Arguments of `quorate shell`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate shell demo                              connect to the node in ./quorate-data
+  quorate shell --url quorate://db1,db2/demo      connect to any server; token in QUORATE_TOKEN
+  quorate shell demo < tables.sql                 run a script, stopping at the first error
+  echo 'SELECT * FROM t;' | quorate shell demo --mode csv
+
+If its node fails, the shell fails over to another; each statement is applied exactly once. With
+--data it uses the node's admin token, which the cluster's nodes on this machine accept. To fail
+over to other machines, use a user's token and open their client ports (quorate start --client).")]
+pub(crate) struct Shell {
+    /// DB or DB/SHARD [default: the only database, shard main]
+    database: Option<String>,
+    /// Cluster URL listing one or more servers: `quorate://HOST[:PORT],HOST/DB[/SHARD][?key=value]`
+    #[arg(long, value_name = "URL")]
+    url: Option<String>,
+    /// Data directory of a local node, from which its address and admin token are read
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    data: PathBuf,
+    /// User token. Prefer the environment variable, which other local users cannot see
+    #[arg(long, env = "QUORATE_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// File containing a user token or a node's admin token
+    #[arg(long, env = "QUORATE_TOKEN_FILE", value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Connect with TLS, trusting the CA certificates in this PEM file
+    #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+    /// Output format for results
+    #[arg(long, value_enum, default_value_t = OutputMode::Table)]
+    mode: OutputMode,
+}
+
 pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
     // The client keeps running in the background while the user types.
     let runtime = crate::output::terminal::runtime()?;

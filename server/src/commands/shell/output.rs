@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_io::client::{Rows, Value};
 
-use crate::commands::db::table;
+use crate::output::table;
 use crate::output::terminal::printable;
 
 /// The output format for results.

@@ -17,7 +17,7 @@ use super::output::OutputMode;
 use super::server_tracker::ServerTracker;
 use super::statement::first_word;
 use crate::exit::Failure;
-use crate::http::sets_foreign_keys;
+use crate::hrana::sets_foreign_keys;
 use crate::output::terminal::printable;
 
 /// Timeout for the first layout.

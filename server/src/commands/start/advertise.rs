@@ -8,8 +8,9 @@ use quorate_io::net;
 use quorate_io::runtime::Handle;
 use tracing::{info, warn};
 
-use crate::cli::{Listen, Start};
+use super::Start;
 use crate::exit::Failure;
+use crate::listener::Listen;
 
 /// The interval between attempts to resolve a name for the first time.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use quorate_io::log_store::DataDir;
 use rustix::process::geteuid;
 use tracing::warn;
 
-use crate::cli::Start;
+use super::Start;
 use crate::exit::Failure;
 
 /// Entries allowed in an uninitialized data directory. They are left by an interrupted first start,

@@ -5,7 +5,7 @@ use quorate_io::config::{Interfaces, Member, Members, Settings};
 use quorate_io::discovery::{Sources, detect_provider};
 use tracing::info;
 
-use crate::cli::Start;
+use super::Start;
 use crate::exit::Failure;
 
 /// The non-empty values of a list flag. Deployment templates often set a variable to "".

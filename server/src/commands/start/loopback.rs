@@ -8,7 +8,7 @@ use quorate_io::config::Settings;
 use quorate_io::net::NetConfig;
 use tracing::info;
 
-use crate::cli::Start;
+use super::Start;
 use crate::exit::Failure;
 
 /// Whether the operator gave no password, no configuration file and no bind address.

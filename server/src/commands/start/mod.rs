@@ -1,9 +1,9 @@
 //! `quorate start`: sets up a node from flags and files and runs it until it stops.
 
 mod advertise;
+mod args;
 pub(crate) mod directory;
 mod discovery;
-pub(crate) mod logging;
 mod loopback;
 mod ports;
 mod setup;
@@ -13,28 +13,30 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::configuration::MAIN;
 use quorate_core::node::{ArchivedShard, LocalAccess};
 use quorate_core::{ClusterId, Command, StopReason};
 use quorate_io::log_store::{DataDir, Predecessor};
 use quorate_io::runtime;
 use quorate_io::runtime::{Handle, Inbox, RunOutcome, Runtime, RuntimeError};
-use quorate_io::snapshot::CopyFiles;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use quorate_io::snapshot::{Archive, CopyFiles};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tracing::{error, info, warn};
 
+pub(crate) use self::args::Start;
+use self::ports::SavedPorts;
+use self::setup::StartupConfig;
+use super::{logging, signals};
+use crate::api::admin::ArchiveView;
+use crate::api::node_info::{NodeInfo, NodeInfoFile};
 use crate::auth::admin_token::AdminToken;
-use crate::cli::Start;
-use crate::commands::merge::ArchiveView;
 use crate::exit::Failure;
 use crate::http::{App, Tls};
-use crate::listening::BoundListener;
-use crate::node_info::{NodeInfo, NodeInfoFile};
-use crate::{http, listening, native, signals};
-use ports::SavedPorts;
-use setup::StartupConfig;
+use crate::listener::{BoundListener, raise_open_files};
+use crate::output::terminal::shell_quote;
+use crate::{http, listener, native};
 
 /// The first signal starts a graceful shutdown, and the second exits immediately.
 fn shut_down_on_signals(handle: Handle, presence: Arc<NodeInfoFile>) -> Result<(), Failure> {
@@ -76,22 +78,6 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     ended
 }
 
-/// Raises the soft limit on open files, usually 1024, to the hard limit, because a node may serve
-/// thousands of connections.
-pub(crate) fn raise_open_files() {
-    let limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-    }
-}
-
-/// The connection limit of a port: `max`, or a quarter of the open-file limit if that is lower.
-/// Logs and databases need descriptors too, and failing to open a log segment stops the node.
-pub(crate) fn connection_limit(max: u32) -> u32 {
-    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    u32::try_from(files / 4).map_or(max, |share| share.clamp(8, max))
-}
-
 /// Arranges for this process to exit when `parent` does, even if the parent is killed.
 fn exit_with_parent(parent: u32) -> Result<(), Failure> {
     use std::os::unix::process::parent_id;
@@ -124,8 +110,8 @@ async fn node(args: &Start) -> Result<(), Failure> {
     let data = dir.path().to_owned();
     let last = SavedPorts::read(&data);
     prepared.prefer_port(last.node);
-    let listening = listening::bind(&listening::HTTP, args.http, last.http).await?;
-    let client_listener = listening::bind(&listening::CLIENTS, args.client, last.client).await?;
+    let listening = listener::bind(&listener::HTTP, args.http, last.http).await?;
+    let client_listener = listener::bind(&listener::CLIENTS, args.client, last.client).await?;
     let (handle, inbox) = runtime::channel();
     let presence = Arc::new(NodeInfoFile::new(&data));
     shut_down_on_signals(handle.clone(), presence.clone())?;
@@ -255,7 +241,7 @@ fn report_archives(data: &Path, app: &App) {
     let archives =
         CopyFiles::new(data).archives().inspect_err(|error| warn!(%error, "cannot list archives"));
     let archives: Vec<_> =
-        archives.into_iter().flatten().map(|archive| ArchiveView::new(archive, data)).collect();
+        archives.into_iter().flatten().map(|archive| archive_view(archive, data)).collect();
     for ArchiveView { database, restore, .. } in &archives {
         warn!(
             database,
@@ -338,4 +324,12 @@ fn exit_result(reason: StopReason, data: &Path) -> Result<(), Failure> {
         // Unreachable in practice: the run loop handles dissolution.
         StopReason::Dissolved { .. } => Err(Failure::Refused(reason.to_string())),
     }
+}
+
+fn archive_view(archive: Archive, data: &Path) -> ArchiveView {
+    let Archive { database, shard, file } = archive;
+    let database = if shard == MAIN { database } else { format!("{database}/{shard}") };
+    let (quoted_file, data) = (shell_quote(&file), shell_quote(data));
+    let restore = format!("quorate restore {database} {quoted_file} --data {data}");
+    ArchiveView { database, file: file.display().to_string(), restore }
 }

@@ -10,7 +10,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use crate::node_info::replace;
+use crate::api::node_info::replace;
 
 const FILE: &str = "ports.json";
 

@@ -18,9 +18,9 @@ use quorate_io::runtime::RuntimeConfig;
 use tracing::{info, warn};
 
 use super::advertise::Advertise;
-use super::{discovery, loopback};
-use crate::cli::{Listen, Start};
+use super::{Start, discovery, loopback};
 use crate::exit::Failure;
+use crate::listener::Listen;
 
 /// Everything that a node needs except its directory. Reused when the node changes identity.
 #[derive(Debug)]

@@ -5,7 +5,8 @@ use std::time::Duration;
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, CommandError, ConfigVersion, Reply};
 
-use super::admin::{ChangeResponse, change_response};
+use super::admin::change_response;
+use crate::api::admin::ChangeResponse;
 use crate::http::App;
 
 /// After this time the response lists the servers that are not ready.

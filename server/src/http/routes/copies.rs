@@ -13,45 +13,20 @@ use quorate_core::configuration::{Configuration, MAIN};
 use quorate_core::engine::{Position, Statement, Transaction};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply as SqlReply, SqlKind};
-use quorate_core::{Command, CommandError, Reply, Status, SyncMethod};
+use quorate_core::{Command, CommandError, Reply, Status};
 use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
-use serde::{Deserialize, Serialize};
 
 use super::admin::change_response;
 use super::databases::not_in_cluster;
 use super::sql::ShardParam;
 use crate::api::copy_status::{CopyStatusView, copy_views};
+use crate::api::maintenance::{SyncBody, SyncStarted};
 use crate::http::body::JsonBodyOrDefault;
 use crate::http::{App, error_response};
 
 /// Timeout for each of the two steps before a backup: finding the latest acknowledged position, and
 /// catching up to it.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The body of `/sync`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct SyncBody {
-    /// Sync only this shard.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) shard: Option<String>,
-    /// Do a full sync even if replaying the log would be enough.
-    #[serde(default)]
-    pub(crate) full: bool,
-    /// With `full`: replace the copy even if it is online and up to date.
-    #[serde(default)]
-    pub(crate) force: bool,
-}
-
-/// How the sync of one shard was started.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct SyncStarted {
-    /// Shard name.
-    pub(crate) shard: String,
-    /// The kind of sync, or the reason there is none.
-    #[serde(flatten)]
-    pub(crate) start: SyncMethod,
-}
 
 pub(crate) async fn list(
     State(app): State<App>,

@@ -1,7 +1,7 @@
 //! Routes that list, create, configure and drop databases: `GET /db`, `GET /db/{db}`, `POST
 //! /admin/db` and `POST /admin/db/preview`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -13,110 +13,14 @@ use quorate_core::configuration::{
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, DatabaseId, LogId, NodeId};
 use quorate_io::config::DatabaseConfig;
-use serde::{Deserialize, Serialize};
 
-use super::admin::ChangeResponse;
-use super::preview::Preview;
 use super::{barrier, preview};
+use crate::api::admin::ChangeResponse;
 use crate::api::copy_status::copy_status;
+use crate::api::databases::{DatabaseRequest, DatabaseView, Preview, ShardView};
 use crate::api::db_config_json::DbConfigJson;
 use crate::http::body::JsonBody;
 use crate::http::{App, error_response};
-
-/// The body of `/admin/db` and of `/admin/db/preview`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
-pub(crate) enum DatabaseRequest {
-    /// Create a database.
-    Create {
-        /// Database name.
-        name: String,
-        /// Configuration in OrientDB's JSON format. Defaults to the node's `--db-config`, or else
-        /// to a copy on every server and a majority write quorum.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        config: Option<String>,
-    },
-    /// Reconfigure a running database.
-    Configure {
-        /// Database name.
-        name: String,
-        /// The new configuration; omit it to keep the current one. Shards that it does not name use
-        /// the `*` entry.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        config: Option<String>,
-        /// Shards to drop, with their data.
-        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-        drop: BTreeSet<String>,
-        /// The changes that `/admin/db/preview` returned. The request is rejected if its effect
-        /// would now differ.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        shown: Option<preview::PlannedChanges>,
-    },
-    /// Set or clear a shard's static owner.
-    SetOwner {
-        /// Database name.
-        name: String,
-        /// Shard name. Defaults to `main`.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        shard: Option<String>,
-        /// The static owner; omit it for automatic ownership.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        owner: Option<String>,
-    },
-    /// Take a copy offline or bring it back online.
-    SetOffline {
-        /// Database name.
-        name: String,
-        /// Shard name. Defaults to `main`.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        shard: Option<String>,
-        /// Name or ID of the server that holds the copy.
-        server: String,
-        /// `true` for offline, `false` for online.
-        offline: bool,
-    },
-    /// Drop a database on all servers, which archive its files.
-    Drop {
-        /// Database name.
-        name: String,
-    },
-}
-
-/// A database in the responses of `GET /db` and `GET /db/{db}`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct DatabaseView {
-    /// Database name.
-    pub(crate) name: String,
-    /// Database ID.
-    pub(crate) id: String,
-    /// The shards, by name.
-    pub(crate) shards: BTreeMap<String, ShardView>,
-    /// The server that will import this database from its previous cluster. Until then the database
-    /// has no shards.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) awaited_from: Option<String>,
-    /// The configuration in OrientDB's JSON format (`GET /db/{db}` only).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) config: Option<DbConfigJson>,
-}
-
-/// One shard of a database.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ShardView {
-    /// The preferred owner, which executes the shard's writes.
-    pub(crate) owner: Option<String>,
-    /// The static owner, whether or not it is up.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) static_owner: Option<String>,
-    /// The acting leader while the static owner is down. It accepts updates but not inserts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) caretaker: Option<String>,
-    /// Status of each copy, by server name.
-    pub(crate) copies: BTreeMap<String, String>,
-    /// Servers that the shard is placed on but that are not cluster members.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) awaited: Vec<String>,
-}
 
 pub(crate) async fn list(State(app): State<App>) -> Result<Response, Response> {
     let status = app.status().await?;

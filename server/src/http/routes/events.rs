@@ -58,7 +58,7 @@ impl EventSubscriber {
         Self { app, changes, next, _permit: permit }
     }
 
-    /// Returns the next layout, or `NotNeeded` once `principal` has lost access: its token was revoked or has
+    /// Returns the next layout, or `None` once `principal` has lost access: its token was revoked or has
     /// expired, or it is anonymous and users now exist.
     async fn next_for(&mut self, principal: &Principal) -> Option<Arc<LayoutUpdate>> {
         loop {

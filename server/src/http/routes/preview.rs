@@ -8,9 +8,8 @@ use quorate_core::engine::{Statement, Transaction, Value};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, SqlKind};
 use quorate_io::config::DatabaseConfig;
-use serde::{Deserialize, Serialize};
 
-use super::databases::DatabaseRequest;
+use crate::api::databases::{ChangePlan, DatabaseRequest, PlannedChanges, Preview};
 use crate::api::db_config_json::DbConfigJson;
 use crate::http::App;
 
@@ -18,46 +17,6 @@ use crate::http::App;
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of dropped shards whose contents are summarized.
 const INSPECTED_SHARDS_MAX: usize = 16;
-
-/// The result of a preview.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(tag = "outcome", rename_all = "kebab-case")]
-pub(crate) enum Preview {
-    /// The change would be accepted.
-    WouldDo(ChangePlan),
-    /// The change would be rejected.
-    Refused {
-        /// Every reason for the rejection.
-        errors: Vec<String>,
-    },
-}
-
-/// The effect of an acceptable change.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ChangePlan {
-    /// The changes. Send them with the real request, which is rejected if its effect would differ.
-    pub(crate) moves: PlannedChanges,
-    /// A description of the data lost with each dropped shard.
-    pub(crate) lost: Vec<String>,
-    /// Other warnings for the operator.
-    pub(crate) notes: Vec<String>,
-}
-
-/// Human-readable lists of changes.
-#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub(crate) struct PlannedChanges {
-    /// Changed configuration keys, with old and new values.
-    pub(crate) settings: Vec<String>,
-    /// Shards that are created, dropped, moved or get a new owner.
-    pub(crate) shards: Vec<String>,
-}
-
-impl PlannedChanges {
-    /// Whether there are no changes.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.settings.is_empty() && self.shards.is_empty()
-    }
-}
 
 /// Every reason why `command` would be rejected.
 pub(crate) fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<String> {

@@ -16,12 +16,13 @@ use quorate_core::wire::BarrierScope;
 use quorate_core::{ConfigVersion, NodeId};
 use quorate_io::snapshot::UploadFile;
 use quorate_io::sqlite::AdoptError;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tracing::{info, warn};
 
 use super::barrier;
 use super::copies::snapshot_result;
 use super::sql::shard_error_response;
+use crate::api::maintenance::RestoreResponse;
 use crate::http::{App, error_response};
 
 /// Default and maximum timeout, counted from the end of the upload.
@@ -36,23 +37,6 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub(crate) struct RestoreParams {
     shard: Option<String>,
     timeout_ms: Option<u64>,
-}
-
-/// The response to a successful restore.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct RestoreResponse {
-    /// Shard name.
-    pub(crate) shard: String,
-    /// Index of the log entry at which the restore took effect.
-    pub(crate) lsn: u64,
-    /// Size of the uploaded file.
-    pub(crate) bytes: u64,
-    /// Set if the shard was stuck: the entries between its `applied` and `lsn` were discarded.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) recovered_from: Option<StuckShard>,
-    /// Reachable servers on which the result was not yet usable when the wait timed out.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) pending: Vec<String>,
 }
 
 pub(crate) async fn restore(

@@ -13,6 +13,7 @@ use quorate_io::runtime::SqlResponse;
 use serde::{Deserialize, Serialize};
 
 use super::sql::{ShardParam, shard_error_response};
+use crate::api::sql::OnceBody;
 use crate::http::App;
 
 /// Timeout for opening a session.
@@ -23,20 +24,6 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct SessionBody {
     /// The session ID, to be sent in `once`.
     pub(crate) session: String,
-}
-
-/// An idempotency key for `/execute`: the request is applied once, however often it is sent.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct OnceBody {
-    /// A session of the same shard.
-    pub(crate) session: String,
-    /// The request's sequence number: at least 1, and unique within the session.
-    pub(crate) sequence: u64,
-    /// The client has received responses up to this sequence number and will not resend those
-    /// requests. Less than `sequence`; initially 0.
-    #[serde(default)]
-    pub(crate) acknowledged: u64,
 }
 
 impl OnceBody {

@@ -1,7 +1,5 @@
 //! `POST /db/{db}/execute` and `/query`: runs transactions sent as JSON.
 
-use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
 
 use axum::Json;
@@ -15,11 +13,12 @@ use quorate_core::engine::{Position, Rows, SqlErrorKind, Statement, Transaction,
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, ConsistencyToken, Reply, ShardError, ShardId, SqlKind};
 use quorate_core::{DatabaseId, Index, LogId, Term};
-use serde::de::{MapAccess, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::Deserialize;
 use serde_json::json;
 
-use super::session::OnceBody;
+use crate::api::sql::{
+    ConsistencyBody, OWNER_AWAY, ResultBody, SqlArgs, SqlBody, SqlResponse, StatementBody,
+};
 use crate::auth::RequiredRole;
 use crate::http::backend::{Backend, BackendError};
 use crate::http::body::rejection_response;
@@ -30,133 +29,13 @@ pub(crate) const SQL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Default and maximum timeout of a transaction.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// Error kind of an insert while the shard's static owner is down.
-pub(crate) const OWNER_AWAY: &str = "owner-away";
 /// Maximum number of statements in a transaction.
 const STATEMENTS_MAX: usize = 1024;
-
-/// The body of `/execute` and `/query`: one statement, or several in one transaction.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct SqlBody {
-    /// A single statement.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) sql: Option<String>,
-    /// Parameters for `sql`: an array for `?`, an object for `:name`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) args: Option<Args>,
-    /// Statements to run atomically.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) statements: Vec<StatementBody>,
-    /// Timeout in milliseconds, capped at one hour.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) timeout_ms: Option<u64>,
-    /// For `/query`: `local` or `linearizable`. Defaults to the database's `readQuorum`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) consistency: Option<ConsistencyBody>,
-    /// For `/query`, instead of `consistency`: read data at least as new as the response that
-    /// returned this token.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) token: Option<String>,
-    /// For `/execute`: an idempotency key for exactly-once execution.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) once: Option<OnceBody>,
-}
-
-/// One statement.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct StatementBody {
-    /// The SQL text.
-    pub(crate) sql: String,
-    /// Its parameters.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) args: Option<Args>,
-}
-
-/// Parameters of a statement.
-#[derive(Clone, Debug, Serialize)]
-#[serde(untagged)]
-pub(crate) enum Args {
-    /// For `?` and `?NNN`.
-    List(Vec<serde_json::Value>),
-    /// For `:name`, `@name` and `$name`.
-    Named(BTreeMap<String, serde_json::Value>),
-}
-
-/// Hand-written because `#[serde(untagged)]` would buffer the input and parse it twice.
-impl<'de> Deserialize<'de> for Args {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct ListOrObject;
-
-        impl<'de> Visitor<'de> for ListOrObject {
-            type Value = Args;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a list of values for ?, or an object for :name")
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Args, A::Error> {
-                let mut values = Vec::new();
-                while let Some(value) = list.next_element()? {
-                    values.push(value);
-                }
-                Ok(Args::List(values))
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Args, A::Error> {
-                let mut values = BTreeMap::new();
-                while let Some((name, value)) = object.next_entry()? {
-                    values.insert(name, value);
-                }
-                Ok(Args::Named(values))
-            }
-        }
-
-        deserializer.deserialize_any(ListOrObject)
-    }
-}
-
-/// The consistency level of a query.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum ConsistencyBody {
-    /// Read the receiving node's copy as it is.
-    Local,
-    /// See every write acknowledged before the query.
-    Linearizable,
-}
 
 /// The `?shard=` query parameter.
 #[derive(Debug, Deserialize)]
 pub(crate) struct ShardParam {
     pub(crate) shard: Option<String>,
-}
-
-/// The response to a successful transaction.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct SqlResponse {
-    /// The log index that the results reflect.
-    pub(crate) lsn: u64,
-    /// A consistency token. A later query with it, on any node, sees at least this state.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) token: Option<String>,
-    /// The result of each statement.
-    pub(crate) results: Vec<ResultBody>,
-}
-
-/// The result of one statement.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ResultBody {
-    /// The names of the columns.
-    pub(crate) columns: Vec<String>,
-    /// The rows; a BLOB is `{"base64": "..."}`.
-    pub(crate) rows: Vec<Vec<serde_json::Value>>,
-    /// Rows changed by the statement itself.
-    pub(crate) affected: u64,
-    /// The rowid of the last row that it inserted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) last_insert_rowid: Option<i64>,
 }
 
 /// Whether a transaction may write.
@@ -311,10 +190,10 @@ fn statement(body: StatementBody) -> Result<Statement, String> {
     let StatementBody { sql, args } = body;
     let (args, named) = match args {
         None => (Vec::new(), Vec::new()),
-        Some(Args::List(list)) => {
+        Some(SqlArgs::List(list)) => {
             (list.into_iter().map(value).collect::<Result<_, _>>()?, Vec::new())
         }
-        Some(Args::Named(named)) => {
+        Some(SqlArgs::Named(named)) => {
             let pair = |(name, given)| value(given).map(|value| (name, value));
             (Vec::new(), named.into_iter().map(pair).collect::<Result<_, _>>()?)
         }

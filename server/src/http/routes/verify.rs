@@ -1,6 +1,5 @@
 //! `POST /db/{db}/verify`: compares the content hashes of a shard's copies at one log position.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json;
@@ -10,50 +9,15 @@ use quorate_core::configuration::{Configuration, Role, ShardRef};
 use quorate_core::engine::{ContentHash, Transaction};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{CopyHash, HashResult, Reply, ShardError, SqlKind};
-use serde::{Deserialize, Serialize};
 
 use super::sql::{ShardParam, shard_error_response};
+use crate::api::maintenance::{Comparison, CopyView, VerifyBody};
 use crate::http::App;
 use crate::http::body::JsonBodyOrDefault;
 
 /// Default and maximum time to wait for the hashes.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-
-/// The optional body of `/verify`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct VerifyBody {
-    /// Timeout in milliseconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) timeout_ms: Option<u64>,
-}
-
-/// The result of comparing a shard's copies.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct Comparison {
-    /// Shard name.
-    pub(crate) shard: String,
-    /// Whether every copy responded with the same hash.
-    pub(crate) equal: bool,
-    /// The copies, by server name.
-    pub(crate) copies: BTreeMap<String, CopyView>,
-}
-
-/// The result for one copy.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct CopyView {
-    /// The server's role in this database: `master` or `replica`.
-    pub(crate) role: String,
-    /// The copy's status in the cluster configuration.
-    pub(crate) status: String,
-    /// The log index at which the copy was hashed.
-    pub(crate) lsn: Option<u64>,
-    /// The content hash in hexadecimal.
-    pub(crate) hash: Option<String>,
-    /// `equal`, `DIFFERENT`, or `no answer` followed by the reason.
-    pub(crate) verdict: String,
-}
 
 pub(crate) async fn verify(
     State(app): State<App>,

@@ -1,203 +1,56 @@
-//! The `sync` and `backup` commands.
+//! `quorate backup`: downloads a node's copy of each shard to an SQLite file.
 
 use std::io::{IsTerminal as _, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-use std::{fs, io, thread};
+use std::time::Duration;
+use std::{fs, io};
 
-use indicatif::{MultiProgress, ProgressBar};
-use quorate_core::SyncMethod;
-use quorate_core::node::{ResyncStatus, StuckShard};
+use clap::Args;
+use indicatif::ProgressBar;
+use quorate_core::node::StuckShard;
 use tempfile::NamedTempFile;
 
-use crate::api::copy_status::CopyStatusView;
+use super::sync::PROGRESS_TEMPLATE;
+use crate::api::databases::DatabaseView;
 use crate::api::view::StatusView;
 use crate::api_client::{Client, Download};
-use crate::cli::{Backup, Sync};
-use crate::commands::db::{parse_database_name, pretty_json, print};
+use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
-use crate::http::{DatabaseView, SyncBody, SyncStarted};
 use crate::output::terminal::progress_style;
 
-/// Template of the progress bar.
-const PROGRESS_TEMPLATE: &str = "{prefix} [{bar:30}] {bytes}/{total_bytes} {bytes_per_sec} {msg}";
-/// Interval between progress requests.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Buffer size for writing a backup.
 const BUFFER_BYTES: usize = 256 * 1024;
+
 /// A partial backup is named `FILE.`, then [`PARTIAL_RANDOM_CHARS`] random characters, then this suffix.
 const PARTIAL_SUFFIX: &str = ".unfinished";
+
 const PARTIAL_RANDOM_CHARS: usize = 6;
+
 /// A partial backup that has not been modified for this long is considered abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(300);
-/// Delay before the progress bar explains why a sync has not started.
-const STALL_NOTICE_DELAY: Duration = Duration::from_secs(10);
 
-/// Runs `quorate sync`.
-pub(crate) fn sync(args: &Sync) -> Result<(), Failure> {
-    let (database, in_name) = parse_database_name(&args.database)?;
-    let client = Client::find(&args.target)?;
-    let shard = in_name.or(args.shard.as_deref()).map(str::to_owned);
-    let body = SyncBody { shard, full: args.full, force: args.force };
-    let started: Vec<SyncStarted> = client.post(&format!("/db/{database}/sync"), &body)?;
-    if args.no_wait {
-        return print(&if args.json {
-            pretty_json(&started)?
-        } else {
-            format_started(database, &started)
-        });
-    }
-    if !args.json {
-        print(&format_started(database, &started))?;
-    }
-    let awaited: Vec<&SyncStarted> = started.iter().filter(|news| is_awaited(news.start)).collect();
-    let done = wait_for_sync(&client, database, &awaited, args)?;
-    if args.json { print(&pretty_json(&done)?) } else { Ok(()) }
+/// Arguments of `quorate backup`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate backup demo demo.sqlite
+  quorate backup world/client_usa usa.sqlite
+  quorate backup world world.sqlite          one file per shard, such as world-main.sqlite
+
+The backup is an ordinary SQLite database: a snapshot of the node's copy at one entry of the
+shard's log. The node catches up first. If it cannot confirm that it is up to date, the command
+warns that the newest writes may be missing. The node must hold a copy of every shard to back up.")]
+pub(crate) struct Backup {
+    /// DB (all shards) or DB/SHARD
+    database: String,
+    /// Output file, which must not exist yet
+    file: PathBuf,
+    #[command(flatten)]
+    target: Target,
 }
 
-fn is_awaited(start: SyncMethod) -> bool {
-    // A copy that is up to date may not be ONLINE yet.
-    !matches!(start, SyncMethod::NobodyElse | SyncMethod::Offline | SyncMethod::NotHere)
-}
-
-fn format_started(database: &str, started: &[SyncStarted]) -> String {
-    let mut text = String::new();
-    for SyncStarted { shard, start } in started {
-        let how = match start {
-            SyncMethod::UpToDate => {
-                "is up to date (use --full --force to replace it anyway)".into()
-            }
-            SyncMethod::Delta { from, to } => {
-                format!("is catching up from the log: {from} of {to} entries")
-            }
-            SyncMethod::Full { .. } => "is starting a full sync from another server".to_owned(),
-            SyncMethod::Asked => "has been requested (autoDeploy is off)".to_owned(),
-            SyncMethod::NobodyElse => {
-                "is unchanged: no other reachable server has a complete copy".to_owned()
-            }
-            SyncMethod::Offline => {
-                "is OFFLINE by operator request; run `quorate server set-online` to enable it"
-                    .to_owned()
-            }
-            SyncMethod::NotHere => "is not placed on this server".to_owned(),
-        };
-        text += &format!("{database}/{shard} {how}\n");
-    }
-    text
-}
-
-/// State of the sync of one copy.
-#[derive(PartialEq, Debug)]
-enum SyncOutcome {
-    /// Still in progress.
-    Pending,
-    /// The requested copy is complete and online.
-    Done,
-    /// The copy will not be replaced, for this reason.
-    Failed(String),
-}
-
-/// Determines the state of a sync. During a forced full sync the old copy stays complete and
-/// online, so only the generation shows whether it has been replaced.
-fn outcome(start: SyncMethod, copy: &CopyStatusView) -> SyncOutcome {
-    let whole = copy.state == "whole";
-    let is_the_old = |old| copy.generation == Some(old);
-    match start {
-        SyncMethod::Full { replaces: Some(old) } if is_the_old(old) => match &copy.order {
-            Some(ResyncStatus::Failed(why)) => SyncOutcome::Failed(why.clone()),
-            None if whole => {
-                SyncOutcome::Failed("the node restarted and lost the sync request".to_owned())
-            }
-            Some(ResyncStatus::Stands) | None => SyncOutcome::Pending,
-        },
-        SyncMethod::Delta { to, .. } if copy.lsn < to => SyncOutcome::Pending,
-        _ if whole && copy.status == "ONLINE" => SyncOutcome::Done,
-        _ => SyncOutcome::Pending,
-    }
-}
-
-/// Shows progress until every awaited copy is complete and online.
-fn wait_for_sync(
-    client: &Client,
-    database: &str,
-    awaited: &[&SyncStarted],
-    args: &Sync,
-) -> Result<Vec<CopyStatusView>, Failure> {
-    let me = client.get::<StatusView>("/status")?.name;
-    let shown = MultiProgress::new();
-    let bar = |shard: &str| {
-        let bar = shown.add(ProgressBar::new(0).with_style(progress_style(PROGRESS_TEMPLATE)));
-        bar.set_prefix(format!("{database}/{shard}"));
-        bar
-    };
-    let bars: Vec<ProgressBar> = awaited.iter().map(|news| bar(&news.shard)).collect();
-    let end = Instant::now() + Duration::from_secs(args.timeout);
-    loop {
-        let copies: Vec<CopyStatusView> = client.get(&format!("/db/{database}/copies"))?;
-        let (mut open, mut failed) = (0, Vec::new());
-        for (news, bar) in awaited.iter().zip(&bars) {
-            let of = |copy: &&CopyStatusView| copy.server == me && copy.shard == news.shard;
-            let Some(copy) = copies.iter().find(of) else { continue };
-            let message = match outcome(news.start, copy) {
-                SyncOutcome::Pending => {
-                    open += 1;
-                    update_bar(bar, copy);
-                    continue;
-                }
-                SyncOutcome::Done => format!("complete and ONLINE at entry {}", copy.lsn),
-                SyncOutcome::Failed(why) => {
-                    failed.push(format!("{database}/{} was not replaced: {why}", news.shard));
-                    "not replaced".to_owned()
-                }
-            };
-            bar.set_style(progress_style("{prefix} {msg}"));
-            bar.finish_with_message(message);
-        }
-        if open == 0 && !failed.is_empty() {
-            return Err(Failure::Refused(failed.join("; ")));
-        }
-        if open == 0 {
-            let mine = |copy: &CopyStatusView| copy.server == me;
-            return Ok(copies.into_iter().filter(mine).collect());
-        }
-        if Instant::now() >= end {
-            bars.iter().for_each(ProgressBar::abandon);
-            return Err(Failure::OutcomeUnknown(format!(
-                "timed out after {} seconds with {open} of {} copies incomplete; the sync \
-                 continues in the background. See `quorate status`",
-                args.timeout,
-                awaited.len()
-            )));
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
-}
-
-fn update_bar(bar: &ProgressBar, copy: &CopyStatusView) {
-    match (&copy.progress, &copy.lacks) {
-        (Some(progress), _) if progress.total > 0 => {
-            bar.set_length(progress.total);
-            bar.set_position(progress.done);
-            let left = progress.seconds_left.map(|s| format!(", {s} s left")).unwrap_or_default();
-            bar.set_message(format!("from {}{left}", progress.donor));
-        }
-        (Some(progress), _) => {
-            bar.set_message(format!("{} is preparing a snapshot", progress.donor));
-        }
-        (None, Some(why)) if bar.elapsed() >= STALL_NOTICE_DELAY => {
-            bar.set_message(format!("waiting for a donor: {why}"));
-        }
-        (None, None) if copy.order == Some(ResyncStatus::Stands) => {
-            bar.set_message("queued or waiting for a donor");
-        }
-        _ => bar.set_message(format!("at entry {}", copy.lsn)),
-    }
-    bar.tick();
-}
-
-/// Runs `quorate backup`.
-pub(crate) fn backup(args: &Backup) -> Result<(), Failure> {
+pub(crate) fn run(args: &Backup) -> Result<(), Failure> {
     let (database, in_name) = parse_database_name(&args.database)?;
     let client = Client::find(&args.target)?;
     let shards: Vec<String> = match in_name {

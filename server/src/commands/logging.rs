@@ -3,15 +3,24 @@
 use std::io;
 use std::io::IsTerminal;
 
+use clap::ValueEnum;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::cli::LogFormat;
 use crate::exit::Failure;
 
 /// Maximum number of buffered lines. Further lines are dropped.
 const BUFFERED_LINES_MAX: usize = 10_000;
+
+/// Log output format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(crate) enum LogFormat {
+    /// Human-readable text.
+    Text,
+    /// One JSON object per line.
+    Json,
+}
 
 /// Starts logging until the returned guard is dropped. A separate thread writes the lines, so that
 /// a paused terminal or full pipe cannot block the node.

@@ -1,6 +1,9 @@
 //! Renders `quorate status` as text: a summary, the server table, and a list of problems.
 
 mod grid;
+mod sections;
+#[cfg(test)]
+mod tests;
 
 use std::fmt::Write;
 
@@ -10,9 +13,9 @@ use quorate_core::State;
 use quorate_core::configuration::{Registration, Role};
 use quorate_core::node::{BootstrapBlocker, SeedSourceState};
 
+pub(crate) use self::sections::Screen;
 use crate::api::copy_status::CopyStatusView;
 use crate::api::view::{ServerHealth, ServerView, StatusView, UnservedShard};
-pub(crate) use sections::Screen;
 
 /// Maximum number of refused peer addresses shown.
 const REFUSED_SHOWN: usize = 8;
@@ -310,7 +313,3 @@ fn copy_problem(view: &CopyStatusView) -> Option<String> {
 pub(crate) fn short(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
-
-mod sections;
-#[cfg(test)]
-mod tests;

@@ -1,17 +1,16 @@
-//! The `db config`, `server set-owner`, `server set-offline` and `server set-online` commands.
+//! `quorate db config`: shows a database's configuration, or previews and applies a change.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use super::committed_version;
+use super::db::{format_databases, read_text_file};
+use crate::api::databases::{ChangePlan, DatabaseRequest, DatabaseView, Preview};
 use crate::api_client::Client;
-use crate::cli::Target;
-use crate::commands::committed_version;
-use crate::commands::db::{
-    format_databases, parse_database_name, pretty_json, print, read_text_file,
-};
+use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
-use crate::http::{ChangePlan, DatabaseRequest, DatabaseView, Preview};
 use crate::output::terminal::confirm;
+use crate::output::{pretty_json, print};
 
 /// The change requested by the flags of `quorate db config`.
 pub(crate) struct ConfigChangeOptions<'a> {
@@ -25,7 +24,6 @@ pub(crate) struct ConfigChangeOptions<'a> {
     pub(crate) yes: bool,
 }
 
-/// Runs `quorate db config`.
 pub(crate) fn config(
     name: &str,
     change: &ConfigChangeOptions<'_>,
@@ -81,14 +79,14 @@ fn show(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
 }
 
 /// Previews the effect of `request` without applying it.
-fn preview(client: &Client, request: &DatabaseRequest) -> Result<ChangePlan, Failure> {
+pub(super) fn preview(client: &Client, request: &DatabaseRequest) -> Result<ChangePlan, Failure> {
     match client.post("/admin/db/preview", request)? {
         Preview::WouldDo(plan) => Ok(plan),
         Preview::Refused { errors } => Err(Failure::Refused(errors.join("\n"))),
     }
 }
 
-fn format_plan(name: &str, plan: &ChangePlan) -> String {
+pub(super) fn format_plan(name: &str, plan: &ChangePlan) -> String {
     let mut text = String::new();
     for note in &plan.notes {
         text += &format!("note: {note}\n");
@@ -112,55 +110,4 @@ fn format_plan(name: &str, plan: &ChangePlan) -> String {
              backup/databases in its data directory; delete them there to free the disk space.\n";
     }
     text
-}
-
-/// Runs `quorate server set-owner`.
-pub(crate) fn set_owner(
-    database: &str,
-    server: Option<&str>,
-    target: &Target,
-) -> Result<(), Failure> {
-    let (name, shard) = parse_database_name(database)?;
-    let request = DatabaseRequest::SetOwner {
-        name: name.to_owned(),
-        shard: shard.map(str::to_owned),
-        owner: server.map(str::to_owned),
-    };
-    let client = Client::find(target)?;
-    let plan = preview(&client, &request)?;
-    print(&format_plan(database, &plan))?;
-    if plan.moves.is_empty() {
-        return Ok(());
-    }
-    let version = committed_version(client.post("/admin/db", &request)?)?;
-    match server {
-        Some(server) => {
-            println!("{server} is the static owner of {database} (configuration version {version})")
-        }
-        None => println!("{database} has no static owner (configuration version {version})"),
-    }
-    Ok(())
-}
-
-/// Runs `quorate server set-offline` or `set-online`.
-pub(crate) fn set_offline(
-    database: &str,
-    server: &str,
-    offline: bool,
-    target: &Target,
-) -> Result<(), Failure> {
-    let (name, shard) = parse_database_name(database)?;
-    let request = DatabaseRequest::SetOffline {
-        name: name.to_owned(),
-        shard: shard.map(str::to_owned),
-        server: server.to_owned(),
-        offline,
-    };
-    let version = committed_version(Client::find(target)?.post("/admin/db", &request)?)?;
-    let done = match offline {
-        true => "is offline until you run `quorate server set-online`",
-        false => "is enabled and comes online as soon as it is up to date",
-    };
-    println!("the copy of {database} on {server} {done} (configuration version {version})");
-    Ok(())
 }

@@ -7,7 +7,7 @@ use crate::api::cluster_stats::{
     ClusterStats, CopyCell, QuorumView, SentTraffic, UnresponsiveServer,
 };
 use crate::api::view::ServerView;
-use crate::output::table::render;
+use crate::output::status::render;
 
 /// A cluster of `count` servers, of which the last does not respond and the one before it is away.
 fn view(count: u16) -> StatusView {
@@ -33,7 +33,7 @@ fn view(count: u16) -> StatusView {
     StatusView {
         servers: (1..=count).map(server).collect(),
         gathered,
-        ..crate::output::table::tests::view()
+        ..crate::output::status::tests::view()
     }
 }
 

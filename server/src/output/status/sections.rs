@@ -1,5 +1,8 @@
 //! Renders the optional sections of `quorate status`: shards, latency and traffic.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
@@ -244,6 +247,3 @@ fn short(number: u64) -> String {
         format!("{whole}{}", UNITS[unit])
     }
 }
-
-#[cfg(test)]
-mod tests;

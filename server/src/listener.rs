@@ -7,16 +7,43 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_io::net::Source;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
-use crate::cli::Listen;
 use crate::exit::Failure;
 
 /// Delay after a failed `accept`.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of consecutive ports tried when none is specified.
 const PORT_SEARCH_RANGE: u16 = 100;
+
+/// The value of `--http` or `--client`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Listen {
+    /// Do not listen.
+    Off,
+    /// Listen on this loopback port.
+    Port(u16),
+    /// Listen on this address.
+    Addr(SocketAddr),
+}
+
+impl std::str::FromStr for Listen {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text.eq_ignore_ascii_case("off") {
+            return Ok(Self::Off);
+        }
+        if let Ok(port) = text.parse() {
+            return Ok(Self::Port(port));
+        }
+        text.parse()
+            .map(Self::Addr)
+            .map_err(|_| "expected a port (2480), IP:PORT (0.0.0.0:2480) or off")
+    }
+}
 
 /// Describes one of the node's listeners.
 pub(crate) struct ListenerSpec {
@@ -110,7 +137,7 @@ impl BoundListener {
         mut ended: watch::Receiver<bool>,
         connection: impl Fn(TcpStream, SocketAddr) -> F,
     ) {
-        let all = crate::commands::start::connection_limit(slots);
+        let all = connection_limit(slots);
         let slots = Arc::new(Semaphore::new(usize::try_from(all).unwrap_or(usize::MAX)));
         let limiter = Arc::new(ConnectionLimiter {
             per_host_max: all / 4 * 3,
@@ -161,7 +188,7 @@ struct ConnectionLimiter {
 }
 
 impl ConnectionLimiter {
-    /// Returns `NotNeeded` if the host is at its limit.
+    /// Returns `None` if the host is at its limit.
     fn try_acquire(self: &Arc<Self>, from: IpAddr) -> Option<ConnectionPermit> {
         let host = Source::from(from);
         if !from.to_canonical().is_loopback() {
@@ -204,6 +231,22 @@ pub(crate) async fn bind_exact(address: SocketAddr) -> io::Result<BoundListener>
     Ok(BoundListener { listener, address })
 }
 
+/// Raises the soft limit on open files, usually 1024, to the hard limit, because a node may serve
+/// thousands of connections.
+pub(crate) fn raise_open_files() {
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current != limit.maximum {
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    }
+}
+
+/// The connection limit of a port: `max`, or a quarter of the open-file limit if that is lower.
+/// Logs and databases need descriptors too, and failing to open a log segment stops the node.
+fn connection_limit(max: u32) -> u32 {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    u32::try_from(files / 4).map_or(max, |share| share.clamp(8, max))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -225,5 +268,14 @@ mod tests {
         assert!(local.iter().all(Option::is_some));
         drop((here, all, local));
         assert!(limiter.open.lock().unwrap().is_empty());
+    }
+
+    #[test]
+    fn listen_parses_port_address_or_off() {
+        assert_eq!("off".parse(), Ok(Listen::Off));
+        assert_eq!("2481".parse(), Ok(Listen::Port(2481)));
+        let any = SocketAddr::from(([0, 0, 0, 0], 80));
+        assert_eq!("0.0.0.0:80".parse(), Ok(Listen::Addr(any)));
+        assert!("localhost".parse::<Listen>().is_err());
     }
 }

@@ -76,7 +76,7 @@ impl NodeInfoFile {
 }
 
 impl NodeInfo {
-    /// Reads the file, or returns `NotNeeded` if it does not exist.
+    /// Reads the file, or returns `None` if it does not exist.
     ///
     /// # Errors
     /// An I/O error or invalid JSON.

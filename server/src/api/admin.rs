@@ -1,0 +1,86 @@
+//! Bodies of the routes that change servers, merge clusters and stop a node.
+
+use serde::{Deserialize, Serialize};
+
+/// The body of `/admin/server`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ChangeRequest {
+    /// Server name or ID.
+    pub(crate) server: String,
+    /// The action to perform.
+    pub(crate) todo: ServerAction,
+}
+
+/// An action on a server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum ServerAction {
+    /// Remove it from the cluster.
+    Remove,
+    /// Make it a master.
+    SetMaster,
+    /// Make it a replica.
+    SetReplica,
+    /// Keep it as a member while it is down.
+    SetStatic,
+    /// Remove it when it goes down.
+    SetDynamic,
+}
+
+/// The outcome of a configuration change. Always sent with status 200.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "outcome", rename_all = "kebab-case")]
+pub(crate) enum ChangeResponse {
+    /// Committed.
+    Done {
+        /// The new version of the cluster configuration.
+        version: u64,
+        /// Reachable servers on which the result was not yet usable when the wait timed out.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pending: Vec<String>,
+    },
+    /// The change was rejected.
+    Refused {
+        /// The error message.
+        error: String,
+    },
+    /// No quorum is available. Nothing was changed.
+    NoQuorum {
+        /// The error message, which names the missing servers.
+        error: String,
+    },
+    /// The change may or may not have been committed.
+    OutcomeUnknown {
+        /// The error message.
+        error: String,
+    },
+}
+
+/// The response of `/admin/stop`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StopResponse {
+    /// Whether the cluster recorded a graceful departure.
+    pub(crate) in_good_order: bool,
+    /// Why the node stopped.
+    pub(crate) reason: String,
+}
+
+/// The body of `/admin/merge`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MergeRequest {
+    /// The id of the cluster that remains, as 32 hexadecimal digits.
+    pub(crate) into: String,
+}
+
+/// An element of the response to `GET /admin/archives`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ArchiveView {
+    /// `DB`, or `DB/SHARD` for a shard other than the main one.
+    pub(crate) database: String,
+    /// The path of the SQLite file on the server.
+    pub(crate) file: String,
+    /// The command that replaces the cluster's content with the archive.
+    pub(crate) restore: String,
+}

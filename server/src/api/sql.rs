@@ -1,0 +1,142 @@
+//! Bodies of the routes that run SQL.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::de::{MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// Error kind of an insert while the shard's static owner is down.
+pub(crate) const OWNER_AWAY: &str = "owner-away";
+
+/// The body of `/execute` and `/query`: one statement, or several in one transaction.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SqlBody {
+    /// A single statement.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sql: Option<String>,
+    /// Parameters for `sql`: an array for `?`, an object for `:name`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) args: Option<SqlArgs>,
+    /// Statements to run atomically.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) statements: Vec<StatementBody>,
+    /// Timeout in milliseconds, capped at one hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) timeout_ms: Option<u64>,
+    /// For `/query`: `local` or `linearizable`. Defaults to the database's `readQuorum`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) consistency: Option<ConsistencyBody>,
+    /// For `/query`, instead of `consistency`: read data at least as new as the response that
+    /// returned this token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<String>,
+    /// For `/execute`: an idempotency key for exactly-once execution.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) once: Option<OnceBody>,
+}
+
+/// One statement.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StatementBody {
+    /// The SQL text.
+    pub(crate) sql: String,
+    /// Its parameters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) args: Option<SqlArgs>,
+}
+
+/// Parameters of a statement.
+#[derive(Clone, Debug, Serialize)]
+#[serde(untagged)]
+pub(crate) enum SqlArgs {
+    /// For `?` and `?NNN`.
+    List(Vec<serde_json::Value>),
+    /// For `:name`, `@name` and `$name`.
+    Named(BTreeMap<String, serde_json::Value>),
+}
+
+/// Hand-written because `#[serde(untagged)]` would buffer the input and parse it twice.
+impl<'de> Deserialize<'de> for SqlArgs {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct ListOrObject;
+
+        impl<'de> Visitor<'de> for ListOrObject {
+            type Value = SqlArgs;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a list of values for ?, or an object for :name")
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<SqlArgs, A::Error> {
+                let mut values = Vec::new();
+                while let Some(value) = list.next_element()? {
+                    values.push(value);
+                }
+                Ok(SqlArgs::List(values))
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<SqlArgs, A::Error> {
+                let mut values = BTreeMap::new();
+                while let Some((name, value)) = object.next_entry()? {
+                    values.insert(name, value);
+                }
+                Ok(SqlArgs::Named(values))
+            }
+        }
+
+        deserializer.deserialize_any(ListOrObject)
+    }
+}
+
+/// The consistency level of a query.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ConsistencyBody {
+    /// Read the receiving node's copy as it is.
+    Local,
+    /// See every write acknowledged before the query.
+    Linearizable,
+}
+
+/// The response to a successful transaction.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SqlResponse {
+    /// The log index that the results reflect.
+    pub(crate) lsn: u64,
+    /// A consistency token. A later query with it, on any node, sees at least this state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<String>,
+    /// The result of each statement.
+    pub(crate) results: Vec<ResultBody>,
+}
+
+/// The result of one statement.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ResultBody {
+    /// The names of the columns.
+    pub(crate) columns: Vec<String>,
+    /// The rows; a BLOB is `{"base64": "..."}`.
+    pub(crate) rows: Vec<Vec<serde_json::Value>>,
+    /// Rows changed by the statement itself.
+    pub(crate) affected: u64,
+    /// The rowid of the last row that it inserted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) last_insert_rowid: Option<i64>,
+}
+
+/// An idempotency key for `/execute`: the request is applied once, however often it is sent.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct OnceBody {
+    /// A session of the same shard.
+    pub(crate) session: String,
+    /// The request's sequence number: at least 1, and unique within the session.
+    pub(crate) sequence: u64,
+    /// The client has received responses up to this sequence number and will not resend those
+    /// requests. Less than `sequence`; initially 0.
+    #[serde(default)]
+    pub(crate) acknowledged: u64,
+}

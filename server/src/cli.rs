@@ -1,0 +1,200 @@
+//! Command-line definitions. The doc comments on the clap types are the `--help` text.
+
+use std::path::PathBuf;
+
+use clap::{Args, Parser, Subcommand, ValueEnum};
+
+use crate::commands::backup::Backup;
+use crate::commands::db::Db;
+use crate::commands::merge::Merge;
+use crate::commands::playground::PlaygroundArgs;
+use crate::commands::proxy::ProxyArgs;
+use crate::commands::recover::Recover;
+use crate::commands::restore::Restore;
+use crate::commands::server::Server;
+use crate::commands::shell::Shell;
+use crate::commands::sql::Sql;
+use crate::commands::start::Start;
+use crate::commands::status::Status;
+use crate::commands::stop::Stop;
+use crate::commands::sync::SyncArgs;
+use crate::commands::user::User;
+use crate::commands::verify::Verify;
+use crate::exit;
+use crate::exit::Failure;
+
+/// Default data directory.
+pub(crate) const DATA_DEFAULT: &str = "./quorate-data";
+
+/// A self-forming, Raft-replicated SQLite cluster.
+#[derive(Parser, Debug)]
+#[command(
+    name = "quorate",
+    version,
+    max_term_width = 100,
+    arg_required_else_help = true,
+    after_help = "Start three nodes on one machine; they discover each other and form a cluster:\n  \
+        quorate start --data a\n  quorate start --data b\n  quorate start --data c\n  \
+        quorate status --data a",
+    after_long_help = long_help_footer()
+)]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+fn long_help_footer() -> String {
+    format!(
+        "Start three nodes on one machine; they discover each other and form a cluster:\n  \
+         quorate start --data a\n  quorate start --data b\n  quorate start --data c\n  \
+         quorate status --data a\n\n{}",
+        exit::CODES
+    )
+}
+
+/// The subcommands of `quorate`.
+#[derive(Subcommand, Debug)]
+pub(crate) enum Command {
+    /// Start a node, which joins an existing cluster or bootstraps a new one
+    Start(Box<Start>),
+    /// Show the cluster status as seen by a running node
+    Status(Status),
+    /// Shut down a running node gracefully
+    Stop(Stop),
+    /// Remove a server, or change its role, registration or copies
+    #[command(subcommand)]
+    Server(Server),
+    /// Create, drop, configure and list databases
+    #[command(subcommand)]
+    Db(Db),
+    /// Manage users, passwords and tokens
+    #[command(subcommand)]
+    User(User),
+    /// Run SQL statements through any node
+    Sql(Sql),
+    /// Run SQL interactively or from a script, with automatic failover
+    Shell(Shell),
+    /// Run a local proxy that gives HTTP and libSQL clients automatic failover
+    Proxy(ProxyArgs),
+    /// Run a local demo cluster with a live writer, and kill or freeze its nodes
+    Playground(PlaygroundArgs),
+    /// Check that all copies of a database are identical, without blocking writes
+    Verify(Verify),
+    /// Bring a node's copies of a database up to date, or force a full sync
+    Sync(SyncArgs),
+    /// Back up a database to a file, without blocking writes
+    Backup(Backup),
+    /// Replace the contents of a database or shard with a backup
+    Restore(Restore),
+    /// Resolve a SPLIT: join the other cluster, archiving databases whose names conflict
+    Merge(Merge),
+    /// Force one stopped node to become a cluster of its own after permanent quorum loss
+    Recover(Recover),
+    /// Print a shell completion script
+    #[command(after_help = "Example:\n  source <(quorate completions bash)")]
+    Completions {
+        /// The shell to generate the script for
+        shell: clap_complete::Shell,
+    },
+}
+
+/// Flags that select the node to connect to and the credentials to use.
+#[derive(Args, Debug, Clone)]
+pub(crate) struct Target {
+    /// Data directory of a local node, from which its address and admin token are read
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    pub(crate) data: PathBuf,
+    /// HTTP address of a node, instead of --data: http://HOST:PORT or https://HOST:PORT
+    #[arg(long, env = "QUORATE_URL", value_name = "URL")]
+    pub(crate) http: Option<String>,
+    /// User token. Prefer the environment variable, which other local users cannot see
+    #[arg(long, env = "QUORATE_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    pub(crate) token: Option<String>,
+    /// File containing a user token or a node's admin token [default: admin.token in --data, unless
+    /// --http points to a different host or port]
+    #[arg(long, env = "QUORATE_TOKEN_FILE", value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// Authenticate as this user instead of with a token. The password is read from
+    /// QUORATE_PASSWORD or prompted for
+    #[arg(id = "as_user", long = "user", env = "QUORATE_USER", value_name = "NAME")]
+    pub(crate) user: Option<String>,
+    /// Connect with TLS, as with an https:// address
+    #[arg(long, env = "QUORATE_TLS")]
+    pub(crate) tls: bool,
+    /// PEM file of trusted CA certificates [default: the system trust store]
+    #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
+    pub(crate) tls_ca: Option<PathBuf>,
+}
+
+impl Target {
+    /// Targets the node running on `data`, using its admin token.
+    pub(crate) fn for_data_dir(data: &std::path::Path) -> Self {
+        Self {
+            data: data.to_owned(),
+            http: None,
+            token: None,
+            token_file: None,
+            user: None,
+            tls: false,
+            tls_ca: None,
+        }
+    }
+}
+
+/// A server's role.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(crate) enum Role {
+    /// Votes, and can be coordinator or shard owner.
+    Master,
+    /// Replicates data but does not count towards any quorum.
+    Replica,
+}
+
+/// Parses `DB` or `DB/SHARD`.
+///
+/// # Errors
+/// [`Failure::Usage`] if a name is empty or has invalid characters.
+pub(crate) fn parse_database_name(given: &str) -> Result<(&str, Option<&str>), Failure> {
+    let (database, shard) = match given.split_once('/') {
+        Some((database, shard)) => (database, Some(shard)),
+        None => (given, None),
+    };
+    let is_valid = |text: &str| {
+        let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+        !text.is_empty() && text.chars().all(is_valid)
+    };
+    if is_valid(database) && shard.is_none_or(is_valid) {
+        return Ok((database, shard));
+    }
+    Err(Failure::Usage(format!(
+        "invalid database name '{given}': expected DB or DB/SHARD, using letters, digits, '-' and \
+         '_'"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn cli_definition_is_valid() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn help_hides_token_from_environment() {
+        let command = Cli::command();
+        let status = command.find_subcommand("status").unwrap();
+        let token = status.get_arguments().find(|arg| arg.get_id() == "token").unwrap();
+        assert!(token.is_hide_env_values_set());
+    }
+
+    #[test]
+    fn every_exit_code_is_documented() {
+        for code in [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 130] {
+            assert!(exit::CODES.contains(&format!("\n  {code:<5}")), "{code}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! `quorate server`: removes servers and changes their roles, registrations and copies.
+
+use clap::Subcommand;
+
+use super::committed_version;
+use super::db_config::{format_plan, preview};
+use crate::api::admin::{ChangeRequest, ServerAction};
+use crate::api::databases::DatabaseRequest;
+use crate::api_client::Client;
+use crate::cli::{Role, Target, parse_database_name};
+use crate::exit::Failure;
+use crate::output::print;
+
+/// Subcommands of `quorate server`.
+#[derive(Subcommand, Debug)]
+pub(crate) enum Server {
+    /// Remove a server from the cluster, leaving its data directory untouched
+    #[command(after_help = "Example:\n  quorate server remove db3")]
+    Remove {
+        /// Server name or ID
+        server: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Make a server a master (votes and can lead) or a replica (non-voting)
+    #[command(after_help = "Example:\n  quorate server set-role db3 replica")]
+    SetRole {
+        /// Server name or ID
+        server: String,
+        /// The new role
+        role: Role,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Keep a server in the cluster while it is down; it still counts towards the quorum
+    #[command(after_help = "Example:\n  quorate server set-static db3")]
+    SetStatic {
+        /// Server name or ID
+        server: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Pin a shard's ownership to one server; inserts fail while that server is down
+    #[command(after_help = "\
+Examples:
+  quorate server set-owner demo db3
+  quorate server set-owner world/client_usa usa
+  quorate server set-owner demo --none          return to automatic ownership")]
+    SetOwner {
+        /// DB or DB/SHARD [default shard: main]
+        database: String,
+        /// Name of a master that the shard is placed on
+        #[arg(required_unless_present = "none", conflicts_with = "none")]
+        server: Option<String>,
+        /// Remove the static owner
+        #[arg(long)]
+        none: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Take a copy of a shard offline: it keeps replicating but cannot own the shard or serve reads
+    #[command(after_help = "\
+Examples:
+  quorate server set-offline demo db3
+  quorate server set-offline world/client_usa usa
+  quorate server set-online demo db3              bring it back online
+
+The copy stays offline, even across restarts, until it is set online. Its vote still counts.")]
+    SetOffline {
+        /// DB or DB/SHARD [default shard: main]
+        database: String,
+        /// Server name or ID
+        server: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Bring a copy back online after `set-offline`
+    #[command(after_help = "Example:\n  quorate server set-online demo db3")]
+    SetOnline {
+        /// DB or DB/SHARD [default shard: main]
+        database: String,
+        /// Server name or ID
+        server: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Remove a server automatically when it becomes unreachable, which shrinks the quorum
+    #[command(after_help = "Example:\n  quorate server set-dynamic db3")]
+    SetDynamic {
+        /// Server name or ID
+        server: String,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+pub(crate) fn run(args: &Server) -> Result<(), Failure> {
+    let (server, todo, target) = match args {
+        Server::Remove { server, target } => (server, ServerAction::Remove, target),
+        Server::SetRole { server, role: Role::Master, target } => {
+            (server, ServerAction::SetMaster, target)
+        }
+        Server::SetRole { server, role: Role::Replica, target } => {
+            (server, ServerAction::SetReplica, target)
+        }
+        Server::SetStatic { server, target } => (server, ServerAction::SetStatic, target),
+        Server::SetDynamic { server, target } => (server, ServerAction::SetDynamic, target),
+        Server::SetOwner { database, server, target, .. } => {
+            return set_owner(database, server.as_deref(), target);
+        }
+        Server::SetOffline { database, server, target } => {
+            return set_offline(database, server, true, target);
+        }
+        Server::SetOnline { database, server, target } => {
+            return set_offline(database, server, false, target);
+        }
+    };
+    let request = ChangeRequest { server: server.clone(), todo };
+    let version = committed_version(Client::find(target)?.post("/admin/server", &request)?)?;
+    let done = match todo {
+        ServerAction::Remove => "was removed from the cluster",
+        ServerAction::SetMaster => "is a master",
+        ServerAction::SetReplica => "is a replica",
+        ServerAction::SetStatic => "is static: it remains a member while it is down",
+        ServerAction::SetDynamic => "is dynamic: it is removed when it goes down",
+    };
+    println!("{server} {done} (configuration version {version})");
+    Ok(())
+}
+
+fn set_owner(database: &str, server: Option<&str>, target: &Target) -> Result<(), Failure> {
+    let (name, shard) = parse_database_name(database)?;
+    let request = DatabaseRequest::SetOwner {
+        name: name.to_owned(),
+        shard: shard.map(str::to_owned),
+        owner: server.map(str::to_owned),
+    };
+    let client = Client::find(target)?;
+    let plan = preview(&client, &request)?;
+    print(&format_plan(database, &plan))?;
+    if plan.moves.is_empty() {
+        return Ok(());
+    }
+    let version = committed_version(client.post("/admin/db", &request)?)?;
+    match server {
+        Some(server) => {
+            println!("{server} is the static owner of {database} (configuration version {version})")
+        }
+        None => println!("{database} has no static owner (configuration version {version})"),
+    }
+    Ok(())
+}
+
+/// Runs `quorate server set-offline` or `set-online`.
+fn set_offline(
+    database: &str,
+    server: &str,
+    offline: bool,
+    target: &Target,
+) -> Result<(), Failure> {
+    let (name, shard) = parse_database_name(database)?;
+    let request = DatabaseRequest::SetOffline {
+        name: name.to_owned(),
+        shard: shard.map(str::to_owned),
+        server: server.to_owned(),
+        offline,
+    };
+    let version = committed_version(Client::find(target)?.post("/admin/db", &request)?)?;
+    let done = match offline {
+        true => "is offline until you run `quorate server set-online`",
+        false => "is enabled and comes online as soon as it is up to date",
+    };
+    println!("the copy of {database} on {server} {done} (configuration version {version})");
+    Ok(())
+}

@@ -1,0 +1,177 @@
+//! `quorate sql`: runs one transaction through the HTTP API of a node.
+
+use clap::Args;
+use serde_json::Value;
+
+use crate::api::sql::{ConsistencyBody, SqlArgs, SqlBody, SqlResponse, StatementBody};
+use crate::api_client::Client;
+use crate::cli::{Target, parse_database_name};
+use crate::exit::Failure;
+use crate::output::terminal::printable;
+use crate::output::{pretty_json, print, table};
+
+/// Arguments of `quorate sql`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate sql demo \"CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)\"
+  quorate sql demo \"INSERT INTO t (name) VALUES (?)\" --arg Ada
+  quorate sql demo/client_usa \"SELECT * FROM t\" --query --json
+  quorate sql demo \"CREATE INDEX by_name ON t (name)\" --timeout 600
+
+To run several statements in one transaction, pass each as a separate argument.")]
+pub(crate) struct Sql {
+    /// DB or DB/SHARD [default shard: main]
+    database: String,
+    /// Statements to run as one transaction
+    #[arg(required = true, value_name = "STATEMENT")]
+    statements: Vec<String>,
+    /// Value for the next `?` parameter (single statement only): `null`, a number (7, -1.5) or
+    /// text. Numbers in non-canonical form (007, +7, 1.50, 1e3) are bound as text
+    #[arg(long = "arg", value_name = "VALUE", allow_hyphen_values = true)]
+    args: Vec<String>,
+    /// Run as a read-only query, on the node's local copy unless the database's readQuorum is above
+    /// 1
+    #[arg(long)]
+    query: bool,
+    /// With --query: see every write acknowledged before the query, by any node
+    #[arg(long, requires = "query")]
+    linearizable: bool,
+    /// With --query: read data at least as new as this consistency token ("token" in --json output)
+    #[arg(long, value_name = "TOKEN", requires = "query", conflicts_with = "linearizable")]
+    since: Option<String>,
+    /// Time limit in seconds, including waiting. Transactions run for at most 10 seconds; a single
+    /// schema change, such as indexing a large table, may run longer and blocks other writes
+    #[arg(long, value_name = "SECONDS", default_value_t = 10,
+        value_parser = clap::value_parser!(u64).range(1..=3600))]
+    timeout: u64,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
+    let (database, shard) = parse_database_name(&args.database)?;
+    let mut body = SqlBody { timeout_ms: Some(args.timeout * 1000), ..SqlBody::default() };
+    match (args.statements.as_slice(), args.args.is_empty()) {
+        ([sql], _) => {
+            body.sql = Some(sql.clone());
+            body.args =
+                Some(SqlArgs::List(args.args.iter().map(|text| parse_parameter(text)).collect()));
+        }
+        (several, true) => {
+            let statement = |sql: &String| StatementBody { sql: sql.clone(), args: None };
+            body.statements = several.iter().map(statement).collect();
+        }
+        (_, false) => {
+            let problem =
+                "--arg requires a single statement; with several, write the values in the SQL";
+            return Err(Failure::Usage(problem.to_owned()));
+        }
+    }
+    if args.linearizable {
+        body.consistency = Some(ConsistencyBody::Linearizable);
+    }
+    body.token = args.since.clone();
+    let endpoint = if args.query { "query" } else { "execute" };
+    let of = shard.map(|shard| format!("?shard={shard}")).unwrap_or_default();
+    let path = format!("/db/{database}/{endpoint}{of}");
+    let answer: SqlResponse = Client::find(&args.target)?.sql(&path, &body, args.timeout)?;
+    let text = if args.json { pretty_json(&answer)? } else { format_results(&answer) };
+    print(&text)
+}
+
+/// Converts an `--arg` value to `null`, a number or text. Only canonical numbers are converted, so
+/// that a TEXT column stores exactly the input: `01067`, `+49`, `1.50` and `1e3` remain text.
+fn parse_parameter(text: &str) -> Value {
+    if text == "null" {
+        return Value::Null;
+    }
+    let integer = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
+    // Require a decimal point and no exponent, because SQLite formats exponents differently.
+    let is_plain = text.chars().all(|c| matches!(c, '0'..='9' | '.' | '-'));
+    let real = text.parse::<f64>().ok().filter(|real| is_plain && format!("{real:?}") == text);
+    integer.map(Value::from).or(real.map(Value::from)).unwrap_or_else(|| Value::from(text))
+}
+
+fn format_results(answer: &SqlResponse) -> String {
+    let mut text = String::new();
+    for result in &answer.results {
+        if result.columns.is_empty() {
+            let rows = if result.affected == 1 { "row" } else { "rows" };
+            text += &format!("{} {rows} affected\n", result.affected);
+            continue;
+        }
+        let mut shown =
+            table(&result.columns.iter().map(|name| printable(name)).collect::<Vec<_>>());
+        for row in &result.rows {
+            shown.add_row(row.iter().map(cell));
+        }
+        let rows = if result.rows.len() == 1 { "row" } else { "rows" };
+        text += &format!("{shown}\n{} {rows}\n", result.rows.len());
+    }
+    text
+}
+
+fn cell(value: &Value) -> String {
+    match value {
+        Value::Null => "NULL".to_owned(),
+        Value::String(text) => printable(text),
+        other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::Connection;
+    use rusqlite::types::Value as Stored;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn arguments_round_trip_through_text_column() {
+        for (text, number) in [
+            ("7", true),
+            ("-9223372036854775808", true),
+            ("0", true),
+            ("1.5", true),
+            ("-0.25", true),
+            ("1.0", true),
+            ("01067", false),
+            ("+4930123", false),
+            ("1.50", false),
+            (".5", false),
+            ("5.", false),
+            ("1e3", false),
+            ("1e16", false),
+            ("1.5e16", false),
+            ("0.00001", false),
+            ("-0", false),
+            ("9223372036854775808", false),
+            ("123456789012345678901234567890", false),
+            ("0.1234567890123456789", false),
+            ("inf", false),
+            ("NaN", false),
+            (" 7", false),
+            ("", false),
+            ("Ada", false),
+        ] {
+            let given = parse_parameter(text);
+            assert_eq!(given.is_number(), number, "{text}: {given}");
+            let stored = match (given.as_i64(), given.as_f64()) {
+                (Some(integer), _) => Stored::Integer(integer),
+                (None, Some(real)) => Stored::Real(real),
+                (None, None) => Stored::Text(given.as_str().unwrap().to_owned()),
+            };
+            let conn = Connection::open_in_memory().unwrap();
+            conn.execute_batch("CREATE TABLE t (a TEXT)").unwrap();
+            conn.execute("INSERT INTO t VALUES (?)", [stored]).unwrap();
+            let actual: String = conn.query_row("SELECT a FROM t", [], |row| row.get(0)).unwrap();
+            assert_eq!(actual, text, "value stored in a TEXT column");
+        }
+        assert_eq!(parse_parameter("null"), json!(null));
+    }
+}

@@ -1,0 +1,170 @@
+//! The flags of `quorate start`.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use clap::builder::BoolishValueParser;
+use clap::{Args, ValueEnum};
+use quorate_core::configuration;
+use quorate_core::configuration::Registration;
+use quorate_core::node::JoinOptions;
+use quorate_io::config::PublicAddress;
+
+use crate::cli::{DATA_DEFAULT, Role};
+use crate::commands::logging::LogFormat;
+use crate::listener::Listen;
+
+/// Arguments of `quorate start`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate start --data a       try it out: nodes on this machine find each other over loopback
+
+Across machines, create a cluster password once and copy the file to each of them:
+  (umask 077; head -c 32 /dev/urandom | base64 > password)
+  quorate start --password-file password --name db1 --data /srv/quorate
+  quorate start --password-file password --expect 3
+  quorate start --password-file password --config hazelcast.xml --db-config db-config.json
+  quorate start --password-file password --http 0.0.0.0:2480 --tls-cert n1.pem --tls-key n1.key
+
+Precedence, highest first: flag, environment variable, configuration file, default.
+SIGTERM or SIGINT (Ctrl-C) starts a graceful shutdown; a second signal stops the node immediately.")]
+pub(crate) struct Start {
+    /// Network configuration file, in the Hazelcast format that OrientDB uses [default: none]
+    #[arg(long, env = "QUORATE_CONFIG", value_name = "HAZELCAST.XML")]
+    pub(super) config: Option<PathBuf>,
+    /// Defaults for databases and servers, in OrientDB's JSON format [default: none]
+    #[arg(long, env = "QUORATE_DB_CONFIG", value_name = "FILE")]
+    pub(super) db_config: Option<PathBuf>,
+    /// Server name, unique in the cluster [default: the previous name, or a generated one]
+    #[arg(long, env = "QUORATE_NAME")]
+    pub(super) name: Option<String>,
+    /// Data directory, created if missing. If root starts the node on another user's directory, the
+    /// node switches to that user, who must be able to read the files named by the other flags
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    pub(super) data: PathBuf,
+    /// Address for node-to-node traffic and multicast [default: all interfaces with --password-file
+    /// or --config, otherwise 127.0.0.1]
+    #[arg(long, env = "QUORATE_BIND", value_name = "IP")]
+    pub(super) bind: Option<IpAddr>,
+    /// Port for node-to-node traffic, also assumed for members listed without a port. If omitted,
+    /// the node reuses its previous port or takes the next free one [default: 2434]
+    #[arg(long, env = "QUORATE_PORT")]
+    pub(super) port: Option<u16>,
+    /// HTTP listen address: PORT, IP:PORT or `off`. An explicit port must be free [default:
+    /// 127.0.0.1:2480 or the next free port, kept across restarts]
+    #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
+    pub(super) http: Option<Listen>,
+    /// Database for libSQL drivers whose URL has no database path, such as http://HOST:PORT
+    /// [default: the only database]
+    #[arg(long, env = "QUORATE_DEFAULT_DATABASE", value_name = "NAME")]
+    pub(super) default_database: Option<String>,
+    /// Native-protocol listen address: PORT, IP:PORT or `off` [default: 127.0.0.1:2424 or the next
+    /// free port, kept across restarts]
+    #[arg(long, env = "QUORATE_CLIENT", value_name = "ADDR")]
+    pub(super) client: Option<Listen>,
+    /// PEM certificate chain; enables TLS on the HTTP and client ports. Reloaded when the file
+    /// changes and on SIGHUP
+    #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
+    pub(super) tls_cert: Option<PathBuf>,
+    /// PEM private key for --tls-cert
+    #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
+    pub(super) tls_key: Option<PathBuf>,
+    /// Nodes to join, instead of using multicast. The list may include this node, so all nodes can
+    /// be started with the same one. Names that do not resolve yet are retried
+    #[arg(long, env = "QUORATE_JOIN", value_name = "HOST[:PORT],...", value_delimiter = ',')]
+    pub(super) join: Vec<String>,
+    /// Find nodes through a provider, instead of using multicast: `dns:NAME[:PORT]`, `srv:NAME`,
+    /// `aws:region=REGION,tag-key=KEY,tag-value=VALUE` or `k8s:service-name=NAME,namespace=NS`.
+    /// May be repeated
+    // Parsed later, because clap's errors would repeat credentials in the value.
+    #[arg(long, env = "QUORATE_DISCOVER", value_name = "PROVIDER", hide_env_values = true)]
+    pub(super) discover: Vec<String>,
+    /// Cluster group name; only nodes of the same group form a cluster [default: orientdb]
+    #[arg(long, env = "QUORATE_GROUP", value_name = "NAME")]
+    pub(super) group: Option<String>,
+    /// A file whose first line is the cluster password, the same on every node. Without it, --config
+    /// or --bind, only nodes on this machine can join
+    #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE")]
+    pub(super) password_file: Option<PathBuf>,
+    /// Refuse to create the first database until N servers have been members at the same time. Only
+    /// the bootstrapping node's value counts, so pass it to all initial nodes [default: 0]
+    #[arg(long, env = "QUORATE_EXPECT", value_name = "N")]
+    pub(super) expect: Option<u32>,
+    /// Rate limit for each incoming full sync, in megabytes per second, to leave bandwidth for
+    /// writes [default: unlimited]
+    #[arg(long, env = "QUORATE_COPY_RATE", value_name = "MB/S",
+        value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    pub(super) copy_rate: Option<u64>,
+    /// Move the contents of the data directory aside, deleting nothing, and start as a new node.
+    /// Use this after a StaleDisk error
+    #[arg(long)]
+    pub(super) new_identity: bool,
+    #[command(flatten)]
+    pub(super) membership: Membership,
+    /// Exit when this parent process exits. Used by the playground
+    #[arg(long, hide = true, value_name = "PID")]
+    pub(super) ends_with: Option<u32>,
+    /// Log output format
+    #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
+    pub(super) log_format: LogFormat,
+    /// Log filter: a level, or `target=level,...`
+    #[arg(long, env = "QUORATE_LOG", value_name = "FILTER", default_value = "info")]
+    pub(super) log: String,
+}
+
+/// Flags that control how the node joins a cluster.
+#[derive(Args, Debug)]
+pub(super) struct Membership {
+    /// The address at which other nodes reach this one, for example behind NAT [default: a local
+    /// address, and the node port]
+    #[arg(long, env = "QUORATE_ADVERTISE", value_name = "HOST[:PORT]", value_parser = address)]
+    pub(super) advertise: Option<PublicAddress>,
+    /// The HTTP address published to clients [default: --http, with the advertised host in place of
+    /// 0.0.0.0]
+    #[arg(long, env = "QUORATE_ADVERTISE_HTTP", value_name = "HOST[:PORT]", value_parser = address)]
+    pub(super) advertise_http: Option<PublicAddress>,
+    /// The native-protocol address published to clients [default: --client, with the advertised
+    /// host in place of 0.0.0.0]
+    #[arg(long, env = "QUORATE_ADVERTISE_CLIENT", value_name = "HOST[:PORT]", value_parser = address)]
+    pub(super) advertise_client: Option<PublicAddress>,
+    /// This server's role, applied at every start. A replica never bootstraps a cluster [default:
+    /// its current role, or the cluster's default]
+    #[arg(long, env = "QUORATE_ROLE", ignore_case = true)]
+    role: Option<Role>,
+    /// How this server is registered when it joins. If it bootstraps the cluster, this is also the
+    /// default for all later servers [default: the cluster's default, initially static]
+    #[arg(long, env = "QUORATE_NEW_NODE_STRATEGY", value_name = "STRATEGY", ignore_case = true)]
+    new_node_strategy: Option<Strategy>,
+    /// Never archive a database in order to join a cluster that has one of the same name; report a
+    /// SPLIT and wait for `quorate merge` instead
+    #[arg(long, env = "QUORATE_NO_AUTO_ARCHIVE", value_parser = BoolishValueParser::new())]
+    no_auto_archive: bool,
+}
+
+/// How the cluster treats a server that stops or becomes unreachable.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Strategy {
+    /// A stopped server remains a member and counts towards the quorum.
+    Static,
+    /// A stopped server is removed, and the quorum shrinks.
+    Dynamic,
+}
+
+fn address(text: &str) -> Result<PublicAddress, &'static str> {
+    PublicAddress::parse(text).ok_or("expected HOST, HOST:PORT or [IPV6]:PORT")
+}
+
+impl Membership {
+    pub(super) fn join_options(&self) -> JoinOptions {
+        let role = self.role.map(|role| match role {
+            Role::Master => configuration::Role::Master,
+            Role::Replica => configuration::Role::Replica,
+        });
+        let registration = self.new_node_strategy.map(|strategy| match strategy {
+            Strategy::Static => Registration::Static,
+            Strategy::Dynamic => Registration::Dynamic,
+        });
+        JoinOptions { auto_archive: !self.no_auto_archive, targets: Vec::new(), role, registration }
+    }
+}

@@ -1,0 +1,33 @@
+//! `quorate stop`: shuts down a node gracefully.
+
+use clap::Args;
+use serde_json::json;
+
+use crate::api::admin::StopResponse;
+use crate::api_client::Client;
+use crate::cli::Target;
+use crate::exit::Failure;
+
+/// Arguments of `quorate stop`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate stop                       the node in ./quorate-data
+  quorate stop --data /srv/quorate
+
+The node transfers its leadership first. A dynamic server is removed from the cluster; a static
+server is marked AWAY and remains a member.")]
+pub(crate) struct Stop {
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) fn run(args: &Stop) -> Result<(), Failure> {
+    let client = Client::find(&args.target)?;
+    let StopResponse { in_good_order, reason } = client.post("/admin/stop", &json!({}))?;
+    if in_good_order {
+        println!("the node at {} has stopped: {reason}", client.label);
+        return Ok(());
+    }
+    Err(Failure::LeaveUnconfirmed(format!("the node at {} has stopped: {reason}", client.label)))
+}
