@@ -1,6 +1,8 @@
-//! Command-line definitions. The doc comments on the clap types are the `--help` text.
+//! The top-level command-line parser and the arguments that subcommands share.
+//!
+//! Doc comments on clap types, here and in [`crate::commands`], are the `--help` text.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
@@ -26,6 +28,13 @@ use crate::exit::Failure;
 /// Default data directory.
 pub(crate) const DATA_DEFAULT: &str = "./quorate-data";
 
+const QUICK_START: &str = "\
+Start three nodes on one machine; they discover each other and form a cluster:
+  quorate start --data a
+  quorate start --data b
+  quorate start --data c
+  quorate status --data a";
+
 /// A self-forming, Raft-replicated SQLite cluster.
 #[derive(Parser, Debug)]
 #[command(
@@ -33,23 +42,12 @@ pub(crate) const DATA_DEFAULT: &str = "./quorate-data";
     version,
     max_term_width = 100,
     arg_required_else_help = true,
-    after_help = "Start three nodes on one machine; they discover each other and form a cluster:\n  \
-        quorate start --data a\n  quorate start --data b\n  quorate start --data c\n  \
-        quorate status --data a",
-    after_long_help = long_help_footer()
+    after_help = QUICK_START,
+    after_long_help = format!("{QUICK_START}\n\n{}", exit::CODES)
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
-}
-
-fn long_help_footer() -> String {
-    format!(
-        "Start three nodes on one machine; they discover each other and form a cluster:\n  \
-         quorate start --data a\n  quorate start --data b\n  quorate start --data c\n  \
-         quorate status --data a\n\n{}",
-        exit::CODES
-    )
 }
 
 /// The subcommands of `quorate`.
@@ -99,7 +97,7 @@ pub(crate) enum Command {
 }
 
 /// Flags that select the node to connect to and the credentials to use.
-#[derive(Args, Debug, Clone)]
+#[derive(Args, Debug, Clone, Default)]
 pub(crate) struct Target {
     /// Data directory of a local node, from which its address and admin token are read
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
@@ -128,16 +126,8 @@ pub(crate) struct Target {
 
 impl Target {
     /// Targets the node running on `data`, using its admin token.
-    pub(crate) fn for_data_dir(data: &std::path::Path) -> Self {
-        Self {
-            data: data.to_owned(),
-            http: None,
-            token: None,
-            token_file: None,
-            user: None,
-            tls: false,
-            tls_ca: None,
-        }
+    pub(crate) fn for_data_dir(data: &Path) -> Self {
+        Self { data: data.to_owned(), ..Self::default() }
     }
 }
 
@@ -154,11 +144,9 @@ pub(crate) enum Role {
 ///
 /// # Errors
 /// [`Failure::Usage`] if a name is empty or has invalid characters.
-pub(crate) fn parse_database_name(given: &str) -> Result<(&str, Option<&str>), Failure> {
-    let (database, shard) = match given.split_once('/') {
-        Some((database, shard)) => (database, Some(shard)),
-        None => (given, None),
-    };
+pub(crate) fn parse_database_name(name: &str) -> Result<(&str, Option<&str>), Failure> {
+    let (database, shard) =
+        name.split_once('/').map_or((name, None), |(db, shard)| (db, Some(shard)));
     let is_valid = |text: &str| {
         let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         !text.is_empty() && text.chars().all(is_valid)
@@ -167,7 +155,7 @@ pub(crate) fn parse_database_name(given: &str) -> Result<(&str, Option<&str>), F
         return Ok((database, shard));
     }
     Err(Failure::Usage(format!(
-        "invalid database name '{given}': expected DB or DB/SHARD, using letters, digits, '-' and \
+        "invalid database name '{name}': expected DB or DB/SHARD, using letters, digits, '-' and \
          '_'"
     )))
 }

@@ -74,6 +74,16 @@ Exit codes:
   130  a second signal interrupted a graceful shutdown";
 
 impl Failure {
+    /// A [`Failure::Refused`] with the message of `error`.
+    pub(crate) fn refused(error: impl ToString) -> Self {
+        Self::Refused(error.to_string())
+    }
+
+    /// A [`Failure::Usage`] with the message of `error`.
+    pub(crate) fn usage(error: impl ToString) -> Self {
+        Self::Usage(error.to_string())
+    }
+
     /// The exit code; see [`CODES`].
     pub(crate) fn code(&self) -> u8 {
         match self {

@@ -51,7 +51,6 @@ pub(crate) struct ListenerSpec {
     name: &'static str,
     /// The flag that sets its address.
     flag: &'static str,
-    /// The default port.
     port: u16,
 }
 
@@ -67,7 +66,6 @@ pub(crate) const CLIENTS: ListenerSpec = ListenerSpec {
 /// A bound socket that is not accepting connections yet.
 pub(crate) struct BoundListener {
     listener: TcpListener,
-    /// The bound address.
     pub(crate) address: SocketAddr,
 }
 
@@ -222,9 +220,6 @@ impl Drop for ConnectionPermit {
 }
 
 /// Binds exactly `address`.
-///
-/// # Errors
-/// The OS error, for example if the port is in use.
 pub(crate) async fn bind_exact(address: SocketAddr) -> io::Result<BoundListener> {
     let listener = TcpListener::bind(address).await?;
     let address = listener.local_addr()?;

@@ -14,6 +14,9 @@ mod listener;
 mod native;
 mod output;
 mod proxy;
+mod random;
+#[cfg(test)]
+mod test_support;
 
 use std::process::ExitCode;
 
@@ -41,8 +44,5 @@ fn main() -> ExitCode {
         Command::Recover(args) => commands::recover::run(&args),
         Command::Completions { shell } => commands::completions(shell),
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
-    }
+    result.map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
 }

@@ -890,7 +890,7 @@ pub struct Status {
 }
 
 /// Event counters since the node started.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Counters {
     /// Datagrams that were malformed or from another program.
     pub datagrams_bad: u64,

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct ChangeRequest {
     /// Server name or ID.
     pub(crate) server: String,
-    /// The action to perform.
     pub(crate) todo: ServerAction,
 }
 
@@ -18,9 +17,7 @@ pub(crate) struct ChangeRequest {
 pub(crate) enum ServerAction {
     /// Remove it from the cluster.
     Remove,
-    /// Make it a master.
     SetMaster,
-    /// Make it a replica.
     SetReplica,
     /// Keep it as a member while it is down.
     SetStatic,
@@ -41,20 +38,14 @@ pub(crate) enum ChangeResponse {
         pending: Vec<String>,
     },
     /// The change was rejected.
-    Refused {
-        /// The error message.
-        error: String,
-    },
+    Refused { error: String },
     /// No quorum is available. Nothing was changed.
     NoQuorum {
         /// The error message, which names the missing servers.
         error: String,
     },
     /// The change may or may not have been committed.
-    OutcomeUnknown {
-        /// The error message.
-        error: String,
-    },
+    OutcomeUnknown { error: String },
 }
 
 /// The response of `/admin/stop`.
@@ -62,7 +53,6 @@ pub(crate) enum ChangeResponse {
 pub(crate) struct StopResponse {
     /// Whether the cluster recorded a graceful departure.
     pub(crate) in_good_order: bool,
-    /// Why the node stopped.
     pub(crate) reason: String,
 }
 

@@ -35,18 +35,14 @@ pub(crate) struct ClusterStats {
 /// A server that did not respond.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct UnresponsiveServer {
-    /// Server name.
     pub(crate) server: String,
-    /// The reason.
     pub(crate) why: String,
 }
 
 /// Status of one shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct ShardRow {
-    /// Database name.
     pub(crate) database: String,
-    /// Shard name.
     pub(crate) shard: String,
     /// The server that reports owning the shard. `None` if no responding server does.
     pub(crate) owner: Option<String>,
@@ -72,11 +68,9 @@ pub(crate) struct ShardRow {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum WriteAvailability {
-    /// All writes are accepted.
     Yes,
     /// Inserts are rejected because the static owner is down.
     NoInserts,
-    /// No writes are accepted.
     No,
     /// A server that may be the owner did not respond.
     Unknown,
@@ -94,9 +88,9 @@ pub(crate) struct QuorumView {
 }
 
 /// Explanation for a shard that has no usable copy according to the cluster configuration.
-pub(crate) const NO_USABLE_COPY: &str = "no owner, because no copy is currently usable. If this persists, start a server that has a \
-     complete copy. If none is left, drop and re-add the shard with `quorate db config`, then \
-     `quorate restore` a backup";
+pub(crate) const NO_USABLE_COPY: &str = "no owner, because no copy is currently usable. If this \
+    persists, start a server that has a complete copy. If none is left, drop and re-add the shard \
+    with `quorate db config`, then `quorate restore` a backup";
 
 /// One copy of a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -126,9 +120,7 @@ pub(crate) const COPY_LEGEND: [(&str, &str); 7] = [
 /// Replication latency from an owner to one follower.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct PairLatency {
-    /// The owner.
     pub(crate) from: String,
-    /// The follower.
     pub(crate) to: String,
     /// The owner's measurements. `None` if it did not respond.
     pub(crate) measured: Option<LatencyView>,
@@ -152,9 +144,7 @@ pub(crate) struct LatencyView {
 /// Traffic from one server to another. Each side counts from its own start.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct PairMessages {
-    /// The sender.
     pub(crate) from: String,
-    /// The receiver.
     pub(crate) to: String,
     /// The sender's counters. `None` if it did not respond.
     pub(crate) sent: Option<SentTraffic>,
@@ -188,10 +178,10 @@ pub(crate) struct MessageCounts {
 impl MessageCounts {
     pub(crate) fn of(counted: &[PacketCount; PacketKind::COUNT]) -> Self {
         let kinds = PacketKind::ALL.into_iter().zip(counted);
-        let kinds = kinds.filter(|(_, tally)| tally.messages > 0);
+        let kinds = kinds.filter(|(_, count)| count.messages > 0);
         Self {
             total: counted.iter().copied().sum(),
-            kinds: kinds.map(|(kind, tally)| (kind.name().to_owned(), *tally)).collect(),
+            kinds: kinds.map(|(kind, count)| (kind.name().to_owned(), *count)).collect(),
         }
     }
 }
@@ -214,7 +204,6 @@ impl From<Latency> for LatencyView {
 pub(crate) struct StatsSections {
     /// The shard section: `Some(None)` for all databases, `Some(Some(name))` for one.
     pub(crate) shards: Option<Option<String>>,
-    /// The latency section.
     pub(crate) latency: bool,
     /// The traffic section.
     pub(crate) messages: bool,
@@ -238,10 +227,9 @@ impl<'a> ClusterStatsBuilder<'a> {
     ) -> Self {
         let servers: BTreeMap<_, _> = servers.into_iter().collect();
         let mut owners: BTreeMap<LogId, (Term, NodeId, Option<ShardError>)> = BTreeMap::new();
-        for (node, measures) in &servers {
-            for owned in measures.iter().flat_map(|measures| &measures.owned) {
-                let later = owners.get(&owned.log).is_none_or(|(term, ..)| *term < owned.term);
-                if later {
+        for (node, stats) in &servers {
+            for owned in stats.iter().flat_map(|stats| &stats.owned) {
+                if owners.get(&owned.log).is_none_or(|(term, ..)| *term < owned.term) {
                     owners.insert(owned.log, (owned.term, *node, owned.write_error.clone()));
                 }
             }
@@ -249,12 +237,12 @@ impl<'a> ClusterStatsBuilder<'a> {
         Self { configuration, status, servers, owners }
     }
 
-    /// Builds the sections selected by `parts`.
-    pub(crate) fn build(&self, parts: &StatsSections) -> ClusterStats {
+    /// Builds the requested sections.
+    pub(crate) fn build(&self, sections: &StatsSections) -> ClusterStats {
         ClusterStats {
-            shards: parts.shards.as_ref().map(|of| self.shards(of.as_deref())),
-            latency: parts.latency.then(|| self.latency()),
-            messages: parts.messages.then(|| self.messages()),
+            shards: sections.shards.as_ref().map(|of| self.shards(of.as_deref())),
+            latency: sections.latency.then(|| self.latency()),
+            messages: sections.messages.then(|| self.messages()),
             unanswered: self.unanswered(),
         }
     }
@@ -277,15 +265,14 @@ impl<'a> ClusterStatsBuilder<'a> {
     }
 
     fn unanswered(&self) -> Vec<UnresponsiveServer> {
-        let unresponsive =
-            self.nodes().into_iter().filter_map(|node| match self.servers.get(&node) {
-                Some(Ok(_)) => None,
-                Some(Err(why)) => Some((node, why.to_string())),
-                None => Some((node, "not queried: it has just joined".to_owned())),
-            });
-        unresponsive
-            .map(|(node, why)| UnresponsiveServer { server: self.name(node), why })
-            .collect()
+        let unresponsive = |node| {
+            let why = match self.servers.get(&node) {
+                Some(result) => result.as_ref().err()?.to_string(),
+                None => "not queried: it has just joined".to_owned(),
+            };
+            Some(UnresponsiveServer { server: self.name(node), why })
+        };
+        self.nodes().into_iter().filter_map(unresponsive).collect()
     }
 
     fn shards(&self, of: Option<&str>) -> Vec<ShardRow> {
@@ -298,13 +285,13 @@ impl<'a> ClusterStatsBuilder<'a> {
         let selected = all.filter(|shard| of.is_none_or(|of| of == shard.database_name));
         selected
             .map(|shard| {
-                let news = by_shard.get(&(shard.database_name, shard.name));
-                self.shard(shard, news.map_or(&[][..], Vec::as_slice))
+                let views = by_shard.get(&(shard.database_name, shard.name));
+                self.shard(shard, views.map_or(&[][..], Vec::as_slice))
             })
             .collect()
     }
 
-    fn shard(&self, shard: ShardRef<'_>, news: &[&CopyStatusView]) -> ShardRow {
+    fn shard(&self, shard: ShardRef<'_>, views: &[&CopyStatusView]) -> ShardRow {
         let owner = self.owners.get(&shard.shard.log);
         let (writes, why) = self.writes(shard);
         let masters = shard.masters().count();
@@ -318,7 +305,7 @@ impl<'a> ClusterStatsBuilder<'a> {
             of: masters,
         };
         let mut copies: Vec<CopyCell> = (shard.shard.copies.iter())
-            .map(|(node, status)| self.copy(shard, *node, *status, news))
+            .map(|(node, status)| self.copy(shard, *node, *status, views))
             .collect();
         copies.sort_by(|a, b| a.server.cmp(&b.server));
         ShardRow {
@@ -340,11 +327,11 @@ impl<'a> ClusterStatsBuilder<'a> {
         shard: ShardRef<'_>,
         node: NodeId,
         status: CopyStatus,
-        news: &[&CopyStatusView],
+        views: &[&CopyStatusView],
     ) -> CopyCell {
         let server = self.name(node);
         let owns = self.owners.get(&shard.shard.log).is_some_and(|(_, owner, _)| *owner == node);
-        let progress = news.iter().find(|copy| copy.server == server);
+        let progress = views.iter().find(|copy| copy.server == server);
         let progress = progress.and_then(|copy| copy.progress.clone());
         let mark = match (status, &progress) {
             _ if owns => "X".to_owned(),
@@ -409,27 +396,26 @@ impl<'a> ClusterStatsBuilder<'a> {
         if shard.holders().next().is_none() {
             return (WriteAvailability::No, Some(NO_USABLE_COPY.to_owned()));
         }
-        (
-            WriteAvailability::No,
-            Some("no owner at the moment; an election is in progress".to_owned()),
-        )
+        let why = "no owner at the moment; an election is in progress";
+        (WriteAvailability::No, Some(why.to_owned()))
     }
 
     fn latency(&self) -> Vec<PairLatency> {
         let nodes = self.nodes();
         let mut all = Vec::new();
         for from in &nodes {
-            let measures = self.stats_of(*from);
+            let stats = self.stats_of(*from);
             for to in nodes.iter().filter(|to| *to != from) {
                 let of = |(node, latency): &(NodeId, Latency)| (node == to).then_some(*latency);
-                let measured = measures.map(|all| all.followers.iter().find_map(of));
+                let measured = stats.map(|all| all.followers.iter().find_map(of));
                 let (from, to) = (self.name(*from), self.name(*to));
-                match measured {
-                    None => all.push(PairLatency { from, to, measured: None }),
-                    Some(Some(latency)) => {
-                        all.push(PairLatency { from, to, measured: Some(latency.into()) });
-                    }
-                    Some(None) => {}
+                // A server that responded without measurements for `to` does not replicate to it.
+                if !matches!(measured, Some(None)) {
+                    all.push(PairLatency {
+                        from,
+                        to,
+                        measured: measured.flatten().map(Into::into),
+                    });
                 }
             }
         }

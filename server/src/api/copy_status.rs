@@ -9,11 +9,8 @@ use serde::{Deserialize, Serialize};
 /// Status of one copy of a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct CopyStatusView {
-    /// Database name.
     pub(crate) database: String,
-    /// Shard name.
     pub(crate) shard: String,
-    /// Server name.
     pub(crate) server: String,
     /// The copy's status in the cluster configuration.
     pub(crate) status: String,

@@ -10,9 +10,7 @@ use super::db_config_json::DbConfigJson;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum DatabaseRequest {
-    /// Create a database.
     Create {
-        /// Database name.
         name: String,
         /// Configuration in OrientDB's JSON format. Defaults to the node's `--db-config`, or else
         /// to a copy on every server and a majority write quorum.
@@ -21,7 +19,6 @@ pub(crate) enum DatabaseRequest {
     },
     /// Reconfigure a running database.
     Configure {
-        /// Database name.
         name: String,
         /// The new configuration; omit it to keep the current one. Shards that it does not name use
         /// the `*` entry.
@@ -37,7 +34,6 @@ pub(crate) enum DatabaseRequest {
     },
     /// Set or clear a shard's static owner.
     SetOwner {
-        /// Database name.
         name: String,
         /// Shard name. Defaults to `main`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,7 +44,6 @@ pub(crate) enum DatabaseRequest {
     },
     /// Take a copy offline or bring it back online.
     SetOffline {
-        /// Database name.
         name: String,
         /// Shard name. Defaults to `main`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -59,18 +54,13 @@ pub(crate) enum DatabaseRequest {
         offline: bool,
     },
     /// Drop a database on all servers, which archive its files.
-    Drop {
-        /// Database name.
-        name: String,
-    },
+    Drop { name: String },
 }
 
 /// A database in the responses of `GET /db` and `GET /db/{db}`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DatabaseView {
-    /// Database name.
     pub(crate) name: String,
-    /// Database ID.
     pub(crate) id: String,
     /// The shards, by name.
     pub(crate) shards: BTreeMap<String, ShardView>,

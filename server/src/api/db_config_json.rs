@@ -1,12 +1,13 @@
 //! Serializes a database's configuration in OrientDB's JSON format, which `quorate-io` can parse
 //! back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::configuration::{
     DatabaseRules, ExecutionMode, PlacementRule, QuorumRule, Role, ShardRules, WILDCARD,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 /// The whole configuration file, with keys in OrientDB's order.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -67,14 +68,17 @@ impl DbConfigJson {
             Role::Master => "master".to_owned(),
             Role::Replica => "replica".to_owned(),
         };
-        let every = ShardRules {
+        let data_center = |(name, servers): (&String, &Vec<String>)| {
+            (name.clone(), DataCenterJson { servers: servers.clone() })
+        };
+        let wildcard = ShardRules {
             placements: Some(settings.placements.clone()),
             owner: settings.owner.clone(),
             ..ShardRules::default()
         };
         let mut clusters: BTreeMap<String, ShardJson> =
             rules.shards.iter().map(|(name, rules)| (name.clone(), shard(rules))).collect();
-        clusters.insert(WILDCARD.to_owned(), shard(&every));
+        clusters.insert(WILDCARD.to_owned(), shard(&wildcard));
         Self {
             version,
             auto_deploy: settings.auto_deploy,
@@ -83,11 +87,7 @@ impl DbConfigJson {
             write_quorum: quorum(settings.write_quorum),
             read_your_writes: settings.read_your_writes,
             servers: settings.roles.iter().map(|(name, r)| (name.clone(), role(r))).collect(),
-            data_centers: settings
-                .data_centers
-                .iter()
-                .map(|(name, servers)| (name.clone(), DataCenterJson { servers: servers.clone() }))
-                .collect(),
+            data_centers: settings.data_centers.iter().map(data_center).collect(),
             clusters,
         }
     }
@@ -97,48 +97,42 @@ impl DbConfigJson {
         let mut changes = Vec::new();
         let (before, after) =
             (Self { version: 0, ..self.clone() }, Self { version: 0, ..after.clone() });
-        let tree = |written: &Self| serde_json::to_value(written).unwrap_or_default();
+        let tree = |json: &Self| serde_json::to_value(json).unwrap_or_default();
         diff_values("", &tree(&before), &tree(&after), &mut changes);
         changes
     }
 }
 
 /// Recursively collects the differences between two JSON values.
-fn diff_values(
-    path: &str,
-    before: &serde_json::Value,
-    after: &serde_json::Value,
-    changes: &mut Vec<String>,
-) {
-    use serde_json::Value;
+fn diff_values(path: &str, before: &Value, after: &Value, changes: &mut Vec<String>) {
     if before == after {
         return;
     }
     if let (Value::Object(old), Value::Object(new)) = (before, after) {
-        let names: std::collections::BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+        let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
         for name in names {
             let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
-            let of = |object: &serde_json::Map<String, Value>| {
-                object.get(name).cloned().unwrap_or_default()
-            };
-            diff_values(&path, &of(old), &of(new), changes);
+            diff_values(&path, &before[name], &after[name], changes);
         }
         return;
     }
-    let shown = |value: &Value| match value {
+    let display = |value: &Value| match value {
         Value::Null => "not set".to_owned(),
         other => other.to_string(),
     };
-    changes.push(format!("{path}: {} (was {})", shown(after), shown(before)));
+    changes.push(format!("{path}: {} (was {})", display(after), display(before)));
 }
 
 fn shard(rules: &ShardRules) -> ShardJson {
-    let place = |place: &PlacementRule| match place {
+    let placement = |placement: &PlacementRule| match placement {
         PlacementRule::Server(name) => name.clone(),
         PlacementRule::NewNode => "<NEW_NODE>".to_owned(),
     };
     ShardJson {
-        servers: rules.placements.as_ref().map(|places| places.iter().map(place).collect()),
+        servers: rules
+            .placements
+            .as_ref()
+            .map(|placements| placements.iter().map(placement).collect()),
         owner: rules.owner.clone(),
         write_quorum: rules.write_quorum.map(quorum),
         read_quorum: rules.read_quorum.map(quorum),
@@ -177,10 +171,10 @@ mod tests {
         ];
         for file in files {
             let rules = read(file);
-            let written = DbConfigJson::of(&rules, 7);
-            let text = serde_json::to_string_pretty(&written).unwrap();
+            let json = DbConfigJson::of(&rules, 7);
+            let text = serde_json::to_string_pretty(&json).unwrap();
             assert_eq!(read(&text), rules, "{text}");
-            assert_eq!(serde_json::from_str::<DbConfigJson>(&text).unwrap(), written);
+            assert_eq!(serde_json::from_str::<DbConfigJson>(&text).unwrap(), json);
         }
     }
 

@@ -24,7 +24,6 @@ pub(crate) struct SyncBody {
 /// How the sync of one shard was started.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct SyncStarted {
-    /// Shard name.
     pub(crate) shard: String,
     /// The kind of sync, or the reason there is none.
     #[serde(flatten)]
@@ -35,7 +34,6 @@ pub(crate) struct SyncStarted {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct VerifyBody {
-    /// Timeout in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) timeout_ms: Option<u64>,
 }
@@ -43,7 +41,6 @@ pub(crate) struct VerifyBody {
 /// The result of comparing a shard's copies.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Comparison {
-    /// Shard name.
     pub(crate) shard: String,
     /// Whether every copy responded with the same hash.
     pub(crate) equal: bool,
@@ -69,7 +66,6 @@ pub(crate) struct CopyView {
 /// The response to a successful restore.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct RestoreResponse {
-    /// Shard name.
     pub(crate) shard: String,
     /// Index of the log entry at which the restore took effect.
     pub(crate) lsn: u64,

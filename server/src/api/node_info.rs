@@ -11,14 +11,11 @@ use serde::{Deserialize, Serialize};
 /// The process ID and addresses that a running node publishes in its data directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct NodeInfo {
-    /// Process ID.
     pub(crate) pid: u32,
     /// Node-to-node listen address.
     pub(crate) address: SocketAddr,
-    /// HTTP listen address.
     pub(crate) http: Option<SocketAddr>,
     /// Native-protocol listen address.
-    #[serde(default)]
     pub(crate) client: Option<SocketAddr>,
     /// Whether the HTTP and client ports use TLS.
     #[serde(default)]
@@ -31,9 +28,6 @@ pub(crate) fn path(data: &Path) -> PathBuf {
 }
 
 /// Atomically replaces `file` by writing `file.new` and renaming it.
-///
-/// # Errors
-/// Any I/O error.
 pub(crate) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".new");
@@ -56,11 +50,8 @@ impl NodeInfoFile {
     }
 
     /// Writes the file atomically.
-    ///
-    /// # Errors
-    /// Any I/O error.
-    pub(crate) fn write(&self, presence: &NodeInfo) -> io::Result<()> {
-        replace(&path(&self.data), &serde_json::to_vec_pretty(presence)?)?;
+    pub(crate) fn write(&self, info: &NodeInfo) -> io::Result<()> {
+        replace(&path(&self.data), &serde_json::to_vec_pretty(info)?)?;
         self.written.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -77,9 +68,6 @@ impl NodeInfoFile {
 
 impl NodeInfo {
     /// Reads the file, or returns `None` if it does not exist.
-    ///
-    /// # Errors
-    /// An I/O error or invalid JSON.
     pub(crate) fn read(data: &Path) -> io::Result<Option<Self>> {
         match fs::read(path(data)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -107,13 +95,13 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let address = "127.0.0.1:1".parse().unwrap();
         let pid = std::process::id();
-        let presence = NodeInfo { pid, address, http: None, client: None, tls: false };
-        assert!(!presence.is_running(data.path()), "the directory was never locked");
+        let info = NodeInfo { pid, address, http: None, client: None, tls: false };
+        assert!(!info.is_running(data.path()), "the directory was never locked");
         let lock = DataDir::lock(data.path()).unwrap();
-        assert!(presence.is_running(data.path()));
-        let earlier = NodeInfo { pid: pid + 1, ..presence.clone() };
+        assert!(info.is_running(data.path()));
+        let earlier = NodeInfo { pid: pid + 1, ..info.clone() };
         assert!(!earlier.is_running(data.path()), "the file is from a previous process");
         drop(lock);
-        assert!(!presence.is_running(data.path()), "the lock is released although the PID exists");
+        assert!(!info.is_running(data.path()), "the lock is released although the PID exists");
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -41,9 +42,7 @@ pub(crate) struct SqlBody {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StatementBody {
-    /// The SQL text.
     pub(crate) sql: String,
-    /// Its parameters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) args: Option<SqlArgs>,
 }
@@ -70,20 +69,12 @@ impl<'de> Deserialize<'de> for SqlArgs {
                 f.write_str("a list of values for ?, or an object for :name")
             }
 
-            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<SqlArgs, A::Error> {
-                let mut values = Vec::new();
-                while let Some(value) = list.next_element()? {
-                    values.push(value);
-                }
-                Ok(SqlArgs::List(values))
+            fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<SqlArgs, A::Error> {
+                Vec::deserialize(SeqAccessDeserializer::new(list)).map(SqlArgs::List)
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<SqlArgs, A::Error> {
-                let mut values = BTreeMap::new();
-                while let Some((name, value)) = object.next_entry()? {
-                    values.insert(name, value);
-                }
-                Ok(SqlArgs::Named(values))
+            fn visit_map<A: MapAccess<'de>>(self, object: A) -> Result<SqlArgs, A::Error> {
+                BTreeMap::deserialize(MapAccessDeserializer::new(object)).map(SqlArgs::Named)
             }
         }
 
@@ -116,7 +107,6 @@ pub(crate) struct SqlResponse {
 /// The result of one statement.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ResultBody {
-    /// The names of the columns.
     pub(crate) columns: Vec<String>,
     /// The rows; a BLOB is `{"base64": "..."}`.
     pub(crate) rows: Vec<Vec<serde_json::Value>>,

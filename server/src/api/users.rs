@@ -16,11 +16,8 @@ pub(crate) const EXPIRES_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 36
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum UserRequest {
-    /// Create a user.
     Add {
-        /// User name.
         user: String,
-        /// The user's role.
         role: UserRole,
         /// Optional password. Without one, the user needs a token.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -28,27 +25,20 @@ pub(crate) enum UserRequest {
     },
     /// Drop a user and all of the user's tokens.
     Drop {
-        /// User name.
         user: String,
     },
-    /// Change a user's role.
     SetRole {
-        /// User name.
         user: String,
-        /// The new role.
         role: UserRole,
     },
     /// Set or remove a user's password.
     SetPassword {
-        /// User name.
         user: String,
         /// The new password; omit it to remove the password.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         password: Option<Password>,
     },
-    /// Create a token.
     AddToken {
-        /// User name.
         user: String,
         /// Token name. Generated if omitted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -59,9 +49,7 @@ pub(crate) enum UserRequest {
     },
     /// Revoke a token on all servers.
     DropToken {
-        /// User name.
         user: String,
-        /// Token name.
         name: String,
     },
 }
@@ -69,7 +57,6 @@ pub(crate) enum UserRequest {
 /// The response of `POST /users`.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct UserResponse {
-    /// The outcome of the change.
     #[serde(flatten)]
     pub(crate) change: ChangeResponse,
     /// The new token. It cannot be retrieved again.
@@ -83,27 +70,22 @@ pub(crate) struct UserResponse {
 /// A user in the response of `GET /users`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct UserView {
-    /// User name.
     pub(crate) user: String,
-    /// The user's role.
     pub(crate) role: UserRole,
     /// Whether the user has a password.
     pub(crate) password: bool,
-    /// The user's tokens.
     pub(crate) tokens: Vec<TokenView>,
 }
 
 /// A token's metadata, without the secret.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct TokenView {
-    /// Token name.
     pub(crate) name: String,
     /// Creation time in Unix seconds.
     pub(crate) made: u64,
     /// Expiry time in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) expires: Option<u64>,
-    /// Whether the token has expired.
     pub(crate) expired: bool,
 }
 

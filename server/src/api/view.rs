@@ -21,13 +21,9 @@ use super::copy_status::{CopyStatusView, copy_views};
 pub(crate) struct StatusView {
     /// ID of the responding node, as 32 hexadecimal digits.
     pub(crate) node: String,
-    /// The node's server name.
     pub(crate) name: String,
-    /// The node's software version.
     pub(crate) software: String,
-    /// The node's lifecycle state.
     pub(crate) state: State,
-    /// The node's group name.
     pub(crate) group: String,
     /// Cluster ID, as 32 hexadecimal digits.
     pub(crate) cluster: Option<String>,
@@ -37,7 +33,6 @@ pub(crate) struct StatusView {
     pub(crate) coordinator: Option<String>,
     /// The cluster's servers, sorted by name.
     pub(crate) servers: Vec<ServerView>,
-    /// The names of the databases.
     pub(crate) databases: Vec<String>,
     /// The quorum of the configuration log.
     pub(crate) quorum: QuorumView,
@@ -56,9 +51,9 @@ pub(crate) struct StatusView {
     /// The reason the cluster refused this node's join request.
     pub(crate) join_refused: Option<String>,
     /// Set while the node cannot join because the cluster it found has no quorum.
-    #[serde(default)]
     pub(crate) join_advice: Option<RecoveryAdvice>,
-    /// The node's shell-quoted data directory, set by `quorate status` for the commands it suggests.
+    /// The node's shell-quoted data directory, set by `quorate status` for the commands it
+    /// suggests.
     #[serde(skip)]
     pub(crate) data_dir: Option<String>,
     /// IDs of other clusters in this group that could not be merged automatically.
@@ -84,8 +79,7 @@ pub(crate) struct StatusView {
     #[serde(default)]
     pub(crate) stuck: Vec<StuckShard>,
     /// Protocol counters since the node started.
-    pub(crate) counters: CountersView,
-    /// Warnings for the operator.
+    pub(crate) counters: Counters,
     pub(crate) warnings: Vec<String>,
     /// The requested cluster statistics.
     #[serde(flatten, default)]
@@ -95,9 +89,7 @@ pub(crate) struct StatusView {
 /// A shard with no available copy.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct UnservedShard {
-    /// Database name.
     pub(crate) database: String,
-    /// Shard name.
     pub(crate) shard: String,
     /// The reason, with advice.
     pub(crate) why: String,
@@ -122,9 +114,7 @@ pub(crate) struct ServerView {
     pub(crate) id: String,
     /// Server name, unique in the cluster.
     pub(crate) name: String,
-    /// Master or replica.
     pub(crate) role: Role,
-    /// Static or dynamic.
     pub(crate) registration: Registration,
     /// Whether it is up.
     pub(crate) status: ServerHealth,
@@ -132,11 +122,9 @@ pub(crate) struct ServerView {
     pub(crate) address: SocketAddr,
     /// Native-protocol address.
     pub(crate) client: Option<SocketAddr>,
-    /// HTTP address.
     pub(crate) http: Option<SocketAddr>,
     /// Whether it votes in the configuration log.
     pub(crate) voter: bool,
-    /// Whether it is the coordinator.
     pub(crate) coordinator: bool,
     /// Whether it is the tie-breaker, with which exactly half of the voters form a quorum.
     pub(crate) tie_breaker: bool,
@@ -153,7 +141,6 @@ pub(crate) struct ServerView {
 /// The quorum of the configuration log.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct QuorumView {
-    /// Number of voters.
     pub(crate) voters: u32,
     /// Size of a majority.
     pub(crate) needed: u32,
@@ -166,52 +153,16 @@ pub(crate) struct QuorumView {
 /// Progress towards the `--expect` server count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ExpectView {
-    /// Number of servers still missing.
     pub(crate) missing: u32,
-    /// Number of servers expected.
     pub(crate) expected: u32,
 }
 
 /// Position of the configuration log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct LogView {
-    /// The current term.
     pub(crate) term: u64,
-    /// The last index.
     pub(crate) last: u64,
-    /// The commit index.
     pub(crate) commit: u64,
-}
-
-/// Protocol counters since the node started.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct CountersView {
-    /// Datagrams that were malformed or foreign.
-    pub(crate) datagrams_bad: u64,
-    /// Datagrams of other groups.
-    pub(crate) datagrams_other_group: u64,
-    /// Malformed packets; their links were closed.
-    pub(crate) packets_bad: u64,
-    /// Raft messages dropped because they were from another cluster or arrived before the node was
-    /// admitted.
-    pub(crate) messages_dropped: u64,
-    /// Handshakes refused.
-    pub(crate) refused: u64,
-    /// Elections started.
-    pub(crate) campaigns: u64,
-}
-
-impl From<Counters> for CountersView {
-    fn from(c: Counters) -> Self {
-        Self {
-            datagrams_bad: c.datagrams_bad,
-            datagrams_other_group: c.datagrams_other_group,
-            packets_bad: c.packets_bad,
-            messages_dropped: c.messages_dropped,
-            refused: c.refused,
-            campaigns: c.campaigns,
-        }
-    }
 }
 
 impl StatusView {
@@ -253,7 +204,7 @@ impl StatusView {
                 .unwrap_or_default(),
             unserved,
             stuck: status.stuck.clone(),
-            counters: status.counters.into(),
+            counters: status.counters,
             warnings,
             gathered: ClusterStats::default(),
         }
@@ -296,15 +247,15 @@ fn unserved(configuration: &Configuration) -> Vec<UnservedShard> {
         let none = !holders.iter().any(is_online);
         none.then(|| format!("all servers with a copy are down: {names}. Start one of them"))
     };
-    let all = configuration.shards().filter_map(|shard| {
-        let (database, shard_name) = (shard.database_name.to_owned(), shard.name.to_owned());
-        why(shard).map(|why| UnservedShard { database, shard: shard_name, why })
-    });
-    all.collect()
+    let unserved = |shard: ShardRef<'_>| {
+        let (why, database) = (why(shard)?, shard.database_name.to_owned());
+        Some(UnservedShard { database, shard: shard.name.to_owned(), why })
+    };
+    configuration.shards().filter_map(unserved).collect()
 }
 
 fn servers(configuration: &Configuration, status: &Status) -> Vec<ServerView> {
-    let one = |(id, server): (&NodeId, &Server)| ServerView {
+    let view = |(id, server): (&NodeId, &Server)| ServerView {
         id: id.to_string(),
         name: server.name.clone(),
         role: server.role,
@@ -324,7 +275,7 @@ fn servers(configuration: &Configuration, status: &Status) -> Vec<ServerView> {
         heard_ms: status.heard_ms.get(id).copied(),
         older_release: server.incarnation.is_some_and(|start| start.protocol < Protocol::NEWEST),
     };
-    let mut all: Vec<ServerView> = configuration.servers.iter().map(one).collect();
+    let mut all: Vec<ServerView> = configuration.servers.iter().map(view).collect();
     all.sort_by(|a, b| a.name.cmp(&b.name));
     all
 }
@@ -362,7 +313,6 @@ fn shards(configuration: &Configuration, layout: &Layout) -> Vec<LayoutShard> {
 pub(crate) struct LayoutView {
     /// Cluster ID, as 32 hexadecimal digits.
     pub(crate) cluster: String,
-    /// Group name.
     pub(crate) group: String,
     /// Version of the cluster configuration. Clients keep the highest.
     pub(crate) version: u64,
@@ -372,7 +322,6 @@ pub(crate) struct LayoutView {
     pub(crate) term: u64,
     /// The servers, sorted by name.
     pub(crate) servers: Vec<LayoutServer>,
-    /// The names of the databases.
     pub(crate) databases: Vec<String>,
     /// Owner and copies of each shard.
     #[serde(default)]
@@ -385,15 +334,12 @@ pub(crate) struct LayoutView {
 /// One shard of the layout.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct LayoutShard {
-    /// Database name.
     pub(crate) database: String,
-    /// Shard name.
     pub(crate) shard: String,
     /// Name of the owner, as far as the responding node knows.
     pub(crate) owner: Option<String>,
     /// The owner's term. Clients keep the owner with the highest term.
     pub(crate) term: u64,
-    /// The copies.
     pub(crate) copies: Vec<LayoutCopy>,
 }
 
@@ -413,17 +359,13 @@ pub(crate) struct LayoutServer {
     pub(crate) id: String,
     /// Server name, unique in the cluster.
     pub(crate) name: String,
-    /// Master or replica.
     pub(crate) role: Role,
-    /// Static or dynamic.
     pub(crate) registration: Registration,
-    /// Online or away.
     pub(crate) status: ServerStatus,
     /// Node-to-node address.
     pub(crate) address: SocketAddr,
     /// Native-protocol address.
     pub(crate) client: Option<SocketAddr>,
-    /// HTTP address.
     pub(crate) http: Option<SocketAddr>,
     /// The data centres that database configurations assign it to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -433,7 +375,7 @@ pub(crate) struct LayoutServer {
 impl LayoutView {
     /// Builds the view from the cluster configuration and the node's current layout.
     pub(crate) fn of(configuration: &Configuration, layout: &Layout) -> Self {
-        let one = |(id, server): (&NodeId, &Server)| LayoutServer {
+        let view = |(id, server): (&NodeId, &Server)| LayoutServer {
             id: id.to_string(),
             name: server.name.clone(),
             role: server.role,
@@ -444,7 +386,7 @@ impl LayoutView {
             http: server.addresses.http,
             data_centers: configuration.data_centers_of(&server.name),
         };
-        let mut servers: Vec<LayoutServer> = configuration.servers.iter().map(one).collect();
+        let mut servers: Vec<LayoutServer> = configuration.servers.iter().map(view).collect();
         servers.sort_by(|a, b| a.name.cmp(&b.name));
         Self {
             cluster: configuration.cluster.to_string(),

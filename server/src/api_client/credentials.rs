@@ -12,14 +12,13 @@ use crate::cli::Target;
 use crate::exit::Failure;
 
 /// Environment variable that is checked for a password before prompting.
-pub(crate) const PASSWORD_ENV: &str = "QUORATE_PASSWORD";
+const PASSWORD_ENV: &str = "QUORATE_PASSWORD";
 
 /// The credentials available to a command.
 #[derive(PartialEq, Debug)]
 pub(super) enum Authorization {
     /// The value of the `Authorization` header.
     Header(String),
-    /// No credentials.
     Missing,
     /// The node's admin token cannot be read; holds the path and the error. Not fatal, because many
     /// requests need no credentials.
@@ -77,9 +76,9 @@ pub(crate) fn resolve_token(target: &Target, local: bool) -> Result<Option<Strin
     match authorization(target, local)? {
         Authorization::Header(header) => Ok(header.strip_prefix("Bearer ").map(str::to_owned)),
         Authorization::Missing => Ok(None),
-        Authorization::Unreadable(why) => Err(Failure::Usage(format!(
-            "cannot read the node's admin token: {why}. Pass a token with QUORATE_TOKEN, --token \
-             or --token-file"
+        Authorization::Unreadable(reason) => Err(Failure::Usage(format!(
+            "cannot read the node's admin token: {reason}. Pass a token with QUORATE_TOKEN, \
+             --token or --token-file"
         ))),
     }
 }
@@ -124,7 +123,7 @@ pub(crate) fn prompt_for_password(
     no_terminal_error: &str,
 ) -> Result<String, Failure> {
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::Usage(no_terminal_error.to_owned()));
+        return Err(Failure::usage(no_terminal_error));
     }
     rpassword::prompt_password(prompt)
         .map_err(|error| Failure::Usage(format!("cannot read the password: {error}")))
@@ -139,9 +138,9 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         fs::write(admin_token::path(data.path()), "own-token\n").unwrap();
         let target = Target::for_data_dir(data.path());
-        let shown = |local| authorization(&target, local).unwrap();
-        assert_eq!(shown(true).header(), Some("Bearer own-token"));
-        assert_eq!(shown(false), Authorization::Missing);
+        let sent = |local| authorization(&target, local).unwrap();
+        assert_eq!(sent(true).header(), Some("Bearer own-token"));
+        assert_eq!(sent(false), Authorization::Missing);
     }
 
     #[test]
@@ -171,12 +170,12 @@ mod tests {
         fs::write(&file, " from-a-file \n").unwrap();
         let mut target = Target::for_data_dir(data.path());
         target.token_file = Some(file.clone());
-        let shown = |target: &Target| {
+        let sent = |target: &Target| {
             authorization(target, true).unwrap().header().unwrap_or_default().to_owned()
         };
-        assert_eq!(shown(&target), "Bearer from-a-file");
+        assert_eq!(sent(&target), "Bearer from-a-file");
         target.token = Some("given".to_owned());
-        assert_eq!(shown(&target), "Bearer given");
+        assert_eq!(sent(&target), "Bearer given");
         target.token = Some("two\nlines".to_owned());
         assert!(matches!(authorization(&target, true), Err(Failure::Usage(_))));
         target.token = None;

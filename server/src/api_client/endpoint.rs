@@ -1,7 +1,7 @@
 //! Resolves a node's HTTP endpoint and the TLS settings for connecting to it.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ impl Endpoint {
         let port = uri.as_ref().and_then(Uri::port_u16);
         // Check the port: another local process could listen on it to capture the admin token.
         let is_node_port = || match running_node(&target.data) {
-            Ok(present) => present.http.is_some_and(|http| Some(http.port()) == port),
+            Ok(info) => info.http.is_some_and(|http| Some(http.port()) == port),
             // Treat an unreadable directory as local, so that the permission error is reported.
             Err(_) => std::fs::read_dir(&target.data)
                 .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied),
@@ -69,18 +69,18 @@ impl Endpoint {
     /// # Errors
     /// [`Failure::NoNode`] if the node is not running or does not serve HTTP.
     pub(super) fn for_data_dir(data: &Path) -> Result<Self, Failure> {
-        let shown = data.display();
-        let present = running_node(data)?;
-        let Some(http) = present.http else {
+        let dir = data.display();
+        let info = running_node(data)?;
+        let Some(http) = info.http else {
             return Err(Failure::NoNode(format!(
-                "the node on {shown} (process {}) was started with --http off and accepts only \
+                "the node on {dir} (process {}) was started with --http off and accepts only \
                  signals (SIGTERM shuts it down gracefully)",
-                present.pid
+                info.pid
             )));
         };
-        let scheme = if present.tls { "https" } else { "http" };
+        let scheme = if info.tls { "https" } else { "http" };
         let url = format!("{scheme}://{}", connect_address(http));
-        Ok(Self { url, label: shown.to_string(), local: true, from_data_dir: true })
+        Ok(Self { url, label: dir.to_string(), local: true, from_data_dir: true })
     }
 
     /// Builds the TLS configuration.
@@ -91,12 +91,11 @@ impl Endpoint {
         let config = TlsConfig::builder()
             .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()));
         if let Some(file) = &target.tls_ca {
-            let read = certificates(file);
-            let read = read.map_err(|problem| {
-                Failure::Usage(format!("--tls-ca {}: {problem}", file.display()))
-            })?;
+            let invalid =
+                |problem| Failure::Usage(format!("--tls-ca {}: {problem}", file.display()));
+            let chain = certificates(file).map_err(invalid)?;
             let roots: Vec<_> =
-                read.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
+                chain.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
             return Ok(config.root_certs(RootCerts::new_with_certs(&roots)).build());
         }
         // An address read from the data directory is trusted and belongs to this host, so the
@@ -112,36 +111,36 @@ impl Endpoint {
 /// # Errors
 /// [`Failure::NoNode`] if no node is running on `data`.
 pub(crate) fn running_node(data: &Path) -> Result<NodeInfo, Failure> {
-    let shown = data.display();
+    let dir = data.display();
     if !data.is_dir() {
         return Err(Failure::NoNode(format!(
-            "data directory {shown} does not exist: specify the node with --data DIR or --http \
+            "data directory {dir} does not exist: specify the node with --data DIR or --http \
              http://HOST:PORT"
         )));
     }
-    let present = NodeInfo::read(data).map_err(|error| {
+    let info = NodeInfo::read(data).map_err(|error| {
         Failure::NoNode(format!("cannot read {}: {error}", node_info::path(data).display()))
     })?;
-    let Some(present) = present else {
+    let Some(info) = info else {
         return Err(Failure::NoNode(format!(
-            "no node is running on {shown}: start it with `quorate start --data {shown}`"
+            "no node is running on {dir}: start it with `quorate start --data {dir}`"
         )));
     };
-    if !present.is_running(data) {
+    if !info.is_running(data) {
         return Err(Failure::NoNode(format!(
-            "no node is running on {shown}: its last process, {}, exited without a graceful \
-             shutdown. Restart it with `quorate start --data {shown}`",
-            present.pid
+            "no node is running on {dir}: its last process, {}, exited without a graceful \
+             shutdown. Restart it with `quorate start --data {dir}`",
+            info.pid
         )));
     }
-    Ok(present)
+    Ok(info)
 }
 
 /// Returns the address to connect to for a listen address: a wildcard maps to loopback.
 pub(crate) fn connect_address(listening: SocketAddr) -> SocketAddr {
     let loopback: IpAddr = match listening.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => std::net::Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => std::net::Ipv6Addr::LOCALHOST.into(),
+        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
         ip => ip,
     };
     SocketAddr::new(loopback, listening.port())
@@ -170,7 +169,7 @@ pub(super) fn tls_failure(at: &str, url: &str, error: &ureq::Error) -> Option<Fa
                  start the node with --tls-cert and --tls-key"
             )));
         }
-        rustls::Error::InvalidCertificate(wrong) => match wrong {
+        rustls::Error::InvalidCertificate(invalid) => match invalid {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
                 format!("has expired; renew it on the node's host ({problem})")
             }
@@ -209,23 +208,14 @@ pub(super) fn tls_failure(at: &str, url: &str, error: &ureq::Error) -> Option<Fa
 mod tests {
     use super::*;
 
-    fn target(tls: bool) -> Target {
-        Target {
-            data: "none".into(),
-            http: None,
-            token: None,
-            token_file: None,
-            user: None,
-            tls,
-            tls_ca: None,
-        }
-    }
-
     #[test]
     fn address_determines_scheme_and_locality() {
         let endpoint = |address: &str, tls| {
-            Endpoint::from_address(address, &target(tls))
-                .map(|endpoint| (endpoint.url, endpoint.local))
+            Endpoint::from_address(
+                address,
+                &Target { tls, ..Target::for_data_dir("none".as_ref()) },
+            )
+            .map(|endpoint| (endpoint.url, endpoint.local))
         };
         // No node runs on the data directory, so none of these endpoints is local.
         let is = |url: &str| Some((url.to_owned(), false));

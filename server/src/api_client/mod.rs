@@ -16,10 +16,9 @@ use ureq::Agent;
 use ureq::http::{Response, StatusCode};
 
 use self::credentials::Authorization;
-pub(crate) use self::credentials::{prompt_for_password, resolve_token};
+pub(crate) use self::credentials::prompt_for_password;
 use self::endpoint::Endpoint;
-pub(crate) use self::endpoint::{connect_address, running_node};
-pub(crate) use self::local::local_node_options;
+pub(crate) use self::local::{add_credentials, local_node_options};
 use self::socket::ConnectedFlag;
 use crate::api::sql::OWNER_AWAY;
 use crate::cli::Target;
@@ -98,27 +97,21 @@ impl Client {
             return Ok(());
         }
         let reason = response.body_mut().read_to_string().unwrap_or_default();
-        Err(Failure::NoQuorum(format!(
-            "the node at {} is not ready: {}",
-            self.label,
-            reason.trim()
-        )))
+        let (at, reason) = (&self.label, reason.trim());
+        Err(Failure::NoQuorum(format!("the node at {at} is not ready: {reason}")))
     }
 
     /// Like [`Client::get`], with a custom timeout.
-    ///
-    /// # Errors
-    /// See [`Client::get`].
     pub(crate) fn get_with_timeout<T: DeserializeOwned>(
         &self,
         path: &str,
-        wait: Duration,
+        timeout: Duration,
     ) -> Result<T, Failure> {
         let mut request = self.agent.get(format!("{}{path}", self.url));
         if let Some(authorization) = self.authorization.header() {
             request = request.header("authorization", authorization);
         }
-        let request = request.config().timeout_global(Some(wait)).build();
+        let request = request.config().timeout_global(Some(timeout)).build();
         self.parse_response(request.call())
     }
 
@@ -135,9 +128,6 @@ impl Client {
     }
 
     /// Starts downloading a backup.
-    ///
-    /// # Errors
-    /// See [`Client::get`].
     pub(crate) fn download(&self, path: &str) -> Result<Download<impl io::Read + use<>>, Failure> {
         let authorization = self.require_auth_header("a backup")?;
         let request = self.agent.get(format!("{}{path}", self.url));
@@ -145,10 +135,8 @@ impl Client {
         let response = request.call().map_err(|error| self.transport_failure(&error))?;
         if !response.status().is_success() {
             self.parse_response::<serde_json::Value>(Ok(response))?;
-            return Err(Failure::Refused(format!(
-                "the node at {} did not return a backup",
-                self.label
-            )));
+            let problem = format!("the node at {} did not return a backup", self.label);
+            return Err(Failure::Refused(problem));
         }
         let header =
             |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
@@ -159,9 +147,6 @@ impl Client {
     }
 
     /// Uploads a file and waits for the response, with no overall timeout.
-    ///
-    /// # Errors
-    /// See [`Client::sql`].
     pub(crate) fn upload<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -182,30 +167,27 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::post`]. Also [`Failure::NoQuorum`] if the shard is unavailable,
-    /// [`Failure::OutcomeUnknown`] if the write may have been applied, and [`Failure::UnderReplicated`] if it
-    /// was applied but on too few copies.
+    /// [`Failure::OutcomeUnknown`] if the write may have been applied, and
+    /// [`Failure::UnderReplicated`] if it was applied but on too few copies.
     pub(crate) fn sql<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
         seconds: u64,
     ) -> Result<T, Failure> {
-        let wait = Duration::from_secs(seconds).saturating_add(RESPONSE_TIMEOUT);
-        self.parse_outcome(self.send("SQL", path, body, wait.max(COMMAND_TIMEOUT))?)
+        let timeout = Duration::from_secs(seconds).saturating_add(RESPONSE_TIMEOUT);
+        self.parse_outcome(self.send("SQL", path, body, timeout.max(COMMAND_TIMEOUT))?)
     }
 
     /// Sends a POST request for an operation that may take up to `seconds`.
-    ///
-    /// # Errors
-    /// See [`Client::sql`].
     pub(crate) fn post_with_timeout<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
         seconds: u64,
     ) -> Result<T, Failure> {
-        let wait = Duration::from_secs(seconds).saturating_add(RESPONSE_TIMEOUT);
-        self.parse_outcome(self.send("this operation", path, body, wait)?)
+        let timeout = Duration::from_secs(seconds).saturating_add(RESPONSE_TIMEOUT);
+        self.parse_outcome(self.send("this operation", path, body, timeout)?)
     }
 
     fn parse_outcome<T: DeserializeOwned>(&self, sent: HttpResult) -> Result<T, Failure> {
@@ -239,29 +221,29 @@ impl Client {
         match &self.authorization {
             Authorization::Header(header) => Ok(header),
             Authorization::Missing => Err(Failure::PermissionDenied(format!(
-                "{operation} at {at} requires authentication: {hint}. On the node's host, --data is \
-                 sufficient"
+                "{operation} at {at} requires authentication: {hint}. On the node's host, --data \
+                 is sufficient"
             ))),
-            Authorization::Unreadable(why) => Err(Failure::PermissionDenied(format!(
-                "{operation} at {at} requires the node's admin token, which cannot be read: {why}. Run \
-                 the command as the node's OS user, or {hint}"
+            Authorization::Unreadable(reason) => Err(Failure::PermissionDenied(format!(
+                "{operation} at {at} requires the node's admin token, which cannot be read: \
+                 {reason}. Run the command as the node's OS user, or {hint}"
             ))),
         }
     }
 
-    /// Sends an authenticated POST request. `operation` names the operation in the error for missing
-    /// credentials.
+    /// Sends an authenticated POST request. `operation` names the operation in the error for
+    /// missing credentials.
     fn send(
         &self,
         operation: &str,
         path: &str,
         body: &impl Serialize,
-        wait: Duration,
+        timeout: Duration,
     ) -> Result<HttpResult, Failure> {
         let authorization = self.require_auth_header(operation)?;
         let request = self.agent.post(format!("{}{path}", self.url));
         let request = request.header("authorization", authorization);
-        let request = request.config().timeout_global(Some(wait)).build();
+        let request = request.config().timeout_global(Some(timeout)).build();
         Ok(request.send_json(body))
     }
 
@@ -291,14 +273,14 @@ impl Client {
         let message = format!("the node at {} returned {code}: {message}", self.label);
         Err(match code.as_u16() {
             401 if self.authorization.header().is_none() => {
-                let unread = match &self.authorization {
-                    Authorization::Unreadable(why) => {
-                        format!("; cannot read the node's admin token: {why}")
+                let detail = match &self.authorization {
+                    Authorization::Unreadable(reason) => {
+                        format!("; cannot read the node's admin token: {reason}")
                     }
                     Authorization::Header(_) | Authorization::Missing => String::new(),
                 };
                 Failure::PermissionDenied(format!(
-                    "{message} (use QUORATE_TOKEN, --token, --token-file or --user{unread})"
+                    "{message} (use QUORATE_TOKEN, --token, --token-file or --user{detail})"
                 ))
             }
             401 | 403 | 429 => Failure::PermissionDenied(message),

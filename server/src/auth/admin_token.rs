@@ -7,6 +7,8 @@ use std::{fs, io};
 
 use quorate_core::configuration::TokenHash;
 
+use crate::random::random_bytes;
+
 /// File name in the data directory.
 pub(crate) const FILE: &str = "admin.token";
 
@@ -22,14 +24,8 @@ pub(crate) struct AdminToken(String);
 impl AdminToken {
     /// Loads the token from `data`. Generates a new one if the file is missing, invalid or
     /// accessible to other users.
-    ///
-    /// # Errors
-    /// The OS random number generator failed.
     pub(crate) fn load_or_generate(data: &Path) -> io::Result<Self> {
-        match Self::read(&path(data)) {
-            Some(kept) => Ok(kept),
-            None => Self::new(),
-        }
+        Self::read(&path(data)).map_or_else(|| random_hex().map(Self), Ok)
     }
 
     fn read(file: &Path) -> Option<Self> {
@@ -39,14 +35,7 @@ impl AdminToken {
         (private && has_admin_format(token)).then(|| Self(token.to_owned()))
     }
 
-    fn new() -> io::Result<Self> {
-        random_hex().map(Self)
-    }
-
     /// Writes the token to the data directory with mode 0600.
-    ///
-    /// # Errors
-    /// Any I/O error.
     pub(crate) fn write(&self, data: &Path) -> io::Result<()> {
         // Write and rename, so that readers never see a partial file.
         let temporary = data.join(format!("{FILE}.new"));
@@ -80,12 +69,8 @@ pub(crate) fn has_admin_format(token: &str) -> bool {
 }
 
 /// Generates 256 random bits as hexadecimal digits.
-///
-/// # Errors
-/// The OS random number generator failed.
 pub(crate) fn random_hex() -> io::Result<String> {
-    let mut random = [0_u8; DIGITS / 2];
-    getrandom::fill(&mut random).map_err(io::Error::other)?;
+    let random: [u8; DIGITS / 2] = random_bytes()?;
     Ok(random.iter().map(|b| format!("{b:02x}")).collect())
 }
 

@@ -9,12 +9,14 @@ use crate::api::users::Password;
 
 /// The credentials in an `Authorization` header.
 pub(crate) enum Credentials<'a> {
-    /// No credentials.
     Missing,
-    /// A bearer token.
+
     Bearer(&'a str),
     /// A user name and password (RFC 7617).
-    Basic { user: String, password: Password },
+    Basic {
+        user: String,
+        password: Password,
+    },
     /// A malformed header, an unknown scheme, or several headers.
     Malformed,
 }
@@ -45,10 +47,7 @@ impl<'a> Credentials<'a> {
 fn basic(encoded: &str) -> Option<Credentials<'static>> {
     let bytes = Zeroizing::new(BASE64.decode(encoded).ok()?);
     let (user, password) = std::str::from_utf8(&bytes).ok()?.split_once(':')?;
-    Some(Credentials::Basic {
-        user: user.to_owned(),
-        password: Password::from(password.to_owned()),
-    })
+    Some(Credentials::Basic { user: user.to_owned(), password: password.to_owned().into() })
 }
 
 #[cfg(test)]

@@ -8,36 +8,63 @@ use super::{AuthMethod, Principal, RequiredRole};
 use crate::http::error_response;
 
 /// The reason authentication failed.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum AuthError {
-    /// The client is remote and the cluster has no users.
+    #[error(
+        "remote connections are rejected because no users are configured: on the node's host, \
+         run `quorate user add NAME --role admin`"
+    )]
     NotLocal,
-    /// The node has not joined a cluster, so it knows no users.
+    #[error(
+        "cannot authenticate: this node has not joined a cluster yet; retry later or use another \
+         node"
+    )]
     NotInCluster,
-    /// Credentials are required but missing.
+    #[error(
+        "authentication required: send `Authorization: Bearer TOKEN`, or a user name and \
+         password as `Authorization: Basic`; an admin can create a token with `quorate user token \
+         add NAME`"
+    )]
     MissingCredentials,
-    /// The `Authorization` header is malformed.
+    #[error(
+        "malformed Authorization header: expected `Bearer TOKEN`, or `Basic` followed by the \
+         base64 of NAME:PASSWORD"
+    )]
     MalformedHeader,
     /// An anonymous local request used a host name, which may be DNS rebinding.
+    #[error(
+        "requests without a token must address the node by IP address or as localhost, to \
+         prevent DNS rebinding from a browser. To use a host name, send the token from \
+         admin.token in the node's data directory as `Authorization: Bearer TOKEN`"
+    )]
     UntrustedHost,
     /// A web page sent a password, which may be CSRF.
+    #[error(
+        "password authentication is not allowed for requests from a browser page (Origin \
+         header); send `Authorization: Bearer TOKEN`"
+    )]
     BrowserPassword,
-    /// The token or password matches no user.
+    #[error(
+        "authentication failed: the token, or the user name and password, are not those of a \
+         user of this cluster"
+    )]
     InvalidCredentials,
-    /// The token has expired.
+    #[error(
+        "token '{token}' of user '{user}' has expired; an admin can create a new one with \
+         `quorate user token add {user}`"
+    )]
     Expired { user: String, token: String },
-    /// Too many failed attempts; retry after `seconds`.
+    #[error("too many failed authentication attempts from this address; try again in {seconds} s")]
     RateLimited { seconds: u64 },
-    /// The password verification queue is full.
+    #[error("too many password verifications are in progress; try again or use a token")]
     Busy,
 }
 
 /// A rejected request, not yet rendered in the error format of its route.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct AuthRejection {
-    /// HTTP status code.
     pub(crate) status: StatusCode,
-    /// Message for the client.
+
     pub(crate) message: String,
     /// Value of the `Retry-After` header, in seconds.
     pub(crate) retry_after: Option<u64>,
@@ -70,13 +97,14 @@ impl IntoResponse for AuthRejection {
 }
 
 impl From<&AuthError> for AuthRejection {
-    fn from(why: &AuthError) -> Self {
-        let (status, message) = status_and_message(why);
-        let retry_after = match why {
-            AuthError::RateLimited { seconds } => Some(*seconds),
-            _ => None,
+    fn from(error: &AuthError) -> Self {
+        let (status, retry_after) = match error {
+            AuthError::NotLocal | AuthError::BrowserPassword => (StatusCode::FORBIDDEN, None),
+            AuthError::NotInCluster | AuthError::Busy => (StatusCode::SERVICE_UNAVAILABLE, None),
+            AuthError::RateLimited { seconds } => (StatusCode::TOO_MANY_REQUESTS, Some(*seconds)),
+            _ => (StatusCode::UNAUTHORIZED, None),
         };
-        Self { status, message, retry_after, challenge: status == StatusCode::UNAUTHORIZED }
+        Self { retry_after, ..Self::new(status, error.to_string()) }
     }
 }
 
@@ -107,67 +135,6 @@ pub(super) fn insufficient_role(
     }
 }
 
-pub(super) fn auth_error_response(why: &AuthError) -> Response {
-    AuthRejection::from(why).into_response()
-}
-
-pub(super) fn status_and_message(why: &AuthError) -> (StatusCode, String) {
-    let (code, message) = match why {
-        AuthError::NotLocal => (
-            StatusCode::FORBIDDEN,
-            "remote connections are rejected because no users are configured: on the node's host, \
-             run `quorate user add NAME --role admin`",
-        ),
-        AuthError::NotInCluster => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "cannot authenticate: this node has not joined a cluster yet; retry later or use \
-             another node",
-        ),
-        AuthError::MissingCredentials => (
-            StatusCode::UNAUTHORIZED,
-            "authentication required: send `Authorization: Bearer TOKEN`, or a user name and \
-             password as `Authorization: Basic`; an admin can create a token with `quorate user \
-             token add NAME`",
-        ),
-        AuthError::MalformedHeader => (
-            StatusCode::UNAUTHORIZED,
-            "malformed Authorization header: expected `Bearer TOKEN`, or `Basic` followed by the \
-             base64 of NAME:PASSWORD",
-        ),
-        AuthError::UntrustedHost => (
-            StatusCode::UNAUTHORIZED,
-            "requests without a token must address the node by IP address or as localhost, to \
-             prevent DNS rebinding from a browser. To use a host name, send the token from \
-             admin.token in the node's data directory as `Authorization: Bearer TOKEN`",
-        ),
-        AuthError::BrowserPassword => (
-            StatusCode::FORBIDDEN,
-            "password authentication is not allowed for requests from a browser page (Origin \
-             header); send `Authorization: Bearer TOKEN`",
-        ),
-        AuthError::InvalidCredentials => (
-            StatusCode::UNAUTHORIZED,
-            "authentication failed: the token, or the user name and password, are not those of a \
-             user of this cluster",
-        ),
-        AuthError::Expired { user, token } => {
-            let message = format!(
-                "token '{token}' of user '{user}' has expired; an admin can create a new one with \
-                 `quorate user token add {user}`"
-            );
-            return (StatusCode::UNAUTHORIZED, message);
-        }
-        AuthError::RateLimited { seconds } => {
-            let message = format!(
-                "too many failed authentication attempts from this address; try again in \
-                 {seconds} s"
-            );
-            return (StatusCode::TOO_MANY_REQUESTS, message);
-        }
-        AuthError::Busy => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "too many password verifications are in progress; try again or use a token",
-        ),
-    };
-    (code, message.to_owned())
+pub(super) fn auth_error_response(error: &AuthError) -> Response {
+    AuthRejection::from(error).into_response()
 }

@@ -21,7 +21,7 @@ mod tokens;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode};
@@ -40,7 +40,7 @@ use self::passwords::{PasswordError, PasswordService};
 use self::rate_limit::{FailureLimiter, PasswordLimiter};
 use self::reauthorize::ReauthorizingBody;
 use self::tokens::Tokens;
-pub(crate) use self::tokens::{generate, is_expired};
+pub(crate) use self::tokens::{generate, is_expired, unix_time};
 use crate::api::users::Password;
 use crate::http::{App, error_response};
 
@@ -140,7 +140,7 @@ impl Principal {
             AuthMethod::Token { user: name, token, hash } => {
                 let user = user(name)?;
                 let entry = user.tokens.get(token).filter(|entry| entry.hash == *hash)?;
-                (!tokens::is_expired(entry, SystemTime::now())).then_some(user.role)
+                (!tokens::is_expired(entry, unix_time())).then_some(user.role)
             }
             AuthMethod::Password { user: name, hash } => {
                 let user = user(name)?;
@@ -236,7 +236,7 @@ impl Authenticator {
             {
                 AuthResult::Rejected(AuthError::UntrustedHost)
             }
-            known => known,
+            result => result,
         }
     }
 
@@ -293,16 +293,13 @@ impl Authenticator {
     /// Counts an invalid token against its source address. Tokens cannot be guessed, but attempts
     /// are still throttled. The limiter is separate from the one for passwords, so password users
     /// behind the same address are unaffected.
-    fn throttle(&self, peer: Peer, why: AuthError) -> AuthError {
-        match why {
-            AuthError::InvalidCredentials => {
-                match self.token_limiter.attempt(peer.ip, Instant::now()) {
-                    Ok(()) => AuthError::InvalidCredentials,
-                    Err(seconds) => AuthError::RateLimited { seconds },
-                }
-            }
-            other => other,
+    fn throttle(&self, peer: Peer, error: AuthError) -> AuthError {
+        if error == AuthError::InvalidCredentials
+            && let Err(seconds) = self.token_limiter.attempt(peer.ip, Instant::now())
+        {
+            return AuthError::RateLimited { seconds };
         }
+        error
     }
 
     async fn verify(
@@ -314,11 +311,11 @@ impl Authenticator {
     ) -> Result<Principal, AuthError> {
         // Concurrent requests with the same credentials, as from a connection pool, share one
         // verification.
-        let turn = self.passwords.verification_lock(&user, &password);
-        let _turn = turn.lock().await;
+        let lock = self.passwords.verification_lock(&user, &password);
+        let _guard = lock.lock().await;
         let stored = config.users.get(&user).and_then(|entry| entry.password.clone());
-        let remembered = |entry: &&PasswordHash| self.passwords.is_cached(&user, &password, entry);
-        if let Some(hash) = stored.as_ref().filter(remembered).cloned() {
+        let is_cached = |entry: &&PasswordHash| self.passwords.is_cached(&user, &password, entry);
+        if let Some(hash) = stored.as_ref().filter(is_cached).cloned() {
             return Ok(Principal(AuthMethod::Password { user, hash }));
         }
         // Count the attempt before verifying it, so that concurrent guesses cannot exceed the
@@ -326,17 +323,11 @@ impl Authenticator {
         let now = Instant::now();
         let counted = self.password_limiter.attempt(peer.ip, &user, now);
         counted.map_err(|seconds| AuthError::RateLimited { seconds })?;
-        match self.passwords.verify(&user, password, stored, config).await {
-            Ok(Some(hash)) => {
-                self.password_limiter.refund(peer.ip, &user);
-                Ok(Principal(AuthMethod::Password { user, hash }))
-            }
-            Ok(None) => Err(AuthError::InvalidCredentials),
-            Err(_) => {
-                self.password_limiter.refund(peer.ip, &user);
-                Err(AuthError::Busy)
-            }
-        }
+        let verified = self.passwords.verify(&user, password, stored, config).await;
+        let verified = verified.transpose().ok_or(AuthError::InvalidCredentials)?;
+        // Only a wrong password counts against the limit.
+        self.password_limiter.refund(peer.ip, &user);
+        Ok(Principal(AuthMethod::Password { user, hash: verified.map_err(|_| AuthError::Busy)? }))
     }
 }
 
@@ -375,7 +366,7 @@ pub(crate) fn authenticate_client(
         return Ok(Principal(AuthMethod::PeerAdminToken(hash)));
     }
     let credentials = token.map_or(Credentials::Missing, Credentials::Bearer);
-    let why = match app.access.authenticate(peer, credentials, config.as_ref()) {
+    let error = match app.access.authenticate(peer, credentials, config.as_ref()) {
         // Refusing makes the client try another node, instead of staying here without rights.
         AuthResult::Authenticated(Principal(AuthMethod::Local)) if foreign.is_some() => {
             let reason = "the admin token does not belong to a cluster member on this host";
@@ -383,20 +374,23 @@ pub(crate) fn authenticate_client(
         }
         AuthResult::Authenticated(principal) => return Ok(principal),
         AuthResult::Rejected(AuthError::MissingCredentials) => {
-            let message = "authentication required: provide a token; an admin can create one with `quorate \
-                 user token add NAME`";
+            let message = "authentication required: provide a token; an admin can create one with \
+                `quorate user token add NAME`";
             return Err((message.to_owned(), true));
         }
-        AuthResult::Rejected(why) => app.access.throttle(peer, why),
+        AuthResult::Rejected(error) => app.access.throttle(peer, error),
         // Unreachable in practice: only passwords need verification.
         AuthResult::VerifyPassword { .. } => AuthError::InvalidCredentials,
     };
-    tracing::debug!(peer = %peer.ip, ?why, "client authentication failed");
+    tracing::debug!(peer = %peer.ip, %error, "client authentication failed");
     // A node that has just started may have an outdated user list.
     let behind = app.handle.layout().coordinator.is_none();
     let is_node_specific = behind
-        || matches!(why, AuthError::NotInCluster | AuthError::RateLimited { .. } | AuthError::Busy);
-    Err((errors::status_and_message(&why).1, !is_node_specific))
+        || matches!(
+            error,
+            AuthError::NotInCluster | AuthError::RateLimited { .. } | AuthError::Busy
+        );
+    Err((error.to_string(), !is_node_specific))
 }
 
 /// The current rights of an authenticated native-protocol client. `None` if it has lost all access.
@@ -411,35 +405,15 @@ pub(crate) fn client_rights(app: &App, principal: &Principal) -> Option<AccessLe
         (RequiredRole::Query, AccessLevel::Read),
         (RequiredRole::View, AccessLevel::Observe),
     ];
-    all.into_iter().find(|(need, _)| may(*need)).map(|(_, client_rights)| client_rights)
+    all.into_iter().find(|(need, _)| may(*need)).map(|(_, level)| level)
 }
 
-/// Whether `principal` may still view the cluster according to `config`.
-pub(crate) fn may_view(principal: &Principal, config: &Configuration) -> bool {
-    principal.is_allowed(RequiredRole::View, Some(config))
-}
-
-/// Middleware that requires [`RequiredRole::View`].
-pub(crate) async fn require_view(state: State<App>, request: Request, next: Next) -> Response {
-    guard(state.0, RequiredRole::View, request, next).await
-}
-
-/// Middleware that requires [`RequiredRole::Query`].
-pub(crate) async fn require_query(state: State<App>, request: Request, next: Next) -> Response {
-    guard(state.0, RequiredRole::Query, request, next).await
-}
-
-/// Middleware that requires [`RequiredRole::Write`].
-pub(crate) async fn require_write(state: State<App>, request: Request, next: Next) -> Response {
-    guard(state.0, RequiredRole::Write, request, next).await
-}
-
-/// Middleware that requires [`RequiredRole::Admin`].
-pub(crate) async fn require_admin(state: State<App>, request: Request, next: Next) -> Response {
-    guard(state.0, RequiredRole::Admin, request, next).await
-}
-
-async fn guard(app: App, need: RequiredRole, mut request: Request, next: Next) -> Response {
+/// Middleware that rejects requests without the access `need`.
+pub(crate) async fn guard(
+    State((app, need)): State<(App, RequiredRole)>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     // The listener sets this on every request. Fail closed if it is missing.
     let Some(peer) = request.extensions().get::<Peer>().copied() else {
         return auth_error_response(&AuthError::NotLocal);
@@ -447,17 +421,15 @@ async fn guard(app: App, need: RequiredRole, mut request: Request, next: Next) -
     match authorize(&app, peer, request.headers(), need).await {
         Ok(principal) => {
             request.extensions_mut().insert(principal.clone());
-            let may = move || principal.is_allowed(need, app.handle.configuration().as_deref());
-            next.run(request.map(|body| ReauthorizingBody::wrap(body, may))).await
+            let is_allowed =
+                move || principal.is_allowed(need, app.handle.configuration().as_deref());
+            next.run(request.map(|body| ReauthorizingBody::wrap(body, is_allowed))).await
         }
         Err(rejection) => rejection.into_response(),
     }
 }
 
 /// Authenticates and authorizes an HTTP request.
-///
-/// # Errors
-/// The rejection to send to the client.
 pub(crate) async fn authorize(
     app: &App,
     peer: Peer,
@@ -467,16 +439,16 @@ pub(crate) async fn authorize(
     let config = app.handle.configuration();
     let principal = match app.access.authenticate_request(peer, headers, config.as_ref()) {
         AuthResult::Authenticated(principal) => Ok(principal),
-        AuthResult::Rejected(why) => Err(app.access.throttle(peer, why)),
+        AuthResult::Rejected(error) => Err(app.access.throttle(peer, error)),
         AuthResult::VerifyPassword { user, password } => match config.as_deref() {
             Some(config) => app.access.verify(peer, user, password, config).await,
             None => Err(AuthError::NotInCluster),
         },
     };
     match principal {
-        Err(why) => {
-            tracing::debug!(peer = %peer.ip, ?why, "authentication failed");
-            Err(AuthRejection::from(&why))
+        Err(error) => {
+            tracing::debug!(peer = %peer.ip, %error, "authentication failed");
+            Err(AuthRejection::from(&error))
         }
         Ok(principal) if principal.is_allowed(need, config.as_deref()) => Ok(principal),
         Ok(principal) => Err(insufficient_role(&principal, need, config.as_deref())),

@@ -13,6 +13,7 @@ use quorate_core::configuration::{Configuration, PasswordHash};
 use tokio::sync::Semaphore;
 
 use crate::api::users::Password;
+use crate::random::random_bytes;
 
 /// Argon2id memory (KiB), passes and lanes, following OWASP's first recommendation.
 const MEMORY_KIB: u32 = 19 * 1024;
@@ -62,13 +63,9 @@ struct CachedPassword {
 }
 
 impl PasswordService {
-    /// # Errors
-    /// The OS random number generator failed.
     pub(super) fn new() -> io::Result<Self> {
-        let mut key = [0; 32];
-        getrandom::fill(&mut key).map_err(io::Error::other)?;
         Ok(Self {
-            key,
+            key: random_bytes()?,
             cache: Mutex::default(),
             locks: Mutex::default(),
             queued: Arc::new(Semaphore::new(QUEUED_MAX)),
@@ -77,28 +74,32 @@ impl PasswordService {
     }
 
     /// Whether this password has already been verified against `stored`. Fast.
-    pub(super) fn is_cached(&self, user: &str, given: &Password, stored: &PasswordHash) -> bool {
+    pub(super) fn is_cached(&self, user: &str, password: &Password, stored: &PasswordHash) -> bool {
         let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         // A `blake3::Hash` is compared in constant time.
         cache.get(user).is_some_and(|cached| {
             cached.stored == *stored
-                && cached.keyed == blake3::keyed_hash(&self.key, given.expose().as_bytes())
+                && cached.keyed == blake3::keyed_hash(&self.key, password.expose().as_bytes())
         })
     }
 
     /// Returns the lock shared by all verifications of this user and password.
-    pub(super) fn verification_lock(&self, user: &str, given: &Password) -> Arc<VerificationLock> {
+    pub(super) fn verification_lock(
+        &self,
+        user: &str,
+        password: &Password,
+    ) -> Arc<VerificationLock> {
         let mut hasher = blake3::Hasher::new_keyed(&self.key);
         hasher.update(&(user.len() as u64).to_le_bytes());
-        let same = hasher.update(user.as_bytes()).update(given.expose().as_bytes()).finalize();
+        let same = hasher.update(user.as_bytes()).update(password.expose().as_bytes()).finalize();
         let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
-        locks.retain(|_, turn| turn.strong_count() > 0);
-        if let Some(turn) = locks.get(same.as_bytes()).and_then(Weak::upgrade) {
-            return turn;
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        if let Some(lock) = locks.get(same.as_bytes()).and_then(Weak::upgrade) {
+            return lock;
         }
-        let turn = Arc::default();
-        locks.insert(*same.as_bytes(), Arc::downgrade(&turn));
-        turn
+        let lock = Arc::default();
+        locks.insert(*same.as_bytes(), Arc::downgrade(&lock));
+        lock
     }
 
     /// Verifies a password and caches a success. Returns the matching hash, or `None` if the
@@ -110,14 +111,14 @@ impl PasswordService {
     pub(super) async fn verify(
         &self,
         user: &str,
-        given: Password,
+        password: Password,
         stored: Option<PasswordHash>,
         config: &Configuration,
     ) -> Result<Option<PasswordHash>, PasswordError> {
-        let keyed = blake3::keyed_hash(&self.key, given.expose().as_bytes());
+        let keyed = blake3::keyed_hash(&self.key, password.expose().as_bytes());
         let work = move || {
-            let right = matches_hash(&given, stored.as_ref());
-            stored.filter(|_| right)
+            let matches = matches_hash(&password, stored.as_ref());
+            stored.filter(|_| matches)
         };
         let Some(stored) = self.run_blocking(work).await? else { return Ok(None) };
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
@@ -128,15 +129,11 @@ impl PasswordService {
     }
 
     /// Hashes a password for storage in the cluster configuration.
-    ///
-    /// # Errors
-    /// See [`PasswordError`].
     pub(super) async fn hash(&self, password: Password) -> Result<PasswordHash, PasswordError> {
         if !(BYTES_MIN..=BYTES_MAX).contains(&password.expose().len()) {
             return Err(PasswordError::Invalid("a password must be 8 to 1024 bytes long"));
         }
-        let mut salt = [0; 16];
-        getrandom::fill(&mut salt)
+        let salt: [u8; 16] = random_bytes()
             .map_err(|_| PasswordError::Invalid("the OS random number generator failed"))?;
         let result = self.run_blocking(move || hash_with_salt(&password, &salt)).await?;
         result.ok_or(PasswordError::Invalid("the password could not be hashed"))
@@ -151,7 +148,7 @@ impl PasswordService {
         let permit = self.running.clone().acquire_owned().await.map_err(|_| PasswordError::Busy)?;
         // Move the permits into the task, so that they stay held even if the caller is cancelled.
         let work = move || {
-            let _held = (queued, permit);
+            let _permits = (queued, permit);
             work()
         };
         tokio::task::spawn_blocking(work).await.map_err(|_| PasswordError::Busy)
@@ -170,13 +167,13 @@ fn hash_with_salt(password: &Password, salt: &[u8]) -> Option<PasswordHash> {
     Some(PasswordHash(hash.to_string()))
 }
 
-fn matches_hash(given: &Password, stored: Option<&PasswordHash>) -> bool {
+fn matches_hash(password: &Password, stored: Option<&PasswordHash>) -> bool {
     let parsed = stored.and_then(|stored| Phc::new(&stored.0).ok());
     match parsed.filter(is_affordable) {
-        Some(phc) => argon2().verify_password(given.expose().as_bytes(), &phc).is_ok(),
+        Some(phc) => argon2().verify_password(password.expose().as_bytes(), &phc).is_ok(),
         None => {
             // Do the same amount of work as for a real hash.
-            hash_with_salt(given, &[0; 16]);
+            hash_with_salt(password, &[0; 16]);
             false
         }
     }
@@ -196,7 +193,7 @@ mod tests {
     use quorate_core::configuration::{ConfigCommand, UserChange, UserRole, apply};
 
     use super::*;
-    use crate::auth::tests::bootstrapped;
+    use crate::test_support::bootstrapped;
 
     fn password(text: &str) -> Password {
         text.to_owned().into()

@@ -31,15 +31,16 @@ pub(super) struct PasswordLimiter {
 }
 
 impl PasswordLimiter {
-    /// Records a password attempt for `user`. Call [`PasswordLimiter::refund`] if the password is correct.
+    /// Records a password attempt for `user`. Call [`PasswordLimiter::refund`] if the password is
+    /// correct.
     ///
     /// # Errors
     /// The number of seconds to wait, if the limit is exceeded.
     pub(super) fn attempt(&self, ip: IpAddr, user: &str, now: Instant) -> Result<(), u64> {
-        let one = (Source::from(ip), self.name_hasher.hash_one(user));
-        self.per_user.count(one, REFILL, now)?;
+        let key = (Source::from(ip), self.name_hasher.hash_one(user));
+        self.per_user.count(key, REFILL, now)?;
         let all = self.per_address.count(Source::from(ip), REFILL / PER_ADDRESS_FACTOR, now);
-        all.inspect_err(|_| self.per_user.refund(one, REFILL))
+        all.inspect_err(|_| self.per_user.refund(key, REFILL))
     }
 
     /// Refunds an attempt that succeeded or was never checked.
@@ -53,11 +54,11 @@ impl PasswordLimiter {
 ///
 /// Each attempt advances that time by one interval. An attempt is rejected if the time would be
 /// more than [`ATTEMPTS_MAX`] times [`REFILL`] ahead.
-pub(super) struct FailureLimiter<P> {
-    empty_at: Mutex<HashMap<P, Instant>>,
+pub(super) struct FailureLimiter<K> {
+    empty_at: Mutex<HashMap<K, Instant>>,
 }
 
-impl<P> Default for FailureLimiter<P> {
+impl<K> Default for FailureLimiter<K> {
     fn default() -> Self {
         Self { empty_at: Mutex::default() }
     }
@@ -73,11 +74,11 @@ impl FailureLimiter<Source> {
     }
 }
 
-impl<P: Copy + Eq + Hash> FailureLimiter<P> {
-    fn count(&self, key: P, each: Duration, now: Instant) -> Result<(), u64> {
+impl<K: Copy + Eq + Hash> FailureLimiter<K> {
+    fn count(&self, key: K, interval: Duration, now: Instant) -> Result<(), u64> {
         let mut empty_at = self.empty_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let ahead = empty_at.get(&key).map_or(Duration::ZERO, |at| at.duration_since(now));
-        let ahead = ahead + each;
+        let ahead =
+            empty_at.get(&key).map_or(Duration::ZERO, |at| at.duration_since(now)) + interval;
         let over = ahead.saturating_sub(REFILL * ATTEMPTS_MAX);
         if over > Duration::ZERO {
             return Err(over.as_secs() + 1);
@@ -89,10 +90,10 @@ impl<P: Copy + Eq + Hash> FailureLimiter<P> {
         Ok(())
     }
 
-    fn refund(&self, key: P, each: Duration) {
+    fn refund(&self, key: K, interval: Duration) {
         let mut empty_at = self.empty_at.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(at) = empty_at.get_mut(&key) {
-            *at = at.checked_sub(each).unwrap_or(*at);
+            *at = at.checked_sub(interval).unwrap_or(*at);
         }
     }
 }
@@ -107,26 +108,26 @@ mod tests {
 
     #[test]
     fn burst_of_ten_then_one_attempt_every_three_seconds() {
-        let (failures, begin) = (FailureLimiter::default(), Instant::now());
+        let (limiter, begin) = (FailureLimiter::default(), Instant::now());
         let guesser = ip("10.0.0.1");
         for _ in 0..10 {
-            assert_eq!(failures.attempt(guesser, begin), Ok(()));
+            assert_eq!(limiter.attempt(guesser, begin), Ok(()));
         }
-        assert_eq!(failures.attempt(guesser, begin), Err(4));
+        assert_eq!(limiter.attempt(guesser, begin), Err(4));
         assert_eq!(
-            failures.attempt(ip("10.0.0.2"), begin),
+            limiter.attempt(ip("10.0.0.2"), begin),
             Ok(()),
             "other addresses are not throttled"
         );
         let later = begin + REFILL;
-        assert_eq!(failures.attempt(guesser, later), Ok(()));
-        assert!(failures.attempt(guesser, later).is_err());
+        assert_eq!(limiter.attempt(guesser, later), Ok(()));
+        assert!(limiter.attempt(guesser, later).is_err());
         let much_later = begin + REFILL * 100;
         for _ in 0..10 {
-            assert_eq!(failures.attempt(guesser, much_later), Ok(()));
+            assert_eq!(limiter.attempt(guesser, much_later), Ok(()));
         }
         assert!(
-            failures.attempt(guesser, much_later).is_err(),
+            limiter.attempt(guesser, much_later).is_err(),
             "idle time does not increase the burst size"
         );
     }
@@ -155,20 +156,20 @@ mod tests {
 
     #[test]
     fn ipv6_prefix_shares_one_limit() {
-        let (failures, now) = (FailureLimiter::default(), Instant::now());
+        let (limiter, now) = (FailureLimiter::default(), Instant::now());
         for number in 0..10 {
-            assert_eq!(failures.attempt(ip(&format!("2001:db8::{number}")), now), Ok(()));
+            assert_eq!(limiter.attempt(ip(&format!("2001:db8::{number}")), now), Ok(()));
         }
-        assert!(failures.attempt(ip("2001:db8::ffff"), now).is_err());
-        assert_eq!(failures.attempt(ip("2001:db8:0:1::"), now), Ok(()));
+        assert!(limiter.attempt(ip("2001:db8::ffff"), now).is_err());
+        assert_eq!(limiter.attempt(ip("2001:db8:0:1::"), now), Ok(()));
     }
 
     #[test]
     fn tracked_addresses_are_bounded() {
-        let (failures, now) = (FailureLimiter::default(), Instant::now());
+        let (limiter, now) = (FailureLimiter::default(), Instant::now());
         for number in 0..10_000_u32 {
-            assert_eq!(failures.attempt(IpAddr::V4(number.into()), now), Ok(()));
+            assert_eq!(limiter.attempt(IpAddr::V4(number.into()), now), Ok(()));
         }
-        assert!(failures.empty_at.lock().unwrap().len() <= KEYS_MAX);
+        assert!(limiter.empty_at.lock().unwrap().len() <= KEYS_MAX);
     }
 }

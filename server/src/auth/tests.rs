@@ -1,32 +1,12 @@
 //! Tests of authentication and authorization, without a running node.
 
-use std::time::UNIX_EPOCH;
-
 use axum::http::header;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use quorate_core::configuration::{AccessToken, Addresses, ConfigCommand, UserChange, apply};
-use quorate_core::{ClusterId, Incarnation, NodeId};
+use quorate_core::configuration::{AccessToken, ConfigCommand, UserChange, apply};
 
-use super::errors::status_and_message;
 use super::*;
-
-/// A cluster of one server, without users.
-pub(super) fn bootstrapped() -> Configuration {
-    let mut config = None;
-    let node = SocketAddr::from(([127, 0, 0, 1], 2434));
-    let found = ConfigCommand::Bootstrap {
-        cluster: ClusterId(1),
-        group: "demo".to_owned(),
-        node: NodeId(1),
-        name: "n1".to_owned(),
-        addresses: Addresses { node, client: None, http: None },
-        incarnation: Incarnation::new(1, 1),
-        defaults: Box::default(),
-    };
-    apply(&mut config, &found).unwrap();
-    config.unwrap()
-}
+use crate::test_support::bootstrapped;
 
 fn with(config: &Configuration, user: &str, change: UserChange) -> Configuration {
     let mut config = Some(config.clone());
@@ -56,6 +36,8 @@ fn three_users() -> (Configuration, [String; 3]) {
     (config, tokens)
 }
 
+type Headers<'a> = &'a [(header::HeaderName, &'a str)];
+
 struct Fixture {
     access: Authenticator,
     admin: String,
@@ -72,41 +54,26 @@ impl Fixture {
         Self { access, admin: admin.trim().to_owned(), config: config.map(Arc::new) }
     }
 
-    fn authenticate(&self, from: &str, authorization: &str) -> AuthResult {
-        self.authenticate_with(from, authorization, &[])
-    }
-
-    /// Like `authenticate`, with extra headers.
-    fn authenticate_with(
-        &self,
-        from: &str,
-        authorization: &str,
-        more: &[(header::HeaderName, &str)],
-    ) -> AuthResult {
+    fn authenticate(&self, from: &str, authorization: &str, extra: Headers) -> AuthResult {
         let mut headers = HeaderMap::new();
         if !authorization.is_empty() {
             headers.insert(header::AUTHORIZATION, authorization.parse().unwrap());
         }
-        headers.extend(more.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())));
+        headers.extend(extra.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())));
         self.access.authenticate_request(peer(from), &headers, self.config.as_ref())
     }
 
     /// The highest access granted, or the name of the error.
-    fn access_level(&self, from: &str, authorization: &str) -> String {
-        self.access_level_with(from, authorization, &[])
+    fn level(&self, from: &str, authorization: &str) -> String {
+        self.level_with(from, authorization, &[])
     }
 
-    /// Like `access_level`, with extra headers.
-    fn access_level_with(
-        &self,
-        from: &str,
-        authorization: &str,
-        more: &[(header::HeaderName, &str)],
-    ) -> String {
+    /// Like `level`, with extra headers.
+    fn level_with(&self, from: &str, authorization: &str, extra: Headers) -> String {
         let needs =
             [RequiredRole::Admin, RequiredRole::Write, RequiredRole::Query, RequiredRole::View];
-        match self.authenticate_with(from, authorization, more) {
-            AuthResult::Rejected(why) => format!("{:?}", self.access.throttle(peer(from), why)),
+        match self.authenticate(from, authorization, extra) {
+            AuthResult::Rejected(error) => format!("{:?}", self.access.throttle(peer(from), error)),
             AuthResult::VerifyPassword { user, .. } => format!("verify {user}"),
             AuthResult::Authenticated(principal) => {
                 let may = |need: &RequiredRole| principal.is_allowed(*need, self.config.as_deref());
@@ -114,6 +81,10 @@ impl Fixture {
             }
         }
     }
+}
+
+fn may_view(principal: &Principal, config: &Configuration) -> bool {
+    principal.is_allowed(RequiredRole::View, Some(config))
 }
 
 fn peer(ip: &str) -> Peer {
@@ -133,94 +104,85 @@ const REMOTE: [&str; 4] = ["10.0.0.2", "0.0.0.0", "::ffff:10.0.0.2", "fe80::1"];
 
 #[test]
 fn without_users_only_local_clients_are_admitted() {
-    let world = Fixture::new(Some(bootstrapped()));
+    let node = Fixture::new(Some(bootstrapped()));
     for from in LOCAL {
-        assert_eq!(world.access_level(from, ""), "View", "{from}");
-        assert_eq!(world.access_level(from, &bearer("wrong")), "View", "{from}");
-        assert_eq!(world.access_level(from, &bearer(&world.admin)), "Admin", "{from}");
+        assert_eq!(node.level(from, ""), "View", "{from}");
+        assert_eq!(node.level(from, &bearer("wrong")), "View", "{from}");
+        assert_eq!(node.level(from, &bearer(&node.admin)), "Admin", "{from}");
     }
     for from in REMOTE {
-        for authorization in ["", &bearer("wrong"), &bearer(&world.admin), &basic("ada", "x")] {
-            assert_eq!(world.access_level(from, authorization), "NotLocal", "{from}");
+        for authorization in ["", &bearer("wrong"), &bearer(&node.admin), &basic("ada", "x")] {
+            assert_eq!(node.level(from, authorization), "NotLocal", "{from}");
         }
     }
 }
 
 #[test]
 fn without_users_host_name_requires_admin_token() {
-    let world = Fixture::new(Some(bootstrapped()));
+    let node = Fixture::new(Some(bootstrapped()));
     let name = [(header::HOST, "evil.example:2480")];
     for authorization in ["", &bearer("wrong")] {
-        assert_eq!(world.access_level_with("127.0.0.1", authorization, &name), "UntrustedHost");
+        assert_eq!(node.level_with("127.0.0.1", authorization, &name), "UntrustedHost");
         let address = [(header::HOST, "127.0.0.1:2480")];
-        assert_eq!(world.access_level_with("127.0.0.1", authorization, &address), "View");
+        assert_eq!(node.level_with("127.0.0.1", authorization, &address), "View");
     }
-    assert_eq!(world.access_level_with("127.0.0.1", &bearer(&world.admin), &name), "Admin");
+    assert_eq!(node.level_with("127.0.0.1", &bearer(&node.admin), &name), "Admin");
 }
 
 #[test]
 fn remote_clients_are_rejected_before_joining_a_cluster() {
-    let world = Fixture::new(None);
-    assert_eq!(world.access_level("127.0.0.1", ""), "View");
-    assert_eq!(world.access_level("127.0.0.1", &bearer(&world.admin)), "Admin");
-    assert_eq!(world.access_level("10.0.0.2", &bearer(&world.admin)), "NotInCluster");
+    let node = Fixture::new(None);
+    assert_eq!(node.level("127.0.0.1", ""), "View");
+    assert_eq!(node.level("127.0.0.1", &bearer(&node.admin)), "Admin");
+    assert_eq!(node.level("10.0.0.2", &bearer(&node.admin)), "NotInCluster");
 }
 
 #[test]
 fn with_users_credentials_are_required_and_roles_apply() {
     let (config, [admin, writer, reader]) = three_users();
-    let world = Fixture::new(Some(config));
+    let node = Fixture::new(Some(config));
     for from in LOCAL.into_iter().chain(REMOTE) {
-        assert_eq!(world.access_level(from, ""), "MissingCredentials", "{from}");
-        assert_eq!(world.access_level(from, "Negotiate x"), "MalformedHeader", "{from}");
-        assert_eq!(world.access_level(from, &bearer(&admin)), "Admin", "{from}");
-        assert_eq!(world.access_level(from, &bearer(&writer)), "Write", "{from}");
-        assert_eq!(world.access_level(from, &bearer(&reader)), "Query", "{from}");
-        assert_eq!(world.access_level(from, &bearer(&world.admin)), "Admin", "{from}");
+        assert_eq!(node.level(from, ""), "MissingCredentials", "{from}");
+        assert_eq!(node.level(from, "Negotiate x"), "MalformedHeader", "{from}");
+        assert_eq!(node.level(from, &bearer(&admin)), "Admin", "{from}");
+        assert_eq!(node.level(from, &bearer(&writer)), "Write", "{from}");
+        assert_eq!(node.level(from, &bearer(&reader)), "Query", "{from}");
+        assert_eq!(node.level(from, &bearer(&node.admin)), "Admin", "{from}");
         let wrong = bearer(&admin[..admin.len() - 1]);
-        assert_eq!(world.access_level(from, &wrong), "InvalidCredentials", "{from}");
-        assert_eq!(world.access_level(from, &basic("admin", "guess")), "verify admin");
+        assert_eq!(node.level(from, &wrong), "InvalidCredentials", "{from}");
+        assert_eq!(node.level(from, &basic("admin", "guess")), "verify admin");
     }
 }
 
 #[test]
 fn browser_page_may_use_token_but_not_password() {
     let (config, [admin, ..]) = three_users();
-    let world = Fixture::new(Some(config));
+    let node = Fixture::new(Some(config));
     for origin in ["http://elsewhere.example", "null", "http://127.0.0.1:2480"] {
         let page = [(header::ORIGIN, origin)];
-        assert_eq!(
-            world.access_level_with("127.0.0.1", &basic("admin", "x"), &page),
-            "BrowserPassword",
-            "{origin}"
-        );
-        assert_eq!(
-            world.access_level_with("127.0.0.1", &bearer(&admin), &page),
-            "Admin",
-            "{origin}"
-        );
+        let level = |authorization: &str| node.level_with("127.0.0.1", authorization, &page);
+        assert_eq!(level(&basic("admin", "x")), "BrowserPassword", "{origin}");
+        assert_eq!(level(&bearer(&admin)), "Admin", "{origin}");
     }
 }
 
 #[test]
 fn token_rights_follow_current_configuration() {
     let (config, [_, writer, _]) = three_users();
-    let mut world = Fixture::new(Some(config.clone()));
-    let AuthResult::Authenticated(principal) = world.authenticate("10.0.0.2", &bearer(&writer))
+    let mut node = Fixture::new(Some(config.clone()));
+    let AuthResult::Authenticated(principal) = node.authenticate("10.0.0.2", &bearer(&writer), &[])
     else {
         panic!()
     };
     assert!(may_view(&principal, &config));
     let demoted = with(&config, "writer", UserChange::Role(UserRole::Reader));
-    world.config = Some(Arc::new(demoted.clone()));
-    assert_eq!(world.access_level("10.0.0.2", &bearer(&writer)), "Query");
-    assert!(
-        may_view(&principal, &demoted)
-            && !principal.is_allowed(RequiredRole::Write, Some(&demoted))
-    );
+    node.config = Some(Arc::new(demoted.clone()));
+    assert_eq!(node.level("10.0.0.2", &bearer(&writer)), "Query");
+    assert!(may_view(&principal, &demoted));
+    assert!(!principal.is_allowed(RequiredRole::Write, Some(&demoted)));
     let gone = with(&config, "writer", UserChange::DropToken { name: "t".to_owned() });
-    world.config = Some(Arc::new(gone.clone()));
-    assert_eq!(world.access_level("10.0.0.2", &bearer(&writer)), "InvalidCredentials");
+    node.config = Some(Arc::new(gone.clone()));
+    assert_eq!(node.level("10.0.0.2", &bearer(&writer)), "InvalidCredentials");
     assert!(!may_view(&principal, &gone), "an existing subscriber loses access");
     let (_, other) = generate().unwrap();
     let again = with(&gone, "writer", token_of(other, None));
@@ -232,8 +194,8 @@ fn token_rights_follow_current_configuration() {
 
 #[test]
 fn first_user_revokes_anonymous_access() {
-    let world = Fixture::new(Some(bootstrapped()));
-    let AuthResult::Authenticated(principal) = world.authenticate("127.0.0.1", "") else {
+    let node = Fixture::new(Some(bootstrapped()));
+    let AuthResult::Authenticated(principal) = node.authenticate("127.0.0.1", "", &[]) else {
         panic!()
     };
     assert!(may_view(&principal, &bootstrapped()));
@@ -244,49 +206,45 @@ fn first_user_revokes_anonymous_access() {
 fn expired_token_is_distinguished_from_invalid_one() {
     let (config, _) = three_users();
     let (token, hash) = generate().unwrap();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let now = unix_time();
     let config = with(&config, "bob", add(UserRole::Reader));
-    let mut world = Fixture::new(Some(with(&config, "bob", token_of(hash, Some(now - 1)))));
-    let outcome = world.access_level("10.0.0.2", &bearer(&token));
+    let mut node = Fixture::new(Some(with(&config, "bob", token_of(hash, Some(now - 1)))));
+    let outcome = node.level("10.0.0.2", &bearer(&token));
     assert_eq!(outcome, "Expired { user: \"bob\", token: \"t\" }");
-    world.config = Some(Arc::new(with(&config, "bob", token_of(hash, Some(now + 600)))));
-    assert_eq!(world.access_level("10.0.0.2", &bearer(&token)), "Query");
+    node.config = Some(Arc::new(with(&config, "bob", token_of(hash, Some(now + 600)))));
+    assert_eq!(node.level("10.0.0.2", &bearer(&token)), "Query");
 }
 
 #[test]
 fn invalid_tokens_are_throttled_but_valid_ones_are_not() {
     let (config, [_, writer, _]) = three_users();
-    let world = Fixture::new(Some(config));
+    let node = Fixture::new(Some(config));
     for number in 0..10 {
         assert_eq!(
-            world.access_level("10.0.0.2", &bearer(&format!("guess{number}"))),
+            node.level("10.0.0.2", &bearer(&format!("guess{number}"))),
             "InvalidCredentials"
         );
     }
-    let outcome = world.access_level("10.0.0.2", &bearer("guess"));
+    let outcome = node.level("10.0.0.2", &bearer("guess"));
     assert!(outcome.starts_with("RateLimited"), "{outcome}");
-    assert_eq!(world.access_level("10.0.0.2", &bearer(&writer)), "Write", "from the same address");
-    assert_eq!(world.access_level("10.0.0.3", &bearer("guess")), "InvalidCredentials");
+    assert_eq!(node.level("10.0.0.2", &bearer(&writer)), "Write", "from the same address");
+    assert_eq!(node.level("10.0.0.3", &bearer("guess")), "InvalidCredentials");
 }
 
 #[tokio::test]
 async fn passwords_are_verified_counted_and_remembered() {
-    let world = Fixture::new(None);
-    let Ok(stored) = world.access.hash("correct horse".to_owned().into()).await else { panic!() };
+    let node = Fixture::new(None);
+    let Ok(stored) = node.access.hash("correct horse".to_owned().into()).await else { panic!() };
     let change = UserChange::Add { role: UserRole::Admin, password: Some(stored) };
     let config = with(&with(&bootstrapped(), "ada", change.clone()), "bob", change);
-    let world = Fixture { config: Some(Arc::new(config.clone())), ..world };
+    let node = Fixture { config: Some(Arc::new(config.clone())), ..node };
     let verify = |from: &str, user: &str, password: &str| {
         let (user, password) = (user.to_owned(), password.to_owned().into());
-        world.access.verify(peer(from), user, password, &config)
+        node.access.verify(peer(from), user, password, &config)
     };
     let principal = verify("10.0.0.2", "ada", "correct horse").await.unwrap();
     assert!(principal.is_allowed(RequiredRole::Admin, Some(&config)) && principal.name() == "ada");
-    assert_eq!(
-        world.access_level("10.0.0.9", &basic("ada", "correct horse")),
-        "Admin",
-        "remembered"
-    );
+    assert_eq!(node.level("10.0.0.9", &basic("ada", "correct horse")), "Admin", "remembered");
     for user in ["ada", "nobody"] {
         assert_eq!(
             verify("10.0.0.3", user, "wrong").await.unwrap_err(),
@@ -296,10 +254,10 @@ async fn passwords_are_verified_counted_and_remembered() {
     for _ in 0..9 {
         let _ = verify("10.0.0.3", "ada", "wrong").await;
     }
-    let often = verify("10.0.0.3", "ada", "correct horse, too late").await.unwrap_err();
-    assert!(matches!(often, AuthError::RateLimited { .. }), "{often:?}");
+    let error = verify("10.0.0.3", "ada", "correct horse, too late").await.unwrap_err();
+    assert!(matches!(error, AuthError::RateLimited { .. }), "{error:?}");
     assert_eq!(
-        world.access_level("10.0.0.3", &basic("ada", "correct horse")),
+        node.level("10.0.0.3", &basic("ada", "correct horse")),
         "Admin",
         "a cached password still works"
     );
@@ -311,8 +269,6 @@ async fn passwords_are_verified_counted_and_remembered() {
 
 #[test]
 fn each_error_has_status_and_advice() {
-    let user = || ("ada".to_owned(), "ci".to_owned());
-    let (name, token) = user();
     let cases = [
         (AuthError::NotLocal, 403, "quorate user add"),
         (AuthError::NotInCluster, 503, "use another node"),
@@ -321,16 +277,20 @@ fn each_error_has_status_and_advice() {
         (AuthError::UntrustedHost, 401, "localhost"),
         (AuthError::BrowserPassword, 403, "Bearer TOKEN"),
         (AuthError::InvalidCredentials, 401, "authentication failed"),
-        (AuthError::Expired { user: name, token }, 401, "quorate user token add ada"),
+        (
+            AuthError::Expired { user: "ada".into(), token: "ci".into() },
+            401,
+            "quorate user token add ada",
+        ),
         (AuthError::RateLimited { seconds: 4 }, 429, "in 4 s"),
         (AuthError::Busy, 503, "use a token"),
     ];
-    for (why, code, part) in cases {
-        let (status, outcome) = status_and_message(&why);
-        assert!(status.as_u16() == code && outcome.contains(part), "{status} {outcome}");
-        let response = auth_error_response(&why);
+    for (error, code, part) in cases {
+        let AuthRejection { status, message, .. } = AuthRejection::from(&error);
+        assert!(status.as_u16() == code && message.contains(part), "{status} {message}");
+        let response = auth_error_response(&error);
         let challenged = response.headers().contains_key(header::WWW_AUTHENTICATE);
-        assert_eq!(challenged, code == 401, "{why:?}");
+        assert_eq!(challenged, code == 401, "{error:?}");
         assert_eq!(response.headers().contains_key(header::RETRY_AFTER), code == 429);
     }
 }

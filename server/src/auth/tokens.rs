@@ -29,7 +29,7 @@ pub(super) struct Tokens {
 struct Index {
     /// The indexed configuration. Holding it keeps its address from being reused, so `Arc::ptr_eq`
     /// is a valid staleness check.
-    of: Arc<Configuration>,
+    config: Arc<Configuration>,
     by_hash: BTreeMap<TokenHash, TokenOwner>,
 }
 
@@ -48,7 +48,7 @@ impl Tokens {
         }
         let hash = hash(token);
         let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
-        if index.as_ref().is_none_or(|index| !Arc::ptr_eq(&index.of, config)) {
+        if index.as_ref().is_none_or(|index| !Arc::ptr_eq(&index.config, config)) {
             *index = Some(Index::of(config));
         }
         let (user, name) = index.as_ref()?.by_hash.get(&hash)?.clone();
@@ -63,31 +63,33 @@ impl Index {
             let own = entry.tokens.iter();
             by_hash.extend(own.map(|(name, token)| (token.hash, (user.clone(), name.clone()))));
         }
-        Self { of: Arc::clone(config), by_hash }
+        Self { config: Arc::clone(config), by_hash }
     }
 }
 
 /// Generates a token and the hash to store.
-///
-/// # Errors
-/// The OS random number generator failed.
 pub(crate) fn generate() -> io::Result<(Zeroizing<String>, TokenHash)> {
     let mut random = Zeroizing::new([0_u8; 32]);
-    getrandom::fill(random.as_mut_slice()).map_err(io::Error::other)?;
+    let failed =
+        |error| io::Error::other(format!("the OS random number generator failed: {error}"));
+    getrandom::fill(random.as_mut_slice()).map_err(failed)?;
     let token = Zeroizing::new(format!("{PREFIX}{}", BASE64.encode(random.as_slice())));
     let hash = hash(&token);
     Ok((token, hash))
 }
 
-/// Whether the token has expired.
-pub(crate) fn is_expired(token: &AccessToken, now: SystemTime) -> bool {
-    let now = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+/// The current time in Unix seconds.
+pub(crate) fn unix_time() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+/// Whether the token has expired at `now`, in Unix seconds.
+pub(crate) fn is_expired(token: &AccessToken, now: u64) -> bool {
     token.expires.is_some_and(|expires| now >= expires)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use super::*;
 
@@ -106,9 +108,9 @@ mod tests {
     #[test]
     fn token_expires_at_its_expiry_second() {
         let token = |expires| AccessToken { hash: TokenHash([0; 32]), created: 0, expires };
-        let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
-        assert!(!is_expired(&token(None), at(u32::MAX.into())));
-        assert!(!is_expired(&token(Some(100)), at(99)));
-        assert!(is_expired(&token(Some(100)), at(100)));
+
+        assert!(!is_expired(&token(None), u32::MAX.into()));
+        assert!(!is_expired(&token(Some(100)), 99));
+        assert!(is_expired(&token(Some(100)), 100));
     }
 }

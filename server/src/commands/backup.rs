@@ -11,8 +11,8 @@ use indicatif::ProgressBar;
 use quorate_core::node::StuckShard;
 use tempfile::NamedTempFile;
 
+use super::db::shard_names;
 use super::sync::PROGRESS_TEMPLATE;
-use crate::api::databases::DatabaseView;
 use crate::api::view::StatusView;
 use crate::api_client::{Client, Download};
 use crate::cli::{Target, parse_database_name};
@@ -22,7 +22,8 @@ use crate::output::terminal::progress_style;
 /// Buffer size for writing a backup.
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// A partial backup is named `FILE.`, then [`PARTIAL_RANDOM_CHARS`] random characters, then this suffix.
+/// A partial backup is named `FILE.`, then [`PARTIAL_RANDOM_CHARS`] random characters, then this
+/// suffix.
 const PARTIAL_SUFFIX: &str = ".unfinished";
 
 const PARTIAL_RANDOM_CHARS: usize = 6;
@@ -51,14 +52,11 @@ pub(crate) struct Backup {
 }
 
 pub(crate) fn run(args: &Backup) -> Result<(), Failure> {
-    let (database, in_name) = parse_database_name(&args.database)?;
+    let (database, shard) = parse_database_name(&args.database)?;
     let client = Client::find(&args.target)?;
-    let shards: Vec<String> = match in_name {
+    let shards: Vec<String> = match shard {
         Some(shard) => vec![shard.to_owned()],
-        None => {
-            let view: DatabaseView = client.get(&format!("/db/{database}"))?;
-            view.shards.into_keys().collect()
-        }
+        None => shard_names(&client, database)?,
     };
     // Check all names first, so that nothing is written if one already exists.
     let files: Vec<PathBuf> = match shards.as_slice() {
@@ -69,10 +67,9 @@ pub(crate) fn run(args: &Backup) -> Result<(), Failure> {
         return Err(already_exists(taken));
     }
     for (shard, file) in shards.iter().zip(&files) {
-        let fetched = fetch(&client, database, shard, file);
-        let fetched =
-            fetched.map_err(|failure| failure.with_context(&format!("{database}/{shard}")))?;
-        let Download { lsn, bytes, may_lack_writes, .. } = fetched;
+        let context = |failure: Failure| failure.with_context(&format!("{database}/{shard}"));
+        let Download { lsn, bytes, may_lack_writes, .. } =
+            fetch(&client, database, shard, file).map_err(context)?;
         let file = file.display();
         // Ignore a closed standard output: the remaining shards must still be backed up.
         let _ =
@@ -121,7 +118,7 @@ fn fetch(
     };
     let mut partial = create_partial_file(file).map_err(write_error)?;
     let (mut body, mut part, mut bytes) = (bar.wrap_read(body), vec![0; BUFFER_BYTES], 0);
-    let ended = loop {
+    let read_error = loop {
         match body.read(&mut part) {
             Ok(0) => break None,
             Ok(read) => {
@@ -133,8 +130,8 @@ fn fetch(
         }
     };
     bar.finish_and_clear();
-    if ended.is_some() || bytes != total {
-        let why = ended.map(|error| format!(": {error}")).unwrap_or_default();
+    if read_error.is_some() || bytes != total {
+        let why = read_error.map(|error| format!(": {error}")).unwrap_or_default();
         return Err(Failure::Refused(format!(
             "the backup from {} was truncated after {bytes} of {total} bytes{why}; the partial \
              file was deleted",
@@ -158,17 +155,17 @@ fn create_partial_file(file: &Path) -> io::Result<NamedTempFile> {
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let prefix = format!("{name}.");
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let is_left = entry.file_name().to_str().is_some_and(|name| {
+        let is_partial = entry.file_name().to_str().is_some_and(|name| {
             let random =
                 name.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(PARTIAL_SUFFIX));
             random.is_some_and(|random| random.len() == PARTIAL_RANDOM_CHARS)
         });
-        if is_left && is_abandoned(&entry.path()).unwrap_or(false) {
+        if is_partial && is_abandoned(&entry.path()).unwrap_or(false) {
             // A leftover file only wastes disk space.
             let _ = fs::remove_file(entry.path());
         }
     }
-    let started = tempfile::Builder::new()
+    let partial = tempfile::Builder::new()
         .prefix(&prefix)
         .rand_bytes(PARTIAL_RANDOM_CHARS)
         .suffix(PARTIAL_SUFFIX)
@@ -176,8 +173,8 @@ fn create_partial_file(file: &Path) -> io::Result<NamedTempFile> {
         .permissions(fs::Permissions::from_mode(0o666))
         .tempfile_in(dir)?;
     // Without file locks, only the file's age shows that it is in use.
-    let _ = started.as_file().try_lock();
-    Ok(started)
+    let _ = partial.as_file().try_lock();
+    Ok(partial)
 }
 
 /// Whether a partial file is old and not locked by a running backup.
@@ -197,11 +194,9 @@ mod tests {
 
     #[test]
     fn shard_name_is_inserted_into_file_name() {
-        assert_eq!(
-            shard_file_name(Path::new("a/demo.sqlite"), "usa"),
-            Path::new("a/demo-usa.sqlite")
-        );
-        assert_eq!(shard_file_name(Path::new("demo"), "usa"), Path::new("demo-usa"));
+        for (file, expected) in [("a/demo.sqlite", "a/demo-usa.sqlite"), ("demo", "demo-usa")] {
+            assert_eq!(shard_file_name(Path::new(file), "usa"), Path::new(expected));
+        }
     }
 
     #[test]

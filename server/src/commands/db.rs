@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
-use super::{committed_version, db_config};
+use super::db_config::ConfigArgs;
+use super::{commit_change, db_config};
 use crate::api::databases::{DatabaseRequest, DatabaseView};
 use crate::api::sql::{SqlBody, SqlResponse};
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::terminal::confirm;
-use crate::output::{pretty_json, print, table, terminal};
+use crate::output::{print, print_json, table, terminal};
 
 const FOREIGN_KEYS_OFF: &str = "PRAGMA foreign_keys = OFF";
 
@@ -71,27 +72,7 @@ Examples:
 Shards that are new in the file are created. Existing shards that the file omits are kept and use
 the \"*\" entry; only --drop removes a shard. Each server moves a dropped shard's files to
 backup/databases in its data directory and keeps them until another copy needs the disk space.")]
-    Config {
-        /// Database name
-        name: String,
-        /// New configuration, in OrientDB's JSON format
-        #[arg(long, value_name = "FILE")]
-        file: Option<PathBuf>,
-        /// Drop this shard on all servers and archive its files. May be repeated
-        #[arg(long, value_name = "SHARD")]
-        drop: Vec<String>,
-        /// Show the changes without applying them
-        #[arg(long, conflicts_with = "yes")]
-        dry_run: bool,
-        /// Do not prompt for confirmation
-        #[arg(long)]
-        yes: bool,
-        /// Print JSON: the configuration with the current placement, or the planned changes
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        target: Target,
-    },
+    Config(ConfigArgs),
     /// List databases, their shards and the status of each copy
     List {
         /// Print JSON
@@ -107,7 +88,7 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
         Db::Create { name, db_config, foreign_keys, target } => {
             let config = db_config.as_deref().map(read_text_file).transpose()?;
             let request = DatabaseRequest::Create { name: name.clone(), config };
-            let version = committed_version(Client::find(target)?.post("/admin/db", &request)?)?;
+            let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
             if *foreign_keys == ForeignKeys::Off {
                 disable_foreign_keys(&Client::find(target)?, name).inspect_err(|_| {
                     eprintln!(
@@ -125,23 +106,14 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
                 confirm(&question, "pass --yes to drop it")?;
             }
             let request = DatabaseRequest::Drop { name: name.clone() };
-            let version = committed_version(Client::find(target)?.post("/admin/db", &request)?)?;
+            let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
             println!("dropped database {name} (configuration version {version})");
             Ok(())
         }
-        Db::Config { name, file, drop, dry_run, yes, json, target } => {
-            let change = db_config::ConfigChangeOptions {
-                file: file.as_deref(),
-                drop,
-                dry_run: *dry_run,
-                yes: *yes,
-            };
-            db_config::config(name, &change, *json, target)
-        }
+        Db::Config(args) => db_config::run(args),
         Db::List { json, target } => {
             let databases: Vec<DatabaseView> = Client::find(target)?.get("/db")?;
-            let text = if *json { pretty_json(&databases)? } else { format_databases(&databases) };
-            print(&text)
+            if *json { print_json(&databases) } else { print(&format_databases(&databases)) }
         }
     }
 }
@@ -149,13 +121,13 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
 /// Turns foreign keys off in every shard. The setting is part of a shard's replicated content.
 fn disable_foreign_keys(client: &Client, database: &str) -> Result<(), Failure> {
     const TIMEOUT_SECONDS: u64 = 30;
-    let view: DatabaseView = client.get(&format!("/db/{database}"))?;
+
     let body = SqlBody {
         sql: Some(FOREIGN_KEYS_OFF.to_owned()),
         timeout_ms: Some(TIMEOUT_SECONDS * 1000),
         ..SqlBody::default()
     };
-    for shard in view.shards.keys() {
+    for shard in shard_names(client, database)? {
         let path = format!("/db/{database}/execute?shard={shard}");
         client.sql::<SqlResponse>(&path, &body, TIMEOUT_SECONDS)?;
     }
@@ -181,8 +153,7 @@ pub(crate) fn format_databases(databases: &[DatabaseView]) -> String {
             table.add_row([database.name.as_str(), "-", "-", &row]);
         }
         for (name, shard) in &database.shards {
-            let copies: Vec<String> =
-                shard.copies.iter().map(|(server, status)| format!("{server} {status}")).collect();
+            let copies = shard.copies.iter().map(|(server, status)| format!("{server} {status}"));
             let owner = match (&shard.owner, &shard.caretaker, &shard.static_owner) {
                 (Some(owner), _, Some(_)) => format!("{owner} (static)"),
                 (Some(owner), _, None) => owner.clone(),
@@ -192,9 +163,13 @@ pub(crate) fn format_databases(databases: &[DatabaseView]) -> String {
                 (None, ..) => "none".to_owned(),
             };
             let awaited = shard.awaited.iter().map(|server| format!("{server} awaited"));
-            let copies: Vec<String> = copies.into_iter().chain(awaited).collect();
+            let copies: Vec<String> = copies.chain(awaited).collect();
             table.add_row([database.name.as_str(), name, &owner, &copies.join(", ")]);
         }
     }
     format!("{table}\n")
+}
+
+pub(super) fn shard_names(client: &Client, database: &str) -> Result<Vec<String>, Failure> {
+    Ok(client.get::<DatabaseView>(&format!("/db/{database}"))?.shards.into_keys().collect())
 }

@@ -1,46 +1,55 @@
 //! `quorate db config`: shows a database's configuration, or previews and applies a change.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::PathBuf;
 
-use super::committed_version;
+use clap::Args;
+
+use super::commit_change;
 use super::db::{format_databases, read_text_file};
 use crate::api::databases::{ChangePlan, DatabaseRequest, DatabaseView, Preview};
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::confirm;
-use crate::output::{pretty_json, print};
+use crate::output::{print, print_json};
 
-/// The change requested by the flags of `quorate db config`.
-pub(crate) struct ConfigChangeOptions<'a> {
-    /// The new configuration.
-    pub(crate) file: Option<&'a Path>,
-    /// Shards to drop.
-    pub(crate) drop: &'a [String],
-    /// Preview only.
-    pub(crate) dry_run: bool,
-    /// Skip the confirmation prompt.
-    pub(crate) yes: bool,
+#[derive(Args, Debug)]
+pub(crate) struct ConfigArgs {
+    /// Database name
+    name: String,
+    /// New configuration, in OrientDB's JSON format
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Drop this shard on all servers and archive its files. May be repeated
+    #[arg(long, value_name = "SHARD")]
+    drop: Vec<String>,
+    /// Show the changes without applying them
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Do not prompt for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Print JSON: the configuration with the current placement, or the planned changes
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: Target,
 }
 
-pub(crate) fn config(
-    name: &str,
-    change: &ConfigChangeOptions<'_>,
-    json: bool,
-    target: &Target,
-) -> Result<(), Failure> {
+pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
+    let name = &args.name;
     let (name, None) = parse_database_name(name)? else {
         let problem =
             format!("'{name}' names a shard, but the configuration applies to the whole database");
         return Err(Failure::Usage(problem));
     };
-    let client = Client::find(target)?;
-    if change.file.is_none() && change.drop.is_empty() {
-        return show(&client, name, json);
+    let client = Client::find(&args.target)?;
+    if args.file.is_none() && args.drop.is_empty() {
+        return show(&client, name, args.json);
     }
-    let config = change.file.map(read_text_file).transpose()?;
-    let drop: BTreeSet<String> = change.drop.iter().cloned().collect();
+    let config = args.file.as_deref().map(read_text_file).transpose()?;
+    let drop: BTreeSet<String> = args.drop.iter().cloned().collect();
     let request = |shown| DatabaseRequest::Configure {
         name: name.to_owned(),
         config: config.clone(),
@@ -48,21 +57,18 @@ pub(crate) fn config(
         shown,
     };
     let plan = preview(&client, &request(None))?;
-    if json && change.dry_run {
-        return print(&pretty_json(&plan)?);
+    if args.json && args.dry_run {
+        return print_json(&plan);
     }
     print(&format_plan(name, &plan))?;
-    if plan.moves.is_empty() || change.dry_run {
+    if plan.moves.is_empty() || args.dry_run {
         return Ok(());
     }
-    if !change.yes {
-        confirm(
-            "apply these changes?",
-            "pass --yes to apply the changes, or --dry-run to preview them",
-        )?;
+    if !args.yes {
+        let hint = "pass --yes to apply the changes, or --dry-run to preview them";
+        confirm("apply these changes?", hint)?;
     }
-    let answer = client.post("/admin/db", &request(Some(plan.moves)))?;
-    let version = committed_version(answer)?;
+    let version = commit_change(&client, "/admin/db", &request(Some(plan.moves)))?;
     println!("changes applied (configuration version {version})");
     Ok(())
 }
@@ -70,9 +76,9 @@ pub(crate) fn config(
 fn show(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
     let view: DatabaseView = client.get(&format!("/db/{name}"))?;
     if json {
-        return print(&pretty_json(&view)?);
+        return print_json(&view);
     }
-    print(&pretty_json(&view.config)?)?;
+    print_json(&view.config)?;
     // Use standard error, so that the JSON can be redirected to a file.
     eprint!("{}", format_databases(&[view]));
     Ok(())

@@ -3,7 +3,7 @@
 use std::io;
 use std::io::IsTerminal;
 
-use clap::ValueEnum;
+use clap::{Args, ValueEnum};
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
@@ -13,9 +13,19 @@ use crate::exit::Failure;
 /// Maximum number of buffered lines. Further lines are dropped.
 const BUFFERED_LINES_MAX: usize = 10_000;
 
-/// Log output format.
+/// The logging flags of long-running commands.
+#[derive(Args, Debug)]
+pub(crate) struct LogArgs {
+    /// Log output format
+    #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
+    log_format: LogFormat,
+    /// Log filter: a level, or `target=level,...`
+    #[arg(long, env = "QUORATE_LOG", value_name = "FILTER", default_value = "info")]
+    log: String,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub(crate) enum LogFormat {
+enum LogFormat {
     /// Human-readable text.
     Text,
     /// One JSON object per line.
@@ -27,8 +37,8 @@ pub(crate) enum LogFormat {
 ///
 /// # Errors
 /// [`Failure::Usage`] for an invalid filter.
-pub(crate) fn start(log: &str, format: LogFormat) -> Result<WorkerGuard, Failure> {
-    let filter = filter(log)?;
+pub(crate) fn start(args: &LogArgs) -> Result<WorkerGuard, Failure> {
+    let filter = filter(&args.log)?;
     let (writer, guard) =
         NonBlockingBuilder::default().buffered_lines_limit(BUFFERED_LINES_MAX).finish(io::stderr());
     let builder = tracing_subscriber::fmt()
@@ -39,18 +49,18 @@ pub(crate) fn start(log: &str, format: LogFormat) -> Result<WorkerGuard, Failure
         .log_internal_errors(false)
         .with_target(false);
     let colors = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let done = match format {
+    let result = match args.log_format {
         LogFormat::Text => builder.with_ansi(colors).try_init(),
         LogFormat::Json => builder.json().flatten_event(true).try_init(),
     };
-    done.map_err(|error| Failure::Refused(format!("cannot initialize logging: {error}")))?;
+    result.map_err(|error| Failure::Refused(format!("cannot initialize logging: {error}")))?;
     Ok(guard)
 }
 
 /// Parses the filter, requiring each bare word to be a level. `EnvFilter` would treat a misspelled
 /// level as a module name and silence everything else.
 fn filter(log: &str) -> Result<EnvFilter, Failure> {
-    let wrong = |problem: &str| {
+    let invalid = |problem: &str| {
         Failure::Usage(format!(
             "--log {log}: {problem}; expected a level (off, error, warn, info, debug, trace) or \
              target=level,..."
@@ -59,11 +69,11 @@ fn filter(log: &str) -> Result<EnvFilter, Failure> {
     let is_level = |part: &&str| part.parse::<LevelFilter>().is_ok();
     let mut words = log.split(',').map(str::trim).filter(|part| !part.contains(['=', '[']));
     if let Some(word) = words.find(|word| !is_level(word)) {
-        return Err(wrong(&format!("unknown level '{word}'")));
+        return Err(invalid(&format!("unknown level '{word}'")));
     }
     // The HTTP client and the AWS signer log requests and responses, including credentials.
     EnvFilter::try_new(format!("{log},ureq=off,reqsign=off"))
-        .map_err(|error| wrong(&error.to_string()))
+        .map_err(|error| invalid(&error.to_string()))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use quorate_core::State;
 
-use super::committed_version;
+use super::commit_change;
 use crate::api::admin::{ArchiveView, ChangeResponse, MergeRequest};
 use crate::api::view::{ServerHealth, StatusView};
 use crate::api_client::Client;
@@ -45,7 +45,7 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
     let before: StatusView = client.get("/status")?;
     let request = MergeRequest { into: full_id(&args.into, &before)? };
     let old_archives: Vec<ArchiveView> = client.get("/admin/archives")?;
-    committed_version(client.post("/admin/merge", &request)?)?;
+    commit_change(&client, "/admin/merge", &request)?;
     let unknown = |why: String| {
         Failure::OutcomeUnknown(format!(
             "the merge is not confirmed: {why}. No data was deleted. Check `quorate status`, and \
@@ -76,9 +76,8 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
         view.servers.len()
     );
     let archives: Vec<ArchiveView> = client.get("/admin/archives")?;
-    for ArchiveView { database, restore, .. } in
-        archives.iter().filter(|a| !old_archives.contains(a))
-    {
+    let new_archives = archives.iter().filter(|archive| !old_archives.contains(archive));
+    for ArchiveView { database, restore, .. } in new_archives {
         let _ = writeln!(
             report,
             "archived {database} on {}; to replace the cluster's content with the archive, run \
@@ -90,9 +89,9 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
 }
 
 /// Expands the short id of a cluster that the node conflicts with.
-fn full_id(given: &str, view: &StatusView) -> Result<String, Failure> {
+fn full_id(prefix: &str, view: &StatusView) -> Result<String, Failure> {
     let matches =
-        |id: &&String| given.len() >= SHORT_ID && id.starts_with(&given.to_ascii_lowercase());
+        |id: &&String| prefix.len() >= SHORT_ID && id.starts_with(&prefix.to_ascii_lowercase());
     let successor =
         view.no_quorum.as_ref().and_then(|lost| lost.advice.as_ref()?.recovered_as.as_ref());
     view.split_with.iter().chain(successor).find(matches).cloned().ok_or_else(|| {
@@ -101,7 +100,7 @@ fn full_id(given: &str, view: &StatusView) -> Result<String, Failure> {
             None => "reports no SPLIT with",
         };
         Failure::Refused(format!(
-            "{} {problem} cluster {given}; nothing was changed. Run `quorate status` on the \
+            "{} {problem} cluster {prefix}; nothing was changed. Run `quorate status` on the \
              cluster to dissolve to see the exact command",
             view.name
         ))
@@ -116,10 +115,8 @@ fn pending_step(before: &StatusView, now: &StatusView, into: &str) -> Option<Str
         return Some(format!("{} has not joined the other cluster", now.name));
     }
     // Without a quorum, only the node that received the request moves.
-    let mut peers = before
-        .servers
-        .iter()
-        .filter(|s| s.status == ServerHealth::Online && before.no_quorum.is_none());
+    let peers = before.servers.iter().filter(|_| before.no_quorum.is_none());
+    let mut peers = peers.filter(|server| server.status == ServerHealth::Online);
     if let Some(peer) = peers.find(|peer| !has_joined(&peer.name)) {
         return Some(format!("{} has not joined the other cluster", peer.name));
     }

@@ -21,8 +21,10 @@ pub(crate) mod user;
 pub(crate) mod verify;
 
 use clap::CommandFactory as _;
+use serde::Serialize;
 
 use crate::api::admin::ChangeResponse;
+use crate::api_client::Client;
 use crate::cli::Cli;
 use crate::exit::Failure;
 use crate::output::print;
@@ -38,7 +40,7 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The [`Failure`] that corresponds to an unsuccessful response.
-pub(crate) fn committed_version(answer: ChangeResponse) -> Result<u64, Failure> {
+fn committed_version(answer: ChangeResponse) -> Result<u64, Failure> {
     match answer {
         ChangeResponse::Done { version, pending } => {
             warn_if_pending(&pending);
@@ -51,7 +53,7 @@ pub(crate) fn committed_version(answer: ChangeResponse) -> Result<u64, Failure> 
 }
 
 /// Warns about servers on which a committed change has not taken effect yet.
-pub(crate) fn warn_if_pending(servers: &[String]) {
+fn warn_if_pending(servers: &[String]) {
     if !servers.is_empty() {
         eprintln!(
             "warning: the change is committed but not yet usable on {}; do not repeat it. Check \
@@ -59,4 +61,9 @@ pub(crate) fn warn_if_pending(servers: &[String]) {
             servers.join(", ")
         );
     }
+}
+
+/// Posts a configuration change and returns the resulting version; see [`committed_version`].
+fn commit_change(client: &Client, path: &str, request: &impl Serialize) -> Result<u64, Failure> {
+    committed_version(client.post(path, request)?)
 }

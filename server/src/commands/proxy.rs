@@ -1,4 +1,4 @@
-//! The `proxy` command: flag handling and lifecycle. The handlers are in [`crate::proxy`].
+//! `quorate proxy`: flags and lifecycle. The handlers are in [`crate::proxy`].
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -10,15 +10,15 @@ use quorate_io::client::{ConnectError, Options};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::logging::LogFormat;
+use super::logging::LogArgs;
 use super::{logging, signals};
-use crate::api_client::{local_node_options, resolve_token};
+use crate::api_client::{add_credentials, local_node_options};
 use crate::cli::{DATA_DEFAULT, Target};
 use crate::exit::Failure;
 use crate::http::Tls;
-use crate::listener::{BoundListener, bind_exact, raise_open_files};
+use crate::listener::{bind_exact, raise_open_files};
 use crate::proxy;
-use crate::proxy::Proxy;
+use crate::proxy::ProxyState;
 
 /// A warning is logged if no server is reachable this long after startup.
 const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,12 +75,8 @@ pub(crate) struct ProxyArgs {
     /// PEM private key for --tls-cert
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Log output format
-    #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
-    log_format: LogFormat,
-    /// Log filter: a level, or `target=level,...`
-    #[arg(long, env = "QUORATE_LOG", value_name = "FILTER", default_value = "info")]
-    log: String,
+    #[command(flatten)]
+    log: LogArgs,
 }
 
 /// Runs the proxy until it receives a signal.
@@ -89,7 +85,7 @@ pub(crate) struct ProxyArgs {
 /// [`Failure::Usage`] for invalid flags or a port that is in use.
 pub(crate) fn run(args: &ProxyArgs) -> Result<(), Failure> {
     let (options, database) = client_options(args)?;
-    let _logging = logging::start(&args.log, args.log_format)?;
+    let _logging = logging::start(&args.log)?;
     raise_open_files();
     // Single-threaded, because a request costs less than waking another thread.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -104,11 +100,14 @@ async fn serve(
     options: Options,
     database: Option<String>,
 ) -> Result<(), Failure> {
-    let tls = match (&args.tls_cert, &args.tls_key) {
-        (Some(certificate), Some(key)) => Some(Tls::load(certificate, key)?),
-        _ => None,
-    };
-    let listening = listen(args).await?;
+    let tls = Tls::load(args.tls_cert.as_deref().zip(args.tls_key.as_deref()))?;
+    let listening = bind_exact(args.listen).await.map_err(|error| {
+        Failure::Usage(format!(
+            "the proxy cannot listen on {}: {error}. Choose another address with --listen; port 0 \
+             picks a free port and prints it",
+            args.listen
+        ))
+    })?;
     let (end, ended) = watch::channel(false);
     let drain = move || {
         info!("shutting down after in-flight requests finish; a second signal stops immediately");
@@ -117,10 +116,8 @@ async fn serve(
     signals::listen(drain, || {}, "a second signal interrupted in-flight requests")?;
     let to: Vec<String> =
         options.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
-    let lends = options.token.is_some();
-    let proxy = Proxy::new(options, database, ended).map_err(|error| {
-        Failure::Refused(format!("the OS random number generator failed: {error}"))
-    })?;
+    let lends_token = options.token.is_some();
+    let proxy = ProxyState::new(options, database, ended).map_err(Failure::refused)?;
     match proxy.start_connecting().await {
         Err(error @ ConnectError::Tls { .. }) => return Err(Failure::Usage(error.to_string())),
         Err(error) => warn!(%error, "cannot connect to the cluster yet; requests will wait"),
@@ -136,7 +133,7 @@ async fn serve(
         warn!(%at, "listening without TLS on a non-loopback address; tokens and data are unencrypted \
              unless --tls-cert and --tls-key are set");
     }
-    info!(listening = %at, to = %to.join(","), lends_token = lends, "proxy started");
+    info!(listening = %at, to = %to.join(","), lends_token, "proxy started");
     // Print the URL for callers that used port 0. A closed stdout is fine.
     let _ = writeln!(std::io::stdout(), "{scheme}://{at}");
     let probe = proxy.clone();
@@ -152,7 +149,6 @@ async fn serve(
 
 /// Returns the client options and the default database for libSQL drivers.
 fn client_options(args: &ProxyArgs) -> Result<(Options, Option<String>), Failure> {
-    let usage = |problem: String| Err(Failure::Usage(problem));
     let data = args.data.as_deref().unwrap_or(DATA_DEFAULT.as_ref());
     let (mut options, database, shard) = match &args.to {
         Some(url) => Options::parse_cluster(url)
@@ -160,31 +156,26 @@ fn client_options(args: &ProxyArgs) -> Result<(Options, Option<String>), Failure
         None => (local_node_options(data)?, None, None),
     };
     if let Some(shard) = shard {
-        return usage(format!(
-            "--to must not name a shard: remove '/{shard}'; requests select a shard with ?shard="
-        ));
+        let hint = "requests select a shard with ?shard=";
+        return Err(Failure::Usage(format!(
+            "--to must not name a shard: remove '/{shard}'; {hint}"
+        )));
     }
     if options.timeout != Options::new(Vec::new()).timeout {
-        return usage(
-            "--to must not set timeout-ms: each request sets its own timeout with \"timeout_ms\""
-                .to_owned(),
-        );
+        return Err(Failure::usage(
+            "--to must not set timeout-ms: each request sets its own timeout with \"timeout_ms\"",
+        ));
     }
-    if options.token.is_none() {
-        let mut target = Target::for_data_dir(data);
-        (target.token, target.token_file) = (args.token.clone(), args.token_file.clone());
-        options.token = resolve_token(&target, args.data.is_some())?;
-        options.token_is_local &= args.token.is_none() && args.token_file.is_none();
-    }
-    if let Some(file) = &args.tls_ca {
-        (options.tls, options.tls_ca) = (true, Some(file.clone()));
-    }
+    let (token, token_file) = (args.token.clone(), args.token_file.clone());
+    let tls_ca = args.tls_ca.clone();
+    let target = Target { token, token_file, tls_ca, ..Target::for_data_dir(data) };
+    add_credentials(&mut options, &target, args.data.is_some())?;
     if options.token.is_some() && !args.listen.ip().is_loopback() && !args.lend_token {
-        return usage(format!(
+        return Err(Failure::Usage(format!(
             "--listen {} would let any remote client use the proxy's token. Omit the token so \
              that each request needs its own, or pass --lend-token",
             args.listen
-        ));
+        )));
     }
     Ok((options, database))
 }
@@ -192,16 +183,6 @@ fn client_options(args: &ProxyArgs) -> Result<(Options, Option<String>), Failure
 /// Strips the query string, which may contain a token.
 fn without_query(url: &str) -> &str {
     url.split('?').next().unwrap_or_default()
-}
-
-async fn listen(args: &ProxyArgs) -> Result<BoundListener, Failure> {
-    bind_exact(args.listen).await.map_err(|error| {
-        Failure::Usage(format!(
-            "the proxy cannot listen on {}: {error}. Choose another address with --listen; port 0 \
-             picks a free port and prints it",
-            args.listen
-        ))
-    })
 }
 
 #[cfg(test)]
@@ -212,8 +193,7 @@ mod tests {
     use crate::cli::{Cli, Command};
 
     fn args(flags: &[&str]) -> ProxyArgs {
-        let line = [&["quorate", "proxy"], flags].concat();
-        match Cli::parse_from(line).command {
+        match Cli::parse_from([&["quorate", "proxy"], flags].concat()).command {
             Command::Proxy(args) => args,
             other => panic!("{other:?}"),
         }
@@ -242,13 +222,12 @@ mod tests {
         let to = ["--to", "quorate://a", "--listen", "0.0.0.0:8081"];
         let (options, _) = client_options(&args(&to)).unwrap();
         assert_eq!(options.token, None);
-        let lent = [&to[..], &["--token", "secret"]].concat();
-        assert!(problem(&lent).contains("--lend-token"));
-        assert!(
-            problem(&["--to", "quorate://a?token=secret", "--listen", "10.0.0.1:1"])
-                .contains("--lend-token")
-        );
-        let (options, _) = client_options(&args(&[&lent[..], &["--lend-token"]].concat())).unwrap();
+        let with_token = [&to[..], &["--token", "secret"]].concat();
+        assert!(problem(&with_token).contains("--lend-token"));
+        let in_url = ["--to", "quorate://a?token=secret", "--listen", "10.0.0.1:1"];
+        assert!(problem(&in_url).contains("--lend-token"));
+        let (options, _) =
+            client_options(&args(&[&with_token[..], &["--lend-token"]].concat())).unwrap();
         assert_eq!(options.token.as_deref(), Some("secret"));
         let here = ["--to", "quorate://a", "--token", "secret", "--listen", "[::1]:1"];
         assert_eq!(client_options(&args(&here)).unwrap().0.token.as_deref(), Some("secret"));

@@ -2,6 +2,7 @@
 //! permanent quorum loss.
 
 use std::collections::BTreeMap;
+use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -16,6 +17,7 @@ use quorate_io::snapshot::CopyFiles;
 use super::start::directory::switch_to_owner;
 use crate::cli::DATA_DEFAULT;
 use crate::exit::Failure;
+use crate::random::random_bytes;
 
 /// Arguments of `quorate recover`.
 #[derive(Args, Debug)]
@@ -47,11 +49,10 @@ pub(crate) struct Recover {
 pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
     let data = args.data.as_path();
     if !args.accept_unsafe {
-        return Err(Failure::Usage(
+        return Err(Failure::usage(
             "recovery can lose acknowledged writes: anything held only by the missing servers is \
              discarded. If those servers are lost permanently, add --unsafe; see `quorate recover \
-             --help`"
-                .to_owned(),
+             --help`",
         ));
     }
     switch_to_owner(data)?;
@@ -60,11 +61,10 @@ pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
     for finding in &findings {
         eprintln!("unreadable: {finding}");
     }
-    let into = new_cluster()?;
+    let into = ClusterId(u128::from_le_bytes(random_bytes().map_err(Failure::refused)?));
     let copies = copy_positions(&recovered, data);
     read_past_gaps(&mut recovered, &copies, &reader);
-    let recovery = recover_unsafe(&recovered, &copies, into);
-    let recovery = recovery.map_err(|e| Failure::Refused(e.to_string()))?;
+    let recovery = recover_unsafe(&recovered, &copies, into).map_err(Failure::refused)?;
     print!("{}", format_plan(&recovery, data));
     let expected = recovery.from.short();
     match args.confirm.as_deref() {
@@ -145,17 +145,8 @@ fn read_past_gaps(
     }
 }
 
-fn new_cluster() -> Result<ClusterId, Failure> {
-    let mut random = [0; 16];
-    getrandom::fill(&mut random).map_err(|error| {
-        Failure::Refused(format!("the OS random number generator failed: {error}"))
-    })?;
-    Ok(ClusterId(u128::from_le_bytes(random)))
-}
-
 /// Formats the recovery plan for the operator.
 fn format_plan(recovery: &Recovery, data: &Path) -> String {
-    use std::fmt::Write;
     let mut text = String::new();
     let Recovery { from, last, commit, before, configuration, survivor, .. } = recovery;
     let kept = configuration.name_of(*survivor);

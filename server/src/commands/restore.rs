@@ -1,4 +1,4 @@
-//! The `restore` command, which replaces a shard's contents with an SQLite file.
+//! `quorate restore`: replaces a shard's contents with an SQLite file.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +19,7 @@ use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::{confirm, progress_style};
-use crate::output::{pretty_json, print};
+use crate::output::{print, print_json};
 
 /// Arguments of `quorate restore`.
 #[derive(Args, Debug)]
@@ -57,8 +57,8 @@ pub(crate) struct Restore {
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
 pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
-    let (database, in_name) = parse_database_name(&args.database)?;
-    let shard = in_name.unwrap_or(MAIN);
+    let (database, shard) = parse_database_name(&args.database)?;
+    let shard = shard.unwrap_or(MAIN);
     let (file, bytes) = open(&args.file)?;
     let client = Client::find(&args.target)?;
     // Catch a misspelled name before uploading the file.
@@ -81,20 +81,20 @@ pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
     let bar = bar(bytes);
     let path = format!("/db/{database}/restore?shard={shard}&timeout_ms={}", args.timeout * 1000);
     let mut body = bar.wrap_read(file);
-    let done: Result<RestoreResponse, Failure> = client.upload(&path, &mut body);
+    let response: Result<RestoreResponse, Failure> = client.upload(&path, &mut body);
     bar.finish_and_clear();
-    let done = done.map_err(|failure| match failure {
+    let response = response.map_err(|failure| match failure {
         Failure::OutcomeUnknown(message) => Failure::OutcomeUnknown(format!(
             "{message}. Query the data to see whether it was restored; `quorate verify {database}` \
              checks that all copies are identical"
         )),
         other => other,
     })?;
-    warn_if_pending(&done.pending);
+    warn_if_pending(&response.pending);
     if args.json {
-        return print(&pretty_json(&done)?);
+        return print_json(&response);
     }
-    let RestoreResponse { shard, lsn, bytes, recovered_from, .. } = done;
+    let RestoreResponse { shard, lsn, bytes, recovered_from, .. } = response;
     let lost = recovered_from.map(|stuck| loss_report(&stuck, lsn)).unwrap_or_default();
     print(&format!(
         "restored {database}/{shard} ({bytes} bytes) from {} as of entry {lsn}. The previous \
@@ -117,8 +117,8 @@ fn loss_report(stuck: &StuckShard, lsn: u64) -> String {
 
 /// Opens the file, checking that it has the SQLite header and no non-empty WAL or journal.
 fn open(path: &Path) -> Result<(File, u64), Failure> {
-    let shown = path.display();
-    let read_error = |error: io::Error| Failure::Usage(format!("cannot read {shown}: {error}"));
+    let name = path.display();
+    let read_error = |error: io::Error| Failure::Usage(format!("cannot read {name}: {error}"));
     // SQLite keeps the WAL and journal next to the real file, not next to a symlink.
     let path = path.canonicalize().map_err(read_error)?;
     let mut file = File::open(&path).map_err(read_error)?;
@@ -126,7 +126,7 @@ fn open(path: &Path) -> Result<(File, u64), Failure> {
     (&file).take(MAGIC.len() as u64).read_to_end(&mut head).map_err(read_error)?;
     if head != MAGIC {
         return Err(Failure::Usage(format!(
-            "{shown} is not a SQLite database; nothing was changed"
+            "{name} is not a SQLite database; nothing was changed"
         )));
     }
     for suffix in ["-wal", "-journal"] {
@@ -134,7 +134,7 @@ fn open(path: &Path) -> Result<(File, u64), Failure> {
         sidecar.as_mut_os_string().push(suffix);
         if sidecar.metadata().is_ok_and(|found| found.len() > 0) {
             return Err(Failure::Usage(format!(
-                "{} holds uncheckpointed changes to {shown}: close the program that uses the \
+                "{} holds uncheckpointed changes to {name}: close the program that uses the \
                  database, or copy it with sqlite3's `.backup`. Nothing was changed",
                 sidecar.display()
             )));
@@ -167,9 +167,11 @@ mod tests {
     fn invalid_or_incomplete_database_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.sqlite");
-        assert!(matches!(open(&path), Err(Failure::Usage(why)) if why.contains("cannot read")));
+        let rejects =
+            |path: &Path, part| matches!(open(path), Err(Failure::Usage(m)) if m.contains(part));
+        assert!(rejects(&path, "cannot read"));
         std::fs::write(&path, "no").unwrap();
-        assert!(matches!(open(&path), Err(Failure::Usage(why)) if why.contains("not a SQLite")));
+        assert!(rejects(&path, "not a SQLite"));
         std::fs::write(&path, [&MAGIC[..], &[0; 500]].concat()).unwrap();
         assert_eq!(open(&path).unwrap().1, 516);
         let link = dir.path().join("link.sqlite");
@@ -181,10 +183,8 @@ mod tests {
         std::fs::write(dir.path().join(OsStr::from_bytes(b"w\xf6rter.sqlite-wal")), "rest")
             .unwrap();
         for path in [&path, &link] {
-            assert!(matches!(open(path), Err(Failure::Usage(why)) if why.contains("x.sqlite-wal")));
+            assert!(rejects(path, "x.sqlite-wal"));
         }
-        assert!(
-            matches!(open(&odd), Err(Failure::Usage(why)) if why.contains("uncheckpointed changes"))
-        );
+        assert!(rejects(&odd, "uncheckpointed changes"));
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use super::committed_version;
+use super::commit_change;
 use super::db_config::{format_plan, preview};
 use crate::api::admin::{ChangeRequest, ServerAction};
 use crate::api::databases::DatabaseRequest;
@@ -95,14 +95,12 @@ The copy stays offline, even across restarts, until it is set online. Its vote s
 }
 
 pub(crate) fn run(args: &Server) -> Result<(), Failure> {
-    let (server, todo, target) = match args {
+    let (server, action, target) = match args {
         Server::Remove { server, target } => (server, ServerAction::Remove, target),
-        Server::SetRole { server, role: Role::Master, target } => {
-            (server, ServerAction::SetMaster, target)
-        }
-        Server::SetRole { server, role: Role::Replica, target } => {
-            (server, ServerAction::SetReplica, target)
-        }
+        Server::SetRole { server, role, target } => match role {
+            Role::Master => (server, ServerAction::SetMaster, target),
+            Role::Replica => (server, ServerAction::SetReplica, target),
+        },
         Server::SetStatic { server, target } => (server, ServerAction::SetStatic, target),
         Server::SetDynamic { server, target } => (server, ServerAction::SetDynamic, target),
         Server::SetOwner { database, server, target, .. } => {
@@ -115,16 +113,16 @@ pub(crate) fn run(args: &Server) -> Result<(), Failure> {
             return set_offline(database, server, false, target);
         }
     };
-    let request = ChangeRequest { server: server.clone(), todo };
-    let version = committed_version(Client::find(target)?.post("/admin/server", &request)?)?;
-    let done = match todo {
+    let request = ChangeRequest { server: server.clone(), todo: action };
+    let version = commit_change(&Client::find(target)?, "/admin/server", &request)?;
+    let outcome = match action {
         ServerAction::Remove => "was removed from the cluster",
         ServerAction::SetMaster => "is a master",
         ServerAction::SetReplica => "is a replica",
         ServerAction::SetStatic => "is static: it remains a member while it is down",
         ServerAction::SetDynamic => "is dynamic: it is removed when it goes down",
     };
-    println!("{server} {done} (configuration version {version})");
+    println!("{server} {outcome} (configuration version {version})");
     Ok(())
 }
 
@@ -141,7 +139,7 @@ fn set_owner(database: &str, server: Option<&str>, target: &Target) -> Result<()
     if plan.moves.is_empty() {
         return Ok(());
     }
-    let version = committed_version(client.post("/admin/db", &request)?)?;
+    let version = commit_change(&client, "/admin/db", &request)?;
     match server {
         Some(server) => {
             println!("{server} is the static owner of {database} (configuration version {version})")
@@ -165,11 +163,11 @@ fn set_offline(
         server: server.to_owned(),
         offline,
     };
-    let version = committed_version(Client::find(target)?.post("/admin/db", &request)?)?;
-    let done = match offline {
+    let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
+    let outcome = match offline {
         true => "is offline until you run `quorate server set-online`",
         false => "is enabled and comes online as soon as it is up to date",
     };
-    println!("the copy of {database} on {server} {done} (configuration version {version})");
+    println!("the copy of {database} on {server} {outcome} (configuration version {version})");
     Ok(())
 }

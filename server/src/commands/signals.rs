@@ -15,8 +15,8 @@ pub(crate) fn listen(
     last: impl FnOnce() + Send + 'static,
     killed: &'static str,
 ) -> Result<(), Failure> {
-    let (mut terminate, mut interrupt) =
-        (catch(SignalKind::terminate())?, catch(SignalKind::interrupt())?);
+    let mut terminate = catch(SignalKind::terminate())?;
+    let mut interrupt = catch(SignalKind::interrupt())?;
     tokio::spawn(async move {
         next(&mut terminate, &mut interrupt).await;
         first();
@@ -29,17 +29,8 @@ pub(crate) fn listen(
     Ok(())
 }
 
-/// Ignores SIGHUP, which would otherwise end the process. Used when there are no certificates to
-/// reload.
-///
-/// # Errors
-/// [`Failure::Refused`] if the handler cannot be installed.
-pub(crate) fn ignore_hangup() -> Result<(), Failure> {
-    catch(SignalKind::hangup()).map(drop)
-}
-
 /// The handler stays installed for the life of the process, even if the `Signal` is dropped.
-fn catch(kind: SignalKind) -> Result<Signal, Failure> {
+pub(super) fn catch(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind)
         .map_err(|error| Failure::Refused(format!("cannot install signal handlers: {error}")))
 }

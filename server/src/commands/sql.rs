@@ -8,7 +8,7 @@ use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::printable;
-use crate::output::{pretty_json, print, table};
+use crate::output::{print, print_json, table};
 
 /// Arguments of `quorate sql`.
 #[derive(Args, Debug)]
@@ -58,8 +58,8 @@ pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
     match (args.statements.as_slice(), args.args.is_empty()) {
         ([sql], _) => {
             body.sql = Some(sql.clone());
-            body.args =
-                Some(SqlArgs::List(args.args.iter().map(|text| parse_parameter(text)).collect()));
+            let values = args.args.iter().map(|text| parse_parameter(text));
+            body.args = Some(SqlArgs::List(values.collect()));
         }
         (several, true) => {
             let statement = |sql: &String| StatementBody { sql: sql.clone(), args: None };
@@ -68,7 +68,7 @@ pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
         (_, false) => {
             let problem =
                 "--arg requires a single statement; with several, write the values in the SQL";
-            return Err(Failure::Usage(problem.to_owned()));
+            return Err(Failure::usage(problem));
         }
     }
     if args.linearizable {
@@ -76,11 +76,10 @@ pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
     }
     body.token = args.since.clone();
     let endpoint = if args.query { "query" } else { "execute" };
-    let of = shard.map(|shard| format!("?shard={shard}")).unwrap_or_default();
-    let path = format!("/db/{database}/{endpoint}{of}");
+    let query = shard.map(|shard| format!("?shard={shard}")).unwrap_or_default();
+    let path = format!("/db/{database}/{endpoint}{query}");
     let answer: SqlResponse = Client::find(&args.target)?.sql(&path, &body, args.timeout)?;
-    let text = if args.json { pretty_json(&answer)? } else { format_results(&answer) };
-    print(&text)
+    if args.json { print_json(&answer) } else { print(&format_results(&answer)) }
 }
 
 /// Converts an `--arg` value to `null`, a number or text. Only canonical numbers are converted, so
@@ -104,13 +103,13 @@ fn format_results(answer: &SqlResponse) -> String {
             text += &format!("{} {rows} affected\n", result.affected);
             continue;
         }
-        let mut shown =
+        let mut output =
             table(&result.columns.iter().map(|name| printable(name)).collect::<Vec<_>>());
         for row in &result.rows {
-            shown.add_row(row.iter().map(cell));
+            output.add_row(row.iter().map(cell));
         }
         let rows = if result.rows.len() == 1 { "row" } else { "rows" };
-        text += &format!("{shown}\n{} {rows}\n", result.rows.len());
+        text += &format!("{output}\n{} {rows}\n", result.rows.len());
     }
     text
 }
@@ -133,38 +132,16 @@ mod tests {
 
     #[test]
     fn arguments_round_trip_through_text_column() {
-        for (text, number) in [
-            ("7", true),
-            ("-9223372036854775808", true),
-            ("0", true),
-            ("1.5", true),
-            ("-0.25", true),
-            ("1.0", true),
-            ("01067", false),
-            ("+4930123", false),
-            ("1.50", false),
-            (".5", false),
-            ("5.", false),
-            ("1e3", false),
-            ("1e16", false),
-            ("1.5e16", false),
-            ("0.00001", false),
-            ("-0", false),
-            ("9223372036854775808", false),
-            ("123456789012345678901234567890", false),
-            ("0.1234567890123456789", false),
-            ("inf", false),
-            ("NaN", false),
-            (" 7", false),
-            ("", false),
-            ("Ada", false),
-        ] {
-            let given = parse_parameter(text);
-            assert_eq!(given.is_number(), number, "{text}: {given}");
-            let stored = match (given.as_i64(), given.as_f64()) {
+        let numbers = ["7", "-9223372036854775808", "0", "1.5", "-0.25", "1.0"];
+        let texts = "01067|+4930123|1.50|.5|5.|1e3|1e16|1.5e16|0.00001|-0|9223372036854775808|\
+                     123456789012345678901234567890|0.1234567890123456789|inf|NaN| 7||Ada";
+        for text in numbers.into_iter().chain(texts.split('|')) {
+            let parsed = parse_parameter(text);
+            assert_eq!(parsed.is_number(), numbers.contains(&text), "{text}: {parsed}");
+            let stored = match (parsed.as_i64(), parsed.as_f64()) {
                 (Some(integer), _) => Stored::Integer(integer),
                 (None, Some(real)) => Stored::Real(real),
-                (None, None) => Stored::Text(given.as_str().unwrap().to_owned()),
+                (None, None) => Stored::Text(parsed.as_str().unwrap().to_owned()),
             };
             let conn = Connection::open_in_memory().unwrap();
             conn.execute_batch("CREATE TABLE t (a TEXT)").unwrap();

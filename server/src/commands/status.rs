@@ -11,9 +11,9 @@ use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;
-use crate::output::print;
 use crate::output::status::{Screen, render};
 use crate::output::terminal::shell_quote;
+use crate::output::{print, print_json};
 
 /// ANSI sequence that clears the screen and moves the cursor to the top.
 const CLEAR: &str = "\x1b[2J\x1b[H";
@@ -82,11 +82,8 @@ impl Status {
             (self.latency || self.all).then(|| "latency=true".to_owned()),
             (self.messages || self.all).then(|| "messages=true".to_owned()),
         ];
-        let params: Vec<String> = params.into_iter().flatten().collect();
-        match params.is_empty() {
-            true => "/status".to_owned(),
-            false => format!("/status?{}", params.join("&")),
-        }
+        let query = params.into_iter().flatten().collect::<Vec<_>>().join("&");
+        if query.is_empty() { "/status".to_owned() } else { format!("/status?{query}") }
     }
 }
 
@@ -140,23 +137,17 @@ fn clear() {
 }
 
 fn show(view: &StatusView, args: &Status, watching: bool) -> Result<(), Failure> {
-    let terminal = io::stdout().is_terminal();
-    let text = if args.json {
-        // With --watch, print one JSON object per line.
-        let text =
-            if watching { serde_json::to_string(view) } else { serde_json::to_string_pretty(view) };
-        text.map_err(|error| Failure::Refused(error.to_string()))? + "\n"
-    } else {
-        let colors = terminal && std::env::var_os("NO_COLOR").is_none();
-        let width = comfy_table::Table::new().width().map(usize::from);
-        let data_dir = args.target.http.is_none().then(|| shell_quote(&args.target.data));
-        render(
-            &StatusView { data_dir, ..view.clone() },
-            args.shows_servers(),
-            Screen { width, colors },
-        )
-    };
-    if watching && !args.json {
+    if args.json && watching {
+        // One JSON object per line.
+        return print(&(serde_json::to_string(view).map_err(Failure::refused)? + "\n"));
+    } else if args.json {
+        return print_json(view);
+    }
+    let colors = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    let screen = Screen { width: comfy_table::Table::new().width().map(usize::from), colors };
+    let data_dir = args.target.http.is_none().then(|| shell_quote(&args.target.data));
+    let text = render(&StatusView { data_dir, ..view.clone() }, args.shows_servers(), screen);
+    if watching {
         clear();
     }
     print(&text)

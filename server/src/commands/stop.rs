@@ -25,9 +25,10 @@ pub(crate) struct Stop {
 pub(crate) fn run(args: &Stop) -> Result<(), Failure> {
     let client = Client::find(&args.target)?;
     let StopResponse { in_good_order, reason } = client.post("/admin/stop", &json!({}))?;
-    if in_good_order {
-        println!("the node at {} has stopped: {reason}", client.label);
-        return Ok(());
+    let message = format!("the node at {} has stopped: {reason}", client.label);
+    if !in_good_order {
+        return Err(Failure::LeaveUnconfirmed(message));
     }
-    Err(Failure::LeaveUnconfirmed(format!("the node at {} has stopped: {reason}", client.label)))
+    println!("{message}");
+    Ok(())
 }

@@ -15,7 +15,7 @@ use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::progress_style;
-use crate::output::{pretty_json, print};
+use crate::output::{print, print_json};
 
 /// Template of the progress bar.
 pub(super) const PROGRESS_TEMPLATE: &str =
@@ -64,24 +64,20 @@ pub(crate) struct SyncArgs {
 }
 
 pub(crate) fn run(args: &SyncArgs) -> Result<(), Failure> {
-    let (database, in_name) = parse_database_name(&args.database)?;
+    let (database, shard) = parse_database_name(&args.database)?;
     let client = Client::find(&args.target)?;
-    let shard = in_name.or(args.shard.as_deref()).map(str::to_owned);
+    let shard = shard.or(args.shard.as_deref()).map(str::to_owned);
     let body = SyncBody { shard, full: args.full, force: args.force };
     let started: Vec<SyncStarted> = client.post(&format!("/db/{database}/sync"), &body)?;
-    if args.no_wait {
-        return print(&if args.json {
-            pretty_json(&started)?
-        } else {
-            format_started(database, &started)
-        });
-    }
     if !args.json {
         print(&format_started(database, &started))?;
     }
-    let awaited: Vec<&SyncStarted> = started.iter().filter(|news| is_awaited(news.start)).collect();
+    if args.no_wait {
+        return if args.json { print_json(&started) } else { Ok(()) };
+    }
+    let awaited: Vec<&SyncStarted> = started.iter().filter(|sync| is_awaited(sync.start)).collect();
     let done = wait_for_sync(&client, database, &awaited, args)?;
-    if args.json { print(&pretty_json(&done)?) } else { Ok(()) }
+    if args.json { print_json(&done) } else { Ok(()) }
 }
 
 fn is_awaited(start: SyncMethod) -> bool {
@@ -92,7 +88,7 @@ fn is_awaited(start: SyncMethod) -> bool {
 fn format_started(database: &str, started: &[SyncStarted]) -> String {
     let mut text = String::new();
     for SyncStarted { shard, start } in started {
-        let how = match start {
+        let state = match start {
             SyncMethod::UpToDate => {
                 "is up to date (use --full --force to replace it anyway)".into()
             }
@@ -110,7 +106,7 @@ fn format_started(database: &str, started: &[SyncStarted]) -> String {
             }
             SyncMethod::NotHere => "is not placed on this server".to_owned(),
         };
-        text += &format!("{database}/{shard} {how}\n");
+        text += &format!("{database}/{shard} {state}\n");
     }
     text
 }
@@ -129,18 +125,18 @@ enum SyncOutcome {
 /// Determines the state of a sync. During a forced full sync the old copy stays complete and
 /// online, so only the generation shows whether it has been replaced.
 fn outcome(start: SyncMethod, copy: &CopyStatusView) -> SyncOutcome {
-    let whole = copy.state == "whole";
-    let is_the_old = |old| copy.generation == Some(old);
+    let is_complete = copy.state == "whole";
+    let is_live = |old| copy.generation == Some(old);
     match start {
-        SyncMethod::Full { replaces: Some(old) } if is_the_old(old) => match &copy.order {
+        SyncMethod::Full { replaces: Some(old) } if is_live(old) => match &copy.order {
             Some(ResyncStatus::Failed(why)) => SyncOutcome::Failed(why.clone()),
-            None if whole => {
+            None if is_complete => {
                 SyncOutcome::Failed("the node restarted and lost the sync request".to_owned())
             }
             Some(ResyncStatus::Stands) | None => SyncOutcome::Pending,
         },
         SyncMethod::Delta { to, .. } if copy.lsn < to => SyncOutcome::Pending,
-        _ if whole && copy.status == "ONLINE" => SyncOutcome::Done,
+        _ if is_complete && copy.status == "ONLINE" => SyncOutcome::Done,
         _ => SyncOutcome::Pending,
     }
 }
@@ -153,46 +149,47 @@ fn wait_for_sync(
     args: &SyncArgs,
 ) -> Result<Vec<CopyStatusView>, Failure> {
     let me = client.get::<StatusView>("/status")?.name;
-    let shown = MultiProgress::new();
+    let progress_bars = MultiProgress::new();
     let bar = |shard: &str| {
-        let bar = shown.add(ProgressBar::new(0).with_style(progress_style(PROGRESS_TEMPLATE)));
+        let bar =
+            progress_bars.add(ProgressBar::new(0).with_style(progress_style(PROGRESS_TEMPLATE)));
         bar.set_prefix(format!("{database}/{shard}"));
         bar
     };
-    let bars: Vec<ProgressBar> = awaited.iter().map(|news| bar(&news.shard)).collect();
+    let bars: Vec<ProgressBar> = awaited.iter().map(|sync| bar(&sync.shard)).collect();
     let end = Instant::now() + Duration::from_secs(args.timeout);
     loop {
         let copies: Vec<CopyStatusView> = client.get(&format!("/db/{database}/copies"))?;
-        let (mut open, mut failed) = (0, Vec::new());
-        for (news, bar) in awaited.iter().zip(&bars) {
-            let of = |copy: &&CopyStatusView| copy.server == me && copy.shard == news.shard;
-            let Some(copy) = copies.iter().find(of) else { continue };
-            let message = match outcome(news.start, copy) {
+        let (mut pending, mut failed) = (0, Vec::new());
+        for (sync, bar) in awaited.iter().zip(&bars) {
+            let is_own = |copy: &&CopyStatusView| copy.server == me && copy.shard == sync.shard;
+            let Some(copy) = copies.iter().find(is_own) else { continue };
+            let message = match outcome(sync.start, copy) {
                 SyncOutcome::Pending => {
-                    open += 1;
+                    pending += 1;
                     update_bar(bar, copy);
                     continue;
                 }
                 SyncOutcome::Done => format!("complete and ONLINE at entry {}", copy.lsn),
                 SyncOutcome::Failed(why) => {
-                    failed.push(format!("{database}/{} was not replaced: {why}", news.shard));
+                    failed.push(format!("{database}/{} was not replaced: {why}", sync.shard));
                     "not replaced".to_owned()
                 }
             };
             bar.set_style(progress_style("{prefix} {msg}"));
             bar.finish_with_message(message);
         }
-        if open == 0 && !failed.is_empty() {
+        if pending == 0 && !failed.is_empty() {
             return Err(Failure::Refused(failed.join("; ")));
         }
-        if open == 0 {
+        if pending == 0 {
             let mine = |copy: &CopyStatusView| copy.server == me;
             return Ok(copies.into_iter().filter(mine).collect());
         }
         if Instant::now() >= end {
             bars.iter().for_each(ProgressBar::abandon);
             return Err(Failure::OutcomeUnknown(format!(
-                "timed out after {} seconds with {open} of {} copies incomplete; the sync \
+                "timed out after {} seconds with {pending} of {} copies incomplete; the sync \
                  continues in the background. See `quorate status`",
                 args.timeout,
                 awaited.len()

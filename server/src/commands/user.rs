@@ -1,8 +1,6 @@
-//! The `user` commands.
+//! `quorate user`: manages users, passwords and tokens.
 
 use std::io;
-use std::io::BufRead as _;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Subcommand, ValueEnum};
 use quorate_core::configuration::UserRole as Role;
@@ -10,9 +8,10 @@ use quorate_core::configuration::UserRole as Role;
 use super::committed_version;
 use crate::api::users::{EXPIRES_MAX, Password, TokenView, UserRequest, UserResponse, UserView};
 use crate::api_client::{Client, prompt_for_password};
+use crate::auth::unix_time;
 use crate::cli::Target;
 use crate::exit::Failure;
-use crate::output::{pretty_json, print, table};
+use crate::output::{print, print_json, table};
 
 /// Subcommands of `quorate user`.
 #[derive(Subcommand, Debug)]
@@ -161,7 +160,7 @@ pub(crate) fn run(args: &User) -> Result<(), Failure> {
             let with_password = password.is_some();
             let role = role_of(*role);
             let request = UserRequest::Add { user: name.clone(), role, password };
-            let (_, version) = send_change(target, &request)?;
+            let version = send_change(target, &request)?;
             println!("added user {name} with role {role} (configuration version {version})");
             // The first user turns authentication on.
             let users: Vec<UserView> = Client::find(target)?.get("/users").unwrap_or_default();
@@ -177,31 +176,27 @@ pub(crate) fn run(args: &User) -> Result<(), Failure> {
                      or set a password with `quorate user password {name}`"
                 );
             }
-            Ok(())
         }
         User::List { json, target } => {
             let users: Vec<UserView> = Client::find(target)?.get("/users")?;
-            print(&if *json { pretty_json(&users)? } else { list(&users, now()) })
+            return if *json { print_json(&users) } else { print(&list(&users, unix_time())) };
         }
         User::Drop { name, target } => {
-            let (_, version) = send_change(target, &UserRequest::Drop { user: name.clone() })?;
+            let version = send_change(target, &UserRequest::Drop { user: name.clone() })?;
             println!(
                 "dropped user {name} and all of the user's tokens (configuration version \
                  {version})"
             );
             // This request fails if the caller has just dropped their own user.
-            let left: Result<Vec<UserView>, _> = Client::find(target)?.get("/users");
-            if left.is_ok_and(|left| left.is_empty()) {
+            let remaining: Result<Vec<UserView>, _> = Client::find(target)?.get("/users");
+            if remaining.is_ok_and(|remaining| remaining.is_empty()) {
                 println!("no users remain: each node now accepts only local connections");
             }
-            Ok(())
         }
         User::Role { name, role, target } => {
             let role = role_of(*role);
-            let (_, version) =
-                send_change(target, &UserRequest::SetRole { user: name.clone(), role })?;
+            let version = send_change(target, &UserRequest::SetRole { user: name.clone(), role })?;
             println!("{name} has the role {role} (configuration version {version})");
-            Ok(())
         }
         User::Password { name, password_stdin, none, target } => {
             let password = match (none, password_stdin) {
@@ -210,13 +205,13 @@ pub(crate) fn run(args: &User) -> Result<(), Failure> {
                 (false, false) => Some(prompt_new_password(name)?),
             };
             let request = UserRequest::SetPassword { user: name.clone(), password };
-            let (_, version) = send_change(target, &request)?;
+            let version = send_change(target, &request)?;
             let action = if *none { "password removed" } else { "password changed" };
             println!("{action} for {name} (configuration version {version})");
-            Ok(())
         }
-        User::Token(token) => token_command(token),
+        User::Token(token) => token_command(token)?,
     }
+    Ok(())
 }
 
 fn token_command(args: &UserToken) -> Result<(), Failure> {
@@ -225,9 +220,10 @@ fn token_command(args: &UserToken) -> Result<(), Failure> {
             let expires_seconds = expires.map(|lifetime| lifetime.0);
             let request =
                 UserRequest::AddToken { user: user.clone(), name: name.clone(), expires_seconds };
-            let (answer, _) = send_change(target, &request)?;
+            let answer: UserResponse = Client::find(target)?.post("/users", &request)?;
+            committed_version(answer.change)?;
             let (Some(token), Some(name)) = (answer.token, answer.name) else {
-                return Err(Failure::Refused("the node did not return a token".to_owned()));
+                return Err(Failure::refused("the node did not return a token"));
             };
             eprintln!(
                 "created token '{name}' for {user}; it is shown only once (revoke it with \
@@ -237,17 +233,15 @@ fn token_command(args: &UserToken) -> Result<(), Failure> {
         }
         UserToken::Drop { user, name, target } => {
             let request = UserRequest::DropToken { user: user.clone(), name: name.clone() };
-            let (_, version) = send_change(target, &request)?;
+            let version = send_change(target, &request)?;
             println!("revoked token '{name}' of {user} (configuration version {version})");
             Ok(())
         }
     }
 }
 
-fn send_change(target: &Target, request: &UserRequest) -> Result<(UserResponse, u64), Failure> {
-    let answer: UserResponse = Client::find(target)?.post("/users", request)?;
-    let version = committed_version(answer.change.clone())?;
-    Ok((answer, version))
+fn send_change(target: &Target, request: &UserRequest) -> Result<u64, Failure> {
+    committed_version(Client::find(target)?.post::<UserResponse>("/users", request)?.change)
 }
 
 fn role_of(role: UserRole) -> Role {
@@ -261,30 +255,24 @@ fn role_of(role: UserRole) -> Role {
 /// Reads a password from the first line of standard input.
 fn from_stdin() -> Result<Password, Failure> {
     let mut line = String::new();
-    io::stdin()
-        .lock()
-        .read_line(&mut line)
-        .map_err(|error| Failure::Usage(format!("cannot read standard input: {error}")))?;
+    let read = io::stdin().read_line(&mut line);
+    read.map_err(|error| Failure::Usage(format!("cannot read standard input: {error}")))?;
     let line = line.trim_end_matches(['\n', '\r']);
     if line.is_empty() {
         let problem = "--password-stdin: the first line of standard input is empty";
-        return Err(Failure::Usage(problem.to_owned()));
+        return Err(Failure::usage(problem));
     }
     Ok(line.to_owned().into())
 }
 
 fn prompt_new_password(name: &str) -> Result<Password, Failure> {
-    let otherwise = "cannot prompt for the new password without a terminal; use --password-stdin";
-    let first = prompt_for_password(&format!("New password for {name}: "), otherwise)?;
-    let second = prompt_for_password("Repeat the password: ", otherwise)?;
+    let no_terminal = "cannot prompt for the new password without a terminal; use --password-stdin";
+    let first = prompt_for_password(&format!("New password for {name}: "), no_terminal)?;
+    let second = prompt_for_password("Repeat the password: ", no_terminal)?;
     if first != second {
-        return Err(Failure::Usage("the passwords do not match; nothing was changed".to_owned()));
+        return Err(Failure::usage("the passwords do not match; nothing was changed"));
     }
     Ok(first.into())
-}
-
-fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 fn list(users: &[UserView], now: u64) -> String {
@@ -331,7 +319,7 @@ mod tests {
     #[test]
     fn user_list_shows_token_age_and_expiry() {
         let token = |name: &str, expires, expired| TokenView {
-            name: name.to_owned(),
+            name: name.into(),
             made: 1000,
             expires,
             expired,

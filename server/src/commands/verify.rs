@@ -1,13 +1,13 @@
-//! The `verify` command, which checks that all copies of a database are identical.
+//! `quorate verify`: checks that all copies of a database are identical.
 
 use clap::Args;
 
-use crate::api::databases::DatabaseView;
+use super::db::shard_names;
 use crate::api::maintenance::{Comparison, VerifyBody};
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
-use crate::output::{pretty_json, print, table};
+use crate::output::{print, print_json, table};
 
 /// Arguments of `quorate verify`.
 #[derive(Args, Debug)]
@@ -36,14 +36,11 @@ pub(crate) struct Verify {
 }
 
 pub(crate) fn run(args: &Verify) -> Result<(), Failure> {
-    let (database, in_name) = parse_database_name(&args.database)?;
+    let (database, shard) = parse_database_name(&args.database)?;
     let client = Client::find(&args.target)?;
-    let shards: Vec<String> = match in_name.or(args.shard.as_deref()) {
+    let shards: Vec<String> = match shard.or(args.shard.as_deref()) {
         Some(shard) => vec![parse_database_name(shard)?.0.to_owned()],
-        None => {
-            let view: DatabaseView = client.get(&format!("/db/{database}"))?;
-            view.shards.into_keys().collect()
-        }
+        None => shard_names(&client, database)?,
     };
     let body = VerifyBody { timeout_ms: Some(args.timeout.saturating_mul(1000)) };
     let mut comparisons: Vec<Comparison> = Vec::new();
@@ -51,23 +48,19 @@ pub(crate) fn run(args: &Verify) -> Result<(), Failure> {
         let path = format!("/db/{database}/verify?shard={shard}");
         comparisons.push(client.post_with_timeout(&path, &body, args.timeout)?);
     }
-    print(&if args.json {
-        pretty_json(&comparisons)?
-    } else {
-        format_comparisons(database, &comparisons)
-    })?;
-    let failed: Vec<String> = comparisons
-        .iter()
-        .filter(|shard| !shard.equal)
-        .map(|shard| format!("{database}/{}", shard.shard))
-        .collect();
-    match failed.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::VerifyFailed(format!(
-            "verification failed for {}: a copy differs or did not respond. Nothing was repaired",
-            failed.join(", ")
-        ))),
+    match args.json {
+        true => print_json(&comparisons)?,
+        false => print(&format_comparisons(database, &comparisons))?,
     }
+    let failed = comparisons.iter().filter(|shard| !shard.equal);
+    let failed: Vec<_> = failed.map(|shard| format!("{database}/{}", shard.shard)).collect();
+    if failed.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::VerifyFailed(format!(
+        "verification failed for {}: a copy differs or did not respond. Nothing was repaired",
+        failed.join(", ")
+    )))
 }
 
 fn format_comparisons(database: &str, comparisons: &[Comparison]) -> String {

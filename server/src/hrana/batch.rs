@@ -12,7 +12,7 @@ use quorate_core::shard::ShardError;
 use super::classify;
 use super::classify::{BeginMode, StatementKind};
 use super::proto::{Batch, BatchResult, Condition, Error, StmtResult};
-use super::stream::{StreamExecutor, is_read_only, read_only_error};
+use super::stream::{StreamExecutor, is_read_only, read_only_error, size, too_big};
 use crate::http::backend::BackendError;
 use crate::http::routes::sql::SQL_BYTES_MAX;
 
@@ -68,7 +68,7 @@ pub(super) fn result(steps: Vec<StepOutcome>) -> BatchResult {
 }
 
 fn prepare_steps(run: &mut StreamExecutor<'_>, batch: Batch) -> Result<Vec<PreparedStep>, Error> {
-    let malformed = |message: String| Err(Error::new("HRANA_PROTO_ERROR", message));
+    let malformed = |message: String| Err(Error::malformed(message));
     if batch.steps.len() > STEPS_MAX {
         return malformed(format!(
             "batch has {} steps, but the limit is {STEPS_MAX}; no steps were executed",
@@ -182,11 +182,8 @@ impl AtomicBatch {
             matches!(always(at)?.kind, StatementKind::ForeignKeys(Some(_))).then_some(())
         };
         let follows = |at: usize| {
-            steps.get(at).filter(|step| {
-                step.condition
-                    .as_ref()
-                    .is_some_and(|cond| cond.requires_success_of(at.wrapping_sub(1)))
-            })
+            let condition = steps.get(at)?.condition.as_ref()?;
+            condition.requires_success_of(at.wrapping_sub(1)).then(|| &steps[at])
         };
         let begin = usize::from(sets(0).is_some());
         let StatementKind::Begin(mode) = always(begin)?.kind else { return None };
@@ -228,7 +225,7 @@ async fn run_atomic_batch(
     };
     let body: Vec<PreparedStep> =
         steps.into_iter().skip(shape.body.start).take(shape.body.len()).collect();
-    let wants: Vec<bool> = body.iter().map(|step| step.without_rows).collect();
+    let without_rows: Vec<bool> = body.iter().map(|step| step.without_rows).collect();
     let done = transaction(run, body, shape.mode).await;
     if let Some(on) = after {
         run.stream.foreign_keys = Some(on);
@@ -240,7 +237,7 @@ async fn run_atomic_batch(
             rows.iter().for_each(|rows| run.count_response_bytes(rows));
             let result =
                 |(rows, without_rows)| StepOutcome::Done(StmtResult { rows, without_rows });
-            outcomes.extend(rows.into_iter().zip(wants).map(result));
+            outcomes.extend(rows.into_iter().zip(without_rows).map(result));
             outcomes.extend([empty_result(), StepOutcome::Skipped]);
         }
         TransactionOutcome::Failed(at, error) => {
@@ -284,9 +281,9 @@ async fn transaction(
     if statements.is_empty() {
         return Ok(TransactionOutcome::Done(Vec::new()));
     }
-    let bytes: usize = statements.iter().map(super::stream::size).sum();
+    let bytes: usize = statements.iter().map(size).sum();
     if bytes > SQL_BYTES_MAX {
-        return Err(super::stream::too_big(bytes));
+        return Err(too_big(bytes));
     }
     if let Some(at) = write {
         let done = run.run_atomically(statements, true).await;
@@ -340,13 +337,13 @@ mod tests {
     use super::*;
 
     fn steps(steps: &[(Value, &str)]) -> Vec<PreparedStep> {
-        let prepare_steps = |(condition, sql): &(Value, &str)| PreparedStep {
+        let prepare = |(condition, sql): &(Value, &str)| PreparedStep {
             condition: serde_json::from_value(condition.clone()).unwrap(),
             statement: Statement::new(*sql),
             kind: classify::kind(sql),
             without_rows: false,
         };
-        steps.iter().map(prepare_steps).collect()
+        steps.iter().map(prepare).collect()
     }
 
     fn ok(step: usize) -> Value {
@@ -363,9 +360,8 @@ mod tests {
 
     #[test]
     fn driver_transaction_batches_are_recognized() {
-        let none = Value::Null;
         let python = steps(&[
-            (none.clone(), "BEGIN"),
+            (Value::Null, "BEGIN"),
             (ok(0), "INSERT INTO t VALUES (1)"),
             (ok(1), "SELECT 1"),
             (ok(2), "COMMIT"),
@@ -374,17 +370,17 @@ mod tests {
         let expected = AtomicBatch { begin: 0, mode: BeginMode::Deferred, body: 1..3, commit: 3 };
         assert_eq!(AtomicBatch::detect(&python), Some(expected));
         let migrate = steps(&[
-            (none.clone(), "PRAGMA foreign_keys=off"),
-            (none.clone(), "BEGIN IMMEDIATE"),
+            (Value::Null, "PRAGMA foreign_keys=off"),
+            (Value::Null, "BEGIN IMMEDIATE"),
             (inside(1), "DROP TABLE t"),
             (inside(2), "COMMIT"),
             (not(ok(3)), "ROLLBACK"),
-            (none.clone(), "PRAGMA foreign_keys=on"),
+            (Value::Null, "PRAGMA foreign_keys=on"),
         ]);
         let expected = AtomicBatch { begin: 1, mode: BeginMode::Immediate, body: 2..3, commit: 3 };
         assert_eq!(AtomicBatch::detect(&migrate), Some(expected));
         let empty = steps(&[
-            (none, "BEGIN TRANSACTION READONLY"),
+            (Value::Null, "BEGIN TRANSACTION READONLY"),
             (ok(0), "COMMIT"),
             (not(ok(1)), "ROLLBACK"),
         ]);
@@ -417,64 +413,29 @@ mod tests {
 
     #[test]
     fn other_batches_are_not_treated_as_atomic() {
-        let none = Value::Null;
         let error = json!({ "type": "error", "step": 0 });
         let either = json!({ "type": "or", "conds": [ok(1)] });
         let (insert, commit) = ("INSERT INTO t VALUES (1)", "COMMIT");
+        let begin = || (Value::Null, "BEGIN");
+        let rollback = |commit| (not(ok(commit)), "ROLLBACK");
+        let savepoint = || (ok(0), "SAVEPOINT a");
+        let rollback_to = "ROLLBACK TRANSACTION TO a";
         let cases: Vec<Vec<(Value, &str)>> = vec![
             vec![],
-            vec![(none.clone(), "SELECT 1")],
-            vec![(none.clone(), "BEGIN")],
+            vec![(Value::Null, "SELECT 1")],
+            vec![begin()],
             // Without ROLLBACK the transaction stays open when a step fails.
-            vec![(none.clone(), "BEGIN"), (ok(0), insert), (ok(1), commit)],
+            vec![begin(), (ok(0), insert), (ok(1), commit)],
             // A step that runs even if the previous one failed.
-            vec![
-                (none.clone(), "BEGIN"),
-                (ok(0), insert),
-                (ok(0), insert),
-                (ok(2), commit),
-                (not(ok(3)), "ROLLBACK"),
-            ],
-            vec![
-                (none.clone(), "BEGIN"),
-                (none.clone(), insert),
-                (ok(1), commit),
-                (not(ok(2)), "ROLLBACK"),
-            ],
-            vec![
-                (none.clone(), "BEGIN"),
-                (ok(0), insert),
-                (either, commit),
-                (not(ok(2)), "ROLLBACK"),
-            ],
-            vec![
-                (none.clone(), "BEGIN"),
-                (ok(0), insert),
-                (ok(1), commit),
-                (not(ok(1)), "ROLLBACK"),
-            ],
-            vec![(none.clone(), "BEGIN"), (ok(0), insert), (ok(1), commit), (error, "ROLLBACK")],
-            vec![
-                (none.clone(), "BEGIN"),
-                (ok(0), commit),
-                (not(ok(1)), "ROLLBACK"),
-                (none.clone(), insert),
-            ],
-            vec![
-                (none.clone(), "BEGIN"),
-                (ok(0), "SAVEPOINT a"),
-                (ok(1), "BEGIN"),
-                (ok(2), commit),
-                (not(ok(3)), "ROLLBACK"),
-            ],
-            vec![(ok(0), "BEGIN"), (ok(0), commit), (not(ok(1)), "ROLLBACK")],
-            vec![
-                (none.clone(), "BEGIN"),
-                (ok(0), "SAVEPOINT a"),
-                (ok(1), "ROLLBACK TRANSACTION TO a"),
-                (ok(2), commit),
-                (not(ok(3)), "ROLLBACK"),
-            ],
+            vec![begin(), (ok(0), insert), (ok(0), insert), (ok(2), commit), rollback(3)],
+            vec![begin(), (Value::Null, insert), (ok(1), commit), rollback(2)],
+            vec![begin(), (ok(0), insert), (either, commit), rollback(2)],
+            vec![begin(), (ok(0), insert), (ok(1), commit), rollback(1)],
+            vec![begin(), (ok(0), insert), (ok(1), commit), (error, "ROLLBACK")],
+            vec![begin(), (ok(0), commit), rollback(1), (Value::Null, insert)],
+            vec![begin(), savepoint(), (ok(1), "BEGIN"), (ok(2), commit), rollback(3)],
+            vec![(ok(0), "BEGIN"), (ok(0), commit), rollback(1)],
+            vec![begin(), savepoint(), (ok(1), rollback_to), (ok(2), commit), rollback(3)],
         ];
         for case in cases {
             assert_eq!(AtomicBatch::detect(&steps(&case)), None, "{case:?}");

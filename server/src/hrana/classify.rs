@@ -10,7 +10,6 @@ pub(super) use quorate_io::sqlite::lexer::statements;
 /// The kind of a statement, judged by its first keywords.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum StatementKind {
-    /// `BEGIN`.
     Begin(BeginMode),
     /// `COMMIT` or `END`.
     Commit,
@@ -20,9 +19,17 @@ pub(super) enum StatementKind {
     /// query.
     ForeignKeys(Option<bool>),
     /// Looks like a read. `may_write` is set for `WITH` and `PRAGMA`, which can also write.
-    Read { may_write: bool },
+    Read {
+        may_write: bool,
+    },
     /// Any other statement.
     Write,
+}
+
+impl StatementKind {
+    pub(super) fn controls_transaction(self) -> bool {
+        matches!(self, Self::Begin(_) | Self::Commit | Self::Rollback)
+    }
 }
 
 /// The mode of a `BEGIN` statement.

@@ -4,7 +4,6 @@ use quorate_core::engine::{Rows, Statement, Value};
 use quorate_core::shard::{Consistency, SqlKind};
 
 use super::classify;
-use super::classify::StatementKind;
 use super::execute::first_result;
 use super::proto::{DescribedColumn, Description, Error, Parameter, SqlText};
 use super::stream::{StreamExecutor, is_prepare_error, no_statement, too_big};
@@ -13,9 +12,9 @@ use crate::http::routes::sql::SQL_BYTES_MAX;
 
 impl StreamExecutor<'_> {
     /// Returns a statement's parameters, columns and kind without running it.
-    pub(super) async fn describe(&mut self, given: &SqlText) -> Result<Description, Error> {
+    pub(super) async fn describe(&mut self, source: &SqlText) -> Result<Description, Error> {
         self.check_response_size()?;
-        let sql = self.sql(given)?;
+        let sql = self.sql(source)?;
         // A driver may prepare text with several statements. It runs only the first, so describe
         // that one.
         let sql = classify::statements(sql).first().map(|first| (*first).to_owned());
@@ -23,20 +22,12 @@ impl StreamExecutor<'_> {
         if sql.len() > SQL_BYTES_MAX {
             return Err(too_big(sql.len()));
         }
-        let controls_transaction = matches!(
-            classify::kind(&sql),
-            StatementKind::Begin(_) | StatementKind::Commit | StatementKind::Rollback
-        );
-        if controls_transaction || classify::is_savepoint_statement(&sql) {
-            return Ok(Description {
-                params: Vec::new(),
-                cols: Vec::new(),
-                is_explain: false,
-                is_readonly: true,
-            });
+
+        if classify::kind(&sql).controls_transaction() || classify::is_savepoint_statement(&sql) {
+            return Ok(Description { is_readonly: true, ..Description::default() });
         }
         let describe = Statement::new(format!("DESCRIBE {sql}"));
-        let rows = match self.stream.transaction_state {
+        let rows = match self.stream.transaction {
             TransactionState::Open(_) => self.run_in_transaction(describe).await?,
             _ => {
                 let described = match self.run_atomically(vec![describe.clone()], false).await {
@@ -88,7 +79,7 @@ mod tests {
     fn description_is_parsed_from_engine_rows() {
         let row = |kind: &str, name: Option<&str>, decltype: Option<&str>| -> Vec<Value> {
             let text = |text: &str| Value::Text(text.to_owned());
-            let optional = |given: Option<&str>| given.map_or(Value::Null, text);
+            let optional = |source: Option<&str>| source.map_or(Value::Null, text);
             vec![text(kind), optional(name), optional(decltype)]
         };
         let read = |kind: &str| {

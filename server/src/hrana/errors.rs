@@ -17,7 +17,7 @@ use crate::http::routes::sql;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct HranaRejection {
     status: StatusCode,
-    error: Error,
+    pub(super) error: Error,
     /// Value of the `Retry-After` header for a rate-limited client, in seconds.
     retry_after: Option<u64>,
 }
@@ -25,6 +25,10 @@ pub(super) struct HranaRejection {
 impl HranaRejection {
     pub(super) fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
         Self { status, error: Error::new(code, message), retry_after: None }
+    }
+
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE", message)
     }
 
     /// A 400 response for a protocol violation.
@@ -50,22 +54,6 @@ impl HranaRejection {
         };
         Self { status, error, retry_after: None }
     }
-
-    /// Converts the rejection to an error that can be returned on a stream.
-    pub(super) fn into_error(self) -> Error {
-        self.error
-    }
-}
-
-#[cfg(test)]
-impl HranaRejection {
-    pub(super) fn code(&self) -> &str {
-        &self.error.code
-    }
-
-    pub(super) fn message(&self) -> &str {
-        &self.error.message
-    }
 }
 
 impl From<AuthRejection> for HranaRejection {
@@ -76,10 +64,8 @@ impl From<AuthRejection> for HranaRejection {
             StatusCode::TOO_MANY_REQUESTS => "AUTH_TOO_OFTEN",
             _ => "UNAVAILABLE",
         };
-        Self {
-            retry_after: rejection.retry_after,
-            ..Self::new(rejection.status, code, rejection.message)
-        }
+        let AuthRejection { status, message, retry_after, .. } = rejection;
+        Self { status, error: Error::new(code, message), retry_after }
     }
 }
 
@@ -105,7 +91,11 @@ impl Error {
         Self { message: message.into(), code: code.to_owned() }
     }
 
-    /// Converts a backend error.
+    /// A protocol violation by the client.
+    pub(super) fn malformed(message: impl Into<String>) -> Self {
+        Self::new("HRANA_PROTO_ERROR", message)
+    }
+
     pub(super) fn from_backend(backend: &Backend, error: &BackendError) -> Self {
         match error {
             BackendError::Shard(ShardError::Sql(error)) => Self::from_sql(error),
@@ -119,7 +109,7 @@ impl Error {
             BackendError::Unauthenticated(_) => Self::new("AUTH_REQUIRED", error.to_string()),
             BackendError::PermissionDenied(_) => Self::new("SQLITE_AUTH", error.to_string()),
             other => {
-                let code = sql::kind(other).to_ascii_uppercase().replace('-', "_");
+                let code = sql::classify(other).2.to_ascii_uppercase().replace('-', "_");
                 Self::new(&code, backend.describe_error(other))
             }
         }
@@ -171,12 +161,6 @@ fn name(code: i32) -> &'static str {
         3091 => "SQLITE_CONSTRAINT_DATATYPE",
         267 => "SQLITE_CORRUPT_VTAB",
         257 => "SQLITE_ERROR_MISSING_COLLSEQ",
-        _ => primary_code_name(code & 0xff),
-    }
-}
-
-fn primary_code_name(code: i32) -> &'static str {
-    match code {
         1 => "SQLITE_ERROR",
         2 => "SQLITE_INTERNAL",
         3 => "SQLITE_PERM",
@@ -201,7 +185,8 @@ fn primary_code_name(code: i32) -> &'static str {
         23 => "SQLITE_AUTH",
         25 => "SQLITE_RANGE",
         26 => "SQLITE_NOTADB",
-        _ => "SQLITE_UNKNOWN",
+        0..=0xff => "SQLITE_UNKNOWN",
+        _ => name(code & 0xff),
     }
 }
 
@@ -246,12 +231,8 @@ mod tests {
     fn sqlite_messages_are_prefixed() {
         let conn = Connection::open_in_memory().unwrap();
         let error = conn.prepare("SELEC 1").unwrap_err().to_string();
-        let sql = |code| SqlError {
-            kind: SqlErrorKind::Statement,
-            code,
-            message: error.clone(),
-            statement: 0,
-        };
+        let kind = SqlErrorKind::Statement;
+        let sql = |code| SqlError { kind, code, message: error.clone(), statement: 0 };
         assert_eq!(Error::from_sql(&sql(1)).message, format!("SQLite error: {error}"));
         assert_eq!(Error::from_sql(&sql(0)).message, error);
     }

@@ -50,14 +50,14 @@ impl StreamExecutor<'_> {
         &mut self,
         statements: Vec<Statement>,
     ) -> Result<Vec<Rows>, BackendError> {
-        if let TransactionState::ReadOnly(Some(_)) = self.stream.transaction_state {
+        if let TransactionState::ReadOnly(Some(_)) = self.stream.transaction {
             return self.request_rows(statements, SqlKind::Read(Consistency::Local)).await;
         }
         let retry = self.stream.seen.map(|_| statements.clone());
         let reply = self.send_request(statements, SqlKind::Read(Consistency::AsConfigured)).await;
         match (&reply, retry, self.stream.seen) {
             (Ok(Reply::Done { at, .. }), Some(retry), Some(seen)) if at.index < seen.at.index => {
-                if let TransactionState::ReadOnly(too_old) = &mut self.stream.transaction_state {
+                if let TransactionState::ReadOnly(too_old) = &mut self.stream.transaction {
                     *too_old = None;
                 }
                 self.request_rows(retry, SqlKind::Read(Consistency::Since(seen))).await
@@ -88,17 +88,14 @@ impl StreamExecutor<'_> {
             let rows = vec![vec![Value::Integer(i64::from(on))]];
             return Ok(Rows { columns, rows, ..Rows::default() });
         }
-        if let TransactionState::Open(_) = self.stream.transaction_state {
+        if let TransactionState::Open(_) = self.stream.transaction {
             // A separate transaction would block until this one ends.
             return self.run_in_transaction(Statement::new("PRAGMA foreign_keys")).await;
         }
         let pragma = vec![Statement::new("PRAGMA foreign_keys")];
-        if let TransactionState::ReadOnly(_) = self.stream.transaction_state {
-            return self
-                .read(pragma)
-                .await
-                .map_err(|error| self.to_hrana_error(&error))
-                .map(first_result);
+        if let TransactionState::ReadOnly(_) = self.stream.transaction {
+            let result = self.read(pragma).await;
+            return result.map_err(|error| self.to_hrana_error(&error)).map(first_result);
         }
         // Only the write connection enforces foreign keys, so only it reports the real setting.
         let written = match self.may_write() {
@@ -151,13 +148,12 @@ impl StreamExecutor<'_> {
             kind,
             timeout: TIMEOUT,
         };
-        let BackendResponse { mut result, shard: of } =
-            match (&mut self.stream.transaction_state, kind) {
-                (TransactionState::ReadOnly(held), SqlKind::Read(_)) => {
-                    snapshot::read(self.backend, held, request).await
-                }
-                _ => self.backend.sql(request).await,
-            };
+        let BackendResponse { mut result, shard } = match (&mut self.stream.transaction, kind) {
+            (TransactionState::ReadOnly(snapshot), SqlKind::Read(_)) => {
+                snapshot::read(self.backend, snapshot, request).await
+            }
+            _ => self.backend.sql(request).await,
+        };
         if count > 0 {
             update_connection(&mut self.stream.connection, &mut result, count);
         }
@@ -173,7 +169,7 @@ impl StreamExecutor<'_> {
             }
             _ => None,
         };
-        if let (Some(ShardId { database, log, .. }), Some(at)) = (of, at) {
+        if let (Some(ShardId { database, log, .. }), Some(at)) = (shard, at) {
             let newer = |seen: &ConsistencyToken| {
                 (seen.database, seen.log) != (database, log) || seen.at < at
             };

@@ -90,9 +90,6 @@ pub(crate) struct HranaState {
 impl HranaState {
     /// `default` is the database for requests that name none. If it is `None`, the only database is
     /// used.
-    ///
-    /// # Errors
-    /// The OS random number generator failed.
     pub(crate) fn new(default: Option<String>) -> std::io::Result<Self> {
         let (streams, sweeping) = (StreamRegistry::new()?, AtomicBool::new(false));
         Ok(Self { default, streams, sweeping, node: OnceCell::new() })
@@ -106,8 +103,8 @@ pub(crate) async fn serve(
     route: HranaRoute,
     request: Request<BodyReadTimeout>,
 ) -> Response {
-    let admit = async |headers: &HeaderMap, which| {
-        RequestContext::for_node(&app, peer, headers, which).await
+    let admit = async |headers: &HeaderMap, selector| {
+        RequestContext::for_node(&app, peer, headers, selector).await
     };
     respond(admit, route, request).await.unwrap_or_else(HranaRejection::into_response)
 }
@@ -118,14 +115,15 @@ pub(crate) async fn serve_proxied(
     route: HranaRoute,
     request: Request<BodyReadTimeout>,
 ) -> Response {
-    let admit =
-        async |headers: &HeaderMap, which| RequestContext::for_proxy(proxy, headers, which).await;
+    let admit = async |headers: &HeaderMap, selector| {
+        RequestContext::for_proxy(proxy, headers, selector).await
+    };
     respond(admit, route, request).await.unwrap_or_else(HranaRejection::into_response)
 }
 
 async fn respond<'a>(
     admit: impl AsyncFnOnce(&HeaderMap, DatabaseSelector) -> Result<RequestContext<'a>, HranaRejection>,
-    HranaRoute { which, endpoint }: HranaRoute,
+    HranaRoute { selector, endpoint }: HranaRoute,
     request: Request<BodyReadTimeout>,
 ) -> Result<Response, HranaRejection> {
     let (parts, body) = request.into_parts();
@@ -136,26 +134,23 @@ async fn respond<'a>(
     };
     if !method_allowed {
         let method = if is_probe { "GET" } else { "POST" };
-        let code = StatusCode::METHOD_NOT_ALLOWED;
-        return Err(HranaRejection::new(
-            code,
-            "HRANA_PROTO_ERROR",
-            format!("method not allowed: use {method}"),
-        ));
+        let message = format!("method not allowed: use {method}");
+        let status = StatusCode::METHOD_NOT_ALLOWED;
+        return Err(HranaRejection::new(status, "HRANA_PROTO_ERROR", message));
     }
     if is_probe {
         // Drivers probe without a token, and the response reveals nothing.
         let plain = [(header::CONTENT_TYPE, "text/plain")];
         return Ok((StatusCode::OK, plain, "Hrana over HTTP, JSON\n").into_response());
     }
-    let caller = admit(&parts.headers, which).await?;
+    let context = admit(&parts.headers, selector).await?;
     let body = read_body(body).await?;
-    caller.reauthorize()?;
+    context.reauthorize()?;
     match endpoint {
-        Endpoint::Execute => caller.execute(body).await,
-        Endpoint::Batch => caller.batch(body).await,
-        Endpoint::Cursor => caller.cursor(body).await,
-        Endpoint::Pipeline | Endpoint::Probe => caller.pipeline(body).await,
+        Endpoint::Execute => context.execute(body).await,
+        Endpoint::Batch => context.batch(body).await,
+        Endpoint::Cursor => context.cursor(body).await,
+        Endpoint::Pipeline | Endpoint::Probe => context.pipeline(body).await,
     }
 }
 
@@ -163,7 +158,7 @@ async fn respond<'a>(
 struct RequestContext<'a> {
     hrana: &'a Arc<HranaState>,
     backend: Backend,
-    who: StreamHolder,
+    holder: StreamHolder,
     database: String,
 }
 
@@ -172,47 +167,45 @@ impl<'a> RequestContext<'a> {
         app: &'a App,
         peer: Peer,
         headers: &HeaderMap,
-        which: DatabaseSelector,
+        selector: DatabaseSelector,
     ) -> Result<Self, HranaRejection> {
-        let who = auth::authorize(app, peer, headers, RequiredRole::Query).await?;
-        let config = app.handle.configuration();
-        let Some(config) = config else {
-            let code = StatusCode::SERVICE_UNAVAILABLE;
+        let principal = auth::authorize(app, peer, headers, RequiredRole::Query).await?;
+        let Some(config) = app.handle.configuration() else {
             let message = "this node has not joined a cluster yet; retry later or use another node";
-            return Err(HranaRejection::new(code, "UNAVAILABLE", message));
+            return Err(HranaRejection::unavailable(message));
         };
         let known = config.databases.keys().map(String::as_str).collect();
-        let database = database(which, app.hrana.default.as_deref(), &known)?;
-        let backend = Backend::Node(app.clone());
-        Ok(Self { hrana: &app.hrana, backend, who: who.into(), database })
+        let database = database(selector, app.hrana.default.as_deref(), &known)?;
+        let (backend, holder) = (Backend::Node(app.clone()), principal.into());
+        Ok(Self { hrana: &app.hrana, backend, holder, database })
     }
 
     /// Authenticates a proxy client against the cluster, which then authorizes each request.
     async fn for_proxy(
         proxy: &'a proxy::Proxy,
         headers: &HeaderMap,
-        which: DatabaseSelector,
+        selector: DatabaseSelector,
     ) -> Result<Self, HranaRejection> {
         let caller = proxy.caller(headers)?;
         let layout = caller.authenticate(TIMEOUT).await?;
         let mut known: BTreeSet<&str> =
             layout.shards.iter().map(|shard| shard.database.as_str()).collect();
         // A new database may not be in the layout yet, so ask the cluster.
-        if let DatabaseSelector::Named(name) = &which
+        if let DatabaseSelector::Named(name) = &selector
             && !known.contains(name.as_str())
             && caller.database_exists(name).await?
         {
             known.insert(name);
         }
-        let database = database(which.clone(), proxy.hrana.default.as_deref(), &known)?;
-        let who = StreamHolder::Proxied(caller.token_key());
+        let database = database(selector.clone(), proxy.hrana.default.as_deref(), &known)?;
+        let holder = StreamHolder::Proxied(caller.token_key());
         let backend = Backend::Cluster(caller);
-        Ok(Self { hrana: &proxy.hrana, backend, who, database })
+        Ok(Self { hrana: &proxy.hrana, backend, holder, database })
     }
 
     /// Authorizes again after the body has been read, since access may have been revoked meanwhile.
     fn reauthorize(&self) -> Result<(), HranaRejection> {
-        if self.who.is_allowed(RequiredRole::Query, &self.backend) {
+        if self.holder.is_allowed(RequiredRole::Query, &self.backend) {
             return Ok(());
         }
         let message = "permission denied: access was revoked; no changes were made";
@@ -228,10 +221,10 @@ impl<'a> RequestContext<'a> {
     ) -> Result<StreamLease<'a>, HranaRejection> {
         let streams = &self.hrana.streams;
         let Some(baton) = baton else {
-            return streams.open(Stream::new(self.who.clone(), self.database.clone()));
+            return streams.open(Stream::new(self.holder.clone(), self.database.clone()));
         };
-        let given = (baton, blake3::hash(body));
-        streams.take(given, &self.who, &self.database, |node| self.backend.name_of(node))
+        let request = (baton, blake3::hash(body));
+        streams.take(request, &self.holder, &self.database, |node| self.backend.name_of(node))
     }
 
     /// Returns the lease and, unless the stream is closed, its next baton.
@@ -264,7 +257,7 @@ impl<'a> RequestContext<'a> {
         }
         let mut lease = self.lease_stream(baton.as_deref(), &body)?;
         let mut results = Vec::with_capacity(requests.len());
-        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         for request in requests {
             results.push(match run.request(request).await {
                 Ok(response) => StreamResult::Ok { response },
@@ -278,7 +271,7 @@ impl<'a> RequestContext<'a> {
     async fn cursor(self, body: Bytes) -> Result<Response, HranaRejection> {
         let proto::CursorRequest { baton, batch } = json(&body)?;
         let mut lease = self.lease_stream(baton.as_deref(), &body)?;
-        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         let steps = batch::run(&mut run, batch).await;
         let baton = self.release_stream(lease).await;
         Ok(cursor::response(baton, steps))
@@ -287,7 +280,7 @@ impl<'a> RequestContext<'a> {
     async fn execute(self, body: Bytes) -> Result<Response, HranaRejection> {
         let ExecuteRequest { stmt } = json(&body)?;
         let mut lease = self.lease_stream(None, &body)?;
-        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         let result = run.execute(stmt).await;
         run.abort_transaction().await;
         Ok(Json(V1Response { result: result.map_err(HranaRejection::from_error)? }).into_response())
@@ -296,7 +289,7 @@ impl<'a> RequestContext<'a> {
     async fn batch(self, body: Bytes) -> Result<Response, HranaRejection> {
         let BatchRequest { batch } = json(&body)?;
         let mut lease = self.lease_stream(None, &body)?;
-        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.who);
+        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         let steps = batch::run(&mut run, batch).await;
         run.abort_transaction().await;
         let result = batch::result(steps.map_err(HranaRejection::from_error)?);
@@ -306,11 +299,11 @@ impl<'a> RequestContext<'a> {
 
 /// Resolves the requested database among the `known` ones.
 fn database(
-    which: DatabaseSelector,
+    selector: DatabaseSelector,
     default: Option<&str>,
     known: &BTreeSet<&str>,
 ) -> Result<String, HranaRejection> {
-    let hint = match &which {
+    let hint = match &selector {
         DatabaseSelector::NameDropped => {
             "; this driver drops the database name unless its URL has a trailing slash: \
              http://HOST:PORT/db/NAME/"
@@ -318,7 +311,7 @@ fn database(
         DatabaseSelector::Named(_) | DatabaseSelector::Default => "",
     };
     let only = known.first().filter(|_| known.len() == 1);
-    let name = match which {
+    let name = match selector {
         DatabaseSelector::Named(name) => Some(name),
         DatabaseSelector::Default | DatabaseSelector::NameDropped => {
             default.map(str::to_owned).or_else(|| only.map(|only| (*only).to_owned()))
@@ -364,11 +357,8 @@ async fn read_body(mut body: BodyReadTimeout) -> Result<Bytes, HranaRejection> {
         let message = format!(
             "request is longer than {BODY_BYTES_MAX} bytes; split it. No changes were made"
         );
-        return Err(HranaRejection::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "REQUEST_TOO_LARGE",
-            message,
-        ));
+        let status = StatusCode::PAYLOAD_TOO_LARGE;
+        return Err(HranaRejection::new(status, "REQUEST_TOO_LARGE", message));
     }
     Ok(buffer.into())
 }
@@ -402,22 +392,22 @@ mod tests {
     #[test]
     fn database_resolves_to_named_then_default_then_only() {
         let named = |name: &str| DatabaseSelector::Named(name.to_owned());
-        let of = |which, default, names: &[&str]| {
+        let of = |selector, default, names: &[&str]| {
             let known = names.iter().copied().collect();
-            database(which, default, &known).map_err(|refusal| refusal.message().to_owned())
+            database(selector, default, &known).map_err(|rejection| rejection.error.message)
         };
         let both = ["demo", "other"];
         assert_eq!(of(named("demo"), Some("other"), &both), Ok("demo".to_owned()));
         assert_eq!(of(DatabaseSelector::Default, Some("other"), &both), Ok("other".to_owned()));
         assert_eq!(of(DatabaseSelector::NameDropped, None, &["demo"]), Ok("demo".to_owned()));
-        for (which, default, names, part) in [
+        for (selector, default, names, part) in [
             (named("x"), None, both.as_slice(), "database 'x' does not exist"),
             (DatabaseSelector::Default, None, &both, "2 databases"),
             (DatabaseSelector::NameDropped, None, &both, "trailing slash"),
             (DatabaseSelector::Default, None, &[], "no database exists"),
             (DatabaseSelector::Default, Some("x"), &both, "database 'x' does not exist"),
         ] {
-            let problem = of(which, default, names).unwrap_err();
+            let problem = of(selector, default, names).unwrap_err();
             assert!(problem.contains(part), "{problem}");
         }
     }

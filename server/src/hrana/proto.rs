@@ -23,7 +23,6 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 #[derive(Debug, Deserialize)]
 pub(super) struct PipelineRequest {
     /// Identifies the stream. `None` opens a new one.
-    #[serde(default)]
     pub(super) baton: Option<String>,
     pub(super) requests: Vec<StreamRequest>,
 }
@@ -31,7 +30,6 @@ pub(super) struct PipelineRequest {
 /// The body of `POST v3/cursor`.
 #[derive(Debug, Deserialize)]
 pub(super) struct CursorRequest {
-    #[serde(default)]
     pub(super) baton: Option<String>,
     pub(super) batch: Batch,
 }
@@ -65,9 +63,7 @@ pub(super) enum StreamRequest {
 /// SQL text, or the ID under which it was stored.
 #[derive(Debug, Deserialize)]
 pub(super) struct SqlText {
-    #[serde(default)]
     pub(super) sql: Option<String>,
-    #[serde(default)]
     pub(super) sql_id: Option<i32>,
 }
 
@@ -76,11 +72,8 @@ pub(super) struct SqlText {
 pub(super) struct Stmt {
     #[serde(flatten)]
     pub(super) text: SqlText,
-    #[serde(default)]
     pub(super) args: Option<Vec<RequestValue>>,
-    #[serde(default)]
     pub(super) named_args: Option<Vec<NamedArg>>,
-    #[serde(default)]
     pub(super) want_rows: Option<bool>,
 }
 
@@ -100,7 +93,6 @@ pub(super) struct Batch {
 /// One step of a batch.
 #[derive(Debug, Deserialize)]
 pub(super) struct BatchStep {
-    #[serde(default)]
     pub(super) condition: Option<Condition>,
     pub(super) stmt: Stmt,
 }
@@ -227,9 +219,7 @@ fn infinity(positive: bool) -> &'static RawValue {
 /// A Hrana error.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(super) struct Error {
-    /// Human-readable message.
     pub(super) message: String,
-    /// Machine-readable code.
     pub(super) code: String,
 }
 
@@ -326,7 +316,7 @@ pub(super) struct BatchResult {
 }
 
 /// The result of a `describe` request.
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Debug, Default, PartialEq, Serialize)]
 pub(super) struct Description {
     pub(super) params: Vec<Parameter>,
     pub(super) cols: Vec<DescribedColumn>,
@@ -401,10 +391,8 @@ mod tests {
         let read = serde_json::from_str::<RequestValue>(escaped).unwrap();
         assert_eq!(read, RequestValue(Value::Blob(vec![0xff, 0xff])));
         let escaped = r#"{"type":"integer","value":"\u0034"}"#;
-        assert_eq!(
-            serde_json::from_str::<RequestValue>(escaped).unwrap(),
-            RequestValue(Value::Integer(4))
-        );
+        let read = serde_json::from_str::<RequestValue>(escaped).unwrap();
+        assert_eq!(read, RequestValue(Value::Integer(4)));
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub(super) enum DatabaseSelector {
 /// Parses a path. Returns `None` if it is not a Hrana path.
 pub(crate) fn parse_route(path: &str) -> Option<HranaRoute> {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
-    let (which, rest) = match parts.as_slice() {
+    let (selector, rest) = match parts.as_slice() {
         ["db", rest @ ..] if endpoint(rest).is_some() => (DatabaseSelector::NameDropped, rest),
         ["db", name, rest @ ..] => {
             let name = percent_decode_str(name).decode_utf8().unwrap_or(Cow::Borrowed(name));
@@ -45,13 +45,13 @@ pub(crate) fn parse_route(path: &str) -> Option<HranaRoute> {
         }
         rest => (DatabaseSelector::Default, rest),
     };
-    Some(HranaRoute { which, endpoint: endpoint(rest)? })
+    Some(HranaRoute { selector, endpoint: endpoint(rest)? })
 }
 
 /// A parsed Hrana path.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct HranaRoute {
-    pub(super) which: DatabaseSelector,
+    pub(super) selector: DatabaseSelector,
     pub(super) endpoint: Endpoint,
 }
 
@@ -72,68 +72,32 @@ mod tests {
 
     #[test]
     fn trailing_and_repeated_slashes_are_ignored() {
-        let named = |endpoint| {
-            Some(HranaRoute { which: DatabaseSelector::Named("demo".to_owned()), endpoint })
-        };
-        for (path, expected) in [
-            ("/db/demo/v2/pipeline", named(Endpoint::Pipeline)),
-            ("/db/demo//v3/pipeline", named(Endpoint::Pipeline)),
-            ("//db//demo//v3//cursor//", named(Endpoint::Cursor)),
-            ("/db/demo/v1/execute/", named(Endpoint::Execute)),
-            ("/db/d%65mo/v1/batch", named(Endpoint::Batch)),
-            ("/db/demo/v2", named(Endpoint::Probe)),
-            (
-                "/v3/",
-                Some(HranaRoute { which: DatabaseSelector::Default, endpoint: Endpoint::Probe }),
-            ),
-            (
-                "/v2/pipeline",
-                Some(HranaRoute { which: DatabaseSelector::Default, endpoint: Endpoint::Pipeline }),
-            ),
-            (
-                "/db/v2/pipeline",
-                Some(HranaRoute {
-                    which: DatabaseSelector::NameDropped,
-                    endpoint: Endpoint::Pipeline,
-                }),
-            ),
-            (
-                "/db/v1/execute",
-                Some(HranaRoute {
-                    which: DatabaseSelector::NameDropped,
-                    endpoint: Endpoint::Execute,
-                }),
-            ),
-            (
-                "/db/v2/v2/pipeline",
-                Some(HranaRoute {
-                    which: DatabaseSelector::Named("v2".to_owned()),
-                    endpoint: Endpoint::Pipeline,
-                }),
-            ),
+        use DatabaseSelector::{Default, NameDropped};
+        let named = |name: &str| DatabaseSelector::Named(name.to_owned());
+        for (path, selector, endpoint) in [
+            ("/db/demo/v2/pipeline", named("demo"), Endpoint::Pipeline),
+            ("/db/demo//v3/pipeline", named("demo"), Endpoint::Pipeline),
+            ("//db//demo//v3//cursor//", named("demo"), Endpoint::Cursor),
+            ("/db/demo/v1/execute/", named("demo"), Endpoint::Execute),
+            ("/db/d%65mo/v1/batch", named("demo"), Endpoint::Batch),
+            ("/db/demo/v2", named("demo"), Endpoint::Probe),
+            ("/v3/", Default, Endpoint::Probe),
+            ("/v2/pipeline", Default, Endpoint::Pipeline),
+            ("/db/v2/pipeline", NameDropped, Endpoint::Pipeline),
+            ("/db/v1/execute", NameDropped, Endpoint::Execute),
+            ("/db/v2/v2/pipeline", named("v2"), Endpoint::Pipeline),
         ] {
-            assert_eq!(parse_route(path), expected, "{path}");
+            assert_eq!(parse_route(path), Some(HranaRoute { selector, endpoint }), "{path}");
         }
     }
 
     #[test]
     fn other_paths_do_not_match() {
-        for path in [
-            "/",
-            "",
-            "/db",
-            "/db/demo",
-            "/db/demo/query",
-            "/db/demo/execute",
-            "/status",
-            "/v4",
-            "/v2/cursor",
-            "/v1/pipeline",
-            "/v3-protobuf",
-            "/v2/pipeline/x",
-            "/demo/v2/pipeline",
-            "/db/a/b/v2/pipeline",
-        ] {
+        let other_routes =
+            ["/", "", "/db", "/db/demo", "/db/demo/query", "/db/demo/execute", "/status"];
+        let unknown_endpoints = ["/v4", "/v2/cursor", "/v1/pipeline", "/v3-protobuf"];
+        let extra_segments = ["/v2/pipeline/x", "/demo/v2/pipeline", "/db/a/b/v2/pipeline"];
+        for path in [&other_routes[..], &unknown_endpoints, &extra_segments].concat() {
             assert_eq!(parse_route(path), None, "{path}");
         }
     }

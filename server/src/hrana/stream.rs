@@ -38,7 +38,7 @@ pub(super) struct Stream {
     stored: BTreeMap<i32, String>,
     /// The stream's `PRAGMA foreign_keys` override. `None` uses the database's setting.
     pub(super) foreign_keys: Option<bool>,
-    pub(super) transaction_state: TransactionState,
+    pub(super) transaction: TransactionState,
     /// The current or most recent request did more than read.
     pub(super) has_written: bool,
     /// The client has closed the stream.
@@ -54,7 +54,7 @@ impl Stream {
             connection: ConnectionState::default(),
             stored: BTreeMap::new(),
             foreign_keys: None,
-            transaction_state: TransactionState::Autocommit,
+            transaction: TransactionState::Autocommit,
             has_written: false,
             is_closed: false,
         }
@@ -62,22 +62,19 @@ impl Stream {
 
     /// Whether a transaction is open.
     pub(super) fn in_transaction(&self) -> bool {
-        self.transaction_state.is_open()
+        matches!(self.transaction, TransactionState::ReadOnly(_) | TransactionState::Open(_))
     }
 
     /// Whether the stream is in a write transaction, open or lost, and so must not be evicted.
     pub(super) fn in_write_transaction(&self) -> bool {
-        matches!(self.transaction_state, TransactionState::Open(_) | TransactionState::Lost(_))
+        matches!(self.transaction, TransactionState::Open(_) | TransactionState::Lost(_))
     }
 
     /// Whether the next statement would autocommit. False while a transaction is lost: drivers send
     /// `COMMIT` and `ROLLBACK` only inside a transaction, and the client must either see the error
     /// or roll back.
     pub(super) fn is_autocommit(&self) -> bool {
-        matches!(
-            self.transaction_state,
-            TransactionState::Autocommit | TransactionState::CommitFailed
-        )
+        matches!(self.transaction, TransactionState::Autocommit | TransactionState::CommitFailed)
     }
 
     /// Whether the stream has stored SQL that the client refers to by ID.
@@ -87,31 +84,27 @@ impl Stream {
 
     /// Resolves inline or stored SQL text.
     fn sql<'s>(&'s self, source: &'s SqlText) -> Result<&'s str, Error> {
-        let malformed = |message: String| Error::new("HRANA_PROTO_ERROR", message);
         match (&source.sql, source.sql_id) {
             (Some(sql), None) => Ok(sql),
             (None, Some(id)) => match self.stored.get(&id) {
                 Some(sql) => Ok(sql),
-                None => Err(malformed(format!("no SQL is stored under \"sql_id\" {id}"))),
+                None => Err(Error::malformed(format!("no SQL is stored under \"sql_id\" {id}"))),
             },
-            _ => Err(malformed("specify exactly one of \"sql\" and \"sql_id\"".to_owned())),
+            _ => Err(Error::malformed("specify exactly one of \"sql\" and \"sql_id\"")),
         }
     }
 
     fn store(&mut self, id: i32, sql: String) -> Result<(), Error> {
         if self.stored.contains_key(&id) {
-            let message = format!("\"sql_id\" {id} is in use: close it first");
-            return Err(Error::new("HRANA_PROTO_ERROR", message));
+            return Err(Error::malformed(format!("\"sql_id\" {id} is in use: close it first")));
         }
         let bytes: usize = self.stored.values().map(String::len).sum();
         if self.stored.len() >= STORED_MAX || bytes + sql.len() > STORED_BYTES_MAX {
-            return Err(Error::new(
-                "SQL_STORE_TOO_LARGE",
-                format!(
-                    "stored SQL limit exceeded ({STORED_MAX} texts and {STORED_BYTES_MAX} bytes \
+            let message = format!(
+                "stored SQL limit exceeded ({STORED_MAX} texts and {STORED_BYTES_MAX} bytes \
                      per stream); send this SQL inline instead"
-                ),
-            ));
+            );
+            return Err(Error::new("SQL_STORE_TOO_LARGE", message));
         }
         self.stored.insert(id, sql);
         Ok(())
@@ -227,40 +220,35 @@ impl<'r> StreamExecutor<'r> {
             let message = "the stream was closed by an earlier request of this pipeline";
             return Err(Error::new("STREAM_CLOSED", message));
         }
-        match request {
+        Ok(match request {
             StreamRequest::Close => {
                 self.stream.is_closed = true;
                 self.abort_transaction().await;
-                Ok(StreamResponse::Close)
+                StreamResponse::Close
             }
             StreamRequest::Execute { stmt } => {
-                let result = self.execute(stmt).await?;
-                Ok(StreamResponse::Execute { result })
+                StreamResponse::Execute { result: self.execute(stmt).await? }
             }
             StreamRequest::Batch { batch } => {
-                let steps = batch::run(self, batch).await?;
-                Ok(StreamResponse::Batch { result: batch::result(steps) })
+                StreamResponse::Batch { result: batch::result(batch::run(self, batch).await?) }
             }
             StreamRequest::Sequence(source) => {
-                self.sequence(&source).await?;
-                Ok(StreamResponse::Sequence)
+                self.sequence(&source).await.map(|()| StreamResponse::Sequence)?
             }
             StreamRequest::Describe(source) => {
-                let result = self.describe(&source).await?;
-                Ok(StreamResponse::Describe { result })
+                StreamResponse::Describe { result: self.describe(&source).await? }
             }
             StreamRequest::StoreSql { sql_id, sql } => {
-                self.stream.store(sql_id, sql)?;
-                Ok(StreamResponse::StoreSql)
+                self.stream.store(sql_id, sql).map(|()| StreamResponse::StoreSql)?
             }
             StreamRequest::CloseSql { sql_id } => {
                 self.stream.stored.remove(&sql_id);
-                Ok(StreamResponse::CloseSql)
+                StreamResponse::CloseSql
             }
             StreamRequest::GetAutocommit => {
-                Ok(StreamResponse::GetAutocommit { is_autocommit: self.stream.is_autocommit() })
+                StreamResponse::GetAutocommit { is_autocommit: self.stream.is_autocommit() }
             }
-        }
+        })
     }
 
     /// Executes one statement.
@@ -289,24 +277,18 @@ impl<'r> StreamExecutor<'r> {
         let kind = classify::kind(&statement.sql);
         if !matches!(kind, StatementKind::Commit | StatementKind::Rollback) {
             // A later ROLLBACK must not appear to undo this statement.
-            if matches!(self.stream.transaction_state, TransactionState::CommitFailed) {
-                self.stream.transaction_state = TransactionState::Autocommit;
+            if matches!(self.stream.transaction, TransactionState::CommitFailed) {
+                self.stream.transaction = TransactionState::Autocommit;
             }
             self.check_response_size()?;
         }
-        if !matches!(
-            kind,
-            StatementKind::Begin(_) | StatementKind::Commit | StatementKind::Rollback
-        ) {
-            match &self.stream.transaction_state {
+        if !kind.controls_transaction() {
+            match &self.stream.transaction {
                 TransactionState::Lost(reason) => {
                     return Err(transaction::transaction_lost(reason));
                 }
                 TransactionState::Orphaned(error) => return Err(error.clone()),
-                TransactionState::Autocommit
-                | TransactionState::CommitFailed
-                | TransactionState::ReadOnly(_)
-                | TransactionState::Open(_) => {}
+                _ => {}
             }
         }
         match kind {
@@ -322,7 +304,7 @@ impl<'r> StreamExecutor<'r> {
             }
             StatementKind::ForeignKeys(None) => self.query_foreign_keys().await,
             StatementKind::Read { .. } | StatementKind::Write => {
-                let rows = match self.stream.transaction_state {
+                let rows = match self.stream.transaction {
                     TransactionState::Open(_) => self.run_in_transaction(statement).await?,
                     _ => self.run_standalone(statement, kind).await?,
                 };
@@ -338,7 +320,7 @@ impl<'r> StreamExecutor<'r> {
         statement: Statement,
         kind: StatementKind,
     ) -> Result<Rows, Error> {
-        let only_reads = matches!(self.stream.transaction_state, TransactionState::ReadOnly(_));
+        let only_reads = matches!(self.stream.transaction, TransactionState::ReadOnly(_));
         if let StatementKind::Write = kind {
             if only_reads {
                 return Err(read_only_error());
@@ -385,23 +367,21 @@ impl<'r> StreamExecutor<'r> {
     /// Runs `BEGIN`.
     async fn begin(&mut self, mode: BeginMode) -> Result<(), Error> {
         if self.stream.in_transaction() {
-            return Err(Error::new(
-                "SQLITE_ERROR",
-                "SQLite error: cannot start a transaction within a transaction",
-            ));
+            let message = "SQLite error: cannot start a transaction within a transaction";
+            return Err(Error::new("SQLITE_ERROR", message));
         }
         match mode {
             // A reader needs only a snapshot.
             BeginMode::Deferred if !self.may_write() => {
-                self.stream.transaction_state = TransactionState::ReadOnly(None)
+                self.stream.transaction = TransactionState::ReadOnly(None)
             }
-            BeginMode::ReadOnly => self.stream.transaction_state = TransactionState::ReadOnly(None),
+            BeginMode::ReadOnly => self.stream.transaction = TransactionState::ReadOnly(None),
             BeginMode::Deferred | BeginMode::Immediate => {
                 self.check_write_permission()?;
                 match self.begin_at_owner().await {
                     // A proxy learns only now that the client is a reader.
                     Err(BackendError::PermissionDenied(_)) if mode == BeginMode::Deferred => {
-                        self.stream.transaction_state = TransactionState::ReadOnly(None);
+                        self.stream.transaction = TransactionState::ReadOnly(None);
                     }
                     opened => opened.map_err(|error| self.to_hrana_error(&error))?,
                 }
@@ -421,13 +401,11 @@ impl<'r> StreamExecutor<'r> {
         if self.response_bytes <= RESPONSE_BYTES_MAX {
             return Ok(());
         }
-        Err(Error::new(
-            "RESPONSE_TOO_LARGE",
-            format!(
-                "response already exceeds {RESPONSE_BYTES_MAX} bytes; this statement was not \
+        let message = format!(
+            "response already exceeds {RESPONSE_BYTES_MAX} bytes; this statement was not \
                  executed. Send it in another request"
-            ),
-        ))
+        );
+        Err(Error::new("RESPONSE_TOO_LARGE", message))
     }
 
     pub(super) fn count_response_bytes(&mut self, rows: &Rows) {
@@ -437,13 +415,13 @@ impl<'r> StreamExecutor<'r> {
 }
 
 pub(super) fn is_read_only(error: &BackendError) -> bool {
-    matches!(error, BackendError::Shard(ShardError::Sql(error)) if error.kind == SqlErrorKind::ReadOnly)
+    matches!(error, BackendError::Shard(ShardError::Sql(e)) if e.kind == SqlErrorKind::ReadOnly)
 }
 
 /// Whether SQLite could not prepare the statement, for example because of an unknown table or
 /// column.
 pub(super) fn is_prepare_error(error: &BackendError) -> bool {
-    matches!(error, BackendError::Shard(ShardError::Sql(error)) if error.kind == SqlErrorKind::Statement)
+    matches!(error, BackendError::Shard(ShardError::Sql(e)) if e.kind == SqlErrorKind::Statement)
 }
 
 /// The error for a write in a read-only transaction.
@@ -455,7 +433,7 @@ pub(super) fn read_only_error() -> Error {
 #[cfg(test)]
 impl Stream {
     pub(super) fn begin_read_only(&mut self) {
-        self.transaction_state = TransactionState::ReadOnly(None);
+        self.transaction = TransactionState::ReadOnly(None);
     }
 
     pub(super) fn store_test_sql(&mut self) {
@@ -463,26 +441,21 @@ impl Stream {
     }
 
     pub(super) fn lose(&mut self) {
-        self.transaction_state = TransactionState::Lost(String::new());
+        self.transaction = TransactionState::Lost(String::new());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use axum::http::HeaderMap;
-    use quorate_io::client::Options;
     use serde_json::json;
-    use tokio::sync::watch;
 
     use super::*;
     use crate::auth::Principal;
-    use crate::proxy::Proxy;
+    use crate::test_support;
 
-    /// A backend with no reachable server.
     fn backend() -> Backend {
-        let options = Options::new(vec![("127.0.0.1".to_owned(), 1)]);
-        let proxy = Proxy::new(options, None, watch::channel(false).1).unwrap();
-        Backend::Cluster(proxy.caller(&HeaderMap::new()).unwrap())
+        Backend::Cluster(test_support::proxy(None).caller(&HeaderMap::new()).unwrap())
     }
 
     fn stream() -> Stream {

@@ -31,6 +31,7 @@ use super::errors::HranaRejection;
 use super::holder::StreamHolder;
 use super::stream::Stream;
 use super::transaction::TransactionState;
+use crate::random::random_bytes;
 
 /// Maximum number of idle streams. At the limit, the longest-idle stream that is not in a write
 /// transaction is evicted. Streams in use by a request do not count.
@@ -56,8 +57,8 @@ pub(crate) struct StreamRegistry {
 }
 
 enum Slot {
-    /// Leased to a request. `request_hash` is the hash of that request, and `sequence` the sequence number of
-    /// the next baton.
+    /// Leased to a request. `request_hash` is the hash of that request, and `sequence` the sequence
+    /// number of the next baton.
     Leased { request_hash: Option<Hash>, sequence: u64 },
     Idle {
         stream: Box<Stream>,
@@ -104,13 +105,8 @@ enum StreamSummary {
 
 impl StreamRegistry {
     /// Creates an empty registry with a random key.
-    ///
-    /// # Errors
-    /// The OS random number generator failed.
     pub(crate) fn new() -> io::Result<Self> {
-        let mut key = [0; 32];
-        getrandom::fill(&mut key).map_err(io::Error::other)?;
-        Ok(Self { key, slots: Mutex::default() })
+        Ok(Self { key: random_bytes()?, slots: Mutex::default() })
     }
 
     fn slots(&self) -> MutexGuard<'_, BTreeMap<u128, Slot>> {
@@ -119,32 +115,19 @@ impl StreamRegistry {
 
     /// Registers and leases a new stream.
     pub(super) fn open(&self, stream: Stream) -> Result<StreamLease<'_>, HranaRejection> {
-        let mut random = [0; 16];
-        if getrandom::fill(&mut random).is_err() {
-            let code = StatusCode::SERVICE_UNAVAILABLE;
-            return Err(HranaRejection::new(
-                code,
-                "UNAVAILABLE",
-                "the OS random number generator failed",
-            ));
-        }
-        let id = u128::from_le_bytes(random);
+        let random = random_bytes().map_err(|error| HranaRejection::unavailable(error.to_string()));
+        let id = u128::from_le_bytes(random?);
         let mut slots = self.slots();
         let removed = if slots.len() < STREAMS_MAX { None } else { evict_if_full(&mut slots)? };
         slots.insert(id, Slot::Leased { request_hash: None, sequence: 0 });
         drop(slots);
         drop(removed);
-        Ok(StreamLease {
-            streams: self,
-            id,
-            sequence: 0,
-            request_hash: None,
-            stream: Some(Box::new(stream)),
-        })
+        let stream = Some(Box::new(stream));
+        Ok(StreamLease { streams: self, id, sequence: 0, request_hash: None, stream })
     }
 
-    /// Leases the stream of a baton, or a replacement for it. `request_hash` is the hash of the request
-    /// body, and `name` formats a node ID for error messages.
+    /// Leases the stream of a baton, or a replacement for it. `request_hash` is the hash of the
+    /// request body, and `name` formats a node ID for error messages.
     pub(super) fn take(
         &self,
         (baton, request_hash): (&str, Hash),
@@ -161,7 +144,7 @@ impl StreamRegistry {
                 (stream.seen, stream.foreign_keys) = (seen, foreign_keys);
                 stream.connection = connection;
                 if in_transaction {
-                    stream.transaction_state = TransactionState::Orphaned(rejection.into_error());
+                    stream.transaction = TransactionState::Orphaned(rejection.error);
                 }
                 self.open(stream)
             }
@@ -219,26 +202,24 @@ impl StreamRegistry {
             }
         }
         let sequence = sequence.wrapping_add(1);
-        let Some(Slot::Idle { stream, .. }) =
+        let Some(Slot::Idle { mut stream, .. }) =
             slots.insert(id, Slot::Leased { request_hash, sequence })
         else {
             return Err(expired());
         };
-        let mut stream = stream;
+
         stream.has_written = false;
         Ok(StreamLease { streams: self, id, sequence, request_hash, stream: Some(stream) })
     }
 
     /// Closes expired streams and returns whether any streams remain.
     pub(super) fn sweep(&self, now: Instant) -> bool {
-        let over = |slot: &Slot| match slot {
+        let has_expired = |slot: &Slot| match slot {
             Slot::Leased { .. } => false,
             Slot::Idle { stream, since, .. } => is_expired(stream, *since, now),
         };
         let mut slots = self.slots();
-        let ids: Vec<u128> =
-            slots.iter().filter(|(_, slot)| over(slot)).map(|(id, _)| *id).collect();
-        let removed: Vec<Option<Slot>> = ids.iter().map(|id| slots.remove(id)).collect();
+        let removed: Vec<_> = slots.extract_if(.., |_, slot| has_expired(slot)).collect();
         let any = !slots.is_empty();
         drop(slots);
         drop(removed);
@@ -280,10 +261,8 @@ impl Baton {
             StreamSummary::StoredSql => (0, None),
             StreamSummary::Replaceable { seen, foreign_keys, in_transaction } => {
                 let foreign_keys = foreign_keys.map_or(0, |on| 1 + u8::from(on));
-                (
-                    1 + u8::from(seen.is_some()) + 2 * u8::from(in_transaction) + 4 * foreign_keys,
-                    seen,
-                )
+                let flags = u8::from(seen.is_some()) + 2 * u8::from(in_transaction);
+                (1 + flags + 4 * foreign_keys, seen)
             }
         };
         let none =
@@ -304,7 +283,7 @@ impl Baton {
         ];
         let mut payload = [0; PAYLOAD_BYTES];
         let bytes = parts.into_iter().flatten();
-        payload.iter_mut().zip(bytes).for_each(|(place, byte)| *place = *byte);
+        payload.iter_mut().zip(bytes).for_each(|(slot, byte)| *slot = *byte);
         payload
     }
 
@@ -344,8 +323,8 @@ impl Baton {
 }
 
 fn next<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
-    let (next, behind) = rest.split_first_chunk()?;
-    *rest = behind;
+    let (next, remainder) = rest.split_first_chunk()?;
+    *rest = remainder;
     Some(*next)
 }
 
@@ -421,9 +400,9 @@ fn invalid(message: &str) -> HranaRejection {
 }
 
 fn baton_reused() -> HranaRejection {
-    let message = "this baton was already used; wait for the previous response, which carries the next \
-         baton. That response is not repeated, so if the request was a commit, check whether it \
-         was applied";
+    let message = "this baton was already used; wait for the previous response, which carries the \
+        next baton. That response is not repeated, so if the request was a commit, check whether \
+        it was applied";
     HranaRejection::new(StatusCode::BAD_REQUEST, "BATON_REUSED", message)
 }
 
@@ -465,10 +444,7 @@ mod tests {
     }
 
     fn code(result: Result<StreamLease<'_>, HranaRejection>) -> String {
-        match result {
-            Ok(_) => "taken".to_owned(),
-            Err(rejection) => rejection.code().to_owned(),
-        }
+        result.map_or_else(|rejection| rejection.error.code, |_| "taken".to_owned())
     }
 
     /// A distinct request hash for each `number`.
@@ -490,8 +466,8 @@ mod tests {
         baton: &str,
         number: u64,
     ) -> Result<StreamLease<'s>, HranaRejection> {
-        let given = (baton, request_hash(number));
-        streams.take(given, &Principal::admin().into(), "demo", |node| format!("n{}", node.0))
+        let request = (baton, request_hash(number));
+        streams.take(request, &Principal::admin().into(), "demo", |node| format!("n{}", node.0))
     }
 
     /// A stream with stored SQL, which cannot be replaced.
@@ -503,7 +479,7 @@ mod tests {
 
     /// The error code of the stream's orphaned transaction, or "nothing".
     fn orphaned_code(lease: &mut StreamLease<'_>) -> String {
-        match &lease.stream().transaction_state {
+        match &lease.stream().transaction {
             TransactionState::Orphaned(error) => error.code.clone(),
             _ => "nothing".to_owned(),
         }
@@ -516,9 +492,9 @@ mod tests {
         let second = take(&streams, &first).unwrap().keep(ME);
         assert_ne!(first, second);
         assert_eq!(code(take(&streams, &first)), "BATON_REUSED");
-        let summary = take(&streams, &second).unwrap();
+        let lease = take(&streams, &second).unwrap();
         assert_eq!(code(take(&streams, &second)), "BATON_REUSED", "while the stream is leased");
-        drop(summary);
+        drop(lease);
         assert_eq!(code(take(&streams, &second)), "STREAM_EXPIRED", "closed");
     }
 
@@ -540,15 +516,15 @@ mod tests {
     fn batons_cannot_be_forged_and_foreign_baton_names_its_node() {
         let streams = streams();
         let bare = streams.open(stream()).unwrap().keep(ME);
-        let summary = with_stored_sql(&streams).keep(ME);
+        let stored = with_stored_sql(&streams).keep(ME);
         let ids: Vec<u128> = streams.slots().keys().copied().collect();
-        for baton in [&summary, &bare] {
+        for baton in [&stored, &bare] {
             let bytes = BASE64.decode(baton).unwrap();
             for at in 0..bytes.len() * 8 {
                 let mut forged = bytes.clone();
                 forged[at / 8] ^= 1 << (at % 8);
                 match take(&streams, &BASE64.encode(forged)) {
-                    Err(rejection) => assert_eq!(rejection.code(), "BATON_INVALID", "bit {at}"),
+                    Err(rejection) => assert_eq!(rejection.error.code, "BATON_INVALID", "bit {at}"),
                     // A forged baton that claims no stored SQL only yields a new stream.
                     Ok(mut lease) => {
                         assert!(baton == &bare || at / 8 == 40, "bit {at}");
@@ -557,12 +533,12 @@ mod tests {
                 }
             }
         }
-        for wrong in ["", "x", "!", &"A".repeat(10_000), &summary[1..], &format!("{summary}A")] {
+        for wrong in ["", "x", "!", &"A".repeat(10_000), &stored[1..], &format!("{stored}A")] {
             assert_eq!(code(take(&streams, wrong)), "BATON_INVALID", "{wrong}");
         }
         let other_node = StreamRegistry::new().unwrap();
-        let rejection = take(&other_node, &summary).err().unwrap();
-        assert!(rejection.message().contains("belongs to node 'n77'"), "{rejection:?}");
+        let rejection = take(&other_node, &stored).err().unwrap();
+        assert!(rejection.error.message.contains("belongs to node 'n77'"), "{rejection:?}");
     }
 
     #[test]

@@ -5,11 +5,13 @@
 //! aborts it if it runs or idles for too long. A `READONLY` transaction blocks nothing, because it
 //! reads from a snapshot.
 
+use std::mem;
+
 use quorate_core::engine::{Rows, SqlErrorKind, Statement};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId};
 
-use super::execute::set_foreign_keys;
+use super::execute::{first_result, set_foreign_keys};
 use super::proto::Error;
 use super::snapshot::Snapshot;
 use super::stream::{StreamExecutor, TIMEOUT};
@@ -33,12 +35,6 @@ pub(super) enum TransactionState {
     /// so the client cannot know its state. Statements fail with this error until the client ends
     /// the transaction.
     Orphaned(Error),
-}
-
-impl TransactionState {
-    pub(super) fn is_open(&self) -> bool {
-        matches!(self, Self::ReadOnly(_) | Self::Open(_))
-    }
 }
 
 /// A transaction that is open at the owner. It is rolled back on drop.
@@ -97,14 +93,14 @@ impl StreamExecutor<'_> {
         let (backend, database) = (self.backend.clone(), self.stream.database.clone());
         let foreign_keys = overridden.map(|(_, original)| original);
         let open = OpenTransaction { backend, database, id, foreign_keys, ended: false };
-        self.stream.transaction_state = TransactionState::Open(open);
+        self.stream.transaction = TransactionState::Open(open);
         self.stream.connection.deferred_violation = false;
         Ok(())
     }
 
     /// Applies the stream's `foreign_keys` override to a transaction that has just begun.
     pub(super) async fn apply_foreign_keys_override(&mut self) -> Result<(), Error> {
-        match (&self.stream.transaction_state, self.stream.foreign_keys) {
+        match (&self.stream.transaction, self.stream.foreign_keys) {
             (
                 TransactionState::Open(OpenTransaction { foreign_keys: Some(_), .. }),
                 Some(wanted),
@@ -115,15 +111,13 @@ impl StreamExecutor<'_> {
 
     /// Runs a statement in the open transaction.
     pub(super) async fn run_in_transaction(&mut self, statement: Statement) -> Result<Rows, Error> {
-        let TransactionState::Open(open) = &self.stream.transaction_state else {
+        let TransactionState::Open(open) = &self.stream.transaction else {
             return Err(self.to_hrana_error(&ShardError::OutcomeUnknown.into()));
         };
         let kind = SqlKind::Step(open.id);
         let error = match self.send_request(vec![statement], kind).await {
             Ok(Reply::Stepped { error: Some(error), .. }) => return Err(Error::from_sql(&error)),
-            Ok(Reply::Stepped { rows, .. }) => {
-                return Ok(rows.into_iter().next().unwrap_or_default());
-            }
+            Ok(Reply::Stepped { rows, .. }) => return Ok(first_result(rows)),
             Ok(_) => ShardError::OutcomeUnknown.into(),
             Err(error) => error,
         };
@@ -147,7 +141,7 @@ impl StreamExecutor<'_> {
 
     pub(super) fn mark_lost(&mut self, reason: String) -> Error {
         let error = transaction_lost(&reason);
-        self.stream.transaction_state = TransactionState::Lost(reason);
+        self.stream.transaction = TransactionState::Lost(reason);
         error
     }
 
@@ -160,7 +154,7 @@ impl StreamExecutor<'_> {
             return Err(no_active_transaction("commit"));
         }
         if let TransactionState::Open(OpenTransaction { foreign_keys, .. }) =
-            self.stream.transaction_state
+            self.stream.transaction
         {
             if self.stream.connection.deferred_violation {
                 return Err(deferred_violation());
@@ -169,19 +163,16 @@ impl StreamExecutor<'_> {
                 && let Err(error) = self.run_in_transaction(set_foreign_keys(original)).await
                 && self.stream.in_transaction()
             {
-                self.stream.transaction_state = TransactionState::Lost(error.message);
+                self.stream.transaction = TransactionState::Lost(error.message);
             }
         }
-        match std::mem::replace(&mut self.stream.transaction_state, TransactionState::CommitFailed)
-        {
+        match mem::replace(&mut self.stream.transaction, TransactionState::CommitFailed) {
             TransactionState::Lost(reason) => return Err(lost_at_commit(&reason)),
             TransactionState::Orphaned(error) => return Err(error),
             TransactionState::Open(open) => self.finish(open).await?,
-            TransactionState::Autocommit
-            | TransactionState::CommitFailed
-            | TransactionState::ReadOnly(_) => {}
+            _ => {}
         }
-        self.stream.transaction_state = TransactionState::Autocommit;
+        self.stream.transaction = TransactionState::Autocommit;
         Ok(())
     }
 
@@ -201,7 +192,7 @@ impl StreamExecutor<'_> {
             Err(BackendError::Shard(ShardError::Sql(error)))
                 if error.kind == SqlErrorKind::Constraint =>
             {
-                self.stream.transaction_state = TransactionState::Lost(error.message.clone());
+                self.stream.transaction = TransactionState::Lost(error.message.clone());
                 Err(Error::from_sql(&error))
             }
             Err(error) => Err(self.to_hrana_error(&error)),
@@ -211,23 +202,17 @@ impl StreamExecutor<'_> {
 
     /// Runs `ROLLBACK`.
     pub(super) async fn rollback(&mut self) -> Result<(), Error> {
-        match std::mem::replace(&mut self.stream.transaction_state, TransactionState::Autocommit) {
-            TransactionState::CommitFailed
-            | TransactionState::ReadOnly(_)
-            | TransactionState::Lost(_)
-            | TransactionState::Orphaned(_) => Ok(()),
-            TransactionState::Autocommit => Err(no_active_transaction("rollback")),
-            TransactionState::Open(open) => {
-                open.roll_back().await;
-                Ok(())
-            }
+        if matches!(self.stream.transaction, TransactionState::Autocommit) {
+            return Err(no_active_transaction("rollback"));
         }
+        self.abort_transaction().await;
+        Ok(())
     }
 
     /// Rolls back the current transaction, if any.
     pub(super) async fn abort_transaction(&mut self) {
         if let TransactionState::Open(open) =
-            std::mem::replace(&mut self.stream.transaction_state, TransactionState::Autocommit)
+            mem::replace(&mut self.stream.transaction, TransactionState::Autocommit)
         {
             open.roll_back().await;
         }

@@ -29,7 +29,6 @@ pub(crate) struct BackendResponse {
 /// The reason an SQL request failed or has an unknown outcome.
 #[derive(Clone, PartialEq, Debug, Error)]
 pub(crate) enum BackendError {
-    /// An error from the shard.
     #[error(transparent)]
     Shard(#[from] ShardError),
     /// The cluster rejected the credentials. Nothing was applied.
@@ -38,7 +37,7 @@ pub(crate) enum BackendError {
     /// The caller lacks the required role. Nothing was applied.
     #[error("{0}; no changes were made")]
     PermissionDenied(String),
-    /// The request timed out and was not applied.
+
     #[error("request timed out and was not applied: {0}")]
     TimedOut(String),
     /// The request may or may not have been applied.
@@ -52,15 +51,17 @@ impl Backend {
         let is_read = matches!(request.kind, SqlKind::Read(_));
         match self {
             Self::Cluster(caller) => caller.sql(request).await,
-            Self::Node(app) => match app.handle().sql(request).await {
-                Ok(SqlResponse { reply: Reply::Failed(error), shard }) => {
-                    BackendResponse { result: Err(error.into()), shard }
-                }
-                Ok(SqlResponse { reply, shard }) => BackendResponse { result: Ok(reply), shard },
-                Err(_) => {
-                    BackendResponse { result: Err(stopped_error(is_read).into()), shard: None }
-                }
-            },
+            Self::Node(app) => {
+                let (result, shard) = match app.handle.sql(request).await {
+                    Ok(SqlResponse { reply: Reply::Failed(error), shard }) => (Err(error), shard),
+                    Ok(SqlResponse { reply, shard }) => (Ok(reply), shard),
+                    Err(_) if is_read => {
+                        (Err(ShardError::Unavailable("this node has stopped".into())), None)
+                    }
+                    Err(_) => (Err(ShardError::OutcomeUnknown), None),
+                };
+                BackendResponse { result: result.map_err(Into::into), shard }
+            }
         }
     }
 
@@ -81,18 +82,11 @@ impl Backend {
     /// The server's name, or its short ID if the name is unknown.
     pub(crate) fn name_of(&self, node: NodeId) -> String {
         match self {
-            Self::Node(app) => match app.handle().configuration() {
+            Self::Node(app) => match app.handle.configuration() {
                 Some(config) => config.name_of(node),
                 None => node.short(),
             },
             Self::Cluster(caller) => caller.name_of(node),
         }
-    }
-}
-
-fn stopped_error(is_read: bool) -> ShardError {
-    match is_read {
-        true => ShardError::Unavailable("this node has stopped".to_owned()),
-        false => ShardError::OutcomeUnknown,
     }
 }

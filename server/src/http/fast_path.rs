@@ -23,7 +23,7 @@ use super::backend::Backend;
 use super::body_timeout::BodyReadTimeout;
 use super::routes::sql;
 use super::routes::sql::{SQL_BYTES_MAX, SqlAccess};
-use super::{App, error_response, router};
+use super::{App, error_response};
 use crate::api::sql::SqlBody;
 use crate::auth::Peer;
 use crate::{auth, hrana};
@@ -33,17 +33,12 @@ type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, Infallible>> 
 /// The service for one connection. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct FastPath {
-    app: App,
-    router: TowerToHyperService<Router>,
-    peer: Peer,
+    pub(super) app: App,
+    pub(super) router: TowerToHyperService<Router>,
+    pub(super) peer: Peer,
 }
 
 impl FastPath {
-    /// Creates the service for a connection from `peer`. `router` comes from [`routes`].
-    pub(crate) fn new(app: App, router: TowerToHyperService<Router>, peer: Peer) -> Self {
-        Self { app, router, peer }
-    }
-
     async fn transaction(
         self,
         request: Request<BodyReadTimeout>,
@@ -53,22 +48,16 @@ impl FastPath {
         let (parts, body) = request.into_parts();
         let config_before = self.app.handle.configuration();
         let Ok(body) = body.collect().await else {
-            return Ok(error_response(
-                StatusCode::BAD_REQUEST,
-                "incomplete request body; no changes were made",
-            ));
+            let message = "incomplete request body; no changes were made";
+            return Ok(error_response(StatusCode::BAD_REQUEST, message));
         };
         let body: Bytes = body.to_bytes();
         // Authorize again if the configuration changed while the body was being read.
         let is_authorized = || {
             let now = self.app.handle.configuration();
             let same = now.as_ref().map(Arc::as_ptr) == config_before.as_ref().map(Arc::as_ptr);
-            same || auth::is_authorized_now(
-                &self.app,
-                self.peer,
-                &parts.headers,
-                access.required_role(),
-            )
+            let need = access.required_role();
+            same || auth::is_authorized_now(&self.app, self.peer, &parts.headers, need)
         };
         match serde_json::from_slice::<SqlBody>(&body) {
             Ok(body) if is_authorized() => {
@@ -84,11 +73,6 @@ impl FastPath {
     }
 }
 
-/// Builds the router, which all connections share.
-pub(crate) fn routes(app: App) -> TowerToHyperService<Router> {
-    TowerToHyperService::new(router(app))
-}
-
 impl Service<Request<BodyReadTimeout>> for FastPath {
     type Response = Response;
     type Error = Infallible;
@@ -100,22 +84,18 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
         let is_authorized = |access: SqlAccess| {
             auth::is_authorized_now(&self.app, self.peer, request.headers(), access.required_role())
         };
-        match match_sql_route(&request).filter(|(_, access)| bounded && is_authorized(*access)) {
-            Some((database, access)) => {
-                let database = database.to_owned();
-                Box::pin(self.clone().transaction(request, database, access))
-            }
-            None => match hrana::parse_route(request.uri().path()) {
-                Some(route) => {
-                    let serve = hrana::serve(self.app.clone(), self.peer, route, request);
-                    Box::pin(async { Ok(serve.await) })
-                }
-                None => {
-                    request.extensions_mut().insert(self.peer);
-                    Box::pin(self.router.call(request))
-                }
-            },
+        let sql_route =
+            match_sql_route(&request).filter(|(_, access)| bounded && is_authorized(*access));
+        if let Some((database, access)) = sql_route {
+            let database = database.to_owned();
+            return Box::pin(self.clone().transaction(request, database, access));
         }
+        if let Some(route) = hrana::parse_route(request.uri().path()) {
+            let serve = hrana::serve(self.app.clone(), self.peer, route, request);
+            return Box::pin(async { Ok(serve.await) });
+        }
+        request.extensions_mut().insert(self.peer);
+        Box::pin(self.router.call(request))
     }
 }
 

@@ -16,18 +16,7 @@ use tokio::time::Sleep;
 
 /// Set from the end of a request's headers until its response is ready. Data read in that time is
 /// the body or a pipelined request.
-#[derive(Clone, Default)]
-pub(crate) struct RequestInProgress(Arc<AtomicBool>);
-
-impl RequestInProgress {
-    pub(crate) fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn clear(&self) {
-        self.0.store(false, Ordering::Relaxed);
-    }
-}
+pub(crate) type RequestInProgress = Arc<AtomicBool>;
 
 /// A stream whose reads fail if a request's headers are not complete within `max_wait`. For the
 /// first request, the timer starts when the connection is accepted.
@@ -54,7 +43,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderReadTimeout<S> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if self.in_progress.0.load(Ordering::Relaxed) {
+        if self.in_progress.load(Ordering::Relaxed) {
             self.timer = None;
             return read;
         }
@@ -114,7 +103,7 @@ mod tests {
         for _ in 0..3 {
             far.write_all(b"head").await.unwrap();
             near.read_exact(&mut [0; 4]).await.unwrap();
-            in_progress.set();
+            in_progress.store(true, Ordering::Relaxed);
             // A slow body.
             let body = async {
                 tokio::time::sleep(max_wait * 3).await;
@@ -122,7 +111,7 @@ mod tests {
             };
             let (read, ()) = tokio::join!(near.read_u32(), body);
             read.unwrap();
-            in_progress.clear();
+            in_progress.store(false, Ordering::Relaxed);
             let silent = tokio::time::timeout(max_wait * 4, near.read_u8()).await;
             assert!(silent.is_err(), "an idle connection stays open");
         }

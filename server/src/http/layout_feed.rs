@@ -16,7 +16,6 @@ const CHANGES_MAX: usize = 64;
 pub(crate) struct LayoutUpdate {
     /// The cluster configuration that the layout is derived from.
     pub(crate) configuration: Arc<Configuration>,
-    /// The serialized layout.
     pub(crate) json: String,
 }
 

@@ -33,8 +33,8 @@
 //!
 //! Limits:
 //! - Connections: [`server::CONNECTIONS_MAX`]. Event subscribers: [`EVENTS_MAX`].
-//! - Headers must arrive within [`server::HEADER_TIMEOUT`] of their first byte, and the next request
-//!   within [`server::IDLE_TIMEOUT`].
+//! - Headers must arrive within [`server::HEADER_TIMEOUT`] of their first byte, and the next
+//!   request within [`server::IDLE_TIMEOUT`].
 //! - A request body may stall for [`body_timeout::BODY_READ_TIMEOUT`], and a response for
 //!   [`write_timeout::WRITE_TIMEOUT`].
 //! - Body size: [`BODY_BYTES_MAX`], [`routes::sql::SQL_BYTES_MAX`] for SQL, or
@@ -53,7 +53,6 @@ mod tls;
 mod write_timeout;
 
 use std::io;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -65,18 +64,22 @@ use axum::routing::{get, post};
 use axum::{Json, Router, middleware};
 use quorate_core::Status;
 use quorate_core::configuration::DatabaseRules;
-use quorate_io::runtime::Handle;
+use quorate_core::engine::{Statement, Transaction};
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Consistency, Reply, SqlKind};
+use quorate_io::runtime::{Handle, Stopped};
 use serde_json::json;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use self::layout_feed::LayoutFeed;
+use self::routes::sql::SQL_BYTES_MAX;
 pub(crate) use self::server::serve;
 pub(crate) use self::tls::{Tls, accept, certificates};
 pub(crate) use self::write_timeout::WRITE_TIMEOUT;
 use crate::api::admin::ArchiveView;
 use crate::api::view::{LayoutView, StatusView};
-use crate::auth::Authenticator;
 use crate::auth::admin_token::AdminToken;
+use crate::auth::{Authenticator, RequiredRole, guard};
 use crate::hrana::HranaState;
 
 /// Default maximum request body size in bytes.
@@ -88,8 +91,7 @@ pub(crate) const HANDLER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State shared by all handlers. It is an `Arc` because the router clones it several times per
 /// request.
-#[derive(Clone)]
-pub(crate) struct App(Arc<AppState>);
+pub(crate) type App = Arc<AppState>;
 
 /// The contents of an [`App`].
 pub(crate) struct AppState {
@@ -101,9 +103,9 @@ pub(crate) struct AppState {
     rules: DatabaseRules,
     subscriber_slots: Arc<Semaphore>,
     layout_feed: LayoutFeed,
-    client_metrics: ClientMetrics,
+    pub(crate) client_metrics: ClientMetrics,
     /// The permanent archives found when the node last started or joined.
-    pub(crate) archives: tokio::sync::watch::Sender<Vec<ArchiveView>>,
+    pub(crate) archives: watch::Sender<Vec<ArchiveView>>,
 }
 
 /// Counters for the native-protocol client port.
@@ -111,7 +113,7 @@ pub(crate) struct AppState {
 pub(crate) struct ClientMetrics {
     /// Open connections.
     clients: AtomicU64,
-    requests: AtomicU64,
+    pub(crate) requests: AtomicU64,
 }
 
 impl ClientMetrics {
@@ -126,73 +128,49 @@ impl ClientMetrics {
         self.clients.fetch_add(1, Ordering::Relaxed);
         ConnectionGuard(&self.clients)
     }
-
-    /// Returns the open connections and the total requests.
-    fn counts(&self) -> (u64, u64) {
-        (self.clients.load(Ordering::Relaxed), self.requests.load(Ordering::Relaxed))
-    }
-
-    /// Counts a request.
-    pub(crate) fn count_request(&self) {
-        self.requests.fetch_add(1, Ordering::Relaxed);
-    }
 }
 
-impl Deref for App {
-    type Target = AppState;
-
-    fn deref(&self) -> &AppState {
-        &self.0
-    }
-}
-
-impl App {
-    /// The handle of the node.
-    pub(crate) fn handle(&self) -> &Handle {
-        &self.handle
-    }
-
-    /// The client port's counters.
-    pub(crate) fn client_metrics(&self) -> &ClientMetrics {
-        &self.client_metrics
-    }
-
+impl AppState {
     /// Creates the state for the node behind `handle`. `warnings` are shown in its status, `rules`
     /// are the defaults for new databases, and `database` is the default for libSQL drivers. Must
     /// be called within a Tokio runtime, because it spawns the layout feed.
-    ///
-    /// # Errors
-    /// The OS random number generator failed.
     pub(crate) fn new(
         handle: Handle,
         admin: AdminToken,
         warnings: Vec<String>,
         rules: DatabaseRules,
         database: Option<String>,
-    ) -> io::Result<Self> {
-        let subscriber_slots = Arc::new(Semaphore::new(EVENTS_MAX));
-        let (access, hrana) = (Authenticator::new(admin)?, Arc::new(HranaState::new(database)?));
-        let layout_feed = LayoutFeed::spawn(handle.clone());
-        let (client_metrics, archives) = Default::default();
-        let parts = AppState {
-            handle,
-            access,
-            hrana,
+    ) -> io::Result<App> {
+        Ok(Arc::new(Self {
+            access: Authenticator::new(admin)?,
+            hrana: Arc::new(HranaState::new(database)?),
             warnings,
             rules,
-            subscriber_slots,
-            layout_feed,
-            client_metrics,
-            archives,
-        };
-        Ok(Self(Arc::new(parts)))
+            subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
+            layout_feed: LayoutFeed::spawn(handle.clone()),
+            client_metrics: ClientMetrics::default(),
+            archives: watch::Sender::default(),
+            handle,
+        }))
     }
 
     async fn status(&self) -> Result<Status, Response> {
-        let status = self.handle.status().await;
-        status.map_err(|stopped| {
-            error_response(StatusCode::SERVICE_UNAVAILABLE, &stopped.to_string())
-        })
+        self.handle.status().await.map_err(unavailable)
+    }
+
+    /// Runs a single read-only statement on a shard.
+    async fn read(
+        &self,
+        (database, shard): (&str, &str),
+        sql: &str,
+        consistency: Consistency,
+        timeout: Duration,
+    ) -> Result<Reply, Stopped> {
+        let (database, shard) = (database.to_owned(), Some(shard.to_owned()));
+        let transaction = Transaction { statements: vec![Statement::new(sql)] };
+        let request =
+            SqlRequest { database, shard, transaction, kind: SqlKind::Read(consistency), timeout };
+        Ok(self.handle.sql(request).await?.reply)
     }
 
     async fn view(&self) -> Result<StatusView, Response> {
@@ -205,23 +183,25 @@ pub(crate) fn error_response(code: StatusCode, message: &str) -> Response {
     (code, Json(json!({ "error": message }))).into_response()
 }
 
+/// A 503 response in the standard error format.
+pub(crate) fn unavailable(reason: impl ToString) -> Response {
+    error_response(StatusCode::SERVICE_UNAVAILABLE, &reason.to_string())
+}
+
+/// The response of a successful `/healthz`.
+pub(crate) fn healthy() -> Response {
+    ([(header::CONTENT_TYPE, "text/plain")], "ok\n").into_response()
+}
+
+/// Each group of routes has its own authorization layer, so a new route inherits the requirement
+/// of its group. The fallback is protected too.
 fn router(app: App) -> Router {
+    let require = |need: RequiredRole| middleware::from_fn_with_state((app.clone(), need), guard);
     let open = Router::new()
         .route("/healthz", get(healthz))
         .route("/readyz", get(routes::readiness::serve))
         .layer(middleware::from_fn(with_timeout));
-    // Each group has its own authorization layer, so a new route inherits the requirement of its
-    // group. The fallback is protected too.
-    let guarded = status_routes(&app)
-        .merge(query_routes(&app))
-        .merge(write_routes(&app))
-        .merge(admin_routes(&app));
-    open.merge(guarded).with_state(app)
-}
-
-/// Status routes, open to readers and, while there are no users, to local connections.
-fn status_routes(app: &App) -> Router<App> {
-    let quick = Router::new()
+    let view = Router::new()
         .route("/status", get(routes::status::serve))
         .route("/layout", get(layout))
         .route("/db", get(routes::databases::list))
@@ -229,39 +209,19 @@ fn status_routes(app: &App) -> Router<App> {
         .route("/db/{db}/copies", get(routes::copies::list))
         .route("/metrics", get(routes::metrics::serve))
         .layer(middleware::from_fn(with_timeout))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
-    quick
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .route("/events", get(routes::events::serve))
         .fallback(not_found)
-        .layer(middleware::from_fn_with_state(app.clone(), crate::auth::require_view))
-}
-
-/// Routes that require the reader role.
-fn query_routes(app: &App) -> Router<App> {
-    Router::new()
+        .layer(require(RequiredRole::View));
+    let query = Router::new()
         .route("/db/{db}/query", post(routes::sql::query))
-        .layer(DefaultBodyLimit::max(routes::sql::SQL_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(app.clone(), crate::auth::require_query))
-}
-
-/// Routes that require the writer role.
-fn write_routes(app: &App) -> Router<App> {
-    Router::new()
+        .layer(DefaultBodyLimit::max(SQL_BYTES_MAX))
+        .layer(require(RequiredRole::Query));
+    let write = Router::new()
         .route("/db/{db}/execute", post(routes::sql::execute))
         .route("/db/{db}/session", post(routes::session::open))
-        .layer(DefaultBodyLimit::max(routes::sql::SQL_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(app.clone(), crate::auth::require_write))
-}
-
-/// Routes that require the admin role.
-fn admin_routes(app: &App) -> Router<App> {
-    let commands = Router::new()
-        .route("/admin/stop", post(routes::admin::stop))
-        .route("/admin/merge", post(routes::admin::merge))
-        .route("/admin/archives", get(routes::admin::archives))
-        .route("/admin/server", post(routes::admin::change))
-        .route("/users", get(routes::users::list).post(routes::users::change))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
+        .layer(DefaultBodyLimit::max(SQL_BYTES_MAX))
+        .layer(require(RequiredRole::Write));
     let databases = Router::new()
         .route("/admin/db", post(routes::databases::change))
         .route("/admin/db/preview", post(routes::databases::preview))
@@ -269,10 +229,17 @@ fn admin_routes(app: &App) -> Router<App> {
         .route("/db/{db}/sync", post(routes::copies::sync))
         .route("/db/{db}/backup", get(routes::copies::backup))
         .route("/db/{db}/restore", post(routes::restore::restore))
-        .layer(DefaultBodyLimit::max(routes::sql::SQL_BYTES_MAX));
-    commands
+        .layer(DefaultBodyLimit::max(SQL_BYTES_MAX));
+    let admin = Router::new()
+        .route("/admin/stop", post(routes::admin::stop))
+        .route("/admin/merge", post(routes::admin::merge))
+        .route("/admin/archives", get(routes::admin::archives))
+        .route("/admin/server", post(routes::admin::change))
+        .route("/users", get(routes::users::list).post(routes::users::change))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .merge(databases)
-        .layer(middleware::from_fn_with_state(app.clone(), crate::auth::require_admin))
+        .layer(require(RequiredRole::Admin));
+    open.merge(view.merge(query).merge(write).merge(admin)).with_state(app)
 }
 
 async fn with_timeout(request: axum::extract::Request, next: middleware::Next) -> Response {
@@ -299,8 +266,5 @@ async fn layout(State(app): State<App>) -> Response {
 }
 
 async fn healthz(State(app): State<App>) -> Response {
-    if app.handle.has_stopped() {
-        return error_response(StatusCode::SERVICE_UNAVAILABLE, "the node has stopped");
-    }
-    (StatusCode::OK, [(header::CONTENT_TYPE, "text/plain")], "ok\n").into_response()
+    if app.handle.has_stopped() { unavailable("the node has stopped") } else { healthy() }
 }

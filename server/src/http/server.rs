@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -10,18 +11,19 @@ use axum::response::Response;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::App;
 use super::body_timeout::{BODY_READ_TIMEOUT, BodyReadTimeout};
-use super::fast_path::{FastPath, routes};
+use super::fast_path::FastPath;
 use super::header_timeout::{HeaderReadTimeout, RequestInProgress};
 use super::tls::accept;
 use super::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
+use super::{App, router};
 use crate::auth::Peer;
 use crate::listener::BoundListener;
 
@@ -52,8 +54,8 @@ pub(crate) async fn serve(
     tls: Option<TlsAcceptor>,
     ended: watch::Receiver<bool>,
 ) {
-    let routes = routes(app.clone());
-    let service = move |peer| FastPath::new(app.clone(), routes.clone(), peer);
+    let router = TowerToHyperService::new(router(app.clone()));
+    let service = move |peer| FastPath { app: app.clone(), router: router.clone(), peer };
     serve_with(listening, service, tls, ended, SHUTDOWN_TIMEOUT).await;
 }
 
@@ -108,7 +110,8 @@ impl<F> ConnectionHandler<F> {
         let peer = Peer::new(from, stream.local_addr().ok());
         let (service, grace) = ((self.service)(peer), self.grace);
         let Some(tls) = &self.tls else {
-            let served = http(limit_write_time(stream), service, ended, grace).await;
+            let served =
+                http(with_write_timeout(stream, WRITE_TIMEOUT), service, ended, grace).await;
             if served.is_err_and(|error| error.is_parse()) {
                 self.warn_throttled(
                     from,
@@ -145,7 +148,7 @@ impl<F> ConnectionHandler<F> {
             let _ = tokio::time::timeout(REJECT_DRAIN_TIMEOUT, reject_plain_http(stream)).await;
             return None;
         }
-        match accept(tls, limit_write_time(stream)).await {
+        match accept(tls, with_write_timeout(stream, WRITE_TIMEOUT)).await {
             Ok(stream) => Some(stream),
             Err(error) => {
                 self.warn_throttled(from, &format!("TLS handshake failed: {error}"));
@@ -179,11 +182,6 @@ async fn reject_plain_http(mut stream: TcpStream) {
     }
 }
 
-/// Applies the write timeout.
-fn limit_write_time(stream: TcpStream) -> WriteTimeout<TcpStream> {
-    with_write_timeout(stream, WRITE_TIMEOUT)
-}
-
 async fn http(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     service: impl HttpService,
@@ -195,13 +193,13 @@ async fn http(
     let in_progress = RequestInProgress::default();
     let stream = HeaderReadTimeout::new(stream, in_progress.clone(), HEADER_TIMEOUT);
     let service = service_fn(move |request: Request<_>| {
-        in_progress.set();
+        in_progress.store(true, Ordering::Relaxed);
         let response =
             service.call(request.map(|body| BodyReadTimeout::new(body, BODY_READ_TIMEOUT)));
         let in_progress = in_progress.clone();
         async move {
             let response = response.await;
-            in_progress.clear();
+            in_progress.store(false, Ordering::Relaxed);
             response
         }
     });

@@ -62,11 +62,12 @@ pub(crate) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 impl Tls {
-    /// Loads the certificate and key.
+    /// Loads the files `(certificate, key)`, if TLS is enabled.
     ///
     /// # Errors
     /// [`Failure::Usage`] naming the file and the problem.
-    pub(crate) fn load(certificate: &Path, key: &Path) -> Result<Arc<Self>, Failure> {
+    pub(crate) fn load(paths: Option<(&Path, &Path)>) -> Result<Option<Arc<Self>>, Failure> {
+        let Some((certificate, key)) = paths else { return Ok(None) };
         let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
         let provider = Arc::new(ring::default_provider());
         let current = files.read(&provider).map_err(Failure::Usage)?;
@@ -75,7 +76,7 @@ impl Tls {
         {
             warn!(file = %key.display(), "TLS key is accessible to other users; restrict it with chmod 600");
         }
-        Ok(Arc::new(Self { files, provider, current: RwLock::new(Arc::new(current)) }))
+        Ok(Some(Arc::new(Self { files, provider, current: RwLock::new(Arc::new(current)) })))
     }
 
     /// Builds an acceptor that always presents the current certificate.
@@ -110,15 +111,15 @@ impl Tls {
                 };
                 // File system calls can block, which must not stall the node's thread.
                 let tls = Arc::clone(&tls);
-                let looked =
-                    tokio::task::spawn_blocking(move || tls.reload_if_changed(seen, forced));
-                seen = looked.await.unwrap_or(seen);
+                let check = move || tls.reload_if_changed(seen, forced);
+                seen = tokio::task::spawn_blocking(check).await.unwrap_or(seen);
             }
         });
         Ok(())
     }
 
-    /// Reloads if the files differ from `seen` or `forced` is set, and returns their current stamps.
+    /// Reloads if the files differ from `seen` or `forced` is set, and returns their current
+    /// stamps.
     ///
     /// A renewal writes the two files in turn. A reload in between fails, and the second write
     /// triggers another.
@@ -185,9 +186,6 @@ fn file_error(flag: &str, file: &Path, problem: &str) -> String {
 }
 
 /// Reads the certificates of a PEM file, in order.
-///
-/// # Errors
-/// A description of the problem.
 pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let content = content(file)?;
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&content).collect();

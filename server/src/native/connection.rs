@@ -3,6 +3,8 @@
 #[cfg(test)]
 mod tests;
 
+use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -15,7 +17,7 @@ use quorate_io::client::wire;
 use quorate_io::client::wire::{
     HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
 };
-use quorate_io::runtime::{Handle, SqlResponse, Stopped};
+use quorate_io::runtime::SqlResponse;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
@@ -29,8 +31,8 @@ use crate::http::{App, WRITE_TIMEOUT};
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
 const BACKPRESSURE_BYTES: usize = 1024 * 1024;
 /// Bounds the memory that a slow client can hold. With N times this many bytes unsent, the client
-/// is disconnected once it has read nothing for [`SLOW_CLIENT_TIMEOUT`] / N. At N = [`SLOW_CLIENT_FACTOR_MAX`] it
-/// is disconnected however fast it reads.
+/// is disconnected once it has read nothing for [`SLOW_CLIENT_TIMEOUT`] / N. At N =
+/// [`SLOW_CLIENT_FACTOR_MAX`] it is disconnected however fast it reads.
 const SLOW_CLIENT_BYTES: usize = 32 * 1024 * 1024;
 const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
 const SLOW_CLIENT_FACTOR_MAX: usize = 8;
@@ -60,7 +62,7 @@ pub(super) enum ConnectionError {
     #[error("client protocol violation: {0}")]
     Protocol(#[from] DuplicateRequestId),
     #[error("client connection failed: {0}")]
-    Io(#[from] std::io::Error),
+    Io(#[from] io::Error),
     #[error("client is not reading its responses")]
     SlowClient,
     #[error("client idle timeout")]
@@ -95,40 +97,21 @@ pub(super) async fn serve(
     };
     let principal = match authenticate_client(&app, peer, hello.token.as_deref()) {
         Ok(principal) => principal,
-        Err((reason, final_)) => return Ok(refuse(&mut writer, &reason, final_).await?),
+        Err((reason, permanent)) => return Ok(refuse(&mut writer, &reason, permanent).await?),
     };
-    let node = match app.handle().status().await {
-        Ok(status) => status.node,
-        Err(Stopped) => return Ok(()),
-    };
+    let Ok(status) = app.handle.status().await else { return Ok(()) };
     let incoming = incoming.switch_to::<ToServer>(REQUEST_BYTES_MAX);
-    let mut out = BytesMut::new();
-    wire::frame(&client::greeting(node), &mut out);
-    let counted = app.clone();
-    let _client_guard = counted.client_metrics().track_connection();
-    let now = Instant::now();
-    let (service, sent, last_read) = (Service::default(), LayoutFrames::default(), now);
-    let (needs_flush, last_write, partial_bytes) = (false, now, 0);
-    let conversation = ClientConnection {
-        app,
-        principal,
-        layouts,
-        service,
-        out,
-        needs_flush,
-        sent,
-        last_read,
-        partial_bytes,
-        last_write,
-    };
-    conversation.run(incoming, writer, ended).await
+    let mut connection = ClientConnection::new(app.clone(), principal, layouts);
+    wire::frame(&client::greeting(status.node), &mut connection.out);
+    let _client_guard = app.client_metrics.track_connection();
+    connection.run(incoming, writer, ended).await
 }
 
 async fn refuse(
     writer: &mut (impl AsyncWrite + Unpin),
     reason: &str,
     permanent: bool,
-) -> std::io::Result<()> {
+) -> io::Result<()> {
     let mut out = BytesMut::new();
     wire::frame(&ToClient::Refused { reason: reason.to_owned(), permanent }, &mut out);
     let write = async {
@@ -139,9 +122,7 @@ async fn refuse(
 }
 
 /// Runs the final write to a client, giving up after a timeout if the client does not read.
-async fn with_close_timeout(
-    write: impl Future<Output = std::io::Result<()>>,
-) -> std::io::Result<()> {
+async fn with_close_timeout(write: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     tokio::time::timeout(DRAIN_TIMEOUT, write).await.unwrap_or(Ok(()))
 }
 
@@ -165,6 +146,21 @@ struct ClientConnection {
 }
 
 impl ClientConnection {
+    fn new(app: App, principal: Principal, layouts: LayoutReceiver) -> Self {
+        Self {
+            app,
+            principal,
+            layouts,
+            service: Service::default(),
+            out: BytesMut::new(),
+            needs_flush: false,
+            sent: LayoutFrames::default(),
+            last_read: Instant::now(),
+            partial_bytes: 0,
+            last_write: Instant::now(),
+        }
+    }
+
     async fn run<R: AsyncRead + Unpin>(
         mut self,
         mut incoming: MessageReader<R, ToServer>,
@@ -223,8 +219,8 @@ impl ClientConnection {
                     let Some(message) = message else { return Ok(()) };
                     self.last_read = Instant::now();
                     if let Some((id, request)) = self.handle_message(message?)? {
-                        let handle = self.app.handle().clone();
-                        in_flight.push(run_sql(handle, id, request));
+                        let handle = self.app.handle.clone();
+                        in_flight.push(async move { (id, handle.sql(request).await) });
                     }
                 }
                 changed = self.layouts.changed(), if self.out.is_empty() && close_deadline.is_none() => {
@@ -256,7 +252,7 @@ impl ClientConnection {
         let rights = client_rights(&self.app, &self.principal).unwrap_or(AccessLevel::Observe);
         match self.service.on_message(message, rights)? {
             client::ServiceAction::Execute(id, request) => {
-                self.app.client_metrics().count_request();
+                self.app.client_metrics.requests.fetch_add(1, Ordering::Relaxed);
                 Ok(Some((id, request)))
             }
             client::ServiceAction::Send(message) => {
@@ -273,14 +269,14 @@ impl ClientConnection {
 
     /// Whether the client is so far behind that it must be disconnected; see [`SLOW_CLIENT_BYTES`].
     fn is_far_behind(&self) -> bool {
-        let waits = self.out.len() / SLOW_CLIENT_BYTES;
-        let timeout = SLOW_CLIENT_TIMEOUT.checked_div(u32::try_from(waits).unwrap_or(u32::MAX));
-        waits >= SLOW_CLIENT_FACTOR_MAX
+        let factor = self.out.len() / SLOW_CLIENT_BYTES;
+        let timeout = SLOW_CLIENT_TIMEOUT.checked_div(u32::try_from(factor).unwrap_or(u32::MAX));
+        factor >= SLOW_CLIENT_FACTOR_MAX
             || timeout.is_some_and(|max| self.last_write.elapsed() >= max)
     }
 
-    /// Enforces the write and idle timeouts. `partial_bytes` is the number of bytes received of the next
-    /// message.
+    /// Enforces the write and idle timeouts. `partial_bytes` is the number of bytes received of the
+    /// next message.
     fn check_timeouts(&mut self, partial_bytes: usize) -> Result<(), ConnectionError> {
         let has_unsent = self.needs_flush || !self.out.is_empty();
         if has_unsent && self.last_write.elapsed() >= WRITE_TIMEOUT {
@@ -299,7 +295,7 @@ impl ClientConnection {
 
     /// Returns whether the client is still authorized, and notifies it if not. Its token may have
     /// been revoked or have expired.
-    async fn reauthorize(&self, writer: &mut (impl AsyncWrite + Unpin)) -> std::io::Result<bool> {
+    async fn reauthorize(&self, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<bool> {
         if client_rights(&self.app, &self.principal).is_some() {
             return Ok(true);
         }
@@ -313,12 +309,4 @@ impl ClientConnection {
 
 async fn wait_for_shutdown(ended: &mut watch::Receiver<bool>) {
     let _ = ended.wait_for(|ended| *ended).await;
-}
-
-async fn run_sql(
-    handle: Handle,
-    id: u64,
-    request: SqlRequest,
-) -> (u64, Result<SqlResponse, Stopped>) {
-    (id, handle.sql(request).await)
 }

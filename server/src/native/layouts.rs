@@ -3,7 +3,8 @@
 use bytes::{Bytes, BytesMut};
 use quorate_core::client::{Layout, ToClient};
 use quorate_io::client::wire;
-use quorate_io::runtime::{Handle, Layout as Known};
+use quorate_io::runtime;
+use quorate_io::runtime::Handle;
 use tokio::sync::watch;
 
 /// The latest layout and copy status, as encoded frames.
@@ -22,29 +23,25 @@ pub(super) type LayoutReceiver = watch::Receiver<LayoutFrames>;
 /// every client is local and also receives the loopback ports of other servers.
 pub(super) fn spawn_publisher(handle: Handle, on_loopback: bool) -> LayoutReceiver {
     let (sender, layouts) = watch::channel(LayoutFrames::default());
-    tokio::spawn(handle.follow_layout(move |known| {
+    tokio::spawn(handle.follow_layout(move |current| {
         // Encode outside `send_if_modified`, so that readers do not wait on its lock.
         let never_sent = sender.borrow().copies.is_empty();
-        let next =
-            LayoutFrames { layout: layout(known, on_loopback), copies: copies(known, never_sent) };
-        sender.send_if_modified(|current| {
-            let is_new = *current != next;
-            if is_new {
-                *current = next;
-            }
-            is_new
-        });
+        let next = LayoutFrames {
+            layout: layout(current, on_loopback),
+            copies: copies(current, never_sent),
+        };
+        sender.send_if_modified(|frames| std::mem::replace(frames, next.clone()) != next);
     }));
     layouts
 }
 
-fn layout(known: &Known, on_loopback: bool) -> Bytes {
+fn layout(current: &runtime::Layout, on_loopback: bool) -> Bytes {
     let mut frame = BytesMut::new();
-    if let Some(config) = &known.configuration {
-        let mut layout = Layout::from_config(config, &known.owners);
+    if let Some(config) = &current.configuration {
+        let mut layout = Layout::from_config(config, &current.owners);
         if on_loopback {
             for server in &mut layout.servers {
-                server.address = server.address.or(known.local_peers.client_address(server.node));
+                server.address = server.address.or(current.local_peers.client_address(server.node));
             }
         }
         wire::frame(&ToClient::Layout(layout), &mut frame);
@@ -52,13 +49,13 @@ fn layout(known: &Known, on_loopback: bool) -> Bytes {
     frame.freeze()
 }
 
-/// Encodes the incomplete copies. If `never_sent` is set, no list has been sent yet, so an empty one is
-/// omitted.
-fn copies(known: &Known, never_sent: bool) -> Bytes {
-    if known.copies.is_empty() && never_sent {
+/// Encodes the incomplete copies. If `never_sent` is set, no list has been sent yet, so an empty
+/// one is omitted.
+fn copies(current: &runtime::Layout, never_sent: bool) -> Bytes {
+    if current.copies.is_empty() && never_sent {
         return Bytes::new();
     }
     let mut frame = BytesMut::new();
-    wire::frame(&ToClient::Copies(known.copies.clone()), &mut frame);
+    wire::frame(&ToClient::Copies(current.copies.clone()), &mut frame);
     frame.freeze()
 }

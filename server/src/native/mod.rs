@@ -33,7 +33,7 @@ pub(crate) async fn serve(
     ended: watch::Receiver<bool>,
 ) {
     let layouts =
-        layouts::spawn_publisher(app.handle().clone(), listening.address.ip().is_loopback());
+        layouts::spawn_publisher(app.handle.clone(), listening.address.ip().is_loopback());
     let connection = |stream, from| {
         client(app.clone(), stream, from, tls.clone(), layouts.clone(), ended.clone())
     };
@@ -57,7 +57,7 @@ async fn client(
             Err(_) => Err(ConnectionError::HandshakeTimeout),
         },
     };
-    if let Err(why) = served {
-        tracing::debug!(client = %from, reason = %why, "client connection closed");
+    if let Err(reason) = served {
+        tracing::debug!(client = %from, %reason, "client connection closed");
     }
 }

@@ -24,20 +24,16 @@ pub(crate) fn confirm(question: &str, hint: &str) -> Result<(), Failure> {
     let _ = io::stdin().lock().read_line(&mut answer);
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Failure::Refused("nothing was changed".to_owned())),
+        _ => Err(Failure::refused("nothing was changed")),
     }
 }
 
 /// Escapes control characters other than newline and tab.
 pub(crate) fn printable(text: &str) -> String {
-    let shown = |c: char| -> String {
-        match c {
-            '\n' | '\t' => c.to_string(),
-            c if c.is_control() => c.escape_default().to_string(),
-            c => c.to_string(),
-        }
-    };
-    text.chars().map(shown).collect()
+    let is_escaped = |c: char| c.is_control() && c != '\n' && c != '\t';
+    let escape =
+        |c: char| if is_escaped(c) { c.escape_default().to_string() } else { c.to_string() };
+    text.chars().map(escape).collect()
 }
 
 /// A path as one shell word, for commands that are printed to be copied.

@@ -117,13 +117,10 @@ impl ProxyCaller {
             Error::Sql(error) => ShardError::Sql(error).into(),
             Error::Shard(error) => error.into(),
             Error::Busy => ShardError::Busy.into(),
-            Error::TooLarge { .. } => ShardError::Sql(SqlError {
-                kind: SqlErrorKind::TooLarge,
-                code: 0,
-                message: error.to_string(),
-                statement: 0,
-            })
-            .into(),
+            Error::TooLarge { .. } => {
+                let (kind, message) = (SqlErrorKind::TooLarge, error.to_string());
+                ShardError::Sql(SqlError { kind, code: 0, message, statement: 0 }).into()
+            }
             Error::TimedOut { last_error } => {
                 BackendError::TimedOut(self.with_seed_servers(last_error))
             }
@@ -144,6 +141,11 @@ impl ProxyCaller {
                 BackendError::TimedOut(error.to_string())
             }
         }
+    }
+
+    fn unreachable_message(&self, client: &Client) -> String {
+        let problems = client.view().connection_errors();
+        self.with_seed_servers(format!("no server is reachable; {problems}"))
     }
 
     /// Appends the seed servers to the error `last` if no server is connected.
@@ -177,9 +179,7 @@ impl ProxyCaller {
                 None => Ok(Arc::clone(&view.layout)),
             };
         }
-        let problems = client.view().connection_errors();
-        let last = format!("no server is reachable; {problems}");
-        Err(to_rejection(&BackendError::TimedOut(self.with_seed_servers(last))))
+        Err(to_rejection(&BackendError::TimedOut(self.unreachable_message(&client))))
     }
 
     /// Waits until `deadline` for a connection to a server. Returns the reason if there is none.
@@ -188,18 +188,10 @@ impl ProxyCaller {
         let mut view = client.watch();
         let connected =
             timeout_at(deadline, view.wait_for(|view| view.current_server.is_some())).await;
-        (!matches!(connected, Ok(Ok(_)))).then(|| {
-            self.with_seed_servers(format!(
-                "no server is reachable; {}",
-                client.view().connection_errors()
-            ))
-        })
+        (!matches!(connected, Ok(Ok(_)))).then(|| self.unreachable_message(&client))
     }
 
     /// Returns the cluster client once the cluster has accepted this token.
-    ///
-    /// # Errors
-    /// See [`ProxyCaller::authenticate`].
     pub(super) async fn authenticated_client(
         &self,
         timeout: Duration,
@@ -232,18 +224,15 @@ impl ProxyCaller {
     }
 }
 
-/// Converts a request kind to the client library's. `reading` is the default read consistency.
-fn client_kind(kind: SqlKind, reading: ReadConsistency) -> Result<RequestKind, ShardError> {
+/// Converts a request kind to the client library's. `default` is the default read consistency.
+fn client_kind(kind: SqlKind, default: ReadConsistency) -> Result<RequestKind, ShardError> {
+    let read = RequestKind::Read;
     Ok(match kind {
         SqlKind::Write => RequestKind::Write,
-        SqlKind::Read(Consistency::Local) => RequestKind::Read(ReadConsistency::Local),
-        SqlKind::Read(Consistency::Linearizable) => {
-            RequestKind::Read(ReadConsistency::Linearizable)
-        }
-        SqlKind::Read(Consistency::AsConfigured) => RequestKind::Read(reading),
-        SqlKind::Read(Consistency::Since(token)) => {
-            RequestKind::Read(ReadConsistency::Since(token))
-        }
+        SqlKind::Read(Consistency::Local) => read(ReadConsistency::Local),
+        SqlKind::Read(Consistency::Linearizable) => read(ReadConsistency::Linearizable),
+        SqlKind::Read(Consistency::AsConfigured) => read(default),
+        SqlKind::Read(Consistency::Since(token)) => read(ReadConsistency::Since(token)),
         SqlKind::Begin => RequestKind::Begin,
         SqlKind::Step(id) => RequestKind::Step(id),
         // The client library adds its own idempotency key.
@@ -264,9 +253,7 @@ fn to_rejection(error: &BackendError) -> AuthRejection {
     let status = match error {
         BackendError::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
         BackendError::PermissionDenied(_) => StatusCode::FORBIDDEN,
-        BackendError::Shard(_) | BackendError::TimedOut(_) | BackendError::OutcomeUnknown(_) => {
-            StatusCode::SERVICE_UNAVAILABLE
-        }
+        _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     AuthRejection::new(status, error.to_string())
 }
@@ -280,10 +267,11 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::proxy::ProxyState;
 
     fn caller(token: Option<&str>) -> ProxyCaller {
         let options = Options::new(vec![("a.invalid".to_owned(), 7), ("127.0.0.1".to_owned(), 1)]);
-        let proxy = Proxy::new(options, None, watch::channel(false).1).unwrap();
+        let proxy = ProxyState::new(options, None, watch::channel(false).1).unwrap();
         ProxyCaller::new(proxy, token.map(Into::into))
     }
 
@@ -297,16 +285,12 @@ mod tests {
             (Consistency::Linearizable, ReadConsistency::Linearizable),
             (Consistency::Since(token), ReadConsistency::Since(token)),
         ] {
-            assert_eq!(
-                client_kind(SqlKind::Read(given), ReadConsistency::Session),
-                Ok(RequestKind::Read(expected))
-            );
+            let kind = client_kind(SqlKind::Read(given), ReadConsistency::Session);
+            assert_eq!(kind, Ok(RequestKind::Read(expected)));
         }
         let configured = SqlKind::Read(Consistency::AsConfigured);
-        assert_eq!(
-            client_kind(configured, ReadConsistency::Local),
-            Ok(RequestKind::Read(ReadConsistency::Local))
-        );
+        let kind = client_kind(configured, ReadConsistency::Local);
+        assert_eq!(kind, Ok(RequestKind::Read(ReadConsistency::Local)));
         assert_eq!(client_kind(SqlKind::Write, ReadConsistency::Local), Ok(RequestKind::Write));
         assert!(client_kind(SqlKind::Compare, ReadConsistency::Session).is_err());
     }
@@ -315,24 +299,18 @@ mod tests {
     fn errors_preserve_outcome_and_list_seed_servers() {
         let (named, anonymous) = (caller(Some("token")), caller(None));
         let denied = || Error::PermissionDenied("it writes".to_owned());
-        assert!(matches!(
-            named.to_backend_error(denied(), true),
-            BackendError::PermissionDenied(_)
-        ));
-        assert!(matches!(
-            anonymous.to_backend_error(denied(), true),
-            BackendError::Unauthenticated(_)
-        ));
+        let error = named.to_backend_error(denied(), true);
+        assert!(matches!(error, BackendError::PermissionDenied(_)));
+        let error = anonymous.to_backend_error(denied(), true);
+        assert!(matches!(error, BackendError::Unauthenticated(_)));
         let late = || Error::TimedOut { last_error: "no server is reachable".to_owned() };
         let message = named.to_backend_error(late(), true).to_string();
         assert!(message.contains("a.invalid:7, 127.0.0.1:1"), "{message}");
         let unknown = Error::OutcomeUnknown { last_error: "no server has answered".to_owned() };
         assert!(matches!(named.to_backend_error(unknown, true), BackendError::OutcomeUnknown(_)));
         // The write may have been sent before the client shut down.
-        assert!(matches!(
-            named.to_backend_error(Error::Closed, true),
-            BackendError::OutcomeUnknown(_)
-        ));
+        let error = named.to_backend_error(Error::Closed, true);
+        assert!(matches!(error, BackendError::OutcomeUnknown(_)));
         assert!(matches!(named.to_backend_error(Error::Closed, false), BackendError::TimedOut(_)));
         let large = named.to_backend_error(Error::TooLarge { bytes: 9, max: 5 }, true);
         assert!(matches!(large, BackendError::Shard(ShardError::Sql(_))), "{large:?}");

@@ -2,28 +2,23 @@
 //!
 //! They use the same JSON keys as a node's, but omit the fields that native clients do not receive.
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::StatusCode;
-use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use futures_util::stream;
+use quorate_core::NodeId;
 use quorate_core::client::Layout;
-use quorate_core::configuration::ServerStatus;
+use quorate_core::configuration::{CopyStatus, ServerStatus};
 use quorate_io::client::{Client, ClusterView};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use super::{Proxy, ProxyCaller};
 use crate::api::view::{LayoutCopy, LayoutShard};
-use crate::http::{EVENTS_MAX, HANDLER_TIMEOUT, error_response};
-
-/// Keep-alive interval, so that both ends detect a dead connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+use crate::http::routes::events::{layout_event, sse_response};
+use crate::http::{EVENTS_MAX, HANDLER_TIMEOUT, unavailable};
 
 /// The layout as the proxy serves it.
 #[derive(Debug, Serialize)]
@@ -54,19 +49,16 @@ impl ProxyLayoutView {
             client: server.address,
             data_centers: server.data_centers.clone(),
         };
+        let copy = |(node, status): &(NodeId, CopyStatus)| LayoutCopy {
+            server: layout.name_of(*node),
+            status: status.to_string(),
+        };
         let shard = |shard: &quorate_core::client::LayoutShard| LayoutShard {
             database: shard.database.clone(),
             shard: shard.name.clone(),
             owner: shard.owner.map(|owner| layout.name_of(owner)),
             term: shard.term.0,
-            copies: shard
-                .copies
-                .iter()
-                .map(|(node, status)| LayoutCopy {
-                    server: layout.name_of(*node),
-                    status: status.to_string(),
-                })
-                .collect(),
+            copies: shard.copies.iter().map(copy).collect(),
         };
         let mut databases: Vec<String> =
             layout.shards.iter().map(|shard| shard.database.clone()).collect();
@@ -107,24 +99,22 @@ pub(super) async fn events(
 ) -> Response {
     let Ok(permit) = Arc::clone(&proxy.subscriber_slots).try_acquire_owned() else {
         let message = format!("too many event subscribers (limit {EVENTS_MAX})");
-        return error_response(StatusCode::SERVICE_UNAVAILABLE, &message);
+        return unavailable(message);
     };
     let client = match caller.authenticated_client(HANDLER_TIMEOUT).await {
         Ok(client) => client,
         Err(rejection) => return rejection.into_response(),
     };
     let (view, ended) = (client.watch(), proxy.ended.clone());
-    let listener =
+    let subscriber =
         EventSubscriber { _client: client, view, ended, last_sent: None, _permit: permit };
-    let events = stream::unfold(listener, |mut listener| async move {
-        let layout = listener.next().await?;
+    let events = stream::unfold(subscriber, |mut subscriber| async move {
+        let layout = subscriber.next().await?;
         // Serializing a view cannot fail.
         let json = serde_json::to_string(&ProxyLayoutView::of(&layout)).unwrap_or_default();
-        let event = Event::default().event("layout").id(layout.version.0.to_string()).data(json);
-        Some((Ok::<_, Infallible>(event), listener))
+        Some((layout_event(layout.version.0, &json), subscriber))
     });
-    let keep_alive = KeepAlive::new().interval(KEEP_ALIVE).text("alive");
-    Sse::new(events).keep_alive(keep_alive).into_response()
+    sse_response(events)
 }
 
 impl EventSubscriber {

@@ -1,10 +1,10 @@
 //! The HTTP side of `quorate proxy`, which serves a node's SQL and Hrana API on behalf of a
 //! cluster.
 //!
-//! The handlers are the node's, with a different [`Backend`](crate::http::backend::Backend). A request is
-//! retried on any available server with the same session and sequence number until it times out, so
-//! a write is applied exactly once. The proxy has no user database: the cluster authorizes each
-//! request by its token.
+//! The handlers are the node's, with a different [`Backend`](crate::http::backend::Backend). A
+//! request is retried on any available server with the same session and sequence number until it
+//! times out, so a write is applied exactly once. The proxy has no user database: the cluster
+//! authorizes each request by its token.
 //!
 //! Requests with the same token share one cluster client and its read position, which gives
 //! read-your-writes and monotonic reads across servers.
@@ -18,11 +18,11 @@ mod pool;
 mod routes;
 
 use std::io;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode, header};
+use hyper::service::service_fn;
 use quorate_core::NodeId;
 use quorate_io::client::{ConnectError, Options};
 use tokio::sync::{Semaphore, watch};
@@ -32,19 +32,19 @@ use tokio_rustls::TlsAcceptor;
 pub(crate) use self::caller::ProxyCaller;
 use self::pool::ClientPool;
 pub(crate) use self::pool::TokenKey;
-use self::routes::{ProxyService, routes};
+use self::routes::{dispatch, routes};
 use crate::auth::{AuthRejection, Credentials, host_is_ip_or_localhost};
 use crate::hrana::HranaState;
 use crate::http::EVENTS_MAX;
 use crate::http::server::serve_with;
 use crate::listener::BoundListener;
+use crate::random::random_bytes;
 
 /// Time allowed for in-flight requests at shutdown.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// State shared by all of the proxy's handlers.
-#[derive(Clone)]
-pub(crate) struct Proxy(Arc<ProxyState>);
+pub(crate) type Proxy = Arc<ProxyState>;
 
 /// The contents of a [`Proxy`].
 pub(crate) struct ProxyState {
@@ -58,36 +58,24 @@ pub(crate) struct ProxyState {
     ended: watch::Receiver<bool>,
 }
 
-impl Deref for Proxy {
-    type Target = ProxyState;
-
-    fn deref(&self) -> &ProxyState {
-        &self.0
-    }
-}
-
-impl Proxy {
+impl ProxyState {
     /// Creates a proxy for the cluster in `options`, whose token is used for requests without one.
     /// `database` is the default for libSQL drivers. Event streams close once `ended` is set.
-    ///
-    /// # Errors
-    /// The OS random number generator failed.
     pub(crate) fn new(
         mut options: Options,
         database: Option<String>,
         ended: watch::Receiver<bool>,
-    ) -> io::Result<Self> {
+    ) -> io::Result<Proxy> {
         let default_token = options.token.take().map(Into::into);
-        let mut id = [0; 16];
-        getrandom::fill(&mut id).map_err(io::Error::other)?;
-        Ok(Self(Arc::new(ProxyState {
+
+        Ok(Arc::new(Self {
             pool: ClientPool::new(options),
             default_token,
             hrana: Arc::new(HranaState::new(database)?),
-            id: NodeId(u128::from_le_bytes(id)),
+            id: NodeId(u128::from_le_bytes(random_bytes()?)),
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
             ended,
-        })))
+        }))
     }
 
     /// Starts connecting with the operator's token, if any.
@@ -100,7 +88,7 @@ impl Proxy {
     }
 
     /// Returns the reason if no server is reachable within `timeout`.
-    pub(crate) async fn unreachable_reason(&self, timeout: Duration) -> Option<String> {
+    pub(crate) async fn unreachable_reason(self: &Arc<Self>, timeout: Duration) -> Option<String> {
         let caller = ProxyCaller::new(self.clone(), self.default_token.clone());
         let deadline = Instant::now() + timeout;
         match caller.authenticate(timeout).await {
@@ -115,8 +103,11 @@ impl Proxy {
     ///
     /// # Errors
     /// The credentials cannot be forwarded, or an anonymous request may come from a web page.
-    pub(crate) fn caller(&self, headers: &HeaderMap) -> Result<ProxyCaller, AuthRejection> {
-        let reject = |status, message: &str| Err(AuthRejection::new(status, message));
+    pub(crate) fn caller(
+        self: &Arc<Self>,
+        headers: &HeaderMap,
+    ) -> Result<ProxyCaller, AuthRejection> {
+        let reject = |message: &str| Err(AuthRejection::new(StatusCode::UNAUTHORIZED, message));
         let token = match Credentials::from_headers(headers) {
             Credentials::Bearer(token) => Some(token.into()),
             // Any web page in a local browser can reach this port (CSRF).
@@ -124,7 +115,6 @@ impl Proxy {
                 if self.default_token.is_some() && headers.contains_key(header::ORIGIN) =>
             {
                 return reject(
-                    StatusCode::UNAUTHORIZED,
                     "the proxy's token is not used for requests from a browser page (Origin \
                      header); send a user token as `Authorization: Bearer TOKEN`",
                 );
@@ -133,7 +123,6 @@ impl Proxy {
             // without users trusts the proxy as a local client.
             Credentials::Missing if !host_is_ip_or_localhost(headers) => {
                 return reject(
-                    StatusCode::UNAUTHORIZED,
                     "requests without a token must address the proxy by IP address or as \
                      localhost, to prevent DNS rebinding from a browser. To use a host name, send \
                      a user token as `Authorization: Bearer TOKEN`",
@@ -142,17 +131,13 @@ impl Proxy {
             Credentials::Missing => self.default_token.clone(),
             Credentials::Basic { .. } => {
                 return reject(
-                    StatusCode::UNAUTHORIZED,
                     "the proxy does not support password authentication: send a user token as \
                      `Authorization: Bearer TOKEN`; an admin can create one with `quorate user \
                      token add NAME`",
                 );
             }
             Credentials::Malformed => {
-                return reject(
-                    StatusCode::UNAUTHORIZED,
-                    "malformed Authorization header: expected `Bearer TOKEN`",
-                );
+                return reject("malformed Authorization header: expected `Bearer TOKEN`");
             }
         };
         Ok(ProxyCaller::new(self.clone(), token))
@@ -163,37 +148,29 @@ impl Proxy {
 pub(crate) async fn serve(listening: BoundListener, proxy: Proxy, tls: Option<TlsAcceptor>) {
     let (routes, ended) = (routes(proxy.clone()), proxy.ended.clone());
     let sweeping = tokio::spawn(pool::sweep(proxy.clone()));
-    let front = move |_| ProxyService::new(proxy.clone(), routes.clone());
-    serve_with(listening, front, tls, ended, DRAIN_TIMEOUT).await;
+    let service = service_fn(move |request| dispatch(proxy.clone(), routes.clone(), request));
+    serve_with(listening, move |_| service.clone(), tls, ended, DRAIN_TIMEOUT).await;
     sweeping.abort();
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn proxy(token: Option<&str>) -> Proxy {
-        let mut options = Options::new(vec![("127.0.0.1".to_owned(), 1)]);
-        options.token = token.map(str::to_owned);
-        Proxy::new(options, None, watch::channel(false).1).unwrap()
-    }
+    use crate::test_support::proxy;
 
     fn token_key(proxy: &Proxy, headers: &[(&'static str, &str)]) -> Result<TokenKey, StatusCode> {
-        let pairs = headers
-            .iter()
-            .map(|(name, value)| (header::HeaderName::from_static(name), value.parse().unwrap()));
-        let headers: HeaderMap = pairs.collect();
-        proxy
-            .caller(&headers)
-            .map(|caller| caller.token_key())
-            .map_err(|rejection| rejection.status)
+        let header = |&(name, value): &(_, &str)| {
+            (header::HeaderName::from_static(name), value.parse().unwrap())
+        };
+        let caller = proxy.caller(&headers.iter().map(header).collect());
+        caller.map(|caller| caller.token_key()).map_err(|rejection| rejection.status)
     }
 
     #[test]
     fn proxy_token_is_used_only_for_requests_without_one() {
-        let (own, lending) = (proxy(None), proxy(Some("lent")));
+        let (without_default, with_default) = (proxy(None), proxy(Some("default")));
         let of = |token| Ok(TokenKey::of(token));
-        for proxy in [&own, &lending] {
+        for proxy in [&without_default, &with_default] {
             let mine = [("authorization", "Bearer mine")];
             assert_eq!(token_key(proxy, &mine), of(Some("mine")));
             let page = [mine[0], ("origin", "http://localhost")];
@@ -210,22 +187,22 @@ mod tests {
         }
         // Drivers without a token send a bare `Bearer`.
         for nothing in [&[][..], &[("authorization", "Bearer")]] {
-            assert_eq!(token_key(&own, nothing), of(None));
-            assert_eq!(token_key(&lending, nothing), of(Some("lent")));
+            assert_eq!(token_key(&without_default, nothing), of(None));
+            assert_eq!(token_key(&with_default, nothing), of(Some("default")));
         }
     }
 
     #[test]
     fn browser_page_does_not_get_proxy_token() {
         let page = [("origin", "http://elsewhere.example")];
-        assert_eq!(token_key(&proxy(Some("lent")), &page), Err(StatusCode::UNAUTHORIZED));
+        assert_eq!(token_key(&proxy(Some("default")), &page), Err(StatusCode::UNAUTHORIZED));
         // Without a default token, the cluster decides.
         assert_eq!(token_key(&proxy(None), &page), Ok(TokenKey::of(None)));
     }
 
     #[test]
     fn request_by_host_name_requires_token() {
-        for proxy in [proxy(Some("lent")), proxy(None)] {
+        for proxy in [proxy(Some("default")), proxy(None)] {
             let name = ("host", "evil.example:8081");
             assert_eq!(token_key(&proxy, &[name]), Err(StatusCode::UNAUTHORIZED));
             let mine = [name, ("authorization", "Bearer mine")];

@@ -1,61 +1,40 @@
 //! The proxy's routes.
 
 use std::convert::Infallible;
-use std::pin::Pin;
 use std::time::Duration;
 
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{DefaultBodyLimit, Path, Query, State};
-use axum::http::{Request, StatusCode, header};
+use axum::http::{Request, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router, middleware};
-use hyper::service::Service;
+use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
-use serde_json::json;
 
 use super::{Proxy, ProxyCaller, layout};
 use crate::api::sql::SqlBody;
 use crate::hrana;
 use crate::http::backend::Backend;
 use crate::http::body_timeout::BodyReadTimeout;
-use crate::http::error_response;
+use crate::http::routes::readiness::readiness_response;
 use crate::http::routes::sql;
 use crate::http::routes::sql::{SQL_BYTES_MAX, ShardParam, SqlAccess};
+use crate::http::{error_response, healthy};
 
 /// How long `/readyz` waits for a server.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
-
-/// The service for one connection. Cheap to clone.
-#[derive(Clone)]
-pub(super) struct ProxyService {
+/// Serves one request. `router` comes from [`routes`].
+pub(super) async fn dispatch(
     proxy: Proxy,
     router: TowerToHyperService<Router>,
-}
-
-impl ProxyService {
-    /// `router` comes from [`routes`].
-    pub(super) fn new(proxy: Proxy, router: TowerToHyperService<Router>) -> Self {
-        Self { proxy, router }
-    }
-}
-
-impl Service<Request<BodyReadTimeout>> for ProxyService {
-    type Response = Response;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn call(&self, request: Request<BodyReadTimeout>) -> ResponseFuture {
-        match hrana::parse_route(request.uri().path()) {
-            Some(route) => {
-                let proxy = self.proxy.clone();
-                Box::pin(async move { Ok(hrana::serve_proxied(&proxy, route, request).await) })
-            }
-            None => Box::pin(self.router.call(request)),
-        }
+    request: Request<BodyReadTimeout>,
+) -> Result<Response, Infallible> {
+    match hrana::parse_route(request.uri().path()) {
+        Some(route) => Ok(hrana::serve_proxied(&proxy, route, request).await),
+        None => router.call(request).await,
     }
 }
 
@@ -68,12 +47,10 @@ pub(super) fn routes(proxy: Proxy) -> TowerToHyperService<Router> {
         .route("/layout", get(layout::show))
         .route("/events", get(layout::events))
         .layer(middleware::from_fn_with_state(proxy.clone(), identify_caller));
-    let open = Router::new().route("/healthz", get(healthz)).route("/readyz", get(readyz));
-    let all = open
-        .merge(authenticated)
-        .fallback(not_found)
-        .method_not_allowed_fallback(method_not_allowed);
-    TowerToHyperService::new(all.with_state(proxy))
+    let open =
+        Router::new().route("/healthz", get(async || healthy())).route("/readyz", get(readyz));
+    let all = open.merge(authenticated).fallback(not_found);
+    TowerToHyperService::new(all.method_not_allowed_fallback(method_not_allowed).with_state(proxy))
 }
 
 /// Middleware that identifies the caller by its token.
@@ -94,40 +71,30 @@ async fn identify_caller(
 async fn query(
     Extension(caller): Extension<ProxyCaller>,
     Path(database): Path<String>,
-    Query(of): Query<ShardParam>,
+    Query(params): Query<ShardParam>,
     body: Result<Json<SqlBody>, JsonRejection>,
 ) -> Response {
-    sql::parse_and_run(&Backend::Cluster(caller), database, of, body, SqlAccess::Read).await
+    sql::parse_and_run(&Backend::Cluster(caller), database, params, body, SqlAccess::Read).await
 }
 
 async fn execute(
     Extension(caller): Extension<ProxyCaller>,
     Path(database): Path<String>,
-    Query(of): Query<ShardParam>,
+    Query(params): Query<ShardParam>,
     body: Result<Json<SqlBody>, JsonRejection>,
 ) -> Response {
-    sql::parse_and_run(&Backend::Cluster(caller), database, of, body, SqlAccess::Write).await
-}
-
-async fn healthz() -> Response {
-    (StatusCode::OK, [(header::CONTENT_TYPE, "text/plain")], "ok\n").into_response()
+    sql::parse_and_run(&Backend::Cluster(caller), database, params, body, SqlAccess::Write).await
 }
 
 /// Reports whether any server is reachable. A server that rejects anonymous clients counts, because
 /// requests carry their own tokens.
 async fn readyz(State(proxy): State<Proxy>) -> Response {
-    match proxy.unreachable_reason(READY_TIMEOUT).await {
-        None => Json(json!({ "ready": true })).into_response(),
-        Some(reason) => {
-            let body = json!({ "ready": false, "reason": reason });
-            (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
-        }
-    }
+    readiness_response(proxy.unreachable_reason(READY_TIMEOUT).await)
 }
 
 /// List of routes, for error messages.
-const ROUTES_HINT: &str = "a proxy serves POST /db/NAME/query, /db/NAME/execute and the libSQL API (/db/NAME/v1 to v3), \
-     and GET /layout, /events, /healthz and /readyz";
+const ROUTES_HINT: &str = "a proxy serves POST /db/NAME/query, /db/NAME/execute and the libSQL \
+    API (/db/NAME/v1 to v3), and GET /layout, /events, /healthz and /readyz";
 
 async fn not_found() -> Response {
     let message = format!("no such path: {ROUTES_HINT}; send other requests directly to a node");

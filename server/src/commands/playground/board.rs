@@ -1,6 +1,6 @@
 //! State shared between the playground's nodes, writer and observer, and shown by the display.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ const EVENTS_MAX: usize = 200;
 pub(super) const STALL: Duration = Duration::from_millis(50);
 
 /// The displayed state of one node.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct NodeRow {
     pub(super) name: String,
     pub(super) process: ProcessState,
@@ -55,14 +55,8 @@ pub(super) struct WriterStats {
     pub(super) duplicated: u64,
 }
 
-/// An injected fault, recorded to measure the failover time.
-#[derive(Clone, PartialEq, Debug)]
-struct FaultEvent {
-    node: String,
-    at: Instant,
-}
-
 /// Everything that the playground displays.
+#[derive(Default)]
 pub(super) struct BoardState {
     pub(super) rows: Vec<NodeRow>,
     pub(super) stats: WriterStats,
@@ -72,7 +66,8 @@ pub(super) struct BoardState {
     pub(super) waiting: Vec<Option<Instant>>,
     server_tracker: Option<ServerTracker>,
     owner: Option<NodeId>,
-    faults: Vec<FaultEvent>,
+    /// When a fault was last injected into each node, to measure the failover time.
+    faults: BTreeMap<String, Instant>,
 }
 
 /// The shared state and the playground's start time.
@@ -85,24 +80,8 @@ pub(super) struct Board {
 
 impl Board {
     pub(super) fn new(names: Vec<String>, lanes: usize, echo: bool) -> Self {
-        let row = |name| NodeRow {
-            name,
-            process: ProcessState::Running,
-            online: None,
-            copy: None,
-            owns: false,
-            has_writer: false,
-            lsn: None,
-        };
-        let state = BoardState {
-            rows: names.into_iter().map(row).collect(),
-            stats: WriterStats::default(),
-            events: VecDeque::new(),
-            waiting: vec![None; lanes],
-            server_tracker: None,
-            owner: None,
-            faults: Vec::new(),
-        };
+        let rows = names.into_iter().map(|name| NodeRow { name, ..NodeRow::default() }).collect();
+        let state = BoardState { rows, waiting: vec![None; lanes], ..BoardState::default() };
         Self { began: Instant::now(), echo, state: Mutex::new(state) }
     }
 
@@ -111,12 +90,10 @@ impl Board {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records an event.
     pub(super) fn event(&self, text: impl Into<String>) {
         self.note(&mut self.lock(), text.into());
     }
 
-    /// Records an error.
     pub(super) fn record_error(&self, problem: &str) {
         let mut state = self.lock();
         state.stats.errors += 1;
@@ -137,9 +114,7 @@ impl Board {
 
     /// Records a fault on `node`, from which the next failover is timed.
     pub(super) fn record_fault(&self, node: &str) {
-        let mut state = self.lock();
-        state.faults.retain(|fault| fault.node != node);
-        state.faults.push(FaultEvent { node: node.to_owned(), at: Instant::now() });
+        self.lock().faults.insert(node.to_owned(), Instant::now());
     }
 
     /// Updates the state from the writer's view of the cluster and records what changed.
@@ -163,9 +138,8 @@ impl Board {
             let name = |node| view.layout.server(node).map(|server| server.name.clone());
             let before = state.owner.and_then(name);
             if let Some(now) = owner.and_then(name) {
-                let fault =
-                    state.faults.iter().position(|fault| Some(&fault.node) == before.as_ref());
-                let after = fault.map(|at| state.faults.remove(at).at.elapsed().as_millis());
+                let fault = before.and_then(|node| state.faults.remove(&node));
+                let after = fault.map(|at| at.elapsed().as_millis());
                 let after = after.map(|ms| format!(" after {ms} ms")).unwrap_or_default();
                 events.push(format!("{now} became the owner of {DATABASE}{after}"));
             }
@@ -174,8 +148,8 @@ impl Board {
         match &mut state.server_tracker {
             // Usually brief. A longer outage shows up as write latency.
             _ if view.current_server.is_none() => {}
-            Some(used) => {
-                events.extend(used.update(view).map(|messages| format!("writer: {messages}")));
+            Some(tracker) => {
+                events.extend(tracker.update(view).map(|notice| format!("writer: {notice}")));
             }
             none => *none = Some(ServerTracker::new(view)),
         }
@@ -212,40 +186,12 @@ fn changes(row: &NodeRow, online: Option<bool>, copy: Option<CopyStatus>) -> Vec
 mod tests {
     use std::sync::Arc;
 
-    use quorate_core::client::{Layout, LayoutServer, LayoutShard};
-    use quorate_core::{ClusterId, ConfigVersion, DatabaseId, LogId, Term};
-
     use super::*;
+    use crate::test_support;
 
-    fn view(owner: u128, using: u128, away: u128, copy: CopyStatus) -> ClusterView {
-        let server = |number: u128| LayoutServer {
-            node: NodeId(number),
-            name: format!("n{number}"),
-            address: None,
-            data_centers: Vec::new(),
-            is_online: number != away,
-        };
-        let shard = LayoutShard {
-            database: DATABASE.to_owned(),
-            id: DatabaseId(1),
-            name: "main".to_owned(),
-            log: LogId(1),
-            owner: Some(NodeId(owner)),
-            term: Term(1),
-            is_linearizable: false,
-            copies: vec![(NodeId(1), copy), (NodeId(2), CopyStatus::Online)],
-        };
-        let layout = Layout {
-            cluster: Some(ClusterId(1)),
-            version: ConfigVersion(1),
-            servers: vec![server(1), server(2)],
-            shards: vec![shard],
-        };
-        ClusterView {
-            layout: Arc::new(layout),
-            current_server: Some(NodeId(using)),
-            ..ClusterView::default()
-        }
+    fn view(owner: u128, connected: u128, away: u128, copy: CopyStatus) -> ClusterView {
+        let layout = Arc::new(test_support::layout(2, away, owner, &[copy, CopyStatus::Online]));
+        ClusterView { layout, current_server: Some(NodeId(connected)), ..ClusterView::default() }
     }
 
     #[test]
@@ -263,18 +209,13 @@ mod tests {
         board.record_fault("n1");
         board.update(&view(2, 2, 0, online));
         let messages = take_events(&board);
-        assert!(
-            messages[0].starts_with("n2 became the owner of demo after ")
-                && messages[0].ends_with(" ms"),
-            "{messages:?}"
-        );
+        let failover = &messages[0];
+        assert!(failover.starts_with("n2 became the owner of demo after "), "{failover}");
+        assert!(failover.ends_with(" ms"), "{failover}");
         assert_eq!(messages[1], "writer: n1 is unavailable; now using n2");
         board.update(&view(2, 2, 1, CopyStatus::Synchronizing));
-        let messages = take_events(&board);
-        assert_eq!(
-            messages,
-            ["n1 is AWAY and still counts towards the quorum", "the copy on n1 is SYNCHRONIZING"]
-        );
+        let away = "n1 is AWAY and still counts towards the quorum";
+        assert_eq!(take_events(&board), [away, "the copy on n1 is SYNCHRONIZING"]);
         // No fault was injected into n2, so there is no failover time.
         board.update(&view(1, 2, 0, online));
         assert!(take_events(&board).contains(&"n1 became the owner of demo".to_owned()));

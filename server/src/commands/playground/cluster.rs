@@ -13,13 +13,13 @@ use quorate_io::client::Options;
 
 use super::nodes::{NodeProcess, ProcessState};
 use super::{DATABASE, ports};
-use crate::api::admin::ChangeResponse;
 use crate::api::databases::DatabaseRequest;
 use crate::api::users::{UserRequest, UserResponse};
 use crate::api::view::{ServerHealth, StatusView};
 use crate::api_client::Client;
+use crate::auth::admin_token::random_hex;
 use crate::cli::Target;
-use crate::commands::committed_version;
+use crate::commands::{commit_change, committed_version};
 use crate::exit::Failure;
 
 /// Timeout for the nodes to form a cluster.
@@ -32,7 +32,8 @@ const USER: &str = "playground";
 /// Starts `count` nodes in `dir` and waits until they form a cluster.
 ///
 /// # Errors
-/// A node failed or the cluster did not form in time; [`Failure::Killed`] if `interrupted` is set first.
+/// A node failed or the cluster did not form in time; [`Failure::Killed`] if `interrupted` is set
+/// first.
 pub(super) fn start(
     dir: &Path,
     count: usize,
@@ -47,15 +48,15 @@ pub(super) fn start(
         if interrupted.load(Ordering::Relaxed) {
             return Err(Failure::Killed("interrupted".to_owned()));
         }
-        if let Some(ended) = nodes.iter_mut().find_map(|node| {
+        for node in &mut nodes {
             node.poll();
-            (node.process == ProcessState::Exited).then_some(node)
-        }) {
-            return Err(ended.exit_failure());
+            if node.process == ProcessState::Exited {
+                return Err(node.exit_failure());
+            }
         }
-        let seen = Client::find(&Target::for_data_dir(&nodes[0].data))
+        let status = Client::find(&Target::for_data_dir(&nodes[0].data))
             .and_then(|client| client.get_with_timeout::<StatusView>("/status", STATUS_TIMEOUT));
-        match seen {
+        match status {
             Ok(view) if is_formed(&view, count) => return Ok(nodes),
             _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(50)),
             Ok(_) => {
@@ -90,7 +91,7 @@ fn prepare_nodes(dir: &Path, count: usize) -> Result<Vec<NodeProcess>, Failure> 
     let mut file = fs::OpenOptions::new();
     let mut file =
         file.write(true).create_new(true).mode(0o600).open(&password).map_err(write_error)?;
-    writeln!(file, "{}", random()?).map_err(write_error)?;
+    writeln!(file, "{}", random_hex().map_err(Failure::refused)?).map_err(write_error)?;
     fs::write(&config, members(&ports[..count])).map_err(write_error)?;
     let text = |path: &Path| {
         let text = path.to_str().map(str::to_owned);
@@ -118,12 +119,6 @@ fn prepare_nodes(dir: &Path, count: usize) -> Result<Vec<NodeProcess>, Failure> 
     Ok((0..count).map(node).collect())
 }
 
-fn random() -> Result<String, Failure> {
-    crate::auth::admin_token::random_hex().map_err(|error| {
-        Failure::Refused(format!("the OS random number generator failed: {error}"))
-    })
-}
-
 fn members(ports: &[u16]) -> String {
     let members: Vec<String> =
         ports.iter().map(|port| format!("<member>127.0.0.1:{port}</member>")).collect();
@@ -135,13 +130,10 @@ fn members(ports: &[u16]) -> String {
 }
 
 /// Creates the database and the writer's user, and returns client options for that user.
-///
-/// # Errors
-/// One of the admin requests failed.
 pub(super) fn provision(nodes: &[NodeProcess]) -> Result<Options, Failure> {
     let client = Client::find(&Target::for_data_dir(&nodes[0].data))?;
     let request = DatabaseRequest::Create { name: DATABASE.to_owned(), config: None };
-    committed_version(client.post::<ChangeResponse>("/admin/db", &request)?)?;
+    commit_change(&client, "/admin/db", &request)?;
     // The first user must be an admin. This one has no password or token, so it cannot be used.
     for (user, role) in [("admin", UserRole::Admin), (USER, UserRole::Writer)] {
         let request = UserRequest::Add { user: user.to_owned(), role, password: None };

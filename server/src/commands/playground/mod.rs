@@ -22,7 +22,7 @@ use clap::Args;
 use quorate_io::client::Client;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
 use self::board::{Board, WriterStats};
 use self::nodes::NodeProcess;
@@ -30,6 +30,7 @@ use self::observer::StatusPoller;
 use self::script::{Script, ScriptStep};
 use self::writer::Writer;
 use super::shell::connect_failure;
+use super::signals;
 use crate::exit::Failure;
 
 /// Name of the playground's database.
@@ -70,46 +71,43 @@ pub(crate) struct PlaygroundArgs {
 
 pub(crate) fn run(args: &PlaygroundArgs) -> Result<(), Failure> {
     let count = usize::from(args.nodes);
-    if let Some(plan) = args.script.as_ref().filter(|plan| plan.highest() > count) {
-        let highest = plan.highest();
-        return Err(Failure::Usage(format!(
-            "--script refers to node {highest}, but --nodes is {count}"
-        )));
+    let highest = args.script.as_ref().map_or(0, Script::highest);
+    if highest > count {
+        let problem = format!("--script refers to node {highest}, but --nodes is {count}");
+        return Err(Failure::Usage(problem));
     }
     if args.script.is_none() {
         terminal::require_terminal()?;
     }
-    let work_dir = WorkDir::of(args.dir.as_deref())?;
+    let (dir, temporary) = work_dir(args.dir.as_deref())?;
     let runtime = crate::output::terminal::runtime()?;
     let interrupted = Arc::new(AtomicBool::new(false));
     watch_signals(&runtime, &interrupted)?;
     let mut playground =
-        Playground::start(work_dir.path(), count, runtime, interrupted, args.script.is_some())?;
-    let ended = match &args.script {
-        Some(plan) => playground.run_script(plan),
+        Playground::start(&dir, count, runtime, interrupted, args.script.is_some())?;
+    let result = match &args.script {
+        Some(script) => playground.run_script(script),
         None => terminal::run(&mut playground),
     };
     // An interactive user may have killed all nodes, and an interrupted run should exit quickly.
-    let strict = args.script.is_some() && ended.is_ok();
+    let strict = args.script.is_some() && result.is_ok();
     let stats = playground
         .shut_down(if strict { SCRIPT_DRAIN_TIMEOUT } else { INTERACTIVE_DRAIN_TIMEOUT }, strict);
     // The nodes have exited, so the directory can be removed.
-    drop(work_dir);
+    drop(temporary);
     let summary = summarize(&stats);
-    ended?;
+    result?;
     summary
 }
 
 /// Sets `interrupted` on SIGINT, SIGTERM or SIGHUP, which triggers a graceful exit.
 fn watch_signals(runtime: &Runtime, interrupted: &Arc<AtomicBool>) -> Result<(), Failure> {
-    let _inside = runtime.enter();
+    let _context = runtime.enter();
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-        let mut signals = signal(kind).map_err(|error| {
-            Failure::Refused(format!("cannot install signal handlers: {error}"))
-        })?;
+        let mut signal = signals::catch(kind)?;
         let interrupted = Arc::clone(interrupted);
         runtime.spawn(async move {
-            while signals.recv().await.is_some() {
+            while signal.recv().await.is_some() {
                 interrupted.store(true, Ordering::Relaxed);
             }
         });
@@ -121,8 +119,8 @@ fn watch_signals(runtime: &Runtime, interrupted: &Arc<AtomicBool>) -> Result<(),
 fn summarize(stats: &WriterStats) -> Result<(), Failure> {
     let WriterStats { written, errors, refused, lost, duplicated, .. } = stats;
     print_line(&format!(
-        "{written} writes, {errors} errors, {lost} lost, {duplicated} duplicated; {refused} refused without \
-         quorum; longest wait {}",
+        "{written} writes, {errors} errors, {lost} lost, {duplicated} duplicated; {refused} \
+         refused without quorum; longest wait {}",
         screen::format_duration(stats.longest)
     ));
     if *errors > 0 || *lost > 0 || *duplicated > 0 {
@@ -145,45 +143,6 @@ fn summarize(stats: &WriterStats) -> Result<(), Failure> {
 fn print_line(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
-}
-
-/// The directory that holds the nodes' data.
-enum WorkDir {
-    /// A temporary directory, removed on drop.
-    Temporary(TempDir),
-    /// The `--dir` directory, which is kept.
-    Persistent(PathBuf),
-}
-
-impl WorkDir {
-    fn of(given: Option<&Path>) -> Result<Self, Failure> {
-        let Some(dir) = given else {
-            let made = tempfile::Builder::new().prefix("quorate-playground-").tempdir();
-            let made = made.map_err(|error| {
-                Failure::Storage(format!(
-                    "cannot create a temporary directory (specify one with --dir): {error}"
-                ))
-            })?;
-            return Ok(Self::Temporary(made));
-        };
-        let unusable =
-            |error: std::io::Error| Failure::Storage(format!("--dir {}: {error}", dir.display()));
-        fs::create_dir_all(dir).map_err(unusable)?;
-        if fs::read_dir(dir).map_err(unusable)?.next().is_some() {
-            return Err(Failure::Usage(format!(
-                "--dir {} is not empty; use a new or empty directory",
-                dir.display()
-            )));
-        }
-        Ok(Self::Persistent(fs::canonicalize(dir).map_err(unusable)?))
-    }
-
-    fn path(&self) -> &Path {
-        match self {
-            Self::Temporary(dir) => dir.path(),
-            Self::Persistent(dir) => dir,
-        }
-    }
 }
 
 /// A running playground. Dropping it kills the nodes.
@@ -230,9 +189,9 @@ impl Playground {
     }
 
     /// Runs a script.
-    fn run_script(&mut self, plan: &Script) -> Result<(), Failure> {
+    fn run_script(&mut self, script: &Script) -> Result<(), Failure> {
         let mut next_status = Instant::now();
-        for step in &plan.0 {
+        for step in &script.0 {
             match *step {
                 ScriptStep::Quit => break,
                 ScriptStep::Wait(span) => {
@@ -243,9 +202,8 @@ impl Playground {
                             next_status = Instant::now() + STATUS_EVERY;
                             self.print_status();
                         }
-                        std::thread::sleep(
-                            TICK.min(until.saturating_duration_since(Instant::now())),
-                        );
+                        let remaining = until.saturating_duration_since(Instant::now());
+                        std::thread::sleep(TICK.min(remaining));
                     }
                 }
                 step => self.step(step).map_err(Failure::Refused)?,
@@ -284,7 +242,7 @@ impl Playground {
         if matches!(step, ScriptStep::Kill(_) | ScriptStep::Freeze(..) | ScriptStep::Stop(_)) {
             self.board.record_fault(&node.name);
         }
-        let done = match step {
+        let result = match step {
             ScriptStep::Kill(_) => node.kill(),
             ScriptStep::Stop(_) => node.stop(),
             ScriptStep::Start(_) => node.start(),
@@ -292,15 +250,14 @@ impl Playground {
             ScriptStep::Thaw(_) => node.thaw(),
             ScriptStep::Wait(_) | ScriptStep::Quit => Ok(()),
         };
-        done.map_err(|error| format!("{}: {error}", node.name))?;
+        result.map_err(|error| format!("{}: {error}", node.name))?;
         self.show_processes();
         Ok(())
     }
 
     /// Polls the node processes and records their state changes.
     fn poll_nodes(&mut self) {
-        let events: Vec<String> = self.nodes.iter_mut().filter_map(NodeProcess::poll).collect();
-        for text in events {
+        for text in self.nodes.iter_mut().filter_map(NodeProcess::poll) {
             self.board.event(text);
         }
         self.show_processes();
@@ -333,8 +290,8 @@ impl Playground {
     }
 
     /// Stops the writer after a final read-back, then kills the nodes. If `strict` is set, writes
-    /// still pending after `within` and a failed read-back count as errors.
-    fn shut_down(mut self, within: Duration, strict: bool) -> WriterStats {
+    /// still pending after `timeout` and a failed read-back count as errors.
+    fn shut_down(mut self, timeout: Duration, strict: bool) -> WriterStats {
         for node in &mut self.nodes {
             if node.process == nodes::ProcessState::Frozen {
                 // Resume the node so that it can respond. If that fails, it is killed below anyway.
@@ -342,12 +299,33 @@ impl Playground {
             }
         }
         if let Some(writer) = self.writer.take() {
-            self.runtime.block_on(writer.finish(within, strict));
+            self.runtime.block_on(writer.finish(timeout, strict));
         }
         drop(self.poller.take());
         self.nodes.clear();
         self.board.lock().stats.clone()
     }
+}
+
+/// Returns the directory for the nodes' data: `dir`, which must be new or empty, or else a
+/// temporary directory together with the guard that removes it.
+fn work_dir(dir: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), Failure> {
+    let Some(dir) = dir else {
+        let dir = TempDir::with_prefix("quorate-playground-").map_err(|error| {
+            Failure::Storage(format!(
+                "cannot create a temporary directory (specify one with --dir): {error}"
+            ))
+        })?;
+        return Ok((dir.path().to_owned(), Some(dir)));
+    };
+    let name = dir.display();
+    let unusable = |error| Failure::Storage(format!("--dir {name}: {error}"));
+    fs::create_dir_all(dir).map_err(unusable)?;
+    if fs::read_dir(dir).map_err(unusable)?.next().is_some() {
+        let problem = format!("--dir {name} is not empty; use a new or empty directory");
+        return Err(Failure::Usage(problem));
+    }
+    Ok((fs::canonicalize(dir).map_err(unusable)?, None))
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! The playground's nodes: child processes that exit with the playground, even if it is killed.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io;
-use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -13,11 +12,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::exit::Failure;
 
 /// Number of log bytes shown when a node fails to start.
-const TAIL_BYTES: i64 = 2_000;
+const TAIL_BYTES: usize = 2_000;
 
 /// The state of a node's process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum ProcessState {
+    #[default]
     Running,
     /// Suspended with `SIGSTOP`.
     Frozen,
@@ -64,22 +64,11 @@ pub(super) struct NodeProcess {
 impl NodeProcess {
     pub(super) fn new(name: String, dir: &std::path::Path, client: u16, args: Vec<String>) -> Self {
         let (data, log) = (dir.join(&name), dir.join(format!("{name}.log")));
-        Self {
-            name,
-            data,
-            client,
-            process: ProcessState::Stopped,
-            args,
-            log,
-            child: None,
-            thaw_at: None,
-        }
+        let process = ProcessState::Stopped;
+        Self { name, data, client, process, args, log, child: None, thaw_at: None }
     }
 
     /// Starts the process.
-    ///
-    /// # Errors
-    /// It is already running or cannot be spawned.
     pub(super) fn start(&mut self) -> io::Result<()> {
         if self.child.is_some() {
             return Err(io::Error::other("process is already running"));
@@ -103,20 +92,13 @@ impl NodeProcess {
     }
 
     fn signal(&self, signal: Signal) -> io::Result<()> {
-        let child =
-            self.child.as_ref().ok_or_else(|| io::Error::other("process is not running"))?;
-        let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| io::Error::other("invalid process ID"))?;
-        Ok(kill_process(pid, signal)?)
+        let child = self.child.as_ref().ok_or_else(not_running)?;
+        Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
     /// Sends `SIGKILL` and waits for the process to exit.
-    ///
-    /// # Errors
-    /// The process is not running.
     pub(super) fn kill(&mut self) -> io::Result<()> {
-        let mut child =
-            self.child.take().ok_or_else(|| io::Error::other("process is not running"))?;
+        let mut child = self.child.take().ok_or_else(not_running)?;
         (self.process, self.thaw_at) = (ProcessState::Killed, None);
         child.kill()?;
         child.wait()?;
@@ -124,9 +106,6 @@ impl NodeProcess {
     }
 
     /// Starts a graceful shutdown. [`NodeProcess::poll`] detects the exit.
-    ///
-    /// # Errors
-    /// The process is not running.
     pub(super) fn stop(&mut self) -> io::Result<()> {
         if self.process == ProcessState::Frozen {
             self.thaw()?;
@@ -136,21 +115,16 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// Suspends the process, leaving its connections open, for `span` or until [`NodeProcess::thaw`].
-    ///
-    /// # Errors
-    /// The process is not running.
+    /// Suspends the process, leaving its connections open, for `span` or until
+    /// [`NodeProcess::thaw`].
     pub(super) fn freeze(&mut self, span: Option<Duration>) -> io::Result<()> {
         self.signal(Signal::STOP)?;
-        (self.process, self.thaw_at) =
-            (ProcessState::Frozen, span.map(|span| Instant::now() + span));
+        self.process = ProcessState::Frozen;
+        self.thaw_at = span.map(|span| Instant::now() + span);
         Ok(())
     }
 
     /// Resumes the process.
-    ///
-    /// # Errors
-    /// The process is not running.
     pub(super) fn thaw(&mut self) -> io::Result<()> {
         self.signal(Signal::CONT)?;
         (self.process, self.thaw_at) = (ProcessState::Running, None);
@@ -181,15 +155,10 @@ impl NodeProcess {
 
     /// The error for an unexpected exit, including the end of the node's log.
     pub(super) fn exit_failure(&self) -> Failure {
-        let read = || -> io::Result<String> {
-            let mut file = File::open(&self.log)?;
-            let from = i64::try_from(file.metadata()?.len()).unwrap_or(i64::MAX).min(TAIL_BYTES);
-            file.seek(SeekFrom::End(-from))?;
-            let mut bytes = Vec::new();
-            file.read_to_end(&mut bytes)?;
-            Ok(String::from_utf8_lossy(&bytes).into_owned())
+        let tail = |log: Vec<u8>| {
+            String::from_utf8_lossy(&log[log.len().saturating_sub(TAIL_BYTES)..]).into_owned()
         };
-        let log = read().unwrap_or_else(|error| error.to_string());
+        let log = std::fs::read(&self.log).map_or_else(|error| error.to_string(), tail);
         Failure::Refused(format!("{} exited unexpectedly; the end of its log:\n{log}", self.name))
     }
 }
@@ -199,4 +168,8 @@ impl Drop for NodeProcess {
         // Fails harmlessly if the process is not running.
         let _ = self.kill();
     }
+}
+
+fn not_running() -> io::Error {
+    io::Error::other("process is not running")
 }

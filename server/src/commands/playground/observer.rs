@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use quorate_io::client::Client as Application;
+use quorate_io::client;
 
 use super::DATABASE;
 use super::board::Board;
@@ -21,14 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Updates the board on every layout change, until the client is closed.
-pub(super) async fn follow(client: Application, board: Arc<Board>) {
+pub(super) async fn follow(client: client::Client, board: Arc<Board>) {
     let mut view = client.watch();
     // Holding the client would keep the channel open forever.
     drop(client);
     board.update(&view.borrow_and_update().clone());
     while view.changed().await.is_ok() {
-        let seen = view.borrow_and_update().clone();
-        board.update(&seen);
+        let current = view.borrow_and_update().clone();
+        board.update(&current);
     }
 }
 
@@ -50,7 +50,8 @@ impl StatusPoller {
                 std::thread::sleep(POLL_INTERVAL);
             }
         };
-        let thread = std::thread::Builder::new().name("looker".to_owned()).spawn(poll_loop)?;
+        let thread =
+            std::thread::Builder::new().name("status-poller".to_owned()).spawn(poll_loop)?;
         Ok(Self { stopped, thread: Some(thread) })
     }
 }

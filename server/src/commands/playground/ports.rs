@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, TcpListener};
 
 use crate::exit::Failure;
+use crate::random::random_bytes;
 
 /// The range lies below Linux's ephemeral ports (32768 and up), so that an outgoing connection
 /// cannot take the port of a node that is down.
@@ -14,11 +15,7 @@ const SPAN: u16 = 10_000;
 /// # Errors
 /// There are not enough free ports, or the OS random number generator failed.
 pub(super) fn free(count: usize) -> Result<Vec<u16>, Failure> {
-    let mut random = [0; 2];
-    getrandom::fill(&mut random).map_err(|error| {
-        Failure::Refused(format!("the OS random number generator failed: {error}"))
-    })?;
-    let begin = u16::from_le_bytes(random) % SPAN;
+    let begin = u16::from_le_bytes(random_bytes().map_err(Failure::refused)?) % SPAN;
     let all = (0..SPAN).map(|step| FIRST + (begin + step) % SPAN);
     let free = all.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
     let ports: Vec<u16> = free.take(count).collect();

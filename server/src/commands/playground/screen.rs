@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use quorate_core::configuration::CopyStatus;
 use ratatui::Frame;
-use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::layout::Constraint::{Length, Min};
+use ratatui::layout::{Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize as _};
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Block, Cell, Paragraph, Row as Shown, Table};
+use ratatui::widgets::{Block, Cell, Paragraph, Row, Table};
 
 use super::DATABASE;
-use super::board::{Board, BoardState, NodeRow, WriterStats};
+use super::board::{Board, BoardState, NodeRow};
 use super::nodes::ProcessState;
 
 /// Height of the writer panel, including its border.
@@ -20,42 +21,27 @@ const STATS_HEIGHT: u16 = 6;
 pub(super) fn draw(frame: &mut Frame<'_>, board: &Board, selected: usize, note: &str) {
     let state = board.lock();
     let nodes = u16::try_from(state.rows.len()).unwrap_or(u16::MAX).saturating_add(3);
-    let parts = [
-        Constraint::Length(nodes),
-        Constraint::Length(STATS_HEIGHT),
-        Constraint::Min(3),
-        Constraint::Length(1),
-    ];
+    let parts = [Length(nodes), Length(STATS_HEIGHT), Min(3), Length(1)];
     let [above, middle, below, keys] = Layout::vertical(parts).areas(frame.area());
     draw_nodes(frame, above, &state, selected);
     draw_stats(frame, middle, &state);
     draw_events(frame, below, &state);
-    let keys_shown = "1-9 select  k kill  f freeze/resume  s start  t stop  q quit";
-    let shown =
-        if note.is_empty() { Line::from(keys_shown).dim() } else { Line::from(note).yellow() };
-    frame.render_widget(Paragraph::new(shown), keys);
+    let help = "1-9 select  k kill  f freeze/resume  s start  t stop  q quit";
+    let footer = if note.is_empty() { Line::from(help).dim() } else { Line::from(note).yellow() };
+    frame.render_widget(Paragraph::new(footer), keys);
 }
 
 fn draw_nodes(frame: &mut Frame<'_>, area: Rect, state: &BoardState, selected: usize) {
     let head = ["", "NODE", "PROCESS", "SERVER", "OWNER", "COPY", "LSN", ""];
-    let widths = [
-        Constraint::Length(2),
-        Constraint::Length(5),
-        Constraint::Length(8),
-        Constraint::Length(8),
-        Constraint::Length(6),
-        Constraint::Length(14),
-        Constraint::Length(9),
-        Constraint::Min(6),
-    ];
-    let rows = state.rows.iter().enumerate().map(|(at, row)| shown(row, at == selected));
+    let widths = [2, 5, 8, 8, 6, 14, 9].map(Length).into_iter().chain([Min(6)]);
+    let rows = state.rows.iter().enumerate().map(|(at, row)| node_row(row, at == selected));
     let table = Table::new(rows, widths)
-        .header(Shown::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
+        .header(Row::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
         .block(Block::bordered().title(format!(" quorate playground: database {DATABASE} ")));
     frame.render_widget(table, area);
 }
 
-fn shown(row: &NodeRow, selected: bool) -> Shown<'static> {
+fn node_row(row: &NodeRow, selected: bool) -> Row<'static> {
     let color = match row.process {
         ProcessState::Running => Color::Green,
         ProcessState::Frozen | ProcessState::Leaving => Color::Yellow,
@@ -67,24 +53,28 @@ fn shown(row: &NodeRow, selected: bool) -> Shown<'static> {
         None => "-",
     };
     let copy = row.copy.map_or_else(|| "-".to_owned(), |status| status.to_string());
-    let whole = row.copy == Some(CopyStatus::Online);
+    let is_online = row.copy == Some(CopyStatus::Online);
     let cells = [
         Cell::from(if selected { ">" } else { "" }),
         Cell::from(row.name.clone()),
         Cell::from(row.process.label()).style(Style::new().fg(color)),
         Cell::from(server),
         Cell::from(if row.owns { "X" } else { "" }),
-        Cell::from(copy).style(if whole { Style::new() } else { Style::new().fg(Color::Yellow) }),
+        Cell::from(copy).style(if is_online {
+            Style::new()
+        } else {
+            Style::new().fg(Color::Yellow)
+        }),
         Cell::from(row.lsn.map_or_else(|| "-".to_owned(), |lsn| lsn.to_string())),
         Cell::from(if row.has_writer { "<- writer" } else { "" }),
     ];
     let style = if selected { Style::new().add_modifier(Modifier::BOLD) } else { Style::new() };
-    Shown::new(cells).style(style)
+    Row::new(cells).style(style)
 }
 
 fn draw_stats(frame: &mut Frame<'_>, area: Rect, state: &BoardState) {
     let stats = &state.stats;
-    let good = |number: u64| {
+    let error_count = |number: u64| {
         let text = number.to_string();
         if number == 0 { text.green().bold() } else { text.red().bold() }
     };
@@ -96,30 +86,27 @@ fn draw_stats(frame: &mut Frame<'_>, area: Rect, state: &BoardState) {
         0 => String::new(),
         refused => format!("   refused without quorum {refused}"),
     };
+    let last_error = stats.last_error.as_ref().map(|error| format!("last error: {error}"));
     let lines = vec![
         Line::from(vec![
             Span::from(format!("written {}   errors ", stats.written)),
-            good(stats.errors),
+            error_count(stats.errors),
             Span::from(refused).yellow(),
         ]),
         Line::from(vec![
             Span::from(format!("read back {} of {}   lost ", stats.found, stats.expected)),
-            good(stats.lost),
+            error_count(stats.lost),
             Span::from("   duplicated "),
-            good(stats.duplicated),
+            error_count(stats.duplicated),
         ]),
         Line::from(format!(
             "longest wait {}, last stall {}{waiting}",
             format_duration(stats.longest),
             format_duration(stats.last_stall)
         )),
-        Line::from(error(stats)).red(),
+        Line::from(last_error.unwrap_or_default()).red(),
     ];
     frame.render_widget(Paragraph::new(lines).block(Block::bordered().title(" writer ")), area);
-}
-
-fn error(stats: &WriterStats) -> String {
-    stats.last_error.as_ref().map_or_else(String::new, |error| format!("last error: {error}"))
 }
 
 /// Formats a duration in milliseconds or seconds.

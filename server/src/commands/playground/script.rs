@@ -1,6 +1,5 @@
 //! Playground actions, and the parser for `--script`.
 
-use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -24,7 +23,6 @@ pub(super) enum ScriptStep {
     Thaw(usize),
     /// Wait while the cluster runs.
     Wait(Duration),
-    /// End the script.
     Quit,
 }
 
@@ -51,21 +49,12 @@ impl Script {
 }
 
 /// A script parse error.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "{0}; expected kill N, stop N, start N, freeze N [SECONDS], thaw N, wait SECONDS or quit, \
+     separated by ;"
+)]
 pub(crate) struct ScriptError(String);
-
-impl fmt::Display for ScriptError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}; expected kill N, stop N, start N, freeze N [SECONDS], thaw N, wait SECONDS or \
-             quit, separated by ;",
-            self.0
-        )
-    }
-}
-
-impl std::error::Error for ScriptError {}
 
 impl FromStr for Script {
     type Err = ScriptError;
@@ -84,7 +73,7 @@ impl FromStr for Script {
 fn step(text: &str) -> Result<ScriptStep, ScriptError> {
     let words: Vec<&str> = text.split_whitespace().collect();
     let (command, rest) = (words[0], &words[1..]);
-    let step = match (command, rest) {
+    Ok(match (command, rest) {
         ("kill", [node]) => ScriptStep::Kill(number(node)?),
         ("stop", [node]) => ScriptStep::Stop(number(node)?),
         ("start" | "restart", [node]) => ScriptStep::Start(number(node)?),
@@ -94,8 +83,7 @@ fn step(text: &str) -> Result<ScriptStep, ScriptError> {
         ("wait", [span]) => ScriptStep::Wait(seconds(span)?),
         ("quit", []) => ScriptStep::Quit,
         _ => return Err(ScriptError(format!("invalid command '{text}'"))),
-    };
-    Ok(step)
+    })
 }
 
 fn number(text: &str) -> Result<usize, ScriptError> {
@@ -105,10 +93,10 @@ fn number(text: &str) -> Result<usize, ScriptError> {
 }
 
 fn seconds(text: &str) -> Result<Duration, ScriptError> {
-    let wrong = || ScriptError(format!("invalid duration '{text}' (must be 0 to 3600 seconds)"));
-    let seconds = text.trim_end_matches('s').parse::<f64>().map_err(|_| wrong())?;
+    let invalid = || ScriptError(format!("invalid duration '{text}' (must be 0 to 3600 seconds)"));
+    let seconds = text.trim_end_matches('s').parse::<f64>().map_err(|_| invalid())?;
     let fits = (0.0..=SECONDS_MAX).contains(&seconds);
-    fits.then(|| Duration::from_secs_f64(seconds)).ok_or_else(wrong)
+    fits.then(|| Duration::from_secs_f64(seconds)).ok_or_else(invalid)
 }
 
 #[cfg(test)]
@@ -117,7 +105,7 @@ mod tests {
 
     #[test]
     fn script_parses_to_steps_in_order() {
-        let plan: Script =
+        let script: Script =
             "kill 2; wait 0.5; start n2\nfreeze 1 4;thaw 1 ; stop 3; quit;".parse().unwrap();
         let expected = [
             ScriptStep::Kill(1),
@@ -128,7 +116,7 @@ mod tests {
             ScriptStep::Stop(2),
             ScriptStep::Quit,
         ];
-        assert_eq!((plan.0.as_slice(), plan.highest()), (expected.as_slice(), 3));
+        assert_eq!((script.0.as_slice(), script.highest()), (expected.as_slice(), 3));
     }
 
     #[test]

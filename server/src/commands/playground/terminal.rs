@@ -25,10 +25,9 @@ pub(super) fn require_terminal() -> Result<(), Failure> {
     if crate::output::terminal::is_interactive() {
         return Ok(());
     }
-    Err(Failure::Usage(
+    Err(Failure::usage(
         "the playground needs a terminal; without one, use a script: --script 'kill 2; wait 3; \
-         start 2; wait 5; quit'"
-            .to_owned(),
+         start 2; wait 5; quit'",
     ))
 }
 
@@ -36,14 +35,9 @@ pub(super) fn require_terminal() -> Result<(), Failure> {
 pub(super) fn run(playground: &mut Playground) -> Result<(), Failure> {
     let unusable = |error: io::Error| Failure::Refused(format!("terminal error: {error}"));
     let mut terminal = ratatui::try_init().map_err(unusable)?;
-    let ended = Screen { selected: 0, note: None }.run(playground, &mut terminal);
+    let result = event_loop(playground, &mut terminal);
     ratatui::restore();
-    ended.map_err(unusable)
-}
-
-struct Screen {
-    selected: usize,
-    note: Option<(Instant, String)>,
+    result.map_err(unusable)
 }
 
 /// The action bound to a key.
@@ -55,34 +49,30 @@ enum KeyAction {
     Ignore,
 }
 
-impl Screen {
-    fn run(
-        mut self,
-        playground: &mut Playground,
-        terminal: &mut DefaultTerminal,
-    ) -> io::Result<()> {
-        while !playground.is_interrupted() {
-            playground.poll_nodes();
-            self.note = self.note.filter(|(since, _)| since.elapsed() < NOTE_DURATION);
-            let note = self.note.as_ref().map_or("", |(_, note)| note.as_str());
-            terminal.draw(|frame| screen::draw(frame, &playground.board, self.selected, note))?;
-            if !event::poll(FRAME_INTERVAL)? {
-                continue;
-            }
-            let Event::Key(key) = event::read()? else { continue };
-            let count = playground.nodes.len();
-            match key_action(key, self.selected, count, playground.nodes[self.selected].process) {
-                KeyAction::Quit => return Ok(()),
-                KeyAction::Select(at) => self.selected = at,
-                KeyAction::Run(step) => {
-                    let failed = playground.step(step).err();
-                    self.note = failed.map(|problem| (Instant::now(), problem));
-                }
-                KeyAction::Ignore => {}
-            }
+fn event_loop(playground: &mut Playground, terminal: &mut DefaultTerminal) -> io::Result<()> {
+    let mut selected = 0;
+    let mut last_error: Option<(Instant, String)> = None;
+    while !playground.is_interrupted() {
+        playground.poll_nodes();
+        last_error = last_error.filter(|(since, _)| since.elapsed() < NOTE_DURATION);
+        let note = last_error.as_ref().map_or("", |(_, note)| note.as_str());
+        terminal.draw(|frame| screen::draw(frame, &playground.board, selected, note))?;
+        if !event::poll(FRAME_INTERVAL)? {
+            continue;
         }
-        Ok(())
+        let Event::Key(key) = event::read()? else { continue };
+        let count = playground.nodes.len();
+        match key_action(key, selected, count, playground.nodes[selected].process) {
+            KeyAction::Quit => return Ok(()),
+            KeyAction::Select(at) => selected = at,
+            KeyAction::Run(step) => {
+                let failed = playground.step(step).err();
+                last_error = failed.map(|problem| (Instant::now(), problem));
+            }
+            KeyAction::Ignore => {}
+        }
     }
+    Ok(())
 }
 
 fn key_action(key: KeyEvent, selected: usize, count: usize, process: ProcessState) -> KeyAction {
@@ -122,22 +112,21 @@ mod tests {
     #[test]
     fn keys_select_a_node_and_act_on_it() {
         let running = ProcessState::Running;
-        assert_eq!(pressed(KeyCode::Char('1'), running), KeyAction::Select(0));
-        assert_eq!(pressed(KeyCode::Char('4'), running), KeyAction::Ignore);
-        assert_eq!(pressed(KeyCode::Char('0'), running), KeyAction::Ignore);
-        assert_eq!(pressed(KeyCode::Down, running), KeyAction::Select(0));
-        assert_eq!(pressed(KeyCode::Up, running), KeyAction::Select(1));
-        assert_eq!(pressed(KeyCode::Char('k'), running), KeyAction::Run(ScriptStep::Kill(2)));
-        assert_eq!(
-            pressed(KeyCode::Char('f'), running),
-            KeyAction::Run(ScriptStep::Freeze(2, None))
-        );
-        assert_eq!(
-            pressed(KeyCode::Char('f'), ProcessState::Frozen),
-            KeyAction::Run(ScriptStep::Thaw(2))
-        );
+        for (code, action) in [
+            (KeyCode::Char('1'), KeyAction::Select(0)),
+            (KeyCode::Char('4'), KeyAction::Ignore),
+            (KeyCode::Char('0'), KeyAction::Ignore),
+            (KeyCode::Char('c'), KeyAction::Ignore),
+            (KeyCode::Down, KeyAction::Select(0)),
+            (KeyCode::Up, KeyAction::Select(1)),
+            (KeyCode::Char('k'), KeyAction::Run(ScriptStep::Kill(2))),
+            (KeyCode::Char('f'), KeyAction::Run(ScriptStep::Freeze(2, None))),
+        ] {
+            assert_eq!(pressed(code, running), action);
+        }
+        let thaw = KeyAction::Run(ScriptStep::Thaw(2));
+        assert_eq!(pressed(KeyCode::Char('f'), ProcessState::Frozen), thaw);
         let control_c = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
         assert_eq!(key_action(control_c, 0, 3, running), KeyAction::Quit);
-        assert_eq!(pressed(KeyCode::Char('c'), running), KeyAction::Ignore);
     }
 }

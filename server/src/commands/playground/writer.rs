@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_core::shard::ShardError;
-use quorate_io::client::{Client, Error, ReadConsistency, Value};
+use quorate_io::client::{Client, Error, ReadConsistency};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
@@ -53,17 +53,14 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Creates the table and starts writing.
-    ///
-    /// # Errors
-    /// The table cannot be created.
     pub(super) async fn start(client: Client, board: Arc<Board>) -> Result<Self, Failure> {
         for sql in [
             // No unique key, so that a write applied twice shows up as two rows.
             "CREATE TABLE writes (lane INTEGER, number INTEGER)",
             "CREATE INDEX writes_by_lane ON writes (lane, number)",
         ] {
-            let done = client.execute(sql, ()).await;
-            done.map_err(|error| {
+            let result = client.execute(sql, ()).await;
+            result.map_err(|error| {
                 Failure::Refused(describe_client_error(&error, &client.layout()))
             })?;
         }
@@ -79,34 +76,30 @@ impl Writer {
             };
             tasks.spawn(lane.run(stopped.clone()));
         }
-        let checking = check_periodically(
-            client.timeout(CHECK_TIMEOUT),
-            Arc::clone(&board),
-            Arc::clone(&lanes),
-            stopped,
-        );
-        tasks.spawn(checking);
+        let checker = client.timeout(CHECK_TIMEOUT);
+        tasks.spawn(check_periodically(checker, Arc::clone(&board), Arc::clone(&lanes), stopped));
         Ok(Self { client, board, lanes, stop, tasks })
     }
 
     /// Stops writing, waits for in-flight writes and runs a final read-back. If `strict` is set, a
     /// timeout or failed read-back counts as an error.
-    pub(super) async fn finish(mut self, within: Duration, strict: bool) {
+    pub(super) async fn finish(mut self, timeout: Duration, strict: bool) {
         let _ = self.stop.send(true);
-        let deadline = tokio::time::Instant::now() + within;
-        while let Ok(Some(done)) = tokio::time::timeout_at(deadline, self.tasks.join_next()).await {
-            if let Err(error) = done {
+        let deadline = tokio::time::Instant::now() + timeout;
+        while let Ok(Some(result)) = tokio::time::timeout_at(deadline, self.tasks.join_next()).await
+        {
+            if let Err(error) = result {
                 self.report(&format!("a writer task failed: {error}"), true);
             }
         }
         let unanswered = self.board.lock().waiting.iter().flatten().count();
         self.tasks.shutdown().await;
         if unanswered > 0 {
-            let within = within.as_secs();
-            let problem = format!("{unanswered} writes did not complete within {within} s");
+            let timeout = timeout.as_secs();
+            let problem = format!("{unanswered} writes did not complete within {timeout} s");
             self.report(&problem, strict);
         }
-        let client = self.client.timeout(within.max(CHECK_TIMEOUT));
+        let client = self.client.timeout(timeout.max(CHECK_TIMEOUT));
         if let Err(problem) = check(&client, &self.board, &self.lanes).await {
             let problem = format!("the final read-back failed: {problem}");
             self.report(&problem, strict);
@@ -152,15 +145,11 @@ impl LaneWriter {
 
     /// Attempts one write. Returns `false` if it was not applied and should be retried.
     async fn write(&self, number: u64) -> bool {
-        let parameters =
-            (i64::try_from(self.index).unwrap_or(-1), i64::try_from(number).unwrap_or(i64::MAX));
-        let done = self
-            .client
-            .execute("INSERT INTO writes (lane, number) VALUES (?, ?)", parameters)
-            .await;
+        let sql = "INSERT INTO writes (lane, number) VALUES (?, ?)";
+        let result = self.client.execute(sql, parameters(self.index, number)).await;
         let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.board.lock();
-        match done {
+        match result {
             Ok(_) => {
                 lanes[self.index].last = number;
                 state.stats.written += 1;
@@ -224,15 +213,12 @@ async fn check(client: &Client, board: &Board, lanes: &Mutex<Vec<Lane>>) -> Resu
              WHERE lane = ? AND number <= ? AND number NOT IN ({})",
             excluded.join(",")
         );
-        let of = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-        let parameters =
-            vec![Value::Integer(i64::try_from(index).unwrap_or(-1)), Value::Integer(of(lane.last))];
-        let read = client.fetch_one::<(u64, u64)>(&sql, parameters).await;
-        let (rows, different) =
+        let read = client.fetch_one::<(u64, u64)>(&sql, parameters(index, lane.last)).await;
+        let (rows, distinct) =
             read.map_err(|error| describe_client_error(&error, &client.layout()))?;
         expected += lane.acknowledged();
-        found += different;
-        duplicated += rows - different;
+        found += distinct;
+        duplicated += rows - distinct;
     }
     let mut state = board.lock();
     let before = (state.stats.lost, state.stats.duplicated);
@@ -244,4 +230,8 @@ async fn check(client: &Client, board: &Board, lanes: &Mutex<Vec<Lane>>) -> Resu
         board.event(format!("READ-BACK: {lost} writes lost, {duplicated} duplicated"));
     }
     Ok(())
+}
+
+fn parameters(lane: usize, number: u64) -> (i64, i64) {
+    (i64::try_from(lane).unwrap_or(-1), i64::try_from(number).unwrap_or(i64::MAX))
 }

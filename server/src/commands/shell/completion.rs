@@ -38,18 +38,19 @@ pub(super) fn complete(names: &CompletionNames, line: &str) -> (usize, Vec<Strin
     let word = &line[begin..];
     if let Some((table, column)) = word.rsplit_once('.') {
         let at = begin + table.len() + 1;
-        return (at, columns_of(names, table).filter(|name| has_prefix(name, column)).collect());
+        let tables = names.tables.iter().filter(|(name, _)| name.eq_ignore_ascii_case(table));
+        let columns = tables.flat_map(|(_, columns)| columns).map(|name| quoted(name));
+        return (at, columns.filter(|name| has_prefix(name, column)).collect());
     }
     if word.is_empty() {
         return (begin, Vec::new());
     }
-    let mut found: Vec<String> = Vec::new();
+
     // List tables and columns before keywords, since they are more useful.
     let tables = names.tables.iter().map(|(table, _)| table);
     let columns = names.tables.iter().flat_map(|(_, columns)| columns);
-    found.extend(
-        tables.chain(columns).filter(|name| has_prefix(name, word)).map(|name| quoted(name)),
-    );
+    let matching = tables.chain(columns).filter(|name| has_prefix(name, word));
+    let mut found: Vec<String> = matching.map(|name| quoted(name)).collect();
     found.sort_unstable();
     found.dedup();
     let lowercase = word.chars().all(|c| !c.is_ascii_uppercase());
@@ -60,28 +61,19 @@ pub(super) fn complete(names: &CompletionNames, line: &str) -> (usize, Vec<Strin
     (begin, found)
 }
 
-fn columns_of<'a>(
-    names: &'a CompletionNames,
-    table: &str,
-) -> impl Iterator<Item = String> + use<'a> {
-    let table = table.to_owned();
-    let of = names.tables.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(&table));
-    of.flat_map(|(_, columns)| columns.iter().map(|name| quoted(name)))
-}
-
 fn complete_command(names: &CompletionNames, line: &str) -> (usize, Vec<String>) {
     let begin = line.rfind(' ').map_or(0, |at| at + 1);
     let word = &line[begin..];
-    let fitting =
+    let matching =
         |all: Vec<String>| (begin, all.into_iter().filter(|n| has_prefix(n, word)).collect());
     if begin == 0 {
-        return fitting(COMMANDS.iter().map(|(name, ..)| (*name).to_owned()).collect());
+        return matching(COMMANDS.iter().map(|(name, ..)| (*name).to_owned()).collect());
     }
     match line.split(' ').next().unwrap_or_default() {
-        ".use" => fitting(names.databases.clone()),
-        ".mode" => fitting(OutputMode::NAMES.map(str::to_owned).to_vec()),
-        ".timer" => fitting(vec!["on".to_owned(), "off".to_owned()]),
-        ".schema" => fitting(names.tables.iter().map(|(table, _)| table.clone()).collect()),
+        ".use" => matching(names.databases.clone()),
+        ".mode" => matching(OutputMode::NAMES.map(str::to_owned).to_vec()),
+        ".timer" => matching(vec!["on".to_owned(), "off".to_owned()]),
+        ".schema" => matching(names.tables.iter().map(|(table, _)| table.clone()).collect()),
         _ => (begin, Vec::new()),
     }
 }

@@ -1,5 +1,7 @@
 //! The shell's dot commands.
 
+use quorate_io::client::Row;
+
 use super::cluster_tables;
 use super::errors::ShellError;
 use super::output::OutputMode;
@@ -28,23 +30,12 @@ pub(super) const COMMANDS: [(&str, &str, &str); 12] = [
 const USER_OBJECTS: &str =
     "name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name NOT LIKE '\\_quorate%' ESCAPE '\\'";
 
-/// The result of a dot command.
-pub(super) enum DotOutcome {
-    /// Print this text and continue.
-    Show(String),
-    /// Exit the shell.
-    Quit,
-}
-
-/// Runs one dot command.
-///
-/// # Errors
-/// The command is unknown, has invalid arguments, or failed.
-pub(super) fn run(session: &mut Session, line: &str) -> Result<DotOutcome, ShellError> {
+/// Runs one dot command and returns its output, or `None` if the shell should exit.
+pub(super) fn run(session: &mut Session, line: &str) -> Result<Option<String>, ShellError> {
     let mut words = line.split_whitespace();
     let command = words.next().unwrap_or_default();
     let rest: Vec<&str> = words.map(|word| word.trim_end_matches(';')).collect();
-    let shown = match (resolve_command(command)?, rest.as_slice()) {
+    let output = match (resolve_command(command)?, rest.as_slice()) {
         (".databases", []) => cluster_tables::databases(&session.layout()),
         (".servers", []) => cluster_tables::servers(&session.layout(), session.node().as_deref()),
         (".layout", []) => cluster_tables::layout(&session.layout()),
@@ -52,9 +43,9 @@ pub(super) fn run(session: &mut Session, line: &str) -> Result<DotOutcome, Shell
         (".tables", []) => tables(session)?,
         (".schema", []) => schema(session, None)?,
         (".schema", [name]) => schema(session, Some(name))?,
-        (".use", [place]) => {
+        (".use", [name]) => {
             let (database, shard) =
-                parse_database_name(place).map_err(|failure| failure.to_string())?;
+                parse_database_name(name).map_err(|failure| failure.to_string())?;
             session.use_shard(database, shard)?;
             String::new()
         }
@@ -65,37 +56,36 @@ pub(super) fn run(session: &mut Session, line: &str) -> Result<DotOutcome, Shell
                 .ok_or_else(|| format!("unknown mode '{name}'; expected one of {all}"))?;
             String::new()
         }
-        (".timer", [which @ ("on" | "off")]) => {
-            session.timer = *which == "on";
+        (".timer", [state @ ("on" | "off")]) => {
+            session.timer = *state == "on";
             String::new()
         }
         (".help", []) => help(),
         (".version", []) => format!("quorate {}\n", env!("CARGO_PKG_VERSION")),
-        (".quit", []) => return Ok(DotOutcome::Quit),
+        (".quit", []) => return Ok(None),
         (command, _) => return Err(usage(command).into()),
     };
-    Ok(DotOutcome::Show(shown))
+    Ok(Some(output))
 }
 
 /// Resolves a command name or an unambiguous prefix of one.
-fn resolve_command(given: &str) -> Result<&'static str, String> {
+fn resolve_command(input: &str) -> Result<&'static str, String> {
     let all = || COMMANDS.iter().map(|(name, ..)| *name);
-    if let Some(exactly) = all().find(|name| *name == given) {
-        return Ok(exactly);
+    if let Some(exact) = all().find(|name| *name == input) {
+        return Ok(exact);
     }
-    let begin: Vec<&str> =
-        all().filter(|name| given.len() > 1 && name.starts_with(given)).collect();
-    match begin.as_slice() {
-        _ if given == ".exit" => Ok(".quit"),
+    let matches: Vec<&str> =
+        all().filter(|name| input.len() > 1 && name.starts_with(input)).collect();
+    match matches.as_slice() {
+        _ if input == ".exit" => Ok(".quit"),
         [one] => Ok(one),
-        [] => Err(format!("unknown command '{given}'; see .help")),
-        several => Err(format!("ambiguous command '{given}': could be {}", several.join(" or "))),
+        [] => Err(format!("unknown command '{input}'; see .help")),
+        several => Err(format!("ambiguous command '{input}': could be {}", several.join(" or "))),
     }
 }
 
 fn usage(command: &str) -> String {
-    let found = COMMANDS.iter().find(|(name, ..)| *name == command);
-    match found {
+    match COMMANDS.iter().find(|(name, ..)| *name == command) {
         Some((name, "", _)) => format!("{name} takes no arguments"),
         Some((name, arguments, _)) => format!("usage: {name} {arguments}"),
         None => "unknown command; see .help".to_owned(),
@@ -113,28 +103,26 @@ fn help() -> String {
 
 fn tables(session: &Session) -> Result<String, ShellError> {
     let sql = format!(
-        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {USER_OBJECTS} ORDER BY name"
+        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {USER_OBJECTS} ORDER \
+         BY name"
     );
     let rows = session.run(&sql)?.0;
-    let name = |row: &quorate_io::client::Row| row.get::<String>(0).unwrap_or_default();
-    Ok(rows.iter().map(|row| printable(&name(row)) + "\n").collect())
+
+    Ok(rows.iter().map(|row| first_column(row) + "\n").collect())
 }
 
-fn schema(session: &Session, of: Option<&str>) -> Result<String, ShellError> {
-    let one =
-        of.map(|name| format!(" AND lower(tbl_name) = lower('{}')", name.replace('\'', "''")));
+fn schema(session: &Session, table: Option<&str>) -> Result<String, ShellError> {
+    let filter =
+        table.map(|name| format!(" AND lower(tbl_name) = lower('{}')", name.replace('\'', "''")));
     let sql = format!(
         "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND {USER_OBJECTS}{} ORDER BY rowid",
-        one.unwrap_or_default()
+        filter.unwrap_or_default()
     );
     let rows = session.run(&sql)?.0;
-    match of {
-        Some(name) if rows.is_empty() => Err(format!("no such table '{name}'; see .tables").into()),
-        _ => {
-            let text = |row: &quorate_io::client::Row| row.get::<String>(0).unwrap_or_default();
-            Ok(rows.iter().map(|row| printable(&text(row)) + ";\n").collect())
-        }
+    if let Some(name) = table.filter(|_| rows.is_empty()) {
+        return Err(format!("no such table '{name}'; see .tables").into());
     }
+    Ok(rows.iter().map(|row| first_column(row) + ";\n").collect())
 }
 
 /// Runs `.sync`. Uses the local node's HTTP API, which includes transfer progress, and falls back
@@ -149,13 +137,17 @@ fn sync(session: &Session) -> Result<String, String> {
         return Ok(cluster_tables::copies(&copies));
     }
     let layout = session.layout();
-    let mut shown = table(&["SHARD", "SERVER", "STATUS"]);
+    let mut output = table(&["SHARD", "SERVER", "STATUS"]);
     for shard in layout.shards.iter().filter(|shard| shard.database == database) {
         for (node, status) in &shard.copies {
-            shown.add_row([shard.name.clone(), layout.name_of(*node), status.to_string()]);
+            output.add_row([shard.name.clone(), layout.name_of(*node), status.to_string()]);
         }
     }
-    Ok(format!("{}\n", shown.trim_fmt()))
+    Ok(format!("{}\n", output.trim_fmt()))
+}
+
+fn first_column(row: &Row) -> String {
+    printable(&row.get::<String>(0).unwrap_or_default())
 }
 
 #[cfg(test)]

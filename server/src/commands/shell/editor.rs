@@ -1,8 +1,8 @@
 //! The shell's line editor, with multi-line input, completion and history.
 
-use std::fs;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
@@ -39,9 +39,6 @@ pub(super) struct LineEditor {
 impl LineEditor {
     /// Creates an editor and loads the history. A history problem is returned as a warning, not an
     /// error.
-    ///
-    /// # Errors
-    /// The terminal cannot be initialized.
     pub(super) fn new() -> Result<(Self, Option<String>), Failure> {
         let config = Config::builder().max_history_size(HISTORY_MAX);
         let config =
@@ -49,20 +46,14 @@ impl LineEditor {
         // List all completion candidates instead of cycling through them.
         let config = config.completion_type(rustyline::CompletionType::List).build();
         let mut editor = Editor::with_config(config).map_err(terminal_error)?;
-        editor.set_helper(Some(EditorHelper { names: CompletionNames::default() }));
+        editor.set_helper(Some(EditorHelper::default()));
         let mut line = Self { editor, history: None };
-        let warning = match history_file() {
-            None => None,
-            Some(file) => match ensure_private(&file)
-                .and_then(|()| line.editor.load_history(&file).map_err(std::io::Error::other))
-            {
-                Ok(()) => {
-                    line.history = Some(file);
-                    None
-                }
-                Err(error) => Some(format!("history is disabled: {}: {error}", file.display())),
-            },
-        };
+        let warning = history_file().and_then(|file| {
+            let load = |()| line.editor.load_history(&file).map_err(io::Error::other);
+            let error = ensure_private(&file).and_then(load).err();
+            line.history = error.is_none().then(|| file.clone());
+            error.map(|error| format!("history is disabled: {}: {error}", file.display()))
+        });
         Ok((line, warning))
     }
 
@@ -74,9 +65,6 @@ impl LineEditor {
     }
 
     /// Reads one complete input.
-    ///
-    /// # Errors
-    /// The terminal is unavailable.
     pub(super) fn read(&mut self, prompt: &str) -> Result<Input, Failure> {
         match self.editor.readline(prompt) {
             Ok(text) => {
@@ -103,15 +91,15 @@ fn terminal_error(error: ReadlineError) -> Failure {
 /// `$XDG_STATE_HOME/quorate/history`, as the XDG specification recommends. `XDG_STATE_HOME`
 /// defaults to `~/.local/state`.
 fn history_file() -> Option<PathBuf> {
-    let given = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
+    let configured = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
     // The specification says to ignore relative paths.
-    let state = given.filter(|path| path.is_absolute());
+    let state = configured.filter(|path| path.is_absolute());
     let state = state.or_else(|| Some(std::env::home_dir()?.join(".local/state")))?;
     Some(state.join("quorate").join("history"))
 }
 
 /// Creates the file if needed and restricts it to its owner, since statements may contain secrets.
-fn ensure_private(file: &Path) -> std::io::Result<()> {
+fn ensure_private(file: &Path) -> io::Result<()> {
     if let Some(directory) = file.parent() {
         fs::create_dir_all(directory)?;
     }
@@ -123,6 +111,7 @@ fn ensure_private(file: &Path) -> std::io::Result<()> {
 }
 
 /// Provides completion and multi-line validation to the editor.
+#[derive(Default)]
 struct EditorHelper {
     names: CompletionNames,
 }
@@ -150,8 +139,8 @@ impl Completer for EditorHelper {
 impl Validator for EditorHelper {
     fn validate(&self, ctx: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
         let input = ctx.input();
-        let whole = input.trim_start().starts_with('.') || is_complete(input);
-        Ok(if whole { ValidationResult::Valid(None) } else { ValidationResult::Incomplete })
+        let complete = input.trim_start().starts_with('.') || is_complete(input);
+        Ok(if complete { ValidationResult::Valid(None) } else { ValidationResult::Incomplete })
     }
 }
 

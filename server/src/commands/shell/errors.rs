@@ -105,7 +105,8 @@ pub(crate) fn describe_client_error(error: &Error, layout: &Layout) -> String {
         }
         Error::OutcomeUnknown { last_error } => {
             format!(
-                "outcome unknown: {last_error}. Check whether the statement was applied before retrying"
+                "outcome unknown: {last_error}. Check whether the statement was applied before \
+                 retrying"
             )
         }
         Error::TimedOut { last_error } => {

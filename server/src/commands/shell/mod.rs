@@ -13,14 +13,13 @@ mod session;
 mod statement;
 
 use std::io;
-use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use quorate_core::client::LayoutShard;
 
 use self::completion::{CompletionNames, NAMES_MAX};
-use self::dot::DotOutcome;
 use self::editor::{Input, LineEditor};
 use self::errors::ShellError;
 pub(crate) use self::errors::{connect_failure, describe_client_error};
@@ -30,8 +29,8 @@ pub(crate) use self::server_tracker::ServerTracker;
 use self::session::Session;
 use crate::cli::DATA_DEFAULT;
 use crate::exit::Failure;
-use crate::output::print;
 use crate::output::terminal::printable;
+use crate::output::{print, terminal};
 
 /// Maximum time that loading completion names may delay the prompt.
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(300);
@@ -75,47 +74,43 @@ pub(crate) struct Shell {
 
 pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
     // The client keeps running in the background while the user types.
-    let runtime = crate::output::terminal::runtime()?;
+    let runtime = terminal::runtime()?;
     let connected = runtime.block_on(connect::connect(args))?;
     let mut session = Session::new(runtime, connected, args.mode)?;
-    if crate::output::terminal::is_interactive() {
-        interactive(&mut session)
-    } else {
-        run_script(&mut session)
-    }
+    if terminal::is_interactive() { interactive(&mut session) } else { run_script(&mut session) }
 }
 
 fn run_script(session: &mut Session) -> Result<(), Failure> {
-    let done = script::read(io::stdin().lock(), |ScriptItem { command: todo, .. }| {
-        let done = match todo {
+    let run_item = |item: ScriptItem| {
+        let result = match item.command {
             ScriptCommand::Sql(sql) => statement(session, &sql).map(|()| true),
             ScriptCommand::Dot(line) => command(session, &line),
         };
-        if let Some(switched) = session.failover_notice() {
-            eprintln!("quorate: {switched}");
+        if let Some(notice) = session.failover_notice() {
+            eprintln!("quorate: {notice}");
         }
-        done
-    });
-    done.map_err(ShellError::into_failure)
+        result
+    };
+    script::read(io::stdin().lock(), run_item).map_err(ShellError::into_failure)
 }
 
 fn interactive(session: &mut Session) -> Result<(), Failure> {
     session.interruptible = true;
-    let (mut line, warning) = LineEditor::new()?;
+    let (mut editor, warning) = LineEditor::new()?;
     println!("quorate {}; .help for help, .quit or Ctrl-D to exit", env!("CARGO_PKG_VERSION"));
     if let Some(warning) = warning {
         println!("{warning}");
     }
     let mut names_loaded_at: Option<Instant> = None;
     loop {
-        if let Some(switched) = session.failover_notice() {
-            println!("{switched}");
+        if let Some(notice) = session.failover_notice() {
+            println!("{notice}");
         }
         if names_loaded_at.is_none_or(|at| at.elapsed() > COMPLETION_TTL) {
-            line.set_completions(names(session));
+            editor.set_completions(names(session));
             names_loaded_at = Some(Instant::now());
         }
-        let text = match line.read(&session.prompt())? {
+        let text = match editor.read(&session.prompt())? {
             Input::Text(text) => text,
             Input::Interrupted => continue,
             Input::Eof => return Ok(()),
@@ -157,24 +152,22 @@ fn statement(session: &Session, sql: &str) -> Result<(), ShellError> {
 
 /// Runs a dot command and returns whether to continue.
 fn command(session: &mut Session, line: &str) -> Result<bool, ShellError> {
-    match dot::run(session, line)? {
-        DotOutcome::Show(text) => Ok(show(&text).map(|()| true)?),
-        DotOutcome::Quit => Ok(false),
-    }
+    let Some(output) = dot::run(session, line)? else { return Ok(false) };
+    show(&output)?;
+    Ok(true)
 }
 
 fn show(text: &str) -> Result<(), String> {
-    print(text).map_err(|failure| failure.to_string())?;
-    io::stdout().flush().map_err(|error| error.to_string())
+    print(text).map_err(|failure| failure.to_string())
 }
 
 /// Loads the names for completion, on a best-effort basis.
 fn names(session: &Session) -> CompletionNames {
     let layout = session.layout();
-    let mut databases: Vec<String> =
-        layout.shards.iter().map(|shard| shard.database.clone()).collect();
-    databases
-        .extend(layout.shards.iter().map(|shard| format!("{}/{}", shard.database, shard.name)));
+    let names = |shard: &LayoutShard| {
+        [shard.database.clone(), format!("{}/{}", shard.database, shard.name)]
+    };
+    let mut databases: Vec<String> = layout.shards.iter().flat_map(names).collect();
     databases.sort_unstable();
     databases.dedup();
     let sql = format!(

@@ -1,7 +1,5 @@
 //! Formats query results as a table, JSON or CSV.
 
-use std::fmt::Write as _;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_io::client::{Rows, Value};
@@ -10,10 +8,9 @@ use crate::output::table;
 use crate::output::terminal::printable;
 
 /// The output format for results.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(crate) enum OutputMode {
     /// Human-readable table.
-    #[default]
     Table,
     /// One JSON array of objects per statement.
     Json,
@@ -22,24 +19,15 @@ pub(crate) enum OutputMode {
 }
 
 impl OutputMode {
-    /// The names of all modes.
+    /// The names of all modes, in the order of the variants.
     pub(super) const NAMES: [&str; 3] = ["table", "json", "csv"];
 
     pub(super) fn from_name(name: &str) -> Option<Self> {
-        match name {
-            "table" => Some(Self::Table),
-            "json" => Some(Self::Json),
-            "csv" => Some(Self::Csv),
-            _ => None,
-        }
+        clap::ValueEnum::from_str(name, false).ok()
     }
 
     pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Table => "table",
-            Self::Json => "json",
-            Self::Csv => "csv",
-        }
+        Self::NAMES[self as usize]
     }
 
     /// Formats a statement's result. A statement without columns produces output only in table
@@ -63,12 +51,12 @@ fn row_count(rows: u64) -> String {
 }
 
 fn as_table(columns: &[&str], rows: &Rows) -> String {
-    let mut shown = table(columns);
+    let mut output = table(columns);
     for row in rows {
-        shown.add_row(row.values().iter().map(cell));
+        output.add_row(row.values().iter().map(cell));
     }
     let count = u64::try_from(rows.len()).unwrap_or(u64::MAX);
-    format!("{}\n{}\n", shown.trim_fmt(), row_count(count))
+    format!("{}\n{}\n", output.trim_fmt(), row_count(count))
 }
 
 /// Formats a value for a table. Control characters are escaped so that they cannot affect the
@@ -93,11 +81,7 @@ fn real(real: f64) -> String {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    let mut text = "x'".to_owned();
-    for byte in bytes {
-        let _ = write!(text, "{byte:02x}");
-    }
-    text + "'"
+    format!("x'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
 /// Formats rows as objects with keys in column order, keeping duplicate names, as the `sqlite3`

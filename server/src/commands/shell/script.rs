@@ -21,9 +21,7 @@ pub(super) struct ScriptItem {
 /// A statement or dot command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum ScriptCommand {
-    /// An SQL statement.
     Sql(String),
-    /// A dot command.
     Dot(String),
 }
 
@@ -38,6 +36,8 @@ pub(super) fn read(
 ) -> Result<(), ShellError> {
     let (mut buffer, mut start_line, mut number) = (String::new(), 1, 0);
     let mut scanner = Scanner::default();
+    let mut run =
+        |line, command| step(ScriptItem { line, command }).map_err(|error| error.on_line(line));
     loop {
         let mut line = Vec::new();
         let read = input.read_until(b'\n', &mut line);
@@ -47,7 +47,7 @@ pub(super) fn read(
         if line.starts_with('.') && scanner.is_between() {
             buffer.clear();
             let command = ScriptCommand::Dot(line.trim_end().to_owned());
-            if !run_item(&mut step, ScriptItem { line: number, command })? {
+            if !run(number, command)? {
                 return Ok(());
             }
             continue;
@@ -68,7 +68,7 @@ pub(super) fn read(
             for statement in split(&buffer) {
                 let line = start_line + statement.lines_before;
                 let command = ScriptCommand::Sql(statement.text.to_owned());
-                if !run_item(&mut step, ScriptItem { line, command })? {
+                if !run(line, command)? {
                     return Ok(());
                 }
             }
@@ -78,14 +78,6 @@ pub(super) fn read(
             return Ok(());
         }
     }
-}
-
-fn run_item(
-    step: &mut impl FnMut(ScriptItem) -> Result<bool, ShellError>,
-    next: ScriptItem,
-) -> Result<bool, ShellError> {
-    let line = next.line;
-    step(next).map_err(|problem| problem.on_line(line))
 }
 
 #[cfg(test)]

@@ -13,31 +13,28 @@ pub(crate) struct ServerTracker {
 
 impl ServerTracker {
     pub(crate) fn new(view: &ClusterView) -> Self {
-        Self {
-            node: view.current_server,
-            name: name(view).unwrap_or_default(),
-            disconnected: false,
-        }
+        let name = name(view).unwrap_or_default();
+        Self { node: view.current_server, name, disconnected: false }
     }
 
     /// Returns a one-line notice if the client has switched nodes, disconnected or reconnected.
     pub(crate) fn update(&mut self, view: &ClusterView) -> Option<String> {
-        let Some(using) = view.current_server else {
+        let Some(node) = view.current_server else {
             if self.disconnected {
                 return None;
             }
             self.disconnected = true;
             let problems = view.connection_errors();
-            let why = if problems.is_empty() { "" } else { ": " };
+            let separator = if problems.is_empty() { "" } else { ": " };
             let gone = if self.name.is_empty() { "the node" } else { &self.name };
             return Some(format!(
-                "{gone} is unavailable; no other node is reachable yet{why}{problems}"
+                "{gone} is unavailable; no other node is reachable yet{separator}{problems}"
             ));
         };
         let disconnected = std::mem::take(&mut self.disconnected);
-        let now = name(view).unwrap_or_else(|| using.short());
+        let now = name(view).unwrap_or_else(|| node.short());
         let before = std::mem::replace(&mut self.name, now.clone());
-        let same = self.node.replace(using) == Some(using);
+        let same = self.node.replace(node) == Some(node);
         match (same, disconnected) {
             (true, false) => None,
             (true, true) => Some(format!("reconnected to {now}")),
@@ -49,38 +46,26 @@ impl ServerTracker {
 
 /// The name of the connected node.
 pub(crate) fn name(view: &ClusterView) -> Option<String> {
-    view.current_server.map(|using| view.layout.name_of(using))
+    view.current_server.map(|node| view.layout.name_of(node))
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use quorate_core::client::{Layout, LayoutServer};
-
     use super::*;
+    use crate::test_support;
 
-    fn view(using: Option<u8>) -> ClusterView {
-        let server = |number: u8| LayoutServer {
-            node: NodeId(u128::from(number)),
-            name: format!("n{number}"),
-            address: None,
-            data_centers: Vec::new(),
-            is_online: true,
-        };
-        let layout = Layout { servers: vec![server(1), server(2)], ..Layout::default() };
-        let current_server = using.map(|number| NodeId(u128::from(number)));
-        ClusterView { layout: Arc::new(layout), current_server, ..ClusterView::default() }
+    fn view(server: Option<u128>) -> ClusterView {
+        let layout = Arc::new(test_support::layout(2, 0, 1, &[]));
+        ClusterView { layout, current_server: server.map(NodeId), ..ClusterView::default() }
     }
 
     #[test]
     fn failover_is_reported_once_with_both_names() {
         let mut tracker = ServerTracker::new(&view(Some(1)));
         assert_eq!(tracker.update(&view(Some(1))), None);
-        assert_eq!(
-            tracker.update(&view(Some(2))).as_deref(),
-            Some("n1 is unavailable; now using n2")
-        );
+        assert_eq!(tracker.update(&view(Some(2))).unwrap(), "n1 is unavailable; now using n2");
         assert_eq!(tracker.update(&view(Some(2))), None);
     }
 
@@ -92,9 +77,6 @@ mod tests {
         assert_eq!(tracker.update(&view(None)), None);
         assert_eq!(tracker.update(&view(Some(1))).as_deref(), Some("reconnected to n1"));
         assert!(tracker.update(&view(None)).is_some());
-        assert_eq!(
-            tracker.update(&view(Some(2))).as_deref(),
-            Some("n1 is unavailable; now using n2")
-        );
+        assert_eq!(tracker.update(&view(Some(2))).unwrap(), "n1 is unavailable; now using n2");
     }
 }

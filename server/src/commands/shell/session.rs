@@ -29,12 +29,14 @@ const READ_KEYWORDS: [&str; 5] = ["SELECT", "WITH", "VALUES", "EXPLAIN", "PRAGMA
 /// First keywords of transaction control statements.
 const TRANSACTION_KEYWORDS: [&str; 6] =
     ["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"];
-const TRANSACTIONS_UNSUPPORTED: &str = "transactions are not supported in the shell, which commits each statement separately. To run \
-     several statements atomically, use `quorate sql DATABASE STATEMENT STATEMENT ...`; to load a \
-     whole SQLite database, use `quorate restore DATABASE FILE`";
-const FOREIGN_KEYS_UNSUPPORTED: &str = "foreign_keys is a database-wide setting and cannot be set in the shell; nothing was changed. \
-     To change it for all clients, use `quorate sql DATABASE \"PRAGMA foreign_keys = off\"`; to \
-     load a whole SQLite database, use `quorate restore DATABASE FILE`";
+const TRANSACTIONS_UNSUPPORTED: &str = "transactions are not supported in the shell, which \
+    commits each statement separately. To run several statements atomically, use `quorate sql \
+    DATABASE STATEMENT STATEMENT ...`; to load a whole SQLite database, use `quorate restore \
+    DATABASE FILE`";
+const FOREIGN_KEYS_UNSUPPORTED: &str = "foreign_keys is a database-wide setting and cannot be set \
+    in the shell; nothing was changed. To change it for all clients, use `quorate sql DATABASE \
+    \"PRAGMA foreign_keys = off\"`; to load a whole SQLite database, use `quorate restore \
+    DATABASE FILE`";
 
 /// A shell's connection and settings.
 pub(super) struct Session {
@@ -62,11 +64,8 @@ impl Session {
     ) -> Result<Self, Failure> {
         let ShellConnection { client, database, shard, data } = connected;
         let mut watch = client.watch();
-        let known = async {
-            let known = watch.wait_for(|view| view.layout.cluster.is_some());
-            _ = tokio::time::timeout(LAYOUT_TIMEOUT, known).await;
-        };
-        runtime.block_on(known);
+        let layout = watch.wait_for(|view| view.layout.cluster.is_some());
+        runtime.block_on(async { _ = tokio::time::timeout(LAYOUT_TIMEOUT, layout).await });
         let tracker = ServerTracker::new(&client.view());
         let mut session = Self {
             runtime,
@@ -137,19 +136,16 @@ impl Session {
 
     /// The interactive prompt.
     pub(super) fn prompt(&self) -> String {
-        let place = match (&self.database, &self.shard) {
+        let database = match (&self.database, &self.shard) {
             (None, _) => "(no database)".to_owned(),
             (Some(database), None) => database.clone(),
             (Some(database), Some(shard)) => format!("{database}/{shard}"),
         };
         let node = self.node().unwrap_or_else(|| "(no node)".to_owned());
-        printable(&format!("{place}@{node}> "))
+        printable(&format!("{database}@{node}> "))
     }
 
     /// Runs a statement and returns its rows and duration.
-    ///
-    /// # Errors
-    /// The statement failed or is not supported in the shell.
     pub(super) fn run(&self, sql: &str) -> Result<(Rows, Duration), ShellError> {
         if self.database.is_none() {
             return Err(no_database_message(&self.layout()).into());
@@ -190,19 +186,19 @@ impl Session {
             () = tokio::time::sleep(WAIT_NOTICE_DELAY) => {}
         }
         let view = self.client.view();
-        let why = match (&view.current_server, view.connection_errors().as_str()) {
+        let reason = match (&view.current_server, view.connection_errors().as_str()) {
             (Some(_), _) => String::new(),
             (None, "") => ": no node is reachable".to_owned(),
             (None, problems) => format!(": no node is reachable ({problems})"),
         };
-        eprintln!("still waiting{}; press Ctrl-C to stop waiting", printable(&why));
+        eprintln!("still waiting{}; press Ctrl-C to stop waiting", printable(&reason));
         interrupted.await;
     }
 
     /// Runs an internal query with a short timeout, ignoring errors.
-    pub(super) fn try_query(&self, sql: &str, within: Duration) -> Option<Rows> {
+    pub(super) fn try_query(&self, sql: &str, timeout: Duration) -> Option<Rows> {
         self.database.as_ref()?;
-        let client = self.client.timeout(within);
+        let client = self.client.timeout(timeout);
         self.runtime.block_on(client.query(sql, ())).ok()
     }
 }

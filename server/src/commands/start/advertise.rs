@@ -87,8 +87,8 @@ impl Advertise {
                 }
                 Some(Listen::Addr(_)) => {}
                 Some(Listen::Port(_)) | None => warn!(
-                    "{setting} is set, but the port listens on 127.0.0.1 only; unless a local proxy \
-                     forwards to it, add `{flag} 0.0.0.0:PORT`"
+                    "{setting} is set, but the port listens on 127.0.0.1 only; unless a local \
+                     proxy forwards to it, add `{flag} 0.0.0.0:PORT`"
                 ),
             }
         }
@@ -127,8 +127,8 @@ impl Advertise {
         }
         match self.node().filter(|node| confined && !node.ip.is_loopback()) {
             Some(node) => Err(Failure::Usage(format!(
-                "--advertise {}: without a cluster password the node listens on 127.0.0.1 only. The \
-                 node was not started; add --password-file",
+                "--advertise {}: without a cluster password the node listens on 127.0.0.1 only. \
+                 The node was not started; add --password-file",
                 node.ip
             ))),
             None => Ok(()),

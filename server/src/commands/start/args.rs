@@ -11,7 +11,7 @@ use quorate_core::node::JoinOptions;
 use quorate_io::config::PublicAddress;
 
 use crate::cli::{DATA_DEFAULT, Role};
-use crate::commands::logging::LogFormat;
+use crate::commands::logging::LogArgs;
 use crate::listener::Listen;
 
 /// Arguments of `quorate start`.
@@ -83,8 +83,8 @@ pub(crate) struct Start {
     /// Cluster group name; only nodes of the same group form a cluster [default: orientdb]
     #[arg(long, env = "QUORATE_GROUP", value_name = "NAME")]
     pub(super) group: Option<String>,
-    /// A file whose first line is the cluster password, the same on every node. Without it, --config
-    /// or --bind, only nodes on this machine can join
+    /// A file whose first line is the cluster password, the same on every node. Without it,
+    /// --config or --bind, only nodes on this machine can join
     #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE")]
     pub(super) password_file: Option<PathBuf>,
     /// Refuse to create the first database until N servers have been members at the same time. Only
@@ -105,12 +105,8 @@ pub(crate) struct Start {
     /// Exit when this parent process exits. Used by the playground
     #[arg(long, hide = true, value_name = "PID")]
     pub(super) ends_with: Option<u32>,
-    /// Log output format
-    #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
-    pub(super) log_format: LogFormat,
-    /// Log filter: a level, or `target=level,...`
-    #[arg(long, env = "QUORATE_LOG", value_name = "FILTER", default_value = "info")]
-    pub(super) log: String,
+    #[command(flatten)]
+    pub(super) log: LogArgs,
 }
 
 /// Flags that control how the node joins a cluster.

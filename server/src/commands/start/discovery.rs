@@ -14,7 +14,7 @@ fn values(flag: &[String]) -> impl Iterator<Item = &str> {
 }
 
 /// Whether `--join` names at least one node.
-pub(super) fn has_join_list(args: &Start) -> bool {
+fn has_join_list(args: &Start) -> bool {
     values(&args.join).next().is_some()
 }
 
@@ -24,13 +24,13 @@ pub(super) fn configure(args: &Start, settings: &mut Settings) -> Result<(), Fai
     let list = values(&args.join).map(|text| {
         Member::parse(text).ok_or_else(|| {
             Failure::Usage(format!(
-                "--join: invalid address {text:?}; expected HOST[:PORT] with the port for nodes \
+                "--join: invalid address '{text}'; expected HOST[:PORT] with the port for nodes \
                  (2434 by default)"
             ))
         })
     });
     let list = list.collect::<Result<Vec<_>, _>>()?;
-    let providers = values(&args.discover).map(str::parse).collect::<Result<Vec<_>, _>>();
+    let providers: Result<Vec<_>, _> = values(&args.discover).map(str::parse).collect();
     let mut providers =
         providers.map_err(|error| Failure::Usage(format!("--discover: {error}")))?;
     if list.is_empty() && providers.is_empty() {
@@ -58,7 +58,7 @@ pub(super) fn sources(args: &Start, settings: &Settings) -> Result<Sources, Fail
     if let Some(members) = &settings.members {
         let kind =
             if has_join_list(args) { SeedSourceKind::Join } else { SeedSourceKind::MemberList };
-        sources.add_members(members, kind).map_err(|error| Failure::Usage(error.to_string()))?;
+        sources.add_members(members, kind).map_err(Failure::usage)?;
     }
     let port = args.port.filter(|port| *port != 0).unwrap_or(settings.port.first);
     for provider in &settings.providers {

@@ -29,10 +29,9 @@ pub(super) fn check_discovery(settings: &Settings) -> Result<(), Failure> {
     if !lists_other_hosts && settings.providers.is_empty() {
         return Ok(());
     }
-    Err(Failure::Usage(
+    Err(Failure::usage(
         "--join and --discover cannot reach other hosts without a cluster password; the node was \
-         not started. Start every node with the same --password-file FILE"
-            .to_owned(),
+         not started. Start every node with the same --password-file FILE",
     ))
 }
 

@@ -20,6 +20,7 @@ use quorate_io::log_store::{DataDir, Predecessor};
 use quorate_io::runtime;
 use quorate_io::runtime::{Handle, Inbox, RunOutcome, Runtime, RuntimeError};
 use quorate_io::snapshot::{Archive, CopyFiles};
+use tokio::signal::unix::SignalKind;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -33,20 +34,20 @@ use crate::api::admin::ArchiveView;
 use crate::api::node_info::{NodeInfo, NodeInfoFile};
 use crate::auth::admin_token::AdminToken;
 use crate::exit::Failure;
-use crate::http::{App, Tls};
+use crate::http::{App, AppState, Tls};
 use crate::listener::{BoundListener, raise_open_files};
 use crate::output::terminal::shell_quote;
 use crate::{http, listener, native};
 
 /// The first signal starts a graceful shutdown, and the second exits immediately.
-fn shut_down_on_signals(handle: Handle, presence: Arc<NodeInfoFile>) -> Result<(), Failure> {
+fn shut_down_on_signals(handle: Handle, info_file: Arc<NodeInfoFile>) -> Result<(), Failure> {
     let leave = move || {
         info!("shutting down gracefully; a second signal stops immediately");
         tokio::spawn(async move { handle.command(Command::Stop).await });
     };
     let stop = move || {
         warn!("second signal received; stopping without a graceful shutdown");
-        presence.remove();
+        info_file.remove();
     };
     signals::listen(leave, stop, "a second signal interrupted the graceful shutdown")
 }
@@ -57,7 +58,7 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     if let Some(parent) = args.ends_with {
         exit_with_parent(parent)?;
     }
-    let _logging = logging::start(&args.log, args.log_format)?;
+    let _logging = logging::start(&args.log)?;
     raise_open_files();
     // The node, its links and HTTP share one thread, because handling a write costs less than
     // waking another thread. Disk I/O and slow work (log store, SQLite, transfers) have their own
@@ -100,32 +101,30 @@ fn exit_with_parent(parent: u32) -> Result<(), Failure> {
 }
 
 async fn node(args: &Start) -> Result<(), Failure> {
-    let mut prepared = setup::prepare(args)?;
-    let tls = match (&args.tls_cert, &args.tls_key) {
-        (Some(certificate), Some(key)) => Some(Tls::load(certificate, key)?),
-        _ => None,
-    };
-    prepared.advertise.resolve(prepared.loopback_default).await?;
+    let mut config = setup::prepare(args)?;
+    let tls = Tls::load(args.tls_cert.as_deref().zip(args.tls_key.as_deref()))?;
+    config.advertise.resolve(config.loopback_default).await?;
     let dir = directory::lock(args)?;
     let data = dir.path().to_owned();
     let last = SavedPorts::read(&data);
-    prepared.prefer_port(last.node);
+    config.net.port_preferred = last.node;
     let listening = listener::bind(&listener::HTTP, args.http, last.http).await?;
     let client_listener = listener::bind(&listener::CLIENTS, args.client, last.client).await?;
     let (handle, inbox) = runtime::channel();
-    let presence = Arc::new(NodeInfoFile::new(&data));
-    shut_down_on_signals(handle.clone(), presence.clone())?;
-    let (end, ended) = watch::channel(false);
+    let info_file = Arc::new(NodeInfoFile::new(&data));
+    shut_down_on_signals(handle.clone(), info_file.clone())?;
+
     match &tls {
         Some(tls) => tls.watch()?,
-        None => signals::ignore_hangup()?,
+        // There are no certificates to reload, but SIGHUP must not end the process.
+        None => drop(signals::catch(SignalKind::hangup())?),
     }
     let tls = tls.map(|tls| tls.acceptor()).transpose()?;
-    let listeners = Listeners { handle, listening, client_listener, tls, end, ended };
-    let exit_result = run_identities(prepared, dir, (&data, &presence), listeners, inbox).await;
+    let listeners = Listeners { handle, listening, client_listener, tls };
+    let result = run_identities(config, dir, (&data, &info_file), listeners, inbox).await;
     // After an error, the file may not have been removed yet.
-    presence.remove();
-    exit_result
+    info_file.remove();
+    result
 }
 
 /// The HTTP and client listeners. They start serving once the node's first identity is up, and stay
@@ -135,54 +134,52 @@ struct Listeners {
     listening: Option<BoundListener>,
     client_listener: Option<BoundListener>,
     tls: Option<TlsAcceptor>,
-    end: watch::Sender<bool>,
-    ended: watch::Receiver<bool>,
 }
 
 /// Runs the node. If its cluster dissolves into another, moves its data aside and continues as a
 /// new node of that cluster.
 async fn run_identities(
-    mut prepared: StartupConfig,
+    mut config: StartupConfig,
     mut dir: DataDir,
     (data, file): (&Path, &NodeInfoFile),
     listeners: Listeners,
     mut inbox: Inbox,
 ) -> Result<(), Failure> {
-    let Listeners { handle, mut listening, mut client_listener, tls, end, ended } = listeners;
+    let Listeners { handle, mut listening, mut client_listener, tls } = listeners;
+    let (end, ended) = watch::channel(false);
     let http = listening.as_ref().map(|l| l.address);
     let client = client_listener.as_ref().map(|l| l.address);
-    tokio::spawn(prepared.advertise.clone().refresh(handle.clone(), http, client));
-    let token =
-        AdminToken::load_or_generate(data).map_err(|error| storage_failure(data, &error))?;
-    let warnings = prepared.warnings.clone();
-    let (rules, database) = (prepared.rules.clone(), prepared.default_database.clone());
-    let app = App::new(handle, token.clone(), warnings, rules, database);
-    let app = app.map_err(|error| {
-        Failure::Refused(format!("the OS random number generator failed: {error}"))
-    })?;
+    tokio::spawn(config.advertise.clone().refresh(handle.clone(), http, client));
+    let write_failure = |error: std::io::Error| {
+        Failure::Storage(format!("cannot write to the data directory {}: {error}", data.display()))
+    };
+    let token = AdminToken::load_or_generate(data).map_err(write_failure)?;
+    let warnings = config.warnings.clone();
+    let (rules, database) = (config.rules.clone(), config.default_database.clone());
+    let app = AppState::new(handle, token.clone(), warnings, rules, database)
+        .map_err(Failure::refused)?;
     let mut servers = JoinSet::new();
     let mut import_into = None;
     let reason = loop {
-        let mut setup = prepared.setup(http, client);
+        let mut setup = config.setup(http, client);
         setup.node.import_target = import_into;
         let on_loopback = client.filter(|at| at.ip().is_loopback());
         setup.node.local_access =
             Some(LocalAccess { client: on_loopback, admin_token: token.hash() });
         report_archives(data, &app);
         let runtime = Runtime::open(setup, dir).map_err(open_failure)?;
-        if let Some(cluster) = runtime.configuration().filter(|_| prepared.loopback_default) {
+        if let Some(cluster) = runtime.configuration().filter(|_| config.loopback_default) {
             loopback::check_members(cluster, runtime.id())?;
         }
         let (address, local) = (runtime.address(), runtime.local_address());
-        token.write(data).map_err(|error| storage_failure(data, &error))?;
-        let presence =
-            NodeInfo { pid: std::process::id(), address, http, client, tls: tls.is_some() };
-        file.write(&presence).map_err(|error| storage_failure(data, &error))?;
+        token.write(data).map_err(write_failure)?;
+        let info = NodeInfo { pid: std::process::id(), address, http, client, tls: tls.is_some() };
+        file.write(&info).map_err(write_failure)?;
         let port = |at: Option<SocketAddr>| at.map(|at| at.port());
         let ports = SavedPorts { node: Some(local.port()), http: port(http), client: port(client) };
-        ports.write(data).map_err(|error| storage_failure(data, &error))?;
-        let shown = |at: Option<SocketAddr>| at.map_or("off".to_owned(), |at| at.to_string());
-        let (http, client) = (shown(http), shown(client));
+        ports.write(data).map_err(write_failure)?;
+        let or_off = |at: Option<SocketAddr>| at.map_or("off".to_owned(), |at| at.to_string());
+        let (http, client) = (or_off(http), or_off(client));
         let (id, name) = (runtime.id(), runtime.name());
         info!(name, %id, %address, listening = %local, http, client, data = %data.display(), "node started");
         if let Some(listening) = listening.take() {
@@ -191,8 +188,8 @@ async fn run_identities(
         if let Some(listening) = client_listener.take() {
             servers.spawn(native::serve(listening, app.clone(), tls.clone(), ended.clone()));
         }
-        let RunOutcome { reason, name, dir: left } = runtime.run(&mut inbox).await;
-        dir = left;
+        let RunOutcome { reason, name, dir: released } = runtime.run(&mut inbox).await;
+        dir = released;
         let StopReason::Dissolved { from, into, addresses, committed, importer_id, archived } =
             reason
         else {
@@ -202,15 +199,15 @@ async fn run_identities(
         // and arrives here again.
         archive(data, &archived);
         let dissolved_cluster = committed.then_some(from);
-        let follows = Predecessor {
+        let predecessor = Predecessor {
             node_id: id,
             name: name.clone(),
             dissolved_cluster,
             imports_databases: importer_id.is_some(),
         };
-        dir = switch_identity(dir, &follows, into)?;
+        dir = switch_identity(dir, &predecessor, into)?;
         import_into = importer_id.map(|_| into);
-        prepared.prepare_rejoin(name, addresses);
+        config.prepare_rejoin(name, addresses);
     };
     info!(%reason, "node stopped");
     file.remove();
@@ -255,14 +252,14 @@ fn report_archives(data: &Path, app: &App) {
 /// Moves a dissolved node's data aside and creates a new identity in the directory.
 fn switch_identity(
     dir: DataDir,
-    follows: &Predecessor,
+    predecessor: &Predecessor,
     into: ClusterId,
 ) -> Result<DataDir, Failure> {
     let (id, aside) = dir
-        .new_identity_after_merge(follows)
+        .new_identity_after_merge(predecessor)
         .map_err(|error| Failure::Storage(error.to_string()))?;
     let aside = aside.map(|a| a.display().to_string()).unwrap_or_default();
-    if follows.imports_databases {
+    if predecessor.imports_databases {
         warn!(
             %into, %id, aside,
             "single-server cluster dissolved into another cluster of its group; joining it as a \
@@ -276,11 +273,6 @@ fn switch_identity(
         );
     }
     Ok(dir)
-}
-
-fn storage_failure(data: &Path, error: &std::io::Error) -> Failure {
-    let data = data.display();
-    Failure::Storage(format!("cannot write to the data directory {data}: {error}"))
 }
 
 fn open_failure(error: RuntimeError) -> Failure {
@@ -305,8 +297,9 @@ fn exit_result(reason: StopReason, data: &Path) -> Result<(), Failure> {
              restored from backups, do not do this; see docs/operations/recovery.md"
         ))),
         StopReason::CommittedEntryLost { .. } => Err(Failure::StaleDisk(format!(
-            "{reason}. The directory {data} may be the only one that holds the newest data: do NOT start it \
-             with --new-identity. Stop all servers, and see docs/operations/recovery.md"
+            "{reason}. The directory {data} may be the only one that holds the newest data: do \
+             NOT start it with --new-identity. Stop all servers, and see \
+             docs/operations/recovery.md"
         ))),
         StopReason::Removed => Err(Failure::Removed(format!(
             "{reason}. Its data directory {data} is unchanged. To rejoin the cluster, run: \

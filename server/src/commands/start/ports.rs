@@ -17,12 +17,10 @@ const FILE: &str = "ports.json";
 /// The ports of the last start, which are tried first.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(super) struct SavedPorts {
-    /// The node-to-node port.
     pub(super) node: Option<u16>,
-    /// The HTTP port.
+
     pub(super) http: Option<u16>,
-    /// The native-protocol port.
-    #[serde(default)]
+
     pub(super) client: Option<u16>,
 }
 
@@ -40,9 +38,6 @@ impl SavedPorts {
     }
 
     /// Writes the file atomically.
-    ///
-    /// # Errors
-    /// Any I/O error.
     pub(super) fn write(self, data: &Path) -> io::Result<()> {
         replace(&data.join(FILE), &serde_json::to_vec(&self)?)
     }

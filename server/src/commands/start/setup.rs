@@ -9,7 +9,7 @@ use quorate_core::configuration::{Configuration, DatabaseRules, check_server_nam
 use quorate_core::shard::ShardLimits;
 use quorate_core::{NodeConfig, Protocol};
 use quorate_io::config::{
-    ConfigError, DatabaseConfig, Hazelcast, Level, Note, Secret, Settings, Variables,
+    ConfigError, DatabaseConfig, Hazelcast, Level, Secret, Settings, Variables,
 };
 use quorate_io::discovery::Sources;
 use quorate_io::net;
@@ -26,7 +26,7 @@ use crate::listener::Listen;
 #[derive(Debug)]
 pub(super) struct StartupConfig {
     node: NodeConfig,
-    net: NetConfig,
+    pub(super) net: NetConfig,
     discovery: Sources,
     pub(super) advertise: Advertise,
     /// Whether the node stays on loopback because no password was given.
@@ -86,8 +86,8 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         warn!("no discovery method is enabled: this node does not look for other nodes");
     }
     let default_database = args.default_database.clone();
-    let given = args.db_config.is_some();
-    let rules = if given { settings.database.rules() } else { DatabaseRules::default() };
+    let has_file = args.db_config.is_some();
+    let rules = if has_file { settings.database.rules() } else { DatabaseRules::default() };
     Ok(StartupConfig {
         node,
         net,
@@ -101,11 +101,6 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
 }
 
 impl StartupConfig {
-    /// Sets the port to try first, unless one is configured explicitly.
-    pub(super) fn prefer_port(&mut self, port: Option<u16>) {
-        self.net.port_preferred = port;
-    }
-
     /// Builds the runtime setup for the next identity. `http` and `client` are the listen
     /// addresses. Loopback addresses are advertised only if the node itself is on loopback.
     pub(super) fn setup(
@@ -132,28 +127,13 @@ impl StartupConfig {
 
 fn settings(args: &Start) -> Result<Settings, Failure> {
     let variables = Variables::environment();
-    let mut notes: Vec<Note> = Vec::new();
-    let hazelcast = match &args.config {
-        Some(path) => {
-            let (file, more) =
-                Hazelcast::load(path, &variables).map_err(|e| wrong("--config", &e))?;
-            notes.extend(more);
-            Some(file)
-        }
-        None => None,
-    };
-    let database = match &args.db_config {
-        Some(path) => {
-            let (file, more) = DatabaseConfig::load(path).map_err(|e| wrong("--db-config", &e))?;
-            notes.extend(more);
-            Some(file)
-        }
-        None => None,
-    };
-    let (mut settings, more) =
-        Settings::new(hazelcast, database).map_err(|e| wrong("--config", &e))?;
-    notes.extend(more);
-    for note in &notes {
+    let invalid = |flag| move |error: ConfigError| Failure::Usage(format!("{flag}: {error}"));
+    let hazelcast = args.config.as_deref().map(|path| Hazelcast::load(path, &variables));
+    let (hazelcast, file_notes) = hazelcast.transpose().map_err(invalid("--config"))?.unzip();
+    let database = args.db_config.as_deref().map(DatabaseConfig::load);
+    let (database, db_notes) = database.transpose().map_err(invalid("--db-config"))?.unzip();
+    let (mut settings, notes) = Settings::new(hazelcast, database).map_err(invalid("--config"))?;
+    for note in [file_notes, db_notes, Some(notes)].iter().flatten().flatten() {
         match note.level {
             Level::Info => info!("{note}"),
             Level::Warning => warn!("{note}"),
@@ -161,7 +141,7 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
     }
     if let Some(group) = &args.group {
         if group.is_empty() || group.len() > 255 {
-            return Err(Failure::Usage("--group must be 1 to 255 bytes long".to_owned()));
+            return Err(Failure::usage("--group must be 1 to 255 bytes long"));
         }
         settings.group.clone_from(group);
     }
@@ -189,23 +169,19 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
     Ok(settings)
 }
 
-fn wrong(flag: &str, error: &ConfigError) -> Failure {
-    Failure::Usage(format!("{flag}: {error}"))
-}
-
 /// Reads the cluster password from the first line of the file.
 fn password(path: &Path) -> Result<Secret, Failure> {
-    let shown = path.display();
-    let wrong = |what: &str| Failure::Usage(format!("--password-file {shown}: {what}"));
-    let text = fs::read_to_string(path).map_err(|error| wrong(&error.to_string()))?;
+    let file = path.display();
+    let invalid = |problem: &str| Failure::Usage(format!("--password-file {file}: {problem}"));
+    let text = fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
     let line = text.lines().next().unwrap_or_default();
     if line.is_empty() {
-        return Err(wrong("the first line is empty; it must contain the cluster password"));
+        return Err(invalid("the first line is empty; it must contain the cluster password"));
     }
     if let Ok(meta) = fs::metadata(path)
         && meta.permissions().mode() & 0o077 != 0
     {
-        warn!(file = %shown, "password file is accessible to other users; restrict it with chmod 600");
+        warn!(%file, "password file is accessible to other users; restrict it with chmod 600");
     }
     Ok(Secret::new(line.to_owned()))
 }
@@ -220,13 +196,13 @@ fn warnings(args: &Start, settings: &Settings) -> Vec<String> {
                 .to_owned(),
         );
     }
-    for (what, listen) in [("HTTP", args.http), ("CLIENTS", args.client)] {
+    for (port, listen) in [("HTTP", args.http), ("CLIENTS", args.client)] {
         if let Some(Listen::Addr(address)) = listen
             && !address.ip().is_loopback()
             && args.tls_cert.is_none()
         {
             warnings.push(format!(
-                "{what}: {address} is reachable from other hosts without TLS, so data, tokens and \
+                "{port}: {address} is reachable from other hosts without TLS, so data, tokens and \
                  passwords are sent unencrypted. Set --tls-cert and --tls-key."
             ));
         }

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use quorate_core::configuration::{Registration, Role};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{ClusterId, Command, CommandError, Reply, StopReason};
+use serde_json::json;
 
 use super::barrier;
 use crate::api::admin::{ChangeRequest, ChangeResponse, MergeRequest, ServerAction, StopResponse};
@@ -16,17 +17,14 @@ pub(crate) async fn change(
     State(app): State<App>,
     JsonBody(ChangeRequest { server, todo }): JsonBody<ChangeRequest>,
 ) -> Response {
-    tracing::info!(server, ?todo, "server change requested");
+    tracing::info!(server, action = json!(todo).as_str(), "server change requested");
+    let register = |server, registration| Command::SetRegistration { server, registration };
     let command = match todo {
         ServerAction::Remove => Command::RemoveServer { server },
         ServerAction::SetMaster => Command::SetRole { server, role: Role::Master },
         ServerAction::SetReplica => Command::SetRole { server, role: Role::Replica },
-        ServerAction::SetStatic => {
-            Command::SetRegistration { server, registration: Registration::Static }
-        }
-        ServerAction::SetDynamic => {
-            Command::SetRegistration { server, registration: Registration::Dynamic }
-        }
+        ServerAction::SetStatic => register(server, Registration::Static),
+        ServerAction::SetDynamic => register(server, Registration::Dynamic),
     };
     Json(barrier::commit(&app, command, BarrierScope::Membership).await).into_response()
 }
@@ -58,10 +56,8 @@ pub(crate) fn change_response(reply: Reply) -> ChangeResponse {
             ChangeResponse::OutcomeUnknown { error: error.to_string() }
         }
         Reply::Failed(error) => ChangeResponse::Refused { error: error.to_string() },
-        Reply::Syncing { .. } | Reply::Stats { .. } | Reply::Barrier { .. } => {
-            ChangeResponse::OutcomeUnknown {
-                error: "internal error: unexpected reply type".to_owned(),
-            }
+        _ => {
+            ChangeResponse::OutcomeUnknown { error: "internal error: unexpected reply type".into() }
         }
     }
 }

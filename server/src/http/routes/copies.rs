@@ -10,10 +10,9 @@ use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use quorate_core::configuration::{Configuration, MAIN};
-use quorate_core::engine::{Position, Statement, Transaction};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, Reply as SqlReply, SqlKind};
-use quorate_core::{Command, CommandError, Reply, Status};
+use quorate_core::engine::Position;
+use quorate_core::shard::Consistency;
+use quorate_core::{Command, CommandError, Reply, Status, shard};
 use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
 
 use super::admin::change_response;
@@ -22,7 +21,7 @@ use super::sql::ShardParam;
 use crate::api::copy_status::{CopyStatusView, copy_views};
 use crate::api::maintenance::{SyncBody, SyncStarted};
 use crate::http::body::JsonBodyOrDefault;
-use crate::http::{App, error_response};
+use crate::http::{App, error_response, unavailable};
 
 /// Timeout for each of the two steps before a backup: finding the latest acknowledged position, and
 /// catching up to it.
@@ -62,10 +61,10 @@ fn add_local_fields(all: &mut [CopyStatusView], configuration: &Configuration, s
 pub(crate) async fn sync(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<ShardParam>,
+    Query(params): Query<ShardParam>,
     JsonBodyOrDefault(SyncBody { shard, full, force }): JsonBodyOrDefault<SyncBody>,
 ) -> Response {
-    let shard = of.shard.or(shard);
+    let shard = params.shard.or(shard);
     let command = Command::Sync { database, shard, full, force };
     let reply = app.handle.command(command).await;
     match reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown)) {
@@ -76,10 +75,8 @@ pub(crate) async fn sync(
         Reply::Failed(error @ CommandError::Refused(_)) => {
             error_response(StatusCode::NOT_FOUND, &error.to_string())
         }
-        Reply::Failed(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
-        reply @ (Reply::Done { .. } | Reply::Stats { .. } | Reply::Barrier { .. }) => {
-            Json(change_response(reply)).into_response()
-        }
+        Reply::Failed(error) => unavailable(error),
+        reply => Json(change_response(reply)).into_response(),
     }
 }
 
@@ -87,13 +84,12 @@ pub(crate) async fn sync(
 pub(crate) fn snapshot_result<T>(
     result: Result<Result<T, SnapshotError>, Stopped>,
 ) -> Result<T, (StatusCode, String)> {
-    match result {
-        Ok(Ok(result)) => Ok(result),
-        Ok(Err(error @ SnapshotError::UnknownShard { .. })) => {
+    match result.map_err(|stopped| (StatusCode::SERVICE_UNAVAILABLE, stopped.to_string()))? {
+        Ok(value) => Ok(value),
+        Err(error @ SnapshotError::UnknownShard { .. }) => {
             Err((StatusCode::NOT_FOUND, error.to_string()))
         }
-        Ok(Err(error)) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
-        Err(stopped) => Err((StatusCode::SERVICE_UNAVAILABLE, stopped.to_string())),
+        Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
     }
 }
 
@@ -101,9 +97,9 @@ pub(crate) fn snapshot_result<T>(
 pub(crate) async fn backup(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<ShardParam>,
+    Query(params): Query<ShardParam>,
 ) -> Response {
-    let shard = of.shard.unwrap_or_else(|| MAIN.to_owned());
+    let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
     let reject = |code, problem: &str| {
         error_response(code, &format!("{problem}{}", holders_hint(&app, &database, &shard)))
     };
@@ -117,8 +113,8 @@ pub(crate) async fn backup(
     if lsn == 0 && may_lack_writes {
         // This is the state of a server that has lost its disk. An empty file must not replace a
         // good backup.
-        let problem = "cannot back up: this node's copy is empty, and the node could not confirm that it is \
-             up to date";
+        let problem = "cannot back up: this node's copy is empty, and the node could not confirm \
+            that it is up to date";
         return reject(StatusCode::SERVICE_UNAVAILABLE, problem);
     }
     let headers = [
@@ -132,8 +128,8 @@ pub(crate) async fn backup(
 
 /// Returns a message suffix that lists the servers with a non-empty copy of the shard.
 fn holders_hint(app: &App, database: &str, shard: &str) -> String {
-    let document = app.handle.configuration();
-    let Some(shard) = document.as_ref().and_then(|document| document.shard(database, shard)) else {
+    let config = app.handle.configuration();
+    let Some(shard) = config.as_ref().and_then(|config| config.shard(database, shard)) else {
         return String::new();
     };
     let names: Vec<_> = shard.holders().map(|node| shard.config.name_of(node)).collect();
@@ -144,15 +140,12 @@ fn holders_hint(app: &App, database: &str, shard: &str) -> String {
 /// acknowledged position if it is known. If it is unknown or the wait times out, the backup
 /// proceeds anyway, because this copy may be the only one left.
 async fn catch_up(app: &App, database: &str, shard: &str) -> Option<Position> {
-    let read = |consistency| SqlRequest {
-        database: database.to_owned(),
-        shard: Some(shard.to_owned()),
-        transaction: Transaction { statements: vec![Statement::new("SELECT 1")] },
-        kind: SqlKind::Read(consistency),
-        timeout: CATCH_UP_TIMEOUT,
-    };
-    let at = async |consistency| match app.handle.sql(read(consistency)).await.ok()?.reply {
-        SqlReply::Done { at, .. } => Some(at),
+    let at = async |consistency| match app
+        .read((database, shard), "SELECT 1", consistency, CATCH_UP_TIMEOUT)
+        .await
+        .ok()?
+    {
+        shard::Reply::Done { at, .. } => Some(at),
         _ => None,
     };
     let newest = at(Consistency::Linearizable).await?;

@@ -13,6 +13,7 @@ use quorate_core::configuration::{
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, DatabaseId, LogId, NodeId};
 use quorate_io::config::DatabaseConfig;
+use serde_json::json;
 
 use super::{barrier, preview};
 use crate::api::admin::ChangeResponse;
@@ -20,7 +21,8 @@ use crate::api::copy_status::copy_status;
 use crate::api::databases::{DatabaseRequest, DatabaseView, Preview, ShardView};
 use crate::api::db_config_json::DbConfigJson;
 use crate::http::body::JsonBody;
-use crate::http::{App, error_response};
+use crate::http::{App, error_response, unavailable};
+use crate::random::random_bytes;
 
 pub(crate) async fn list(State(app): State<App>) -> Result<Response, Response> {
     let status = app.status().await?;
@@ -44,7 +46,7 @@ pub(crate) async fn show(
 }
 
 pub(crate) fn not_in_cluster() -> Response {
-    error_response(StatusCode::SERVICE_UNAVAILABLE, "this node has not joined a cluster yet")
+    unavailable("this node has not joined a cluster yet")
 }
 
 fn unknown_database(name: &str) -> Rejection {
@@ -52,40 +54,34 @@ fn unknown_database(name: &str) -> Rejection {
 }
 
 fn views(configuration: &Configuration, unreachable: &[NodeId]) -> Vec<DatabaseView> {
+    let view = |name: &str, id: DatabaseId, awaited_from| DatabaseView {
+        name: name.to_owned(),
+        id: id.to_string(),
+        shards: BTreeMap::new(),
+        awaited_from,
+        config: None,
+    };
     let mut views: BTreeMap<&str, DatabaseView> = BTreeMap::new();
     for shard in configuration.shards() {
-        let view = views.entry(shard.database_name).or_insert_with(|| DatabaseView {
-            name: shard.database_name.to_owned(),
-            id: shard.database.id.to_string(),
-            shards: BTreeMap::new(),
-            awaited_from: None,
-            config: None,
-        });
+        let name = shard.database_name;
+        let view = views.entry(name).or_insert_with(|| view(name, shard.database.id, None));
         view.shards.insert(shard.name.to_owned(), shard_view(shard, unreachable));
     }
     // Pending imports reserve their names, so they cannot collide with existing databases.
-    views.extend(configuration.reservations.values().flat_map(|bringing| {
-        bringing.databases.iter().map(|database| {
-            let view = DatabaseView {
-                name: database.name.clone(),
-                id: database.id.to_string(),
-                shards: BTreeMap::new(),
-                awaited_from: Some(bringing.name.clone()),
-                config: None,
-            };
-            (database.name.as_str(), view)
-        })
-    }));
+    for reservation in configuration.reservations.values() {
+        for database in &reservation.databases {
+            let importer = Some(reservation.name.clone());
+            views.insert(&database.name, view(&database.name, database.id, importer));
+        }
+    }
     views.into_values().collect()
 }
 
 fn shard_view(shard: ShardRef<'_>, unreachable: &[NodeId]) -> ShardView {
     let name = |node| shard.config.name_of(node);
-    let copies = shard
-        .shard
-        .copies
-        .iter()
-        .map(|(node, status)| (name(*node), copy_status(*status, *node, unreachable)));
+    let copies = shard.shard.copies.iter();
+    let copies =
+        copies.map(|(node, status)| (name(*node), copy_status(*status, *node, unreachable)));
     let owner = shard.preferred_owner();
     let caretaker = shard.preferred_leader().filter(|_| owner.is_none());
     ShardView {
@@ -101,7 +97,7 @@ pub(crate) async fn change(
     State(app): State<App>,
     JsonBody(request): JsonBody<DatabaseRequest>,
 ) -> Response {
-    tracing::info!(?request, "database change requested");
+    tracing::info!(request = %json!(request), "database change requested");
     let Some(configuration) = app.handle.layout().configuration else { return not_in_cluster() };
     let command = match command(&app, &configuration, &request) {
         Ok(command) => command,
@@ -140,7 +136,7 @@ pub(crate) async fn preview(
     let Some(configuration) = app.handle.layout().configuration else { return not_in_cluster() };
     match command(&app, &configuration, &request) {
         Ok(command) => {
-            Json(preview::of(&app, &configuration, &request, &command).await).into_response()
+            Json(preview::preview(&app, &configuration, &request, &command).await).into_response()
         }
         Err(RequestError::Refused(problem)) => {
             Json(Preview::Refused { errors: vec![problem] }).into_response()
@@ -171,23 +167,23 @@ fn command(
         Some(existing) => Ok(existing.id),
         None => Err(RequestError::Refused(unknown_database(name).to_string())),
     };
-    let read = |text: &Option<String>| match text.as_deref().map(rules).transpose() {
-        Ok(rules) => Ok(rules),
-        Err(problem) => Err(RequestError::Invalid(StatusCode::BAD_REQUEST, problem)),
-    };
+    let invalid = |problem| RequestError::Invalid(StatusCode::BAD_REQUEST, problem);
+    let read = |text: &Option<String>| text.as_deref().map(rules).transpose().map_err(invalid);
     Ok(match request.clone() {
         DatabaseRequest::Create { name, config } => {
             let rules = Box::new(read(&config)?.unwrap_or_else(|| app.rules.clone()));
-            ConfigCommand::CreateDatabase { name, id: new_id()?, rules }
+            let random = random_bytes().map_err(|error| {
+                RequestError::Invalid(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+            });
+            let id = DatabaseId(u128::from_le_bytes(random?));
+            ConfigCommand::CreateDatabase { name, id, rules }
         }
         DatabaseRequest::Configure { name, config, drop, .. } => {
             let id = id(&name)?;
             let current_rules = || {
-                let mut rules = configuration.databases.get(&name).map(|d| DatabaseRules::of(d));
-                if let Some(rules) = &mut rules {
-                    rules.shards.retain(|shard, _| !drop.contains(shard));
-                }
-                rules.unwrap_or_default()
+                let mut rules = DatabaseRules::of(&configuration.databases[&name]);
+                rules.shards.retain(|shard, _| !drop.contains(shard));
+                rules
             };
             let rules = Box::new(read(&config)?.unwrap_or_else(current_rules));
             ConfigCommand::Configure { name, id, rules, drop }
@@ -227,15 +223,6 @@ fn find_copy(
         return Err(Rejection::NoCopy { server, database, shard });
     }
     Ok((existing.shard.log, node))
-}
-
-fn new_id() -> Result<DatabaseId, RequestError> {
-    let mut id = [0; 16];
-    getrandom::fill(&mut id).map_err(|error| {
-        let problem = format!("the OS random number generator failed: {error}");
-        RequestError::Invalid(StatusCode::INTERNAL_SERVER_ERROR, problem)
-    })?;
-    Ok(DatabaseId(u128::from_le_bytes(id)))
 }
 
 fn rules(text: &str) -> Result<DatabaseRules, String> {

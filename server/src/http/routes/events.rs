@@ -6,17 +6,15 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use futures_util::stream;
+use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{OwnedSemaphorePermit, broadcast};
 
-use crate::auth;
-use crate::auth::Principal;
+use crate::auth::{Principal, RequiredRole};
 use crate::http::layout_feed::LayoutUpdate;
-use crate::http::{App, EVENTS_MAX, error_response};
+use crate::http::{App, EVENTS_MAX, unavailable};
 
 /// Keep-alive interval, so that both ends detect a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -39,15 +37,18 @@ pub(crate) async fn serve(
     let Ok(permit) = app.subscriber_slots.clone().try_acquire_owned() else {
         let message =
             format!("too many event subscribers (limit {EVENTS_MAX}); use another server");
-        return error_response(StatusCode::SERVICE_UNAVAILABLE, &message);
+        return unavailable(message);
     };
-    let listener = EventSubscriber::new(app, permit);
-    let events = stream::unfold((listener, principal), |(mut listener, principal)| async move {
-        let update = listener.next_for(&principal).await?;
-        Some((Ok::<_, Infallible>(event(&update)), (listener, principal)))
-    });
-    let keep_alive = KeepAlive::new().interval(KEEP_ALIVE).text("alive");
-    Sse::new(events).keep_alive(keep_alive).into_response()
+    let subscriber = EventSubscriber::new(app, permit);
+    let events =
+        stream::unfold((subscriber, principal), |(mut subscriber, principal)| async move {
+            let update = subscriber.next_for(&principal).await?;
+            Some((
+                layout_event(update.configuration.version.0, &update.json),
+                (subscriber, principal),
+            ))
+        });
+    sse_response(events)
 }
 
 impl EventSubscriber {
@@ -58,8 +59,8 @@ impl EventSubscriber {
         Self { app, changes, next, _permit: permit }
     }
 
-    /// Returns the next layout, or `None` once `principal` has lost access: its token was revoked or has
-    /// expired, or it is anonymous and users now exist.
+    /// Returns the next layout, or `None` once `principal` has lost access: its token was revoked
+    /// or has expired, or it is anonymous and users now exist.
     async fn next_for(&mut self, principal: &Principal) -> Option<Arc<LayoutUpdate>> {
         loop {
             // Wake up periodically, because token expiry causes no event.
@@ -68,7 +69,7 @@ impl EventSubscriber {
                 Ok(update) => Some(Arc::clone(&update.as_ref()?.configuration)),
                 Err(_) => self.app.handle.configuration(),
             };
-            config.filter(|config| auth::may_view(principal, config))?;
+            config.filter(|config| principal.is_allowed(RequiredRole::View, Some(config)))?;
             if let Ok(update) = next {
                 return update;
             }
@@ -97,52 +98,39 @@ impl EventSubscriber {
     }
 }
 
-fn event(update: &LayoutUpdate) -> Event {
-    let version = update.configuration.version.0;
-    Event::default().event("layout").id(version.to_string()).data(&update.json)
+pub(crate) fn layout_event(version: u64, json: &str) -> Event {
+    Event::default().event("layout").id(version.to_string()).data(json)
+}
+
+/// Sends `events` as server-sent events, with keep-alive comments in between.
+pub(crate) fn sse_response(events: impl Stream<Item = Event> + Send + 'static) -> Response {
+    let keep_alive = KeepAlive::new().interval(KEEP_ALIVE).text("alive");
+    Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(keep_alive).into_response()
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::configuration::{Configuration, Defaults};
-    use quorate_core::{ClusterId, ConfigVersion};
-    use quorate_io::runtime::{Layout, channel};
+    use quorate_core::ConfigVersion;
+    use quorate_core::configuration::Configuration;
+    use quorate_io::runtime::Layout;
     use tokio::sync::Semaphore;
 
     use super::*;
+    use crate::test_support;
 
     fn version(version: u64) -> impl FnOnce(&mut Layout) {
-        let configuration = Configuration {
-            cluster: ClusterId(1),
-            origin: quorate_core::ClusterId(1),
-            group: "demo".to_owned(),
-            version: ConfigVersion(version),
-            servers: Default::default(),
-            defaults: Defaults::default(),
-            expect_met: true,
-            owner_slots: Vec::new(),
-            databases: Default::default(),
-            last_log: quorate_core::LogId::CONFIGURATION,
-            reservations: std::collections::BTreeMap::new(),
-            absorbed: Default::default(),
-            expelled: Default::default(),
-            departed: Default::default(),
-            dissolved_into: None,
-            users: Default::default(),
-        };
+        let configuration =
+            Configuration { version: ConfigVersion(version), ..test_support::bootstrapped() };
         |layout| layout.configuration = Some(Arc::new(configuration))
     }
 
-    async fn next(listener: &mut EventSubscriber) -> u64 {
-        listener.next().await.unwrap().configuration.version.0
+    async fn next(subscriber: &mut EventSubscriber) -> u64 {
+        subscriber.next().await.unwrap().configuration.version.0
     }
 
     #[tokio::test]
     async fn subscriber_gets_every_version_and_slow_one_skips_to_latest() {
-        let (handle, inbox) = channel();
-        let dir = tempfile::tempdir().unwrap();
-        let admin = crate::auth::admin_token::AdminToken::load_or_generate(dir.path()).unwrap();
-        let app = App::new(handle, admin, Vec::new(), Default::default(), None).unwrap();
+        let (app, inbox) = test_support::app();
         let permits = Arc::new(Semaphore::new(2));
         let permit = || permits.clone().try_acquire_owned().unwrap();
         let mut early = EventSubscriber::new(app.clone(), permit());

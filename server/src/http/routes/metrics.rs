@@ -5,9 +5,10 @@ mod peers;
 
 use std::fmt;
 use std::fmt::Debug;
+use std::sync::atomic::Ordering;
 
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
@@ -15,16 +16,13 @@ use prometheus_client::encoding::{
 };
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
-use quorate_core::State as Life;
-use quorate_io::runtime::Stopped;
 
 use crate::api::view::StatusView;
-use crate::http::{App, ClientMetrics, error_response};
+use crate::http::{App, ClientMetrics, unavailable};
 
 pub(crate) async fn serve(State(app): State<App>) -> Result<Response, Response> {
     let view = app.view().await?;
-    let unavailable =
-        |stopped: Stopped| error_response(StatusCode::SERVICE_UNAVAILABLE, &stopped.to_string());
+
     let stats = app.handle.stats().await.map_err(unavailable)?;
     let configuration = app.handle.configuration();
     let mut metrics = Metrics::new();
@@ -93,7 +91,11 @@ fn node_metrics(metrics: &mut Metrics, view: &StatusView, served: &ClientMetrics
     let mut one = |name, help, value: u64| metrics.family(name, help, vec![(vec![], value)]);
     let coordinates = view.coordinator.as_deref() == Some(view.node.as_str());
     let servers = u64::try_from(view.servers.len()).unwrap_or(u64::MAX);
-    one("member", "1 if this node is a cluster member.", (view.state == Life::Member).into());
+    one(
+        "member",
+        "1 if this node is a cluster member.",
+        (view.state == quorate_core::State::Member).into(),
+    );
     one("coordinator", "1 if this node is the coordinator.", coordinates.into());
     one("quorum", "1 if the configuration log has a quorum.", view.no_quorum.is_none().into());
     one("servers", "Number of servers in the cluster.", servers);
@@ -108,14 +110,12 @@ fn node_metrics(metrics: &mut Metrics, view: &StatusView, served: &ClientMetrics
     let other = c.datagrams_other_group;
     one("datagrams_other_group_total", "Datagrams received from other groups.", other);
     one("packets_bad_total", "Malformed packets received.", c.packets_bad);
-    one(
-        "messages_dropped_total",
-        "Unexpected Raft messages that were dropped.",
-        c.messages_dropped,
-    );
+    let dropped = c.messages_dropped;
+    one("messages_dropped_total", "Unexpected Raft messages that were dropped.", dropped);
     one("handshakes_refused_total", "Handshakes refused.", c.refused);
     one("campaigns_total", "Elections started.", c.campaigns);
-    let (clients, requests) = served.counts();
+    let [clients, requests] =
+        [&served.clients, &served.requests].map(|n| n.load(Ordering::Relaxed));
     one("clients", "Open connections on the client port.", clients);
     one("client_requests_total", "Requests received on the client port.", requests);
 }

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use quorate_core::configuration;
 use quorate_core::configuration::{ConfigCommand, Configuration, DatabaseRules, ShardPresence};
-use quorate_core::engine::{Statement, Transaction, Value};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, Reply, SqlKind};
+use quorate_core::engine::Value;
+use quorate_core::shard::{Consistency, Reply};
 use quorate_io::config::DatabaseConfig;
 
 use crate::api::databases::{ChangePlan, DatabaseRequest, PlannedChanges, Preview};
@@ -33,18 +32,18 @@ pub(crate) fn moves(config: &Configuration, command: &ConfigCommand) -> PlannedC
         ConfigCommand::Configure { name, .. } | ConfigCommand::SetOwner { name, .. } => Some(name),
         _ => None,
     };
-    let written = |config: &Configuration| {
+    let to_json = |config: &Configuration| {
         let database_config = config.databases.get(name?)?;
         Some(DbConfigJson::of(&DatabaseRules::of(database_config), 0))
     };
-    let settings = written(config).zip(after.as_ref().and_then(written));
+    let settings = to_json(config).zip(after.as_ref().and_then(to_json));
     PlannedChanges {
         settings: settings.map(|(before, after)| before.changes(&after)).unwrap_or_default(),
         shards: moves.iter().map(ToString::to_string).collect(),
     }
 }
 
-pub(crate) async fn of(
+pub(crate) async fn preview(
     app: &App,
     config: &Configuration,
     request: &DatabaseRequest,
@@ -86,27 +85,24 @@ async fn summarize_shard(app: &App, database: &str, shard: &str) -> String {
                   AND name NOT LIKE '\\_quorate%' ESCAPE '\\' ORDER BY name LIMIT 400";
     let tables = match query(app, database, shard, tables).await {
         Ok(rows) => rows,
-        Err(why) => return format!("could not be inspected ({why})"),
+        Err(error) => return format!("could not be inspected ({error})"),
     };
-    let names: Vec<String> = tables
-        .into_iter()
-        .filter_map(|row| match row.into_iter().next() {
-            Some(Value::Text(name)) => Some(name),
-            _ => None,
-        })
-        .collect();
+    let name = |row: Vec<Value>| match row.into_iter().next() {
+        Some(Value::Text(name)) => Some(name),
+        _ => None,
+    };
+    let names: Vec<String> = tables.into_iter().filter_map(name).collect();
     if names.is_empty() {
         return "holds no tables".to_owned();
     }
-    let of = |name: &String| format!("(SELECT count(*) FROM \"{}\")", name.replace('"', "\"\""));
-    let sum = names.iter().map(of).collect::<Vec<_>>().join(" + ");
-    let count = match query(app, database, shard, &format!("SELECT {sum}")).await {
-        Ok(rows) => match rows.first().and_then(|row| row.first()) {
-            Some(Value::Integer(1)) => "1 row".to_owned(),
-            Some(Value::Integer(count)) => format!("{count} rows"),
-            _ => "an unknown number of rows".to_owned(),
-        },
-        Err(_) => "an unknown number of rows".to_owned(),
+    let count_rows =
+        |name: &String| format!("(SELECT count(*) FROM \"{}\")", name.replace('"', "\"\""));
+    let sum = names.iter().map(count_rows).collect::<Vec<_>>().join(" + ");
+    let rows = query(app, database, shard, &format!("SELECT {sum}")).await.unwrap_or_default();
+    let count = match rows.first().and_then(|row| row.first()) {
+        Some(Value::Integer(1)) => "1 row".to_owned(),
+        Some(Value::Integer(count)) => format!("{count} rows"),
+        _ => "an unknown number of rows".to_owned(),
     };
     let tables = if names.len() == 1 { "table" } else { "tables" };
     format!("holds {count} in {} {tables}: {}", names.len(), names.join(", "))
@@ -118,30 +114,18 @@ async fn query(
     shard: &str,
     sql: &str,
 ) -> Result<Vec<Vec<Value>>, String> {
-    let request = SqlRequest {
-        database: database.to_owned(),
-        shard: Some(shard.to_owned()),
-        transaction: Transaction { statements: vec![Statement::new(sql)] },
-        kind: SqlKind::Read(Consistency::Local),
-        timeout: INSPECT_TIMEOUT,
-    };
-    match app.handle.sql(request).await.map(|answer| answer.reply) {
+    match app.read((database, shard), sql, Consistency::Local, INSPECT_TIMEOUT).await {
         Ok(Reply::Done { rows, .. }) => {
             Ok(rows.into_iter().next().map(|rows| rows.rows).unwrap_or_default())
         }
         Ok(Reply::Failed(error)) => Err(error.to_string()),
-        Ok(
-            Reply::Compared { .. }
-            | Reply::Session { .. }
-            | Reply::Began { .. }
-            | Reply::Stepped { .. },
-        ) => Err("unexpected reply type".to_owned()),
+        Ok(_) => Err("unexpected reply type".to_owned()),
         Err(stopped) => Err(stopped.to_string()),
     }
 }
 
 /// Parser warnings for the submitted configuration, and settings in it that have no effect.
-fn notes(document: &Configuration, request: &DatabaseRequest) -> Vec<String> {
+fn notes(config: &Configuration, request: &DatabaseRequest) -> Vec<String> {
     let (DatabaseRequest::Create { config: Some(text), .. }
     | DatabaseRequest::Configure { config: Some(text), .. }) = request
     else {
@@ -151,17 +135,13 @@ fn notes(document: &Configuration, request: &DatabaseRequest) -> Vec<String> {
         return Vec::new();
     };
     let mut notes: Vec<String> = notes.iter().map(ToString::to_string).collect();
-    let given: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
-    let defaults = &document.defaults;
-    let of_cluster = [
-        ("newNodeStrategy", read.new_node_strategy != defaults.new_node_strategy),
-        (
-            "autoRemoveOfflineServers",
-            read.auto_remove.as_ref().is_some_and(|at| at.value != defaults.auto_remove),
-        ),
-    ];
-    for (key, differs) in of_cluster {
-        if differs && given.get(key).is_some() {
+    let json: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
+    let defaults = &config.defaults;
+    let strategy = read.new_node_strategy != defaults.new_node_strategy;
+    let auto_remove = read.auto_remove.as_ref().is_some_and(|at| at.value != defaults.auto_remove);
+    for (key, differs) in [("newNodeStrategy", strategy), ("autoRemoveOfflineServers", auto_remove)]
+    {
+        if differs && json.get(key).is_some() {
             notes.push(format!(
                 "{key} is ignored: it is a cluster-wide setting, fixed when the cluster was \
                  bootstrapped"
@@ -169,7 +149,7 @@ fn notes(document: &Configuration, request: &DatabaseRequest) -> Vec<String> {
         }
     }
     if let DatabaseRequest::Configure { name, drop, .. } = request
-        && let Some(database_config) = document.databases.get(name)
+        && let Some(database_config) = config.databases.get(name)
     {
         let named = read.rules().shards;
         let left_out = database_config.shards.keys().filter(|shard| {

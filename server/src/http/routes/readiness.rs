@@ -11,7 +11,6 @@ use serde_json::json;
 
 use crate::http::{App, error_response};
 
-/// The query parameters.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Probe {
@@ -27,11 +26,15 @@ pub(crate) async fn serve(
         Ok(Query(probe)) => probe,
         Err(rejection) => return error_response(StatusCode::BAD_REQUEST, &rejection.body_text()),
     };
-    let reason = match app.handle.readiness(probe.mode, probe.db).await {
-        Ok(Ok(())) => return Json(json!({ "ready": true })).into_response(),
-        Ok(Err(not_ready)) => not_ready.to_string(),
-        Err(stopped) => stopped.to_string(),
-    };
+    readiness_response(match app.handle.readiness(probe.mode, probe.db).await {
+        Ok(ready) => ready.err().map(|reason| reason.to_string()),
+        Err(stopped) => Some(stopped.to_string()),
+    })
+}
+
+/// The response of `/readyz`, given the reason for not being ready, if any.
+pub(crate) fn readiness_response(not_ready: Option<String>) -> Response {
+    let Some(reason) = not_ready else { return Json(json!({ "ready": true })).into_response() };
     let body = json!({ "ready": false, "reason": reason });
     (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
 }

@@ -1,5 +1,6 @@
 //! `POST /db/{db}/restore`: replaces a shard's contents with the uploaded SQLite database.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use axum::Json;
@@ -9,7 +10,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt as _;
 use quorate_core::configuration::MAIN;
-use quorate_core::engine::{Fault, Statement, Transaction, Value};
+use quorate_core::engine::{Fault, Transaction, Value};
 use quorate_core::node::{SqlRequest, StuckShard};
 use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
 use quorate_core::wire::BarrierScope;
@@ -31,7 +32,6 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 /// The upload is written to disk in chunks of this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// The query parameters.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RestoreParams {
@@ -89,28 +89,16 @@ pub(crate) async fn restore(
             warn!(database, shard, %error, "restore failed or its outcome is unknown");
             shard_error_response(&app, &error)
         }
-        Ok(
-            Reply::Compared { .. }
-            | Reply::Session { .. }
-            | Reply::Began { .. }
-            | Reply::Stepped { .. },
-        )
-        | Err(_) => shard_error_response(&app, &ShardError::OutcomeUnknown),
+        _ => shard_error_response(&app, &ShardError::OutcomeUnknown),
     }
 }
 
 /// The shard's current foreign key setting, or the default (on) if the shard does not answer: a
 /// restore must also work when no copy can be read.
 async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
-    let request = SqlRequest {
-        database: database.to_owned(),
-        shard: Some(shard.to_owned()),
-        transaction: Transaction { statements: vec![Statement::new("PRAGMA foreign_keys")] },
-        kind: SqlKind::Read(Consistency::Linearizable),
-        timeout: Duration::from_secs(3),
-    };
-    let Ok(Reply::Done { rows, .. }) = app.handle.sql(request).await.map(|answer| answer.reply)
-    else {
+    let (sql, timeout) = ("PRAGMA foreign_keys", Duration::from_secs(3));
+    let reply = app.read((database, shard), sql, Consistency::Linearizable, timeout).await;
+    let Ok(Reply::Done { rows, .. }) = reply else {
         warn!(database, shard, "foreign key setting unavailable for restore; defaulting to on");
         return true;
     };
@@ -124,15 +112,9 @@ async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, 
     let (mut buffered, mut full): (Vec<Bytes>, Option<Fault>) = (Vec::new(), None);
     let mut length = 0;
     loop {
-        let part = match parts.next().await {
-            Some(Ok(part)) => Some(part),
-            Some(Err(error)) => {
-                let message =
-                    format!("restore failed and nothing was changed: incomplete upload: {error}");
-                return Err(error_response(StatusCode::BAD_REQUEST, &message));
-            }
-            None => None,
-        };
+        let incomplete =
+            |error| rejected(StatusCode::BAD_REQUEST, format!("incomplete upload: {error}"));
+        let part = parts.next().await.transpose().map_err(incomplete)?;
         let at_end = part.is_none();
         if let Some(part) = part.filter(|_| full.is_none()) {
             length += part.len();
@@ -140,35 +122,23 @@ async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, 
         }
         if length >= CHUNK_BYTES || at_end {
             length = 0;
-            let some = std::mem::take(&mut buffered);
-            let (returned, written) = run_blocking(move || {
-                let written = some.iter().try_for_each(|part| file.write(part));
-                (file, written)
-            })
-            .await?;
-            file = returned;
-            full = full.or(written.err());
+            let chunk = std::mem::take(&mut buffered);
+            let write = move || (chunk.iter().try_for_each(|part| file.write(part)), file);
+            let (written, returned) = run_blocking(write).await?;
+            (file, full) = (returned, full.or(written.err()));
         }
         if at_end {
             break;
         }
     }
     if let Some(fault) = full {
-        let message =
-            format!("restore failed and nothing was changed: cannot store the upload: {fault}");
-        return Err(error_response(StatusCode::INSUFFICIENT_STORAGE, &message));
+        let reason = format!("cannot store the upload: {fault}");
+        return Err(rejected(StatusCode::INSUFFICIENT_STORAGE, reason));
     }
-    let (file, checked) = run_blocking(move || {
-        let checked = file.check();
-        (file, checked)
-    })
-    .await?;
-    checked.map(|()| file).map_err(|why| {
-        let code = match why {
-            AdoptError::Failed(_) => StatusCode::INSUFFICIENT_STORAGE,
-            _ => StatusCode::UNPROCESSABLE_ENTITY,
-        };
-        error_response(code, &format!("restore failed and nothing was changed: {why}"))
+    let (checked, file) = run_blocking(move || (file.check(), file)).await?;
+    checked.map(|()| file).map_err(|error| match error {
+        AdoptError::Failed(_) => rejected(StatusCode::INSUFFICIENT_STORAGE, error),
+        _ => rejected(StatusCode::UNPROCESSABLE_ENTITY, error),
     })
 }
 
@@ -176,8 +146,10 @@ async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, 
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Response> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| {
-        let message = format!("restore failed and nothing was changed: {error}");
-        error_response(StatusCode::INTERNAL_SERVER_ERROR, &message)
-    })
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| rejected(StatusCode::INTERNAL_SERVER_ERROR, error))
+}
+
+fn rejected(code: StatusCode, reason: impl Display) -> Response {
+    error_response(code, &format!("restore failed and nothing was changed: {reason}"))
 }

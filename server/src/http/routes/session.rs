@@ -10,7 +10,7 @@ use quorate_core::node::SqlRequest;
 use quorate_core::shard::{IdempotencyKey, Reply, SessionId, ShardError, SqlKind};
 use quorate_core::{ClusterId, Index, LogId, Term};
 use quorate_io::runtime::SqlResponse;
-use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::sql::{ShardParam, shard_error_response};
 use crate::api::sql::OnceBody;
@@ -19,40 +19,29 @@ use crate::http::App;
 /// Timeout for opening a session.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The response of `/session`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct SessionBody {
-    /// The session ID, to be sent in `once`.
-    pub(crate) session: String,
-}
-
 impl OnceBody {
     /// Validates and parses the key.
-    ///
-    /// # Errors
-    /// A message for the client.
     pub(crate) fn parse(&self) -> Result<IdempotencyKey, String> {
-        let Self { session, sequence, acknowledged } = self;
-        let (sequence, acknowledged) = (*sequence, *acknowledged);
+        let Self { sequence, acknowledged, .. } = *self;
         if sequence <= acknowledged {
             return Err(format!(
                 "\"sequence\" is {sequence} and must be above \"acknowledged\", {acknowledged}"
             ));
         }
-        let ((cluster, log), session) = parse_session(session)?;
+        let ((cluster, log), session) = parse_session(&self.session)?;
         Ok(IdempotencyKey { cluster, log, session, sequence, acknowledged })
     }
 }
 
 /// Formats a session ID as `cluster.log.index.term.number`.
-fn text((cluster, log): (ClusterId, LogId), session: SessionId) -> String {
+fn format_session((cluster, log): (ClusterId, LogId), session: SessionId) -> String {
     let SessionId { at, number } = session;
     format!("{cluster}.{}.{}.{}.{number}", log.0, at.index.0, at.term.0)
 }
 
 fn parse_session(text: &str) -> Result<((ClusterId, LogId), SessionId), String> {
     let parts: Vec<&str> = text.split('.').collect();
-    let parse_session = || {
+    let parse = || {
         let [cluster, log, index, term, number] = parts.as_slice() else { return None };
         let at = Position { index: Index(index.parse().ok()?), term: Term(term.parse().ok()?) };
         // No log grows this long, and larger indexes would collide with other sessions.
@@ -62,26 +51,25 @@ fn parse_session(text: &str) -> Result<((ClusterId, LogId), SessionId), String> 
         in_range.then_some((of, session))
     };
     let shown: String = text.chars().take(80).collect();
-    parse_session()
-        .ok_or_else(|| format!("invalid session '{shown}': use the value returned by /session"))
+    parse().ok_or_else(|| format!("invalid session '{shown}': use the value returned by /session"))
 }
 
 pub(crate) async fn open(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<ShardParam>,
+    Query(params): Query<ShardParam>,
 ) -> Response {
     let request = SqlRequest {
         database,
-        shard: of.shard,
+        shard: params.shard,
         transaction: Transaction::default(),
         kind: SqlKind::OpenSession,
         timeout: TIMEOUT,
     };
     match app.handle.sql(request).await {
-        Ok(SqlResponse { reply: Reply::Session { session }, shard: Some(of) }) => {
-            let session = text((of.cluster, of.log), session);
-            Json(SessionBody { session }).into_response()
+        Ok(SqlResponse { reply: Reply::Session { session }, shard: Some(shard) }) => {
+            Json(json!({ "session": format_session((shard.cluster, shard.log), session) }))
+                .into_response()
         }
         Ok(SqlResponse { reply: Reply::Failed(error), .. }) => shard_error_response(&app, &error),
         _ => shard_error_response(&app, &ShardError::TimedOut),
@@ -97,7 +85,7 @@ mod tests {
         let at = Position { index: Index((1 << 55) - 1), term: Term(u64::MAX) };
         let session = SessionId { at, number: 255 };
         let of = (ClusterId(u128::MAX - 5), LogId(7));
-        assert_eq!(parse_session(&text(of, session)), Ok((of, session)));
+        assert_eq!(parse_session(&format_session(of, session)), Ok((of, session)));
         let cluster = of.0;
         let parts = ["", "1.2.3", "1.2.3.256", "1.2.3.4.5", "1.36028797018963968.3.4", "1.-2.3.4"];
         for wrong in parts.map(|parts| format!("{cluster}.{parts}")) {

@@ -60,31 +60,31 @@ impl SqlAccess {
 pub(crate) async fn execute(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<ShardParam>,
+    Query(params): Query<ShardParam>,
     body: Result<Json<SqlBody>, JsonRejection>,
 ) -> Response {
-    parse_and_run(&Backend::Node(app), database, of, body, SqlAccess::Write).await
+    parse_and_run(&Backend::Node(app), database, params, body, SqlAccess::Write).await
 }
 
 pub(crate) async fn query(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<ShardParam>,
+    Query(params): Query<ShardParam>,
     body: Result<Json<SqlBody>, JsonRejection>,
 ) -> Response {
-    parse_and_run(&Backend::Node(app), database, of, body, SqlAccess::Read).await
+    parse_and_run(&Backend::Node(app), database, params, body, SqlAccess::Read).await
 }
 
 /// Runs the transaction in `body`, or returns the parse error.
 pub(crate) async fn parse_and_run(
     backend: &Backend,
     database: String,
-    of: ShardParam,
+    params: ShardParam,
     body: Result<Json<SqlBody>, JsonRejection>,
     access: SqlAccess,
 ) -> Response {
     match body {
-        Ok(Json(body)) => run(backend, database, of.shard, body, access).await,
+        Ok(Json(body)) => run(backend, database, params.shard, body, access).await,
         Err(rejection) if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE => {
             let problem = format!(
                 "request is longer than {SQL_BYTES_MAX} bytes; split it. No changes were made"
@@ -108,20 +108,17 @@ pub(crate) async fn run(
              no changes were made";
         return error_response(StatusCode::BAD_REQUEST, message);
     }
-    let kind = match kind_of(&body, access) {
-        Ok(kind) => kind,
-        Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
-    };
     let timeout = body.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
-    let transaction = match transaction(body) {
-        Ok(transaction) => transaction,
+    let parsed = kind_of(&body, access).and_then(|kind| Ok((kind, transaction(body)?)));
+    let (kind, transaction) = match parsed {
+        Ok(parsed) => parsed,
         Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
     };
     let request = SqlRequest { database, shard, transaction, kind, timeout };
     let answer = backend.sql(request).await;
     match answer.result {
         Ok(Reply::Done { at, rows }) => {
-            let token = answer.shard.map(|of| token(of, at));
+            let token = answer.shard.map(|shard| token(shard, at));
             let results = rows.into_iter().map(result).collect();
             Json(SqlResponse { lsn: at.index.0, token, results }).into_response()
         }
@@ -133,19 +130,17 @@ pub(crate) async fn run(
 fn kind_of(body: &SqlBody, access: SqlAccess) -> Result<SqlKind, String> {
     if access == SqlAccess::Write {
         return match (body.consistency.is_some() || body.token.is_some(), &body.once) {
-            (true, _) => Err("\"consistency\" and \"token\" are valid only for /query".to_owned()),
+            (true, _) => Err("\"consistency\" and \"token\" are valid only for /query".into()),
             (false, Some(once)) => Ok(SqlKind::IdempotentWrite(once.parse()?)),
             (false, None) => Ok(SqlKind::Write),
         };
     }
     if body.once.is_some() {
-        return Err(
-            "\"once\" is valid only for /execute; queries are always safe to retry".to_owned()
-        );
+        return Err("\"once\" is valid only for /execute; queries are always safe to retry".into());
     }
     Ok(SqlKind::Read(match (&body.token, body.consistency) {
         (Some(_), Some(_)) => {
-            return Err("specify \"token\" or \"consistency\", not both".to_owned());
+            return Err("specify \"token\" or \"consistency\", not both".into());
         }
         (Some(token), None) => Consistency::Since(parse_token(token)?),
         (None, Some(ConsistencyBody::Linearizable)) => Consistency::Linearizable,
@@ -177,7 +172,7 @@ fn transaction(body: SqlBody) -> Result<Transaction, String> {
     let single = body.sql.map(|sql| StatementBody { sql, args: body.args });
     let statements: Vec<StatementBody> = single.into_iter().chain(body.statements).collect();
     if statements.is_empty() {
-        return Err("missing SQL: specify \"sql\" or a non-empty \"statements\"".to_owned());
+        return Err("missing SQL: specify \"sql\" or a non-empty \"statements\"".into());
     }
     if statements.len() > STATEMENTS_MAX {
         return Err(format!("a transaction can have at most {STATEMENTS_MAX} statements"));
@@ -194,7 +189,7 @@ fn statement(body: StatementBody) -> Result<Statement, String> {
             (list.into_iter().map(value).collect::<Result<_, _>>()?, Vec::new())
         }
         Some(SqlArgs::Named(named)) => {
-            let pair = |(name, given)| value(given).map(|value| (name, value));
+            let pair = |(name, json)| value(json).map(|value| (name, value));
             (Vec::new(), named.into_iter().map(pair).collect::<Result<_, _>>()?)
         }
     };
@@ -202,9 +197,9 @@ fn statement(body: StatementBody) -> Result<Statement, String> {
 }
 
 /// Converts a JSON parameter to an SQL value.
-fn value(given: serde_json::Value) -> Result<Value, String> {
+fn value(json: serde_json::Value) -> Result<Value, String> {
     use serde_json::Value as Json;
-    Ok(match given {
+    Ok(match json {
         Json::Null => Value::Null,
         Json::Bool(truth) => Value::Integer(i64::from(truth)),
         Json::Number(number) => match (number.as_i64(), number.as_f64()) {
@@ -223,18 +218,15 @@ fn value(given: serde_json::Value) -> Result<Value, String> {
                 text.ok_or("an object parameter must be a BLOB of the form {\"base64\": \"...\"}")?;
             Value::Blob(BASE64.decode(text).map_err(|error| format!("invalid base64: {error}"))?)
         }
-        Json::Array(_) => return Err("an array is not a valid parameter value".to_owned()),
+        Json::Array(_) => return Err("an array is not a valid parameter value".into()),
     })
 }
 
 fn result(rows: Rows) -> ResultBody {
+    let row = |row: Vec<Value>| row.into_iter().map(value_to_json).collect();
     ResultBody {
         columns: rows.columns.into_iter().map(|column| column.name).collect(),
-        rows: rows
-            .rows
-            .into_iter()
-            .map(|row| row.into_iter().map(value_to_json).collect())
-            .collect(),
+        rows: rows.rows.into_iter().map(row).collect(),
         affected: rows.affected,
         last_insert_rowid: rows.last_insert_rowid,
     }
@@ -260,15 +252,9 @@ pub(crate) fn shard_error_response(app: &App, error: &ShardError) -> Response {
 /// Builds an error response. Its `outcome` field says whether the request was applied:
 /// `nothing-done`, `done` or `unknown`.
 fn backend_error_response(backend: &Backend, error: &BackendError) -> Response {
-    let (code, outcome) = match error {
-        BackendError::Shard(error) => outcome(error),
-        BackendError::Unauthenticated(_) => (StatusCode::UNAUTHORIZED, "nothing-done"),
-        BackendError::PermissionDenied(_) => (StatusCode::FORBIDDEN, "nothing-done"),
-        BackendError::TimedOut(_) => (StatusCode::SERVICE_UNAVAILABLE, "nothing-done"),
-        BackendError::OutcomeUnknown(_) => (StatusCode::GATEWAY_TIMEOUT, "unknown"),
-    };
+    let (code, outcome, kind) = classify(error);
     let message = backend.describe_error(error);
-    let mut body = json!({ "error": message, "outcome": outcome, "kind": kind(error) });
+    let mut body = json!({ "error": message, "outcome": outcome, "kind": kind });
     if let BackendError::Shard(ShardError::Sql(sql)) = error {
         body["statement"] = sql.statement.into();
         body["code"] = sql.code.into();
@@ -276,67 +262,49 @@ fn backend_error_response(backend: &Backend, error: &BackendError) -> Response {
     (code, Json(body)).into_response()
 }
 
-fn outcome(error: &ShardError) -> (StatusCode, &'static str) {
-    match error {
-        ShardError::Sql(e) if e.kind == SqlErrorKind::Timeout => {
-            (StatusCode::GATEWAY_TIMEOUT, "nothing-done")
-        }
-        ShardError::Sql(e) if e.kind == SqlErrorKind::TooLarge => {
-            (StatusCode::PAYLOAD_TOO_LARGE, "nothing-done")
-        }
-        ShardError::Sql(_) => (StatusCode::BAD_REQUEST, "nothing-done"),
-        ShardError::UnknownDatabase { .. } | ShardError::UnknownShard { .. } => {
-            (StatusCode::NOT_FOUND, "nothing-done")
-        }
-        ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. } => {
-            (StatusCode::GONE, "nothing-done")
-        }
-        ShardError::Restoring | ShardError::TransactionLost { .. } => {
-            (StatusCode::CONFLICT, "nothing-done")
-        }
-        ShardError::NotStaged(_) => (StatusCode::BAD_GATEWAY, "nothing-done"),
-        ShardError::Busy => (StatusCode::TOO_MANY_REQUESTS, "nothing-done"),
-        ShardError::NotOwner { .. }
-        | ShardError::OwnerAway { .. }
-        | ShardError::NoQuorum { .. }
-        | ShardError::Unavailable(_)
-        | ShardError::TimedOut => (StatusCode::SERVICE_UNAVAILABLE, "nothing-done"),
-        ShardError::CommittedBelowQuorum { .. } => (StatusCode::GATEWAY_TIMEOUT, "done"),
-        ShardError::OutcomeUnknown => (StatusCode::GATEWAY_TIMEOUT, "unknown"),
-        ShardError::SessionExpired => (StatusCode::GONE, "unknown"),
-        ShardError::AlreadyDone { .. } => (StatusCode::CONFLICT, "done"),
-        ShardError::Superseded => (StatusCode::CONFLICT, "unknown"),
-    }
-}
-
-/// The machine-readable `kind` of an error.
-pub(crate) fn kind(error: &BackendError) -> &'static str {
+/// The HTTP status of an error, and the `outcome` and machine-readable `kind` in its body.
+pub(crate) fn classify(error: &BackendError) -> (StatusCode, &'static str, &'static str) {
+    let not_applied = |status, kind| (status, "nothing-done", kind);
+    let unavailable = |kind| not_applied(StatusCode::SERVICE_UNAVAILABLE, kind);
+    let unknown = (StatusCode::GATEWAY_TIMEOUT, "unknown", "outcome-unknown");
     let error = match error {
         BackendError::Shard(error) => error,
-        BackendError::Unauthenticated(_) => return "not-let-in",
-        BackendError::PermissionDenied(_) => return "denied",
-        BackendError::TimedOut(_) => return "timed-out",
-        BackendError::OutcomeUnknown(_) => return "outcome-unknown",
+        BackendError::Unauthenticated(_) => {
+            return not_applied(StatusCode::UNAUTHORIZED, "not-let-in");
+        }
+        BackendError::PermissionDenied(_) => return not_applied(StatusCode::FORBIDDEN, "denied"),
+        BackendError::TimedOut(_) => return unavailable("timed-out"),
+        BackendError::OutcomeUnknown(_) => return unknown,
     };
     match error {
-        ShardError::Sql(_) => "sql",
-        ShardError::NotOwner { .. } => "no-owner",
-        ShardError::OwnerAway { .. } => OWNER_AWAY,
-        ShardError::NoQuorum { .. } => "no-quorum",
-        ShardError::CommittedBelowQuorum { .. } => "committed-below-quorum",
-        ShardError::OutcomeUnknown => "outcome-unknown",
-        ShardError::Busy => "busy",
-        ShardError::TimedOut => "timed-out",
-        ShardError::UnknownDatabase { .. } => "unknown-database",
-        ShardError::UnknownShard { .. } => "unknown-shard",
-        ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. } => "stale-token",
-        ShardError::Unavailable(_) => "unavailable",
-        ShardError::Restoring => "restoring",
-        ShardError::NotStaged(_) => "not-staged",
-        ShardError::TransactionLost { .. } => "transaction-lost",
-        ShardError::SessionExpired => "session-expired",
-        ShardError::AlreadyDone { .. } => "already-done",
-        ShardError::Superseded => "superseded",
+        ShardError::Sql(error) => match error.kind {
+            SqlErrorKind::Timeout => not_applied(StatusCode::GATEWAY_TIMEOUT, "sql"),
+            SqlErrorKind::TooLarge => not_applied(StatusCode::PAYLOAD_TOO_LARGE, "sql"),
+            _ => not_applied(StatusCode::BAD_REQUEST, "sql"),
+        },
+        ShardError::UnknownDatabase { .. } => {
+            not_applied(StatusCode::NOT_FOUND, "unknown-database")
+        }
+        ShardError::UnknownShard { .. } => not_applied(StatusCode::NOT_FOUND, "unknown-shard"),
+        ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. } => {
+            not_applied(StatusCode::GONE, "stale-token")
+        }
+        ShardError::Restoring => not_applied(StatusCode::CONFLICT, "restoring"),
+        ShardError::TransactionLost { .. } => not_applied(StatusCode::CONFLICT, "transaction-lost"),
+        ShardError::NotStaged(_) => not_applied(StatusCode::BAD_GATEWAY, "not-staged"),
+        ShardError::Busy => not_applied(StatusCode::TOO_MANY_REQUESTS, "busy"),
+        ShardError::NotOwner { .. } => unavailable("no-owner"),
+        ShardError::OwnerAway { .. } => unavailable(OWNER_AWAY),
+        ShardError::NoQuorum { .. } => unavailable("no-quorum"),
+        ShardError::Unavailable(_) => unavailable("unavailable"),
+        ShardError::TimedOut => unavailable("timed-out"),
+        ShardError::CommittedBelowQuorum { .. } => {
+            (StatusCode::GATEWAY_TIMEOUT, "done", "committed-below-quorum")
+        }
+        ShardError::OutcomeUnknown => unknown,
+        ShardError::SessionExpired => (StatusCode::GONE, "unknown", "session-expired"),
+        ShardError::AlreadyDone { .. } => (StatusCode::CONFLICT, "done", "already-done"),
+        ShardError::Superseded => (StatusCode::CONFLICT, "unknown", "superseded"),
     }
 }
 
@@ -351,7 +319,7 @@ mod tests {
             (json!(true), Value::Integer(1)),
             (json!(9_007_199_254_740_993_i64), Value::Integer(9_007_199_254_740_993)),
             (json!(1.5), Value::Real(1.5)),
-            (json!("é"), Value::Text("é".to_owned())),
+            (json!("é"), Value::Text("é".into())),
             (json!({ "base64": "AP8=" }), Value::Blob(vec![0, 255])),
         ];
         for (text, expected) in cases {

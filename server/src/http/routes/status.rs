@@ -21,12 +21,11 @@ use serde::Deserialize;
 
 use crate::api::cluster_stats::{ClusterStats, ClusterStatsBuilder, StatsSections};
 use crate::api::view::StatusView;
-use crate::http::{App, error_response};
+use crate::http::{App, error_response, unavailable};
 
 /// Timeout for the other servers' statistics.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The query parameters.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct StatusParams {
@@ -62,12 +61,9 @@ async fn view(app: &App, sections: &StatsSections) -> Result<StatusView, Respons
         Ok(Reply::Stats { servers }) => servers,
         Ok(Reply::Failed(CommandError::Busy)) => {
             let busy = "too many concurrent statistics requests; try again shortly";
-            return Err(error_response(StatusCode::SERVICE_UNAVAILABLE, busy));
+            return Err(unavailable(busy));
         }
-        Ok(_) | Err(_) => {
-            let stopped = "the node has stopped";
-            return Err(error_response(StatusCode::SERVICE_UNAVAILABLE, stopped));
-        }
+        _ => return Err(unavailable("the node has stopped")),
     };
     // Read the local status after the responses, so that it is at least as new.
     let status = app.status().await?;

@@ -1,6 +1,6 @@
 //! `/users`: user and token management for admins.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -15,32 +15,33 @@ use super::databases::not_in_cluster;
 use crate::api::admin::ChangeResponse;
 use crate::api::users::{EXPIRES_MAX, Password, TokenView, UserRequest, UserResponse, UserView};
 use crate::auth;
-use crate::auth::{Principal, is_expired};
+use crate::auth::{Principal, is_expired, unix_time};
 use crate::http::body::JsonBody;
 use crate::http::{App, error_response};
 
 impl UserRequest {
-    fn user(&self) -> &str {
+    /// The name of the action and the user that it applies to.
+    fn describe(&self) -> (&'static str, &str) {
         match self {
-            Self::Add { user, .. }
-            | Self::Drop { user }
-            | Self::SetRole { user, .. }
-            | Self::SetPassword { user, .. }
-            | Self::AddToken { user, .. }
-            | Self::DropToken { user, .. } => user,
+            Self::Add { user, .. } => ("add", user),
+            Self::Drop { user } => ("drop", user),
+            Self::SetRole { user, .. } => ("set-role", user),
+            Self::SetPassword { user, .. } => ("set-password", user),
+            Self::AddToken { user, .. } => ("add-token", user),
+            Self::DropToken { user, .. } => ("drop-token", user),
         }
     }
 }
 
 pub(crate) async fn list(State(app): State<App>) -> Response {
     let Some(configuration) = app.handle.configuration() else { return not_in_cluster() };
-    let now = SystemTime::now();
+    let now = unix_time();
     let views: Vec<UserView> =
         configuration.users.iter().map(|(name, user)| view(name, user, now)).collect();
     Json(views).into_response()
 }
 
-fn view(name: &str, user: &User, now: SystemTime) -> UserView {
+fn view(name: &str, user: &User, now: u64) -> UserView {
     let token = |(name, token): (&String, &AccessToken)| TokenView {
         name: name.clone(),
         made: token.created,
@@ -60,10 +61,15 @@ pub(crate) async fn change(
     Extension(principal): Extension<Principal>,
     JsonBody(request): JsonBody<UserRequest>,
 ) -> Response {
-    // `Password` is redacted in `Debug` output.
-    tracing::info!(by = principal.name(), ?request, "user change requested");
+    // Log selected fields only, because the request may contain a password.
+    let (action, user) = request.describe();
+    let role = match &request {
+        UserRequest::Add { role, .. } | UserRequest::SetRole { role, .. } => Some(role.to_string()),
+        _ => None,
+    };
+    tracing::info!(by = principal.name(), action, user, role, "user change requested");
     let Some(configuration) = app.handle.configuration() else { return not_in_cluster() };
-    let user = request.user().to_owned();
+    let user = user.to_owned();
     if let UserRequest::AddToken { name, .. } = &request {
         let blocking = expired(configuration.users.get(&user), name.as_deref());
         for token in blocking {
@@ -73,14 +79,14 @@ pub(crate) async fn change(
             let _ = app.handle.command(Command::Change(command)).await;
         }
     }
-    let made = match prepare_change(&app, &configuration, request).await {
-        Ok(made) => made,
+    let prepared = match prepare_change(&app, &configuration, request).await {
+        Ok(prepared) => prepared,
         Err(response) => return response,
     };
-    let command = ConfigCommand::User { name: user, change: made.change };
+    let command = ConfigCommand::User { name: user, change: prepared.change };
     let change = barrier::commit(&app, Command::Change(command), BarrierScope::Configuration).await;
     let done = matches!(change, ChangeResponse::Done { .. });
-    let (token, name) = made.token.filter(|_| done).unzip();
+    let (token, name) = prepared.token.filter(|_| done).unzip();
     Json(UserResponse { change, token, name }).into_response()
 }
 
@@ -109,7 +115,7 @@ async fn prepare_change(
         UserRequest::AddToken { user, name, expires_seconds } => {
             let name = name.unwrap_or_else(|| free_name(configuration.users.get(&user)));
             return new_token(name, expires_seconds)
-                .map_err(|(code, why)| error_response(code, &why));
+                .map_err(|(code, problem)| error_response(code, &problem));
         }
         UserRequest::DropToken { name, .. } => UserChange::DropToken { name },
     };
@@ -118,25 +124,17 @@ async fn prepare_change(
 
 /// Expired tokens that block a new one, because they have its name or the user is at the token
 /// limit.
-fn expired(user: Option<&std::sync::Arc<User>>, name: Option<&str>) -> Vec<String> {
+fn expired(user: Option<&Arc<User>>, name: Option<&str>) -> Vec<String> {
     let Some(user) = user else { return Vec::new() };
-    let now = now();
+    let now = unix_time();
     let is_full = user.tokens.len() >= User::TOKENS_MAX;
-    let blocking =
-        user.tokens.iter().filter(|(_, token)| token.expires.is_some_and(|at| at <= now));
-    let names = blocking
-        .map(|(name, _)| name)
-        .filter(|existing| is_full || Some(existing.as_str()) == name);
-    names.cloned().collect()
-}
-
-/// The current time in Unix seconds.
-fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    let expired = user.tokens.iter().filter(|(_, token)| is_expired(token, now));
+    let names = expired.map(|(name, _)| name.clone());
+    names.filter(|existing| is_full || Some(existing.as_str()) == name).collect()
 }
 
 /// The first unused name among `token-1`, `token-2`, ….
-fn free_name(user: Option<&std::sync::Arc<User>>) -> String {
+fn free_name(user: Option<&Arc<User>>) -> String {
     let taken = |name: &String| user.is_some_and(|user| user.tokens.contains_key(name));
     let mut names = (1..).map(|number: u32| format!("token-{number}"));
     names.find(|name| !taken(name)).unwrap_or_default()
@@ -151,11 +149,9 @@ fn new_token(
              token that does not expire";
         return Err((StatusCode::BAD_REQUEST, problem.to_owned()));
     }
-    let (token, hash) = auth::generate().map_err(|error| {
-        let problem = format!("the OS random number generator failed: {error}");
-        (StatusCode::INTERNAL_SERVER_ERROR, problem)
-    })?;
-    let created = now();
+    let (token, hash) =
+        auth::generate().map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    let created = unix_time();
     let expires = expires_seconds.map(|seconds| created + seconds);
     let value = AccessToken { hash, created, expires };
     let change = UserChange::AddToken { name: name.clone(), token: value };
@@ -166,7 +162,6 @@ fn new_token(
 mod tests {
     use quorate_core::configuration::UserRole;
     use std::collections::BTreeMap;
-    use std::sync::Arc;
 
     use quorate_core::configuration::TokenHash;
 
@@ -213,8 +208,8 @@ mod tests {
         for wrong in [0, EXPIRES_MAX.as_secs() + 1, u64::MAX] {
             assert!(new_token("t".to_owned(), Some(wrong)).is_err());
         }
-        let made = new_token("t".to_owned(), Some(60)).unwrap_or_else(|_| panic!());
-        let UserChange::AddToken { token, .. } = made.change else { panic!() };
+        let prepared = new_token("t".to_owned(), Some(60)).unwrap_or_else(|_| panic!());
+        let UserChange::AddToken { token, .. } = prepared.change else { panic!() };
         assert_eq!(token.expires, Some(token.created + 60));
     }
 

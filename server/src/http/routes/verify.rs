@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
-use quorate_core::configuration::{Configuration, Role, ShardRef};
+use quorate_core::configuration::{Configuration, MAIN, Role, ShardRef};
 use quorate_core::engine::{ContentHash, Transaction};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{CopyHash, HashResult, Reply, ShardError, SqlKind};
@@ -22,13 +22,13 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 pub(crate) async fn verify(
     State(app): State<App>,
     Path(database): Path<String>,
-    Query(of): Query<ShardParam>,
+    Query(params): Query<ShardParam>,
     JsonBodyOrDefault(body): JsonBodyOrDefault<VerifyBody>,
 ) -> Response {
     let timeout = body.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
     let request = SqlRequest {
         database: database.clone(),
-        shard: of.shard.clone(),
+        shard: params.shard.clone(),
         transaction: Transaction::default(),
         kind: SqlKind::Compare,
         timeout,
@@ -36,17 +36,9 @@ pub(crate) async fn verify(
     let copies = match app.handle.sql(request).await.map(|answer| answer.reply) {
         Ok(Reply::Compared { copies }) => copies,
         Ok(Reply::Failed(error)) => return shard_error_response(&app, &error),
-        Ok(
-            Reply::Done { .. }
-            | Reply::Session { .. }
-            | Reply::Began { .. }
-            | Reply::Stepped { .. },
-        )
-        | Err(_) => {
-            return shard_error_response(&app, &ShardError::TimedOut);
-        }
+        _ => return shard_error_response(&app, &ShardError::TimedOut),
     };
-    let shard = of.shard.unwrap_or_else(|| quorate_core::configuration::MAIN.to_owned());
+    let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
     let configuration = app.handle.layout().configuration;
     Json(comparison(configuration.as_deref(), &database, shard, &copies)).into_response()
 }
@@ -79,9 +71,9 @@ fn view(
     copy: &CopyHash,
     majority: Option<&ContentHash>,
 ) -> CopyView {
-    let server = shard_ref.and_then(|shard_ref| shard_ref.config.servers.get(&copy.node));
-    let role = shard_ref.zip(server).map(|(shard_ref, server)| shard_ref.database.role_of(server));
-    let status = shard_ref.and_then(|shard_ref| shard_ref.shard.copies.get(&copy.node));
+    let server = shard_ref.and_then(|shard| shard.config.servers.get(&copy.node));
+    let role = shard_ref.zip(server).map(|(shard, server)| shard.database.role_of(server));
+    let status = shard_ref.and_then(|shard| shard.shard.copies.get(&copy.node));
     let hash: &HashResult = &copy.hashed;
     CopyView {
         role: match role {
@@ -96,7 +88,7 @@ fn view(
         verdict: match hash {
             Ok(hash) if Some(hash) == majority => "equal".to_owned(),
             Ok(_) => "DIFFERENT".to_owned(),
-            Err(why) => format!("no answer: {why}"),
+            Err(reason) => format!("no answer: {reason}"),
         },
     }
 }

@@ -3,7 +3,6 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use quorate_io::runtime::channel;
 use tokio::io::DuplexStream;
 
 use super::*;
@@ -19,12 +18,12 @@ impl AsyncWrite for BufferedWriter {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
         buf: &[u8],
-    ) -> Poll<std::io::Result<usize>> {
+    ) -> Poll<io::Result<usize>> {
         self.buffer.extend_from_slice(buf);
         Poll::Ready(Ok(buf.len()))
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Self { inner, buffer } = &mut *self;
         while !buffer.is_empty() {
             let written = ready!(Pin::new(&mut *inner).poll_write(cx, buffer))?;
@@ -33,7 +32,7 @@ impl AsyncWrite for BufferedWriter {
         Pin::new(inner).poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.as_mut().poll_flush(cx))?;
         Pin::new(&mut self.inner).poll_shutdown(cx)
     }
@@ -41,29 +40,11 @@ impl AsyncWrite for BufferedWriter {
 
 /// A connection, and the values that must outlive it.
 fn connection() -> (ClientConnection, impl Sized) {
-    let (handle, inbox) = channel();
-    let dir = tempfile::tempdir().unwrap();
-    let admin = crate::auth::admin_token::AdminToken::load_or_generate(dir.path()).unwrap();
-    let app = App::new(handle, admin, Vec::new(), Default::default(), None).unwrap();
+    let (app, inbox) = crate::test_support::app();
     let peer = Peer::new(([127, 0, 0, 1], 1).into(), None);
-    let Ok(principal) = authenticate_client(&app, peer, None) else {
-        panic!("a local client is admitted")
-    };
+    let principal = authenticate_client(&app, peer, None).expect("a local client is admitted");
     let (sender, layouts) = watch::channel(LayoutFrames::default());
-    let now = Instant::now();
-    let connection = ClientConnection {
-        app,
-        principal,
-        layouts,
-        service: Service::default(),
-        out: BytesMut::new(),
-        needs_flush: false,
-        sent: LayoutFrames::default(),
-        last_read: now,
-        partial_bytes: 0,
-        last_write: now,
-    };
-    (connection, (inbox, dir, sender))
+    (ClientConnection::new(app, principal, layouts), (inbox, sender))
 }
 
 #[tokio::test]
@@ -90,9 +71,9 @@ async fn idle_timeout_allows_partial_requests_and_backpressure() {
     let long_ago = Instant::now()
         .checked_sub(IDLE_TIMEOUT)
         .expect("the monotonic clock is far enough from zero");
-    let mut check = |part, out, taken| {
+    let mut check = |part, out, last_write| {
         connection.out.resize(out, 0);
-        (connection.last_read, connection.last_write) = (long_ago, taken);
+        (connection.last_read, connection.last_write) = (long_ago, last_write);
         connection.check_timeouts(part)
     };
     let now = Instant::now();
@@ -111,9 +92,9 @@ async fn idle_timeout_allows_partial_requests_and_backpressure() {
 #[tokio::test]
 async fn slow_client_is_disconnected_only_when_stalled_or_far_behind() {
     let (mut connection, _guards) = connection();
-    let mut with = |out, taken| {
+    let mut with = |out, last_write| {
         connection.out.resize(out, 0);
-        connection.last_write = taken;
+        connection.last_write = last_write;
         connection.is_far_behind()
     };
     let now = Instant::now();

@@ -15,7 +15,7 @@ use quorate_core::node::{BootstrapBlocker, SeedSourceState};
 
 pub(crate) use self::sections::Screen;
 use crate::api::copy_status::CopyStatusView;
-use crate::api::view::{ServerHealth, ServerView, StatusView, UnservedShard};
+use crate::api::view::{LogView, ServerHealth, ServerView, StatusView, UnservedShard};
 
 /// Maximum number of refused peer addresses shown.
 const REFUSED_SHOWN: usize = 8;
@@ -46,24 +46,12 @@ fn write_summary(text: &mut String, view: &StatusView) {
         Some(cluster) => format!("cluster {}", short(cluster)),
         None => "not in a cluster yet".to_owned(),
     };
-    let _ = writeln!(
-        text,
-        "group {}  {cluster}  configuration {}  quorum {}",
-        view.group,
-        view.version,
-        quorum(view)
-    );
+    let StatusView { group, version, name, state, log: LogView { term, last, commit }, .. } = view;
+    let (quorum, node) = (quorum(view), short(&view.node));
+    let _ = writeln!(text, "group {group}  {cluster}  configuration {version}  quorum {quorum}");
     let start = view.start.map_or_else(String::new, |n| format!(", incarnation {n}"));
-    let _ = writeln!(
-        text,
-        "node {} ({}), {}{start}, log {}/{} in term {}",
-        view.name,
-        short(&view.node),
-        view.state,
-        view.log.commit,
-        view.log.last,
-        view.log.term
-    );
+    let _ =
+        writeln!(text, "node {name} ({node}), {state}{start}, log {commit}/{last} in term {term}");
     if !view.databases.is_empty() {
         let _ = writeln!(text, "databases: {}", view.databases.join(", "));
     }
@@ -157,17 +145,12 @@ fn last_seen(server: &ServerView) -> String {
 }
 
 fn marks(server: &ServerView) -> String {
-    let mut marks = Vec::new();
-    if server.coordinator {
-        marks.push("coordinator");
-    }
-    if server.tie_breaker {
-        marks.push("tie-breaker");
-    }
-    if server.older_release {
-        marks.push("older release");
-    }
-    marks.join(", ")
+    let marks = [
+        server.coordinator.then_some("coordinator"),
+        server.tie_breaker.then_some("tie-breaker"),
+        server.older_release.then_some("older release"),
+    ];
+    marks.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 /// The current problems with advice for each, most urgent first.
@@ -245,12 +228,8 @@ fn problems(view: &StatusView) -> Vec<String> {
                 .to_owned(),
         );
     }
-    let away: Vec<&str> = view
-        .servers
-        .iter()
-        .filter(|s| s.status == ServerHealth::Away)
-        .map(|s| s.name.as_str())
-        .collect();
+    let away = view.servers.iter().filter(|server| server.status == ServerHealth::Away);
+    let away: Vec<&str> = away.map(|server| server.name.as_str()).collect();
     if !away.is_empty() {
         problems.push(format!(
             "AWAY: {}. Still counted towards the quorum; use `quorate server remove NAME` if gone \
@@ -310,6 +289,6 @@ fn copy_problem(view: &CopyStatusView) -> Option<String> {
 }
 
 /// The first eight digits of an ID.
-pub(crate) fn short(id: &str) -> &str {
+fn short(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }

@@ -189,8 +189,8 @@ pub(super) fn messages(text: &mut String, view: &StatusView, screen: Screen) {
             pair.and_then(|pair| cell(pair)).unwrap_or_else(|| "?".to_owned())
         })
     };
-    let total = |tallies: &MessageCounts| {
-        format!("{}/{}", short(tallies.total.messages), short(tallies.total.bytes))
+    let total = |counts: &MessageCounts| {
+        format!("{}/{}", short(counts.total.messages), short(counts.total.bytes))
     };
     let sent = shown(&|pair| pair.sent.as_ref().map(|sent| total(&sent.written)));
     let received = shown(&|pair| pair.received.as_ref().map(total));
@@ -211,10 +211,10 @@ fn by_kind(pairs: &[PairMessages], screen: Screen) -> String {
     for pair in pairs {
         let sent = pair.sent.iter().map(|sent| &sent.written);
         let both = sent.map(|of| (0, of)).chain(pair.received.iter().map(|of| (1, of)));
-        for (which, tallies) in both {
-            for (kind, tally) in &tallies.kinds {
+        for (which, counts) in both {
+            for (kind, count) in &counts.kinds {
                 let sums = kinds.entry(kind).or_default();
-                sums[which] = sums[which] + *tally;
+                sums[which] = sums[which] + *count;
             }
         }
     }

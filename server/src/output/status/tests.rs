@@ -2,16 +2,16 @@
 
 use std::net::SocketAddr;
 
-use quorate_core::NoQuorum;
+use quorate_core::{Counters, NoQuorum};
 
 use super::*;
 use crate::api::cluster_stats::ClusterStats;
 use crate::api::copy_status::Progress;
-use crate::api::view::{CountersView, ExpectView, LogView, QuorumView};
+use crate::api::view::{ExpectView, QuorumView};
 
 const PIPE: Screen = Screen { width: None, colors: false };
 
-fn server(name: &str, port: u16, status: ServerHealth) -> ServerView {
+pub(super) fn server(name: &str, port: u16, status: ServerHealth) -> ServerView {
     ServerView {
         id: format!("{port:08}{:024}", 0),
         name: name.to_owned(),
@@ -65,7 +65,7 @@ pub(super) fn view() -> StatusView {
         unserved: vec![],
         start: Some(1),
         log: LogView { term: 2, last: 9, commit: 9 },
-        counters: CountersView::default(),
+        counters: Counters::default(),
         warnings: vec![],
         gathered: ClusterStats::default(),
     }
@@ -97,20 +97,17 @@ fn lost_quorum_lists_missing_servers() {
 
 #[test]
 fn every_problem_is_reported() {
-    let text = render(
-        &StatusView {
-            damaged: true,
-            needed_by: vec!["demo/main".into()],
-            refused: vec![SocketAddr::from(([10, 0, 0, 9], 2434))],
-            join_refused: Some("the name 'db1' is taken".into()),
-            split_with: vec![format!("{:032x}", 0xabcd_u128 << 112)],
-            expect: Some(ExpectView { missing: 1, expected: 4 }),
-            warnings: vec!["PASSWORD: the default".into()],
-            ..view()
-        },
-        true,
-        PIPE,
-    );
+    let view = StatusView {
+        damaged: true,
+        needed_by: vec!["demo/main".into()],
+        refused: vec![SocketAddr::from(([10, 0, 0, 9], 2434))],
+        join_refused: Some("the name 'db1' is taken".into()),
+        split_with: vec![format!("{:032x}", 0xabcd_u128 << 112)],
+        expect: Some(ExpectView { missing: 1, expected: 4 }),
+        warnings: vec!["PASSWORD: the default".into()],
+        ..view()
+    };
+    let text = render(&view, true, PIPE);
     for word in [
         "DAMAGED",
         "REMOVED",
@@ -156,8 +153,8 @@ fn incomplete_copy_shows_reason_or_progress() {
     };
     let text = render(&StatusView { copies: vec![copy, lacking], ..view() }, true, PIPE);
     let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let receives = "COPY: demo/main on db2 is syncing from db3: 50.00 MiB of 200.00 MiB at 10.00 MiB/s, 15 s \
-         left.";
+    let receives = "COPY: demo/main on db2 is syncing from db3: 50.00 MiB of 200.00 MiB at 10.00 \
+        MiB/s, 15 s left.";
     assert!(flat.contains(receives), "{text}");
     let lacks = "COPY: demo/main on db3 needs a full sync: the database file is missing.";
     assert!(flat.contains(lacks), "{text}");

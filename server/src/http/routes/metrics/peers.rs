@@ -29,33 +29,29 @@ fn owned(metrics: &mut Metrics, stats: &NodeStats) {
 }
 
 fn replication(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -> String) {
-    let of_each = |value: fn(&Latency) -> Option<f64>| {
+    let per_peer = |value: fn(&Latency) -> Option<f64>| {
         let all = stats.followers.iter();
-        all.filter_map(|(node, of)| Some((label(name(*node)), value(of)?))).collect::<Samples<_>>()
+        all.filter_map(|(node, peer)| Some((label(name(*node)), value(peer)?)))
+            .collect::<Samples<_>>()
     };
-    for (name, help, samples) in [
-        (
-            "replication_latency_average_seconds",
-            "Average time from sending entries until they are durable on the peer, over the last \
-             minute.",
-            of_each(|of| of.average_us().map(seconds)),
-        ),
-        (
-            "replication_latency_worst_seconds",
-            "Maximum time from sending entries until they are durable on the peer, over the last \
-             minute.",
-            of_each(|of| of.average_us().map(|_| seconds(of.worst_us))),
-        ),
-        (
-            "replication_waiting_seconds",
-            "Age of the oldest entry that the peer has not acknowledged.",
-            of_each(|of| Some(seconds(of.waiting_us))),
-        ),
-    ] {
-        metrics.family(name, help, samples);
-    }
+    let help = |statistic| {
+        format!(
+            "{statistic} time from sending entries until they are durable on the peer, over the \
+             last minute."
+        )
+    };
+    let average = per_peer(|peer| peer.average_us().map(seconds));
+    metrics.family("replication_latency_average_seconds", &help("Average"), average);
+    let worst = per_peer(|peer| peer.average_us().map(|_| seconds(peer.worst_us)));
+    metrics.family("replication_latency_worst_seconds", &help("Maximum"), worst);
+    let help = "Age of the oldest entry that the peer has not acknowledged.";
+    metrics.family(
+        "replication_waiting_seconds",
+        help,
+        per_peer(|peer| Some(seconds(peer.waiting_us))),
+    );
     let help = "Entries of this node's shards that the peer has not acknowledged.";
-    let behind = stats.followers.iter().map(|(node, of)| (label(name(*node)), of.behind));
+    let behind = stats.followers.iter().map(|(node, peer)| (label(name(*node)), peer.behind));
     metrics.family("replication_behind_entries", help, behind.collect());
 }
 
@@ -64,11 +60,11 @@ fn packets(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -> St
         for (unit, in_bytes) in [("messages", false), ("bytes", true)] {
             let mut samples = Samples::new();
             for (node, traffic) in &stats.traffic {
-                let tallies = if is_sent { &traffic.sent } else { &traffic.received };
-                let kinds = PacketKind::ALL.into_iter().zip(tallies);
-                for (kind, tally) in kinds.filter(|(_, tally)| tally.messages > 0) {
+                let counts = if is_sent { &traffic.sent } else { &traffic.received };
+                let kinds = PacketKind::ALL.into_iter().zip(counts);
+                for (kind, count) in kinds.filter(|(_, count)| count.messages > 0) {
                     let labels = vec![("peer", name(*node)), ("kind", kind.name().to_owned())];
-                    let value = if in_bytes { tally.bytes } else { tally.messages };
+                    let value = if in_bytes { count.bytes } else { count.messages };
                     samples.push((labels, value));
                 }
             }
@@ -80,20 +76,20 @@ fn packets(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -> St
 }
 
 fn links(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -> String) {
-    let of_each = |value: fn(&Traffic) -> u64| {
+    let per_peer = |value: fn(&Traffic) -> u64| {
         let all = stats.traffic.iter();
-        all.map(|(node, of)| (label(name(*node)), value(of))).collect::<Samples<_>>()
+        all.map(|(node, peer)| (label(name(*node)), value(peer))).collect::<Samples<_>>()
     };
     let queued = "Packets queued for the peer";
-    let messages = of_each(|of| of.queued.messages);
+    let messages = per_peer(|peer| peer.queued.messages);
     metrics.family("peer_queued_messages", &format!("{queued}."), messages);
-    let bytes = of_each(|of| of.queued.bytes);
+    let bytes = per_peer(|peer| peer.queued.bytes);
     metrics.family("peer_queued_bytes", &format!("{queued}, in bytes."), bytes);
     let dropped = "Packets for the peer that were dropped because the link closed.";
-    let messages = of_each(|of| of.dropped.messages);
+    let messages = per_peer(|peer| peer.dropped.messages);
     metrics.family("peer_dropped_messages_total", dropped, messages);
     let help = "Links established with the peer, by either side.";
-    metrics.family("peer_links_total", help, of_each(|of| of.links));
+    metrics.family("peer_links_total", help, per_peer(|peer| peer.links));
 }
 
 fn label(peer: String) -> Vec<(&'static str, String)> {

@@ -1,40 +1,21 @@
 //! Tests of the shard, latency and traffic sections of `quorate status`.
 
-use quorate_core::configuration::{Registration, Role};
-
 use super::*;
 use crate::api::cluster_stats::{
     ClusterStats, CopyCell, QuorumView, SentTraffic, UnresponsiveServer,
 };
-use crate::api::view::ServerView;
-use crate::output::status::render;
+use crate::output::status::{render, tests};
 
 /// A cluster of `count` servers, of which the last does not respond and the one before it is away.
 fn view(count: u16) -> StatusView {
-    let server = |number: u16| ServerView {
-        id: format!("{number:032}"),
-        name: format!("db{number}"),
-        role: Role::Master,
-        registration: Registration::Static,
-        status: if number + 1 == count { ServerHealth::Away } else { ServerHealth::Online },
-        address: ([10, 0, 0, 1], 2434).into(),
-        client: None,
-        http: None,
-        voter: true,
-        coordinator: false,
-        tie_breaker: false,
-        answering: false,
-        heard_ms: None,
-        older_release: false,
+    let server = |number: u16| {
+        let status = if number + 1 == count { ServerHealth::Away } else { ServerHealth::Online };
+        tests::server(&format!("db{number}"), number, status)
     };
     let last =
         UnresponsiveServer { server: format!("db{count}"), why: "no answer in time".to_owned() };
     let gathered = ClusterStats { unanswered: vec![last], ..ClusterStats::default() };
-    StatusView {
-        servers: (1..=count).map(server).collect(),
-        gathered,
-        ..crate::output::status::tests::view()
-    }
+    StatusView { servers: (1..=count).map(server).collect(), gathered, ..tests::view() }
 }
 
 fn shard(name: &str, owner: usize, marks: &[&str]) -> ShardRow {
@@ -162,15 +143,15 @@ db4         ?      ?          ?         \\
 #[test]
 fn traffic_of_unresponsive_server_is_unknown_not_zero() {
     let mut view = view(3);
-    let tally = |messages, bytes| PacketCount { messages, bytes };
-    let tallies = |messages, bytes| MessageCounts {
-        total: tally(messages, bytes),
-        kinds: [("entries".to_owned(), tally(messages, bytes))].into(),
+    let count = |messages, bytes| PacketCount { messages, bytes };
+    let counts = |messages, bytes| MessageCounts {
+        total: count(messages, bytes),
+        kinds: [("entries".to_owned(), count(messages, bytes))].into(),
     };
     let sent = |messages, bytes, links| SentTraffic {
-        written: tallies(messages, bytes),
-        queued: tally(2, 200),
-        dropped: tally(0, 0),
+        written: counts(messages, bytes),
+        queued: count(2, 200),
+        dropped: count(0, 0),
         links,
     };
     let pair = |from: &str, to: &str, sent, received| PairMessages {
@@ -180,10 +161,10 @@ fn traffic_of_unresponsive_server_is_unknown_not_zero() {
         received,
     };
     view.gathered.messages = Some(vec![
-        pair("db1", "db2", Some(sent(1_234_567, 9_876_543_210, 3)), Some(tallies(1_234_000, 9))),
+        pair("db1", "db2", Some(sent(1_234_567, 9_876_543_210, 3)), Some(counts(1_234_000, 9))),
         pair("db1", "db3", Some(sent(0, 0, 0)), None),
-        pair("db2", "db1", Some(sent(999, 1_000, 1)), Some(tallies(999, 1_000))),
-        pair("db3", "db1", None, Some(tallies(5, 60))),
+        pair("db2", "db1", Some(sent(999, 1_000, 1)), Some(counts(999, 1_000))),
+        pair("db3", "db1", None, Some(counts(5, 60))),
     ]);
     let text = rendered(&view, None);
     let expected = "\
