@@ -4,13 +4,13 @@
 //! configuration log, the links, the coordinator requests, the lifecycle state and time. It is
 //! skipped while the node is *idle*, meaning that it is a member with a known leader, none of that
 //! state has changed, and no cluster-level timer is due. Every change to that state must set
-//! `stirred`. Debug builds run the skipped work anyway and assert that it had no effect.
+//! the dirty flag. Debug builds run the skipped work anyway and assert that it had no effect.
 
 use std::time::Duration;
 
 use super::context::context;
 use super::persist::LogBatch;
-use super::shards::sql_router::local_shards;
+use super::shards::sql_router::sql_context;
 use super::{Node, Output, State};
 use crate::ids::LogId;
 use crate::time::Time;
@@ -29,10 +29,10 @@ impl Node {
         if !self.stopped {
             self.run_shards();
             self.run_imports();
-            self.shards.dropped.retry_archiving(context!(self));
+            self.copies.dropped.retry_archiving(context!(self));
             self.run_copies();
-            self.sql.drive_sql(context!(self), local_shards!(self));
-            self.stats_collector.drive_stats(context!(self));
+            self.sql.drive(sql_context!(self));
+            self.stats.drive(context!(self));
             self.drive_barriers();
         }
         self.flush_logs(idle);
@@ -45,7 +45,6 @@ impl Node {
         }
     }
 
-    /// Whether cluster-level work can be skipped for this input.
     pub(super) fn is_cluster_idle(&self) -> bool {
         !self.stopped && self.schedule.is_idle()
     }
@@ -57,12 +56,11 @@ impl Node {
             && self.identity.incarnation_durable()
             && self.identity.known_cluster().is_some();
         let led = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
-        let quorum_reported = self.reported.has_quorum();
         let stays = self.merge.dissolved.is_none()
             && !self.coordinator_inputs_changed()
             && !self.was_expelled();
-        self.schedule
-            .set_cluster_due(self.cluster_due(), settled && led && quorum_reported && stays);
+        let idle = settled && led && self.reported.has_quorum() && stays;
+        self.schedule.set_cluster_due(self.cluster_due(), idle);
     }
 
     /// Debug builds only: asserts that the skipped cluster-level work has no effect.
@@ -70,20 +68,16 @@ impl Node {
         let (outputs, due) = (self.out.len(), self.schedule.cluster_due());
         self.run_cluster_tasks();
         assert_eq!(self.out.len(), outputs, "skipped cluster-level work produced output");
-        assert!(
-            !self.schedule.is_dirty() && !self.stopped,
-            "skipped cluster-level work changed state"
-        );
+        let unchanged = !self.schedule.is_dirty() && !self.stopped;
+        assert!(unchanged, "skipped cluster-level work changed state");
         assert_eq!(self.cluster_due(), due, "skipped cluster-level work changed its deadline");
     }
 
-    /// Runs the cluster-level work that is due.
     fn run_cluster_tasks(&mut self) {
-        let now = self.now;
         if let Some(raft) = &mut self.raft
-            && now >= raft.next_timeout()
+            && self.now >= raft.next_timeout()
         {
-            raft.tick(now);
+            raft.tick(self.now);
         }
         if self.identity.incarnation_durable() && !self.stopped {
             self.run_timers();
@@ -98,7 +92,7 @@ impl Node {
         if self.schedule.take_keepalive(now + self.config.timings.keepalive_interval()) {
             self.detector.send_keepalives(context!(self));
             self.close_timed_out_links();
-            self.twins.close_old_duplicate_links(context!(self));
+            self.duplicates.close_old(context!(self));
             self.watch_split();
             self.apply_join_options();
             self.follow_dissolutions();
@@ -131,14 +125,12 @@ impl Node {
         self.drive_requests();
         // A single-server cluster commits what was just proposed as soon as it is durable.
         self.drive_leave();
-        if self.stopped {
-            return;
+        if !self.stopped {
+            self.check_removal();
         }
-        self.check_removal();
-        if self.stopped {
-            return;
+        if !self.stopped {
+            self.stop_if_dissolved();
         }
-        self.stop_if_dissolved();
         if self.stopped {
             return;
         }
@@ -153,14 +145,8 @@ impl Node {
     fn flush_logs(&mut self, idle: bool) {
         let poll_config_log = !idle || cfg!(debug_assertions);
         let configuration = poll_config_log.then(|| self.configuration_batch()).flatten();
-        debug_assert!(
-            !idle || configuration.is_none(),
-            "the configuration log of an idle node has pending writes"
-        );
-        let mut batches = Vec::new();
-        if let Some(batch) = configuration {
-            batches.push(batch);
-        }
+        debug_assert!(!idle || configuration.is_none(), "an idle node has configuration writes");
+        let mut batches = Vec::from_iter(configuration);
         self.shards.shard_batches(self.now, &mut batches);
         let nothing = batches.is_empty() && self.persist.is_empty();
         if !nothing
@@ -172,10 +158,7 @@ impl Node {
         self.drain_shards();
         if poll_config_log {
             let sent = self.send_configuration_messages();
-            debug_assert!(
-                !idle || sent == 0,
-                "the configuration log of an idle node has pending messages"
-            );
+            debug_assert!(!idle || sent == 0, "an idle node has configuration messages");
         }
     }
 
@@ -203,7 +186,6 @@ impl Node {
         count
     }
 
-    /// When cluster-level work is next due.
     fn cluster_due(&self) -> Time {
         let mut due = self.raft.as_ref().map_or(Time(u64::MAX), |raft| raft.next_timeout());
         if self.identity.incarnation_durable() {
@@ -224,17 +206,17 @@ impl Node {
     }
 
     fn next_deadline(&self) -> Time {
-        let sooner = |due: Time, next: Option<Time>| next.map_or(due, |at| due.min(at));
-        let mut due = sooner(self.schedule.cluster_due(), self.next_import());
-        due = sooner(due, self.shards.dropped.next_archive_retry());
-        due = sooner(due, self.shards.next());
-        due = sooner(due, self.sql.next());
-        due = sooner(due, self.restores.next());
-        due = sooner(due, self.stats_collector.next());
-        due = sooner(due, self.requests.barriers.next());
-        if !self.shards.all.is_empty() {
-            due = sooner(due, self.copies.next());
-        }
+        let deadlines = [
+            self.next_import(),
+            self.copies.dropped.next_archive_retry(),
+            self.shards.next(),
+            self.sql.next(),
+            self.sql.restores.next(),
+            self.stats.next(),
+            self.requests.barriers.next(),
+            (!self.shards.all.is_empty()).then(|| self.copies.next()).flatten(),
+        ];
+        let due = deadlines.into_iter().flatten().fold(self.schedule.cluster_due(), Time::min);
         // Never return a time in the past: a component that could not act now is retried shortly.
         due.max(self.now + Duration::from_millis(1))
     }

@@ -13,9 +13,10 @@ use rand_core::Rng as _;
 
 use super::identity::LocalIdentity;
 use super::peers::links::{Links, push_packet};
-use super::{Counters, NodeConfig, Output, Reply, State};
-use crate::configuration::Configuration;
-use crate::ids::{CommandId, LinkId, LogId, NodeId};
+use super::shards::registry::ShardRegistry;
+use super::{Counters, Event, NodeConfig, Output, Reply, State};
+use crate::configuration::{Configuration, ShardRef};
+use crate::ids::{CommandId, ConfigVersion, LinkId, LogId, NodeId};
 use crate::raft::Raft;
 use crate::shard::CopyIdentity;
 use crate::time::Time;
@@ -24,7 +25,7 @@ use crate::wire::{Hello, Packet};
 
 /// Read-only access to the time, the settings, the links and the cluster configuration.
 #[derive(Clone, Copy)]
-pub(super) struct View<'a> {
+pub(crate) struct View<'a> {
     pub now: Time,
     pub config: &'a NodeConfig,
     pub identity: &'a LocalIdentity,
@@ -53,12 +54,30 @@ impl<'a> View<'a> {
         self.relayed_config.filter(newer).or(own)
     }
 
-    /// Whether the configuration lists `node`.
+    /// The version of the applied configuration; zero without one.
+    pub(super) fn config_version(&self) -> ConfigVersion {
+        self.cluster_config.map(|config| config.version).unwrap_or_default()
+    }
+
+    /// The shard with this log in the applied configuration.
+    pub(super) fn listed_shard(&self, log: LogId) -> Option<ShardRef<'a>> {
+        self.cluster_config?.shard_of(log)
+    }
+
+    /// The servers on which the shard with this log is placed, in order of id.
+    pub(super) fn placed_on(&self, log: LogId) -> Vec<NodeId> {
+        self.listed_shard(log).iter().flat_map(|shard| shard.shard.copies.keys()).copied().collect()
+    }
+
+    /// Whether `node` is this node or has a usable link to it.
+    pub(super) fn is_connected(&self, node: NodeId) -> bool {
+        node == self.id() || self.links.usable(node).is_some()
+    }
+
     pub(super) fn is_server(&self, node: NodeId) -> bool {
         self.latest_config().is_some_and(|config| config.servers.contains_key(&node))
     }
 
-    /// Whether the shard with this log was dropped.
     pub(super) fn is_dropped(&self, log: LogId) -> bool {
         self.latest_config().is_some_and(|config| config.is_dropped(log))
     }
@@ -72,7 +91,6 @@ impl<'a> View<'a> {
         matches!(self.state, State::Discovering | State::Joining | State::Returning)
     }
 
-    /// The server name.
     pub(super) fn name(&self) -> String {
         let previous = || self.identity.name.clone();
         let generated = || format!("node-{}", self.identity.node.short());
@@ -101,12 +119,13 @@ impl<'a> View<'a> {
     }
 }
 
-/// A [`View`] plus the node's outbox, random number generator and counters.
-pub(super) struct Context<'a> {
+/// A [`View`] plus the node's outbox, random number generator, counters and local shard copies.
+pub(crate) struct Context<'a> {
     pub view: View<'a>,
     pub out: &'a mut VecDeque<Output>,
     pub rng: &'a mut ChaCha8Rng,
     pub counters: &'a mut Counters,
+    pub shards: &'a mut ShardRegistry,
 }
 
 impl<'a> Deref for Context<'a> {
@@ -124,6 +143,10 @@ impl Context<'_> {
 
     pub(super) fn reply(&mut self, id: CommandId, reply: Reply) {
         self.out.push_back(Output::Reply { id, reply });
+    }
+
+    pub(super) fn emit(&mut self, event: Event) {
+        self.out.push_back(Output::Event(event));
     }
 
     pub(super) fn send_copy_message(&mut self, log: LogId, to: NodeId, message: CopyMessage) {
@@ -165,9 +188,9 @@ macro_rules! context {
             out: &mut $node.out,
             rng: &mut $node.rng,
             counters: &mut $node.counters,
+            shards: &mut $node.shards,
         }
     };
 }
 
-pub(super) use context;
-pub(super) use view;
+pub(super) use {context, view};

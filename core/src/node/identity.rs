@@ -8,7 +8,7 @@ use crate::storage::{Identity, StorageOp};
 
 /// The stored [`Identity`] and the current run of the process. Dereferences to the former.
 #[derive(Debug)]
-pub(super) struct LocalIdentity {
+pub(crate) struct LocalIdentity {
     identity: Identity,
     start: Incarnation,
     /// Whether this incarnation is durable. The node contacts no peer before that.
@@ -18,7 +18,7 @@ pub(super) struct LocalIdentity {
 }
 
 impl LocalIdentity {
-    /// Adds a new start to the recovered identity.
+    /// Adds a new incarnation to the recovered identity.
     pub(super) fn new(mut identity: Identity, config: &NodeConfig, nonce: u64) -> Self {
         let number = identity.incarnations.last().map_or(0, |s| s.number).saturating_add(1);
         let start = Incarnation { number, nonce, protocol: config.protocol };
@@ -59,7 +59,7 @@ impl LocalIdentity {
         StorageOp::Identity(self.identity.clone())
     }
 
-    pub(super) fn mark_start_durable(&mut self) {
+    pub(super) fn mark_incarnation_durable(&mut self) {
         self.incarnation_durable = true;
     }
 

@@ -1,13 +1,4 @@
-//! One node: routes what happens to the machines that decide.
-//!
-//! Files: `api` inputs and outputs · `links` who is on the other end · `promises` what it must hold · `dialer`
-//! whom to dial · `detector` who was heard · `discovery` announcements and founding · `joining` · `leaving` ·
-//! `cluster_config` the configuration log's state machine · `coordinator` its leader's duties · `merge` two clusters of
-//! one name · `bringing` one of one server that has databases · `requests` questions and answers · `report` what
-//! is told · `shards` the copies of shards · `sql` transactions on their way to them · `reach` who is missing for
-//! that · `settle` what follows from an input · `verify` comparing copies · `stats_collector` what every node has
-//! measured · `restore` replacing their content · `orders` whole copies that operators want · `persist` writes on
-//! their way.
+//! One node of a cluster: routes each input to the component that handles it.
 //!
 //! A component owns private state and never sees the `Node`: it borrows what it needs through
 //! `context`, and returns whatever another component must act on. The `impl Node` blocks connect
@@ -35,30 +26,28 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
-pub use api::{
-    ArchivedShard, Command, CommandError, Counters, DialError, Event, Input, JoinOptions, NoQuorum,
-    NodeConfig, Output, Reply, SqlRequest, State, Status, StopReason, SyncMethod, Timings,
-};
-pub use lifecycle::conflict::MergeError;
-pub use peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
-pub use status::advice::RecoveryAdvice;
-
+use self::context::{context, view};
+use self::identity::LocalIdentity;
+use self::persist::AfterPersist;
+use self::shards::sql_router::sql_context;
+use crate::client::Layout;
 use crate::configuration::Configuration;
-use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
-use crate::raft::{Raft, RaftSettings, SnapshotData};
+use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId, PersistId};
+use crate::raft::{Message, Raft, RaftSettings, SnapshotData};
+use crate::shard::Shard;
 use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
-use crate::wire;
-use crate::wire::Packet;
-use context::{context, view};
-pub use control::config_log::decode_command;
-use identity::LocalIdentity;
-pub use peers::local_peers::{LocalAccess, LocalPeers};
-use persist::AfterPersist;
-use shards::sql_router::local_shards;
-pub use shards::stuck::StuckShard;
-pub use status::readiness::{NotReady, ReadyFor};
-pub use sync::resync::{LocalCopyStatus, ResyncStatus};
+use crate::wire::{self, Packet, PeerInfo};
+
+pub use self::api::*;
+pub use self::control::config_log::decode_command;
+pub use self::lifecycle::conflict::MergeError;
+pub use self::peers::local_peers::{LocalAccess, LocalPeers};
+pub use self::peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
+pub use self::shards::stuck::StuckShard;
+pub use self::status::advice::RecoveryAdvice;
+pub use self::status::readiness::{NotReady, ReadyFor};
+pub use self::sync::resync::{LocalCopyStatus, ResyncStatus};
 
 /// One node of a cluster. See the crate's documentation for the contract.
 #[derive(Debug)]
@@ -82,7 +71,7 @@ pub struct Node {
 
     reported: status::report::Reported,
     links: peers::links::Links,
-    twins: peers::duplicate_id::Twins,
+    duplicates: peers::duplicate_id::DuplicateLinks,
     local_peers: LocalPeers,
     sqlite_versions: peers::sqlite_versions::SqliteVersions,
     dialer: peers::dialer::Dialer,
@@ -93,13 +82,12 @@ pub struct Node {
     coordinator: control::coordinator::CoordinatorState,
     requests: control::requests::Requests,
     merge: lifecycle::merge::MergeState,
-    import_source: lifecycle::import::ImportSource,
+    import: lifecycle::import::ImportSource,
     shards: shards::registry::ShardRegistry,
     duties: shards::duties::ShardDuties,
     sql: shards::sql_router::SqlRouter,
     copies: sync::Copies,
-    restores: sync::restore::Restores,
-    stats_collector: status::stats::StatsCollector,
+    stats: status::stats::StatsCollector,
     counters: Counters,
     schedule: schedule::Schedule,
 }
@@ -132,7 +120,7 @@ impl Node {
             reported: status::report::Reported::default(),
             links: peers::links::Links::new(peer_incarnations),
             local_peers,
-            twins: peers::duplicate_id::Twins::default(),
+            duplicates: peers::duplicate_id::DuplicateLinks::default(),
             sqlite_versions: peers::sqlite_versions::SqliteVersions::default(),
             dialer: peers::dialer::Dialer::default(),
             detector: peers::failure_detector::FailureDetector::default(),
@@ -142,13 +130,12 @@ impl Node {
             coordinator: control::coordinator::CoordinatorState::default(),
             requests: control::requests::Requests::default(),
             merge: lifecycle::merge::MergeState::new(now, logs.keys().copied().collect()),
-            import_source: lifecycle::import::ImportSource::default(),
+            import: lifecycle::import::ImportSource::default(),
             shards: shards::registry::ShardRegistry::default(),
             duties: shards::duties::ShardDuties::default(),
             sql: shards::sql_router::SqlRouter::default(),
             copies: sync::Copies::default(),
-            restores: sync::restore::Restores::default(),
-            stats_collector: status::stats::StatsCollector::default(),
+            stats: status::stats::StatsCollector::default(),
             counters: Counters::default(),
             schedule: schedule::Schedule::new(now),
         };
@@ -160,7 +147,7 @@ impl Node {
                 // The shard list may be outdated, and the shards' logs may be truncated too.
                 logs.values_mut().for_each(|log| log.damaged = true);
             }
-            node.shards = shards::registry::ShardRegistry::from_recovered(logs);
+            node.shards.recovered = logs;
             node.persist.commit = configuration.hard_state.commit.max(configuration.snapshot.index);
             node.open_log(configuration);
         }
@@ -185,12 +172,12 @@ impl Node {
         self.advance();
     }
 
-    /// The next output, or `NotNeeded` when all are drained.
+    /// The next output, or `None` when all are drained.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
 
-    /// When [`Input::Timer`] is due; `NotNeeded` once stopped.
+    /// When [`Input::Timer`] is due; `None` once stopped.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Time> {
         self.schedule.due()
@@ -216,15 +203,15 @@ impl Node {
 
     /// The local copy of the shard with this log, if any.
     #[must_use]
-    pub fn shard(&self, log: LogId) -> Option<&crate::shard::Shard> {
+    pub fn shard(&self, log: LogId) -> Option<&Shard> {
         self.shards.shard(log)
     }
 
-    /// The cluster layout for clients; `NotNeeded` until the node has a configuration.
+    /// The cluster layout for clients; `None` until the node has a configuration.
     #[must_use]
-    pub fn layout(&self) -> Option<crate::client::Layout> {
+    pub fn layout(&self) -> Option<Layout> {
         let config = self.cluster_config.as_deref()?;
-        Some(crate::client::Layout::from_config(config, &self.shards.owners))
+        Some(Layout::from_config(config, &self.shards.owners))
     }
 
     /// The applied cluster configuration.
@@ -240,28 +227,19 @@ impl Node {
     }
 
     fn route(&mut self, input: Input) {
-        // The inputs in the first group usually affect only shards. Their handlers set the flag
-        // when needed.
-        let dirty = match &input {
+        // These inputs usually affect only shards. Their handlers set the flag when needed.
+        let shard_level = matches!(
+            input,
             Input::Timer
-            | Input::Packet { .. }
-            | Input::Persisted { .. }
-            | Input::Sql { .. }
-            | Input::Engine { .. }
-            | Input::LogRead { .. }
-            | Input::Copy { .. }
-            | Input::Traffic { .. } => false,
-            Input::Datagram { .. }
-            | Input::LinkUp { .. }
-            | Input::LinkDown { .. }
-            | Input::DialFailed { .. }
-            | Input::PeerRefused { .. }
-            | Input::StorageFailed { .. }
-            | Input::AddressesChanged { .. }
-            | Input::Seeds { .. }
-            | Input::Command { .. } => true,
-        };
-        if dirty {
+                | Input::Packet { .. }
+                | Input::Persisted { .. }
+                | Input::Sql { .. }
+                | Input::Engine { .. }
+                | Input::LogRead { .. }
+                | Input::Copy { .. }
+                | Input::Traffic { .. }
+        );
+        if !shard_level {
             self.schedule.mark_dirty();
         }
         match input {
@@ -290,26 +268,28 @@ impl Node {
                 self.schedule.dial_at(self.now);
             }
             Input::Command { id, command } => self.on_command(id, command),
-            Input::Sql { id, request } => {
-                self.sql.on_sql(context!(self), local_shards!(self), id, request)
-            }
+            Input::Sql { id, request } => self.sql.on_sql(sql_context!(self), id, request),
             Input::Engine { log, epoch, answer } => {
-                self.shards.on_engine(self.now, log, epoch, answer)
+                if let Some(shard) = self.shards.touch(log) {
+                    shard.on_engine_response(self.now, epoch, answer);
+                }
             }
             Input::LogRead { log, id, result } => {
-                self.shards.on_log_read(self.now, log, id, result)
+                if let Some(shard) = self.shards.touch(log) {
+                    shard.log_read(self.now, id, result);
+                }
             }
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
             Input::Traffic { traffic } => {
-                let measures = self.stats(self.now, traffic);
-                self.stats_collector.on_traffic(context!(self), &measures);
+                let stats = self.stats(self.now, traffic);
+                self.stats.on_traffic(context!(self), &stats);
             }
         }
     }
 
     fn on_packet(&mut self, link: LinkId, bytes: &[u8]) {
-        if self.twins.contains(link) {
-            if let Some(reason) = self.twins.on_duplicate_packet(context!(self), link, bytes) {
+        if self.duplicates.contains(link) {
+            if let Some(reason) = self.duplicates.on_packet(context!(self), link, bytes) {
                 self.stop(reason);
             }
             return;
@@ -365,6 +345,7 @@ impl Node {
         if configuration || !routine {
             self.schedule.mark_dirty();
         }
+        let own_cluster = self.identity.cluster;
         match packet {
             Packet::Hello(hello) => self.on_hello(link, hello),
             Packet::Welcome { incarnation } => self.on_welcome(link, incarnation),
@@ -373,98 +354,56 @@ impl Node {
                 self.on_acknowledged_positions(link, cluster, &logs)
             }
             Packet::SqliteVersions(reports) => {
-                if self.sqlite_versions.on_sqlite_versions(view!(self), peer, &reports) {
+                if self.sqlite_versions.on_reports(view!(self), peer, &reports) {
                     self.refresh_all_policies();
                 }
             }
             // All other packets require that the peer's incarnation is durably recorded.
             _ if !accepted => self.counters.messages_dropped += 1,
-            Packet::PeerInfo(info) => {
-                let leaving = info.leaving;
-                if let Some(link_state) = self.links.all.get_mut(&link) {
-                    link_state.info = Some(info.clone());
-                }
-                if leaving {
-                    self.on_peer_leaving();
-                }
-                self.schedule.dial_at(self.now);
-                peers::admission::report_untrusted(context!(self), link);
-                self.merge.resolver.on_contact(self.now, info.cluster);
-                self.on_info(&info);
-                if !self.stopped {
-                    self.follow_dissolution(peer);
-                    self.send_info(link);
-                }
-            }
+            Packet::PeerInfo(info) => self.on_peer_info(link, peer, &info),
             Packet::LocalPeers(peers) => self.on_local_peers(link, peers),
             Packet::Merge(message) => self.on_merge_message(link, peer, message),
-            Packet::RelayedConfig(document) => self.on_relayed_config(*document),
-            Packet::Raft { cluster, log, message } => {
-                let ours = Some(cluster) == self.identity.cluster;
-                match &mut self.raft {
-                    Some(raft) if ours && log == LogId::CONFIGURATION => {
-                        raft.receive(self.now, peer, message);
-                    }
-                    Some(_) if ours => {
-                        self.shards.on_shard_message(context!(self), log, peer, message)
-                    }
-                    _ => self.counters.messages_dropped += 1,
+            Packet::RelayedConfig(config) => self.on_relayed_config(*config),
+            Packet::Raft { cluster, log, message } => match &mut self.raft {
+                Some(raft) if Some(cluster) == own_cluster => match log {
+                    LogId::CONFIGURATION => raft.receive(self.now, peer, message),
+                    _ => self.on_shard_message(log, peer, message),
+                },
+                _ => self.counters.messages_dropped += 1,
+            },
+            Packet::Logs { cluster, .. }
+            | Packet::Copy { cluster, .. }
+            | Packet::Copies { cluster, .. }
+                if Some(cluster) != own_cluster => {}
+            Packet::Logs { messages, .. } => {
+                for (log, message) in messages {
+                    self.on_shard_message(log, peer, message);
                 }
             }
-            Packet::Logs { cluster, messages } => {
-                let ours = Some(cluster) == self.identity.cluster;
-                for (log, message) in messages.into_iter().filter(|_| ours) {
-                    self.shards.on_shard_message(context!(self), log, peer, message);
-                }
-            }
+            Packet::Copy { log, message, .. } => self.on_copy_message(peer, log, message),
+            Packet::Copies { copies, .. } => self.on_reports(peer, copies),
             Packet::Sql { id, log, transaction, kind, timeout_ms } => {
-                let timeout = Duration::from_millis(timeout_ms.into());
-                let (cx, local) = (context!(self), local_shards!(self));
-                self.sql.on_peer_sql(
-                    cx,
-                    local,
-                    (link, peer, id),
-                    log,
-                    (transaction, kind),
-                    timeout,
-                );
-            }
-            Packet::Copy { cluster, log, message } => {
-                if Some(cluster) == self.identity.cluster {
-                    self.on_copy_message(peer, log, message);
-                }
-            }
-            Packet::Copies { cluster, copies } => {
-                if Some(cluster) == self.identity.cluster {
-                    self.on_reports(peer, copies);
-                }
+                let request = (log, transaction, kind, Duration::from_millis(timeout_ms.into()));
+                self.sql.on_peer_sql(sql_context!(self), (link, peer, id), request);
             }
             Packet::SqlReply { id, reply } => {
-                self.sql.on_sql_reply(context!(self), local_shards!(self), link, id, reply)
+                self.sql.on_peer_reply(sql_context!(self), link, id, reply)
             }
             Packet::Verify { log, mark, timeout_ms } => {
                 let timeout = Duration::from_millis(timeout_ms.into());
-                let (cx, shards) = (context!(self), &mut self.shards);
-                self.sql.verify.on_verify(cx, shards, (link, peer), log, mark, timeout);
+                self.sql.verify.on_verify(context!(self), (link, peer), log, mark, timeout);
             }
             Packet::Verified { log, mark, hashed } => {
-                let done = self.sql.verify.on_verified((link, peer), log, mark, hashed);
-                self.sql.complete(context!(self), local_shards!(self), done);
+                let done = self.sql.verify.on_hash(peer, Some(link), (log, mark), hashed);
+                self.sql.complete(sql_context!(self), done);
             }
             Packet::Barrier { id, version, scope } => self.on_barrier(link, id, version, &scope),
             Packet::BarrierReached { id } => {
                 self.requests.barriers.confirm(self.now, CommandId(id), peer);
             }
-            Packet::StatsRequest { id } => {
-                self.stats_collector.on_stats_request(context!(self), link, peer, id)
-            }
+            Packet::StatsRequest { id } => self.stats.on_request(context!(self), link, peer, id),
             Packet::StatsResponse { id, stats } => {
-                self.stats_collector.on_stats_response(
-                    context!(self),
-                    (Some(link), peer),
-                    id,
-                    *stats,
-                );
+                self.stats.on_response(context!(self), Some(link), peer, id, *stats);
             }
             Packet::Alive { heard } => self.detector.record_report(peer, &heard, self.now),
             Packet::Request { id, request } => self.on_peer_request(link, peer, id, request),
@@ -472,27 +411,50 @@ impl Node {
         }
     }
 
-    fn on_persisted(&mut self, id: crate::ids::PersistId) {
-        let (tickets, then) = self.persist.complete(id);
+    fn on_peer_info(&mut self, link: LinkId, peer: NodeId, info: &PeerInfo) {
+        if let Some(link_state) = self.links.all.get_mut(&link) {
+            link_state.info = Some(info.clone());
+        }
+        if info.leaving {
+            self.on_peer_leaving();
+        }
+        self.schedule.dial_at(self.now);
+        peers::admission::report_untrusted(context!(self), link);
+        self.merge.resolver.on_contact(self.now, info.cluster);
+        self.update_join_state(info);
+        if !self.stopped {
+            self.follow_dissolution(peer);
+            self.send_info(link);
+        }
+    }
+
+    fn on_shard_message(&mut self, log: LogId, from: NodeId, message: Message) {
+        match self.shards.touch(log) {
+            Some(shard) => shard.receive(self.now, from, message),
+            None => self.counters.messages_dropped += 1,
+        }
+    }
+
+    fn on_persisted(&mut self, id: PersistId) {
+        let (tickets, actions) = self.persist.complete(id);
         self.advance_dropped_shards();
-        let now = self.now;
-        if !then.is_empty() {
+        if !actions.is_empty() {
             self.schedule.mark_dirty();
         }
         for (log, ticket) in tickets {
             if log == LogId::CONFIGURATION {
                 self.schedule.mark_dirty();
                 if let Some(raft) = &mut self.raft {
-                    raft.persisted(now, ticket);
+                    raft.persisted(self.now, ticket);
                 }
             } else if let Some(shard) = self.shards.touch(log) {
-                shard.persisted(now, ticket);
+                shard.persisted(self.now, ticket);
             }
         }
-        for then in then {
-            match then {
+        for action in actions {
+            match action {
                 AfterPersist::IncarnationDurable => {
-                    self.identity.mark_start_durable();
+                    self.identity.mark_incarnation_durable();
                     self.discovery.begin(self.now);
                     self.schedule.dial_at(self.now);
                     self.send_hellos();
@@ -536,7 +498,6 @@ impl Node {
         self.raft = Some(self.new_raft(LogId::CONFIGURATION, recovered));
     }
 
-    /// Creates the local Raft instance of a log.
     fn new_raft(&mut self, log: LogId, recovered: RecoveredLog) -> Raft {
         if recovered.damaged {
             self.out.push_back(Output::Event(Event::Damaged { log }));
@@ -554,8 +515,9 @@ impl Node {
             election_max: timings.election_max,
             limits: self.config.limits,
         };
-        let rng = ChaCha8Rng::from_seed(self.new_seed());
-        Raft::new(settings, recovered, rng, self.now)
+        let mut seed = [0; 32];
+        self.rng.fill_bytes(&mut seed);
+        Raft::new(settings, recovered, ChaCha8Rng::from_seed(seed), self.now)
     }
 
     fn set_state(&mut self, state: State) {
@@ -575,18 +537,7 @@ impl Node {
         self.stopping = Some(reason);
     }
 
-    fn requests_retry(&mut self) {
-        self.requests.retry(self.now);
-    }
-
-    fn new_cluster_id(&mut self) -> ClusterId {
-        let high = u128::from(self.rng.next_u64()) << 64;
-        ClusterId(high | u128::from(self.rng.next_u64()))
-    }
-
-    fn new_seed(&mut self) -> [u8; 32] {
-        let mut seed = [0; 32];
-        self.rng.fill_bytes(&mut seed);
-        seed
+    fn random_id(&mut self) -> u128 {
+        u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64())
     }
 }

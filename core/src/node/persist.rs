@@ -22,7 +22,6 @@ pub(super) enum AfterPersist {
     ShardLogInitialized(LogId),
 }
 
-/// The writes of one Raft log.
 #[derive(Debug)]
 pub(super) struct LogBatch {
     pub log: LogId,
@@ -39,7 +38,6 @@ struct InFlightBatch {
     actions: Vec<AfterPersist>,
 }
 
-/// The open batch and the batches in flight.
 #[derive(Default, Debug)]
 pub(super) struct PersistQueue {
     next: PersistId,
@@ -57,7 +55,6 @@ impl PersistQueue {
         self.actions.extend(action);
     }
 
-    /// Whether the open batch is empty.
     pub(super) fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }

@@ -18,7 +18,6 @@ pub(super) struct Schedule {
     cluster_dirty: bool,
     /// Cluster-level work can be skipped until this time, unless `cluster_dirty` is set.
     cluster_idle_until: Option<Time>,
-    /// When cluster-level work is next due.
     cluster_due: Time,
 }
 
@@ -53,7 +52,6 @@ impl Schedule {
         self.due = due;
     }
 
-    /// Records a change that requires cluster work.
     pub(super) fn mark_dirty(&mut self) {
         self.cluster_dirty = true;
     }
@@ -66,7 +64,6 @@ impl Schedule {
         self.cluster_dirty
     }
 
-    /// Whether cluster work can be skipped for the current input.
     pub(super) fn is_idle(&self) -> bool {
         !self.cluster_dirty
             && self.cluster_idle_until.is_some_and(|until| self.timer_horizon < until)

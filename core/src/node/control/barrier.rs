@@ -1,8 +1,8 @@
 //! Waits until the result of a committed command is usable on every reachable server.
 //!
 //! The node that received the command polls the servers. Each evaluates the condition against its
-//! own state and answers only if it holds, so peers keep no state and lost packets need no handling.
-//! A barrier only delays a reply; it never affects what is committed.
+//! own state and answers only if it holds, so peers keep no state and lost packets need no
+//! handling. A barrier only delays a reply; it never affects what is committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,6 +13,7 @@ use crate::node::context::{Context, View, context, view};
 use crate::node::{Node, Reply};
 use crate::protocol::Protocol;
 use crate::raft::Raft;
+use crate::shard::Shard;
 use crate::time::Time;
 use crate::transfer::CopyState;
 use crate::wire::{BarrierScope, Packet};
@@ -30,7 +31,6 @@ struct Barrier {
     next_poll: Time,
 }
 
-/// The barriers started on this node.
 #[derive(Default, Debug)]
 pub(crate) struct Barriers {
     active: BTreeMap<CommandId, Barrier>,
@@ -51,33 +51,22 @@ impl Barriers {
         }
     }
 
-    pub(crate) fn start_barrier(
+    pub(crate) fn start(
         &mut self,
-        cx: &View<'_>,
+        cx: &View,
         id: CommandId,
         version: ConfigVersion,
         scope: BarrierScope,
         timeout: Duration,
     ) {
-        let servers = cx.cluster_config.into_iter().flat_map(|document| document.servers.keys());
-        let (pending, now) = (servers.copied().collect(), cx.now);
-        let barrier = Barrier {
-            version,
-            scope,
-            pending,
-            started: now,
-            deadline: now + timeout,
-            next_poll: now,
-        };
+        let servers = cx.cluster_config.into_iter().flat_map(|config| config.servers.keys());
+        let (pending, started, deadline) = (servers.copied().collect(), cx.now, cx.now + timeout);
+        let barrier = Barrier { version, scope, pending, started, deadline, next_poll: started };
         self.active.insert(id, barrier);
     }
 
-    fn take_due(&mut self, now: Time) -> Vec<(CommandId, Barrier)> {
-        self.active.extract_if(.., |_, barrier| barrier.next_poll <= now).collect()
-    }
-
     /// Replies if the barrier has finished, and otherwise schedules its next poll.
-    fn finish_poll(&mut self, cx: &mut Context<'_>, id: CommandId, mut barrier: Barrier) {
+    fn finish_poll(&mut self, cx: &mut Context, id: CommandId, mut barrier: Barrier) {
         let now = cx.now;
         if barrier.pending.is_empty() || now >= barrier.deadline {
             cx.reply(id, Reply::Barrier { pending: barrier.pending.into_iter().collect() });
@@ -89,7 +78,8 @@ impl Barriers {
     }
 }
 
-fn membership_is_committed(raft: &Raft) -> bool {
+/// Whether the log's membership is committed and not joint.
+pub(crate) fn membership_is_committed(raft: &Raft) -> bool {
     !raft.membership().is_joint() && raft.membership_index() <= raft.commit()
 }
 
@@ -99,10 +89,10 @@ impl Node {
         if self.requests.barriers.active.is_empty() {
             return;
         }
-        for (id, mut barrier) in self.requests.barriers.take_due(self.now) {
-            barrier
-                .pending
-                .retain(|node| self.poll_server(*node, id, barrier.version, &barrier.scope));
+        let due = self.requests.barriers.active.extract_if(.., |_, b| b.next_poll <= self.now);
+        for (id, mut barrier) in due.collect::<Vec<_>>() {
+            let Barrier { pending, version, scope, .. } = &mut barrier;
+            pending.retain(|node| self.poll_server(*node, id, *version, scope));
             self.requests.barriers.finish_poll(context!(self), id, barrier);
         }
     }
@@ -122,9 +112,8 @@ impl Node {
             return !self.barrier_holds(version, scope);
         }
         let Some(link) = self.links.usable(node) else { return false };
-        let understood =
-            self.links.all.get(&link).is_some_and(|link| link.supports(Protocol::BARRIER));
-        if !understood || self.config.protocol < Protocol::BARRIER {
+        if !self.links.supports(link, Protocol::BARRIER) || self.config.protocol < Protocol::BARRIER
+        {
             // An older release only announces its configuration version.
             return self.links.info(node).is_none_or(|info| info.version < version);
         }
@@ -145,8 +134,7 @@ impl Node {
     }
 
     fn barrier_holds(&self, version: ConfigVersion, scope: &BarrierScope) -> bool {
-        let Some(document) = self.cluster_config.as_ref().filter(|own| own.version >= version)
-        else {
+        let Some(config) = self.cluster_config.as_ref().filter(|own| own.version >= version) else {
             return false;
         };
         match scope {
@@ -155,15 +143,15 @@ impl Node {
                 let settled = !self.is_coordinator()
                     || (self.raft.as_ref().is_some_and(membership_is_committed)
                         && self.planned_change().is_none());
-                settled && document.shards().all(|shard| self.roles_are_settled(shard))
+                settled && config.shards().all(|shard| self.roles_are_settled(shard))
             }
-            BarrierScope::Database(name) => document
+            BarrierScope::Database(name) => config
                 .shards()
                 .filter(|shard| shard.database_name == name)
                 .all(|shard| self.shard_is_usable(shard, None)),
-            BarrierScope::Entry { log, index } => document
-                .shard_of(*log)
-                .is_none_or(|shard| self.shard_is_usable(shard, Some(*index))),
+            BarrierScope::Entry { log, index } => {
+                config.shard_of(*log).is_none_or(|shard| self.shard_is_usable(shard, Some(*index)))
+            }
         }
     }
 
@@ -187,17 +175,14 @@ impl Node {
         let (log, copies) = (shard.shard.log, &shard.shard.copies);
         let own = self.shard(log);
         let mut served = false;
+        let cx = view!(self);
         for (node, status) in
-            copies.iter().filter(|(node, _)| self.detector.is_responsive(view!(self), **node))
+            copies.iter().filter(|(node, _)| self.detector.is_responsive(cx, **node))
         {
             let deployed = shard.database.settings.auto_deploy
                 || own.is_some_and(|own| own.log().membership().contains(*node));
-            match (
-                status,
-                self.copies
-                    .report_of(view!(self), &self.shards, log, *node)
-                    .map(|report| report.state),
-            ) {
+            let report = self.copies.report_of(cx, &self.shards, log, *node);
+            match (status, report.map(|report| report.state)) {
                 // A full transfer may take hours, during which the other copies serve.
                 (CopyStatus::Online, _) | (_, Some(CopyState::Receiving(_))) => served = true,
                 (CopyStatus::Offline | CopyStatus::Backup, _) => {}
@@ -209,15 +194,12 @@ impl Node {
         }
         // The copies of a new shard are ONLINE before their logs exist.
         let serves_here = copies.get(&self.id()) == Some(&CopyStatus::Online);
-        let own_is_ready = !serves_here
-            || own.is_some_and(|own| {
-                own.is_open()
-                    && entry.is_none_or(|index| own.applied() >= index)
-                    && own
-                        .log()
-                        .leader()
-                        .is_some_and(|leader| self.is_expected_leader(shard, leader))
-            });
+        let is_ready = |own: &Shard| {
+            own.is_open()
+                && entry.is_none_or(|index| own.applied() >= index)
+                && own.log().leader().is_some_and(|node| self.is_expected_leader(shard, node))
+        };
+        let own_is_ready = !serves_here || own.is_some_and(is_ready);
         served && own_is_ready && self.roles_are_settled(shard) && self.stuck_shard(log).is_none()
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::configuration;
 use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
-use crate::ids::LogId;
+use crate::ids::{Index, LogId};
 use crate::node::context::view;
 use crate::node::{Event, Node, Output, State, StopReason};
 use crate::raft::{Entry, Payload};
@@ -16,7 +16,7 @@ pub(crate) fn encode_command(command: &ConfigCommand) -> Bytes {
     bytes.unwrap_or_else(|e| unreachable!("encoding a command cannot fail: {e}")).into()
 }
 
-/// Decodes the command in a configuration log entry. Returns `NotNeeded` if this release does not know
+/// Decodes the command in a configuration log entry. Returns `None` if this release does not know
 /// it.
 #[must_use]
 pub fn decode_command(data: &[u8]) -> Option<ConfigCommand> {
@@ -38,7 +38,10 @@ impl Node {
         }
         if let Some(snapshot) = raft.take_restored() {
             match decode_exact::<Option<Configuration>>(&snapshot.data) {
-                Some(config) => self.restore_config(config),
+                Some(config) => {
+                    self.set_config(config);
+                    self.on_config_changed();
+                }
                 None => return self.stop(StopReason::NewerRelease),
             }
         }
@@ -63,22 +66,35 @@ impl Node {
         if raft.applied().0 >= raft.snapshot().index.0 + self.config.limits.entries_before_snapshot
         {
             let data = postcard::to_allocvec(&self.cluster_config);
-            raft.compact(
-                data.unwrap_or_else(|e| {
-                    unreachable!("encoding the configuration cannot fail: {e}")
-                })
-                .into(),
-            );
+            let data = data.unwrap_or_else(|e| unreachable!("encoding cannot fail: {e}"));
+            raft.compact(data.into());
         }
     }
 
-    fn restore_config(&mut self, config: Option<Configuration>) {
+    fn set_config(&mut self, config: Option<Configuration>) {
         self.cluster_config = config.map(Arc::new);
-        if let Some(config) = &self.cluster_config {
-            let event = Event::Configuration(Arc::clone(config));
-            self.out.push_back(Output::Event(event));
-        }
-        self.on_config_changed();
+        self.out.extend(self.cluster_config.clone().map(Event::Configuration).map(Output::Event));
+    }
+
+    /// Applies `command` to a copy of the configuration, and returns the outcome and that copy.
+    pub(crate) fn dry_run(
+        &self,
+        command: &ConfigCommand,
+    ) -> Result<(Applied, Option<Configuration>), Rejection> {
+        let mut config = self.cluster_config.as_deref().cloned();
+        Ok((configuration::apply(&mut config, command)?, config))
+    }
+
+    /// The commands in entries that are not applied yet; `None` for one of a newer release.
+    pub(crate) fn unapplied_commands(&self) -> impl Iterator<Item = Option<ConfigCommand>> {
+        let entries = self.raft.iter().flat_map(|raft| {
+            (raft.applied().0 + 1..=raft.last_index().0)
+                .filter_map(|index| raft.entry(Index(index)))
+        });
+        entries.filter_map(|entry| match &entry.payload {
+            Payload::Data(data) => Some(decode_command(data)),
+            Payload::Empty | Payload::Membership(_) => None,
+        })
     }
 
     fn apply_entry(&mut self, entry: &Entry) {
@@ -98,16 +114,11 @@ impl Node {
 
     /// Applies a command to the configuration, and emits an event if it changed.
     pub(crate) fn apply_command(&mut self, command: &ConfigCommand) -> Result<Applied, Rejection> {
-        let mut config = self.cluster_config.as_deref().cloned();
-        let result = configuration::apply(&mut config, command);
-        if result == Ok(Applied::Changed) {
-            self.cluster_config = config.map(Arc::new);
-            if let Some(config) = &self.cluster_config {
-                let event = Event::Configuration(Arc::clone(config));
-                self.out.push_back(Output::Event(event));
-            }
+        let (applied, config) = self.dry_run(command)?;
+        if applied == Applied::Changed {
+            self.set_config(config);
         }
-        result
+        Ok(applied)
     }
 
     fn on_config_changed(&mut self) {
@@ -170,8 +181,7 @@ impl Node {
             // removed before this start, and leads because no other node can, rejoins.
             return;
         }
-        let version = config.version;
-        self.rejoin(version);
+        self.rejoin(config.version);
     }
 
     /// Whether an operator removed this node while it was running, according to its own

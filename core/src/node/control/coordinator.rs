@@ -8,17 +8,18 @@ use std::time::Duration;
 
 use super::requests::Requests;
 use crate::configuration::{
-    Addresses, AutoRemove, ConfigCommand, Configuration, PeerHealth, Registration, RemoveReason,
-    Server, ServerStatus, plan,
+    AutoRemove, ConfigCommand, Configuration, PeerHealth, Registration, RemoveReason, Server,
+    ServerStatus, plan,
 };
 use crate::faults;
 use crate::faults::Fault;
-use crate::ids::{ConfigVersion, Incarnation, Index, NodeId, Term};
+use crate::ids::{ConfigVersion, Index, NodeId, Term};
 use crate::node::context::{View, view};
 use crate::node::peers::failure_detector::FailureDetector;
 use crate::node::{Event, Node, Output, State};
 use crate::raft::{MembershipChange, Raft};
 use crate::time::Time;
+use crate::wire::Hello;
 
 /// Volatile state of the coordinator role.
 #[derive(Default, Debug)]
@@ -43,7 +44,6 @@ impl CoordinatorState {
         self.leader_since.map(|_| self.next)
     }
 
-    /// Makes the coordinator's tasks due immediately.
     pub(crate) fn schedule_now(&mut self) {
         self.next = Time::ZERO;
     }
@@ -60,16 +60,19 @@ impl CoordinatorState {
     /// Proposes a configuration change if a server failed, returned, moved or was renamed.
     fn reconcile_server(
         &mut self,
-        cx: &View<'_>,
+        cx: &View,
         detector: &FailureDetector,
         requests: &Requests,
-        node: NodeId,
-        server: &Server,
-        config: &Configuration,
+        (node, server): (NodeId, &Server),
     ) -> Option<ConfigCommand> {
         if self.proposed.contains_key(&node) {
             return None;
         }
+        if node == cx.id() {
+            let own = (cx.state != State::Leaving).then(|| cx.hello())?;
+            return self.update_server_entry(cx, node, server, &own);
+        }
+        let config = cx.cluster_config?;
         let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat);
         let (_, since) = self.leader_since?;
         let voters = cx.raft.map(|r| r.membership().voters()).unwrap_or_default();
@@ -78,15 +81,11 @@ impl CoordinatorState {
         let silent = now.since(heard.unwrap_or(Time::ZERO).max(since)) > limit;
         if !silent {
             self.away_since.remove(&node);
-            return self.reconcile_live_server(cx, requests, node, server);
+            let hello = cx.links.hello(node).filter(|_| !requests.peer_is_leaving(cx, node))?;
+            let active = cx.raft?.is_active(now, node);
+            return active.then(|| self.update_server_entry(cx, node, server, hello))?;
         }
         let gone_since = *self.away_since.entry(node).or_insert(now);
-        let away = ConfigCommand::SetStatus {
-            node,
-            status: ServerStatus::Away,
-            addresses: None,
-            incarnation: None,
-        };
         let remove = ConfigCommand::Remove { node, reason: RemoveReason::Unreachable };
         let online = server.status == ServerStatus::Online;
         let due = match (server.registration, config.defaults.auto_remove) {
@@ -98,70 +97,31 @@ impl CoordinatorState {
         };
         match due && config.is_auto_removable(node) {
             true => Some(remove),
-            false => online.then_some(away),
+            false => online.then_some(mark_away(node)),
         }
     }
 
     /// Updates the entry of a connected server whose recorded status, name or address is outdated.
-    fn reconcile_live_server(
-        &mut self,
-        cx: &View<'_>,
-        requests: &Requests,
-        node: NodeId,
-        server: &Server,
-    ) -> Option<ConfigCommand> {
-        let linked = cx.links.hello(node).is_some() && !requests.peer_is_leaving(cx, node);
-        let active = cx.raft.is_some_and(|raft| raft.is_active(cx.now, node));
-        if !linked || !active {
-            return None;
-        }
-        let hello = cx.links.hello(node)?;
-        let (name, addresses, start) = (hello.name.clone(), hello.addresses, hello.incarnation);
-        self.update_server_entry(cx, node, server, name, (addresses, start))
-    }
-
-    fn reconcile_own_entry(&mut self, cx: &View<'_>, server: &Server) -> Option<ConfigCommand> {
-        let me = cx.id();
-        if cx.state == State::Leaving || self.proposed.contains_key(&me) {
-            return None;
-        }
-        self.update_server_entry(
-            cx,
-            me,
-            server,
-            cx.name(),
-            (cx.config.addresses, cx.identity.incarnation()),
-        )
-    }
-
     fn update_server_entry(
         &mut self,
-        cx: &View<'_>,
+        cx: &View,
         node: NodeId,
         server: &Server,
-        name: String,
-        (addresses, start): (Addresses, Incarnation),
+        hello: &Hello,
     ) -> Option<ConfigCommand> {
-        let incarnation = Some(start);
-        let renamed = server.name != name;
-        if renamed && !self.rejected_renames.contains(&(node, name.clone())) {
-            let join = ConfigCommand::Join {
-                node,
-                name: name.clone(),
-                addresses,
-                incarnation,
-                dissolved_from: None,
-                importer_id: None,
-            };
+        let (name, addresses, incarnation) =
+            (&hello.name, hello.addresses, Some(hello.incarnation));
+        if server.name != *name && !self.rejected_renames.contains(&(node, name.clone())) {
+            let join = join_command(node, hello);
             let mut trial = cx.cluster_config.map(Arc::as_ref).cloned();
             if crate::configuration::apply(&mut trial, &join).is_ok() {
                 return Some(join);
             }
             // The new name is taken, so the server keeps its old one.
-            self.rejected_renames.insert((node, name));
+            self.rejected_renames.insert((node, name.clone()));
         }
         let is_new_incarnation =
-            server.incarnation.is_none_or(|s| incarnation.is_some_and(|is| is.number > s.number));
+            server.incarnation.is_none_or(|old| hello.incarnation.number > old.number);
         let outdated = server.status == ServerStatus::Away
             || server.addresses != addresses
             || is_new_incarnation;
@@ -180,14 +140,13 @@ impl Node {
         }) && self.cluster_config.is_some()
     }
 
-    /// The id and address of the coordinator, if known.
     pub(crate) fn known_coordinator(&self) -> Option<(NodeId, SocketAddr)> {
         let node = self.raft.as_ref()?.leader()?;
         if node == self.id() {
             return Some((node, self.config.addresses.node));
         }
-        let advertised = self.links.hello(node).map(|hello| hello.addresses.node);
-        let listed = self.cluster_config.as_ref().and_then(|d| d.servers.get(&node));
+        let advertised = self.links.address(node);
+        let listed = self.cluster_config.as_ref().and_then(|c| c.servers.get(&node));
         Some((node, advertised.or(listed.map(|s| s.addresses.node))?))
     }
 
@@ -201,10 +160,9 @@ impl Node {
                 leader.is_none() && self.coordinator.last_reported.is_none_or(|t| t.0.is_none());
             self.coordinator.last_reported = Some((leader, term));
             if !silent {
-                let event = Event::Coordinator { node: leader, term };
-                self.out.push_back(Output::Event(event));
+                self.out.push_back(Output::Event(Event::Coordinator { node: leader, term }));
             }
-            self.requests_retry();
+            self.requests.retry(self.now);
         }
         let was_leader =
             self.coordinator.leader_since.is_some_and(|(since, _)| since == term) && settled;
@@ -259,8 +217,7 @@ impl Node {
         if !self.is_coordinator() || !self.coordinator_is_due() {
             return;
         }
-        let now = self.now;
-        self.coordinator.next = now + self.config.timings.heartbeat;
+        self.coordinator.next = self.now + self.config.timings.heartbeat;
         let applied = self.raft.as_ref().map(|raft| raft.applied()).unwrap_or_default();
         self.coordinator.proposed.retain(|_, index| *index > applied);
         let Some(config) = self.cluster_config.clone() else { return };
@@ -269,46 +226,32 @@ impl Node {
             self.set_state(State::Member);
         }
         for (node, server) in &config.servers {
-            let command = if *node != self.id() {
-                self.coordinator.reconcile_server(
-                    view!(self),
-                    &self.detector,
-                    &self.requests,
-                    *node,
-                    server,
-                    &config,
-                )
-            } else {
-                self.coordinator.reconcile_own_entry(view!(self), server)
-            };
-            if let Some(command) = command {
-                self.propose_server_change(*node, &command);
+            let Self { coordinator, detector, requests, .. } = self;
+            if let Some(command) =
+                coordinator.reconcile_server(view!(self), detector, requests, (*node, server))
+                && self.dry_run(&command).is_ok()
+                && let Some((index, _)) = self.propose(&command)
+            {
+                self.coordinator.proposed.insert(*node, index);
             }
         }
-        self.reconcile_membership();
+        if let Some(change) = self.planned_change()
+            && let Some(raft) = &mut self.raft
+        {
+            // Fails while another change is in progress; the next run plans it again.
+            let _ = raft.change(self.now, change);
+        }
         self.release_leavers();
         self.drive_merge();
         self.drive_import_source();
-    }
-
-    fn reconcile_membership(&mut self) {
-        let Some(change) = self.planned_change() else { return };
-        let now = self.now;
-        if let Some(raft) = &mut self.raft {
-            // Fails while another change is in progress; the next run plans it again.
-            let _ = raft.change(now, change);
-        }
     }
 
     pub(crate) fn planned_change(&self) -> Option<MembershipChange> {
         let (raft, config) = (self.raft.as_ref()?, self.cluster_config.as_ref()?);
         let is_available = |node: NodeId| self.is_available_member(raft, config, node);
         let caught_up = |node: NodeId| raft.is_caught_up(self.now, node);
-        plan(
-            config,
-            raft.membership(),
-            &PeerHealth { reachable: &is_available, caught_up: &caught_up },
-        )
+        let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
+        plan(config, raft.membership(), &health)
     }
 
     /// Whether membership planning may rely on `node`: it responds, is not recorded as away, and is
@@ -326,22 +269,26 @@ impl Node {
                 && !self.peer_is_leaving(node)
     }
 
-    fn propose_server_change(&mut self, node: NodeId, command: &ConfigCommand) {
-        let mut trial = self.cluster_config.as_deref().cloned();
-        if crate::configuration::apply(&mut trial, command).is_err() {
-            return;
-        }
-        if let Some((index, _)) = self.propose(command) {
-            self.coordinator.proposed.insert(node, index);
-        }
-    }
-
     pub(crate) fn peer_is_leaving(&self, node: NodeId) -> bool {
         self.requests.peer_is_leaving(view!(self), node)
     }
 }
 
-fn coordinator_inputs(cx: &View<'_>) -> Option<(Index, Index, ConfigVersion)> {
+/// The command that records `node` as away.
+pub(crate) fn mark_away(node: NodeId) -> ConfigCommand {
+    let status = ServerStatus::Away;
+    ConfigCommand::SetStatus { node, status, addresses: None, incarnation: None }
+}
+
+/// The command that lists `node` under the name and addresses in its hello.
+pub(crate) fn join_command(node: NodeId, hello: &Hello) -> ConfigCommand {
+    let (name, addresses, incarnation) =
+        (hello.name.clone(), hello.addresses, Some(hello.incarnation));
+    let (dissolved_from, importer_id) = (None, None);
+    ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id }
+}
+
+fn coordinator_inputs(cx: &View) -> Option<(Index, Index, ConfigVersion)> {
     let (raft, config) = cx.raft.zip(cx.cluster_config)?;
     Some((raft.commit(), raft.membership_index(), config.version))
 }

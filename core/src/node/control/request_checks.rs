@@ -20,7 +20,7 @@ pub(crate) fn too_large(encoded: &Bytes) -> Option<Rejection> {
 /// Whether `from` may make this request. Any node may ask to join. Only servers may make operator
 /// changes, and only nodes of this cluster may report as a shard's leader. A merge request must
 /// come from a member of the cluster that it names.
-pub(crate) fn is_authorized(cx: &View<'_>, from: NodeId, request: &Request) -> bool {
+pub(crate) fn is_authorized(cx: &View, from: NodeId, request: &Request) -> bool {
     let is_server = cx.is_server(from);
     match request {
         Request::Join { .. } => true,
@@ -43,7 +43,7 @@ pub(crate) fn is_authorized(cx: &View<'_>, from: NodeId, request: &Request) -> b
 /// Rejects a join under the name of a connected server. A new node may replace a server that is
 /// away, whose disk is presumed lost. A connected one is only shutting down and may hold the last
 /// copy of a shard.
-pub(crate) fn reject_name_in_use(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+pub(crate) fn reject_name_in_use(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
     let ConfigCommand::Join { node, name, .. } = command else { return None };
     let (holder, server) = cx.cluster_config?.by_name(name)?;
     let reachable = holder == cx.id() || cx.links.usable(holder).is_some();
@@ -53,7 +53,7 @@ pub(crate) fn reject_name_in_use(cx: &View<'_>, command: &ConfigCommand) -> Opti
 
 /// Protects the last copy of a shard, unless its server is unreachable: then only the operator
 /// knows whether it will return.
-pub(crate) fn reject_last_copy(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+pub(crate) fn reject_last_copy(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
     let gone = match command {
         ConfigCommand::Operator { node, .. } => !cx.raft?.is_active(cx.now, *node),
         _ => false,
@@ -63,7 +63,7 @@ pub(crate) fn reject_last_copy(cx: &View<'_>, command: &ConfigCommand) -> Option
 
 /// Rejects the first database until `--expect` servers have durably recorded their membership. A
 /// node that never learned of its admission could join another cluster and be counted there too.
-pub(crate) fn reject_below_expected(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+pub(crate) fn reject_below_expected(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
     let (raft, config) = (cx.raft?, cx.cluster_config?);
     if !matches!(command, ConfigCommand::CreateDatabase { .. }) || !config.databases.is_empty() {
         return None;
@@ -80,7 +80,7 @@ pub(crate) fn reject_below_expected(cx: &View<'_>, command: &ConfigCommand) -> O
 /// Rejects removing or demoting a reachable master unless the remaining masters form a quorum. Half
 /// of them suffice, because the tie-breaker can move to a reachable one.
 pub(crate) fn reject_quorum_loss(
-    cx: &View<'_>,
+    cx: &View,
     command: &ConfigCommand,
     after: &Configuration,
     is_leaving: impl Fn(NodeId) -> bool,

@@ -5,21 +5,25 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::barrier::Barriers;
+use super::barrier::{Barriers, membership_is_committed};
 use super::config_log::encode_command;
-use super::request_checks;
+use super::coordinator::mark_away;
+use super::request_checks::{
+    is_authorized, reject_below_expected, reject_last_copy, reject_name_in_use, reject_quorum_loss,
+    too_large,
+};
 use crate::configuration;
 use crate::configuration::{
-    Applied, ConfigCommand, CopyStatus, OperatorChange, Rejection, RemoveReason, ServerStatus,
+    Applied, ConfigCommand, CopyStatus, OperatorChange, Rejection, RemoveReason,
 };
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
 use crate::node::context::{Context, View, context, view};
 use crate::node::peers::admission;
 use crate::node::{Command, CommandError, Node, Output, Reply, State};
+use crate::protocol::Protocol;
 use crate::time::Time;
-use crate::wire::{Packet, Request, Response};
+use crate::wire::{Packet, PeerInfo, Request, Response};
 
-/// The maximum number of this node's own pending requests.
 const PENDING_MAX: usize = 256;
 /// The maximum number of log entries with waiting requesters on the coordinator.
 const WAITERS_MAX: usize = 4096;
@@ -49,7 +53,7 @@ struct PendingRequest {
     request: Request,
     purpose: Purpose,
     deadline: Time,
-    /// The link and send time while the request is in flight. The link is `NotNeeded` if this node is
+    /// The link and send time while the request is in flight. The link is `None` if this node is
     /// the coordinator.
     sent: Option<(Option<LinkId>, Time)>,
     /// Whether an earlier attempt ended without a definite response, so that it may have been
@@ -78,7 +82,6 @@ enum Purpose {
     ShardLeaderTask,
 }
 
-/// Outgoing and incoming coordinator requests.
 #[derive(Default, Debug)]
 pub(crate) struct Requests {
     last: u64,
@@ -98,9 +101,6 @@ pub(crate) struct Requests {
 impl Requests {
     pub(crate) fn next(&self) -> Option<Time> {
         let next = self.next.filter(|_| !self.pending.is_empty());
-        if self.awaiting_apply.is_empty() {
-            return next;
-        }
         let awaiting_apply = self.awaiting_apply.iter().map(|(.., until)| *until).min();
         next.into_iter().chain(awaiting_apply).min()
     }
@@ -110,7 +110,7 @@ impl Requests {
         self.next = Some(now);
     }
 
-    pub(crate) fn peer_is_leaving(&self, cx: &View<'_>, node: NodeId) -> bool {
+    pub(crate) fn peer_is_leaving(&self, cx: &View, node: NodeId) -> bool {
         if node == cx.id() {
             return cx.state == State::Leaving;
         }
@@ -119,17 +119,12 @@ impl Requests {
 
     /// Replies to commands whose version this node has applied, so that the client can read its own
     /// change here.
-    fn reply_to_applied(&mut self, cx: &mut Context<'_>) {
-        if self.awaiting_apply.is_empty() {
-            return;
-        }
-        let local = cx.cluster_config.map(|config| config.version);
-        let now = cx.now;
-        let available = |(_, version, until): &(CommandId, ConfigVersion, Time)| {
-            local.is_some_and(|local| local >= *version) || now >= *until
-        };
-        let told: Vec<_> = self.awaiting_apply.extract_if(.., |done| available(done)).collect();
-        for (id, version, _) in told {
+    fn reply_to_applied(&mut self, cx: &mut Context) {
+        let (local, now) = (cx.cluster_config.map(|config| config.version), cx.now);
+        let due = self
+            .awaiting_apply
+            .extract_if(.., |(_, version, until)| local >= Some(*version) || now >= *until);
+        for (id, version, _) in due {
             cx.reply(id, Reply::Done { version });
         }
     }
@@ -148,53 +143,42 @@ impl Node {
         self.requests.last
     }
 
-    /// Handles an operator command.
     pub(crate) fn on_command(&mut self, id: CommandId, command: Command) {
-        if let Command::CollectStats { timeout } = command {
+        if let Err(error) = self.start_command(id, command) {
+            self.reply(id, Reply::Failed(error));
+        }
+    }
+
+    fn start_command(&mut self, id: CommandId, command: Command) -> Result<(), CommandError> {
+        match command {
             // Allowed in every state: it is read-only, and most useful when the cluster is
             // unhealthy.
-            self.stats_collector.collect_stats(context!(self), id, timeout);
-            return;
+            Command::CollectStats { timeout } => self.stats.collect(context!(self), id, timeout),
+            Command::Barrier { version, scope, timeout } => {
+                self.requests.barriers.start(view!(self), id, version, scope, timeout)
+            }
+            Command::Merge { into } => {
+                let version = self.request_merge(into)?;
+                self.reply(id, Reply::Done { version });
+            }
+            _ if self.state == State::Leaving => return Err(CommandError::Stopping),
+            Command::Stop => self.leave(id),
+            _ if self.cluster_config.is_none() || self.state != State::Member => {
+                let lost = self.no_quorum().filter(|_| self.state == State::Returning);
+                let other = CommandError::NotMember { state: self.state };
+                return Err(lost.map_or(other, CommandError::NoQuorum));
+            }
+            _ if self.requests.pending.len() >= PENDING_MAX => return Err(CommandError::Busy),
+            Command::Sync { database, shard, full, force } => {
+                let shards = self.sync_copies(&database, shard.as_deref(), full, force)?;
+                self.reply(id, Reply::Syncing { shards });
+            }
+            change => {
+                let change = self.to_config_command(change)?;
+                self.submit_request(Request::Change(change), Purpose::Command(id));
+            }
         }
-        if let Command::Barrier { version, scope, timeout } = command {
-            self.requests.barriers.start_barrier(view!(self), id, version, scope, timeout);
-            return;
-        }
-        if let Command::Merge { into } = command {
-            let accepted = self.request_merge(into);
-            self.reply(id, accepted.map_or_else(Reply::Failed, |version| Reply::Done { version }));
-            return;
-        }
-        let failed = if self.state == State::Leaving {
-            Some(CommandError::Stopping)
-        } else if matches!(command, Command::Stop) {
-            self.leave(Some(id));
-            return;
-        } else if self.cluster_config.is_none() || self.state != State::Member {
-            let lost = self.no_quorum().filter(|_| self.state == State::Returning);
-            let other = CommandError::NotMember { state: self.state };
-            Some(lost.map_or(other, CommandError::NoQuorum))
-        } else if self.requests.pending.len() >= PENDING_MAX {
-            Some(CommandError::Busy)
-        } else {
-            None
-        };
-        if let Some(error) = failed {
-            self.reply(id, Reply::Failed(error));
-            return;
-        }
-        if let Command::Sync { database, shard, full, force } = command {
-            let reply = match self.sync_copies(&database, shard.as_deref(), full, force) {
-                Ok(shards) => Reply::Syncing { shards },
-                Err(rejection) => Reply::Failed(rejection.into()),
-            };
-            self.reply(id, reply);
-            return;
-        }
-        match self.to_config_command(command) {
-            Ok(change) => self.submit_request(Request::Change(change), Purpose::Command(id)),
-            Err(rejection) => self.reply(id, Reply::Failed(rejection.into())),
-        }
+        Ok(())
     }
 
     fn to_config_command(&self, command: Command) -> Result<ConfigCommand, Rejection> {
@@ -205,15 +189,9 @@ impl Node {
                 (server, OperatorChange::Registration(registration))
             }
             Command::Change(change) => return Ok(change),
-            Command::Stop
-            | Command::Sync { .. }
-            | Command::CollectStats { .. }
-            | Command::Barrier { .. }
-            | Command::Merge { .. } => {
-                unreachable!("the command is not a configuration change")
-            }
+            _ => unreachable!("the command is not a configuration change"),
         };
-        let named = self.cluster_config.as_ref().and_then(|d| d.by_name(&server).map(|(id, _)| id));
+        let named = self.cluster_config.as_ref().and_then(|c| c.by_name(&server).map(|(id, _)| id));
         if let Some(node) = named {
             return Ok(ConfigCommand::Operator { node, name: Some(server), change });
         }
@@ -250,8 +228,7 @@ impl Node {
             return;
         }
         self.requests.next = Some(now + retry / 4);
-        let ids: Vec<u64> = self.requests.pending.keys().copied().collect();
-        for id in ids {
+        for id in Vec::from_iter(self.requests.pending.keys().copied()) {
             let Some(pending) = self.requests.pending.get(&id) else { continue };
             if now >= pending.deadline {
                 self.fail_request(id);
@@ -289,20 +266,15 @@ impl Node {
         }
         if self.is_coordinator() {
             self.requests.mark_sent(self.now, id, None);
-            let me = self.id();
-            self.on_request(me, Waiter::Local(id), request);
+            self.on_request(self.id(), Waiter::Local(id), request);
             return;
         }
         // A removed node hears from no leader, so it uses the coordinator that peers report.
-        let told = || {
-            let peers = self.links.peers();
-            let mut infos = peers
-                .values()
-                .map(|(_, info)| info)
-                .filter(|info| self.joining.peer_reports_removal(view!(self), info));
-            infos.find_map(|info| info.coordinator).map(|(node, _)| node)
+        let reported = || {
+            let removed = |info: &&PeerInfo| self.joining.peer_reports_removal(view!(self), info);
+            self.links.infos().filter(removed).find_map(|info| Some(info.coordinator?.0))
         };
-        let coordinator = self.raft.as_ref().and_then(|raft| raft.leader()).or_else(told);
+        let coordinator = self.raft.as_ref().and_then(|raft| raft.leader()).or_else(reported);
         let link = coordinator.and_then(|node| self.links.usable(node));
         if let Some(link) = link {
             self.requests.mark_sent(self.now, id, Some(link));
@@ -313,8 +285,7 @@ impl Node {
     fn fail_request(&mut self, id: u64) {
         let Some(pending) = self.requests.pending.remove(&id) else { return };
         let Purpose::Command(command) = pending.purpose else { return };
-        let no_quorum = self.no_quorum();
-        let error = match no_quorum {
+        let error = match self.no_quorum() {
             Some(reason) if !pending.may_be_applied() => CommandError::NoQuorum(reason),
             _ => CommandError::OutcomeUnknown,
         };
@@ -327,14 +298,13 @@ impl Node {
 
     /// Handles a closed link: retries the requests sent on it and drops the waiters behind it.
     pub(crate) fn requests_link_down(&mut self, link: LinkId) {
-        let now = self.now;
-        self.joining.link_down(now, link);
+        self.joining.link_down(self.now, link);
         self.merge.link_down(link);
-        self.import_source.link_down(link);
+        self.import.link_down(link);
         for pending in self.requests.pending.values_mut() {
             if pending.sent.is_some_and(|(over, _)| over == Some(link)) {
                 pending.mark_unresolved();
-                self.requests.next = Some(now);
+                self.requests.next = Some(self.now);
             }
         }
         let keep = |w: &Waiter| !matches!(w, Waiter::Peer { link: of, .. } if *of == link);
@@ -356,13 +326,11 @@ impl Node {
         let waiter = Waiter::Peer { link, id };
         if !self.is_coordinator() {
             let coordinator = self.known_coordinator();
-            self.respond(waiter, Response::NotCoordinator { coordinator });
-            return;
+            return self.respond(waiter, Response::NotCoordinator { coordinator });
         }
         if !admission::admits(view!(self), link, &request) {
             // An older release cannot decode the reason; it is in this node's log.
-            if self.links.all.get(&link).is_some_and(|l| l.supports(crate::Protocol::SAFE_DEFAULTS))
-            {
+            if self.links.supports(link, Protocol::SAFE_DEFAULTS) {
                 self.respond(waiter, Response::Refused(Rejection::DefaultPassword));
             }
             return;
@@ -371,27 +339,37 @@ impl Node {
     }
 
     fn on_request(&mut self, from: NodeId, waiter: Waiter, request: Request) {
+        if let Err(rejection) = self.serve_request(from, waiter, request) {
+            self.respond(waiter, Response::Refused(rejection));
+        }
+    }
+
+    fn serve_request(
+        &mut self,
+        from: NodeId,
+        waiter: Waiter,
+        request: Request,
+    ) -> Result<(), Rejection> {
         let Some(config) = &self.cluster_config else {
             self.respond(waiter, Response::NotCoordinator { coordinator: None });
-            return;
+            return Ok(());
         };
-        if !request_checks::is_authorized(view!(self), from, &request) {
-            let server = from.short();
-            self.respond(waiter, Response::Refused(Rejection::UnknownServer { server }));
-            return;
+        if !is_authorized(view!(self), from, &request) {
+            return Err(Rejection::UnknownServer { server: from.short() });
         }
         let leaver = matches!(request, Request::Leave).then_some(from);
         let gives_way = matches!(request, Request::Yield { .. });
         let command = match request {
-            Request::Join { name, addresses, dissolved_from, imports_from } => {
+            Request::Join { name, addresses, dissolved_from, imports_from: importer_id } => {
+                let node = from;
                 let incarnation = self.links.hello(from).map(|hello| hello.incarnation);
                 ConfigCommand::Join {
-                    node: from,
+                    node,
                     name,
                     addresses,
                     incarnation,
                     dissolved_from,
-                    importer_id: imports_from,
+                    importer_id,
                 }
             }
             Request::Leave => match config.servers.get(&from).map(|s| s.registration) {
@@ -400,91 +378,60 @@ impl Node {
                 {
                     ConfigCommand::Remove { node: from, reason: RemoveReason::Left }
                 }
-                _ => ConfigCommand::SetStatus {
-                    node: from,
-                    status: ServerStatus::Away,
-                    addresses: None,
-                    incarnation: None,
-                },
+                _ => mark_away(from),
             },
             Request::Change(command) => command,
             Request::ReserveImport { cluster, reservation }
             | Request::Yield { cluster, reservation } => {
-                match self.check_import_request(from, cluster, &reservation, gives_way) {
-                    Ok(()) => ConfigCommand::Reserve { cluster, reservation },
-                    Err(rejection) => {
-                        self.respond(waiter, Response::Refused(rejection));
-                        return;
-                    }
-                }
+                self.check_import_request(from, cluster, &reservation, gives_way)?;
+                ConfigCommand::Reserve { cluster, reservation }
             }
             Request::CancelImport { cluster, .. }
                 if !config.reservations.contains_key(&cluster) =>
             {
                 // There is no reservation to release, so repeated requests need no log entry.
-                let (cluster, version) = (config.cluster, config.version);
-                self.respond(waiter, Response::Done { cluster, version });
-                return;
+                self.respond_done(waiter);
+                return Ok(());
             }
             Request::CancelImport { cluster, attempt } => {
                 ConfigCommand::Release { cluster, attempt }
             }
-            Request::Dissolve { into, addresses } => match self.check_dissolve_request(into) {
-                Ok(()) => ConfigCommand::Dissolve { into, addresses },
-                Err(rejection) => {
-                    self.respond(waiter, Response::Refused(rejection));
-                    return;
-                }
-            },
+            Request::Dissolve { into, addresses } => {
+                self.check_dissolve_request(into)?;
+                ConfigCommand::Dissolve { into, addresses }
+            }
         };
-        self.propose_for(PendingReply { to: waiter, leaver }, &command);
+        self.propose_for(PendingReply { to: waiter, leaver }, &command)
     }
 
     /// Proposes a command for a requester. Rejects it immediately if the current configuration
     /// would.
-    fn propose_for(&mut self, pending_reply: PendingReply, command: &ConfigCommand) {
+    fn propose_for(
+        &mut self,
+        pending_reply: PendingReply,
+        command: &ConfigCommand,
+    ) -> Result<(), Rejection> {
         let waiter = pending_reply.to;
-        let mut trial = self.cluster_config.as_deref().cloned();
-        match configuration::apply(&mut trial, command) {
-            // Joins and reservations are retried faster than a slow disk commits them. The
-            // configuration holds only committed state, so a repeat needs no new entry.
-            Ok(Applied::Unchanged)
-                if matches!(
-                    command,
-                    ConfigCommand::Join { .. } | ConfigCommand::Reserve { .. }
-                ) =>
-            {
-                self.respond_done(waiter);
-                return;
-            }
-            Ok(_) => {}
-            Err(rejection) => {
-                self.respond(waiter, Response::Refused(rejection));
-                return;
-            }
+        let (applied, after) = self.dry_run(command)?;
+        // Joins and reservations are retried faster than a slow disk commits them. The
+        // configuration holds only committed state, so a repeat needs no new entry.
+        let retried = matches!(command, ConfigCommand::Join { .. } | ConfigCommand::Reserve { .. });
+        if retried && applied == Applied::Unchanged {
+            self.respond_done(waiter);
+            return Ok(());
         }
-        let encoded = encode_command(command);
-        let refused = request_checks::reject_below_expected(view!(self), command)
+        let (cx, encoded) = (view!(self), encode_command(command));
+        let is_leaving = |node| self.peer_is_leaving(node);
+        reject_below_expected(cx, command)
             .or_else(|| self.reject_join_during_merge(command))
-            .or_else(|| request_checks::reject_name_in_use(view!(self), command))
-            .or_else(|| request_checks::reject_last_copy(view!(self), command))
-            .or_else(|| request_checks::too_large(&encoded))
-            .or_else(|| {
-                let is_leaving = |node| self.peer_is_leaving(node);
-                request_checks::reject_quorum_loss(
-                    view!(self),
-                    command,
-                    trial.as_ref()?,
-                    is_leaving,
-                )
-            });
-        if let Some(rejection) = refused {
-            self.respond(waiter, Response::Refused(rejection));
-            return;
-        }
+            .or_else(|| reject_name_in_use(cx, command))
+            .or_else(|| reject_last_copy(cx, command))
+            .or_else(|| too_large(&encoded))
+            .or_else(|| reject_quorum_loss(cx, command, after.as_ref()?, is_leaving))
+            .map_or(Ok(()), Err)?;
         if self.requests.waiters.len() >= WAITERS_MAX {
             self.respond(waiter, Response::Unknown);
-            return;
+            return Ok(());
         }
         match self.propose_deduplicated(command, encoded) {
             Some((index, term)) => {
@@ -493,13 +440,14 @@ impl Node {
             }
             None => self.respond(waiter, Response::NotCoordinator { coordinator: None }),
         }
+        Ok(())
     }
 
     /// Rejects a join while this cluster is about to dissolve. The node joins the surviving cluster
     /// or retries.
     fn reject_join_during_merge(&self, command: &ConfigCommand) -> Option<Rejection> {
         let joins = matches!(command, ConfigCommand::Join { .. });
-        (joins && (self.import_source.is_joining_target() || self.merge.resolver.is_shrinking()))
+        (joins && (self.import.is_joining_target() || self.merge.resolver.is_shrinking()))
             .then_some(Rejection::MergeInProgress)
     }
 
@@ -556,22 +504,16 @@ impl Node {
         outcome: Option<Result<Applied, Rejection>>,
     ) {
         let Some((expected, waiters)) = self.requests.waiters.remove(&index) else { return };
-        for pending_reply in waiters {
-            match (&outcome, expected == term) {
-                (Some(Ok(_)), true) => self.on_request_applied(pending_reply),
-                (Some(Err(rejection)), true) => {
-                    self.respond(pending_reply.to, Response::Refused(rejection.clone()));
+        for PendingReply { to, leaver } in waiters {
+            match (outcome.clone().filter(|_| expected == term), leaver) {
+                // Respond only once the membership works without the leaving server.
+                (Some(Ok(_)), Some(node)) => {
+                    self.requests.leaving.entry(node).or_default().push(to)
                 }
-                _ => self.respond(pending_reply.to, Response::Unknown),
+                (Some(Ok(_)), None) => self.respond_done(to),
+                (Some(Err(rejection)), _) => self.respond(to, Response::Refused(rejection)),
+                (None, _) => self.respond(to, Response::Unknown),
             }
-        }
-    }
-
-    fn on_request_applied(&mut self, PendingReply { to, leaver }: PendingReply) {
-        match leaver {
-            // Respond only once the membership works without the leaving server.
-            Some(node) => self.requests.leaving.entry(node).or_default().push(to),
-            None => self.respond_done(to),
         }
     }
 
@@ -583,19 +525,14 @@ impl Node {
 
     /// Responds to leave requests once the resulting membership changes are committed.
     pub(crate) fn release_leavers(&mut self) {
-        if self.requests.leaving.is_empty() {
-            return;
+        if !self.requests.leaving.is_empty()
+            && self.is_coordinator()
+            && self.raft.as_ref().is_some_and(membership_is_committed)
+            && self.planned_change().is_none()
+        {
+            let leaving = std::mem::take(&mut self.requests.leaving);
+            leaving.into_values().flatten().for_each(|waiter| self.respond_done(waiter));
         }
-        let Some(raft) = &self.raft else { return };
-        let settled = self.is_coordinator()
-            && !raft.membership().is_joint()
-            && raft.membership_index() <= raft.commit()
-            && self.planned_change().is_none();
-        if !settled {
-            return;
-        }
-        let leaving = std::mem::take(&mut self.requests.leaving);
-        leaving.into_values().flatten().for_each(|waiter| self.respond_done(waiter));
     }
 
     /// Responds `Unknown` to all waiters after a leadership change: their entries may or may not
@@ -603,29 +540,23 @@ impl Node {
     pub(crate) fn abort_waiters(&mut self) {
         let waiters = std::mem::take(&mut self.requests.waiters);
         let leaving = std::mem::take(&mut self.requests.leaving);
-        let waiting = waiters
-            .into_values()
-            .flat_map(|(_, pending_reply)| pending_reply)
-            .map(|pending_reply| pending_reply.to);
-        for waiter in waiting.chain(leaving.into_values().flatten()).collect::<Vec<_>>() {
+        let waiting = waiters.into_values().flat_map(|(_, replies)| replies).map(|reply| reply.to);
+        for waiter in waiting.chain(leaving.into_values().flatten()) {
             self.respond(waiter, Response::Unknown);
         }
     }
 
     fn respond(&mut self, waiter: Waiter, response: Response) {
         match waiter {
-            Waiter::Peer { link, id } => {
-                if self.links.all.contains_key(&link) {
-                    self.send_packet(link, &Packet::Response { id, response });
-                }
-            }
+            Waiter::Peer { link, .. } if !self.links.all.contains_key(&link) => {}
+            Waiter::Peer { link, id } => self.send_packet(link, &Packet::Response { id, response }),
             Waiter::Local(id) => self.on_local_response(None, id, response),
         }
     }
 
     pub(crate) fn on_response(&mut self, link: LinkId, from: NodeId, id: u64, response: Response) {
         if self.on_join_response(from, id, &response)
-            || self.on_merge_response(from, id, &response)
+            || self.on_merge_response(id, &response)
             || self.on_reservation_response(id, &response)
         {
             return;
@@ -643,15 +574,12 @@ impl Node {
             {
                 return; // A late response to an earlier attempt says nothing about the current one.
             }
+            // This attempt was definitely not applied. Retry with the next coordinator.
             Response::NotCoordinator { .. } => {
-                // This attempt was definitely not applied. Retry with the next coordinator.
                 pending.sent = None;
                 return;
             }
-            Response::Unknown => {
-                pending.mark_unresolved();
-                return;
-            }
+            Response::Unknown => return pending.mark_unresolved(),
         };
         let (purpose, deadline) = (pending.purpose, pending.deadline);
         self.requests.pending.remove(&id);
@@ -664,9 +592,7 @@ impl Node {
                 other => self.reply(command, other),
             },
             Purpose::ShardLeaderTask => {}
-            Purpose::Leave => {
-                self.on_left(&reply);
-            }
+            Purpose::Leave => self.on_left(&reply),
         }
     }
 }

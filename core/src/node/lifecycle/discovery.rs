@@ -10,6 +10,7 @@ use crate::configuration::{ConfigCommand, Role};
 use crate::faults::Fault;
 use crate::ids::{ClusterId, ConfigVersion, LogId, NodeId};
 use crate::node::context::{Context, View, view};
+use crate::node::control::config_log::encode_command;
 use crate::node::peers::dialer::Dialer;
 use crate::node::persist::AfterPersist;
 use crate::node::{BootstrapBlocker, Node, Output, State};
@@ -32,11 +33,9 @@ struct Sighting {
     last_seen: Time,
 }
 
-/// The state of the search for a cluster.
 #[derive(Default, Debug)]
 pub(crate) struct Discovery {
     sightings: BTreeMap<NodeId, Sighting>,
-    /// When the search started.
     since: Time,
     /// Whether a [`BootstrapBlocker`] applied at the last check.
     blocked: bool,
@@ -47,7 +46,7 @@ pub(crate) struct Discovery {
     /// The address in the last announcement that carried this node's own id.
     pub(crate) duplicate_address: Option<SocketAddr>,
     /// The first entries of a new cluster, until they are durable.
-    founding: Option<RecoveredLog>,
+    bootstrap_log: Option<RecoveredLog>,
 }
 
 impl Discovery {
@@ -71,7 +70,6 @@ impl Discovery {
         self.next_announce
     }
 
-    /// The earliest time at which this node may bootstrap.
     pub(crate) fn bootstrap_deadline(&self, bootstrap_wait: Duration) -> Time {
         self.since + bootstrap_wait
     }
@@ -91,7 +89,7 @@ impl Discovery {
         (seen.address, seen.cluster, seen.last_seen) = (address, cluster, now);
     }
 
-    pub(crate) fn announce(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn announce(&mut self, cx: &mut Context) {
         let seeking = cx.is_seeking();
         let timings = &cx.config.timings;
         let every = if seeking { timings.announce_seeking } else { timings.announce_member };
@@ -103,7 +101,7 @@ impl Discovery {
     /// Handles an announcement. Returns whether there is a new address to dial.
     pub(crate) fn on_datagram(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
         dialer: &Dialer,
         from: SocketAddr,
         bytes: &[u8],
@@ -145,7 +143,7 @@ impl Discovery {
     }
 
     /// Whether the search has ended without finding a cluster or a better node to bootstrap one.
-    fn should_bootstrap(&mut self, cx: &View<'_>, dialer: &Dialer) -> bool {
+    fn should_bootstrap(&mut self, cx: &View, dialer: &Dialer) -> bool {
         if bootstrap_blocker(cx, dialer).is_some() {
             self.blocked = true;
             return false;
@@ -194,12 +192,9 @@ impl Discovery {
             return false;
         }
         // No peer has a cluster yet, as checked above. The smallest id bootstraps first.
-        let seekers = peers.keys().copied();
-        let smaller: Vec<NodeId> = seekers.filter(|id| *id < cx.identity.node).collect();
-        let defer = timings.defer_wait;
         let mut waits = false;
-        for node in smaller {
-            let until = self.deferred.entry(node).or_insert(now + defer);
+        for node in peers.into_keys().filter(|node| *node < cx.id()) {
+            let until = self.deferred.entry(node).or_insert(now + timings.defer_wait);
             waits |= now < *until;
         }
         !waits
@@ -210,13 +205,10 @@ impl Node {
     /// Bootstraps a cluster if there is none to join and no peer with a smaller id is about to
     /// bootstrap one.
     pub(crate) fn maybe_bootstrap(&mut self) {
-        if self.discovery.should_bootstrap(view!(self), &self.dialer) {
-            self.bootstrap_cluster();
+        if !self.discovery.should_bootstrap(view!(self), &self.dialer) {
+            return;
         }
-    }
-
-    fn bootstrap_cluster(&mut self) {
-        let cluster = self.new_cluster_id();
+        let cluster = ClusterId(self.random_id());
         let name = view!(self).name();
         let command = ConfigCommand::Bootstrap {
             cluster,
@@ -227,7 +219,7 @@ impl Node {
             incarnation: self.identity.incarnation(),
             defaults: Box::new(self.config.defaults.clone()),
         };
-        let data = crate::node::control::config_log::encode_command(&command);
+        let data = encode_command(&command);
         let (state, entries) = Raft::bootstrap_log(self.id(), data, ConfigVersion(1));
         self.set_state(State::Founding);
         self.identity.enter_cluster(cluster, name);
@@ -240,7 +232,7 @@ impl Node {
         // entries.
         self.persist.push(self.identity.storage_op(), Some(AfterPersist::Bootstrapped));
         let recovered = RecoveredLog { hard_state: state, entries, ..RecoveredLog::default() };
-        self.discovery.founding = Some(recovered);
+        self.discovery.bootstrap_log = Some(recovered);
         if faults::active(Fault::BootstrapNotPersisted) {
             self.on_bootstrapped();
         }
@@ -248,7 +240,7 @@ impl Node {
 
     /// Completes the bootstrap once it is durable. From here on the cluster exists.
     pub(crate) fn on_bootstrapped(&mut self) {
-        let Some(recovered) = self.discovery.founding.take() else { return };
+        let Some(recovered) = self.discovery.bootstrap_log.take() else { return };
         self.identity.mark_cluster_durable();
         self.open_log(recovered);
         self.set_state(State::Member);
@@ -256,7 +248,7 @@ impl Node {
     }
 }
 
-fn send_announce(cx: &mut Context<'_>) {
+fn send_announce(cx: &mut Context) {
     if !cx.config.multicast || !cx.identity.incarnation_durable() || cx.state == State::Leaving {
         return;
     }
@@ -276,7 +268,7 @@ fn send_announce(cx: &mut Context<'_>) {
 }
 
 /// Why the discovery sources keep this node from bootstrapping, if they do.
-pub(crate) fn bootstrap_blocker(cx: &View<'_>, dialer: &Dialer) -> Option<BootstrapBlocker> {
+pub(crate) fn bootstrap_blocker(cx: &View, dialer: &Dialer) -> Option<BootstrapBlocker> {
     if cx.state != State::Discovering || cx.config.seed_sources.is_empty() {
         return None;
     }

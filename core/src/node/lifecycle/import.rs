@@ -11,8 +11,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rand_core::Rng as _;
-
 use super::conflict::MergePlan;
 use super::merge::RemoteCluster;
 use crate::configuration::{
@@ -23,7 +21,7 @@ use crate::engine::Position;
 use crate::faults::Fault;
 use crate::ids::{ClusterId, DatabaseId, Generation, Index, LinkId, LogId, NodeId, Term};
 use crate::node::context::view;
-use crate::node::control::config_log::decode_command;
+use crate::node::control::barrier::membership_is_committed;
 use crate::node::persist::AfterPersist;
 use crate::node::{Event, Node, Output, State};
 use crate::raft::{Entry, Payload, Snapshot};
@@ -38,7 +36,6 @@ use crate::{configuration, engine, faults};
 const SEAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before requesting a reservation again after a rejection.
 const RESERVATION_BACKOFF: Duration = Duration::from_secs(3);
-/// The delay before retrying a failed file import.
 const IMPORT_BACKOFF: Duration = Duration::from_secs(3);
 
 /// How long a disk space check is awaited, and how long its result stays valid.
@@ -90,7 +87,6 @@ impl ImportSource {
         }
     }
 
-    /// Why the import into `cluster` was last rejected.
     pub(crate) fn rejection_from(&self, cluster: ClusterId) -> Option<&Rejection> {
         self.rejections.get(&cluster).map(|(reason, _)| reason)
     }
@@ -121,11 +117,16 @@ impl ImportSource {
 pub(crate) struct PendingImport {
     first: Entry,
     origin: ImportOrigin,
-    /// When to start the file import; `NotNeeded` while it is in flight.
+    /// When to start the file import; `None` while it is in flight.
     due: Option<Time>,
 }
 
-/// The generation of an imported copy.
+impl PendingImport {
+    pub(crate) fn new(first: Entry, origin: ImportOrigin, now: Time) -> Self {
+        Self { first, origin, due: Some(now) }
+    }
+}
+
 const IMPORTED_GENERATION: Generation = Generation(1);
 
 impl Node {
@@ -135,7 +136,7 @@ impl Node {
         if self.merge.dissolved.is_some() {
             return;
         }
-        if let Some(entry) = self.import_source.dissolve_entry {
+        if let Some(entry) = self.import.dissolve_entry {
             if self.is_entry_pending(entry) {
                 return;
             }
@@ -149,23 +150,19 @@ impl Node {
             Some(plan) => others.get(&plan.into).copied().filter(|_| prepared),
             None => self.import_target(&config, &others),
         };
-        if target.map(|other| other.cluster) != self.import_source.target
-            || plan != self.import_source.plan
-        {
+        if target.map(|other| other.cluster) != self.import.target || plan != self.import.plan {
             self.cancel_import();
-            if plan != self.import_source.plan {
-                (
-                    self.import_source.plan,
-                    self.import_source.disk_space,
-                    self.import_source.next_attempt,
-                ) = (plan, DiskSpaceCheck::Unknown, self.now);
+            if plan != self.import.plan {
+                self.import.plan = plan;
+                self.import.disk_space = DiskSpaceCheck::Unknown;
+                self.import.next_attempt = self.now;
             }
-            self.import_source.target = target.map(|other| other.cluster);
+            self.import.target = target.map(|other| other.cluster);
         }
-        self.import_source.rejections.retain(|cluster, _| others.contains_key(cluster));
+        self.import.rejections.retain(|cluster, _| others.contains_key(cluster));
         self.release_unused_reservations(&config, &others);
         match target {
-            Some(other) if self.import_source.reserved_at.is_some() => {
+            Some(other) if self.import.reserved_at.is_some() => {
                 self.seal_and_dissolve(other, &config)
             }
             Some(other) => self.request_reservation(other, &config),
@@ -195,8 +192,8 @@ impl Node {
                 && !config.reservations.contains_key(&other.cluster)
         };
         let rank = |other: &&RemoteCluster| {
-            let refused_at = self.import_source.rejections.get(&other.cluster).map(|(_, at)| *at);
-            (refused_at, Some(other.cluster) != self.import_source.target)
+            let refused_at = self.import.rejections.get(&other.cluster).map(|(_, at)| *at);
+            (refused_at, Some(other.cluster) != self.import.target)
         };
         others.values().filter(fits).min_by_key(rank).copied()
     }
@@ -205,10 +202,7 @@ impl Node {
     pub(crate) fn is_sole_member(&self, config: &Configuration) -> bool {
         let me = BTreeSet::from([self.id()]);
         let alone = |raft: &crate::raft::Raft| {
-            let membership = raft.membership();
-            !membership.is_joint()
-                && membership.members() == me
-                && raft.membership_index() <= raft.commit()
+            membership_is_committed(raft) && raft.membership().members() == me
         };
         let mut logs = config.shards().map(|shard| self.shards.all.get(&shard.shard.log));
         config.sole_server().is_some_and(|(id, _)| id == self.id())
@@ -245,91 +239,77 @@ impl Node {
     fn request_reservation(&mut self, other: RemoteCluster, config: &Configuration) {
         self.unseal();
         let (now, retry) = (self.now, self.config.timings.retry);
-        let waits =
-            self.import_source.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4);
+        let waits = self.import.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4);
         if waits
-            || now < self.import_source.next_attempt
+            || now < self.import.next_attempt
             || self.merge.resolver.is_comparing(now, other.cluster)
         {
             return;
         }
         if let Some(import_obstacle) = self.import_obstacle(other.cluster, config) {
-            // `MergeInProgress` is transient: the offer that blocks the dissolution will be withdrawn.
+            // `MergeInProgress` is transient: the blocking offer will be withdrawn.
             if import_obstacle != Rejection::MergeInProgress {
                 self.note_obstacle(other.cluster, import_obstacle);
             }
-            self.import_source.next_attempt = now + retry;
+            self.import.next_attempt = now + retry;
             return;
         }
-        let config = &config.without(&self.import_source.archived());
+        let config = &config.without(&self.import.archived());
         match self.check_disk_space(config) {
             Some(true) => {}
             Some(false) => {
                 if let Some(shard) = config.shards().next() {
                     self.note_obstacle(other.cluster, unusable(shard));
                 }
-                self.import_source.next_attempt = now + RESERVATION_BACKOFF;
+                self.import.next_attempt = now + RESERVATION_BACKOFF;
                 return;
             }
             None => {
-                self.import_source.next_attempt = now + retry / 4;
+                self.import.next_attempt = now + retry / 4;
                 return;
             }
         }
-        let Some((node, addr)) = other.coordinator else { return };
-        let Some(link) = self.links.usable(node) else {
-            self.want(addr, Some(node));
-            return;
-        };
+        let Some(link) = other.coordinator.and_then(|c| self.link_or_dial(c)) else { return };
         // Repeat the same request: on a slow disk, the response to it may still be in flight.
-        let again = self
-            .import_source
-            .in_flight
-            .filter(|_| config.matches_import(&self.import_source.databases));
+        let source = &self.import;
+        let again = source.in_flight.filter(|_| config.matches_import(&source.databases));
         let (id, databases) = match again {
-            Some((id, ..)) => (id, self.import_source.databases.clone()),
+            Some((id, ..)) => (id, self.import.databases.clone()),
             None => {
                 let mut databases = config.databases_for_import();
                 for database in &mut databases {
-                    database.id = self.new_database_id();
+                    database.id = DatabaseId(self.random_id());
                 }
                 (self.next_request(), databases)
             }
         };
-        let attempt = self.attempt(id);
-        let reservation = Box::new(ImportReservation {
-            importer: self.id(),
-            name: view!(self).name(),
-            attempt,
-            databases: databases.clone(),
-        });
-        self.import_source.databases = databases;
-        self.import_source.in_flight = Some((id, link, now));
-        self.import_source.next_attempt = now + retry;
-        let request = match self.import_source.plan {
+        let (importer, name, attempt) = (self.id(), view!(self).name(), self.attempt(id));
+        self.import.databases.clone_from(&databases);
+        let reservation = Box::new(ImportReservation { importer, name, attempt, databases });
+        self.import.in_flight = Some((id, link, now));
+        self.import.next_attempt = now + retry;
+        let request = match self.import.plan {
             Some(_) => Request::Yield { cluster: config.cluster, reservation },
             None => Request::ReserveImport { cluster: config.cluster, reservation },
         };
         self.send_packet(link, &Packet::Request { id, request });
     }
 
-    /// Records why this cluster cannot dissolve into `cluster`.
-    fn note_obstacle(&mut self, cluster: ClusterId, import_obstacle: Rejection) {
-        if self.import_source.plan.is_some() {
-            self.merge.resolver.fail(import_obstacle.clone().into());
+    fn note_obstacle(&mut self, cluster: ClusterId, obstacle: Rejection) {
+        if self.import.plan.is_some() {
+            self.merge.resolver.fail(obstacle.clone().into());
         }
-        self.import_source.rejections.insert(cluster, (import_obstacle, self.now));
+        self.import.rejections.insert(cluster, (obstacle, self.now));
     }
 
-    /// Whether there is disk space for the import; `NotNeeded` while the check is in flight. Dissolving
+    /// Whether there is disk space for the import; `None` while the check is in flight. Dissolving
     /// without enough space would leave the databases unavailable until space is freed.
     fn check_disk_space(&mut self, config: &Configuration) -> Option<bool> {
         if config.databases.is_empty() {
             return Some(true);
         }
-        let now = self.now;
-        let holds = |at: Time| now.since(at) < SPACE_CHECK_TTL;
-        match self.import_source.disk_space {
+        let holds = |at: Time| self.now.since(at) < SPACE_CHECK_TTL;
+        match self.import.disk_space {
             DiskSpaceCheck::Sufficient(at) if holds(at) => return Some(true),
             DiskSpaceCheck::Insufficient(at) if holds(at) => return Some(false),
             DiskSpaceCheck::Pending(at) if holds(at) => return None,
@@ -338,19 +318,17 @@ impl Node {
         let live = |log: LogId| Some((log, self.shards.all.get(&log)?.generation()?));
         let copies: Vec<_> = config.shards().filter_map(|shard| live(shard.shard.log)).collect();
         let (log, _) = *copies.first()?;
-        self.import_source.disk_space = DiskSpaceCheck::Pending(now);
+        self.import.disk_space = DiskSpaceCheck::Pending(self.now);
         self.out.push_back(Output::Copy { log, call: CopyCall::CheckSpace { copies } });
         None
     }
 
-    /// Handles the result of the disk space check.
     pub(crate) fn on_disk_space_checked(&mut self, log: LogId, result: Result<(), engine::Fault>) {
-        let now = self.now;
         let Err(fault) = result else {
-            self.import_source.disk_space = DiskSpaceCheck::Sufficient(now);
+            self.import.disk_space = DiskSpaceCheck::Sufficient(self.now);
             return;
         };
-        self.import_source.disk_space = DiskSpaceCheck::Insufficient(now);
+        self.import.disk_space = DiskSpaceCheck::Insufficient(self.now);
         let ((database, shard), reason) = (self.shards.name_of(log), fault.to_string());
         self.out.push_back(Output::Event(Event::ImportFailed { database, shard, reason }));
     }
@@ -360,38 +338,31 @@ impl Node {
         (self.raft.as_ref().map_or(0, |raft| raft.term().0), id)
     }
 
-    fn new_database_id(&mut self) -> DatabaseId {
-        let high = u128::from(self.rng.next_u64()) << 64;
-        DatabaseId(high | u128::from(self.rng.next_u64()))
-    }
-
     /// Handles the response to a reservation request. Returns false if `id` is not that request.
     pub(crate) fn on_reservation_response(&mut self, id: u64, response: &Response) -> bool {
-        let Some((asked, ..)) = self.import_source.in_flight else { return false };
-        if asked != id {
+        if self.import.in_flight.take_if(|(sent, ..)| *sent == id).is_none() {
             return false;
         }
-        self.import_source.in_flight = None;
         let (now, retry) = (self.now, self.config.timings.retry);
-        let Some(to) = self.import_source.target else { return true };
+        let Some(to) = self.import.target else { return true };
         match response {
             Response::Done { cluster, .. } if *cluster == to => {
-                self.import_source.rejections.remove(&to);
-                self.import_source.reserved_at = Some(now);
+                self.import.rejections.remove(&to);
+                self.import.reserved_at = Some(now);
                 self.coordinator.schedule_now();
             }
             Response::Done { .. } => {}
             // Transient: the target is busy with another merge, or its view of this cluster is
             // outdated.
             Response::Refused(Rejection::MergeInProgress | Rejection::StaleAttempt) => {
-                self.import_source.next_attempt = now + retry;
+                self.import.next_attempt = now + retry;
             }
             Response::Refused(rejection) => {
                 self.note_obstacle(to, rejection.clone());
-                self.import_source.next_attempt = now + RESERVATION_BACKOFF;
+                self.import.next_attempt = now + RESERVATION_BACKOFF;
             }
             Response::NotCoordinator { .. } | Response::Unknown => {
-                self.import_source.next_attempt = now + retry / 4
+                self.import.next_attempt = now + retry / 4
             }
         }
         true
@@ -400,17 +371,16 @@ impl Node {
     /// With the reservation granted, seals all shards and proposes the dissolution once they are
     /// durable.
     fn seal_and_dissolve(&mut self, other: RemoteCluster, config: &Configuration) {
-        let (now, since) = (self.now, self.import_source.reserved_at.unwrap_or(self.now));
-        let archived = self.import_source.archived();
-        let unchanged = config.without(&archived).matches_import(&self.import_source.databases);
+        let (now, since) = (self.now, self.import.reserved_at.unwrap_or(self.now));
+        let archived = self.import.archived();
+        let unchanged = config.without(&archived).matches_import(&self.import.databases);
         if !unchanged || !self.is_sole_member(config) || now.since(since) > SEAL_TIMEOUT {
             self.cancel_import();
-            self.import_source.next_attempt = now + RESERVATION_BACKOFF;
+            self.import.next_attempt = now + RESERVATION_BACKOFF;
             return;
         }
-        let logs: Vec<LogId> = config.shards().map(|shard| shard.shard.log).collect();
         let mut sealed = true;
-        for log in logs {
+        for log in config.shards().map(|shard| shard.shard.log) {
             if faults::active(Fault::ImportUnsealed) {
                 break;
             }
@@ -422,53 +392,42 @@ impl Node {
         if !sealed {
             return;
         }
-        if self.import_source.plan.is_some() {
+        if self.import.plan.is_some() {
             let next = self.next_request();
-            if !self
-                .merge
-                .resolver
-                .is_confirmed(now, *self.import_source.sealed_at.get_or_insert(next))
-            {
+            let sealed_at = *self.import.sealed_at.get_or_insert(next);
+            if !self.merge.resolver.is_confirmed(now, sealed_at) {
                 return;
             }
         }
         let peers = self.links.peers();
         let members = peers.iter().filter(|(_, (_, info))| info.cluster == Some(other.cluster));
-        let addresses = members.filter_map(|(node, _)| self.links.hello(*node));
-        let addresses = addresses.map(|hello| hello.addresses.node).take(16).collect();
-        let databases = self.import_source.databases.clone();
+        let addresses =
+            members.filter_map(|(node, _)| self.links.address(*node)).take(16).collect();
+        let databases = self.import.databases.clone();
         let (into, imports) = (other.cluster, !databases.is_empty());
-        let command = match self.import_source.plan {
+        let command = match self.import.plan {
             Some(_) => ConfigCommand::DissolveArchiving { into, addresses, databases, archived },
             None => ConfigCommand::DissolveImporting { into, addresses, databases },
         };
-        self.import_source.dissolve_entry = self.propose(&command);
-        if self.import_source.dissolve_entry.is_some() && imports {
+        self.import.dissolve_entry = self.propose(&command);
+        if self.import.dissolve_entry.is_some() && imports {
             self.out.push_back(Output::Event(Event::ImportStarted { into: other.cluster }));
         }
     }
 
     fn cancel_import(&mut self) {
         self.unseal();
-        self.import_source.target = None;
-        self.import_source.in_flight = None;
-        self.import_source.reserved_at = None;
-        self.import_source.dissolve_entry = None;
-        self.import_source.sealed_at = None;
+        self.import.target = None;
+        self.import.in_flight = None;
+        self.import.reserved_at = None;
+        self.import.dissolve_entry = None;
+        self.import.sealed_at = None;
     }
 
     fn unseal(&mut self) {
-        let sealed: Vec<LogId> = self
-            .shards
-            .all
-            .iter()
-            .filter(|(_, local)| local.is_seal_requested())
-            .map(|(log, _)| *log)
-            .collect();
-        let now = self.now;
-        for log in sealed {
+        for log in self.shards.matching(|local| local.is_seal_requested()) {
             if let Some(shard) = self.shards.touch(log) {
-                shard.seal(now, false);
+                shard.seal(self.now, false);
             }
         }
     }
@@ -476,22 +435,10 @@ impl Node {
     /// Whether the configuration log contains an unapplied dissolution. After a restart, shards are
     /// opened sealed until its outcome is known.
     pub(crate) fn has_pending_dissolution(&self) -> bool {
-        let Some(raft) = &self.raft else { return false };
-        let mut open = raft.applied().0 + 1..=raft.last_index().0;
-        open.any(|index| {
-            raft.entry(Index(index)).is_some_and(|entry| match &entry.payload {
-                Payload::Data(data) => {
-                    matches!(
-                        decode_command(data),
-                        Some(
-                            ConfigCommand::DissolveImporting { .. }
-                                | ConfigCommand::DissolveArchiving { .. }
-                        )
-                    )
-                }
-                Payload::Empty | Payload::Membership(_) => false,
-            })
-        })
+        use ConfigCommand::{DissolveArchiving, DissolveImporting};
+        let mut commands = self.unapplied_commands().flatten();
+        commands
+            .any(|command| matches!(command, DissolveImporting { .. } | DissolveArchiving { .. }))
     }
 
     /// Whether this node should wait for its own log, which may say that it must import its
@@ -513,17 +460,13 @@ impl Node {
         }
         let (now, retry) = (self.now, self.config.timings.retry);
         for other in others.values().filter(|other| other.our_status == Some(Absorption::Offered)) {
-            let last = self.import_source.last_release.get(&other.cluster);
+            let last = self.import.last_release.get(&other.cluster);
             let soon = last.is_some_and(|at| now.since(*at) < retry * 2);
-            let Some((node, addr)) = other.coordinator else { continue };
-            if self.import_source.needs_reservation(other.cluster) || soon {
+            if self.import.needs_reservation(other.cluster) || soon {
                 continue;
             }
-            let Some(link) = self.links.usable(node) else {
-                self.want(addr, Some(node));
-                continue;
-            };
-            self.import_source.last_release.insert(other.cluster, now);
+            let Some(link) = other.coordinator.and_then(|c| self.link_or_dial(c)) else { continue };
+            self.import.last_release.insert(other.cluster, now);
             let id = self.next_request();
             let request =
                 Request::CancelImport { cluster: config.cluster, attempt: self.attempt(id) };
@@ -542,13 +485,13 @@ impl Node {
         let others = self.remote_clusters();
         let survives = others.get(&cluster).and_then(|other| self.survives(other));
         let accepts = match gives_way {
-            // Each side wants to join the other: a plan wins over a plain import, then the larger id.
-            true if self.import_source.target == Some(cluster) => {
-                self.import_source.reserved_at.is_none()
-                    && (self.import_source.plan.is_none() || self.identity.cluster < Some(cluster))
+            // Each wants to join the other: a plan wins over a plain import, then the larger id.
+            true if self.import.target == Some(cluster) => {
+                self.import.reserved_at.is_none()
+                    && (self.import.plan.is_none() || self.identity.cluster < Some(cluster))
             }
-            true => !self.import_source.is_joining_target(),
-            false => !self.import_source.is_joining_target() && survives == Some(true),
+            true => !self.import.is_joining_target(),
+            false => !self.import.is_joining_target() && survives == Some(true),
         };
         if !accepts || self.merge.resolver.is_shrinking() || reservation.importer != from {
             return Err(Rejection::MergeInProgress);
@@ -558,18 +501,9 @@ impl Node {
 
     /// Why this cluster and `cluster` cannot merge, as reported by either side.
     pub(crate) fn merge_conflict_with(&self, cluster: ClusterId) -> Option<Rejection> {
-        let own = self.import_source.rejection_from(cluster).cloned();
-        own.or_else(|| {
-            let peers = self.links.peers();
-            let mut members = peers.values().filter(|(_, info)| info.cluster == Some(cluster));
-            members.find_map(|(_, info)| info.import_conflict.clone())
-        })
-    }
-
-    /// Schedules the import of a shard from this node's former data directory.
-    pub(crate) fn begin_import(&mut self, log: LogId, first: Entry, origin: ImportOrigin) {
-        let due = Some(self.now);
-        self.shards.importing.entry(log).or_insert(PendingImport { first, origin, due });
+        let members = || self.links.infos().filter(|info| info.cluster == Some(cluster));
+        let own = self.import.rejection_from(cluster).cloned();
+        own.or_else(|| members().find_map(|info| info.import_conflict.clone()))
     }
 
     /// Starts the file imports that are due.
@@ -589,30 +523,23 @@ impl Node {
             let at = Position { index: import.first.index, term: import.first.term };
             let name = origin.map(|origin| CopyIdentity::new(origin, *log).to_record());
             let metadata = name.into_iter().collect();
-            let call = CopyCall::Import {
-                origin: import.origin,
-                at,
-                metadata,
-                generation: IMPORTED_GENERATION,
-            };
+            let (origin, generation) = (import.origin, IMPORTED_GENERATION);
+            let call = CopyCall::Import { origin, at, metadata, generation };
             self.out.push_back(Output::Copy { log: *log, call });
         }
     }
 
     pub(crate) fn next_import(&self) -> Option<Time> {
-        if self.shards.importing.is_empty() || self.state != State::Member {
-            return None;
-        }
-        self.shards.importing.values().filter_map(|import| import.due).min()
+        let due = self.shards.importing.values().filter_map(|import| import.due).min();
+        due.filter(|_| self.state == State::Member)
     }
 
     /// Handles the result of a file import. On success the copy is complete and durable.
     pub(crate) fn on_imported(&mut self, log: LogId, result: Result<(), engine::Fault>) {
-        let now = self.now;
         let (database, shard) = self.shards.name_of(log);
         let Some(import) = self.shards.importing.get_mut(&log) else { return };
         if let Err(fault) = result {
-            import.due = Some(now + IMPORT_BACKOFF);
+            import.due = Some(self.now + IMPORT_BACKOFF);
             let reason = fault.to_string();
             self.out.push_back(Output::Event(Event::ImportFailed { database, shard, reason }));
             return;

@@ -2,17 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use crate::configuration;
-use crate::configuration::{ConfigCommand, OperatorChange, Rejection};
+use crate::configuration::{ConfigCommand, OperatorChange, Rejection, Server};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId};
 use crate::node::context::{Context, View, context, view};
+use crate::node::control::coordinator::join_command;
 use crate::node::persist::AfterPersist;
-use crate::node::{Event, Node, Output, State};
+use crate::node::{Event, Node, State};
 use crate::storage::{RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::wire::{Packet, PeerInfo, Request, Response};
 
-/// The state of this node's attempt to join a cluster.
 #[derive(Default, Debug)]
 pub(crate) struct JoinState {
     /// The join request in flight: its id, link and send time.
@@ -57,7 +56,7 @@ impl JoinState {
 
     /// Whether a peer with a sufficiently recent configuration reports that this node is not a
     /// member.
-    pub(crate) fn peer_reports_removal(&self, cx: &View<'_>, info: &PeerInfo) -> bool {
+    pub(crate) fn peer_reports_removal(&self, cx: &View, info: &PeerInfo) -> bool {
         info.cluster.is_some()
             && info.cluster == cx.identity.cluster
             && !info.you_are_member
@@ -65,20 +64,19 @@ impl JoinState {
     }
 
     /// Whether `version` is at least as recent as anything this node knows about its membership.
-    fn is_current_version(&self, cx: &View<'_>, version: ConfigVersion) -> bool {
-        let applied = cx.cluster_config.map(|d| d.version).unwrap_or_default();
-        version > ConfigVersion::ZERO && version >= applied.max(self.joined_version)
+    fn is_current_version(&self, cx: &View, version: ConfigVersion) -> bool {
+        version > ConfigVersion::ZERO && version >= cx.config_version().max(self.joined_version)
     }
 
     /// Whether the latest known configuration excludes this node, even if the peer that reported it
     /// has disconnected.
-    pub(crate) fn is_known_removed(&self, cx: &View<'_>) -> bool {
+    pub(crate) fn is_known_removed(&self, cx: &View) -> bool {
         self.is_current_version(cx, self.removed_version)
     }
 
     /// Chooses the cluster to join and the link to use: the coordinator's if known, otherwise any
     /// member's.
-    fn join_target(&self, cx: &View<'_>) -> Option<(LinkId, ClusterId)> {
+    fn join_target(&self, cx: &View) -> Option<(LinkId, ClusterId)> {
         let peers = cx.links.peers();
         let members = || peers.iter().filter(|(_, (_, info))| wants_to_join(cx, info.cluster));
         // Prefer a cluster that has a coordinator, then one that has not rejected this node, then
@@ -101,7 +99,7 @@ impl JoinState {
     }
 
     /// Records a rejection, so that all other clusters are tried before this one is tried again.
-    fn record_join_rejection(&mut self, cx: &View<'_>) {
+    fn record_join_rejection(&mut self, cx: &View) {
         self.refused_by.extend(self.last_cluster);
         let peers = cx.links.peers();
         let mut open = peers.values().filter_map(|(_, info)| info.cluster.zip(info.coordinator));
@@ -110,10 +108,10 @@ impl JoinState {
         }
     }
 
-    fn report_join_rejection(&mut self, cx: &mut Context<'_>, rejection: &Rejection) {
+    fn report_join_rejection(&mut self, cx: &mut Context, rejection: &Rejection) {
         if self.refused.as_ref() != Some(rejection) {
             self.refused = Some(rejection.clone());
-            cx.out.push_back(Output::Event(Event::JoinRefused(rejection.clone())));
+            cx.emit(Event::JoinRefused(rejection.clone()));
         }
     }
 }
@@ -128,13 +126,8 @@ impl Node {
             return;
         };
         // An entry that lacks the current start is out of date.
-        let Some(server) = config
-            .servers
-            .get(&node)
-            .filter(|s| s.incarnation == Some(self.identity.incarnation()))
-        else {
-            return;
-        };
+        let is_current = |server: &&Server| server.incarnation == Some(self.identity.incarnation());
+        let Some(server) = config.servers.get(&node).filter(is_current) else { return };
         if self.joining.options_applied == Some(server.joined) {
             return;
         }
@@ -147,23 +140,23 @@ impl Node {
         } else if self.now >= self.joining.options_retry {
             self.joining.options_retry = self.now + self.config.timings.retry;
             for change in role.into_iter().chain(registration.map(OperatorChange::Registration)) {
-                self.submit_shard_request(Request::Change(ConfigCommand::Operator {
-                    node,
-                    name: None,
-                    change,
-                }));
+                let command = ConfigCommand::Operator { node, name: None, change };
+                self.submit_shard_request(Request::Change(command));
             }
         }
     }
 
-    /// Updates the join state from a peer's `PeerInfo`.
-    pub(crate) fn on_info(&mut self, info: &PeerInfo) {
+    pub(crate) fn update_join_state(&mut self, info: &PeerInfo) {
         match self.state {
             State::Joining if info.coordinator.is_some() && self.joining.in_flight.is_none() => {
                 self.joining.next = self.now;
             }
             State::Returning | State::Member if info.cluster == self.identity.cluster => {
-                self.on_info_of_own_cluster(info);
+                // A node that an operator removed while it was running stops: see `check_removal`.
+                let by_operator = info.you_were_removed && self.state == State::Member;
+                if self.joining.peer_reports_removal(view!(self), info) && !by_operator {
+                    self.rejoin(info.version);
+                }
             }
             _ => {}
         }
@@ -172,22 +165,10 @@ impl Node {
     /// Starts joining if any peer reports a cluster. This is polled because, with two links to a
     /// peer, the one about to be closed may hide the `PeerInfo` received on the other.
     pub(crate) fn check_for_cluster(&mut self) {
-        if self.state != State::Discovering {
-            return;
-        }
-        let peers = self.links.peers();
-        if peers.values().any(|(_, info)| wants_to_join(view!(self), info.cluster) && !info.damaged)
-        {
+        let joinable = |info: &PeerInfo| wants_to_join(view!(self), info.cluster) && !info.damaged;
+        if self.state == State::Discovering && self.links.infos().any(joinable) {
             self.set_state(State::Joining);
             self.joining.next = self.now;
-        }
-    }
-
-    fn on_info_of_own_cluster(&mut self, info: &PeerInfo) {
-        // A node that an operator removed while it was running stops instead: see `check_removal`.
-        let by_operator = info.you_were_removed && self.state == State::Member;
-        if self.joining.peer_reports_removal(view!(self), info) && !by_operator {
-            self.rejoin(info.version);
         }
     }
 
@@ -217,18 +198,22 @@ impl Node {
         if self.state != State::Joining || now < self.joining.next {
             return;
         }
+        self.joining.next = now + retry;
         if self.is_coordinator() {
-            self.joining.next = now + retry;
-            self.propose_own_join();
+            // A voter that was removed from the configuration can still be elected coordinator.
+            let command = join_command(self.id(), &view!(self).hello());
+            match self.dry_run(&command) {
+                Ok(_) => _ = self.propose(&command),
+                Err(rejection) => self.joining.report_join_rejection(context!(self), &rejection),
+            }
             return;
         }
         if self.joining.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4) {
-            self.joining.next = now + retry;
             return;
         }
         let Some((link, cluster)) = self.joining.join_target(view!(self)) else {
-            self.joining.next = now + retry;
-            if self.identity.cluster.is_none() && has_no_join_target(view!(self)) {
+            let joinable = |info: &PeerInfo| wants_to_join(view!(self), info.cluster);
+            if self.identity.cluster.is_none() && !self.links.infos().any(joinable) {
                 self.set_state(State::Discovering);
                 self.discovery.begin(now);
             }
@@ -243,33 +228,12 @@ impl Node {
         };
         self.joining.in_flight = Some((id, link, now));
         self.joining.last_cluster = Some(cluster);
-        self.joining.next = now + retry;
         self.send_packet(link, &Packet::Request { id, request });
-    }
-
-    /// Proposes this node's own join. A voter that was removed from the configuration can still be
-    /// elected coordinator.
-    fn propose_own_join(&mut self) {
-        let command = ConfigCommand::Join {
-            node: self.id(),
-            name: view!(self).name(),
-            addresses: self.config.addresses,
-            incarnation: Some(self.identity.incarnation()),
-            dissolved_from: None,
-            importer_id: None,
-        };
-        let mut trial = self.cluster_config.as_deref().cloned();
-        match configuration::apply(&mut trial, &command) {
-            Ok(_) => {
-                let _ = self.propose(&command);
-            }
-            Err(rejection) => self.joining.report_join_rejection(context!(self), &rejection),
-        }
     }
 
     /// Handles the response to a join request. Returns false if `id` is not that request.
     pub(crate) fn on_join_response(&mut self, from: NodeId, id: u64, response: &Response) -> bool {
-        if self.joining.in_flight.is_none_or(|(asked, _, _)| asked != id) {
+        if self.joining.in_flight.is_none_or(|(sent, _, _)| sent != id) {
             return false;
         }
         self.joining.in_flight = None;
@@ -286,11 +250,9 @@ impl Node {
                 let soon = retry / 10 * (1 << leaderless_responses.min(4));
                 self.joining.next = self.now + soon.min(retry);
                 self.joining.leaderless_responses = leaderless_responses.saturating_add(1);
-                if let Some((node, addr)) = coordinator.filter(|(node, _)| *node != from) {
-                    self.want(addr, Some(node));
-                    if self.links.usable(node).is_some() {
-                        self.joining.next = self.now;
-                    }
+                let named = coordinator.filter(|(node, _)| *node != from);
+                if named.and_then(|named| self.link_or_dial(named)).is_some() {
+                    self.joining.next = self.now;
                 }
             }
             Response::Refused(rejection) => {
@@ -325,14 +287,10 @@ impl Node {
     }
 }
 
-fn wants_to_join(cx: &View<'_>, cluster: Option<ClusterId>) -> bool {
+fn wants_to_join(cx: &View, cluster: Option<ClusterId>) -> bool {
     let awaited = cx.config.import_target.filter(|_| cx.identity.imports_from.is_some());
     match cx.identity.cluster.or(awaited) {
         Some(only) => cluster == Some(only),
         None => cluster.is_some(),
     }
-}
-
-fn has_no_join_target(cx: &View<'_>) -> bool {
-    !cx.links.peers().values().any(|(_, info)| wants_to_join(cx, info.cluster))
 }

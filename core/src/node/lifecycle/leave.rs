@@ -6,16 +6,16 @@ use std::sync::Arc;
 use crate::configuration::{Configuration, Registration, Rejection, Server};
 use crate::ids::{CommandId, ConfigVersion, LogId, NodeId};
 use crate::node::context::view;
+use crate::node::control::barrier::membership_is_committed;
 use crate::node::peers::links::Link;
 use crate::node::{CommandError, Node, Reply, State, StopReason};
 use crate::protocol::Protocol;
 use crate::raft::{Quorum, Raft};
 use crate::time::Time;
 
-/// The state of a graceful shutdown.
 #[derive(Default, Debug)]
 pub(crate) struct LeaveState {
-    commands: Vec<CommandId>,
+    command: Option<CommandId>,
     deadline: Time,
     requested: bool,
     /// The stop reason that follows from the coordinator's response. Shards may still need this
@@ -44,19 +44,15 @@ impl LeaveState {
 }
 
 impl Node {
-    pub(crate) fn leave(&mut self, command: Option<CommandId>) {
-        self.leaving.commands.extend(command);
+    pub(crate) fn leave(&mut self, command: CommandId) {
+        self.leaving.command = Some(command);
         let in_cluster = matches!(self.state, State::Member | State::Returning);
-        if self.state == State::Leaving {
-            return;
-        }
         self.leaving.deadline = self.now + self.config.timings.leave;
         self.set_state(State::Leaving);
         self.on_peer_leaving();
-        let alone = self
-            .cluster_config
-            .as_ref()
-            .is_none_or(|d| d.servers.keys().all(|node| *node == self.id()));
+        let config = self.cluster_config.as_ref();
+        let alone =
+            config.is_none_or(|config| config.servers.keys().all(|node| *node == self.id()));
         if !in_cluster || alone {
             // There is no coordinator to notify. Shards may still need this node's vote if it was
             // removed earlier.
@@ -69,10 +65,8 @@ impl Node {
         if self.state != State::Leaving {
             return;
         }
-        let now = self.now;
-        if now >= self.leaving.deadline {
-            self.finish_leaving(StopReason::LeftUnacknowledged);
-            return;
+        if self.now >= self.leaving.deadline {
+            return self.finish_leaving(StopReason::LeftUnacknowledged);
         }
         if let Some(reason) = self.leaving.outcome.clone() {
             // A successor that is also shutting down may have handed a shard back.
@@ -89,21 +83,19 @@ impl Node {
         let quorum_timed_out =
             self.reported.quorum_lost_for(self.now) >= self.config.timings.election_max * 3;
         if quorum_timed_out {
-            self.finish_leaving(StopReason::LeftUnacknowledged);
-            return;
+            return self.finish_leaving(StopReason::LeftUnacknowledged);
         }
         if !self.leaving.requested && self.hand_over_shards() {
             return;
         }
         let successor = self.successor();
         let Some(raft) = &mut self.raft else {
-            self.finish_leaving(StopReason::Left);
-            return;
+            return self.finish_leaving(StopReason::Left);
         };
         if let Some(successor) = successor.filter(|_| raft.is_leader()) {
             // The next leader processes this node's leave request.
             if !raft.is_transferring() {
-                let _ = raft.transfer(now, successor);
+                let _ = raft.transfer(self.now, successor);
             }
             return;
         }
@@ -166,8 +158,7 @@ impl Node {
     }
 
     pub(crate) fn is_released_from(&self, log: LogId) -> bool {
-        let peers = self.links.peers();
-        peers.values().any(|(_, info)| {
+        self.links.infos().any(|info| {
             info.released.contains(&log) && self.joining.peer_reports_removal(view!(self), info)
         })
     }
@@ -209,9 +200,9 @@ impl Node {
         else {
             return false;
         };
-        let whole =
+        let complete =
             local.is_open() && local.blocked_reason().is_none() && !local.awaits_full_sync();
-        whole
+        complete
             && shard.holders().all(|node| node == self.id())
             && shard.shard.copies.keys().any(|node| self.is_staying_peer(*node))
     }
@@ -255,18 +246,15 @@ impl Node {
             // The servers on which the shard is now placed may not be members of the log yet.
             let shard = self.latest_config().and_then(|config| config.shard_of(log));
             let heirs = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
-            let somebody = membership
-                .members()
-                .into_iter()
-                .chain(heirs)
-                .any(|node| is_staying_peer(node) || awaited(node));
-            return somebody && raft.may_vote() && !self.is_released_from(log);
+            let mut others = membership.members().into_iter().chain(heirs);
+            let has_heir = others.any(|node| is_staying_peer(node) || awaited(node));
+            return has_heir && raft.may_vote() && !self.is_released_from(log);
         }
-        let settled = !membership.is_joint() && raft.membership_index() <= raft.commit();
+        let settled = membership_is_committed(raft);
         let out =
             |node: &NodeId| !view!(self).is_server(*node) && self.links.usable(*node).is_some();
-        let goes = |node: &NodeId| out(node) && self.peer_is_leaving(*node);
-        if membership.voters().iter().any(out) || self.links.peers().keys().any(goes) {
+        let is_leaving = |node: &NodeId| out(node) && self.peer_is_leaving(*node);
+        if membership.voters().iter().any(out) || self.links.peers().keys().any(is_leaving) {
             return true;
         }
         let voters = &membership.incoming.voters;
@@ -292,9 +280,8 @@ impl Node {
     }
 
     pub(crate) fn finish_leaving(&mut self, reason: StopReason) {
-        let version = self.cluster_config.as_ref().map(|d| d.version).unwrap_or_default();
-        for id in std::mem::take(&mut self.leaving.commands) {
-            self.reply(id, Reply::Done { version });
+        if let Some(id) = self.leaving.command.take() {
+            self.reply(id, Reply::Done { version: view!(self).config_version() });
         }
         self.stop(reason);
     }

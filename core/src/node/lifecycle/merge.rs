@@ -8,22 +8,19 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::conflict::{Inspections, Resolver};
-use crate::configuration::{Absorption, ConfigCommand, Rejection};
+use crate::configuration::{Absorption, ConfigCommand, Configuration, Rejection};
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::node::context::view;
-use crate::node::control::config_log::decode_command;
 use crate::node::peers::admission;
 use crate::node::{Event, Node, Output, State, StopReason};
-use crate::raft::Payload;
 use crate::time::Time;
-use crate::wire::{Packet, Request, Response};
+use crate::wire::{Packet, PeerInfo, Request, Response};
 
 /// How long the coordinator keeps running to replicate the dissolution to its members.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// An offer to absorb another cluster.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Default, Debug)]
 struct AbsorbOffer {
     in_flight: Option<(u64, LinkId)>,
     /// When the other cluster was last asked to dissolve, unless it has refused since. While set,
@@ -39,13 +36,7 @@ struct AbsorbOffer {
 
 impl AbsorbOffer {
     fn new(now: Time) -> Self {
-        Self {
-            in_flight: None,
-            dissolve_requested_at: None,
-            next: now,
-            last_seen: now,
-            withdrawal: None,
-        }
+        Self { next: now, last_seen: now, ..Self::default() }
     }
 }
 
@@ -62,6 +53,10 @@ pub(crate) struct MergeState {
 impl MergeState {
     pub(crate) fn new(now: Time, logs_at_start: BTreeSet<LogId>) -> Self {
         Self { resolver: Resolver::new(now, logs_at_start), ..Self::default() }
+    }
+
+    fn offer(&mut self, cluster: ClusterId, now: Time) -> &mut AbsorbOffer {
+        self.offers.entry(cluster).or_insert(AbsorbOffer::new(now))
     }
 
     pub(crate) fn link_down(&mut self, link: LinkId) {
@@ -91,7 +86,7 @@ impl Node {
     ///
     /// - If only one has databases, that one survives.
     /// - If both have, the one with several servers survives, because a single server can import
-    ///   its databases. `NotNeeded` if both have several servers.
+    ///   its databases. `None` if both have several servers.
     /// - If neither has, a recovered cluster survives its predecessor, whose servers follow
     ///   individually.
     /// - Otherwise the smaller id survives.
@@ -139,24 +134,20 @@ impl Node {
         &self,
         include: impl Fn(LinkId) -> bool,
     ) -> BTreeMap<ClusterId, RemoteCluster> {
-        let mut others = BTreeMap::new();
-        let mut versions = BTreeMap::new();
+        let mut others = BTreeMap::<ClusterId, RemoteCluster>::new();
         for (_, info) in self.links.peers().values().filter(|(link, _)| include(*link)) {
             let Some(cluster) = info.cluster.filter(|c| Some(*c) != self.identity.cluster) else {
                 continue;
             };
-            let known = versions.get(&cluster).copied().unwrap_or_default();
+            let known = others.get(&cluster).map(|other| other.version).unwrap_or_default();
             if info.version < known || info.version == Default::default() {
                 continue;
             }
-            versions.insert(cluster, info.version);
-            let (databases, servers, coordinator) =
-                (info.databases, info.servers, info.coordinator);
-            let (our_status, version) = (info.your_cluster, info.version);
-            others.insert(
-                cluster,
-                RemoteCluster { cluster, version, databases, servers, coordinator, our_status },
-            );
+            let PeerInfo { version, databases, servers, coordinator, your_cluster, .. } = **info;
+            let our_status = your_cluster;
+            let other =
+                RemoteCluster { cluster, version, databases, servers, coordinator, our_status };
+            others.insert(cluster, other);
         }
         others
     }
@@ -164,14 +155,13 @@ impl Node {
     /// Makes, pursues and withdraws absorption offers. Runs on the coordinator.
     pub(crate) fn drive_merge(&mut self) {
         let others = self.remote_clusters();
-        let now = self.now;
         for other in others.values() {
             // A cluster with databases requests a reservation on its own initiative.
             if self.survives(other) == Some(true) && other.databases == 0 {
                 self.offer(other, &others);
             }
         }
-        self.withdraw_stale_offers(now, &others);
+        self.withdraw_stale_offers(self.now, &others);
     }
 
     fn offer(&mut self, other: &RemoteCluster, others: &BTreeMap<ClusterId, RemoteCluster>) {
@@ -187,7 +177,7 @@ impl Node {
                 {
                     let absorb = ConfigCommand::Absorb { cluster: other.cluster };
                     if self.propose(&absorb).is_some() {
-                        self.refresh_offer(other.cluster);
+                        self.merge.offer(other.cluster, self.now).last_seen = self.now;
                     }
                 }
             }
@@ -196,30 +186,15 @@ impl Node {
         }
     }
 
-    fn refresh_offer(&mut self, cluster: ClusterId) {
-        let now = self.now;
-        let offer = self.merge.offers.entry(cluster);
-        offer.or_insert(AbsorbOffer::new(now)).last_seen = now;
-    }
-
-    fn request_dissolution(
-        &mut self,
-        other: &RemoteCluster,
-        config: &crate::configuration::Configuration,
-    ) {
-        if other.coordinator.is_some() {
-            self.refresh_offer(other.cluster);
-        }
+    fn request_dissolution(&mut self, other: &RemoteCluster, config: &Configuration) {
         let (now, retry) = (self.now, self.config.timings.retry);
-        let Some((node, addr)) = other.coordinator else { return };
+        let Some(coordinator) = other.coordinator else { return };
+        self.merge.offer(other.cluster, now).last_seen = now;
         let Some(offer) = self.merge.offers.get(&other.cluster).copied() else { return };
         if now < offer.next || self.is_withdrawing(other.cluster) {
             return;
         }
-        let Some(link) = self.links.usable(node) else {
-            self.want(addr, Some(node));
-            return;
-        };
+        let Some(link) = self.link_or_dial(coordinator) else { return };
         let id = self.next_request();
         let addresses = config.servers.values().map(|s| s.addresses.node).take(16).collect();
         let request = Request::Dissolve { into: config.cluster, addresses };
@@ -253,20 +228,15 @@ impl Node {
     }
 
     /// Handles the response to a dissolve request. Returns false if `id` is not such a request.
-    pub(crate) fn on_merge_response(
-        &mut self,
-        _from: NodeId,
-        id: u64,
-        response: &Response,
-    ) -> bool {
-        let offers = self.merge.offers.iter();
-        let asked = offers.filter(|(_, o)| o.in_flight.is_some_and(|(asked, _)| asked == id));
-        let Some(cluster) = asked.map(|(c, _)| *c).next() else { return false };
-        if let Some(offer) = self.merge.offers.get_mut(&cluster) {
-            offer.in_flight = None;
-            if matches!(response, Response::Refused(_)) {
-                offer.dissolve_requested_at = None;
-            }
+    pub(crate) fn on_merge_response(&mut self, id: u64, response: &Response) -> bool {
+        let sent = |offer: &AbsorbOffer| offer.in_flight.is_some_and(|(sent, _)| sent == id);
+        let Some((&cluster, offer)) = self.merge.offers.iter_mut().find(|(_, offer)| sent(offer))
+        else {
+            return false;
+        };
+        offer.in_flight = None;
+        if matches!(response, Response::Refused(_)) {
+            offer.dissolve_requested_at = None;
         }
         if !self.is_coordinator() {
             return true;
@@ -313,8 +283,7 @@ impl Node {
         }
         sometimes!(OfferWithdrawn);
         let withdrawal = self.propose(&ConfigCommand::WithdrawAbsorb { cluster });
-        let now = self.now;
-        self.merge.offers.entry(cluster).or_insert(AbsorbOffer::new(now)).withdrawal = withdrawal;
+        self.merge.offer(cluster, self.now).withdrawal = withdrawal;
     }
 
     fn is_withdrawing(&self, cluster: ClusterId) -> bool {
@@ -340,8 +309,7 @@ impl Node {
             if config.reservations.contains_key(cluster) {
                 continue; // Only the importing cluster or an operator releases a reservation.
             }
-            let offer = self.merge.offers.entry(*cluster);
-            let offer = *offer.or_insert(AbsorbOffer::new(now));
+            let offer = *self.merge.offer(*cluster, now);
             let gone = now.since(offer.last_seen) > limit;
             let lost = others.get(cluster).is_some_and(|o| self.survives(o) == Some(false));
             // Keep the offer while the other cluster may be dissolving, or each could dissolve into
@@ -365,7 +333,7 @@ impl Node {
         others: &BTreeMap<ClusterId, RemoteCluster>,
     ) {
         let now = self.now;
-        let offer = self.merge.offers.entry(cluster).or_insert(AbsorbOffer::new(now));
+        let offer = self.merge.offer(cluster, now);
         if others.get(&cluster).is_some_and(|other| other.coordinator.is_some()) {
             offer.last_seen = now;
         } else if now.since(offer.last_seen) > self.config.timings.max_no_heartbeat {
@@ -450,12 +418,12 @@ impl Node {
         let (into, addresses) = (dissolved.into, dissolved.addresses.clone());
         let (from, importer_id) =
             (config.cluster, dissolved.imports_databases.then_some(self.id()));
-        let archived = self.archived_shards(config);
+        let (committed, archived) = (true, self.archived_shards(config));
         self.stop(StopReason::Dissolved {
             from,
             into,
             addresses,
-            committed: true,
+            committed,
             importer_id,
             archived,
         });
@@ -465,21 +433,10 @@ impl Node {
     /// be committed without this node's knowledge.
     fn may_hold_databases(&self) -> bool {
         let applied =
-            self.cluster_config.as_ref().is_some_and(|d| d.database_count_with_reserved() > 0);
-        applied
-            || self.raft.as_ref().is_some_and(|raft| {
-                let open = raft.applied().0 + 1..=raft.last_index().0;
-                let mut entries = open.filter_map(|index| raft.entry(Index(index)));
-                entries.any(|entry| match &entry.payload {
-                    Payload::Data(data) => matches!(
-                        decode_command(data),
-                        None | Some(
-                            ConfigCommand::CreateDatabase { .. } | ConfigCommand::Reserve { .. }
-                        )
-                    ),
-                    Payload::Empty | Payload::Membership(_) => false,
-                })
-            })
+            self.cluster_config.as_ref().is_some_and(|c| c.database_count_with_reserved() > 0);
+        use ConfigCommand::{CreateDatabase, Reserve};
+        let adds = |command| matches!(command, None | Some(CreateDatabase { .. } | Reserve { .. }));
+        applied || self.unapplied_commands().any(adds)
     }
 
     /// Whether this cluster has a leader or had one recently.
@@ -501,6 +458,25 @@ impl Node {
     /// Whether `cluster` may be dissolving into this one.
     fn may_be_absorbing(&self, cluster: ClusterId) -> bool {
         self.absorption_of(cluster) == Some(Absorption::Offered) && self.had_recent_quorum()
+    }
+
+    /// Stops this node so that it joins `into` at `address`, importing and archiving no copy.
+    pub(crate) fn follow_into(
+        &mut self,
+        from: ClusterId,
+        into: ClusterId,
+        address: Option<SocketAddr>,
+        committed: bool,
+    ) {
+        let (addresses, importer_id, archived) = (Vec::from_iter(address), None, Vec::new());
+        self.stop(StopReason::Dissolved {
+            from,
+            into,
+            addresses,
+            committed,
+            importer_id,
+            archived,
+        });
     }
 
     /// Makes a straggler follow when a peer in another cluster reports that this cluster has ended.
@@ -526,17 +502,8 @@ impl Node {
             return; // If this node holds the databases, its own log will report the dissolution.
         }
         if from != into && still {
-            let reported = self.links.hello(peer).map(|hello| hello.addresses.node);
-            let addresses = reported.into_iter().collect();
             sometimes!(StragglerFollows);
-            self.stop(StopReason::Dissolved {
-                from,
-                into,
-                addresses,
-                committed,
-                importer_id: None,
-                archived: Vec::new(),
-            });
+            self.follow_into(from, into, self.links.address(peer), committed);
         }
     }
 }

@@ -5,12 +5,12 @@
 //! neither admits nor merges with new nodes on other hosts.
 
 use crate::ids::LinkId;
+use crate::node::Event;
 use crate::node::context::{Context, View};
-use crate::node::{Event, Output};
 use crate::wire::Request;
 
 /// Whether `link` leads to a node that must be kept out of this cluster.
-pub(crate) fn is_untrusted(cx: &View<'_>, link: LinkId) -> bool {
+pub(crate) fn is_untrusted(cx: &View, link: LinkId) -> bool {
     let (Some(config), Some(link)) = (cx.cluster_config, cx.links.all.get(&link)) else {
         return false;
     };
@@ -24,7 +24,7 @@ pub(crate) fn is_untrusted(cx: &View<'_>, link: LinkId) -> bool {
 }
 
 /// Whether the coordinator may consider `request`, which arrived on `link`.
-pub(crate) fn admits(cx: &View<'_>, link: LinkId, request: &Request) -> bool {
+pub(crate) fn admits(cx: &View, link: LinkId, request: &Request) -> bool {
     if !is_untrusted(cx, link) {
         return true;
     }
@@ -40,12 +40,12 @@ pub(crate) fn admits(cx: &View<'_>, link: LinkId, request: &Request) -> bool {
 }
 
 /// Logs an untrusted peer. It may have a cluster of its own and never send a request.
-pub(crate) fn report_untrusted(cx: &mut Context<'_>, id: LinkId) {
+pub(crate) fn report_untrusted(cx: &mut Context, id: LinkId) {
     let Some(link) = cx.links.all.get(&id).filter(|_| is_untrusted(cx, id)) else { return };
     if let (Some(hello), Some(info)) = (&link.hello, &link.info)
         && info.cluster != cx.identity.cluster
     {
         let peer = hello.addresses.node;
-        cx.out.push_back(Output::Event(Event::PeerNotAdmitted { peer }));
+        cx.emit(Event::PeerNotAdmitted { peer });
     }
 }

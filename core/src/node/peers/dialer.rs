@@ -53,7 +53,7 @@ impl AddressSource {
 /// Addresses to dial, each with its source and the node expected there.
 type DialCandidates = BTreeMap<SocketAddr, (AddressSource, Option<NodeId>)>;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Default, Debug)]
 struct DialTarget {
     next_attempt: Time,
     /// The current backoff; zero if the last attempt did not fail.
@@ -79,7 +79,6 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    /// The node that last responded at `addr`.
     pub(crate) fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
         self.targets.get(&addr)?.node
     }
@@ -90,26 +89,9 @@ impl Dialer {
             let oldest = idle.min_by_key(|(_, t)| t.next_attempt).map(|(a, _)| *a);
             oldest.map(|a| self.targets.remove(&a));
         }
-        self.targets.entry(addr).or_insert(DialTarget {
-            next_attempt: Time::ZERO,
-            backoff: Duration::ZERO,
-            dialing: None,
-            first_attempt: None,
-            node: None,
-            refused_at: None,
-            is_self: false,
-        })
+        self.targets.entry(addr).or_default()
     }
 
-    fn begin(&mut self, now: Time, addr: SocketAddr, source: AddressSource) {
-        *self.in_flight.entry(source).or_default() += 1;
-        let target = self.target(addr);
-        debug_assert_eq!(target.dialing, None, "only one dial per address may be in flight");
-        target.dialing = Some(source);
-        target.first_attempt.get_or_insert(now);
-    }
-
-    /// Records that the dial to `addr` is no longer in flight.
     fn finish_dial(&mut self, addr: SocketAddr) -> &mut DialTarget {
         if let Some(source) = self.target(addr).dialing.take() {
             let in_flight = self.in_flight.entry(source).or_default();
@@ -118,11 +100,7 @@ impl Dialer {
         self.target(addr)
     }
 
-    fn has_capacity(&self, source: AddressSource) -> bool {
-        self.in_flight.get(&source).is_none_or(|in_flight| *in_flight < source.dials_max())
-    }
-
-    /// Since when a dial to `addr` has been due; `NotNeeded` during backoff or while one is in flight.
+    /// Since when a dial to `addr` has been due; `None` during backoff or while one is in flight.
     fn due(&self, now: Time, addr: SocketAddr) -> Option<Time> {
         let Some(target) = self.targets.get(&addr) else { return Some(Time::ZERO) };
         (target.dialing.is_none() && target.next_attempt <= now).then_some(target.next_attempt)
@@ -171,7 +149,6 @@ impl Dialer {
         self.targets.get(&addr).is_some_and(|t| !t.backoff.is_zero())
     }
 
-    /// Whether `addr` is known to lead to this node.
     pub(crate) fn is_own_address(&self, addr: SocketAddr) -> bool {
         self.targets.get(&addr).is_some_and(|target| target.is_self)
     }
@@ -189,34 +166,27 @@ impl Dialer {
         self.targets.values().any(|t| t.refused_at.is_some_and(|at| now.since(at) < REFUSAL_TTL))
     }
 
-    /// Dials `addr`, where a trusted source expects `node`, unless a link exists or backoff
-    /// applies.
-    pub(crate) fn ensure_link(
+    /// Dials `addr`, where `node` is expected, unless a link exists or backoff applies.
+    pub(crate) fn dial_if_needed(
         &mut self,
-        cx: &mut Context<'_>,
-        addr: SocketAddr,
-        node: Option<NodeId>,
-    ) {
-        self.dial_if_needed(cx, AddressSource::Member, addr, node);
-    }
-
-    fn dial_if_needed(
-        &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
         source: AddressSource,
         addr: SocketAddr,
         node: Option<NodeId>,
     ) {
-        let now = cx.now;
-        let due = self.due(now, addr).is_some() && self.has_capacity(source);
-        if due && self.lacks_link(cx, addr, node) {
-            self.begin(now, addr, source);
+        let has_capacity = self.in_flight.get(&source).is_none_or(|n| *n < source.dials_max());
+        if self.due(cx.now, addr).is_some() && has_capacity && self.lacks_link(cx, addr, node) {
+            *self.in_flight.entry(source).or_default() += 1;
+            let target = self.target(addr);
+            debug_assert_eq!(target.dialing, None, "only one dial per address may be in flight");
+            target.dialing = Some(source);
+            target.first_attempt.get_or_insert(cx.now);
             cx.out.push_back(Output::Dial { addr });
         }
     }
 
     /// Whether `addr` may lead to a peer that this node has no link to.
-    fn lacks_link(&self, cx: &View<'_>, addr: SocketAddr, node: Option<NodeId>) -> bool {
+    fn lacks_link(&self, cx: &View, addr: SocketAddr, node: Option<NodeId>) -> bool {
         if addr == cx.config.addresses.node || addr.port() == 0 {
             return false;
         }
@@ -231,19 +201,13 @@ impl Dialer {
         !usable.any(|l| l.hello.as_ref().is_some_and(|h| h.addresses.node == addr))
     }
 
-    /// Whether any seed has not been tried yet.
-    pub(crate) fn has_untried_seeds(&self, cx: &View<'_>) -> bool {
+    pub(crate) fn has_untried_seeds(&self, cx: &View) -> bool {
         let moment = cx.config.timings.redial;
         let mut seeds = cx.config.seeds.iter();
         seeds.any(|seed| !self.was_tried(cx.now, *seed, moment) && self.lacks_link(cx, *seed, None))
     }
 
-    pub(crate) fn on_dial_failed(
-        &mut self,
-        cx: &mut Context<'_>,
-        addr: SocketAddr,
-        error: DialError,
-    ) {
+    pub(crate) fn on_dial_failed(&mut self, cx: &mut Context, addr: SocketAddr, error: DialError) {
         let (now, first) = (cx.now, cx.config.timings.redial);
         let slow = cx.state == State::Member;
         let spread = cx.random_duration(first / 2);
@@ -251,55 +215,49 @@ impl Dialer {
         let known = self.target(addr).dialing == Some(AddressSource::Member);
         let target = self.finish_dial(addr);
         let wait = if target.backoff.is_zero() { first } else { target.backoff * 2 };
-        let backoff_max = if slow { first * 8 } else { first * 4 };
-        let backoff_max = match known || target.node.is_some() {
-            true => backoff_max,
-            false => backoff_max.max(BACKOFF_PER_SEED.saturating_mul(listed)),
-        };
+        let mut backoff_max = if slow { first * 8 } else { first * 4 };
+        if !known && target.node.is_none() {
+            backoff_max = backoff_max.max(BACKOFF_PER_SEED.saturating_mul(listed));
+        }
         target.backoff = wait.min(backoff_max);
-        target.next_attempt = now + target.backoff + spread;
         match error {
             DialError::Unreachable => {}
             DialError::Myself => {
                 target.is_self = true;
                 target.backoff = SELF_DIAL_BACKOFF;
-                target.next_attempt = now + target.backoff + spread;
             }
             DialError::Refused => {
                 target.refused_at = Some(now);
                 target.backoff = first * 8;
-                target.next_attempt = now + target.backoff + spread;
                 cx.counters.refused += 1;
-                cx.out.push_back(Output::Event(Event::Refused { peer: addr }));
+                cx.emit(Event::Refused { peer: addr });
             }
         }
+        target.next_attempt = now + target.backoff + spread;
     }
 
-    pub(crate) fn on_peer_refused(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
+    pub(crate) fn on_peer_refused(&mut self, cx: &mut Context, from: SocketAddr) {
         cx.counters.refused += 1;
-        let now = cx.now;
-        self.refused_peers.retain(|_, at| now.since(*at) < REFUSAL_TTL);
+        self.refused_peers.retain(|_, at| cx.now.since(*at) < REFUSAL_TTL);
         if self.refused_peers.len() < 64 {
-            self.refused_peers.insert(from, now);
+            self.refused_peers.insert(from, cx.now);
         }
-        cx.out.push_back(Output::Event(Event::Refused { peer: from }));
+        cx.emit(Event::Refused { peer: from });
     }
 
     /// Dials unconnected peers that are due, most trusted source first, then longest waiting.
     /// Returns whether any peer is unconnected, even if it is not due.
-    pub(crate) fn dial_missing(&mut self, cx: &mut Context<'_>, discovery: &Discovery) -> bool {
+    pub(crate) fn dial_missing(&mut self, cx: &mut Context, discovery: &Discovery) -> bool {
         if !cx.identity.incarnation_durable() {
             return true;
         }
-        let now = cx.now;
         let due = |(addr, (source, node))| {
             // Break ties by port, so that a range tries the default port on every host first.
-            self.due(now, addr).map(|since| (source, since, addr.port(), addr, node))
+            self.due(cx.now, addr).map(|since| (source, since, addr.port(), addr, node))
         };
-        let dial_candidates = dial_candidates(cx, discovery);
-        let missing =
-            dial_candidates.iter().any(|(addr, (_, node))| self.lacks_link(cx, *addr, *node));
-        let mut due: Vec<_> = dial_candidates.into_iter().filter_map(due).collect();
+        let candidates = dial_candidates(cx, discovery);
+        let missing = candidates.iter().any(|(addr, (_, node))| self.lacks_link(cx, *addr, *node));
+        let mut due: Vec<_> = candidates.into_iter().filter_map(due).collect();
         due.sort_unstable();
         for (source, _, _, addr, node) in due {
             self.dial_if_needed(cx, source, addr, node);
@@ -308,11 +266,10 @@ impl Dialer {
     }
 }
 
-fn dial_candidates(cx: &View<'_>, discovery: &Discovery) -> DialCandidates {
-    let me = cx.id();
+fn dial_candidates(cx: &View, discovery: &Discovery) -> DialCandidates {
     let mut dial_candidates = DialCandidates::new();
     if let Some(config) = cx.cluster_config {
-        for (node, server) in config.servers.iter().filter(|(id, _)| **id != me) {
+        for (node, server) in config.servers.iter().filter(|(id, _)| **id != cx.id()) {
             dial_candidates.insert(server.addresses.node, (AddressSource::Member, Some(*node)));
         }
     }
@@ -328,18 +285,16 @@ fn dial_candidates(cx: &View<'_>, discovery: &Discovery) -> DialCandidates {
     }
     // If a clone of this data directory runs at the recorded address, the two must decide which one
     // stops.
-    let listed = cx.cluster_config.and_then(|config| config.servers.get(&me));
+    let listed = cx.cluster_config.and_then(|config| config.servers.get(&cx.id()));
     if let Some(server) = listed {
         add(AddressSource::Member, server.addresses.node, None);
     }
-    if let Some(twin) = discovery.duplicate_address {
-        add(AddressSource::Announcement, twin, None);
+    if let Some(duplicate) = discovery.duplicate_address {
+        add(AddressSource::Announcement, duplicate, None);
     }
     // Coordinators named by peers, which this node may not know otherwise.
-    for (_, info) in cx.links.peers().values() {
-        if let Some((node, addr)) = info.coordinator {
-            add(AddressSource::Member, addr, Some(node));
-        }
+    for (node, addr) in cx.links.infos().filter_map(|info| info.coordinator) {
+        add(AddressSource::Member, addr, Some(node));
     }
     dial_candidates
 }

@@ -27,23 +27,23 @@ const DUPLICATE_LINKS_MAX: usize = 4;
 
 /// The links to other processes that use this node's id.
 #[derive(Default, Debug)]
-pub(crate) struct Twins {
-    /// Links to processes with this node's own id, and when each was opened.
-    twins: BTreeMap<LinkId, Time>,
+pub(crate) struct DuplicateLinks {
+    /// When each link was opened.
+    opened: BTreeMap<LinkId, Time>,
 }
 
-impl Twins {
+impl DuplicateLinks {
     pub(crate) fn contains(&self, link: LinkId) -> bool {
-        self.twins.contains_key(&link)
+        self.opened.contains_key(&link)
     }
 
     pub(crate) fn link_down(&mut self, link: LinkId) {
-        self.twins.remove(&link);
+        self.opened.remove(&link);
     }
 
-    pub(crate) fn on_duplicate_link_up(
+    pub(crate) fn on_link_up(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
         dialer: &mut Dialer,
         link: LinkId,
         dialed: Option<SocketAddr>,
@@ -51,19 +51,19 @@ impl Twins {
         if let Some(addr) = dialed {
             dialer.on_duplicate_id(cx.now, addr, cx.config.timings.redial);
         }
-        if !cx.identity.incarnation_durable() || self.twins.len() >= DUPLICATE_LINKS_MAX {
+        if !cx.identity.incarnation_durable() || self.opened.len() >= DUPLICATE_LINKS_MAX {
             cx.out.push_back(Output::Close { link });
             return;
         }
-        self.twins.insert(link, cx.now);
+        self.opened.insert(link, cx.now);
         let hello = Packet::Hello(hello_to_duplicate(cx));
         cx.send_packet(link, &hello);
     }
 
     /// Returns the reason to stop, if the other process has precedence.
-    pub(crate) fn on_duplicate_packet(
+    pub(crate) fn on_packet(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
         link: LinkId,
         bytes: &[u8],
     ) -> Option<StopReason> {
@@ -79,66 +79,60 @@ impl Twins {
             Ok(Packet::Stale(reason)) => {
                 let event = Event::StalePeer { peer: cx.id(), reason };
                 cx.out.push_back(Output::Event(event));
-                self.close_duplicate_link(cx, link);
+                self.close(cx, link);
             }
             Ok(_) => cx.counters.messages_dropped += 1,
             Err(_) => {
                 cx.counters.packets_bad += 1;
-                self.close_duplicate_link(cx, link);
+                self.close(cx, link);
             }
         }
         None
     }
 
-    fn close_duplicate_link(&mut self, cx: &mut Context<'_>, link: LinkId) {
-        self.twins.remove(&link);
+    fn close(&mut self, cx: &mut Context, link: LinkId) {
+        self.opened.remove(&link);
         cx.out.push_back(Output::Close { link });
     }
 
     /// Closes these links periodically, so that the comparison is repeated with the current state.
-    pub(crate) fn close_old_duplicate_links(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn close_old(&mut self, cx: &mut Context) {
         let (now, limit) = (cx.now, cx.config.timings.link_timeout());
-        let old = self.twins.iter().filter(|(_, up)| now.since(**up) > limit);
-        let old: Vec<LinkId> = old.map(|(link, _)| *link).collect();
-        old.into_iter().for_each(|link| self.close_duplicate_link(cx, link));
+        for (link, _) in self.opened.extract_if(.., |_, at| now.since(*at) > limit) {
+            cx.out.push_back(Output::Close { link });
+        }
     }
 }
 
 /// An active member includes its own incarnation and log position, as a peer would report them.
-fn hello_to_duplicate(cx: &View<'_>) -> Hello {
+fn hello_to_duplicate(cx: &View) -> Hello {
     let raft = cx.raft.filter(|_| is_active_member(cx));
     let acknowledged = raft.zip(cx.identity.cluster).map(|(raft, cluster)| Acknowledged {
         cluster,
         term: raft.term(),
         index: raft.last_index(),
     });
-    Hello {
-        remembered: acknowledged.map(|_| cx.identity.incarnation()),
-        acknowledged,
-        ..cx.hello()
-    }
+    let remembered = acknowledged.map(|_| cx.identity.incarnation());
+    Hello { remembered, acknowledged, ..cx.hello() }
 }
 
-fn is_active_member(cx: &View<'_>) -> bool {
+fn is_active_member(cx: &View) -> bool {
     let led = cx.raft.is_some_and(|raft| raft.leader().is_some());
     led && cx.state == State::Member
 }
 
-/// Whether this node is a quorum by itself.
-fn is_quorum_alone(cx: &View<'_>) -> bool {
-    let me = cx.id();
-    let alone = |raft: &Raft| Quorum::of(raft.membership()).is_met(|node| node == me);
+fn is_quorum_alone(cx: &View) -> bool {
+    let alone = |raft: &Raft| Quorum::of(raft.membership()).is_met(|node| node == cx.id());
     cx.raft.is_some_and(alone)
 }
 
-fn stale_compared_to(cx: &View<'_>, hello: &Hello) -> Option<StaleReason> {
+fn stale_compared_to(cx: &View, hello: &Hello) -> Option<StaleReason> {
     if is_active_member(cx) || is_quorum_alone(cx) {
         return None;
     }
     let remote = hello.acknowledged.filter(|a| Some(a.cluster) == cx.identity.cluster)?;
     let last_index = cx.raft.map(|raft| raft.last_index()).unwrap_or_default();
-    let incarnation =
-        hello.remembered.filter(|incarnation| !cx.identity.knows_incarnation(*incarnation))?;
+    let incarnation = hello.remembered.filter(|other| !cx.identity.knows_incarnation(*other))?;
     (remote.index >= last_index).then_some(StaleReason::UnknownIncarnation(incarnation))
 }
 
@@ -149,11 +143,11 @@ mod tests {
 
     #[test]
     fn a_silent_link_to_a_duplicate_is_closed() {
-        let (mut node, mut twins) = (Fixture::new(), Twins::default());
-        twins.on_duplicate_link_up(&mut node.context(), &mut Dialer::default(), LinkId(1), None);
-        assert!(twins.contains(LinkId(1)));
+        let (mut node, mut duplicates) = (Fixture::new(), DuplicateLinks::default());
+        duplicates.on_link_up(&mut node.context(), &mut Dialer::default(), LinkId(1), None);
+        assert!(duplicates.contains(LinkId(1)));
         node.now = node.now + node.config.timings.link_timeout() * 2;
-        twins.close_old_duplicate_links(&mut node.context());
+        duplicates.close_old(&mut node.context());
         assert!(matches!(node.outputs()[..], [Output::Packet { .. }, Output::Close { .. }]));
     }
 }

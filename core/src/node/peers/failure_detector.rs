@@ -17,7 +17,6 @@ use crate::wire::{HEARD_MAX, LastHeard, Packet};
 /// timeout.
 const KEEPALIVE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-/// The time at which each node was last heard from.
 #[derive(Default, Debug)]
 pub(crate) struct FailureDetector {
     by_me: BTreeMap<NodeId, Time>,
@@ -63,62 +62,45 @@ impl FailureDetector {
         }
     }
 
-    /// Drops nodes not matched by `keep`. First-hand entries stay until they are older than
-    /// `limit`.
-    pub(crate) fn prune(&mut self, now: Time, limit: Duration, keep: impl Fn(NodeId) -> bool) {
-        self.by_me.retain(|node, at| keep(*node) || now.since(*at) <= limit);
-        self.by_others.retain(|node, _| keep(*node));
-        for reported in self.by_others.values_mut() {
-            reported.retain(|node, _| keep(*node));
-        }
-    }
-
     pub(crate) fn all(&self) -> &BTreeMap<NodeId, Time> {
         &self.by_me
     }
 
-    pub(crate) fn send_keepalives(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn send_keepalives(&mut self, cx: &mut Context) {
         let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat * 4);
-        let servers = cx.cluster_config.map(|d| &d.servers);
-        self.prune(now, limit, |id| servers.is_some_and(|s| s.contains_key(&id)));
-        let heard: Vec<LastHeard> = self
-            .all()
-            .iter()
-            .map(|(node, at)| LastHeard {
-                node: *node,
-                age_ms: u32::try_from(now.since(*at).as_millis()).unwrap_or(u32::MAX),
-            })
-            .take(HEARD_MAX)
-            .collect();
+        // Forget nodes that are not servers. First-hand entries stay until they are old.
+        let keep = |node: &NodeId| cx.cluster_config.is_some_and(|c| c.servers.contains_key(node));
+        self.by_me.retain(|node, at| keep(node) || now.since(*at) <= limit);
+        self.by_others.retain(|node, _| keep(node));
+        self.by_others.values_mut().for_each(|reported| reported.retain(|node, _| keep(node)));
+        let age_ms = |at: &Time| u32::try_from(now.since(*at).as_millis()).unwrap_or(u32::MAX);
+        let heard =
+            self.by_me.iter().map(|(node, at)| LastHeard { node: *node, age_ms: age_ms(at) });
+        let heard = heard.take(HEARD_MAX).collect();
         let bytes = Bytes::from(wire::encode_packet(&Packet::Alive { heard }));
-        let usable = cx.links.all.iter().filter(|(_, link)| link.usable());
-        let links: Vec<_> = usable.map(|(id, _)| *id).collect();
-        for link in links {
+        for link in cx.links.matching(|link| link.usable()) {
             cx.out.push_back(Output::Packet { link, bytes: bytes.clone() });
         }
     }
 
     /// Whether `node` is this node, or is connected and was heard from recently.
-    pub(crate) fn is_reachable(&self, cx: &View<'_>, node: NodeId) -> bool {
+    pub(crate) fn is_reachable(&self, cx: &View, node: NodeId) -> bool {
         let limit = cx.config.timings.election_max * 2;
         let recent = self.last_heard(node).is_some_and(|at| cx.now.since(at) < limit);
         node == cx.id() || recent && cx.links.usable(node).is_some()
     }
 
-    pub(crate) fn unreachable_servers(&self, cx: &View<'_>) -> Vec<NodeId> {
+    pub(crate) fn unreachable_servers(&self, cx: &View) -> Vec<NodeId> {
         if cx.raft.is_some_and(|raft| raft.leader().is_some()) {
             return Vec::new();
         }
-        (cx.cluster_config.into_iter().flat_map(|config| &config.servers))
-            .filter(|(id, server)| {
-                server.status == ServerStatus::Online && !self.is_reachable(cx, **id)
-            })
-            .map(|(id, _)| *id)
-            .collect()
+        let servers = cx.cluster_config.into_iter().flat_map(|config| &config.servers);
+        let online = servers.filter(|(_, server)| server.status == ServerStatus::Online);
+        online.map(|(id, _)| *id).filter(|id| !self.is_reachable(cx, *id)).collect()
     }
 
-    /// Whether a server is connected, was heard from recently, and can be expected to make progress.
-    pub(crate) fn is_responsive(&self, cx: &View<'_>, node: NodeId) -> bool {
+    /// Whether a server is connected, was heard from recently, and is likely to make progress.
+    pub(crate) fn is_responsive(&self, cx: &View, node: NodeId) -> bool {
         let limit = cx.config.timings.keepalive_interval() * 4;
         let heard = self.last_heard(node).is_some_and(|at| cx.now.since(at) < limit);
         let active = cx.links.info(node).is_some_and(|info| !info.leaving && !info.damaged);
@@ -127,7 +109,6 @@ impl FailureDetector {
 }
 
 impl Timings {
-    /// The interval between keepalives on each link.
     pub(crate) fn keepalive_interval(&self) -> Duration {
         (self.max_no_heartbeat / 10).min(KEEPALIVE_INTERVAL_MAX).max(self.heartbeat)
     }

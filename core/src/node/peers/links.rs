@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
+use super::dialer::AddressSource;
 use super::rollback_check;
 use crate::configuration::Addresses;
 use crate::faults::Fault;
@@ -14,7 +15,7 @@ use crate::marks::sometimes;
 use crate::node::context::{View, context, view};
 use crate::node::persist::AfterPersist;
 use crate::node::shards::registry::ShardRegistry;
-use crate::node::shards::sql_router::local_shards;
+use crate::node::shards::sql_router::sql_context;
 use crate::node::{Event, Node, Output, StopReason};
 use crate::protocol::Protocol;
 use crate::storage::StorageOp;
@@ -54,7 +55,6 @@ impl Link {
         self.accepted && self.welcomed
     }
 
-    /// Whether the peer's release supports `protocol`.
     pub(crate) fn supports(&self, protocol: Protocol) -> bool {
         let remote = self.hello.as_ref().map(|hello| hello.incarnation.protocol);
         remote.is_some_and(|remote| remote >= protocol) || faults::active(Fault::SentToOlderRelease)
@@ -68,13 +68,12 @@ pub(crate) struct Links {
     pub peer_incarnations: BTreeMap<NodeId, Incarnation>,
     /// Peer incarnations that are being written to disk.
     pub persisting: BTreeMap<NodeId, Incarnation>,
-    /// The newest usable link of each peer. Cached because every message needs it; [`Links::update_primary`]
-    /// keeps it current.
+    /// The newest usable link of each peer. Cached because every message needs it;
+    /// [`Links::update_primary`] keeps it current.
     primary: BTreeMap<NodeId, LinkId>,
 }
 
 impl Links {
-    /// Creates an empty link table with the peer incarnations recovered from storage.
     pub(crate) fn new(peer_incarnations: BTreeMap<NodeId, Incarnation>) -> Self {
         Self { peer_incarnations, ..Self::default() }
     }
@@ -103,6 +102,26 @@ impl Links {
         self.all.get(self.primary.get(&peer)?)
     }
 
+    /// The ids of the links that match `filter`, in ascending order.
+    pub(crate) fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
+        self.all.iter().filter(|(_, link)| filter(link)).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether the link is open and its peer's release supports `protocol`.
+    pub(crate) fn supports(&self, link: LinkId, protocol: Protocol) -> bool {
+        self.all.get(&link).is_some_and(|link| link.supports(protocol))
+    }
+
+    /// The address that `peer` advertises.
+    pub(crate) fn address(&self, peer: NodeId) -> Option<SocketAddr> {
+        self.hello(peer).map(|hello| hello.addresses.node)
+    }
+
+    /// The latest `PeerInfo` of each peer, in order of node id.
+    pub(crate) fn infos(&self) -> impl Iterator<Item = &PeerInfo> {
+        self.peers().into_values().map(|(_, info)| info)
+    }
+
     pub(crate) fn any(&self, peer: NodeId) -> bool {
         self.all.values().any(|link| link.peer == peer)
     }
@@ -110,7 +129,7 @@ impl Links {
     /// The peer's latest `PeerInfo` on a usable link.
     pub(crate) fn info(&self, peer: NodeId) -> Option<&PeerInfo> {
         let primary_link = self.primary_link(peer)?;
-        // The primary link may not have received an `PeerInfo` yet.
+        // The primary link may not have received a `PeerInfo` yet.
         primary_link.info.as_ref().or_else(|| {
             let of_peer = self.all.values().rev().filter(|l| l.peer == peer && l.usable());
             of_peer.filter_map(|l| l.info.as_ref()).next()
@@ -122,7 +141,7 @@ impl Links {
         self.primary_link(peer)?.hello.as_ref()
     }
 
-    /// The peers that have sent an `PeerInfo` on a usable link, with the newest such link.
+    /// The peers that have sent a `PeerInfo` on a usable link, with the newest such link.
     pub(crate) fn peers(&self) -> BTreeMap<NodeId, (LinkId, &PeerInfo)> {
         let usable = self.all.iter().filter(|(_, link)| link.usable());
         usable.filter_map(|(id, l)| l.info.as_ref().map(|info| (l.peer, (*id, info)))).collect()
@@ -144,7 +163,7 @@ impl Node {
         same_host: bool,
     ) {
         if peer == self.id() {
-            self.twins.on_duplicate_link_up(context!(self), &mut self.dialer, link, dialed);
+            self.duplicates.on_link_up(context!(self), &mut self.dialer, link, dialed);
             return;
         }
         if let Some(addr) = dialed {
@@ -181,13 +200,13 @@ impl Node {
     }
 
     pub(crate) fn on_link_down(&mut self, link: LinkId) {
-        self.twins.link_down(link);
+        self.duplicates.link_down(link);
         let Some(closed) = self.links.all.remove(&link) else { return };
         self.schedule.mark_dirty();
         self.links.update_primary(closed.peer);
         self.requests_link_down(link);
-        self.sql.sql_link_down(context!(self), local_shards!(self), link);
-        self.stats_collector.stats_link_down(link);
+        self.sql.link_down(sql_context!(self), link);
+        self.stats.link_down(link);
         self.schedule.dial_at(self.now);
         if let Some(addr) = closed.dialed {
             self.dialer.on_link_lost(self.now, addr, closed.opened_at, self.config.timings.redial);
@@ -198,12 +217,11 @@ impl Node {
                 raft.link_lost(now, closed.peer);
             }
             self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, closed.peer));
-            self.copies.receiver.copies_lost_link(context!(self), &self.shards, closed.peer);
-            self.restores.staging_lost_link(closed.peer);
+            self.copies.receiver.link_lost(context!(self), closed.peer);
+            self.sql.restores.link_lost(closed.peer);
         }
     }
 
-    /// Closes a link from this side.
     pub(crate) fn close(&mut self, link: LinkId) {
         self.out.push_back(Output::Close { link });
         self.on_link_down(link);
@@ -214,8 +232,7 @@ impl Node {
     }
 
     pub(crate) fn send_hellos(&mut self) {
-        let links: Vec<LinkId> = self.links.all.keys().copied().collect();
-        for link in links {
+        for link in self.links.matching(|_| true) {
             self.send_hello(link);
         }
     }
@@ -237,16 +254,12 @@ impl Node {
         if !self.identity.incarnation_durable() {
             return; // A crash would lose this incarnation. The hello is sent once it is durable.
         }
-        let Some((peer, remote)) = self.links.all.get(&link).map(|l| (l.peer, l.hello.as_ref()))
-        else {
-            return;
-        };
-        let conflicting_incarnation =
-            remote.and_then(|hello| conflicting_incarnation(view!(self), peer, hello));
-        let acknowledged = acknowledged_by(view!(self), peer);
-        let remembered =
-            conflicting_incarnation.or_else(|| known_incarnations(view!(self), peer).max());
-        let hello = Hello { remembered, acknowledged, ..view!(self).hello() };
+        let Some(Link { peer, hello, .. }) = self.links.all.get(&link) else { return };
+        let (cx, peer) = (view!(self), *peer);
+        let conflicting = hello.as_ref().and_then(|hello| conflicting_incarnation(cx, peer, hello));
+        let acknowledged = acknowledged_by(cx, peer);
+        let remembered = conflicting.or_else(|| known_incarnations(cx, peer).max());
+        let hello = Hello { remembered, acknowledged, ..cx.hello() };
         self.send_packet(link, &Packet::Hello(hello));
     }
 
@@ -272,9 +285,7 @@ impl Node {
     /// Returns whether the peer's hello contradicts its known incarnations. If so, the link is no
     /// longer accepted, and a new hello lets the peer detect that it is stale.
     fn reject_if_stale(&mut self, id: LinkId) -> bool {
-        let Some((peer, hello)) =
-            self.links.all.get(&id).and_then(|l| Some((l.peer, l.hello.as_ref()?)))
-        else {
+        let Some(&Link { peer, hello: Some(ref hello), .. }) = self.links.all.get(&id) else {
             return false;
         };
         if conflicting_incarnation(view!(self), peer, hello).is_none() {
@@ -290,23 +301,21 @@ impl Node {
 
     /// Rechecks accepted links, because a new configuration version may record more incarnations.
     pub(crate) fn recheck_incarnations(&mut self) {
-        let accepted = self.links.all.iter().filter(|(_, link)| link.accepted);
-        let accepted: Vec<LinkId> = accepted.map(|(id, _)| *id).collect();
-        for link in accepted {
+        for link in self.links.matching(|link| link.accepted) {
             self.reject_if_stale(link);
         }
     }
 
     fn persist_incarnation(&mut self, link: LinkId, peer: NodeId, incarnation: Incarnation) {
         if self.links.peer_incarnations.len() >= PEER_INCARNATIONS_MAX {
-            let servers = self.cluster_config.as_ref().map(|d| &d.servers);
+            let servers = self.cluster_config.as_ref().map(|c| &c.servers);
             let foreign = |id: &NodeId| servers.is_none_or(|s| !s.contains_key(id));
             let victim = self.links.peer_incarnations.keys().find(|id| foreign(id)).copied();
             victim.map(|id| self.links.peer_incarnations.remove(&id));
         }
         self.links.persisting.insert(peer, incarnation);
-        let then = AfterPersist::PeerIncarnationDurable { link, peer, incarnation };
-        self.persist.push(StorageOp::PeerIncarnation { peer, incarnation }, Some(then));
+        let action = AfterPersist::PeerIncarnationDurable { link, peer, incarnation };
+        self.persist.push(StorageOp::PeerIncarnation { peer, incarnation }, Some(action));
     }
 
     /// Accepts the peer once its incarnation is durable.
@@ -329,25 +338,17 @@ impl Node {
     /// Accepts a link whose peer's incarnation is durable, and closes links to its other
     /// incarnations.
     fn accept(&mut self, id: LinkId, peer: NodeId, incarnation: Incarnation) {
-        let older: Vec<LinkId> = self
-            .links
-            .all
-            .iter()
-            .filter_map(|(other, l)| {
-                let other_start = l.hello.as_ref().map(|h| h.incarnation);
-                let older =
-                    l.peer == peer && *other != id && other_start.is_some_and(|s| s != incarnation);
-                older.then_some(*other)
-            })
-            .collect();
-        for other in older {
+        let is_other = |hello: &Hello| hello.incarnation != incarnation;
+        let older =
+            self.links.matching(|l| l.peer == peer && l.hello.as_ref().is_some_and(is_other));
+        for other in older.into_iter().filter(|other| *other != id) {
             self.close(other);
         }
         let Some(link) = self.links.all.get_mut(&id) else { return };
         link.accepted = true;
         self.links.update_primary(peer);
         self.send_acknowledged_positions(id, peer);
-        if self.sqlite_versions.exchange_sqlite_versions(context!(self), id, peer, incarnation) {
+        if self.sqlite_versions.exchange(context!(self), id, peer, incarnation) {
             self.refresh_all_policies();
         }
         self.send_packet(id, &Packet::Welcome { incarnation });
@@ -378,7 +379,8 @@ impl Node {
             raft.link_open(now, peer);
         }
         self.shards.each_shard(self.now, |shard, now| shard.link_open(now, peer));
-        self.copies.send_copy_reports_to(context!(self), &self.shards, peer);
+        self.copies.receiver.on_peer_connected(now);
+        self.copies.reports.send_all(context!(self), peer);
     }
 
     /// Resolves simultaneous dials: the node with the smaller id keeps its first usable outbound
@@ -387,13 +389,11 @@ impl Node {
         if self.id() > peer {
             return;
         }
-        let mine = |l: &&Link| l.peer == peer && l.usable() && l.dialed.is_some();
-        let kept = self.links.all.iter().find(|(_, l)| mine(l)).map(|(id, _)| *id);
-        let Some(kept) = kept else { return };
-        let redundant_links =
-            self.links.all.iter().filter(|(id, l)| **id != kept && l.peer == peer && l.usable());
-        let redundant_links: Vec<LinkId> = redundant_links.map(|(id, _)| *id).collect();
-        for link in redundant_links {
+        let usable = self.links.matching(|link| link.peer == peer && link.usable());
+        let Some(&kept) = usable.iter().find(|id| self.links.all[*id].dialed.is_some()) else {
+            return;
+        };
+        for link in usable.into_iter().filter(|id| *id != kept) {
             self.close(link);
         }
     }
@@ -407,46 +407,45 @@ impl Node {
 
     pub(crate) fn on_stale(&mut self, id: LinkId, reason: StaleReason) {
         let Some(link) = self.links.all.get(&id) else { return };
-        let event = Event::StalePeer { peer: link.peer, reason };
-        self.out.push_back(Output::Event(event));
+        self.out.push_back(Output::Event(Event::StalePeer { peer: link.peer, reason }));
         self.close(id);
     }
 
     /// Closes links that have been silent for too long, so that they are redialled.
     pub(crate) fn close_timed_out_links(&mut self) {
         let (now, limit) = (self.now, self.config.timings.link_timeout());
-        let dead = self.links.all.iter().filter(|(_, l)| now.since(l.last_heard) > limit);
-        let dead: Vec<LinkId> = dead.map(|(id, _)| *id).collect();
-        for link in dead {
+        for link in self.links.matching(|link| now.since(link.last_heard) > limit) {
             self.close(link);
         }
     }
 
-    /// Dials `addr`, where `node` is expected, unless it is connected or backing off.
-    pub(crate) fn want(&mut self, addr: SocketAddr, node: Option<NodeId>) {
-        self.dialer.ensure_link(context!(self), addr, node);
+    /// The usable link to `node`. Without one, dials `addr` unless it is backing off.
+    pub(crate) fn link_or_dial(&mut self, (node, addr): (NodeId, SocketAddr)) -> Option<LinkId> {
+        let link = self.links.usable(node);
+        if link.is_none() {
+            self.dialer.dial_if_needed(context!(self), AddressSource::Member, addr, Some(node));
+        }
+        link
     }
 }
 
 /// The incarnations of `peer` that this node has recorded, is recording, or finds in the
 /// configuration.
-fn known_incarnations(cx: &View<'_>, peer: NodeId) -> impl Iterator<Item = Incarnation> {
-    let links = &cx.links;
-    let config = cx.cluster_config;
-    let recorded = config.and_then(|config| config.last_incarnation(peer));
-    let own = [links.persisting.get(&peer), links.peer_incarnations.get(&peer)];
+fn known_incarnations(cx: &View, peer: NodeId) -> impl Iterator<Item = Incarnation> {
+    let recorded = cx.cluster_config.and_then(|config| config.last_incarnation(peer));
+    let own = [cx.links.persisting.get(&peer), cx.links.peer_incarnations.get(&peer)];
     own.into_iter().flatten().copied().chain(recorded)
 }
 
 /// The latest known incarnation of `peer` that cannot be in the history its `hello` claims.
 /// Checking only the latest incarnation is not enough: a restored directory may since have been
 /// started more often than the one it replaced.
-fn conflicting_incarnation(cx: &View<'_>, peer: NodeId, hello: &Hello) -> Option<Incarnation> {
+fn conflicting_incarnation(cx: &View, peer: NodeId, hello: &Hello) -> Option<Incarnation> {
     known_incarnations(cx, peer).filter(|incarnation| hello.contradicts(*incarnation)).max()
 }
 
 /// The position that `peer` is known to have acknowledged in the configuration log.
-fn acknowledged_by(cx: &View<'_>, peer: NodeId) -> Option<Acknowledged> {
+fn acknowledged_by(cx: &View, peer: NodeId) -> Option<Acknowledged> {
     let (raft, cluster) = cx.raft.zip(cx.identity.cluster)?;
     let matched = raft.matched(peer).filter(|index| *index > Index::ZERO);
     let matched = matched.map(|index| (raft.term(), index));
@@ -459,11 +458,7 @@ fn acknowledged_by(cx: &View<'_>, peer: NodeId) -> Option<Acknowledged> {
 
 /// Whether the peer's hello proves that this node's data directory is an outdated backup or a
 /// clone.
-fn detect_own_staleness(
-    cx: &View<'_>,
-    shards: &ShardRegistry,
-    hello: &Hello,
-) -> Option<StaleReason> {
+fn detect_own_staleness(cx: &View, shards: &ShardRegistry, hello: &Hello) -> Option<StaleReason> {
     if let Some(incarnation) = hello.remembered
         && !cx.identity.knows_incarnation(incarnation)
     {

@@ -85,7 +85,7 @@ impl Node {
         (same_cluster && link.supports(Protocol::SAFE_DEFAULTS)).then_some(link.peer)
     }
 
-    /// Sends the table if the peer does not have it. Must follow this node's `PeerInfo` on the link.
+    /// Sends the table if the peer lacks it. Must follow this node's `PeerInfo` on the link.
     pub(crate) fn send_local_peers(&mut self, id: LinkId) {
         if self.local_peers.entries.is_empty()
             || !self.local_peer(id).is_some_and(|peer| view!(self).is_server(peer))

@@ -24,10 +24,8 @@ impl Node {
         self.shards.all.values_mut().for_each(|shard| shard.restarted(peer));
     }
 
-    /// Sends a peer the log positions that it has acknowledged.
     pub(crate) fn send_acknowledged_positions(&mut self, link: LinkId, peer: NodeId) {
-        let supported =
-            self.links.all.get(&link).is_some_and(|l| l.supports(Protocol::ACK_WATERMARKS));
+        let supported = self.links.supports(link, Protocol::ACK_WATERMARKS);
         let Some(cluster) = self.identity.known_cluster().filter(|_| supported) else { return };
         let positions =
             self.logs().filter_map(|(log, raft)| Some((log, raft.ack_watermark(peer)?)));
@@ -43,8 +41,10 @@ impl Node {
         cluster: ClusterId,
         logs: &[(LogId, AckWatermark)],
     ) {
-        let lost = logs.iter().find_map(|(log, promise)| {
-            detect_rollback(view!(self), &self.shards, cluster, *log, *promise)
+        let lost = logs.iter().find_map(|(log, watermark)| {
+            let (term, last_index) = log_end(view!(self), &self.shards, cluster, *log)?;
+            let reason = StaleReason::LogShrank { acknowledged: watermark.index, last_index };
+            watermark.is_violated_by(term, last_index).then_some(reason)
         });
         if let Some(reason) = lost {
             self.stop_as_stale(link, reason);
@@ -52,10 +52,10 @@ impl Node {
     }
 }
 
-/// The local term and last index of a log of `cluster`. `NotNeeded` if the local log cannot be compared
+/// The local term and last index of a log of `cluster`. `None` if the local log cannot be compared
 /// with past acknowledgements.
 pub(crate) fn log_end(
-    cx: &View<'_>,
+    cx: &View,
     shards: &ShardRegistry,
     cluster: ClusterId,
     log: LogId,
@@ -82,16 +82,4 @@ pub(crate) fn log_end(
     // The log of a dropped shard is deleted only after the drop is durable.
     let is_dropped = cx.cluster_config.is_some_and(|own| own.is_dropped(log));
     (!is_dropped).then_some(empty)
-}
-
-fn detect_rollback(
-    cx: &View<'_>,
-    shards: &ShardRegistry,
-    cluster: ClusterId,
-    log: LogId,
-    promise: AckWatermark,
-) -> Option<StaleReason> {
-    let (term, last_index) = log_end(cx, shards, cluster, log)?;
-    let reason = StaleReason::LogShrank { acknowledged: promise.index, last_index };
-    promise.is_violated_by(term, last_index).then_some(reason)
 }

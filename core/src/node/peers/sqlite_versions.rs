@@ -20,13 +20,6 @@ pub(crate) struct SqliteVersions {
 }
 
 impl SqliteVersions {
-    /// Stores a report if it is first-hand or newer. Returns whether anything changed.
-    fn record(&mut self, sender: NodeId, report: VersionReport) -> bool {
-        let newer =
-            self.reports.get(&report.node).is_none_or(|old| old.incarnation < report.incarnation);
-        (newer || sender == report.node) && self.reports.insert(report.node, report) != Some(report)
-    }
-
     /// The last known version of a server, given its last incarnation in the cluster configuration.
     fn get(&self, node: NodeId, incarnation: Option<Incarnation>) -> Option<SqliteVersion> {
         let implied = incarnation.and_then(|incarnation| implied_report(node, incarnation));
@@ -36,23 +29,20 @@ impl SqliteVersions {
 
     /// Sends the known versions to a newly accepted peer, or records the version of an old release.
     /// Returns whether a known version changed.
-    pub(crate) fn exchange_sqlite_versions(
+    pub(crate) fn exchange(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
         link: LinkId,
         peer: NodeId,
         incarnation: Incarnation,
     ) -> bool {
         if let Some(report) = implied_report(peer, incarnation) {
-            return self.on_sqlite_versions(cx, peer, &[report]);
+            return self.on_reports(cx, peer, &[report]);
         }
         if cx.config.protocol >= Protocol::SQLITE_VERSIONS {
-            let version = cx.config.sqlite_version;
-            let own = VersionReport {
-                node: cx.id(),
-                incarnation: cx.identity.incarnation().number,
-                version,
-            };
+            let (version, incarnation) =
+                (cx.config.sqlite_version, cx.identity.incarnation().number);
+            let own = VersionReport { node: cx.id(), incarnation, version };
             let others = self.reports.values().copied();
             let others = others.filter(|report| cx.is_server(report.node));
             let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();
@@ -62,9 +52,9 @@ impl SqliteVersions {
     }
 
     /// Records the reports of a peer. Returns whether a known version changed.
-    pub(crate) fn on_sqlite_versions(
+    pub(crate) fn on_reports(
         &mut self,
-        cx: &View<'_>,
+        cx: &View,
         sender: NodeId,
         reports: &[VersionReport],
     ) -> bool {
@@ -73,13 +63,18 @@ impl SqliteVersions {
         }
         let mut changed = false;
         for report in reports.iter().filter(|report| report.node != cx.id()) {
-            changed |= self.record(sender, *report);
+            // Only a first-hand or newer report replaces a known one.
+            let known = self.reports.get(&report.node);
+            if sender == report.node || known.is_none_or(|old| old.incarnation < report.incarnation)
+            {
+                changed |= self.reports.insert(report.node, *report) != Some(*report);
+            }
         }
         changed
     }
 
     /// The error message for DDL if the shard's servers run different SQLite versions.
-    pub(crate) fn ddl_refusal(&self, cx: &View<'_>, shard: ShardRef<'_>) -> Option<String> {
+    pub(crate) fn ddl_refusal(&self, cx: &View, shard: ShardRef<'_>) -> Option<String> {
         let (me, own) = (cx.id(), cx.config.sqlite_version);
         let version_of = |node: NodeId| match node == me {
             true => Some(own),

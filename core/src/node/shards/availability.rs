@@ -10,13 +10,12 @@ use crate::raft::Quorum;
 use crate::shard::ShardError;
 
 /// Whether the reachable nodes are known not to form a quorum of the shard's log.
-pub(crate) fn is_quorum_unreachable(cx: &View<'_>, shards: &ShardRegistry, log: LogId) -> bool {
-    let me = cx.id();
-    let reachable = |node: NodeId| node == me || cx.links.usable(node).is_some();
+pub(crate) fn is_quorum_unreachable(cx: &View, shards: &ShardRegistry, log: LogId) -> bool {
+    let reachable = |node| cx.is_connected(node);
     if let Some(local) = shards.all.get(&log).filter(|local| local.log().last_index().0 > 0) {
         return !Quorum::of(local.log().membership()).is_met(reachable);
     }
-    let shard = cx.cluster_config.and_then(|config| config.shard_of(log));
+    let shard = cx.listed_shard(log);
     let masters: Vec<NodeId> =
         shard.into_iter().flat_map(ShardRef::masters).map(|(node, _)| node).collect();
     // Half may be enough with the tie-breaker, which only members of the log know.
@@ -24,11 +23,7 @@ pub(crate) fn is_quorum_unreachable(cx: &View<'_>, shards: &ShardRegistry, log: 
 }
 
 /// The error for a request that found no server to run it.
-pub(crate) fn unavailability_error(
-    cx: &View<'_>,
-    shards: &ShardRegistry,
-    log: LogId,
-) -> ShardError {
+pub(crate) fn unavailability_error(cx: &View, shards: &ShardRegistry, log: LogId) -> ShardError {
     let Some(config) = cx.cluster_config else { return ShardError::TimedOut };
     let Some(shard) = config.shard_of(log) else { return ShardError::TimedOut };
     let local = shards.all.get(&log).map(|local| local.log().membership());
@@ -43,9 +38,8 @@ pub(crate) fn unavailability_error(
                 && cx.links.usable(*node).is_some()
     };
     let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(v)).copied().collect();
-    let needed = voters.len() / 2 + 1;
     if missing.is_empty() {
         return ShardError::TimedOut;
     }
-    ShardError::NoQuorum { missing, needed, voters: voters.len() }
+    ShardError::NoQuorum { missing, needed: voters.len() / 2 + 1, voters: voters.len() }
 }

@@ -31,7 +31,6 @@ struct DroppedShard {
     files: ArchiveState,
 }
 
-/// The progress of archiving a dropped shard's files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ArchiveState {
     AwaitingDurableDrop,
@@ -48,10 +47,8 @@ pub(crate) struct DroppedLogs {
 
 impl DroppedLogs {
     fn insert(&mut self, log: LogId, drop_index: Index, name: (String, String)) {
-        self.logs.insert(
-            log,
-            DroppedShard { drop_index, name, files: ArchiveState::AwaitingDurableDrop },
-        );
+        let files = ArchiveState::AwaitingDurableDrop;
+        self.logs.insert(log, DroppedShard { drop_index, name, files });
     }
 
     /// Records the result of archiving the files of `log`. Returns whether the log is known.
@@ -61,7 +58,7 @@ impl DroppedLogs {
         true
     }
 
-    fn archive_dropped(&mut self, cx: &mut Context<'_>, log: LogId) {
+    fn archive_dropped(&mut self, cx: &mut Context, log: LogId) {
         if let Some(dropped) = self.logs.get_mut(&log) {
             dropped.files = ArchiveState::InFlight;
             let call =
@@ -70,12 +67,10 @@ impl DroppedLogs {
         }
     }
 
-    /// Retries failed archives that are due.
-    pub(crate) fn retry_archiving(&mut self, cx: &mut Context<'_>) {
-        let now = cx.now;
+    pub(crate) fn retry_archiving(&mut self, cx: &mut Context) {
         let dropped = self.logs.iter();
         let due =
-            dropped.filter(|(_, d)| matches!(d.files, ArchiveState::RetryAt(at) if at <= now));
+            dropped.filter(|(_, d)| matches!(d.files, ArchiveState::RetryAt(at) if at <= cx.now));
         let due: Vec<LogId> = due.map(|(log, _)| *log).collect();
         due.into_iter().for_each(|log| self.archive_dropped(cx, log));
     }
@@ -89,7 +84,7 @@ impl DroppedLogs {
     }
 
     /// Starts the next step of each drop. Returns whether any waits for a durable commit index.
-    fn advance_drops(&mut self, cx: &mut Context<'_>, persist: &mut PersistQueue) -> bool {
+    fn advance_drops(&mut self, cx: &mut Context, persist: &mut PersistQueue) -> bool {
         let durable = persist.commit;
         let is = |files| move |(_, dropped): &(&LogId, &DroppedShard)| dropped.files == files;
         let early = self.logs.iter().filter(is(ArchiveState::AwaitingDurableDrop));
@@ -97,10 +92,7 @@ impl DroppedLogs {
         let waiting = !early.is_empty();
         let known: Vec<LogId> = known.into_iter().map(|(log, _)| *log).collect();
         known.into_iter().for_each(|log| self.archive_dropped(cx, log));
-        let done = self.logs.iter().filter(is(ArchiveState::Done));
-        let done: Vec<LogId> = done.map(|(log, _)| *log).collect();
-        for log in done {
-            self.logs.remove(&log);
+        for (log, _) in self.logs.extract_if(.., |_, dropped| dropped.files == ArchiveState::Done) {
             persist.push(StorageOp::DropLog { log }, None);
         }
         waiting
@@ -111,11 +103,11 @@ impl Node {
     /// Starts removing all local state of a shard that was dropped.
     pub(crate) fn drop_log(&mut self, log: LogId) {
         let name = self.shards.name_of(log);
-        self.copies.drop_copies(context!(self), &mut self.shards, log);
-        self.restores.forget(log);
+        self.copies.drop_copies(context!(self), log);
+        self.sql.restores.forget(log);
         self.shards.names.remove(&log);
         let known = self.raft.as_ref().map(|raft| raft.applied()).unwrap_or_default();
-        self.shards.dropped.insert(log, known, name);
+        self.copies.dropped.insert(log, known, name);
         self.advance_dropped_shards();
     }
 
@@ -133,7 +125,7 @@ impl Node {
             }
             return;
         }
-        if self.shards.dropped.on_archived(log, result, again) {
+        if self.copies.dropped.on_archived(log, result, again) {
             self.advance_dropped_shards();
         }
     }
@@ -141,7 +133,7 @@ impl Node {
     /// Archives the files of shards whose drop is durable, and deletes the logs of those already
     /// archived.
     pub(crate) fn advance_dropped_shards(&mut self) {
-        if self.shards.dropped.advance_drops(context!(self), &mut self.persist)
+        if self.copies.dropped.advance_drops(context!(self), &mut self.persist)
             && let Some(raft) = &mut self.raft
         {
             // Persist the commit index now: the next write may be far off, and the disk space is
@@ -167,10 +159,8 @@ mod tests {
 
         persist.commit = Index(5);
         assert!(!dropped.advance_drops(&mut node.context(), &mut persist));
-        assert!(matches!(
-            node.outputs()[..],
-            [Output::Copy { call: CopyCall::Cleanup { .. }, .. }]
-        ));
+        let outputs = node.outputs();
+        assert!(matches!(outputs[..], [Output::Copy { call: CopyCall::Cleanup { .. }, .. }]));
         assert!(persist.is_empty());
 
         assert!(dropped.on_archived(log, Ok(()), Time::ZERO));

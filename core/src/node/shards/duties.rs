@@ -4,19 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::registry::ShardRegistry;
 use crate::configuration::{ConfigCommand, CopyStatus, ServerStatus, ShardRef};
 use crate::faults;
 use crate::faults::Fault;
 use crate::ids::{ConfigVersion, Index, LogId, NodeId};
-use crate::node::context::View;
+use crate::node::context::{Context, View};
 use crate::node::sync::Copies;
 use crate::time::Time;
+use crate::transfer::CopyState;
 
 /// For how many retry intervals a leader remembers a request, so that copies take turns.
 const REQUEST_HISTORY_RETRIES: u32 = 64;
 
-/// Identifies a shard leader's request: a change to one server's copy, or (`NotNeeded`) the report that
+/// Identifies a shard leader's request: a change to one server's copy, or (`None`) the report that
 /// the log is initialized.
 type LeaderRequestKey = (LogId, Option<NodeId>);
 
@@ -40,13 +40,12 @@ impl ShardDuties {
     /// Reports the initial voters that hold the log, so that they can never initialize it again.
     pub(crate) fn report_log_initialized(
         &mut self,
-        cx: &View<'_>,
-        shards: &ShardRegistry,
+        cx: &mut Context,
         shard: ShardRef<'_>,
     ) -> Option<ConfigCommand> {
         let (log, me) = (shard.shard.log, cx.id());
         let bootstrap = shard.shard.bootstrap.as_ref()?;
-        let local = shards.all.get(&log)?;
+        let local = cx.shards.all.get(&log)?;
         // An imported shard exists only here. Its server cannot be removed while it is a pending
         // voter, nor once its copy is online. Wait for the latter, so that the protection has no
         // gap.
@@ -71,8 +70,7 @@ impl ShardDuties {
     /// committed entry.
     pub(crate) fn update_copy_statuses(
         &mut self,
-        cx: &View<'_>,
-        shards: &mut ShardRegistry,
+        cx: &mut Context,
         copies: &mut Copies,
         shard: ShardRef<'_>,
     ) -> Option<ConfigCommand> {
@@ -81,50 +79,45 @@ impl ShardDuties {
         for (node, status) in &shard.shard.copies {
             let online = shard.config.servers.get(node);
             let online = online.is_some_and(|s| s.status == ServerStatus::Online);
-            let local = shards.all.get(&log)?;
+            let local = cx.shards.all.get(&log)?;
             let caught_up = local.log().is_caught_up(now, *node);
             let all = local.log().has_all_committed(now, *node)
                 || faults::active(Fault::OnlineBeforeCaughtUp);
             let (copy, committed) = ((log, *node), (local.log().term(), local.log().commit()));
-            let report = copies.report_of(cx, shards, log, *node);
-            let whole =
-                caught_up && copies.rounds.has_finished_catch_up(cx.now, copy, committed, report);
-            let whole = whole || faults::active(Fault::OnlineBeforeCaughtUp);
-            copies.rounds.start_catch_up_round(cx.now, copy, committed, *status);
-            if let Some(worse) = copies.downgraded_status(cx, shards, log, *node, *status) {
+            let report = copies.report_of(cx, cx.shards, log, *node);
+            let worse =
+                report.as_ref().and_then(|report| downgraded_status(&report.state, *status));
+            let finished = caught_up && copies.rounds.has_finished(cx.now, copy, committed, report);
+            let finished = finished || faults::active(Fault::OnlineBeforeCaughtUp);
+            copies.rounds.start(cx.now, copy, committed, *status);
+            if let Some(worse) = worse {
                 wanted.push((*node, worse));
                 continue;
             }
             let due = online
-                && whole
+                && finished
                 && status.may_become(CopyStatus::Online)
                 && *status != CopyStatus::Backup;
             if due && all {
                 wanted.push((*node, CopyStatus::Online));
-                resume_writes(cx.now, shards, log);
+                if local.are_writes_paused(now)
+                    && let Some(local) = cx.shards.touch(log)
+                {
+                    local.resume_writes(now);
+                }
             } else if due {
-                pause_writes_for_copy(cx, shards, log);
+                pause_writes_for_copy(cx, log);
             }
         }
-        self.request_one_copy_change(cx.now, shard, &wanted)
-    }
-
-    /// Requests one copy status change at a time, rotating among the copies.
-    ///
-    /// Each change invalidates requests based on the previous revision. Sending them all would fill
-    /// the log with rejected entries, faster than a slow log applies them.
-    fn request_one_copy_change(
-        &mut self,
-        now: Time,
-        shard: ShardRef<'_>,
-        wanted: &[(NodeId, CopyStatus)],
-    ) -> Option<ConfigCommand> {
-        let (now, log, revised) = (now, shard.shard.log, shard.shard.revised);
+        // Request one change at a time, rotating among the copies. Each change invalidates requests
+        // based on the previous revision, so sending them all would fill the log with rejected
+        // entries, faster than a slow log applies them.
+        let revised = shard.shard.revised;
         if self.last_copy_request.get(&log).is_some_and(|(_, by)| *by == revised) {
             return None;
         }
-        let asked = |node: NodeId| self.last_requested.get(&(log, Some(node)));
-        let (node, status) = wanted.iter().copied().min_by_key(|(node, _)| asked(*node))?;
+        let requested_at = |node: NodeId| self.last_requested.get(&(log, Some(node)));
+        let (node, status) = wanted.iter().copied().min_by_key(|(node, _)| requested_at(*node))?;
         let observed_version = shard.config.version;
         self.last_copy_request.insert(log, (now, revised));
         self.last_requested.insert((log, Some(node)), now);
@@ -133,12 +126,11 @@ impl ShardDuties {
 
     fn request_throttled(
         &mut self,
-        cx: &View<'_>,
+        cx: &View,
         key: LeaderRequestKey,
         command: ConfigCommand,
     ) -> Option<ConfigCommand> {
-        let now = cx.now;
-        let retry = cx.config.timings.retry;
+        let (now, retry) = (cx.now, cx.config.timings.retry);
         if self.last_requested.get(&key).is_some_and(|at| now.since(*at) < retry) {
             return None;
         }
@@ -147,23 +139,25 @@ impl ShardDuties {
     }
 }
 
-/// Pauses writes for at most one election timeout, as in a leadership transfer. Under continuous
-/// writes, a copy with a slower disk or link would otherwise never be fully caught up.
-fn pause_writes_for_copy(cx: &View<'_>, shards: &mut ShardRegistry, log: LogId) {
-    let (now, timings) = (cx.now, &cx.config.timings);
-    let (until, soon) = (now + timings.election_max, now + timings.heartbeat / 10);
-    let Some(local) = shards.touch(log) else { return };
-    local.pause_writes(now, until);
-    if local.are_writes_paused(now) {
-        shards.schedule_leader_tasks(soon);
-    }
+/// The status that a copy should be downgraded to, if its state is worse than its recorded status.
+fn downgraded_status(state: &CopyState, status: CopyStatus) -> Option<CopyStatus> {
+    let worse = match state {
+        CopyState::Receiving(_) => CopyStatus::Synchronizing,
+        CopyState::NeedsSnapshot(_) if status.is_complete() => CopyStatus::NotAvailable,
+        CopyState::NeedsSnapshot(_) | CopyState::Healthy | CopyState::Opening => return None,
+    };
+    (status != worse && status.may_become(worse)).then_some(worse)
 }
 
-fn resume_writes(now: Time, shards: &mut ShardRegistry, log: LogId) {
-    if shards.all.get(&log).is_some_and(|local| local.are_writes_paused(now))
-        && let Some(local) = shards.touch(log)
-    {
-        local.resume_writes(now);
+/// Pauses writes for at most one election timeout, as in a leadership transfer. Under continuous
+/// writes, a copy with a slower disk or link would otherwise never be fully caught up.
+fn pause_writes_for_copy(cx: &mut Context, log: LogId) {
+    let (now, timings) = (cx.now, &cx.config.timings);
+    let (until, soon) = (now + timings.election_max, now + timings.heartbeat / 10);
+    let Some(local) = cx.shards.touch(log) else { return };
+    local.pause_writes(now, until);
+    if local.are_writes_paused(now) {
+        cx.shards.schedule_leader_tasks(soon);
     }
 }
 

@@ -2,30 +2,28 @@
 //! their Raft logs, and runs the tasks of a shard's leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
+use std::iter;
 
-use super::cleanup::DroppedLogs;
-use super::sql_router::local_shards;
+use super::sql_router::sql_context;
 use crate::configuration::{
     Configuration, CopyStatus, ExecutionMode, MAIN, PeerHealth, ShardRef, plan_shard,
 };
 use crate::faults;
 use crate::faults::Fault;
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId, Term};
-use crate::node::context::{Context, context, view};
+use crate::node::context::{context, view};
 use crate::node::lifecycle::import::{PendingImport, is_uninitialized};
 use crate::node::peers::links::push_packet;
 use crate::node::persist::{AfterPersist, LogBatch};
-use crate::node::sync::restore;
+use crate::node::sync::{restore, verify};
 use crate::node::{Event, Node, Output, StopReason};
-use crate::raft::{Body, Entry, MembershipChange, Message, Raft, ReadId, UnreadableEntry};
-use crate::shard::{EngineResponse, Shard, ShardId, ShardPolicy, StaticOwner};
+use crate::raft::{Body, Entry, MembershipChange, Message, Raft};
+use crate::shard::{Shard, ShardId, ShardPolicy, StaticOwner};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::transfer::CopyState;
 use crate::wire::{LOGS_MAX, Packet, Request};
 
-/// The shard copies on this node.
 #[derive(Default, Debug)]
 pub(crate) struct ShardRegistry {
     pub all: BTreeMap<LogId, Box<Shard>>,
@@ -42,18 +40,12 @@ pub(crate) struct ShardRegistry {
     timers: BTreeSet<(Time, LogId)>,
     /// Shards affected by the current input.
     touched: DirtyLogs,
-    /// Dropped shards whose files are not archived yet.
-    pub(crate) dropped: DroppedLogs,
     next_leader_tasks: Option<Time>,
     /// The last reported leader and term of each shard.
     pub(crate) owners: BTreeMap<LogId, (NodeId, Term)>,
 }
 
 impl ShardRegistry {
-    pub(crate) fn from_recovered(recovered: BTreeMap<LogId, RecoveredLog>) -> Self {
-        Self { recovered, ..Self::default() }
-    }
-
     pub(crate) fn next(&self) -> Option<Time> {
         let first = self.timers.first().map(|(at, _)| *at);
         first.into_iter().chain(self.next_leader_tasks).min()
@@ -78,17 +70,11 @@ impl ShardRegistry {
 
     /// Sets a shard's timer. Most inputs leave it unchanged.
     fn set_due(&mut self, log: LogId, at: Time) {
-        match self.due.get_mut(&log) {
-            Some(before) if *before == at => return,
-            Some(before) => {
-                self.timers.remove(&(*before, log));
-                *before = at;
-            }
-            None => {
-                self.due.insert(log, at);
-            }
+        let before = self.due.insert(log, at);
+        if before != Some(at) {
+            before.map(|before| self.timers.remove(&(before, log)));
+            self.timers.insert((at, log));
         }
-        self.timers.insert((at, log));
     }
 
     pub(crate) fn votes_in(&self, log: LogId, node: NodeId) -> bool {
@@ -100,7 +86,6 @@ impl ShardRegistry {
         self.all.get(&log).map(AsRef::as_ref)
     }
 
-    /// Ticks the shards whose timer has expired.
     fn tick_due(&mut self, now: Time) {
         while let Some((at, log)) = self.timers.first().copied().filter(|(at, _)| *at <= now) {
             self.timers.remove(&(at, log));
@@ -111,36 +96,14 @@ impl ShardRegistry {
         }
     }
 
-    pub(crate) fn on_shard_message(
-        &mut self,
-        cx: &mut Context<'_>,
-        log: LogId,
-        from: NodeId,
-        message: Message,
-    ) {
-        let now = cx.now;
-        match self.touch(log) {
-            Some(shard) => shard.receive(now, from, message),
-            None => cx.counters.messages_dropped += 1,
-        }
+    /// The logs of the local copies that match `filter`.
+    pub(crate) fn matching(&self, filter: impl Fn(&Shard) -> bool) -> Vec<LogId> {
+        self.all.iter().filter(|(_, shard)| filter(shard)).map(|(log, _)| *log).collect()
     }
 
-    pub(crate) fn on_engine(&mut self, now: Time, log: LogId, epoch: u64, answer: EngineResponse) {
-        if let Some(shard) = self.touch(log) {
-            shard.on_engine_response(now, epoch, answer);
-        }
-    }
-
-    pub(crate) fn on_log_read(
-        &mut self,
-        now: Time,
-        log: LogId,
-        id: ReadId,
-        result: Result<Vec<Entry>, UnreadableEntry>,
-    ) {
-        if let Some(shard) = self.touch(log) {
-            shard.log_read(now, id, result);
-        }
+    /// The leader of a shard's log according to the local copy.
+    pub(crate) fn leader(&self, log: LogId) -> Option<NodeId> {
+        self.all.get(&log)?.log().leader()
     }
 
     pub(crate) fn each_shard(&mut self, now: Time, mut f: impl FnMut(&mut Shard, Time)) {
@@ -150,7 +113,6 @@ impl ShardRegistry {
         }
     }
 
-    /// Collects the pending writes of the affected shards.
     pub(crate) fn shard_batches(&mut self, now: Time, batches: &mut Vec<LogBatch>) {
         for log in &self.touched.0 {
             let Some(shard) = self.all.get_mut(log) else { continue };
@@ -279,16 +241,16 @@ impl Node {
                     && may_initialize
                     && recovered.as_ref().is_none_or(is_uninitialized) =>
             {
-                if let Some(origin) = origin {
-                    self.begin_import(log, first, origin);
-                }
+                let import =
+                    origin.map(|origin| (log, PendingImport::new(first, origin, self.now)));
+                self.shards.importing.extend(import);
             }
             (Some(recovered), _) => self.open_shard(log, recovered),
             (None, _) if !may_initialize => {}
             (None, Some(first)) => self.init_shard_log(log, first),
             (None, None) => {
                 self.open_shard(log, RecoveredLog::default());
-                self.copies.receiver.await_copy(self.now, &mut self.shards, log);
+                self.copies.receiver.await_copy(context!(self), log);
             }
         }
     }
@@ -302,7 +264,7 @@ impl Node {
             self.shards.timers.remove(&(at, log));
         }
         self.out.push_back(Output::CloseEngine { log });
-        self.sql.sql_shard_dropped(context!(self), &mut self.shards, log);
+        self.sql.on_shard_dropped(context!(self), log);
         self.drop_log(log);
     }
 
@@ -355,7 +317,6 @@ impl Node {
         }
     }
 
-    /// Derives the local copy's policy from the configuration.
     fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
         let mut stay = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
         ShardPolicy {
@@ -363,7 +324,7 @@ impl Node {
             write_quorum: shard.write_quorum(),
             asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: stay.next(),
-            hash_scope: crate::node::sync::verify::hash_scope(shard),
+            hash_scope: verify::hash_scope(shard),
             online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
             local_shard_count: self.shards.all.len(),
@@ -383,10 +344,8 @@ impl Node {
         if node == self.id() {
             return self.shards.all.get(&log).is_some_and(|local| local.is_apply_slow(self.now));
         }
-        self.copies
-            .reports
-            .report(log, node)
-            .is_some_and(|report| report.state == CopyState::Opening)
+        let report = self.copies.reports.report(log, node);
+        report.is_some_and(|report| report.state == CopyState::Opening)
     }
 
     /// The static owner of a shard, if that is not this node.
@@ -409,13 +368,11 @@ impl Node {
         self.shards.next_leader_tasks = Some(self.now);
     }
 
-    /// Runs the shard timers and leader tasks that are due.
     pub(crate) fn run_shards(&mut self) {
-        let now = self.now;
-        self.shards.tick_due(now);
+        self.shards.tick_due(self.now);
         if self.shards.next_leader_tasks.is_some_and(|at| self.schedule.is_due(at)) {
             self.shards.next_leader_tasks =
-                (!self.shards.all.is_empty()).then_some(now + self.config.timings.heartbeat);
+                (!self.shards.all.is_empty()).then_some(self.now + self.config.timings.heartbeat);
             self.run_leader_tasks();
             self.notify_removed_peers();
         }
@@ -429,11 +386,16 @@ impl Node {
         for shard in config.shards() {
             let log = shard.shard.log;
             if self.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader()) {
-                self.reconcile_shard_membership(shard);
-                let (cx, shards) = (view!(self), &mut self.shards);
-                let begun = self.duties.report_log_initialized(cx, shards, shard);
-                let status = self.duties.update_copy_statuses(cx, shards, &mut self.copies, shard);
-                for command in begun.into_iter().chain(status) {
+                if let Some(change) = self.planned_shard_change(shard)
+                    && let Some(local) = self.shards.touch(log)
+                {
+                    // Fails while another change is in progress; the next run plans it again.
+                    let _ = local.change(self.now, change);
+                }
+                let initialized = self.duties.report_log_initialized(context!(self), shard);
+                let status =
+                    self.duties.update_copy_statuses(context!(self), &mut self.copies, shard);
+                for command in initialized.into_iter().chain(status) {
                     self.submit_shard_request(Request::Change(command));
                 }
             }
@@ -447,15 +409,6 @@ impl Node {
         let caught_up = |node: NodeId| raft.is_caught_up(now, node);
         let reach = PeerHealth { reachable: &is_available, caught_up: &caught_up };
         plan_shard(shard, raft.membership(), &reach)
-    }
-
-    fn reconcile_shard_membership(&mut self, shard: ShardRef<'_>) {
-        let (now, log) = (self.now, shard.shard.log);
-        let Some(change) = self.planned_shard_change(shard) else { return };
-        if let Some(local) = self.shards.touch(log) {
-            // Fails while another change is in progress; the next run plans it again.
-            let _ = local.change(now, change);
-        }
     }
 
     /// Chooses the next leader for a log before this node stops, preferring a server that is not
@@ -472,23 +425,15 @@ impl Node {
     /// Transfers leadership of this node's shards before it stops. Returns whether any transfer is
     /// outstanding.
     pub(crate) fn hand_over_shards(&mut self) -> bool {
-        let now = self.now;
         let mut left = false;
-        let led: Vec<LogId> = self
-            .shards
-            .all
-            .iter()
-            .filter(|(_, s)| s.log().is_leader())
-            .map(|(log, _)| *log)
-            .collect();
-        for log in led {
+        for log in self.shards.matching(|shard| shard.log().is_leader()) {
             let Some(local) = self.shards.all.get(&log) else { continue };
             let Some(successor) = self.shard_successor(local.log()) else { continue };
             left = true;
             if !local.log().is_transferring()
                 && let Some(local) = self.shards.touch(log)
             {
-                local.transfer_ownership(now, successor);
+                local.transfer_ownership(self.now, successor);
             }
         }
         left
@@ -496,7 +441,7 @@ impl Node {
 
     /// Emits the messages, engine calls and replies of the affected shards.
     pub(crate) fn drain_shards(&mut self) {
-        let (mut coalesced, mut forgotten) = (CoalescedMessages::default(), None);
+        let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
         let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
         while let Some(log) = self.shards.touched.pop_first() {
             let Some(shard) = self.shards.all.get_mut(&log) else { continue };
@@ -507,10 +452,11 @@ impl Node {
                 if is_bulky(&message) {
                     // A large message gets its own packet. Flush earlier messages first to preserve
                     // the order.
-                    send_coalesced(&mut self.out, cluster, link, coalesced.take(link));
+                    let earlier = coalesced.remove(&link).unwrap_or_default();
+                    send_coalesced(&mut self.out, cluster, link, earlier);
                     push_packet(&mut self.out, link, &Packet::Raft { cluster, log, message });
                 } else {
-                    coalesced.add(link, (log, message));
+                    coalesced.entry(link).or_default().push((log, message));
                 }
             }
             while let Some(call) = shard.next_call() {
@@ -520,7 +466,7 @@ impl Node {
                 self.out.push_back(Output::ReadLog { log, read });
             }
             if let Some(index) = shard.log().committed_conflict() {
-                forgotten = Some(StopReason::CommittedEntryLost { log, index });
+                stop_reason = Some(StopReason::CommittedEntryLost { log, index });
             }
             let led = shard.log().leader().map(|leader| (leader, shard.log().term()));
             let mut owned_by = None;
@@ -533,68 +479,45 @@ impl Node {
             if let Some(index) = shard.take_unreadable() {
                 self.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
             }
-            let place = shard.next_restore_install();
+            let install = shard.next_restore_install();
             let used = shard.take_used_stage();
             // Collect all replies first, because handling one may make the shard produce more.
-            let mut replies = Vec::new();
-            while let Some(reply) = shard.next_reply() {
-                replies.push(reply);
-            }
-            let mut hashes = Vec::new();
-            while let Some(hash) = shard.next_hash() {
-                hashes.push(hash);
-            }
+            let replies: Vec<_> = iter::from_fn(|| shard.next_reply()).collect();
+            let hashes: Vec<_> = iter::from_fn(|| shard.next_hash()).collect();
             let at = shard.next_timeout();
             self.shards.set_due(log, at);
             for (id, reply) in replies {
-                self.sql.on_shard_reply(context!(self), local_shards!(self), id, reply);
+                self.sql.on_shard_reply(sql_context!(self), id, reply);
             }
             if let Some(owner) = owned_by {
-                self.sql.sql_owner_changed(view!(self), log, owner);
+                self.sql.on_owner_changed(view!(self), log, owner);
             }
-            if let Some(place) = place {
+            if let Some(install) = install {
                 // A snapshot transfer in progress would write to the same generation.
-                self.copies.receiver.stop_transfer(context!(self), &mut self.shards, log);
-                restore::install_staged(context!(self), log, place);
+                self.copies.receiver.stop_transfer(context!(self), log);
+                restore::install_staged(context!(self), log, install);
             }
             if let Some(stage) = used {
-                self.restores.unstage_locally(context!(self), &mut self.shards, log, stage);
+                self.sql.restores.unstage_locally(context!(self), log, stage);
             }
             for (mark, hashed) in hashes {
                 let done = self.sql.verify.on_local_hash(context!(self), log, mark, hashed);
-                self.sql.complete(context!(self), local_shards!(self), done);
+                self.sql.complete(sql_context!(self), done);
             }
         }
         if let Some(cluster) = cluster {
-            for (link, messages) in coalesced.0 {
+            for (link, messages) in coalesced {
                 send_coalesced(&mut self.out, cluster, link, messages);
             }
         }
-        if let Some(reason) = forgotten {
+        if let Some(reason) = stop_reason {
             self.stop(reason);
         }
     }
 }
 
 /// Small Raft messages of several logs, grouped into one packet per link and sorted by link.
-#[derive(Default)]
-struct CoalescedMessages(Vec<(LinkId, Vec<(LogId, Message)>)>);
-
-impl CoalescedMessages {
-    fn add(&mut self, link: LinkId, message: (LogId, Message)) {
-        match self.0.binary_search_by_key(&link, |(link, _)| *link) {
-            Ok(place) => self.0[place].1.push(message),
-            Err(place) => self.0.insert(place, (link, vec![message])),
-        }
-    }
-
-    fn take(&mut self, link: LinkId) -> Vec<(LogId, Message)> {
-        match self.0.binary_search_by_key(&link, |(link, _)| *link) {
-            Ok(place) => std::mem::take(&mut self.0[place].1),
-            Err(_) => Vec::new(),
-        }
-    }
-}
+type CoalescedMessages = BTreeMap<LinkId, Vec<(LogId, Message)>>;
 
 fn send_coalesced(
     out: &mut VecDeque<Output>,
@@ -616,6 +539,3 @@ fn is_bulky(message: &Message) -> bool {
         _ => false,
     }
 }
-
-/// The retry interval for a request that found no server to run it.
-pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(20);

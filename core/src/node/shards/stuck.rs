@@ -10,7 +10,7 @@ use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::node::Node;
 use crate::node::context::{View, view};
 use crate::node::sync::Copies;
-use crate::shard::{Shard, ShardError, SqlKind};
+use crate::shard::Shard;
 use crate::transfer::{CopyReport, CopyState};
 
 /// A shard with a committed entry that no reachable copy can apply.
@@ -79,19 +79,14 @@ impl Node {
         own.generation().filter(|_| own.is_open() || (intact && self.stuck_shard(log).is_some()))
     }
 
-    pub(crate) fn stuck_shards(&self) -> Vec<StuckShard> {
-        let shards = self.cluster_config.iter().flat_map(|config| config.shards());
-        shards.filter_map(|shard| self.stuck_shard(shard.shard.log)).collect()
-    }
-
     pub(crate) fn stuck_shard(&self, log: LogId) -> Option<StuckShard> {
         stuck_shard(view!(self), &self.shards, &self.copies, log)
     }
 }
 
 /// Describes the shard if it is stuck, judging by the latest report of each reachable copy.
-fn stuck_shard(
-    cx: &View<'_>,
+pub(super) fn stuck_shard(
+    cx: &View,
     shards: &ShardRegistry,
     copies: &Copies,
     log: LogId,
@@ -131,19 +126,4 @@ fn stuck_shard(
         unapplied_write_entries: own.and_then(Shard::unapplied_write_entries),
         unreachable: unreachable.into_iter().map(|node| shard.config.name_of(node)).collect(),
     })
-}
-
-/// The error for a new read or write on a stuck shard, which would otherwise time out.
-pub(crate) fn stuck_error(
-    cx: &View<'_>,
-    shards: &ShardRegistry,
-    copies: &Copies,
-    log: LogId,
-    kind: SqlKind,
-) -> Option<ShardError> {
-    use SqlKind::{Begin, IdempotentWrite, OpenSession, Read, Write};
-    if !matches!(kind, Read(_) | Write | IdempotentWrite(_) | OpenSession | Begin) {
-        return None;
-    }
-    stuck_shard(cx, shards, copies, log).map(|stuck| ShardError::Unavailable(stuck.to_string()))
 }

@@ -25,8 +25,8 @@ pub struct RecoveryAdvice {
 }
 
 impl RecoveryAdvice {
-    /// The advice as text. `local` is the name and the shell-quoted data directory of a server whose
-    /// directory is known to the caller.
+    /// The advice as text. `local` is the name and the shell-quoted data directory of a server
+    /// whose directory is known to the caller.
     #[must_use]
     pub fn render(&self, local: Option<(&str, &str)>) -> String {
         let Self { cluster, survivors, wiped, recovered_as } = self;
@@ -73,7 +73,7 @@ impl fmt::Display for RecoveryAdvice {
 
 /// Advice from a member that cannot reach the voters in `missing`.
 pub(crate) fn recovery_advice(
-    cx: &View<'_>,
+    cx: &View,
     joining: &JoinState,
     missing: &[NodeId],
 ) -> Option<RecoveryAdvice> {
@@ -114,7 +114,7 @@ pub(crate) fn recovery_advice(
 }
 
 /// Advice from a new node that cannot join because the cluster it found has no coordinator.
-pub(crate) fn join_advice(cx: &View<'_>, joining: &JoinState) -> Option<RecoveryAdvice> {
+pub(crate) fn join_advice(cx: &View, joining: &JoinState) -> Option<RecoveryAdvice> {
     let peers = cx.links.peers();
     let leaderless = peers.values().all(|(_, info)| info.coordinator.is_none());
     if cx.state != State::Joining || cx.raft.is_some() || !leaderless || !joining.is_stalled() {

@@ -75,7 +75,6 @@ pub enum NotReady {
     },
 }
 
-/// Evaluates the health of single shards.
 struct ShardHealth<'a> {
     cx: &'a View<'a>,
     shards: &'a ShardRegistry,
@@ -86,11 +85,9 @@ struct ShardHealth<'a> {
 impl ShardHealth<'_> {
     /// Whether the copy on `node` is `ONLINE` and is not known to have failed.
     fn has_usable_copy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
+        let report = || self.copies.report_of(self.cx, self.shards, shard.shard.log, node);
         shard.shard.copies.get(&node) == Some(&CopyStatus::Online)
-            && self
-                .copies
-                .report_of(self.cx, self.shards, shard.shard.log, node)
-                .is_none_or(|r| r.state == CopyState::Healthy)
+            && report().is_none_or(|r| r.state == CopyState::Healthy)
     }
 
     /// Whether the local copy is behind, and the shard is healthy enough for it to catch up.
@@ -202,11 +199,8 @@ impl Node {
                     && own.incarnation == Some(self.identity.incarnation())
             })
         };
-        let config = self
-            .cluster_config
-            .as_deref()
-            .filter(is_current)
-            .ok_or(NotReady::ConfigurationBehind)?;
+        let config = self.cluster_config.as_deref().filter(is_current);
+        let config = config.ok_or(NotReady::ConfigurationBehind)?;
         let expected = config.defaults.expect;
         let missing =
             expected.saturating_sub(u32::try_from(config.servers.len()).unwrap_or(u32::MAX));

@@ -8,9 +8,10 @@ use super::advice;
 use crate::configuration::Rejection;
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
 use crate::node::context::view;
+use crate::node::control::barrier::membership_is_committed;
 use crate::node::lifecycle::discovery;
-use crate::node::{Event, NoQuorum, Node, Output, State, Status};
-use crate::raft::Raft;
+use crate::node::{Counters, Event, NoQuorum, Node, Output, State, Status};
+use crate::raft::{Quorum, Raft};
 use crate::time::Time;
 use crate::wire::{Packet, PeerInfo};
 
@@ -28,16 +29,15 @@ struct InfoInputs {
 
 /// On a leader: the index of the current membership, if it is committed and not joint.
 fn committed_membership_index(raft: &Raft) -> Option<Index> {
-    let settled = !raft.membership().is_joint() && raft.membership_index() <= raft.commit();
-    (raft.is_established_leader() && settled).then(|| raft.membership_index())
+    (raft.is_established_leader() && membership_is_committed(raft)).then(|| raft.membership_index())
 }
 
 /// What this node last reported, so that only changes are reported again.
 #[derive(Default, Debug)]
 pub(crate) struct Reported {
     leaderless_since: Option<Time>,
-    told_no_quorum: Option<NoQuorum>,
-    told_infos: Option<InfoInputs>,
+    no_quorum: Option<NoQuorum>,
+    info_inputs: Option<InfoInputs>,
 }
 
 impl Reported {
@@ -48,26 +48,7 @@ impl Reported {
 
     /// Whether there is a coordinator and no loss of quorum remains to be retracted.
     pub(crate) fn has_quorum(&self) -> bool {
-        self.leaderless_since.is_none() && self.told_no_quorum.is_none()
-    }
-
-    fn set_leaderless(&mut self, now: Time, leaderless: bool) {
-        self.leaderless_since = leaderless.then(|| self.leaderless_since.unwrap_or(now));
-    }
-
-    /// Returns the event to emit if the quorum state has changed.
-    fn update_quorum(&mut self, lost: Option<NoQuorum>) -> Option<Event> {
-        if lost == self.told_no_quorum {
-            return None;
-        }
-        self.told_no_quorum.clone_from(&lost);
-        Some(lost.map_or(Event::QuorumRestored, Event::NoQuorum))
-    }
-
-    /// Returns whether `inputs` differs from the previous one.
-    fn update_basis(&mut self, inputs: InfoInputs) -> bool {
-        let previous = self.told_infos.replace(inputs);
-        previous != self.told_infos
+        self.leaderless_since.is_none() && self.no_quorum.is_none()
     }
 }
 
@@ -77,13 +58,14 @@ impl Node {
         let inputs = InfoInputs {
             cluster: self.identity.known_cluster(),
             state: self.state,
-            version: self.cluster_config.as_ref().map(|d| d.version).unwrap_or_default(),
+            version: view!(self).config_version(),
             coordinator: self.known_coordinator(),
             damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
             membership: self.raft.as_ref().and_then(committed_membership_index),
-            conflicts: self.import_source.conflicts(),
+            conflicts: self.import.conflicts(),
         };
-        self.reported.update_basis(inputs)
+        let previous = self.reported.info_inputs.replace(inputs);
+        previous != self.reported.info_inputs
     }
 
     /// The logs led by this node that have committed the exclusion of a removed `peer`. The peer
@@ -102,9 +84,7 @@ impl Node {
 
     /// Tells removed servers which logs no longer need them.
     pub(crate) fn notify_removed_peers(&mut self) {
-        let out = self.links.all.iter().filter(|(_, link)| !view!(self).is_server(link.peer));
-        let out: Vec<LinkId> = out.map(|(id, _)| *id).collect();
-        for link in out {
+        for link in self.links.matching(|link| !view!(self).is_server(link.peer)) {
             self.send_info(link);
         }
     }
@@ -117,18 +97,17 @@ impl Node {
         PeerInfo {
             cluster: self.identity.known_cluster(),
             seeking: view!(self).is_seeking(),
-            version: config.map(|d| d.version).unwrap_or_default(),
-            servers: config.map_or(0, |d| count(d.servers.len())),
-            databases: config.map_or(0, |d| count(d.database_count_with_reserved())),
+            version: config.map(|c| c.version).unwrap_or_default(),
+            servers: config.map_or(0, |c| count(c.servers.len())),
+            databases: config.map_or(0, |c| count(c.database_count_with_reserved())),
             coordinator: self.known_coordinator(),
-            you_are_member: config.is_some_and(|d| d.servers.contains_key(&peer)),
-            you_were_removed: config.is_some_and(|d| d.expelled.contains_key(&peer)),
+            you_are_member: config.is_some_and(|c| c.servers.contains_key(&peer)),
+            you_were_removed: config.is_some_and(|c| c.expelled.contains_key(&peer)),
             released: self.logs_excluding(peer, peer_info),
             leaving: self.state == State::Leaving,
             your_cluster: absorption.copied(),
             damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
-            import_conflict: other
-                .and_then(|cluster| self.import_source.rejection_from(cluster).cloned()),
+            import_conflict: other.and_then(|cluster| self.import.rejection_from(cluster).cloned()),
         }
     }
 
@@ -136,25 +115,22 @@ impl Node {
         let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
         let info = self.info_for(link.peer, link.info.as_ref());
         self.relay_config(id);
-        let Some(link) = self.links.all.get(&id) else { return };
+        let Some(link) = self.links.all.get_mut(&id) else { return };
         if link.info_sent.as_ref() != Some(&info) {
-            if let Some(link) = self.links.all.get_mut(&id) {
-                link.info_sent = Some(info.clone());
-            }
+            link.info_sent = Some(info.clone());
             self.send_packet(id, &Packet::PeerInfo(info));
         }
         self.send_local_peers(id);
     }
 
-    /// Sends an `PeerInfo` to every peer for which it has changed.
+    /// Sends a `PeerInfo` to every peer for which it has changed.
     pub(crate) fn send_infos(&mut self) {
-        let links: Vec<LinkId> = self.links.all.keys().copied().collect();
-        for link in links {
+        for link in self.links.matching(|_| true) {
             self.send_info(link);
         }
     }
 
-    /// Describes the missing quorum. `NotNeeded` while there is a coordinator, or while an ordinary
+    /// Describes the missing quorum. `None` while there is a coordinator, or while an ordinary
     /// election could explain its absence.
     #[must_use]
     pub(crate) fn no_quorum(&self) -> Option<NoQuorum> {
@@ -174,13 +150,13 @@ impl Node {
             node == me || heard && !self.links.info(node).is_some_and(|info| info.damaged)
         };
         let name = |node: NodeId| {
-            self.cluster_config.as_ref().map_or_else(|| node.short(), |d| d.name_of(node))
+            self.cluster_config.as_ref().map_or_else(|| node.short(), |c| c.name_of(node))
         };
         let voters = raft.membership().voters();
         let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(**v)).copied().collect();
         let tie = raft.membership().incoming.tie_breaker.filter(|tie| missing.contains(tie));
         let enough = |tie: NodeId| {
-            crate::raft::Quorum::of(raft.membership()).is_met(|node| reachable(node) || node == tie)
+            Quorum::of(raft.membership()).is_met(|node| reachable(node) || node == tie)
         };
         let advice = advice::recovery_advice(view!(self), &self.joining, &missing).map(Box::new);
         let mut names: Vec<String> = missing.into_iter().map(name).collect();
@@ -195,11 +171,14 @@ impl Node {
 
     /// Emits an event when the quorum is lost or restored, or the missing voters change.
     pub(crate) fn watch_quorum(&mut self) {
-        let now = self.now;
         let leaderless = self.raft.as_ref().is_some_and(|raft| raft.leader().is_none());
-        self.reported.set_leaderless(now, leaderless);
-        let event = self.reported.update_quorum(self.no_quorum());
-        self.out.extend(event.map(Output::Event));
+        let since = &mut self.reported.leaderless_since;
+        *since = leaderless.then(|| since.unwrap_or(self.now));
+        let lost = self.no_quorum();
+        if lost != self.reported.no_quorum {
+            self.reported.no_quorum.clone_from(&lost);
+            self.out.push_back(Output::Event(lost.map_or(Event::QuorumRestored, Event::NoQuorum)));
+        }
     }
 
     /// This node's status, for operators.
@@ -211,7 +190,8 @@ impl Node {
             let present = u32::try_from(d.servers.len()).unwrap_or(u32::MAX);
             (d.defaults.expect.saturating_sub(present), d.defaults.expect)
         });
-        let heard = self.detector.all().iter();
+        let age_ms = |at: &Time| u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX);
+        let shards = config.into_iter().flat_map(|config| config.shards());
         Status {
             node: self.id(),
             name: view!(self).name(),
@@ -226,9 +206,7 @@ impl Node {
             joint: raft.is_some_and(|r| r.membership().is_joint()),
             no_quorum: self.no_quorum(),
             needed_by: self.needed_by(),
-            heard_ms: heard
-                .map(|(n, at)| (*n, u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX)))
-                .collect(),
+            heard_ms: self.detector.all().iter().map(|(node, at)| (*node, age_ms(at))).collect(),
             unreachable: self.detector.unreachable_servers(view!(self)),
             refused: self.dialer.refused(now),
             seed_sources: self.config.seed_sources.clone(),
@@ -247,11 +225,8 @@ impl Node {
             commit: raft.map(|r| r.commit().0).unwrap_or_default(),
             copies: self.copies.known_copies(view!(self), &self.shards, |_| true),
             own_copies: self.copies.receiver.local_copy_statuses(&self.shards),
-            stuck: self.stuck_shards(),
-            counters: crate::node::Counters {
-                campaigns: raft.map(|r| r.campaigns()).unwrap_or_default(),
-                ..self.counters
-            },
+            stuck: shards.filter_map(|shard| self.stuck_shard(shard.shard.log)).collect(),
+            counters: Counters { campaigns: raft.map_or(0, Raft::campaigns), ..self.counters },
         }
     }
 }

@@ -12,22 +12,19 @@ use crate::stats::{NodeStats, OwnedShard, StatsUnavailable, Traffic};
 use crate::time::Time;
 use crate::wire::Packet;
 
-/// The maximum number of concurrent collections.
 const COLLECTIONS_MAX: usize = 16;
 /// The maximum number of requests waiting for this node's own statistics.
 const WAITERS_MAX: usize = 64;
 
-/// A collection that was started on this node.
 #[derive(Debug)]
 struct StatsCollection {
     id: CommandId,
     deadline: Time,
-    /// The servers that have not responded, with the link of each request; `NotNeeded` for this node.
+    /// The servers that have not responded, with the link of each request; `None` for this node.
     waiting: BTreeMap<NodeId, Option<LinkId>>,
     responses: BTreeMap<NodeId, Result<NodeStats, StatsUnavailable>>,
 }
 
-/// A requester waiting for this node's statistics.
 #[derive(Clone, Copy, Debug)]
 enum StatsRequester {
     /// A local collection, by number.
@@ -36,7 +33,6 @@ enum StatsRequester {
     Peer { link: LinkId, id: u64 },
 }
 
-/// Outgoing and incoming statistics requests.
 #[derive(Default, Debug)]
 pub(crate) struct StatsCollector {
     last: u64,
@@ -52,7 +48,7 @@ impl StatsCollector {
 
     /// Requests statistics from every server, and replies when all have responded or the timeout
     /// expires.
-    pub(crate) fn collect_stats(&mut self, cx: &mut Context<'_>, id: CommandId, timeout: Duration) {
+    pub(crate) fn collect(&mut self, cx: &mut Context, id: CommandId, timeout: Duration) {
         if self.collections.len() >= COLLECTIONS_MAX {
             cx.reply(id, Reply::Failed(CommandError::Busy));
             return;
@@ -75,24 +71,18 @@ impl StatsCollector {
             }
         }
         self.collections.insert(number, collection);
-        self.queue_stats_requester(cx, StatsRequester::Local(number));
+        self.queue(cx, StatsRequester::Local(number));
     }
 
-    pub(crate) fn on_stats_request(
-        &mut self,
-        cx: &mut Context<'_>,
-        link: LinkId,
-        peer: NodeId,
-        id: u64,
-    ) {
+    pub(crate) fn on_request(&mut self, cx: &mut Context, link: LinkId, peer: NodeId, id: u64) {
         if cx.is_server(peer) {
-            self.queue_stats_requester(cx, StatsRequester::Peer { link, id });
+            self.queue(cx, StatsRequester::Peer { link, id });
         } else {
             cx.counters.messages_dropped += 1;
         }
     }
 
-    fn queue_stats_requester(&mut self, cx: &mut Context<'_>, requester: StatsRequester) {
+    fn queue(&mut self, cx: &mut Context, requester: StatsRequester) {
         // Requests above the limit are dropped and time out at the requester.
         if self.waiters.len() < WAITERS_MAX {
             self.waiters.push(requester);
@@ -103,11 +93,11 @@ impl StatsCollector {
     }
 
     /// Responds to all waiting requesters now that the traffic counters are available.
-    pub(crate) fn on_traffic(&mut self, cx: &mut Context<'_>, stats: &NodeStats) {
+    pub(crate) fn on_traffic(&mut self, cx: &mut Context, stats: &NodeStats) {
         for requester in std::mem::take(&mut self.waiters) {
             match requester {
                 StatsRequester::Local(number) => {
-                    self.on_stats_response(cx, (None, cx.id()), number, stats.clone())
+                    self.on_response(cx, None, cx.id(), number, stats.clone())
                 }
                 StatsRequester::Peer { link, id } if cx.links.all.contains_key(&link) => {
                     let stats = Box::new(stats.clone());
@@ -118,11 +108,11 @@ impl StatsCollector {
         }
     }
 
-    /// Records one server's statistics.
-    pub(crate) fn on_stats_response(
+    pub(crate) fn on_response(
         &mut self,
-        cx: &mut Context<'_>,
-        (over, peer): (Option<LinkId>, NodeId),
+        cx: &mut Context,
+        over: Option<LinkId>,
+        peer: NodeId,
         number: u64,
         stats: NodeStats,
     ) {
@@ -131,30 +121,26 @@ impl StatsCollector {
             collection.waiting.remove(&peer);
             collection.responses.insert(peer, Ok(stats));
         }
-        self.drive_stats(cx);
+        self.drive(cx);
     }
 
     /// Marks the servers that were queried over a closed link as unreachable.
-    pub(crate) fn stats_link_down(&mut self, link: LinkId) {
+    pub(crate) fn link_down(&mut self, link: LinkId) {
         for collection in self.collections.values_mut() {
             let lost = collection.waiting.extract_if(.., |_, over| *over == Some(link));
-            let lost: Vec<NodeId> = lost.map(|(node, _)| node).collect();
             collection
                 .responses
-                .extend(lost.into_iter().map(|node| (node, Err(StatsUnavailable::OutOfReach))));
+                .extend(lost.map(|(node, _)| (node, Err(StatsUnavailable::OutOfReach))));
         }
     }
 
     /// Replies for each collection that is complete or has timed out.
-    pub(crate) fn drive_stats(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn drive(&mut self, cx: &mut Context) {
         let now = cx.now;
-        if self.collections.is_empty() {
-            return;
-        }
         let is_due =
             |_: &u64, of: &mut StatsCollection| of.waiting.is_empty() || now >= of.deadline;
-        let due: Vec<(u64, StatsCollection)> = self.collections.extract_if(.., is_due).collect();
-        for (_, StatsCollection { id, waiting, mut responses, .. }) in due {
+        for (_, collection) in self.collections.extract_if(.., is_due) {
+            let StatsCollection { id, waiting, mut responses, .. } = collection;
             responses
                 .extend(waiting.into_keys().map(|node| (node, Err(StatsUnavailable::TooLate))));
             cx.reply(id, Reply::Stats { servers: responses.into_iter().collect() });
@@ -194,22 +180,22 @@ mod tests {
 
     #[test]
     fn concurrent_requests_share_one_traffic_count() {
-        let (mut node, mut measuring) = (Fixture::new(), StatsCollector::default());
+        let (mut node, mut collector) = (Fixture::new(), StatsCollector::default());
         for id in [1, 2] {
-            measuring.collect_stats(&mut node.context(), CommandId(id), Duration::from_secs(1));
+            collector.collect(&mut node.context(), CommandId(id), Duration::from_secs(1));
         }
         assert!(matches!(node.outputs()[..], [Output::CountTraffic]));
-        measuring.on_traffic(&mut node.context(), &NodeStats::default());
+        collector.on_traffic(&mut node.context(), &NodeStats::default());
         assert!(matches!(node.outputs()[..], [Output::Reply { .. }, Output::Reply { .. }]));
-        assert_eq!(measuring.next(), None);
+        assert_eq!(collector.next(), None);
     }
 
     #[test]
     fn a_server_that_misses_the_deadline_is_reported_as_late() {
-        let (mut node, mut measuring) = (Fixture::new(), StatsCollector::default());
-        measuring.collect_stats(&mut node.context(), CommandId(1), Duration::from_secs(1));
-        node.now = measuring.next().unwrap();
-        measuring.drive_stats(&mut node.context());
+        let (mut node, mut collector) = (Fixture::new(), StatsCollector::default());
+        collector.collect(&mut node.context(), CommandId(1), Duration::from_secs(1));
+        node.now = collector.next().unwrap();
+        collector.drive(&mut node.context());
         let late = Reply::Stats { servers: vec![(NodeId(1), Err(StatsUnavailable::TooLate))] };
         assert!(matches!(node.outputs().pop(), Some(Output::Reply { reply, .. }) if reply == late));
     }

@@ -25,18 +25,18 @@ struct CatchUpRound {
 
 /// The current catch-up round of each copy in the shards that this node leads.
 #[derive(Default, Debug)]
-pub(in crate::node) struct CatchUpRounds {
+pub(crate) struct CatchUpRounds {
     /// On a shard's leader: the current catch-up round of each copy that is not online.
-    catch_up_rounds: BTreeMap<(LogId, NodeId), CatchUpRound>,
+    rounds: BTreeMap<(LogId, NodeId), CatchUpRound>,
 }
 
 impl CatchUpRounds {
     pub(super) fn retain_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
-        self.catch_up_rounds.retain(|(_, node), _| is_server(node));
+        self.rounds.retain(|(_, node), _| is_server(node));
     }
 
     pub(super) fn forget(&mut self, log: LogId) {
-        self.catch_up_rounds.retain(|(of, _), _| *of != log);
+        self.rounds.retain(|(of, _), _| *of != log);
     }
 
     /// Whether a copy is healthy and completed its catch-up round quickly.
@@ -44,7 +44,7 @@ impl CatchUpRounds {
     /// After a slow round the copy has a new backlog, which it would have to apply first if it
     /// became the owner, so it starts another round (Ongaro's thesis, section 4.2.1). After
     /// `ROUNDS_MAX` rounds it comes online regardless.
-    pub(in crate::node) fn has_finished_catch_up(
+    pub(crate) fn has_finished(
         &mut self,
         now: Time,
         (log, node): (LogId, NodeId),
@@ -52,8 +52,7 @@ impl CatchUpRounds {
         report: Option<CopyReport>,
     ) -> bool {
         let report = report.filter(|report| report.state == CopyState::Healthy);
-        let (Some(round), Some(report)) = (self.catch_up_rounds.get_mut(&(log, node)), report)
-        else {
+        let (Some(round), Some(report)) = (self.rounds.get_mut(&(log, node)), report) else {
             return false;
         };
         if round.term != term || report.applied < round.commit {
@@ -73,7 +72,7 @@ impl CatchUpRounds {
 
     /// Starts the first catch-up round of a copy that is not online, or clears the round of one
     /// that is.
-    pub(in crate::node) fn start_catch_up_round(
+    pub(crate) fn start(
         &mut self,
         now: Time,
         (log, node): (LogId, NodeId),
@@ -81,12 +80,12 @@ impl CatchUpRounds {
         status: CopyStatus,
     ) {
         if status == CopyStatus::Online {
-            self.catch_up_rounds.remove(&(log, node));
+            self.rounds.remove(&(log, node));
             return;
         }
         // A round from an earlier term is void: other leaders may have committed more since.
         let first = CatchUpRound { term, commit, since: now, previous_rounds: 0 };
-        let round = self.catch_up_rounds.entry((log, node)).or_insert(first);
+        let round = self.rounds.entry((log, node)).or_insert(first);
         if round.term != term {
             *round = first;
         }
@@ -102,10 +101,10 @@ mod tests {
         let (copy, mut rounds) = ((LogId(1), NodeId(2)), CatchUpRounds::default());
         let commit = |index| (Term(1), Index(index));
         let applied = |index| Some(CopyReport { applied: Index(index), state: CopyState::Healthy });
-        rounds.start_catch_up_round(Time::ZERO, copy, commit(10), CopyStatus::Synchronizing);
+        rounds.start(Time::ZERO, copy, commit(10), CopyStatus::Synchronizing);
         let late = Time::ZERO + CATCH_UP_ROUND * 2;
-        assert!(!rounds.has_finished_catch_up(late, copy, commit(20), applied(10)));
-        assert!(!rounds.has_finished_catch_up(late, copy, commit(30), applied(19)));
-        assert!(rounds.has_finished_catch_up(late, copy, commit(30), applied(20)));
+        assert!(!rounds.has_finished(late, copy, commit(20), applied(10)));
+        assert!(!rounds.has_finished(late, copy, commit(30), applied(19)));
+        assert!(rounds.has_finished(late, copy, commit(30), applied(20)));
     }
 }

@@ -7,19 +7,16 @@ use crate::engine::Fault;
 use crate::ids::{Index, LogId, NodeId};
 use crate::node::Output;
 use crate::node::context::Context;
-use crate::node::shards::registry::ShardRegistry;
 use crate::raft::Snapshot;
 use crate::time::Time;
-use crate::transfer::{
-    ChunkHash, CopyMessage, CopyRefusal, CopyResult, DonorAction, SnapshotDonor,
-};
+use crate::transfer::{CopyMessage, CopyRefusal, CopyResult, DonorAction, SnapshotDonor};
 
 /// The maximum number of concurrent snapshot exports.
 const OUTGOING_MAX: usize = 4;
 
 /// The files that peers are fetching from this node.
 #[derive(Default, Debug)]
-pub(in crate::node) struct Exports {
+pub(crate) struct Exports {
     outgoing: BTreeMap<u64, (LogId, SnapshotDonor)>,
     exports: u64,
 }
@@ -33,151 +30,124 @@ impl Exports {
         self.outgoing.is_empty()
     }
 
-    /// A peer no longer needs a transfer.
-    pub(super) fn on_end(&mut self, user: (NodeId, u64)) {
-        for (_, machine) in self.outgoing.values_mut() {
-            if machine.serves(user) {
-                machine.remove_receiver(user);
-            }
-        }
-    }
-
-    /// Advances every export.
-    pub(super) fn run_exports(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry) {
-        let now = cx.now;
-        let exports: Vec<u64> = self.outgoing.keys().copied().collect();
-        for export in exports {
-            if let Some((_, machine)) = self.outgoing.get_mut(&export) {
-                machine.tick(now);
-            }
-            self.drain_outgoing(cx, shards, export);
-        }
-    }
-
-    pub(super) fn on_snapshot_request(
+    /// Handles a message from a peer that fetches, or wants to fetch, a file from this node.
+    pub(super) fn on_message(
         &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
+        cx: &mut Context,
+        from: NodeId,
         log: LogId,
-        user: (NodeId, u64),
-        at_least: Index,
+        message: &CopyMessage,
     ) {
         let now = cx.now;
-        let local = shards.all.get(&log);
+        let mut donors = self.outgoing.values_mut().map(|(_, machine)| machine);
+        match *message {
+            CopyMessage::Request { transfer, at_least } => {
+                self.serve_copy(cx, log, (from, transfer), at_least)
+            }
+            CopyMessage::RequestUpload { transfer, upload } => {
+                let suits = |_, machine: &SnapshotDonor| machine.serves_upload(upload);
+                let of_upload =
+                    |export, chunk| SnapshotDonor::for_upload(export, upload, chunk, now);
+                self.serve_transfer(cx, log, (from, transfer), suits, of_upload);
+            }
+            CopyMessage::Fetch { transfer, chunk, known, compress } => {
+                match donors.find(|machine| machine.serves((from, transfer))) {
+                    Some(machine) => machine.fetch(now, (from, transfer), (chunk, known, compress)),
+                    None => refuse_copy(cx, log, (from, transfer), CopyRefusal::Unknown),
+                }
+            }
+            CopyMessage::End { transfer } => {
+                let serving = donors.filter(|machine| machine.serves((from, transfer)));
+                serving.for_each(|machine| machine.remove_receiver((from, transfer)));
+            }
+            CopyMessage::RetainLog { after } => self.on_hold(cx, from, log, after),
+            _ => {}
+        }
+    }
+
+    pub(super) fn run_exports(&mut self, cx: &mut Context) {
+        for export in Vec::from_iter(self.outgoing.keys().copied()) {
+            if let Some((_, machine)) = self.outgoing.get_mut(&export) {
+                machine.tick(cx.now);
+            }
+            self.drain_outgoing(cx, export);
+        }
+    }
+
+    fn serve_copy(&mut self, cx: &mut Context, log: LogId, to: (NodeId, u64), at_least: Index) {
+        let now = cx.now;
+        let local = cx.shards.all.get(&log);
         let Some((local, position)) = local.and_then(|h| Some((h, h.servable_index()?))) else {
-            refuse_copy(cx, log, user, CopyRefusal::NoCopy);
+            refuse_copy(cx, log, to, CopyRefusal::NoCopy);
             return;
         };
         let live = local.generation();
         let Some(live) = live.filter(|_| position >= at_least) else {
             let refusal = CopyRefusal::Behind { applied: position, needed: at_least };
-            refuse_copy(cx, log, user, refusal);
-            if let Some(local) = shards.touch(log) {
+            refuse_copy(cx, log, to, refusal);
+            if let Some(local) = cx.shards.touch(log) {
                 local.advance_copy_position(now, at_least);
             }
             return;
         };
         let suits = |of: LogId, machine: &SnapshotDonor| of == log && machine.satisfies(at_least);
         let of_copy = |export, chunk| SnapshotDonor::new(export, (live, position), chunk, now);
-        self.serve_transfer(cx, log, user, suits, of_copy);
-    }
-
-    /// Handles a peer's request for a file that was uploaded to this node for a restore.
-    pub(super) fn on_upload_request(
-        &mut self,
-        cx: &mut Context<'_>,
-        log: LogId,
-        user: (NodeId, u64),
-        upload: u64,
-    ) {
-        let now = cx.now;
-        let suits = |_, machine: &SnapshotDonor| machine.serves_upload(upload);
-        let of_upload = |export, chunk| SnapshotDonor::for_upload(export, upload, chunk, now);
-        self.serve_transfer(cx, log, user, suits, of_upload);
+        self.serve_transfer(cx, log, to, suits, of_copy);
     }
 
     /// Serves a transfer from a suitable existing export, or creates a new export.
     fn serve_transfer(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
         log: LogId,
-        user: (NodeId, u64),
+        to: (NodeId, u64),
         suits: impl Fn(LogId, &SnapshotDonor) -> bool,
         new: impl FnOnce(u64, u32) -> SnapshotDonor,
     ) {
-        let now = cx.now;
-        let mut given = self.outgoing.values_mut();
-        if let Some((_, machine)) = given.find(|(of, machine)| suits(*of, machine)) {
-            machine.add_receiver(now, user);
+        let mut exports = self.outgoing.values_mut();
+        if let Some((_, machine)) = exports.find(|(of, machine)| suits(*of, machine)) {
+            machine.add_receiver(cx.now, to);
             return;
         }
         if self.outgoing.len() >= OUTGOING_MAX {
-            refuse_copy(cx, log, user, CopyRefusal::Busy);
+            refuse_copy(cx, log, to, CopyRefusal::Busy);
             return;
         }
         self.exports += 1;
         let chunk = cx.config.shards.map_or(1, |limits| limits.chunk_bytes);
         let mut machine = new(self.exports, chunk);
-        machine.add_receiver(now, user);
+        machine.add_receiver(cx.now, to);
         self.outgoing.insert(self.exports, (log, machine));
-    }
-
-    /// A peer requests a chunk.
-    pub(super) fn on_fetch(
-        &mut self,
-        cx: &mut Context<'_>,
-        log: LogId,
-        user: (NodeId, u64),
-        request: (u32, Option<ChunkHash>, bool),
-    ) {
-        match self.outgoing.values_mut().find(|(_, m)| m.serves(user)) {
-            Some((_, machine)) => machine.fetch(cx.now, user, request),
-            None => refuse_copy(cx, log, user, CopyRefusal::Unknown),
-        }
     }
 
     /// Retains the log after `after`, and the export that `from` is fetching. The peer renews the
     /// hold well before it expires. If the data is already gone, the peer notices and restarts the
     /// transfer.
-    pub(super) fn on_hold(
-        &mut self,
-        now: Time,
-        shards: &mut ShardRegistry,
-        from: NodeId,
-        log: LogId,
-        after: Index,
-    ) {
+    pub(super) fn on_hold(&mut self, cx: &mut Context, from: NodeId, log: LogId, after: Index) {
+        let now = cx.now;
         for (of, machine) in self.outgoing.values_mut() {
             if *of == log {
                 machine.keep_alive(now, from, after);
             }
         }
-        if let Some(shard) = shards.touch(log) {
+        if let Some(shard) = cx.shards.touch(log) {
             shard.hold_log(now, from, after, now + HOLD_INTERVAL * 5);
         }
     }
 
-    /// Whether this node is sending a snapshot of the shard.
-    pub(in crate::node) fn is_donor_for(&self, log: LogId) -> bool {
+    pub(crate) fn is_donor_for(&self, log: LogId) -> bool {
         self.outgoing.values().any(|(of, machine)| *of == log && !machine.is_finished())
     }
 
-    /// Handles the result of a file operation of an export.
-    pub(super) fn on_export_answer(
-        &mut self,
-        now: Time,
-        shards: &mut ShardRegistry,
-        log: LogId,
-        answer: CopyResult,
-    ) {
+    pub(super) fn on_export_answer(&mut self, cx: &mut Context, log: LogId, answer: CopyResult) {
         match answer {
             CopyResult::Exporting { export } => {
                 if let Some((_, machine)) = self.outgoing.get_mut(&export) {
-                    machine.on_progress(now);
+                    machine.on_progress(cx.now);
                 }
             }
             CopyResult::Exported { export, at, bytes } => {
-                let base = shards.all.get(&log).and_then(|local| local.snapshot_at(at));
+                let base = cx.shards.all.get(&log).and_then(|local| local.snapshot_at(at));
                 if let Some((_, machine)) = self.outgoing.get_mut(&export) {
                     // An uploaded file has no log position yet.
                     let base = if machine.is_upload() { Some(Snapshot::default()) } else { base };
@@ -186,7 +156,14 @@ impl Exports {
             }
             CopyResult::Read { export, .. } | CopyResult::ExportFailed { export, .. } => {
                 if let CopyResult::ExportFailed { fault: fault @ Fault::Corrupt(_), .. } = &answer {
-                    self.mark_exported_copy_corrupt(shards, log, export, fault.clone());
+                    // Mark the copy now, or it looks healthy until a query hits the bad page.
+                    let live = self.outgoing.get(&export).and_then(|(_, machine)| machine.live());
+                    if live.is_some()
+                        && let Some(local) = cx.shards.touch(log)
+                        && local.generation() == live
+                    {
+                        local.record_corruption(fault.clone());
+                    }
                 }
                 if let Some((_, machine)) = self.outgoing.get_mut(&export) {
                     machine.on_answer(answer);
@@ -196,50 +173,27 @@ impl Exports {
         }
     }
 
-    /// Marks the live copy as corrupt after its export failed. Otherwise it would be reported as
-    /// healthy until a query hits the corrupt page.
-    fn mark_exported_copy_corrupt(
-        &mut self,
-        shards: &mut ShardRegistry,
-        log: LogId,
-        export: u64,
-        fault: Fault,
-    ) {
-        let live = self.outgoing.get(&export).and_then(|(_, machine)| machine.live());
-        if live.is_some()
-            && let Some(local) = shards.touch(log)
-            && local.generation() == live
-        {
-            local.record_corruption(fault);
+    pub(super) fn close_exports(&mut self, cx: &mut Context, log: LogId) {
+        for export in Vec::from_iter(self.outgoing.keys().copied()) {
+            if let Some((_, machine)) = self.outgoing.get_mut(&export).filter(|(of, _)| *of == log)
+            {
+                machine.close();
+                self.drain_outgoing(cx, export);
+            }
         }
     }
 
-    /// Ends all exports of a removed shard.
-    pub(super) fn close_exports(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        log: LogId,
-    ) {
-        let exports = self.outgoing.iter_mut().filter(|(_, (of, _))| *of == log);
-        let exports: Vec<u64> = exports
-            .map(|(export, (_, machine))| {
-                machine.close();
-                *export
-            })
-            .collect();
-        exports.into_iter().for_each(|export| self.drain_outgoing(cx, shards, export));
-    }
-
-    fn drain_outgoing(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry, export: u64) {
+    fn drain_outgoing(&mut self, cx: &mut Context, export: u64) {
         while let Some((log, machine)) = self.outgoing.get_mut(&export) {
             let log = *log;
             match machine.next_action() {
                 Some(DonorAction::Send(to, message)) => cx.send_copy_message(log, to, message),
                 Some(DonorAction::Call(call)) => cx.out.push_back(Output::Copy { log, call }),
                 Some(DonorAction::RetainLog(after)) => {
-                    self.on_hold(cx.now, shards, cx.id(), log, after);
-                    hold_at_owner(cx, shards, log, after);
+                    self.on_hold(cx, cx.id(), log, after);
+                    if let Some(owner) = cx.shards.leader(log).filter(|owner| *owner != cx.id()) {
+                        cx.send_copy_message(log, owner, CopyMessage::RetainLog { after });
+                    }
                 }
                 None => {
                     if machine.is_finished() {
@@ -252,19 +206,8 @@ impl Exports {
     }
 }
 
-fn hold_at_owner(cx: &mut Context<'_>, shards: &ShardRegistry, log: LogId, after: Index) {
-    let owner = shards.all.get(&log).and_then(|local| local.log().leader());
-    if let Some(owner) = owner.filter(|owner| *owner != cx.id()) {
-        cx.send_copy_message(log, owner, CopyMessage::RetainLog { after });
-    }
-}
-
-fn refuse_copy(
-    cx: &mut Context<'_>,
-    log: LogId,
-    (node, transfer): (NodeId, u64),
-    reason: CopyRefusal,
-) {
+fn refuse_copy(cx: &mut Context, log: LogId, to: (NodeId, u64), reason: CopyRefusal) {
+    let (node, transfer) = to;
     cx.send_copy_message(log, node, CopyMessage::Refused { transfer, reason });
 }
 
@@ -277,11 +220,12 @@ mod tests {
     fn peers_share_the_export_of_an_upload_and_exports_are_bounded() {
         let (mut node, mut exports) = (Fixture::new(), Exports::default());
         let cx = &mut node.context();
-        exports.on_upload_request(cx, LogId(1), (NodeId(2), 1), 0);
-        exports.on_upload_request(cx, LogId(1), (NodeId(3), 2), 0);
+        let request = |transfer, upload| CopyMessage::RequestUpload { transfer, upload };
+        exports.on_message(cx, NodeId(2), LogId(1), &request(1, 0));
+        exports.on_message(cx, NodeId(3), LogId(1), &request(2, 0));
         assert_eq!(exports.outgoing.len(), 1);
         for upload in 1..10 {
-            exports.on_upload_request(cx, LogId(1), (NodeId(4), upload), upload);
+            exports.on_message(cx, NodeId(4), LogId(1), &request(upload, upload));
         }
         assert_eq!(exports.outgoing.len(), OUTGOING_MAX);
     }

@@ -17,14 +17,15 @@ use self::donor::Exports;
 use self::receiver::Receiver;
 use self::reports::Reports;
 use super::context::{Context, View, context, view};
+use super::shards::cleanup::DroppedLogs;
 use super::shards::registry::ShardRegistry;
-use super::shards::sql_router::local_shards;
+use super::shards::sql_router::sql_context;
 use super::{Node, SyncMethod};
 use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
 use crate::ids::{Index, LogId, NodeId};
 use crate::time::Time;
 use crate::transfer::{CopyMessage, CopyReport, CopyResult, CopyState};
-use crate::wire::Request;
+use crate::wire::{Content, Request};
 
 /// The interval between `Hold` messages, which keep peers from compacting their logs for five
 /// intervals and tell the donor that its file is still needed.
@@ -36,6 +37,7 @@ pub(super) struct Copies {
     pub receiver: Receiver,
     pub exports: Exports,
     pub reports: Reports,
+    pub dropped: DroppedLogs,
     pub rounds: CatchUpRounds,
 }
 
@@ -44,7 +46,6 @@ impl Copies {
         self.receiver.next().into_iter().chain(self.exports.next()).min()
     }
 
-    /// Drops the state about nodes that are no longer servers.
     pub(super) fn retain_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
         self.reports.retain_servers(&is_server);
         self.rounds.retain_servers(is_server);
@@ -53,16 +54,14 @@ impl Copies {
     /// The reports of all copies, including local ones, whose state matches `wanted`.
     pub(super) fn known_copies(
         &self,
-        cx: &View<'_>,
+        cx: &View,
         shards: &ShardRegistry,
         wanted: impl Fn(&CopyState) -> bool,
     ) -> Vec<(LogId, NodeId, CopyReport)> {
-        let me = cx.id();
-        let own = shards
-            .all
-            .keys()
-            .filter_map(|log| Some((*log, me, self.receiver.own_report(cx.now, shards, *log)?)));
-        let own = own.filter(|(_, _, report)| wanted(&report.state));
+        let report =
+            |log: &LogId| Some((*log, cx.id(), self.receiver.own_report(cx.now, shards, *log)?));
+        let own =
+            shards.all.keys().filter_map(report).filter(|(_, _, report)| wanted(&report.state));
         let others = self.reports.reports().filter(|(_, _, report)| wanted(&report.state));
         let others = others.map(|(log, node, report)| (log, node, report.clone()));
         own.chain(others).collect()
@@ -70,7 +69,7 @@ impl Copies {
 
     pub(super) fn report_of(
         &self,
-        cx: &View<'_>,
+        cx: &View,
         shards: &ShardRegistry,
         log: LogId,
         node: NodeId,
@@ -82,44 +81,10 @@ impl Copies {
         }
     }
 
-    /// The status that a copy should be downgraded to, if its report is worse than its recorded
-    /// status.
-    pub(super) fn downgraded_status(
-        &self,
-        cx: &View<'_>,
-        shards: &ShardRegistry,
-        log: LogId,
-        node: NodeId,
-        status: CopyStatus,
-    ) -> Option<CopyStatus> {
-        let worse = match self.report_of(cx, shards, log, node)?.state {
-            CopyState::Receiving(_) => CopyStatus::Synchronizing,
-            CopyState::NeedsSnapshot(_) if status.is_complete() => CopyStatus::NotAvailable,
-            CopyState::NeedsSnapshot(_) | CopyState::Healthy | CopyState::Opening => return None,
-        };
-        (status != worse && status.may_become(worse)).then_some(worse)
-    }
-
-    /// Sends all reports to a newly connected peer, and checks soon whether it can be a donor.
-    pub(super) fn send_copy_reports_to(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &ShardRegistry,
-        peer: NodeId,
-    ) {
-        self.receiver.on_peer_connected(cx.now);
-        self.reports.send_all(cx, shards, peer);
-    }
-
     /// Cancels all transfers of a dropped shard and forgets its state.
-    pub(super) fn drop_copies(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        log: LogId,
-    ) {
-        self.receiver.stop_transfer(cx, shards, log);
-        self.exports.close_exports(cx, shards, log);
+    pub(super) fn drop_copies(&mut self, cx: &mut Context, log: LogId) {
+        self.receiver.stop_transfer(cx, log);
+        self.exports.close_exports(cx, log);
         self.reports.forget(log);
         self.rounds.forget(log);
         self.receiver.forget(log);
@@ -136,65 +101,52 @@ impl Node {
         if self.schedule.is_due(self.copies.receiver.next_check()) {
             self.check_copies();
         }
-        let (cx, shards) = (context!(self), &mut self.shards);
+        let cx = context!(self);
         let Copies { receiver, exports, .. } = &mut self.copies;
-        receiver.run_transfers(cx, shards, exports);
-        exports.run_exports(cx, shards);
-        self.sql.drive_restores(cx, local_shards!(self));
+        receiver.run_transfers(cx, exports);
+        exports.run_exports(cx);
+        self.sql.drive_restores(sql_context!(self));
     }
 
     /// The periodic work: starts transfers, removes unused files and sends reports.
     fn check_copies(&mut self) {
-        let (cx, shards) = (context!(self), &mut self.shards);
+        let cx = context!(self);
         let Copies { receiver, reports, .. } = &mut self.copies;
-        receiver.begin_transfers(cx, shards, reports);
-        receiver.clean_up_copy_files(cx, shards);
-        self.restores.sweep_stages(cx, shards);
+        receiver.begin_transfers(cx, reports);
+        receiver.clean_up_copy_files(cx);
+        self.sql.restores.sweep_stages(cx);
         self.broadcast_copy_reports();
         let incomplete = |state: &CopyState| {
             matches!(state, CopyState::Receiving(_) | CopyState::NeedsSnapshot(_))
         };
-        let unwhole = self.copies.known_copies(view!(self), &self.shards, incomplete);
-        self.copies.reports.emit_transfer_progress(context!(self), unwhole);
+        let copies = self.copies.known_copies(view!(self), &self.shards, incomplete);
+        self.copies.reports.emit_transfer_progress(context!(self), copies);
     }
 
     /// Handles a transfer message. Only the current donor, servers of the cluster and voters of the
     /// log may send one.
     pub(super) fn on_copy_message(&mut self, from: NodeId, log: LogId, message: CopyMessage) {
-        let now = self.now;
-        let (cx, shards) = (context!(self), &mut self.shards);
+        let cx = context!(self);
         let Copies { receiver, exports, .. } = &mut self.copies;
-        let gives = receiver.is_receiving_from(log, from);
-        if !gives && !cx.is_server(from) && !shards.votes_in(log, from) {
+        let is_donor = receiver.is_receiving_from(log, from);
+        if !is_donor && !cx.is_server(from) && !cx.shards.votes_in(log, from) {
             return;
         }
         match message {
-            CopyMessage::Request { transfer, at_least } => {
-                exports.on_snapshot_request(cx, shards, log, (from, transfer), at_least)
-            }
-            CopyMessage::Fetch { transfer, chunk, known, compress } => {
-                exports.on_fetch(cx, log, (from, transfer), (chunk, known, compress));
-            }
-            CopyMessage::End { transfer } => exports.on_end((from, transfer)),
-            CopyMessage::RetainLog { after } => exports.on_hold(self.now, shards, from, log, after),
-            CopyMessage::RequestUpload { transfer, upload } => {
-                exports.on_upload_request(cx, log, (from, transfer), upload);
-            }
-            CopyMessage::Stage { stage, upload } => {
-                self.restores.on_stage(cx, shards, from, log, stage, upload)
-            }
-            CopyMessage::Staged { stage, failed } => {
-                self.restores.on_staged(self.now, from, log, stage, failed)
-            }
-            CopyMessage::Unstage { stage } => {
-                self.restores.on_unstage(cx, shards, from, log, stage)
-            }
+            CopyMessage::Request { .. }
+            | CopyMessage::RequestUpload { .. }
+            | CopyMessage::Fetch { .. }
+            | CopyMessage::End { .. }
+            | CopyMessage::RetainLog { .. } => exports.on_message(cx, from, log, &message),
+            CopyMessage::Stage { .. }
+            | CopyMessage::Staged { .. }
+            | CopyMessage::Unstage { .. } => self.sql.restores.on_message(cx, from, log, message),
             CopyMessage::Preparing { .. }
             | CopyMessage::Offer { .. }
             | CopyMessage::Refused { .. }
             | CopyMessage::Chunk { .. } => {
-                receiver.on_message(now, from, log, &message);
-                self.restores.staging_message(cx, shards, from, log, message);
+                receiver.on_message(self.now, from, log, &message);
+                self.sql.restores.on_message(cx, from, log, message);
             }
         }
     }
@@ -221,7 +173,7 @@ impl Node {
         }
         let started = shards.into_iter().map(|shard| {
             let Copies { receiver, reports, .. } = &mut self.copies;
-            let start = receiver.sync_copy(view!(self), &self.shards, reports, shard, full, force);
+            let start = receiver.sync_copy(context!(self), reports, shard, full, force);
             if start == SyncMethod::Asked {
                 let (status, observed_version) = (CopyStatus::Synchronizing, config.version);
                 let (log, node) = (shard.shard.log, self.id());
@@ -235,37 +187,34 @@ impl Node {
         Ok(started)
     }
 
-    /// Dispatches the result of a file operation.
     pub(super) fn on_copy_answer(&mut self, log: LogId, answer: CopyResult) {
-        let now = self.now;
         match answer {
             CopyResult::Exporting { .. }
             | CopyResult::Exported { .. }
             | CopyResult::Read { .. }
             | CopyResult::ExportFailed { .. } => {
-                self.copies.exports.on_export_answer(self.now, &mut self.shards, log, answer)
+                self.copies.exports.on_export_answer(context!(self), log, answer)
             }
             CopyResult::Receiving { .. }
             | CopyResult::Written { .. }
             | CopyResult::Finished { .. }
             | CopyResult::ReceiveFailed { .. } => {
-                self.copies.receiver.on_answer(now, log, &answer);
-                self.restores.staging_answer(context!(self), &mut self.shards, log, answer);
+                self.copies.receiver.on_answer(self.now, log, &answer);
+                self.sql.restores.staging_answer(context!(self), log, answer);
             }
-            CopyResult::RowsChecked { link, result } => self.on_rows_checked(link, log, &result),
+            CopyResult::RowsChecked { link, result } => {
+                self.on_rows_checked(link, log, result.unwrap_or(Content::Unknown))
+            }
             CopyResult::SpaceChecked { result } => self.on_disk_space_checked(log, result),
             CopyResult::Imported { result } => self.on_imported(log, result),
             CopyResult::CleanedUp { live, result } => self.on_files_cleaned_up(log, live, result),
-            CopyResult::Staged { stage, result } => self.restores.on_local_upload_staged(
-                context!(self),
-                &mut self.shards,
-                log,
-                stage,
-                result,
-            ),
+            CopyResult::Staged { stage, result } => {
+                let failed = result.err().map(|fault| fault.to_string());
+                self.sql.restores.staging_ended(context!(self), log, stage, failed);
+            }
             CopyResult::Installed { stage, result } => {
                 if let Some(shard) = self.shards.touch(log) {
-                    shard.on_restore_installed(now, stage, result);
+                    shard.on_restore_installed(self.now, stage, result);
                 }
             }
         }
@@ -275,11 +224,8 @@ impl Node {
     #[cfg(test)]
     pub(crate) fn distrust_copy(&mut self, log: LogId) {
         if let Some(local) = self.shards.touch(log) {
-            let at = local.position();
-            local.mark_untrusted(crate::engine::Fault::Conflict {
-                at,
-                reason: "the copy has diverged".to_owned(),
-            });
+            let (at, reason) = (local.position(), "the copy has diverged".to_owned());
+            local.mark_untrusted(crate::engine::Fault::Conflict { at, reason });
         }
     }
 
@@ -292,7 +238,7 @@ impl Node {
         let (updates, busy_flips) =
             reports.update_own(self.now, self.shards.all.keys().filter_map(report));
         self.on_busy_changed(&busy_flips);
-        reports::send_reports(context!(self), &self.shards, cluster, &updates, None);
+        reports::send_reports(context!(self), cluster, &updates, None);
     }
 
     /// Recomputes the preferred owner of shards where a copy became busy or stopped being busy.
@@ -313,14 +259,14 @@ impl Node {
         let Some(config) = self.latest_config().cloned() else { return };
         let is_server = config.servers.contains_key(&from);
         let status_of = |shard: ShardRef<'_>| shard.shard.copies.get(&from).copied();
-        let spoken_of = |log: LogId| config.shard_of(log).map(|shard| (log, status_of(shard)));
+        let entry_of = |log: LogId| config.shard_of(log).map(|shard| (log, status_of(shard)));
         let all = || config.shards().map(|shard| (shard.shard.log, status_of(shard)));
         // Usually there is a single report, which needs no index of all shards.
         let known: BTreeMap<LogId, Option<CopyStatus>> = match copies.as_slice() {
-            [(log, _)] => spoken_of(*log).into_iter().collect(),
+            [(log, _)] => entry_of(*log).into_iter().collect(),
             _ => all().collect(),
         };
-        let (mut asked, mut busy_flips) = (Vec::new(), Vec::new());
+        let (mut replies, mut busy_flips) = (Vec::new(), Vec::new());
         for (log, report) in copies {
             if !is_server && report.state != CopyState::Healthy {
                 // A removed server gets no snapshot, so it matters only as a possible donor.
@@ -336,17 +282,17 @@ impl Node {
                     // The sender's copy is new, so it has not received this node's report yet.
                     let own = self.copies.receiver.own_report(self.now, &self.shards, log);
                     let own = own.filter(|own| own.applied > Index::ZERO);
-                    asked.extend(own.map(|own| (log, own)));
+                    replies.extend(own.map(|own| (log, own)));
                 }
                 busy_flips.extend(self.copies.reports.insert(log, from, report).then_some(log));
-                if self.copies.receiver.is_blank(log) {
+                if self.copies.receiver.awaits_donor(log) {
                     self.copies.receiver.check_at(self.now);
                 }
             }
         }
         self.on_busy_changed(&busy_flips);
-        if let Some(cluster) = self.identity.cluster.filter(|_| !asked.is_empty()) {
-            reports::send_reports(context!(self), &self.shards, cluster, &asked, Some(from));
+        if let Some(cluster) = self.identity.cluster.filter(|_| !replies.is_empty()) {
+            reports::send_reports(context!(self), cluster, &replies, Some(from));
         }
     }
 }

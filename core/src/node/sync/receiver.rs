@@ -12,7 +12,7 @@ use crate::configuration::{CopyStatus, ShardRef};
 use crate::engine::Fault;
 use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::marks::sometimes;
-use crate::node::context::{Context, View};
+use crate::node::context::Context;
 use crate::node::shards::registry::ShardRegistry;
 use crate::node::sync::resync::ResyncRequests;
 use crate::node::{Event, LocalCopyStatus, Output, SyncMethod};
@@ -35,11 +35,9 @@ const PARTIAL_FILE_GRACE: Duration = Duration::from_secs(10);
 const INCOMING_MAX: usize = 4;
 /// The delay between servers discarding copies that they found corrupt at the same time.
 const DISCARD_STAGGER: Duration = Duration::from_secs(2);
-/// The backoff for a donor that failed.
 const DONOR_BACKOFF: Duration = Duration::from_secs(5);
 /// The backoff for a donor that refused because it is not ready.
 const DONOR_BUSY_BACKOFF: Duration = Duration::from_millis(500);
-/// The backoff after a local file error.
 const LOCAL_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -60,7 +58,7 @@ struct EmptyCopy {
 
 /// The snapshot transfers to this node, and the cleanup of their files.
 #[derive(Default, Debug)]
-pub(in crate::node) struct Receiver {
+pub(crate) struct Receiver {
     incoming: BTreeMap<LogId, InboundTransfer>,
     /// Donors that failed since the snapshot became necessary, and when each backoff ends.
     donor_backoffs: BTreeMap<(LogId, NodeId), Time>,
@@ -84,7 +82,6 @@ impl Receiver {
         transfers.chain([self.next]).min()
     }
 
-    /// When the periodic check of all copies is due.
     pub(super) fn next_check(&self) -> Time {
         self.next
     }
@@ -93,13 +90,13 @@ impl Receiver {
         self.next = at;
     }
 
-    pub(super) fn on_peer_connected(&mut self, now: Time) {
+    pub(crate) fn on_peer_connected(&mut self, now: Time) {
         // More peers may connect in a moment, and the first is not necessarily the best donor.
         self.next = self.next.min(now + PEER_ARRIVAL_DELAY);
     }
 
     /// Whether the local copy is empty and waits for a donor.
-    pub(super) fn is_blank(&self, log: LogId) -> bool {
+    pub(super) fn awaits_donor(&self, log: LogId) -> bool {
         self.empty_copies.contains_key(&log)
     }
 
@@ -134,22 +131,11 @@ impl Receiver {
         self.cleanups.remove(&log);
     }
 
-    /// Whether the inbound transfer has received any data; `NotNeeded` if there is no transfer.
-    fn has_received_data(&self, log: LogId) -> Option<bool> {
-        self.incoming.get(&log).map(|receiving| receiving.machine.progress().done > 0)
-    }
-
     /// Whether a local limit or backoff prevents starting a transfer from any donor.
     fn is_transfer_blocked(&self, log: LogId) -> bool {
         self.incoming.len() >= INCOMING_MAX || self.local_backoffs.contains_key(&log)
     }
 
-    /// Schedules another cleanup of the shard's obsolete files.
-    fn schedule_cleanup(&mut self, log: LogId) {
-        self.cleanups.remove(&log);
-    }
-
-    /// Builds the report about a local copy.
     pub(super) fn own_report(
         &self,
         now: Time,
@@ -159,10 +145,10 @@ impl Receiver {
         let local = shards.all.get(&log)?;
         let state = match (self.incoming.get(&log), local.blocked_reason()) {
             (Some(receiving), _) => CopyState::Receiving(receiving.machine.progress()),
-            (None, Some(why)) => {
+            (None, Some(reason)) => {
                 let files = self.local_backoffs.get(&log).map(|(_, reason)| format!("; {reason}"));
-                let why = why + files.as_deref().unwrap_or_default();
-                CopyState::NeedsSnapshot(why.chars().take(200).collect())
+                let reason = reason + files.as_deref().unwrap_or_default();
+                CopyState::NeedsSnapshot(reason.chars().take(200).collect())
             }
             (None, None) if local.is_open() && !local.is_apply_slow(now) => CopyState::Healthy,
             (None, None) => CopyState::Opening,
@@ -170,8 +156,7 @@ impl Receiver {
         Some(CopyReport { applied: local.applied(), state })
     }
 
-    /// The generation and resync status of each local copy.
-    pub(in crate::node) fn local_copy_statuses(
+    pub(crate) fn local_copy_statuses(
         &self,
         shards: &ShardRegistry,
     ) -> BTreeMap<LogId, LocalCopyStatus> {
@@ -183,13 +168,9 @@ impl Receiver {
     }
 
     /// Marks a newly placed, empty copy as waiting for a snapshot.
-    pub(in crate::node) fn await_copy(
-        &mut self,
-        now: Time,
-        shards: &mut ShardRegistry,
-        log: LogId,
-    ) {
-        if let Some(local) = shards.touch(log) {
+    pub(crate) fn await_copy(&mut self, cx: &mut Context, log: LogId) {
+        let now = cx.now;
+        if let Some(local) = cx.shards.touch(log) {
             local.set_awaits_full_sync(true);
             self.empty_copies.insert(log, EmptyCopy { since: now, failed_donors: BTreeSet::new() });
             self.next = now;
@@ -198,8 +179,7 @@ impl Receiver {
 
     pub(super) fn sync_copy(
         &mut self,
-        cx: &View<'_>,
-        shards: &ShardRegistry,
+        cx: &mut Context,
         reports: &Reports,
         shard: ShardRef<'_>,
         full: bool,
@@ -207,12 +187,12 @@ impl Receiver {
     ) -> SyncMethod {
         let (log, me) = (shard.shard.log, cx.id());
         let (Some(status), Some(local)) =
-            (shard.shard.copies.get(&me).copied(), shards.all.get(&log))
+            (shard.shard.copies.get(&me).copied(), cx.shards.all.get(&log))
         else {
             return SyncMethod::NotHere;
         };
         let (applied, commit) = (local.applied(), local.log().commit());
-        let whole = local.is_open() && applied >= commit && status == CopyStatus::Online;
+        let healthy = local.is_open() && applied >= commit && status == CopyStatus::Online;
         let is_member = local.log().membership().contains(me);
         if status == CopyStatus::Offline {
             return SyncMethod::Offline;
@@ -224,8 +204,8 @@ impl Receiver {
         if local.needs_full_sync().is_some() {
             return SyncMethod::Full { replaces: None };
         }
-        if full && (force || !whole) {
-            if whole && !self.donors(cx, shards, reports, shard).iter().any(|donor| donor.usable) {
+        if full && (force || !healthy) {
+            if healthy && !self.donors(cx, reports, shard).iter().any(|donor| donor.usable) {
                 return SyncMethod::NobodyElse;
             }
             let replaces = local.generation();
@@ -240,9 +220,6 @@ impl Receiver {
 
     /// Triggers an immediate report when a newly installed copy opens or catches up.
     pub(super) fn watch_installed_copies(&mut self, now: Time, shards: &ShardRegistry) {
-        if self.newly_installed.is_empty() {
-            return;
-        }
         let Self { newly_installed, next, .. } = self;
         newly_installed.retain(|log, goal| {
             let Some(local) = shards.all.get(log).filter(|local| local.blocked_reason().is_none())
@@ -253,23 +230,17 @@ impl Receiver {
                 return true;
             }
             let updates = goal.is_none();
-            let there = local.applied() >= *goal.get_or_insert(local.log().commit());
-            if updates || there {
+            let ready = local.applied() >= *goal.get_or_insert(local.log().commit());
+            if updates || ready {
                 *next = now;
             }
-            !there
+            !ready
         });
     }
 
-    pub(super) fn begin_transfers(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        reports: &Reports,
-    ) {
-        let now = cx.now;
-        self.next = now + CHECK_INTERVAL;
-        self.local_backoffs.retain(|_, (until, _)| *until > now);
+    pub(super) fn begin_transfers(&mut self, cx: &mut Context, reports: &Reports) {
+        self.next = cx.now + CHECK_INTERVAL;
+        self.local_backoffs.retain(|_, (until, _)| *until > cx.now);
         let Some(config) = cx.cluster_config else { return };
         let (member, me) = (cx.accepts_requests(), cx.id());
         let mut needing = BTreeSet::new();
@@ -277,19 +248,19 @@ impl Receiver {
             let log = shard.shard.log;
             // A removed server votes until its successor can, so it must keep a usable copy until
             // then.
-            if !member && !shards.votes_in(log, me) {
+            if !member && !cx.shards.votes_in(log, me) {
                 continue;
             }
-            self.check_corrupt_copy(cx, shards, reports, shard);
-            self.check_empty_copy(cx, shards, reports, shard);
-            self.check_resync_timeout(cx, shards, log);
-            let required_snapshot_index = self.required_snapshot_index(cx, shards, shard);
-            needing.extend(required_snapshot_index.map(|_| log));
-            match required_snapshot_index {
+            self.check_corrupt_copy(cx, reports, shard);
+            self.check_empty_copy(cx, reports, shard);
+            self.check_resync_timeout(cx, log);
+            let index = self.required_snapshot_index(cx, shard);
+            needing.extend(index.map(|_| log));
+            match index {
                 Some(full) if !self.incoming.contains_key(&log) => {
-                    self.begin_transfer(cx, shards, reports, shard, full);
+                    self.begin_transfer(cx, reports, shard, full);
                 }
-                None => self.stop_transfer(cx, shards, log),
+                None => self.stop_transfer(cx, log),
                 Some(_) => {}
             }
         }
@@ -301,42 +272,30 @@ impl Receiver {
     /// Several servers may detect corruption at once, for example after a power failure. They
     /// discard in order of node id with a delay, so that each sees the earlier ones' reports and
     /// the last copy survives.
-    fn check_corrupt_copy(
-        &mut self,
-        cx: &View<'_>,
-        shards: &mut ShardRegistry,
-        reports: &Reports,
-        shard: ShardRef<'_>,
-    ) {
+    fn check_corrupt_copy(&mut self, cx: &mut Context, reports: &Reports, shard: ShardRef<'_>) {
         let (log, me) = (shard.shard.log, cx.id());
-        let local = shards.all.get(&log);
+        let local = cx.shards.all.get(&log);
         let Some((since, fault)) = local.and_then(|local| local.corruption()).cloned() else {
             return;
         };
-        let donors = self.donors(cx, shards, reports, shard);
-        let whole: Vec<NodeId> = donors.iter().filter(|d| d.usable).map(|d| d.node).collect();
-        let before = whole.iter().filter(|node| **node < me).count();
+        let donors = self.donors(cx, reports, shard);
+        let healthy: Vec<NodeId> = donors.iter().filter(|d| d.usable).map(|d| d.node).collect();
+        let before = healthy.iter().filter(|node| **node < me).count();
         let turn = DISCARD_STAGGER * u32::try_from(before).unwrap_or(u32::MAX);
-        if !whole.is_empty()
+        if !healthy.is_empty()
             && cx.now.since(since) >= turn
-            && let Some(local) = shards.touch(log)
+            && let Some(local) = cx.shards.touch(log)
         {
             local.mark_untrusted(fault);
         }
     }
 
     /// Decides whether an empty copy keeps waiting for a snapshot or replays the log.
-    fn check_empty_copy(
-        &mut self,
-        cx: &View<'_>,
-        shards: &mut ShardRegistry,
-        reports: &Reports,
-        shard: ShardRef<'_>,
-    ) {
+    fn check_empty_copy(&mut self, cx: &mut Context, reports: &Reports, shard: ShardRef<'_>) {
         let log = shard.shard.log;
         let Some(EmptyCopy { since, failed_donors }) = self.empty_copies.get(&log) else { return };
-        let Some(local) = shards.all.get(&log) else { return };
-        let donors = self.donors(cx, shards, reports, shard);
+        let Some(local) = cx.shards.all.get(&log) else { return };
+        let donors = self.donors(cx, reports, shard);
         let known =
             donors.iter().filter(|d| d.usable && !d.in_backoff && !failed_donors.contains(&d.node));
         let most = known.filter_map(|donor| donor.applied).max();
@@ -350,7 +309,7 @@ impl Receiver {
         if !(fetched || worth) || !local.awaits_full_sync() {
             sometimes!(!fetched, EmptyCopyReplaysLog);
             self.empty_copies.remove(&log);
-            if let Some(local) = shards.touch(log) {
+            if let Some(local) = cx.shards.touch(log) {
                 local.set_awaits_full_sync(false);
             }
         }
@@ -358,19 +317,19 @@ impl Receiver {
 
     /// Expires a resync request that finds no donor. Time spent receiving, or blocked locally, does
     /// not count.
-    fn check_resync_timeout(&mut self, cx: &mut Context<'_>, shards: &ShardRegistry, log: LogId) {
+    fn check_resync_timeout(&mut self, cx: &mut Context, log: LogId) {
         let now = cx.now;
         if !self.resyncs.is_pending(log) {
             return;
         }
-        match self.has_received_data(log) {
+        match self.incoming.get(&log).map(|receiving| receiving.machine.progress().done > 0) {
             Some(true) => self.resyncs.renew(log, now),
             Some(false) => {}
             None if self.is_transfer_blocked(log) => self.resyncs.renew(log, now),
             None => {
                 if let Some(reason) = self.resyncs.expiry_reason(log, now) {
                     self.fail_resync(log, &reason);
-                    emit_transfer_failed(cx, shards, log, None, reason);
+                    emit_transfer_failed(cx, log, None, reason);
                 }
             }
         }
@@ -379,18 +338,13 @@ impl Receiver {
     /// Fails a pending resync and schedules the deletion of its partly received data.
     fn fail_resync(&mut self, log: LogId, reason: &str) {
         if self.resyncs.fail(log, reason) {
-            self.schedule_cleanup(log);
+            self.cleanups.remove(&log);
         }
     }
 
     /// If this node needs a snapshot of the shard, the minimum index that the snapshot must cover.
-    fn required_snapshot_index(
-        &self,
-        cx: &View<'_>,
-        shards: &ShardRegistry,
-        shard: ShardRef<'_>,
-    ) -> Option<Index> {
-        let local = shards.all.get(&shard.shard.log)?;
+    fn required_snapshot_index(&self, cx: &Context, shard: ShardRef<'_>) -> Option<Index> {
+        let local = cx.shards.all.get(&shard.shard.log)?;
         // A member of the log is repaired even if it is offline or no longer placed here: the
         // quorum may depend on its vote, and the shard could not move without it.
         let wanted = local.log().membership().contains(cx.id())
@@ -402,19 +356,18 @@ impl Receiver {
                 }
             };
         // A resync does not wait for a copy that fails to open.
-        let there = local.is_open() || local.is_failing();
-        let forced = self.resyncs.is_pending(shard.shard.log) && there;
+        let ready = local.is_open() || local.is_failing();
+        let forced = self.resyncs.is_pending(shard.shard.log) && ready;
         // A healthy copy is never replaced by one that is behind its durable state: this log may be
         // the last to hold the entries in between, and they may have become unreadable unnoticed.
         let forced = forced.then(|| local.min_replacement_index());
-        let blank = (local.awaits_full_sync() && local.is_open()).then_some(Index(1));
-        local.needs_full_sync().or(forced).or(blank).filter(|_| wanted && !local.log().abstains())
+        let empty = (local.awaits_full_sync() && local.is_open()).then_some(Index(1));
+        local.needs_full_sync().or(forced).or(empty).filter(|_| wanted && !local.log().abstains())
     }
 
     fn begin_transfer(
         &mut self,
-        cx: &mut Context<'_>,
-        shards: &ShardRegistry,
+        cx: &mut Context,
         reports: &Reports,
         shard: ShardRef<'_>,
         full: Index,
@@ -423,7 +376,7 @@ impl Receiver {
         if self.is_transfer_blocked(log) {
             return;
         }
-        let Some(local) = shards.all.get(&log) else { return };
+        let Some(local) = cx.shards.all.get(&log) else { return };
         let commit = local.log().commit();
         let need = SyncNeed { applied: local.applied(), commit, full: Some(full) };
         let generation = local.next_generation();
@@ -433,8 +386,7 @@ impl Receiver {
             }
             false => "an operator requested a full sync".to_owned(),
         });
-        let SyncPlan::Full { donor, at_least } =
-            plan_sync(need, &self.donors(cx, shards, reports, shard))
+        let SyncPlan::Full { donor, at_least } = plan_sync(need, &self.donors(cx, reports, shard))
         else {
             return;
         };
@@ -444,18 +396,12 @@ impl Receiver {
         let machine = SnapshotReceiver::new((transfer, donor), goal, rate_max, now);
         self.incoming.insert(log, InboundTransfer { machine, began: now, last_hold: None });
         let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
-        cx.out.push_back(Output::Event(Event::TransferStarted { database, shard, donor, reason }));
+        cx.emit(Event::TransferStarted { database, shard, donor, reason });
     }
 
-    fn donors(
-        &self,
-        cx: &View<'_>,
-        shards: &ShardRegistry,
-        reports: &Reports,
-        shard: ShardRef<'_>,
-    ) -> Vec<DonorCandidate> {
+    fn donors(&self, cx: &Context, reports: &Reports, shard: ShardRef<'_>) -> Vec<DonorCandidate> {
         let (log, me) = (shard.shard.log, cx.id());
-        let owner = shards.all.get(&log).and_then(|local| local.log().leader());
+        let owner = cx.shards.leader(log);
         let listed = shard.shard.copies.iter().map(|(node, status)| (*node, Some(*status)));
         // While a shard moves, its data is on servers that are no longer placed there and may even
         // have left the cluster.
@@ -464,14 +410,14 @@ impl Receiver {
         let others = listed.chain(leaving).filter(|(node, _)| *node != me);
         let donors = others.map(|(node, status)| {
             let report = reports.report(log, node);
-            let whole = report.map(|report| report.state == CopyState::Healthy);
+            let healthy = report.map(|report| report.state == CopyState::Healthy);
             let from = |r: &&InboundTransfer| r.machine.donor() == node;
-            let rests = self.donor_backoffs.get(&(log, node)).copied();
+            let backoff_until = self.donor_backoffs.get(&(log, node)).copied();
             // A copy contains only committed data, so it can be a donor whatever its recorded
             // status. The shard may have no leader to update that status until this transfer
             // completes.
             let online = status == Some(CopyStatus::Online);
-            let serves = whole.unwrap_or(online);
+            let serves = healthy.unwrap_or(online);
             DonorCandidate {
                 node,
                 applied: report.map(|report| report.applied),
@@ -479,42 +425,30 @@ impl Receiver {
                 online,
                 offline: status == Some(CopyStatus::Offline),
                 is_owner: owner == Some(node),
-                in_backoff: rests.is_some_and(|until| until > cx.now),
-                backoff_until: rests,
+                in_backoff: backoff_until.is_some_and(|until| until > cx.now),
+                backoff_until,
                 active_transfers: self.incoming.values().filter(from).count(),
             }
         });
         donors.collect()
     }
 
-    pub(super) fn run_transfers(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        exports: &mut Exports,
-    ) {
-        let now = cx.now;
-        let logs: Vec<LogId> = self.incoming.keys().copied().collect();
-        for log in logs {
+    pub(super) fn run_transfers(&mut self, cx: &mut Context, exports: &mut Exports) {
+        for log in Vec::from_iter(self.incoming.keys().copied()) {
             if let Some(receiving) = self.incoming.get_mut(&log)
-                && receiving.machine.next_timeout() <= now
+                && receiving.machine.next_timeout() <= cx.now
             {
-                receiving.machine.tick(now);
+                receiving.machine.tick(cx.now);
             }
-            self.hold_log(cx, shards, exports, log);
-            self.drain_incoming(cx, shards, log);
+            self.hold_log(cx, exports, log);
+            self.drain_incoming(cx, log);
         }
     }
 
-    pub(in crate::node) fn stop_transfer(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        log: LogId,
-    ) {
+    pub(crate) fn stop_transfer(&mut self, cx: &mut Context, log: LogId) {
         if let Some(receiving) = self.incoming.get_mut(&log) {
             receiving.machine.end();
-            self.drain_incoming(cx, shards, log);
+            self.drain_incoming(cx, log);
             self.incoming.remove(&log);
             self.cleanups.remove(&log);
         }
@@ -526,22 +460,15 @@ impl Receiver {
     /// Whichever of them leads later must send those entries. This node retains them too, because
     /// its log must not start after its copy. The message also makes the donor keep its file while
     /// this node rereads partial data and requests no chunks.
-    fn hold_log(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        exports: &mut Exports,
-        log: LogId,
-    ) {
-        let now = cx.now;
+    fn hold_log(&mut self, cx: &mut Context, exports: &mut Exports, log: LogId) {
         let Some(receiving) = self.incoming.get_mut(&log) else { return };
         let Some(after) = receiving.machine.base().map(|base| base.index) else { return };
-        if receiving.last_hold.is_some_and(|at| now.since(at) < HOLD_INTERVAL) {
+        if receiving.last_hold.is_some_and(|at| cx.now.since(at) < HOLD_INTERVAL) {
             return;
         }
-        receiving.last_hold = Some(now);
+        receiving.last_hold = Some(cx.now);
         let mut keepers = BTreeSet::from([receiving.machine.donor()]);
-        if let Some(local) = shards.all.get(&log) {
+        if let Some(local) = cx.shards.all.get(&log) {
             keepers.extend(local.log().leader());
             keepers.extend(local.log().membership().voters());
         }
@@ -549,10 +476,10 @@ impl Receiver {
         for node in keepers {
             cx.send_copy_message(log, node, CopyMessage::RetainLog { after });
         }
-        exports.on_hold(cx.now, shards, cx.id(), log, after);
+        exports.on_hold(cx, cx.id(), log, after);
     }
 
-    fn drain_incoming(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry, log: LogId) {
+    fn drain_incoming(&mut self, cx: &mut Context, log: LogId) {
         let now = cx.now;
         while let Some(receiving) = self.incoming.get_mut(&log) {
             let donor = receiving.machine.donor();
@@ -567,11 +494,11 @@ impl Receiver {
                     if receiving.machine.progress().done > 0 {
                         self.resyncs.renew(log, now);
                     }
-                    if let Some(blank) = self.empty_copies.get_mut(&log) {
-                        blank.failed_donors.insert(donor);
+                    if let Some(empty) = self.empty_copies.get_mut(&log) {
+                        empty.failed_donors.insert(donor);
                     }
                     self.incoming.remove(&log);
-                    emit_transfer_failed(cx, shards, log, Some(donor), reason);
+                    emit_transfer_failed(cx, log, Some(donor), reason);
                     // Try another donor immediately.
                     self.next = now;
                 }
@@ -584,10 +511,10 @@ impl Receiver {
                     self.local_backoffs.insert(log, (now + LOCAL_FAILURE_BACKOFF, reason.clone()));
                     self.incoming.remove(&log);
                     self.fail_resync(log, &reason);
-                    emit_transfer_failed(cx, shards, log, None, reason);
+                    emit_transfer_failed(cx, log, None, reason);
                 }
                 ReceiverAction::Ready { base, generation } => {
-                    self.install_snapshot(cx, shards, log, generation, *base)
+                    self.install_snapshot(cx, log, generation, *base)
                 }
                 ReceiverAction::Staged(_) => {}
             }
@@ -596,15 +523,14 @@ impl Receiver {
 
     fn install_snapshot(
         &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
+        cx: &mut Context,
         log: LogId,
         generation: Generation,
         base: Snapshot,
     ) {
         let now = cx.now;
         let Some(receiving) = self.incoming.remove(&log) else { return };
-        let Some(local) = shards.touch(log) else { return };
+        let Some(local) = cx.shards.touch(log) else { return };
         if !local.install(now, generation, base) {
             // The log advanced past the snapshot. The next attempt reuses the received data.
             self.next = now;
@@ -613,45 +539,26 @@ impl Receiver {
         self.resyncs.clear(log);
         self.newly_installed.insert(log, None);
         let progress = receiving.machine.progress();
-        let (database, shard) = shards.name_of(log);
-        cx.out.push_back(Output::Event(Event::TransferCompleted {
-            database,
-            shard,
-            donor: progress.donor,
-            bytes: progress.total,
-            resumed_bytes: progress.reused,
-            ms: u64::try_from(now.since(receiving.began).as_millis()).unwrap_or(u64::MAX),
-        }));
+        let (database, shard) = cx.shards.name_of(log);
+        let (donor, bytes, resumed_bytes) = (progress.donor, progress.total, progress.reused);
+        let ms = u64::try_from(now.since(receiving.began).as_millis()).unwrap_or(u64::MAX);
+        cx.emit(Event::TransferCompleted { database, shard, donor, bytes, resumed_bytes, ms });
     }
 
     /// Aborts the transfers from `peer` after its last link closed. They resume from another donor.
-    pub(in crate::node) fn copies_lost_link(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &ShardRegistry,
-        peer: NodeId,
-    ) {
-        let now = cx.now;
-        let from = |(_, receiving): &(&LogId, &InboundTransfer)| {
-            receiving.machine.donor() == peer && receiving.machine.needs_donor()
-        };
-        let cut: Vec<LogId> = self.incoming.iter().filter(from).map(|(log, _)| *log).collect();
-        for log in cut {
-            self.incoming.remove(&log);
-            self.donor_backoffs.insert((log, peer), now + DONOR_BACKOFF);
-            emit_transfer_failed(
-                cx,
-                shards,
-                log,
-                Some(peer),
-                "the connection to the donor was lost".to_owned(),
-            );
-            self.next = now;
+    pub(crate) fn link_lost(&mut self, cx: &mut Context, peer: NodeId) {
+        let lost = self.incoming.extract_if(.., |_, transfer| {
+            transfer.machine.donor() == peer && transfer.machine.needs_donor()
+        });
+        for (log, _) in lost {
+            self.donor_backoffs.insert((log, peer), cx.now + DONOR_BACKOFF);
+            let reason = "the connection to the donor was lost".to_owned();
+            emit_transfer_failed(cx, log, Some(peer), reason);
+            self.next = cx.now;
         }
     }
 
-    /// Schedules a retry after a file cleanup failed.
-    pub(in crate::node) fn retry_cleanup(&mut self, log: LogId, live: Generation, at: Time) {
+    pub(crate) fn retry_cleanup(&mut self, log: LogId, live: Generation, at: Time) {
         if let Some((of, again)) = self.cleanups.get_mut(&log)
             && *of == live
         {
@@ -661,15 +568,14 @@ impl Receiver {
 
     /// Archives or deletes obsolete files next to each live copy, after a restart, a swap or a
     /// transfer.
-    pub(super) fn clean_up_copy_files(&mut self, cx: &mut Context<'_>, shards: &ShardRegistry) {
-        let now = cx.now;
-        let open = shards.all.iter().filter(|(_, local)| local.is_open());
+    pub(super) fn clean_up_copy_files(&mut self, cx: &mut Context) {
+        let open = cx.shards.all.iter().filter(|(_, local)| local.is_open());
         // Skip shards with a transfer: the received file may be live by the time the cleanup runs.
         let open = open.filter(|(log, _)| !self.incoming.contains_key(*log));
         let due = open.filter_map(|(log, local)| {
             let live = local.generation()?;
             let done = |(of, again): &(Generation, Option<Time>)| {
-                *of == live && again.is_none_or(|again| now < again)
+                *of == live && again.is_none_or(|again| cx.now < again)
             };
             (!self.cleanups.get(log).is_some_and(done)).then_some((*log, live))
         });
@@ -678,33 +584,26 @@ impl Receiver {
             let before = self.cleanups.get(&log).is_some_and(|(of, _)| *of == live);
             // After a restart, it takes a while to learn whether the peers' logs allow a delta
             // sync.
-            let receiving = !before || may_need_snapshot(cx, shards, log);
-            self.cleanups.insert(log, (live, receiving.then_some(now + PARTIAL_FILE_GRACE)));
-            let name = shards.name_of(log);
+            let receiving = !before || may_need_snapshot(cx, log);
+            self.cleanups.insert(log, (live, receiving.then_some(cx.now + PARTIAL_FILE_GRACE)));
+            let name = cx.shards.name_of(log);
             let call = CopyCall::Cleanup { live: Some(live), receiving, name };
             cx.out.push_back(Output::Copy { log, call });
         }
     }
 }
 
-fn emit_transfer_failed(
-    cx: &mut Context<'_>,
-    shards: &ShardRegistry,
-    log: LogId,
-    donor: Option<NodeId>,
-    reason: String,
-) {
-    let (database, shard) = shards.name_of(log);
-    let failed = Event::TransferFailed { database, shard, donor, reason };
-    cx.out.push_back(Output::Event(failed));
+fn emit_transfer_failed(cx: &mut Context, log: LogId, donor: Option<NodeId>, reason: String) {
+    let (database, shard) = cx.shards.name_of(log);
+    cx.emit(Event::TransferFailed { database, shard, donor, reason });
 }
 
 /// Whether a healthy copy may still need a snapshot, so that partly received data is worth keeping.
-fn may_need_snapshot(cx: &View<'_>, shards: &ShardRegistry, log: LogId) -> bool {
-    let shard = cx.cluster_config.and_then(|config| config.shard_of(log));
+fn may_need_snapshot(cx: &Context, log: LogId) -> bool {
+    let shard = cx.listed_shard(log);
     let status = shard.and_then(|shard| shard.shard.copies.get(&cx.id()).copied());
     let behind = matches!(status, Some(CopyStatus::NotAvailable | CopyStatus::Synchronizing));
-    let local = shards.all.get(&log);
+    let local = cx.shards.all.get(&log);
     behind || local.is_some_and(|h| h.needs_full_sync().is_some() || h.log().leader().is_none())
 }
 
@@ -717,10 +616,10 @@ mod tests {
     fn a_resync_request_without_a_donor_expires() {
         let (mut node, mut receiver, log) = (Fixture::new(), Receiver::default(), LogId(1));
         receiver.resyncs.request(log, node.now);
-        receiver.check_resync_timeout(&mut node.context(), &ShardRegistry::default(), log);
+        receiver.check_resync_timeout(&mut node.context(), log);
         assert!(receiver.resyncs.is_pending(log));
         node.now = node.now + Duration::from_secs(60);
-        receiver.check_resync_timeout(&mut node.context(), &ShardRegistry::default(), log);
+        receiver.check_resync_timeout(&mut node.context(), log);
         assert!(!receiver.resyncs.is_pending(log));
         assert!(matches!(node.outputs()[..], [Output::Event(Event::TransferFailed { .. })]));
     }

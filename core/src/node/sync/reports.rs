@@ -7,7 +7,6 @@ use bytes::Bytes;
 
 use crate::ids::{ClusterId, LinkId, LogId, NodeId};
 use crate::node::context::Context;
-use crate::node::shards::registry::ShardRegistry;
 use crate::node::{Event, Output};
 use crate::time::Time;
 use crate::transfer::{CopyReport, CopyState};
@@ -16,13 +15,11 @@ use crate::wire::{COPIES_MAX, Packet};
 
 /// The interval for resending unchanged reports.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval between progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The latest reports received from peers, and those last sent.
 #[derive(Default, Debug)]
-pub(in crate::node) struct Reports {
-    /// The latest reports from other servers.
+pub(crate) struct Reports {
     reports: BTreeMap<(LogId, NodeId), CopyReport>,
     /// The last report sent about each local copy.
     sent_reports: BTreeMap<LogId, CopyReport>,
@@ -32,16 +29,12 @@ pub(in crate::node) struct Reports {
 }
 
 impl Reports {
-    /// The latest report from `node` about its copy.
-    pub(in crate::node) fn report(&self, log: LogId, node: NodeId) -> Option<&CopyReport> {
+    pub(crate) fn report(&self, log: LogId, node: NodeId) -> Option<&CopyReport> {
         self.reports.get(&(log, node))
     }
 
     /// The latest reports of other servers about one shard.
-    pub(in crate::node) fn reports_for(
-        &self,
-        log: LogId,
-    ) -> impl Iterator<Item = (NodeId, &CopyReport)> {
+    pub(crate) fn reports_for(&self, log: LogId) -> impl Iterator<Item = (NodeId, &CopyReport)> {
         self.reports
             .range((log, NodeId(0))..=(log, NodeId(u128::MAX)))
             .map(|((_, node), report)| (*node, report))
@@ -93,32 +86,29 @@ impl Reports {
         (updates, busy_flips)
     }
 
-    /// Sends the last report of every local copy to `peer`.
-    pub(super) fn send_all(&self, cx: &mut Context<'_>, shards: &ShardRegistry, peer: NodeId) {
+    pub(crate) fn send_all(&self, cx: &mut Context, peer: NodeId) {
         let Some(cluster) = cx.identity.known_cluster() else { return };
         let all: Vec<(LogId, CopyReport)> =
             self.sent_reports.iter().map(|(log, report)| (*log, report.clone())).collect();
-        send_reports(cx, shards, cluster, &all, Some(peer));
+        send_reports(cx, cluster, &all, Some(peer));
     }
 
     /// Emits [`Event::Copies`] for clients.
     pub(super) fn emit_transfer_progress(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
         incomplete: Vec<(LogId, NodeId, CopyReport)>,
     ) {
-        let now = cx.now;
-
-        let (at, told) = &self.incomplete;
+        let (at, last) = &self.incomplete;
         let kind = |(log, node, report): &(LogId, NodeId, CopyReport)| {
             (*log, *node, matches!(report.state, CopyState::Receiving(_)))
         };
-        let same = incomplete.iter().map(kind).eq(told.iter().map(kind));
-        if incomplete == *told || (same && now.since(*at) < PROGRESS_INTERVAL) {
+        let same = incomplete.iter().map(kind).eq(last.iter().map(kind));
+        if incomplete == *last || (same && cx.now.since(*at) < PROGRESS_INTERVAL) {
             return;
         }
-        self.incomplete = (now, incomplete.clone());
-        cx.out.push_back(Output::Event(Event::Copies(incomplete)));
+        self.incomplete = (cx.now, incomplete.clone());
+        cx.emit(Event::Copies(incomplete));
     }
 }
 
@@ -129,8 +119,7 @@ fn busy_changed(before: Option<&CopyReport>, now: &CopyReport) -> bool {
 }
 
 pub(super) fn send_reports(
-    cx: &mut Context<'_>,
-    shards: &ShardRegistry,
+    cx: &mut Context,
     cluster: ClusterId,
     updates: &[(LogId, CopyReport)],
     only: Option<NodeId>,
@@ -140,12 +129,11 @@ pub(super) fn send_reports(
     }
     let Some(config) = cx.latest_config() else { return };
     // A removed server that still leads a shard needs the reports to know when it can hand over.
-    let led = shards.all.values().filter_map(|local| local.log().leader());
+    let led = cx.shards.all.values().filter_map(|local| local.log().leader());
     let outside: BTreeSet<NodeId> =
         led.filter(|leader| !config.servers.contains_key(leader)).collect();
-    let me = cx.id();
     let peers = config.servers.keys().chain(&outside);
-    let peers = peers.filter(|n| **n != me && only.is_none_or(|o| o == **n));
+    let peers = peers.filter(|n| **n != cx.id() && only.is_none_or(|o| o == **n));
     let links: Vec<LinkId> = peers.filter_map(|peer| cx.links.usable(*peer)).collect();
     if links.is_empty() {
         return;

@@ -13,11 +13,10 @@ use rand_core::Rng as _;
 
 use super::verify::Completion;
 use super::{Copies, HOLD_INTERVAL};
-use crate::engine::Fault;
 use crate::ids::{Index, LogId, NodeId, Term};
 use crate::node::Output;
 use crate::node::context::{Context, View};
-use crate::node::shards::registry::ShardRegistry;
+use crate::raft::Raft;
 use crate::shard::{
     CopyIdentity, Reply, RequestId, RestoreInstall, RestoreState, ShardError, StageId, Upload,
 };
@@ -27,7 +26,6 @@ use crate::transfer::{
     TransferGoal,
 };
 
-/// The interval for checking active restores.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the server with the uploaded file may be unreachable before staging ends.
@@ -41,7 +39,6 @@ struct ActiveRestore {
     id: RequestId,
     stage: StageId,
     upload: Upload,
-    /// The client's deadline.
     deadline: Time,
     /// When to proceed with the copies that have staged the file, if they are enough.
     staging_deadline: Time,
@@ -54,12 +51,28 @@ struct ActiveRestore {
     source_lost_since: Option<Time>,
 }
 
+impl ActiveRestore {
+    fn staging_failure_reason(&self, cx: &View, source_lost: bool) -> String {
+        let name =
+            |node: NodeId| cx.cluster_config.map_or_else(|| node.short(), |c| c.name_of(node));
+        if source_lost {
+            format!("{}, which holds the uploaded file, is unreachable", name(self.upload.node))
+        } else if self.failed.is_empty() {
+            "staging timed out or too few servers are reachable".to_owned()
+        } else {
+            let failed =
+                self.failed.iter().map(|(node, reason)| format!("{}: {reason}", name(*node)));
+            failed.collect::<Vec<_>>().join("; ")
+        }
+    }
+}
+
 /// A restore file that this node is fetching.
 #[derive(Debug)]
 struct StagingTransfer {
     stage: StageId,
     leader: NodeId,
-    /// `NotNeeded` if the file was uploaded to this node.
+    /// `None` if the file was uploaded to this node.
     machine: Option<SnapshotReceiver>,
     /// When the source was last told that the file is still needed.
     last_hold: Time,
@@ -80,16 +93,12 @@ pub(crate) struct Restores {
 
 impl Restores {
     pub(crate) fn next(&self) -> Option<Time> {
-        if self.running.is_empty() && self.staging.is_empty() {
-            return None;
-        }
         let next_check = (!self.running.is_empty()).then_some(self.next_check);
         let machines =
             self.staging.values().filter_map(|s| Some(s.machine.as_ref()?.next_timeout()));
         machines.chain(next_check).min()
     }
 
-    /// Forgets the state of a dropped shard.
     pub(crate) fn forget(&mut self, log: LogId) {
         self.running.remove(&log);
         self.staging.remove(&log);
@@ -100,39 +109,26 @@ impl Restores {
     /// Starts restoring a shard that this node leads. The request gets a reply by its deadline.
     pub(crate) fn restore(
         &mut self,
-        now: Time,
-        shards: &ShardRegistry,
+        cx: &Context,
         id: RequestId,
         log: LogId,
         upload: Upload,
         deadline: Time,
     ) -> Result<(), ShardError> {
-        let local = shards.all.get(&log);
-        let error = match local {
-            Some(local)
-                if local.log().is_established_leader() && !local.log().is_transferring() =>
-            {
-                let active = |node: &NodeId| local.log().is_active(now, *node);
-                let reached: BTreeSet<NodeId> =
-                    local.log().membership().voters().into_iter().filter(active).collect();
-                if self.running.contains_key(&log) {
-                    Some(ShardError::Restoring)
-                } else if local.is_ahead_of_log() {
-                    local.blocked_reason().map(ShardError::Unavailable)
-                } else if !local.is_restore_quorum(&reached) {
-                    let voters = local.log().membership().voters();
-                    let (count, needed) = (voters.len(), voters.len() / 2 + 1);
-                    let missing = voters.into_iter().filter(|n| !reached.contains(n)).collect();
-                    Some(ShardError::NoQuorum { missing, needed, voters: count })
-                } else {
-                    None
-                }
-            }
-            _ => Some(ShardError::NotOwner { owner: None }),
-        };
-        let (None, Some(local)) = (&error, local) else {
-            return Err(error.unwrap_or(ShardError::NotOwner { owner: None }));
-        };
+        let leads = |raft: &Raft| raft.is_established_leader() && !raft.is_transferring();
+        let local = cx.shards.shard(log).filter(|local| leads(local.log()));
+        let local = local.ok_or(ShardError::NotOwner { owner: None })?;
+        let (now, voters) = (cx.now, local.log().membership().voters());
+        let reached =
+            voters.iter().copied().filter(|node| local.log().is_active(now, *node)).collect();
+        if self.running.contains_key(&log) {
+            return Err(ShardError::Restoring);
+        } else if local.is_ahead_of_log() {
+            local.blocked_reason().map(ShardError::Unavailable).map_or(Ok(()), Err)?;
+        } else if !local.is_restore_quorum(&reached) {
+            let (missing, voters) = (voters.difference(&reached).copied().collect(), voters.len());
+            return Err(ShardError::NoQuorum { missing, needed: voters / 2 + 1, voters });
+        }
         let term = local.log().term();
         self.last += 1;
         let stage = StageId { term, number: self.last };
@@ -154,27 +150,17 @@ impl Restores {
         Ok(())
     }
 
-    /// Lets restores and files on their way go on.
-    ///
-    /// Returns the logs for which [`Self::drive_restore`] is due.
-    pub(crate) fn run_restores(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-    ) -> Vec<LogId> {
-        if self.running.is_empty() && self.staging.is_empty() {
-            return Vec::new();
-        }
+    /// Advances the staging transfers. Returns the logs for which [`Self::drive_restore`] is due.
+    pub(crate) fn run_restores(&mut self, cx: &mut Context) -> Vec<LogId> {
         let now = cx.now;
-        let logs: Vec<LogId> = self.staging.keys().copied().collect();
-        for log in logs {
-            if let Some(StagingTransfer { machine: Some(machine), .. }) = self.staging.get_mut(&log)
+        for log in Vec::from_iter(self.staging.keys().copied()) {
+            if let Some(machine) = self.receiver(log)
                 && machine.next_timeout() <= now
             {
                 machine.tick(now);
             }
             self.hold_upload(cx, log);
-            self.drain_staging(cx, shards, log);
+            self.drain_staging(cx, log);
         }
         if self.running.is_empty() || now < self.next_check {
             return Vec::new();
@@ -186,77 +172,64 @@ impl Restores {
     /// Advances one restore. Returns its result if it has ended.
     pub(crate) fn drive_restore(
         &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
+        cx: &mut Context,
         copies: &Copies,
         log: LogId,
     ) -> Option<Completion> {
         let running = self.running.get(&log)?;
-        if let Some(shard) = shards.touch(log) {
-            shard.defer_handover(cx.now);
+        if let Some(shard) = cx.shards.touch(log) {
+            shard.defer_handover(cx.view.now);
         }
         let reply = match running.proposing {
-            true => self.await_restore_entry(cx, shards, copies, log),
-            false => self.drive_staging(cx, shards, log),
+            true => self.await_restore_entry(cx, copies, log),
+            false => self.drive_staging(cx, log),
         }?;
         Some((self.running.remove(&log)?.id, reply))
     }
 
     /// Asks the copies to stage the file, and proposes the entry once enough have.
-    fn drive_staging(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        log: LogId,
-    ) -> Option<Reply> {
+    fn drive_staging(&mut self, cx: &mut Context, log: LogId) -> Option<Reply> {
         let (now, me) = (cx.now, cx.id());
-        let copies: BTreeSet<NodeId> = match cx.cluster_config.and_then(|d| d.shard_of(log)) {
-            Some(shard) => shard.shard.copies.keys().copied().collect(),
-            None => BTreeSet::new(),
-        };
-        let reached = |node: &NodeId| *node == me || cx.links.usable(*node).is_some();
-        let reachable_copies: BTreeSet<NodeId> = copies.into_iter().filter(reached).collect();
-        let (Some(running), Some(local)) = (self.running.get(&log), shards.all.get(&log)) else {
+        let (Some(running), Some(local)) = (self.running.get_mut(&log), cx.shards.all.get(&log))
+        else {
             return Some(Reply::Failed(ShardError::NotOwner { owner: None }));
         };
         if !local.log().is_established_leader() || local.log().term() != running.stage.term {
             let owner = local.log().leader().filter(|leader| *leader != me);
             return Some(Reply::Failed(ShardError::NotOwner { owner }));
         }
-        let source_reachable = reached(&running.upload.node);
+        let source_reachable = cx.is_connected(running.upload.node);
         let (stage, upload) = (running.stage, running.upload);
-        let open =
-            |node: &&NodeId| !running.staged.contains(*node) && !running.failed.contains_key(*node);
-        let waiting: Vec<NodeId> = reachable_copies.iter().filter(open).copied().collect();
+        let mut waiting = cx.placed_on(log);
+        waiting.retain(|node| {
+            cx.is_connected(*node)
+                && !running.staged.contains(node)
+                && !running.failed.contains_key(node)
+        });
         let enough = running.staged.contains(&me) && local.is_restore_quorum(&running.staged);
         let lost =
             running.source_lost_since.is_some_and(|since| now.since(since) >= SOURCE_TIMEOUT);
         let over = waiting.is_empty() || lost || now >= running.staging_deadline;
         if over && enough {
-            let holders = running.staged.clone();
-            if let Some(running) = self.running.get_mut(&log) {
-                running.proposing = true;
-            }
-            if let Some(local) = shards.touch(log) {
-                local.request_restore(now, stage, holders);
+            running.proposing = true;
+            if let Some(local) = cx.shards.touch(log) {
+                local.request_restore(now, stage, running.staged.clone());
             }
             return None;
         }
         if over {
-            let reason = self.staging_failure_reason(cx, log, lost);
-            return self.abort_restore(cx, shards, log, ShardError::NotStaged(reason));
+            let reason = running.staging_failure_reason(cx, lost);
+            return self.abort_restore(cx, log, ShardError::NotStaged(reason));
         }
         let again = now >= running.next_resend;
-        if let Some(running) = self.running.get_mut(&log) {
-            running.source_lost_since =
-                if source_reachable { None } else { running.source_lost_since.or(Some(now)) };
-            if again {
-                running.next_resend = now + RESEND_INTERVAL;
-            }
+        running.source_lost_since =
+            running.source_lost_since.or(Some(now)).filter(|_| !source_reachable);
+        if again {
+            running.next_resend = now + RESEND_INTERVAL;
         }
         for node in waiting.into_iter().filter(|_| again) {
             if node == me {
-                self.on_stage(cx, shards, me, log, stage, upload);
+                self.on_stage(cx, me, log, stage, upload);
             } else {
                 cx.send_copy_message(log, node, CopyMessage::Stage { stage, upload });
             }
@@ -264,45 +237,24 @@ impl Restores {
         None
     }
 
-    fn staging_failure_reason(&self, cx: &View<'_>, log: LogId, lost: bool) -> String {
-        let name = |node: &NodeId| match cx.cluster_config {
-            Some(config) => config.name_of(*node),
-            None => node.short(),
-        };
-        let Some(running) = self.running.get(&log) else { return String::new() };
-        let failed =
-            running.failed.iter().map(|(node, reason)| format!("{}: {reason}", name(node)));
-        let failed: Vec<String> = failed.collect();
-        match (lost, failed.is_empty()) {
-            (true, _) => format!(
-                "{}, which holds the uploaded file, is unreachable",
-                name(&running.upload.node)
-            ),
-            (false, false) => failed.join("; "),
-            (false, true) => "staging timed out or too few servers are reachable".to_owned(),
-        }
-    }
-
     /// Waits for the outcome of the restore entry and replies to the client.
     fn await_restore_entry(
         &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
+        cx: &mut Context,
         copies: &Copies,
         log: LogId,
     ) -> Option<Reply> {
-        let now = cx.now;
-        let (Some(running), Some(local)) = (self.running.get(&log), shards.all.get(&log)) else {
+        let (Some(running), Some(local)) = (self.running.get(&log), cx.shards.all.get(&log)) else {
             return Some(Reply::Failed(ShardError::OutcomeUnknown));
         };
-        let late = now >= running.deadline;
+        let late = cx.now >= running.deadline;
         match local.restore_state(running.stage) {
             Some(RestoreState::Proposed(at)) => {
                 let (at, raft) = (*at, local.log());
                 let committed = raft.commit() >= at.index;
                 match raft.term_at(at.index) {
                     Some(term) if committed && term == at.term => {
-                        if restore_reached_quorum(cx, shards, copies, log, at.index) {
+                        if restore_reached_quorum(cx, copies, log, at.index) {
                             Some(Reply::Done { at, rows: Vec::new() })
                         } else {
                             late.then_some(Reply::Failed(ShardError::CommittedBelowQuorum { at }))
@@ -315,37 +267,22 @@ impl Restores {
                     _ => late.then_some(Reply::Failed(ShardError::OutcomeUnknown)),
                 }
             }
-            Some(RestoreState::Refused(error)) => {
-                let error = error.clone();
-                self.abort_restore(cx, shards, log, error)
-            }
+            Some(RestoreState::Refused(error)) => self.abort_restore(cx, log, error.clone()),
             Some(RestoreState::Waiting) if !late => None,
-            Some(RestoreState::Waiting) | None => {
-                self.abort_restore(cx, shards, log, ShardError::TimedOut)
-            }
+            Some(RestoreState::Waiting) | None => self.abort_restore(cx, log, ShardError::TimedOut),
         }
     }
 
     /// Cancels a restore whose entry is not in the log, and deletes its staged files.
-    fn abort_restore(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        log: LogId,
-        error: ShardError,
-    ) -> Option<Reply> {
+    fn abort_restore(&mut self, cx: &mut Context, log: LogId, error: ShardError) -> Option<Reply> {
         let stage = self.running.get(&log)?.stage;
-        let in_time = shards.touch(log).is_none_or(|local| local.cancel_restore(stage));
+        let in_time = cx.shards.touch(log).is_none_or(|local| local.cancel_restore(stage));
         if !in_time {
             return None;
         }
-        let shard = cx.cluster_config.and_then(|config| config.shard_of(log));
-        let nodes: Vec<NodeId> =
-            shard.map(|shard| shard.shard.copies.keys().copied().collect()).unwrap_or_default();
-        let me = cx.id();
-        for node in nodes {
-            if node == me {
-                self.unstage_locally(cx, shards, log, stage);
+        for node in cx.placed_on(log) {
+            if node == cx.id() {
+                self.unstage_locally(cx, log, stage);
             } else {
                 cx.send_copy_message(log, node, CopyMessage::Unstage { stage });
             }
@@ -354,30 +291,27 @@ impl Restores {
     }
 
     /// Handles the leader's request to stage a file next to the local copy.
-    pub(crate) fn on_stage(
+    fn on_stage(
         &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
+        cx: &mut Context,
         leader: NodeId,
         log: LogId,
         stage: StageId,
         upload: Upload,
     ) {
-        let Some(local) = shards.all.get(&log) else {
-            let none = Some("the server has no copy of the shard".to_owned());
-            self.report_staged(cx, leader, log, stage, none);
-            return;
+        let Some(local) = cx.shards.all.get(&log) else {
+            let failed = Some("the server has no copy of the shard".to_owned());
+            return self.report_staged(cx, leader, log, stage, failed);
         };
         if stage.term < local.log().term() {
             return;
         }
         if self.staged.get(&log) == Some(&stage) {
-            self.report_staged(cx, leader, log, stage, None);
-            return;
+            return self.report_staged(cx, leader, log, stage, None);
         }
         match self.staging.get(&log) {
             Some(current) if current.stage >= stage => return,
-            Some(_) => self.stop_staging(cx, shards, log),
+            Some(_) => self.stop_staging(cx, log),
             None => {}
         }
         let machine = if upload.node == cx.id() {
@@ -391,31 +325,30 @@ impl Restores {
             Some(SnapshotReceiver::new((transfer, upload.node), goal, rate_max, cx.now))
         };
         self.staging.insert(log, StagingTransfer { stage, leader, machine, last_hold: cx.now });
-        self.drain_staging(cx, shards, log);
+        self.drain_staging(cx, log);
     }
 
     /// Tells the source to keep the file open, even while slow local I/O delays chunk requests.
-    fn hold_upload(&mut self, cx: &mut Context<'_>, log: LogId) {
-        let now = cx.now;
+    fn hold_upload(&mut self, cx: &mut Context, log: LogId) {
         let Some(staging) = self.staging.get_mut(&log) else { return };
         let Some(machine) = &staging.machine else { return };
         let Some(after) = machine.base().map(|base| base.index) else { return };
-        if now.since(staging.last_hold) >= HOLD_INTERVAL {
-            staging.last_hold = now;
+        if cx.now.since(staging.last_hold) >= HOLD_INTERVAL {
+            staging.last_hold = cx.now;
             let donor = machine.donor();
             cx.send_copy_message(log, donor, CopyMessage::RetainLog { after });
         }
     }
 
-    fn stop_staging(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry, log: LogId) {
-        if let Some(StagingTransfer { machine: Some(machine), .. }) = self.staging.get_mut(&log) {
+    fn stop_staging(&mut self, cx: &mut Context, log: LogId) {
+        if let Some(machine) = self.receiver(log) {
             machine.end();
         }
-        self.drain_staging(cx, shards, log);
+        self.drain_staging(cx, log);
         self.staging.remove(&log);
     }
 
-    fn drain_staging(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry, log: LogId) {
+    fn drain_staging(&mut self, cx: &mut Context, log: LogId) {
         while let Some(StagingTransfer { stage, machine: Some(machine), .. }) =
             self.staging.get_mut(&log)
         {
@@ -425,33 +358,31 @@ impl Restores {
                 ReceiverAction::Send(message) => cx.send_copy_message(log, donor, message),
                 ReceiverAction::Call(call) => cx.out.push_back(Output::Copy { log, call }),
                 ReceiverAction::DonorFailed { reason, .. } => {
-                    self.staging_ended(cx, shards, log, stage, Some(reason));
+                    self.staging_ended(cx, log, stage, Some(reason));
                 }
                 ReceiverAction::Failed(fault) => {
-                    self.staging_ended(cx, shards, log, stage, Some(fault.to_string()));
+                    self.staging_ended(cx, log, stage, Some(fault.to_string()));
                 }
-                ReceiverAction::Staged(_) => self.staging_ended(cx, shards, log, stage, None),
+                ReceiverAction::Staged(_) => self.staging_ended(cx, log, stage, None),
                 ReceiverAction::Ready { .. } => {}
             }
         }
     }
 
-    fn staging_ended(
+    /// Reports the end of a staging transfer, or of staging a file uploaded to this node.
+    pub(crate) fn staging_ended(
         &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
+        cx: &mut Context,
         log: LogId,
         stage: StageId,
         failed: Option<String>,
     ) {
-        let Some(staging) = self.staging.get(&log).filter(|s| s.stage == stage) else {
-            return;
-        };
-        let leader = staging.leader;
+        let staging = self.staging.get(&log).filter(|staging| staging.stage == stage);
+        let Some(&StagingTransfer { leader, .. }) = staging else { return };
         self.staging.remove(&log);
         if failed.is_none() {
             self.staged.insert(log, stage);
-            if let Some(shard) = shards.touch(log) {
+            if let Some(shard) = cx.shards.touch(log) {
                 shard.expect_restore(stage);
             }
         }
@@ -460,7 +391,7 @@ impl Restores {
 
     fn report_staged(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
         leader: NodeId,
         log: LogId,
         stage: StageId,
@@ -474,8 +405,7 @@ impl Restores {
         }
     }
 
-    /// Records whether a copy staged the file.
-    pub(crate) fn on_staged(
+    fn on_staged(
         &mut self,
         now: Time,
         from: NodeId,
@@ -486,43 +416,18 @@ impl Restores {
         let Some(running) = self.running.get_mut(&log).filter(|r| r.stage == stage) else {
             return;
         };
-        match failed {
-            None => {
-                running.failed.remove(&from);
-                running.staged.insert(from);
-            }
-            Some(reason) => {
-                running.failed.insert(from, reason);
-            }
+        if let Some(reason) = failed {
+            running.failed.insert(from, reason);
+        } else {
+            running.failed.remove(&from);
+            running.staged.insert(from);
         }
         self.next_check = now;
     }
 
-    /// Deletes a staged file that the leader of its term will never refer to in an entry.
-    pub(crate) fn on_unstage(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        from: NodeId,
-        log: LogId,
-        stage: StageId,
-    ) {
-        let Some(raft) = shards.all.get(&log).map(|local| local.log()) else { return };
-        if raft.term() == stage.term && raft.leader() == Some(from) {
-            self.unstage_locally(cx, shards, log, stage);
-        }
-    }
-
-    /// Deletes a staged file that is no longer needed.
-    pub(crate) fn unstage_locally(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        log: LogId,
-        stage: StageId,
-    ) {
+    pub(crate) fn unstage_locally(&mut self, cx: &mut Context, log: LogId, stage: StageId) {
         if self.staging.get(&log).is_some_and(|staging| staging.stage == stage) {
-            self.stop_staging(cx, shards, log);
+            self.stop_staging(cx, log);
         }
         self.staged.retain(|of, local| *of != log || *local != stage);
         let call = CopyCall::Unstage(StageSelector::One(stage));
@@ -530,8 +435,8 @@ impl Restores {
     }
 
     /// Deletes the files staged in earlier terms once a copy has applied an entry of a later term.
-    pub(crate) fn sweep_stages(&mut self, cx: &mut Context<'_>, shards: &mut ShardRegistry) {
-        let terms = shards.all.iter();
+    pub(crate) fn sweep_stages(&mut self, cx: &mut Context) {
+        let terms = cx.shards.all.iter();
         let terms = terms.filter_map(|(log, local)| Some((*log, local.applied_term()?)));
         let due = |(log, term): &(LogId, Term)| self.swept.get(log) != Some(term);
         let due: Vec<(LogId, Term)> = terms.filter(due).collect();
@@ -539,60 +444,56 @@ impl Restores {
             self.swept.insert(log, term);
             self.staged.retain(|of, stage| *of != log || stage.term >= term);
             if self.staging.get(&log).is_some_and(|s| s.stage.term < term) {
-                self.stop_staging(cx, shards, log);
+                self.stop_staging(cx, log);
             }
             let call = CopyCall::Unstage(StageSelector::Before(term));
             cx.out.push_back(Output::Copy { log, call });
         }
     }
 
-    /// Passes a message from the source to the staging transfer.
-    pub(crate) fn staging_message(
+    /// Handles a message from the leader, from a staging copy, or from the source of a file.
+    pub(crate) fn on_message(
         &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
+        cx: &mut Context,
         from: NodeId,
         log: LogId,
         message: CopyMessage,
     ) {
-        let now = cx.now;
-        if let Some(StagingTransfer { machine: Some(machine), .. }) = self.staging.get_mut(&log)
-            && machine.donor() == from
-        {
-            machine.on_message(now, message);
-            self.drain_staging(cx, shards, log);
+        match message {
+            CopyMessage::Stage { stage, upload } => self.on_stage(cx, from, log, stage, upload),
+            CopyMessage::Staged { stage, failed } => {
+                self.on_staged(cx.now, from, log, stage, failed)
+            }
+            // Only the leader of its term knows that no entry will refer to the file.
+            CopyMessage::Unstage { stage } => {
+                let raft = cx.shards.shard(log).map(|local| local.log());
+                if raft.is_some_and(|r| r.term() == stage.term && r.leader() == Some(from)) {
+                    self.unstage_locally(cx, log, stage);
+                }
+            }
+            _ => {
+                if let Some(machine) = self.receiver(log).filter(|m| m.donor() == from) {
+                    machine.on_message(cx.now, message);
+                    self.drain_staging(cx, log);
+                }
+            }
         }
     }
 
-    /// Passes the result of a file operation to the staging transfer.
-    pub(crate) fn staging_answer(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        log: LogId,
-        answer: CopyResult,
-    ) {
-        let now = cx.now;
-        if let Some(StagingTransfer { machine: Some(machine), .. }) = self.staging.get_mut(&log) {
-            machine.on_answer(now, answer);
-            self.drain_staging(cx, shards, log);
-        }
+    /// The transfer of a file that is being staged from another node.
+    fn receiver(&mut self, log: LogId) -> Option<&mut SnapshotReceiver> {
+        self.staging.get_mut(&log)?.machine.as_mut()
     }
 
-    /// Handles the result of staging a file that was uploaded to this node.
-    pub(crate) fn on_local_upload_staged(
-        &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
-        log: LogId,
-        stage: StageId,
-        result: Result<(), Fault>,
-    ) {
-        self.staging_ended(cx, shards, log, stage, result.err().map(|fault| fault.to_string()));
+    pub(crate) fn staging_answer(&mut self, cx: &mut Context, log: LogId, answer: CopyResult) {
+        if let Some(machine) = self.receiver(log) {
+            machine.on_answer(cx.now, answer);
+            self.drain_staging(cx, log);
+        }
     }
 
     /// Drops the staging transfers from a disconnected peer. The leader requests them again.
-    pub(crate) fn staging_lost_link(&mut self, peer: NodeId) {
+    pub(crate) fn link_lost(&mut self, peer: NodeId) {
         self.staging.retain(|_, staging| {
             staging.machine.as_ref().is_none_or(|machine| machine.donor() != peer)
         });
@@ -600,16 +501,10 @@ impl Restores {
 }
 
 /// Whether a write quorum of voters has applied the restore entry.
-fn restore_reached_quorum(
-    cx: &View<'_>,
-    shards: &ShardRegistry,
-    copies: &Copies,
-    log: LogId,
-    index: Index,
-) -> bool {
-    let Some(local) = shards.all.get(&log) else { return false };
+fn restore_reached_quorum(cx: &Context, copies: &Copies, log: LogId, index: Index) -> bool {
+    let Some(local) = cx.shards.all.get(&log) else { return false };
     let restored = |node: &NodeId| {
-        let report = copies.report_of(cx, shards, log, *node);
+        let report = copies.report_of(cx, cx.shards, log, *node);
         report.is_some_and(|r| r.applied >= index && r.state == CopyState::Healthy)
     };
     // The voters may have changed since. The write quorum is that of the entry's membership.
@@ -620,8 +515,8 @@ fn restore_reached_quorum(
 }
 
 /// Installs a staged file once the local copy reaches the entry that refers to it.
-pub(crate) fn install_staged(cx: &mut Context<'_>, log: LogId, placing: RestoreInstall) {
-    let RestoreInstall { stage, at, generation } = placing;
+pub(crate) fn install_staged(cx: &mut Context, log: LogId, install: RestoreInstall) {
+    let RestoreInstall { stage, at, generation } = install;
     let metadata = cx.shard_name(log).iter().map(CopyIdentity::to_record).collect();
     let call = CopyCall::InstallStaged { stage, at, metadata, generation };
     cx.out.push_back(Output::Copy { log, call });
@@ -632,7 +527,7 @@ impl crate::node::Node {
     /// `Some` while this node leads a restore of the shard, with the entry's position once it is
     /// proposed.
     pub(crate) fn is_restoring(&self, log: LogId) -> Option<Option<crate::engine::Position>> {
-        let running = self.restores.running.get(&log)?;
+        let running = self.sql.restores.running.get(&log)?;
         let local = self.shards.all.get(&log)?;
         Some(match local.restore_state(running.stage) {
             Some(RestoreState::Proposed(at)) => Some(*at),
@@ -650,8 +545,8 @@ mod tests {
     fn a_restore_of_a_shard_that_is_not_led_here_is_refused() {
         let mut restores = Restores::default();
         let upload = Upload { node: NodeId(1), number: 1 };
-        let (shards, id) = (ShardRegistry::default(), RequestId(1));
-        let result = restores.restore(Time::ZERO, &shards, id, LogId(1), upload, Time(1));
+        let result =
+            restores.restore(&Fixture::new().context(), RequestId(1), LogId(1), upload, Time(1));
         assert_eq!(result, Err(ShardError::NotOwner { owner: None }));
         assert_eq!(restores.next(), None);
     }
@@ -661,12 +556,7 @@ mod tests {
         let (mut node, mut restores) = (Fixture::new(), Restores::default());
         let stage = StageId { term: Term(1), number: 1 };
         restores.staged.insert(LogId(1), stage);
-        restores.unstage_locally(
-            &mut node.context(),
-            &mut ShardRegistry::default(),
-            LogId(1),
-            stage,
-        );
+        restores.unstage_locally(&mut node.context(), LogId(1), stage);
         assert!(restores.staged.is_empty());
         assert!(matches!(node.outputs()[..], [Output::Copy { call: CopyCall::Unstage(_), .. }]));
     }

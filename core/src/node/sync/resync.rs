@@ -42,7 +42,6 @@ struct PendingResync {
     last_error: Option<String>,
 }
 
-/// Pending and failed resync requests, by shard.
 #[derive(Default, Debug)]
 pub(crate) struct ResyncRequests {
     pending: BTreeMap<LogId, PendingResync>,
@@ -75,21 +74,18 @@ impl ResyncRequests {
         was_pending
     }
 
-    /// Records that a donor refused or aborted the transfer.
     pub(crate) fn record_donor_error(&mut self, log: LogId, reason: &str) {
         if let Some(order) = self.pending.get_mut(&log) {
             order.last_error = Some(reason.to_owned());
         }
     }
 
-    /// Restarts the request's timeout.
     pub(crate) fn renew(&mut self, log: LogId, now: Time) {
         if let Some(order) = self.pending.get_mut(&log) {
             order.deadline = now + RESYNC_TIMEOUT;
         }
     }
 
-    /// The failure message if the request has expired.
     pub(crate) fn expiry_reason(&self, log: LogId, now: Time) -> Option<String> {
         let order = self.pending.get(&log).filter(|order| order.deadline <= now)?;
         let none = "no other server's copy is as up to date as this one".to_owned();

@@ -1,14 +1,13 @@
 //! Compares the copies of a shard. The leader appends a marker entry and collects each copy's hash
 //! at that position.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::configuration::ShardRef;
 use crate::engine::HashScope;
 use crate::ids::{LinkId, LogId, NodeId};
-use crate::node::context::{Context, View};
-use crate::node::shards::registry::ShardRegistry;
+use crate::node::context::Context;
 use crate::protocol::Protocol;
 use crate::shard::{
     CopyHash, HashResult, HashUnavailable, Reply, RequestId, ShardError, VerifyMark,
@@ -40,9 +39,6 @@ pub(crate) struct Verifications {
 
 impl Verifications {
     pub(crate) fn next(&self) -> Option<Time> {
-        if self.running.is_empty() {
-            return None;
-        }
         self.running.values().map(|running| running.deadline).min()
     }
 
@@ -50,25 +46,21 @@ impl Verifications {
     /// deadline.
     pub(crate) fn compare_copies(
         &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
+        cx: &mut Context,
         id: RequestId,
         log: LogId,
         deadline: Time,
     ) -> Result<(), ShardError> {
         let (now, me) = (cx.now, cx.id());
-        let nodes: BTreeSet<NodeId> = match cx.cluster_config.and_then(|d| d.shard_of(log)) {
-            Some(shard) => shard.shard.copies.keys().copied().collect(),
-            None => BTreeSet::new(),
-        };
+        let nodes = cx.placed_on(log);
         // Markers are named by term, so only that term's leader may create them.
-        if !shards.all.get(&log).is_some_and(|local| local.log().is_established_leader()) {
+        if !cx.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader()) {
             return Err(ShardError::NotOwner { owner: None });
         }
         let in_progress = self.running.keys().any(|(of, _)| *of == log);
         self.last += 1;
         let number = self.last;
-        let shard = shards.touch(log).filter(|_| !in_progress).ok_or(ShardError::Busy)?;
+        let shard = cx.shards.touch(log).filter(|_| !in_progress).ok_or(ShardError::Busy)?;
         let mark = VerifyMark { term: shard.log().term(), number };
         // Append the marker first, so that no peer waits for one that failed. The entry is sent at
         // the end of this input, after the packets below, so peers already expect it when it
@@ -102,8 +94,7 @@ impl Verifications {
     /// Handles the leader's request for the local copy's hash at a marker.
     pub(crate) fn on_verify(
         &mut self,
-        cx: &mut Context<'_>,
-        shards: &mut ShardRegistry,
+        cx: &mut Context,
         (link, peer): (LinkId, NodeId),
         log: LogId,
         mark: VerifyMark,
@@ -112,13 +103,10 @@ impl Verifications {
         let now = cx.now;
         let is_server = cx.is_server(peer);
         let peer_requests = self.peer_requests.len();
-        let local = shards.touch(log).filter(|_| is_server && peer_requests < PEER_REQUESTS_MAX);
+        let local = cx.shards.touch(log).filter(|_| is_server && peer_requests < PEER_REQUESTS_MAX);
         let Some(shard) = local else {
-            cx.send_packet(
-                link,
-                &Packet::Verified { log, mark, hashed: Err(HashUnavailable::Busy) },
-            );
-            return;
+            let hashed = Err(HashUnavailable::Busy);
+            return cx.send_packet(link, &Packet::Verified { log, mark, hashed });
         };
         shard.expect_mark(now, mark, now + timeout);
         self.peer_requests.insert((log, mark), (link, now + timeout * 2));
@@ -127,7 +115,7 @@ impl Verifications {
     /// Delivers the local copy's hash at a marker, or the reason why there is none.
     pub(crate) fn on_local_hash(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
         log: LogId,
         mark: VerifyMark,
         hashed: HashResult,
@@ -141,18 +129,8 @@ impl Verifications {
         self.on_hash(cx.id(), None, (log, mark), hashed)
     }
 
-    /// Records a peer's hash at a marker.
-    pub(crate) fn on_verified(
-        &mut self,
-        (link, peer): (LinkId, NodeId),
-        log: LogId,
-        mark: VerifyMark,
-        hashed: HashResult,
-    ) -> Option<Completion> {
-        self.on_hash(peer, Some(link), (log, mark), hashed)
-    }
-
-    fn on_hash(
+    /// Records the hash of `node`'s copy at a marker. `over` is the link that it arrived on.
+    pub(crate) fn on_hash(
         &mut self,
         node: NodeId,
         over: Option<LinkId>,
@@ -168,7 +146,7 @@ impl Verifications {
     }
 
     /// Marks the servers that were queried over a closed link as unreachable.
-    pub(crate) fn verify_link_down(&mut self, link: LinkId) -> Vec<Completion> {
+    pub(crate) fn link_down(&mut self, link: LinkId) -> Vec<Completion> {
         self.peer_requests.retain(|_, (of, _)| *of != link);
         let mut lost = Vec::new();
         for (of, running) in &self.running {
@@ -182,32 +160,21 @@ impl Verifications {
 
     /// Finishes comparisons that have timed out. After a loss of leadership the marker may be lost,
     /// so those requests are redirected to the next owner.
-    pub(crate) fn drive_verify(
-        &mut self,
-        cx: &View<'_>,
-        shards: &ShardRegistry,
-    ) -> Vec<Completion> {
-        if self.running.is_empty() && self.peer_requests.is_empty() {
-            return Vec::new();
-        }
-        let now = cx.now;
-        self.peer_requests.retain(|_, (_, deadline)| now < *deadline);
+    pub(crate) fn drive(&mut self, cx: &Context) -> Vec<Completion> {
+        self.peer_requests.retain(|_, (_, deadline)| cx.now < *deadline);
         let running = self.running.iter();
         let late: Vec<(LogId, VerifyMark)> =
-            running.filter(|(_, running)| now >= running.deadline).map(|(of, _)| *of).collect();
+            running.filter(|(_, running)| cx.now >= running.deadline).map(|(of, _)| *of).collect();
         let mut done: Vec<_> =
             late.into_iter().filter_map(|of| self.finish_comparison(of)).collect();
         let leads = |(log, mark): &(LogId, VerifyMark)| {
-            let log = shards.all.get(log).map(|shard| shard.log());
+            let log = cx.shards.all.get(log).map(|shard| shard.log());
             log.is_some_and(|raft| raft.is_leader() && raft.term() == mark.term)
         };
-        let running = self.running.keys().copied();
-        let lost: Vec<(LogId, VerifyMark)> = running.filter(|of| !leads(of)).collect();
-        for of in lost {
-            let Some(ActiveComparison { id, .. }) = self.running.remove(&of) else { continue };
-            let me = cx.id();
-            let leader = shards.all.get(&of.0).and_then(|shard| shard.log().leader());
-            let owner = leader.filter(|leader| *leader != me);
+        for ((log, _), ActiveComparison { id, .. }) in
+            self.running.extract_if(.., |of, _| !leads(of))
+        {
+            let owner = cx.shards.leader(log).filter(|leader| *leader != cx.id());
             done.push((id, Reply::Failed(ShardError::NotOwner { owner })));
         }
         done
@@ -253,14 +220,11 @@ mod tests {
         verify.running.insert((log, mark), running);
 
         let refusal = Err(HashUnavailable::Busy);
-        assert_eq!(verify.on_verified((LinkId(2), NodeId(2)), log, mark, refusal), None);
+        assert_eq!(verify.on_hash(NodeId(2), Some(LinkId(2)), (log, mark), refusal), None);
         let copies = vec![
             CopyHash { node: NodeId(2), hashed: Err(HashUnavailable::Busy) },
             CopyHash { node: NodeId(3), hashed: Err(HashUnavailable::Unreachable) },
         ];
-        assert_eq!(
-            verify.verify_link_down(LinkId(3)),
-            [(RequestId(7), Reply::Compared { copies })]
-        );
+        assert_eq!(verify.link_down(LinkId(3)), [(RequestId(7), Reply::Compared { copies })]);
     }
 }

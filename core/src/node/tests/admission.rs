@@ -1,28 +1,6 @@
 //! A cluster with users and the default password admits no new node from another host.
 
-use super::databases::create_demo_with_table;
-use super::lifecycle::{SECOND, dynamic};
-use super::world::World;
-use crate::configuration::{ConfigCommand, Rejection, Settings, UserChange, UserRole};
-use crate::{Command, DatabaseId, Event, Protocol};
-
-/// One stopped, dynamic node with the default password on each of `hosts`.
-pub(super) fn on_hosts(hosts: &[u8]) -> World {
-    let mut world = World::new();
-    for (number, host) in hosts.iter().enumerate() {
-        world.add(&format!("n{number}"), dynamic());
-        let config = &mut world.machines[number].config;
-        config.addresses.node.set_ip([10, 0, 0, *host].into());
-        config.default_password = true;
-    }
-    world
-}
-
-#[track_caller]
-pub(super) fn start(world: &mut World, nodes: &[usize], expected_members: &[usize]) {
-    nodes.iter().for_each(|node| world.start(*node));
-    assert!(world.until(SECOND * 20, |w| w.has_converged(expected_members)), "{world:?}");
-}
+use super::*;
 
 fn add_user(world: &mut World) {
     let change = UserChange::Add { role: UserRole::Admin, password: None };
@@ -33,18 +11,18 @@ fn add_user(world: &mut World) {
 #[test]
 fn only_local_and_returning_nodes_are_admitted() {
     let mut world = on_hosts(&[1, 2, 1, 3, 4]);
-    start(&mut world, &[0, 1], &[0, 1]);
+    start_members(&mut world, &[0, 1], &[0, 1]);
     add_user(&mut world);
-    world.command(1, Command::Stop);
-    assert!(world.until(SECOND * 20, |w| w.machines[1].stopped.is_some() && w.has_converged(&[0])));
-    start(&mut world, &[1, 2], &[0, 1, 2]);
+    world.stop(1);
+    world.wait(SECOND * 20, |w| w[1].stopped.is_some() && w.has_converged(&[0]));
+    start_members(&mut world, &[1, 2], &[0, 1, 2]);
 
-    world.machines[4].config.protocol = Protocol::ACK_WATERMARKS;
+    world[4].config.protocol = Protocol::ACK_WATERMARKS;
     world.start(3);
     world.start(4);
     world.run(SECOND * 5);
     assert!(world.has_converged(&[0, 1, 2]), "{world:?}");
-    let refusal = |node| world.node(node).status(world.now).join_refused;
+    let refusal = |node| world.status(node).join_refused;
     assert_eq!(refusal(3), Some(Rejection::DefaultPassword));
     assert_eq!(refusal(4), None, "an older release could not decode it");
 }
@@ -54,21 +32,21 @@ fn a_cluster_on_another_host_is_not_merged_in_either_direction() {
     for (ours_has_data, theirs_has_data) in [(true, false), (false, true), (true, true)] {
         let mut world = on_hosts(&[1, 2]);
         world.cut(0, 1);
-        start(&mut world, &[0], &[0]);
-        start(&mut world, &[1], &[1]);
+        start_members(&mut world, &[0], &[0]);
+        start_members(&mut world, &[1], &[1]);
         add_user(&mut world);
         if ours_has_data {
             create_demo_with_table(&mut world, 0, &Settings::default());
         }
         if theirs_has_data {
-            let (name, id, rules) = ("other".to_owned(), DatabaseId(8), Box::default());
-            world.command(1, Command::Change(ConfigCommand::CreateDatabase { name, id, rules }));
+            let create = ConfigCommand::create_database("other", DatabaseId(8));
+            world.command(1, Command::Change(create));
         }
         world.run(SECOND);
         world.heal();
         world.run(SECOND * 15);
         assert!(world.has_converged(&[0]) && world.has_converged(&[1]), "{world:?}");
-        let events = &world.machines[0].events;
+        let events = &world[0].events;
         assert!(events.iter().any(|event| matches!(event, Event::PeerNotAdmitted { .. })));
     }
 }

@@ -1,21 +1,10 @@
 //! Barriers wait for reachable servers, and only for those.
 
-use super::databases::{insert, keys, log, with_database, write};
-use super::lifecycle::{SECOND, cluster};
-use super::world::World;
-use crate::configuration::{ConfigCommand, Defaults, Role, Settings};
-use crate::wire::BarrierScope;
-use crate::{Command, DatabaseId, NodeId, Protocol, Reply};
-
-fn run(world: &mut World, command: Command) -> Reply {
-    let id = world.command(0, command);
-    assert!(world.until(SECOND * 20, |w| w.machines[0].replies.contains_key(&id)));
-    world.machines[0].replies[&id].clone()
-}
+use super::*;
 
 fn wait(world: &mut World, scope: BarrierScope) -> Vec<NodeId> {
-    let version = world.node(0).configuration().unwrap().version;
-    match run(world, Command::Barrier { version, scope, timeout: SECOND * 5 }) {
+    let version = world.config(0).version;
+    match world.call(0, SECOND * 20, Command::Barrier { version, scope, timeout: SECOND * 5 }) {
         Reply::Barrier { pending } => pending,
         other => panic!("{other:?}"),
     }
@@ -25,29 +14,28 @@ fn wait(world: &mut World, scope: BarrierScope) -> Vec<NodeId> {
 fn a_new_database_is_usable_despite_a_silent_server_and_an_old_release() {
     let mut world = cluster(5, &Defaults::default());
     world.kill(3);
-    world.machines[3].config.protocol = Protocol::ACK_WATERMARKS;
+    world[3].config.protocol = Protocol::ACK_WATERMARKS;
     world.start(3);
     world.run(SECOND * 2);
-    world.machines[2].sync_latency = SECOND;
+    world[2].sync_latency = SECOND;
     (0..4).for_each(|at| world.cut(at, 4));
-    let (name, id, rules) = ("demo".to_owned(), DatabaseId(7), Box::default());
-    run(&mut world, Command::Change(ConfigCommand::CreateDatabase { name, id, rules }));
+    world.call(0, SECOND * 20, Command::Change(create_demo(DatabaseRules::default())));
     assert_eq!(wait(&mut world, BarrierScope::Database("demo".to_owned())), []);
     for at in 0..3 {
         let shard = world.node(at).shard(log(&world, at, "demo")).unwrap();
         assert!(shard.is_open() && shard.log().leader().is_some());
     }
-    assert_eq!(world.node(3).status(world.now).counters.packets_bad, 0);
+    assert_eq!(world.status(3).counters.packets_bad, 0);
 }
 
 #[test]
 fn a_slow_server_is_awaited_and_named_at_the_timeout() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
+    let mut world = demo(3).0;
     assert_eq!(wait(&mut world, BarrierScope::Database("demo".to_owned())), []);
     world.run(SECOND);
     let log = log(&world, 0, "demo");
-    let slow = (1..3).find(|at| !world.node(*at).shard(log).unwrap().is_owner()).unwrap();
-    world.machines[slow].engine = SECOND * 7;
+    let slow = (1..3).find(|at| !world.shard(*at, log).is_owner()).unwrap();
+    world[slow].engine = SECOND * 7;
     let index = write(&mut world, 0, insert(1)).applied_at().unwrap().index;
     assert_eq!(wait(&mut world, BarrierScope::Entry { log, index }), [world.id(slow)]);
     assert_eq!(wait(&mut world, BarrierScope::Entry { log, index }), []);
@@ -56,9 +44,9 @@ fn a_slow_server_is_awaited_and_named_at_the_timeout() {
 
 #[test]
 fn a_demoted_server_has_lost_its_votes() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
+    let mut world = demo(3).0;
     world.run(SECOND * 2);
-    run(&mut world, Command::SetRole { server: "n2".to_owned(), role: Role::Replica });
+    world.call(0, SECOND * 20, Command::SetRole { server: "n2".to_owned(), role: Role::Replica });
     assert_eq!(wait(&mut world, BarrierScope::Membership), []);
     assert!(world.node(0).logs().all(|(_, raft)| !raft.membership().is_voter(world.id(2))));
 }

@@ -1,46 +1,29 @@
 //! Merging clusters whose databases conflict.
 
-use std::collections::BTreeSet;
-
-use super::databases;
-use super::databases::{await_reply, is_done};
-use super::import::{
-    TABLE, await_keys_everywhere, change, create_database, fill, insert, rows, send_write,
-};
-use super::lifecycle::{SECOND, coordinator};
-use super::merge::{await_single_cluster, partitioned_clusters, recover, restart_dissolved};
-use super::world::{STEP, World};
-use crate::configuration::{ConfigCommand, DatabaseRules, PlacementRule, Rejection, ShardRules};
-use crate::node::MergeError;
-use crate::shard::SqlKind;
-use crate::{Command, CommandError, Event, Protocol, Reply, StopReason};
+use super::*;
 
 /// The first machine of the second cluster, where the first cluster has two servers.
 const JOINER: usize = 2;
 
-/// Two separated clusters, each with a database `demo`: rows 0..3 in the first, 10..13 in the second.
+/// Two separated clusters, each with a database `demo`: rows 0..3 in the first, 10..13 in the
+/// second.
 fn conflict(first: usize, second: usize) -> World {
     let (mut world, _) = partitioned_clusters(&[first, second]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
-    fill(&mut world, first, "demo", DatabaseRules::default(), 10..13);
+    fill(&mut world, 0, "demo", 0..3);
+    fill(&mut world, first, "demo", 10..13);
     world.run(SECOND);
     world
 }
 
-fn restart(world: &mut World, at: usize) {
-    world.kill(at);
-    world.start(at);
-}
-
 fn point(world: &mut World, at: usize, target: usize) {
-    world.machines[at].config.join.targets = vec![world.machines[target].config.addresses.node];
+    world[at].config.join.targets = vec![world[target].config.addresses.node];
 }
 
 /// Waits for a machine to dissolve and returns the durable rows of its only archived shard.
 #[track_caller]
 fn archived_rows(world: &mut World, at: usize) -> Vec<i64> {
-    assert!(world.until(SECOND * 14, |w| w.machines[at].stopped.is_some()), "{world:?}");
-    let machine = &world.machines[at];
+    world.await_stop(SECOND * 14, at);
+    let machine = &world[at];
     let Some(StopReason::Dissolved { archived, .. }) = &machine.stopped else {
         panic!("{world:?}")
     };
@@ -55,33 +38,32 @@ fn assert_stays_split(world: &mut World, at: usize) {
     world.heal();
     world.run(SECOND * 12);
     for at in [0, at] {
-        assert_eq!(world.machines[at].stopped, None);
-        assert_eq!(world.node(at).status(world.now).split_with.len(), 1, "{world:?}");
+        assert_eq!(world[at].stopped, None);
+        assert_eq!(world.status(at).split_with.len(), 1, "{world:?}");
     }
     let key = i64::try_from(world.now.0).unwrap();
-    assert!(is_done(&insert(world, at, "demo", key)));
+    assert_done(&insert_into(world, at, "demo", key));
 }
 
 fn request_merge(world: &mut World, at: usize, target: usize) -> Reply {
     let into = world.node(target).cluster().unwrap();
     let id = world.command(at, Command::Merge { into });
-    world.machines[at].replies[&id].clone()
+    world[at].replies[&id].clone()
 }
 
 fn await_reservation(world: &mut World) {
-    let reserved = |w: &World| !w.node(0).configuration().unwrap().reservations.is_empty();
-    assert!(world.until(SECOND * 10, reserved), "{world:?}");
+    world.wait(SECOND * 10, |w| !w.config(0).reservations.is_empty());
 }
 
 #[test]
 fn a_starting_server_archives_conflicts_and_imports_the_rest() {
     let mut world = conflict(2, 1);
-    fill(&mut world, JOINER, "solo", DatabaseRules::default(), 20..22);
-    restart(&mut world, JOINER);
+    fill(&mut world, JOINER, "solo", 20..22);
+    world.restart(JOINER);
     world.heal();
     assert_eq!(archived_rows(&mut world, JOINER), rows(10..13));
-    assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
-    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(20..22)), "{world:?}");
+    await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
+    await_keys_everywhere(&mut world, "solo", "main", &rows(20..22));
     let mut events = world.machines.iter().flat_map(|machine| &machine.events);
     assert!(!events.any(|event| matches!(event, Event::Split { .. })));
 }
@@ -90,7 +72,7 @@ fn a_starting_server_archives_conflicts_and_imports_the_rest() {
 fn a_server_that_meets_the_cluster_after_startup_keeps_its_data() {
     let mut world = conflict(2, 1);
     point(&mut world, JOINER, 0);
-    restart(&mut world, JOINER);
+    world.restart(JOINER);
     world.run(SECOND * 11);
     assert_stays_split(&mut world, JOINER);
 }
@@ -100,7 +82,7 @@ fn a_cluster_that_shrank_or_was_recovered_to_one_server_keeps_its_data() {
     for recovered in [false, true] {
         let mut world = conflict(2, 2);
         if !recovered {
-            world.command(JOINER, Command::RemoveServer { server: "n3".to_owned() });
+            world.command(JOINER, remove("n3"));
             world.run(SECOND * 3);
         }
         world.kill(3);
@@ -111,36 +93,34 @@ fn a_cluster_that_shrank_or_was_recovered_to_one_server_keeps_its_data() {
         point(&mut world, JOINER, 0);
         world.start(JOINER);
         assert_stays_split(&mut world, JOINER);
-        assert_eq!(world.node(JOINER).configuration().unwrap().servers.len(), 1);
+        assert_eq!(world.config(JOINER).servers.len(), 1);
     }
 }
 
 #[test]
 fn opting_out_or_an_older_cluster_prevents_archiving() {
     let mut world = conflict(2, 1);
-    world.machines[JOINER].config.join.auto_archive = false;
-    restart(&mut world, JOINER);
+    world[JOINER].config.join.auto_archive = false;
+    world.restart(JOINER);
     assert_stays_split(&mut world, JOINER);
 
-    world.machines[JOINER].config.join.auto_archive = true;
-    (0..2).for_each(|at| world.machines[at].config.protocol = Protocol::ACK_WATERMARKS);
-    (0..3).for_each(|at| restart(&mut world, at));
+    world[JOINER].config.join.auto_archive = true;
+    (0..2).for_each(|at| world[at].config.protocol = Protocol::ACK_WATERMARKS);
+    (0..3).for_each(|at| world.restart(at));
     assert_stays_split(&mut world, JOINER);
-    assert_eq!(
-        request_merge(&mut world, JOINER, 0),
-        Reply::Failed(MergeError::OlderRelease.into())
-    );
-    assert!((0..2).all(|at| world.node(at).status(world.now).counters.packets_bad == 0));
+    let refused = Reply::Failed(MergeError::OlderRelease.into());
+    assert_eq!(request_merge(&mut world, JOINER, 0), refused);
+    assert!((0..2).all(|at| world.status(at).counters.packets_bad == 0));
 }
 
 #[test]
 fn a_cluster_without_rows_does_not_win_even_if_it_gains_rows_later() {
     let (mut world, _) = partitioned_clusters(&[2, 1]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..0);
-    fill(&mut world, JOINER, "demo", DatabaseRules::default(), 10..13);
-    restart(&mut world, JOINER);
+    fill(&mut world, 0, "demo", 0..0);
+    fill(&mut world, JOINER, "demo", 10..13);
+    world.restart(JOINER);
     assert_stays_split(&mut world, JOINER);
-    assert!(is_done(&insert(&mut world, 0, "demo", 1)));
+    assert_done(&insert_into(&mut world, 0, "demo", 1));
     assert_stays_split(&mut world, JOINER);
 }
 
@@ -148,13 +128,12 @@ fn a_cluster_without_rows_does_not_win_even_if_it_gains_rows_later() {
 fn a_written_database_without_tables_does_not_replace_data() {
     let (mut world, _) = partitioned_clusters(&[1, 1]);
     create_database(&mut world, 0, "demo", 7, DatabaseRules::default());
-    let no_statements = crate::engine::Transaction { statements: Vec::new() };
-    let session = world.sql(0, "demo", SqlKind::OpenSession, no_statements);
-    let reply = await_reply(&mut world, 0, session);
-    assert!(matches!(reply, crate::shard::Reply::Session { .. }), "{reply:?}");
-    fill(&mut world, 1, "demo", DatabaseRules::default(), 10..13);
+    let no_statements = Transaction { statements: Vec::new() };
+    let reply = world.query(0, "demo", SqlKind::OpenSession, no_statements);
+    assert_matches!(reply, SqlReply::Session { .. });
+    fill(&mut world, 1, "demo", 10..13);
     point(&mut world, 1, 0);
-    restart(&mut world, 1);
+    world.restart(1);
     assert_stays_split(&mut world, 1);
 }
 
@@ -162,15 +141,15 @@ fn a_written_database_without_tables_does_not_replace_data() {
 fn of_two_single_servers_only_one_that_points_at_the_other_gives_way() {
     for (joiner, target, archived, kept) in [(0, 1, 0..3, 10..13), (1, 0, 10..13, 0..3)] {
         let mut world = conflict(1, 1);
-        world.machines[joiner].config.join.targets = vec![([127, 0, 0, 9], 1).into()];
-        restart(&mut world, joiner);
+        world[joiner].config.join.targets = vec![([127, 0, 0, 9], 1).into()];
+        world.restart(joiner);
         world.heal();
         world.run(SECOND * 5);
-        assert_eq!(world.machines[joiner].stopped, None);
+        assert_eq!(world[joiner].stopped, None);
         point(&mut world, joiner, target);
-        restart(&mut world, joiner);
+        world.restart(joiner);
         assert_eq!(archived_rows(&mut world, joiner), rows(archived));
-        assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(kept)), "{world:?}");
+        await_keys_everywhere(&mut world, "demo", "main", &rows(kept));
     }
 }
 
@@ -179,7 +158,7 @@ fn two_servers_that_point_at_each_other_stay_split() {
     let mut world = conflict(1, 1);
     for at in [0, 1] {
         point(&mut world, at, 1 - at);
-        restart(&mut world, at);
+        world.restart(at);
     }
     assert_stays_split(&mut world, 1);
 }
@@ -188,31 +167,28 @@ fn two_servers_that_point_at_each_other_stay_split() {
 fn a_never_written_database_gives_way_on_either_side() {
     for (written, unwritten) in [(2, 1), (1, 1), (1, 3), (2, 2)] {
         let (mut world, _) = partitioned_clusters(&[written, unwritten]);
-        fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
+        fill(&mut world, 0, "demo", 0..3);
         create_database(&mut world, written, "DEMO", 7, DatabaseRules::default());
         world.run(SECOND * 11);
         point(&mut world, 0, written);
-        restart(&mut world, 0);
+        world.restart(0);
         world.heal();
-        assert!(
-            await_keys_everywhere(&mut world, "demo", "main", &rows(0..3)),
-            "{written}+{unwritten}: {world:?}"
-        );
+        await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
     }
 }
 
 #[test]
 fn a_first_write_that_commits_during_sealing_cancels_the_merge() {
     let (mut world, _) = partitioned_clusters(&[2, 1]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
+    fill(&mut world, 0, "demo", 0..3);
     create_database(&mut world, JOINER, "demo", 7, DatabaseRules::default());
     world.heal();
     await_reservation(&mut world);
-    world.machines[JOINER].engine = SECOND / 5;
+    world[JOINER].engine = SECOND / 5;
     let write = send_write(&mut world, JOINER, "demo", "main", TABLE, 0);
-    assert!(is_done(&await_reply(&mut world, JOINER, write)));
+    assert_done(&await_reply(&mut world, JOINER, write));
     assert_stays_split(&mut world, JOINER);
-    assert!(world.node(0).configuration().unwrap().reservations.is_empty());
+    assert!(world.config(0).reservations.is_empty());
 }
 
 #[test]
@@ -221,8 +197,8 @@ fn recreating_the_remote_database_after_the_decision_cancels_the_merge() {
     assert_stays_split(&mut world, JOINER);
     request_merge(&mut world, JOINER, 0);
     await_reservation(&mut world);
-    change(&mut world, 0, ConfigCommand::DropDatabase { name: "demo".to_owned() });
-    fill(&mut world, 1, "demo", DatabaseRules::default(), 5..6);
+    change(&mut world, 0, drop_database("demo"));
+    fill(&mut world, 1, "demo", 5..6);
     world.run(SECOND * 3);
     let changed = Reply::Failed(MergeError::DatabasesChanged.into());
     assert_eq!(request_merge(&mut world, JOINER, 0), changed);
@@ -233,43 +209,41 @@ fn recreating_the_remote_database_after_the_decision_cancels_the_merge() {
 fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive() {
     for operations in 0..8 {
         let mut world = conflict(2, 1);
-        restart(&mut world, JOINER);
+        world.restart(JOINER);
         world.heal();
         await_reservation(&mut world);
-        world.machines[JOINER].written = 0;
-        world.machines[JOINER].crash_after = Some(operations);
+        world[JOINER].written = 0;
+        world[JOINER].crash_after = Some(operations);
         let mut writes = Vec::new();
         for key in 100..600 {
-            writes.push((key, world.sql(JOINER, "demo", SqlKind::Write, databases::insert(key))));
+            writes.push((key, world.sql(JOINER, "demo", SqlKind::Write, insert(key))));
             world.run(STEP * 20);
-            if world.machines[JOINER].stopped.is_some() {
+            if world[JOINER].stopped.is_some() {
                 break;
-            } else if world.machines[JOINER].node.is_none() {
-                world.start(JOINER);
             }
+            world.start_if_down(JOINER);
         }
         // The process also dies after dissolving, before it has moved any file.
-        world.machines[JOINER].crash_after = None;
+        world[JOINER].crash_after = None;
         world.start(JOINER);
-        writes.push((999, world.sql(JOINER, "demo", SqlKind::Write, databases::insert(999))));
+        writes.push((999, world.sql(JOINER, "demo", SqlKind::Write, insert(999))));
         let archived = BTreeSet::from_iter(archived_rows(&mut world, JOINER));
-        writes.retain(|(_, id)| world.machines[JOINER].sql_replies.get(id).is_some_and(is_done));
-        assert!(
-            writes.iter().map(|(key, _)| *key).chain(10..13).all(|key| archived.contains(&key))
-        );
-        assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
+        writes.retain(|(_, id)| world[JOINER].sql_replies.get(id).is_some_and(is_done));
+        let mut acknowledged = writes.iter().map(|(key, _)| *key).chain(10..13);
+        assert!(acknowledged.all(|key| archived.contains(&key)));
+        await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
     }
 }
 
 #[test]
 fn a_reservation_without_databases_expires_when_its_server_disappears() {
     let mut world = conflict(2, 1);
-    restart(&mut world, JOINER);
+    world.restart(JOINER);
     world.heal();
     await_reservation(&mut world);
     world.kill(JOINER);
     world.run(SECOND * 8);
-    assert!(world.node(0).configuration().unwrap().reservations.is_empty());
+    assert!(world.config(0).reservations.is_empty());
 }
 
 #[test]
@@ -283,16 +257,16 @@ fn an_operator_merges_several_servers_from_a_follower_that_lacks_a_shard() {
         let shard = ShardRules { placements, owner: Some(owner), ..ShardRules::default() };
         let rules =
             DatabaseRules { shards: [("local".to_owned(), shard)].into(), ..Default::default() };
-        fill(&mut world, leader, "solo", rules, 20..22);
+        fill_with(&mut world, leader, "solo", rules, 20..22);
         world.heal();
         world.run(SECOND * 3);
         assert!(matches!(request_merge(&mut world, follower, 0), Reply::Done { .. }));
         assert_eq!(archived_rows(&mut world, follower), rows(10..13));
-        assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
-        assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(20..22)), "{world:?}");
+        await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
+        await_keys_everywhere(&mut world, "solo", "main", &rows(20..22));
         world.run(SECOND * 3);
-        let log = world.node(0).configuration().unwrap().databases["solo"].shards["local"].log;
-        assert_eq!(databases::keys(&world, leader, log), rows(20..22));
+        let log = world.config(0).databases["solo"].shards["local"].log;
+        assert_eq!(keys(&world, leader, log), rows(20..22));
     }
 }
 
@@ -302,7 +276,7 @@ fn removed_servers_rejoin_when_a_merge_is_interrupted() {
     assert_stays_split(&mut world, JOINER);
     request_merge(&mut world, JOINER, 0);
     await_reservation(&mut world);
-    restart(&mut world, JOINER);
+    world.restart(JOINER);
     assert_stays_split(&mut world, JOINER);
     assert!(world.has_converged(&[2, 3, 4]), "{world:?}");
 }
@@ -316,8 +290,8 @@ fn opposite_requests_and_duplicate_server_names_are_refused() {
     assert_stays_split(&mut world, JOINER);
     assert_eq!(request_merge(&mut world, JOINER, 0), Reply::Failed(MergeError::Opposed.into()));
 
-    world.machines[3].config.name = Some("n1".to_owned());
-    restart(&mut world, 3);
+    world[3].config.name = Some("n1".to_owned());
+    world.restart(3);
     world.run(SECOND * 3);
     request_merge(&mut world, JOINER, 0);
     world.run(SECOND * 2);
@@ -331,17 +305,17 @@ fn opposite_requests_and_duplicate_server_names_are_refused() {
 fn an_abandoned_cluster_and_its_recovered_successor_merge_in_either_direction() {
     for (at, target) in [(1, 0), (0, 1)] {
         let (mut world, _) = partitioned_clusters(&[3]);
-        fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
+        fill(&mut world, 0, "demo", 0..3);
         world.run(SECOND);
         world.kill(0);
         recover(&mut world, 0);
         world.start(0);
         world.run(SECOND * 8);
-        assert!(is_done(&insert(&mut world, at, "demo", 3)));
+        assert_done(&insert_into(&mut world, at, "demo", 3));
         assert!(matches!(request_merge(&mut world, at, target), Reply::Done { .. }));
         assert_eq!(archived_rows(&mut world, at), rows(0..4));
         restart_dissolved(&mut world);
         assert!(await_single_cluster(&mut world, 30), "{world:?}");
-        assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
+        await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
     }
 }

@@ -1,70 +1,31 @@
 //! Snapshot transfers between nodes: a copy that cannot catch up from the log is replaced, and a
 //! disk never holds less data than before.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
-
-use super::databases::{
-    await_reply, insert, is_done, keys, log, online, owner, sql, with_database, write,
+use super::*;
+use crate::transfer::{
+    ChunkData, ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult, DonorAction,
+    ReceiverAction, SnapshotDonor, SnapshotReceiver, TransferGoal,
 };
-use super::lifecycle::SECOND;
-use super::shard_moves::{configure, places};
-use super::world::World;
-use crate::configuration::{
-    ConfigCommand, CopyStatus, DatabaseRules, Defaults, PlacementRule, ServerStatus, Settings,
-    Shard, ShardRules,
-};
-use crate::engine::Fault;
-use crate::marks::reaches;
-use crate::node::{LocalCopyStatus, ResyncStatus};
-use crate::shard::{Consistency, ShardLimits, SqlKind};
-use crate::transfer::CopyState;
-use crate::wire::Request;
-use crate::{Command, Event, Generation, Index, LogId, Reply, SyncMethod};
-
-/// Three servers with a database of a few hundred chunks. Machine `at` is left stopped.
-pub(super) fn with_rows(rows: i64, at: usize) -> (World, LogId) {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    for key in 0..rows {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
-    world.run(SECOND);
-    let log = log(&world, 0, "demo");
-    for machine in &mut world.machines {
-        machine.config.shards.as_mut().unwrap().chunk_bytes = 4;
-    }
-    for machine in 0..3 {
-        world.kill(machine);
-    }
-    for machine in (0..3).filter(|m| *m != at) {
-        world.start(machine);
-    }
-    let others = (at + 1) % 3;
-    assert!(world.until(SECOND * 5, |w| online(w, others, "demo") >= 2), "{world:?}");
-    world.run(SECOND * 2);
-    (world, log)
-}
-
-/// Three servers with all copies online, and 20 rows.
-pub(super) fn online_with_rows(settings: &Settings) -> (World, LogId) {
-    let mut world = with_database(3, &Defaults::default(), settings);
-    let log = log(&world, 0, "demo");
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
-    for key in 0..20 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
-    (world, log)
-}
 
 fn has_open_copy(world: &World, at: usize, log: LogId) -> bool {
-    let local = world.machines[at].node.as_ref().and_then(|node| node.shard(log));
-    local.is_some_and(|local| local.is_open()) && world.machines[at].files.contains_key(&log)
+    let local = world[at].node.as_ref().and_then(|node| node.shard(log));
+    local.is_some_and(|local| local.is_open()) && world[at].files.contains_key(&log)
+}
+
+#[track_caller]
+fn assert_archived(machine: &Machine, log: LogId) {
+    assert!(!machine.disk.logs.contains_key(&log));
+    assert!(machine.files[&log].generations.is_empty());
+    assert_eq!(machine.files[&log].backups.len(), 1);
+}
+
+fn send_local_read(world: &mut World, at: usize) {
+    world.sql(at, "demo", SqlKind::Read(Consistency::Local), select_all());
 }
 
 fn transfer_counts(world: &World, at: usize) -> (usize, usize, Vec<(u64, u64)>) {
     let (mut began, mut failed, mut kept) = (0, 0, Vec::new());
-    for event in &world.machines[at].events {
+    for event in &world[at].events {
         match event {
             Event::TransferStarted { .. } => began += 1,
             Event::TransferFailed { .. } => failed += 1,
@@ -78,20 +39,16 @@ fn transfer_counts(world: &World, at: usize) -> (usize, usize, Vec<(u64, u64)>) 
 #[test]
 fn missing_copy_is_fetched_and_then_comes_online() {
     let (mut world, log) = with_rows(60, 2);
-    world.machines[2].files.clear();
-    world.start(2);
-    assert!(
-        world.until(SECOND * 5, |w| has_open_copy(w, 2, log) && online(w, 0, "demo") == 3),
-        "{world:?}"
-    );
-    assert_eq!(world.machines[2].disk.logs[&log].copy, Some(Generation(2)));
+    world.start_without_files(2);
+    world.wait(SECOND * 5, |w| has_open_copy(w, 2, log) && online(w, 0, "demo") == 3);
+    assert_eq!(world.generation(2, log), Some(Generation(2)));
     assert_eq!(keys(&world, 2, log), keys(&world, 0, log));
     let (began, failed, done_copies) = transfer_counts(&world, 2);
     assert_eq!((began, failed, done_copies.len()), (1, 0, 1));
     // The donor has deleted its export.
     world.run(SECOND);
     assert!(world.machines.iter().all(|m| m.files[&log].exports.is_empty()));
-    assert!(is_done(&write(&mut world, 2, insert(1000))));
+    assert_done(&write(&mut world, 2, insert(1000)));
     world.run(SECOND);
     assert_eq!(keys(&world, 2, log).last(), Some(&1000));
 }
@@ -99,14 +56,13 @@ fn missing_copy_is_fetched_and_then_comes_online() {
 #[test]
 fn incomplete_copy_is_not_recorded_as_online() {
     let (mut world, log) = with_rows(400, 2);
-    world.machines[2].files.clear();
-    world.start(2);
+    world.start_without_files(2);
     let id = world.id(2);
     let end = world.now + SECOND * 5;
     let mut seen = Vec::new();
     while world.now < end {
-        world.run(super::world::STEP);
-        let config = world.node(0).configuration().unwrap().clone();
+        world.run(STEP);
+        let config = world.config(0).clone();
         let status = config.databases["demo"].shards["main"].copies[&id];
         if seen.last() != Some(&status) {
             seen.push(status);
@@ -125,35 +81,29 @@ fn incomplete_copy_is_not_recorded_as_online() {
 fn resync_runs_with_a_donor_and_expires_without_one() {
     let (mut world, log) = with_rows(60, 2);
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
-    let order = Command::Sync { database: "demo".into(), shard: None, full: true, force: true };
-    let owner = (0..3).find(|at| world.node(*at).shard(log).unwrap().log().is_leader()).unwrap();
-    let before = world.machines[owner].disk.logs[&log].copy;
-    world.command(owner, order.clone());
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    let owner = (0..3).find(|at| world.leads(*at, log)).unwrap();
+    let before = world.generation(owner, log);
+    world.command(owner, force_resync());
     world.run(SECOND * 5);
-    assert_ne!(world.machines[owner].disk.logs[&log].copy, before, "{world:?}");
+    assert_ne!(world.generation(owner, log), before, "{world:?}");
     assert_eq!(transfer_counts(&world, owner).0, 1);
-    world.command(owner, order.clone());
-    for other in (0..3).filter(|at| *at != owner) {
-        world.kill(other);
-    }
+    world.command(owner, force_resync());
+    (0..3).filter(|at| *at != owner).for_each(|other| world.kill(other));
     world.run(SECOND * 40);
-    let request_id = world.command(owner, order);
+    let request_id = world.command(owner, force_resync());
     let expected = vec![("main".to_owned(), SyncMethod::NobodyElse)];
-    assert_eq!(world.machines[owner].replies[&request_id], Reply::Syncing { shards: expected });
+    assert_eq!(world[owner].replies[&request_id], Reply::Syncing { shards: expected });
     let expired = |event: &&Event| match event {
         Event::TransferFailed { donor: None, reason, .. } => reason.contains("expired"),
         _ => false,
     };
-    assert_eq!(world.machines[owner].events.iter().filter(expired).count(), 1);
-    let live = world.machines[owner].disk.logs[&log].copy;
+    assert_eq!(world[owner].events.iter().filter(expired).count(), 1);
+    let live = world.generation(owner, log);
     (0..3).filter(|at| *at != owner).for_each(|other| world.start(other));
-    assert!(world.until(SECOND * 10, |w| online(w, owner, "demo") == 3), "{world:?}");
+    world.wait(SECOND * 10, |w| online(w, owner, "demo") == 3);
     world.run(SECOND * 10);
-    assert_eq!(
-        world.machines[owner].disk.logs[&log].copy, live,
-        "an expired request must not run later"
-    );
+    assert_eq!(world.generation(owner, log), live, "an expired request must not run later");
 }
 
 fn force_resync() -> Command {
@@ -163,21 +113,17 @@ fn force_resync() -> Command {
 #[test]
 fn queued_resync_requests_do_not_expire() {
     let (mut world, _) = online_with_rows(&Settings::default());
-    let settings = Settings::default();
     let shards = (0..5).map(|n| (format!("s{n}"), ShardRules::default())).collect();
-    let id = world.node(0).configuration().unwrap().databases["demo"].id;
-    let rules = Box::new(DatabaseRules { settings, shards });
-    let configure =
-        ConfigCommand::Configure { name: "demo".into(), id, rules, drop: BTreeSet::new() };
-    world.command(0, Command::Change(configure));
+    send_configure(&mut world, 0, Settings::default(), shards);
     let all_online = |w: &World| {
-        let shards = &w.node(2).configuration().unwrap().databases["demo"].shards;
+        let shards = &w.config(2).databases["demo"].shards;
         let online = |status: &CopyStatus| *status == CopyStatus::Online;
-        let has_open_copy =
-            |shard: &Arc<Shard>| shard.copies.len() == 3 && shard.copies.values().all(online);
+        let has_open_copy = |shard: &Arc<crate::configuration::Shard>| {
+            shard.copies.len() == 3 && shard.copies.values().all(online)
+        };
         shards.len() == 6 && shards.values().all(has_open_copy)
     };
-    assert!(world.until(SECOND * 10, all_online), "{world:?}");
+    world.wait(SECOND * 10, all_online);
     world.run(SECOND);
     // There are more shards than transfer slots, and each transfer takes longer than the resync
     // timeout.
@@ -185,7 +131,7 @@ fn queued_resync_requests_do_not_expire() {
     world.command(2, force_resync());
     world.run(SECOND * 100);
     assert_eq!(transfer_counts(&world, 2).1, 0, "{world:?}");
-    let status = world.node(2).status(world.now);
+    let status = world.status(2);
     assert_eq!(status.own_copies.len(), 6);
     for own in status.own_copies.values() {
         assert_eq!((own.generation, &own.order), (Some(Generation(2)), &None));
@@ -195,26 +141,23 @@ fn queued_resync_requests_do_not_expire() {
 #[test]
 fn resync_fails_and_is_reported_when_the_disk_is_full() {
     let (mut world, log) = online_with_rows(&Settings::default());
-    let own = |w: &World| w.node(2).status(w.now).own_copies[&log].clone();
+    let own = |w: &World| w.status(2).own_copies[&log].clone();
     let live = own(&world).generation;
-    world.machines[2].files.get_mut(&log).unwrap().fail = Some(Fault::Full("no space".into()));
+    world[2].files.get_mut(&log).unwrap().fail = Some(Fault::Full("no space".into()));
     let request_id = world.command(2, force_resync());
     let expected = vec![("main".to_owned(), SyncMethod::Full { replaces: live })];
-    assert_eq!(world.machines[2].replies[&request_id], Reply::Syncing { shards: expected });
+    assert_eq!(world[2].replies[&request_id], Reply::Syncing { shards: expected });
     assert_eq!(own(&world).order, Some(ResyncStatus::Stands));
     world.run(SECOND * 20);
     let LocalCopyStatus { generation, order } = own(&world);
-    assert!(
-        matches!(&order, Some(ResyncStatus::Failed(reason)) if reason.contains("no space")),
-        "{order:?}"
-    );
+    assert_matches!(order, Some(ResyncStatus::Failed(reason)) if reason.contains("no space"));
     assert_eq!(generation, live);
     assert_eq!(transfer_counts(&world, 2).0, 1, "a failed request must not be retried");
-    assert_eq!(world.machines[2].files[&log].incoming, None, "the partly received file is deleted");
+    assert_eq!(world[2].files[&log].incoming, None, "the partly received file is deleted");
     // A new request starts afresh.
     world.command(2, force_resync());
     assert_eq!(own(&world).order, Some(ResyncStatus::Stands));
-    assert!(world.until(SECOND * 10, |w| own(w).generation > live), "{world:?}");
+    world.wait(SECOND * 10, |w| own(w).generation > live);
     assert_eq!(own(&world).order, None);
 }
 
@@ -222,27 +165,24 @@ fn resync_fails_and_is_reported_when_the_disk_is_full() {
 #[test]
 fn deposed_owner_does_not_mark_a_copy_online() {
     let (mut world, log) = with_rows(60, 2);
-    let leads = |w: &World, at: usize| w.node(at).shard(log).unwrap().log().is_leader();
+    let leads = |w: &World, at: usize| w.leads(at, log);
     let deposed = (0..2).find(|at| !leads(&world, *at)).unwrap();
-    world.machines[2].files.clear();
-    world.start(2);
-    world.machines[2].files.entry(log).or_default().fail = Some(Fault::Full("no space".into()));
+    world.start_without_files(2);
+    world[2].files.entry(log).or_default().fail = Some(Fault::Full("no space".into()));
     let id = world.id(2);
-    let status = |w: &World, at: usize| {
-        w.node(at).configuration().unwrap().databases["demo"].shards["main"].copies[&id]
-    };
-    let online = |w: &World| w.node(deposed).configuration().unwrap().servers[&id].status;
+    let status = |w: &World, at: usize| w.config(at).databases["demo"].shards["main"].copies[&id];
+    let online = |w: &World| w.config(deposed).servers[&id].status;
     world.run(SECOND);
     assert_eq!(online(&world), ServerStatus::Online);
     assert_ne!(status(&world, deposed), CopyStatus::Online);
-    let node = world.machines[deposed].node.as_mut().unwrap();
+    let node = world[deposed].node.as_mut().unwrap();
     let observed_version = node.configuration().unwrap().version;
     let grant =
         ConfigCommand::SetCopy { log, node: id, status: CopyStatus::Online, observed_version };
     node.submit_shard_request(Request::Change(grant));
     let end = world.now + SECOND;
     while world.now < end {
-        world.run(super::world::STEP);
+        world.run(STEP);
         let granted = (0..2).any(|at| status(&world, at) == CopyStatus::Online);
         assert!(!granted || has_open_copy(&world, 2, log), "{world:?}");
     }
@@ -250,7 +190,7 @@ fn deposed_owner_does_not_mark_a_copy_online() {
 
 /// Whether more than half of a snapshot has been received.
 fn has_received_half(world: &World, at: usize, log: LogId) -> bool {
-    let report = world.node(at).status(world.now).copies.into_iter();
+    let report = world.status(at).copies.into_iter();
     let mut own = report.filter(|(of, node, _)| *of == log && *node == world.id(at));
     own.any(|(_, _, r)| match r.state {
         CopyState::Receiving(p) => p.total > 0 && p.done * 2 > p.total,
@@ -261,18 +201,17 @@ fn has_received_half(world: &World, at: usize, log: LogId) -> bool {
 #[test]
 fn transfer_resumes_even_if_rereading_the_partial_file_is_slow() {
     let (mut world, log) = with_rows(200, 2);
-    world.machines[2].files.clear();
-    world.start(2);
-    assert!(world.until(SECOND * 5, |w| has_received_half(w, 2, log)), "{world:?}");
+    world.start_without_files(2);
+    world.wait(SECOND * 5, |w| has_received_half(w, 2, log));
     world.kill(2);
-    world.machines[2].file_latency = SECOND * 60;
+    world[2].file_latency = SECOND * 60;
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| transfer_counts(w, 2).0 == 2), "{world:?}");
+    world.wait(SECOND * 5, |w| transfer_counts(w, 2).0 == 2);
     world.run(SECOND);
-    world.machines[2].file_latency = super::world::STEP;
+    world[2].file_latency = STEP;
     world.run(SECOND * 50);
     assert!(!has_open_copy(&world, 2, log), "the partial file is still being read");
-    assert!(world.until(SECOND * 15, |w| has_open_copy(w, 2, log)), "{world:?}");
+    world.wait(SECOND * 15, |w| has_open_copy(w, 2, log));
     let (began, failed, copies) = transfer_counts(&world, 2);
     assert_eq!((began, failed), (2, 0));
     let (kept, bytes) = copies[0];
@@ -286,18 +225,17 @@ fn transfer_resumes_even_if_rereading_the_partial_file_is_slow() {
 fn transfer_resumes_from_another_donor_after_a_crash() {
     reaches!(CopyResumed);
     let (mut world, log) = with_rows(200, 2);
-    world.machines[2].files.clear();
-    world.start(2);
-    assert!(world.until(SECOND * 5, |w| has_received_half(w, 2, log)), "{world:?}");
-    let donor = world.machines[2].events.iter().find_map(|event| match event {
+    world.start_without_files(2);
+    world.wait(SECOND * 5, |w| has_received_half(w, 2, log));
+    let donor = world[2].events.iter().find_map(|event| match event {
         Event::TransferStarted { donor, .. } => Some(*donor),
         _ => None,
     });
     let donor = (0..2).find(|m| Some(world.id(*m)) == donor).unwrap();
-    let owner = world.node(2).shard(log).unwrap().log().leader();
+    let owner = world.shard(2, log).log().leader();
     assert_ne!(owner, Some(world.id(donor)), "the owner is not the preferred donor");
     world.kill(donor);
-    assert!(world.until(SECOND * 8, |w| has_open_copy(w, 2, log)), "{world:?}");
+    world.wait(SECOND * 8, |w| has_open_copy(w, 2, log));
     let (began, failed, copies) = transfer_counts(&world, 2);
     assert!(began >= 2 && failed >= 1, "{began} {failed}");
     let (kept, bytes) = copies[0];
@@ -308,11 +246,10 @@ fn transfer_resumes_from_another_donor_after_a_crash() {
 #[test]
 fn writes_continue_during_a_transfer_and_reach_the_new_copy() {
     let (mut world, log) = with_rows(200, 2);
-    world.machines[2].files.clear();
-    world.start(2);
+    world.start_without_files(2);
     let mut key = 1000;
     while !has_open_copy(&world, 2, log) {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
+        assert_done(&write(&mut world, 0, insert(key)));
         key += 1;
         assert!(key < 3000, "{world:?}");
     }
@@ -329,18 +266,14 @@ fn slow_export_completes_although_the_log_advances() {
         machine.compact_aggressively();
         machine.export_latency = SECOND * 8;
     }
-    for machine in 0..2 {
-        world.kill(machine);
-        world.start(machine);
-    }
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") >= 2), "{world:?}");
+    (0..2).for_each(|machine| world.restart(machine));
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") >= 2);
     world.run(SECOND * 2);
-    world.machines[2].files.clear();
-    world.start(2);
+    world.start_without_files(2);
     let end = world.now + SECOND * 20;
     let mut key = 1000;
     while !has_open_copy(&world, 2, log) && world.now < end {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
+        assert_done(&write(&mut world, 0, insert(key)));
         world.run(SECOND / 10);
         key += 1;
     }
@@ -350,47 +283,43 @@ fn slow_export_completes_although_the_log_advances() {
     assert_eq!(keys(&world, 2, log), keys(&world, 0, log));
     // The log retained for the transfer is compacted afterwards.
     for key in 2000..2010 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
+        assert_done(&write(&mut world, 0, insert(key)));
         world.run(SECOND);
     }
     for at in 0..2 {
-        let local = world.node(at).shard(log).unwrap().log();
+        let local = world.shard(at, log).log();
         assert!(local.snapshot().index.0 + 5 > local.commit().0, "{at}: {:?}", local.snapshot());
-        assert!(world.machines[at].files[&log].exports.is_empty());
+        assert!(world[at].files[&log].exports.is_empty());
     }
 }
 
 #[test]
 fn unusable_export_is_refused_and_deleted() {
-    use crate::engine::Position;
-    use crate::transfer::{CopyCall, CopyMessage, CopyResult, DonorAction, SnapshotDonor};
-    let now = crate::Time::from_millis(1000);
+    let now = Time::from_millis(1000);
     let fault = Fault::Full("no space".into());
     let useless: [fn(&mut SnapshotDonor, Fault); 2] = [
-        |donor_side, _| donor_side.on_snapshot_ready(None, Position::default(), 100),
-        |donor_side, fault| donor_side.on_answer(CopyResult::ExportFailed { export: 3, fault }),
+        |donor, _| donor.on_snapshot_ready(None, Position::default(), 100),
+        |donor, fault| donor.on_answer(CopyResult::ExportFailed { export: 3, fault }),
     ];
     for useless in useless {
-        let mut donor_side = SnapshotDonor::new(3, (Generation(1), Index(5)), 64, now);
-        donor_side.add_receiver(now, (crate::NodeId(7), 1));
-        while donor_side.next_action().is_some() {}
-        useless(&mut donor_side, fault.clone());
-        let steps: Vec<_> = std::iter::from_fn(|| donor_side.next_action()).collect();
+        let mut donor = SnapshotDonor::new(3, (Generation(1), Index(5)), 64, now);
+        donor.add_receiver(now, (NodeId(7), 1));
+        while donor.next_action().is_some() {}
+        useless(&mut donor, fault.clone());
+        let steps: Vec<_> = std::iter::from_fn(|| donor.next_action()).collect();
         let refuses = |step: &_| matches!(step, DonorAction::Send(_, CopyMessage::Refused { .. }));
         assert!(steps.iter().any(refuses), "{steps:?}");
         let removes = DonorAction::Call(CopyCall::EndExport { export: 3 });
         assert!(steps.contains(&removes), "{steps:?}");
-        assert!(donor_side.is_finished());
+        assert!(donor.is_finished());
     }
 }
 
 #[test]
 fn donor_with_a_hung_disk_refuses_its_receivers() {
-    use crate::engine::Position;
-    use crate::transfer::{CopyMessage, DonorAction, SnapshotDonor};
-    let second = |at: u64| crate::Time::from_millis(at * 1000);
-    let reported = |donor_side: &mut SnapshotDonor| -> Vec<&str> {
-        let steps = std::iter::from_fn(|| donor_side.next_action());
+    let second = |at: u64| Time::from_millis(at * 1000);
+    let reported = |donor: &mut SnapshotDonor| -> Vec<&str> {
+        let steps = std::iter::from_fn(|| donor.next_action());
         let reported = steps.filter_map(|step| match step {
             DonorAction::Send(_, CopyMessage::Preparing { .. }) => Some("wait"),
             DonorAction::Send(_, CopyMessage::Refused { .. }) => Some("no"),
@@ -399,29 +328,29 @@ fn donor_with_a_hung_disk_refuses_its_receivers() {
         });
         reported.collect()
     };
-    let (first, other) = ((crate::NodeId(7), 1), (crate::NodeId(8), 1));
-    let mut donor_side = SnapshotDonor::new(3, (Generation(1), Index(5)), 64, second(0));
-    donor_side.add_receiver(second(0), first);
+    let (first, other) = ((NodeId(7), 1), (NodeId(8), 1));
+    let mut donor = SnapshotDonor::new(3, (Generation(1), Index(5)), 64, second(0));
+    donor.add_receiver(second(0), first);
     // The export is slow but makes progress.
     for at in 1..60 {
-        donor_side.tick(second(at));
-        assert_eq!(reported(&mut donor_side).last(), Some(&"wait"), "{at}");
+        donor.tick(second(at));
+        assert_eq!(reported(&mut donor).last(), Some(&"wait"), "{at}");
         if at % 10 == 0 {
-            donor_side.on_progress(second(at));
+            donor.on_progress(second(at));
         }
     }
     // The export hangs: both the waiting receiver and a new one are refused.
-    (60..90).for_each(|at| donor_side.tick(second(at)));
-    let all = reported(&mut donor_side);
+    (60..90).for_each(|at| donor.tick(second(at)));
+    let all = reported(&mut donor);
     assert!(all.ends_with(&["wait", "no"]), "{all:?}");
-    donor_side.remove_receiver(first);
-    donor_side.add_receiver(second(90), other);
-    assert_eq!(reported(&mut donor_side), ["no"]);
-    assert!(!donor_side.is_finished(), "a new export would block another thread");
+    donor.remove_receiver(first);
+    donor.add_receiver(second(90), other);
+    assert_eq!(reported(&mut donor), ["no"]);
+    assert!(!donor.is_finished(), "a new export would block another thread");
     // The disk recovers.
-    donor_side.on_snapshot_ready(Some(crate::raft::Snapshot::default()), Position::default(), 100);
-    donor_side.add_receiver(second(91), other);
-    assert_eq!(reported(&mut donor_side), ["here"]);
+    donor.on_snapshot_ready(Some(Snapshot::default()), Position::default(), 100);
+    donor.add_receiver(second(91), other);
+    assert_eq!(reported(&mut donor), ["here"]);
 }
 
 #[test]
@@ -429,14 +358,13 @@ fn reports_of_a_removed_server_are_forgotten() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let gone = world.id(2);
     let reported = |w: &World, at: usize| {
-        let all = w.node(at).status(w.now).copies;
+        let all = w.status(at).copies;
         all.iter().any(|(of, node, _)| *of == log && *node == gone)
     };
     assert!(reported(&world, 0) && reported(&world, 1));
     let server = "n2".to_owned();
     world.command(0, Command::RemoveServer { server });
-    let removed = |w: &World| !w.node(0).configuration().unwrap().servers.contains_key(&gone);
-    assert!(world.until(SECOND * 5, removed), "{world:?}");
+    world.wait(SECOND * 5, |w| !w.config(0).servers.contains_key(&gone));
     world.run(SECOND);
     assert!(!reported(&world, 0) && !reported(&world, 1), "{world:?}");
 }
@@ -444,50 +372,43 @@ fn reports_of_a_removed_server_are_forgotten() {
 #[test]
 fn full_disk_only_delays_a_transfer() {
     let (mut world, log) = with_rows(60, 2);
-    world.machines[2].files.clear();
-    world.start(2);
-    world.machines[2].files.entry(log).or_default().fail = Some(Fault::Full("no space".into()));
+    world.start_without_files(2);
+    world[2].files.entry(log).or_default().fail = Some(Fault::Full("no space".into()));
     world.run(SECOND * 3);
     assert!(!has_open_copy(&world, 2, log));
-    let report = world.node(2).status(world.now).copies;
+    let report = world.status(2).copies;
     let id = world.id(2);
     let own = report.iter().find(|(_, node, _)| *node == id).unwrap();
-    assert!(
-        matches!(&own.2.state, CopyState::NeedsSnapshot(reason) if reason.contains("no space")),
-        "{own:?}"
-    );
+    assert_matches!(own.2.state, CopyState::NeedsSnapshot(reason) if reason.contains("no space"));
     // The other servers see the same state.
-    let reported = world.node(0).status(world.now).copies;
-    assert!(
-        reported.iter().any(|(_, node, r)| *node == id && r.state == own.2.state),
-        "{reported:?}"
-    );
-    assert!(world.until(SECOND * 10, |w| has_open_copy(w, 2, log)), "{world:?}");
+    let reported = world.status(0).copies;
+    let is_known = reported.iter().any(|(_, node, r)| *node == id && r.state == own.2.state);
+    assert!(is_known, "{reported:?}");
+    world.wait(SECOND * 10, |w| has_open_copy(w, 2, log));
 }
 
 #[test]
 fn donor_that_finds_its_copy_corrupt_gets_a_new_one() {
     let (mut world, log) = with_rows(60, 2);
-    let owner = (0..2).find(|at| world.node(*at).shard(log).unwrap().log().is_leader()).unwrap();
+    let owner = (0..2).find(|at| world.leads(*at, log)).unwrap();
     let donor = 1 - owner;
-    world.machines[2].files.clear();
+    world[2].files.clear();
     let fail = Some(Fault::Corrupt("malformed".into()));
-    world.machines[donor].files.get_mut(&log).unwrap().fail = fail;
+    world[donor].files.get_mut(&log).unwrap().fail = fail;
     world.start(2);
     let repaired = |w: &World| {
         let fetched = |e: &Event| matches!(e, Event::TransferStarted { .. });
-        w.machines[donor].events.iter().any(fetched) && (0..3).all(|at| has_open_copy(w, at, log))
+        w[donor].events.iter().any(fetched) && (0..3).all(|at| has_open_copy(w, at, log))
     };
-    assert!(world.until(SECOND * 10, repaired), "{world:?}");
+    world.wait(SECOND * 10, repaired);
     assert_eq!(keys(&world, donor, log), keys(&world, owner, log));
 }
 
 /// Restarts a machine whose live copy fails to open, as with a bad sector in its header.
 fn make_unopenable(world: &mut World, at: usize, log: LogId) -> Generation {
-    let live = world.machines[at].disk.logs[&log].copy.expect("the copy exists");
-    world.machines[at].unopenable.insert((log, live));
-    world.kill(at);
-    world.start(at);
+    let live = world.generation(at, log).expect("the copy exists");
+    world[at].unopenable.insert((log, live));
+    world.restart(at);
     live
 }
 
@@ -497,27 +418,22 @@ fn unopenable_copy_is_replaced_only_if_a_donor_exists() {
     let at = (owner(&world, log) + 1) % 3;
     let live = make_unopenable(&mut world, at, log);
     world.run(SECOND * 25);
-    assert_eq!(world.machines[at].disk.logs[&log].copy, Some(live), "the copy may still recover");
-    let replaced = |w: &World| has_open_copy(w, at, log) && online(w, at, "demo") == 3;
-    assert!(world.until(SECOND * 15, replaced), "{world:?}");
-    assert_eq!(world.machines[at].disk.logs[&log].copy, Some(live.next()));
-    assert!(is_done(&write(&mut world, at, insert(100))));
+    assert_eq!(world.generation(at, log), Some(live), "the copy may still recover");
+    world.wait(SECOND * 15, |w| has_open_copy(w, at, log) && online(w, at, "demo") == 3);
+    assert_eq!(world.generation(at, log), Some(live.next()));
+    assert_done(&write(&mut world, at, insert(100)));
     world.run(SECOND);
     assert_eq!(keys(&world, at, log), keys(&world, (at + 1) % 3, log));
 
-    let mut alone = with_database(1, &Defaults::default(), &Settings::default());
-    let log = super::databases::log(&alone, 0, "demo");
-    assert!(is_done(&write(&mut alone, 0, insert(1))));
+    let (mut alone, log) = demo(1);
+    assert_done(&write(&mut alone, 0, insert(1)));
     let live = make_unopenable(&mut alone, 0, log);
     alone.run(SECOND * 60);
-    assert!(
-        alone.node(0).shard(log).unwrap().blocked_reason().is_some(),
-        "the failure is reported"
-    );
-    alone.machines[0].unopenable.clear();
+    assert!(alone.shard(0, log).blocked_reason().is_some(), "the failure is reported");
+    alone[0].unopenable.clear();
     alone.run(SECOND * 5);
-    assert_eq!(alone.machines[0].disk.logs[&log].copy, Some(live));
-    assert!(is_done(&write(&mut alone, 0, insert(2))));
+    assert_eq!(alone.generation(0, log), Some(live));
+    assert_done(&write(&mut alone, 0, insert(2)));
     alone.run(SECOND);
     assert_eq!(keys(&alone, 0, log), [1, 2]);
 }
@@ -529,35 +445,26 @@ fn resync_replaces_an_unopenable_copy() {
     let live = make_unopenable(&mut world, at, log);
     world.run(SECOND);
     world.command(at, force_resync());
-    assert!(world.until(SECOND * 5, |w| has_open_copy(w, at, log)), "{world:?}");
-    assert_eq!(world.machines[at].disk.logs[&log].copy, Some(live.next()));
+    world.wait(SECOND * 5, |w| has_open_copy(w, at, log));
+    assert_eq!(world.generation(at, log), Some(live.next()));
 }
 
 #[test]
 fn copy_found_corrupt_by_a_read_is_replaced_only_if_a_donor_exists() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let at = (owner(&world, log) + 1) % 3;
-    let read = |world: &mut World, at: usize| {
-        let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
-        world.sql(at, "demo", SqlKind::Read(Consistency::Local), all);
-    };
-    let live = world.machines[at].disk.logs[&log].copy.expect("the copy exists");
-    world.machines[at].corrupt_on_read.insert((log, live));
+    let live = world.generation(at, log).expect("the copy exists");
+    world[at].corrupt_on_read.insert((log, live));
     world.run(SECOND);
-    assert_eq!(
-        world.machines[at].disk.logs[&log].copy,
-        Some(live),
-        "the corruption is not detected yet"
-    );
-    read(&mut world, at);
-    let replaced = |w: &World| w.machines[at].disk.logs[&log].copy == Some(live.next());
-    assert!(world.until(SECOND * 5, |w| replaced(w) && has_open_copy(w, at, log)), "{world:?}");
+    assert_eq!(world.generation(at, log), Some(live), "the corruption is not detected yet");
+    send_local_read(&mut world, at);
+    let replaced = |w: &World| w.generation(at, log) == Some(live.next());
+    world.wait(SECOND * 5, |w| replaced(w) && has_open_copy(w, at, log));
 
-    let mut alone = with_database(1, &Defaults::default(), &Settings::default());
-    let log = super::databases::log(&alone, 0, "demo");
-    let live = alone.machines[0].disk.logs[&log].copy.expect("the copy exists");
-    alone.machines[0].corrupt_on_read.insert((log, live));
-    read(&mut alone, 0);
+    let (mut alone, log) = demo(1);
+    let live = alone.generation(0, log).expect("the copy exists");
+    alone[0].corrupt_on_read.insert((log, live));
+    send_local_read(&mut alone, 0);
     alone.run(SECOND);
     assert!(is_done(&write(&mut alone, 0, insert(1))), "the rest of the copy stays usable");
 }
@@ -566,16 +473,13 @@ fn copy_found_corrupt_by_a_read_is_replaced_only_if_a_donor_exists() {
 fn copies_found_corrupt_together_are_not_all_discarded() {
     let (mut world, log) = online_with_rows(&Settings::default());
     for at in 0..3 {
-        let live = world.machines[at].disk.logs[&log].copy.expect("the copy exists");
-        world.machines[at].corrupt_on_read.insert((log, live));
+        let live = world.generation(at, log).expect("the copy exists");
+        world[at].corrupt_on_read.insert((log, live));
     }
-    for at in 0..3 {
-        let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
-        world.sql(at, "demo", SqlKind::Read(Consistency::Local), all);
-    }
+    (0..3).for_each(|at| send_local_read(&mut world, at));
     for _ in 0..10 {
         world.run(SECOND);
-        let given_up = |at: &usize| world.node(*at).shard(log).unwrap().broken().is_some();
+        let given_up = |at: &usize| world.shard(*at, log).broken().is_some();
         assert!((0..3).filter(given_up).count() < 3, "{world:?}");
     }
 }
@@ -585,17 +489,15 @@ fn crash_at_any_step_of_a_transfer_leaves_a_complete_copy() {
     for steps in 0.. {
         let (mut world, log) = with_rows(20, 2);
         // The copy opens normally, and is then marked as diverged.
-        let live = world.machines[2].disk.logs[&log].copy.unwrap();
-        let old = world.machines[2].files[&log].generations[&live].clone();
+        let live = world.generation(2, log).unwrap();
+        let old = world[2].files[&log].generations[&live].clone();
         world.start(2);
         world.run(SECOND);
         world.mark_diverged(2, log);
-        for _ in 0..steps {
-            world.run(super::world::STEP);
-        }
-        let finished = world.machines[2].disk.logs[&log].copy != Some(live);
+        (0..steps).for_each(|_| world.run(STEP));
+        let finished = world.generation(2, log) != Some(live);
         world.crash(2, steps % 3);
-        let machine = &world.machines[2];
+        let machine = &world[2];
         let named = machine.disk.logs[&log].copy.unwrap();
         let files = &machine.files[&log];
         let local = files.generations.get(&named);
@@ -605,7 +507,7 @@ fn crash_at_any_step_of_a_transfer_leaves_a_complete_copy() {
         assert!(world.until(SECOND * 8, |w| has_open_copy(w, 2, log)), "step {steps}: {world:?}");
         world.run(SECOND * 12);
         assert_eq!(keys(&world, 2, log), keys(&world, 0, log), "step {steps}");
-        let files = &world.machines[2].files[&log];
+        let files = &world[2].files[&log];
         assert_eq!(files.generations.len(), 1, "old generations are archived");
         assert_eq!(files.incoming, None);
         if finished {
@@ -622,12 +524,10 @@ fn crash_at_any_step_of_a_transfer_leaves_a_complete_copy() {
 fn copy_is_archived_only_after_the_drop_is_durable() {
     for keep in 0..4 {
         let (mut world, log) = online_with_rows(&Settings::default());
-        let copies = |w: &World| w.machines[2].files[&log].generations.len();
-        world.machines[2].sync_latency = SECOND / 2;
-        let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-        world.command(0, Command::Change(drop));
-        let knows = |w: &World| w.node(2).configuration().unwrap().databases.is_empty();
-        assert!(world.until(SECOND * 3, knows), "{world:?}");
+        let copies = |w: &World| w[2].files[&log].generations.len();
+        world[2].sync_latency = SECOND / 2;
+        world.command(0, Command::Change(drop_database("demo")));
+        world.wait(SECOND * 3, |w| w.config(2).databases.is_empty());
         world.run(Duration::from_millis(100));
         assert_eq!(copies(&world), 1, "{keep}");
         world.crash(2, keep);
@@ -640,45 +540,34 @@ fn copy_is_archived_only_after_the_drop_is_durable() {
 fn partly_received_snapshot_survives_a_restart() {
     let (mut world, log) = with_rows(60, 2);
     for machine in 0..2 {
-        world.machines[machine].compact_aggressively();
-        world.kill(machine);
-        world.start(machine);
+        world[machine].compact_aggressively();
+        world.restart(machine);
     }
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") >= 2), "{world:?}");
-    for key in 1000..1100 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") >= 2);
+    insert_keys(&mut world, 0, 1000..1100);
     world.run(SECOND);
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| has_received_half(w, 2, log)), "{world:?}");
+    world.wait(SECOND * 5, |w| has_received_half(w, 2, log));
     world.kill(2);
     // The node reconnects only after its first file cleanup.
-    world.cut(0, 2);
-    world.cut(1, 2);
+    world.partition(&[0, 1], &[2]);
     world.start(2);
     world.run(SECOND);
     world.heal();
-    assert!(world.until(SECOND * 9, |w| !transfer_counts(w, 2).2.is_empty()), "{world:?}");
+    world.wait(SECOND * 9, |w| !transfer_counts(w, 2).2.is_empty());
     let (kept, bytes) = transfer_counts(&world, 2).2[0];
     assert!(kept * 3 > bytes, "{kept} of {bytes}");
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
     world.run(SECOND * 20);
-    assert_eq!(
-        world.machines[2].files[&log].incoming, None,
-        "the partial file is deleted afterwards"
-    );
+    assert_eq!(world[2].files[&log].incoming, None, "the partial file is deleted afterwards");
 }
 
 #[test]
 fn fully_received_snapshot_no_longer_needs_its_donor() {
-    use crate::transfer::{
-        ChunkData, ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult, ReceiverAction,
-        SnapshotReceiver, TransferGoal,
-    };
-    let now = crate::Time::from_millis(1000);
+    let now = Time::from_millis(1000);
     let goal = TransferGoal::Copy { generation: Generation(2), at_least: Index(1) };
-    let mut fetched = SnapshotReceiver::new((1, crate::NodeId(7)), goal, None, now);
-    let base = Box::new(crate::raft::Snapshot { index: Index(3), ..Default::default() });
+    let mut fetched = SnapshotReceiver::new((1, NodeId(7)), goal, None, now);
+    let base = Box::new(Snapshot { index: Index(3), ..Default::default() });
     let shape = ChunkLayout { bytes: 64, chunk: 64 };
     fetched.on_message(now, CopyMessage::Offer { transfer: 1, base, shape });
     fetched.on_answer(now, CopyResult::Receiving { transfer: 1, known: vec![[7; 32]] });
@@ -697,74 +586,60 @@ fn fully_received_snapshot_no_longer_needs_its_donor() {
 fn lagging_copy_comes_online_only_when_caught_up() {
     let (mut world, log) = online_with_rows(&Settings::default());
     world.kill(2);
-    let away = |w: &World| online(w, 0, "demo") == 2;
-    assert!(world.until(SECOND * 20, away), "{world:?}");
-    for key in 1000..1300 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
+    world.wait(SECOND * 20, |w| online(w, 0, "demo") == 2);
+    insert_keys(&mut world, 0, 1000..1300);
     // The copy applies twice as fast as the leader writes.
-    world.machines[2].config.shards.as_mut().unwrap().apply_max = 4;
-    world.machines[2].engine = Duration::from_millis(100);
+    world[2].config.shards.as_mut().unwrap().apply_max = 4;
+    world[2].engine = Duration::from_millis(100);
     world.start(2);
     let mut key = 2000;
     while online(&world, 0, "demo") < 3 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
+        assert_done(&write(&mut world, 0, insert(key)));
         world.run(Duration::from_millis(50));
         key += 1;
         assert!(key < 3000, "{world:?}");
     }
-    let (commit, applied) = {
-        let local = |at: usize| world.node(at).shard(log).unwrap();
-        (local(0).log().commit().0, local(2).applied().0)
-    };
+    let (commit, applied) = (world.shard(0, log).log().commit().0, world.shard(2, log).applied().0);
     assert!(commit - applied < 40, "{applied} of {commit}");
 }
 
 #[test]
 fn files_of_a_dropped_database_are_archived() {
-    use crate::configuration::ConfigCommand;
     let (mut world, log) = with_rows(5, 2);
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    world.command(0, crate::Command::Change(drop));
+    world.command(0, Command::Change(drop_database("demo")));
     world.run(SECOND);
     world.start(2);
     world.run(SECOND * 2);
     for machine in &world.machines {
-        assert!(!machine.disk.logs.contains_key(&log));
-        assert!(machine.files[&log].generations.is_empty());
-        assert_eq!(machine.files[&log].backups.len(), 1);
+        assert_archived(machine, log);
     }
 }
 
 #[test]
 fn log_of_a_dropped_database_is_deleted_only_after_archiving() {
-    use crate::configuration::ConfigCommand;
     for killed in [false, true] {
         let (mut world, log) = online_with_rows(&Settings::default());
         let full = Fault::Full("no space for a backup".into());
-        world.machines[0].files.get_mut(&log).unwrap().fail = Some(full);
+        world[0].files.get_mut(&log).unwrap().fail = Some(full);
         // Archiving fails on machine 0 and is slow on machine 1.
-        world.machines[1].file_latency = SECOND * 2;
-        let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-        world.command(0, Command::Change(drop));
+        world[1].file_latency = SECOND * 2;
+        world.command(0, Command::Change(drop_database("demo")));
         world.run(SECOND);
         let holds = |w: &World, at: usize| {
-            let machine: &super::world::Machine = &w.machines[at];
+            let machine: &Machine = &w[at];
             (machine.disk.logs.contains_key(&log), machine.files[&log].generations.len())
         };
         assert_eq!([0, 1, 2].map(|at| holds(&world, at)), [(true, 1), (true, 1), (false, 0)]);
         if killed {
             for at in 0..2 {
                 world.kill(at);
-                world.machines[at].file_latency = super::world::STEP;
+                world[at].file_latency = STEP;
                 world.start(at);
             }
         }
         world.run(SECOND * 15);
         for machine in &world.machines {
-            assert!(!machine.disk.logs.contains_key(&log));
-            assert!(machine.files[&log].generations.is_empty());
-            assert_eq!(machine.files[&log].backups.len(), 1);
+            assert_archived(machine, log);
         }
     }
 }
@@ -772,85 +647,74 @@ fn log_of_a_dropped_database_is_deleted_only_after_archiving() {
 #[test]
 fn failed_cleanup_of_old_generations_is_retried() {
     let (mut world, log) = online_with_rows(&Settings::default());
-    let live = world.machines[2].disk.logs[&log].copy;
+    let live = world.generation(2, log);
     world.mark_diverged(2, log);
-    assert!(world.until(SECOND * 5, |w| w.machines[2].disk.logs[&log].copy != live), "{world:?}");
-    world.machines[2].files.get_mut(&log).unwrap().fail = Some(Fault::Io("no reason".into()));
+    world.wait(SECOND * 5, |w| w.generation(2, log) != live);
+    world[2].files.get_mut(&log).unwrap().fail = Some(Fault::Io("no reason".into()));
     world.run(SECOND * 5);
-    assert_eq!(world.machines[2].files[&log].generations.len(), 2);
+    assert_eq!(world[2].files[&log].generations.len(), 2);
     world.run(SECOND * 10);
-    assert_eq!(world.machines[2].files[&log].generations.len(), 1);
-    assert_eq!(world.machines[2].files[&log].backups.len(), 1);
+    assert_eq!(world[2].files[&log].generations.len(), 1);
+    assert_eq!(world[2].files[&log].backups.len(), 1);
 }
 
 #[test]
 fn reads_are_forwarded_while_the_local_copy_is_being_fetched() {
     let (mut world, log) = with_rows(200, 2);
-    world.machines[2].files.clear();
-    world.start(2);
+    world.start_without_files(2);
     let receives =
-        |w: &World| w.machines[2].events.iter().any(|e| matches!(e, Event::TransferStarted { .. }));
-    assert!(world.until(SECOND * 5, receives), "{world:?}");
+        |w: &World| w[2].events.iter().any(|e| matches!(e, Event::TransferStarted { .. }));
+    world.wait(SECOND * 5, receives);
     assert!(!has_open_copy(&world, 2, log));
-    let all = super::databases::sql("SELECT k, v FROM t ORDER BY k", &[]);
-    let id = world.sql(2, "demo", SqlKind::Read(Consistency::Local), all);
-    let reply = await_reply(&mut world, 2, id);
-    assert!(is_done(&reply), "{reply:?}");
+    assert_done(&world.query(2, "demo", SqlKind::Read(Consistency::Local), select_all()));
 }
 
 #[test]
 fn new_server_uses_a_snapshot_only_for_a_long_log() {
     for (rows, whole_copies) in [(50, 0), (1100, 1)] {
-        let mut world = with_database(2, &Defaults::default(), &Settings::default());
-        let log = log(&world, 0, "demo");
+        let (mut world, log) = demo(2);
         for key in 0..rows {
             world.sql(0, "demo", SqlKind::Write, insert(key));
         }
         world.run(SECOND * 2);
-        let local = world.node(0).shard(log).unwrap().log().last_index().0;
+        let local = world.shard(0, log).log().last_index().0;
         assert_eq!(keys(&world, 0, log).len(), usize::try_from(rows).unwrap(), "{local}");
-        while rows > 1000 && world.node(0).shard(log).unwrap().applied().0 < 1000 {
+        while rows > 1000 && world.shard(0, log).applied().0 < 1000 {
             let key = 10_000 + i64::try_from(world.packets).unwrap();
-            assert!(is_done(&write(&mut world, 0, insert(key))));
+            assert_done(&write(&mut world, 0, insert(key)));
         }
-        let late = world.add("late", Defaults::default());
-        world.start(late);
+        let late = world.launch("late", Defaults::default());
         assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{rows}: {world:?}");
         assert_eq!(transfer_counts(&world, late).2.len(), whole_copies, "{rows}");
         assert_eq!(keys(&world, late, log), keys(&world, 0, log));
         // The new copy accepts writes.
-        assert!(is_done(&write(&mut world, late, insert(1_000_000))));
+        assert_done(&write(&mut world, late, insert(1_000_000)));
     }
 }
 
 #[test]
 fn new_server_replays_the_log_if_no_donor_can_export() {
     reaches!(DonorRefused, EmptyCopyReplaysLog);
-    let mut world = with_database(2, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
-    while world.node(0).shard(log).unwrap().applied().0 < 1000 {
+    let (mut world, log) = demo(2);
+    while world.shard(0, log).applied().0 < 1000 {
         let key = i64::try_from(world.packets).unwrap();
-        assert!(is_done(&write(&mut world, 0, insert(key))));
+        assert_done(&write(&mut world, 0, insert(key)));
     }
     for machine in &mut world.machines {
         let files = machine.files.get_mut(&log).unwrap();
         files.fail = Some(Fault::Full("no space for a snapshot".into()));
     }
-    let late = world.add("late", Defaults::default());
-    world.start(late);
-    assert!(world.until(SECOND * 10, |w| online(w, 0, "demo") == 3), "{world:?}");
+    let late = world.launch("late", Defaults::default());
+    world.wait(SECOND * 10, |w| online(w, 0, "demo") == 3);
     assert_eq!(keys(&world, late, log), keys(&world, 0, log));
 }
 
 #[test]
 fn slow_local_disk_is_awaited_but_a_silent_donor_is_not() {
     reaches!(DonorTimedOut);
-    use crate::transfer::{
-        ChunkLayout, CopyMessage, CopyResult, ReceiverAction, SnapshotReceiver, TransferGoal,
-    };
-    let goal = || TransferGoal::Copy { generation: Generation(2), at_least: crate::Index(5) };
-    let start = |now| SnapshotReceiver::new((1, crate::NodeId(7)), goal(), None, now);
-    let second = |n: u64| crate::Time::from_millis(n * 1000);
+    let goal = || TransferGoal::Copy { generation: Generation(2), at_least: Index(5) };
+    let start = |now| SnapshotReceiver::new((1, NodeId(7)), goal(), None, now);
+    let second = |n: u64| Time::from_millis(n * 1000);
     // The donor never responds.
     let mut silent = start(second(0));
     while silent.next_action().is_some() {}
@@ -861,7 +725,7 @@ fn slow_local_disk_is_awaited_but_a_silent_donor_is_not() {
     assert!(steps.iter().any(|s| matches!(s, ReceiverAction::DonorFailed { .. })), "{steps:?}");
     // The donor offers a snapshot, and the local disk takes a minute to prepare.
     let mut slow = start(second(0));
-    let base = Box::new(crate::raft::Snapshot { index: crate::Index(9), ..Default::default() });
+    let base = Box::new(Snapshot { index: Index(9), ..Default::default() });
     let shape = ChunkLayout { bytes: 100, chunk: 64 };
     slow.on_message(second(1), CopyMessage::Offer { transfer: 1, base, shape });
     while slow.next_action().is_some() {}
@@ -871,22 +735,20 @@ fn slow_local_disk_is_awaited_but_a_silent_donor_is_not() {
         assert!(slow.next_timeout() > second(n), "the receiver must not busy-poll");
     }
     slow.on_answer(second(60), CopyResult::Receiving { transfer: 1, known: Vec::new() });
-    let request_id = std::iter::from_fn(|| slow.next_action()).count();
-    assert_eq!(request_id, 2, "both chunks are requested");
+    assert_eq!(std::iter::from_fn(|| slow.next_action()).count(), 2, "both chunks are requested");
 }
 
 #[test]
 fn empty_copy_stops_fetching_from_donors_without_data() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(3);
     // The log has entries, but a snapshot may still cover none of them.
-    assert!(world.node(0).shard(log).unwrap().applied() > Index::ZERO);
+    assert!(world.shard(0, log).applied() > Index::ZERO);
     let late = world.add("late", Defaults::default());
     let limits = ShardLimits { full_sync_threshold: 1, ..ShardLimits::default() };
-    world.machines[late].config.shards = Some(limits);
+    world[late].config.shards = Some(limits);
     world.start(late);
-    assert!(world.until(SECOND * 10, |w| online(w, 0, "demo") == 4), "{world:?}");
-    assert!(is_done(&write(&mut world, late, insert(1))));
+    world.wait(SECOND * 10, |w| online(w, 0, "demo") == 4);
+    assert_done(&write(&mut world, late, insert(1)));
 }
 
 #[test]
@@ -894,15 +756,14 @@ fn offline_copy_that_votes_is_repaired() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let node = world.node(2).id();
     world.command(0, Command::Change(ConfigCommand::SetOffline { log, node, offline: true }));
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 2), "{world:?}");
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 2);
     world.kill(2);
-    world.machines[2].files.clear();
-    world.start(2);
-    assert!(world.until(SECOND * 20, |w| has_open_copy(w, 2, log)), "{world:?}");
+    world.start_without_files(2);
+    world.wait(SECOND * 20, |w| has_open_copy(w, 2, log));
     // With another server down, its vote is needed.
     world.kill(1);
     world.run(SECOND * 2);
-    assert!(is_done(&write(&mut world, 0, insert(100))));
+    assert_done(&write(&mut world, 0, insert(100)));
 }
 
 #[test]
@@ -911,20 +772,18 @@ fn offline_copy_is_the_donor_when_no_other_has_the_data() {
     let node = world.node(0).id();
     let offline = ConfigCommand::SetOffline { log, node, offline: true };
     world.command(0, Command::Change(offline));
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 2), "{world:?}");
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 2);
     // Every online copy is lost.
     for machine in 1..3 {
         world.kill(machine);
-        world.machines[machine].files.clear();
+        world[machine].files.clear();
     }
-    for machine in 1..3 {
-        world.start(machine);
-    }
+    (1..3).for_each(|machine| world.start(machine));
     let repaired =
         |w: &World| online(w, 0, "demo") == 2 && [1, 2].iter().all(|m| has_open_copy(w, *m, log));
-    assert!(world.until(SECOND * 20, repaired), "{world:?}");
+    world.wait(SECOND * 20, repaired);
     assert_eq!(keys(&world, 1, log), keys(&world, 0, log));
-    assert!(is_done(&write(&mut world, 1, insert(100))));
+    assert_done(&write(&mut world, 1, insert(100)));
 }
 
 #[test]
@@ -933,15 +792,12 @@ fn without_auto_deploy_members_are_repaired_but_no_copy_is_added() {
     let (mut world, log) = online_with_rows(&settings);
     world.run(SECOND);
     world.kill(2);
-    world.machines[2].files.clear();
-    world.start(2);
-    let repaired = |w: &World| has_open_copy(w, 2, log) && online(w, 0, "demo") == 3;
-    assert!(world.until(SECOND * 10, repaired), "{world:?}");
+    world.start_without_files(2);
+    world.wait(SECOND * 10, |w| has_open_copy(w, 2, log) && online(w, 0, "demo") == 3);
     assert_eq!(keys(&world, 2, log), keys(&world, 0, log));
-    let late = world.add("late", Defaults::default());
-    world.start(late);
+    let late = world.launch("late", Defaults::default());
     world.run(SECOND * 5);
-    assert!(world.machines[late].files.get(&log).is_none_or(|files| files.exports.is_empty()));
+    assert!(world[late].files.get(&log).is_none_or(|files| files.exports.is_empty()));
     assert_eq!(online(&world, 0, "demo"), 3);
 }
 
@@ -951,45 +807,31 @@ fn shard_with_a_compacted_log_moves_to_an_empty_server() {
     world.start(2);
     let late = world.add("late", Defaults::default());
     for machine in &mut world.machines {
-        let shards = machine.config.shards.as_mut().unwrap();
-        (shards.sync_after, shards.retain_bytes, shards.retain_age) = (1, 1, Duration::ZERO);
-        shards.chunk_bytes = 16;
+        machine.keep_short_log().chunk_bytes = 16;
     }
-    for machine in 0..3 {
-        world.kill(machine);
-        world.start(machine);
-    }
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
-    for key in 100..110 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
+    (0..3).for_each(|machine| world.restart(machine));
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    insert_keys(&mut world, 0, 100..110);
     world.run(SECOND);
-    let begins = world.node(0).shard(log).unwrap().log().snapshot().index;
+    let begins = world.shard(0, log).log().snapshot().index;
     assert!(begins > Index(50), "{begins}");
     let place = |world: &mut World, names: &[&str]| {
-        let placements =
-            names.iter().map(|name| PlacementRule::Server((*name).to_owned())).collect();
-        let settings = Settings { placements, ..Settings::default() };
-        let id = world.node(0).configuration().unwrap().databases["demo"].id;
-        let rules = Box::new(DatabaseRules { settings, shards: BTreeMap::new() });
-        let name = "demo".to_owned();
-        let configure = ConfigCommand::Configure { name, id, rules, drop: BTreeSet::new() };
-        world.command(0, Command::Change(configure));
+        send_configure(world, 0, places(names), BTreeMap::new());
         world.run(SECOND);
     };
     place(&mut world, &["n0", "n1", "n2"]);
     world.start(late);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, late])), "{world:?}");
+    world.converge(SECOND * 5, &[0, 1, 2, late]);
     assert!(world.node(late).shard(log).is_none());
     // All current holders lose their placement at once.
     place(&mut world, &["late"]);
     let only = |w: &World| {
-        let log = w.machines[late].node.as_ref().and_then(|node| node.shard(log));
+        let log = w[late].node.as_ref().and_then(|node| node.shard(log));
         log.is_some_and(|local| local.is_owner() && local.log().membership().voters().len() == 1)
     };
-    assert!(world.until(SECOND * 15, only), "{world:?}");
+    world.wait(SECOND * 15, only);
     assert_eq!(keys(&world, late, log).len(), 70);
-    assert!(is_done(&write(&mut world, 0, insert(1000))));
+    assert_done(&write(&mut world, 0, insert(1000)));
 }
 
 /// The remaining servers already vote, so the log excludes the removed server immediately.
@@ -997,35 +839,28 @@ fn shard_with_a_compacted_log_moves_to_an_empty_server() {
 fn removed_server_first_transfers_the_only_complete_copy() {
     let (mut world, log) = online_with_rows(&Settings::default());
     for machine in &mut world.machines {
-        let shards = machine.config.shards.as_mut().unwrap();
-        (shards.sync_after, shards.retain_bytes, shards.retain_age) = (1, 1, Duration::ZERO);
-        shards.chunk_bytes = 16;
+        machine.keep_short_log().chunk_bytes = 16;
     }
     (0..3).for_each(|machine| world.kill(machine));
     (0..3).for_each(|machine| world.start(machine));
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
-    for key in 100..110 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    insert_keys(&mut world, 0, 100..110);
     world.run(SECOND);
-    assert!(world.node(0).shard(log).unwrap().log().snapshot().index > Index(20));
+    assert!(world.shard(0, log).log().snapshot().index > Index(20));
     for machine in 1..3 {
         world.kill(machine);
-        world.machines[machine].files.clear();
-        world.machines[machine].file_latency = SECOND / 2;
+        world[machine].files.clear();
+        world[machine].file_latency = SECOND / 2;
     }
     (1..3).for_each(|machine| world.start(machine));
     world.run(SECOND);
-    assert!(
-        (1..3).all(|machine| !has_open_copy(&world, machine, log)),
-        "the transfers finished too early"
-    );
+    let pending = (1..3).all(|machine| !has_open_copy(&world, machine, log));
+    assert!(pending, "the transfers finished too early");
     configure(&mut world, 0, places(&["n1", "n2"]));
     world.run(SECOND / 5);
-    world.command(0, Command::RemoveServer { server: "n0".to_owned() });
-    let gone = |w: &World| w.machines[0].stopped.is_some();
-    assert!(world.until(SECOND * 60, gone), "{world:?}");
-    assert!(world.until(SECOND * 10, |w| (1..3).all(|at| has_open_copy(w, at, log))), "{world:?}");
+    world.command(0, remove("n0"));
+    world.wait(SECOND * 60, |w| w[0].stopped.is_some());
+    world.wait(SECOND * 10, |w| (1..3).all(|at| has_open_copy(w, at, log)));
     assert_eq!(keys(&world, 1, log).len(), 30);
 }
 
@@ -1033,32 +868,28 @@ fn removed_server_first_transfers_the_only_complete_copy() {
 fn cleanup_never_archives_a_generation_that_is_being_installed() {
     let mut swapped = 0;
     for opening in (500..3_000).step_by(100).map(Duration::from_millis) {
-        let mut world = with_database(3, &Defaults::default(), &Settings::default());
-        let log = log(&world, 0, "demo");
+        let (mut world, log) = demo(3);
         for machine in 0..3 {
-            world.machines[machine].compact_aggressively();
-            world.kill(machine);
-            world.start(machine);
+            world[machine].compact_aggressively();
+            world.restart(machine);
         }
         world.run(SECOND * 4);
         assert_eq!(online(&world, 0, "demo"), 3);
-        for key in 0..20 {
-            assert!(is_done(&write(&mut world, 0, insert(key))));
-        }
+        insert_keys(&mut world, 0, 0..20);
         let late = world.add("late", Defaults::default());
         // The empty copy finishes opening while the snapshot is being installed.
-        world.machines[late].engine = opening;
-        world.machines[late].file_latency = Duration::from_millis(400);
+        world[late].engine = opening;
+        world[late].file_latency = Duration::from_millis(400);
         world.start(late);
         let end = world.now + SECOND * 5;
         while world.now < end {
-            world.run(super::world::STEP * 20);
-            let live = world.machines[late].disk.logs.get(&log).and_then(|local| local.copy);
+            world.run(STEP * 20);
+            let live = world[late].disk.logs.get(&log).and_then(|local| local.copy);
             let Some(live) = live else { continue };
-            let there = world.machines[late].files[&log].generations.contains_key(&live);
+            let there = world[late].files[&log].generations.contains_key(&live);
             assert!(there, "{live:?} is live but was archived; opening took {opening:?}");
         }
-        let live = world.machines[late].disk.logs[&log].copy;
+        let live = world.generation(late, log);
         swapped += usize::from(live == Some(Generation(2)));
     }
     assert!(swapped > 10, "a snapshot was installed in only {swapped} runs");
@@ -1066,10 +897,9 @@ fn cleanup_never_archives_a_generation_that_is_being_installed() {
 
 #[test]
 fn copy_on_a_slower_disk_comes_online_under_continuous_writes() {
-    let mut world = with_database(2, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(2);
     let late = world.add("n2", Defaults::default());
-    world.machines[late].sync_latency = Duration::from_millis(40);
+    world[late].sync_latency = Duration::from_millis(40);
     world.start(late);
     let id = world.id(late);
     let votes = |w: &World| {
@@ -1078,19 +908,15 @@ fn copy_on_a_slower_disk_comes_online_under_continuous_writes() {
     };
     let mut written = Vec::new();
     while !votes(&world) {
-        written.push(world.sql(
-            0,
-            "demo",
-            SqlKind::Write,
-            insert(i64::try_from(written.len()).unwrap()),
-        ));
+        let key = i64::try_from(written.len()).unwrap();
+        written.push(world.sql(0, "demo", SqlKind::Write, insert(key)));
         world.run(Duration::from_millis(2));
         assert!(written.len() < 5_000, "{world:?}");
     }
     world.run(SECOND);
     for id in written {
-        let reply = &world.machines[0].sql_replies[&id];
-        assert!(is_done(reply), "{reply:?}");
+        let reply = &world[0].sql_replies[&id];
+        assert_done(reply);
     }
 }
 
@@ -1099,14 +925,14 @@ fn owner_with_a_full_disk_does_not_regain_the_shard() {
     let (mut world, log) = online_with_rows(&Settings::default());
     world.run(SECOND * 6);
     let first = owner(&world, log);
-    world.machines[first].full = true;
+    world[first].full = true;
     let other = (first + 1) % 3;
     let began = world.now;
-    assert!(is_done(&write(&mut world, other, insert(100))));
+    assert_done(&write(&mut world, other, insert(100)));
     let took = world.now.since(began);
     assert!(took < SECOND * 2, "{took:?}");
     world.run(SECOND);
     assert_ne!(owner(&world, log), first);
-    world.machines[first].full = false;
-    assert!(world.until(SECOND * 10, |w| keys(w, first, log).contains(&100)), "{world:?}");
+    world[first].full = false;
+    world.wait(SECOND * 10, |w| keys(w, first, log).contains(&100));
 }

@@ -1,27 +1,21 @@
 //! Corrupt logs: the node no longer knows what it acknowledged, so it must stop voting and report
 //! the corruption.
 
-use super::copies::{online_with_rows, with_rows};
-use super::databases::{insert, is_done, log, online, with_database, write};
-use super::lifecycle::SECOND;
-use super::world::World;
-use crate::configuration::{ConfigCommand, Defaults, Settings};
-use crate::transfer::CopyState;
-use crate::{Command, Event, Index, LogId, Term};
+use super::*;
 
 /// Marks a stopped machine's log as corrupt and deletes its last `lost` entries.
 fn corrupt_log(world: &mut World, at: usize, log: LogId, lost: usize) {
-    let stored = world.machines[at].disk.logs.get_mut(&log).expect("the log exists");
+    let stored = world[at].disk.logs.get_mut(&log).expect("the log exists");
     stored.entries.truncate(stored.entries.len() - lost);
     stored.damaged = true;
 }
 
 fn reported_corrupt(world: &World, at: usize) -> Vec<LogId> {
-    let reported_corrupt = world.machines[at].events.iter().filter_map(|event| match event {
+    let logs = world[at].events.iter().filter_map(|event| match event {
         Event::Damaged { log } => Some(*log),
         _ => None,
     });
-    reported_corrupt.collect()
+    logs.collect()
 }
 
 #[test]
@@ -29,17 +23,13 @@ fn corrupt_shard_log_is_reported_and_its_copy_is_not_online() {
     let (mut world, log) = with_rows(20, 2);
     corrupt_log(&mut world, 2, log, 5);
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 2), "{world:?}");
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 2);
     assert_eq!(reported_corrupt(&world, 2), [log]);
-    assert!(world.node(2).status(world.now).damaged);
+    assert!(world.status(2).damaged);
     let id = world.id(2);
-    let copies = world.node(0).status(world.now).copies;
-    let reported_corrupt = copies.iter().find(|(of, node, _)| (*of, *node) == (log, id));
-    let Some((.., report)) = reported_corrupt else { panic!("{copies:?}") };
-    assert!(
-        matches!(&report.state, CopyState::NeedsSnapshot(reason) if reason.contains("--new-identity")),
-        "{report:?}"
-    );
+    let copies = world.status(0).copies;
+    let (.., report) = copies.iter().find(|(of, node, _)| (*of, *node) == (log, id)).unwrap();
+    assert_matches!(report.state, CopyState::NeedsSnapshot(reason) if reason.contains("--new-identity"));
 }
 
 #[test]
@@ -47,13 +37,13 @@ fn copy_with_a_corrupt_log_is_not_replaced() {
     // Installing a snapshot would restart the log with less than the node has acknowledged.
     let (mut world, log) = with_rows(20, 2);
     corrupt_log(&mut world, 2, log, 5);
-    let before = world.machines[2].disk.logs[&log].clone();
-    world.machines[2].files.clear();
+    let before = world[2].disk.logs[&log].clone();
+    world[2].files.clear();
     world.start(2);
     world.run(SECOND * 5);
     let began = |event: &Event| matches!(event, Event::TransferStarted { .. });
-    assert!(!world.machines[2].events.iter().any(began), "{:?}", world.machines[2].events);
-    let after = &world.machines[2].disk.logs[&log];
+    assert!(!world[2].events.iter().any(began), "{:?}", world[2].events);
+    let after = &world[2].disk.logs[&log];
     assert_eq!(after.snapshot.index, before.snapshot.index);
     assert_eq!(after.hard_state, before.hard_state, "the hard state is unchanged");
 }
@@ -67,10 +57,9 @@ fn abstaining_node_reports_owners_with_the_correct_term() {
     world.run(SECOND * 2);
     let owner = world.node(0).shard(log).and_then(|shard| shard.log().leader()).expect("led");
     let owner = (0..2).find(|at| world.id(*at) == owner).expect("the owner is a healthy server");
-    world.kill(owner);
-    world.start(owner);
+    world.restart(owner);
     world.run(SECOND * 5);
-    let mut terms = std::collections::BTreeMap::new();
+    let mut terms = BTreeMap::new();
     for machine in &world.machines {
         for event in &machine.events {
             if let Event::Owner { log: of, node, term } = event
@@ -87,27 +76,23 @@ fn abstaining_node_reports_owners_with_the_correct_term() {
 
 #[test]
 fn node_with_a_corrupt_config_log_initializes_no_shard_log() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    for key in 0..10 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
-    let log = log(&world, 0, "demo");
-    let mut old_log = world.machines[2].disk.logs[&LogId::CONFIGURATION].clone();
+    let (mut world, log) = demo(3);
+    insert_keys(&mut world, 0, 0..10);
+    let mut old_log = world[2].disk.logs[&LogId::CONFIGURATION].clone();
     old_log.hard_state.commit = old_log.entries.last().expect("entries").index;
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    let id = world.command(0, Command::Change(drop));
+    let id = world.command(0, Command::Change(drop_database("demo")));
     let gone = |w: &World| (0..3).all(|at| w.node(at).shard(log).is_none());
-    assert!(world.until(SECOND * 3, |w| w.machines[0].replies.contains_key(&id) && gone(w)));
+    world.wait(SECOND * 3, |w| w[0].replies.contains_key(&id) && gone(w));
     world.run(SECOND * 2);
     world.kill(2);
     // The readable part of the configuration log still lists the database, whose log is deleted.
-    let stored = &mut world.machines[2].disk;
+    let stored = &mut world[2].disk;
     stored.logs.retain(|stored, _| *stored == LogId::CONFIGURATION);
     stored.logs.insert(LogId::CONFIGURATION, old_log);
     corrupt_log(&mut world, 2, LogId::CONFIGURATION, 0);
     world.start(2);
     world.run(SECOND * 5);
-    assert!(!world.machines[2].disk.logs.contains_key(&log));
+    assert!(!world[2].disk.logs.contains_key(&log));
     assert_eq!(reported_corrupt(&world, 2), [LogId::CONFIGURATION]);
 }
 

@@ -1,28 +1,20 @@
 //! Crashes that leave only a prefix of the pending writes, and slow disks.
 
-use super::lifecycle::{SECOND, cluster, coordinator, dynamic};
-use super::world::World;
-use crate::configuration::{Defaults, Registration};
-use crate::marks::reaches;
-use crate::{Command, Reply};
+use super::*;
 
 #[test]
 fn joining_node_recovers_from_a_crash_after_any_write() {
     for writes in 0..24 {
         let mut world = cluster(2, &Defaults::default());
         world.add("n2", Defaults::default());
-        world.machines[2].sync_latency = std::time::Duration::from_millis(7);
-        world.machines[2].crash_after = Some(writes);
+        world[2].sync_latency = Duration::from_millis(7);
+        world[2].crash_after = Some(writes);
         world.start(2);
         world.run(SECOND * 3);
-        if world.machines[2].node.is_none() {
-            world.start(2);
-        }
-        assert!(
-            world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2])),
-            "after {writes} writes: {world:?}"
-        );
-        assert_eq!(world.node(0).configuration().unwrap().servers.len(), 3);
+        world.start_if_down(2);
+        let converged = world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2]));
+        assert!(converged, "after {writes} writes: {world:?}");
+        assert_eq!(world.config(0).servers.len(), 3);
     }
 }
 
@@ -31,16 +23,12 @@ fn bootstrapping_node_recovers_from_a_crash_after_any_write() {
     for writes in 0..12 {
         let mut world = World::new();
         world.add("n0", Defaults::default());
-        world.machines[0].crash_after = Some(writes);
+        world[0].crash_after = Some(writes);
         world.start(0);
         world.run(SECOND * 3);
-        if world.machines[0].node.is_none() {
-            world.start(0);
-        }
-        assert!(
-            world.until(SECOND * 5, |w| w.has_converged(&[0])),
-            "after {writes} writes: {world:?}"
-        );
+        world.start_if_down(0);
+        let converged = world.until(SECOND * 5, |w| w.has_converged(&[0]));
+        assert!(converged, "after {writes} writes: {world:?}");
     }
 }
 
@@ -48,31 +36,23 @@ fn bootstrapping_node_recovers_from_a_crash_after_any_write() {
 fn leftovers_of_an_interrupted_bootstrap_are_harmless_in_another_cluster() {
     for bootstrap_writes in 0..8 {
         for join_writes in [usize::MAX, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12] {
-            let mut world = World::new();
-            for number in 0..3 {
-                world.add(&format!("n{number}"), Defaults::default());
-            }
-            world.machines[0].crash_after = Some(bootstrap_writes);
+            let mut world = machines(3, &Defaults::default());
+            world[0].crash_after = Some(bootstrap_writes);
             world.start(0);
             world.run(SECOND * 2);
-            if world.machines[0].node.is_some() || world.machines[0].disk.identity.cluster.is_some()
-            {
+            if world[0].node.is_some() || world[0].disk.identity.cluster.is_some() {
                 continue; // The bootstrap completed, which another test covers.
             }
             world.start(1);
             world.start(2);
-            assert!(world.until(SECOND * 5, |w| w.has_converged(&[1, 2])));
-            let written = world.machines[0].written;
-            world.machines[0].crash_after = written.checked_add(join_writes);
+            world.converge(SECOND * 5, &[1, 2]);
+            let written = world[0].written;
+            world[0].crash_after = written.checked_add(join_writes);
             world.start(0);
             world.run(SECOND * 3);
-            if world.machines[0].node.is_none() {
-                world.start(0);
-            }
-            assert!(
-                world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2])),
-                "{bootstrap_writes} then {join_writes}: {world:?}"
-            );
+            world.start_if_down(0);
+            let converged = world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2]));
+            assert!(converged, "{bootstrap_writes} then {join_writes}: {world:?}");
         }
     }
 }
@@ -84,13 +64,13 @@ fn servers_that_crash_together_after_any_write_form_a_cluster_again() {
             let mut world = World::new();
             for number in 0..3 {
                 world.add(&format!("n{number}"), dynamic());
-                world.machines[number].sync_latency = std::time::Duration::from_millis(3);
+                world[number].sync_latency = Duration::from_millis(3);
             }
-            world.machines[victim].crash_after = Some(writes);
+            world[victim].crash_after = Some(writes);
             (0..3).for_each(|n| world.start(n));
             world.run(SECOND * 2);
             (0..3).for_each(|n| world.crash(n, 0));
-            world.machines[victim].crash_after = None;
+            world[victim].crash_after = None;
             (0..3).for_each(|n| world.start(n));
             let one = world.until(SECOND * 15, |w| w.has_converged(&[0, 1, 2]));
             if !one {
@@ -108,15 +88,12 @@ fn five_nodes_with_staggered_starts_and_disks_form_one_cluster() {
         let mut world = World::new();
         for number in 0..5_u64 {
             let index = world.add(&format!("n{number}"), Defaults::default());
-            world.machines[index].sync_latency =
-                std::time::Duration::from_millis(1 + number * 9 % 31);
+            world[index].sync_latency = Duration::from_millis(1 + number * 9 % 31);
             world.start(index);
-            world.run(std::time::Duration::from_millis(step_ms));
+            world.run(Duration::from_millis(step_ms));
         }
-        assert!(
-            world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, 3, 4])),
-            "{step_ms}: {world:?}"
-        );
+        let converged = world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, 3, 4]));
+        assert!(converged, "{step_ms}: {world:?}");
     }
 }
 
@@ -125,18 +102,16 @@ fn seed_list_with_slow_disks_bootstraps_one_cluster() {
     let mut world = World::new();
     for number in 0..3 {
         world.add(&format!("n{number}"), Defaults::default());
-        world.machines[number].config.multicast = false;
-        world.machines[number].sync_latency = std::time::Duration::from_millis(600);
+        world[number].config.multicast = false;
+        world[number].sync_latency = Duration::from_millis(600);
     }
     let seeds: Vec<_> = world.machines.iter().map(|m| m.config.addresses.node).collect();
     for machine in &mut world.machines {
         machine.config.seeds.clone_from(&seeds);
     }
     (0..3).for_each(|n| world.start(n));
-    world.run(std::time::Duration::from_millis(1_300));
-    for machine in &mut world.machines {
-        machine.sync_latency = super::world::STEP;
-    }
+    world.run(Duration::from_millis(1_300));
+    world.machines.iter_mut().for_each(|machine| machine.sync_latency = STEP);
     let one = world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2]));
     assert!(one, "{world:?}");
 }
@@ -146,28 +121,22 @@ fn single_node_wins_an_election_with_a_disk_slower_than_the_timeout() {
     reaches!(OwnVoteSlow);
     let mut world = World::new();
     world.add("n0", Defaults::default());
-    world.machines[0].sync_latency = SECOND;
+    world[0].sync_latency = SECOND;
     world.start(0);
-    assert!(world.until(SECOND * 20, |w| w.has_converged(&[0])), "{world:?}");
+    world.converge(SECOND * 20, &[0]);
 }
 
 #[test]
 fn coordinator_is_elected_with_disks_slower_than_the_election_timeout() {
     let mut world = cluster(3, &Defaults::default());
     world.run(SECOND);
-    for machine in &mut world.machines {
-        machine.sync_latency = std::time::Duration::from_millis(700);
-    }
+    world.machines.iter_mut().for_each(|machine| machine.sync_latency = Duration::from_millis(700));
     let gone = coordinator(&world, 0);
     world.kill(gone);
     let left = [(gone + 1) % 3, (gone + 2) % 3];
-    let led = |w: &World| {
-        left.iter().any(|n| w.node(*n).configuration_log().unwrap().is_established_leader())
-    };
-    assert!(world.until(SECOND * 30, led), "{world:?}");
+    world.wait(SECOND * 30, |w| left.iter().any(|n| w.config_log(*n).is_established_leader()));
     let (server, registration) = (format!("n{gone}"), Registration::Dynamic);
     let id = world.command(left[0], Command::SetRegistration { server, registration });
     world.run(SECOND * 10);
-    let reply = world.machines[left[0]].replies.get(&id);
-    assert!(matches!(reply, Some(Reply::Done { .. })), "{reply:?}");
+    assert_matches!(world[left[0]].replies.get(&id), Some(Reply::Done { .. }));
 }

@@ -1,112 +1,34 @@
 //! Databases on complete nodes: creation, routing, replication, failover and recovery.
 
-use std::collections::BTreeMap;
-
-use super::lifecycle::{SECOND, cluster, dynamic};
-use super::world::World;
-use crate::configuration::{
-    ConfigCommand, CopyStatus, DatabaseRules, Defaults, PlacementRule, QuorumRule, Role, Settings,
-};
-use crate::engine::{Statement, Transaction, Value};
-use crate::marks::reaches;
-use crate::shard::{
-    Consistency, ConsistencyToken, IdempotencyKey, Reply, ShardError, ShardId, SqlKind,
-};
-use crate::{Command, CommandId, DatabaseId, LogId, NodeId};
-
-pub(super) fn sql(text: &str, args: &[i64]) -> Transaction {
-    let args: Vec<Value> = args.iter().map(|arg| Value::Integer(*arg)).collect();
-    Transaction { statements: vec![Statement::with(text, args)] }
-}
-
-pub(super) fn insert(key: i64) -> Transaction {
-    sql("INSERT INTO t (k, v) VALUES (?, ?)", &[key, 1])
-}
-
-pub(super) fn log(world: &World, at: usize, database: &str) -> LogId {
-    world.node(at).configuration().unwrap().databases[database].shards["main"].log
-}
-
-pub(super) fn keys(world: &World, at: usize, log: LogId) -> Vec<i64> {
-    world.machines[at].engine(log).table("t").into_keys().collect()
-}
-
-pub(super) fn online(world: &World, at: usize, database: &str) -> usize {
-    let config = world.node(at).configuration().unwrap();
-    let copies = &config.databases[database].shards["main"].copies;
-    copies.values().filter(|status| **status == CopyStatus::Online).count()
-}
-
-pub(super) fn write(world: &mut World, at: usize, transaction: Transaction) -> Reply {
-    let id = world.sql(at, "demo", SqlKind::Write, transaction);
-    await_reply(world, at, id)
-}
-
-fn all() -> Transaction {
-    sql("SELECT k, v FROM t ORDER BY k", &[])
-}
+use super::*;
+use crate::shard::Reply;
 
 fn read(world: &mut World, at: usize, consistency: Consistency) -> Vec<Vec<Value>> {
-    let id = world.sql(at, "demo", SqlKind::Read(consistency), all());
-    match await_reply(world, at, id) {
+    match world.query(at, "demo", SqlKind::Read(consistency), select_all()) {
         Reply::Done { rows, .. } => rows[0].rows.clone(),
         other => panic!("{other:?}"),
     }
 }
 
-pub(super) fn await_reply(world: &mut World, at: usize, id: CommandId) -> Reply {
-    let result = world.until(SECOND * 8, |w| w.machines[at].sql_replies.contains_key(&id));
-    assert!(result, "no reply: {world:?}");
-    world.machines[at].sql_replies[&id].clone()
-}
-
-pub(super) fn is_done(reply: &Reply) -> bool {
-    matches!(reply, Reply::Done { .. })
-}
-
-fn create_demo(rules: DatabaseRules) -> ConfigCommand {
-    let rules = Box::new(rules);
-    ConfigCommand::CreateDatabase { name: "demo".to_owned(), id: DatabaseId(7), rules }
-}
-
-/// A cluster with the database `demo` and its table.
-pub(super) fn with_database(count: usize, defaults: &Defaults, settings: &Settings) -> World {
-    let mut world = cluster(count, defaults);
-    create_demo_with_table(&mut world, count - 1, settings);
-    world
-}
-
-/// Creates the database `demo` through machine `at`, and then its table.
-pub(super) fn create_demo_with_table(world: &mut World, at: usize, settings: &Settings) {
-    let create = create_demo(DatabaseRules { settings: settings.clone(), shards: BTreeMap::new() });
-    let id = world.command(at, Command::Change(create));
-    assert!(world.until(SECOND * 3, |w| w.machines[at].replies.contains_key(&id)));
-    let table = write(world, 0, sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]));
-    assert!(is_done(&table), "{table:?}");
-}
-
 #[test]
 fn read_watermark_is_kept_until_the_database_is_dropped() {
-    let mut world = with_database(1, &Defaults::default(), &Settings::default());
-    assert!(is_done(&write(&mut world, 0, insert(1))));
-    let config = world.node(0).configuration().unwrap().clone();
+    let mut world = demo(1).0;
+    assert_done(&write(&mut world, 0, insert(1)));
+    let config = world.config(0).clone();
     let of = ShardId::transaction_id(config.shard("demo", "main").unwrap());
     let has_watermark = |world: &World| world.node(0).sql.watermarks.get(of).is_some();
-    let change = |world: &mut World, change| {
-        world.command(0, Command::Change(change));
-        world.run(SECOND);
-    };
-    let (id, rules) = (DatabaseId(8), Box::default());
-    change(&mut world, ConfigCommand::CreateDatabase { name: "other".to_owned(), id, rules });
+    world.command(0, Command::Change(ConfigCommand::create_database("other", DatabaseId(8))));
+    world.run(SECOND);
     assert!(has_watermark(&world), "an unrelated change keeps the watermark");
-    change(&mut world, ConfigCommand::DropDatabase { name: "demo".to_owned() });
+    world.command(0, Command::Change(drop_database("demo")));
+    world.run(SECOND);
     assert!(!has_watermark(&world));
 }
 
 #[test]
 fn database_is_writable_through_any_node_and_replicated_to_all() {
     for count in [1, 2, 3, 5] {
-        let mut world = with_database(count, &Defaults::default(), &Settings::default());
+        let mut world = demo(count).0;
         for (at, key) in (0..count).zip(1..) {
             let reply = write(&mut world, at, insert(key));
             assert!(is_done(&reply), "{at}: {reply:?}");
@@ -125,28 +47,24 @@ fn database_is_writable_through_any_node_and_replicated_to_all() {
 
 #[test]
 fn late_joiner_gets_a_copy_and_a_vote() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    for key in 0..50 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
-    let late = world.add("late", Defaults::default());
-    world.start(late);
+    let mut world = demo(3).0;
+    insert_keys(&mut world, 0, 0..50);
+    let late = world.launch("late", Defaults::default());
     let log = log(&world, 0, "demo");
     let id = world.id(late);
     let whole = |w: &World| {
         online(w, 0, "demo") == 4
             && w.node(late).shard(log).is_some_and(|s| s.log().membership().is_voter(id))
     };
-    assert!(world.until(SECOND * 5, whole), "{world:?}");
+    world.wait(SECOND * 5, whole);
     world.run(SECOND);
     assert_eq!(keys(&world, late, log).len(), 50);
-    assert!(is_done(&write(&mut world, late, insert(100))));
+    assert_done(&write(&mut world, late, insert(100)));
 }
 
 #[test]
 fn owner_failover_loses_no_acknowledged_write() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(3);
     let owner = owner(&world, log);
     let through = (owner + 1) % 3;
     let mut acknowledged = Vec::new();
@@ -172,18 +90,9 @@ fn owner_failover_loses_no_acknowledged_write() {
     }
 }
 
-pub(super) fn owner(world: &World, log: LogId) -> usize {
-    let owns = |n: &usize| {
-        let node = world.machines[*n].node.as_ref();
-        node.and_then(|node| node.shard(log)).is_some_and(crate::shard::Shard::is_owner)
-    };
-    (0..world.machines.len()).find(owns).expect("the shard has an owner")
-}
-
 #[test]
 fn returning_owner_catches_up_and_regains_its_shard() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(3);
     let first = owner(&world, log);
     world.kill(first);
     world.run(SECOND * 7);
@@ -191,13 +100,13 @@ fn returning_owner_catches_up_and_regains_its_shard() {
     for key in 0..30 {
         assert!(is_done(&write(&mut world, through, insert(key))), "{key}");
     }
-    let before = world.machines[first].engine(log).clone();
+    let before = world[first].engine(log).clone();
     world.start(first);
     let back = |w: &World| {
         w.node(first).shard(log).is_some_and(crate::shard::Shard::is_owner)
             && online(w, first, "demo") == 3
     };
-    assert!(world.until(SECOND * 15, back), "{world:?}");
+    world.wait(SECOND * 15, back);
     assert_eq!(keys(&world, first, log).len(), 30);
     assert!(before.table("t").is_empty());
 }
@@ -207,9 +116,9 @@ fn one_of_two_servers_writes_with_quorum_one_but_not_with_majority() {
     for (quorum, works) in [(QuorumRule::Majority, false), (QuorumRule::Count(1), true)] {
         let settings = Settings { write_quorum: quorum, ..Settings::default() };
         let mut world = with_database(2, &Defaults::default(), &settings);
-        assert!(is_done(&write(&mut world, 0, insert(1))));
+        assert_done(&write(&mut world, 0, insert(1)));
         let log = log(&world, 0, "demo");
-        let tie = world.node(0).shard(log).unwrap().log().membership().incoming.tie_breaker;
+        let tie = world.shard(0, log).log().membership().incoming.tie_breaker;
         let (stays, goes) = if tie == Some(world.id(0)) { (0, 1) } else { (1, 0) };
         world.kill(goes);
         world.run(SECOND * 3);
@@ -224,7 +133,7 @@ fn one_of_two_servers_writes_with_quorum_one_but_not_with_majority() {
         }
         world.start(goes);
         world.run(SECOND * 3);
-        assert!(is_done(&write(&mut world, goes, insert(3))));
+        assert_done(&write(&mut world, goes, insert(3)));
     }
 }
 
@@ -232,41 +141,34 @@ fn one_of_two_servers_writes_with_quorum_one_but_not_with_majority() {
 fn survivor_of_two_dynamic_servers_keeps_running() {
     reaches!(ElectedByTieBreaker);
     let mut world = with_database(2, &dynamic(), &Settings::default());
-    assert!(is_done(&write(&mut world, 0, insert(1))));
-    let tie = world.node(0).configuration_log().unwrap().membership().incoming.tie_breaker;
+    assert_done(&write(&mut world, 0, insert(1)));
+    let tie = world.config_log(0).membership().incoming.tie_breaker;
     let (stays, goes) = if tie == Some(world.id(0)) { (0, 1) } else { (1, 0) };
     world.kill(goes);
-    let alone = |w: &World| w.node(stays).configuration().unwrap().servers.len() == 1;
-    assert!(world.until(SECOND * 12, alone), "{world:?}");
+    world.wait(SECOND * 12, |w| w.config(stays).servers.len() == 1);
     world.run(SECOND * 3);
     let reply = write(&mut world, stays, insert(2));
     // If the failed server was the shard's tie-breaker, the shard has no quorum.
     let log = log(&world, stays, "demo");
-    let shard_tie = world.node(stays).shard(log).unwrap().log().membership().incoming.tie_breaker;
+    let shard_tie = world.shard(stays, log).log().membership().incoming.tie_breaker;
     if shard_tie == Some(world.id(stays)) {
-        assert!(is_done(&reply), "{reply:?}");
+        assert_done(&reply);
     } else {
         let missing = vec![world.id(goes)];
-        assert!(
-            matches!(&reply, Reply::Failed(ShardError::NoQuorum { missing: m, .. }) if *m == missing),
-            "{reply:?}"
-        );
+        assert_matches!(reply, Reply::Failed(ShardError::NoQuorum { missing: m, .. }) if *m == missing);
     }
     world.start(goes);
     world.run(SECOND * 5);
-    let reply = write(&mut world, goes, insert(3));
-    assert!(is_done(&reply), "{reply:?}");
+    assert_done(&write(&mut world, goes, insert(3)));
 }
 
 #[test]
 fn shards_follow_their_placement_and_fail_independently() {
-    use crate::configuration::ShardRules;
     let mut world = World::new();
     for name in ["usa", "europe", "china"] {
-        let number = world.add(name, Defaults::default());
-        world.start(number);
+        world.launch(name, Defaults::default());
     }
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
+    world.converge(SECOND * 5, &[0, 1, 2]);
     let on = |names: &[&str]| {
         let places = names.iter().map(|n| PlacementRule::Server((*n).to_owned())).collect();
         ShardRules { placements: Some(places), ..ShardRules::default() }
@@ -281,129 +183,100 @@ fn shards_follow_their_placement_and_fail_independently() {
     world.command(2, Command::Change(create));
     world.run(SECOND * 2);
     let holders = |w: &World, shard: &str| -> Vec<usize> {
-        let config = w.node(0).configuration().unwrap();
+        let config = w.config(0);
         let log = config.databases["demo"].shards[shard].log;
-        (0..3).filter(|n| w.machines[*n].disk.logs.contains_key(&log)).collect()
+        (0..3).filter(|n| w[*n].disk.logs.contains_key(&log)).collect()
     };
     assert_eq!(holders(&world, "client_usa"), [0, 1]);
     assert_eq!(holders(&world, "client_europe"), [1]);
     assert_eq!(holders(&world, "client_china"), [0, 1, 2]);
     let create_in = |world: &mut World, at: usize, shard: &str| {
-        let request = crate::node::SqlRequest {
-            database: "demo".to_owned(),
-            shard: Some(shard.to_owned()),
-            transaction: sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]),
-            kind: SqlKind::Write,
-            timeout: SECOND * 3,
-        };
-        let id = world.next_command_id();
-        world.input(at, crate::Input::Sql { id, request });
+        let id =
+            world.submit(at, ("demo", Some(shard)), SqlKind::Write, sql(TABLE, &[]), SECOND * 3);
         await_reply(world, at, id)
     };
     // The write goes through a node without a copy.
-    assert!(is_done(&create_in(&mut world, 2, "client_europe")));
+    assert_done(&create_in(&mut world, 2, "client_europe"));
     world.kill(1);
     world.run(SECOND);
     let reply = create_in(&mut world, 2, "client_europe");
     let missing: Vec<NodeId> = vec![world.id(1)];
-    assert!(
-        matches!(&reply, Reply::Failed(ShardError::NoQuorum { missing: m, .. }) if *m == missing),
-        "{reply:?}"
-    );
+    assert_matches!(reply, Reply::Failed(ShardError::NoQuorum { missing: m, .. }) if *m == missing);
     assert!(is_done(&create_in(&mut world, 2, "client_china")), "other shards are unaffected");
 }
 
 #[test]
 fn replica_serves_reads_but_neither_votes_nor_owns() {
-    let roles = [("*".to_owned(), Role::Master), ("n2".to_owned(), Role::Replica)];
-    let defaults = Defaults { roles: roles.into(), ..Defaults::default() };
+    let defaults = with_replica("n2");
     let mut world = with_database(3, &defaults, &Settings::default());
     assert!(is_done(&write(&mut world, 2, insert(1))), "a replica forwards writes");
     world.run(SECOND);
     assert_eq!(read(&mut world, 2, Consistency::Local).len(), 1);
     let log = log(&world, 0, "demo");
-    let membership = world.node(0).shard(log).unwrap().log().membership().clone();
+    let membership = world.shard(0, log).log().membership().clone();
     assert!(!membership.is_voter(world.id(2)) && membership.contains(world.id(2)));
 }
 
 #[test]
 fn unknown_database_is_named_in_the_error() {
-    let mut world = with_database(1, &Defaults::default(), &Settings::default());
-    let id = world.sql(0, "nothing", SqlKind::Write, insert(1));
-    let reply = await_reply(&mut world, 0, id);
+    let mut world = demo(1).0;
+    let reply = world.query(0, "nothing", SqlKind::Write, insert(1));
     let unknown = ShardError::UnknownDatabase { name: "nothing".to_owned() };
     assert_eq!(reply, Reply::Failed(unknown));
 }
 
 #[test]
 fn recreated_database_starts_empty() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    assert!(is_done(&write(&mut world, 0, insert(1))));
+    let mut world = demo(3).0;
+    assert_done(&write(&mut world, 0, insert(1)));
     let old = log(&world, 0, "demo");
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    world.command(1, Command::Change(drop));
+    world.command(1, Command::Change(drop_database("demo")));
     world.run(SECOND);
     let create = ConfigCommand::create_database("demo", DatabaseId(8));
     world.command(2, Command::Change(create));
     world.run(SECOND);
     // The old log is deleted once the drop is durable.
-    assert!((0..3).all(|n| !world.machines[n].disk.logs.contains_key(&old)));
+    assert!((0..3).all(|n| !world[n].disk.logs.contains_key(&old)));
     assert_ne!(log(&world, 0, "demo"), old);
-    let table = write(&mut world, 0, sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]));
-    assert!(is_done(&table), "{table:?}");
+    let table = write(&mut world, 0, sql(TABLE, &[]));
+    assert_done(&table);
     assert!(read(&mut world, 1, Consistency::Linearizable).is_empty());
 }
 
 #[test]
 fn stopping_server_hands_over_its_shards() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(3);
     let first = owner(&world, log);
-    world.command(first, Command::Stop);
-    assert!(world.until(SECOND * 5, |w| w.machines[first].stopped.is_some()));
+    world.stop(first);
+    world.await_stop(SECOND * 5, first);
     let began = world.now;
-    let reply = write(&mut world, (first + 1) % 3, insert(1));
-    assert!(is_done(&reply), "{reply:?}");
+    assert_done(&write(&mut world, (first + 1) % 3, insert(1)));
     let took = world.now.since(began);
     assert!(took < SECOND / 5, "a handover needs no election timeout: {took:?}");
 }
 
 #[test]
 fn only_cluster_servers_may_forward_requests() {
-    use crate::wire::{Packet, encode_packet};
-    let mut world = with_database(1, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(1);
     // This node is in the group but is never admitted, because its name is taken.
-    let stranger = world.add("n0", Defaults::default());
-    world.start(stranger);
+    let stranger = world.launch("n0", Defaults::default());
     world.run(SECOND * 2);
-    let (link, peer) = world.link_between(0, stranger).expect("the nodes are connected");
-    assert_eq!(peer, stranger);
-    let timeout_ms = 1000;
-    let (transaction, kind) = (insert(1), SqlKind::Write);
-    let packet = Packet::Sql { id: 1, log, transaction, kind, timeout_ms };
-    let bytes = encode_packet(&packet).into();
-    world.input(0, crate::Input::Packet { link, bytes });
+    forward(&mut world, stranger, 0, (log, insert(1), SqlKind::Write), 1000);
     world.run(SECOND);
     assert!(keys(&world, 0, log).is_empty());
 }
 
 #[test]
 fn restart_with_an_older_config_does_not_reinitialize_a_dropped_log() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    for key in 0..10 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
-    let log = log(&world, 0, "demo");
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    let id = world.command(0, Command::Change(drop));
+    let (mut world, log) = demo(3);
+    insert_keys(&mut world, 0, 0..10);
+    let id = world.command(0, Command::Change(drop_database("demo")));
     let gone = |w: &World| (0..3).all(|at| w.node(at).shard(log).is_none());
-    assert!(world.until(SECOND * 3, |w| w.machines[0].replies.contains_key(&id) && gone(w)));
+    world.wait(SECOND * 3, |w| w[0].replies.contains_key(&id) && gone(w));
     // No node has persisted a commit index that covers the drop yet.
     (0..3).for_each(|at| world.kill(at));
     for at in 0..3 {
-        let known =
-            |w: &World| w.machines[at].disk.logs.get(&log).map(|stored| stored.entries.len());
+        let known = |w: &World| w[at].disk.logs.get(&log).map(|stored| stored.entries.len());
         let before = known(&world);
         world.start(at);
         world.run(SECOND / 2);
@@ -412,72 +285,68 @@ fn restart_with_an_older_config_does_not_reinitialize_a_dropped_log() {
         world.kill(at);
     }
     (0..3).for_each(|at| world.start(at));
-    assert!(world.until(SECOND * 5, gone), "{world:?}");
+    world.wait(SECOND * 5, gone);
     // The remaining logs are deleted once a restart recovers the drop.
     world.run(SECOND * 2);
     let write =
         world.command(0, Command::Change(ConfigCommand::create_database("next", DatabaseId(9))));
-    assert!(world.until(SECOND * 3, |w| w.machines[0].replies.contains_key(&write)));
+    world.wait(SECOND * 3, |w| w[0].replies.contains_key(&write));
     world.run(SECOND * 2);
     (0..3).for_each(|at| world.kill(at));
     (0..3).for_each(|at| world.start(at));
     world.run(SECOND * 2);
-    assert!((0..3).all(|at| !world.machines[at].disk.logs.contains_key(&log)));
+    assert!((0..3).all(|at| !world[at].disk.logs.contains_key(&log)));
 }
 
 #[test]
 fn pending_requests_fail_when_the_database_is_dropped() {
-    let mut world = with_database(1, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    world.command(0, Command::Change(drop));
+    let (mut world, log) = demo(1);
+    world.command(0, Command::Change(drop_database("demo")));
     let write = world.sql(0, "demo", SqlKind::Write, insert(1));
-    let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
-    let read = world.sql(0, "demo", SqlKind::Read(Consistency::Linearizable), all);
+    let read = world.sql(0, "demo", SqlKind::Read(Consistency::Linearizable), select_all());
     assert!(world.node(0).shard(log).is_some(), "the requests arrive before the drop");
-    assert!(world.until(SECOND, |w| w.node(0).shard(log).is_none()));
-    let result = |id| world.machines[0].sql_replies.get(&id).cloned();
+    world.wait(SECOND, |w| w.node(0).shard(log).is_none());
+    let result = |id| world[0].sql_replies.get(&id).cloned();
     let (write, read) = (result(write), result(read));
-    assert!(matches!(write, Some(Reply::Failed(ShardError::OutcomeUnknown))), "{write:?}");
-    assert!(matches!(read, Some(Reply::Failed(ShardError::Unavailable(_)))), "{read:?}");
+    assert_matches!(write, Some(Reply::Failed(ShardError::OutcomeUnknown)));
+    assert_matches!(read, Some(Reply::Failed(ShardError::Unavailable(_))));
 }
 
 #[test]
 fn reads_time_out_when_the_engine_hangs() {
-    let mut world = with_database(1, &Defaults::default(), &Settings::default());
-    world.machines[0].engine = SECOND * 40;
+    let mut world = demo(1).0;
+    world[0].engine = SECOND * 40;
     let timed_out = Reply::Failed(ShardError::TimedOut);
-    let first = world.sql(0, "demo", SqlKind::Read(Consistency::Local), all());
+    let first = world.sql(0, "demo", SqlKind::Read(Consistency::Local), select_all());
     for consistency in [Consistency::Local, Consistency::Linearizable, Consistency::AsConfigured] {
-        let id = world.sql(0, "demo", SqlKind::Read(consistency), all());
+        let id = world.sql(0, "demo", SqlKind::Read(consistency), select_all());
         world.run(SECOND * 4);
-        assert_eq!(world.machines[0].sql_replies.get(&id), None, "{consistency:?}");
+        assert_eq!(world[0].sql_replies.get(&id), None, "{consistency:?}");
         world.run(SECOND + SECOND / 2);
-        assert_eq!(world.machines[0].sql_replies.get(&id), Some(&timed_out), "{consistency:?}");
+        assert_eq!(world[0].sql_replies.get(&id), Some(&timed_out), "{consistency:?}");
     }
     // The executing read timed out too, after the transaction time limit.
-    assert_eq!(world.machines[0].sql_replies.get(&first), Some(&timed_out));
+    assert_eq!(world[0].sql_replies.get(&first), Some(&timed_out));
     // The engine's late results cause no second reply.
     world.run(SECOND * 60);
-    world.machines[0].engine = SECOND / 1000;
+    world[0].engine = SECOND / 1000;
     assert!(read(&mut world, 0, Consistency::Linearizable).is_empty());
 }
 
 #[test]
 fn read_executing_at_its_deadline_is_allowed_to_finish() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(3);
     let owner = owner(&world, log);
-    world.machines[owner].engine = SECOND * 8;
+    world[owner].engine = SECOND * 8;
     // This also holds for a forwarded read.
     for (asked, consistency) in
         [(owner, Consistency::Local), ((owner + 1) % 3, Consistency::Linearizable)]
     {
-        let id = world.sql(asked, "demo", SqlKind::Read(consistency), all());
+        let id = world.sql(asked, "demo", SqlKind::Read(consistency), select_all());
         world.run(SECOND * 7);
-        assert_eq!(world.machines[asked].sql_replies.get(&id), None, "{consistency:?}");
+        assert_eq!(world[asked].sql_replies.get(&id), None, "{consistency:?}");
         world.run(SECOND * 2);
-        let result = world.machines[asked].sql_replies.get(&id);
+        let result = world[asked].sql_replies.get(&id);
         assert!(result.is_some_and(is_done), "{consistency:?}: {result:?}");
     }
 }
@@ -486,40 +355,34 @@ fn read_executing_at_its_deadline_is_allowed_to_finish() {
 fn database_dropped_during_log_initialization_leaves_no_log() {
     let mut world = cluster(3, &Defaults::default());
     let slow = (0..3).find(|at| !world.node(*at).is_coordinator()).unwrap();
-    world.machines[slow].sync_latency = SECOND;
-    let stored = |w: &World| w.node(slow).configuration().unwrap().databases.contains_key("demo");
+    world[slow].sync_latency = SECOND;
+    let stored = |w: &World| w.config(slow).databases.contains_key("demo");
     world.command(slow, Command::Change(create_demo(DatabaseRules::default())));
-    assert!(world.until(SECOND * 5, stored));
+    world.wait(SECOND * 5, stored);
     let log = log(&world, slow, "demo");
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    world.command((slow + 1) % 3, Command::Change(drop));
-    assert!(world.until(SECOND * 5, |w| !stored(w)));
-    assert!(
-        !world.machines[slow].disk.logs.contains_key(&log),
-        "the first entry is not durable yet"
-    );
+    world.command((slow + 1) % 3, Command::Change(drop_database("demo")));
+    world.wait(SECOND * 5, |w| !stored(w));
+    assert!(!world[slow].disk.logs.contains_key(&log), "the first entry is not durable yet");
     world.run(SECOND * 10);
-    assert!(!world.machines[slow].disk.logs.contains_key(&log));
+    assert!(!world[slow].disk.logs.contains_key(&log));
 }
 
 #[test]
 fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(3);
     let first = owner(&world, log);
     let fixed = (first + 1) % 3;
     let through = (first + 2) % 3;
-    let name = world.node(0).configuration().unwrap().name_of(world.id(fixed));
+    let name = world.config(0).name_of(world.id(fixed));
     let set = ConfigCommand::SetOwner {
         name: "demo".to_owned(),
         id: DatabaseId(7),
         shard: "main".to_owned(),
         owner: Some(name.clone()),
     };
-    let id = world.command(through, Command::Change(set));
-    assert!(world.until(SECOND * 3, |w| w.machines[through].replies.contains_key(&id)));
+    world.call(through, SECOND * 3, Command::Change(set));
     // The write is redirected until the static owner has taken over.
-    assert!(is_done(&write(&mut world, through, insert(1))));
+    assert_done(&write(&mut world, through, insert(1)));
     assert_eq!(owner(&world, log), fixed);
     world.kill(fixed);
     world.run(SECOND);
@@ -533,18 +396,15 @@ fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
     }
     assert_eq!(read(&mut world, through, Consistency::Linearizable).len(), 1);
     world.start(fixed);
-    assert!(world.until(SECOND * 10, |w| online(w, through, "demo") == 3));
-    assert!(is_done(&write(&mut world, through, insert(2))));
+    world.wait(SECOND * 10, |w| online(w, through, "demo") == 3);
+    assert_done(&write(&mut world, through, insert(2)));
     assert_eq!(owner(&world, log), fixed);
     world.run(SECOND);
-    for at in 0..3 {
-        assert_eq!(keys(&world, at, log), [1, 2], "{at}");
-    }
+    (0..3).for_each(|at| assert_eq!(keys(&world, at, log), [1, 2], "{at}"));
 }
 
-fn compare(world: &mut World, at: usize) -> BTreeMap<NodeId, crate::shard::HashResult> {
-    let id = world.sql(at, "demo", SqlKind::Compare, Transaction::default());
-    match await_reply(world, at, id) {
+fn compare(world: &mut World, at: usize) -> BTreeMap<NodeId, HashResult> {
+    match world.query(at, "demo", SqlKind::Compare, Transaction::default()) {
         Reply::Compared { copies } => {
             copies.into_iter().map(|copy| (copy.node, copy.hashed)).collect()
         }
@@ -554,20 +414,17 @@ fn compare(world: &mut World, at: usize) -> BTreeMap<NodeId, crate::shard::HashR
 
 #[test]
 fn comparison_reports_diverged_and_unreachable_copies() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    for key in 0..20 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(3);
+    insert_keys(&mut world, 0, 0..20);
     for at in 0..3 {
         let result = compare(&mut world, at);
         assert_eq!(result.len(), 3);
         let first = result.values().next().unwrap().clone().unwrap();
         assert!(result.values().all(|hashed| *hashed == Ok(first)), "{result:?}");
-        assert!(first.at.index > crate::Index(20));
+        assert!(first.at.index > Index(20));
     }
     let bad = (owner(&world, log) + 1) % 3;
-    let files = world.machines[bad].files.get_mut(&log).unwrap();
+    let files = world[bad].files.get_mut(&log).unwrap();
     files.generations.values_mut().for_each(|copy| copy.corrupt_row("t", 7));
     let result = compare(&mut world, 0);
     let others = result.iter().filter(|(node, _)| **node != world.id(bad)).map(|(_, h)| h.clone());
@@ -579,27 +436,19 @@ fn comparison_reports_diverged_and_unreachable_copies() {
     world.kill(bad);
     world.run(SECOND);
     let result = compare(&mut world, (bad + 1) % 3);
-    assert_eq!(result[&world.id(bad)], Err(crate::shard::HashUnavailable::Unreachable));
+    assert_eq!(result[&world.id(bad)], Err(HashUnavailable::Unreachable));
     assert_eq!(result.values().filter(|hashed| hashed.is_ok()).count(), 2);
 }
 
 #[test]
 fn unplaced_voter_keeps_its_vote_across_a_restart() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
-    let names: Vec<String> = (0..2).map(|at| format!("n{at}")).collect();
-    let placements = names.into_iter().map(PlacementRule::Server).collect();
-    let settings = Settings { placements, ..Settings::default() };
-    let rules = Box::new(DatabaseRules { settings, shards: BTreeMap::new() });
-    let id = DatabaseId(7);
-    let name = "demo".to_owned();
-    let drop = std::collections::BTreeSet::new();
-    world.command(0, Command::Change(ConfigCommand::Configure { name, id, rules, drop }));
+    let (mut world, log) = demo(3);
+    send_configure(&mut world, 0, places(&["n0", "n1"]), BTreeMap::new());
     let out = |w: &World| {
-        let config = w.node(2).configuration().unwrap();
+        let config = w.config(2);
         !config.databases["demo"].shards["main"].copies.contains_key(&w.id(2))
     };
-    assert!(world.until(SECOND * 2, out));
+    world.wait(SECOND * 2, out);
     (0..3).for_each(|at| world.kill(at));
     world.start(2);
     world.run(SECOND / 2);
@@ -612,44 +461,36 @@ fn unplaced_voter_keeps_its_vote_across_a_restart() {
     world.start(1);
     let gone = |w: &World| {
         (0..2).any(|at| w.node(at).shard(log).is_some_and(|s| s.log().is_established_leader()))
-            && (0..2).all(|at| !w.node(at).shard(log).unwrap().log().membership().is_voter(me))
+            && (0..2).all(|at| !w.shard(at, log).log().membership().is_voter(me))
     };
-    assert!(world.until(SECOND * 8, gone), "{world:?}");
+    world.wait(SECOND * 8, gone);
 }
 
 /// Three stopped servers with 20 rows each, and the shard's log id.
 fn stopped_cluster() -> (World, LogId) {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    for key in 0..20 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
+    let mut world = demo(3).0;
+    insert_keys(&mut world, 0, 0..20);
     world.run(SECOND);
     (0..3).for_each(|n| world.kill(n));
-    let log = world.machines[2].disk.logs.keys().copied().find(|l| *l != LogId::CONFIGURATION);
+    let log = world[2].disk.logs.keys().copied().find(|l| *l != LogId::CONFIGURATION);
     (world, log.expect("the machine holds a shard"))
 }
 
 #[test]
 fn recovered_survivor_owns_its_shards_with_all_its_data() {
     let (mut world, log) = stopped_cluster();
-    let recovery =
-        crate::recover_unsafe(&world.machines[2].disk, &Default::default(), crate::ClusterId(42))
-            .unwrap();
-    for op in &recovery.ops {
-        world.machines[2].disk.apply(op);
-    }
+    recover(&mut world, 2);
     world.start(2);
     world.run(SECOND * 2);
     assert_eq!(read(&mut world, 2, Consistency::Linearizable).len(), 20);
     let reply = write(&mut world, 2, insert(20));
-    assert!(is_done(&reply), "{reply:?}");
+    assert_done(&reply);
     assert_eq!(read(&mut world, 2, Consistency::Local).len(), 21);
-    let stored = world.node(2).shard(log).unwrap().log();
+    let stored = world.shard(2, log).log();
     assert_eq!(stored.membership().voters(), [world.id(2)].into());
     // A new server gets all data from the survivor.
-    let new = world.add("new", Defaults::default());
-    world.start(new);
-    assert!(world.until(SECOND * 8, |w| online(w, 2, "demo") == 2), "{world:?}");
+    let new = world.launch("new", Defaults::default());
+    world.wait(SECOND * 8, |w| online(w, 2, "demo") == 2);
     assert_eq!(keys(&world, new, log).len(), 21);
 }
 
@@ -658,13 +499,13 @@ fn recovered_survivor_owns_its_shards_with_all_its_data() {
 #[test]
 fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
     let (mut world, log) = stopped_cluster();
-    let machine = &mut world.machines[2];
-    let at = crate::engine::Engine::position(machine.engine(log));
+    let machine = &mut world[2];
+    let at = Engine::position(machine.engine(log));
     let copy = machine.disk.logs[&log].copy;
     let known = machine.disk.logs[&log].hard_state.term;
-    machine.disk.logs.insert(log, crate::RecoveredLog { copy, ..Default::default() });
+    machine.disk.logs.insert(log, RecoveredLog { copy, ..Default::default() });
     let copies = [(log, at)].into();
-    let recovery = crate::recover_unsafe(&machine.disk, &copies, crate::ClusterId(42))
+    let recovery = crate::recover_unsafe(&machine.disk, &copies, ClusterId(42))
         .expect("the recovery succeeds");
     assert!(recovery.last.contains(&(log, at.index, at.term)));
     recovery.ops.iter().for_each(|op| machine.disk.apply(op));
@@ -672,7 +513,7 @@ fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
     world.run(SECOND * 2);
     assert_eq!(read(&mut world, 2, Consistency::Linearizable).len(), 20);
     let reply = write(&mut world, 2, insert(20));
-    assert!(is_done(&reply), "{reply:?}");
+    assert_done(&reply);
     // The term jumps far ahead, so no new entry shares an index and term with one on the lost
     // servers.
     let Reply::Done { at, .. } = reply else { unreachable!() };
@@ -683,67 +524,62 @@ fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
 #[test]
 fn survivor_with_a_corrupt_log_is_recovered_from_its_copy() {
     let (mut world, log) = stopped_cluster();
-    let machine = &mut world.machines[2];
-    let at = crate::engine::Engine::position(machine.engine(log));
+    let machine = &mut world[2];
+    let at = Engine::position(machine.engine(log));
     let stored = machine.disk.logs.get_mut(&log).unwrap();
     stored.entries.truncate(stored.entries.len() / 2);
     stored.damaged = true;
     let recovery =
-        crate::recover_unsafe(&machine.disk, &[(log, at)].into(), crate::ClusterId(42)).unwrap();
+        crate::recover_unsafe(&machine.disk, &[(log, at)].into(), ClusterId(42)).unwrap();
     recovery.ops.iter().for_each(|op| machine.disk.apply(op));
     world.start(2);
     world.run(SECOND * 2);
     assert_eq!(read(&mut world, 2, Consistency::Linearizable).len(), 20);
-    assert!(is_done(&write(&mut world, 2, insert(20))));
+    assert_done(&write(&mut world, 2, insert(20)));
 }
 
 #[test]
 fn survivor_keeps_a_shard_that_was_moving_to_lost_servers() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    assert!(is_done(&write(&mut world, 0, insert(1))));
-    let next = world.add("next", Defaults::default());
-    world.start(next);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, next])), "{world:?}");
+    let mut world = demo(3).0;
+    assert_done(&write(&mut world, 0, insert(1)));
+    let next = world.launch("next", Defaults::default());
+    world.converge(SECOND * 5, &[0, 1, 2, next]);
     let log = log(&world, 0, "demo");
     world.kill(next);
-    let places = super::shard_moves::places(&["next"]);
-    super::shard_moves::configure(&mut world, 0, places);
+    let places = places(&["next"]);
+    configure(&mut world, 0, places);
     world.run(SECOND);
     (0..3).for_each(|n| world.kill(n));
-    super::merge::recover(&mut world, 0);
+    recover(&mut world, 0);
     world.start(0);
-    let leads = |w: &World| w.node(0).shard(log).is_some_and(|stored| stored.is_owner());
-    assert!(world.until(SECOND * 10, leads), "{world:?}");
-    assert!(is_done(&write(&mut world, 0, insert(2))));
+    world.wait(SECOND * 10, |w| w.node(0).shard(log).is_some_and(|stored| stored.is_owner()));
+    assert_done(&write(&mut world, 0, insert(2)));
     assert_eq!(read(&mut world, 0, Consistency::Linearizable).len(), 2);
 }
 
 #[test]
 fn only_holder_of_a_failed_copy_reports_the_failure() {
-    use crate::configuration::{PlacementRule, ShardRules};
     let mut world = cluster(3, &Defaults::default());
-    let holder = world.node(0).configuration().unwrap().name_of(world.id(2));
+    let holder = world.config(0).name_of(world.id(2));
     let placements = Some(vec![PlacementRule::Server(holder)]);
     let shards = [("main".to_owned(), ShardRules { placements, ..ShardRules::default() })].into();
     let create = create_demo(DatabaseRules { settings: Settings::default(), shards });
     world.command(0, Command::Change(create));
     world.run(SECOND * 3);
-    let created = write(&mut world, 0, sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]));
-    assert!(is_done(&created), "{created:?}");
+    assert_done(&write(&mut world, 0, sql(TABLE, &[])));
     let log = log(&world, 0, "demo");
     world.kill(2);
-    world.machines[2].files.get_mut(&log).unwrap().generations.clear();
+    world[2].files.get_mut(&log).unwrap().generations.clear();
     world.start(2);
     let known = |w: &World| online(w, 0, "demo") == 0;
     assert!(world.until(SECOND * 10, known), "the copy is no longer recorded as online");
     world.run(SECOND * 3);
     let reply = write(&mut world, 0, insert(1));
-    assert!(matches!(reply, Reply::Failed(ShardError::Unavailable(_))), "{reply:?}");
+    assert_matches!(reply, Reply::Failed(ShardError::Unavailable(_)));
 }
 
 #[test]
 fn heartbeats_of_many_shards_are_coalesced() {
-    use crate::configuration::ShardRules;
     let mut world = cluster(2, &Defaults::default());
     let shards = (0..20).map(|n| (format!("s{n}"), ShardRules::default())).collect();
     let create = create_demo(DatabaseRules { settings: Settings::default(), shards });
@@ -759,8 +595,7 @@ fn heartbeats_of_many_shards_are_coalesced() {
 #[test]
 fn write_without_a_reachable_quorum_fails_early() {
     reaches!(QuorumUnreachable);
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(3);
     let owner = owner(&world, log);
     let (stays, other) = ((owner + 1) % 3, (owner + 2) % 3);
     world.kill(owner);
@@ -781,55 +616,42 @@ fn write_without_a_reachable_quorum_fails_early() {
     world.run(SECOND / 2);
     world.start(owner);
     // A write succeeds if a voter returns within the grace period.
-    assert!(is_done(&await_reply(&mut world, stays, id)));
+    assert_done(&await_reply(&mut world, stays, id));
 }
 
-fn token(world: &World, at: usize, position: crate::engine::Position) -> ConsistencyToken {
-    let config = world.node(at).configuration().unwrap();
-    ConsistencyToken {
-        database: config.databases["demo"].id,
-        log: log(world, at, "demo"),
-        at: position,
-    }
+fn token(world: &World, at: usize, position: Position) -> ConsistencyToken {
+    let database = world.config(at).databases["demo"].id;
+    ConsistencyToken { database, log: log(world, at, "demo"), at: position }
 }
 
 #[test]
 fn token_gives_read_your_writes_on_any_node_until_the_database_is_dropped() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
-    let owner = owner(&world, log);
-    let other = (owner + 1) % 3;
+    let (mut world, _, owner, other) = owner_and_follower();
     let Reply::Done { at, .. } = write(&mut world, owner, insert(1)) else { panic!("written") };
     let seen = token(&world, owner, at);
     let all = Consistency::Since(seen);
-    assert_eq!(
-        read(&mut world, other, all).len(),
-        1,
-        "the write is visible on another node immediately"
-    );
+    let rows = read(&mut world, other, all);
+    assert_eq!(rows.len(), 1, "the write is visible on another node immediately");
 
     // A copy that never reaches the position forwards the read to the owner, which knows that the
     // entry does not exist.
     let mut ahead = seen;
-    ahead.at.index = crate::Index(10_000);
+    ahead.at.index = Index(10_000);
     let mut elsewhere = seen;
-    elsewhere.at.term = crate::Term(elsewhere.at.term.0 + 7);
+    elsewhere.at.term = Term(elsewhere.at.term.0 + 7);
     for lost in [ahead, elsewhere] {
-        let select = sql("SELECT k, v FROM t ORDER BY k", &[]);
-        let id = world.sql(other, "demo", SqlKind::Read(Consistency::Since(lost)), select);
-        let result = await_reply(&mut world, other, id);
+        let result =
+            world.query(other, "demo", SqlKind::Read(Consistency::Since(lost)), select_all());
         assert_eq!(result, Reply::Failed(ShardError::TokenOfAnotherHistory { at: lost.at }));
     }
 
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
+    let drop = drop_database("demo");
     let create = ConfigCommand::create_database("demo", DatabaseId(8));
     for command in [drop, create] {
-        let id = world.command(other, Command::Change(command));
-        assert!(world.until(SECOND * 3, |w| w.machines[other].replies.contains_key(&id)));
+        world.call(other, SECOND * 3, Command::Change(command));
     }
     world.run(SECOND);
-    let select = sql("SELECT k, v FROM t ORDER BY k", &[]);
-    let id = world.sql(other, "demo", SqlKind::Read(all), select);
+    let id = world.sql(other, "demo", SqlKind::Read(all), select_all());
     let stale = ShardError::StaleToken { database: "demo".to_owned() };
     assert_eq!(await_reply(&mut world, other, id), Reply::Failed(stale));
 }
@@ -844,36 +666,30 @@ fn read_with_a_token_is_never_weaker_than_the_default() {
     let Reply::Done { at, .. } = write(&mut world, owner, insert(1)) else { panic!("written") };
     let old = Consistency::Since(token(&world, owner, at));
     for key in 2..6 {
-        assert!(is_done(&write(&mut world, owner, insert(key))));
+        assert_done(&write(&mut world, owner, insert(key)));
         let rows = read(&mut world, other, old);
-        assert_eq!(
-            rows.len(),
-            usize::try_from(key).unwrap(),
-            "every acknowledged write is visible"
-        );
+        assert_eq!(i64::try_from(rows.len()), Ok(key), "every acknowledged write is visible");
     }
 }
 
 #[test]
 fn session_of_another_cluster_is_rejected() {
-    let mut world = with_database(1, &Defaults::default(), &Settings::default());
-    assert!(is_done(&write(&mut world, 0, insert(1))));
-    let opened = world.sql(0, "demo", SqlKind::OpenSession, Transaction::default());
-    let Reply::Session { session } = await_reply(&mut world, 0, opened) else { panic!("opened") };
-    let (cluster, log) = (world.node(0).cluster().unwrap(), log(&world, 0, "demo"));
+    let mut world = demo(1).0;
+    assert_done(&write(&mut world, 0, insert(1)));
+    let session = open_session(&mut world, 0);
+    let IdempotencyKey { cluster, log, .. } = session;
     let add = |world: &mut World, cluster| {
-        let once = IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0 };
+        let once = IdempotencyKey { cluster, ..session };
         let add = sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, 1]);
-        let id = world.sql(0, "demo", SqlKind::IdempotentWrite(once), add);
-        await_reply(world, 0, id)
+        world.query(0, "demo", SqlKind::IdempotentWrite(once), add)
     };
-    let elsewhere = add(&mut world, crate::ClusterId(cluster.0 ^ 1));
+    let elsewhere = add(&mut world, ClusterId(cluster.0 ^ 1));
     assert_eq!(elsewhere, Reply::Failed(ShardError::SessionExpired));
     let mine = add(&mut world, cluster);
-    assert!(is_done(&mine));
+    assert_done(&mine);
     assert_eq!(add(&mut world, cluster), mine, "the retry is deduplicated");
     world.run(SECOND / 10);
-    let stored = world.machines[0].engine(log).table("t");
+    let stored = world[0].engine(log).table("t");
     assert_eq!(stored[&1], Value::Integer(2));
 }
 
@@ -885,50 +701,37 @@ fn read_quorum_above_one_makes_default_reads_linearizable() {
     let owner = owner(&world, log);
     let (lone, other) = ((owner + 1) % 3, (owner + 2) % 3);
     world.run(SECOND);
-    world.cut(lone, owner);
-    world.cut(lone, other);
+    world.partition(&[lone], &[owner, other]);
     world.run(SECOND);
-    assert!(is_done(&write(&mut world, owner, insert(1))));
+    assert_done(&write(&mut world, owner, insert(1)));
     assert_eq!(read(&mut world, other, Consistency::AsConfigured).len(), 1);
-    let select = sql("SELECT k, v FROM t ORDER BY k", &[]);
-    let id = world.sql(lone, "demo", SqlKind::Read(Consistency::AsConfigured), select);
-    let result = await_reply(&mut world, lone, id);
-    assert!(matches!(result, Reply::Failed(ShardError::NoQuorum { .. })), "{result:?}");
-    assert_eq!(
-        read(&mut world, lone, Consistency::Local).len(),
-        0,
-        "an explicitly local read is stale"
-    );
+    let result = world.query(lone, "demo", SqlKind::Read(Consistency::AsConfigured), select_all());
+    assert_matches!(result, Reply::Failed(ShardError::NoQuorum { .. }));
+    let rows = read(&mut world, lone, Consistency::Local);
+    assert_eq!(rows.len(), 0, "an explicitly local read is stale");
 }
 
 #[test]
 fn default_reads_wait_for_the_watermark_on_a_best_effort_basis() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
-    let owner = owner(&world, log);
-    let other = (owner + 1) % 3;
+    let (mut world, _, owner, other) = owner_and_follower();
     world.run(SECOND);
     for count in 1..=20 {
-        assert!(is_done(&write(&mut world, other, insert(count))));
+        assert_done(&write(&mut world, other, insert(count)));
         let seen = read(&mut world, other, Consistency::AsConfigured).len();
         assert_eq!(i64::try_from(seen), Ok(count), "the read waits for the local copy");
     }
     world.run(SECOND);
     // Partition the node right after the reply, so its copy never learns that the write committed.
     let id = world.sql(other, "demo", SqlKind::Write, insert(21));
-    assert!(world.until(SECOND, |w| w.machines[other].sql_replies.contains_key(&id)));
+    world.wait(SECOND, |w| w[other].sql_replies.contains_key(&id));
     world.cut(other, owner);
     world.cut(other, (owner + 2) % 3);
-    let select = sql("SELECT k, v FROM t ORDER BY k", &[]);
     let rows = |world: &mut World, within| {
         let kind = SqlKind::Read(Consistency::AsConfigured);
-        let id = world.sql(other, "demo", kind, select.clone());
-        assert!(
-            world.until(within, |w| w.machines[other].sql_replies.contains_key(&id)),
-            "no reply"
-        );
-        let Reply::Done { rows, .. } = &world.machines[other].sql_replies[&id] else {
-            panic!("{:?}", world.machines[other].sql_replies[&id]);
+        let id = world.sql(other, "demo", kind, select_all());
+        assert!(world.until(within, |w| w[other].sql_replies.contains_key(&id)), "no reply");
+        let Reply::Done { rows, .. } = &world[other].sql_replies[&id] else {
+            panic!("{:?}", world[other].sql_replies[&id]);
         };
         rows[0].rows.len()
     };
@@ -938,15 +741,8 @@ fn default_reads_wait_for_the_watermark_on_a_best_effort_basis() {
 
 #[test]
 fn comparison_forwarded_to_a_follower_leaves_no_state() {
-    use crate::wire::{Packet, encode_packet};
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
-    let owner = owner(&world, log);
-    let other = (owner + 1) % 3;
-    let (link, _) = world.link_between(other, owner).expect("the nodes are connected");
-    let (transaction, kind) = (Transaction::default(), SqlKind::Compare);
-    let packet = Packet::Sql { id: 1, log, transaction, kind, timeout_ms: 5000 };
-    world.input(other, crate::Input::Packet { link, bytes: encode_packet(&packet).into() });
+    let (mut world, log, owner, other) = owner_and_follower();
+    forward(&mut world, owner, other, (log, Transaction::default(), SqlKind::Compare), 5000);
     world.run(SECOND / 10);
     let result = compare(&mut world, owner);
     assert!(result.len() == 3 && result.values().all(Result::is_ok), "{result:?}");
@@ -954,20 +750,13 @@ fn comparison_forwarded_to_a_follower_leaves_no_state() {
 
 #[test]
 fn comparisons_that_fail_to_start_leave_no_waiters() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(3);
     let owner = owner(&world, log);
     let to = world.node((owner + 1) % 3).id();
     // The successor hears nothing, so the leadership transfer stays in progress.
     world.block(owner, (owner + 1) % 3);
-    world.machines[owner]
-        .node
-        .as_mut()
-        .unwrap()
-        .shards
-        .touch(log)
-        .unwrap()
-        .transfer_ownership(world.now, to);
+    let (now, node) = (world.now, world[owner].node.as_mut().unwrap());
+    node.shards.touch(log).unwrap().transfer_ownership(now, to);
     for _ in 0..40 {
         world.sql(owner, "demo", SqlKind::Compare, Transaction::default());
         world.run(SECOND / 1000);
@@ -980,8 +769,7 @@ fn comparisons_that_fail_to_start_leave_no_waiters() {
 
 #[test]
 fn comparison_is_restarted_by_the_next_owner() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(3);
     let owner = owner(&world, log);
     let others = [(owner + 1) % 3, (owner + 2) % 3];
     // The owner's messages are dropped, so the marker is lost with its term.
@@ -990,9 +778,9 @@ fn comparison_is_restarted_by_the_next_owner() {
     let deposed = |w: &World| w.node(owner).shard(log).is_some_and(|s| !s.log().is_leader());
     assert!(world.until(SECOND * 4, deposed), "the owner is deposed");
     world.heal();
-    assert!(world.until(SECOND * 2, |w| w.machines[owner].sql_replies.contains_key(&asked)));
-    let Reply::Compared { copies } = &world.machines[owner].sql_replies[&asked] else {
-        panic!("{:?}", world.machines[owner].sql_replies[&asked]);
+    world.wait(SECOND * 2, |w| w[owner].sql_replies.contains_key(&asked));
+    let Reply::Compared { copies } = &world[owner].sql_replies[&asked] else {
+        panic!("{:?}", world[owner].sql_replies[&asked]);
     };
     assert!(copies.len() == 3 && copies.iter().all(|copy| copy.hashed.is_ok()), "{copies:?}");
 }
@@ -1003,52 +791,35 @@ fn command_reply_waits_until_the_local_node_has_applied_it() {
     for (number, at) in (0..9).zip([0, 1, 2].into_iter().cycle()) {
         let name = format!("db{number}");
         let create = ConfigCommand::create_database(&name, DatabaseId(number));
-        let id = world.command(at, Command::Change(create));
-        assert!(world.until(SECOND * 3, |w| w.machines[at].replies.contains_key(&id)));
-        let stored = world.node(at).configuration().unwrap();
+        world.call(at, SECOND * 3, Command::Change(create));
+        let stored = world.config(at);
         assert!(stored.databases.contains_key(&name), "{name} is not known at {at}");
     }
 }
 
 #[test]
 fn requests_forwarded_to_a_paused_owner_are_rerouted_after_the_election() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
-    let owner = owner(&world, log);
-    let other = (owner + 1) % 3;
-    let opened = world.sql(other, "demo", SqlKind::OpenSession, Transaction::default());
-    let Reply::Session { session } = await_reply(&mut world, other, opened) else {
-        panic!("opened")
-    };
-    let cluster = world.node(0).cluster().unwrap();
+    let (mut world, _, owner, other) = owner_and_follower();
+    let once = open_session(&mut world, other);
     // The links stay open, but no packet passes in either direction.
     for peer in (0..3).filter(|peer| *peer != owner) {
         world.block(owner, peer);
         world.block(peer, owner);
     }
-    let once = IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0 };
     let (write, read) = (SqlKind::IdempotentWrite(once), SqlKind::Read(Consistency::Linearizable));
-    let select = sql("SELECT k, v FROM t ORDER BY k", &[]);
     let asked =
-        [world.sql(other, "demo", write, insert(1)), world.sql(other, "demo", read, select)];
-    let all = |w: &World| asked.iter().all(|id| w.machines[other].sql_replies.contains_key(id));
+        [world.sql(other, "demo", write, insert(1)), world.sql(other, "demo", read, select_all())];
+    let all = |w: &World| asked.iter().all(|id| w[other].sql_replies.contains_key(id));
     // Little more than an election, which is far less than the link timeout.
-    assert!(world.until(SECOND * 3 / 2, all), "{:?}", world.machines[other].sql_replies);
+    assert!(world.until(SECOND * 3 / 2, all), "{:?}", world[other].sql_replies);
     for id in asked {
-        assert!(
-            is_done(&world.machines[other].sql_replies[&id]),
-            "{:?}",
-            world.machines[other].sql_replies
-        );
+        assert!(is_done(&world[other].sql_replies[&id]), "{:?}", world[other].sql_replies);
     }
 }
 
 #[test]
 fn oversized_request_is_redirected_and_keeps_the_link_open() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
-    let owner = owner(&world, log);
-    let other = (owner + 1) % 3;
+    let (mut world, _, owner, other) = owner_and_follower();
     let link = world.link_between(other, owner);
     // As JSON this is only 4 MB: "0.5,0.5,…".
     let many = vec![Value::Real(0.5); 1_000_000];
@@ -1057,24 +828,22 @@ fn oversized_request_is_redirected_and_keeps_the_link_open() {
     let node = world.node(owner).id();
     assert_eq!(reply, Reply::Failed(ShardError::NotOwner { owner: Some(node) }));
     assert_eq!(world.link_between(other, owner), link);
-    assert!(is_done(&write(&mut world, other, insert(1))));
+    assert_done(&write(&mut world, other, insert(1)));
 }
 
 #[test]
 fn generated_columns_are_hashed_only_while_every_copy_supports_it() {
-    use crate::Protocol;
-    use crate::engine::HashScope;
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
+    let mut world = demo(3).0;
     for (protocol, scope) in [
         (Protocol::ACK_WATERMARKS, HashScope::WithoutGenerated),
         (Protocol::NEWEST, HashScope::Full),
     ] {
         world.kill(2);
-        world.machines[2].config.protocol = protocol;
+        world[2].config.protocol = protocol;
         world.start(2);
         let agreed = |world: &World| {
             (0..2).all(|at| {
-                let shard = world.node(at).configuration().unwrap().shard("demo", "main").unwrap();
+                let shard = world.config(at).shard("demo", "main").unwrap();
                 crate::node::sync::verify::hash_scope(shard) == scope
             })
         };

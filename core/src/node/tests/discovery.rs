@@ -1,12 +1,6 @@
 //! Peer discovery by multicast and seed lists, including wrong and changing addresses.
 
-use std::net::SocketAddr;
-use std::time::Duration;
-
-use super::lifecycle::{SECOND, coordinator};
-use super::world::World;
-use crate::Input;
-use crate::configuration::Defaults;
+use super::*;
 
 /// The address at which a machine is actually reachable.
 fn real_address(number: usize) -> SocketAddr {
@@ -20,7 +14,7 @@ fn with_wrong_address(count: usize, advertised: SocketAddr) -> World {
     for number in 0..count {
         let number = world.add(&format!("n{number}"), Defaults::default());
         world.routes.insert(real_address(number), number);
-        let config = &mut world.machines[number].config;
+        let config = &mut world[number].config;
         config.addresses.node = advertised;
         config.use_announce_source_ip = true;
     }
@@ -31,7 +25,7 @@ fn with_wrong_address(count: usize, advertised: SocketAddr) -> World {
 fn nodes_with_a_wrong_advertised_address_connect_by_announcement_source() {
     let mut world = with_wrong_address(2, "10.0.2.15:2434".parse().unwrap());
     (0..2).for_each(|number| world.start(number));
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1])), "{world:?}");
+    world.converge(SECOND * 5, &[0, 1]);
 }
 
 #[test]
@@ -39,23 +33,23 @@ fn corrected_addresses_let_the_cluster_survive_its_seed() {
     let mut world = with_wrong_address(3, "127.0.0.1:2434".parse().unwrap());
     for number in 0..3 {
         // With multicast they would find each other anyway.
-        world.machines[number].config.multicast = false;
-        world.machines[number].config.seeds = vec![real_address(0)];
+        world[number].config.multicast = false;
+        world[number].config.seeds = vec![real_address(0)];
         world.start(number);
     }
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])), "{world:?}");
+    world.converge(SECOND * 5, &[0, 1, 2]);
     assert_eq!(coordinator(&world, 1), 0);
     for number in 0..3 {
-        let mut addresses = world.machines[number].config.addresses;
+        let mut addresses = world[number].config.addresses;
         addresses.node = real_address(number);
-        world.machines[number].config.addresses = addresses;
+        world[number].config.addresses = addresses;
         world.input(number, Input::AddressesChanged { addresses });
     }
     let listed = |w: &World| {
-        let config = w.node(1).configuration().unwrap();
+        let config = w.config(1);
         (0..3).all(|number| config.servers[&w.id(number)].addresses.node == real_address(number))
     };
-    assert!(world.until(SECOND, |w| listed(w) && w.has_converged(&[0, 1, 2])), "{world:?}");
+    world.wait(SECOND, |w| listed(w) && w.has_converged(&[0, 1, 2]));
     world.run(SECOND);
     world.kill(0);
     world.run(SECOND * 2);
@@ -70,8 +64,8 @@ fn address_that_once_led_to_this_node_is_retried() {
     let balanced: SocketAddr = "10.96.0.1:2434".parse().unwrap();
     for number in 0..2 {
         world.add(&format!("n{number}"), Defaults::default());
-        world.machines[number].config.multicast = false;
-        world.machines[number].config.seeds = vec![balanced];
+        world[number].config.multicast = false;
+        world[number].config.seeds = vec![balanced];
         world.routes.insert(balanced, number);
         world.start(number);
         world.run(SECOND * 2);
@@ -81,7 +75,7 @@ fn address_that_once_led_to_this_node_is_retried() {
     world.run(SECOND * 5);
     assert!(world.dials - before <= 2, "{} dials in 5 s", world.dials - before);
     world.routes.insert(balanced, 0);
-    assert!(world.until(SECOND * 15, |w| w.link_between(0, 1).is_some()), "{world:?}");
+    world.wait(SECOND * 15, |w| w.link_between(0, 1).is_some());
 }
 
 /// Two machines near the end of a seed range that both list. Dials to all other addresses time out.
@@ -92,7 +86,7 @@ fn in_seed_range() -> World {
     world.dial_timeout = SECOND * 5;
     for (number, last) in [(0, 240), (1, 250)] {
         world.add(&format!("n{number}"), Defaults::default());
-        let config = &mut world.machines[number].config;
+        let config = &mut world[number].config;
         config.multicast = false;
         config.seeds = all.clone().collect();
         config.addresses.node = at(last, 2434);
@@ -104,8 +98,8 @@ fn in_seed_range() -> World {
 fn large_seed_range_does_not_delay_connecting() {
     let mut world = in_seed_range();
     (0..2).for_each(|number| world.start(number));
-    assert!(world.until(Duration::from_millis(50), |w| w.link_between(0, 1).is_some()));
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1])), "{world:?}");
+    world.wait(Duration::from_millis(50), |w| w.link_between(0, 1).is_some());
+    world.converge(SECOND * 5, &[0, 1]);
     // They also reconnect quickly later, when the whole range is retried at maximum backoff.
     world.run(SECOND * 120);
     world.cut(0, 1);
@@ -113,7 +107,7 @@ fn large_seed_range_does_not_delay_connecting() {
     world.heal();
     // A dial in flight must time out first.
     let soon = world.dial_timeout + SECOND * 2;
-    assert!(world.until(soon, |w| w.link_between(0, 1).is_some()), "{world:?}");
+    world.wait(soon, |w| w.link_between(0, 1).is_some());
     let before = world.dials;
     world.run(SECOND * 60);
     assert!(world.dials - before < 2 * 60 * 45, "{} dials in a minute", world.dials - before);
@@ -123,5 +117,5 @@ fn large_seed_range_does_not_delay_connecting() {
 fn lone_node_bootstraps_despite_a_large_seed_range() {
     let mut world = in_seed_range();
     world.start(0);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0])), "{world:?}");
+    world.converge(SECOND * 5, &[0]);
 }

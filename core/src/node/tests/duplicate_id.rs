@@ -1,95 +1,76 @@
 //! Two processes with the same node id, running on clones of one data directory.
 
-use std::time::Duration;
-
-use super::databases::is_done;
-use super::import::{fill, insert};
-use super::lifecycle::{SECOND, cluster, dynamic};
-use super::merge::{partitioned_clusters, restart_dissolved};
-use super::world::World;
-use crate::configuration::{DatabaseRules, Defaults};
-use crate::marks::reaches;
-use crate::{Command, Recovered, State, StopReason};
+use super::*;
 
 /// Starts another machine on `directory`.
 fn clone_node(world: &mut World, directory: Recovered) -> usize {
-    let clone_node = world.add("twin", Defaults::default());
-    world.machines[clone_node].disk = directory;
-    world.start(clone_node);
-    clone_node
+    let clone = world.add("twin", Defaults::default());
+    world[clone].disk = directory;
+    world.start(clone);
+    clone
 }
 
-fn restarted(world: &mut World, number: usize) {
-    world.kill(number);
-    world.start(number);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
+fn restart_and_converge(world: &mut World, number: usize) {
+    world.restart(number);
+    world.converge(SECOND * 5, &[0, 1, 2]);
     world.run(SECOND);
 }
 
 fn is_stale(world: &World, number: usize) -> bool {
-    matches!(world.machines[number].stopped, Some(StopReason::StaleDisk(_)))
+    matches!(world[number].stopped, Some(StopReason::StaleDisk(_)))
 }
 
 #[test]
 fn stale_clone_stops_even_without_a_third_node() {
     reaches!(StaleDirectory);
     let mut world = cluster(3, &dynamic());
-    let old = world.machines[2].disk.clone();
-    restarted(&mut world, 2);
+    let old = world[2].disk.clone();
+    restart_and_converge(&mut world, 2);
     for other in 0..2 {
-        world.command(other, Command::Stop);
-        assert!(world.until(SECOND * 5, |w| w.machines[other].stopped.is_some()));
+        world.stop(other);
+        world.await_stop(SECOND * 5, other);
     }
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[2])));
-    let clone_node = clone_node(&mut world, old);
-    assert!(world.until(SECOND * 10, |w| is_stale(w, clone_node)), "{world:?}");
+    world.converge(SECOND * 5, &[2]);
+    let clone = clone_node(&mut world, old);
+    world.wait(SECOND * 10, |w| is_stale(w, clone));
     world.run(SECOND);
-    assert_eq!(world.machines[2].stopped, None);
+    assert_eq!(world[2].stopped, None);
 }
 
 #[test]
 fn node_does_not_yield_to_a_clone_with_a_shorter_log() {
     let mut world = cluster(1, &dynamic());
-    let alone = world.machines[0].disk.clone();
+    let alone = world[0].disk.clone();
     for number in 1..3 {
-        world.add(&format!("n{number}"), dynamic());
-        world.start(number);
-        assert!(world.until(SECOND * 5, |w| w.node(number).state() == State::Member));
+        world.launch(&format!("n{number}"), dynamic());
+        world.wait(SECOND * 5, |w| w.node(number).state() == State::Member);
     }
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
+    world.converge(SECOND * 5, &[0, 1, 2]);
     (0..3).for_each(|number| world.kill(number));
     // The clone dates from when the server was the only voter, so it elects itself.
-    let clone_node = clone_node(&mut world, alone);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[clone_node])));
+    let clone = clone_node(&mut world, alone);
+    world.converge(SECOND * 5, &[clone]);
     world.start(0);
     world.run(SECOND * 20);
-    assert_eq!(
-        (world.machines[0].stopped.clone(), world.machines[clone_node].stopped.clone()),
-        (None, None)
-    );
+    assert_eq!((world[0].stopped.clone(), world[clone].stopped.clone()), (None, None));
     assert_eq!(world.node(0).state(), State::Returning);
 }
 
 #[test]
 fn neither_clone_stops_until_one_is_an_active_member() {
     let mut world = cluster(3, &Defaults::default());
-    let old = world.machines[2].disk.clone();
-    restarted(&mut world, 2);
+    let old = world[2].disk.clone();
+    restart_and_converge(&mut world, 2);
     (0..2).for_each(|other| world.kill(other));
     world.run(SECOND * 10);
-    let clone_node = clone_node(&mut world, old);
+    let clone = clone_node(&mut world, old);
     world.run(SECOND * 20);
-    assert_eq!(
-        (world.machines[2].stopped.clone(), world.machines[clone_node].stopped.clone()),
-        (None, None)
-    );
-    (0..2).for_each(|other| world.cut(other, clone_node));
+    assert_eq!((world[2].stopped.clone(), world[clone].stopped.clone()), (None, None));
+    (0..2).for_each(|other| world.cut(other, clone));
     world.start(0);
-    assert!(
-        world.until(SECOND * 20, |w| is_stale(w, clone_node)),
-        "the active member proves the clone stale"
-    );
-    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 2])));
+    let stopped = world.until(SECOND * 20, |w| is_stale(w, clone));
+    assert!(stopped, "the active member proves the clone stale");
+    world.converge(SECOND * 10, &[0, 2]);
 }
 
 /// The clone is active while the original is starting. The configuration log barely grows, so it
@@ -101,16 +82,16 @@ fn server_that_is_a_quorum_alone_never_yields_to_its_clone() {
         for ms in (0..1_000).step_by(50) {
             let mut world = cluster(servers, &Defaults::default());
             (1..servers).for_each(|other| world.kill(other));
-            let old = world.machines[0].disk.clone();
-            let clone_node = clone_node(&mut world, old);
+            let old = world[0].disk.clone();
+            let clone = clone_node(&mut world, old);
             world.run(SECOND * 5);
             world.kill(0);
             world.run(Duration::from_millis(ms));
-            world.machines[0].sync_latency = SECOND / 10;
+            world[0].sync_latency = SECOND / 10;
             world.start(0);
             world.run(SECOND * 5);
-            assert_eq!(world.machines[0].stopped, None, "{servers} servers, {ms} ms");
-            assert_eq!(world.machines[clone_node].stopped, None, "{servers} servers, {ms} ms");
+            assert_eq!(world[0].stopped, None, "{servers} servers, {ms} ms");
+            assert_eq!(world[clone].stopped, None, "{servers} servers, {ms} ms");
         }
     }
 }
@@ -119,37 +100,30 @@ fn server_that_is_a_quorum_alone_never_yields_to_its_clone() {
 fn cluster_with_databases_does_not_follow_an_old_clone_that_dissolved() {
     let (mut world, _) = partitioned_clusters(&[1, 2]);
     let others = [1, 2];
-    fill(&mut world, 1, "other", DatabaseRules::default(), 0..2);
+    fill(&mut world, 1, "other", 0..2);
     // The clone dates from when this server was alone and had no database.
-    let old = world.machines[0].disk.clone();
+    let old = world[0].disk.clone();
     let cluster = [0, 3, 4];
     for number in &cluster[1..] {
         world.add(&format!("n{number}"), Defaults::default());
         others.iter().for_each(|other| world.cut(*other, *number));
         world.start(*number);
     }
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&cluster)), "{world:?}");
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
+    world.converge(SECOND * 5, &cluster);
+    fill(&mut world, 0, "demo", 0..5);
     world.run(SECOND);
     cluster.iter().for_each(|number| world.cut(*number, 5));
-    let clone_node = clone_node(&mut world, old);
-    let there = |w: &World| w.has_converged(&[1, 2, clone_node]);
-    let followed = (0..40).any(|_| {
-        restart_dissolved(&mut world);
-        world.until(SECOND / 4, there)
-    });
+    let clone = clone_node(&mut world, old);
+    let followed = until_merged(&mut world, 40, |w: &World| w.has_converged(&[1, 2, clone]));
     assert!(followed, "{world:?}");
     world.heal();
     world.run(SECOND * 20);
     for number in [3, 4] {
-        assert_eq!(world.machines[number].stopped, None, "n{number}: {world:?}");
-        assert!(is_done(&insert(&mut world, number, "demo", 100 + number as i64)));
+        assert_eq!(world[number].stopped, None, "n{number}: {world:?}");
+        assert_done(&insert_into(&mut world, number, "demo", 100 + number as i64));
     }
     for number in [1, 2, 3, 4] {
-        let clashes = world.node(number).status(world.now).clashes;
-        assert!(
-            clashes.len() == 1 && clashes[0].1.contains("recorded the other as dissolved"),
-            "n{number}: {clashes:?}"
-        );
+        let clashes = world.status(number).clashes;
+        assert_matches!(clashes[..], [(_, text)] if text.contains("recorded the other as dissolved"));
     }
 }

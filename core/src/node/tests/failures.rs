@@ -1,21 +1,13 @@
 //! Cloned and restored data directories, one-way partitions, and what nodes report about them.
 
-use std::collections::BTreeSet;
-
-use super::copies::online_with_rows;
-use super::databases::{insert, is_done, keys, log, owner, with_database, write};
-use super::lifecycle::{SECOND, cluster, coordinator, dynamic, status_of};
-use super::world::World;
-use crate::configuration::{ConfigCommand, Defaults, Role, Settings};
-use crate::wire::StaleReason;
-use crate::{Command, CommandError, LogId, Reply, State, StopReason};
+use super::*;
 
 #[test]
 fn at_most_one_of_a_node_and_its_clone_keeps_running() {
     for cut_from in [None, Some(0), Some(1)] {
         let mut world = cluster(3, &Defaults::default());
         let clone = world.add("n2", Defaults::default());
-        world.machines[clone].disk = world.machines[2].disk.clone();
+        world[clone].disk = world[2].disk.clone();
         world.cut(2, clone);
         if let Some(at) = cut_from {
             world.cut(at, clone);
@@ -24,12 +16,9 @@ fn at_most_one_of_a_node_and_its_clone_keeps_running() {
         world.run(SECOND * 5);
         world.heal();
         world.run(SECOND * 5);
-        let stopped: Vec<_> = [2, clone]
-            .into_iter()
-            .filter(|n| matches!(world.machines[*n].stopped, Some(StopReason::StaleDisk(_))))
-            .collect();
-        assert!(!stopped.is_empty(), "{cut_from:?}: {world:?}");
-        assert!(world.node(0).configuration_log().unwrap().leader().is_some());
+        let is_stale = |n: usize| matches!(world[n].stopped, Some(StopReason::StaleDisk(_)));
+        assert!(is_stale(2) || is_stale(clone), "{cut_from:?}: {world:?}");
+        assert!(world.config_log(0).leader().is_some());
     }
 }
 
@@ -45,28 +34,22 @@ fn rollback_within_an_incarnation_is_detected_from_a_shard_log() {
         let lags = (0..3).find(|n| *n != leads && *n != coordinator(&world, 0)).unwrap();
         let voter = 3 - leads - lags;
         world.run(SECOND);
-        let mut old = world.machines[voter].disk.clone();
-        let files = world.machines[voter].files.clone();
+        let mut old = world[voter].disk.clone();
+        let files = world[voter].files.clone();
         [leads, voter].into_iter().for_each(|other| world.cut(other, lags));
-        for key in 20..25 {
-            assert!(is_done(&write(&mut world, leads, insert(key))));
-        }
+        insert_keys(&mut world, leads, 20..25);
         world.kill(voter);
-        let end = |disk: &crate::Recovered| disk.logs[&LogId::CONFIGURATION].end();
-        assert_eq!(
-            end(&old),
-            end(&world.machines[voter].disk),
-            "the configuration log is unchanged"
-        );
+        let end = |disk: &Recovered| disk.logs[&LogId::CONFIGURATION].end();
+        assert_eq!(end(&old), end(&world[voter].disk), "the configuration log is unchanged");
         if forgotten {
             old.logs.remove(&log);
         }
-        (world.machines[voter].disk, world.machines[voter].files) = (old, files);
+        (world[voter].disk, world[voter].files) = (old, files);
         world.run(SECOND * down);
         world.start(voter);
-        let ended = world.until(SECOND * 2, |w| w.machines[voter].stopped.is_some());
+        let ended = world.until(SECOND * 2, |w| w[voter].stopped.is_some());
         assert!(ended, "{down} {forgotten}: {world:?}");
-        let reason = world.machines[voter].stopped.clone();
+        let reason = world[voter].stopped.clone();
         let Some(StopReason::StaleDisk(StaleReason::LogShrank { acknowledged, last_index })) =
             reason
         else {
@@ -74,8 +57,7 @@ fn rollback_within_an_incarnation_is_detected_from_a_shard_log() {
         };
         assert!(last_index < acknowledged);
         world.heal();
-        let whole = |w: &World| [leads, lags].iter().all(|n| keys(w, *n, log).len() == 25);
-        assert!(world.until(SECOND * 10, whole), "{world:?}");
+        world.wait(SECOND * 10, |w| [leads, lags].iter().all(|n| keys(w, *n, log).len() == 25));
     }
 }
 
@@ -85,44 +67,40 @@ fn node_with_entries_lost_by_all_others_stops_and_keeps_them() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let old = [0, 1, 2].map(|n| {
         for key in 0..5 {
-            assert!(is_done(&write(&mut world, n, insert(20 + 5 * n as i64 + key))));
+            assert_done(&write(&mut world, n, insert(20 + 5 * n as i64 + key)));
         }
         world.run(SECOND);
-        (world.machines[n].disk.clone(), world.machines[n].files.clone())
+        (world[n].disk.clone(), world[n].files.clone())
     });
     (0..3).for_each(|n| world.kill(n));
     for (n, (disk, files)) in old.into_iter().enumerate() {
-        (world.machines[n].disk, world.machines[n].files) = (disk, files);
+        (world[n].disk, world[n].files) = (disk, files);
     }
-    let held = world.machines[2].disk.clone();
+    let held = world[2].disk.clone();
     [0, 1].into_iter().for_each(|n| world.start(n));
     world.run(SECOND * 3);
-    assert!(is_done(&write(&mut world, 0, insert(100))));
+    assert_done(&write(&mut world, 0, insert(100)));
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.machines[2].stopped.is_some()), "{world:?}");
-    let reason = world.machines[2].stopped.clone();
-    assert!(
-        matches!(reason, Some(StopReason::CommittedEntryLost { log: of, .. }) if of == log),
-        "{reason:?}"
-    );
-    assert_eq!(world.machines[2].disk.logs[&log].end(), held.logs[&log].end());
+    world.await_stop(SECOND * 5, 2);
+    let reason = world[2].stopped.clone();
+    assert_matches!(reason, Some(StopReason::CommittedEntryLost { log: of, .. }) if *of == log);
+    assert_eq!(world[2].disk.logs[&log].end(), held.logs[&log].end());
 }
 
 /// Otherwise a restored directory would write different entries with the same index and term as
 /// before.
 #[test]
 fn single_server_never_reuses_a_term_after_a_restore() {
-    let mut world = with_database(1, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
-    let old = (world.machines[0].disk.clone(), world.machines[0].files.clone());
+    let (mut world, log) = demo(1);
+    let old = (world[0].disk.clone(), world[0].files.clone());
     let terms: BTreeSet<_> = (0..4)
         .map(|_| {
             world.kill(0);
-            (world.machines[0].disk, world.machines[0].files) = old.clone();
+            (world[0].disk, world[0].files) = old.clone();
             world.start(0);
             world.run(SECOND);
-            assert!(is_done(&write(&mut world, 0, insert(1))));
-            world.node(0).shard(log).unwrap().log().term()
+            assert_done(&write(&mut world, 0, insert(1)));
+            world.shard(0, log).log().term()
         })
         .collect();
     assert_eq!(terms.len(), 4, "{terms:?}");
@@ -135,21 +113,19 @@ fn deleted_log_of_a_dropped_database_is_not_a_rollback() {
     let others: Vec<usize> = (0..3).filter(|n| *n != leads).collect();
     others.iter().for_each(|other| world.cut(leads, *other));
     let led = |w: &World| {
-        let leader = w.node(others[0]).configuration_log().unwrap().leader();
+        let leader = w.config_log(others[0]).leader();
         leader.is_some_and(|leader| leader != w.id(leads))
     };
-    assert!(world.until(SECOND * 5, led), "{world:?}");
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    world.command(others[0], Command::Change(drop));
-    let gone = |w: &World| others.iter().all(|n| !w.machines[*n].disk.logs.contains_key(&log));
-    assert!(world.until(SECOND * 5, gone), "{world:?}");
+    world.wait(SECOND * 5, led);
+    world.command(others[0], Command::Change(drop_database("demo")));
+    world.wait(SECOND * 5, |w| others.iter().all(|n| !w[*n].disk.logs.contains_key(&log)));
     world.run(SECOND * 10);
     // After its restart, this node knows of the drop only from its disk.
     world.kill(others[1]);
     world.start(others[1]);
     assert!(world.node(leads).shard(log).is_some());
     world.heal();
-    assert!(world.until(SECOND * 20, |w| w.has_converged(&[0, 1, 2])), "{world:?}");
+    world.converge(SECOND * 20, &[0, 1, 2]);
     assert!(world.node(leads).shard(log).is_none());
 }
 
@@ -158,12 +134,12 @@ fn server_that_cannot_send_is_removed_and_rejoins() {
     let mut world = cluster(3, &dynamic());
     world.block(2, 0);
     world.block(2, 1);
-    assert!(world.until(SECOND * 12, |w| status_of(w, 0, 2).is_none()));
-    let campaigns = world.node(0).status(world.now).counters.campaigns;
+    world.wait(SECOND * 12, |w| status_of(w, 0, 2).is_none());
+    let campaigns = world.status(0).counters.campaigns;
     world.run(SECOND * 10);
-    assert_eq!(world.node(0).status(world.now).counters.campaigns, campaigns);
+    assert_eq!(world.status(0).counters.campaigns, campaigns);
     world.heal();
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])), "{world:?}");
+    world.converge(SECOND * 5, &[0, 1, 2]);
 }
 
 #[test]
@@ -172,9 +148,9 @@ fn server_that_cannot_receive_does_not_disrupt_the_cluster() {
     world.block(0, 2);
     world.block(1, 2);
     world.run(SECOND * 15);
-    assert!(world.node(0).configuration_log().unwrap().leader().is_some());
+    assert!(world.config_log(0).leader().is_some());
     world.heal();
-    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2])), "{world:?}");
+    world.converge(SECOND * 10, &[0, 1, 2]);
 }
 
 #[test]
@@ -185,18 +161,15 @@ fn server_cut_off_only_from_the_coordinator_is_not_removed() {
     assert!(status_of(&world, 1, 2).is_some(), "another voter hears from it");
     assert!(status_of(&world, 1, 0).is_some());
     world.heal();
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
+    world.converge(SECOND * 5, &[0, 1, 2]);
 }
 
 #[test]
 fn replica_isolated_with_a_deposed_coordinator_reports_no_quorum() {
-    let roles = [("*".to_owned(), Role::Master), ("n3".to_owned(), Role::Replica)];
-    let mut world = cluster(4, &Defaults { roles: roles.into(), ..Defaults::default() });
-    for (a, b) in [(0, 1), (0, 2), (3, 1), (3, 2)] {
-        world.cut(a, b);
-    }
+    let mut world = cluster(4, &with_replica("n3"));
+    world.partition(&[0, 3], &[1, 2]);
     world.run(SECOND * 5);
-    let status = world.node(3).status(world.now);
+    let status = world.status(3);
     assert_eq!(status.coordinator, None, "{status:#?}");
     let reason = status.no_quorum.expect("the replica reports no quorum");
     assert_eq!(reason.missing, vec!["n1".to_owned(), "n2".to_owned()]);
@@ -209,9 +182,9 @@ fn restarted_server_without_a_quorum_names_the_missing_voters() {
     world.start(3);
     world.start(4);
     world.run(SECOND * 5);
-    let id = world.command(3, Command::RemoveServer { server: "n0".to_owned() });
+    let id = world.command(3, remove("n0"));
     world.run(SECOND * 6);
-    let reply = world.machines[3].replies.get(&id);
+    let reply = world[3].replies.get(&id);
     let Some(Reply::Failed(CommandError::NoQuorum(reason))) = reply else { panic!("{reply:?}") };
     assert_eq!(reason.missing.len(), 3, "{reason:?}");
 }
@@ -221,12 +194,12 @@ fn server_with_a_corrupt_log_counts_as_missing() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(0);
     world.kill(1);
-    world.machines[1].disk.logs.values_mut().for_each(|log| log.damaged = true);
+    world[1].disk.logs.values_mut().for_each(|log| log.damaged = true);
     world.start(1);
     world.run(SECOND * 5);
-    let reason = world.node(2).status(world.now).no_quorum.expect("only one of three can vote");
+    let reason = world.status(2).no_quorum.expect("only one of three can vote");
     assert_eq!(reason.missing, vec!["n0".to_owned(), "n1".to_owned()]);
-    let status = world.node(1).status(world.now);
+    let status = world.status(1);
     assert!(status.damaged);
     assert_eq!(status.coordinator, None);
 }
@@ -234,14 +207,13 @@ fn server_with_a_corrupt_log_counts_as_missing() {
 #[test]
 fn joining_server_that_dies_is_removed() {
     let mut world = cluster(2, &dynamic());
-    world.add("n2", dynamic());
-    world.start(2);
+    world.launch("n2", dynamic());
     let there = |w: &World| status_of(w, 0, 2).is_some();
-    assert!(world.until(SECOND * 3, there));
+    world.wait(SECOND * 3, there);
     world.kill(2);
-    assert!(world.until(SECOND * 10, |w| !there(w) && w.has_converged(&[0, 1])));
+    world.wait(SECOND * 10, |w| !there(w) && w.has_converged(&[0, 1]));
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2])));
+    world.converge(SECOND * 5, &[0, 1, 2]);
 }
 
 #[test]
@@ -258,7 +230,7 @@ fn stable_cluster_does_not_redial() {
 fn idle_cluster_appends_nothing_and_a_failure_appends_one_entry() {
     let mut world = cluster(3, &Defaults::default());
     world.run(SECOND * 5);
-    let last = |w: &World| w.node(0).status(w.now).last_index;
+    let last = |w: &World| w.status(0).last_index;
     let before = last(&world);
     world.run(SECOND * 20);
     assert_eq!(last(&world), before);
@@ -282,20 +254,16 @@ fn half_open_link_is_replaced_without_a_dial_storm() {
 
 #[test]
 fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
-    use std::time::Duration;
     let mut led = 0;
     for (first, second) in (1..4).flat_map(|a| (1..6).map(move |b| (a, b))) {
         let mut world = cluster(3, &Defaults::default());
-        let registration = crate::configuration::Registration::Dynamic;
+        let registration = Registration::Dynamic;
         let id =
             world.command(1, Command::SetRegistration { server: "n0".to_owned(), registration });
         world.run(Duration::from_millis(first));
         world.kill(0);
         // The next leader responds `NotCoordinator` before it is ready, and then dies too.
-        let leads = |w: &World| {
-            let log = w.node(2).configuration_log();
-            log.is_some_and(crate::raft::Raft::is_leader)
-        };
+        let leads = |w: &World| w.node(2).configuration_log().is_some_and(Raft::is_leader);
         if !world.until(SECOND, leads) {
             continue;
         }
@@ -303,7 +271,7 @@ fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
         world.run(Duration::from_millis(second));
         world.kill(2);
         world.run(SECOND * 8);
-        let reply = &world.machines[1].replies[&id];
+        let reply = &world[1].replies[&id];
         let possible =
             matches!(reply, Reply::Done { .. } | Reply::Failed(CommandError::OutcomeUnknown));
         // Within the first millisecond the request has not left the node.
@@ -314,11 +282,6 @@ fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
 
 #[test]
 fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
-    use crate::ids::{ClusterId, ConfigVersion, Incarnation};
-    use crate::wire::{Hello, Packet, PeerInfo, encode_packet};
-    use crate::{Input, LinkId, Node, NodeConfig, NodeId, Output, Recovered, Time};
-    use std::time::Duration;
-
     let mut config = NodeConfig::loopback("demo", 2434);
     config.multicast = false;
     let (me, peer) = (NodeId(2), NodeId(1));

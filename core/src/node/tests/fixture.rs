@@ -9,6 +9,7 @@ use crate::ids::NodeId;
 use crate::node::context::{Context, View};
 use crate::node::identity::LocalIdentity;
 use crate::node::peers::links::Links;
+use crate::node::shards::registry::ShardRegistry;
 use crate::node::{Counters, NodeConfig, Output, State};
 use crate::storage::Identity;
 use crate::time::Time;
@@ -22,13 +23,14 @@ pub(in crate::node) struct Fixture {
     out: VecDeque<Output>,
     rng: ChaCha8Rng,
     counters: Counters,
+    shards: ShardRegistry,
 }
 
 impl Fixture {
     pub(in crate::node) fn new() -> Self {
         let config = NodeConfig::loopback("demo", 2434);
         let mut identity = LocalIdentity::new(Identity::new(NodeId(1)), &config, 0);
-        identity.mark_start_durable();
+        identity.mark_incarnation_durable();
         Self {
             now: Time::ZERO,
             config,
@@ -37,6 +39,7 @@ impl Fixture {
             out: VecDeque::new(),
             rng: ChaCha8Rng::from_seed([0; 32]),
             counters: Counters::default(),
+            shards: ShardRegistry::default(),
         }
     }
 
@@ -51,7 +54,8 @@ impl Fixture {
             cluster_config: None,
             relayed_config: None,
         };
-        Context { view, out: &mut self.out, rng: &mut self.rng, counters: &mut self.counters }
+        let Self { out, rng, counters, shards, .. } = self;
+        Context { view, out, rng, counters, shards }
     }
 
     /// Removes and returns the outputs emitted so far.

@@ -1,12 +1,7 @@
 //! Skipping cluster-level work while a node is idle. Debug builds also assert that the skipped work
 //! has no effect.
 
-use super::databases::{insert, is_done, keys, log, with_database, write};
-use super::lifecycle::SECOND;
-use super::world::World;
-use crate::LogId;
-use crate::configuration::{Defaults, Settings};
-use crate::node::shards::registry::DirtyLogs;
+use super::*;
 
 fn all_idle(world: &World, count: usize) -> bool {
     (0..count).all(|number| world.node(number).is_cluster_idle())
@@ -14,19 +9,19 @@ fn all_idle(world: &World, count: usize) -> bool {
 
 #[test]
 fn stable_cluster_is_idle_between_timers_even_under_writes() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
+    let mut world = demo(3).0;
     for key in 1..=20 {
         assert!(world.until(SECOND, |w| all_idle(w, 3)), "never idle: {world:?}");
-        assert!(is_done(&write(&mut world, 1, insert(key))));
+        assert_done(&write(&mut world, 1, insert(key)));
     }
     let log = log(&world, 0, "demo");
-    assert!(world.until(SECOND, |w| (0..3).all(|at| keys(w, at, log).len() == 20)), "{world:?}");
+    world.wait(SECOND, |w| (0..3).all(|at| keys(w, at, log).len() == 20));
 }
 
 #[test]
 fn partitioned_node_is_not_idle_until_it_has_a_leader_again() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    assert!(world.until(SECOND, |w| all_idle(w, 3)));
+    let mut world = demo(3).0;
+    world.wait(SECOND, |w| all_idle(w, 3));
     let others = [1, 2];
     others.iter().for_each(|other| world.cut(0, *other));
     world.run(SECOND * 2);

@@ -1,146 +1,31 @@
 //! Imports from single-server clusters: whichever node crashes, no acknowledged write is lost and
 //! nothing is imported twice.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use super::databases::{await_reply, is_done, sql};
-use super::lifecycle::{SECOND, cluster, coordinator, dynamic};
-use super::merge::{
-    any_has_stopped, await_single_cluster, partitioned_clusters, recover, restart_dissolved,
-};
-use super::world::{ArchivedDirs, Machine, STEP, World};
-use crate::configuration::{
-    Absorption, ConfigCommand, CopyStatus, DatabaseRules, Defaults, PlacementRule, Registration,
-    Rejection, Settings, ShardRules,
-};
-use crate::engine::Fault;
-use crate::node::SqlRequest;
-use crate::shard::{Consistency, ConsistencyToken, Reply as SqlReply, ShardError, SqlKind};
-use crate::{
-    Command, CommandError, CommandId, DatabaseId, Event, Input, LogId, NodeId, Reply, State,
-    StopReason,
-};
+use super::*;
 
 /// The machine that forms the single-server cluster in most tests.
 const SOLO: usize = 3;
 
-pub(super) fn create_database(
-    world: &mut World,
-    at: usize,
-    name: &str,
-    id: u128,
-    rules: DatabaseRules,
-) -> Reply {
-    let rules = Box::new(rules);
-    let create = ConfigCommand::CreateDatabase { name: name.to_owned(), id: DatabaseId(id), rules };
-    change(world, at, create)
-}
-
-pub(super) fn change(world: &mut World, at: usize, command: ConfigCommand) -> Reply {
-    let id = world.command(at, Command::Change(command));
-    assert!(world.until(SECOND * 6, |w| w.machines[at].replies.contains_key(&id)), "{world:?}");
-    world.machines[at].replies[&id].clone()
-}
-
-pub(super) fn send_write(
-    world: &mut World,
-    at: usize,
-    database: &str,
-    shard: &str,
-    text: &str,
-    key: i64,
-) -> CommandId {
-    let id = world.next_command_id();
-    let args: &[i64] = if text.starts_with("INSERT") { &[key, 1] } else { &[] };
-    let request = SqlRequest {
-        database: database.to_owned(),
-        shard: Some(shard.to_owned()),
-        transaction: sql(text, args),
-        kind: SqlKind::Write,
-        timeout: SECOND * 5,
-    };
-    world.input(at, Input::Sql { id, request });
-    id
-}
-
-const INSERT: &str = "INSERT INTO t (k, v) VALUES (?, ?)";
-pub(super) const TABLE: &str = "CREATE TABLE t (k INTEGER PRIMARY KEY, v)";
-
-pub(super) fn insert(world: &mut World, at: usize, database: &str, key: i64) -> SqlReply {
-    let id = send_write(world, at, database, "main", INSERT, key);
-    await_reply(world, at, id)
-}
-
-/// Creates a database with one table per shard, and inserts `keys` into each.
-pub(super) fn fill(
-    world: &mut World,
-    at: usize,
-    name: &str,
-    rules: DatabaseRules,
-    keys: std::ops::Range<i64>,
-) {
-    let shards: Vec<String> = rules.shards.keys().cloned().chain(["main".to_owned()]).collect();
-    let id = u128::from(name.as_bytes()[0]) << 64 | u128::try_from(at).unwrap();
-    assert!(matches!(create_database(world, at, name, id, rules), Reply::Done { .. }));
-    for shard in shards {
-        let table = send_write(world, at, name, &shard, TABLE, 0);
-        assert!(is_done(&await_reply(world, at, table)), "{world:?}");
-        for key in keys.clone() {
-            let row = send_write(world, at, name, &shard, INSERT, key);
-            assert!(is_done(&await_reply(world, at, row)));
-        }
-    }
-}
-
 /// Two partitioned clusters: three servers with the database `demo`, and one with `solo`.
 fn demo_and_solo() -> World {
     let (mut world, _) = partitioned_clusters(&[3, 1]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
-    fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..20);
+    fill(&mut world, 0, "demo", 0..5);
+    fill(&mut world, SOLO, "solo", 0..20);
     world.run(SECOND);
     world
 }
 
-fn log(world: &World, at: usize, database: &str, shard: &str) -> Option<LogId> {
-    let config = world.machines[at].node.as_ref()?.configuration()?;
-    Some(config.databases.get(database)?.shards.get(shard)?.log)
-}
-
-/// The keys in a machine's copy of a shard; `NotNeeded` unless the copy is online.
-fn online_keys(world: &World, at: usize, database: &str, shard: &str) -> Option<Vec<i64>> {
-    let log = log(world, at, database, shard)?;
-    let node = world.machines[at].node.as_ref()?;
-    let copies = &node.configuration()?.databases[database].shards[shard].copies;
-    if copies.get(&node.id()) != Some(&CopyStatus::Online) || !node.shard(log)?.is_open() {
-        return None;
-    }
-    Some(world.machines[at].engine(log).table("t").into_keys().collect())
-}
-
-/// Whether every machine's copy of the shard eventually holds exactly `keys`.
-pub(super) fn await_keys_everywhere(
-    world: &mut World,
-    database: &str,
-    shard: &str,
-    keys: &[i64],
-) -> bool {
-    let count = world.machines.len();
-    let complete = |w: &World| {
-        (0..count).all(|at| online_keys(w, at, database, shard).as_deref() == Some(keys))
-    };
-    (0..120).any(|_| {
-        restart_dissolved(world);
-        world.until(SECOND / 4, complete)
-    })
-}
-
-pub(super) fn rows(keys: std::ops::Range<i64>) -> Vec<i64> {
-    keys.collect()
-}
-
 fn reserved(world: &World, at: usize, name: &str) -> bool {
-    let node = world.machines[at].node.as_ref();
+    let node = world[at].node.as_ref();
     node.and_then(|n| n.configuration()).is_some_and(|d| d.reservation_for(name).is_some())
+}
+
+/// [`demo_and_solo`] after the partition has healed and `solo` has been reserved.
+fn with_reservation() -> World {
+    let mut world = demo_and_solo();
+    world.heal();
+    world.wait(SECOND * 10, |w| reserved(w, 0, "solo"));
+    world
 }
 
 /// Waits for the merge, then checks that `solo` is writable and that its keys lie between the two
@@ -150,42 +35,43 @@ fn assert_imported(world: &mut World, at_least: &BTreeSet<i64>, at_most: &BTreeS
     world.run(SECOND * 3);
     // A transfer whose donor crashed restarts after a backoff.
     let online = |w: &World| online_keys(w, 0, "solo", "main").is_some();
-    assert!(world.until(SECOND * 10, online), "{world:?}");
+    world.wait(SECOND * 10, online);
     let found = online_keys(world, 0, "solo", "main").expect("the copy is online");
-    assert!(await_keys_everywhere(world, "solo", "main", &found), "{world:?}");
+    await_keys_everywhere(world, "solo", "main", &found);
     let found: BTreeSet<i64> = found.into_iter().collect();
     assert!(at_least.is_subset(&found), "lost: {:?}", at_least.difference(&found));
     assert!(found.is_subset(at_most), "never written: {:?}", found.difference(at_most));
     // A write may fail while ownership is being transferred.
-    let mut more = (9_000..9_003).map(|key| insert(world, 1, "solo", key));
+    let mut more = (9_000..9_003).map(|key| insert_into(world, 1, "solo", key));
     assert!(more.any(|reply| is_done(&reply)));
     drop(more);
-    let config = world.node(0).configuration().unwrap();
+    let config = world.config(0);
     assert!(config.reservations.is_empty(), "no reservation remains");
-    let brought = |event: &&Event| matches!(event, Event::ShardImported { .. });
-    let times: usize = world.machines.iter().map(|m| m.events.iter().filter(brought).count()).sum();
+    let imported = |event: &&Event| matches!(event, Event::ShardImported { .. });
+    let times: usize =
+        world.machines.iter().map(|m| m.events.iter().filter(imported).count()).sum();
     assert!(times >= 1);
 }
 
 #[test]
 fn imported_databases_reach_every_server() {
     let mut world = demo_and_solo();
-    let before = world.node(SOLO).configuration().unwrap().databases["solo"].id;
+    let before = world.config(SOLO).databases["solo"].id;
     let survivor = world.node(0).cluster();
     world.heal();
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
     assert_eq!(world.node(SOLO).cluster(), survivor);
     assert!(!any_has_stopped(&world, &[0, 1, 2]));
-    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(0..20)), "{world:?}");
-    assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(0..5)), "{world:?}");
+    await_keys_everywhere(&mut world, "solo", "main", &rows(0..20));
+    await_keys_everywhere(&mut world, "demo", "main", &rows(0..5));
     for (at, key) in (0..4).zip(100..) {
-        assert!(is_done(&insert(&mut world, at, "solo", key)));
-        assert!(is_done(&insert(&mut world, at, "demo", key)));
+        assert_done(&insert_into(&mut world, at, "solo", key));
+        assert_done(&insert_into(&mut world, at, "demo", key));
     }
-    let config = world.node(0).configuration().unwrap();
+    let config = world.config(0);
     assert_ne!(config.databases["solo"].id, before, "the new id makes old tokens stale");
     assert!(config.databases["solo"].shards["main"].bootstrap.is_none());
-    let files = &world.machines[SOLO].archived.values().next().unwrap().1;
+    let files = &world[SOLO].archived.values().next().unwrap().1;
     let first = files.values().next().unwrap().generations.values().next().unwrap();
     assert_eq!(first.table("t").len(), 20, "the original files are archived unchanged");
 }
@@ -195,33 +81,32 @@ fn imported_databases_reach_every_server() {
 fn import_succeeds_with_slow_disks_in_the_target() {
     let mut world = demo_and_solo();
     for machine in 0..SOLO {
-        world.machines[machine].sync_latency = SECOND * 3;
+        world[machine].sync_latency = SECOND * 3;
     }
     world.heal();
-    let dissolving = |w: &World| w.machines[SOLO].stopped.is_some();
-    assert!(world.until(SECOND * 60, dissolving), "{world:?}");
+    world.wait(SECOND * 60, |w| w[SOLO].stopped.is_some());
     world.machines.iter_mut().for_each(|machine| machine.sync_latency = STEP);
-    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(0..20)), "{world:?}");
+    await_keys_everywhere(&mut world, "solo", "main", &rows(0..20));
 }
 
 /// Dissolving first would leave the databases unavailable until space is freed.
 #[test]
 fn source_keeps_serving_while_it_lacks_disk_space_for_the_import() {
     let mut world = demo_and_solo();
-    let log = log(&world, SOLO, "solo", "main").unwrap();
+    let log = shard_log(&world, SOLO, "solo", "main").unwrap();
     let lacking = Some(Fault::Full("no space for it".to_owned()));
-    world.machines[SOLO].files.get_mut(&log).unwrap().fail = lacking;
+    world[SOLO].files.get_mut(&log).unwrap().fail = lacking;
     world.heal();
     world.run(SECOND * 20);
-    assert!(world.machines[SOLO].stopped.is_none());
+    assert!(world[SOLO].stopped.is_none());
     let message = |event: &Event| matches!(event, Event::ImportFailed { reason, .. } if reason.contains("no space"));
-    assert!(world.machines[SOLO].events.iter().any(message));
-    assert!(!world.node(SOLO).status(world.now).clashes.is_empty());
-    assert!(is_done(&insert(&mut world, SOLO, "solo", 100)));
+    assert!(world[SOLO].events.iter().any(message));
+    assert!(!world.status(SOLO).clashes.is_empty());
+    assert_done(&insert_into(&mut world, SOLO, "solo", 100));
     // The injected fault fires only once, so the next check succeeds.
     assert!(await_single_cluster(&mut world, 60), "{world:?}");
     let rows: Vec<i64> = (0..20).chain([100]).collect();
-    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows), "{world:?}");
+    await_keys_everywhere(&mut world, "solo", "main", &rows);
 }
 
 #[test]
@@ -229,24 +114,21 @@ fn three_single_servers_merge_all_their_databases() {
     let (mut world, _) = partitioned_clusters(&[1, 1, 1]);
     for (at, name) in ["africa", "berlin", "china"].into_iter().enumerate() {
         let first = i64::try_from(at).unwrap() * 100;
-        fill(&mut world, at, name, DatabaseRules::default(), first..first + 10);
+        fill(&mut world, at, name, first..first + 10);
     }
     world.heal();
     assert!(await_single_cluster(&mut world, 40), "{world:?}");
     for (at, name) in ["africa", "berlin", "china"].into_iter().enumerate() {
         let first = i64::try_from(at).unwrap() * 100;
-        assert!(
-            await_keys_everywhere(&mut world, name, "main", &rows(first..first + 10)),
-            "{name}: {world:?}"
-        );
+        await_keys_everywhere(&mut world, name, "main", &rows(first..first + 10));
     }
-    assert!((0..3).all(|at| world.node(at).status(world.now).split_with.is_empty()));
+    assert!((0..3).all(|at| world.status(at).split_with.is_empty()));
 }
 
 #[test]
 fn sharded_database_is_imported_with_its_rules() {
     let (mut world, _) = partitioned_clusters(&[3, 1]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
+    fill(&mut world, 0, "demo", 0..5);
     let own = ShardRules {
         placements: Some(vec![PlacementRule::Server(format!("n{SOLO}"))]),
         owner: Some(format!("n{SOLO}")),
@@ -255,14 +137,14 @@ fn sharded_database_is_imported_with_its_rules() {
     let shards =
         BTreeMap::from([("local".to_owned(), own), ("more".to_owned(), ShardRules::default())]);
     let settings = Settings { auto_deploy: true, ..Settings::default() };
-    fill(&mut world, SOLO, "solo", DatabaseRules { settings, shards }, 0..7);
+    fill_with(&mut world, SOLO, "solo", DatabaseRules { settings, shards }, 0..7);
     world.heal();
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
     for shard in ["main", "more"] {
-        assert!(await_keys_everywhere(&mut world, "solo", shard, &rows(0..7)), "{shard} {world:?}");
+        await_keys_everywhere(&mut world, "solo", shard, &rows(0..7));
     }
     assert_eq!(online_keys(&world, SOLO, "solo", "local"), Some(rows(0..7)));
-    let config = world.node(0).configuration().unwrap();
+    let config = world.config(0);
     let local = &config.databases["solo"].shards["local"];
     assert_eq!(local.copies.keys().copied().collect::<Vec<_>>(), [world.id(SOLO)]);
     assert_eq!(local.owner.as_deref(), Some("n3"));
@@ -292,7 +174,7 @@ fn crash_after(
             // Restart dissolved nodes at varying times.
             restart_dissolved(world);
         }
-        if world.machines[SOLO].node.is_some() {
+        if world[SOLO].node.is_some() {
             let id = send_write(world, SOLO, "solo", "main", INSERT, key);
             writes.push((id, key));
             key += 1;
@@ -302,7 +184,7 @@ fn crash_after(
         restart_dissolved(world);
         world.run(SECOND / 4);
     }
-    let answers = &world.machines[SOLO].sql_replies;
+    let answers = &world[SOLO].sql_replies;
     let acked =
         writes.iter().filter(|(id, _)| answers.get(id).is_some_and(is_done)).map(|(_, key)| *key);
     let acked = acked.chain(0..20).collect();
@@ -314,9 +196,7 @@ fn crash_at_every_step(victims: &[usize], every: usize) {
     for victim in victims {
         let mut last = false;
         for steps in (0..).step_by(every) {
-            let mut world = demo_and_solo();
-            world.heal();
-            assert!(world.until(SECOND * 10, |w| reserved(w, 0, "solo")), "{world:?}");
+            let mut world = with_reservation();
             let (acked, tried) = crash_after(&mut world, steps, *victim, steps % 3);
             assert_imported(&mut world, &acked, &tried);
             if last {
@@ -342,20 +222,18 @@ fn target_crash_at_any_step_loses_nothing() {
 #[test]
 fn importer_crash_after_any_write_prefix_loses_nothing() {
     for operations in 0..60 {
-        let mut world = demo_and_solo();
-        world.heal();
-        assert!(world.until(SECOND * 10, |w| reserved(w, 0, "solo")), "{world:?}");
-        world.machines[SOLO].written = 0;
-        world.machines[SOLO].crash_after = Some(operations);
+        let mut world = with_reservation();
+        world[SOLO].written = 0;
+        world[SOLO].crash_after = Some(operations);
         for _ in 0..40 {
             world.run(SECOND / 20);
-            if world.machines[SOLO].node.is_none() && world.machines[SOLO].stopped.is_none() {
+            if world[SOLO].node.is_none() && world[SOLO].stopped.is_none() {
                 world.start(SOLO);
             }
             restart_dissolved(&mut world);
         }
         // The crash may not have triggered yet.
-        world.machines[SOLO].crash_after = None;
+        world[SOLO].crash_after = None;
         assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
     }
 }
@@ -364,19 +242,16 @@ fn importer_crash_after_any_write_prefix_loses_nothing() {
 fn restart_after_dissolution_accepts_no_writes() {
     let mut world = demo_and_solo();
     world.heal();
-    let ended = |w: &World| w.machines[SOLO].stopped.is_some();
-    assert!(world.until(SECOND * 10, ended), "{world:?}");
+    let ended = |w: &World| w[SOLO].stopped.is_some();
+    world.wait(SECOND * 10, ended);
     for _ in 0..3 {
         // The process was killed before it archived its data directory.
         world.start(SOLO);
         let id = send_write(&mut world, SOLO, "solo", "main", INSERT, 777);
-        assert!(world.until(SECOND * 5, ended), "{world:?}");
-        assert!(!world.machines[SOLO].sql_replies.get(&id).is_some_and(is_done));
-        let reason = world.machines[SOLO].stopped.clone();
-        assert!(
-            matches!(reason, Some(StopReason::Dissolved { importer_id: Some(_), .. })),
-            "{reason:?}"
-        );
+        world.wait(SECOND * 5, ended);
+        assert!(!world[SOLO].sql_replies.get(&id).is_some_and(is_done));
+        let reason = world[SOLO].stopped.clone();
+        assert_matches!(reason, Some(StopReason::Dissolved { importer_id: Some(_), .. }));
     }
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
 }
@@ -384,63 +259,57 @@ fn restart_after_dissolution_accepts_no_writes() {
 #[test]
 fn name_conflict_prevents_the_merge_and_is_reported_on_both_sides() {
     let (mut world, _) = partitioned_clusters(&[3, 1]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
-    fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..5);
-    fill(&mut world, SOLO, "DEMO", DatabaseRules::default(), 50..60);
+    fill(&mut world, 0, "demo", 0..5);
+    fill(&mut world, SOLO, "solo", 0..5);
+    fill(&mut world, SOLO, "DEMO", 50..60);
     world.heal();
     world.run(SECOND * 10);
     assert!(world.has_converged(&[0, 1, 2]) && world.has_converged(&[SOLO]), "{world:?}");
     for at in 0..4 {
-        let status = world.node(at).status(world.now);
+        let status = world.status(at);
         assert_eq!(status.split_with.len(), 1, "n{at}: {world:?}");
         let (_, message) = &status.clashes[0];
         assert!(message.contains("DEMO") && message.contains("drop"), "n{at}: {message}");
         assert!(!message.contains("solo"));
     }
-    assert!(is_done(&insert(&mut world, SOLO, "DEMO", 100)));
-    assert!(is_done(&insert(&mut world, 0, "demo", 100)));
-    assert!(world.node(0).configuration().unwrap().reservations.is_empty());
+    assert_done(&insert_into(&mut world, SOLO, "DEMO", 100));
+    assert_done(&insert_into(&mut world, 0, "demo", 100));
+    assert!(world.config(0).reservations.is_empty());
     // Add a second conflict. Regression for seed 8077938: a changed reason was not reported to
     // peers.
-    fill(&mut world, 0, "solo", DatabaseRules::default(), 0..0);
+    fill(&mut world, 0, "solo", 0..0);
     world.run(SECOND * 10);
     for at in 0..4 {
-        let (_, message) = &world.node(at).status(world.now).clashes[0];
+        let (_, message) = &world.status(at).clashes[0];
         assert!(message.contains("DEMO") && message.contains("solo"), "n{at}: {message}");
     }
-    let drop = ConfigCommand::DropDatabase { name: "solo".to_owned() };
-    assert!(matches!(change(&mut world, 0, drop), Reply::Done { .. }));
+    assert_dropped(&mut world, 0, "solo");
     // Once the operator drops the conflicting database, the rest is imported.
-    let drop = ConfigCommand::DropDatabase { name: "DEMO".to_owned() };
-    assert!(matches!(change(&mut world, SOLO, drop), Reply::Done { .. }));
+    assert_dropped(&mut world, SOLO, "DEMO");
     assert!(await_single_cluster(&mut world, 30), "{world:?}");
-    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(0..5)));
-    assert!((0..4).all(|at| world.node(at).status(world.now).split_with.is_empty()));
+    await_keys_everywhere(&mut world, "solo", "main", &rows(0..5));
+    assert!((0..4).all(|at| world.status(at).split_with.is_empty()));
 }
 
 #[test]
 fn of_two_importers_with_the_same_database_name_one_is_rejected() {
     let (mut world, _) = partitioned_clusters(&[3, 1, 1]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
-    fill(&mut world, 3, "same", DatabaseRules::default(), 0..10);
-    fill(&mut world, 4, "same", DatabaseRules::default(), 10..20);
-    world.cut.remove(&(3, 4));
+    fill(&mut world, 0, "demo", 0..5);
+    fill(&mut world, 3, "same", 0..10);
+    fill(&mut world, 4, "same", 10..20);
     world.cut.clear();
     world.cut(3, 4);
     let one_is_in = |w: &World| w.has_converged(&[0, 1, 2, 3]) || w.has_converged(&[0, 1, 2, 4]);
-    for _ in 0..80 {
-        world.run(SECOND / 4);
-        restart_dissolved(&mut world);
-    }
+    run_merging(&mut world, 80);
     assert!(one_is_in(&world), "{world:?}");
     let other = if world.has_converged(&[0, 1, 2, 3]) { 4 } else { 3 };
     let keys = if other == 4 { rows(0..10) } else { rows(10..20) };
-    assert!(world.until(SECOND * 10, |w| online_keys(w, 0, "same", "main") == Some(keys.clone())));
-    let status = world.node(other).status(world.now);
+    world.wait(SECOND * 10, |w| online_keys(w, 0, "same", "main") == Some(keys.clone()));
+    let status = world.status(other);
     assert_eq!(status.clashes.len(), 1, "{world:?}");
     assert!(status.clashes[0].1.contains("same"));
-    assert_eq!(world.node(0).status(world.now).clashes.len(), 1);
-    assert!(is_done(&insert(&mut world, other, "same", 500)));
+    assert_eq!(world.status(0).clashes.len(), 1);
+    assert_done(&insert_into(&mut world, other, "same", 500));
 }
 
 #[test]
@@ -448,23 +317,18 @@ fn importer_rejected_by_one_cluster_joins_another() {
     let (mut world, _) = partitioned_clusters(&[3, 1, 1]);
     let smaller = world.node(3).cluster() < world.node(4).cluster();
     let (first, dissolving) = if smaller { (3, 4) } else { (4, 3) };
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
+    fill(&mut world, 0, "demo", 0..5);
     // `first` conflicts with the large cluster on `demo`, and with the other single server on
     // `same`.
-    fill(&mut world, first, "demo", DatabaseRules::default(), 0..5);
-    fill(&mut world, first, "same", DatabaseRules::default(), 0..5);
-    fill(&mut world, dissolving, "same", DatabaseRules::default(), 0..10);
+    fill(&mut world, first, "demo", 0..5);
+    fill(&mut world, first, "same", 0..5);
+    fill(&mut world, dissolving, "same", 0..10);
     meet(&mut world, &[first], &[dissolving]);
-    let refused = |w: &World| !w.node(dissolving).status(w.now).clashes.is_empty();
-    assert!(world.until(SECOND * 10, refused), "{world:?}");
+    world.wait(SECOND * 10, |w| !w.status(dissolving).clashes.is_empty());
     world.heal();
-    let one = (0..120).any(|_| {
-        restart_dissolved(&mut world);
-        world.until(SECOND / 4, |w| w.has_converged(&[0, 1, 2, dissolving]))
-    });
-    assert!(one, "{world:?}");
-    let complete = |w: &World| online_keys(w, 0, "same", "main") == Some(rows(0..10));
-    assert!(world.until(SECOND * 10, complete), "{world:?}");
+    let converged = until_merged(&mut world, 120, |w| w.has_converged(&[0, 1, 2, dissolving]));
+    assert!(converged, "{world:?}");
+    world.wait(SECOND * 10, |w| online_keys(w, 0, "same", "main") == Some(rows(0..10)));
 }
 
 #[test]
@@ -473,7 +337,7 @@ fn cluster_about_to_dissolve_admits_no_server() {
     let smaller = world.node(3).cluster() < world.node(4).cluster();
     let (dissolving, other) = if smaller { (3, 4) } else { (4, 3) };
     for (at, name) in [(0, "africa"), (dissolving, "berlin"), (other, "china")] {
-        fill(&mut world, at, name, DatabaseRules::default(), 0..5);
+        fill(&mut world, at, name, 0..5);
     }
     let fresh = world.add("fresh", Defaults::default());
     (0..3).chain([other]).for_each(|at| world.cut(at, fresh));
@@ -484,12 +348,12 @@ fn cluster_about_to_dissolve_admits_no_server() {
     meet(&mut world, &[dissolving], &[other]);
     world.start(fresh);
     world.run(SECOND * 10);
-    assert_eq!(world.node(dissolving).configuration().unwrap().servers.len(), 1, "{world:?}");
-    assert!(world.machines[other].node.is_some(), "{world:?}");
+    assert_eq!(world.config(dissolving).servers.len(), 1, "{world:?}");
+    assert!(world[other].node.is_some(), "{world:?}");
     world.heal();
     assert!(await_single_cluster(&mut world, 40), "{world:?}");
     for name in ["africa", "berlin", "china"] {
-        assert!(await_keys_everywhere(&mut world, name, "main", &rows(0..5)), "{name}: {world:?}");
+        await_keys_everywhere(&mut world, name, "main", &rows(0..5));
     }
 }
 
@@ -497,20 +361,18 @@ fn cluster_about_to_dissolve_admits_no_server() {
 fn reservation_is_kept_until_the_importer_joins() {
     let mut world = demo_and_solo();
     world.heal();
-    assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
+    world.await_stop(SECOND * 10, SOLO);
     world.run(SECOND * 30);
     assert!(reserved(&world, 0, "solo"));
     let refused = create_database(&mut world, 1, "Solo", 5, DatabaseRules::default());
     let message = Rejection::NameReserved {
         name: "Solo".to_owned(),
         server: "n3".to_owned(),
-        cluster: world.node(0).configuration().unwrap().reservation_for("solo").unwrap().0,
+        cluster: world.config(0).reservation_for("solo").unwrap().0,
     };
     assert_eq!(refused, Reply::Failed(CommandError::Refused(message)));
     // The offer stays open, so the target cannot dissolve meanwhile.
-    assert!(
-        world.node(0).configuration().unwrap().absorbed.values().any(|a| *a == Absorption::Offered)
-    );
+    assert!(world.config(0).absorbed.values().any(|a| *a == Absorption::Offered));
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
 }
 
@@ -526,9 +388,8 @@ fn meet(world: &mut World, from: &[usize], to: &[usize]) {
 /// other machines.
 fn await_absent_importer(world: &mut World, group: &[usize], importer: usize) {
     meet(world, group, &[importer]);
-    assert!(world.until(SECOND * 10, |w| w.machines[importer].stopped.is_some()), "{world:?}");
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    assert!(matches!(change(world, group[0], drop), Reply::Done { .. }));
+    world.await_stop(SECOND * 10, importer);
+    assert_dropped(world, group[0], "demo");
     assert!(reserved(world, group[0], "solo"));
     world.heal();
     (0..world.machines.len()).filter(|n| *n != importer).for_each(|n| world.cut(n, importer));
@@ -537,15 +398,10 @@ fn await_absent_importer(world: &mut World, group: &[usize], importer: usize) {
 
 /// Drops the reserved name and checks that the two groups merge.
 fn drop_reservation_and_merge(world: &mut World, group: &[usize], others: &[usize]) {
-    let drop = ConfigCommand::DropDatabase { name: "solo".to_owned() };
-    assert!(matches!(change(world, group[0], drop), Reply::Done { .. }));
+    assert_dropped(world, group[0], "solo");
     let both: Vec<usize> = group.iter().chain(others).copied().collect();
-    let one = (0..120).any(|_| {
-        restart_dissolved(world);
-        world.until(SECOND / 4, |w| w.has_converged(&both))
-    });
-    assert!(one, "{world:?}");
-    assert!(world.node(others[0]).configuration().unwrap().databases.contains_key("other"));
+    assert!(until_merged(world, 120, |w| w.has_converged(&both)), "{world:?}");
+    assert!(world.config(others[0]).databases.contains_key("other"));
 }
 
 /// Regression for seed 9162919: the other cluster made and withdrew an offer in an endless loop.
@@ -555,16 +411,16 @@ fn cluster_with_only_a_reservation_is_reported_as_a_split() {
     for (reserving, other) in [(0, 2), (2, 0)] {
         let (mut world, groups) = partitioned_clusters(&[2, 1, 2]);
         let (group, importer, others) = (&groups[reserving], groups[1][0], &groups[other]);
-        fill(&mut world, group[0], "demo", DatabaseRules::default(), 0..2);
-        fill(&mut world, importer, "solo", DatabaseRules::default(), 0..2);
-        fill(&mut world, others[0], "other", DatabaseRules::default(), 0..2);
+        fill(&mut world, group[0], "demo", 0..2);
+        fill(&mut world, importer, "solo", 0..2);
+        fill(&mut world, others[0], "other", 0..2);
         await_absent_importer(&mut world, group, importer);
-        let last = |w: &World| [group[0], others[0]].map(|at| w.node(at).status(w.now).last_index);
+        let last = |w: &World| [group[0], others[0]].map(|at| w.status(at).last_index);
         let before = last(&world);
         world.run(SECOND * 20);
         assert_eq!(last(&world), before, "the log must not keep growing: {world:?}");
         for at in group.iter().chain(others) {
-            assert_eq!(world.node(*at).status(world.now).split_with.len(), 1, "n{at}: {world:?}");
+            assert_eq!(world.status(*at).split_with.len(), 1, "n{at}: {world:?}");
         }
         drop_reservation_and_merge(&mut world, group, others);
     }
@@ -575,12 +431,12 @@ fn single_server_with_only_a_reservation_names_the_missing_importer() {
     let (mut world, _) = partitioned_clusters(&[1, 1, 2]);
     let (reserving, importer) =
         if world.node(0).cluster() < world.node(1).cluster() { (0, 1) } else { (1, 0) };
-    fill(&mut world, reserving, "demo", DatabaseRules::default(), 0..2);
-    fill(&mut world, importer, "solo", DatabaseRules::default(), 0..2);
-    fill(&mut world, 2, "other", DatabaseRules::default(), 0..2);
+    fill(&mut world, reserving, "demo", 0..2);
+    fill(&mut world, importer, "solo", 0..2);
+    fill(&mut world, 2, "other", 0..2);
     await_absent_importer(&mut world, &[reserving], importer);
     for at in [reserving, 2, 3] {
-        let status = world.node(at).status(world.now);
+        let status = world.status(at);
         assert_eq!(status.clashes.len(), 1, "n{at}: {world:?}");
         let message = &status.clashes[0].1;
         assert!(message.contains(&format!("waits for 'n{importer}'")), "n{at}: {message}");
@@ -593,15 +449,12 @@ fn cluster_with_only_a_reservation_absorbs_an_empty_one() {
     for reserving in [0, 2] {
         let (mut world, groups) = partitioned_clusters(&[2, 1, 2]);
         let (first, importer) = (groups[reserving][0], groups[1][0]);
-        fill(&mut world, first, "demo", DatabaseRules::default(), 0..2);
-        fill(&mut world, importer, "solo", DatabaseRules::default(), 0..2);
+        fill(&mut world, first, "demo", 0..2);
+        fill(&mut world, importer, "solo", 0..2);
         let survivor = world.node(first).cluster();
         await_absent_importer(&mut world, &groups[reserving], importer);
         let all: Vec<usize> = groups[0].iter().chain(&groups[2]).copied().collect();
-        for _ in 0..80 {
-            world.run(SECOND / 4);
-            restart_dissolved(&mut world);
-        }
+        run_merging(&mut world, 80);
         assert!(world.has_converged(&all), "{world:?}");
         assert_eq!(world.node(first).cluster(), survivor);
     }
@@ -610,69 +463,60 @@ fn cluster_with_only_a_reservation_absorbs_an_empty_one() {
 #[test]
 fn database_whose_reservation_was_dropped_is_not_imported() {
     let (mut world, _) = partitioned_clusters(&[3, 1]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
-    fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..5);
-    fill(&mut world, SOLO, "two", DatabaseRules::default(), 0..5);
+    fill(&mut world, 0, "demo", 0..5);
+    fill(&mut world, SOLO, "solo", 0..5);
+    fill(&mut world, SOLO, "two", 0..5);
     world.heal();
-    assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
-    let drop = ConfigCommand::DropDatabase { name: "solo".to_owned() };
-    assert!(matches!(change(&mut world, 0, drop), Reply::Done { .. }));
-    assert!(matches!(
-        create_database(&mut world, 1, "solo", 5, DatabaseRules::default()),
-        Reply::Done { .. }
-    ));
+    world.await_stop(SECOND * 10, SOLO);
+    assert_dropped(&mut world, 0, "solo");
+    let created = create_database(&mut world, 1, "solo", 5, DatabaseRules::default());
+    assert!(matches!(created, Reply::Done { .. }));
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
-    assert!(await_keys_everywhere(&mut world, "two", "main", &rows(0..5)));
-    let config = world.node(0).configuration().unwrap();
+    await_keys_everywhere(&mut world, "two", "main", &rows(0..5));
+    let config = world.config(0);
     assert_eq!(config.databases["solo"].id, DatabaseId(5));
 }
 
 #[test]
 fn source_that_gains_a_server_releases_its_reservation() {
-    let mut world = demo_and_solo();
-    world.heal();
-    assert!(world.until(SECOND * 10, |w| reserved(w, 0, "solo")), "{world:?}");
+    let mut world = with_reservation();
     // The request arrived, but the response is lost. The links time out.
-    for at in 0..3 {
-        world.cut(at, SOLO);
-    }
+    world.partition(&[0, 1, 2], &[SOLO]);
     world.run(SECOND * 12);
-    assert!(world.machines[SOLO].node.is_some(), "{world:?}");
+    assert!(world[SOLO].node.is_some(), "{world:?}");
     let fresh = world.add("late", Defaults::default());
-    for at in 0..3 {
-        world.cut(at, fresh);
-    }
+    world.partition(&[0, 1, 2], &[fresh]);
     world.start(fresh);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[SOLO, fresh])), "{world:?}");
+    world.converge(SECOND * 5, &[SOLO, fresh]);
     assert!(reserved(&world, 0, "solo"));
     world.heal();
-    assert!(world.until(SECOND * 10, |w| !reserved(w, 0, "solo")), "{world:?}");
+    world.wait(SECOND * 10, |w| !reserved(w, 0, "solo"));
     world.run(SECOND * 5);
     assert!(world.has_converged(&[0, 1, 2]) && world.has_converged(&[SOLO, fresh]), "{world:?}");
-    assert_eq!(world.node(SOLO).status(world.now).split_with.len(), 1);
-    assert!(is_done(&insert(&mut world, fresh, "solo", 300)));
+    assert_eq!(world.status(SOLO).split_with.len(), 1);
+    assert_done(&insert_into(&mut world, fresh, "solo", 300));
 }
 
 #[test]
 fn importer_joins_its_last_target_and_not_an_outdated_reservation() {
     let (mut world, _) = partitioned_clusters(&[3, 1, 2]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
-    fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..5);
-    fill(&mut world, 4, "other", DatabaseRules::default(), 0..5);
+    fill(&mut world, 0, "demo", 0..5);
+    fill(&mut world, SOLO, "solo", 0..5);
+    fill(&mut world, 4, "other", 0..5);
     meet(&mut world, &[SOLO], &[0, 1, 2]);
-    assert!(world.until(SECOND * 10, |w| reserved(w, 0, "solo")), "{world:?}");
+    world.wait(SECOND * 10, |w| reserved(w, 0, "solo"));
     (0..3).for_each(|at| world.cut(at, SOLO));
     world.run(SECOND * 12);
-    fill(&mut world, SOLO, "late", DatabaseRules::default(), 0..10);
+    fill(&mut world, SOLO, "late", 0..10);
     meet(&mut world, &[SOLO], &[4, 5]);
-    assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
+    world.await_stop(SECOND * 10, SOLO);
     // After the restart, it first finds the cluster with the outdated reservation.
     [4, 5].into_iter().for_each(|at| world.cut(at, SOLO));
     meet(&mut world, &[SOLO], &[0, 1, 2]);
     restart_dissolved(&mut world);
     world.run(SECOND * 10);
     world.heal();
-    assert!(world.until(SECOND * 20, |w| w.has_converged(&[4, 5, SOLO])), "{world:?}");
+    world.converge(SECOND * 20, &[4, 5, SOLO]);
     for (name, keys) in [("solo", 0..5), ("late", 0..10)] {
         let complete = |w: &World| online_keys(w, 4, name, "main") == Some(rows(keys.clone()));
         assert!(world.until(SECOND * 10, complete), "{name}: {world:?}");
@@ -681,87 +525,78 @@ fn importer_joins_its_last_target_and_not_an_outdated_reservation() {
 
 #[test]
 fn reservation_is_released_when_the_source_dissolves_empty() {
-    let mut world = demo_and_solo();
-    world.heal();
-    assert!(world.until(SECOND * 10, |w| reserved(w, 0, "solo")), "{world:?}");
+    let mut world = with_reservation();
     (0..3).for_each(|at| world.cut(at, SOLO));
     world.run(SECOND * 12);
     // With a second member, the coordinator lingers long enough for its response to arrive.
     let second = world.add("second", Defaults::default());
     (0..3).for_each(|at| world.cut(at, second));
     world.start(second);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[SOLO, second])), "{world:?}");
-    let drop = ConfigCommand::DropDatabase { name: "solo".to_owned() };
-    assert!(matches!(change(&mut world, SOLO, drop), Reply::Done { .. }));
+    world.converge(SECOND * 5, &[SOLO, second]);
+    assert_dropped(&mut world, SOLO, "solo");
     assert!(reserved(&world, 0, "solo"));
     world.heal();
-    assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
+    world.await_stop(SECOND * 10, SOLO);
     // Neither of its servers is restarted.
-    assert!(world.until(SECOND * 5, |w| !reserved(w, 0, "solo")), "{world:?}");
-    assert!(matches!(
-        create_database(&mut world, 1, "solo", 5, DatabaseRules::default()),
-        Reply::Done { .. }
-    ));
+    world.wait(SECOND * 5, |w| !reserved(w, 0, "solo"));
+    let created = create_database(&mut world, 1, "solo", 5, DatabaseRules::default());
+    assert!(matches!(created, Reply::Done { .. }));
 }
 
 #[test]
 fn old_clone_of_the_importer_imports_nothing() {
     let mut world = demo_and_solo();
-    let old = (world.machines[SOLO].disk.clone(), world.machines[SOLO].files.clone());
-    assert!(is_done(&insert(&mut world, SOLO, "solo", 20)));
+    let old = (world[SOLO].disk.clone(), world[SOLO].files.clone());
+    assert_done(&insert_into(&mut world, SOLO, "solo", 20));
     world.heal();
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
-    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(0..21)));
+    await_keys_everywhere(&mut world, "solo", "main", &rows(0..21));
     let clone = world.add("clone", Defaults::default());
-    (world.machines[clone].disk, world.machines[clone].files) = old;
+    (world[clone].disk, world[clone].files) = old;
     world.start(clone);
     assert!(await_single_cluster(&mut world, 30), "{world:?}");
-    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(0..21)), "{world:?}");
-    assert_eq!(world.node(0).configuration().unwrap().databases.len(), 2);
+    await_keys_everywhere(&mut world, "solo", "main", &rows(0..21));
+    assert_eq!(world.config(0).databases.len(), 2);
 }
 
 #[test]
 fn former_server_of_the_source_follows_without_importing() {
     let (mut world, _) = partitioned_clusters(&[3, 0]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
-    let dynamic = Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() };
+    fill(&mut world, 0, "demo", 0..5);
     for name in ["n3", "n4"] {
-        let number = world.add(name, dynamic.clone());
+        let number = world.add(name, dynamic());
         (0..3).for_each(|at| world.cut(at, number));
     }
     world.start(3);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[3])));
-    fill(&mut world, 3, "solo", DatabaseRules::default(), 0..10);
+    world.converge(SECOND * 5, &[3]);
+    fill(&mut world, 3, "solo", 0..10);
     world.start(4);
     let both = |w: &World| w.has_converged(&[3, 4]) && online_keys(w, 4, "solo", "main").is_some();
-    assert!(world.until(SECOND * 10, both), "{world:?}");
+    world.wait(SECOND * 10, both);
     world.run(SECOND * 2);
     // The bootstrapping server is the tie-breaker of both logs.
     let (stays, dissolving) = (3, 4);
     world.kill(dissolving);
-    let alone = |w: &World| w.node(stays).configuration().unwrap().servers.len() == 1;
-    assert!(world.until(SECOND * 20, |w| alone(w) && w.has_converged(&[stays])), "{world:?}");
-    let more = |w: &mut World, key| is_done(&insert(w, stays, "solo", key));
+    let alone = |w: &World| w.config(stays).servers.len() == 1;
+    world.wait(SECOND * 20, |w| alone(w) && w.has_converged(&[stays]));
+    let more = |w: &mut World, key| is_done(&insert_into(w, stays, "solo", key));
     assert!((10..15).all(|key| more(&mut world, key)), "{world:?}");
     world.heal();
-    for _ in 0..60 {
-        world.run(SECOND / 4);
-        restart_dissolved(&mut world);
-    }
+    run_merging(&mut world, 60);
     assert!(world.has_converged(&[0, 1, 2, stays]), "{world:?}");
     world.start(dissolving);
     assert!(await_single_cluster(&mut world, 30), "{world:?}");
-    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(0..15)), "{world:?}");
+    await_keys_everywhere(&mut world, "solo", "main", &rows(0..15));
 }
 
 /// Lets the importer dissolve and join the target while its archived files are hidden. Returns
 /// those files.
 fn join_without_files(world: &mut World) -> ArchivedDirs {
     world.heal();
-    assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
+    world.await_stop(SECOND * 10, SOLO);
     restart_dissolved(world);
-    let archived = std::mem::take(&mut world.machines[SOLO].archived);
-    assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2, SOLO])), "{world:?}");
+    let archived = std::mem::take(&mut world[SOLO].archived);
+    world.converge(SECOND * 10, &[0, 1, 2, SOLO]);
     archived
 }
 
@@ -771,68 +606,60 @@ fn importer_cannot_be_removed_before_its_import_finishes() {
     let archived = join_without_files(&mut world);
     let reported =
         |e: &Event| matches!(e, Event::ImportFailed { database, .. } if database == "solo");
-    assert!(world.until(SECOND * 5, |w| w.machines[SOLO].events.iter().any(reported)));
-    let id = world.command(0, Command::RemoveServer { server: "n3".to_owned() });
-    assert!(world.until(SECOND * 5, |w| w.machines[0].replies.contains_key(&id)));
-    let reply = &world.machines[0].replies[&id];
-    assert!(
-        matches!(reply, Reply::Failed(CommandError::Refused(Rejection::LastCopy { .. }))),
-        "{reply:?}"
-    );
-    let write = insert(&mut world, 0, "solo", 700);
+    world.wait(SECOND * 5, |w| w[SOLO].events.iter().any(reported));
+    let reply = world.call(0, SECOND * 5, remove("n3"));
+    assert_matches!(reply, Reply::Failed(CommandError::Refused(Rejection::LastCopy { .. })));
+    let write = insert_into(&mut world, 0, "solo", 700);
     assert!(!is_done(&write), "a shard must not accept writes before its import: {write:?}");
     assert!(!matches!(write, SqlReply::Failed(ShardError::UnknownDatabase { .. })));
-    world.machines[SOLO].archived = archived;
+    world[SOLO].archived = archived;
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
 }
 
 #[test]
 fn dynamic_importer_is_not_removed_before_its_import_finishes() {
     let (mut world, _) = partitioned_clusters(&[0]);
-    let dynamic = Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() };
     for number in 0..4 {
-        world.add(&format!("n{number}"), dynamic.clone());
+        world.add(&format!("n{number}"), dynamic());
     }
     (0..3).for_each(|at| world.cut(at, SOLO));
     (0..4).for_each(|at| world.start(at));
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2]) && w.has_converged(&[SOLO])));
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
-    fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..20);
+    world.wait(SECOND * 5, |w| w.has_converged(&[0, 1, 2]) && w.has_converged(&[SOLO]));
+    fill(&mut world, 0, "demo", 0..5);
+    fill(&mut world, SOLO, "solo", 0..20);
     let archived = join_without_files(&mut world);
     world.kill(SOLO);
-    assert!(
-        world.until(SECOND * 20, |w| w.has_converged(&[0, 1, 2])),
-        "the importer is away: {world:?}"
-    );
-    world.machines[SOLO].archived = archived;
+    let converged = world.until(SECOND * 20, |w| w.has_converged(&[0, 1, 2]));
+    assert!(converged, "the importer is away: {world:?}");
+    world[SOLO].archived = archived;
     world.start(SOLO);
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
 }
 
-/// Checks that the import is blocked after `corrupt` makes `solo` unusable while its server is down.
+/// Checks that the import is blocked after `corrupt` makes `solo` unusable while its server is
+/// down.
 fn assert_unusable_database_blocks_import(corrupt: impl Fn(&mut Machine, LogId)) {
     let mut world = demo_and_solo();
-    fill(&mut world, SOLO, "sound", DatabaseRules::default(), 0..5);
+    fill(&mut world, SOLO, "sound", 0..5);
     world.run(SECOND);
-    let log = log(&world, SOLO, "solo", "main").unwrap();
+    let log = shard_log(&world, SOLO, "solo", "main").unwrap();
     world.kill(SOLO);
-    corrupt(&mut world.machines[SOLO], log);
+    corrupt(&mut world[SOLO], log);
     world.start(SOLO);
     world.heal();
     let reason = |e: &Event| {
         matches!(e, Event::Split { conflict: Some(Rejection::CopyUnusable { database, .. }), .. }
             if database == "solo")
     };
-    assert!(world.until(SECOND * 10, |w| w.machines[SOLO].events.iter().any(reason)), "{world:?}");
+    world.wait(SECOND * 10, |w| w[SOLO].events.iter().any(reason));
     for key in 100..120 {
-        assert!(is_done(&insert(&mut world, SOLO, "sound", key)));
+        assert_done(&insert_into(&mut world, SOLO, "sound", key));
         world.run(SECOND / 2);
     }
-    let drop = ConfigCommand::DropDatabase { name: "solo".to_owned() };
-    assert!(matches!(change(&mut world, SOLO, drop), Reply::Done { .. }));
+    assert_dropped(&mut world, SOLO, "solo");
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
     let keys: Vec<i64> = (0..5).chain(100..120).collect();
-    assert!(await_keys_everywhere(&mut world, "sound", "main", &keys), "{world:?}");
+    await_keys_everywhere(&mut world, "sound", "main", &keys);
 }
 
 #[test]
@@ -853,9 +680,9 @@ fn corrupt_log_blocks_the_import_and_others_stay_writable() {
 fn import_waits_until_the_cluster_confirms_the_incarnation() {
     let mut world = demo_and_solo();
     let archived = join_without_files(&mut world);
-    let log = log(&world, SOLO, "solo", "main").unwrap();
+    let log = shard_log(&world, SOLO, "solo", "main").unwrap();
     world.kill(SOLO);
-    world.machines[SOLO].archived = archived;
+    world[SOLO].archived = archived;
     // While isolated it could be a restored directory, and the others could hold newer writes.
     (0..3).for_each(|at| world.cut(at, SOLO));
     world.start(SOLO);
@@ -871,12 +698,12 @@ fn imported_shard_is_always_pending_or_has_a_complete_copy() {
     let mut world = demo_and_solo();
     world.heal();
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
-    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(0..20)));
-    let documents = world.machines[0].events.iter().filter_map(|event| match event {
+    await_keys_everywhere(&mut world, "solo", "main", &rows(0..20));
+    let databases = world[0].events.iter().filter_map(|event| match event {
         Event::Configuration(config) => config.databases.get("solo"),
         _ => None,
     });
-    let shards: Vec<_> = documents.map(|database| &database.shards["main"]).collect();
+    let shards: Vec<_> = databases.map(|database| &database.shards["main"]).collect();
     assert!(shards.iter().any(|shard| shard.bootstrap.is_some()), "the import was never pending");
     for shard in shards {
         let complete = shard.copies.values().any(|copy| copy.is_complete());
@@ -887,30 +714,29 @@ fn imported_shard_is_always_pending_or_has_a_complete_copy() {
 #[test]
 fn token_from_before_the_import_is_stale() {
     let mut world = demo_and_solo();
-    let SqlReply::Done { at, .. } = insert(&mut world, SOLO, "solo", 20) else { panic!() };
-    let config = world.node(SOLO).configuration().unwrap();
+    let SqlReply::Done { at, .. } = insert_into(&mut world, SOLO, "solo", 20) else { panic!() };
+    let config = world.config(SOLO);
     let database = config.databases["solo"].id;
-    let token = ConsistencyToken { database, log: log(&world, SOLO, "solo", "main").unwrap(), at };
+    let token =
+        ConsistencyToken { database, log: shard_log(&world, SOLO, "solo", "main").unwrap(), at };
     world.heal();
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
-    assert!(await_keys_everywhere(&mut world, "solo", "main", &rows(0..21)));
+    await_keys_everywhere(&mut world, "solo", "main", &rows(0..21));
     let read = SqlKind::Read(Consistency::Since(token));
-    let id = world.sql(0, "solo", read, sql("SELECT k FROM t", &[]));
-    let reply = await_reply(&mut world, 0, id);
-    assert!(matches!(reply, SqlReply::Failed(ShardError::StaleToken { .. })), "{reply:?}");
+    let reply = world.query(0, "solo", read, sql("SELECT k FROM t", &[]));
+    assert_matches!(reply, SqlReply::Failed(ShardError::StaleToken { .. }));
 }
 
 #[test]
 fn isolated_importer_never_bootstraps_a_cluster() {
     let mut world = demo_and_solo();
     world.heal();
-    assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
+    world.await_stop(SECOND * 10, SOLO);
     (0..3).for_each(|at| world.cut(at, SOLO));
     restart_dissolved(&mut world);
     world.run(SECOND * 20);
     assert_eq!(world.node(SOLO).state(), State::Discovering);
-    assert_eq!(world.node(SOLO).cluster(), None::<crate::ClusterId>);
-    let _: NodeId = world.id(SOLO);
+    assert_eq!(world.node(SOLO).cluster(), None::<ClusterId>);
     world.heal();
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
 }
@@ -918,40 +744,32 @@ fn isolated_importer_never_bootstraps_a_cluster() {
 #[test]
 fn recovered_cluster_imports_new_databases_into_its_predecessor() {
     let mut world = cluster(3, &dynamic());
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
+    fill(&mut world, 0, "demo", 0..5);
     world.run(SECOND);
     let old = world.node(0).cluster();
     (0..3).for_each(|n| world.kill(n));
-    recover(&mut world, 2);
-    world.start(2);
-    assert!(world.until(SECOND * 3, |w| w.has_converged(&[2])));
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    assert!(matches!(change(&mut world, 2, drop), Reply::Done { .. }));
-    fill(&mut world, 2, "extra", DatabaseRules::default(), 0..20);
+    recover_and_start(&mut world, 2);
+    assert_dropped(&mut world, 2, "demo");
+    fill(&mut world, 2, "extra", 0..20);
     (0..2).for_each(|n| world.start(n));
     assert!(await_single_cluster(&mut world, 30), "{world:?}");
     assert_eq!(world.node(2).cluster(), old);
-    assert!(await_keys_everywhere(&mut world, "extra", "main", &rows(0..20)), "{world:?}");
-    assert!(await_keys_everywhere(&mut world, "demo", "main", &rows(0..5)), "{world:?}");
+    await_keys_everywhere(&mut world, "extra", "main", &rows(0..20));
+    await_keys_everywhere(&mut world, "demo", "main", &rows(0..5));
 }
 
 #[test]
 fn offer_to_an_unreachable_coordinator_does_not_block_the_import() {
     let (mut world, _) = partitioned_clusters(&[3, 1, 2]);
-    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
-    fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..20);
+    fill(&mut world, 0, "demo", 0..5);
+    fill(&mut world, SOLO, "solo", 0..20);
     // Only the empty cluster's follower is reachable.
     let other = if coordinator(&world, 4) == 4 { 5 } else { 4 };
     meet(&mut world, &[SOLO], &[other]);
-    let offered = |w: &World| !w.node(SOLO).configuration().unwrap().absorbed.is_empty();
-    assert!(world.until(SECOND * 5, offered), "{world:?}");
+    world.wait(SECOND * 5, |w| !w.config(SOLO).absorbed.is_empty());
     meet(&mut world, &[SOLO], &[0, 1, 2]);
-    let one = (0..80).any(|_| {
-        restart_dissolved(&mut world);
-        world.until(SECOND / 4, |w| w.has_converged(&[0, 1, 2, SOLO]))
-    });
-    assert!(one, "{world:?}");
+    assert!(until_merged(&mut world, 80, |w| w.has_converged(&[0, 1, 2, SOLO])), "{world:?}");
     let complete =
         |w: &World| (0..4).all(|at| online_keys(w, at, "solo", "main") == Some(rows(0..20)));
-    assert!(world.until(SECOND * 10, complete), "{world:?}");
+    world.wait(SECOND * 10, complete);
 }

@@ -1,15 +1,10 @@
 //! Members on one host recognize each other's admin tokens.
 
-use super::admission::{on_hosts, start};
-use super::lifecycle::SECOND;
-use super::world::World;
-use crate::configuration::TokenHash;
-use crate::node::LocalAccess;
-use crate::{Command, Protocol};
+use super::*;
 
 fn set_token(world: &mut World, node: usize, token: u8) {
     let access = LocalAccess { client: None, admin_token: TokenHash([token; 32]) };
-    world.machines[node].config.local_access = Some(access);
+    world[node].config.local_access = Some(access);
 }
 
 fn accepts(world: &World, node: usize, token: u8) -> bool {
@@ -21,29 +16,29 @@ fn accepts(world: &World, node: usize, token: u8) -> bool {
 fn tokens_reach_neither_other_hosts_nor_older_releases() {
     let mut world = on_hosts(&[1, 1, 2, 1]);
     set_token(&mut world, 0, 1);
-    world.machines[3].config.protocol = Protocol::ACK_WATERMARKS;
-    start(&mut world, &[0, 1, 2, 3], &[0, 1, 2, 3]);
+    world[3].config.protocol = Protocol::ACK_WATERMARKS;
+    start_members(&mut world, &[0, 1, 2, 3], &[0, 1, 2, 3]);
     world.run(SECOND);
     assert_eq!([1, 2, 3].map(|node| accepts(&world, node, 1)), [true, false, false]);
-    assert_eq!(world.node(3).status(world.now).counters.packets_bad, 0);
+    assert_eq!(world.status(3).counters.packets_bad, 0);
 }
 
 #[test]
 fn a_token_outlives_its_node_until_it_is_rotated_or_the_node_is_removed() {
     let mut world = on_hosts(&[1, 1, 1]);
     set_token(&mut world, 0, 1);
-    start(&mut world, &[0, 1, 2], &[0, 1, 2]);
+    start_members(&mut world, &[0, 1, 2], &[0, 1, 2]);
     world.run(SECOND);
     world.kill(0);
     world.kill(1);
-    start(&mut world, &[1], &[1, 2]);
+    start_members(&mut world, &[1], &[1, 2]);
     assert!(accepts(&world, 1, 1), "node 2 relays it");
 
     set_token(&mut world, 0, 2);
-    start(&mut world, &[0], &[0, 1, 2]);
+    start_members(&mut world, &[0], &[0, 1, 2]);
     world.run(SECOND);
     assert!(accepts(&world, 1, 2) && !accepts(&world, 1, 1));
 
-    world.command(1, Command::RemoveServer { server: "n0".to_owned() });
-    assert!(world.until(SECOND * 10, |w| !accepts(w, 1, 2)), "{world:?}");
+    world.command(1, remove("n0"));
+    world.wait(SECOND * 10, |w| !accepts(w, 1, 2));
 }

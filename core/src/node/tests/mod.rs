@@ -1,5 +1,15 @@
 //! Tests of complete nodes in a deterministic, fault-free environment.
 
+/// Asserts that a value matches a pattern, and prints the value if it does not.
+macro_rules! assert_matches {
+    ($value:expr, $($pattern:tt)+) => {
+        match &$value {
+            $($pattern)+ => {}
+            other => panic!("unexpected value: {other:?}"),
+        }
+    };
+}
+
 mod admission;
 mod barrier;
 mod conflicts;
@@ -11,6 +21,7 @@ mod discovery;
 mod duplicate_id;
 mod failures;
 pub(super) mod fixture;
+mod helpers;
 mod idle;
 mod import;
 mod interactive;
@@ -29,3 +40,27 @@ mod sqlite_versions;
 mod stats;
 mod stuck;
 mod world;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::helpers::*;
+use self::world::{ArchivedDirs, Machine, STEP, World};
+use crate::configuration::*;
+use crate::engine::memory::MemoryEngine;
+use crate::engine::{Engine, Fault, HashScope, Position, SqlLimits, Statement, Transaction, Value};
+use crate::ids::*;
+use crate::marks::reaches;
+use crate::node::shards::registry::DirtyLogs;
+use crate::node::*;
+use crate::protocol::{Protocol, SqliteVersion};
+use crate::raft::{Entry, Payload, Raft, Snapshot};
+use crate::shard::{
+    Consistency, ConsistencyToken, HashResult, HashUnavailable, IdempotencyKey, Reply as SqlReply,
+    ShardError, ShardId, ShardLimits, SqlKind, TransactionId, Upload,
+};
+use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
+use crate::transfer::CopyState;
+use crate::wire::{BarrierScope, Hello, Request, StaleReason, encode_packet};

@@ -1,10 +1,6 @@
 //! When a node reports that it is ready.
 
-use super::databases::{insert, is_done, keys, log, with_database, write};
-use super::lifecycle::SECOND;
-use super::world::World;
-use crate::configuration::{Defaults, QuorumRule, Settings};
-use crate::node::{NotReady, ReadyFor};
+use super::*;
 
 fn is_ready(world: &World, node: usize) -> bool {
     world.node(node).readiness(ReadyFor::Write, None).is_ok()
@@ -26,12 +22,10 @@ fn a_restarted_node_is_ready_only_once_it_has_applied_what_it_missed() {
             let log = log(&world, 0, "demo");
             world.kill(node);
             world.run(outage);
-            for key in 0..10 {
-                assert!(is_done(&write(&mut world, (node + 1) % 3, insert(key))));
-            }
-            world.machines[node].engine = SECOND / 4;
+            insert_keys(&mut world, (node + 1) % 3, 0..10);
+            world[node].engine = SECOND / 4;
             world.start(node);
-            assert!(world.until(SECOND * 30, |w| is_ready(w, node)), "{world:?}");
+            world.wait(SECOND * 30, |w| is_ready(w, node));
             assert_eq!(keys(&world, node, log).len(), 10);
         }
     }
@@ -43,16 +37,15 @@ fn an_idle_cluster_becomes_ready_after_restarts() {
     for nodes in [&[0][..], &[1], &[2], &[0, 1, 2]] {
         nodes.iter().for_each(|node| world.kill(*node));
         nodes.iter().for_each(|node| world.start(*node));
-        assert!(world.until(SECOND * 10, |w| (0..3).all(|n| is_ready(w, n))), "{world:?}");
+        world.wait(SECOND * 10, |w| (0..3).all(|n| is_ready(w, n)));
     }
 }
 
 #[test]
 fn a_copy_that_is_not_deployed_automatically_is_not_awaited() {
     let mut world = three_nodes(&Settings { auto_deploy: false, ..Settings::default() });
-    let new = world.add("n3", Defaults::default());
-    world.start(new);
-    assert!(world.until(SECOND * 10, |w| is_ready(w, new)), "{world:?}");
+    let new = world.launch("n3", Defaults::default());
+    world.wait(SECOND * 10, |w| is_ready(w, new));
 }
 
 #[test]

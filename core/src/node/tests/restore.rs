@@ -1,24 +1,13 @@
 //! Restores on complete nodes: either all copies take the file's content at one log entry, or
 //! nothing changes.
 
-use super::databases::{
-    await_reply, insert, is_done, keys, log, online, sql, with_database, write,
-};
-use super::lifecycle::SECOND;
-use super::shard_moves::{configure, places};
-use super::world::{STEP, World};
-use crate::configuration::{ConfigCommand, Defaults, QuorumRule, Settings};
-use crate::engine::memory::MemoryEngine;
-use crate::engine::{Engine as _, Fault, Position, SqlLimits};
-use crate::ids::{Index, Term};
-use crate::node::SqlRequest;
-use crate::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
-use crate::{Command, CommandId, Input, LogId, NodeId};
+use super::*;
+use crate::shard::Reply;
 
 /// A database file with the table `t` and these keys.
 fn file(keys: std::ops::Range<i64>) -> Vec<u8> {
     let mut database = MemoryEngine::default();
-    let mut batch = vec![sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[])];
+    let mut batch = vec![sql(TABLE, &[])];
     batch.extend(keys.map(insert));
     database.execute(&batch, &SqlLimits::default()).unwrap();
     database.commit(Position { index: Index(1), term: Term(1) }, &[]).unwrap();
@@ -31,40 +20,28 @@ const FILE: std::ops::Range<i64> = 500..560;
 fn start_restore(world: &mut World, at: usize, content: Vec<u8>) -> CommandId {
     let log = log(world, at, "demo");
     let number = 77;
-    world.machines[at].files.entry(log).or_default().uploads.insert(number, content);
+    world[at].files.entry(log).or_default().uploads.insert(number, content);
     let upload = Upload { node: NodeId(0), number };
-    world.sql(at, "demo", SqlKind::Restore(upload), crate::engine::Transaction::default())
+    world.sql(at, "demo", SqlKind::Restore(upload), Transaction::default())
 }
 
 #[test]
 fn upload_is_kept_open_for_a_copy_with_a_slow_disk() {
-    let (mut world, log) = with_rows(3);
+    let (mut world, log) = with_small_chunks(3);
     let source = (0..3).find(|at| owner(&world, log) != Some(*at)).unwrap();
     let slow = (0..3).find(|at| *at != source && owner(&world, log) != Some(*at)).unwrap();
     let upload = Upload { node: world.id(source), number: 77 };
-    let files = world.machines[source].files.get_mut(&log).unwrap();
+    let files = world[source].files.get_mut(&log).unwrap();
     files.uploads.insert(upload.number, file(FILE));
-    world.machines[slow].file_latency = SECOND * 60;
-    let id = world.next_command_id();
-    let request = SqlRequest {
-        database: "demo".to_owned(),
-        shard: None,
-        transaction: crate::engine::Transaction::default(),
-        kind: SqlKind::Restore(upload),
-        timeout: SECOND * 200,
-    };
-    world.input(source, Input::Sql { id, request });
+    world[slow].file_latency = SECOND * 60;
+    let (kind, timeout) = (SqlKind::Restore(upload), SECOND * 200);
+    let id = world.submit(source, ("demo", None), kind, Transaction::default(), timeout);
     world.run(SECOND);
-    world.machines[slow].file_latency = STEP;
+    world[slow].file_latency = STEP;
     world.run(SECOND * 70);
-    assert!(is_done(&world.machines[source].sql_replies[&id]), "{world:?}");
-    for at in 0..3 {
-        assert_eq!(keys(&world, at, log), FILE.collect::<Vec<_>>(), "{at}");
-    }
-    assert!(
-        world.machines[slow].files[&log].backups.len() == 1,
-        "the slow copy used its staged file"
-    );
+    assert_done(&world[source].sql_replies[&id]);
+    (0..3).for_each(|at| assert_eq!(keys(&world, at, log), FILE.collect::<Vec<_>>(), "{at}"));
+    assert!(world[slow].files[&log].backups.len() == 1, "the slow copy used its staged file");
 }
 
 fn restore(world: &mut World, at: usize, content: Vec<u8>) -> Reply {
@@ -72,32 +49,31 @@ fn restore(world: &mut World, at: usize, content: Vec<u8>) -> Reply {
     await_reply(world, at, id)
 }
 
-fn with_rows(count: usize) -> (World, LogId) {
-    let mut world = with_database(count, &Defaults::default(), &Settings::default());
-    for key in 0..20 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
-    }
+fn with_small_chunks(count: usize) -> (World, LogId) {
+    let mut world = demo(count).0;
+    insert_keys(&mut world, 0, 0..20);
     world.run(SECOND);
     for machine in &mut world.machines {
         machine.config.shards.as_mut().unwrap().chunk_bytes = 64;
     }
-    for machine in 0..count {
-        world.kill(machine);
-    }
-    for machine in 0..count {
-        world.start(machine);
-    }
-    assert!(world.until(SECOND * 5, |w| all_online(w, count)), "{world:?}");
+    (0..count).for_each(|machine| world.kill(machine));
+    (0..count).for_each(|machine| world.start(machine));
+    world.wait(SECOND * 5, |w| all_online(w, count));
     world.run(SECOND);
     let log = log(&world, 0, "demo");
     (world, log)
 }
 
+/// Three servers, the shard's log and its owner.
+fn three_servers() -> (World, LogId, usize) {
+    let (world, log) = with_small_chunks(3);
+    let owner = owner(&world, log).unwrap();
+    (world, log, owner)
+}
+
 fn has_open_copy(world: &World, at: usize) -> bool {
-    let Some(node) = world.machines[at].node.as_ref() else { return false };
-    let Some(config) = node.configuration() else { return false };
-    let Some(found) = config.databases.get("demo") else { return false };
-    node.shard(found.shards["main"].log).is_some_and(|stored| stored.is_open())
+    let log = shard_log(world, at, "demo", "main");
+    log.and_then(|log| world.node(at).shard(log)).is_some_and(|stored| stored.is_open())
 }
 
 /// Whether all copies are open and online.
@@ -107,18 +83,18 @@ fn all_online(world: &World, count: usize) -> bool {
 
 fn owner(world: &World, log: LogId) -> Option<usize> {
     (0..world.machines.len()).find(|at| {
-        let node = world.machines[*at].node.as_ref();
+        let node = world[*at].node.as_ref();
         node.and_then(|n| n.shard(log)).is_some_and(|stored| stored.log().is_established_leader())
     })
 }
 
 fn lsn(world: &World, at: usize, log: LogId) -> Position {
-    world.machines[at].engine(log).position()
+    world[at].engine(log).position()
 }
 
 /// Asserts that all copies have the same hash.
 fn assert_copies_equal(world: &World, log: LogId) {
-    let first = world.machines[0].engine(log).hash();
+    let first = world[0].engine(log).hash();
     for machine in &world.machines {
         assert_eq!(machine.engine(log).hash(), first);
     }
@@ -128,9 +104,8 @@ fn assert_copies_equal(world: &World, log: LogId) {
 /// write.
 fn assert_converged(world: &mut World, log: LogId, restored: bool) {
     let count = world.machines.len();
-    let all = |w: &World| all_online(w, count) && owner(w, log).is_some();
-    assert!(world.until(SECOND * 20, all), "{world:?}");
-    assert!(is_done(&write(world, 0, insert(9000))));
+    world.wait(SECOND * 20, |w| all_online(w, count) && owner(w, log).is_some());
+    assert_done(&write(world, 0, insert(9000)));
     world.run(SECOND * 3);
     assert_copies_equal(world, log);
     let stored = keys(world, 0, log);
@@ -150,7 +125,7 @@ fn assert_converged(world: &mut World, log: LogId, restored: bool) {
 fn restore_replaces_all_copies_and_keeps_the_log_index_increasing() {
     for count in [1, 2, 3] {
         for at in 0..count {
-            let (mut world, log) = with_rows(count);
+            let (mut world, log) = with_small_chunks(count);
             let before = lsn(&world, at, log);
             let reply = restore(&mut world, at, file(FILE));
             let Reply::Done { at: entry, .. } = reply else { panic!("{reply:?}") };
@@ -171,13 +146,12 @@ fn restore_replaces_all_copies_and_keeps_the_log_index_increasing() {
 
 #[test]
 fn restore_discards_earlier_writes_and_keeps_later_ones() {
-    let (mut world, log) = with_rows(3);
+    let (mut world, log) = with_small_chunks(3);
     let mut key = 1000;
     let id = start_restore(&mut world, 1, file(FILE));
     let mut done_at = Vec::new();
-    while !world.machines[1].sql_replies.contains_key(&id) {
-        let write = write(&mut world, 0, insert(key));
-        match write {
+    while !world[1].sql_replies.contains_key(&id) {
+        match write(&mut world, 0, insert(key)) {
             Reply::Done { at, .. } => done_at.push((at, key)),
             other => panic!("{other:?}"),
         }
@@ -196,10 +170,8 @@ fn restore_discards_earlier_writes_and_keeps_later_ones() {
     let later_keys = done_at.iter().filter(|(at, _)| at.index > entry.index).map(|(_, key)| *key);
     let expected: Vec<i64> = FILE.chain(later_keys).collect();
     assert_eq!(keys(&world, 0, log), expected);
-    assert!(
-        done_at.iter().any(|(at, _)| at.index < entry.index),
-        "some writes precede the restore"
-    );
+    let precedes = done_at.iter().any(|(at, _)| at.index < entry.index);
+    assert!(precedes, "some writes precede the restore");
     assert_copies_equal(&world, log);
 }
 
@@ -208,16 +180,13 @@ fn crash_at_any_step_leaves_entirely_the_old_or_the_new_content() {
     for role in 0..3 {
         let mut done_once = false;
         for steps in 0.. {
-            let (mut world, log) = with_rows(3);
-            let owner = owner(&world, log).unwrap();
+            let (mut world, log, owner) = three_servers();
             // The file is uploaded to a follower.
             let at = (owner + 1) % 3;
             let victim = [owner, at, (owner + 2) % 3][role];
             let id = start_restore(&mut world, at, file(FILE));
-            for _ in 0..steps {
-                world.run(STEP);
-            }
-            let outcome = world.machines[at].sql_replies.get(&id).cloned();
+            (0..steps).for_each(|_| world.run(STEP));
+            let outcome = world[at].sql_replies.get(&id).cloned();
             world.crash(victim, steps % 3);
             world.run(SECOND / 10);
             world.start(victim);
@@ -247,20 +216,19 @@ fn crash_at_any_step_leaves_entirely_the_old_or_the_new_content() {
 
 #[test]
 fn committed_restore_survives_the_loss_of_the_owner() {
-    let (mut world, log) = with_rows(3);
-    let owner = owner(&world, log).unwrap();
+    let (mut world, log, owner) = three_servers();
     let at = (owner + 1) % 3;
     start_restore(&mut world, at, file(FILE));
     let committed = |w: &World| {
         let entry = w.node(owner).is_restoring(log).flatten();
-        entry.is_some_and(|e| w.node(owner).shard(log).unwrap().log().commit() >= e.index)
+        entry.is_some_and(|e| w.shard(owner, log).log().commit() >= e.index)
     };
-    assert!(world.until(SECOND * 5, committed), "{world:?}");
+    world.wait(SECOND * 5, committed);
     world.kill(owner);
-    world.machines[owner].files.clear();
+    world[owner].files.clear();
     let others = |w: &World| (0..3).filter(|m| *m != owner).all(|m| has_open_copy(w, m));
     world.run(SECOND * 3);
-    assert!(world.until(SECOND * 5, others), "{world:?}");
+    world.wait(SECOND * 5, others);
     for other in (0..3).filter(|m| *m != owner) {
         assert_eq!(keys(&world, other, log), FILE.collect::<Vec<i64>>());
     }
@@ -270,90 +238,81 @@ fn committed_restore_survives_the_loss_of_the_owner() {
 
 #[test]
 fn copy_without_the_staged_file_gets_a_snapshot() {
-    let (mut world, log) = with_rows(3);
-    let owner = owner(&world, log).unwrap();
+    let (mut world, log, owner) = three_servers();
     let away = (owner + 1) % 3;
     world.kill(away);
     world.run(SECOND);
-    let reply = restore(&mut world, owner, file(FILE));
-    assert!(is_done(&reply), "{reply:?}");
+    assert_done(&restore(&mut world, owner, file(FILE)));
     world.start(away);
     assert_converged(&mut world, log, true);
-    let fetched = |event: &crate::Event| matches!(event, crate::Event::TransferCompleted { .. });
-    assert_eq!(world.machines[away].events.iter().filter(|e| fetched(e)).count(), 1);
+    let fetched = |event: &Event| matches!(event, Event::TransferCompleted { .. });
+    assert_eq!(world[away].events.iter().filter(|e| fetched(e)).count(), 1);
 }
 
 #[test]
 fn staged_file_survives_a_restart() {
-    let (mut world, log) = with_rows(3);
-    let owner = owner(&world, log).unwrap();
+    let (mut world, log, owner) = three_servers();
     let late = (owner + 1) % 3;
     let id = start_restore(&mut world, owner, file(FILE));
-    assert!(world.until(SECOND * 5, |w| !w.machines[late].files[&log].staged.is_empty()));
+    world.wait(SECOND * 5, |w| !w[late].files[&log].staged.is_empty());
     world.kill(late);
-    assert!(is_done(&await_reply(&mut world, owner, id)));
-    assert_eq!(world.machines[late].files[&log].staged.len(), 1);
+    assert_done(&await_reply(&mut world, owner, id));
+    assert_eq!(world[late].files[&log].staged.len(), 1);
     world.start(late);
     assert_converged(&mut world, log, true);
-    let copies = |event: &crate::Event| matches!(event, crate::Event::TransferStarted { .. });
-    assert!(
-        !world.machines[late].events.iter().any(copies),
-        "the staged file makes a snapshot unnecessary"
-    );
-    assert!(world.machines[late].files[&log].staged.is_empty());
+    let copies = |event: &Event| matches!(event, Event::TransferStarted { .. });
+    assert!(!world[late].events.iter().any(copies), "the staged file makes a snapshot unnecessary");
+    assert!(world[late].files[&log].staged.is_empty());
 }
 
 #[test]
 fn restore_needs_the_write_quorum_of_its_own_entry() {
-    let (mut world, log) = with_rows(3);
+    let (mut world, log) = with_small_chunks(3);
     let all = |names: &[&str]| Settings { write_quorum: QuorumRule::All, ..places(names) };
     configure(&mut world, 0, all(&["n0", "n1", "n2"]));
     world.run(SECOND * 2);
     let owner = owner(&world, log).unwrap();
     let late = (owner + 1) % 3;
     let id = start_restore(&mut world, owner, file(FILE));
-    assert!(world.until(SECOND * 5, |w| !w.machines[late].files[&log].staged.is_empty()));
+    world.wait(SECOND * 5, |w| !w[late].files[&log].staged.is_empty());
     // This copy has staged the file but is slow to install it.
-    world.machines[late].file_latency = SECOND * 600;
-    let put = |w: &World| w.node(owner).is_restoring(log).flatten().is_some();
-    assert!(world.until(SECOND * 5, put), "{world:?}");
+    world[late].file_latency = SECOND * 600;
+    world.wait(SECOND * 5, |w| w.node(owner).is_restoring(log).flatten().is_some());
     let stay: Vec<String> = (0..3).filter(|at| *at != late).map(|at| format!("n{at}")).collect();
     configure(&mut world, owner, all(&stay.iter().map(String::as_str).collect::<Vec<_>>()));
     let others = |w: &World| {
-        let stored = w.node(owner).shard(log).unwrap().log().membership();
+        let stored = w.shard(owner, log).log().membership();
         !stored.is_joint() && stored.incoming.voters.len() == 2
     };
-    assert!(world.until(SECOND * 3, others), "{world:?}");
+    world.wait(SECOND * 3, others);
     let reply = await_reply(&mut world, owner, id);
-    assert!(matches!(reply, Reply::Failed(ShardError::CommittedBelowQuorum { .. })), "{reply:?}");
+    assert_matches!(reply, Reply::Failed(ShardError::CommittedBelowQuorum { .. }));
     assert_eq!(keys(&world, owner, log), FILE.collect::<Vec<i64>>());
 }
 
 #[test]
 fn concurrent_restore_is_rejected() {
-    let (mut world, log) = with_rows(3);
+    let (mut world, log) = with_small_chunks(3);
     let first = start_restore(&mut world, 0, file(FILE));
     world.run(STEP * 3);
     let second = restore(&mut world, 1, file(0..3));
     assert_eq!(second, Reply::Failed(ShardError::Restoring));
-    assert!(is_done(&await_reply(&mut world, 0, first)));
+    assert_done(&await_reply(&mut world, 0, first));
     assert_converged(&mut world, log, true);
     // A new restore is allowed after the first has finished.
-    let third = restore(&mut world, 1, file(FILE));
-    assert!(is_done(&third), "{third:?}");
+    assert_done(&restore(&mut world, 1, file(FILE)));
     assert_converged(&mut world, log, true);
 }
 
 #[test]
 fn dropping_the_database_during_a_restore_leaves_no_busy_timer() {
-    let (mut world, log) = with_rows(1);
-    world.machines[0].file_latency = SECOND;
+    let (mut world, log) = with_small_chunks(1);
+    world[0].file_latency = SECOND;
     let id = start_restore(&mut world, 0, file(FILE));
     world.run(SECOND / 2);
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    world.command(0, Command::Change(drop));
-    assert!(world.until(SECOND, |w| w.node(0).shard(log).is_none()), "{world:?}");
-    assert_eq!(world.machines[0].sql_replies[&id], Reply::Failed(ShardError::OutcomeUnknown));
+    world.command(0, Command::Change(drop_database("demo")));
+    world.wait(SECOND, |w| w.node(0).shard(log).is_none());
+    assert_eq!(world[0].sql_replies[&id], Reply::Failed(ShardError::OutcomeUnknown));
     world.run(SECOND * 5);
     let rests = (0..20).any(|_| {
         world.run(STEP * 7);
@@ -364,7 +323,7 @@ fn dropping_the_database_during_a_restore_leaves_no_busy_timer() {
 
 #[test]
 fn invalid_file_is_rejected_and_changes_nothing() {
-    let (mut world, log) = with_rows(3);
+    let (mut world, log) = with_small_chunks(3);
     let before = lsn(&world, 0, log);
     let reply = restore(&mut world, 1, vec![255; 300]);
     let Reply::Failed(ShardError::NotStaged(reason)) = &reply else { panic!("{reply:?}") };
@@ -380,11 +339,10 @@ fn invalid_file_is_rejected_and_changes_nothing() {
 #[test]
 fn restore_tolerates_a_full_disk_only_on_a_minority() {
     for full in [1, 2] {
-        let (mut world, log) = with_rows(3);
-        let owner = owner(&world, log).unwrap();
+        let (mut world, log, owner) = three_servers();
         for other in 1..=full {
             let other = (owner + other) % 3;
-            let files = world.machines[other].files.get_mut(&log).unwrap();
+            let files = world[other].files.get_mut(&log).unwrap();
             files.fail = Some(Fault::Full("no space".into()));
         }
         let reply = restore(&mut world, owner, file(FILE));
@@ -404,17 +362,12 @@ fn restore_tolerates_a_full_disk_only_on_a_minority() {
 
 #[test]
 fn restore_without_a_quorum_leaves_no_staged_file() {
-    let (mut world, log) = with_rows(3);
-    let owner = owner(&world, log).unwrap();
+    let (mut world, log, owner) = three_servers();
     let id = start_restore(&mut world, owner, file(FILE));
-    for other in (0..3).filter(|m| *m != owner) {
-        world.kill(other);
-    }
+    (0..3).filter(|m| *m != owner).for_each(|other| world.kill(other));
     let reply = await_reply(&mut world, owner, id);
-    assert!(matches!(reply, Reply::Failed(_)), "{reply:?}");
-    for other in (0..3).filter(|m| *m != owner) {
-        world.start(other);
-    }
+    assert_matches!(reply, Reply::Failed(_));
+    (0..3).filter(|m| *m != owner).for_each(|other| world.start(other));
     assert_converged(&mut world, log, false);
     assert_eq!(keys(&world, 0, log).len(), 21);
     // A later term guarantees that no entry refers to the staged file.
@@ -423,14 +376,12 @@ fn restore_without_a_quorum_leaves_no_staged_file() {
 
 #[test]
 fn token_from_before_a_restore_is_still_valid() {
-    let (mut world, _) = with_rows(3);
+    let (mut world, _) = with_small_chunks(3);
     let Reply::Done { at, .. } = write(&mut world, 0, insert(300)) else { panic!() };
-    assert!(is_done(&restore(&mut world, 2, file(FILE))));
-    let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
+    assert_done(&restore(&mut world, 2, file(FILE)));
+    let all = select_all();
     for machine in 0..3 {
         let read = SqlKind::Read(Consistency::AtLeast(at));
-        let id = world.sql(machine, "demo", read, all.clone());
-        let reply = await_reply(&mut world, machine, id);
-        assert!(is_done(&reply), "{reply:?}");
+        assert_done(&world.query(machine, "demo", read, all.clone()));
     }
 }

@@ -1,10 +1,6 @@
 //! The state of the seed sources decides whether a new node may bootstrap.
 
-use super::lifecycle::SECOND;
-use super::world::World;
-use crate::configuration::Defaults;
-use crate::node::{SeedSource, SeedSourceKind, SeedSourceState};
-use crate::{Input, State};
+use super::*;
 
 const OK: SeedSourceState = SeedSourceState::Ok { addresses: 1 };
 
@@ -17,7 +13,7 @@ fn two_nodes(kind: SeedSourceKind) -> World {
     let mut world = World::new();
     for number in 0..2 {
         world.add(&format!("n{number}"), Defaults::default());
-        let config = &mut world.machines[number].config;
+        let config = &mut world[number].config;
         config.multicast = false;
         config.seed_sources =
             vec![SeedSource { name: "test".to_owned(), kind, state: SeedSourceState::Pending }];
@@ -27,8 +23,8 @@ fn two_nodes(kind: SeedSourceKind) -> World {
 }
 
 fn report(world: &mut World, number: usize, state: SeedSourceState, seeds: &[usize]) {
-    let addrs = seeds.iter().map(|seed| world.machines[*seed].config.addresses.node).collect();
-    let mut sources = world.machines[number].config.seed_sources.clone();
+    let addrs = seeds.iter().map(|seed| world[*seed].config.addresses.node).collect();
+    let mut sources = world[number].config.seed_sources.clone();
     sources[0].state = state;
     world.input(number, Input::Seeds { addrs, sources, join_targets: Vec::new() });
 }
@@ -44,7 +40,7 @@ fn a_pending_or_failed_provider_prevents_bootstrap() {
     report(&mut world, 0, failed(), &[0, 1]);
     assert!(!bootstraps(&mut world, 0));
     report(&mut world, 0, OK, &[0, 1]);
-    assert!(world.until(SECOND * 10, |world| world.has_converged(&[0, 1])), "{world:?}");
+    world.converge(SECOND * 10, &[0, 1]);
 }
 
 #[test]
@@ -55,7 +51,7 @@ fn after_a_long_outage_the_node_joins_instead_of_bootstrapping() {
     assert!(!bootstraps(&mut world, 1));
     let (cluster, id) = (world.node(0).cluster(), world.id(1));
     report(&mut world, 1, OK, &[0, 1]);
-    assert!(world.until(SECOND * 10, |world| world.node(1).cluster().is_some()));
+    world.wait(SECOND * 10, |world| world.node(1).cluster().is_some());
     assert_eq!((world.node(1).cluster(), world.id(1)), (cluster, id));
 }
 

@@ -1,60 +1,24 @@
 //! Moving shards, and shard leaders' requests, while servers are down, lagging or slow.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-use super::databases::{
-    create_demo_with_table, insert, is_done, keys, log, online, with_database, write,
-};
-use super::lifecycle::{SECOND, cluster, coordinator};
-use super::world::{STEP, World};
-use crate::configuration::{ConfigCommand, DatabaseRules, Defaults, PlacementRule, Settings};
-use crate::engine::Fault;
-use crate::{Command, Index, LogId};
-
-pub(super) fn places(names: &[&str]) -> Settings {
-    let placements = names.iter().map(|name| PlacementRule::Server((*name).to_owned())).collect();
-    Settings { placements, ..Settings::default() }
-}
-
-/// Reconfigures `demo` with these settings and waits for the change to be applied.
-pub(super) fn configure(world: &mut World, at: usize, settings: Settings) {
-    let id = world.node(at).configuration().unwrap().databases["demo"].id;
-    let rules = Box::new(DatabaseRules { settings, shards: BTreeMap::new() });
-    let (name, drop) = ("demo".to_owned(), BTreeSet::new());
-    let configure = ConfigCommand::Configure { name, id, rules, drop };
-    let before = world.node(at).configuration().unwrap().version;
-    world.command(at, Command::Change(configure));
-    let after = |w: &World| w.node(at).configuration().unwrap().version > before;
-    assert!(world.until(SECOND * 5, after), "{world:?}");
-}
-
-/// Restarts all machines with the most aggressive log compaction.
-fn keep_short_logs(world: &mut World) {
-    for at in 0..world.machines.len() {
-        let limits = world.machines[at].config.shards.as_mut().unwrap();
-        (limits.sync_after, limits.retain_bytes, limits.retain_age) = (1, 1, Duration::ZERO);
-        world.kill(at);
-        world.start(at);
-    }
-}
+use super::*;
 
 /// Places 20 rows on the first three of five servers. The third is down, and the others have
 /// compacted the entries that it needs. Also returns their snapshot index.
 fn with_lagging_voter() -> (World, LogId, Index) {
     let mut world = with_database(5, &Defaults::default(), &places(&["n0", "n1", "n2"]));
     let log = log(&world, 0, "demo");
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
-    keep_short_logs(&mut world);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, 3, 4])), "{world:?}");
-    world.kill(2);
-    let last = world.machines[2].disk.logs[&log].entries.last().unwrap().index;
-    world.run(SECOND * 7);
-    for key in 0..20 {
-        assert!(is_done(&write(&mut world, 0, insert(key))));
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    for at in 0..5 {
+        world[at].keep_short_log();
+        world.restart(at);
     }
+    world.converge(SECOND * 5, &[0, 1, 2, 3, 4]);
+    world.kill(2);
+    let last = world[2].disk.logs[&log].entries.last().unwrap().index;
+    world.run(SECOND * 7);
+    insert_keys(&mut world, 0, 0..20);
     world.run(SECOND);
-    let snapshot_index = world.node(0).shard(log).unwrap().log().snapshot().index;
+    let snapshot_index = world.shard(0, log).log().snapshot().index;
     assert!(snapshot_index > last, "{snapshot_index} {last}");
     (world, log, snapshot_index)
 }
@@ -62,22 +26,22 @@ fn with_lagging_voter() -> (World, LogId, Index) {
 #[test]
 fn shard_is_not_left_to_a_lagging_voter() {
     let (mut world, log, snapshot_index) = with_lagging_voter();
-    world.machines[2].file_latency = SECOND * 600;
+    world[2].file_latency = SECOND * 600;
     world.start(2);
-    assert!(world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2, 3, 4])), "{world:?}");
+    world.converge(SECOND * 5, &[0, 1, 2, 3, 4]);
     configure(&mut world, 0, places(&["n2"]));
     world.run(SECOND * 2);
-    assert!(is_done(&write(&mut world, 0, insert(100))));
+    assert_done(&write(&mut world, 0, insert(100)));
     world.kill(2);
-    assert!(is_done(&write(&mut world, 0, insert(101))));
-    world.machines[2].file_latency = STEP;
+    assert_done(&write(&mut world, 0, insert(101)));
+    world[2].file_latency = STEP;
     world.start(2);
     let only = BTreeSet::from([world.id(2)]);
     let moved = |w: &World| {
         let local = w.node(2).shard(log).filter(|local| local.applied() > snapshot_index);
         local.is_some_and(|local| local.log().membership().voters() == only)
     };
-    assert!(world.until(SECOND * 20, moved), "{world:?}");
+    world.wait(SECOND * 20, moved);
     assert_eq!(keys(&world, 2, log).len(), 22);
 }
 
@@ -93,10 +57,10 @@ fn unplaced_voter_is_repaired_while_its_vote_is_needed() {
         let local = w.node(3).shard(log).map(|local| local.log().membership());
         local.is_some_and(|m| !m.is_joint() && m.incoming.voters == BTreeSet::from(new))
     };
-    assert!(world.until(SECOND * 20, moved), "{world:?}");
-    assert!(is_done(&write(&mut world, 3, insert(100))));
+    world.wait(SECOND * 20, moved);
+    assert_done(&write(&mut world, 3, insert(100)));
     assert_eq!(keys(&world, 3, log).len(), 21);
-    assert!(world.node(2).shard(log).unwrap().applied() >= snapshot_index);
+    assert!(world.shard(2, log).applied() >= snapshot_index);
 }
 
 #[test]
@@ -104,36 +68,35 @@ fn replaced_voter_is_repaired_while_its_vote_is_needed() {
     let (mut world, log, snapshot_index) = with_lagging_voter();
     // A new server takes over its name and placement, but is slow to get a copy.
     let late = world.add("n2", Defaults::default());
-    world.machines[late].file_latency = SECOND * 600;
+    world[late].file_latency = SECOND * 600;
     world.start(late);
     let (old, new) = (world.id(2), world.id(late));
     let taken = |w: &World| {
-        let config = w.node(0).configuration().unwrap();
+        let config = w.config(0);
         config.servers.contains_key(&new) && !config.servers.contains_key(&old)
     };
-    assert!(world.until(SECOND * 20, taken), "{world:?}");
+    world.wait(SECOND * 20, taken);
     world.kill(1);
     world.start(2);
     let repaired =
         |w: &World| w.node(2).shard(log).is_some_and(|local| local.applied() >= snapshot_index);
-    assert!(world.until(SECOND * 20, repaired), "{world:?}");
-    let voters = world.node(0).shard(log).unwrap().log().membership().voters();
+    world.wait(SECOND * 20, repaired);
+    let voters = world.shard(0, log).log().membership().voters();
     assert!(voters.contains(&old) && !voters.contains(&new), "{voters:?}");
-    assert!(is_done(&write(&mut world, 0, insert(100))));
+    assert_done(&write(&mut world, 0, insert(100)));
 }
 
 #[test]
 fn repeated_leader_requests_are_deduplicated_while_commits_are_slow() {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
+    let (mut world, log) = demo(3);
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
     world.run(SECOND);
     let leads = coordinator(&world, 0);
     let others = [(leads + 1) % 3, (leads + 2) % 3];
     for other in others {
-        world.machines[other].sync_latency = SECOND * 60;
+        world[other].sync_latency = SECOND * 60;
     }
-    let last = |w: &World| w.node(leads).status(w.now).last_index;
+    let last = |w: &World| w.status(leads).last_index;
     let before = last(&world);
     // One copy fails and cannot be replaced, so the shard's leader keeps requesting a status
     // change.
@@ -156,11 +119,11 @@ fn repeated_leader_requests_are_deduplicated_while_commits_are_slow() {
 #[test]
 fn copies_come_online_one_at_a_time_without_rejected_entries() {
     let mut world = cluster(7, &Defaults::default());
-    let last = |w: &World| w.node(0).configuration_log().unwrap().last_index().0;
+    let last = |w: &World| w.config_log(0).last_index().0;
     let before = last(&world);
     create_demo_with_table(&mut world, 0, &Settings::default());
     let began = world.now;
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 7), "{world:?}");
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 7);
     let (took, entries) = (world.now.since(began), last(&world) - before);
     // One entry per copy, plus the creation and the log initialization.
     assert!(entries <= 7 + 3, "{entries} entries");

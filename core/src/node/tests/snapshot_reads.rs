@@ -1,13 +1,7 @@
 //! Read snapshots: routing, limits and loss.
 
-use super::databases::{
-    await_reply, insert, is_done, log, online, owner, sql, with_database, write,
-};
-use super::lifecycle::SECOND;
-use super::shard_moves::places;
-use super::world::World;
-use crate::configuration::Defaults;
-use crate::shard::{Consistency, Reply, ShardError, SqlKind};
+use super::*;
+use crate::shard::Reply;
 use crate::snapshot_read::SnapshotRequest::{Close, Open, Read};
 use crate::snapshot_read::{SnapshotId, SnapshotRequest};
 
@@ -15,16 +9,15 @@ const WITHOUT_COPY: usize = 3;
 
 fn cluster() -> World {
     let mut world = with_database(4, &Defaults::default(), &places(&["n0", "n1", "n2"]));
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
     world.run(SECOND);
     world
 }
 
 fn send(world: &mut World, at: usize, request: SnapshotRequest) -> Reply {
-    let mut read = sql("SELECT k, v FROM t ORDER BY k", &[]);
+    let mut read = select_all();
     read.statements.push(request.marker());
-    let id = world.sql(at, "demo", SqlKind::Read(Consistency::Local), read);
-    await_reply(world, at, id)
+    world.query(at, "demo", SqlKind::Read(Consistency::Local), read)
 }
 
 /// Opens a snapshot and returns its id and content.
@@ -37,14 +30,8 @@ fn open(world: &mut World, at: usize) -> (SnapshotId, Reply) {
 /// Releases a snapshot in the engine without telling the shard. Returns whether it was open.
 fn release_in_engine(world: &mut World, at: usize, id: SnapshotId) -> bool {
     let log = log(world, at, "demo");
-    let files = world.machines[at].files.get_mut(&log).unwrap();
+    let files = world[at].files.get_mut(&log).unwrap();
     files.generations.values_mut().any(|copy| copy.close_snapshot(id.key))
-}
-
-#[track_caller]
-fn assert_lost(reply: &Reply, cause: &str) {
-    let Reply::Failed(ShardError::TransactionLost { reason }) = reply else { panic!("{reply:?}") };
-    assert!(reason.contains(cause), "{reason}");
 }
 
 #[test]
@@ -54,7 +41,7 @@ fn snapshot_is_readable_through_any_node_and_survives_owner_failover() {
     let (id, content) = open(&mut world, (owner + 1) % 3);
     world.kill(owner);
     world.run(SECOND * 3);
-    assert!(is_done(&write(&mut world, WITHOUT_COPY, insert(1))));
+    assert_done(&write(&mut world, WITHOUT_COPY, insert(1)));
     world.run(SECOND);
     for at in (0..4).filter(|at| *at != owner) {
         assert_eq!(send(&mut world, at, Read(id)), content);
@@ -93,7 +80,7 @@ fn snapshot_count_is_limited_until_one_is_closed() {
     let all: Vec<_> = (0..128).map(|_| open(&mut world, 0)).collect();
     let Reply::Failed(error) = send(&mut world, 0, Open) else { panic!("no limit") };
     assert!(error.to_string().contains("128 per copy"), "{error}");
-    assert!(is_done(&send(&mut world, 1, Close(all[7].0))));
+    assert_done(&send(&mut world, 1, Close(all[7].0)));
     open(&mut world, 0);
     assert_eq!(send(&mut world, 0, Read(all[0].0)), all[0].1);
 }
@@ -102,7 +89,7 @@ fn snapshot_count_is_limited_until_one_is_closed() {
 fn snapshot_released_by_the_engine_never_returns_newer_data() {
     let mut world = cluster();
     let (id, _) = open(&mut world, 0);
-    assert!(is_done(&write(&mut world, 0, insert(1))));
+    assert_done(&write(&mut world, 0, insert(1)));
     world.run(SECOND);
     assert!(release_in_engine(&mut world, 0, id));
     assert_lost(&send(&mut world, 0, Read(id)), "released");

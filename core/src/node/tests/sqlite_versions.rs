@@ -1,29 +1,18 @@
 //! DDL is refused while a shard's servers run different SQLite versions.
 
-use super::databases::{await_reply, insert, is_done, keys, log, sql, with_database, write};
-use super::lifecycle::SECOND;
-use super::shard_moves::places;
-use super::world::World;
-use crate::configuration::{Defaults, Settings};
-use crate::engine::Transaction;
-use crate::shard::{IdempotencyKey, Reply, ShardError, SqlKind};
-use crate::{Command, Protocol, SqliteVersion};
+use super::*;
+use crate::shard::Reply;
 
 fn three_servers() -> World {
-    let mut world = with_database(3, &Defaults::default(), &Settings::default());
+    let mut world = demo(3).0;
     world.run(SECOND);
     world
 }
 
-fn restart(world: &mut World, at: usize) {
-    world.kill(at);
-    world.start(at);
-    world.run(SECOND * 3);
-}
-
 fn upgrade(world: &mut World, at: usize) {
-    world.machines[at].config.sqlite_version = SqliteVersion(3_055_000);
-    restart(world, at);
+    world[at].config.sqlite_version = SqliteVersion(3_055_000);
+    world.restart(at);
+    world.run(SECOND * 3);
 }
 
 fn ddl() -> Transaction {
@@ -34,21 +23,14 @@ fn insert_then_ddl(key: i64) -> Transaction {
     Transaction { statements: [insert(key).statements, ddl().statements].concat() }
 }
 
-fn run(world: &mut World, kind: SqlKind, transaction: Transaction) -> Reply {
-    let id = world.sql(0, "demo", kind, transaction);
-    await_reply(world, 0, id)
-}
-
 #[track_caller]
 fn assert_refused(reply: &Reply) {
     let (Reply::Failed(ShardError::Sql(error)) | Reply::Stepped { error: Some(error), .. }) = reply
     else {
         panic!("{reply:?}")
     };
-    assert!(
-        error.message.contains("n0: 3.55.0") && error.message.contains("n2: 3.54.1"),
-        "{error}"
-    );
+    assert!(error.message.contains("n0: 3.55.0"), "{error}");
+    assert!(error.message.contains("n2: 3.54.1"), "{error}");
 }
 
 #[test]
@@ -58,10 +40,10 @@ fn ddl_is_refused_during_a_rolling_upgrade_and_other_writes_continue() {
         upgrade(&mut world, at);
         assert_refused(&write(&mut world, at, insert_then_ddl(50)));
         assert_refused(&write(&mut world, 2, sql("/* comment */ drop table t", &[])));
-        assert!(is_done(&write(&mut world, at, insert(key))));
+        assert_done(&write(&mut world, at, insert(key)));
     }
     upgrade(&mut world, 2);
-    assert!(is_done(&write(&mut world, 0, ddl())));
+    assert_done(&write(&mut world, 0, ddl()));
     assert_eq!(keys(&world, 0, log(&world, 0, "demo")), [0, 1]);
 }
 
@@ -69,32 +51,24 @@ fn ddl_is_refused_during_a_rolling_upgrade_and_other_writes_continue() {
 fn refused_ddl_leaves_an_interactive_transaction_open() {
     let mut world = three_servers();
     upgrade(&mut world, 0);
-    let began = run(&mut world, SqlKind::Begin, Transaction::default());
+    let began = world.query(0, "demo", SqlKind::Begin, Transaction::default());
     let Reply::Began { transaction } = began else { panic!("{began:?}") };
-    assert_refused(&run(&mut world, SqlKind::Step(transaction), insert_then_ddl(1)));
-    assert!(is_done(&run(&mut world, SqlKind::Finish(transaction, None), Transaction::default())));
+    assert_refused(&world.query(0, "demo", SqlKind::Step(transaction), insert_then_ddl(1)));
+    let finish = SqlKind::Finish(transaction, None);
+    assert_done(&world.query(0, "demo", finish, Transaction::default()));
     (1..3).for_each(|at| upgrade(&mut world, at));
     assert_eq!(keys(&world, 0, log(&world, 0, "demo")), [1]);
-    assert!(is_done(&write(&mut world, 0, ddl())));
+    assert_done(&write(&mut world, 0, ddl()));
 }
 
 #[test]
 fn a_duplicate_of_a_refused_request_is_refused_after_the_upgrade() {
     let mut world = three_servers();
     upgrade(&mut world, 0);
-    let opened = run(&mut world, SqlKind::OpenSession, Transaction::default());
-    let Reply::Session { session } = opened else { panic!("{opened:?}") };
-    let (cluster, log) = (world.node(0).cluster().unwrap(), log(&world, 0, "demo"));
-    let once = SqlKind::IdempotentWrite(IdempotencyKey {
-        cluster,
-        log,
-        session,
-        sequence: 1,
-        acknowledged: 0,
-    });
-    assert_refused(&run(&mut world, once, ddl()));
+    let once = SqlKind::IdempotentWrite(open_session(&mut world, 0));
+    assert_refused(&world.query(0, "demo", once, ddl()));
     (1..3).for_each(|at| upgrade(&mut world, at));
-    assert_refused(&run(&mut world, once, ddl()));
+    assert_refused(&world.query(0, "demo", once, ddl()));
 }
 
 #[test]
@@ -103,25 +77,26 @@ fn an_absent_server_counts_with_its_last_version_until_it_is_removed() {
     world.kill(2);
     (0..2).for_each(|at| upgrade(&mut world, at));
     assert_refused(&write(&mut world, 0, ddl()));
-    world.command(0, Command::RemoveServer { server: "n2".to_owned() });
+    world.command(0, remove("n2"));
     world.run(SECOND * 2);
-    assert!(is_done(&write(&mut world, 0, ddl())));
+    assert_done(&write(&mut world, 0, ddl()));
 }
 
 #[test]
 fn an_old_release_counts_as_the_version_it_bundles() {
     let mut world = three_servers();
-    world.machines[2].config.protocol = Protocol::ACK_WATERMARKS;
-    restart(&mut world, 2);
-    assert!(is_done(&write(&mut world, 0, sql("DROP TABLE t", &[]))));
+    world[2].config.protocol = Protocol::ACK_WATERMARKS;
+    world.restart(2);
+    world.run(SECOND * 3);
+    assert_done(&write(&mut world, 0, sql("DROP TABLE t", &[])));
     (0..2).for_each(|at| upgrade(&mut world, at));
     assert_refused(&write(&mut world, 0, ddl()));
-    assert_eq!(world.node(2).status(world.now).counters.packets_bad, 0);
+    assert_eq!(world.status(2).counters.packets_bad, 0);
 }
 
 #[test]
 fn a_server_without_a_copy_does_not_count() {
     let mut world = with_database(3, &Defaults::default(), &places(&["n0", "n1"]));
     upgrade(&mut world, 2);
-    assert!(is_done(&write(&mut world, 2, ddl())));
+    assert_done(&write(&mut world, 2, ddl()));
 }

@@ -1,25 +1,13 @@
 //! Collecting statistics from all servers. A server that does not respond is reported as such,
 //! never as zero.
 
-use std::time::Duration;
-
-use super::databases::{insert, is_done, log, online, with_database, write};
-use super::lifecycle::SECOND;
-use super::shard_moves::places;
-use super::world::World;
-use crate::configuration::{Defaults, QuorumRule, Settings};
-use crate::shard::ShardError;
-use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
-use crate::{Command, NodeId, Reply};
+use super::*;
 
 type CollectedStats = Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>;
 
 fn collect(world: &mut World, at: usize) -> CollectedStats {
-    let id = world.command(at, Command::CollectStats { timeout: SECOND });
-    let answered = |w: &World| w.machines[at].replies.contains_key(&id);
-    assert!(world.until(SECOND * 2, answered), "{world:?}");
-    match world.machines[at].replies.remove(&id) {
-        Some(Reply::Stats { servers }) => servers,
+    match world.call(at, SECOND * 2, Command::CollectStats { timeout: SECOND }) {
+        Reply::Stats { servers } => servers,
         other => panic!("{other:?}"),
     }
 }
@@ -35,16 +23,14 @@ fn of<'a>(
 
 fn three_servers() -> World {
     let mut world = with_database(3, &Defaults::default(), &places(&["n0", "n1", "n2"]));
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
     world
 }
 
 #[test]
 fn every_server_reports_its_owned_shards_and_follower_latency() {
     let mut world = three_servers();
-    for key in 0..20 {
-        assert!(is_done(&write(&mut world, 1, insert(key))));
-    }
+    insert_keys(&mut world, 1, 0..20);
     let log = log(&world, 0, "demo");
     for requester in 0..3 {
         let collected = collect(&mut world, requester);
@@ -53,7 +39,7 @@ fn every_server_reports_its_owned_shards_and_follower_latency() {
             of(&collected, &world, number).as_ref().expect("all servers are reachable")
         };
         let owner = stats(0);
-        let term = world.node(0).shard(log).unwrap().log().term();
+        let term = world.shard(0, log).log().term();
         assert_eq!(owner.owned, [OwnedShard { log, term, write_error: None }]);
         for (follower, (node, latency)) in [1, 2].into_iter().zip(&owner.followers) {
             assert_eq!(*node, world.id(follower));
@@ -91,9 +77,8 @@ fn server_that_disconnects_during_collection_is_unreachable() {
     let id = world.command(0, Command::CollectStats { timeout: SECOND * 60 });
     world.kill(1);
     world.kill(2);
-    let answered = |w: &World| w.machines[0].replies.contains_key(&id);
-    assert!(world.until(SECOND * 5, answered), "{world:?}");
-    let Some(Reply::Stats { servers }) = world.machines[0].replies.remove(&id) else {
+    world.wait(SECOND * 5, |w| w[0].replies.contains_key(&id));
+    let Some(Reply::Stats { servers }) = world[0].replies.remove(&id) else {
         panic!("{world:?}");
     };
     assert_eq!(*of(&servers, &world, 1), Err(StatsUnavailable::OutOfReach));
@@ -105,7 +90,7 @@ fn server_that_disconnects_during_collection_is_unreachable() {
 fn owner_below_its_write_quorum_reports_the_missing_servers() {
     let settings = Settings { write_quorum: QuorumRule::All, ..places(&["n0", "n1", "n2"]) };
     let mut world = with_database(3, &Defaults::default(), &settings);
-    assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
+    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
     world.kill(1);
     let waits = |w: &World| w.node(0).stats(w.now, Vec::new()).owned[0].write_error.is_some();
     assert!(world.until(SECOND * 5, waits), "the owner keeps leading with a majority");
@@ -118,8 +103,7 @@ fn owner_below_its_write_quorum_reports_the_missing_servers() {
 #[test]
 fn node_without_a_cluster_reports_only_itself() {
     let mut world = World::new();
-    let alone = world.add("n0", Defaults::default());
-    world.start(alone);
+    let alone = world.launch("n0", Defaults::default());
     let collected = collect(&mut world, alone);
     assert_eq!(collected, [(world.id(alone), Ok(NodeStats::default()))]);
 }
@@ -131,8 +115,8 @@ fn too_many_concurrent_collections_are_rejected_as_busy() {
     let ids: Vec<_> =
         (0..17).map(|_| world.command(0, Command::CollectStats { timeout: SECOND })).collect();
     world.run(Duration::from_millis(1));
-    let last = world.machines[0].replies.get(&ids[16]);
-    assert_eq!(last, Some(&Reply::Failed(crate::CommandError::Busy)));
+    let last = world[0].replies.get(&ids[16]);
+    assert_eq!(last, Some(&Reply::Failed(CommandError::Busy)));
     world.run(SECOND * 2);
-    assert!(ids.iter().all(|id| world.machines[0].replies.contains_key(id)));
+    assert!(ids.iter().all(|id| world[0].replies.contains_key(id)));
 }

@@ -1,33 +1,20 @@
 //! Recovery from a committed entry that fails on every copy.
 
-use super::databases::{await_reply, insert, is_done, keys, log, online, with_database, write};
-use super::lifecycle::SECOND;
-use super::world::{STEP, World};
-use crate::configuration::{Defaults, Settings};
-use crate::engine::Transaction;
-use crate::engine::memory::MemoryEngine;
-use crate::node::SqlRequest;
-use crate::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
-use crate::{CommandId, Index, Input, LogId};
+use super::*;
+use crate::shard::Reply;
 
 /// Commits keys 0 to 9, then replays them in one batch in which key 5 fails on the first
 /// `poisoned` servers. Returns the index of that entry.
 fn replay_with_failure(servers: usize, poisoned: usize) -> (World, LogId, Index) {
-    let mut world = with_database(servers, &Defaults::default(), &Settings::default());
-    let log = log(&world, 0, "demo");
+    let (mut world, log) = demo(servers);
     let entries: Vec<Index> =
         (0..10).map(|key| write(&mut world, 0, insert(key)).applied_at().unwrap().index).collect();
     world.run(SECOND);
     for at in 0..servers {
         world.kill(at);
-        let machine = &mut world.machines[at];
-        machine
-            .files
-            .get_mut(&log)
-            .unwrap()
-            .generations
-            .values_mut()
-            .for_each(MemoryEngine::lose_power);
+        let machine = &mut world[at];
+        let files = machine.files.get_mut(&log).unwrap();
+        files.generations.values_mut().for_each(MemoryEngine::lose_power);
         machine.poisoned = Some(entries[5]).filter(|_| at < poisoned);
         // The search for the restore entry has to read the log from disk.
         machine.config.limits.window.entries_max = 2;
@@ -39,35 +26,27 @@ fn replay_with_failure(servers: usize, poisoned: usize) -> (World, LogId, Index)
 
 fn backup(world: &World, log: LogId) -> Vec<u8> {
     let generation = world.node(0).backup_source(log).expect("a backup is possible");
-    world.machines[0].files[&log].generations[&generation].to_file()
+    world[0].files[&log].generations[&generation].to_file()
 }
 
 fn start_restore(world: &mut World, log: LogId, file: Vec<u8>) -> CommandId {
-    let id = world.next_command_id();
-    world.machines[0].files.entry(log).or_default().uploads.insert(id.0, file);
-    let request = SqlRequest {
-        database: "demo".to_owned(),
-        shard: None,
-        transaction: Transaction::default(),
-        kind: SqlKind::Restore(Upload { node: world.id(0), number: id.0 }),
-        timeout: SECOND * 120,
-    };
-    world.input(0, Input::Sql { id, request });
-    id
+    let upload = Upload { node: world.id(0), number: world.next_command };
+    world[0].files.entry(log).or_default().uploads.insert(upload.number, file);
+    world.submit(0, ("demo", None), SqlKind::Restore(upload), Transaction::default(), SECOND * 120)
 }
 
 fn restore(world: &mut World, log: LogId, file: Vec<u8>) {
     let id = start_restore(world, log, file);
-    assert!(world.until(SECOND * 121, |w| w.machines[0].sql_replies.contains_key(&id)));
-    let reply = &world.machines[0].sql_replies[&id];
-    assert!(is_done(reply), "{reply:?}");
+    world.wait(SECOND * 121, |w| w[0].sql_replies.contains_key(&id));
+    let reply = &world[0].sql_replies[&id];
+    assert_done(reply);
 }
 
 fn assert_recovered(world: &mut World, log: LogId, kept: i64) {
     let servers = world.machines.len();
     world.run(SECOND * 3);
-    assert!(world.until(SECOND * 30, |w| online(w, 0, "demo") == servers), "{world:?}");
-    assert!(is_done(&write(world, 0, insert(100))));
+    world.wait(SECOND * 30, |w| online(w, 0, "demo") == servers);
+    assert_done(&write(world, 0, insert(100)));
     world.run(SECOND);
     for at in 0..servers {
         assert_eq!(keys(world, at, log), (0..kept).chain([100]).collect::<Vec<_>>());
@@ -124,7 +103,7 @@ fn a_committed_restore_completes_after_all_servers_restart() {
                     node.is_restoring(log).flatten().is_some_and(|entry| entry.index <= commit)
                 })
             };
-            assert!(world.until(SECOND * 10, committed));
+            world.wait(SECOND * 10, committed);
             world.run(STEP * delay);
             (0..servers).for_each(|at| world.crash(at, 0));
             (0..servers).for_each(|at| world.start(at));
@@ -151,7 +130,7 @@ fn a_restore_works_when_every_database_file_is_missing() {
     let file = backup(&world, log);
     for at in 0..3 {
         world.kill(at);
-        world.machines[at].files.clear();
+        world[at].files.clear();
     }
     (0..3).for_each(|at| world.start(at));
     world.run(SECOND * 3);

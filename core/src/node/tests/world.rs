@@ -1,7 +1,7 @@
 //! A minimal deterministic environment for node tests. Packets and disk writes each take one
 //! millisecond, and nothing fails unless a test injects it. The simulator covers random faults.
 
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -23,10 +23,10 @@ use crate::{
 };
 
 /// Data directories archived after a dissolution, by former node id.
-pub(crate) type ArchivedDirs = BTreeMap<NodeId, (Recovered, BTreeMap<LogId, MemoryFiles>)>;
+pub(super) type ArchivedDirs = BTreeMap<NodeId, (Recovered, BTreeMap<LogId, MemoryFiles>)>;
 
 /// A machine, whose disk survives restarts of its process.
-pub(crate) struct Machine {
+pub(super) struct Machine {
     pub node: Option<Node>,
     pub config: NodeConfig,
     pub disk: Recovered,
@@ -72,10 +72,7 @@ pub(crate) struct Machine {
     starts: u8,
 }
 
-#[derive(PartialEq)]
 struct ScheduledEvent {
-    at: Time,
-    order: u64,
     to: usize,
     /// The incarnation that the event is for. It is dropped after a restart.
     start: u8,
@@ -99,28 +96,16 @@ enum WorldEvent {
     Traffic,
 }
 
-impl Eq for ScheduledEvent {}
-
-impl Ord for ScheduledEvent {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (other.at, other.order).cmp(&(self.at, self.order))
-    }
-}
-
-impl PartialOrd for ScheduledEvent {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-pub(crate) struct World {
+#[derive(Default)]
+pub(super) struct World {
     pub now: Time,
     pub machines: Vec<Machine>,
-    queue: BinaryHeap<ScheduledEvent>,
+    /// Events by due time, then in the order they were scheduled.
+    queue: BTreeMap<(Time, u64), ScheduledEvent>,
     order: u64,
     links: BTreeMap<LinkId, (usize, usize)>,
     next_link: u64,
-    next_command: u64,
+    pub next_command: u64,
     /// Pairs that cannot reach each other.
     pub cut: BTreeSet<(usize, usize)>,
     /// One-way partitions: packets from the first machine to the second are dropped.
@@ -135,7 +120,7 @@ pub(crate) struct World {
     pub packets: usize,
 }
 
-pub(crate) const STEP: Duration = Duration::from_millis(1);
+pub(super) const STEP: Duration = Duration::from_millis(1);
 /// The limit on concurrent dials per machine, as with real sockets. Further dials fail immediately.
 const DIALS_MAX: usize = 512;
 
@@ -175,16 +160,16 @@ impl Machine {
             EngineCallKind::Execute(batch, limits) => {
                 engine.execute(batch, limits).map(EngineResponse::Executed)
             }
-            EngineCallKind::Commit(at, notes) => {
-                engine.commit(*at, notes).map(|()| EngineResponse::Committed)
+            EngineCallKind::Commit(at, metadata) => {
+                engine.commit(*at, metadata).map(|()| EngineResponse::Committed)
             }
             EngineCallKind::Rollback => engine.rollback().map(|()| EngineResponse::RolledBack),
-            EngineCallKind::Apply(entries, notes) => {
+            EngineCallKind::Apply(entries, metadata) => {
                 match entries.iter().find(|entry| Some(entry.at.index) == self.poisoned) {
                     Some(entry) => {
                         Err(Fault::Conflict { at: entry.at, reason: "poisoned".to_owned() })
                     }
-                    None => engine.apply(entries, notes).map(|()| EngineResponse::Applied),
+                    None => engine.apply(entries, metadata).map(|()| EngineResponse::Applied),
                 }
             }
             EngineCallKind::Sync => engine.sync().map(EngineResponse::Synced),
@@ -213,18 +198,23 @@ impl Machine {
             EngineResponse::Failed(fault)
         }))
     }
-}
 
-impl Machine {
+    /// From the next start, retains almost no log except for followers that are catching up.
+    pub(super) fn keep_short_log(&mut self) -> &mut ShardLimits {
+        let limits = self.config.shards.as_mut().unwrap();
+        (limits.sync_after, limits.retain_bytes, limits.retain_age) = (1, 1, Duration::ZERO);
+        limits
+    }
+
     /// From the next start, compacts logs immediately, so that a lagging follower needs a snapshot.
-    pub(crate) fn compact_aggressively(&mut self) {
+    pub(super) fn compact_aggressively(&mut self) {
         let limits = self.config.shards.as_mut().unwrap();
         (limits.retain_bytes, limits.retain_bytes_max, limits.sync_after) = (0, 0, 1);
         limits.retain_age = Duration::ZERO;
     }
 
     /// Archives the data directory, as a power failure would leave it, and replaces it with `disk`.
-    pub(crate) fn archive_directory(&mut self, disk: Recovered) {
+    pub(super) fn archive_directory(&mut self, disk: Recovered) {
         let was = std::mem::replace(&mut self.disk, disk);
         let mut files = std::mem::take(&mut self.files);
         let engines = files.values_mut().flat_map(|files| files.generations.values_mut());
@@ -251,33 +241,19 @@ impl Machine {
     }
 
     /// The live copy of a shard.
-    pub(crate) fn engine(&self, log: LogId) -> &MemoryEngine {
+    pub(super) fn engine(&self, log: LogId) -> &MemoryEngine {
         let live = self.disk.logs[&log].copy.expect("a live generation is recorded");
         &self.files[&log].generations[&live]
     }
 }
 
 impl World {
-    pub(crate) fn new() -> Self {
-        Self {
-            now: Time::ZERO,
-            machines: Vec::new(),
-            queue: BinaryHeap::new(),
-            order: 0,
-            links: BTreeMap::new(),
-            next_link: 1,
-            next_command: 1,
-            cut: BTreeSet::new(),
-            blocked: BTreeSet::new(),
-            routes: BTreeMap::new(),
-            dial_timeout: STEP,
-            dials: 0,
-            packets: 0,
-        }
+    pub(super) fn new() -> Self {
+        Self { next_link: 1, next_command: 1, dial_timeout: STEP, ..Self::default() }
     }
 
     /// A new world with the same machines and log storage, all stopped.
-    pub(crate) fn clone_disks(other: &Self) -> Self {
+    pub(super) fn clone_disks(other: &Self) -> Self {
         let mut world = Self::new();
         for machine in &other.machines {
             let name = machine.config.name.clone().unwrap_or_default();
@@ -290,7 +266,7 @@ impl World {
 
     /// Adds a machine with an empty disk. Ids increase with the index, so the first machine
     /// bootstraps.
-    pub(crate) fn add(&mut self, name: &str, defaults: Defaults) -> usize {
+    pub(super) fn add(&mut self, name: &str, defaults: Defaults) -> usize {
         let number = self.machines.len();
         let port = 2434 + u16::try_from(number).unwrap();
         let mut config = NodeConfig::loopback("demo", port);
@@ -329,7 +305,7 @@ impl World {
         number
     }
 
-    pub(crate) fn start(&mut self, number: usize) {
+    pub(super) fn start(&mut self, number: usize) {
         let machine = &mut self.machines[number];
         machine.starts += 1;
         machine.dialing = 0;
@@ -344,12 +320,12 @@ impl World {
     }
 
     /// Kills the process and closes its links. All issued writes survive.
-    pub(crate) fn kill(&mut self, number: usize) {
+    pub(super) fn kill(&mut self, number: usize) {
         self.crash(number, usize::MAX);
     }
 
     /// Kills the process. Only the first `keep` of its unsynced operations survive.
-    pub(crate) fn crash(&mut self, number: usize, keep: usize) {
+    pub(super) fn crash(&mut self, number: usize, keep: usize) {
         let machine = &mut self.machines[number];
         let unsynced = std::mem::take(&mut machine.unsynced);
         for op in unsynced.into_iter().flat_map(|(_, ops)| ops).take(keep) {
@@ -358,107 +334,107 @@ impl World {
         machine.durable_at = Time::ZERO;
         machine.files.values_mut().for_each(MemoryFiles::kill);
         machine.node = None;
-        let gone: Vec<(LinkId, usize)> = self
-            .links
-            .iter()
-            .filter_map(|(link, (a, b))| {
-                let other = if *a == number { Some(*b) } else { (*b == number).then_some(*a) };
-                other.map(|other| (*link, other))
-            })
-            .collect();
-        for (link, other) in gone {
-            self.links.remove(&link);
-            self.schedule_next_step(other, WorldEvent::Down(link));
+        let gone = self.links.extract_if(.., |_, (a, b)| *a == number || *b == number);
+        for (link, (a, b)) in gone.collect::<Vec<_>>() {
+            let other = if a == number { b } else { a };
+            self.post(other, WorldEvent::Down(link));
         }
     }
 
-    pub(crate) fn cut(&mut self, a: usize, b: usize) {
+    pub(super) fn cut(&mut self, a: usize, b: usize) {
         self.cut.insert((a.min(b), a.max(b)));
     }
 
     /// Closes the links from `at` to `other` without notifying `other`.
-    pub(crate) fn forget_link(&mut self, at: usize, other: usize) {
-        let between = |pair: &(usize, usize)| *pair == (at, other) || *pair == (other, at);
-        let gone: Vec<LinkId> =
-            self.links.iter().filter(|(_, pair)| between(pair)).map(|(link, _)| *link).collect();
-        for link in gone {
+    pub(super) fn forget_link(&mut self, at: usize, other: usize) {
+        while let Some(link) = self.link_between(at, other) {
             self.links.remove(&link);
-            self.schedule_next_step(at, WorldEvent::Down(link));
+            self.post(at, WorldEvent::Down(link));
         }
     }
 
     /// Drops all packets from `from` to `to`.
-    pub(crate) fn block(&mut self, from: usize, to: usize) {
+    pub(super) fn block(&mut self, from: usize, to: usize) {
         self.blocked.insert((from, to));
     }
 
-    pub(crate) fn heal(&mut self) {
+    pub(super) fn heal(&mut self) {
         self.cut.clear();
         self.blocked.clear();
     }
 
-    pub(crate) fn command(&mut self, number: usize, command: Command) -> CommandId {
-        let id = CommandId(self.next_command);
-        self.next_command += 1;
+    pub(super) fn command(&mut self, number: usize, command: Command) -> CommandId {
+        let id = self.next_command_id();
         self.input(number, Input::Command { id, command });
         id
     }
 
-    /// A link between the two machines, and the machine at its far end from `one`.
-    pub(crate) fn link_between(&self, one: usize, other: usize) -> Option<(LinkId, usize)> {
+    /// A link between the two machines.
+    pub(super) fn link_between(&self, one: usize, other: usize) -> Option<LinkId> {
         let joins = |pair: &(usize, usize)| *pair == (one, other) || *pair == (other, one);
-        self.links.iter().find(|(_, pair)| joins(pair)).map(|(link, _)| (*link, other))
+        self.links.iter().find(|(_, pair)| joins(pair)).map(|(link, _)| *link)
     }
 
-    pub(crate) fn next_command_id(&mut self) -> CommandId {
+    fn next_command_id(&mut self) -> CommandId {
         self.next_command += 1;
         CommandId(self.next_command - 1)
     }
 
     /// Submits a SQL request for the `main` shard of a database.
-    pub(crate) fn sql(
+    pub(super) fn sql(
         &mut self,
         number: usize,
         database: &str,
         kind: SqlKind,
         transaction: Transaction,
     ) -> CommandId {
+        self.submit(number, (database, None), kind, transaction, Duration::from_secs(5))
+    }
+
+    /// Submits a SQL request.
+    pub(super) fn submit(
+        &mut self,
+        number: usize,
+        (database, shard): (&str, Option<&str>),
+        kind: SqlKind,
+        transaction: Transaction,
+        timeout: Duration,
+    ) -> CommandId {
         let id = self.next_command_id();
-        let (database, shard) = (database.to_owned(), None);
-        let timeout = Duration::from_secs(5);
+        let (database, shard) = (database.to_owned(), shard.map(str::to_owned));
         let request = SqlRequest { database, shard, transaction, kind, timeout };
         self.input(number, Input::Sql { id, request });
         id
     }
 
     /// Marks a machine's copy as diverged from the others.
-    pub(crate) fn mark_diverged(&mut self, number: usize, log: LogId) {
+    pub(super) fn mark_diverged(&mut self, number: usize, log: LogId) {
         let node = self.machines[number].node.as_mut().expect("the node is running");
         node.distrust_copy(log);
         self.input(number, Input::Timer);
     }
 
-    pub(crate) fn node(&self, number: usize) -> &Node {
+    pub(super) fn node(&self, number: usize) -> &Node {
         self.machines[number].node.as_ref().expect("the node is running")
     }
 
-    pub(crate) fn id(&self, number: usize) -> NodeId {
+    pub(super) fn id(&self, number: usize) -> NodeId {
         self.machines[number].disk.identity.node
     }
 
-    pub(crate) fn run(&mut self, duration: Duration) {
+    pub(super) fn run(&mut self, duration: Duration) {
         let end = self.now + duration;
-        while self.queue.peek().is_some_and(|due| due.at <= end) {
+        while self.queue.first_key_value().is_some_and(|((at, _), _)| *at <= end) {
             self.step();
         }
         self.now = end;
     }
 
     /// Runs until `condition` holds, for at most `limit`.
-    pub(crate) fn until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> bool {
+    pub(super) fn until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + limit;
         while !condition(self) {
-            if self.queue.peek().is_none_or(|due| due.at > end) {
+            if self.queue.first_key_value().is_none_or(|((at, _), _)| *at > end) {
                 return false;
             }
             self.step();
@@ -467,8 +443,8 @@ impl World {
     }
 
     fn step(&mut self) {
-        let Some(due) = self.queue.pop() else { return };
-        self.now = self.now.max(due.at);
+        let Some(((at, _), due)) = self.queue.pop_first() else { return };
+        self.now = self.now.max(at);
         if self.machines[due.to].starts != due.start || self.machines[due.to].node.is_none() {
             return;
         }
@@ -482,11 +458,8 @@ impl World {
             matches!(due.event, WorldEvent::Failed(..) | WorldEvent::Up(_, _, Some(_)));
         self.machines[due.to].dialing -= usize::from(answers_dial);
         let reachable = |link: &LinkId| {
-            let pair = self.links.get(link);
-            pair.is_some_and(|(a, b)| {
-                let from = if *a == due.to { *b } else { *a };
-                self.can_deliver(from, due.to)
-            })
+            let from = self.links.get(link).map(|(a, b)| if *a == due.to { *b } else { *a });
+            from.is_some_and(|from| self.can_deliver(from, due.to))
         };
         let input = match due.event {
             WorldEvent::Wake => Input::Timer,
@@ -512,15 +485,11 @@ impl World {
             WorldEvent::Failed(addr, error) => Input::DialFailed { addr, error },
             WorldEvent::Refused(from) => Input::PeerRefused { from },
             WorldEvent::Traffic => {
-                let linked = |(a, b): &(usize, usize)| match due.to {
-                    to if to == *a => Some(*b),
-                    to if to == *b => Some(*a),
-                    _ => None,
-                };
-                let peers: BTreeSet<usize> = self.links.values().filter_map(linked).collect();
-                let id = |number: usize| self.machines[number].disk.identity.node;
-                let traffic = peers.into_iter().map(|peer| (id(peer), Traffic::default()));
-                Input::Traffic { traffic: traffic.collect() }
+                let peers =
+                    (0..self.machines.len()).filter(|n| self.link_between(due.to, *n).is_some());
+                Input::Traffic {
+                    traffic: peers.map(|n| (self.id(n), Traffic::default())).collect(),
+                }
             }
             WorldEvent::ReadLog(log, read) => {
                 let stored = self.machines[due.to].disk.logs.get(&log);
@@ -547,11 +516,8 @@ impl World {
                         let grows = WorldEvent::Copied(log, CopyResult::Exporting { export });
                         self.schedule(self.now + Duration::from_secs(second), due.to, grows);
                     }
-                    self.schedule(
-                        self.now + export_latency,
-                        due.to,
-                        WorldEvent::Copied(log, answer),
-                    );
+                    let done = WorldEvent::Copied(log, answer);
+                    self.schedule(self.now + export_latency, due.to, done);
                     return;
                 }
                 Input::Copy { log, answer }
@@ -565,17 +531,18 @@ impl World {
         !self.cut.contains(&(from.min(to), from.max(to))) && !self.blocked.contains(&(from, to))
     }
 
-    fn schedule_next_step(&mut self, to: usize, event: WorldEvent) {
+    /// Delivers `event` after one step.
+    fn post(&mut self, to: usize, event: WorldEvent) {
         self.schedule(self.now + STEP, to, event);
     }
 
     fn schedule(&mut self, at: Time, to: usize, event: WorldEvent) {
         self.order += 1;
         let start = self.machines[to].starts;
-        self.queue.push(ScheduledEvent { at, order: self.order, to, start, event });
+        self.queue.insert((at, self.order), ScheduledEvent { to, start, event });
     }
 
-    pub(crate) fn input(&mut self, number: usize, input: Input) {
+    pub(super) fn input(&mut self, number: usize, input: Input) {
         let now = self.now;
         if let Some(node) = &mut self.machines[number].node {
             node.handle(now, input);
@@ -584,12 +551,8 @@ impl World {
     }
 
     fn drain(&mut self, number: usize) {
-        let mut outputs = VecDeque::new();
-        if let Some(node) = &mut self.machines[number].node {
-            while let Some(output) = node.poll_output() {
-                outputs.push_back(output);
-            }
-        }
+        let mut node = self.machines[number].node.as_mut();
+        let outputs: Vec<Output> = std::iter::from_fn(|| node.as_mut()?.poll_output()).collect();
         for output in outputs {
             assert!(self.machines[number].stopped.is_none(), "a stop is the last output");
             if self.machines[number].node.is_none() {
@@ -609,9 +572,8 @@ impl World {
                 machine.written += ops.len();
                 machine.unsynced.push_back((id, ops));
                 let at = machine.durable_at.max(self.now + machine.sync_latency);
-                let beyond = machine.crash_after;
                 machine.durable_at = at;
-                match beyond.and_then(|limit| machine.written.checked_sub(limit)) {
+                match machine.crash_after.and_then(|limit| machine.written.checked_sub(limit)) {
                     Some(lost) => {
                         let open: usize = machine.unsynced.iter().map(|(_, ops)| ops.len()).sum();
                         machine.crash_after = None;
@@ -625,26 +587,20 @@ impl World {
                 let from = self.address_of(number);
                 for other in 0..self.machines.len() {
                     if other != number && self.can_deliver(number, other) {
-                        self.schedule_next_step(other, WorldEvent::Datagram(from, bytes.clone()));
+                        self.post(other, WorldEvent::Datagram(from, bytes.clone()));
                     }
                 }
             }
             Output::Dial { addr } => self.dial(number, addr),
             Output::Close { link } => {
                 if let Some((a, b)) = self.links.remove(&link) {
-                    self.schedule_next_step(
-                        if a == number { b } else { a },
-                        WorldEvent::Down(link),
-                    );
+                    self.post(if a == number { b } else { a }, WorldEvent::Down(link));
                 }
             }
             Output::Packet { link, bytes } => {
                 self.packets += 1;
                 if let Some((a, b)) = self.links.get(&link).copied() {
-                    self.schedule_next_step(
-                        if a == number { b } else { a },
-                        WorldEvent::Packet(link, bytes),
-                    );
+                    self.post(if a == number { b } else { a }, WorldEvent::Packet(link, bytes));
                 }
             }
             Output::Reply { id, reply } => {
@@ -658,9 +614,7 @@ impl World {
                 let at = self.now + self.machines[number].engine;
                 self.schedule(at, number, WorldEvent::Engine(log, call));
             }
-            Output::ReadLog { log, read } => {
-                self.schedule_next_step(number, WorldEvent::ReadLog(log, read))
-            }
+            Output::ReadLog { log, read } => self.post(number, WorldEvent::ReadLog(log, read)),
             Output::CloseEngine { log } => {
                 self.machines[number].open.remove(&log);
             }
@@ -668,7 +622,7 @@ impl World {
                 let at = self.now + self.machines[number].file_latency;
                 self.schedule(at, number, WorldEvent::Copy(log, call));
             }
-            Output::CountTraffic => self.schedule_next_step(number, WorldEvent::Traffic),
+            Output::CountTraffic => self.post(number, WorldEvent::Traffic),
             Output::Event(event) => self.machines[number].events.push(event),
             Output::Stop(reason) => {
                 self.machines[number].stopped = Some(reason);
@@ -687,8 +641,7 @@ impl World {
         self.dials += 1;
         self.machines[number].dialing += 1;
         if self.machines[number].dialing > DIALS_MAX {
-            self.schedule_next_step(number, WorldEvent::Failed(addr, DialError::Unreachable));
-            return;
+            return self.post(number, WorldEvent::Failed(addr, DialError::Unreachable));
         }
         let advertised = || self.machines.iter().position(|m| m.config.addresses.node == addr);
         let there = self.routes.get(&addr).copied().or_else(advertised);
@@ -701,26 +654,25 @@ impl World {
             return;
         };
         if other == number {
-            self.schedule_next_step(number, WorldEvent::Failed(addr, DialError::Myself));
-            return;
+            return self.post(number, WorldEvent::Failed(addr, DialError::Myself));
         }
         let from = self.address_of(number);
         let (local, remote) = (&self.machines[number], &self.machines[other]);
         if (local.password, &local.config.group) != (remote.password, &remote.config.group) {
-            self.schedule_next_step(number, WorldEvent::Failed(addr, DialError::Refused));
-            self.schedule_next_step(other, WorldEvent::Refused(from));
+            self.post(number, WorldEvent::Failed(addr, DialError::Refused));
+            self.post(other, WorldEvent::Refused(from));
             return;
         }
         let link = LinkId(self.next_link);
         self.next_link += 1;
         self.links.insert(link, (number, other));
-        self.schedule_next_step(number, WorldEvent::Up(link, self.id(other), Some(addr)));
-        self.schedule_next_step(other, WorldEvent::Up(link, self.id(number), None));
+        self.post(number, WorldEvent::Up(link, self.id(other), Some(addr)));
+        self.post(other, WorldEvent::Up(link, self.id(number), None));
     }
 
     /// Whether all machines in `numbers` are members with the same configuration and a leader, and
     /// the voters are exactly the masters.
-    pub(crate) fn has_converged(&self, numbers: &[usize]) -> bool {
+    pub(super) fn has_converged(&self, numbers: &[usize]) -> bool {
         let Some(first) = numbers.first() else { return true };
         let Some(config) = self.machines[*first].node.as_ref().and_then(|n| n.configuration())
         else {

@@ -4,8 +4,8 @@
 //! The coordinator of the cluster that gives way:
 //!
 //! 1. compares summaries of both clusters (`policy`) and makes a [`MergePlan`];
-//! 2. if it has other servers, obtains a copy of every shard and removes them by ordinary membership
-//!    changes, which leaves every acknowledged write on this node;
+//! 2. if it has other servers, obtains a copy of every shard and removes them by ordinary
+//!    membership changes, which leaves every acknowledged write on this node;
 //! 3. obtains a reservation from the other cluster, as for an import. A cluster cannot dissolve
 //!    while it holds a reservation, so two clusters never give way to each other;
 //! 4. seals its shards and repeats the comparison with a summary requested after sealing;
@@ -27,11 +27,10 @@ use crate::configuration;
 use crate::configuration::{
     Absorption, ConfigCommand, Configuration, CopyStatus, Rejection, RemoveReason, ServerStatus,
 };
-use crate::engine::Fault;
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
 use crate::node::context::view;
 use crate::node::peers::admission;
-use crate::node::{ArchivedShard, CommandError, Node, Output, State, StopReason};
+use crate::node::{ArchivedShard, CommandError, Node, Output, State};
 use crate::protocol::Protocol;
 use crate::transfer::CopyCall;
 use crate::wire::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode, Packet};
@@ -73,15 +72,13 @@ fn has_ended(record: Option<Absorption>) -> bool {
 }
 
 fn is_upgraded(config: &Configuration) -> bool {
-    config
-        .servers
-        .values()
-        .all(|s| s.incarnation.is_some_and(|start| start.protocol >= Protocol::MERGE))
+    let mut servers = config.servers.values();
+    servers.all(|s| s.incarnation.is_some_and(|start| start.protocol >= Protocol::MERGE))
 }
 
 impl Node {
-    /// Handles [`crate::node::Command::Merge`]. Once a request is accepted, renewals fail only if the merge
-    /// was cancelled, so an error always means that nothing will be archived.
+    /// Handles [`crate::node::Command::Merge`]. Once a request is accepted, renewals fail only if
+    /// the merge was cancelled, so an error always means that nothing will be archived.
     pub(crate) fn request_merge(&mut self, into: ClusterId) -> Result<ConfigVersion, CommandError> {
         if self.merge.resolver.requested(self.now) != Some(into) {
             self.accept_merge(into)?;
@@ -91,7 +88,7 @@ impl Node {
         if let Some((leader, _)) = self.known_coordinator() {
             self.send_merge(leader, MergeMessage::RequestLeadership);
         }
-        Ok(self.cluster_config.as_ref().map(|config| config.version).unwrap_or_default())
+        Ok(view!(self).config_version())
     }
 
     fn accept_merge(&mut self, into: ClusterId) -> Result<(), CommandError> {
@@ -105,14 +102,7 @@ impl Node {
         if abandoned {
             // The cluster was recovered without this node and can commit nothing. Its log may be
             // ahead of its copies, so the whole data directory is kept instead of single files.
-            self.stop(StopReason::Dissolved {
-                from: config.cluster,
-                into,
-                addresses: vec![address],
-                committed: false,
-                importer_id: None,
-                archived: Vec::new(),
-            });
+            self.follow_into(config.cluster, into, Some(address), false);
             return Ok(());
         }
         if let Some(no_quorum) = no_quorum {
@@ -135,11 +125,8 @@ impl Node {
 
     /// False if this node or `peer` is known to run a release without [`Protocol::MERGE`].
     fn can_merge_with(&self, peer: NodeId) -> bool {
-        self.config.protocol >= Protocol::MERGE
-            && self
-                .links
-                .hello(peer)
-                .is_none_or(|hello| hello.incarnation.protocol >= Protocol::MERGE)
+        let remote = self.links.hello(peer).map(|hello| hello.incarnation.protocol);
+        self.config.protocol >= Protocol::MERGE && remote.is_none_or(|p| p >= Protocol::MERGE)
     }
 
     /// Returns whether the message was sent.
@@ -221,13 +208,7 @@ impl Node {
         }
     }
 
-    pub(crate) fn on_rows_checked(
-        &mut self,
-        link: LinkId,
-        log: LogId,
-        result: &Result<Content, Fault>,
-    ) {
-        let content = *result.as_ref().unwrap_or(&Content::Unknown);
+    pub(crate) fn on_rows_checked(&mut self, link: LinkId, log: LogId, content: Content) {
         if let Some(response) = self.merge.inspections.record(link, log, content)
             && self.links.all.contains_key(&link)
         {
@@ -294,10 +275,10 @@ impl Node {
         let listed = self.merge.resolver.summary(cluster).map(|summary| &summary.servers);
         listed.into_iter().flatten().any(|(.., address)| targets.contains(address))
             || members.any(|(peer, _)| {
-                let advertised = self.links.hello(*peer).map(|hello| hello.addresses.node);
-                targets
-                    .iter()
-                    .any(|at| advertised == Some(*at) || self.dialer.node_at(*at) == Some(*peer))
+                let advertised = self.links.address(*peer);
+                let leads_to_peer =
+                    |at| advertised == Some(at) || self.dialer.node_at(at) == Some(*peer);
+                targets.iter().copied().any(leads_to_peer)
             })
     }
 
@@ -348,8 +329,8 @@ impl Node {
         let (id, names) = (self.next_request(), config.databases.keys().cloned().collect());
         if self.send_merge(node, MergeMessage::Inspect { id, names, check_rows }) {
             self.merge.resolver.on_sent(now, cluster, id, other.version);
-        } else if self.links.usable(node).is_none() {
-            self.want(address, Some(node));
+        } else {
+            self.link_or_dial((node, address));
         }
     }
 
@@ -409,10 +390,9 @@ impl Node {
         config: &Configuration,
         command: &ConfigCommand,
     ) -> Result<(), Rejection> {
-        if self.merge.resolver.proposal().is_none_or(|entry| !self.is_entry_pending(entry)) {
+        if self.merge.resolver.proposal.is_none_or(|entry| !self.is_entry_pending(entry)) {
             configuration::apply(&mut Some(config.clone()), command)?;
-            let entry = self.propose(command);
-            self.merge.resolver.on_proposed(entry);
+            self.merge.resolver.proposal = self.propose(command);
         }
         Ok(())
     }
@@ -440,10 +420,9 @@ fn check_compatible(config: &Configuration, remote: &ClusterSummary) -> Result<(
     // A server that is away does not move with the others, so its name does not matter.
     let is_online =
         |name| config.by_name(name).is_some_and(|(_, s)| s.status == ServerStatus::Online);
-    let duplicate = remote
-        .servers
-        .iter()
-        .find(|(id, name, _)| is_online(name) && !config.servers.contains_key(id));
+    let mut servers = remote.servers.iter();
+    let duplicate =
+        servers.find(|(id, name, _)| is_online(name) && !config.servers.contains_key(id));
     let rejection = if let Some((_, name, holder)) = duplicate {
         Rejection::DuplicateName { name: name.clone(), holder: *holder }
     } else if let Some((cluster, awaited)) = config.reservations.iter().next() {

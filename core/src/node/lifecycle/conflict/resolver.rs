@@ -81,7 +81,7 @@ pub(crate) struct Resolver {
     /// Automatic shrinking is tried once, because it interrupts service on the removed servers.
     shrink_failed: bool,
     /// The last configuration change proposed in preparation for the merge.
-    proposal: Option<(Index, Term)>,
+    pub(super) proposal: Option<(Index, Term)>,
     remotes: BTreeMap<ClusterId, Remote>,
     request: Option<MergeRequest>,
     active: Option<ActivePlan>,
@@ -92,7 +92,6 @@ impl Resolver {
         Self { started, logs_at_start, ..Self::default() }
     }
 
-    /// Records contact with a member of `cluster`.
     pub(crate) fn on_contact(&mut self, now: Time, cluster: Option<ClusterId>) {
         if now.since(self.started) <= STARTUP {
             self.met_at_startup.extend(cluster);
@@ -160,14 +159,6 @@ impl Resolver {
     pub(crate) fn is_comparing(&self, now: Time, cluster: ClusterId) -> bool {
         let remote = self.remotes.get(&cluster);
         remote.is_some_and(|r| r.undecided && now.since(r.first_seen) < SUMMARY_TIMEOUT)
-    }
-
-    pub(super) fn proposal(&self) -> Option<(Index, Term)> {
-        self.proposal
-    }
-
-    pub(super) fn on_proposed(&mut self, entry: Option<(Index, Term)>) {
-        self.proposal = entry;
     }
 
     /// Drops expired state, and all state about clusters that are no longer candidates.

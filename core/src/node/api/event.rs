@@ -1,0 +1,148 @@
+//! The events that a node reports to logs and clients.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use crate::configuration::{Configuration, Rejection};
+use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
+use crate::node::{LocalPeers, NoQuorum, State};
+use crate::transfer::CopyReport;
+use crate::wire::StaleReason;
+
+/// A notable event, for logs and clients.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Event {
+    /// A new configuration version was committed and applied on this node.
+    Configuration(Arc<Configuration>),
+    /// The node's lifecycle state changed.
+    State(State),
+    /// The coordinator changed or was lost.
+    Coordinator {
+        /// The new coordinator, if known.
+        node: Option<NodeId>,
+        /// The term of the configuration log.
+        term: Term,
+    },
+    /// A shard with a local copy has a new leader or term.
+    Owner {
+        /// The shard's log.
+        log: LogId,
+        /// The leader.
+        node: NodeId,
+        /// The leader's term.
+        term: Term,
+    },
+    /// The copies known to be unusable or receiving a snapshot, by log and server. Emitted when the
+    /// set changes, and every second while a transfer makes progress.
+    Copies(Vec<(LogId, NodeId, CopyReport)>),
+    /// A snapshot transfer to this node started.
+    TransferStarted {
+        /// The database name.
+        database: String,
+        /// The shard name.
+        shard: String,
+        /// The server that sends the snapshot.
+        donor: NodeId,
+        /// Why a delta sync is not sufficient.
+        reason: String,
+    },
+    /// A snapshot transfer completed and the copy is being installed.
+    TransferCompleted {
+        /// The database name.
+        database: String,
+        /// The shard name.
+        shard: String,
+        /// The donor of the final attempt.
+        donor: NodeId,
+        /// The file size in bytes.
+        bytes: u64,
+        /// The bytes reused from an earlier attempt.
+        resumed_bytes: u64,
+        /// The duration of the final attempt, in milliseconds.
+        ms: u64,
+    },
+    /// A snapshot transfer failed. A retry resumes from the data received so far.
+    TransferFailed {
+        /// The database name.
+        database: String,
+        /// The shard name.
+        shard: String,
+        /// The donor that failed; `None` for a local failure.
+        donor: Option<NodeId>,
+        /// The cause.
+        reason: String,
+    },
+    /// A handshake failed: group, password or encryption settings differ.
+    Refused {
+        /// The peer's address.
+        peer: SocketAddr,
+    },
+    /// The cluster rejected this node's join request. The node keeps retrying.
+    JoinRefused(Rejection),
+    /// A node on another host is not admitted: see [`Rejection::DefaultPassword`].
+    PeerNotAdmitted {
+        /// The address that the node advertises.
+        peer: SocketAddr,
+    },
+    /// The table of members on this host has changed.
+    LocalPeers(LocalPeers),
+    /// The quorum was lost. Emitted again when the set of missing voters changes.
+    NoQuorum(NoQuorum),
+    /// The quorum was restored.
+    QuorumRestored,
+    /// This cluster and another in the same group both hold databases and cannot merge
+    /// automatically. An operator must intervene.
+    Split {
+        /// The other cluster.
+        other: ClusterId,
+        /// Why the single-server side cannot import its databases, or that one side has recorded
+        /// the other as dissolved. `None` if the only obstacle is that both have several servers.
+        conflict: Option<Rejection>,
+    },
+    /// This single-server cluster is dissolving in order to import its databases into another.
+    ImportStarted {
+        /// The target cluster.
+        into: ClusterId,
+    },
+    /// A shard from this node's former cluster was imported.
+    ShardImported {
+        /// The database name.
+        database: String,
+        /// The shard name.
+        shard: String,
+    },
+    /// Importing a shard failed and will be retried.
+    ImportFailed {
+        /// The database name.
+        database: String,
+        /// The shard name.
+        shard: String,
+        /// The cause.
+        reason: String,
+    },
+    /// A peer was disconnected because its data directory is an outdated backup or a clone.
+    StalePeer {
+        /// The peer.
+        peer: NodeId,
+        /// How this was detected.
+        reason: StaleReason,
+    },
+    /// A log is corrupt. The node permanently stops voting in it and must rejoin with a new id.
+    Damaged {
+        /// The corrupt log.
+        log: LogId,
+    },
+    /// A durable entry of a shard's log cannot be read from disk. Followers that need it get a
+    /// snapshot instead, so no data is lost while the copies are intact.
+    LogUnreadable {
+        /// The shard's log.
+        log: LogId,
+        /// The unreadable entry.
+        index: Index,
+    },
+    /// The node detected that its process was paused.
+    Paused {
+        /// The length of the pause in milliseconds.
+        ms: u64,
+    },
+}

@@ -1,0 +1,237 @@
+//! The inputs of a node: packets, I/O results, SQL requests and operator commands.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::configuration::{Addresses, ConfigCommand, Registration, Role};
+use crate::engine::Transaction;
+use crate::ids::{ClusterId, CommandId, ConfigVersion, LinkId, LogId, NodeId, PersistId};
+use crate::node::SeedSource;
+use crate::raft::{Entry, ReadId, UnreadableEntry};
+use crate::shard::{EngineResponse, SqlKind, TransactionId};
+use crate::stats::Traffic;
+use crate::transfer::CopyResult;
+use crate::wire::BarrierScope;
+
+/// A SQL request for one shard of a database.
+#[derive(Clone, PartialEq, Debug)]
+pub struct SqlRequest {
+    /// The name of the database.
+    pub database: String,
+    /// The shard name; `None` means `main`.
+    pub shard: Option<String>,
+    /// The statements to run.
+    pub transaction: Transaction,
+    /// The kind of request, including the consistency level of a read.
+    pub kind: SqlKind,
+    /// How long to wait for the reply. A transaction that is already executing then continues, up
+    /// to the transaction time limit.
+    pub timeout: Duration,
+}
+
+impl SqlRequest {
+    /// A request that rolls back an interactive transaction, even if it has pending steps.
+    #[must_use]
+    pub fn abandon(
+        transaction: TransactionId,
+        database: String,
+        shard: Option<String>,
+        timeout: Duration,
+    ) -> Self {
+        let kind = SqlKind::Rollback(transaction);
+        Self { database, shard, transaction: Transaction::default(), kind, timeout }
+    }
+}
+
+/// An event that the adapter passes to [`crate::Node::handle`].
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// [`crate::Node::next_timeout`] has passed.
+    Timer,
+    /// A multicast datagram arrived.
+    Datagram {
+        /// The sender's address.
+        from: SocketAddr,
+        /// The payload.
+        bytes: Bytes,
+    },
+    /// A link is open, and the handshake proved that group, password and encryption settings match.
+    LinkUp {
+        /// The new link.
+        link: LinkId,
+        /// The peer's id, authenticated by the handshake.
+        peer: NodeId,
+        /// The address that was dialled; `None` if the peer dialled.
+        dialed: Option<SocketAddr>,
+        /// Whether the peer runs on this host, judging by the connection's two addresses.
+        same_host: bool,
+    },
+    /// A link closed. Packets in flight on it are lost.
+    LinkDown {
+        /// The closed link.
+        link: LinkId,
+    },
+    /// An [`Output::Dial`](super::Output::Dial) failed.
+    DialFailed {
+        /// The dialled address.
+        addr: SocketAddr,
+        /// The cause.
+        error: DialError,
+    },
+    /// An inbound connection failed the handshake: group, password or encryption settings differ.
+    PeerRefused {
+        /// The peer's address.
+        from: SocketAddr,
+    },
+    /// A complete, decrypted packet arrived.
+    Packet {
+        /// The link that it arrived on.
+        link: LinkId,
+        /// The encoded packet.
+        bytes: Bytes,
+    },
+    /// An [`Output::Persist`](super::Output::Persist) batch is durable. Batches complete in order.
+    Persisted {
+        /// The batch id.
+        id: PersistId,
+    },
+    /// Storage failed permanently, for example because the disk is full or an fsync failed. No
+    /// further batch will complete.
+    StorageFailed {
+        /// The operating system's error message.
+        reason: String,
+    },
+    /// The node's advertised addresses changed, for example because an interface got a new IP.
+    AddressesChanged {
+        /// The new addresses.
+        addresses: Addresses,
+    },
+    /// The result of a discovery source has changed.
+    Seeds {
+        /// The addresses from all sources.
+        addrs: Vec<SocketAddr>,
+        /// The state of every source.
+        sources: Vec<SeedSource>,
+        /// The addresses from `--join` alone: the new
+        /// [`JoinOptions::targets`](super::JoinOptions::targets).
+        join_targets: Vec<SocketAddr>,
+    },
+    /// A client's SQL request. It gets exactly one [`Output::SqlReply`](super::Output::SqlReply).
+    Sql {
+        /// Echoed in the reply. Must be unique within the process lifetime.
+        id: CommandId,
+        /// The request.
+        request: SqlRequest,
+    },
+    /// The result of an [`Output::Engine`](super::Output::Engine) call.
+    Engine {
+        /// The shard's log.
+        log: LogId,
+        /// The epoch of the call.
+        epoch: u64,
+        /// The result.
+        answer: EngineResponse,
+    },
+    /// The result of an [`Output::ReadLog`](super::Output::ReadLog).
+    LogRead {
+        /// The log that was read.
+        log: LogId,
+        /// The id of the read.
+        id: ReadId,
+        /// The available entries, starting at the first requested index, or the entry that is
+        /// unreadable.
+        result: Result<Vec<Entry>, UnreadableEntry>,
+    },
+    /// The result of an [`Output::Copy`](super::Output::Copy) file operation.
+    Copy {
+        /// The shard's log.
+        log: LogId,
+        /// The result.
+        answer: CopyResult,
+    },
+    /// The result of [`Output::CountTraffic`](super::Output::CountTraffic).
+    Traffic {
+        /// Traffic counters per peer.
+        traffic: Vec<(NodeId, Traffic)>,
+    },
+    /// An operator command. It gets exactly one [`Output::Reply`](super::Output::Reply).
+    Command {
+        /// Echoed in the reply.
+        id: CommandId,
+        /// The command.
+        command: Command,
+    },
+}
+
+/// Why a dial failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DialError {
+    /// The connection failed or timed out.
+    Unreachable,
+    /// The handshake failed: group, password or encryption settings differ.
+    Refused,
+    /// The address leads to this node itself.
+    Myself,
+}
+
+/// An operator command.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Command {
+    /// Shut down gracefully.
+    Stop,
+    /// Remove a server from the cluster.
+    RemoveServer {
+        /// The server's name or id.
+        server: String,
+    },
+    /// Make a server a master or a replica.
+    SetRole {
+        /// The server's name or id.
+        server: String,
+        /// The new role.
+        role: Role,
+    },
+    /// Register a server as static or dynamic.
+    SetRegistration {
+        /// The server's name or id.
+        server: String,
+        /// The new registration.
+        registration: Registration,
+    },
+    /// Bring this node's copies of a database up to date, and report the method used for each.
+    Sync {
+        /// The database.
+        database: String,
+        /// A single shard, or `None` for all shards of the database.
+        shard: Option<String>,
+        /// Use a full sync even if replaying the log would suffice.
+        full: bool,
+        /// With `full`: resync even a copy that is online and up to date.
+        force: bool,
+    },
+    /// Collect statistics from every server. Read-only.
+    CollectStats {
+        /// How long to wait for the servers to respond.
+        timeout: Duration,
+    },
+    /// Wait until a committed change is usable on every reachable server. Changes nothing.
+    Barrier {
+        /// The configuration version that must be applied.
+        version: ConfigVersion,
+        /// The additional condition.
+        scope: BarrierScope,
+        /// The longest time to wait.
+        timeout: Duration,
+    },
+    /// Dissolve this cluster into another, archiving conflicting databases and importing the rest.
+    /// [`Reply::Done`](super::Reply::Done) means that the merge is in progress. The caller repeats
+    /// the command until the node has joined; otherwise the merge is cancelled after 15 seconds.
+    Merge {
+        /// The cluster that remains.
+        into: ClusterId,
+    },
+    /// Propose a change to the cluster configuration.
+    Change(ConfigCommand),
+}

@@ -1,0 +1,13 @@
+//! The inputs, outputs, configuration and status of a [`crate::Node`].
+
+mod config;
+mod event;
+mod input;
+mod output;
+mod status;
+
+pub use self::config::{JoinOptions, NodeConfig, Timings};
+pub use self::event::Event;
+pub use self::input::{Command, DialError, Input, SqlRequest};
+pub use self::output::{ArchivedShard, CommandError, Output, Reply, StopReason, SyncMethod};
+pub use self::status::{Counters, NoQuorum, State, Status};

@@ -1,0 +1,273 @@
+//! The outputs of a node: actions for the adapter, replies and the reasons to stop.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::configuration::Rejection;
+use crate::ids::{
+    ClusterId, CommandId, ConfigVersion, Generation, Index, LinkId, LogId, NodeId, PersistId,
+};
+use crate::node::{Event, MergeError, NoQuorum, State};
+use crate::raft::LogRead;
+use crate::shard::{EngineCall, Reply as SqlReply, ShardId};
+use crate::stats::{NodeStats, StatsUnavailable};
+use crate::storage::StorageOp;
+use crate::transfer::CopyCall;
+use crate::wire::StaleReason;
+
+/// A sealed copy that the adapter must archive permanently: another cluster's database replaces it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ArchivedShard {
+    /// The name of the database.
+    pub database: String,
+    /// The name of the shard.
+    pub shard: String,
+    /// The shard's log.
+    pub log: LogId,
+    /// The live copy.
+    pub generation: Generation,
+}
+
+/// How a copy is being brought up to date, in reply to [`Command::Sync`](super::Command::Sync).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(tag = "how", rename_all = "kebab-case")]
+pub enum SyncMethod {
+    /// The copy has applied every entry known to be committed.
+    UpToDate,
+    /// Delta sync: the copy catches up from the log.
+    Delta {
+        /// The last applied index.
+        from: u64,
+        /// The last index known to be committed.
+        to: u64,
+    },
+    /// Full sync: a snapshot is transferred as soon as a donor is available.
+    Full {
+        /// The generation of the healthy copy being replaced, if any. It stays live until the
+        /// transfer completes.
+        replaces: Option<Generation>,
+    },
+    /// The copy was never deployed because `autoDeploy` is off. Deployment has now been requested.
+    Asked,
+    /// A full sync of a healthy copy was requested, but no donor is reachable.
+    NobodyElse,
+    /// An operator has taken the copy offline.
+    Offline,
+    /// The shard is not placed on this node.
+    NotHere,
+}
+
+/// The reply to a [`Command`](super::Command).
+#[derive(Clone, PartialEq, Debug)]
+pub enum Reply {
+    /// The command succeeded.
+    Done {
+        /// A configuration version that includes the change.
+        version: ConfigVersion,
+    },
+    /// The result of [`Command::Sync`](super::Command::Sync).
+    Syncing {
+        /// The sync method for each shard name.
+        shards: Vec<(String, SyncMethod)>,
+    },
+    /// The result of [`Command::CollectStats`](super::Command::CollectStats).
+    Stats {
+        /// The statistics of each server, including this node. At most
+        /// [`Configuration::SERVERS_MAX`] + 1 entries.
+        servers: Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>,
+    },
+    /// The result of [`Command::Barrier`](super::Command::Barrier).
+    Barrier {
+        /// The reachable servers that were not ready at the timeout; empty on success.
+        pending: Vec<NodeId>,
+    },
+    /// The command failed.
+    Failed(CommandError),
+}
+
+/// Why a command failed.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum CommandError {
+    /// The cluster rejected the command.
+    #[error(transparent)]
+    Refused(#[from] Rejection),
+    /// A merge could not start or was cancelled.
+    #[error("clusters were not merged and no database was archived: {0}")]
+    Merge(#[from] MergeError),
+    /// The configuration log has no leader. Nothing was changed.
+    #[error("no quorum: {0}")]
+    NoQuorum(NoQuorum),
+    /// The node is not a cluster member.
+    #[error("this node is not a cluster member yet (state: {state})")]
+    NotMember {
+        /// The node's current state.
+        state: State,
+    },
+    /// The command timed out and may or may not have been applied.
+    #[error(
+        "the command timed out and may have been applied; check `quorate status` before retrying"
+    )]
+    OutcomeUnknown,
+    /// Too many commands are pending.
+    #[error("too many commands are pending; try again later")]
+    Busy,
+    /// The node is shutting down.
+    #[error("this node is shutting down")]
+    Stopping,
+}
+
+/// An action for the adapter. The outputs of one input must be executed in order.
+#[derive(Clone, Debug)]
+pub enum Output {
+    /// Write a batch durably, then send [`Input::Persisted`](super::Input::Persisted).
+    Persist {
+        /// Echoed in [`Input::Persisted`](super::Input::Persisted).
+        id: PersistId,
+        /// The operations, to be applied in order.
+        ops: Vec<StorageOp>,
+    },
+    /// Send a datagram to the multicast group.
+    Datagram {
+        /// The payload.
+        bytes: Bytes,
+    },
+    /// Connect to a peer, then send [`Input::LinkUp`](super::Input::LinkUp) or
+    /// [`Input::DialFailed`](super::Input::DialFailed).
+    Dial {
+        /// The address to dial.
+        addr: SocketAddr,
+    },
+    /// Close a link. No [`Input::LinkDown`](super::Input::LinkDown) follows.
+    Close {
+        /// The link to close.
+        link: LinkId,
+    },
+    /// Send a packet. Packets must arrive in order or the link must close.
+    /// [Low-priority](crate::wire::PacketKind::is_low_priority) packets stay ordered among
+    /// themselves, but other packets may overtake them.
+    Packet {
+        /// The link to send on.
+        link: LinkId,
+        /// The encoded packet.
+        bytes: Bytes,
+    },
+    /// Reply to an [`Input::Command`](super::Input::Command).
+    Reply {
+        /// The command's id.
+        id: CommandId,
+        /// The reply.
+        reply: Reply,
+    },
+    /// Reply to an [`Input::Sql`](super::Input::Sql).
+    SqlReply {
+        /// The request's id.
+        id: CommandId,
+        /// The reply.
+        reply: SqlReply,
+        /// The shard that the request was for. `None` if the request was rejected before routing,
+        /// or the node now belongs to another cluster.
+        shard: Option<ShardId>,
+    },
+    /// Call a copy's SQL engine. [`EngineCallKind`] says which calls are followed by an
+    /// [`Input::Engine`](super::Input::Engine).
+    ///
+    /// [`EngineCallKind`]: crate::shard::CallKind
+    Engine {
+        /// The shard's log.
+        log: LogId,
+        /// The call.
+        call: EngineCall,
+    },
+    /// Read log entries from storage, then always send [`Input::LogRead`](super::Input::LogRead).
+    ReadLog {
+        /// The log to read.
+        log: LogId,
+        /// The range of entries.
+        read: LogRead,
+    },
+    /// Close the engine of a copy whose shard was dropped.
+    CloseEngine {
+        /// The shard's log.
+        log: LogId,
+    },
+    /// Run a file operation on a copy. [`CopyCall`] says which are followed by an
+    /// [`Input::Copy`](super::Input::Copy).
+    Copy {
+        /// The shard's log.
+        log: LogId,
+        /// The operation.
+        call: CopyCall,
+    },
+    /// Read the traffic counters of all links, then always send
+    /// [`Input::Traffic`](super::Input::Traffic).
+    CountTraffic,
+    /// An event for logs and clients.
+    Event(Event),
+    /// The node has stopped and emits nothing more. The reason says whether its data directory can
+    /// be reused.
+    Stop(StopReason),
+}
+
+/// Why a node stopped.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum StopReason {
+    /// Graceful shutdown completed.
+    #[error("shut down gracefully")]
+    Left,
+    /// Graceful shutdown could not hand over in time, usually for lack of a quorum.
+    #[error(
+        "stopped without a graceful handover because there was no quorum; the other servers will \
+         detect that this one is down"
+    )]
+    LeftUnacknowledged,
+    /// The data directory is an outdated backup or a clone. The node can rejoin only with a new id.
+    #[error("StaleDisk: {0}")]
+    StaleDisk(StaleReason),
+    /// The other servers have lost an entry that is committed here, because their data directories
+    /// were rolled back. This directory may hold the only copy of the entry and must be kept.
+    #[error(
+        "entry {} of log {} is committed on this server, but the other servers have a different \
+         entry at that index; their data directories were probably restored from a backup. Keep \
+         this data directory: it may hold the only copy of committed data",
+        .index.0, .log.0
+    )]
+    CommittedEntryLost {
+        /// The log.
+        log: LogId,
+        /// The index of the first conflicting entry.
+        index: Index,
+    },
+    /// The cluster dissolved into another. The adapter must archive the data directory, deleting
+    /// nothing, and start a node with a new id that joins the other cluster.
+    #[error("cluster {from} has dissolved into cluster {into}")]
+    Dissolved {
+        /// The dissolved cluster.
+        from: ClusterId,
+        /// The cluster to join.
+        into: ClusterId,
+        /// The addresses of the servers to join.
+        addresses: Vec<SocketAddr>,
+        /// Whether the dissolution was committed, which the new node reports when it joins
+        /// ([`crate::Recovered::after_dissolve`]). `false` if the cluster was abandoned by `recover
+        /// --unsafe`.
+        committed: bool,
+        /// This node's id, if the new node must import its databases
+        /// ([`crate::Recovered::importing_from`]).
+        importer_id: Option<NodeId>,
+        /// The copies to archive before the directory is moved.
+        archived: Vec<ArchivedShard>,
+    },
+    /// An operator removed the server. If restarted, it requests to join again.
+    #[error("an operator removed this server from the cluster")]
+    Removed,
+    /// Writing to the data directory failed.
+    #[error("the data directory can no longer be written: {0}")]
+    StorageFailed(String),
+    /// The configuration log contains data that only a newer release can decode. Skipping it would
+    /// make this node diverge.
+    #[error("the cluster configuration was written by a newer release; upgrade this node")]
+    NewerRelease,
+}

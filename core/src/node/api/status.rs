@@ -1,0 +1,165 @@
+//! A node's lifecycle state and the status that it reports to operators.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::configuration::{Configuration, Rejection};
+use crate::ids::{ClusterId, Incarnation, LogId, NodeId, Term};
+use crate::node::{BootstrapBlocker, LocalCopyStatus, RecoveryAdvice, SeedSource, StuckShard};
+use crate::transfer::CopyReport;
+
+/// Describes the voters that the configuration log lacks for a quorum.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NoQuorum {
+    /// The names of the unreachable voters.
+    pub missing: Vec<String>,
+    /// The tie-breaker, if it is unreachable and its return alone would restore the quorum.
+    pub tie_breaker: Option<String>,
+    /// The total number of voters.
+    pub voters: u32,
+    /// How to recover if the voters cannot return; `None` during an ordinary election.
+    #[serde(default)]
+    pub advice: Option<Box<RecoveryAdvice>>,
+}
+
+impl core::fmt::Display for NoQuorum {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        if self.missing.is_empty() {
+            return write!(f, "an election among {} voters is in progress", self.voters);
+        }
+        let missing = self.missing.join(", ");
+        write!(f, "{} of {} voters are missing: {missing}", self.missing.len(), self.voters)?;
+        if let Some(tie) = &self.tie_breaker {
+            write!(f, "; the tie-breaker {tie} alone would be enough")?;
+        }
+        if let Some(advice) = &self.advice {
+            write!(f, ". {advice}")?;
+        }
+        Ok(())
+    }
+}
+
+/// A node's lifecycle state.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    /// Searching for a cluster.
+    Discovering,
+    /// Bootstrapping: persisting the first log entries of a new cluster.
+    Founding,
+    /// Found a cluster and is requesting to join it.
+    Joining,
+    /// Restarted as a member; the coordinator has not confirmed the membership yet.
+    Returning,
+    /// An active member of the cluster.
+    Member,
+    /// Shutting down gracefully.
+    Leaving,
+    /// Stopped.
+    Left,
+}
+
+impl core::fmt::Display for State {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        f.write_str(match self {
+            Self::Discovering => "discovering",
+            Self::Founding => "founding",
+            Self::Joining => "joining",
+            Self::Returning => "returning",
+            Self::Member => "member",
+            Self::Leaving => "leaving",
+            Self::Left => "left",
+        })
+    }
+}
+
+/// A node's view of itself and its cluster, for operators.
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub struct Status {
+    /// The node id.
+    pub node: NodeId,
+    /// The server name.
+    pub name: String,
+    /// The lifecycle state.
+    pub state: State,
+    /// The group name.
+    pub group: String,
+    /// The cluster id, once it is durable.
+    pub cluster: Option<ClusterId>,
+    /// The term of the configuration log.
+    pub term: Term,
+    /// The coordinator, if known.
+    pub coordinator: Option<NodeId>,
+    /// The applied cluster configuration.
+    pub configuration: Option<Arc<Configuration>>,
+    /// Voters of the configuration log.
+    pub voters: Vec<NodeId>,
+    /// The tie-breaker of the configuration log.
+    pub tie_breaker: Option<NodeId>,
+    /// Whether the configuration log is in joint consensus.
+    pub joint: bool,
+    /// Set while the configuration log has no quorum.
+    pub no_quorum: Option<NoQuorum>,
+    /// After an operator has removed this node: the logs that still need its vote. The node stops
+    /// when none does.
+    pub needed_by: Vec<LogId>,
+    /// Milliseconds since each peer was last heard from.
+    pub heard_ms: BTreeMap<NodeId, u64>,
+    /// Servers that are recorded as online but cannot be reached from here. Empty while there is a
+    /// coordinator, which records failed servers as away.
+    pub unreachable: Vec<NodeId>,
+    /// Addresses with which a handshake failed recently.
+    pub refused: Vec<SocketAddr>,
+    /// The state of the discovery sources.
+    pub seed_sources: Vec<SeedSource>,
+    /// Why discovery keeps this node from bootstrapping a cluster, if it does.
+    pub bootstrap_blocker: Option<BootstrapBlocker>,
+    /// The reason for the last rejection of this node's join request.
+    pub join_refused: Option<Rejection>,
+    /// Set while this node cannot join because the cluster it found has no quorum.
+    pub join_advice: Option<RecoveryAdvice>,
+    /// Other clusters in this group that hold databases and cannot be merged automatically.
+    pub split_with: Vec<ClusterId>,
+    /// The specific obstacle, if any, for clusters in `split_with`: why a single-server side cannot
+    /// import its databases, or that one side has recorded the other as dissolved.
+    pub clashes: Vec<(ClusterId, String)>,
+    /// Servers still missing for `--expect`, and the number expected.
+    pub expect: Option<(u32, u32)>,
+    /// Whether the configuration log or a shard's log is corrupt.
+    pub damaged: bool,
+    /// The node's current incarnation, once it is durable.
+    pub start: Option<Incarnation>,
+    /// Last index of the configuration log.
+    pub last_index: u64,
+    /// Commit index of the configuration log.
+    pub commit: u64,
+    /// The last known state of every copy, including local ones, by log and server.
+    pub copies: Vec<(LogId, NodeId, CopyReport)>,
+    /// The generation and resync status of each local copy.
+    pub own_copies: BTreeMap<LogId, LocalCopyStatus>,
+    /// Shards that need an operator because no reachable copy can apply the log.
+    pub stuck: Vec<StuckShard>,
+    /// Event counters.
+    pub counters: Counters,
+}
+
+/// Event counters since the node started.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Counters {
+    /// Datagrams that were malformed or from another program.
+    pub datagrams_bad: u64,
+    /// Datagrams of other groups.
+    pub datagrams_other_group: u64,
+    /// Packets that could not be decoded.
+    pub packets_bad: u64,
+    /// Messages dropped because they were for another cluster or an unknown log, or the sender was
+    /// not accepted.
+    pub messages_dropped: u64,
+    /// Failed handshakes.
+    pub refused: u64,
+    /// Elections this node has started.
+    pub campaigns: u64,
+}
