@@ -126,10 +126,7 @@ pub enum RequestKind {
 impl RequestKind {
     /// Whether the request can commit data, so that its outcome matters once it has been sent.
     pub(super) fn can_commit(self) -> bool {
-        match self {
-            Self::Write | Self::Finish(_) => true,
-            Self::Read(_) | Self::Begin | Self::Step(_) | Self::Abandon(_) => false,
-        }
+        matches!(self, Self::Write | Self::Finish(_))
     }
 }
 
@@ -138,7 +135,7 @@ impl RequestKind {
 pub struct Request {
     /// Database name.
     pub database: String,
-    /// Shard name; `NotNeeded` for the main shard.
+    /// Shard name; `None` for the main shard.
     pub shard: Option<String>,
     /// The statements to run.
     pub transaction: Transaction,
@@ -205,7 +202,7 @@ pub enum ToServer {
         id: u64,
         /// Database name.
         database: String,
-        /// Shard name; `NotNeeded` for the main shard.
+        /// Shard name; `None` for the main shard.
         shard: Option<String>,
         /// The statements to run.
         transaction: Transaction,
@@ -245,7 +242,7 @@ pub enum ToClient {
         id: u64,
         /// The result.
         reply: Reply,
-        /// The shard that served the request; `NotNeeded` if it never reached one.
+        /// The shard that served the request; `None` if it never reached one.
         shard: Option<ShardId>,
     },
     /// Response to [`ToServer::Sql`] if the client lacks permission. The request was not applied.
@@ -298,7 +295,7 @@ pub enum Output {
 /// A change that the application may want to observe.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Event {
-    /// The current server changed; `NotNeeded` if the client is disconnected.
+    /// The current server changed; `None` if the client is disconnected.
     ServerChanged(Option<NodeId>),
     /// The layout changed, or now describes a different cluster.
     Layout(Layout),

@@ -72,13 +72,11 @@ impl Client {
 
     /// Whether the server has missed a response deadline.
     pub(super) fn is_hung(&self, connection: ConnectionId) -> bool {
-        let late = |by: Time| self.now >= by;
+        let late = |deadline: Time| self.now >= deadline;
+        let mut sent =
+            self.requests.in_flight.values().filter(|sent| sent.connection == connection);
         self.servers.abandoned_deadline(connection).is_some_and(late)
-            || self
-                .requests
-                .in_flight
-                .values()
-                .any(|sent| sent.connection == connection && late(sent.deadline))
+            || sent.any(|sent| late(sent.deadline))
     }
 
     /// Whether any message on `connection` awaits a response.
@@ -93,10 +91,8 @@ impl Client {
         let all = &self.requests.pending;
         let stays = |flight: &InFlightKind| match flight {
             InFlightKind::Request(ticket) => all.get(ticket).is_some_and(|pending| {
-                matches!(
-                    pending.request.kind,
-                    RequestKind::Read(_) | RequestKind::Begin | RequestKind::Step(_)
-                )
+                use RequestKind::{Begin, Read, Step};
+                matches!(pending.request.kind, Read(_) | Begin | Step(_))
             }),
             InFlightKind::Session(_) => false,
         };

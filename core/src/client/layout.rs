@@ -6,15 +6,14 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::configuration::CopyStatus;
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 
 /// A cluster's servers and the placement of its shards, as sent to clients. Contains no secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Layout {
-    /// The cluster's ID; `NotNeeded` until a layout has been received.
+    /// The cluster's ID; `None` until a layout has been received.
     pub cluster: Option<ClusterId>,
     /// Version of the cluster configuration that this layout was derived from.
     pub version: ConfigVersion,
@@ -88,7 +87,7 @@ impl Layout {
         *self != before
     }
 
-    /// Looks up a shard by database and name; `NotNeeded` selects the main shard.
+    /// Looks up a shard by database and name; `None` selects the main shard.
     #[must_use]
     pub fn shard(&self, database: &str, shard: Option<&str>) -> Option<&LayoutShard> {
         let shard = shard.unwrap_or(crate::configuration::MAIN);

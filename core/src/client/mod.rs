@@ -12,8 +12,8 @@
 //!   Otherwise the result is [`ClientError::OutcomeUnknown`].
 //! * An expired session is replaced, but a request that may have run in it is never resent in the
 //!   new one.
-//! * A read at the default level ([`ReadConsistency::Session`]) reflects this client's earlier reads and
-//!   writes, on any server.
+//! * A read at the default level ([`ReadConsistency::Session`]) reflects this client's earlier
+//!   reads and writes, on any server.
 //! * All state is bounded: requests, connections and unacknowledged sequence numbers.
 //!
 //! This module also contains the server side of a client connection ([`Service`]) and builds the
@@ -33,23 +33,23 @@ mod transactions;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use rand_chacha::ChaCha8Rng;
+use rand_core::{Rng as _, SeedableRng as _};
+
+use crate::faults::{self, Fault};
+use crate::ids::{LogId, NodeId};
+use crate::time::Time;
+use crate::transfer::CopyReport;
+
 pub use api::{
     ClientConfig, ClientError, ClientResponse, ClientResult, ConnectionId, Event, Input, Output,
     ReadConsistency, Request, RequestKind, Strategy, TicketId, ToClient, ToServer,
 };
 pub use layout::{Layout, LayoutServer, LayoutShard};
-use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng as _, SeedableRng as _};
 pub use serve::{
     AccessLevel, DuplicateRequestId, IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, Service, ServiceAction,
     TIMEOUT_MAX, greeting,
 };
-
-use crate::faults;
-use crate::faults::Fault;
-use crate::ids::{LogId, NodeId};
-use crate::time::Time;
-use crate::transfer::CopyReport;
 
 /// The sizes of a client's collections, all of which are bounded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -147,12 +147,6 @@ impl Client {
     #[must_use]
     pub fn copies(&self) -> &[(LogId, NodeId, CopyReport)] {
         &self.copies
-    }
-
-    /// The current sizes of the client's collections.
-    #[must_use]
-    pub fn usage(&self) -> ClientUsage {
-        self.count_usage()
     }
 
     fn on_received(&mut self, id: ConnectionId, message: ToClient) {

@@ -14,8 +14,7 @@ use super::transactions::transaction_result;
 use super::{Client, ClientUsage, backoff};
 use crate::configuration::MAIN;
 use crate::engine::{Position, Transaction};
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
 use crate::shard::{
@@ -29,7 +28,7 @@ const SEEN_PRUNE_THRESHOLD: usize = 64;
 /// continue without a failed dynamic server.
 const NO_QUORUM_GRACE: Duration = Duration::from_secs(8);
 
-/// A database name and a shard name (`NotNeeded` for the main shard).
+/// A database name and a shard name (`None` for the main shard).
 pub(super) type ShardKey = (String, Option<String>);
 
 impl Request {
@@ -93,11 +92,6 @@ impl Requests {
             self.sessions_due.remove(&(session.not_before, of.clone()));
             self.sessions.remove(of);
         }
-    }
-
-    /// Looks up a pending request.
-    pub(super) fn request(&self, ticket: TicketId) -> Option<&Request> {
-        self.pending.get(&ticket).map(|pending| &pending.request)
     }
 }
 
@@ -244,15 +238,15 @@ impl Client {
         let Some(connection) = self.choose(avoid) else { return false };
         let kind = match kind {
             RequestKind::Write => match self.idempotency_key(ticket, connection) {
-                Some(once) => SqlKind::IdempotentWrite(once),
+                Some(key) => SqlKind::IdempotentWrite(key),
                 None => return true,
             },
-            RequestKind::Read(reading) => SqlKind::Read(self.consistency(ticket, reading)),
+            RequestKind::Read(level) => SqlKind::Read(self.consistency(ticket, level)),
             RequestKind::Begin if self.has_session(ticket, connection) => SqlKind::Begin,
             RequestKind::Begin => return true,
             RequestKind::Step(of) => SqlKind::Step(of),
             RequestKind::Finish(of) => match self.idempotency_key(ticket, connection) {
-                Some(once) => SqlKind::Finish(of, Some(once)),
+                Some(key) => SqlKind::Finish(of, Some(key)),
                 None => return true,
             },
             RequestKind::Abandon(of) => SqlKind::Rollback(of),
@@ -281,7 +275,7 @@ impl Client {
         true
     }
 
-    /// Returns the write's idempotency key, allocating one if needed. Returns `NotNeeded` if the request
+    /// Returns the write's idempotency key, allocating one if needed. Returns `None` if the request
     /// now waits for its session or has failed.
     fn idempotency_key(
         &mut self,
@@ -295,8 +289,8 @@ impl Client {
             pending.sequence = None;
         }
         if let Some((id, sequence)) = pending.sequence {
-            if let Some(once) = session.idempotency_key(id, sequence) {
-                return Some(once);
+            if let Some(key) = session.idempotency_key(id, sequence) {
+                return Some(key);
             }
             // The session has expired. The write may move to a new one only if it was certainly not
             // applied.
@@ -349,20 +343,17 @@ impl Client {
     }
 
     /// Translates the application's consistency level into the one sent to the server.
-    fn consistency(&self, ticket: TicketId, reading: ReadConsistency) -> Consistency {
-        let Some(pending) = self.requests.pending.get(&ticket) else {
-            return Consistency::AsConfigured;
-        };
-        let Request { database, shard, .. } = &pending.request;
-        match reading {
+    fn consistency(&self, ticket: TicketId, level: ReadConsistency) -> Consistency {
+        let shard = self.requests.pending.get(&ticket).map(|pending| pending.request.shard_key());
+        let seen = shard.and_then(|shard| self.requests.seen.get(&shard)).map(|seen| {
+            ConsistencyToken { database: seen.of.database, log: seen.of.log, at: seen.at }
+        });
+        match level {
             ReadConsistency::Local => Consistency::Local,
             ReadConsistency::Linearizable => Consistency::Linearizable,
             // The server adds any stricter configured level itself, because the client's layout may
             // be stale.
-            ReadConsistency::Session => match self.seen(database, shard) {
-                Some(seen) => Consistency::Since(seen),
-                None => Consistency::AsConfigured,
-            },
+            ReadConsistency::Session => seen.map_or(Consistency::AsConfigured, Consistency::Since),
             // If the tokens belong to different histories, only the server knows which is current,
             // so send the caller's.
             ReadConsistency::Since(given) => {
@@ -370,16 +361,9 @@ impl Client {
                     (seen.database, seen.log) == (given.database, given.log)
                         && seen.at.index > given.at.index
                 };
-                Consistency::Since(self.seen(database, shard).filter(newer).unwrap_or(given))
+                Consistency::Since(seen.filter(newer).unwrap_or(given))
             }
         }
-    }
-
-    /// The highest position of the shard that this client has observed, as a token.
-    fn seen(&self, database: &str, shard: &Option<String>) -> Option<ConsistencyToken> {
-        let seen = self.requests.seen.get(&(database.to_owned(), shard.clone()))?;
-        let SeenPosition { of: ShardId { database, log, .. }, at } = *seen;
-        Some(ConsistencyToken { database, log, at })
     }
 
     /// Handles a server's response.
@@ -563,16 +547,12 @@ impl Client {
                 }
                 self.record_position(shard, of, position);
                 self.set_healthy(connection, true);
-                self.complete(
-                    ticket,
-                    Ok(ClientResponse { position, shard: of, rows, transaction: None }),
-                );
-                return;
+                let response = ClientResponse { position, shard: of, rows, transaction: None };
+                return self.complete(ticket, Ok(response));
             }
             Reply::Began { .. } | Reply::Stepped { .. } => {
                 self.set_healthy(connection, true);
-                self.complete(ticket, transaction_result(reply));
-                return;
+                return self.complete(ticket, transaction_result(reply));
             }
             Reply::Failed(error) => error,
             Reply::Compared { .. } | Reply::Session { .. } => ShardError::OutcomeUnknown,
@@ -604,11 +584,9 @@ impl Client {
                 }
                 // If the caller supplied a token, its rejection says nothing about the client's own
                 // position.
+                use ShardError::{StaleToken, TokenOfAnotherHistory};
                 if given.is_none()
-                    && matches!(
-                        error,
-                        ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. }
-                    )
+                    && matches!(error, StaleToken { .. } | TokenOfAnotherHistory { .. })
                 {
                     self.requests.seen.remove(&shard);
                 }
@@ -647,15 +625,13 @@ impl Client {
             return false;
         }
         let now = self.now;
-        self.requests.no_quorum.retain(|_, short| !short.is_expired(now));
+        self.requests.no_quorum.retain(|_, reports| !reports.is_expired(now));
         let first = || NoQuorumReports { reported_at: (now, now), reporters: BTreeSet::new() };
-        let short = self.requests.no_quorum.entry(shard.clone()).or_insert_with(first);
-        short.reported_at.1 = now;
-        short
-            .reporters
-            .extend(self.servers.connections.get(&connection).and_then(|held| held.node));
-        let all = self.layout.servers.iter().all(|server| short.reporters.contains(&server.node));
-        all || now.since(short.reported_at.0) >= NO_QUORUM_GRACE
+        let reports = self.requests.no_quorum.entry(shard.clone()).or_insert_with(first);
+        reports.reported_at.1 = now;
+        reports.reporters.extend(self.servers.connections.get(&connection).and_then(|c| c.node));
+        let all = self.layout.servers.iter().all(|server| reports.reporters.contains(&server.node));
+        all || now.since(reports.reported_at.0) >= NO_QUORUM_GRACE
     }
 
     /// Handles a reply that the request's session has expired.
@@ -703,10 +679,9 @@ impl Client {
         let sent = pending.sent_on.is_some() && kind.can_commit();
         // Report a normally final error from a lagging server if no other server has contradicted
         // it.
-        let answer = |error: &&ShardError| {
-            matches!(retry_decision(error, false, false), RetryDecision::Fail)
-        };
-        let error = match pending.last_error.as_ref().filter(answer) {
+        let is_final =
+            |error: &&_| matches!(retry_decision(error, false, false), RetryDecision::Fail);
+        let error = match pending.last_error.as_ref().filter(is_final) {
             _ if sent || pending.in_doubt => ClientError::OutcomeUnknown { last },
             Some(error) => ClientError::Shard(error.clone()),
             None => ClientError::TimedOut { last },
@@ -728,9 +703,9 @@ impl Client {
         }
     }
 
-    pub(super) fn complete(&mut self, ticket: TicketId, answer: ClientResult) {
+    pub(super) fn complete(&mut self, ticket: TicketId, result: ClientResult) {
         if self.remove_request(ticket) {
-            self.out.push_back(Output::Completed(ticket, answer));
+            self.out.push_back(Output::Completed(ticket, result));
         }
     }
 
@@ -768,7 +743,9 @@ impl Client {
         true
     }
 
-    pub(super) fn count_usage(&self) -> ClientUsage {
+    /// The current sizes of the client's collections.
+    #[must_use]
+    pub fn usage(&self) -> ClientUsage {
         ClientUsage {
             requests: self.requests.pending.len(),
             in_flight: self.requests.in_flight.len(),

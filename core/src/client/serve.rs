@@ -112,7 +112,7 @@ impl Service {
         Ok(ServiceAction::Execute(id, SqlRequest { database, shard, transaction, kind, timeout }))
     }
 
-    /// Turns the node's reply into a response. Returns `NotNeeded` if the request is not in flight.
+    /// Turns the node's reply into a response. Returns `None` if the request is not in flight.
     pub fn on_reply(&mut self, id: u64, reply: Reply, shard: Option<ShardId>) -> Option<ToClient> {
         self.bytes -= self.in_flight.remove(&id)?;
         Some(ToClient::Reply { id, reply, shard })
@@ -157,12 +157,11 @@ impl Layout {
     pub fn from_config(config: &Configuration, owners: &BTreeMap<LogId, (NodeId, Term)>) -> Self {
         let server = |node: NodeId| {
             let server = &config.servers[&node];
-            let centers = config.data_centers_of(&server.name);
             LayoutServer {
                 node,
                 name: server.name.clone(),
                 address: server.addresses.client,
-                data_centers: centers,
+                data_centers: config.data_centers_of(&server.name),
                 is_online: server.status == ServerStatus::Online,
             }
         };

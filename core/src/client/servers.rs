@@ -102,7 +102,7 @@ impl Servers {
     /// Clears the abandoned request if this response is for it.
     pub(super) fn clear_abandoned(&mut self, id: ConnectionId, number: u64) {
         if let Some(connection) = self.connections.get_mut(&id) {
-            connection.abandoned.take_if(|(owed, _)| *owed == number);
+            connection.abandoned.take_if(|(abandoned, _)| *abandoned == number);
         }
     }
 
@@ -135,9 +135,9 @@ impl Client {
         let round_robin = self.config.strategy == Strategy::RoundRobinRequest;
         let is_healthy =
             |id: &ConnectionId| servers.connections.get(id).is_some_and(|c| !c.degraded);
-        if let Some(using) = servers.current.filter(is_healthy).filter(|_| !round_robin) {
+        if let Some(current) = servers.current.filter(is_healthy).filter(|_| !round_robin) {
             // Other connections may still be draining, and get no new requests.
-            return Some(using);
+            return Some(current);
         }
         let ready = |(id, c): (&ConnectionId, &Connection)| c.node.is_some().then_some(*id);
         let mut open: Vec<ConnectionId> = servers.connections.iter().filter_map(ready).collect();
@@ -157,11 +157,8 @@ impl Client {
         if !round_robin {
             return servers.current.filter(|id| open.contains(id)).or(open.first().copied());
         }
-        let near: Vec<ConnectionId> = open
-            .iter()
-            .copied()
-            .filter(|id| self.is_local(servers.connections[id].address))
-            .collect();
+        let is_local = |id: &ConnectionId| self.is_local(servers.connections[id].address);
+        let near: Vec<ConnectionId> = open.iter().copied().filter(is_local).collect();
         let among = if near.is_empty() { open } else { near };
         let next =
             among.iter().find(|id| **id > servers.round_robin_cursor).or(among.first()).copied();
@@ -209,10 +206,7 @@ impl Client {
 
     /// Whether an established connection is not degraded.
     fn has_healthy_connection(&self) -> bool {
-        self.servers
-            .connections
-            .values()
-            .any(|connection| connection.node.is_some() && !connection.degraded)
+        self.servers.connections.values().any(|c| c.node.is_some() && !c.degraded)
     }
 
     /// Records whether the server handled its last request. A degraded server stays current until a
@@ -337,10 +331,11 @@ impl Client {
         (self.servers.ever_admitted, self.servers.refused_since, self.refused) = (true, None, None);
         let target = self.servers.targets.entry(connection.address).or_default();
         (target.failures, target.rejection) = (0, None);
-        let is_healthy =
-            |using: ConnectionId| self.servers.connections.get(&using).is_some_and(|c| !c.degraded);
+        let is_healthy = |current: ConnectionId| {
+            self.servers.connections.get(&current).is_some_and(|c| !c.degraded)
+        };
         let spare = self.config.strategy != Strategy::RoundRobinRequest
-            && self.servers.current.is_some_and(|using| using != id && is_healthy(using));
+            && self.servers.current.is_some_and(|current| current != id && is_healthy(current));
         if spare {
             self.out.push_back(Output::Close(id));
             self.servers.connections.remove(&id);
@@ -351,10 +346,7 @@ impl Client {
     /// rejection is final only when all known servers agree. If the client was admitted before,
     /// they must also keep rejecting it for some time.
     pub(super) fn on_refused(&mut self, id: ConnectionId, reason: String, permanent: bool) {
-        let Some(address) = self.servers.connections.get(&id).map(|connection| connection.address)
-        else {
-            return;
-        };
+        let Some(address) = self.servers.connections.get(&id).map(|c| c.address) else { return };
         let before = self.servers.targets.get(&address).and_then(|target| target.rejection.clone());
         self.disconnect(id);
         // A client that retries after a permanent rejection may be rate-limited. That temporary
@@ -392,17 +384,17 @@ impl Client {
     /// Selects the current connection, preferring one that is not degraded.
     fn select_current(&mut self) {
         let all = &self.servers.connections;
-        let previous = self.servers.current.filter(|using| all.contains_key(using));
+        let previous = self.servers.current.filter(|current| all.contains_key(current));
         let is_healthy = |id: &ConnectionId| all[id].node.is_some() && !all[id].degraded;
         let open = || all.iter().find(|(_, c)| c.node.is_some()).map(|(id, _)| *id);
         let better = || all.keys().copied().find(is_healthy);
-        let using = previous.filter(is_healthy).or_else(better).or(previous).or_else(open);
-        if using != self.servers.current {
-            self.servers.current = using;
+        let current = previous.filter(is_healthy).or_else(better).or(previous).or_else(open);
+        if current != self.servers.current {
+            self.servers.current = current;
             self.on_server_changed();
-            let node = using.and_then(|id| self.servers.connections[&id].node);
+            let node = current.and_then(|id| self.servers.connections[&id].node);
             self.out.push_back(Output::Event(Event::ServerChanged(node)));
-            if let Some(connection) = using.and_then(|id| self.servers.connections.get(&id)) {
+            if let Some(connection) = current.and_then(|id| self.servers.connections.get(&id)) {
                 self.merge_layout(connection.layout.clone());
             }
             self.emit_copy_reports();
@@ -417,11 +409,11 @@ impl Client {
     /// drains first: the client may have left that server because of a problem with a different
     /// shard.
     fn close_spare_connections(&mut self) {
-        let using = self.servers.current.filter(|id| !self.servers.connections[id].degraded);
-        if using.is_none() || self.config.strategy == Strategy::RoundRobinRequest {
+        let current = self.servers.current.filter(|id| !self.servers.connections[id].degraded);
+        if current.is_none() || self.config.strategy == Strategy::RoundRobinRequest {
             return;
         }
-        let others = self.servers.connections.keys().copied().filter(|id| Some(*id) != using);
+        let others = self.servers.connections.keys().copied().filter(|id| Some(*id) != current);
         let others: Vec<ConnectionId> = others.collect();
         for id in others {
             // Writes are deduplicated, so they can be resent on the current connection.
@@ -439,8 +431,9 @@ impl Client {
     pub(super) fn on_layout(&mut self, id: ConnectionId, layout: Layout) {
         let Some(connection) = self.servers.connections.get_mut(&id) else { return };
         connection.layout.clone_from(&layout);
-        let using = self.servers.current.and_then(|using| self.servers.connections.get(&using));
-        let counts = using.and_then(|using| using.layout.cluster);
+        let current =
+            self.servers.current.and_then(|current| self.servers.connections.get(&current));
+        let counts = current.and_then(|current| current.layout.cluster);
         if counts.is_none_or(|cluster| layout.cluster == Some(cluster)) {
             self.merge_layout(layout);
         }
@@ -449,12 +442,10 @@ impl Client {
     /// Whether a response came from a server's configuration rather than from a shard, and that
     /// configuration is older than the client's layout.
     pub(super) fn is_behind(&self, id: ConnectionId, of: Option<ShardId>) -> bool {
-        let server_layout = self.servers.connections.get(&id).map(|connection| &connection.layout);
-        let older = |server_layout: &Layout| {
-            server_layout.cluster == self.layout.cluster
-                && server_layout.version < self.layout.version
-        };
-        of.is_none() && server_layout.is_some_and(older)
+        let own = &self.layout;
+        let is_older =
+            |c: &Connection| c.layout.cluster == own.cluster && c.layout.version < own.version;
+        of.is_none() && self.servers.connections.get(&id).is_some_and(is_older)
     }
 
     fn merge_layout(&mut self, layout: Layout) {
@@ -493,8 +484,8 @@ impl Client {
     /// Emits the current server's copy report if it has changed. While disconnected, the last
     /// report stands.
     fn emit_copy_reports(&mut self) {
-        let using = self.servers.current.and_then(|id| self.servers.connections.get(&id));
-        let Some(connection) = using.filter(|connection| connection.copies != self.copies) else {
+        let current = self.servers.current.and_then(|id| self.servers.connections.get(&id));
+        let Some(connection) = current.filter(|connection| connection.copies != self.copies) else {
             return;
         };
         self.copies.clone_from(&connection.copies);

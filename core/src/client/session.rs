@@ -79,7 +79,7 @@ impl Session {
         was && self.acknowledged == 0 && self.completed.is_empty()
     }
 
-    /// Allocates a sequence number. Returns `NotNeeded` if the session is not open or too many are
+    /// Allocates a sequence number. Returns `None` if the session is not open or too many are
     /// unacknowledged.
     ///
     /// A commit (`is_commit`) ignores the limit, because the outstanding writes wait for its
@@ -113,7 +113,7 @@ impl Session {
         self.waiting.drain(..next.min(self.waiting.len())).collect()
     }
 
-    /// Builds the idempotency key for a write. Returns `NotNeeded` if `session` has been closed or
+    /// Builds the idempotency key for a write. Returns `None` if `session` has been closed or
     /// replaced.
     pub(super) fn idempotency_key(
         &self,

@@ -10,7 +10,7 @@
 use super::api::{
     ClientError, ClientResponse, ClientResult, ConnectionId, RequestKind, TicketId, ToServer,
 };
-use super::requests::{Requests, ShardKey};
+use super::requests::{PendingRequest, Requests, ShardKey};
 use super::{Client, Output};
 use crate::engine::{Position, Transaction};
 use crate::marks::sometimes;
@@ -23,22 +23,15 @@ const ROLLBACK_TIMEOUT_MS: u32 = 2_000;
 
 /// Converts a `Began` or `Stepped` reply into the application's result.
 pub(super) fn transaction_result(reply: Reply) -> ClientResult {
-    let position = Position::default();
-    match reply {
-        Reply::Began { transaction } => Ok(ClientResponse {
-            position,
-            shard: None,
-            rows: Vec::new(),
-            transaction: Some(transaction),
-        }),
-        Reply::Stepped { rows, error: None } => {
-            Ok(ClientResponse { position, shard: None, rows, transaction: None })
-        }
+    let (rows, transaction) = match reply {
+        Reply::Began { transaction } => (Vec::new(), Some(transaction)),
+        Reply::Stepped { rows, error: None } => (rows, None),
         Reply::Stepped { error: Some(error), .. } => {
-            Err(ClientError::Shard(ShardError::Sql(error)))
+            return Err(ClientError::Shard(ShardError::Sql(error)));
         }
         other => unreachable!("expected a reply from an open transaction, got {other:?}"),
-    }
+    };
+    Ok(ClientResponse { position: Position::default(), shard: None, rows, transaction })
 }
 
 impl Requests {
@@ -54,11 +47,15 @@ impl Requests {
 impl Client {
     /// Fails a transaction request whose outcome is unknown, and rolls the transaction back.
     pub(super) fn lose_transaction(&mut self, ticket: TicketId, reason: &str) {
-        if let Some((of, transaction)) = self.transaction_of(ticket) {
-            let reason = reason.to_owned();
-            let error = ClientError::Shard(ShardError::TransactionLost { reason });
-            self.complete(ticket, Err(error));
-            self.abandon(of, transaction);
+        let Some(PendingRequest { request, .. }) = self.requests.pending.get(&ticket) else {
+            return;
+        };
+        if let RequestKind::Step(id) | RequestKind::Finish(id) | RequestKind::Abandon(id) =
+            request.kind
+        {
+            let (shard, reason) = (request.shard_key(), reason.to_owned());
+            self.complete(ticket, Err(ClientError::Shard(ShardError::TransactionLost { reason })));
+            self.abandon(shard, id);
         }
     }
 
@@ -87,16 +84,5 @@ impl Client {
             timeout_ms: ROLLBACK_TIMEOUT_MS,
         };
         self.out.push_back(Output::Send(connection, message));
-    }
-
-    fn transaction_of(&self, ticket: TicketId) -> Option<(ShardKey, TransactionId)> {
-        let request = self.requests.request(ticket)?;
-        let of = request.shard_key();
-        match request.kind {
-            RequestKind::Step(id) | RequestKind::Finish(id) | RequestKind::Abandon(id) => {
-                Some((of, id))
-            }
-            RequestKind::Write | RequestKind::Read(_) | RequestKind::Begin => None,
-        }
     }
 }

@@ -11,16 +11,10 @@ use crate::ids::{ConfigVersion, Index, LogId, NodeId};
 use crate::marks::reaches;
 use crate::shard::{Consistency, ConsistencyToken, Reply, ShardError, SqlKind};
 
-fn is_done(world: &World, ticket: TicketId) -> bool {
-    matches!(world.results.get(&ticket), Some(Ok(_)))
-}
-
 #[test]
 fn write_succeeds() {
     let mut world = World::of(3);
-    let ticket = world.write(1, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, ticket), "{:?}", world.results);
+    world.write_ok(1);
     assert_eq!(world.keys[&1], 1);
     assert_eq!(world.conns.len(), 1, "one connection is enough");
 }
@@ -28,14 +22,14 @@ fn write_succeeds() {
 #[test]
 fn write_is_applied_once_when_its_response_is_lost() {
     let mut world = World::of(3);
-    let first = world.current_server().expect("the client is connected");
-    world.set_behavior(u8::try_from(first.0).unwrap(), Behavior::AppliesAndDisconnects);
+    let first = world.server();
+    world.set_behavior(first, Behavior::AppliesAndDisconnects);
     let tickets: Vec<TicketId> = (1..=5).map(|key| world.write(key, 2000)).collect();
     world.run_until_idle();
     world.run_for(1000);
-    assert!(tickets.iter().all(|ticket| is_done(&world, *ticket)), "{:?}", world.results);
+    assert!(tickets.iter().all(|ticket| world.is_done(*ticket)), "{:?}", world.results);
     assert!(world.keys.values().all(|times| *times == 1), "{:?}", world.keys);
-    assert_ne!(world.current_server(), Some(first));
+    assert_ne!(world.current_server(), Some(NodeId(first.into())));
 }
 
 #[test]
@@ -46,9 +40,9 @@ fn fails_over_after_the_idle_timeout() {
     let ticket = world.write(1, 10_000);
     world.run_until_idle();
     world.run_for(1400);
-    assert!(!is_done(&world, ticket));
+    assert!(!world.is_done(ticket));
     world.run_for(300);
-    assert!(is_done(&world, ticket), "{:?}", world.results);
+    assert!(world.is_done(ticket), "{:?}", world.results);
     assert_ne!(world.current_server(), Some(first));
 }
 
@@ -62,15 +56,13 @@ fn fails_over_instead_of_reporting_a_server_local_error() {
         ShardError::TimedOut,
     ] {
         let mut world = World::of(3);
-        let ready = world.write(0, 1000);
-        world.run_until_idle();
-        assert!(is_done(&world, ready));
+        world.write_ok(0);
         let first = world.current_server().expect("the client is connected");
         world.set_behavior(u8::try_from(first.0).unwrap(), Behavior::Fails(error.clone()));
         let ticket = world.write(1, 5000);
         world.run_until_idle();
         world.run_for(500);
-        assert!(is_done(&world, ticket), "{error}: {:?}", world.results);
+        assert!(world.is_done(ticket), "{error}: {:?}", world.results);
         assert_ne!(world.current_server(), Some(first), "{error}");
     }
 }
@@ -80,9 +72,7 @@ fn error_from_all_servers_is_reported() {
     let mut world = World::of(3);
     let missing = vec![NodeId(2)];
     let error = ShardError::NoQuorum { missing, needed: 2, voters: 3 };
-    for server in 1..=3 {
-        world.set_behavior(server, Behavior::Fails(error.clone()));
-    }
+    world.set_all(&Behavior::Fails(error.clone()));
     let ticket = world.write(1, 60_000);
     world.run_until_idle();
     world.run_for(3000);
@@ -94,9 +84,7 @@ fn error_from_all_servers_is_reported() {
 #[test]
 fn brief_quorum_loss_is_not_reported() {
     let mut world = World::of(2);
-    let ready = world.write(0, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, ready));
+    world.write_ok(0);
     world.crash(2);
     let (missing, needed) = (vec![NodeId(2)], 2);
     let error = ShardError::NoQuorum { missing, needed, voters: 2 };
@@ -107,7 +95,7 @@ fn brief_quorum_loss_is_not_reported() {
     assert_eq!(world.results.get(&ticket), None);
     world.set_behavior(1, Behavior::Healthy);
     world.run_for(1500);
-    assert!(is_done(&world, ticket), "{:?}", world.results);
+    assert!(world.is_done(ticket), "{:?}", world.results);
 
     // A lasting loss is reported, and immediately for later requests.
     world.set_behavior(1, Behavior::Fails(error.clone()));
@@ -122,18 +110,10 @@ fn brief_quorum_loss_is_not_reported() {
 #[test]
 fn sql_error_is_reported_immediately() {
     let mut world = World::of(3);
-    let sql = SqlError {
-        kind: SqlErrorKind::Constraint,
-        code: 19,
-        message: "no".to_owned(),
-        statement: 0,
-    };
-    let ready = world.write(0, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, ready));
-    for server in 1..=3 {
-        world.set_behavior(server, Behavior::Fails(ShardError::Sql(sql.clone())));
-    }
+    let kind = SqlErrorKind::Constraint;
+    let sql = SqlError { kind, code: 19, message: "no".to_owned(), statement: 0 };
+    world.write_ok(0);
+    world.set_all(&Behavior::Fails(ShardError::Sql(sql.clone())));
     let ticket = world.write(1, 1000);
     world.run_until_idle();
     assert_eq!(world.results[&ticket], Err(ClientError::Shard(ShardError::Sql(sql))));
@@ -142,10 +122,8 @@ fn sql_error_is_reported_immediately() {
 #[test]
 fn total_outage_fails_only_requests_whose_deadline_passes() {
     let mut world = World::of(3);
-    let before = world.write(1, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, before));
-    let first = u8::try_from(world.current_server().expect("the client is connected").0).unwrap();
+    world.write_ok(1);
+    let first = world.server();
     let others: Vec<u8> = (1..=3).filter(|server| *server != first).collect();
     others.iter().for_each(|server| world.crash(*server));
     // The last server applies the write and crashes.
@@ -156,18 +134,12 @@ fn total_outage_fails_only_requests_whose_deadline_passes() {
     world.crash(first);
     let (short, long) = (world.write(3, 3000), world.write(4, 30_000));
     world.run_for(10_000);
-    assert!(
-        matches!(world.results[&short], Err(ClientError::TimedOut { .. })),
-        "{:?}",
-        world.results[&short]
-    );
+    let result = &world.results[&short];
+    assert!(matches!(result, Err(ClientError::TimedOut { .. })), "{result:?}");
     assert!(!world.results.contains_key(&sent) && !world.results.contains_key(&long));
-    for server in 1..=3 {
-        world.set_behavior(server, Behavior::Healthy);
-        world.start(server);
-    }
+    world.heal();
     world.run_for(3000);
-    assert!(is_done(&world, sent) && is_done(&world, long), "{:?}", world.results);
+    assert!(world.is_done(sent) && world.is_done(long), "{:?}", world.results);
     assert_eq!(world.keys.get(&3), None);
     assert!([2, 4].iter().all(|key| world.keys[key] == 1), "{:?}", world.keys);
 }
@@ -176,9 +148,7 @@ fn total_outage_fails_only_requests_whose_deadline_passes() {
 fn unanswered_write_has_unknown_outcome() {
     reaches!(WriteInDoubt);
     let mut world = World::of(1);
-    let ready = world.write(0, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, ready));
+    world.write_ok(0);
     world.set_behavior(1, Behavior::AppliesAndDisconnects);
     let ticket = world.write(1, 2000);
     world.deliver_to_server();
@@ -191,15 +161,11 @@ fn unanswered_write_has_unknown_outcome() {
 #[test]
 fn expired_session_is_replaced_without_resending_in_doubt_writes() {
     let mut world = World::of(3);
-    let first = world.write(1, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, first));
+    world.write_ok(1);
     world.sessions.clear();
-    let second = world.write(2, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, second), "{:?}", world.results);
+    world.write_ok(2);
     // This write is applied, and its session expires before the retry.
-    let using = u8::try_from(world.current_server().expect("the client is connected").0).unwrap();
+    let using = world.server();
     world.set_behavior(using, Behavior::AppliesAndDisconnects);
     let third = world.write(3, 5000);
     world.deliver_to_server();
@@ -214,34 +180,23 @@ fn expired_session_is_replaced_without_resending_in_doubt_writes() {
 #[test]
 fn session_read_sees_own_writes_after_failover() {
     let mut world = World::of(3);
-    let ticket = world.write(1, 1000);
-    world.run_until_idle();
-    let Ok(ClientResponse { position, .. }) = &world.results[&ticket] else {
-        panic!("the write failed")
-    };
-    let wrote = position.index;
+    let ticket = world.write_ok(1);
+    let wrote = world.response(ticket).position.index;
     // The current server crashes while the other copies lag.
-    let first = u8::try_from(world.current_server().expect("the client is connected").0).unwrap();
+    let first = world.server();
     world.crash(first);
     let read = world.request(RequestKind::Read(ReadConsistency::Session), 0, 5000);
     world.run_for(500);
     assert!(!world.results.contains_key(&read), "no copy has applied the write yet");
-    for server in world.servers.values_mut() {
-        server.applied = wrote.0;
-    }
+    world.set_applied(wrote.0);
     world.run_for(2000);
-    match &world.results[&read] {
-        Ok(ClientResponse { position, .. }) => assert!(position.index >= wrote),
-        other => panic!("{other:?}"),
-    }
+    assert!(world.response(read).position.index >= wrote);
     // A local read accepts a stale copy.
     let last = world.servers.values_mut().filter(|s| s.up);
     last.for_each(|server| server.applied = 0);
     let read = world.request(RequestKind::Read(ReadConsistency::Local), 0, 1000);
     world.run_until_idle();
-    assert!(
-        matches!(&world.results[&read], Ok(ClientResponse { position, .. }) if position.index.0 == 0)
-    );
+    assert_eq!(world.response(read).position.index.0, 0);
 }
 
 #[test]
@@ -260,23 +215,18 @@ fn explicit_and_default_main_shard_share_a_read_position() {
             world.run_until_idle();
             ticket
         });
-        assert!(is_done(&world, wrote), "{:?}", world.results);
-        assert!(
-            !world.results.contains_key(&read),
-            "{names:?}: the copy has not applied the write"
-        );
+        assert!(world.is_done(wrote), "{:?}", world.results);
+        let is_answered = world.results.contains_key(&read);
+        assert!(!is_answered, "{names:?}: the copy has not applied the write");
     }
 }
 
 #[test]
 fn token_read_waits_for_both_the_token_and_own_position() {
     let mut world = World::of(1);
-    let ticket = world.write(1, 1000);
-    world.run_until_idle();
-    let Ok(ClientResponse { position, shard: Some(of), .. }) = world.results[&ticket].clone()
-    else {
-        panic!("the write failed or names no shard")
-    };
+    let ticket = world.write_ok(1);
+    let ClientResponse { position, shard, .. } = *world.response(ticket);
+    let of = shard.expect("the response names its shard");
     let token = |index: u64| ConsistencyToken {
         database: of.database,
         log: of.log,
@@ -287,13 +237,11 @@ fn token_read_waits_for_both_the_token_and_own_position() {
     let read = world.request(RequestKind::Read(ReadConsistency::Since(token(ahead))), 0, 5000);
     world.run_for(500);
     assert!(!world.results.contains_key(&read), "the copy has not reached the token's position");
-    world.servers.values_mut().for_each(|server| server.applied = ahead);
+    world.set_applied(ahead);
     world.run_for(2000);
-    assert!(
-        matches!(&world.results[&read], Ok(ClientResponse { position, .. }) if position.index.0 >= ahead)
-    );
+    assert!(world.response(read).position.index.0 >= ahead);
     // The token is behind this client, so the read waits for the client's position.
-    world.servers.values_mut().for_each(|server| server.applied = position.index.0);
+    world.set_applied(position.index.0);
     let read = world.request(RequestKind::Read(ReadConsistency::Since(token(1))), 0, 5000);
     world.run_for(500);
     assert!(!world.results.contains_key(&read), "the copy has not reached the client's position");
@@ -302,12 +250,9 @@ fn token_read_waits_for_both_the_token_and_own_position() {
 #[test]
 fn valid_token_works_when_own_position_is_from_a_discarded_history() {
     let mut world = World::of(1);
-    let ticket = world.write(1, 1000);
-    world.run_until_idle();
-    let Ok(ClientResponse { position, shard: Some(of), .. }) = world.results[&ticket].clone()
-    else {
-        panic!("the write failed or names no shard")
-    };
+    let ticket = world.write_ok(1);
+    let ClientResponse { position, shard, .. } = *world.response(ticket);
+    let of = shard.expect("the response names its shard");
     let before = Position { index: Index(position.index.0 - 1), ..position };
     let given = ConsistencyToken { database: of.database, log: of.log, at: before };
     let read = world.request(RequestKind::Read(ReadConsistency::Since(given)), 0, 5000);
@@ -317,9 +262,9 @@ fn valid_token_works_when_own_position_is_from_a_discarded_history() {
     assert_eq!(kind, SqlKind::Read(Consistency::Since(ConsistencyToken { at: position, ..given })));
     let reply = Reply::Failed(ShardError::TokenOfAnotherHistory { at: position });
     world.to_client.push_back((over, ToClient::Reply { id, reply, shard: Some(of) }));
-    world.servers.values_mut().for_each(|server| server.applied = before.index.0);
+    world.set_applied(before.index.0);
     world.run_until_idle();
-    assert!(is_done(&world, read), "{:?}", world.results);
+    assert!(world.is_done(read), "{:?}", world.results);
 }
 
 #[test]
@@ -328,7 +273,7 @@ fn request_beyond_the_limit_is_rejected() {
     let all: Vec<TicketId> = (0..4).map(|key| world.write(key, 1000)).collect();
     assert_eq!(world.results[&all[3]], Err(ClientError::Busy));
     world.run_until_idle();
-    assert!(all[..3].iter().all(|ticket| is_done(&world, *ticket)));
+    assert!(all[..3].iter().all(|ticket| world.is_done(*ticket)));
 }
 
 #[test]
@@ -336,7 +281,7 @@ fn writes_beyond_the_session_window_are_queued() {
     let mut world = World::of(1);
     let all: Vec<TicketId> = (0..1000).map(|key| world.write(key, 5000)).collect();
     world.run_until_idle();
-    assert!(all.iter().all(|ticket| is_done(&world, *ticket)));
+    assert!(all.iter().all(|ticket| world.is_done(*ticket)));
     assert!(world.keys.values().all(|times| *times == 1));
     assert_eq!(world.sessions.len(), 1);
 }
@@ -344,9 +289,7 @@ fn writes_beyond_the_session_window_are_queued() {
 #[test]
 fn cancelled_request_gets_no_result_and_blocks_nothing() {
     let mut world = World::of(3);
-    let ready = world.write(0, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, ready));
+    world.write_ok(0);
     let first = world.write(1, 1000);
     world.forget(first);
     world.run_until_idle();
@@ -368,7 +311,7 @@ fn one_live_seed_is_enough_to_find_all_servers() {
     world.crash(2);
     let ticket = world.write(1, 5000);
     world.run_for(2000);
-    assert!(is_done(&world, ticket), "{:?}", world.results);
+    assert!(world.is_done(ticket), "{:?}", world.results);
     assert_eq!(world.current_server(), Some(NodeId(3)));
     // The only seed crashes, so the other servers are known only from the layout.
     let mut world = World::with(3, |config| config.seeds = vec![address(2)]);
@@ -376,7 +319,20 @@ fn one_live_seed_is_enough_to_find_all_servers() {
     world.crash(2);
     let ticket = world.write(1, 5000);
     world.run_for(2000);
-    assert!(is_done(&world, ticket), "{:?}", world.results);
+    assert!(world.is_done(ticket), "{:?}", world.results);
+}
+
+/// Lets the client connect, performs `writes` writes, and returns the requests that each server
+/// got.
+fn requests_per_server(world: &mut World, writes: i64) -> Vec<u64> {
+    world.run_until_idle();
+    world.run_for(2000);
+    world.servers.values_mut().for_each(|server| server.requests = 0);
+    for key in 0..writes {
+        world.write(key, 1000);
+        world.run_until_idle();
+    }
+    world.servers.values().map(|server| server.requests).collect()
 }
 
 #[test]
@@ -386,23 +342,14 @@ fn local_data_center_is_preferred_with_fallback() {
         config.strategy = Strategy::RoundRobinRequest;
     };
     let mut world = World::with(4, near);
-    world.run_until_idle();
-    world.run_for(2000);
-    for server in world.servers.values_mut() {
-        server.requests = 0;
-    }
-    for key in 0..100 {
-        world.write(key, 1000);
-        world.run_until_idle();
-    }
-    let requests: Vec<u64> = world.servers.values().map(|server| server.requests).collect();
+    let requests = requests_per_server(&mut world, 100);
     assert_eq!((requests[0], requests[2]), (0, 0), "{requests:?}");
     assert!(requests[1] >= 50 && requests[3] >= 50, "{requests:?}");
     world.crash(2);
     world.crash(4);
     let ticket = world.write(1000, 5000);
     world.run_for(3000);
-    assert!(is_done(&world, ticket), "{:?}", world.results);
+    assert!(world.is_done(ticket), "{:?}", world.results);
 }
 
 #[test]
@@ -415,7 +362,7 @@ fn degraded_server_rejoins_the_rotation() {
     world.set_behavior(1, Behavior::Fails(ShardError::NotOwner { owner: None }));
     let first = world.write(0, 5000);
     world.run_for(900);
-    assert!(is_done(&world, first), "the remote server must serve the write: {:?}", world.results);
+    assert!(world.is_done(first), "the remote server must serve the write: {:?}", world.results);
     // While the server is degraded, it gets only occasional probes.
     world.servers.values_mut().for_each(|server| server.requests = 0);
     for key in 1..=100 {
@@ -439,16 +386,7 @@ fn each_strategy_distributes_requests_as_documented() {
     // `RoundRobinRequest` spreads requests evenly. The other strategies use one server.
     let counts = |strategy| {
         let mut world = World::with(3, |config| config.strategy = strategy);
-        world.run_until_idle();
-        world.run_for(2000);
-        for server in world.servers.values_mut() {
-            server.requests = 0;
-        }
-        for key in 0..300 {
-            world.write(key, 1000);
-            world.run_until_idle();
-        }
-        let mut counts: Vec<u64> = world.servers.values().map(|server| server.requests).collect();
+        let mut counts = requests_per_server(&mut world, 300);
         counts.sort_unstable();
         counts
     };
@@ -465,8 +403,7 @@ fn round_robin_connect_rotates_servers() {
     let mut world = World::with(3, |config| config.strategy = Strategy::RoundRobinConnect);
     world.run_until_idle();
     for _ in 0..8 {
-        let using =
-            u8::try_from(world.current_server().expect("the client is connected").0).unwrap();
+        let using = world.server();
         world.crash(using);
         world.start(using);
         world.run_for(3000);
@@ -484,13 +421,10 @@ fn rejection_by_all_servers_fails_requests_and_pauses_dialing() {
     reaches!(RefusedByAll);
     let reason = "the token is wrong".to_owned();
     let mut world = World::with(3, |_| {});
-    for server in 1..=3 {
-        world.refuse(server, Some((&reason, true)));
-    }
+    world.refuse_all(Some((&reason, true)));
     let ticket = world.write(1, 5000);
     world.to_client.clear();
-    let dialing: Vec<_> = world.conns.keys().copied().collect();
-    dialing.into_iter().for_each(|id| world.close(id));
+    world.close_all();
     world.run_for(200);
     assert_eq!(world.results[&ticket], Err(ClientError::Refused(reason.clone())));
     let dialed = world.dialed.len();
@@ -503,9 +437,7 @@ fn rejection_by_all_servers_fails_requests_and_pauses_dialing() {
 #[test]
 fn recreated_database_does_not_confuse_equal_session_ids() {
     let mut world = World::of(1);
-    let first = world.write(1, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, first));
+    world.write_ok(1);
     // While the server is frozen, the database is dropped and recreated, so log indexes restart.
     world.set_behavior(1, Behavior::Frozen);
     let left: Vec<TicketId> = (2..=5).map(|key| world.write(key, 60_000)).collect();
@@ -521,53 +453,46 @@ fn recreated_database_does_not_confuse_equal_session_ids() {
         assert!(matches!(result, Err(ClientError::OutcomeUnknown { .. })), "{result:?}");
     }
     for (key, ticket) in (6..).zip(later) {
-        assert!(is_done(&world, ticket), "{:?}", world.results[&ticket]);
+        assert!(world.is_done(ticket), "{:?}", world.results[&ticket]);
         assert_eq!(world.keys.get(&key), Some(&1), "each write must be applied exactly once");
     }
 }
 
-#[test]
-fn degraded_servers_do_not_hide_a_restarted_one() {
+/// Server 3 is down, and the others have been failing the returned write for five seconds.
+fn with_degraded_servers() -> (World, TicketId) {
     let mut world = World::with(3, |_| {});
     world.crash(3);
-    for server in [1, 2] {
-        world.set_behavior(
-            server,
-            Behavior::Fails(ShardError::Unavailable("in no cluster".to_owned())),
-        );
-    }
+    let error = ShardError::Unavailable("in no cluster".to_owned());
+    (1..=2).for_each(|server| world.set_behavior(server, Behavior::Fails(error.clone())));
     let ticket = world.write(1, 60_000);
     world.run_for(5_000);
+    (world, ticket)
+}
+
+#[test]
+fn degraded_servers_do_not_hide_a_restarted_one() {
+    let (mut world, ticket) = with_degraded_servers();
     world.start(3);
     world.run_for(10_000);
-    assert!(is_done(&world, ticket), "{:?} {:?}", world.results, world.dialed);
+    assert!(world.is_done(ticket), "{:?} {:?}", world.results, world.dialed);
 }
 
 #[test]
 fn degraded_servers_do_not_hide_a_slow_one() {
-    let mut world = World::with(3, |_| {});
-    world.crash(3);
-    for server in [1, 2] {
-        world.set_behavior(
-            server,
-            Behavior::Fails(ShardError::Unavailable("in no cluster".to_owned())),
-        );
-    }
-    let ticket = world.write(1, 60_000);
-    world.run_for(5_000);
+    let (mut world, ticket) = with_degraded_servers();
     // The degraded servers accept connections faster than this one.
     world.start(3);
     world.slow(3, 400);
     world.run_for(10_000);
-    assert!(is_done(&world, ticket), "{:?} {:?}", world.results, world.dialed);
+    assert!(world.is_done(ticket), "{:?} {:?}", world.results, world.dialed);
     assert_eq!(world.conns.len(), 1, "the other connections must be closed");
 }
 
 #[test]
 fn every_degraded_server_is_retried() {
     let mut world = World::of(4);
-    let nothing = || Behavior::Fails(ShardError::Unavailable("no quorum".to_owned()));
-    (1..=4).for_each(|server| world.set_behavior(server, nothing()));
+    let unavailable = || Behavior::Fails(ShardError::Unavailable("no quorum".to_owned()));
+    world.set_all(&unavailable());
     let first = world.write(1, 3_000);
     world.run_for(5_000);
     assert!(world.results[&first].is_err());
@@ -575,8 +500,8 @@ fn every_degraded_server_is_retried() {
         world.set_behavior(server, Behavior::Healthy);
         let ticket = world.write(i64::from(server) + 1, 10_000);
         world.run_for(10_000);
-        assert!(is_done(&world, ticket), "{server}: {:?}", world.results);
-        world.set_behavior(server, nothing());
+        assert!(world.is_done(ticket), "{server}: {:?}", world.results);
+        world.set_behavior(server, unavailable());
         let ticket = world.write(i64::from(server) + 10, 2_000);
         world.run_for(3_000);
         assert!(world.results[&ticket].is_err());
@@ -586,9 +511,7 @@ fn every_degraded_server_is_retried() {
 #[test]
 fn brief_rejection_by_all_servers_is_not_final() {
     let mut world = World::of(3);
-    let first = world.write(1, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, first));
+    world.write_ok(1);
     // All servers restart, and do not know the client's user yet.
     for server in 1..=3 {
         world.refuse(server, Some(("unknown user", true)));
@@ -600,11 +523,9 @@ fn brief_rejection_by_all_servers_is_not_final() {
     assert!(!world.results.contains_key(&ticket), "{:?}", world.results);
     world.refuse(2, None);
     world.run_for(5000);
-    assert!(is_done(&world, ticket), "{:?}", world.results);
+    assert!(world.is_done(ticket), "{:?}", world.results);
     // The other servers keep rejecting the client, which does not affect it.
-    let last = world.write(3, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, last));
+    world.write_ok(3);
     // If all servers keep rejecting it, the rejection is final.
     world.refuse(2, Some(("unknown user", true)));
     world.crash(2);
@@ -642,28 +563,21 @@ fn layout_change_is_reported_and_new_servers_are_used() {
     world.run_until_idle();
     assert_eq!(world.events.last(), Some(&Event::Layout(next)));
     world.crash(1);
-    world.run_for(Duration::from_secs(2).as_millis().try_into().unwrap());
+    world.run_for(2000);
     assert!(world.current_server().is_some_and(|node| node != NodeId(1)));
 }
 
 #[test]
 fn rate_limiting_does_not_mask_a_permanent_rejection() {
     let mut world = World::of(3);
-    let first = world.write(1, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, first));
+    world.write_ok(1);
     let gone = "the token is not there any more";
-    for server in 1..=3 {
-        world.refuse(server, Some((gone, true)));
-    }
-    let open: Vec<ConnectionId> = world.conns.keys().copied().collect();
-    open.into_iter().for_each(|id| world.close(id));
+    world.refuse_all(Some((gone, true)));
+    world.close_all();
     world.run_until_idle();
     let ticket = world.write(2, 60_000);
     world.run_for(500);
-    for server in 1..=3 {
-        world.refuse(server, Some(("too many attempts", false)));
-    }
+    world.refuse_all(Some(("too many attempts", false)));
     world.run_for(10_000);
     assert_eq!(world.results.get(&ticket), Some(&Err(ClientError::Refused(gone.to_owned()))));
 }
@@ -672,11 +586,8 @@ fn rate_limiting_does_not_mask_a_permanent_rejection() {
 #[test]
 fn rejected_client_retries_after_a_backoff() {
     let mut world = World::of(3);
-    let refuse =
-        |world: &mut World, rejection| (1..=3).for_each(|server| world.refuse(server, rejection));
-    refuse(&mut world, Some(("the token has expired", true)));
-    let open: Vec<ConnectionId> = world.conns.keys().copied().collect();
-    open.into_iter().for_each(|id| world.close(id));
+    world.refuse_all(Some(("the token has expired", true)));
+    world.close_all();
     world.run_for(5000);
     let refused = world.write(1, 60_000);
     world.run_until_idle();
@@ -686,11 +597,9 @@ fn rejected_client_retries_after_a_backoff() {
     assert_eq!(world.dialed.len(), before, "no dials during the backoff");
     world.run_for(50_000);
     assert!((before + 1..before + 20).contains(&world.dialed.len()));
-    refuse(&mut world, None);
+    world.refuse_all(None);
     world.run_for(40_000);
-    let done = world.write(2, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, done));
+    world.write_ok(2);
 }
 
 /// The servers restarted with different addresses.

@@ -36,13 +36,10 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
             84..86 => world.tick(below(2000)),
             86 => world.crash(server),
             87..90 => world.start(server),
-            90 => {
-                let id = world.conns.keys().next().copied();
-                id.into_iter().for_each(|id| world.close(id));
-            }
+            90 => world.close_first(),
             91 if below(4) == 0 => world.sessions.clear(),
             92..94 => {
-                let mood = match below(7) {
+                let behavior = match below(7) {
                     0 => Behavior::Frozen,
                     1 => Behavior::AppliesAndDisconnects,
                     2 => Behavior::AppliesWithUnknownOutcome,
@@ -51,7 +48,7 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
                     5 => Behavior::Hangs,
                     _ => Behavior::Fails(ShardError::TimedOut),
                 };
-                world.set_behavior(server, mood);
+                world.set_behavior(server, behavior);
             }
             94..98 => world.set_behavior(server, Behavior::Healthy),
             _ => {
@@ -69,12 +66,8 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
             }
         }
     }
-    for server in 1..=3 {
-        world.set_behavior(server, Behavior::Healthy);
-        world.start(server);
-    }
-    let index = world.index;
-    world.servers.values_mut().for_each(|server| server.applied = index);
+    world.heal();
+    world.set_applied(world.index);
     world.run_for(60_000);
     let (mut done, mut unknown, mut not_applied) = (false, false, false);
     for (ticket, (key, deadline)) in &writes {
@@ -105,10 +98,7 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
     for (ticket, floor) in reads {
         match world.results.get(&ticket) {
             Some(Ok(ClientResponse { position, .. })) => {
-                assert!(
-                    position.index.0 >= floor,
-                    "seed {seed}: read at {position:?}, wrote at {floor}"
-                );
+                assert!(position.index.0 >= floor, "seed {seed}: {position:?} is before {floor}");
             }
             Some(Err(ClientError::TimedOut { .. } | ClientError::Shard(_))) => {}
             other => panic!("seed {seed}: unexpected read result {other:?}"),

@@ -3,17 +3,11 @@
 use super::super::*;
 use super::world::*;
 
-fn is_done(world: &World, ticket: TicketId) -> bool {
-    matches!(world.results.get(&ticket), Some(Ok(_)))
-}
-
 /// Three servers, of which the current one hangs. If `session`, a session is opened first.
 fn hanging(session: bool) -> (World, NodeId) {
     let mut world = World::of(3);
     if session {
-        let ready = world.write(0, 1000);
-        world.run_until_idle();
-        assert!(is_done(&world, ready));
+        world.write_ok(0);
     }
     let first = world.current_server().expect("the client is connected");
     world.set_behavior(u8::try_from(first.0).unwrap(), Behavior::Hangs);
@@ -28,7 +22,7 @@ fn hung_write_is_retried_elsewhere_and_applied_once() {
         let tickets: Vec<TicketId> = (1..=3).map(|key| world.write(key, 60_000)).collect();
         world.run_until_idle();
         world.run_for(within);
-        assert!(tickets.iter().all(|ticket| is_done(&world, *ticket)), "{:?}", world.results);
+        assert!(tickets.iter().all(|ticket| world.is_done(*ticket)), "{:?}", world.results);
         assert!(world.keys.values().all(|times| *times == 1), "{:?}", world.keys);
         assert_ne!(world.current_server(), Some(first));
     }
@@ -43,7 +37,7 @@ fn lost_session_request_is_retried() {
     assert!(matches!(world.results[&first], Err(ClientError::TimedOut { .. })));
     let later = world.write(2, 2000);
     world.run_until_idle();
-    assert!(is_done(&world, later), "{:?}", world.results);
+    assert!(world.is_done(later), "{:?}", world.results);
 }
 
 #[test]
@@ -57,7 +51,7 @@ fn short_timeouts_still_detect_a_hung_server() {
         }
         let last = world.write(100, 500);
         world.run_until_idle();
-        assert!(is_done(&world, last), "{:?}", world.results);
+        assert!(world.is_done(last), "{:?}", world.results);
         assert_ne!(world.current_server(), Some(first));
     }
 }
@@ -65,9 +59,7 @@ fn short_timeouts_still_detect_a_hung_server() {
 #[test]
 fn long_statement_does_not_cause_failover() {
     let mut world = World::of(3);
-    let ready = world.write(0, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, ready));
+    world.write_ok(0);
     for kind in [RequestKind::Write, RequestKind::Read(ReadConsistency::Local)] {
         let ticket = world.request(kind, 1, 60_000);
         let running = world.to_servers.pop_front().expect("the request was sent");
@@ -76,7 +68,7 @@ fn long_statement_does_not_cause_failover() {
         assert!(!world.results.contains_key(&ticket));
         world.to_servers.push_back(running);
         world.run_until_idle();
-        assert!(is_done(&world, ticket), "{kind:?}: {:?}", world.results);
+        assert!(world.is_done(ticket), "{kind:?}: {:?}", world.results);
     }
     assert_eq!(world.dialed.len(), 1);
 }
@@ -84,9 +76,7 @@ fn long_statement_does_not_cause_failover() {
 #[test]
 fn slow_large_message_does_not_cause_failover() {
     let mut world = World::of(3);
-    let ready = world.write(0, 1000);
-    world.run_until_idle();
-    assert!(is_done(&world, ready));
+    world.write_ok(0);
     let ticket = world.write(1, 60_000);
     let long = world.to_servers.pop_front().expect("the request was sent");
     for _ in 0..80 {
@@ -96,6 +86,6 @@ fn slow_large_message_does_not_cause_failover() {
     }
     world.to_servers.push_front(long);
     world.run_until_idle();
-    assert!(is_done(&world, ticket), "{:?}", world.results);
+    assert!(world.is_done(ticket), "{:?}", world.results);
     assert_eq!(world.dialed.len(), 1);
 }

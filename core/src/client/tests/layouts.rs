@@ -1,7 +1,7 @@
 //! Tests of how a client merges layouts and copy reports from servers.
 
 use super::super::*;
-use super::world::{Behavior, LOG, World};
+use super::world::*;
 use crate::ids::{ClusterId, ConfigVersion, Index, NodeId, Term};
 use crate::marks::reaches;
 use crate::shard::ShardError;
@@ -74,14 +74,11 @@ fn copy_reports_follow_the_current_server() {
         world.to_client.push_back((id, ToClient::Copies(receiving(done))));
         world.run_until_idle();
     }
-    assert_eq!(
-        reported(&world),
-        [receiving(10), receiving(60)],
-        "a repeated report is not emitted"
-    );
+    let expected = [receiving(10), receiving(60)];
+    assert_eq!(reported(&world), expected, "a repeated report is not emitted");
     assert_eq!(world.client.copies(), receiving(60));
     // After failover, the new server reports no unhealthy copies.
-    let first = u8::try_from(world.current_server().expect("the client is connected").0).unwrap();
+    let first = world.server();
     world.crash(first);
     world.run_until_idle();
     world.run_for(3000);
@@ -97,7 +94,7 @@ fn unknown_database_from_a_lagging_server_is_retried() {
     let newest = Layout { version: ConfigVersion(5), ..world.layout.clone() };
     world.to_client.push_back((id, ToClient::Layout(newest.clone())));
     world.run_until_idle();
-    let first = u8::try_from(world.current_server().expect("the client is connected").0).unwrap();
+    let first = world.server();
     let unknown = ShardError::UnknownDatabase { name: "demo".to_owned() };
     world.set_behavior(3 - first, Behavior::Fails(unknown.clone()));
     world.crash(first);
@@ -129,7 +126,8 @@ fn state_of_removed_servers_and_databases_is_pruned() {
         layout.shards[0].database.clone_from(&name);
         world.to_client.push_back((id, ToClient::Layout(layout)));
         world.run_until_idle();
-        let read = world.request_of(&name, RequestKind::Read(ReadConsistency::Session), 0, 1000);
+        let read =
+            world.submit(&name, RequestKind::Read(ReadConsistency::Session), insert(0), 1000);
         world.run_for(1000);
         assert!(world.results[&read].is_ok(), "{:?}", world.results[&read]);
         let current = world.client.usage();

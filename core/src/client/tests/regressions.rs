@@ -3,23 +3,21 @@
 use super::world::*;
 use crate::client::*;
 use crate::engine::Position;
-use crate::ids::{Index, Term};
+use crate::ids::{ClusterId, ConfigVersion, Index, Term};
 use crate::shard::ShardError;
 
 #[test]
 fn session_below_write_quorum_does_not_complete_waiting_writes() {
     let mut world = World::of(3);
     let at = Position { index: Index(9), term: Term(1) };
-    for server in 1..=3 {
-        world.set_behavior(server, Behavior::Fails(ShardError::CommittedBelowQuorum { at }));
-    }
+    world.set_all(&Behavior::Fails(ShardError::CommittedBelowQuorum { at }));
     let (short, long) = (world.write(1, 500), world.write(2, 5000));
     world.run_until_idle();
     world.run_for(600);
     let answer = &world.results[&short];
     assert!(matches!(answer, Err(ClientError::TimedOut { .. })), "{answer:?}");
     assert!(!world.results.contains_key(&long), "the deadline has not passed");
-    (1..=3).for_each(|server| world.set_behavior(server, Behavior::Healthy));
+    world.set_all(&Behavior::Healthy);
     world.run_for(2000);
     assert!(world.results[&long].is_ok(), "{:?}", world.results[&long]);
     assert_eq!(world.keys.get(&1), None);
@@ -79,9 +77,7 @@ fn dead_preferred_servers_do_not_hide_a_live_one() {
         });
         let last = if far { 8 } else { 9 };
         world.layout.servers[last - 1].is_online = far;
-        let first = world.write(1, 1000);
-        world.run_until_idle();
-        assert!(world.results[&first].is_ok());
+        world.write_ok(1);
         let last = u8::try_from(last).unwrap();
         let gone = (1..=9).filter(|server| *server != last);
         gone.for_each(|server| world.set_behavior(server, Behavior::Frozen));
@@ -97,13 +93,10 @@ fn dead_preferred_servers_do_not_hide_a_live_one() {
 #[test]
 fn failover_adopts_the_new_servers_cluster() {
     let mut world = World::of(2);
-    let other = Layout {
-        cluster: Some(crate::ids::ClusterId(2)),
-        version: crate::ids::ConfigVersion(7),
-        ..world.layout.clone()
-    };
-    let nothing = || Behavior::Fails(ShardError::Unavailable("injected error".to_owned()));
-    (1..=2).for_each(|server| world.set_behavior(server, nothing()));
+    let (cluster, version) = (Some(ClusterId(2)), ConfigVersion(7));
+    let other = Layout { cluster, version, ..world.layout.clone() };
+    let unavailable = || Behavior::Fails(ShardError::Unavailable("injected error".to_owned()));
+    (1..=2).for_each(|server| world.set_behavior(server, unavailable()));
     world.write(1, 60_000);
     world.run_for(2000);
     let used = world.current_server().expect("the client is connected");
@@ -113,11 +106,8 @@ fn failover_adopts_the_new_servers_cluster() {
     let layouts = [(second, other.clone()), (first, world.layout.clone())];
     world.to_client.extend(layouts.map(|(id, layout)| (id, ToClient::Layout(layout))));
     while world.deliver_to_client() {}
-    assert_eq!(
-        world.client.layout().cluster,
-        world.layout.cluster,
-        "the current server's cluster wins"
-    );
+    let cluster = world.client.layout().cluster;
+    assert_eq!(cluster, world.layout.cluster, "the current server's cluster wins");
     world.close(first);
     assert_eq!(world.client.layout(), &other);
 }

@@ -1,7 +1,7 @@
 //! Tests of the server side of a client connection: permissions, limits and timeouts.
 
 use super::super::*;
-use super::world::World;
+use super::world::{LOG, World};
 use crate::engine::{Statement, Transaction, Value};
 use crate::ids::{ClusterId, NodeId};
 use crate::shard::{Consistency, IdempotencyKey, Reply, SessionId, ShardError, SqlKind, Upload};
@@ -12,17 +12,17 @@ fn sql(id: u64, kind: SqlKind) -> ToServer {
 }
 
 fn once() -> IdempotencyKey {
-    let session = SessionId::default();
-    IdempotencyKey {
-        cluster: ClusterId(1),
-        log: super::world::LOG,
-        session,
-        sequence: 1,
-        acknowledged: 0,
-    }
+    let (cluster, session) = (ClusterId(1), SessionId::default());
+    IdempotencyKey { cluster, log: LOG, session, sequence: 1, acknowledged: 0 }
 }
 
 const READ: SqlKind = SqlKind::Read(Consistency::AsConfigured);
+
+/// Submits read `id`, and returns whether the service executes it under that ID.
+fn executes_read(service: &mut Service, id: u64) -> bool {
+    let action = service.on_message(sql(id, READ), AccessLevel::Read);
+    matches!(action, Ok(ServiceAction::Execute(executed, _)) if executed == id)
+}
 
 #[test]
 fn access_levels_are_enforced() {
@@ -59,52 +59,30 @@ fn access_levels_are_enforced() {
 #[test]
 fn indivisible_statement_gets_the_full_timeout() {
     let mut world = World::of(3);
-    let ready = world.write(0, 1000);
-    world.run_until_idle();
-    assert!(world.results.contains_key(&ready));
+    world.write_ok(0);
     let server_timeout = |world: &mut World, sql: &str| {
         world.statement(sql, 600_000);
-        let Some((_, ToServer::Sql { id, transaction, kind, timeout_ms, .. })) =
-            world.to_servers.pop_back()
-        else {
-            panic!("the request was not sent")
-        };
-        let message = ToServer::Sql {
-            id,
-            database: "demo".to_owned(),
-            shard: None,
-            transaction,
-            kind,
-            timeout_ms,
-        };
+        let (_, message) = world.to_servers.pop_back().expect("the request was sent");
         match Service::default().on_message(message, AccessLevel::Write) {
             Ok(ServiceAction::Execute(_, request)) => request.timeout.as_secs(),
             other => panic!("{other:?}"),
         }
     };
     assert_eq!(server_timeout(&mut world, "CREATE INDEX i ON t(a)"), 600);
-    assert!(
-        server_timeout(&mut world, "UPDATE t SET a = 1") < 10,
-        "other statements get the attempt timeout"
-    );
+    let timeout = server_timeout(&mut world, "UPDATE t SET a = 1");
+    assert!(timeout < 10, "other statements get the attempt timeout");
 }
 
 #[test]
 fn request_id_is_answered_once_and_then_reusable() {
     let mut service = Service::default();
-    assert!(matches!(
-        service.on_message(sql(7, READ), AccessLevel::Read),
-        Ok(ServiceAction::Execute(7, _))
-    ));
+    assert!(executes_read(&mut service, 7));
     assert_eq!(service.on_message(sql(7, READ), AccessLevel::Read), Err(DuplicateRequestId(7)));
     let reply = || Reply::Failed(ShardError::TimedOut);
     let response = service.on_reply(7, reply(), None);
     assert_eq!(response, Some(ToClient::Reply { id: 7, reply: reply(), shard: None }));
     assert_eq!(service.on_reply(7, reply(), None), None);
-    assert!(matches!(
-        service.on_message(sql(7, READ), AccessLevel::Read),
-        Ok(ServiceAction::Execute(7, _))
-    ));
+    assert!(executes_read(&mut service, 7));
     let pong = service.on_message(ToServer::Ping(9), AccessLevel::Observe);
     assert_eq!(pong, Ok(ServiceAction::Send(ToClient::Pong(9))));
 }
@@ -113,10 +91,7 @@ fn request_id_is_answered_once_and_then_reusable() {
 fn in_flight_count_is_limited() {
     let mut service = Service::default();
     for id in 0..IN_FLIGHT_MAX as u64 {
-        assert!(matches!(
-            service.on_message(sql(id, READ), AccessLevel::Read),
-            Ok(ServiceAction::Execute(..))
-        ));
+        assert!(executes_read(&mut service, id));
     }
     let busy = service.on_message(sql(u64::MAX, READ), AccessLevel::Read);
     let Ok(ServiceAction::Send(ToClient::Reply { reply, .. })) = busy else { panic!("{busy:?}") };
@@ -128,22 +103,16 @@ fn in_flight_count_is_limited() {
 fn in_flight_bytes_are_limited() {
     let mut service = Service::default();
     let large = |id| {
-        let ToServer::Sql { id, database, shard, mut transaction, kind, timeout_ms } =
-            sql(id, READ)
-        else {
-            panic!("expected a SQL request")
-        };
+        let mut message = sql(id, READ);
+        let ToServer::Sql { transaction, .. } = &mut message else { unreachable!() };
         let args = vec![Value::Blob(vec![0; IN_FLIGHT_BYTES_MAX * 2 / 3])];
         transaction.statements.push(Statement { args, ..Statement::default() });
-        ToServer::Sql { id, database, shard, transaction, kind, timeout_ms }
+        message
     };
     let is_busy = |action| matches!(action, Ok(ServiceAction::Send(ToClient::Reply { .. })));
     assert!(!is_busy(service.on_message(large(1), AccessLevel::Read)));
     assert!(is_busy(service.on_message(large(2), AccessLevel::Read)));
-    assert!(
-        !is_busy(service.on_message(sql(3, READ), AccessLevel::Read)),
-        "a small request still fits"
-    );
+    assert!(executes_read(&mut service, 3), "a small request still fits");
     for id in [1, 3] {
         assert!(service.on_reply(id, Reply::Failed(ShardError::TimedOut), None).is_some());
     }
@@ -156,11 +125,8 @@ fn permission_error_is_reported_without_retry() {
     world.read_only = true;
     let write = world.write(1, 5000);
     world.run_until_idle();
-    let response = &world.results[&write];
-    assert!(
-        matches!(response, Err(ClientError::Denied(reason)) if reason.contains("writer")),
-        "{response:?}"
-    );
+    let Err(ClientError::Denied(reason)) = &world.results[&write] else { panic!("not denied") };
+    assert!(reason.contains("writer"), "{reason}");
     assert!(world.keys.is_empty());
     // The denial is not cached, because the user's role may have changed.
     world.read_only = false;

@@ -14,14 +14,14 @@ fn failed_write_does_not_delay_the_next_one() {
     let no_quorum = ShardError::NoQuorum { missing: vec![NodeId(2)], needed: 2, voters: 3 };
     for error in [unknown(), no_quorum] {
         let mut world = World::of(3);
-        (1..=3).for_each(|server| world.set_behavior(server, Behavior::Fails(error.clone())));
+        world.set_all(&Behavior::Fails(error.clone()));
         let refused = world.write(1, 1000);
         world.run_until_idle();
         while !world.results.contains_key(&refused) {
             world.run_for(1);
         }
         assert_eq!(world.results[&refused], Err(ClientError::Shard(error.clone())));
-        (1..=3).for_each(|server| world.set_behavior(server, Behavior::Healthy));
+        world.set_all(&Behavior::Healthy);
         let next = world.write(2, 60_000);
         world.run_until_idle();
         world.run_for(5000);
@@ -36,7 +36,8 @@ fn unknown_databases_leave_no_session_state() {
         world.set_behavior(1, Behavior::Fails(unknown()));
         world.read_only = !refused;
         for key in 0..10_000 {
-            let ticket = world.request_of(&format!("name-{key}"), RequestKind::Write, key, 1000);
+            let ticket =
+                world.submit(&format!("name-{key}"), RequestKind::Write, insert(key), 1000);
             world.run_until_idle();
             assert!(world.results[&ticket].is_err());
             assert_eq!(world.client.usage().sessions, 0, "refused: {refused}, {key}");
@@ -46,33 +47,31 @@ fn unknown_databases_leave_no_session_state() {
 
 #[test]
 fn abandoned_sessions_are_bounded() {
-    for mood in [Behavior::Hangs, Behavior::Fails(ShardError::Busy)] {
+    for behavior in [Behavior::Hangs, Behavior::Fails(ShardError::Busy)] {
         let mut world = World::with(1, |config| config.requests_max = 50);
         world.run_until_idle();
-        world.set_behavior(1, mood.clone());
+        world.set_behavior(1, behavior.clone());
         for key in 0..2000 {
-            world.request_of(&format!("name-{key}"), RequestKind::Write, key, 2);
+            world.submit(&format!("name-{key}"), RequestKind::Write, insert(key), 2);
             world.run_until_idle();
             world.run_for(2);
             let usage = world.client.usage();
-            assert!(usage.sessions <= 100 && usage.in_flight <= 100, "{mood:?}: {usage:?}");
+            assert!(usage.sessions <= 100 && usage.in_flight <= 100, "{behavior:?}: {usage:?}");
         }
         world.set_behavior(1, Behavior::Healthy);
         world.run_for(10_000);
         let usage = world.client.usage();
-        assert_eq!((usage.requests, usage.in_flight), (0, 0), "{mood:?}");
+        assert_eq!((usage.requests, usage.in_flight), (0, 0), "{behavior:?}");
         let ticket = world.write(1, 1000);
         world.run_until_idle();
-        assert!(world.results[&ticket].is_ok(), "{mood:?}: {:?}", world.results[&ticket]);
+        assert!(world.results[&ticket].is_ok(), "{behavior:?}: {:?}", world.results[&ticket]);
     }
 }
 
 #[test]
 fn session_of_a_removed_shard_is_dropped_once_drained() {
     let mut world = World::of(1);
-    let first = world.write(1, 1000);
-    world.run_until_idle();
-    assert!(world.results[&first].is_ok());
+    world.write_ok(1);
     let send_layout = |world: &mut World, version: u64, change: fn(&mut Layout)| {
         world.layout.version = ConfigVersion(version);
         change(&mut world.layout);
@@ -95,9 +94,7 @@ fn session_of_a_removed_shard_is_dropped_once_drained() {
 /// A world with an open session that has no free sequence numbers.
 fn full(ms: u64) -> World {
     let mut world = World::of(1);
-    let ready = world.write(0, 1000);
-    world.run_until_idle();
-    assert!(world.results[&ready].is_ok());
+    world.write_ok(0);
     (1..=256).for_each(|key| _ = world.write(key, ms));
     world
 }

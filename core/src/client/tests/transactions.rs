@@ -16,10 +16,6 @@ fn begin(world: &mut World) -> TransactionId {
     done.transaction.expect("the transaction is open")
 }
 
-fn current_server(world: &World) -> u8 {
-    u8::try_from(world.current_server().expect("the client is connected").0).unwrap()
-}
-
 fn is_lost(answer: Option<&ClientResult>) -> bool {
     matches!(answer, Some(Err(ClientError::Shard(ShardError::TransactionLost { .. }))))
 }
@@ -40,7 +36,7 @@ fn transaction_commits_after_its_steps() {
     assert_eq!((at.index.0, world.keys.len()), (world.index, 2));
     // A session read sees the commit.
     let read = world.request(RequestKind::Read(ReadConsistency::Session), 0, 1000);
-    world.servers.values_mut().for_each(|server| server.applied = at.index.0);
+    world.set_applied(at.index.0);
     world.run_until_idle();
     assert!(world.results[&read].as_ref().expect("the read succeeded").position >= at);
 }
@@ -57,9 +53,7 @@ fn session_near_expiry_is_replaced_before_begin() {
     let mut world = World::of(3);
     for quiet in [599_000, 1000] {
         let of = begin(&mut world);
-        let finish = world.request(RequestKind::Finish(of), 0, 1000);
-        world.run_until_idle();
-        assert!(world.results[&finish].is_ok(), "{:?}", world.results);
+        world.request_ok(RequestKind::Finish(of), 0);
         world.run_for(quiet);
     }
     assert_eq!(world.sessions.len(), 2, "a new session after ten idle minutes");
@@ -99,22 +93,20 @@ fn failed_statement_leaves_the_transaction_open() {
 #[test]
 fn lost_step_response_rolls_back_the_transaction() {
     reaches!(TransactionLost);
-    for mood in [Behavior::AppliesAndDisconnects, Behavior::AppliesWithUnknownOutcome] {
+    for behavior in [Behavior::AppliesAndDisconnects, Behavior::AppliesWithUnknownOutcome] {
         let mut world = World::of(3);
         let of = begin(&mut world);
-        let first = current_server(&world);
-        world.set_behavior(first, mood.clone());
+        let first = world.server();
+        world.set_behavior(first, behavior.clone());
         let step = world.request(RequestKind::Step(of), 1, 2000);
         world.run_until_idle();
         world.run_for(100);
-        assert!(is_lost(world.results.get(&step)), "{mood:?}: {:?}", world.results);
+        assert!(is_lost(world.results.get(&step)), "{behavior:?}: {:?}", world.results);
         world.set_behavior(first, Behavior::Healthy);
         world.run_for(2000);
         // If the connection was lost too, the owner's idle timeout ends the transaction instead.
-        assert!(
-            mood == Behavior::AppliesAndDisconnects || world.open.is_none(),
-            "{mood:?}: the transaction is still open"
-        );
+        let is_cleaned_up = behavior == Behavior::AppliesAndDisconnects || world.open.is_none();
+        assert!(is_cleaned_up, "{behavior:?}: the transaction is still open");
         assert!(world.keys.is_empty());
     }
 }
@@ -123,17 +115,17 @@ fn lost_step_response_rolls_back_the_transaction() {
 fn reads_and_steps_drain_on_the_old_server_after_failover() {
     let mut world = World::of(3);
     let of = begin(&mut world);
-    let first = current_server(&world);
+    let first = world.server();
     let step = world.request(RequestKind::Step(of), 1, 10_000);
     let read = world.request(RequestKind::Read(ReadConsistency::Local), 0, 10_000);
     while world.deliver_to_server() {}
     let answers = std::mem::take(&mut world.to_client);
     world.set_behavior(first, Behavior::Fails(ShardError::NotOwner { owner: None }));
-    let elsewhere = world.request_of("other", RequestKind::Write, 2, 5000);
+    let elsewhere = world.submit("other", RequestKind::Write, insert(2), 5000);
     world.run_until_idle();
     world.run_for(500);
     assert!(world.results[&elsewhere].is_ok(), "{:?}", world.results);
-    assert_ne!(current_server(&world), first);
+    assert_ne!(world.server(), first);
     assert!(!world.results.contains_key(&read), "the read must not be resent");
     world.to_client.extend(answers);
     world.run_until_idle();
@@ -147,7 +139,7 @@ fn step_timeout_loses_the_transaction() {
         World::with(3, |config| config.idle_timeout = std::time::Duration::from_secs(60));
     world.run_until_idle();
     let of = begin(&mut world);
-    let first = current_server(&world);
+    let first = world.server();
     world.set_behavior(first, Behavior::Frozen);
     let step = world.request(RequestKind::Step(of), 1, 300);
     world.run_until_idle();
@@ -159,9 +151,7 @@ fn step_timeout_loses_the_transaction() {
 fn queued_begin_keeps_its_place() {
     let mut world = World::of(3);
     let first = begin(&mut world);
-    let finish = world.request(RequestKind::Finish(first), 0, 1000);
-    world.run_until_idle();
-    assert!(world.results[&finish].is_ok());
+    world.request_ok(RequestKind::Finish(first), 0);
     let ticket = world.request(RequestKind::Begin, 0, 30_000);
     let waiting = world.to_servers.pop_front().expect("the request was sent");
     let ToServer::Sql { kind: SqlKind::Begin, timeout_ms, .. } = waiting.1 else {
@@ -179,16 +169,14 @@ fn queued_begin_keeps_its_place() {
 fn unanswered_begin_is_retried_elsewhere() {
     let mut world = World::of(3);
     let first = begin(&mut world);
-    let finish = world.request(RequestKind::Finish(first), 0, 1000);
-    world.run_until_idle();
-    assert!(world.results[&finish].is_ok());
-    let hangs = current_server(&world);
+    world.request_ok(RequestKind::Finish(first), 0);
+    let hangs = world.server();
     let ticket = world.request(RequestKind::Begin, 0, 30_000);
     let lost = world.to_servers.pop_front().expect("the request was sent");
     assert!(matches!(lost.1, ToServer::Sql { kind: SqlKind::Begin, .. }));
     world.run_for(20_000);
     assert!(world.results.get(&ticket).is_some_and(Result::is_ok), "{:?}", world.results);
-    assert_ne!(current_server(&world), hangs);
+    assert_ne!(world.server(), hangs);
 }
 
 #[test]
@@ -196,7 +184,7 @@ fn step_that_did_not_run_is_retried() {
     for error in [ShardError::Busy, ShardError::NotOwner { owner: None }, ShardError::TimedOut] {
         let mut world = World::of(3);
         let of = begin(&mut world);
-        let first = current_server(&world);
+        let first = world.server();
         world.set_behavior(first, Behavior::Fails(error.clone()));
         let step = world.request(RequestKind::Step(of), 1, 5000);
         world.run_until_idle();
@@ -210,19 +198,21 @@ fn step_that_did_not_run_is_retried() {
 #[test]
 fn commit_with_lost_response_is_retried_and_applied_once() {
     reaches!(OutcomeInDoubt);
-    for mood in [Behavior::AppliesAndDisconnects, Behavior::AppliesWithUnknownOutcome] {
+    for behavior in [Behavior::AppliesAndDisconnects, Behavior::AppliesWithUnknownOutcome] {
         let mut world = World::of(3);
         let of = begin(&mut world);
-        let step = world.request(RequestKind::Step(of), 7, 1000);
-        world.run_until_idle();
-        assert!(world.results[&step].is_ok());
-        let first = current_server(&world);
-        world.set_behavior(first, mood.clone());
+        world.request_ok(RequestKind::Step(of), 7);
+        let first = world.server();
+        world.set_behavior(first, behavior.clone());
         let finish = world.request(RequestKind::Finish(of), 0, 5000);
         world.run_until_idle();
         world.set_behavior(first, Behavior::Healthy);
         world.run_for(1000);
-        assert!(matches!(world.results.get(&finish), Some(Ok(_))), "{mood:?}: {:?}", world.results);
+        assert!(
+            matches!(world.results.get(&finish), Some(Ok(_))),
+            "{behavior:?}: {:?}",
+            world.results
+        );
         assert_eq!(world.keys[&7], 1);
     }
 }
@@ -254,9 +244,7 @@ fn cancelled_begin_is_rolled_back() {
     reaches!(OrphanRolledBack);
     let mut world = World::of(3);
     let first = begin(&mut world);
-    let ended = world.request(RequestKind::Abandon(first), 0, 1000);
-    world.run_until_idle();
-    assert!(world.results[&ended].is_ok());
+    world.request_ok(RequestKind::Abandon(first), 0);
     let ticket = world.request(RequestKind::Begin, 0, 2000);
     world.deliver_to_server();
     assert!(world.open.is_some(), "the response is in flight");
@@ -310,29 +298,26 @@ fn explore(seed: u64) -> [bool; 3] {
             84 => world.tick(below(2500)),
             85 => world.crash(server),
             86..90 => world.start(server),
-            90 => world.conns.keys().next().copied().into_iter().for_each(|id| world.close(id)),
+            90 => world.close_first(),
             91 if below(3) == 0 => world.sessions.clear(),
             // The owner times out the open transaction.
             92 => world.open = None,
             93 => {
-                let moods = [
+                let behaviors = [
                     Behavior::Frozen,
                     Behavior::AppliesAndDisconnects,
                     Behavior::AppliesWithUnknownOutcome,
                     Behavior::Fails(ShardError::NotOwner { owner: None }),
                     Behavior::Fails(ShardError::TimedOut),
                 ];
-                world.set_behavior(server, moods[usize::try_from(below(5)).unwrap()].clone());
+                world.set_behavior(server, behaviors[usize::try_from(below(5)).unwrap()].clone());
             }
             94..99 => world.set_behavior(server, Behavior::Healthy),
             _ => {}
         }
         advance_all(&mut world, &mut all);
     }
-    for server in 1..=3 {
-        world.set_behavior(server, Behavior::Healthy);
-        world.start(server);
-    }
+    world.heal();
     for _ in 0..40 {
         world.run_for(1000);
         world.open.take_if(|_| below(4) == 0);

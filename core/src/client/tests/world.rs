@@ -168,11 +168,7 @@ impl World {
                     }
                 }
                 Output::Send(id, message) => self.to_servers.push_back((id, message)),
-                Output::Close(id) => {
-                    self.conns.remove(&id);
-                    self.to_servers.retain(|(of, _)| *of != id);
-                    self.to_client.retain(|(of, _)| *of != id);
-                }
+                Output::Close(id) => self.drop_connection(id),
                 Output::Completed(ticket, answer) => {
                     let before = self.results.insert(ticket, answer);
                     assert_eq!(before, None, "{ticket:?} got two results");
@@ -182,13 +178,45 @@ impl World {
         }
     }
 
+    fn drop_connection(&mut self, id: ConnectionId) {
+        self.to_servers.retain(|(of, _)| *of != id);
+        self.to_client.retain(|(of, _)| *of != id);
+        self.conns.remove(&id);
+    }
+
     /// Breaks a connection, dropping its messages and notifying the client.
     pub(super) fn close(&mut self, id: ConnectionId) {
-        if self.conns.remove(&id).is_some() {
-            self.to_servers.retain(|(of, _)| *of != id);
-            self.to_client.retain(|(of, _)| *of != id);
+        if self.conns.contains_key(&id) {
+            self.drop_connection(id);
             self.handle(Input::Closed(id));
         }
+    }
+
+    pub(super) fn close_first(&mut self) {
+        self.conns.keys().next().copied().into_iter().for_each(|id| self.close(id));
+    }
+
+    pub(super) fn close_all(&mut self) {
+        self.conns.clone().into_keys().for_each(|id| self.close(id));
+    }
+
+    /// Starts all servers and makes them healthy.
+    pub(super) fn heal(&mut self) {
+        self.set_all(&Behavior::Healthy);
+        self.servers.values_mut().for_each(|server| server.up = true);
+    }
+
+    pub(super) fn set_all(&mut self, behavior: &Behavior) {
+        self.servers.values_mut().for_each(|server| server.behavior = behavior.clone());
+    }
+
+    pub(super) fn set_applied(&mut self, index: u64) {
+        self.servers.values_mut().for_each(|server| server.applied = index);
+    }
+
+    /// Sets the rejection of servers 1 to 3.
+    pub(super) fn refuse_all(&mut self, rejection: Option<(&str, bool)>) {
+        (1..=3).for_each(|server| self.refuse(server, rejection));
     }
 
     pub(super) fn crash(&mut self, server: u8) {
@@ -221,29 +249,24 @@ impl World {
     }
 
     pub(super) fn request(&mut self, kind: RequestKind, key: i64, ms: u64) -> TicketId {
-        self.request_of("demo", kind, key, ms)
-    }
-
-    pub(super) fn request_of(
-        &mut self,
-        name: &str,
-        kind: RequestKind,
-        key: i64,
-        ms: u64,
-    ) -> TicketId {
-        let statement = Statement::with("INSERT", [Value::Integer(key)]);
-        self.submit(name, kind, statement, ms)
+        self.submit("demo", kind, insert(key), ms)
     }
 
     pub(super) fn statement(&mut self, sql: &str, ms: u64) -> TicketId {
         self.submit("demo", RequestKind::Write, Statement::new(sql), ms)
     }
 
-    fn submit(&mut self, name: &str, kind: RequestKind, statement: Statement, ms: u64) -> TicketId {
+    pub(super) fn submit(
+        &mut self,
+        name: &str,
+        kind: RequestKind,
+        sql: Statement,
+        ms: u64,
+    ) -> TicketId {
         self.request_as(Request {
             database: name.to_owned(),
             shard: None,
-            transaction: Transaction { statements: vec![statement] },
+            transaction: Transaction { statements: vec![sql] },
             kind,
             timeout: Duration::from_millis(ms),
         })
@@ -258,6 +281,31 @@ impl World {
 
     pub(super) fn write(&mut self, key: i64, ms: u64) -> TicketId {
         self.request(RequestKind::Write, key, ms)
+    }
+
+    /// Submits a request with a timeout of one second, and asserts that it succeeds immediately.
+    #[track_caller]
+    pub(super) fn request_ok(&mut self, kind: RequestKind, key: i64) -> TicketId {
+        let ticket = self.request(kind, key, 1000);
+        self.run_until_idle();
+        self.response(ticket);
+        ticket
+    }
+
+    #[track_caller]
+    pub(super) fn write_ok(&mut self, key: i64) -> TicketId {
+        self.request_ok(RequestKind::Write, key)
+    }
+
+    pub(super) fn is_done(&self, ticket: TicketId) -> bool {
+        matches!(self.results.get(&ticket), Some(Ok(_)))
+    }
+
+    /// The response to a request that must have succeeded.
+    #[track_caller]
+    pub(super) fn response(&self, ticket: TicketId) -> &ClientResponse {
+        let Some(Ok(response)) = self.results.get(&ticket) else { panic!("{:?}", self.results) };
+        response
     }
 
     pub(super) fn forget(&mut self, ticket: TicketId) {
@@ -380,7 +428,7 @@ impl World {
         }
     }
 
-    /// Applies a write unless it is a duplicate. `keys` is `NotNeeded` if its transaction is no longer
+    /// Applies a write unless it is a duplicate. `keys` is `None` if its transaction is no longer
     /// open.
     fn apply_once(&mut self, once: IdempotencyKey, keys: Option<Vec<i64>>) -> Reply {
         if !self.sessions.contains(&once.session) || once.log != self.log {
@@ -448,12 +496,21 @@ impl World {
         self.handle(Input::Timer);
     }
 
+    /// The number of the server that the client is connected to.
+    pub(super) fn server(&self) -> u8 {
+        u8::try_from(self.current_server().expect("the client is connected").0).unwrap()
+    }
+
     pub(super) fn current_server(&self) -> Option<NodeId> {
         self.events.iter().rev().find_map(|event| match event {
             Event::ServerChanged(node) => Some(*node),
             Event::Layout(_) | Event::Copies(_) | Event::Refused { .. } => None,
         })?
     }
+}
+
+pub(super) fn insert(key: i64) -> Statement {
+    Statement::with("INSERT", [Value::Integer(key)])
 }
 
 fn lost() -> Reply {
